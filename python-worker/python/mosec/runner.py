@@ -17,7 +17,7 @@ import signal
 import sys
 import time
 import traceback
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from types import MethodType
 from typing import Any
 
@@ -203,7 +203,7 @@ class EventSender:
         self._send = channel.send_event
         #: Id of the running batch, and the positions in this batch of the items passed to `forward`. `None` if no batch
         #: is running.
-        self.batch: tuple[int, list[int]] | None = None
+        self.batch: tuple[int, Sequence[int]] | None = None
 
     def send(self, text: str, index: int) -> None:
         """Sends an event to the client. Does nothing if no batch is running."""
@@ -235,9 +235,9 @@ class BatchLoop:
         self._forward_ended = channel.forward_ended
         self._header_names = frozenset(header_names(type(worker)))
         self._timeout = timeout
-        # The running batch, and the positions of the items for which user code runs. Log lines get their ids.
+        # The running batch, and the positions in it of the items for which user code runs.
         self._batch = 0
-        self._positions: list[int] = []
+        self._positions: Sequence[int] = ()
         self._started_at = 0.0
         self._is_forward_running = False
         self._event_sender: EventSender | None = None
@@ -247,7 +247,7 @@ class BatchLoop:
 
     def run(self) -> None:
         """Runs batches until the node agent stops the worker."""
-        token = current_request_ids.set(lambda: self._request_ids(self._batch, self._positions[:MAX_IDS]))
+        token = current_request_ids.set(lambda: self._request_ids(self._positions[:MAX_IDS]))
         try:
             self._run_batches()
         finally:
@@ -262,18 +262,16 @@ class BatchLoop:
             # response.
             del received
             if batching:
-                codes, payloads = self._run_batch(batch, items)
+                codes, payloads = self._run_batch(items)
                 del items
                 respond(batch, codes, payloads)
                 del payloads  # release the results now, not after the next batch
             elif len(items) == 1:
-                code, payload = self._run_item(batch, 0, *items.pop())
+                code, payload = self._run_item((0,), *items.pop())
                 respond(batch, [code], [payload])
                 del payload
             else:
-                responses = [
-                    self._run_item(batch, position, flags, data) for position, (flags, data) in enumerate(items)
-                ]
+                responses = [self._run_item((position,), flags, data) for position, (flags, data) in enumerate(items)]
                 del items
                 respond(batch, [code for code, _ in responses], [payload for _, payload in responses])
                 del responses
@@ -286,15 +284,14 @@ class BatchLoop:
             self._forward.interrupt(error)
             raise error
 
-    def _run_item(self, batch: int, position: int, flags: int, data: Any) -> tuple[int, Any]:
-        self._positions = positions = [position]
+    def _run_item(self, position: tuple[int], flags: int, data: Any) -> tuple[int, Any]:
+        self._positions = position
         try:
-            result = self._timed_forward(self._decode(flags, data, batch, position), batch, positions)
-            return self._encode(flags, result)
+            return self._encode(flags, self._timed_forward(self._decode(flags, data)))
         except FAILURES as error:
-            return self._error_response(error, batch, positions)
+            return self._error_response(error)
 
-    def _run_batch(self, batch: int, items: list[tuple[int, Any]]) -> tuple[list[int], list[Any]]:
+    def _run_batch(self, items: list[tuple[int, Any]]) -> tuple[list[int], list[Any]]:
         """Calls `forward` once with all items that could be decoded. Codec errors fail only the item they belong to."""
         codes: list[int] = [errors.OK] * len(items)
         payloads: list[Any] = [b""] * len(items)
@@ -303,20 +300,20 @@ class BatchLoop:
         for position, (flags, data) in enumerate(items):
             current[0] = position
             try:
-                inputs.append(self._decode(flags, data, batch, position))
+                inputs.append(self._decode(flags, data))
                 positions.append(position)
             except FAILURES as error:
-                codes[position], payloads[position] = self._error_response(error, batch, [position])
+                codes[position], payloads[position] = self._error_response(error)
         if not positions:
             return codes, payloads
         self._positions = positions
         try:
-            results = self._timed_forward(inputs, batch, positions)
+            results = self._timed_forward(inputs)
             if len(results) != len(positions):
                 raise ValueError(f"forward returned {len(results)} results for a batch of {len(positions)}")
             results = list(results)
         except FAILURES as error:
-            response = self._error_response(error, batch, positions)
+            response = self._error_response(error)
             for position in positions:
                 codes[position], payloads[position] = response
             return codes, payloads
@@ -326,15 +323,15 @@ class BatchLoop:
             try:
                 codes[position], payloads[position] = self._encode(items[position][0], result)
             except FAILURES as error:
-                codes[position], payloads[position] = self._error_response(error, batch, [position])
+                codes[position], payloads[position] = self._error_response(error)
         return codes, payloads
 
-    def _timed_forward(self, data: Any, batch: int, positions: list[int]) -> Any:
-        """Calls `forward` with a time limit. `positions`: positions in the batch of the items in `data`."""
-        options = self._context_options(batch, positions) if self._forward.takes_context else {}
+    def _timed_forward(self, data: Any) -> Any:
+        """Calls `forward` with a time limit."""
+        options = self._context_options() if self._forward.takes_context else {}
         event_sender = self._event_sender
         if event_sender is not None:
-            event_sender.batch = batch, positions
+            event_sender.batch = self._batch, self._positions
         self._started_at = time.monotonic()
         self._forward_started()
         try:
@@ -346,15 +343,16 @@ class BatchLoop:
             if event_sender is not None:
                 event_sender.batch = None
 
-    def _context_options(self, batch: int, positions: list[int]) -> dict[str, Any]:
-        request_state = self._channel.request_state
-        contexts = [Context(request_state(batch, position), self._header_names) for position in positions]
-        return {"ctx": self._forward.ctx_argument(contexts)}
+    def _context_options(self) -> dict[str, Any]:
+        return {"ctx": self._forward.ctx_argument([self._context(position) for position in self._positions])}
 
-    def _decode(self, flags: int, data: Any, batch: int, position: int) -> Any:
+    def _context(self, position: int) -> Context:
+        return Context(self._channel.request_state(self._batch, position), self._header_names)
+
+    def _decode(self, flags: int, data: Any) -> Any:
         if flags & INGRESS:
             if not data:
-                return decode_without_body(self._worker, data, Context(self._channel.request_state(batch, position)))
+                return decode_without_body(self._worker, data, self._context(self._positions[0]))
             return self._worker.deserialize(data)
         # Large results of the previous stage are views of shared memory. The default codec copies the data out of it.
         # Other codecs get a copy that they may modify, as in MOSEC, unless the class sets `zero_copy`.
@@ -383,15 +381,15 @@ class BatchLoop:
                 self._has_large_results = True
         return errors.OK, payload if type(payload) is bytes else _as_buffer(payload)
 
-    def _error_response(self, error: BaseException, batch: int, positions: list[int]) -> tuple[int, bytes]:
-        return failure.report(error, self._label, self._request_ids(batch, positions))
+    def _error_response(self, error: BaseException) -> tuple[int, bytes]:
+        return failure.report(error, self._label, self._request_ids(self._positions))
 
-    def _request_ids(self, batch: int, positions: list[int]) -> str:
+    def _request_ids(self, positions: Sequence[int]) -> str:
         """Returns the ids of these requests, separated by commas. Clients get them in the header `x-request-id`."""
         ids = []
         for position in positions:
             with contextlib.suppress(IndexError):  # the item has ended, such as the stream of a slow client
-                ids.append(Context(self._channel.request_state(batch, position)).request_id)
+                ids.append(self._context(position).request_id)
         return ",".join(ids)
 
 
