@@ -20,7 +20,7 @@ from mosec import Context, Server, ValidationError, Worker
 
 pytest.importorskip("mosec._native")
 
-from mosec.testing import StartError, TestClient  # noqa: E402
+from mosec.testing import StartError, StatusError, TestClient  # noqa: E402
 
 
 class Double(Worker):
@@ -83,7 +83,9 @@ def test_requests_get_results_and_errors(client: TestClient) -> None:
     assert (response.status_code, response.text) == (422, "request validation error: x is missing")
     with pytest.raises(ValueError, match="found <TestResponse 422 'request validation error"):
         response.json()
-    assert client.get("/", params={"a": "b c"}).text == "MOSEC service"
+    with pytest.raises(StatusError, match=f"{response.headers['x-request-id']} failed with status 422: .* is missing"):
+        response.raise_for_status()
+    assert client.get("/", params={"a": "b c"}).raise_for_status().text == "MOSEC service"
     assert client.post("/raw", content=bytes(30_000_000)).status_code == 413
 
 

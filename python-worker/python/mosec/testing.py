@@ -24,7 +24,7 @@ from mosec import server as server_module
 from mosec.keys import parse_key_options
 from mosec.server import Server
 
-__all__ = ["StartError", "TestClient", "TestResponse"]
+__all__ = ["StartError", "StatusError", "TestClient", "TestResponse"]
 
 _ADDRESS = "127.0.0.1"
 # Seconds between two checks whether the service is ready.
@@ -35,6 +35,10 @@ _NO_JSON: Any = object()
 
 class StartError(RuntimeError):
     """The service did not become ready."""
+
+
+class StatusError(RuntimeError):
+    """A response has the status of an error."""
 
 
 class TestResponse:
@@ -63,6 +67,13 @@ class TestResponse:
             return json.loads(self.content)
         except ValueError:
             raise ValueError(f"expected JSON, found {self!r}") from None
+
+    def raise_for_status(self) -> Self:
+        """Raises `StatusError` if the status is 400 or higher. Otherwise, returns this response."""
+        if self.status_code >= 400:
+            request_id = self.headers.get("x-request-id", "without an id")
+            raise StatusError(f"request {request_id} failed with status {self.status_code}: {self.text[:1000]}")
+        return self
 
     def iter_lines(self) -> Iterator[str]:
         """Yields the lines of the body as they arrive, without line breaks."""
