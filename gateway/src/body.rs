@@ -10,6 +10,8 @@ use bytes::Bytes;
 use futures_util::FutureExt as _;
 use http_body_util::BodyExt as _;
 use hyper::body::{Body as _, Frame, Incoming};
+use hyper::header::EXPECT;
+use hyper::{Request, Version};
 use mosec_types::ErrorCode;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
@@ -281,8 +283,15 @@ impl BodyReader<'_> {
     }
 }
 
+/// Same as [`BodyReader::discard`], for a request whose body has not been read.
+pub(crate) async fn discard_request(mut http: Request<Incoming>) {
+    if http.version() <= Version::HTTP_11 && !http.headers().contains_key(EXPECT) {
+        discard(http.body_mut()).await;
+    }
+}
+
 /// Reads and drops the rest of a body. Stops at [`MAX_DISCARDED_BYTES`] and after [`DISCARD_TIMEOUT`].
-pub(crate) async fn discard(body: &mut Incoming) {
+async fn discard(body: &mut Incoming) {
     let read_rest = async {
         let mut remaining = MAX_DISCARDED_BYTES;
         while let Some(Ok(frame)) = body.frame().await {

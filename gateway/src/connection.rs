@@ -10,9 +10,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use hyper::body::{Body, Frame, Incoming, SizeHint};
-use hyper::header::{EXPECT, RETRY_AFTER};
+use hyper::header::RETRY_AFTER;
 use hyper::service::service_fn;
-use hyper::{StatusCode, Version};
+use hyper::{Method, StatusCode};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
 use mosec_telemetry::{GaugeGuard, raise_open_file_limit};
@@ -271,15 +271,15 @@ async fn serve_connection(
 }
 
 /// Rejects a request through a proxy, because its client has too many.
-async fn reject_request(mut http: hyper::Request<Incoming>) -> HttpResponse {
-    if http.version() <= Version::HTTP_11 && !http.headers().contains_key(EXPECT) {
-        body::discard(http.body_mut()).await;
-    }
+async fn reject_request(http: hyper::Request<Incoming>) -> HttpResponse {
+    let is_head = http.method() == Method::HEAD;
+    body::discard_request(http).await;
     let mut response = respond::text(StatusCode::TOO_MANY_REQUESTS, TOO_MANY_OF_CLIENT);
     response.headers_mut().insert(RETRY_AFTER, 1.into());
-    match *http.method() {
-        hyper::Method::HEAD => respond::without_body(response),
-        _ => response,
+    if is_head {
+        respond::without_body(response)
+    } else {
+        response
     }
 }
 

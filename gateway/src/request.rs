@@ -32,7 +32,7 @@ use crate::keys::{self, Keys};
 use crate::metrics::Metrics;
 use crate::pages;
 use crate::readiness::UnreadyStages;
-use crate::respond::{self, HttpResponse};
+use crate::respond::{self, HttpResponse, ResponseBody};
 use crate::routes::{Route, RouteTable};
 use crate::{trace, worker_response};
 
@@ -71,11 +71,16 @@ impl Shared {
     }
 
     /// Selects the new route of a request whose revision was replaced.
-    fn select_successor(&self, replaced: &Route, headers: &HeaderMap) -> Result<Arc<Route>, ErrorCode> {
+    fn select_successor(
+        &self,
+        replaced: &Route,
+        method: &Method,
+        headers: &HeaderMap,
+    ) -> Result<Arc<Route>, ErrorCode> {
         let successor = self.select_route(&replaced.path, headers);
         let successor = successor.ok_or(ErrorCode::UnknownRoute)?;
-        // The key of the request was not checked, so the client has to send it again.
-        if successor.requires_key && !replaced.requires_key {
+        // The request has not passed the checks of the successor, so the client has to send it again.
+        if (successor.requires_key && !replaced.requires_key) || !successor.accepts(method) {
             return Err(ErrorCode::Draining);
         }
         Ok(successor)
@@ -91,7 +96,13 @@ impl Shared {
         }
     }
 
-    pub(crate) fn body_limits(&self, route: &Route) -> BodyLimits {
+    /// Records the latency of a request that has succeeded.
+    pub(crate) fn observe_latency(&self, route: &Route, latency: Duration) {
+        self.metrics.observe_duration(latency);
+        route.metrics.observe_latency(latency);
+    }
+
+    fn body_limits(&self, route: &Route) -> BodyLimits {
         BodyLimits {
             max_bytes: usize::try_from(route.pipeline.max_request_bytes).unwrap_or(usize::MAX),
             idle_timeout: self.config.body_idle_timeout,
@@ -129,46 +140,53 @@ pub(crate) async fn handle(shared: Arc<Shared>, client: IpAddr, http: HttpReques
 }
 
 /// Passes a request to its pipeline, or responds with one of the gateway's own pages.
+///
+/// This future is copied for each request. The boxes keep the state of the other cases out of it.
 async fn route_request(
     shared: &Arc<Shared>,
     client: IpAddr,
     mut http: HttpRequest<Incoming>,
 ) -> HttpResponse {
-    if pages::is_health_check(&http) {
-        return pages::serve(shared, &http).await;
-    }
-    let route = shared.select_route(http.uri().path(), http.headers());
-    if let Some(route) = &route
-        && route.requires_key
+    let select_route = || shared.select_route(http.uri().path(), http.headers());
+    let Some(route) = (!pages::is_health_check(&http)).then(select_route).flatten() else {
+        return Box::pin(pages::serve(shared, &http)).await;
+    };
+    let id = shared.request_ids.next();
+    let (is_engine, is_head) = (route.is_engine, http.method() == Method::HEAD);
+    let mut response = if route.requires_key
         && let Err(rejection) = shared.keys.admit(&mut http)
     {
-        return keys::reject(shared, route, rejection, http).await;
+        Box::pin(keys::reject(shared, &route, id, rejection, http)).await
+    } else if !route.accepts(http.method()) {
+        respond::method_not_allowed(&route.methods)
+    } else if route.has_connections {
+        Box::pin(engine::handle(shared, route, id, client, http)).await
+    } else {
+        handle_inference(shared, route, id, client, http).await
+    };
+    // An engine may use its own IDs in its logs.
+    if !(is_engine && response.headers().contains_key(respond::X_REQUEST_ID)) {
+        respond::add_request_id(&mut response, id);
     }
-    match route {
-        Some(route) if route.is_engine => engine::handle(shared, route, client, http).await,
-        Some(route) if !route.methods.contains(http.method()) => {
-            let mut response = respond::method_not_allowed(&route.methods);
-            respond::add_request_id(&mut response, shared.request_ids.next());
-            response
-        }
-        Some(route) if route.has_connections => engine::handle(shared, route, client, http).await,
-        Some(route) => handle_inference(shared, route, client, http).await,
-        None => pages::serve(shared, &http).await,
+    // A replica with a connection has received the method, so its response has no body.
+    if is_head && !matches!(response.body(), ResponseBody::Engine(_)) {
+        return respond::without_body(response);
     }
+    response
 }
 
 /// Handles an inference request, and counts it by its result.
 async fn handle_inference(
     shared: &Arc<Shared>,
     route: Arc<Route>,
+    id: RequestId,
     client: IpAddr,
     http: HttpRequest<Incoming>,
 ) -> HttpResponse {
-    let (is_streaming, is_head) = (route.is_streaming, http.method() == Method::HEAD);
-    let id = shared.request_ids.next();
+    let is_streaming = route.is_streaming;
     let mut guard = CountGuard::new(route);
     let result = infer(shared, &mut guard.route, id, client, http).await;
-    let mut response = result.unwrap_or_else(|code| {
+    let response = result.unwrap_or_else(|code| {
         guard.record_error(shared, id, code);
         if is_streaming {
             respond::stream_error(code)
@@ -176,7 +194,6 @@ async fn handle_inference(
             respond::error(code, None)
         }
     });
-    respond::add_request_id(&mut response, id);
     if response.body().is_stream() {
         // The guard of the stream counts the request when the stream ends.
         guard.disarm();
@@ -184,11 +201,7 @@ async fn handle_inference(
         let status = response.status().as_u16();
         guard.count(status, status);
     }
-    if is_head {
-        respond::without_body(response)
-    } else {
-        response
-    }
+    response
 }
 
 /// Counts a request in the metrics exactly once. If the guard is dropped before that, it counts the request
@@ -430,7 +443,7 @@ fn create_response(
     let mut response = match outcome.code {
         ErrorCode::Ok => {
             route.record_result(ErrorCode::Ok, latency);
-            respond::result(payload, &route.mime)
+            respond::result(payload, route.mime.as_ref())
         }
         ErrorCode::Response => worker_response::create(route, id, &payload, latency),
         code => {
@@ -440,8 +453,7 @@ fn create_response(
         }
     };
     if response.status().as_u16() < 400 {
-        shared.metrics.observe_duration(latency);
-        route.metrics.observe_latency(latency);
+        shared.observe_latency(route, latency);
         route.metrics.observe_spans(latency, &outcome.spans);
     }
     trace::add_server_timing(
@@ -459,6 +471,7 @@ pub(crate) struct ReceivedRequest {
     pub(crate) id: RequestId,
     /// Empty for an engine, which gets the body over a connection.
     body: Bytes,
+    method: Method,
     /// See [`headers::method_and_query`].
     method_and_query: Bytes,
     /// When the complete body had arrived. The deadline counts from here, so that a slow upload does not shorten it.
@@ -475,6 +488,7 @@ impl ReceivedRequest {
         Self {
             id,
             body,
+            method: head.method.clone(),
             method_and_query: headers::method_and_query(head),
             arrived: Instant::now(),
             was_queued: false,
@@ -497,7 +511,7 @@ impl ReceivedRequest {
     ) -> Result<(), ErrorCode> {
         self.was_queued = true;
         self.losses = returned.losses;
-        let successor = shared.select_successor(route, headers)?;
+        let successor = shared.select_successor(route, &self.method, headers)?;
         let replaced = std::mem::replace(route, successor);
         if returned.losses > 0 && route.has_at_most_once_stage() {
             // The lost replica may have processed the request, and a stage must not do this twice.
@@ -599,7 +613,7 @@ pub(crate) fn enqueue(
             count_rejection(route, code);
             return Err(code);
         }
-        let successor = shared.select_successor(route, http_headers);
+        let successor = shared.select_successor(route, &received.method, http_headers);
         *route = successor.inspect_err(|&code| count_rejection(route, code))?;
         is_last_attempt = true;
     }

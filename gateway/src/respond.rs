@@ -161,10 +161,10 @@ pub(crate) fn empty(status: StatusCode) -> HttpResponse {
 }
 
 /// Creates the response for a worker's result.
-pub(crate) fn result(body: Bytes, mime: &str) -> HttpResponse {
+pub(crate) fn result(body: Bytes, mime: Option<&HeaderValue>) -> HttpResponse {
     let mut response = text(StatusCode::OK, body);
-    if let Ok(value) = HeaderValue::from_str(mime) {
-        response.headers_mut().insert(CONTENT_TYPE, value);
+    if let Some(mime) = mime {
+        response.headers_mut().insert(CONTENT_TYPE, mime.clone());
     }
     response
 }

@@ -26,8 +26,8 @@ pub(crate) struct Route {
     pub(crate) last_stage: StageIndex,
     pub(crate) index: RouteIndex,
     pub(crate) pipeline: Arc<PipelineSpec>,
-    /// Content type of the responses, from the last stage.
-    pub(crate) mime: String,
+    /// Content type of the responses, from the last stage. `None` if it is not valid in a header.
+    pub(crate) mime: Option<HeaderValue>,
     /// Whether the responses are streams of events, because the last stage sends events.
     pub(crate) is_streaming: bool,
     /// Whether requests get a connection to a replica, instead of being part of a batch.
@@ -58,6 +58,10 @@ impl Route {
         let route = self.pipeline.route(self.index);
         let stages = route.into_iter().flat_map(|route| &route.stages);
         stages.filter_map(|&stage| self.pipeline.stage(stage))
+    }
+
+    pub(crate) fn accepts(&self, method: &Method) -> bool {
+        self.is_engine || self.methods.contains(method)
     }
 
     /// Counts the result of a request for the rollout of its revision. The latency of a stream is the time to
@@ -286,7 +290,7 @@ fn routes_of<'a>(
                 last_stage: route.last()?,
                 index: RouteIndex(u16::try_from(index).ok()?),
                 pipeline: pipeline.clone(),
-                mime: last_stage.mime.clone(),
+                mime: HeaderValue::from_str(&last_stage.mime).ok(),
                 is_streaming: last_stage.streaming,
                 has_connections: last_stage.max_concurrency.is_some(),
                 is_engine: last_stage.engine.is_some(),
@@ -431,7 +435,7 @@ mod tests {
                 (key(7, first), RouteIndex(index)),
                 "{path}"
             );
-            assert_eq!(route.mime, mime, "{path}");
+            assert_eq!(route.mime.as_ref().unwrap(), mime, "{path}");
         }
         for unknown in ["", "/", "one", "/one/", "/ONE"] {
             assert!(table.find(unknown).is_none(), "{unknown:?}");

@@ -29,10 +29,10 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 /// Heap allocations for a request. There is no tolerance, because ten runs on a busy machine had the same result.
-const ALLOCATIONS: u64 = 52;
+const ALLOCATIONS: u64 = 51;
 /// Bytes of these allocations. The ten results differed by 3 bytes. The test allows a difference of 1%, because small changes
 /// of types do not matter.
-const BYTES: u64 = 15_229;
+const BYTES: u64 = 15_157;
 const ROUNDS: usize = 10;
 const REQUESTS: u64 = 100;
 const BODY: &str = r#"{"text": "a small request"}"#;

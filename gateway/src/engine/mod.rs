@@ -19,7 +19,7 @@ use hyper::body::Incoming;
 use hyper::client::conn::http1;
 use hyper::header::EXPECT;
 use hyper::upgrade::OnUpgrade;
-use hyper::{Method, Request as HttpRequest, Response, StatusCode, Version};
+use hyper::{Request as HttpRequest, Response, StatusCode, Version};
 use hyper_util::rt::TokioIo;
 use mosec_dispatch::Tunnel;
 use mosec_types::{ErrorCode, RequestId, Span, SpanKind};
@@ -48,15 +48,14 @@ const BUFFER_BYTES: usize = 16 * 1024;
 pub(crate) async fn handle(
     shared: &Arc<Shared>,
     route: Arc<Route>,
+    id: RequestId,
     client: IpAddr,
     http: HttpRequest<Incoming>,
 ) -> HttpResponse {
-    let id = shared.request_ids.next();
     let started = Instant::now();
-    let (is_engine, is_head) = (route.is_engine, http.method() == Method::HEAD);
     let mut guard = CountGuard::new(route);
     let result = forward(shared, &mut guard.route, id, client, http).await;
-    let mut response = match result {
+    match result {
         Ok(forwarded) => forwarded.into_response(shared, id, started, guard),
         Err(RequestError { code, text }) => {
             let latency = started.elapsed();
@@ -68,22 +67,12 @@ pub(crate) async fn handle(
             };
             let status = response.status().as_u16();
             if status < 400 {
-                shared.metrics.observe_duration(latency);
-                guard.route.metrics.observe_latency(latency);
+                shared.observe_latency(&guard.route, latency);
             }
             guard.count(status, status);
-            if is_head {
-                respond::without_body(response)
-            } else {
-                response
-            }
+            response
         }
-    };
-    // An engine may use its own IDs in its logs.
-    if !(is_engine && response.headers().contains_key(respond::X_REQUEST_ID)) {
-        respond::add_request_id(&mut response, id);
     }
-    response
 }
 
 /// The response of an engine, whose body may not have arrived yet.

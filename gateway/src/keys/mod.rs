@@ -13,9 +13,9 @@ use arc_swap::ArcSwap;
 use bytes::Bytes;
 use hyper::Request as HttpRequest;
 use hyper::body::Incoming;
-use hyper::header::{AUTHORIZATION, EXPECT, HeaderValue, RETRY_AFTER, WWW_AUTHENTICATE};
+use hyper::header::{AUTHORIZATION, HeaderValue, RETRY_AFTER, WWW_AUTHENTICATE};
 use mosec_telemetry::{Counters, Gauges, MetricsRegistry};
-use mosec_types::{ApiKey, ErrorCode, KeyHash, KeySet};
+use mosec_types::{ApiKey, ErrorCode, KeyHash, KeySet, RequestId};
 use mosec_wire::tls::hash_api_key;
 use parking_lot::Mutex;
 use prometheus::{IntCounter, IntGauge};
@@ -24,7 +24,7 @@ use tokio::time::Instant;
 use self::limit::{Exceeded, Share, Usage};
 pub use self::list::{KeyListError, parse_key_list};
 pub(crate) use self::openapi::describe_keys;
-use crate::body::{BodyReader, MemoryPermit};
+use crate::body;
 use crate::request::Shared;
 use crate::respond::{self, HttpResponse};
 use crate::routes::Route;
@@ -231,25 +231,12 @@ impl Rejection {
 pub(crate) async fn reject(
     shared: &Shared,
     route: &Route,
+    id: RequestId,
     rejection: Rejection,
-    mut http: HttpRequest<Incoming>,
+    http: HttpRequest<Incoming>,
 ) -> HttpResponse {
-    let (id, code) = (shared.request_ids.next(), rejection.code());
-    shared.failure_log.write(id, route, code);
-    route.metrics.count_rejection(code);
-    let mut response = rejection.to_response();
-    respond::add_request_id(&mut response, id);
-    if http.method() == hyper::Method::HEAD {
-        response = respond::without_body(response);
-    }
-    let reader = BodyReader {
-        expects_continue: http.headers().contains_key(EXPECT),
-        blocks_next_request: http.version() <= hyper::Version::HTTP_11,
-        body: http.body_mut(),
-        memory: &shared.body_memory,
-        permit: &mut MemoryPermit::default(),
-        limits: shared.body_limits(route),
-    };
-    reader.discard().await;
-    response
+    shared.failure_log.write(id, route, rejection.code());
+    route.metrics.count_rejection(rejection.code());
+    body::discard_request(http).await;
+    rejection.to_response()
 }

@@ -485,3 +485,15 @@ async fn a_request_counts_as_rejected_if_its_revision_retires_without_a_successo
     let rejected = format!("mosec_gateway_rejected_total{{{labels}}}");
     assert_eq!(gateway.metric(&rejected).await, 1.0);
 }
+
+#[tokio::test]
+async fn a_request_does_not_move_to_a_revision_that_does_not_accept_its_method() {
+    let gateway = start_gateway(Config::default(), spec()).await;
+    let mut only_get = spec();
+    only_get.routes[0].methods = vec!["GET".into()];
+    let successor = deployment(2, only_get, Phase::Serving);
+    let mut stream = replace_topology_during_body(&gateway, successor).await;
+    gateway.set_window(key(2, 0), ONE_REPLICA);
+    stream.write_all(b"456").await.unwrap();
+    read_until(&mut stream, "HTTP/1.1 503").await;
+}
