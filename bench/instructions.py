@@ -1,7 +1,8 @@
 """Counts the instructions of an echo request in `python server.py`, for each given interpreter.
 
 The difference between a short and a long run removes the cost of the start. Requests are sent one after another.
-Needs Valgrind and x86-64.
+The count varies, because timers fire more often in a slow run. The result is the median and the range of interleaved
+rounds. Needs Valgrind and x86-64.
 """
 
 import argparse
@@ -10,6 +11,7 @@ import ctypes
 import errno
 import re
 import shlex
+import statistics
 import struct
 import tempfile
 from http.client import HTTPConnection
@@ -23,13 +25,23 @@ SHORT_RUN, LONG_RUN = 500, 4500
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("pythons", nargs="+", metavar="PYTHON", help="interpreter with a release build of the package")
-    pythons = parser.parse_args().pythons
+    parser.add_argument("--rounds", type=int, default=5)
+    options = parser.parse_args()
     hide_auxiliary_vector()
+    rounds = [[count_per_request(python) for python in options.pythons] for _ in range(options.rounds)]
     print("| Python | gateway and agent | worker |\n|---|--:|--:|")
-    for python in pythons:
-        short, long = count(python, SHORT_RUN), count(python, LONG_RUN)
-        server, worker = ((more - fewer) / (LONG_RUN - SHORT_RUN) for fewer, more in zip(short, long, strict=True))
-        print(f"| {python} | {server:,.0f} | {worker:,.0f} |", flush=True)
+    for python, *results in zip(options.pythons, *rounds, strict=True):
+        server, worker = map(summarize, zip(*results, strict=True))
+        print(f"| {python} | {server} | {worker} |")
+
+
+def summarize(counts: tuple[float, ...]) -> str:
+    return f"{statistics.median(counts):,.0f} ({min(counts):,.0f} to {max(counts):,.0f})"
+
+
+def count_per_request(python: str) -> list[float]:
+    short, long = count(python, SHORT_RUN), count(python, LONG_RUN)
+    return [(more - fewer) / (LONG_RUN - SHORT_RUN) for fewer, more in zip(short, long, strict=True)]
 
 
 def hide_auxiliary_vector() -> None:
