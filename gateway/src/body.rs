@@ -153,7 +153,7 @@ pub(crate) struct BodyReader<'a> {
 
 impl BodyReader<'_> {
     /// Reads the whole body. Calls `check_admission` and `admit_upload` at most once, before it waits for the client,
-    /// and stops if one of them fails.
+    /// and stops if one of them fails. A body that arrives in several pieces is an upload even if it needs no wait.
     ///
     /// # Errors
     ///
@@ -226,7 +226,11 @@ impl BodyReader<'_> {
                 self.memory.grow(self.permit, data.len()).await?;
                 return Ok(data);
             }
-            self.append(&mut received, &data, declared_bytes).await?;
+            let upload = match &mut upload {
+                Some(upload) => upload,
+                None => upload.insert(admit_upload()?),
+            };
+            self.append(&mut received, &data, declared_bytes, upload).await?;
         }
         if received.len() < received.capacity() / 2 {
             // The length was not declared. The request may take long, so it keeps only the memory that it needs.
@@ -257,6 +261,7 @@ impl BodyReader<'_> {
         received: &mut Vec<u8>,
         data: &[u8],
         declared_bytes: Option<usize>,
+        upload: &mut UploadPermit,
     ) -> Result<(), ErrorCode> {
         let needed = received.len() + data.len();
         if needed > received.capacity() {
@@ -268,6 +273,7 @@ impl BodyReader<'_> {
                 .max(declared_initial.unwrap_or(INITIAL_BYTES))
                 .min(max_bytes)
                 .max(needed);
+            upload.grow(capacity).await?;
             self.memory.grow(self.permit, capacity).await?;
             received.reserve_exact(capacity - received.len());
         }

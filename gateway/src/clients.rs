@@ -4,6 +4,7 @@
 //! itself, or a proxy.
 
 use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
 use std::time::Duration;
 
 use hyper::HeaderMap;
@@ -11,13 +12,14 @@ use hyper::header::HeaderName;
 use ipnet::{IpNet, Ipv6Net};
 use mosec_telemetry::GaugeGuard;
 use mosec_types::ErrorCode;
-use parking_lot::Mutex;
 use prometheus::{IntCounter, IntGauge};
 use tokio::time::Instant;
 
+use crate::body::{BodyMemory, MemoryPermit};
+use crate::config::Config;
 use crate::metrics::Metrics;
-use crate::options::HttpOptions;
 use crate::quota::{Exceeded, Limits, Permit, Quota};
+use crate::throttle::Throttle;
 
 pub(crate) const X_FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
 
@@ -36,20 +38,37 @@ pub(crate) struct Clients {
     /// Requests through trusted proxies, which stand for the connections of their clients. `None` if they are not limited.
     proxied_requests: Option<Quota>,
     uploads: Quota,
+    /// Part of the memory for bodies that addresses with many uploads may use together. The last quarter stays free for
+    /// others. It is larger than the first 16 uploads of an address with the default size limit, which do not count here.
+    bulk_memory: BodyMemory,
     uploads_gauge: IntGauge,
     rejected_connections: IntCounter,
     rejected_uploads: IntCounter,
-    last_warning: Mutex<Option<Instant>>,
+    warnings: Throttle,
 }
 
 /// Counts an upload until the permit is dropped.
 pub(crate) struct UploadPermit {
-    _permit: Permit,
+    clients: Arc<Clients>,
+    permit: Permit,
+    bulk_memory: MemoryPermit,
     _gauge: GaugeGuard,
 }
 
+impl UploadPermit {
+    /// Waits until the client may use `bytes` of memory for this body.
+    pub(crate) async fn grow(&mut self, bytes: usize) -> Result<(), ErrorCode> {
+        if !self.permit.is_bulk {
+            return Ok(());
+        }
+        let result = self.clients.bulk_memory.grow(&mut self.bulk_memory, bytes).await;
+        result.map_err(|_| self.clients.reject_upload(self.permit.client))
+    }
+}
+
 impl Clients {
-    pub(crate) fn new(options: &HttpOptions, max_connections: usize, metrics: &Metrics) -> Self {
+    pub(crate) fn new(config: &Config, max_connections: usize, metrics: &Metrics) -> Self {
+        let options = &config.http;
         let quota = |total, per_client| Quota::new(Limits { total, per_client });
         let per_client = options.max_client_connections;
         let total_uploads = max_connections.saturating_mul(2).max(MIN_TOTAL_UPLOADS);
@@ -59,10 +78,14 @@ impl Clients {
             // The connections of the proxies limit the total.
             proxied_requests: per_client.map(|_| quota(usize::MAX, per_client)),
             uploads: quota(total_uploads, options.max_client_uploads),
+            bulk_memory: BodyMemory::new(&Config {
+                max_body_bytes: config.max_body_bytes / 4 * 3,
+                ..config.clone()
+            }),
             uploads_gauge: metrics.uploads.clone(),
             rejected_connections: metrics.rejected_client_connections.clone(),
             rejected_uploads: metrics.rejected_uploads.clone(),
-            last_warning: Mutex::new(None),
+            warnings: Throttle::new(WARNING_INTERVAL),
         }
     }
 
@@ -88,20 +111,31 @@ impl Clients {
     }
 
     /// Counts a request whose body the gateway has to wait for.
-    pub(crate) fn admit_upload(&self, peer: IpAddr, headers: &HeaderMap) -> Result<UploadPermit, ErrorCode> {
+    pub(crate) fn admit_upload(
+        self: &Arc<Self>,
+        peer: IpAddr,
+        headers: &HeaderMap,
+    ) -> Result<UploadPermit, ErrorCode> {
         let client = find_client(&self.trusted_proxies, peer, headers).map(host_network);
         let permit = self.uploads.acquire(client).map_err(|exceeded| {
-            self.rejected_uploads.inc();
-            if exceeded != Exceeded::Client {
-                return ErrorCode::BodyMemory;
+            if exceeded == Exceeded::Client {
+                return self.reject_upload(client);
             }
-            self.warn(client, "--max-client-uploads");
-            ErrorCode::UploadLimit
+            self.rejected_uploads.inc();
+            ErrorCode::BodyMemory
         })?;
         Ok(UploadPermit {
-            _permit: permit,
+            clients: self.clone(),
+            permit,
+            bulk_memory: MemoryPermit::default(),
             _gauge: GaugeGuard::new(&self.uploads_gauge),
         })
+    }
+
+    fn reject_upload(&self, client: Option<IpNet>) -> ErrorCode {
+        self.rejected_uploads.inc();
+        self.warn(client, "--max-client-uploads");
+        ErrorCode::UploadLimit
     }
 
     fn acquire_connection(&self, quota: &Quota, client: Option<IpNet>) -> Result<Permit, Exceeded> {
@@ -114,13 +148,9 @@ impl Clients {
     }
 
     fn warn(&self, client: Option<IpNet>, limit: &str) {
-        let now = Instant::now();
-        let mut last = self.last_warning.lock();
-        if last.is_some_and(|last| now < last + WARNING_INTERVAL) {
+        if !self.warnings.is_due(Instant::now()) {
             return;
         }
-        *last = Some(now);
-        drop(last);
         tracing::warn!(
             client = client.map(tracing::field::display),
             "a client address has reached its limit: raise {limit}, or add the address to --trusted-proxies if it is a proxy"

@@ -28,7 +28,7 @@ use tokio_util::task::TaskTracker;
 
 use crate::body;
 use crate::config::Config;
-use crate::cors::Access;
+use crate::cors::{self, Access};
 use crate::engine::BodyError;
 use crate::quota::{Exceeded, Permit};
 use crate::request::{self, Shared};
@@ -223,6 +223,11 @@ async fn serve_connection(
         let (shared, guard) = (shared.clone(), ActiveRequest::new(&activity));
         async move {
             let access = Access::of(&shared.config.http.cors_origins, http.headers());
+            if access == Some(Access::Denied)
+                && let Some(origin) = cors::other_origin(&http)
+            {
+                shared.failure_log.write_denied_origin(origin);
+            }
             // Preflights come before all other checks, because browsers send them without credentials and hide their errors.
             let preflight = access
                 .as_ref()

@@ -8,7 +8,7 @@ use std::str::FromStr;
 use hyper::header::{
     ACCESS_CONTROL_ALLOW_CREDENTIALS, ACCESS_CONTROL_ALLOW_HEADERS, ACCESS_CONTROL_ALLOW_METHODS,
     ACCESS_CONTROL_ALLOW_ORIGIN, ACCESS_CONTROL_EXPOSE_HEADERS, ACCESS_CONTROL_MAX_AGE,
-    ACCESS_CONTROL_REQUEST_HEADERS, ACCESS_CONTROL_REQUEST_METHOD, HeaderValue, ORIGIN, VARY,
+    ACCESS_CONTROL_REQUEST_HEADERS, ACCESS_CONTROL_REQUEST_METHOD, HOST, HeaderValue, ORIGIN, VARY,
 };
 use hyper::http::uri::Authority;
 use hyper::{HeaderMap, Method, Request, StatusCode};
@@ -127,6 +127,18 @@ impl Access {
     }
 }
 
+/// Returns the origin of a request, unless it is that of the gateway itself. Browsers also send it in that case.
+pub(crate) fn other_origin<B>(http: &Request<B>) -> Option<&HeaderValue> {
+    let origin = http.headers().get(ORIGIN)?;
+    let authority = http.uri().authority().map(Authority::as_str);
+    let own = authority.or_else(|| http.headers().get(HOST)?.to_str().ok());
+    let host = origin
+        .to_str()
+        .ok()
+        .and_then(|origin| Some(origin.split_once("://")?.1));
+    (host != own).then_some(origin)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -152,6 +164,23 @@ mod tests {
         ] {
             let expected = expected.map(|name| AllowedOrigin::Named(name.into()));
             assert_eq!(text.parse().ok(), expected, "{text}");
+        }
+    }
+
+    #[test]
+    fn the_origin_of_the_gateway_is_not_another_origin() {
+        for (uri, origin, is_other) in [
+            ("/", "http://a:1", false),
+            ("https://b/", "https://b", false),
+            ("/", "http://a:2", true),
+            ("/", "null", true),
+        ] {
+            let http = Request::post(uri).header(HOST, "a:1").header(ORIGIN, origin);
+            assert_eq!(
+                other_origin(&http.body(()).unwrap()).is_some(),
+                is_other,
+                "{origin}"
+            );
         }
     }
 

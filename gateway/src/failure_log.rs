@@ -2,24 +2,35 @@
 
 use std::time::Duration;
 
+use hyper::header::HeaderValue;
 use mosec_types::{ErrorCode, RequestId};
-use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::routes::Route;
+use crate::throttle::Throttle;
 use crate::traffic::is_service_failure;
 
 /// Minimum time between two warnings about timeouts, because thousands of requests per second may time out
 /// during an overload.
 const TIMEOUT_WARNING_INTERVAL: Duration = Duration::from_secs(1);
+const ORIGIN_WARNING_INTERVAL: Duration = Duration::from_secs(10);
+/// Enough for a scheme, the longest host name and a port.
+const MAX_ORIGIN_BYTES: usize = 300;
 
 /// Logs failed requests with the ID that their clients received.
-#[derive(Default)]
 pub(crate) struct FailureLog {
-    last_timeout_warning: Mutex<Option<Instant>>,
+    timeout_warnings: Throttle,
+    origin_warnings: Throttle,
 }
 
 impl FailureLog {
+    pub(crate) fn new() -> Self {
+        Self {
+            timeout_warnings: Throttle::new(TIMEOUT_WARNING_INTERVAL),
+            origin_warnings: Throttle::new(ORIGIN_WARNING_INTERVAL),
+        }
+    }
+
     pub(crate) fn write(&self, id: RequestId, route: &Route, code: ErrorCode) {
         let (request_id, path) = (id.to_hex(), &route.path);
         match code {
@@ -29,7 +40,7 @@ impl FailureLog {
             | ErrorCode::Worker
             | ErrorCode::Inference
             | ErrorCode::ForwardTimeout => {}
-            ErrorCode::DeadlineExceeded if self.should_warn_about_timeout(Instant::now()) => {
+            ErrorCode::DeadlineExceeded if self.timeout_warnings.is_due(Instant::now()) => {
                 let timeout = route.timeout;
                 match route.stage_with_unused_timeout() {
                     Some(stage) => tracing::warn!(
@@ -46,14 +57,16 @@ impl FailureLog {
         }
     }
 
-    /// Returns true at most once in each [`TIMEOUT_WARNING_INTERVAL`].
-    fn should_warn_about_timeout(&self, now: Instant) -> bool {
-        let mut last = self.last_timeout_warning.lock();
-        let is_due = last.is_none_or(|last| now >= last + TIMEOUT_WARNING_INTERVAL);
-        if is_due {
-            *last = Some(now);
+    /// Logs that a page cannot read its response. Browsers do not tell the page why.
+    pub(crate) fn write_denied_origin(&self, origin: &HeaderValue) {
+        if self.origin_warnings.is_due(Instant::now()) {
+            // The client chooses the value, so its length is limited.
+            let origin = String::from_utf8_lossy(&origin.as_bytes()[..origin.len().min(MAX_ORIGIN_BYTES)]);
+            tracing::warn!(
+                ?origin,
+                "the origin of a page is not allowed: add it to --cors-origins if you trust it"
+            );
         }
-        is_due
     }
 }
 
@@ -61,19 +74,5 @@ impl FailureLog {
 pub(crate) fn write_interrupted(id: RequestId, route: &Route, code: ErrorCode, reason: &str) {
     if is_service_failure(code) {
         tracing::warn!(request_id = id.to_hex(), path = route.path, %code, reason, "response was interrupted");
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn there_is_at_most_one_warning_about_timeouts_per_second() {
-        let log = FailureLog::default();
-        let start = Instant::now();
-        let warnings = [0, 1, 999, 1000, 1500, 5000, 5001]
-            .map(|millis| log.should_warn_about_timeout(start + Duration::from_millis(millis)));
-        assert_eq!(warnings, [true, false, false, true, false, true, false]);
     }
 }

@@ -33,6 +33,7 @@ mod server;
 mod service;
 mod stall;
 mod stream_metrics;
+mod throttle;
 mod tls;
 mod topology;
 mod trace;

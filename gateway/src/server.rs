@@ -81,7 +81,7 @@ impl Gateway {
         }
         let shared = Arc::new(Shared {
             admission: Admission::new(metrics.requests_in_flight.clone()),
-            clients: Clients::new(&config.http, max_connections(&config), &metrics),
+            clients: Arc::new(Clients::new(&config, max_connections(&config), &metrics)),
             keys: Keys::new(metrics.registry())?,
             routes: ArcSwap::from_pointee(RouteTable::default()),
             has_topology: AtomicBool::new(false),
@@ -91,7 +91,7 @@ impl Gateway {
             process_metrics,
             request_ids: RequestIds::new(),
             request_counter: AtomicU64::new(0),
-            failure_log: FailureLog::default(),
+            failure_log: FailureLog::new(),
             body_memory,
             compressor: config.compression.then(Compressor::new),
             config,

@@ -122,6 +122,14 @@ def test_worker_responds_and_metrics_are_hidden(site: Site) -> None:
     assert site.status("127.0.0.2", "/metrics") == 404
 
 
+def test_origin_that_is_not_allowed_is_logged(direct: Site) -> None:
+    for origin in ("https://app", f"https://127.0.0.1:{direct.port}", "https://other"):
+        assert direct.status("127.0.0.2", "/inference", b"1", origin=origin) == 200
+    message = "the origin of a page is not allowed: add it to --cors-origins if you trust it"
+    (fields,) = direct.service.wait_for_log(message, 1)
+    assert "https://other" in fields["origin"]
+
+
 def test_engine_learns_the_scheme_host_and_client(site: Site) -> None:
     with site.open("127.0.0.3", "/v1/headers") as response:
         headers = json.load(response)

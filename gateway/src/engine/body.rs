@@ -211,7 +211,12 @@ impl ClientBodyState {
     fn keep(&mut self, data: &Bytes) {
         self.kept_bytes += data.len();
         let has_memory = |state: &mut Self| {
-            let growth = state.memory.grow(&mut state.permit, state.kept_bytes);
+            let growth = async {
+                if let Some(upload) = &mut state.upload {
+                    upload.grow(state.kept_bytes).await?;
+                }
+                state.memory.grow(&mut state.permit, state.kept_bytes).await
+            };
             matches!(growth.now_or_never(), Some(Ok(())))
         };
         self.is_keeping &= self.kept_bytes <= self.max_kept_bytes && has_memory(self);

@@ -1,6 +1,7 @@
 //! Limits for each client address. Clients connect from different loopback addresses.
 
 use std::convert::Infallible;
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::stream;
@@ -14,7 +15,9 @@ use tokio::io::AsyncWriteExt as _;
 use tokio::net::{TcpSocket, TcpStream};
 use tokio::task::JoinSet;
 
-use crate::harness::{TestGateway, eventually, respond, serving, single_request, spec, within};
+use crate::harness::{
+    ONE_REPLICA, TestGateway, eventually, key, respond, serving, single_request, spec, within,
+};
 use crate::raw_client::{read_to_end, read_until};
 
 const GET: &str = "GET / HTTP/1.1\r\nhost: x\r\n\r\n";
@@ -172,4 +175,40 @@ async fn the_streams_of_all_http2_connections_of_an_address_share_its_limit() {
         assert_eq!(response.unwrap().unwrap().unwrap().status(), 429);
     }
     wait_for_uploads(&gateway, 10.0).await;
+}
+
+#[tokio::test]
+async fn by_default_the_uploads_of_one_address_cannot_use_all_memory() {
+    const KIB: u32 = 1024;
+    let config = Config {
+        max_body_bytes: (128 * KIB).into(),
+        body_memory_wait: Duration::from_millis(10),
+        ..Default::default()
+    };
+    let gateway = TestGateway::with_config(config, serving(spec())).await;
+    gateway.set_window(key(1, 0), ONE_REPLICA);
+    // Each body reserves one KiB. The first 16 do not count against the 96 KiB.
+    let mut uploads = Vec::new();
+    for _ in 0..16 + 96 {
+        uploads.push(send_from(&gateway, 2, &post("-", "{")).await);
+    }
+    eventually("the memory is reserved", async || {
+        gateway.metric("mosec_gateway_body_bytes").await == f64::from(112 * KIB)
+    })
+    .await;
+    let mut rejected = send_from(&gateway, 2, &post("-", "{")).await;
+    assert_eq!(status(&mut rejected).await, 429);
+    assert_eq!(gateway.metric("mosec_gateway_uploads_rejected_total").await, 1.0);
+
+    let mut other = send_from(&gateway, 3, &post("-", "{")).await;
+    wait_for_uploads(&gateway, 113.0).await;
+    other.write_all(b"}").await.unwrap();
+    assert_served(&gateway, &mut other).await;
+
+    drop(uploads.split_off(32));
+    wait_for_uploads(&gateway, 32.0).await;
+    let mut accepted = send_from(&gateway, 2, &post("-", "{")).await;
+    wait_for_uploads(&gateway, 33.0).await;
+    accepted.write_all(b"}").await.unwrap();
+    assert_served(&gateway, &mut accepted).await;
 }

@@ -1,0 +1,44 @@
+//! Limits how often a warning is logged, because clients can cause thousands per second.
+
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+pub(crate) struct Throttle {
+    interval: Duration,
+    last: Mutex<Option<Instant>>,
+}
+
+impl Throttle {
+    pub(crate) fn new(interval: Duration) -> Self {
+        Self {
+            interval,
+            last: Mutex::new(None),
+        }
+    }
+
+    /// Returns true at most once in each interval.
+    pub(crate) fn is_due(&self, now: Instant) -> bool {
+        let mut last = self.last.lock();
+        let is_due = last.is_none_or(|last| now >= last + self.interval);
+        if is_due {
+            *last = Some(now);
+        }
+        is_due
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn there_is_at_most_one_warning_in_each_interval() {
+        let throttle = Throttle::new(Duration::from_secs(1));
+        let start = Instant::now();
+        let warnings = [0, 1, 999, 1000, 1500, 5000, 5001]
+            .map(|millis| throttle.is_due(start + Duration::from_millis(millis)));
+        assert_eq!(warnings, [true, false, false, true, false, true, false]);
+    }
+}
