@@ -83,6 +83,33 @@ routes:
         note.contains("no worker has logs of request 0123456789abcdef"),
         "{note}"
     );
+    for path in ["/batch", "/async"] {
+        let response = client.get(&format!("{path}?next&crash")).await?;
+        assert_eq!(response.status, 500, "{path}");
+        expect_crash_in_logs(&cluster, response.headers["x-request-id"].to_str()?).await?;
+    }
     cluster.clean_up();
+    Ok(())
+}
+
+/// Checks that the logs of a request show the end of its worker, and a command that shows the traceback.
+async fn expect_crash_in_logs(cluster: &Cluster, id: &str) -> anyhow::Result<()> {
+    let output = eventually("the agent has logged the crash", TIMEOUT, || async {
+        let output = cluster.mosectl(&["logs", "--request", id]).ok()?;
+        (!output.stdout.is_empty()).then_some(output)
+    })
+    .await?;
+    let (lines, note) = (
+        String::from_utf8(output.stdout)?,
+        String::from_utf8(output.stderr)?,
+    );
+    assert!(
+        lines.contains("* ended; restarts in") && lines.ends_with(&format!(" request_id={id}\n")),
+        "{lines}"
+    );
+    let command = note.split('`').nth(1).unwrap_or_default();
+    let args: Vec<_> = command.split(' ').skip(1).collect();
+    let lines = String::from_utf8(cluster.mosectl(&args)?.stdout)?;
+    assert!(lines.contains("Fatal Python error: Aborted"), "{note}{lines}");
     Ok(())
 }

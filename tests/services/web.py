@@ -2,6 +2,7 @@
 
 import asyncio
 import logging
+import os
 
 from mosec import Done, HTTPError, Response, Runtime, Server, SSEWorker, StepWorker, Worker, get_logger
 
@@ -16,6 +17,8 @@ def log(text):
 
 def result(data, ctx):
     """Returns what the request asks for. Without instructions, returns a description of the request."""
+    if "crash" in data:
+        os.abort()
     if "error" in data:
         return HTTPError(**data["error"])
     if "response" in data:

@@ -340,7 +340,7 @@ async fn report_if_empty(
 ) -> Result {
     if !positions.is_empty() {
         if args.request.is_some() && !printer.has_lines {
-            let note = "timeouts and crashes are in the log of the gateway";
+            let note = "timeouts and failures of nodes are in the log of the gateway";
             terminal::print_to_stderr(&format!("no worker has logs of {}: {note}\n", args.subject()));
         }
         return Ok(());
@@ -366,6 +366,18 @@ async fn report_if_empty(
     }
     terminal::print_to_stderr(&format!("there are no logs of {}\n", args.subject()));
     Ok(())
+}
+
+/// Returns a note with the command that shows the last output of a worker. This output has no request id.
+fn ended_worker_note(entry: &Entry) -> String {
+    let command = format!(
+        "mosectl logs {} --revision {} --stage {} --replica {} --tail all",
+        entry.pipeline, entry.revision, entry.stage, entry.replica
+    );
+    format!(
+        "a worker ended while it had this request: `{}` shows its output before that\n",
+        terminal::sanitize(&command)
+    )
 }
 
 /// Writes lines to standard output, and problems to standard error.
@@ -411,7 +423,15 @@ impl Printer {
         }
         // Writing to a pager may block for long, and the connection must stay alive meanwhile.
         let printed = tokio::task::spawn_blocking(move || terminal::try_print(&text)).await;
-        Ok(printed.context("cannot print")??)
+        let is_open = printed.context("cannot print")??;
+        if self.has_gaps {
+            // The only messages of an agent that name a request are those about an ended worker.
+            let ends = entries.iter().filter(|entry| entry.stream == "agent");
+            for note in ends.map(ended_worker_note).collect::<BTreeSet<_>>() {
+                terminal::print_to_stderr(&note);
+            }
+        }
+        Ok(is_open)
     }
 
     /// Prints a problem, unless it is the last one that was printed for the node.

@@ -64,6 +64,8 @@ struct StartedProcess {
 struct RunEnd {
     ready_for: Option<Duration>,
     error: String,
+    /// Ids of the requests that the process was running, separated by commas.
+    request_ids: Option<String>,
     /// Set if the process was replaced because it reached a limit.
     replacement: Option<ReplacementPermit>,
 }
@@ -74,8 +76,18 @@ impl RunEnd {
         Self {
             ready_for: None,
             error: error.to_string(),
+            request_ids: None,
             replacement: None,
         }
+    }
+
+    /// Adds the request ids after the first line of a message, as workers do in their own lines.
+    fn with_request_ids(&self, mut message: String) -> String {
+        if let Some(ids) = &self.request_ids {
+            let end = message.find('\n').unwrap_or(message.len());
+            message.insert_str(end, &format!(" request_id={ids}"));
+        }
+        message
     }
 }
 
@@ -116,6 +128,10 @@ pub(crate) async fn supervise(replica: Replica, shutdown: ShutdownTokens) {
         let end = replica
             .run_process(generation, &shutdown, replacement.take())
             .await;
+        let is_planned = stop.is_cancelled() || end.replacement.is_some();
+        if is_planned && end.request_ids.is_some() {
+            replica.add_message(&end.with_request_ids(format!("ended: {}", end.error)));
+        }
         if stop.is_cancelled() {
             break;
         }
@@ -133,15 +149,14 @@ pub(crate) async fn supervise(replica: Replica, shutdown: ShutdownTokens) {
         let (stage, id, name) = (replica.pool.stage, replica.id, &replica.stage.name);
         let (error, pause_ms) = (&*error, pause.as_millis() as u64);
         if end.ready_for.is_some() {
-            tracing::warn!(%stage, name, replica = %id, pause_ms, error, "worker ended");
+            let request_id = end.request_ids.as_deref();
+            tracing::warn!(%stage, name, replica = %id, pause_ms, error, request_id, "worker ended");
         } else {
             tracing::error!(%stage, name, replica = %id, pause_ms, error, "worker cannot start");
             guard.record_failed_start();
         }
-        replica.add_message(&format!(
-            "ended; restarts in {:.1}s: {error}",
-            pause.as_secs_f64(),
-        ));
+        let message = format!("ended; restarts in {:.1}s: {error}", pause.as_secs_f64());
+        replica.add_message(&end.with_request_ids(message));
         replica.update(|status| {
             status.state = WorkerState::BackOff;
             status.pid = None;
@@ -401,6 +416,7 @@ impl Replica {
         let _ = reader.await;
         // The process has ended, so no further responses follow these.
         drain_ring(&worker, &self.pool);
+        let request_ids = worker.started_request_ids();
         guard.finish(exit.end);
         worker.channel.reclaim();
         process.remove_socket_dir().await;
@@ -410,6 +426,7 @@ impl Replica {
         RunEnd {
             ready_for: ready_at.map(|at| at.elapsed()),
             error: reported_error.unwrap_or(exit.text),
+            request_ids,
             replacement: replacement.filter(|_| ready_at.is_some()),
         }
     }

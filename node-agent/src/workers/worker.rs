@@ -50,6 +50,9 @@ const WORKER_EXIT_TIMEOUT: Duration = Duration::from_secs(5);
 /// connections after this time.
 const ENGINE_EXIT_TIMEOUT: Duration = Duration::from_millis(50);
 
+/// Maximum number of request ids in the message about an ended worker. They take a quarter of the longest log line.
+const MAX_LOGGED_IDS: usize = 240;
+
 /// A worker process and its ring.
 pub(crate) struct Worker {
     pub(crate) replica: ReplicaId,
@@ -554,6 +557,20 @@ impl Worker {
         }
         self.channel.cancel(cancelled);
         taken
+    }
+
+    /// Returns the ids of the unfinished requests that the process may have started, separated by commas.
+    pub(super) fn started_request_ids(&self) -> Option<String> {
+        let state = self.state.lock();
+        // Batches in the ring run one after the other, and connections at the same time.
+        let started = if self.has_connections() { usize::MAX } else { 1 };
+        let batches = state.batches.iter().take(started);
+        let requests = batches
+            .flat_map(|batch| &batch.requests)
+            .flatten()
+            .take(MAX_LOGGED_IDS);
+        let ids: Vec<_> = requests.map(|queued| queued.request.id.to_hex()).collect();
+        (!ids.is_empty()).then(|| ids.join(","))
     }
 
     /// Removes all batches, oldest first, because the process has ended. The worker accepts no further ones.
