@@ -1,5 +1,7 @@
 //! `--route`: serves a route at another path than the code sets, and proposes a path if another pipeline uses it.
+//! Also finds the paths that an update removes.
 
+use std::collections::BTreeSet;
 use std::str::FromStr;
 
 use mosec_types::PipelineSpec;
@@ -8,6 +10,7 @@ use mosec_wire::control::ControlError;
 use serde_json::Value;
 
 use crate::failure::{Failure, Result};
+use crate::terminal::sanitize;
 
 /// A value of `--route`.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -66,6 +69,54 @@ impl RouteChange {
             spec.openapi = Some(renamed);
         }
         Ok(())
+    }
+}
+
+/// The paths that an update of a pipeline removes and adds.
+pub(crate) struct PathChanges<'a> {
+    removed: Vec<&'a str>,
+    added: Vec<&'a str>,
+}
+
+impl<'a> PathChanges<'a> {
+    pub(crate) fn new(serving: impl Iterator<Item = &'a PipelineSpec>, new: &'a PipelineSpec) -> Self {
+        let paths = |spec: &'a PipelineSpec| spec.routes.iter().map(|route| route.path.as_str());
+        let before: BTreeSet<_> = serving.flat_map(paths).collect();
+        let after: BTreeSet<_> = paths(new).collect();
+        Self {
+            removed: before.difference(&after).copied().collect(),
+            added: after.difference(&before).copied().collect(),
+        }
+    }
+
+    /// Returns an error if a route moves to the default path. The usual cause is a forgotten `--route`.
+    pub(crate) fn check_not_moved_to_default(&self) -> Result {
+        let ([old], [DEFAULT_ROUTE]) = (&self.removed[..], &self.added[..]) else {
+            return Ok(());
+        };
+        let problem =
+            format!("the pipeline serves {old}, but the new revision would serve {DEFAULT_ROUTE} instead");
+        let hint = format!("add `--route {old}`, or `--route {DEFAULT_ROUTE}` to move the route");
+        Err(Failure::usage(problem).hint(hint))
+    }
+
+    /// Returns a line for each removed path.
+    pub(crate) fn warnings(&self) -> String {
+        let warning = |old: &&str| {
+            let fix = match self.added[..] {
+                [] => "restore its route and deploy again".to_owned(),
+                [new] if self.removed.len() == 1 => format!("deploy again with `--route {new}={old}`"),
+                _ => format!(
+                    "deploy again with `--route PATH={old}`, where PATH is one of {}",
+                    self.added.join(", ")
+                ),
+            };
+            let text = format!(
+                "warning: the new revision does not serve {old}, so its clients will get 404: to keep it, {fix}"
+            );
+            sanitize(&text) + "\n"
+        };
+        self.removed.iter().map(warning).collect()
     }
 }
 
@@ -190,6 +241,38 @@ mod tests {
         }
         for value in ["", "echo", "/a=b", "=/b"] {
             assert!(value.parse::<RouteChange>().is_err(), "{value}");
+        }
+    }
+
+    #[test]
+    fn removed_paths_are_reported_with_a_fix() {
+        for (before, after, is_moved_to_default, fix) in [
+            ("{path: /a}", "{path: /a}, {path: /inference}", false, ""),
+            (
+                "{path: /a}",
+                "{path: /inference}",
+                true,
+                "`--route /inference=/a`\n",
+            ),
+            ("{path: /a}", "{path: /b}", false, "`--route /b=/a`\n"),
+            ("{path: /a}", "{path: /b}, {path: /c}", false, "one of /b, /c\n"),
+            (
+                "{path: /a}, {path: /b}",
+                "{path: /b}",
+                false,
+                "its route and deploy again\n",
+            ),
+        ] {
+            let (serving, new) = (pipeline(WORKER, before), pipeline(WORKER, after));
+            let changes = PathChanges::new([&serving].into_iter(), &new);
+            assert_eq!(
+                changes.check_not_moved_to_default().is_err(),
+                is_moved_to_default,
+                "{after}"
+            );
+            let text = changes.warnings();
+            assert_eq!(text.contains("does not serve /a,"), !fix.is_empty(), "{text}");
+            assert!(text.ends_with(fix), "{text}");
         }
     }
 }

@@ -94,3 +94,13 @@ def test_error_for_a_used_route_proposes_another_one(cluster: Cluster, tmp_path:
     cluster.expect_result("/inference")
     paths = json.loads(request(cluster.port, "GET", "/openapi/metadata.json")[2])["paths"]
     assert paths["/echo"]["post"]["summary"] == "Model"
+
+
+def test_update_does_not_remove_a_route_silently(cluster: Cluster, tmp_path: Path) -> None:
+    script = tmp_path / "moved.py"
+    script.write_text(SERVICE.format(bases="Worker"))
+    assert "warning" not in cluster.mosectl("deploy", script, "--route", "/old")
+    assert "add `--route /old`, or `--route /inference`" in cluster.mosectl("deploy", script, status=2)
+    cluster.expect_result("/old")
+    assert "does not serve /old" in cluster.mosectl("deploy", script, "--route", "/new")
+    cluster.expect_result("/new")

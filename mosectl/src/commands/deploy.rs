@@ -14,7 +14,7 @@ use crate::failure::{Failure, Result};
 use crate::follow;
 use crate::manifest::Manifest;
 use crate::requirements;
-use crate::routes::{self, RouteChange};
+use crate::routes::{self, PathChanges, RouteChange};
 use crate::script::{self, InspectedWorker, MissingPackages};
 use crate::terminal::print_to_stderr;
 
@@ -109,9 +109,18 @@ pub(crate) async fn run(args: Args) -> Result {
     let is_script = resolve_file(&args.file)?
         .extension()
         .is_some_and(|extension| extension == "py");
+    let current = current_revisions(&cluster, &spec.name).await?;
     if is_script && args.spec.keys.is_none() && spec.keys.is_none() {
-        check_is_open(&cluster, &spec.name).await?;
+        check_is_open(&spec.name, &current)?;
     }
+    let serving = current
+        .iter()
+        .filter(|revision| revision.phase.accepts_requests());
+    let changes = PathChanges::new(serving.map(|revision| &*revision.spec), &spec);
+    if is_script && args.spec.routes.is_empty() {
+        changes.check_not_moved_to_default()?;
+    }
+    print_to_stderr(&changes.warnings());
     let revision = cluster
         .client
         .deploy(&spec, Some(args.timeout))
@@ -120,16 +129,20 @@ pub(crate) async fn run(args: Args) -> Result {
     follow::wait_until_serving(&cluster, &spec.name, revision, args.timeout).await
 }
 
-/// Returns an error if a pipeline requires API keys. A script does not contain this setting, so a forgotten flag
-/// would open the pipeline to all clients.
-async fn check_is_open(cluster: &Cluster, name: &PipelineName) -> Result {
+/// Returns the revisions of a pipeline that serve or are being rolled out.
+async fn current_revisions(cluster: &Cluster, name: &PipelineName) -> Result<Vec<Deployment>> {
     let status = cluster.client.status().await.context("cannot deploy")?;
     let deployments = status.deployments.into_iter();
-    let requires_key = deployments
+    Ok(deployments
         .filter_map(|status| Deployment::try_from(status.deployment?).ok())
         .filter(|deployment| &deployment.spec.name == name && deployment.phase.needs_replicas())
-        .any(|deployment| deployment.spec.keys.is_required());
-    if requires_key {
+        .collect())
+}
+
+/// Returns an error if a pipeline requires API keys. A script does not contain this setting, so a forgotten flag
+/// would open the pipeline to all clients.
+fn check_is_open(name: &PipelineName, current: &[Deployment]) -> Result {
+    if current.iter().any(|revision| revision.spec.keys.is_required()) {
         let problem = format!("pipeline {name} requires API keys, but the new revision would not");
         return Err(
             Failure::usage(problem).hint("add `--keys required`, or `--keys none` to open it to all clients")
