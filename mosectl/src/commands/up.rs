@@ -64,6 +64,7 @@ pub(crate) fn run(args: Args) -> Result {
         ..
     } = args;
     let python = script::working_interpreter(&python)?;
+    warn_of_ignored_keys();
     let (data_dir, temp_dir) = match data_dir {
         Some(dir) => (dir, None),
         None => {
@@ -89,6 +90,18 @@ pub(crate) fn run(args: Args) -> Result {
         dir.close().context("cannot remove the temporary directory")?;
     }
     result
+}
+
+/// Warns of the variables that protect `python server.py`, because users may expect them to protect a cluster, too.
+fn warn_of_ignored_keys() {
+    for name in [mosec_node_agent::KEYS_VARIABLE, "MOSEC_KEYS_FILE"] {
+        if std::env::var_os(name).is_some() {
+            print_to_stderr(&format!(
+                "warning: a cluster ignores {name}: create keys with `mosectl key create`, and deploy with \
+                 `--keys required`, or with `keys: required` in a manifest\n"
+            ));
+        }
+    }
 }
 
 async fn serve(options: &Options, is_temporary: bool) -> Result {

@@ -282,6 +282,18 @@ fn an_unusable_interpreter_is_reported_at_the_start() {
 }
 
 #[test]
+fn a_cluster_warns_that_it_ignores_the_keys_of_a_single_server() {
+    let user = User::new();
+    for name in ["MOSEC_KEYS", "MOSEC_KEYS_FILE"] {
+        // The data directory is a file, so that the command ends by itself.
+        let mut command = user.command(&["up", "--port", "0", "--data-dir", "pipeline.yaml"]);
+        let result = CommandResult::from(command.env(name, "value").output().unwrap());
+        let warning = format!("warning: a cluster ignores {name}: create keys with `mosectl key create`");
+        assert!(result.err.contains(&warning), "{}", result.err);
+    }
+}
+
+#[test]
 fn a_port_in_use_is_reported_with_a_hint() {
     let user = User::new();
     let busy = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
