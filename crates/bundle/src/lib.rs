@@ -12,6 +12,7 @@
 
 mod links;
 mod pack;
+mod private_keys;
 mod unpack;
 mod walk;
 

@@ -11,7 +11,7 @@ use tar::{EntryType, Header};
 
 use crate::links::LinkOutside;
 use crate::walk::{self, Entry};
-use crate::{IGNORE_FILE, MAX_ENTRIES, MAX_UNPACKED_BYTES, id_of};
+use crate::{IGNORE_FILE, MAX_ENTRIES, MAX_UNPACKED_BYTES, id_of, private_keys};
 
 /// Compression level for zstd. This is its default; higher levels take much longer and save little.
 const COMPRESSION_LEVEL: i32 = 3;
@@ -52,6 +52,11 @@ pub enum PackError {
     LinkOutside(#[from] LinkOutside),
     #[error("{} is {what}, but a bundle can only contain files, directories and links: exclude it with {IGNORE_FILE}", path.display())]
     Special { path: PathBuf, what: &'static str },
+    #[error(
+        "{path} contains a private key: add the line `/{path}` to {IGNORE_FILE} to exclude it, or `!/{path}` to upload it",
+        path = .0.display()
+    )]
+    PrivateKey(PathBuf),
     #[error("{} changed while it was being packed: try again", .0.display())]
     Changed(PathBuf),
     #[error("the directory {} contains {found} files and directories, more than {MAX_ENTRIES}: exclude some with {IGNORE_FILE}", path.display())]
@@ -107,6 +112,7 @@ pub fn pack(root: &Path, max_bytes: u64) -> Result<Packed, PackError> {
     if unpacked_bytes > MAX_UNPACKED_BYTES {
         return Err(too_large(MAX_UNPACKED_BYTES, "unpacked"));
     }
+    private_keys::check(root, &entries)?;
     let buffer = LimitedBuffer {
         bytes: Vec::new(),
         limit: usize::try_from(max_bytes).unwrap_or(usize::MAX),

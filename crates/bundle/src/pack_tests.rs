@@ -63,6 +63,37 @@ fn ignored_generated_and_secret_files_are_excluded() {
 }
 
 #[test]
+fn a_private_key_is_packed_only_on_purpose() {
+    let begin = |label: &str| format!("-----BEGIN {label}-----\r\nMIIE\r\n");
+    for (content, patterns, files) in [
+        (begin("PRIVATE KEY"), "", None),
+        (begin("OPENSSH PRIVATE KEY"), "", None),
+        (begin("CERTIFICATE") + &begin("RSA PRIVATE KEY"), "", None),
+        (begin("PRIVATE KEY"), "!other.pem", None),
+        (begin("PRIVATE KEY"), "/tls/a.pem", Some(1)),
+        (begin("PRIVATE KEY"), "!/tls/a.pem", Some(2)),
+        (begin("PRIVATE KEY"), "!*.pem", Some(2)),
+        (begin("CERTIFICATE") + &begin("PUBLIC KEY"), "", Some(2)),
+        (format!("start = '{}'", begin("PRIVATE KEY")), "", Some(2)),
+    ] {
+        let root = dir_with(&[("tls/a.pem", &content), (".mosecignore", patterns)]);
+        let packed = pack(root.path(), DEFAULT_MAX_BYTES);
+        assert_eq!(
+            packed.as_ref().ok().map(|packed| packed.files),
+            files,
+            "{content} {patterns}"
+        );
+        if let Err(error) = packed {
+            let text = error.to_string();
+            assert!(
+                text.contains("`/tls/a.pem`") && text.contains("`!/tls/a.pem`"),
+                "{text}"
+            );
+        }
+    }
+}
+
+#[test]
 fn mosecignore_overrides_gitignore() {
     let root = dir_with(&[
         ("weights.bin", ""),

@@ -1,0 +1,40 @@
+//! Finds private keys among the files of a bundle, so that they are not uploaded by mistake.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use ignore::gitignore::Gitignore;
+
+use crate::IGNORE_FILE;
+use crate::pack::PackError;
+use crate::walk::Entry;
+
+/// Maximum size of a file that is searched. A key with a long chain of certificates has less than half of it.
+const MAX_SEARCHED_BYTES: u64 = 64 << 10;
+
+/// Returns an error if a file contains a private key, unless a `!` pattern in the ignore file of `root` matches it.
+///
+/// The file is not left out, because a service that needs it might fail only after it has replaced a working revision.
+pub(crate) fn check(root: &Path, entries: &BTreeMap<PathBuf, Entry>) -> Result<(), PackError> {
+    // The file may not exist. Invalid patterns were already reported when the entries were listed.
+    let (patterns, _) = Gitignore::new(root.join(IGNORE_FILE));
+    for (path, entry) in entries {
+        let is_small_file = matches!(entry, Entry::File { bytes, .. } if *bytes <= MAX_SEARCHED_BYTES);
+        if !is_small_file || patterns.matched(path, false).is_whitelist() {
+            continue;
+        }
+        let full = root.join(path);
+        let content = fs::read(&full).map_err(|source| PackError::io(&full, source))?;
+        if contains_private_key(&content) {
+            return Err(PackError::PrivateKey(path.clone()));
+        }
+    }
+    Ok(())
+}
+
+/// Returns whether a line begins a private key in the PEM format, which OpenSSL and OpenSSH use.
+fn contains_private_key(content: &[u8]) -> bool {
+    let mut lines = content.split(|&byte| byte == b'\n').map(<[u8]>::trim_ascii_end);
+    lines.any(|line| line.starts_with(b"-----BEGIN ") && line.ends_with(b" PRIVATE KEY-----"))
+}
