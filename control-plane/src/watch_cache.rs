@@ -25,6 +25,7 @@ pub(crate) struct WatchCache(Mutex<State>);
 #[derive(Default)]
 struct State {
     newest: Arc<Topology>,
+    newest_crc: u32,
     /// Changes, oldest first. Each starts at the version where the previous one ends.
     changes: VecDeque<Arc<CachedChange>>,
     bytes: usize,
@@ -72,12 +73,13 @@ impl WatchCache {
         };
         let change = CachedChange {
             from_version: state.newest.version,
-            from_crc: topology_checksum(&state.newest),
+            from_crc: state.newest_crc,
             bytes: update.encoded_len(),
             update,
         };
         state.bytes += change.bytes;
         state.changes.push_back(Arc::new(change));
+        state.newest_crc = topology_checksum(&topology);
         state.newest = topology;
         while state.changes.len() > MAX_CHANGES || state.bytes > MAX_BYTES {
             let Some(oldest) = state.changes.pop_front() else {
@@ -88,11 +90,18 @@ impl WatchCache {
     }
 
     /// Returns the changes between the watcher's version and the newest one, or the whole topology if changes
-    /// are missing. Returns nothing if the watcher has the newest version or a later one.
+    /// are missing. Returns nothing if the watcher has the newest topology or a later version.
     pub(crate) fn since(&self, known: Option<WatcherVersion>) -> Vec<proto::TopologyUpdate> {
         let (newest, changes) = {
             let state = self.0.lock();
-            if known.is_some_and(|known| known.version() >= state.newest.version) {
+            let is_current = |known: WatcherVersion| match known {
+                // A topology that an older build has saved lacks the fields that it did not know.
+                WatcherVersion::Reported { version, crc } if version == state.newest.version => {
+                    crc == Some(state.newest_crc)
+                }
+                _ => known.version() >= state.newest.version,
+            };
+            if known.is_some_and(is_current) {
                 return Vec::new();
             }
             let starts_at_known = |change: &&Arc<CachedChange>| match known {
@@ -198,6 +207,16 @@ mod tests {
             [(9, true)],
             "the same version of another cluster"
         );
+    }
+
+    #[test]
+    fn watcher_with_other_content_of_the_newest_version_gets_the_whole_topology() {
+        let watch_cache = cache_with_versions([3, 9]);
+        for crc in [Some(0), None] {
+            let known = WatcherVersion::Reported { version: 9, crc };
+            assert_eq!(summaries(&watch_cache.since(Some(known))), [(9, true)], "{crc:?}");
+        }
+        assert_eq!(summaries(&watch_cache.since(Some(WatcherVersion::Sent(9)))), []);
     }
 
     #[test]
