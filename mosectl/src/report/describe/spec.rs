@@ -14,13 +14,21 @@ use crate::report::StageReport;
 use crate::report::table::{dash, new_table};
 use crate::terminal::sanitize;
 
+/// Returns false for the environment variables that `mosectl deploy` adds for its own purposes.
+fn is_user_variable(name: &str) -> bool {
+    !name.starts_with("MOSEC_INTERNAL_")
+}
+
 /// Converts a specification to JSON. Environment variables are replaced by their names, because values may be secret.
 pub(super) fn without_secrets(spec: &PipelineSpec) -> Option<Value> {
     let mut spec = serde_json::to_value(spec).ok()?;
     for stage in spec.get_mut("stages")?.as_array_mut()? {
         for variables in stage.get_mut("env")?.as_array_mut()? {
-            let names = variables.as_object()?.keys().cloned().map(Value::String);
-            *variables = Value::Array(names.collect());
+            let names = variables
+                .as_object()?
+                .keys()
+                .filter(|name| is_user_variable(name));
+            *variables = Value::Array(names.cloned().map(Value::String).collect());
         }
     }
     // The OpenAPI document is large, and the gateway serves it separately.
@@ -231,7 +239,11 @@ fn format_needs(spec: &PipelineSpec, stage: &StageSpec) -> String {
 /// Lists the names of the environment variables of all replicas.
 fn variable_names(stage: &StageSpec) -> String {
     let names: BTreeSet<_> = stage.env.iter().flat_map(|env| env.keys()).collect();
-    let names: Vec<_> = names.into_iter().map(String::as_str).collect();
+    let names: Vec<_> = names
+        .into_iter()
+        .map(String::as_str)
+        .filter(|name| is_user_variable(name))
+        .collect();
     if names.is_empty() {
         dash()
     } else {
@@ -267,5 +279,18 @@ routes: [{path: /a/v1, strip: /a}]
         for words in ["serve --uds {socket}", "max_concurrency=8"] {
             assert!(table.contains(words), "{table}");
         }
+    }
+
+    #[test]
+    fn internal_variables_are_hidden() {
+        let text = "
+pipeline: p
+stages: [{name: a, worker: 'm:A', env: {MOSEC_INTERNAL_CLASS: x, OWN: y}}]
+routes: [{path: /a}]
+";
+        let spec = Manifest::parse(text, "p.yaml", Path::new("/srv")).unwrap().spec;
+        assert_eq!(variable_names(&spec.stages[0]), "OWN");
+        let json = without_secrets(&spec).unwrap();
+        assert_eq!(json["stages"][0]["env"], serde_json::json!([["OWN"]]));
     }
 }
