@@ -18,6 +18,7 @@ use crate::terminal::{self, Progress};
 
 /// Interval between status requests. Short enough for a live display, and negligible load for the leader.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
+const MISSING_PACKAGE_HINT: &str = "if the nodes lack a package, add it to `requirements` in a manifest, or install it in the Python of each node";
 
 /// Waits until the revision serves, or until its canary needs more requests or a manual promotion. Prints the result.
 ///
@@ -43,12 +44,16 @@ pub(crate) async fn wait_until_serving(
             let serving_note = serving
                 .map(|other| format!("\nrevision {other} keeps serving"))
                 .unwrap_or_default();
-            Err(anyhow!(
-                "{} revision {revision} failed:\n{}{serving_note}",
-                pipeline,
+            let error = anyhow!(
+                "{pipeline} revision {revision} failed:\n{}{serving_note}",
                 indent(&reason)
-            )
-            .into())
+            );
+            let failure = Failure::from(error);
+            Err(if reason.contains("ModuleNotFoundError") {
+                failure.hint(MISSING_PACKAGE_HINT)
+            } else {
+                failure
+            })
         }
         Outcome::WaitingForPromotion(found) => {
             progress.clear();

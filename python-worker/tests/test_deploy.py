@@ -104,3 +104,10 @@ def test_update_does_not_remove_a_route_silently(cluster: Cluster, tmp_path: Pat
     cluster.expect_result("/old")
     assert "does not serve /old" in cluster.mosectl("deploy", script, "--route", "/new")
     cluster.expect_result("/new")
+
+
+def test_error_for_a_package_that_nodes_lack_names_requirements(cluster: Cluster, tmp_path: Path) -> None:
+    script = tmp_path / "lacking.py"
+    script.write_text("import absent_package" + SERVICE.format(bases="Worker"))
+    error = cluster.mosectl("deploy", script, "--route", "/lacking", status=1)
+    assert "No module named 'absent_package'" in error and "add it to `requirements`" in error
