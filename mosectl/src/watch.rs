@@ -32,10 +32,7 @@ pub(crate) async fn show<T: Watchable, F: Future<Output = Result<T>>>(
 ) -> Result {
     let first = fetch().await?;
     if !watch {
-        let text = match output {
-            Output::Table => render(&first),
-            Output::Json => serde_json::to_string_pretty(&first).context("cannot write JSON")? + "\n",
-        };
+        let text = output.format(&first, render)?;
         return Ok(terminal::print(&text)?);
     }
     let screen = match output {

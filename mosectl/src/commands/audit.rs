@@ -1,7 +1,5 @@
 //! `mosectl audit`: lists changes to the cluster.
 
-use anyhow::Context as _;
-
 use super::status::Output;
 use crate::connect::{Connection, connect};
 use crate::failure::Result;
@@ -27,9 +25,6 @@ pub(crate) async fn run(args: Args) -> Result {
     let cluster = connect(&args.connection)?;
     let records = cluster.client.audit(args.limit).await?;
     let records: Vec<_> = records.into_iter().map(AuditReport::from).collect();
-    let text = match args.output {
-        Output::Table => audit::render(&records),
-        Output::Json => serde_json::to_string_pretty(&records).context("cannot write JSON")? + "\n",
-    };
+    let text = args.output.format(records.as_slice(), audit::render)?;
     Ok(terminal::print(&text)?)
 }

@@ -78,11 +78,7 @@ pub(crate) async fn run(args: Args) -> Result {
 }
 
 fn format_report(contents: &backup::Contents, output: Output) -> Result<String> {
-    let report = BackupReport::from(contents);
-    Ok(match output {
-        Output::Table => report::render(&report),
-        Output::Json => serde_json::to_string_pretty(&report).context("cannot write JSON")? + "\n",
-    })
+    output.format(&BackupReport::from(contents), report::render)
 }
 
 /// Writes the backup to a temporary file next to `path`. Renames it to `path` once it is complete and checked.

@@ -1,6 +1,5 @@
 //! `mosectl history`: lists the deployments of a pipeline.
 
-use anyhow::Context as _;
 use mosec_types::PipelineName;
 use mosec_wire::control::ControlError;
 use tonic::Code;
@@ -33,9 +32,6 @@ pub(crate) async fn run(args: Args) -> Result {
         Err(error) => return Err(error.into()),
     };
     let records: Vec<_> = records.into_iter().map(DeploymentReport::from).collect();
-    let text = match args.output {
-        Output::Table => history::render(&records),
-        Output::Json => serde_json::to_string_pretty(&records).context("cannot write JSON")? + "\n",
-    };
+    let text = args.output.format(records.as_slice(), history::render)?;
     Ok(terminal::print(&text)?)
 }

@@ -97,10 +97,7 @@ pub(crate) async fn run(args: Args) -> Result {
         Action::List { output, connection } => {
             let found = connect(&connection)?.client.keys().await?;
             let found: Vec<_> = found.into_iter().map(KeyReport::from).collect();
-            let text = match output {
-                Output::Table => keys::render(&found),
-                Output::Json => serde_json::to_string_pretty(&found).context("cannot write JSON")? + "\n",
-            };
+            let text = output.format(found.as_slice(), keys::render)?;
             Ok(terminal::print(&text)?)
         }
         Action::Delete { key, connection } => {

@@ -2,6 +2,7 @@
 
 use anyhow::Context as _;
 use clap::ValueEnum;
+use serde::Serialize;
 
 use crate::connect::{Cluster, Connection, connect};
 use crate::failure::{Result, VERSION_MISMATCH};
@@ -30,6 +31,20 @@ pub(crate) enum Output {
     Table,
     /// JSON object, described in docs/mosectl.md.
     Json,
+}
+
+impl Output {
+    /// Returns `value` as JSON, or as the table that `render` creates.
+    pub(crate) fn format<T: Serialize + ?Sized>(
+        self,
+        value: &T,
+        render: impl FnOnce(&T) -> String,
+    ) -> Result<String> {
+        Ok(match self {
+            Self::Table => render(value),
+            Self::Json => serde_json::to_string_pretty(value).context("cannot write JSON")? + "\n",
+        })
+    }
 }
 
 /// Requests the state of the cluster from its leader.

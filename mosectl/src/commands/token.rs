@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use anyhow::Context as _;
 use clap::Subcommand;
 use mosec_control_plane::cli::parse_lifetime;
 use mosec_types::NodeId;
@@ -87,10 +86,7 @@ pub(crate) async fn run(args: Args) -> Result {
         Action::List { output, connection } => {
             let found = connect(&connection)?.client.tokens().await?;
             let found: Vec<_> = found.into_iter().map(TokenReport::from).collect();
-            let text = match output {
-                Output::Table => tokens::render(&found),
-                Output::Json => serde_json::to_string_pretty(&found).context("cannot write JSON")? + "\n",
-            };
+            let text = output.format(found.as_slice(), tokens::render)?;
             Ok(terminal::print(&text)?)
         }
         Action::Revoke { token, connection } => {
