@@ -35,6 +35,17 @@ if __name__ == "__main__":
     server.run()
 """
 MANIFEST = "{pipeline: listed, stages: [{name: a, worker: 'server:Model', env: {A: b}}], routes: [{path: /listed}]}"
+TYPED_WORKERS = """
+from mosec import Upload, Worker
+
+class Plain(Worker):
+    def forward(self, data):
+        return data
+
+class Files(Worker):
+    def forward(self, data: list[Upload]):
+        return len(data)
+"""
 
 
 class Cluster(NamedTuple):
@@ -111,3 +122,16 @@ def test_error_for_a_package_that_nodes_lack_names_requirements(cluster: Cluster
     script.write_text("import absent_package" + SERVICE.format(bases="Worker"))
     error = cluster.mosectl("deploy", script, "--route", "/lacking", status=1)
     assert "No module named 'absent_package'" in error and "add it to `requirements`" in error
+
+
+def test_first_stage_of_a_manifest_needs_a_type_that_can_be_converted(cluster: Cluster, tmp_path: Path) -> None:
+    (tmp_path / "workers.py").write_text(TYPED_WORKERS)
+
+    def deploy(*classes: str, status: int) -> str:
+        stages = [{"name": name.lower(), "worker": f"workers:{name}"} for name in classes]
+        routes = [{"path": "/typed", "stages": [stage["name"] for stage in stages]}]
+        (tmp_path / "pipeline.yaml").write_text(json.dumps({"pipeline": "typed", "stages": stages, "routes": routes}))
+        return cluster.mosectl("deploy", tmp_path, status=status)
+
+    assert "Files cannot convert requests to list[" in deploy("Files", status=1)
+    deploy("Plain", "Files", status=0)

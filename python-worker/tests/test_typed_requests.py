@@ -217,7 +217,7 @@ def test_curl_uploads_files(service: Service, route: str, tmp_path: Path) -> Non
         assert json.loads(output) == expected
 
 
-def test_nodes_check_a_type_that_was_read_with_placeholders(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_only_workers_of_first_stages_check_their_type() -> None:
     class First(msgspec.Struct): ...
 
     class Second(msgspec.Struct): ...
@@ -225,7 +225,7 @@ def test_nodes_check_a_type_that_was_read_with_placeholders(monkeypatch: pytest.
     class Ambiguous(Worker):
         def forward(self, data: First | Second) -> None: ...
 
-    for name, value in class_check.variables(Ambiguous, batching=False).items():
-        monkeypatch.setenv(name, value)
+    spec = {"stage": {"max_batch_size": 1}}
+    class_check.verify(Ambiguous, spec | {"is_first_stage": False})
     with pytest.raises(TypeError, match="cannot convert requests"):
-        class_check.verify(Ambiguous)
+        class_check.verify(Ambiguous, spec | {"is_first_stage": True})

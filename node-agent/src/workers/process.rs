@@ -33,6 +33,8 @@ const MAX_TEMP_DIR_BYTES: usize = 50;
 struct WorkerSpec<'a> {
     source: &'a PythonSource,
     stage: &'a StageSpec,
+    /// Whether a route begins with the stage, so that the worker decodes requests of clients.
+    is_first_stage: bool,
     replica: ReplicaId,
     /// Umask for files that the user's code creates. If `None`, the worker keeps the umask of the agent.
     umask: Option<u32>,
@@ -42,9 +44,11 @@ struct WorkerSpec<'a> {
 
 /// Returns the first message for a worker: its configuration as JSON.
 pub(crate) fn worker_spec(source: &PythonSource, replica: &Replica) -> serde_json::Result<String> {
+    let (routes, index) = (&replica.pool.spec.routes, replica.pool.stage.stage);
     serde_json::to_string(&WorkerSpec {
         source,
         stage: &replica.stage,
+        is_first_stage: routes.iter().any(|route| route.first() == Some(index)),
         replica: replica.id,
         forward_grace: replica.agent.config.forward_grace.as_millis(),
         umask: mosec_telemetry::original_umask(),

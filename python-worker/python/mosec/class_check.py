@@ -1,6 +1,7 @@
 """Compares a worker class on a node with the class that `mosectl deploy` has read with placeholders.
 
-The specification of a stage depends on its class, and a placeholder can hide a base class or a decorator.
+The specification of a stage depends on its class, and a placeholder can hide a base class or a decorator. The type
+of requests is also checked here, because `mosectl deploy` cannot check it for manifests or with placeholders.
 """
 
 import json
@@ -39,20 +40,22 @@ def properties(worker: type[Worker]) -> dict[str, Any]:
     }
 
 
-def variables(worker: type[Worker], batching: bool | None = None) -> dict[str, str]:
-    """Returns the environment variables for `verify`.
-
-    `batching`: whether the stage batches. If `None`, the type of its requests is not checked.
-    """
+def variables(worker: type[Worker]) -> dict[str, str]:
+    """Returns the environment variables for `verify`."""
     read = {name: value for name, value in properties(worker).items() if value}
-    return {_VARIABLE: json.dumps([read, batching], separators=(",", ":"), default=repr)}
+    return {_VARIABLE: json.dumps(read, separators=(",", ":"), default=repr)}
 
 
-def verify(worker: type[Worker]) -> None:
-    """Raises an error if the class was read with placeholders and the real class differs."""
-    if _VARIABLE not in os.environ:
-        return
-    read, batching = json.loads(os.environ[_VARIABLE])
+def verify(worker: type[Worker], spec: dict[str, Any]) -> None:
+    """Raises an error if the class does not suit its stage. `spec`: the configuration from the agent."""
+    if _VARIABLE in os.environ:
+        _compare(worker, json.loads(os.environ[_VARIABLE]))
+    if spec.get("is_first_stage"):
+        typed.check(worker, spec["stage"]["max_batch_size"] > 1)
+
+
+def _compare(worker: type[Worker], read: dict[str, Any]) -> None:
+    """Raises an error if the real class differs from the properties that were read with placeholders."""
     differences = [
         f"{_DESCRIPTIONS.get(name, name)} was read as {read.get(name, type(real)())!r}, but is {real!r}"
         for name, real in json.loads(json.dumps(properties(worker))).items()
@@ -63,5 +66,3 @@ def verify(worker: type[Worker]) -> None:
             f"{worker.__qualname__} differs from the class that `mosectl deploy` read without its packages: "
             f"{'; '.join(differences)}. Set this in the class itself, or install the packages where you run mosectl"
         )
-    if batching is not None:
-        typed.check(worker, batching)

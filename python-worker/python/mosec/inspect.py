@@ -72,13 +72,11 @@ def _add_variables(spec: dict[str, Any]) -> dict[str, Any]:
     """Adds environment variables to each stage's `env`: settings of mixins, `sys.path` and the class check."""
     names = (REDIS_URL, PLASMA_PATH, source.SEARCH_PATH)
     variables = {name: os.environ[name] for name in names if name in os.environ}
-    first_stages = {route["stages"][0] for route in spec["routes"]}
     stages = []
-    for index, stage in enumerate(spec["stages"]):
+    for stage in spec["stages"]:
         if placeholders.installed and "engine" not in stage:
             worker = source.load_worker_class(stage["module"], stage["class"])
-            batching = stage["max_batch_size"] > 1 if index in first_stages else None
-            stage = source.add_variables(stage, class_check.variables(worker, batching))
+            stage = source.add_variables(stage, class_check.variables(worker))
         stages.append(source.add_variables(stage, variables))
     return spec | {"stages": stages}
 

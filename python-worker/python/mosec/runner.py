@@ -58,7 +58,7 @@ def main() -> int:
         if debug.is_on():
             debug.attach_terminal()
         worker_class = load_worker_class(spec)
-        class_check.verify(worker_class)
+        class_check.verify(worker_class, spec)
         if concurrency := spec["stage"].get("max_concurrency") or dry_run.concurrency():
             from mosec import independent
 
