@@ -35,6 +35,17 @@ if __name__ == "__main__":
     server.run()
 """
 MANIFEST = "{pipeline: listed, stages: [{name: a, worker: 'server:Model', env: {A: b}}], routes: [{path: /listed}]}"
+TYPED_WORKERS = """
+from mosec import Upload, Worker
+
+class Plain(Worker):
+    def forward(self, data):
+        return data
+
+class Files(Worker):
+    def forward(self, data: list[Upload]):
+        return len(data)
+"""
 
 
 class Cluster(NamedTuple):
@@ -94,3 +105,33 @@ def test_error_for_a_used_route_proposes_another_one(cluster: Cluster, tmp_path:
     cluster.expect_result("/inference")
     paths = json.loads(request(cluster.port, "GET", "/openapi/metadata.json")[2])["paths"]
     assert paths["/echo"]["post"]["summary"] == "Model"
+
+
+def test_update_does_not_remove_a_route_silently(cluster: Cluster, tmp_path: Path) -> None:
+    script = tmp_path / "moved.py"
+    script.write_text(SERVICE.format(bases="Worker"))
+    assert "warning" not in cluster.mosectl("deploy", script, "--route", "/old")
+    assert "add `--route /old`, or `--route /inference`" in cluster.mosectl("deploy", script, status=2)
+    cluster.expect_result("/old")
+    assert "does not serve /old" in cluster.mosectl("deploy", script, "--route", "/new")
+    cluster.expect_result("/new")
+
+
+def test_error_for_a_package_that_nodes_lack_names_requirements(cluster: Cluster, tmp_path: Path) -> None:
+    script = tmp_path / "lacking.py"
+    script.write_text("import absent_package" + SERVICE.format(bases="Worker"))
+    error = cluster.mosectl("deploy", script, "--route", "/lacking", status=1)
+    assert "No module named 'absent_package'" in error and "add it to `requirements`" in error
+
+
+def test_first_stage_of_a_manifest_needs_a_type_that_can_be_converted(cluster: Cluster, tmp_path: Path) -> None:
+    (tmp_path / "workers.py").write_text(TYPED_WORKERS)
+
+    def deploy(*classes: str, status: int) -> str:
+        stages = [{"name": name.lower(), "worker": f"workers:{name}"} for name in classes]
+        routes = [{"path": "/typed", "stages": [stage["name"] for stage in stages]}]
+        (tmp_path / "pipeline.yaml").write_text(json.dumps({"pipeline": "typed", "stages": stages, "routes": routes}))
+        return cluster.mosectl("deploy", tmp_path, status=status)
+
+    assert "Files cannot convert requests to list[" in deploy("Files", status=1)
+    deploy("Plain", "Files", status=0)
