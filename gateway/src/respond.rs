@@ -27,10 +27,10 @@ pub(crate) const SERVER_TIMING: HeaderName = HeaderName::from_static("server-tim
 /// A restarted worker is usually ready after a second.
 const RETRY_AFTER_SECONDS: HeaderValue = HeaderValue::from_static("1");
 
-/// Body of a response.
+/// Body of a response. The boxes keep it small, because each response is moved many times.
 pub(crate) enum ResponseBody {
     Full(FullBody),
-    Events(EventStream),
+    Events(Box<EventStream>),
     Engine(Box<EngineBody>),
 }
 
@@ -209,7 +209,7 @@ pub(crate) fn add_request_id(response: &mut HttpResponse, id: RequestId) {
 
 /// Creates the response for a stream of events.
 pub(crate) fn events(events: EventStream) -> HttpResponse {
-    let mut response = Response::new(ResponseBody::Events(events));
+    let mut response = Response::new(ResponseBody::Events(Box::new(events)));
     let headers = response.headers_mut();
     headers.insert(CONTENT_TYPE, HeaderValue::from_static("text/event-stream"));
     headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-cache"));
