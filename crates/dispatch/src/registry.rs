@@ -7,6 +7,7 @@ use std::time::Duration;
 use mosec_types::{ErrorCode, StageKey};
 use mosec_wire::Window;
 use parking_lot::RwLock;
+use rustc_hash::FxHashMap;
 use tokio::time::Instant;
 
 use crate::{DispatchMetrics, Dispatcher, StageConfig, Target, TargetId};
@@ -27,7 +28,7 @@ pub struct Registry {
 
 #[derive(Default)]
 struct Inner {
-    dispatchers: HashMap<StageKey, Arc<Dispatcher>>,
+    dispatchers: FxHashMap<StageKey, Arc<Dispatcher>>,
     windows: HashMap<StageKey, HashMap<TargetId, TargetWindow>>,
     /// Dispatchers that are no longer needed, each with the time at which it is removed even if it has requests.
     retiring: HashMap<StageKey, Instant>,

@@ -2,10 +2,11 @@
 //!
 //! Each operation takes the same time for any number of targets, except for the choice by affinity.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use mosec_wire::{AffinityKey, Window};
+use rustc_hash::FxHashMap;
 use tokio::time::Instant;
 
 use crate::affinity::{self, Candidate};
@@ -42,7 +43,7 @@ const CHOICES_PER_PROBE: u32 = 64;
 
 /// Targets of type `T`, with the batches that they have.
 pub struct Targets<T> {
-    entries: HashMap<TargetId, Entry<T>>,
+    entries: FxHashMap<TargetId, Entry<T>>,
     /// The targets that may receive a batch now, by [`Rank`].
     available: [Vec<TargetId>; RANKS],
     local: Option<TargetId>,
@@ -118,7 +119,7 @@ impl<T> Entry<T> {
 impl<T> Default for Targets<T> {
     fn default() -> Self {
         Self {
-            entries: HashMap::new(),
+            entries: FxHashMap::default(),
             available: Default::default(),
             local: None,
             paused: VecDeque::new(),
