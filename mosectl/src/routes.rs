@@ -76,6 +76,7 @@ impl RouteChange {
 pub(crate) struct PathChanges<'a> {
     removed: Vec<&'a str>,
     added: Vec<&'a str>,
+    has_one_route: bool,
 }
 
 impl<'a> PathChanges<'a> {
@@ -86,6 +87,7 @@ impl<'a> PathChanges<'a> {
         Self {
             removed: before.difference(&after).copied().collect(),
             added: after.difference(&before).copied().collect(),
+            has_one_route: after.len() == 1,
         }
     }
 
@@ -105,6 +107,7 @@ impl<'a> PathChanges<'a> {
         let warning = |old: &&str| {
             let fix = match self.added[..] {
                 [] => "restore its route and deploy again".to_owned(),
+                [_] if self.has_one_route => format!("deploy again with `--route {old}`"),
                 [new] if self.removed.len() == 1 => format!("deploy again with `--route {new}={old}`"),
                 _ => format!(
                     "deploy again with `--route PATH={old}`, where PATH is one of {}",
@@ -248,13 +251,13 @@ mod tests {
     fn removed_paths_are_reported_with_a_fix() {
         for (before, after, is_moved_to_default, fix) in [
             ("{path: /a}", "{path: /a}, {path: /inference}", false, ""),
+            ("{path: /a}", "{path: /inference}", true, "`--route /a`\n"),
             (
-                "{path: /a}",
-                "{path: /inference}",
-                true,
-                "`--route /inference=/a`\n",
+                "{path: /a}, {path: /c}",
+                "{path: /b}, {path: /c}",
+                false,
+                "`--route /b=/a`\n",
             ),
-            ("{path: /a}", "{path: /b}", false, "`--route /b=/a`\n"),
             ("{path: /a}", "{path: /b}, {path: /c}", false, "one of /b, /c\n"),
             (
                 "{path: /a}, {path: /b}",

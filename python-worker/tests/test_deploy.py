@@ -113,7 +113,8 @@ def test_update_does_not_remove_a_route_silently(cluster: Cluster, tmp_path: Pat
     assert "warning" not in cluster.mosectl("deploy", script, "--route", "/old")
     assert "add `--route /old`, or `--route /inference`" in cluster.mosectl("deploy", script, status=2)
     cluster.expect_result("/old")
-    assert "does not serve /old" in cluster.mosectl("deploy", script, "--route", "/new")
+    warning = cluster.mosectl("deploy", script, "--route", "/new")
+    assert "does not serve /old" in warning and "deploy again with `--route /old`" in warning
     cluster.expect_result("/new")
 
 

@@ -14,7 +14,7 @@ from mosec.worker import SSEWorker, StepWorker, Worker, header_names, is_async, 
 
 # Environment variable with the properties that were read, as JSON. Properties that are false or empty are left out,
 # because the specification has a copy for each replica.
-_VARIABLE = "MOSEC_INTERNAL_CLASS"
+_VARIABLE = "MOSEC_INTERNAL_PROPERTIES"
 _DESCRIPTIONS = {
     "mime": "the content type of responses",
     "streaming": "being an SSEWorker",

@@ -285,7 +285,7 @@ routes: [{path: /a/v1, strip: /a}]
     fn internal_variables_are_hidden() {
         let text = "
 pipeline: p
-stages: [{name: a, worker: 'm:A', env: {MOSEC_INTERNAL_CLASS: x, OWN: y}}]
+stages: [{name: a, worker: 'm:A', env: {MOSEC_INTERNAL_PROPERTIES: x, OWN: y}}]
 routes: [{path: /a}]
 ";
         let spec = Manifest::parse(text, "p.yaml", Path::new("/srv")).unwrap().spec;
