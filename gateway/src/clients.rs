@@ -1,10 +1,9 @@
 //! Finds the address of a client, and limits its connections and uploads.
 //!
-//! An upload is a request whose body the gateway has to wait for. The peer is the other end of a connection: the client
+//! An upload is a request whose body does not arrive in one piece. The peer is the other end of a connection: the client
 //! itself, or a proxy.
 
 use std::net::{IpAddr, SocketAddr};
-use std::sync::Arc;
 use std::time::Duration;
 
 use hyper::HeaderMap;
@@ -28,6 +27,9 @@ const IPV6_HOST_PREFIX: u8 = 64;
 /// Lowest limit for the uploads of all clients. The limit is twice that for connections, so that HTTP/1 never reaches it.
 /// Over HTTP/2, each connection could otherwise have 200 uploads.
 const MIN_TOTAL_UPLOADS: usize = 16_384;
+/// The first 16 uploads of an address may each use this fraction of the memory for bodies without [`Clients::bulk_memory`].
+/// Together, they then use at most half of the quarter that it leaves free.
+const EXEMPT_DIVISOR: u64 = 128;
 /// Minimum time between two warnings, because a client at its limit may be rejected thousands of times per second.
 const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -38,9 +40,10 @@ pub(crate) struct Clients {
     /// Requests through trusted proxies, which stand for the connections of their clients. `None` if they are not limited.
     proxied_requests: Option<Quota>,
     uploads: Quota,
-    /// Part of the memory for bodies that addresses with many uploads may use together. The last quarter stays free for
-    /// others. It is larger than the first 16 uploads of an address with the default size limit, which do not count here.
-    bulk_memory: BodyMemory,
+    /// Limits large uploads, and those of addresses with many, to three quarters of the memory for bodies. `None` if the
+    /// operator has set a limit for each address.
+    bulk_memory: Option<BodyMemory>,
+    exempt_bytes: usize,
     uploads_gauge: IntGauge,
     rejected_connections: IntCounter,
     rejected_uploads: IntCounter,
@@ -49,20 +52,25 @@ pub(crate) struct Clients {
 
 /// Counts an upload until the permit is dropped.
 pub(crate) struct UploadPermit {
-    clients: Arc<Clients>,
-    permit: Permit,
-    bulk_memory: MemoryPermit,
+    bulk_memory: Option<BodyMemory>,
+    /// Size up to which the body does not count against `bulk_memory`.
+    exempt_bytes: usize,
+    reserved: MemoryPermit,
+    _permit: Permit,
     _gauge: GaugeGuard,
 }
 
 impl UploadPermit {
     /// Waits until the client may use `bytes` of memory for this body.
     pub(crate) async fn grow(&mut self, bytes: usize) -> Result<(), ErrorCode> {
-        if !self.permit.is_bulk {
-            return Ok(());
+        match &self.bulk_memory {
+            Some(memory) if bytes > self.exempt_bytes => memory.grow(&mut self.reserved, bytes).await,
+            _ => Ok(()),
         }
-        let result = self.clients.bulk_memory.grow(&mut self.bulk_memory, bytes).await;
-        result.map_err(|_| self.clients.reject_upload(self.permit.client))
+    }
+
+    pub(crate) fn release_memory(&mut self) {
+        self.reserved = MemoryPermit::default();
     }
 }
 
@@ -72,16 +80,21 @@ impl Clients {
         let quota = |total, per_client| Quota::new(Limits { total, per_client });
         let per_client = options.max_client_connections;
         let total_uploads = max_connections.saturating_mul(2).max(MIN_TOTAL_UPLOADS);
+        let bulk = Config {
+            max_body_bytes: config.max_body_bytes / 4 * 3,
+            ..config.clone()
+        };
         Self {
             trusted_proxies: options.trusted_proxies.clone(),
             connections: quota(max_connections, per_client),
             // The connections of the proxies limit the total.
             proxied_requests: per_client.map(|_| quota(usize::MAX, per_client)),
             uploads: quota(total_uploads, options.max_client_uploads),
-            bulk_memory: BodyMemory::new(&Config {
-                max_body_bytes: config.max_body_bytes / 4 * 3,
-                ..config.clone()
-            }),
+            bulk_memory: options
+                .max_client_uploads
+                .is_none()
+                .then(|| BodyMemory::new(&bulk)),
+            exempt_bytes: usize::try_from(config.max_body_bytes / EXEMPT_DIVISOR).unwrap_or(usize::MAX),
             uploads_gauge: metrics.uploads.clone(),
             rejected_connections: metrics.rejected_client_connections.clone(),
             rejected_uploads: metrics.rejected_uploads.clone(),
@@ -110,32 +123,28 @@ impl Clients {
         }
     }
 
-    /// Counts a request whose body the gateway has to wait for.
-    pub(crate) fn admit_upload(
-        self: &Arc<Self>,
-        peer: IpAddr,
-        headers: &HeaderMap,
-    ) -> Result<UploadPermit, ErrorCode> {
+    /// Counts a request whose body does not arrive in one piece.
+    pub(crate) fn admit_upload(&self, peer: IpAddr, headers: &HeaderMap) -> Result<UploadPermit, ErrorCode> {
         let client = find_client(&self.trusted_proxies, peer, headers).map(host_network);
         let permit = self.uploads.acquire(client).map_err(|exceeded| {
-            if exceeded == Exceeded::Client {
-                return self.reject_upload(client);
-            }
             self.rejected_uploads.inc();
-            ErrorCode::BodyMemory
+            if exceeded != Exceeded::Client {
+                return ErrorCode::BodyMemory;
+            }
+            self.warn(client, "--max-client-uploads");
+            ErrorCode::UploadLimit
         })?;
         Ok(UploadPermit {
-            clients: self.clone(),
-            permit,
-            bulk_memory: MemoryPermit::default(),
+            bulk_memory: client.and_then(|_| self.bulk_memory.clone()),
+            exempt_bytes: if permit.is_of_small_client {
+                self.exempt_bytes
+            } else {
+                0
+            },
+            reserved: MemoryPermit::default(),
+            _permit: permit,
             _gauge: GaugeGuard::new(&self.uploads_gauge),
         })
-    }
-
-    fn reject_upload(&self, client: Option<IpNet>) -> ErrorCode {
-        self.rejected_uploads.inc();
-        self.warn(client, "--max-client-uploads");
-        ErrorCode::UploadLimit
     }
 
     fn acquire_connection(&self, quota: &Quota, client: Option<IpNet>) -> Result<Permit, Exceeded> {

@@ -236,7 +236,7 @@ async fn serve_connection(
                 Some(response) => (response, None),
                 None => match shared.clients.admit_request(client, http.headers()) {
                     Ok(permit) => (request::handle(shared, client, http).await, permit),
-                    Err(_) => (reject_request(http).await, None),
+                    Err(_) => (Box::pin(reject_request(&shared, http)).await, None),
                 },
             };
             if let Some(access) = access {
@@ -276,11 +276,12 @@ async fn serve_connection(
 }
 
 /// Rejects a request through a proxy, because its client has too many.
-async fn reject_request(http: hyper::Request<Incoming>) -> HttpResponse {
+async fn reject_request(shared: &Shared, http: hyper::Request<Incoming>) -> HttpResponse {
     let is_head = http.method() == Method::HEAD;
     body::discard_request(http).await;
     let mut response = respond::text(StatusCode::TOO_MANY_REQUESTS, TOO_MANY_OF_CLIENT);
     response.headers_mut().insert(RETRY_AFTER, 1.into());
+    respond::add_request_id(&mut response, shared.request_ids.next());
     if is_head {
         respond::without_body(response)
     } else {

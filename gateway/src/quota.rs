@@ -61,9 +61,9 @@ struct Usage {
 /// One unit of a quota. Dropping the permit releases it.
 pub(crate) struct Permit {
     usage: Arc<Mutex<Usage>>,
-    pub(crate) client: Option<IpNet>,
-    /// Whether the client already had [`SMALL_CLIENT`] units, and has no limit of its own.
-    pub(crate) is_bulk: bool,
+    client: Option<IpNet>,
+    /// Whether the client had fewer than [`SMALL_CLIENT`] units before this one.
+    pub(crate) is_of_small_client: bool,
 }
 
 impl Quota {
@@ -86,7 +86,7 @@ impl Quota {
         Ok(Permit {
             usage: self.usage.clone(),
             client,
-            is_bulk: self.limits.per_client.is_none() && used_by_client >= Some(SMALL_CLIENT),
+            is_of_small_client: used_by_client < Some(SMALL_CLIENT),
         })
     }
 }

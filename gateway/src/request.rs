@@ -39,7 +39,7 @@ use crate::{trace, worker_response};
 /// State that all requests share.
 pub(crate) struct Shared {
     pub(crate) admission: Admission,
-    pub(crate) clients: Arc<Clients>,
+    pub(crate) clients: Clients,
     pub(crate) keys: Keys,
     pub(crate) routes: ArcSwap<RouteTable>,
     /// Whether the gateway has a topology, from the control plane or from an earlier run. The topology may

@@ -81,7 +81,7 @@ impl Gateway {
         }
         let shared = Arc::new(Shared {
             admission: Admission::new(metrics.requests_in_flight.clone()),
-            clients: Arc::new(Clients::new(&config, max_connections(&config), &metrics)),
+            clients: Clients::new(&config, max_connections(&config), &metrics),
             keys: Keys::new(metrics.registry())?,
             routes: ArcSwap::from_pointee(RouteTable::default()),
             has_topology: AtomicBool::new(false),

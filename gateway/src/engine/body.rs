@@ -117,7 +117,10 @@ impl ClientBody {
         }
         let mut state = self.0.lock();
         if !state.has_arrived {
-            state.upload = Some(admit_upload()?);
+            let mut upload = admit_upload()?;
+            let growth = upload.grow(state.kept_bytes).now_or_never();
+            growth.unwrap_or(Err(ErrorCode::BodyMemory))?;
+            state.upload = Some(upload);
         }
         Ok(())
     }
@@ -250,6 +253,9 @@ impl Body for ClientBodyReader {
         if !state.is_keeping {
             state.kept.clear();
             state.permit = MemoryPermit::default();
+            if let Some(upload) = &mut state.upload {
+                upload.release_memory();
+            }
             self.position = 0;
         }
         let frame = match state.trailers.take() {

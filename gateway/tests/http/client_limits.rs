@@ -111,7 +111,11 @@ async fn behind_a_trusted_proxy_a_stream_counts_as_a_connection_until_it_ends() 
     let (request, _credit) = single_request(gateway.next_batch().await);
     for (client, expected) in [("1.1.1.1, 2001:db8::2", 429), ("2001:db8:0:1::1", 200)] {
         let mut other = send_from(&gateway, 1, &post(client, "{}")).await;
-        assert_eq!(status(&mut other).await, expected, "{client}");
+        let head = read_until(&mut other, "\r\n\r\n").await;
+        assert!(
+            head.starts_with(&format!("HTTP/1.1 {expected} ")) && head.contains("x-request-id: "),
+            "{head}"
+        );
     }
     assert_eq!(gateway.metric(REJECTED_CONNECTIONS).await, 1.0);
     respond(request, ErrorCode::Ok, "");
@@ -185,7 +189,9 @@ async fn by_default_the_uploads_of_one_address_cannot_use_all_memory() {
         body_memory_wait: Duration::from_millis(10),
         ..Default::default()
     };
-    let gateway = TestGateway::with_config(config, serving(spec())).await;
+    let mut spec = spec();
+    spec.max_request_bytes = (2 * KIB).into();
+    let gateway = TestGateway::with_config(config, serving(spec)).await;
     gateway.set_window(key(1, 0), ONE_REPLICA);
     // Each body reserves one KiB. The first 16 do not count against the 96 KiB.
     let mut uploads = Vec::new();
@@ -197,8 +203,10 @@ async fn by_default_the_uploads_of_one_address_cannot_use_all_memory() {
     })
     .await;
     let mut rejected = send_from(&gateway, 2, &post("-", "{")).await;
-    assert_eq!(status(&mut rejected).await, 429);
-    assert_eq!(gateway.metric("mosec_gateway_uploads_rejected_total").await, 1.0);
+    assert_eq!(status(&mut rejected).await, 503);
+    // The exception for the first uploads of an address ends at one KiB.
+    let large = post("-", "{").replace("length: 2", "length: 1025");
+    assert_eq!(status(&mut send_from(&gateway, 3, &large).await).await, 503);
 
     let mut other = send_from(&gateway, 3, &post("-", "{")).await;
     wait_for_uploads(&gateway, 113.0).await;

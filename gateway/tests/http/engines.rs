@@ -1,8 +1,12 @@
 //! Requests with a connection to an engine: their metrics, limits and failures. The tests take the role of the engine.
 
+use std::convert::Infallible;
 use std::time::Duration;
 
-use http_body_util::BodyExt as _;
+use bytes::Bytes;
+use futures_util::{StreamExt as _, stream};
+use http_body_util::{BodyExt as _, StreamBody};
+use hyper::body::Frame;
 use hyper::client::conn::http2;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use mosec_dispatch::Request;
@@ -11,6 +15,7 @@ use mosec_types::spec::EngineSpec;
 use mosec_types::{PipelineSpec, RouteSpec, StageIndex, StageSpec};
 use tokio::io::{AsyncWriteExt as _, DuplexStream, duplex};
 use tokio::net::TcpStream;
+use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use crate::client::{Version, body};
@@ -300,6 +305,32 @@ async fn a_stalled_upload_ends_after_the_idle_timeout() {
         let head = read_until(&mut client, "\r\n\r\n").await;
         assert!(head.starts_with("HTTP/1.1 400"), "{head}");
     }
+}
+
+#[tokio::test]
+async fn data_that_arrives_with_the_head_counts_against_the_memory_for_uploads() {
+    const KIB: u32 = 1024;
+    let gateway = start_gateway(Config {
+        max_body_bytes: (32 * KIB).into(),
+        ..Default::default()
+    })
+    .await;
+    let stream = TokioIo::new(connect_and_send(&gateway, b"").await);
+    let (mut sender, connection) = http2::handshake(TokioExecutor::new(), stream).await.unwrap();
+    tokio::spawn(connection);
+    let mut responses = JoinSet::new();
+    for _ in 0..4 {
+        let data = Frame::data(Bytes::from(vec![0; 8 * KIB as usize]));
+        let never_ends = stream::iter([Ok::<_, Infallible>(data)]).chain(stream::pending());
+        let request = hyper::Request::post("http://x/v1").body(StreamBody::new(never_ends));
+        responses.spawn(sender.send_request(request.unwrap()));
+    }
+    eventually("each request is an upload or was rejected", async || {
+        let rejected = r#"mosec_gateway_rejected_total{pipeline="echo",reason="body_memory"}"#;
+        gateway.metric("mosec_gateway_uploads").await + gateway.metric(rejected).await == 4.0
+    })
+    .await;
+    assert!(gateway.metric("mosec_gateway_body_bytes").await <= f64::from(24 * KIB));
 }
 
 #[tokio::test]
