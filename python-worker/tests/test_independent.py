@@ -46,8 +46,14 @@ class Raw(Worker):
         for _ in range(data["blocks"]):
             yield b"x" * 65536
 
+class Either(Worker):
+    def forward(self, data):
+        yield from data["parts"]
+        return data["result"]
+
 if __name__ == "__main__":
     server = Server()
+    server.append_worker(Either, route="/either")
     server.append_worker(Count, max_concurrency=64, route="/count", timeout=60)
     server.append_worker(Plain, max_concurrency=64, route="/plain")
     server.append_worker(Raw, route="/raw")
@@ -199,3 +205,12 @@ def test_dry_run_encodes_all_parts_of_the_examples(tmp_path: Path) -> None:
     with Program(tmp_path, script, "--dry-run", env={"BYTES": "1"}) as program:
         assert program.process.wait(TIMEOUT) == 1
         assert "dry run failed: endpoint /inference: encoding error: set `resp_mime_type`" in program.output
+
+
+def test_result_of_a_generator_is_the_whole_response_or_its_last_part(service: Service) -> None:
+    for stream in (True, False):
+        response = send(service, "/either", {"parts": [], "result": {"a": 1}, "stream": stream})
+        assert (response.headers["content-type"], json.load(response)) == ("application/json", {"a": 1})
+    assert send(service, "/either", {"parts": ["a"], "result": "b"}).read() == b"data: a\n\ndata: b\n\n"
+    response = send(service, "/either", {"parts": [], "result": None})
+    assert (response.headers["content-type"], response.read()) == ("text/event-stream", b"")

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import inspect
 import queue
 import threading
 import traceback
@@ -34,7 +35,15 @@ class _GeneratorSteps(StepWorker):
         return result if isinstance(result, Iterator) else iter([to_response(self._worker, result)])
 
     def step(self, states: Sequence[Iterator[Any]]) -> Sequence[Any]:
-        return [next(parts, Done()) for parts in states]
+        return [self._next_part(parts) for parts in states]
+
+    def _next_part(self, parts: Iterator[Any]) -> Any:
+        """A result that a generator returns is its last part, or the complete response if it has not yielded."""
+        is_first = inspect.isgenerator(parts) and inspect.getgeneratorstate(parts) == inspect.GEN_CREATED
+        try:
+            return next(parts)
+        except StopIteration as stop:
+            return Done(to_response(self._worker, stop.value) if is_first and stop.value is not None else stop.value)
 
     def end(self, state: Iterator[Any]) -> None:
         if isinstance(state, Generator):
