@@ -34,7 +34,7 @@ use crate::pages;
 use crate::readiness::UnreadyStages;
 use crate::respond::{self, HttpResponse, ResponseBody};
 use crate::routes::{Route, RouteTable};
-use crate::{trace, worker_response};
+use crate::{cors, trace, worker_response};
 
 /// State that all requests share.
 pub(crate) struct Shared {
@@ -153,6 +153,13 @@ async fn route_request(
     };
     let id = shared.request_ids.next();
     let (is_engine, is_head) = (route.is_engine, http.method() == Method::HEAD);
+    // With `--cors-origins`, a preflight would not have come this far.
+    if http.method() == Method::OPTIONS
+        && !route.accepts(http.method())
+        && let Some(origin) = cors::other_origin(&http)
+    {
+        shared.failure_log.write_denied_origin(origin);
+    }
     let mut response = if route.requires_key
         && let Err(rejection) = shared.keys.admit(&mut http)
     {

@@ -118,6 +118,13 @@ def test_update_does_not_remove_a_route_silently(cluster: Cluster, tmp_path: Pat
     cluster.expect_result("/new")
 
 
+def test_flags_of_the_gateway_get_a_warning(cluster: Cluster, tmp_path: Path) -> None:
+    script = tmp_path / "flags.py"
+    script.write_text(SERVICE.format(bases="Worker"))
+    output = cluster.mosectl("deploy", script, "--route", "/flags", "--", "--cors-origins", "*")
+    assert "--cors-origins has no effect here: pass it to `mosectl up`" in output
+
+
 def test_error_for_a_package_that_nodes_lack_names_requirements(cluster: Cluster, tmp_path: Path) -> None:
     script = tmp_path / "lacking.py"
     script.write_text("import absent_package" + SERVICE.format(bases="Worker"))

@@ -152,6 +152,12 @@ def test_invalid_form_is_rejected(body: bytes, message: str) -> None:
         forms.parse(body)
 
 
+@each_form
+def test_error_for_a_file_without_a_form_shows_how_to_send_one(form: type) -> None:
+    with pytest.raises(DecodingError, match="use `curl -F file=@PATH`"):
+        create(form).deserialize(b"RIFF\x00\x01")
+
+
 def test_only_multipart_forms_need_the_parser(monkeypatch: pytest.MonkeyPatch) -> None:
     forms.import_parser.cache_clear()
     monkeypatch.setitem(sys.modules, "python_multipart", None)

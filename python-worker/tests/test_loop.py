@@ -1,6 +1,7 @@
 """Tests the main loop of a worker process: items, batches, errors and time limits."""
 
 import array
+import bdb
 import json
 import logging
 import pickle
@@ -336,3 +337,15 @@ def test_worker_continues_after_a_timeout() -> None:
     worker = make_worker(lambda data: exceed_limit(data) if data == "slow" else data)
     responses = run_batches(worker, [(BOTH, b'"slow"')], [(BOTH, b"2")], timeout=0.01)
     assert [items[0][0] for items in responses] == [5, 0]
+
+
+@pytest.mark.parametrize(
+    ("result", "hint"), [(bdb.BdbQuit(), "server.py --debug"), ((part for part in "ab"), "`yield from` in `forward`")]
+)
+def test_log_of_a_common_mistake_has_the_fix(result: Any, hint: str, caplog: pytest.LogCaptureFixture) -> None:
+    internal_logger().addHandler(caplog.handler)
+    try:
+        run_item(make_worker(lambda _: result))
+    finally:
+        internal_logger().removeHandler(caplog.handler)
+    assert hint in caplog.text

@@ -25,6 +25,7 @@ pytest.importorskip("mosec._native", reason="the extension is not built: `make w
 SCRIPT = Path(__file__).with_name("public_service.py")
 NGINX_CONFIG = Path(__file__).parents[2] / "configs/nginx/mosec.conf"
 PROGRAMS = Path(sys.executable).parent
+DENIED_ORIGIN = "the origin of a page is not allowed: add it to --cors-origins if you trust it"
 MUST_HAVE_NGINX = "MOSEC_TEST_MUST_NGINX" in os.environ
 
 
@@ -125,8 +126,7 @@ def test_worker_responds_and_metrics_are_hidden(site: Site) -> None:
 def test_origin_that_is_not_allowed_is_logged(direct: Site) -> None:
     for origin in ("https://app", f"https://127.0.0.1:{direct.port}", "https://other"):
         assert direct.status("127.0.0.2", "/inference", b"1", origin=origin) == 200
-    message = "the origin of a page is not allowed: add it to --cors-origins if you trust it"
-    (fields,) = direct.service.wait_for_log(message, 1)
+    (fields,) = direct.service.wait_for_log(DENIED_ORIGIN, 1)
     assert "https://other" in fields["origin"]
 
 
@@ -239,3 +239,15 @@ def test_abbreviations_and_flags_of_the_script_keep_their_meaning() -> None:
     assert (options.compression, options.address, options.timeout, options.max_request_bytes) == (True, "::1", 5, 7)
     assert options.http_flags == ()
     assert args.parse_options(["--tls", "--cors", "x", "--admin", "alice", "--admin"]).http_flags == ()
+
+
+def test_flag_of_another_server_gets_a_warning() -> None:
+    with pytest.warns(RuntimeWarning, match="ignores --ssl-certfile: use --tls-cert"):
+        assert args.parse_options(["--ssl-certfile=cert.pem"]).http_flags == ()
+
+
+def test_preflight_is_logged_if_no_origins_are_allowed(proxied: Site) -> None:
+    with closing(proxied.connect("127.0.0.11")) as connection:
+        connection.request("OPTIONS", "/inference", headers={"origin": "https://app"})
+        assert connection.getresponse().status == 405
+    proxied.service.wait_for_log(DENIED_ORIGIN, 1)

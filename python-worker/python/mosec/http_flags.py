@@ -7,6 +7,7 @@ They have their own parser, which accepts no abbreviations. In MOSEC's parser, t
 import argparse
 import os
 import re
+import warnings
 from collections.abc import Sequence
 
 # The placeholder and the help of each flag.
@@ -19,18 +20,40 @@ _FLAGS = {
     "max-client-uploads": ("NUMBER", "maximum number of bodies that one client address is still sending"),
     "admin": ("IP:PORT", "serve /metrics and health checks on this address instead of the port for clients"),
 }
+# Names that other servers use. If one was ignored silently, a service could run without TLS.
+_SIMILAR_FLAGS = {
+    "--ssl-certfile": "--tls-cert",
+    "--certfile": "--tls-cert",
+    "--tls_cert": "--tls-cert",
+    "--ssl-keyfile": "--tls-key",
+    "--tls_key": "--tls-key",
+    "--cors-origin": "--cors-origins",
+    "--cors_origins": "--cors-origins",
+}
 
 
-def collect(argv: Sequence[str] | None = None) -> tuple[str, ...]:
+def collect(argv: Sequence[str]) -> tuple[str, ...]:
     """Returns the settings of the command line and the environment, each in the form `--name=value`."""
-    given = vars(_parser(_FLAGS).parse_known_args(argv)[0])
-    # Scripts may use this common word for a flag of their own. Its value then does not look like a port.
-    given["admin"] = [value for value in given["admin"] if value and re.fullmatch(r"(.*:)?\d+", value)]
+    # This is only a warning, because the script may have such a flag of its own.
+    for name in _SIMILAR_FLAGS.keys() & {argument.partition("=")[0] for argument in argv}:
+        warnings.warn(f"the server ignores {name}: use {_SIMILAR_FLAGS[name]}", RuntimeWarning, 4)
     flags = []
-    for name, values in given.items():
+    for name, values in _parse(argv).items():
         variable = os.environ.get(f"MOSEC_{name.upper().replace('-', '_')}")
         flags += [f"--{name}={value}" for value in values or filter(None, [variable])]
     return tuple(flags)
+
+
+def names_in(argv: Sequence[str]) -> list[str]:
+    """Returns the flags of a command line that configure the gateway."""
+    return [f"--{name}" for name, values in _parse(argv).items() if values]
+
+
+def _parse(argv: Sequence[str]) -> dict[str, list[str]]:
+    given = vars(_parser(_FLAGS).parse_known_args(argv)[0])
+    # Scripts may use this common word for a flag of their own. Its value then does not look like a port.
+    given["admin"] = [value for value in given["admin"] if value and re.fullmatch(r"(.*:)?\d+", value)]
+    return given
 
 
 def format_help() -> str:

@@ -12,7 +12,7 @@ import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
-from mosec import args, debug, dry_run, openapi, reload, source, typed
+from mosec import args, debug, dry_run, http_flags, openapi, reload, source, typed
 from mosec.daemons import Daemons, Process
 from mosec.engine import Engine
 from mosec.keys import parse_key_options
@@ -198,6 +198,8 @@ class Server:
                 internal_logger().warning(
                     "daemon %s is not started on the cluster: start it on the nodes yourself", name
                 )
+            for flag in http_flags.names_in(args.own_arguments()):
+                internal_logger().warning("%s has no effect here: pass it to `mosectl up` or `mosec-gateway`", flag)
             intercept(spec)
             return
         with _working_directory(self._options) as directory:

@@ -9,7 +9,7 @@ from typing import Any, Union, get_args, get_origin, is_typeddict
 
 from mosec import annotations, forms, models, response
 from mosec.context import Query
-from mosec.errors import ValidationError
+from mosec.errors import DecodingError, ValidationError
 from mosec.upload import Upload
 from mosec.worker import Worker, is_default
 
@@ -141,7 +141,15 @@ class _Decoder:
         if self._type is Upload:
             return _only_file(forms.parse(data) or [])
         form = forms.parse(data) if self._fields else None
-        return self._validator.from_json(data or b"{}") if form is None else self._from_form(form)
+        if form is not None:
+            return self._from_form(form)
+        try:
+            return self._validator.from_json(data or b"{}")
+        except DecodingError:
+            for name, field in self._fields.items():
+                if field.is_file:
+                    raise DecodingError(f"expected a form or JSON: use `curl -F {name}=@PATH`") from None
+            raise
 
     def decode_query(self, query: Query) -> Any:
         form: forms.Form = list(query.pairs)

@@ -94,6 +94,8 @@ class Worker(ABC):
         except Exception as error:
             if isinstance(data, bytes):
                 error.add_note("To send bytes, return Response(data, content_type=...), or override `serialize`.")
+            elif inspect.isgenerator(data) or inspect.isasyncgen(data):
+                error.add_note("To send a stream, write `yield` or `yield from` in `forward` itself.")
             raise EncodingError from error
 
     def serialize_ipc(self, data: Any) -> bytes:
