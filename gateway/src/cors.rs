@@ -90,10 +90,7 @@ impl Access {
     /// Returns the response if the request is a preflight. All methods and headers are allowed, so that the page can read
     /// the error of the actual request.
     pub(crate) fn respond_to_preflight<B>(&self, http: &Request<B>) -> Option<HttpResponse> {
-        if http.method() != Method::OPTIONS || !http.headers().contains_key(ORIGIN) {
-            return None;
-        }
-        let method = http.headers().get(ACCESS_CONTROL_REQUEST_METHOD)?;
+        let method = requested_method(http)?;
         if *self == Self::Denied {
             let text = "this origin is not allowed: add it to --cors-origins";
             return Some(respond::text(StatusCode::FORBIDDEN, text));
@@ -125,6 +122,14 @@ impl Access {
         headers.insert(ACCESS_CONTROL_ALLOW_ORIGIN, origin);
         headers.append(ACCESS_CONTROL_EXPOSE_HEADERS, EXPOSED);
     }
+}
+
+/// Returns the method for which a preflight asks, or `None` if the request is not a preflight.
+pub(crate) fn requested_method<B>(http: &Request<B>) -> Option<&HeaderValue> {
+    if http.method() != Method::OPTIONS || !http.headers().contains_key(ORIGIN) {
+        return None;
+    }
+    http.headers().get(ACCESS_CONTROL_REQUEST_METHOD)
 }
 
 /// Returns the origin of a request, unless it is that of the gateway itself. Browsers also send it in that case.

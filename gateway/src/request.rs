@@ -154,7 +154,7 @@ async fn route_request(
     let id = shared.request_ids.next();
     let (is_engine, is_head) = (route.is_engine, http.method() == Method::HEAD);
     // With `--cors-origins`, a preflight would not have come this far.
-    if http.method() == Method::OPTIONS
+    if cors::requested_method(&http).is_some()
         && !route.accepts(http.method())
         && let Some(origin) = cors::other_origin(&http)
     {

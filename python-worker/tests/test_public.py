@@ -247,7 +247,8 @@ def test_flag_of_another_server_gets_a_warning() -> None:
 
 
 def test_preflight_is_logged_if_no_origins_are_allowed(proxied: Site) -> None:
+    headers = {"origin": "https://app", "access-control-request-method": "POST"}
     with closing(proxied.connect("127.0.0.11")) as connection:
-        connection.request("OPTIONS", "/inference", headers={"origin": "https://app"})
+        connection.request("OPTIONS", "/inference", headers=headers)
         assert connection.getresponse().status == 405
     proxied.service.wait_for_log(DENIED_ORIGIN, 1)

@@ -106,7 +106,7 @@ impl ClientBody {
     }
 
     /// Counts the body as an upload until its end, unless it has already arrived.
-    pub(super) fn count_upload(
+    pub(super) async fn count_upload(
         &self,
         expects_continue: bool,
         admit_upload: impl FnOnce() -> Result<UploadPermit, ErrorCode>,
@@ -115,12 +115,14 @@ impl ClientBody {
         if !expects_continue {
             self.read_ahead(usize::MAX).now_or_never().transpose()?;
         }
-        let mut state = self.0.lock();
-        if !state.has_arrived {
+        let (has_arrived, kept_bytes) = {
+            let state = self.0.lock();
+            (state.has_arrived, state.kept_bytes)
+        };
+        if !has_arrived {
             let mut upload = admit_upload()?;
-            let growth = upload.grow(state.kept_bytes).now_or_never();
-            growth.unwrap_or(Err(ErrorCode::BodyMemory))?;
-            state.upload = Some(upload);
+            upload.grow(kept_bytes).await?;
+            self.0.lock().upload = Some(upload);
         }
         Ok(())
     }

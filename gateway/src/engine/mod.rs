@@ -157,9 +157,8 @@ async fn forward(
         shared.config.body_idle_timeout,
     );
     let expects_continue = parts.headers.contains_key(EXPECT);
-    if let Err(code) = body.count_upload(expects_continue, || {
-        shared.clients.admit_upload(client, &parts.headers)
-    }) {
+    let admit_upload = || shared.clients.admit_upload(client, &parts.headers);
+    if let Err(code) = body.count_upload(expects_continue, admit_upload).await {
         route.metrics.count_rejection(code);
         if !expects_continue && parts.version <= Version::HTTP_11 {
             body.discard().await;

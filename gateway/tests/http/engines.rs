@@ -1,12 +1,8 @@
 //! Requests with a connection to an engine: their metrics, limits and failures. The tests take the role of the engine.
 
-use std::convert::Infallible;
 use std::time::Duration;
 
-use bytes::Bytes;
-use futures_util::{StreamExt as _, stream};
-use http_body_util::{BodyExt as _, StreamBody};
-use hyper::body::Frame;
+use http_body_util::BodyExt as _;
 use hyper::client::conn::http2;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use mosec_dispatch::Request;
@@ -15,7 +11,6 @@ use mosec_types::spec::EngineSpec;
 use mosec_types::{PipelineSpec, RouteSpec, StageIndex, StageSpec};
 use tokio::io::{AsyncWriteExt as _, DuplexStream, duplex};
 use tokio::net::TcpStream;
-use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use crate::client::{Version, body};
@@ -311,26 +306,34 @@ async fn a_stalled_upload_ends_after_the_idle_timeout() {
 async fn data_that_arrives_with_the_head_counts_against_the_memory_for_uploads() {
     const KIB: u32 = 1024;
     let gateway = start_gateway(Config {
-        max_body_bytes: (32 * KIB).into(),
+        max_body_bytes: (4 * KIB).into(),
+        body_memory_wait: Duration::from_millis(10),
         ..Default::default()
     })
     .await;
-    let stream = TokioIo::new(connect_and_send(&gateway, b"").await);
-    let (mut sender, connection) = http2::handshake(TokioExecutor::new(), stream).await.unwrap();
-    tokio::spawn(connection);
-    let mut responses = JoinSet::new();
-    for _ in 0..4 {
-        let data = Frame::data(Bytes::from(vec![0; 8 * KIB as usize]));
-        let never_ends = stream::iter([Ok::<_, Infallible>(data)]).chain(stream::pending());
-        let request = hyper::Request::post("http://x/v1").body(StreamBody::new(never_ends));
-        responses.spawn(sender.send_request(request.unwrap()));
+    // The frames are written by hand, so that they all arrive together.
+    let frame = |kind: u8, flags: u8, stream: u32, payload: &[u8]| {
+        let length = u32::try_from(payload.len()).unwrap().to_be_bytes();
+        [&length[1..], &[kind, flags], &stream.to_be_bytes(), payload].concat()
+    };
+    let (data, headers, settings, end_headers) = (0, 1, 4, 4);
+    let post_to_v1 = b"\x83\x86\x04\x03/v1\x01\x01x";
+    let mut frames = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec();
+    frames.extend(frame(settings, 0, 0, b""));
+    for stream in [1, 3, 5, 7] {
+        frames.extend(frame(headers, end_headers, stream, post_to_v1));
+        frames.extend(frame(data, 0, stream, &[0; 1000]));
     }
-    eventually("each request is an upload or was rejected", async || {
+    let _client = connect_and_send(&gateway, &frames).await;
+    eventually("one request is rejected", async || {
         let rejected = r#"mosec_gateway_rejected_total{pipeline="echo",reason="body_memory"}"#;
-        gateway.metric("mosec_gateway_uploads").await + gateway.metric(rejected).await == 4.0
+        gateway.metric(rejected).await == 1.0
     })
     .await;
-    assert!(gateway.metric("mosec_gateway_body_bytes").await <= f64::from(24 * KIB));
+    eventually("three bodies use memory", async || {
+        gateway.metric("mosec_gateway_body_bytes").await == f64::from(3 * KIB)
+    })
+    .await;
 }
 
 #[tokio::test]
