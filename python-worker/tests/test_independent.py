@@ -208,8 +208,8 @@ def test_dry_run_encodes_all_parts_of_the_examples(tmp_path: Path) -> None:
 
 
 def test_result_of_a_generator_is_the_whole_response_or_its_last_part(service: Service) -> None:
-    for stream in (True, False):
-        response = send(service, "/either", {"parts": [], "result": {"a": 1}, "stream": stream})
+    for parts, stream in [([], True), ([], False), ([None], False)]:
+        response = send(service, "/either", {"parts": parts, "result": {"a": 1}, "stream": stream})
         assert (response.headers["content-type"], json.load(response)) == ("application/json", {"a": 1})
     assert send(service, "/either", {"parts": ["a"], "result": "b"}).read() == b"data: a\n\ndata: b\n\n"
     response = send(service, "/either", {"parts": [], "result": None})

@@ -2,7 +2,6 @@
 
 import asyncio
 import contextlib
-import inspect
 import queue
 import threading
 import traceback
@@ -16,7 +15,7 @@ from mosec.context import Context
 from mosec.failure import FAILURES
 from mosec.forward import with_context
 from mosec.log import MAX_IDS, current_request_ids
-from mosec.response import ResponseEncoder, to_response
+from mosec.response import Response, ResponseEncoder, to_response
 from mosec.time_limit import TimeLimit
 from mosec.worker import Done, StepWorker, Worker
 
@@ -32,22 +31,32 @@ class _GeneratorSteps(StepWorker):
 
     def start(self, data: Any, ctx: Any = None) -> Iterator[Any]:
         result = self._forward(data, ctx)
+        if isinstance(result, Generator):
+            return _with_result(result)
         return result if isinstance(result, Iterator) else iter([to_response(self._worker, result)])
 
     def step(self, states: Sequence[Iterator[Any]]) -> Sequence[Any]:
-        return [self._next_part(parts) for parts in states]
-
-    def _next_part(self, parts: Iterator[Any]) -> Any:
-        """A result that a generator returns is its last part, or the complete response if it has not yielded."""
-        is_first = inspect.isgenerator(parts) and inspect.getgeneratorstate(parts) == inspect.GEN_CREATED
-        try:
-            return next(parts)
-        except StopIteration as stop:
-            return Done(to_response(self._worker, stop.value) if is_first and stop.value is not None else stop.value)
+        return [next(parts, Done()) for parts in states]
 
     def end(self, state: Iterator[Any]) -> None:
         if isinstance(state, Generator):
             state.close()
+
+
+def _with_result(generator: Generator[Any, None, Any]) -> Iterator[Any]:
+    """Yields the parts of a generator, and then its result. Without parts, the result is the complete response."""
+    has_parts = False
+    with contextlib.closing(generator):
+        while True:
+            try:
+                part = next(generator)
+            except StopIteration as stop:
+                result = stop.value
+                break
+            has_parts |= part is not None
+            yield part
+    if result is not None:
+        yield result if has_parts or isinstance(result, (Response, BaseException)) else Response(result)
 
 
 @dataclass(eq=False)
