@@ -154,7 +154,7 @@ def test_invalid_form_is_rejected(body: bytes, message: str) -> None:
 
 @each_form
 def test_error_for_a_file_without_a_form_shows_how_to_send_one(form: type) -> None:
-    with pytest.raises(DecodingError, match="use `curl -F file=@PATH`"):
+    with pytest.raises(DecodingError, match="JSON.*: to send a file, use `curl -F file=@PATH`"):
         create(form).deserialize(b"RIFF\x00\x01")
 
 

@@ -145,10 +145,10 @@ class _Decoder:
             return self._from_form(form)
         try:
             return self._validator.from_json(data or b"{}")
-        except DecodingError:
+        except DecodingError as error:
             for name, field in self._fields.items():
                 if field.is_file:
-                    raise DecodingError(f"expected a form or JSON: use `curl -F {name}=@PATH`") from None
+                    raise DecodingError(f"{error}: to send a file, use `curl -F {name}=@PATH`") from None
             raise
 
     def decode_query(self, query: Query) -> Any:
