@@ -82,7 +82,11 @@ impl BuddyAllocator {
             order += 1;
             let (left, right) = (self.tree[2 * node], self.tree[2 * node + 1]);
             let both_free = left == order && right == order;
-            self.tree[node] = if both_free { order + 1 } else { left.max(right) };
+            let largest = if both_free { order + 1 } else { left.max(right) };
+            // The nodes above depend only on this value.
+            if std::mem::replace(&mut self.tree[node], largest) == largest {
+                return;
+            }
         }
     }
 }
