@@ -1,5 +1,6 @@
 """Tests the flags for public services with real clients: directly over TLS, and behind nginx."""
 
+import asyncio
 import json
 import os
 import re
@@ -9,14 +10,14 @@ import socket
 import ssl
 import subprocess
 import sys
-from collections.abc import Iterator
-from contextlib import closing
+from collections.abc import Callable, Iterator
+from contextlib import closing, contextmanager
 from http.client import HTTPResponse, HTTPSConnection
 from pathlib import Path
 
 import pytest
 from processes import TIMEOUT, Program, Service, port_from_log, request, reserved_port, wait_until
-from websockets.sync.client import ClientConnection, connect
+from websockets.asyncio.client import ClientConnection, connect
 
 from mosec import args
 
@@ -55,9 +56,27 @@ class Site:
         with self.open(source, path, body, **headers) as response:
             return response.status
 
-    def websocket(self, source: str) -> ClientConnection:
-        url = f"wss://127.0.0.1:{self.port}/v1/echo"
-        return connect(url, ssl=self._context, source_address=(source, 0), proxy=None, open_timeout=TIMEOUT)
+    @contextmanager
+    def websocket(self, source: str) -> Iterator[Callable[[str], str | bytes]]:
+        """Opens a WebSocket, and provides a function that sends a message and returns the next one.
+
+        The synchronous client of `websockets` sometimes hangs with TLS, even if it talks only to nginx.
+        """
+
+        async def open_connection() -> ClientConnection:
+            url = f"wss://127.0.0.1:{self.port}/v1/echo"
+            return await connect(url, ssl=self._context, local_addr=(source, 0), proxy=None, open_timeout=TIMEOUT)
+
+        async def exchange(text: str) -> str | bytes:
+            await connection.send(text)
+            return await asyncio.wait_for(connection.recv(), TIMEOUT)
+
+        with asyncio.Runner() as runner:
+            connection = runner.run(open_connection())
+            try:
+                yield lambda text: runner.run(exchange(text))
+            finally:
+                runner.run(connection.close())
 
 
 @pytest.fixture(scope="module")
@@ -144,10 +163,9 @@ def test_event_arrives_before_its_stream_ends(site: Site) -> None:
 
 
 def test_websocket_echoes(site: Site) -> None:
-    with site.websocket("127.0.0.5") as websocket:
+    with site.websocket("127.0.0.5") as exchange:
         for text in ("a", "b" * 500_000):
-            websocket.send(text)
-            assert websocket.recv(TIMEOUT) == text
+            assert exchange(text) == text
 
 
 def test_large_upload_reaches_the_engine(site: Site) -> None:
