@@ -79,11 +79,15 @@ impl AsRef<[u8]> for ReservedBody {
 
 impl BodyMemory {
     pub(crate) fn new(config: &Config) -> Self {
-        let blocks = u32::try_from(config.max_body_bytes.div_ceil(BLOCK_BYTES as u64)).unwrap_or(u32::MAX);
+        Self::with_limit(config.max_body_bytes, config.body_memory_wait)
+    }
+
+    pub(crate) fn with_limit(max_bytes: u64, timeout: Duration) -> Self {
+        let blocks = u32::try_from(max_bytes.div_ceil(BLOCK_BYTES as u64)).unwrap_or(u32::MAX);
         Self {
             free_blocks: Arc::new(Semaphore::new(blocks as usize)),
             total_blocks: blocks,
-            timeout: config.body_memory_wait,
+            timeout,
         }
     }
 

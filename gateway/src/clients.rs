@@ -80,20 +80,14 @@ impl Clients {
         let quota = |total, per_client| Quota::new(Limits { total, per_client });
         let per_client = options.max_client_connections;
         let total_uploads = max_connections.saturating_mul(2).max(MIN_TOTAL_UPLOADS);
-        let bulk = Config {
-            max_body_bytes: config.max_body_bytes / 4 * 3,
-            ..config.clone()
-        };
+        let bulk_memory = || BodyMemory::with_limit(config.max_body_bytes / 4 * 3, config.body_memory_wait);
         Self {
             trusted_proxies: options.trusted_proxies.clone(),
             connections: quota(max_connections, per_client),
             // The connections of the proxies limit the total.
             proxied_requests: per_client.map(|_| quota(usize::MAX, per_client)),
             uploads: quota(total_uploads, options.max_client_uploads),
-            bulk_memory: options
-                .max_client_uploads
-                .is_none()
-                .then(|| BodyMemory::new(&bulk)),
+            bulk_memory: options.max_client_uploads.is_none().then(bulk_memory),
             exempt_bytes: usize::try_from(config.max_body_bytes / EXEMPT_DIVISOR).unwrap_or(usize::MAX),
             uploads_gauge: metrics.uploads.clone(),
             rejected_connections: metrics.rejected_client_connections.clone(),
