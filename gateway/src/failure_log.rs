@@ -76,3 +76,17 @@ pub(crate) fn write_interrupted(id: RequestId, route: &Route, code: ErrorCode, r
         tracing::warn!(request_id = id.to_hex(), path = route.path, %code, reason, "response was interrupted");
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn there_is_at_most_one_warning_about_timeouts_per_second() {
+        let log = FailureLog::new();
+        let start = Instant::now();
+        let warnings = [0, 1, 999, 1000, 1500, 5000, 5001]
+            .map(|millis| log.timeout_warnings.is_due(start + Duration::from_millis(millis)));
+        assert_eq!(warnings, [true, false, false, true, false, true, false]);
+    }
+}

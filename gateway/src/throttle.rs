@@ -28,17 +28,3 @@ impl Throttle {
         is_due
     }
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn there_is_at_most_one_warning_in_each_interval() {
-        let throttle = Throttle::new(Duration::from_secs(1));
-        let start = Instant::now();
-        let warnings = [0, 1, 999, 1000, 1500, 5000, 5001]
-            .map(|millis| throttle.is_due(start + Duration::from_millis(millis)));
-        assert_eq!(warnings, [true, false, false, true, false, true, false]);
-    }
-}
