@@ -10,6 +10,7 @@ use mosec_wire::control::endpoint;
 use mosec_wire::control::raft::DescribeRequest;
 use mosec_wire::control::raft::raft_client::RaftClient;
 use mosec_wire::tls::Role;
+use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use crate::harness::{Cluster, Watch, pipeline, wait_for};
@@ -67,12 +68,14 @@ async fn members_can_be_upgraded_one_by_one_during_writes() {
     client.register_node(&registration("early")).await.unwrap();
     let stop = CancellationToken::new();
     let (writer, stopped) = (client.clone(), stop.clone());
+    let (progress, write_count) = watch::channel(0);
     let writes = tokio::spawn(async move {
         let mut written = Vec::new();
         while !stopped.is_cancelled() {
             let name = format!("p{}", written.len());
             let revision = writer.deploy(&pipeline(&name, 1), None).await.unwrap();
             written.push((name, revision));
+            progress.send_replace(written.len());
         }
         written
     });
@@ -90,6 +93,12 @@ async fn members_can_be_upgraded_one_by_one_during_writes() {
         cluster.configure(member, with_formats(newest));
         cluster.restart(member).await;
         cluster.leader().await;
+        // Otherwise, the upgrade could end while the client pauses between two attempts.
+        let before = *write_count.borrow();
+        wait_for("a write", || async {
+            (*write_count.borrow() > before).then_some(())
+        })
+        .await;
     }
     wait_for_format(&cluster, 3).await;
     stop.cancel();
