@@ -13,7 +13,7 @@ use mosec_types::traffic::Counts;
 use mosec_types::{Revision, StageKey};
 use mosec_wire::control::{ClientConfig, ControlClient, GatewayReport, TopologyCache, renew_periodically};
 use mosec_wire::link::BoxFuture;
-use mosec_wire::quic::{QuicConnector, Settings};
+use mosec_wire::link::transport::{QuicConnector, Settings};
 use mosec_wire::tls::LiveIdentity;
 use tokio::time::MissedTickBehavior;
 use tokio_util::sync::CancellationToken;

@@ -23,7 +23,7 @@ use mosec_types::{
     Incarnation, NodeId, PipelineName, PipelineSpec, ReplicaId, Revision, RouteSpec, StageIndex, StageSpec,
     Topology, WorkerState,
 };
-use mosec_wire::quic::{ListenerConfig, QuicConnector, QuicListener, Settings};
+use mosec_wire::link::transport::{ListenerConfig, QuicConnector, QuicListener, Settings};
 use mosec_wire::tls::{ClusterCa, Role};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
 use mosec_telemetry::{Admin, MetricsRegistry};
-use mosec_wire::quic::LinkSocket;
+use mosec_wire::link::transport::LinkSocket;
 
 /// Name of the file that is locked while an agent uses its data directory.
 const LOCK_FILE: &str = "lock";

@@ -10,8 +10,8 @@ use mosec_dispatch::retry::FailureCause;
 use mosec_dispatch::{BatchOwner, Outcome, Payload, Request, ResponseSink, Returned, Tunnel};
 use mosec_shm_ring::now_micros;
 use mosec_types::{ErrorCode, Span, SpanKind, StageKey};
-use mosec_wire::frame::Frame;
-use mosec_wire::quic::{FrameSender, MAX_INLINE_BYTES};
+use mosec_wire::link::frame::Frame;
+use mosec_wire::link::transport::{FrameSender, MAX_INLINE_BYTES};
 use mosec_wire::{Disposition, ItemResponse};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -435,8 +435,8 @@ impl ResponseSink for LinkResponder {
 #[cfg(test)]
 mod tests {
     use mosec_types::{Revision, StageIndex};
-    use mosec_wire::frame::DEFAULT_MAX_BODY_BYTES;
-    use mosec_wire::quic::{Connection, in_memory};
+    use mosec_wire::link::frame::DEFAULT_MAX_BODY_BYTES;
+    use mosec_wire::link::transport::{Connection, in_memory};
 
     use super::*;
     use crate::tests::within;

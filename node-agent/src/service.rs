@@ -15,7 +15,7 @@ use mosec_wire::control::{
     ClientConfig, ControlClient, Heartbeats, Registration, TopologyCache, renew_periodically,
 };
 use mosec_wire::link::BoxFuture;
-use mosec_wire::quic::{ListenerConfig, QuicConnector, QuicListener, ResetSecret, Settings};
+use mosec_wire::link::transport::{ListenerConfig, QuicConnector, QuicListener, ResetSecret, Settings};
 use mosec_wire::tls::{LiveIdentity, Role};
 use tempfile::TempDir;
 use tokio::sync::{mpsc, watch};

@@ -8,7 +8,7 @@ use mosec_tests::{Cluster, Daemon, Load, Options, Port, descendants, eventually,
 use mosec_wire::control::endpoint::joining_channel;
 use mosec_wire::control::proto::StatusRequest;
 use mosec_wire::control::proto::control_plane_client::ControlPlaneClient;
-use mosec_wire::quic::{QuicConnector, Settings};
+use mosec_wire::link::transport::{QuicConnector, Settings};
 use mosec_wire::tls::{ClusterCa, Fingerprint, Identity, Role};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use mosec_tests::{Cluster, Options, eventually, services};
 use mosec_types::{ErrorCode, RequestId, Revision, RouteIndex, StageIndex, StageKey};
-use mosec_wire::frame::Frame;
-use mosec_wire::quic::{QuicConnector, Settings};
+use mosec_wire::link::frame::Frame;
+use mosec_wire::link::transport::{QuicConnector, Settings};
 use mosec_wire::tls::Identity;
 use mosec_wire::{Batch, Item, Payload};
 

@@ -4,8 +4,8 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use mosec_types::{ErrorCode, NodeId, Span, SpanKind, StageIndex, StageKey};
-use mosec_wire::frame::Frame;
-use mosec_wire::quic::{CloseCode, FrameSender, IncomingTunnel};
+use mosec_wire::link::frame::Frame;
+use mosec_wire::link::transport::{CloseCode, FrameSender, IncomingTunnel};
 use mosec_wire::{Batch, Disposition, Item, ItemResponse, LinkStats};
 use parking_lot::Mutex;
 use prometheus::IntCounter;

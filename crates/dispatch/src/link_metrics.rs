@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use mosec_telemetry::{Counters, Gauges, Kind, MetricsRegistry, ReadMetric, saturating_i64};
 use mosec_types::NodeId;
-use mosec_wire::frame::FrameError;
+use mosec_wire::link::frame::FrameError;
 use mosec_wire::{LinkError, LinkStats};
 use parking_lot::Mutex;
 use prometheus::IntCounter;

@@ -7,9 +7,11 @@ use bytes::Bytes;
 use mosec_telemetry::MetricsRegistry;
 use mosec_types::topology::{Node, NodeHealth};
 use mosec_types::{ErrorCode, Incarnation, NodeId, Revision, RouteIndex, StageIndex, StageKey, Unreachable};
-use mosec_wire::frame::{DEFAULT_MAX_BODY_BYTES, Frame};
 use mosec_wire::link::BoxFuture;
-use mosec_wire::quic::{self, CloseCode, Connection, ListenerConfig, QuicConnector, QuicListener, Settings};
+use mosec_wire::link::frame::{DEFAULT_MAX_BODY_BYTES, Frame};
+use mosec_wire::link::transport::{
+    self, CloseCode, Connection, ListenerConfig, QuicConnector, QuicListener, Settings,
+};
 use mosec_wire::tls::{ClusterCa, Role};
 use mosec_wire::{Batch, Disposition, ItemResponse, LinkError};
 use parking_lot::Mutex;
@@ -159,7 +161,7 @@ fn node() -> Node {
 
 /// Returns the upstream's end and the agent's end of a connection.
 fn in_memory() -> (Connection, Connection) {
-    quic::in_memory("gateway/near".parse().unwrap(), "agent/far".parse().unwrap())
+    transport::in_memory("gateway/near".parse().unwrap(), "agent/far".parse().unwrap())
 }
 
 /// Like [`in_memory`], but with transport statistics.

@@ -12,7 +12,7 @@ use mosec_types::spec::RouteIndex;
 use mosec_types::{
     ErrorCode, Incarnation, NodeId, RequestId, Revision, Span, SpanKind, StageIndex, StageKey,
 };
-use mosec_wire::frame::{DEFAULT_MAX_BODY_BYTES, Frame, FrameBuffer};
+use mosec_wire::link::frame::{DEFAULT_MAX_BODY_BYTES, Frame, FrameBuffer};
 use mosec_wire::{AffinityKey, Batch, Disposition, Item, ItemResponse, Payload, Window};
 
 // The bytes of each number differ, so that a change of its position, size or byte order changes the frame.

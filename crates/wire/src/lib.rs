@@ -1,10 +1,8 @@
 //! Communication between processes: frames and links of the data plane, the control plane's protobuf API, and TLS.
 
 pub mod control;
-pub mod frame;
 pub mod link;
 pub mod port;
-pub mod quic;
 pub mod tls;
 
 pub use link::{AffinityKey, Batch, Disposition, Item, ItemResponse, LinkError, LinkStats, Payload, Window};

@@ -8,7 +8,7 @@ use std::fs;
 use std::path::Path;
 
 use bytes::Bytes;
-use mosec_wire::frame::{DEFAULT_MAX_BODY_BYTES, Frame, FrameError, Header};
+use mosec_wire::link::frame::{DEFAULT_MAX_BODY_BYTES, Frame, FrameError, Header};
 
 // Positions in the header. They are the same in all versions.
 const VERSION_AT: usize = 4;

@@ -6,8 +6,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use mosec_dispatch::{Payload, Window};
 use mosec_types::{ErrorCode, Incarnation, ReplicaId, RequestId, RouteIndex, SpanKind, StageKey};
-use mosec_wire::frame::{Frame, FrameError, Kind};
-use mosec_wire::quic::{
+use mosec_wire::link::frame::{Frame, FrameError, Kind};
+use mosec_wire::link::transport::{
     CloseCode, Connection, ListenerConfig, MAX_INLINE_BYTES, QuicConnector, QuicListener, Settings, in_memory,
 };
 use mosec_wire::tls::{ClusterCa, Role};

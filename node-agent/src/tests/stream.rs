@@ -5,7 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use mosec_dispatch::{Outcome, Payload, ResponseSink};
 use mosec_types::ErrorCode;
-use mosec_wire::frame::Frame;
+use mosec_wire::link::frame::Frame;
 use parking_lot::Mutex;
 
 use super::harness::{TestNode, TestUpstream, key, request_with_sink, wait_for_batch};

@@ -9,7 +9,7 @@ use mosec_types::topology::{Node, NodeHealth};
 use mosec_types::{Capacity, ErrorCode, Incarnation, NodeId};
 use mosec_wire::LinkError;
 use mosec_wire::link::BoxFuture;
-use mosec_wire::quic::{Connection, in_memory};
+use mosec_wire::link::transport::{Connection, in_memory};
 use tokio_util::sync::CancellationToken;
 
 use super::harness::{TIMEOUT, TestNode, key, request, topology, wait_for_batch, within};

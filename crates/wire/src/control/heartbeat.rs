@@ -14,9 +14,9 @@ use tokio_util::sync::CancellationToken;
 use tonic::{Code, Status, Streaming};
 
 use super::client::{ControlClient, ControlError, leader_hint};
-use super::logs::LogRequest;
 use super::proto;
 use super::proto::heartbeat_reply::Reply;
+use crate::control::calls::logs::LogRequest;
 
 /// Time limit for a member's response, in heartbeat intervals. After this time, the next member is tried.
 const TIMEOUT_INTERVALS: u32 = 3;

@@ -3,25 +3,21 @@
 //! Gateways, agents and `mosectl` use [`ControlClient`]. The control plane implements the services in
 //! [`proto`] and [`raft`].
 
-mod backup;
-mod bundles;
-mod changes;
+mod calls;
 mod client;
 mod convert;
 pub mod endpoint;
 mod heartbeat;
 mod join;
-mod keys;
-mod logs;
-mod members;
-mod operators;
 mod renew;
-mod reports;
 mod topology_cache;
 mod watch;
 
-pub use backup::BackupStream;
-pub use bundles::{BUNDLE_CALL_TIMEOUT, BUNDLE_TIMEOUT, bundle_chunks, collect_bundle};
+pub use calls::backup::BackupStream;
+pub use calls::bundles::{BUNDLE_CALL_TIMEOUT, BUNDLE_TIMEOUT, bundle_chunks, collect_bundle};
+pub use calls::logs::{LogRequest, MAX_CHUNK_BYTES, MAX_POSITIONS};
+pub use calls::operators::TokenSpec;
+pub use calls::reports::GatewayReport;
 pub use client::{ClientConfig, ControlClient, ControlError, with_cause};
 pub use convert::{ConvertError, has_lost_args};
 pub use endpoint::{EndpointError, parse_address, port_of};
@@ -29,10 +25,7 @@ pub use heartbeat::{HeartbeatError, Heartbeats, Registration};
 pub use join::{
     JOIN_ATTEMPT_TIMEOUT, JoinError, JoinTarget, host_name, load_or_join, load_or_join_with_progress,
 };
-pub use logs::{LogRequest, MAX_CHUNK_BYTES, MAX_POSITIONS};
-pub use operators::TokenSpec;
 pub use renew::renew_periodically;
-pub use reports::GatewayReport;
 pub use topology_cache::{TopologyCache, TopologyCacheError};
 
 /// Generated from `proto/control.proto`.

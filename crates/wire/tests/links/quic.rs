@@ -5,8 +5,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mosec_types::{Incarnation, NodeId};
-use mosec_wire::frame::{DEFAULT_MAX_BODY_BYTES, Frame, FrameBuffer, FrameError};
-use mosec_wire::quic::{ALPN, CloseCode, Connection, ListenerConfig, QuicConnector, QuicListener, Settings};
+use mosec_wire::link::frame::{DEFAULT_MAX_BODY_BYTES, Frame, FrameBuffer, FrameError};
+use mosec_wire::link::transport::{
+    ALPN, CloseCode, Connection, ListenerConfig, QuicConnector, QuicListener, Settings,
+};
 use mosec_wire::tls::{ClusterCa, Identity, Role, client_config, server_config};
 use mosec_wire::{LinkError, LinkStats, Payload};
 use quinn::crypto::rustls::{QuicClientConfig, QuicServerConfig};

@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
-use mosec_wire::frame::Frame;
-use mosec_wire::quic::{CloseCode, FrameReceiver, FrameSender, Settings};
+use mosec_wire::link::frame::Frame;
+use mosec_wire::link::transport::{CloseCode, FrameReceiver, FrameSender, Settings};
 use mosec_wire::{ItemResponse, Window};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;

@@ -9,8 +9,8 @@ use mosec_types::spec::RouteIndex;
 use mosec_types::{
     ErrorCode, Incarnation, NodeId, RequestId, Revision, Span, SpanKind, StageIndex, StageKey,
 };
-use mosec_wire::frame::Frame;
-use mosec_wire::quic::{
+use mosec_wire::link::frame::Frame;
+use mosec_wire::link::transport::{
     Connection, FrameReceiver, ListenerConfig, QuicConnector, QuicListener, Settings, in_memory,
 };
 use mosec_wire::tls::{ClusterCa, Role};

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use mosec_wire::LinkError;
-use mosec_wire::quic::{ALPN, FrameReceiver, QuicConnector, QuicListener, Settings};
+use mosec_wire::link::transport::{ALPN, FrameReceiver, QuicConnector, QuicListener, Settings};
 use mosec_wire::tls::{ClusterCa, Identity, Role, client_config};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, copy};
 use tokio::net::{TcpListener, TcpStream, UdpSocket};

@@ -3,6 +3,9 @@
 //! The upstream is the process that sends batches: a gateway, or the agent of an earlier stage. The upstream owns each
 //! request until it receives a final response.
 
+pub mod frame;
+pub mod transport;
+
 use std::future::Future;
 use std::num::NonZeroU32;
 use std::pin::Pin;
@@ -131,7 +134,7 @@ pub enum LinkError {
     #[error("no message from the peer for {0:?}")]
     Silent(Duration),
     #[error("peer violated the protocol: {0}")]
-    Protocol(#[from] crate::frame::FrameError),
+    Protocol(#[from] crate::link::frame::FrameError),
     #[error("link is closed")]
     Closed,
 }

@@ -27,7 +27,7 @@
 //! slices of the body, except for large ones that were received in the arena.
 //!
 //! This version is released and must not change: its decoders reject other kinds, error codes, span kinds and set reserved
-//! fields. Another version needs its own [ALPN](crate::quic::ALPN) name, offered before the current one, so that both ends
+//! fields. Another version needs its own [ALPN](crate::link::transport::ALPN) name, offered before the current one, so that both ends
 //! agree on the newest version that they have (ADR 28).
 
 mod fields;

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use mosec_types::{ApiKey, KeyName};
 
-use super::client::{ControlClient, ControlError, Service};
-use super::proto;
+use crate::control::client::{ControlClient, ControlError, Service};
+use crate::control::proto;
 
 impl ControlClient {
     /// Registers a key that the caller has created. It expires after `ttl`, by the clock of the leader.

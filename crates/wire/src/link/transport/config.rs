@@ -14,7 +14,7 @@ use ring::{digest, hmac};
 
 use super::SetupError;
 use super::loopback::LoopbackCongestion;
-use crate::frame::DEFAULT_MAX_BODY_BYTES;
+use crate::link::frame::DEFAULT_MAX_BODY_BYTES;
 use crate::tls::{self, Identity, LiveIdentity, Role};
 
 /// Name of the protocol for TLS. It does not depend on the version of the frames, so that peers with different versions can

@@ -7,8 +7,8 @@ use futures_util::stream;
 use mosec_types::BundleId;
 use tonic::{Code, Request, Response, Status, Streaming};
 
-use super::client::{ControlClient, ControlError};
-use super::proto;
+use crate::control::client::{ControlClient, ControlError};
+use crate::control::proto;
 
 /// Size of the bundle data in one message. Large enough for a good throughput, and far below the maximum size of a
 /// message.

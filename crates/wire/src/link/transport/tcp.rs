@@ -32,8 +32,8 @@ use super::connection::WRITE_TIMEOUT;
 use super::large_frame::{Source, read_frame};
 use super::listener::HANDSHAKE_TIMEOUT;
 use super::reader::ReadError;
-use crate::frame::{Frame, FrameBuffer};
 use crate::link::BoxFuture;
+use crate::link::frame::{Frame, FrameBuffer};
 use crate::tls::{PeerIdentity, Role};
 
 /// Frames with a larger body use the TCP connection.

@@ -15,8 +15,8 @@ use super::config::{ALPN, PeerConfigs, Settings, client_configs, is_loopback, se
 use super::connection::ConnectionParts;
 use super::reader::{FrameReader, ReadError};
 use super::{Connection, SetupError, socket, tcp};
-use crate::frame::{Frame, FrameError, Kind, VERSION};
 use crate::link::LinkError;
+use crate::link::frame::{Frame, FrameError, Kind, VERSION};
 use crate::tls::{self, LiveIdentity, PeerIdentity, Role};
 
 /// Connects to agents. All links share one socket.

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use mosec_types::{NodeId, PipelineName, PipelineSpec, Revision};
 
-use super::client::{ControlClient, ControlError, Service};
-use super::proto;
+use crate::control::client::{ControlClient, ControlError, Service};
+use crate::control::proto;
 
 impl ControlClient {
     /// Promotes the canary of a pipeline, if `revision` is the one that is being rolled out.

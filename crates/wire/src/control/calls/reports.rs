@@ -4,8 +4,8 @@ use mosec_types::feature::Feature;
 use mosec_types::traffic::Counts;
 use mosec_types::{Revision, StageIndex, StageKey, Unreachable};
 
-use super::client::{ControlClient, ControlError, Service};
-use super::proto;
+use crate::control::client::{ControlClient, ControlError, Service};
+use crate::control::proto;
 
 /// A gateway's report. Gateways send one every second.
 #[derive(Debug, Clone, Copy)]

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use mosec_types::HistoryId;
 
-use super::client::{ControlClient, ControlError, Service};
-use super::proto;
+use crate::control::client::{ControlClient, ControlError, Service};
+use crate::control::proto;
 use crate::tls::{JoinToken, Role};
 
 /// Time limit for accepting a history. The control plane may have to write hundreds of entries to its Raft log.

@@ -5,8 +5,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use tonic::Streaming;
 
-use super::client::{ControlClient, ControlError};
-use super::proto;
+use crate::control::client::{ControlClient, ControlError};
+use crate::control::proto;
 
 /// Time limit for one attempt to open the stream. The member may first have to wait for other transfers and for the
 /// responses of a majority.

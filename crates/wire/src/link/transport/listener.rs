@@ -22,8 +22,8 @@ use super::reader::FrameReader;
 use super::socket::receive_buffer_bytes;
 use super::tcp::LinksWithoutTcp;
 use super::{Connection, LinkSocket, SetupError};
-use crate::frame::{Frame, FrameError};
 use crate::link::BoxFuture;
+use crate::link::frame::{Frame, FrameError};
 use crate::tls;
 
 /// Maximum number of handshakes in progress. Further connections are rejected.

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use super::client::{ControlClient, ControlError};
-use super::proto;
+use crate::control::client::{ControlClient, ControlError};
+use crate::control::proto;
 
 /// Time limits for one attempt and for all attempts. In each step, the leader requests the state of all members and
 /// waits twice for a majority.

@@ -6,7 +6,7 @@ use bytes::{Buf as _, Bytes, BytesMut};
 use tokio::io::{AsyncRead, AsyncReadExt as _};
 
 use super::connection::MAX_INLINE_BYTES;
-use crate::frame::{Frame, FrameError, HEADER_BYTES, Header};
+use crate::link::frame::{Frame, FrameError, HEADER_BYTES, Header};
 
 /// Free space of the buffer before each read.
 const READ_BYTES: usize = 64 * 1024;
@@ -145,7 +145,7 @@ mod tests {
     use tokio::io::{AsyncWriteExt as _, duplex};
 
     use super::*;
-    use crate::frame::{DEFAULT_MAX_BODY_BYTES, FrameBuffer};
+    use crate::link::frame::{DEFAULT_MAX_BODY_BYTES, FrameBuffer};
 
     fn encode(frames: &[Frame]) -> Vec<u8> {
         let mut buffer = FrameBuffer::contiguous();

@@ -24,7 +24,7 @@ use super::large_frame::read_only_frame;
 use super::reader::{FrameReader, ReadError};
 use super::tcp::{LinkTcp, MAX_QUIC_BODY_BYTES, TcpConnection, TcpReceiver};
 use super::tunnel::{self, TunnelListener};
-use crate::frame::{Frame, FrameBuffer, FrameError, MAX_ITEMS};
+use crate::link::frame::{Frame, FrameBuffer, FrameError, MAX_ITEMS};
 use crate::link::{BoxFuture, LinkError, LinkStats};
 use crate::tls::PeerIdentity;
 
@@ -572,7 +572,7 @@ pub fn in_memory(upstream: PeerIdentity, agent: PeerIdentity) -> (Connection, Co
     let connect = |peer, reader: DuplexStream, writer: DuplexStream, heartbeat| {
         let parts = ConnectionParts {
             peer,
-            reader: FrameReader::new(reader, crate::frame::DEFAULT_MAX_BODY_BYTES),
+            reader: FrameReader::new(reader, crate::link::frame::DEFAULT_MAX_BODY_BYTES),
             writer,
             quic: None,
             tcp: Arc::default(),

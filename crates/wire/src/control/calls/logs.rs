@@ -3,8 +3,8 @@
 use futures_util::Stream;
 use tonic::{Request, Status, Streaming};
 
-use super::client::{ControlClient, ControlError, with_cause};
-use super::proto;
+use crate::control::client::{ControlClient, ControlError, with_cause};
+use crate::control::proto;
 
 /// Maximum size of one chunk. Large enough for a good throughput, and far below the maximum size of a message.
 pub const MAX_CHUNK_BYTES: usize = 128 * 1024;

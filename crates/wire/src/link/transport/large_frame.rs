@@ -11,7 +11,7 @@ use quinn::RecvStream;
 
 use super::connection::MAX_INLINE_BYTES;
 use super::reader::{ReadError, max_growth};
-use crate::frame::{Frame, FrameError, HEADER_BYTES, Header, Kind};
+use crate::link::frame::{Frame, FrameError, HEADER_BYTES, Header, Kind};
 
 /// A stream from which large frames are read.
 pub(super) trait Source: Send {
