@@ -13,7 +13,8 @@ import msgspec
 import pytest
 
 import mosec
-from mosec import ClientError, DecodingError, EncodingError, ServerError, ValidationError, Worker, batch_loop, log
+from mosec import ClientError, DecodingError, EncodingError, ServerError, ValidationError, Worker, log
+from mosec._batching import batch_loop
 from mosec.coordinator import State
 from mosec.errors import MosecError, MosecTimeoutError
 from mosec.mixin import MsgpackMixin, TypedMsgPackMixin

@@ -8,7 +8,8 @@ from typing import Any
 
 import pytest
 
-from mosec import Worker, dry_run
+from mosec import Worker
+from mosec._modes import dry_run
 
 
 class Echo(Worker):

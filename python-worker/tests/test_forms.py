@@ -16,7 +16,8 @@ from test_openapi import body_contents, validated_document
 from test_typed_requests import Line, PydanticLine, create, worker_class
 from urllib3 import encode_multipart_formdata
 
-from mosec import DecodingError, Runtime, Upload, ValidationError, forms, upload
+from mosec import DecodingError, Runtime, Upload, ValidationError, upload
+from mosec._requests import forms
 
 
 class Form(msgspec.Struct):

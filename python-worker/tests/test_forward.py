@@ -16,7 +16,7 @@ from fake_channel import BOTH, EGRESS, INGRESS, FakeChannel
 from test_loop import INFERENCE, run_loop
 
 from mosec import ClientError, Context, SSEWorker, Worker
-from mosec.forward import Forward
+from mosec._batching.forward import Forward
 from mosec.log import internal_logger
 from mosec.runner import close_worker, warm_up
 from mosec.worker import header_names

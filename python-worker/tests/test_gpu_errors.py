@@ -12,7 +12,7 @@ from processes import TIMEOUT, Program
 from streams import StreamService, error_part, events
 
 from mosec import HTTPError, ServerError, ValidationError
-from mosec.gpu_errors import find_fatal
+from mosec._process.gpu_errors import find_fatal
 
 SCRIPT = Path(__file__).with_name("gpu_service.py")
 ASSERT = "CUDA error: device-side assert triggered"

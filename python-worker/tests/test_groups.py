@@ -16,10 +16,10 @@ from processes import TIMEOUT, Program, Service, wait_until
 from test_loop import INFERENCE, make_worker, run_batch, run_batches, run_loop
 
 from mosec import Response, ValidationError, errors
-from mosec.batch_loop import BatchLoop
-from mosec.batching.groups import form_groups
-from mosec.batching.out_of_memory import is_out_of_memory
-from mosec.forward import Forward
+from mosec._batching.batch_loop import BatchLoop
+from mosec._batching.forward import Forward
+from mosec._batching.groups import form_groups
+from mosec._batching.out_of_memory import is_out_of_memory
 from mosec.log import internal_logger
 
 LISTS = {"split_request": lambda _self, request: request, "join_results": lambda _self, _request, results: results}

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from processes import TIMEOUT, Program, Service
 
-from mosec.keys import KeyOptions, parse_key_options
+from mosec._options.keys import KeyOptions, parse_key_options
 
 KEY = "a-key-for-the-tests"
 OTHER_KEY = "another-key-for-the-tests"

@@ -14,9 +14,9 @@ import pytest
 from fake_channel import BOTH, EGRESS, INGRESS, FakeChannel
 
 from mosec import ClientError, DecodingError, EncodingError, ServerError, ValidationError, Worker
-from mosec.batch_loop import BatchLoop
+from mosec._batching.batch_loop import BatchLoop
+from mosec._batching.forward import Forward
 from mosec.errors import MosecError, MosecTimeoutError
-from mosec.forward import Forward
 from mosec.log import internal_logger
 from mosec.protocol import HTTPStatusCode
 
@@ -204,7 +204,7 @@ def test_server_error_is_logged_with_cause_and_traceback(log_records: list[loggi
     unknown_error, encoding_error = log_records
     assert unknown_error.getMessage() == "<Fake_1|1> ValueError: secret"
     assert encoding_error.getMessage() == (
-        "<Fake_1|1> encoding error: encoding error (mosec.results.plain.UnsupportedValueError: cannot encode a value "
+        "<Fake_1|1> encoding error: encoding error (mosec._results.plain.UnsupportedValueError: cannot encode a value "
         "of type complex at `$`: convert it to a dict, list, string or number, or override `serialize`)"
     )
     for record in log_records:

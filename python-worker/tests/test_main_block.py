@@ -9,7 +9,7 @@ from types import ModuleType
 import pytest
 from processes import TIMEOUT, Service
 
-from mosec import main_block
+from mosec._user_code import main_block
 
 SCRIPT = """
 import os, sys, types

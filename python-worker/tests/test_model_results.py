@@ -24,10 +24,10 @@ from hypothesis.extra import numpy as arrays
 from test_loop import log_records, make_worker, run_batch, run_item  # noqa: F401
 
 from mosec import EncodingError, Response, Worker
+from mosec._results import plain, to_json
+from mosec._results.batch import batch_results
 from mosec.mixin import MsgpackMixin, TypedMsgPackMixin
 from mosec.response import ResponseEncoder
-from mosec.results import plain, to_json
-from mosec.results.batch import batch_results
 
 
 class Echo(Worker):

@@ -13,7 +13,8 @@ import pydantic
 import pytest
 from openapi_spec_validator import OpenAPIV31SpecValidator
 
-from mosec import Response, Runtime, StepWorker, Worker, openapi
+from mosec import Response, Runtime, StepWorker, Worker
+from mosec._service import openapi
 from mosec.mixin import MsgpackMixin, TypedMsgPackMixin
 
 if TYPE_CHECKING:

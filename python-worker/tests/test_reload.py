@@ -3,7 +3,7 @@
 import os
 from pathlib import Path
 
-from mosec import reload
+from mosec._modes import reload
 
 
 def test_only_changes_to_code_files_are_detected(tmp_path: Path) -> None:

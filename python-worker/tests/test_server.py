@@ -14,8 +14,8 @@ import pytest
 
 import mosec
 from mosec import Runtime, Server, SSEWorker, Worker, server
+from mosec._user_code.source import SourceError
 from mosec.mixin import TypedMsgPackMixin
-from mosec.source import SourceError
 
 if TYPE_CHECKING:
     from nowhere import Missing

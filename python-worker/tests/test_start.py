@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from mosec import runner
-from mosec.forward import Forward
+from mosec._batching.forward import Forward
 from mosec.worker import Worker
 
 # Replaces the native extension with a fake, and prints the recorded calls as the last line.
@@ -25,7 +25,7 @@ native.Channel = types.SimpleNamespace(attach=lambda: (channel, {spec!r}))
 sys.modules["mosec._native"] = mosec._native = native
 sys.path.remove({tests!r})
 from mosec import runner
-from mosec.forward import Forward
+from mosec._batching.forward import Forward
 status = runner.main()
 responses = [[code, payload.decode()] for items in channel.responses.values() for code, payload in items]
 print(json.dumps({{"status": status, "calls": channel.calls, "responses": responses}}))

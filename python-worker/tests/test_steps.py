@@ -12,7 +12,7 @@ from processes import is_running, wait_until
 from streams import StreamService, error_part, events, serve
 
 from mosec import Done, Server, StepWorker
-from mosec.steps import StepLoop
+from mosec._independent.steps import StepLoop
 
 
 @pytest.fixture(scope="module")

@@ -8,7 +8,7 @@ import pytest
 
 PROGRAM = """
 import os
-from mosec.process.threads import default_threads
+from mosec._process.threads import default_threads
 
 os.cpu_count = lambda: 8
 with default_threads({count}):

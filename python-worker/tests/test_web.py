@@ -15,7 +15,9 @@ from processes import TIMEOUT, Program, Response, Service, request, wait_until
 
 import mosec
 import mosec.mixin
-from mosec import HTTPError, Runtime, Server, Worker, failure, openapi
+from mosec import HTTPError, Runtime, Server, Worker
+from mosec._responses import failure
+from mosec._service import openapi
 from mosec.context import Query
 from mosec.log import internal_logger
 

@@ -18,9 +18,10 @@ from torchvision import tv_tensors
 from transformers import BatchEncoding
 from transformers.modeling_outputs import SequenceClassifierOutput
 
-from mosec import EncodingError, Worker, gpu_errors
-from mosec.batch_loop import pickle_in_pieces
-from mosec.results.batch import batch_results
+from mosec import EncodingError, Worker
+from mosec._batching.batch_loop import pickle_in_pieces
+from mosec._process import gpu_errors
+from mosec._results.batch import batch_results
 
 
 class Echo(Worker):

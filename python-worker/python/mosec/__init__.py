@@ -1,6 +1,15 @@
 """Serves machine-learning models. Write `Worker` classes, add them to a `Server` and run the script.
 
 The API is compatible with MOSEC, so existing services run unchanged.
+
+Users import from this module, `errors`, `mixin`, `protocol` and `testing`. The other modules without an underscore have
+fixed names, because MOSEC has them, programs start them or pickles refer to them. The rest is internal.
+
+- A script describes and serves its service: `server`, `runtime`, `_service`, `_engines`, `_modes`.
+- Its options: `args`, `env`, `_options`.
+- A worker process starts in `runner`, with `_process` and `_user_code`. It then runs `_batching` or `_independent`.
+- The data of a request: `_requests`, `_results`, `_responses`.
+- Commands start in `commands`, and `mosectl deploy` reads code with `inspect`.
 """
 
 import sys
@@ -8,6 +17,7 @@ import sys
 if sys.version_info < (3, 11):  # the stable ABI supports the buffer protocol since 3.11  # noqa: UP036 - pip's own check can be bypassed
     raise ImportError("mosec-cluster needs Python 3.11 or later")
 
+from mosec import _old_names
 from mosec.context import Context
 from mosec.errors import ClientError, DecodingError, EncodingError, HTTPError, ServerError, ValidationError
 from mosec.log import get_logger
@@ -35,3 +45,6 @@ __all__ = [
     "Worker",
     "get_logger",
 ]
+
+sys.meta_path.append(_old_names.ModuleFinder())
+globals()["__getattr__"] = _old_names.module_attribute  # hidden from type checkers, which would accept any name

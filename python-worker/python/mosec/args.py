@@ -10,7 +10,8 @@ from dataclasses import dataclass
 from pathlib import PurePath
 from typing import NoReturn
 
-from mosec import abbreviations, env, http_flags
+from mosec import env
+from mosec._options import abbreviations, http_flags
 
 _DEFAULT_WAIT = 10
 # Programs that run a service's code and have their own command line: test runners and kernels of notebooks.

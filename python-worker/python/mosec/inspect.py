@@ -4,7 +4,7 @@
 `python -m mosec.inspect --check module:Class ... [--arg-names JSON] [--dir DIR]` prints {"workers": [...]} with one
 entry per class, and exits with status 1 if an entry is an error. Stdout contains only this JSON object. Warnings and
 output of the script go to stderr.
-With `--placeholders` as the first argument, both replace missing packages, see `mosec.placeholders`.
+With `--placeholders` as the first argument, both replace missing packages, see `mosec._user_code.placeholders`.
 """
 
 import argparse
@@ -15,9 +15,9 @@ import traceback
 from collections.abc import Sequence
 from typing import Any, NoReturn
 
-from mosec import class_check, init_args, main_block, placeholders, server, source
+from mosec import server
+from mosec._user_code import class_check, init_args, launch, main_block, placeholders, source
 from mosec.mixin.variables import PLASMA_PATH, REDIS_URL
-from mosec.process import launch
 from mosec.worker import Worker
 
 _EXPECTED = "a script that calls Server.run() when it is run"

@@ -20,6 +20,8 @@ _COLORS = {"DEBUG": "\x1b[34m", "INFO": "\x1b[32m", "WARNING": "\x1b[33m", "ERRO
 _RESET = "\x1b[0m"
 # Characters that control a terminal or the direction of text, except tabs and line feeds.
 _CONTROLS = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069]")
+# Packages that call user code.
+_CALLERS = re.compile(r"asyncio|mosec(\._\w+)?")
 
 #: Maximum number of request ids in a line of user code. If each item of a batch writes a line, the size of the log
 #: would otherwise grow with the square of the batch size.
@@ -142,7 +144,7 @@ class _TextFormatter(_Formatter):
         """For readable logs, starts the traceback at the user's code."""
         kind, error, frames = exc_info
         if READABLE in os.environ:
-            while frames and frames.tb_frame.f_globals.get("__package__") in ("mosec", "asyncio"):
+            while frames and _CALLERS.fullmatch(str(frames.tb_frame.f_globals.get("__package__"))):
                 frames = frames.tb_next
         return plain_traceback(super().formatException((kind, error, frames or exc_info[2])), error)
 

@@ -7,9 +7,9 @@ from collections.abc import Mapping, Sequence
 from http.client import responses as _REASONS
 from typing import Any
 
+from mosec._results.to_json import encode_compact
 from mosec.errors import EncodingError, HTTPError
 from mosec.log import internal_logger
-from mosec.results.to_json import encode_compact
 from mosec.worker import Worker, sends_parts, worker_label
 
 _EVENT_STREAM = "text/event-stream"

@@ -15,16 +15,19 @@ import traceback
 from collections.abc import Callable
 from typing import Any
 
-from mosec import class_check, debug, dry_run, errors, gpu_errors, server, source, typed
-from mosec.batch_loop import BatchLoop
-from mosec.failure import FAILURES
-from mosec.forward import Forward
+from mosec import errors, server
+from mosec._batching.batch_loop import BatchLoop
+from mosec._batching.forward import Forward
+from mosec._modes import debug, dry_run
+from mosec._process import allocator, ending, gpu_errors, pickling
+from mosec._process.init_loop import create_with_loop
+from mosec._process.metrics import export_metrics
+from mosec._process.signals import install_signal_handlers
+from mosec._process.threads import default_threads
+from mosec._requests import typed
+from mosec._responses.failure import FAILURES
+from mosec._user_code import class_check, launch, source
 from mosec.log import add_request_ids_to_other_loggers, internal_logger
-from mosec.process import allocator, ending, launch, pickling
-from mosec.process.init_loop import create_with_loop
-from mosec.process.metrics import export_metrics
-from mosec.process.signals import install_signal_handlers
-from mosec.process.threads import default_threads
 from mosec.worker import Worker, is_async, is_default, worker_label
 
 # Same as `CLASS_REMARK` in node-agent/src/workers/process.rs.
@@ -44,7 +47,7 @@ def main() -> int:
         channel.report_failed_start(f"cannot create a socket in {parent}: set TMPDIR to a writable directory")
         return 1
     if spec["stage"].get("engine") is not None:
-        from mosec import engine_process
+        from mosec._engines import engine_process
 
         return engine_process.run(channel, spec)
     allocator.keep_freed_memory()
@@ -57,7 +60,7 @@ def main() -> int:
         worker_class = load_worker_class(spec)
         class_check.verify(worker_class, spec)
         if concurrency := spec["stage"].get("max_concurrency") or dry_run.concurrency():
-            from mosec import independent
+            from mosec._independent import independent
 
             independent.run(channel, worker_class, spec, concurrency)
             return 0

@@ -7,7 +7,8 @@ import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
-from mosec import _native, init_args
+from mosec import _native
+from mosec._user_code import init_args
 from mosec.env import duration
 from mosec.worker import SSEWorker, StepWorker, Worker, is_async, yields
 

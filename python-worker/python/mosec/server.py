@@ -12,10 +12,15 @@ import threading
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
-from mosec import args, debug, dry_run, http_flags, main_block, openapi, reload, source, typed
-from mosec.daemons import Daemons, Process
-from mosec.engine import DEFAULT_HEALTH, Engine
-from mosec.keys import parse_key_options
+from mosec import args
+from mosec._engines.engine import DEFAULT_HEALTH, Engine
+from mosec._modes import debug, dry_run, reload
+from mosec._options import http_flags
+from mosec._options.keys import parse_key_options
+from mosec._requests import typed
+from mosec._service import openapi
+from mosec._service.daemons import Daemons, Process
+from mosec._user_code import main_block, source
 from mosec.log import internal_logger
 from mosec.response import mime_of
 from mosec.runtime import ATTEMPTS, GPUS_NOT_SET, Env, Runtime, env_for_gpus, request_timeout, resources

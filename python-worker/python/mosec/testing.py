@@ -19,9 +19,10 @@ from http.client import HTTPConnection, HTTPResponse
 from typing import Any, Self
 from urllib.parse import urlencode
 
-from mosec import _native, args, log, source
+from mosec import _native, args, log
 from mosec import server as server_module
-from mosec.keys import parse_key_options
+from mosec._options.keys import parse_key_options
+from mosec._user_code import source
 from mosec.server import Server
 
 __all__ = ["StartError", "StatusError", "TestClient", "TestResponse"]

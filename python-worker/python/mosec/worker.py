@@ -8,10 +8,10 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from mosec._native import encode_json
+from mosec._results import pickling
+from mosec._results.to_json import encode_indented, warn_about_non_finite
 from mosec.context import Context, Query
 from mosec.errors import DecodingError, EncodingError
-from mosec.results import pickling
-from mosec.results.to_json import encode_indented, warn_about_non_finite
 
 # Item flags that select the codecs. Items of one batch can have different flags if they belong to different routes.
 INGRESS = 1

@@ -2,8 +2,8 @@
 
 from typing import Any
 
+from mosec._results import plain
 from mosec.errors import DecodingError, EncodingError
-from mosec.results import plain
 
 try:
     import msgpack

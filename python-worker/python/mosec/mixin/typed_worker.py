@@ -3,9 +3,9 @@
 import functools
 from typing import Any
 
-from mosec import annotations
+from mosec._requests import annotations
+from mosec._results import plain
 from mosec.errors import DecodingError, ValidationError
-from mosec.results import plain
 from mosec.worker import Worker
 
 try:

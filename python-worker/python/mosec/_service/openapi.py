@@ -9,7 +9,10 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any
 
-from mosec import annotations, forms, models, placeholders, typed, upload
+from mosec import upload
+from mosec._requests import annotations, forms, typed
+from mosec._results import models
+from mosec._user_code import placeholders
 from mosec.log import internal_logger
 from mosec.response import mime_of
 from mosec.runtime import Runtime

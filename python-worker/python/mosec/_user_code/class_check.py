@@ -8,7 +8,7 @@ import json
 import os
 from typing import Any
 
-from mosec import typed
+from mosec._requests import typed
 from mosec.response import mime_of
 from mosec.worker import SSEWorker, StepWorker, Worker, header_names, is_async, splits, yields
 

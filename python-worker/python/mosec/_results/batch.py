@@ -3,7 +3,7 @@
 from collections.abc import Mapping, MappingView, Set
 from typing import Any
 
-from mosec.results.plain import BINARY, type_name
+from mosec._results.plain import BINARY, type_name
 
 
 def batch_results(results: Any, count: int, method: str = "forward") -> list[Any]:

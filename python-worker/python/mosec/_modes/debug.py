@@ -7,7 +7,8 @@ import termios
 from collections.abc import Iterator
 from typing import Any
 
-from mosec import log, source
+from mosec import log
+from mosec._user_code import source
 
 # Environment variable that is set in workers that get the terminal.
 _VARIABLE = "MOSEC_INTERNAL_DEBUGGER"

@@ -4,7 +4,7 @@ import contextlib
 import os
 from collections.abc import Iterator
 
-from mosec.process.import_hook import before_import
+from mosec._process.import_hook import before_import
 
 # PyTorch, MKL, OpenBLAS, BLIS and numexpr read this variable if their own is not set. Setting `MKL_NUM_THREADS`, too,
 # would override a script that sets only this one.

@@ -17,9 +17,9 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from mosec import args
+from mosec._user_code import launch
+from mosec._user_code.main_module import MainModule, package_root
 from mosec.log import internal_logger
-from mosec.process import launch
-from mosec.process.main_module import MainModule, package_root
 from mosec.worker import Worker
 
 # Environment variable with the directories that the script has added to `sys.path`. Contains two lists as JSON: the

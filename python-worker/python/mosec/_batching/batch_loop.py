@@ -12,18 +12,20 @@ from collections.abc import Mapping, Sequence
 from types import MethodType
 from typing import Any
 
-from mosec import errors, failure, gpu_errors
-from mosec.batching.grouped_batch import GroupedBatch
-from mosec.batching.items import needs_groups
-from mosec.batching.out_of_memory import is_out_of_memory
+from mosec import errors
+from mosec._batching.forward import Forward
+from mosec._batching.grouped_batch import GroupedBatch
+from mosec._batching.items import needs_groups
+from mosec._batching.out_of_memory import is_out_of_memory
+from mosec._process import gpu_errors
+from mosec._responses import failure
+from mosec._responses.failure import FAILURES
+from mosec._results import pickling
+from mosec._results.batch import batch_results
 from mosec.context import Context
 from mosec.errors import EncodingError, MosecTimeoutError
-from mosec.failure import FAILURES
-from mosec.forward import Forward
 from mosec.log import MAX_IDS, current_request_ids, internal_logger
 from mosec.response import Response, pack
-from mosec.results import pickling
-from mosec.results.batch import batch_results
 from mosec.worker import EGRESS, INGRESS, SSEWorker, Worker, decode_without_body, header_names, worker_label
 
 # Default codecs between stages. User code may replace them in the class later.

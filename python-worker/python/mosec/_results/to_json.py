@@ -4,10 +4,9 @@ import json
 import math
 from typing import Any
 
-from mosec import models
 from mosec._native import encode_json, indent_json
+from mosec._results import models, plain
 from mosec.log import internal_logger
-from mosec.results import plain
 
 # `json.dumps` would create an encoder on each call.
 _encode_any = json.JSONEncoder(separators=(",", ":"), default=plain.simplify).encode

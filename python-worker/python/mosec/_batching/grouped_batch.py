@@ -6,14 +6,14 @@ from collections import deque
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
-from mosec.batching import items
-from mosec.batching.groups import Item, form_groups
-from mosec.batching.out_of_memory import is_out_of_memory
-from mosec.failure import FAILURES
+from mosec._batching import items
+from mosec._batching.groups import Item, form_groups
+from mosec._batching.out_of_memory import is_out_of_memory
+from mosec._responses.failure import FAILURES
 from mosec.response import Response
 
 if TYPE_CHECKING:
-    from mosec.batch_loop import BatchLoop, Responses
+    from mosec._batching.batch_loop import BatchLoop, Responses
 
 # `DeadlineExceeded` of crates/types/src/error.rs. If the client has disconnected, the gateway drops the response.
 _EXPIRED = 6, b"inference timeout"

@@ -1,7 +1,7 @@
 """Reads a service's code on a machine that does not have its packages, for `mosectl deploy`.
 
 The code runs in a forked process. If it fails because a package is missing, it runs again with a placeholder for this
-package. Imports that the code or its libraries treat as optional therefore still fail. `mosec.class_check` checks the
+package. Imports that the code or its libraries treat as optional therefore still fail. `class_check` checks the
 real classes on the nodes. docs/adr/0027-missing-packages-become-placeholders.md has the reasons.
 """
 

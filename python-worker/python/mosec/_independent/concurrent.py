@@ -13,17 +13,18 @@ import time
 import traceback
 from collections.abc import AsyncGenerator, AsyncIterator
 from dataclasses import dataclass
+from pathlib import Path
 from types import FrameType
 from typing import Any
 
-from mosec import debug
-from mosec.connection import Exchange, replace_process, serve_requests
+from mosec._batching.forward import CLEAN_UP_SECONDS, with_context
+from mosec._independent.connection import Exchange, replace_process, serve_requests
+from mosec._independent.time_limit import TimeLimit
+from mosec._modes import debug
+from mosec._responses.failure import FAILURES
 from mosec.context import Context
-from mosec.failure import FAILURES
-from mosec.forward import CLEAN_UP_SECONDS, with_context
 from mosec.log import current_request_ids, internal_logger
 from mosec.response import ResponseEncoder, to_response
-from mosec.time_limit import TimeLimit
 from mosec.worker import Worker, worker_label
 
 # Time for which the event loop may stop before it counts as blocked.
@@ -32,7 +33,7 @@ _MAX_BLOCK_SECONDS = 0.25
 _CHECKS_PER_BLOCK = 5
 _LIBRARY_DIRECTORIES = tuple(
     os.path.join(path, "")
-    for path in (sysconfig.get_path("stdlib"), sysconfig.get_path("purelib"), os.path.dirname(__file__))
+    for path in (sysconfig.get_path("stdlib"), sysconfig.get_path("purelib"), Path(__file__).parents[1])
 )
 
 # True in the task of a request, and in the tasks that it creates.

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable, Mapping, MappingView, Sequence, 
 from types import NoneType, SimpleNamespace
 from typing import Any
 
-from mosec import models
+from mosec._results import models
 
 BINARY = (bytes, bytearray, memoryview)
 _SCALARS = frozenset({str, int, float, bool, NoneType})

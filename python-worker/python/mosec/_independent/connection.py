@@ -10,10 +10,12 @@ from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from typing import Any, NoReturn
 
-from mosec import failure, gpu_errors, typed
+from mosec._batching.forward import CLEAN_UP_SECONDS
+from mosec._process import gpu_errors
+from mosec._requests import typed
+from mosec._responses import failure
 from mosec.context import Context
 from mosec.errors import HTTP_STATUS, INFERENCE, INFERENCE_TEXT, RESPONSE
-from mosec.forward import CLEAN_UP_SECONDS
 from mosec.response import Headers, ResponseEncoder, unpack, wants_single
 from mosec.worker import INGRESS, Worker, decode_without_body, header_names, worker_label
 

@@ -6,7 +6,7 @@ import math
 from collections.abc import Collection, Mapping
 from typing import Any
 
-from mosec import placeholders
+from mosec._user_code import placeholders
 from mosec.worker import Worker
 
 # Also ends the search in a list that contains itself.

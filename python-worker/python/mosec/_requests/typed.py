@@ -8,7 +8,9 @@ from dataclasses import dataclass
 from types import NoneType, UnionType
 from typing import Any, Literal, Union, get_args, get_origin, is_typeddict
 
-from mosec import annotations, forms, models, response
+from mosec import response
+from mosec._requests import annotations, forms
+from mosec._results import models
 from mosec.context import Query
 from mosec.errors import DecodingError, ValidationError
 from mosec.upload import Upload

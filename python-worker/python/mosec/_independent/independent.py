@@ -5,17 +5,18 @@ import contextlib
 from collections.abc import Callable, Iterator
 from typing import Any
 
-from mosec import dry_run, runner
-from mosec.batch_loop import BatchLoop
-from mosec.batching.items import reject_groups
-from mosec.concurrent import ConcurrentLoop
-from mosec.forward import Forward
+from mosec import runner
+from mosec._batching.batch_loop import BatchLoop
+from mosec._batching.forward import Forward
+from mosec._batching.items import reject_groups
+from mosec._independent.concurrent import ConcurrentLoop
+from mosec._independent.steps import StepLoop
+from mosec._independent.time_limit import TimeLimit
+from mosec._modes import dry_run
+from mosec._process import ending
+from mosec._process.signals import install_signal_handlers
 from mosec.log import internal_logger
-from mosec.process import ending
-from mosec.process.signals import install_signal_handlers
 from mosec.runtime import require_concurrency
-from mosec.steps import StepLoop
-from mosec.time_limit import TimeLimit
 from mosec.worker import StepWorker, Worker, is_async, worker_label
 
 # Default of `--forward-grace`, in ms.

@@ -14,8 +14,8 @@ from types import SimpleNamespace
 from typing import Any
 
 from mosec import errors
+from mosec._process.import_hook import before_import
 from mosec.log import internal_logger
-from mosec.process.import_hook import before_import
 
 _PACKAGE = "prometheus_client"
 # Same limits as in the node agent.

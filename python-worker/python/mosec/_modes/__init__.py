@@ -1,0 +1,1 @@
+"""Modes for development: `--debug`, `--dry-run` and `--reload`."""

@@ -1,0 +1,1 @@
+"""Encodes what clients get: responses with a status and headers, streams and errors."""

@@ -1,0 +1,1 @@
+"""The parts of `Server`: its routes, their specification and OpenAPI document, and the server on this machine."""

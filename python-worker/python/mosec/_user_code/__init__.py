@@ -1,0 +1,1 @@
+"""Finds the user's code, checks its worker classes, and loads it in other processes."""

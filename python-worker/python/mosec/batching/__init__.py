@@ -1,1 +1,0 @@
-"""Runs a batch in several calls of `forward`: groups of similar cost, or halves after a lack of memory (ADR 35)."""
