@@ -39,7 +39,7 @@ COPY python-worker/Cargo.toml python-worker/
 COPY tests/Cargo.toml tests/
 RUN [ "$ARTIFACTS" != source ] || sh configs/docker/dependencies.sh
 COPY . .
-# The commit that `--version` prints. `make images` sets it.
+# The commit that `--version` prints. docker-compose.yml takes it from the variable of the same name.
 ARG MOSEC_COMMIT=
 RUN sh configs/docker/build.sh "$ARTIFACTS" /out
 

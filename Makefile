@@ -19,6 +19,8 @@ GPU := target/gpu-venv
 MODEL_EXAMPLES := $(addprefix examples/,chat chat_engine embedding image_classification rerank speech steps)
 UV_INSTALL := $(TOOLS)/bin/uv pip install --quiet --no-deps
 CARGO ?= cargo
+# FULL=1 selects the long form of some tests. Only the command line sets it, because the name is common in environments.
+FULL :=
 # Servers that `make bench` compares, and other options of bench/run.py.
 BENCH_ARGS ?= --mosec $(REFERENCE)/bin/python --embedded $(BIN)/python --fastapi $(REFERENCE)/bin/python
 # Use nextest if it is installed, because it reports slow and leaky tests. `cargo test` runs the same tests.
@@ -30,7 +32,7 @@ QUICK := not binary(/^(cluster|sim)$$/) $(foreach name,$(QUICK_CLUSTER_TESTS),or
 TYPED := node-agent/python/mosec_installer tests/skips/skip_guard.py $(filter-out tests/releases/test_% %/conftest.py,$(wildcard tests/releases/*.py))
 
 .DEFAULT_GOAL := help
-.PHONY: help demo environments test test-slow test-rust test-examples test-hosts test-hosts-full test-releases test-install add-release programs sdist test-loom loom test-python test-pythons test-models test-streams test-plasma test-compat test-cluster test-generation test-generation-full test-vllm test-gpu soak sim failover linearizability rollout images image-files test-compose test-observability dashboards scale check check-dependencies fix lock update wheel wheel-dev bench bench-model clean
+.PHONY: help demo environments test test-slow test-rust test-examples test-hosts test-releases test-install programs sdist test-loom test-python test-models test-compat test-cluster test-generation test-gpu image-files test-compose test-observability dashboards check lock update wheel wheel-dev bench bench-model clean
 
 help: ## list the targets
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 22
@@ -60,35 +62,34 @@ environments: $(VENV)/.test $(REFERENCE)/.installed
 programs:
 	$(CARGO) build --workspace --bins --test architecture
 
-test-loom: ## model-check the shared-memory ring
-	RUSTFLAGS="--cfg loom" $(CARGO) test -p mosec-shm-ring --lib --release --target-dir target/loom -- loom
+test-loom: ## model-check the shared-memory ring; FULL=1 tries all thread interleavings (takes minutes)
+	RUSTFLAGS="--cfg loom" $(CARGO) test -p mosec-shm-ring --lib --release --target-dir target/loom -- $(if $(FULL),--include-ignored) loom
 
-loom: ## model-check the ring with all thread interleavings (takes minutes)
-	RUSTFLAGS="--cfg loom" $(CARGO) test -p mosec-shm-ring --lib --release --target-dir target/loom -- --ignored loom
-
-test-python: wheel-dev ## check and test the Python package with the built wheel
+test-python: wheel-dev $(if $(FULL),$(PLASMA)/.installed) ## check and test the Python package; FULL=1 adds slow streams and Plasma
 	$(BIN)/ruff check . && $(BIN)/ruff format --check .
 	$(BIN)/mypy --config-file python-worker/pyproject.toml && $(BIN)/stubtest mosec._native
 	$(BIN)/mypy --strict $(TYPED)
-	$(BIN)/python -m pytest -q -rs -n 4 --dist loadfile python-worker/tests tests/skips
+	$(if $(FULL),MOSEC_TEST_LONG=1 )$(BIN)/python -m pytest -q -rs -n 4 --dist loadfile python-worker/tests tests/skips
+ifdef FULL
+	$(PLASMA)/bin/pip install --quiet --force-reinstall --no-deps target/wheel-dev/*.whl
+	$(PLASMA)/bin/python -m pytest -q python-worker/tests/test_mixins.py -k plasma
+endif
 
 test-examples: wheel-dev ## test the examples that download no model
 	$(BIN)/python -m pytest -q -rs -n 4 --dist loadfile examples $(MODEL_EXAMPLES:%=--ignore=%)
 
-test-hosts: wheel-dev $(TOOLS)/.installed ## test GPUs with a stand-in for the driver, pip and uv with a private index, and the systemd units
-	$(BIN)/python -m pytest -q -rs tests/hosts/gpus tests/hosts/packages
-	$(BIN)/python -m pytest -q -rs tests/hosts/systemd -k "verification or twelve"
-
-test-hosts-full: wheel-dev $(ENGINES)/.installed ## test real HTTP servers as engines, and hosts with systemd (needs root and llama-server)
+test-hosts: wheel-dev $(if $(FULL),$(ENGINES),$(TOOLS))/.installed ## test GPUs, installers and units with stand-ins; FULL=1 runs real HTTP servers and systemd instead (needs root)
+ifdef FULL
 	$(UV_INSTALL) --python $(ENGINES) --reinstall target/wheel-dev/*.whl
 	$(ENGINES)/bin/python -m pytest -q -rs tests/hosts/engines
 	$(BIN)/python -m pytest -q -rs tests/hosts/systemd
+else
+	$(BIN)/python -m pytest -q -rs tests/hosts/gpus tests/hosts/packages
+	$(BIN)/python -m pytest -q -rs tests/hosts/systemd -k "verification or twelve"
+endif
 
 test-releases: wheel-dev | target/releases/build ## test the names and data of all releases, and an upgrade from the newest one under load
 	$(BIN)/python -m pytest -q -rsP tests/releases
-
-add-release: $(VENV)/.test ## record the names and data of a release: COMMIT=...
-	$(BIN)/python tests/releases/add.py $(COMMIT)
 
 test-install: wheel-dev | target/install ## install the last commit with pip, from a Git URL and from the source distribution
 	$(BIN)/python -m pytest -q -rs tests/install
@@ -104,16 +105,6 @@ test-models: wheel-dev $(MODELS)/.installed ## test real models and PyTorch prog
 	$(UV_INSTALL) --python $(MODELS) --reinstall target/wheel-dev/*.whl
 	$(MODELS)/bin/python -m pytest -q -rs -n 2 --dist loadfile $(MODEL_EXAMPLES) tests/pytorch
 
-test-pythons: wheel-dev ## test the wheel with other Python versions: PYTHONS=/a/bin/python3.12:/b/bin/python3.13
-	MOSEC_TEST_PYTHONS="$(PYTHONS)" $(BIN)/python -m pytest -v -rs python-worker/tests/test_pythons.py
-
-test-streams: wheel-dev ## test generators and engines with 10,000 abandoned streams and long time limits (2 minutes)
-	MOSEC_TEST_LONG=1 $(BIN)/python -m pytest -q $(addprefix python-worker/tests/test_,parts.py stream_clients.py engines.py)
-
-test-plasma: wheel-dev $(PLASMA)/.installed ## test the deprecated Plasma mixin, which needs packages from 2023
-	$(PLASMA)/bin/pip install --quiet --force-reinstall --no-deps target/wheel-dev/*.whl
-	$(PLASMA)/bin/python -m pytest -q python-worker/tests/test_mixins.py -k plasma
-
 test-compat: wheel-dev $(REFERENCE)/.installed ## run the same services on MOSEC from PyPI and on this project, and compare
 	$(BIN)/python -m pytest -q tests/compat
 
@@ -124,14 +115,12 @@ else
 	$(CARGO) test --workspace --test '*'
 endif
 
-test-generation: wheel-dev ## test engines and generators with real clients, during failures and updates
-	$(BIN)/python -m pytest -q -rs -n 2 --dist loadfile tests/generation
-
-test-generation-full: wheel-dev ## run the same tests with 5000 streams and uploads of 1 GiB, and print the results
+test-generation: wheel-dev ## test engines and generators during failures and updates; FULL=1 uses large loads and prints results
+ifdef FULL
 	MOSEC_LOG_LEVEL=error $(BIN)/python -m pytest -v -rs -s tests/generation --full
-
-test-vllm: wheel-dev ## serve a model with vLLM, and kill it: VLLM=/path/to/vllm
-	MOSEC_LOG_LEVEL=error $(BIN)/python -m pytest -q -s tests/generation/test_vllm.py --vllm="$(or $(VLLM),vllm)"
+else
+	$(BIN)/python -m pytest -q -rs -n 2 --dist loadfile tests/generation
+endif
 
 test-gpu: ## test a wheel on NVIDIA GPUs, without a network: WHEEL=FILE PYTHON=/python/with/pytorch
 	@test -f "$(WHEEL)" || { echo "WHEEL=$(WHEEL) is not a file: pass the result of \`make wheel\`" >&2; exit 1; }
@@ -140,19 +129,8 @@ test-gpu: ## test a wheel on NVIDIA GPUs, without a network: WHEEL=FILE PYTHON=/
 	@$(GPU)/bin/python -m pip install --quiet --no-index --no-deps --ignore-installed "$(WHEEL)"
 	@MOSEC_LOG_LEVEL=warning PYTHONPATH=$(CURDIR)/bench $(GPU)/bin/python tests/gpu/check.py
 
-soak: wheel-dev programs ## send random requests for ten minutes while processes are killed: MOSEC_SOAK_SECONDS=600
-	MOSEC_SOAK_SECONDS=$(or $(MOSEC_SOAK_SECONDS),600) $(CARGO) test -p mosec-tests --test cluster -- --nocapture --exact soak::responses_are_correct_and_resources_are_released
-
-sim: ## simulate thousands of control planes and check linearizability: SIM_HISTORIES=5000 SIM_SEED=0
-	$(CARGO) test -p mosec-control-plane --test sim -- --ignored --exact virtual_time::many_histories
-
-rollout: wheel-dev programs ## run every pipeline operation under a load of 200 000 requests
-	MOSEC_TEST_REQUESTS=$(or $(REQUESTS),9000) $(CARGO) test -p mosec-tests --test cluster -- --nocapture --exact rollout::no_request_fails_during_pipeline_operations
-
-images: ## build the container images of docker-compose.yml from source
-	MOSEC_COMMIT=$$(git rev-parse --short=8 HEAD) docker-compose build
-
-image-files: wheel-dev programs ## build the programs and the wheel that `test-compose` copies into images
+# The programs and the wheel that `test-compose` copies into images.
+image-files: wheel-dev programs
 	@rm -rf dist/image && mkdir -p dist/image && cp target/wheel-dev/*.whl dist/image/
 	@for program in mosectl mosec-gateway mosec-node-agent mosec-control-plane; do \
 	  strip -o dist/image/$$program target/debug/$$program; done
@@ -166,24 +144,13 @@ test-observability: $(VENV)/.test ## test alerts, rules and dashboards
 dashboards: $(VENV)/.test ## generate configs/grafana/dashboards
 	$(BIN)/python configs/grafana/generate
 
-scale: ## test one leader with 1000 agents and 10 000 replicas
-	$(CARGO) test --release -p mosec-control-plane --test scale -- --ignored --nocapture
-
-failover: ## kill the leader repeatedly and measure each failover: FAILOVERS=50
-	$(CARGO) test -p mosec-control-plane --test sim -- --ignored --nocapture --exact failover::measure_failover
-
-linearizability: ## check histories of real members that are killed, paused and disconnected: HISTORIES=100
-	$(CARGO) test -p mosec-control-plane --test sim -- --ignored --nocapture --exact real_time::histories_of_real_members_are_linearizable
-
-check: check-dependencies ## check formatting, lints, documentation and dependencies without changing files
-	$(CARGO) fmt --all --check
-	$(CARGO) clippy --workspace --all-targets -- -D warnings
-	RUSTDOCFLAGS="-D warnings -A rustdoc::private_intra_doc_links" $(CARGO) doc --workspace --no-deps --document-private-items --quiet
-
-check-dependencies: $(TOOLS)/.installed ## check licenses, sources, duplicates and advisories of Rust dependencies (deny.toml)
+check: $(TOOLS)/.installed ## check dependencies (deny.toml), formatting, lints and documentation of the Rust code
 	@if $(TOOLS)/bin/cargo-deny --log-level off fetch db; then $(TOOLS)/bin/cargo-deny --locked check; \
 	else $(TOOLS)/bin/cargo-deny --locked check bans licenses sources \
 	  && echo "== advisories were not checked, because their database could not be downloaded"; fi
+	$(CARGO) fmt --all --check
+	$(CARGO) clippy --workspace --all-targets -- -D warnings
+	RUSTDOCFLAGS="-D warnings -A rustdoc::private_intra_doc_links" $(CARGO) doc --workspace --no-deps --document-private-items --quiet
 
 lock: $(TOOLS)/.installed ## update the lock files after a change to requirements/*.in, Cargo.toml or package.json
 	$(TOOLS)/bin/python requirements/lock.py
@@ -192,10 +159,6 @@ update: $(TOOLS)/.installed ## upgrade every dependency, list the changes and ru
 	@$(TOOLS)/bin/python requirements/lock.py --upgrade >target/updated.txt
 	@cat target/updated.txt
 	@$(MAKE) --no-print-directory check test test-slow || { echo "== failed with these changes:"; cat target/updated.txt; exit 1; }
-
-fix: ## format the code and apply automatic lint fixes
-	$(CARGO) fmt --all
-	$(CARGO) clippy --workspace --all-targets --fix --allow-dirty --allow-staged
 
 wheel: $(VENV)/.build ## build the release wheel in dist/
 	@rm -rf dist

@@ -16,7 +16,7 @@ pytest.importorskip("mosec._native", reason="the extension is not built: `make w
 
 SCRIPT = Path(__file__).with_name("stream_service.py")
 IS_LONG_RUN = "MOSEC_TEST_LONG" in os.environ
-long_test = pytest.mark.skipif(not IS_LONG_RUN, reason="waits for a long time limit: `make test-streams`")
+long_test = pytest.mark.skipif(not IS_LONG_RUN, reason="waits for a long time limit: `make test-python FULL=1`")
 
 
 class StreamService(Service):

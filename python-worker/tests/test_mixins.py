@@ -133,7 +133,7 @@ def test_workers_use_the_redis_url_set_by_the_script(tmp_path: Path, redis_socke
 
 
 def test_plasma_data_is_deleted_after_it_is_read(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    plasma = pytest.importorskip("pyarrow.plasma", reason="Plasma needs pyarrow below 12: `make test-plasma`")
+    plasma = pytest.importorskip("pyarrow.plasma", reason="Plasma needs pyarrow below 12: `make test-python FULL=1`")
     from mosec.mixin import PlasmaShmIPCMixin
 
     worker = type("Plasma", (PlasmaShmIPCMixin, Echo), {})()
@@ -150,7 +150,7 @@ def test_plasma_data_is_deleted_after_it_is_read(tmp_path: Path, monkeypatch: py
 
 def test_workers_use_the_plasma_path_set_by_the_script(tmp_path: Path) -> None:
     pytest.importorskip("mosec._native", reason="the extension is not built: `make wheel-dev` installs it")
-    plasma = pytest.importorskip("pyarrow.plasma", reason="Plasma needs pyarrow below 12: `make test-plasma`")
+    plasma = pytest.importorskip("pyarrow.plasma", reason="Plasma needs pyarrow below 12: `make test-python FULL=1`")
     script = tmp_path / "server.py"
     with plasma.start_plasma_store(10_000_000) as (path, _):
         text = SERVICE.replace("RedisShm", "PlasmaShm").replace("set_redis_url", "set_plasma_path")

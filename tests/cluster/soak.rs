@@ -1,7 +1,7 @@
 //! Sends random requests while workers and an agent are killed and the pipelines are updated. Checks each byte of the
 //! responses, and that gateways and agents release their resources afterwards.
 //!
-//! `make soak` runs this test for ten minutes.
+//! `MOSEC_SOAK_SECONDS=600` runs this test for ten minutes.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};

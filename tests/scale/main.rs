@@ -2,7 +2,7 @@
 //! lost node.
 //!
 //! The leader is a real process. The agents are simulated: each has real connections for its lease and its watch, but no
-//! workers. `make scale` runs the test without debug assertions and writes `tests/scale/REPORT.md`.
+//! workers. `tests/RESULTS.md` has the command, which needs a release build, and the latest results.
 
 #![allow(clippy::unwrap_used)]
 
@@ -291,7 +291,7 @@ fn measure_planning() -> (Duration, usize) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "takes minutes: run `make scale`"]
+#[ignore = "takes minutes: see tests/RESULTS.md"]
 async fn one_leader_manages_1000_agents_with_10_000_replicas() {
     let (planning_time, decisions) = measure_planning();
     let member = Member::start();
@@ -415,7 +415,6 @@ async fn one_leader_manages_1000_agents_with_10_000_replicas() {
         format!("{} KiB", bytes_after_loss >> 10),
     );
     eprintln!("{text}");
-    std::fs::write("../tests/scale/REPORT.md", &text).unwrap();
 
     stop.cancel();
     for agent in &agents {

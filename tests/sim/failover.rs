@@ -12,9 +12,9 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(10);
 /// Timeout of an attempt, because a member may forward the request to the killed leader.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Run by `make failover`. `FAILOVERS` sets the number of leaders to kill.
+/// `FAILOVERS` sets the number of leaders to kill.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "takes minutes; writes FAILOVER.md"]
+#[ignore = "takes minutes: see tests/RESULTS.md"]
 async fn measure_failover() {
     let count = std::env::var("FAILOVERS")
         .ok()
@@ -35,7 +35,6 @@ async fn measure_failover() {
     }
     let load = std::fs::read_to_string("/proc/loadavg").unwrap_or_default();
     let text = format_report(&mut times, load.split(' ').next().unwrap_or("unknown"));
-    report::write("FAILOVER.md", &text);
     println!("{text}");
 }
 
@@ -76,7 +75,7 @@ fn format_report(times: &mut [(Duration, u64)], load: &str) -> String {
     };
     let mut text = format!(
         "# Write availability after the loss of a leader\n\n\
-         Result of `make failover` on {}: {} leaders of a cluster with three members were killed with \
+         Result of {}: {} leaders of a cluster with three members were killed with \
          SIGKILL. Default timeouts, all processes on one machine with {} cores, load average {load}.\n\n\
          Time until a write is acknowledged again: \
          median {:.2} s, 90th percentile {:.2} s, maximum {:.2} s.\n\n\

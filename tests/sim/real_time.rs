@@ -28,9 +28,9 @@ const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Name of the node that runs the replicas. Nodes that clients register run none.
 const AGENT: &str = "agent";
 
-/// Run by `make linearizability`. `HISTORIES` sets the number of histories.
+/// `HISTORIES` sets the number of histories.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "takes minutes; writes LINEARIZABILITY.md"]
+#[ignore = "takes minutes: see tests/RESULTS.md"]
 async fn histories_of_real_members_are_linearizable() {
     let env_number = |name: &str| std::env::var(name).ok().and_then(|text| text.parse().ok());
     let (histories, first) = (
@@ -51,7 +51,7 @@ async fn histories_of_real_members_are_linearizable() {
     agent.stop().await;
     let text = format!(
         "# Histories of real processes\n\n\
-         Result of `make linearizability` on {}: three members as processes on one machine, with links \
+         Result of {}: three members as processes on one machine, with links \
          that can be blocked, and a node whose replicas are ready immediately; {} histories of {CLIENTS} \
          clients and {} s.\n\n{}",
         report::today(),
@@ -59,7 +59,6 @@ async fn histories_of_real_members_are_linearizable() {
         FAULT_PERIOD.as_secs(),
         tally.tables(),
     );
-    report::write("LINEARIZABILITY.md", &text);
     println!("{text}");
     assert!(tally.failures.is_empty());
 }

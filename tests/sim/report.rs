@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
-use std::path::Path;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use crate::faults::Faults;
@@ -66,14 +65,6 @@ impl Tally {
         }
         text
     }
-}
-
-/// Writes a report to `tests/sim`.
-pub fn write(file: &str, text: &str) {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR"))
-        .join("../tests/sim")
-        .join(file);
-    std::fs::write(path, text).unwrap();
 }
 
 /// Returns the current date in UTC.

@@ -57,7 +57,7 @@ fn env_number(name: &str) -> Option<u64> {
     std::env::var(name).ok()?.parse().ok()
 }
 
-// The following tests check 160 histories. `make sim` checks thousands.
+// The following tests check 160 histories. `many_histories` checks thousands.
 
 #[test]
 fn histories_of_three_members_are_linearizable() {
@@ -123,7 +123,7 @@ fn replay() {
     verdict.unwrap();
 }
 
-/// The kinds of histories that `make sim` runs.
+/// The kinds of histories that `many_histories` runs.
 const KINDS: [(&str, Setup); 5] = [
     ("Three members", THREE_MEMBERS),
     ("Five members", FIVE_MEMBERS),
@@ -132,9 +132,9 @@ const KINDS: [(&str, Setup); 5] = [
     ("Changing members, starting with three", CHANGING_MEMBERS),
 ];
 
-/// Run by `make sim`. `SIM_HISTORIES` sets the total number of histories, and `SIM_SEED` the first seed.
+/// `SIM_HISTORIES` sets the total number of histories, and `SIM_SEED` the first seed.
 #[test]
-#[ignore = "takes minutes; writes REPORT.md"]
+#[ignore = "takes minutes: see tests/RESULTS.md"]
 fn many_histories() {
     let (histories, first) = (
         env_number("SIM_HISTORIES").unwrap_or(5000),
@@ -166,8 +166,7 @@ fn many_histories() {
     });
     let mut text = format!(
         "# Histories in virtual time\n\n\
-         Result of `make sim` on {}: seeds {first} to {}, run in {} s. \
-         FINDINGS.md lists the errors that earlier runs have found.\n",
+         Result of {}: seeds {first} to {}, run in {} s.\n",
         report::today(),
         first + histories - 1,
         started.elapsed().as_secs(),
@@ -176,7 +175,7 @@ fn many_histories() {
     for ((name, _), tally) in KINDS.iter().zip(&tallies) {
         text += &format!("\n## {name}: {} histories\n\n{}", tally.histories, tally.tables());
     }
-    report::write("REPORT.md", &text);
+    println!("{text}");
     assert!(tallies.iter().all(|tally| tally.failures.is_empty()));
 }
 

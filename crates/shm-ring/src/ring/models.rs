@@ -1,7 +1,7 @@
 //! Tests of the ring with `loom`, which tries the possible orders in which two threads can run.
 //!
 //! In the larger tests, `make test-loom` limits the number of preemptions: switches away from a thread that could
-//! continue. `make loom` runs a test without this limit.
+//! continue. `FULL=1` adds a test without this limit.
 
 use loom::cell::UnsafeCell;
 use loom::sync::{Arc, Condvar, Mutex};
@@ -155,7 +155,7 @@ fn loom_descriptors_arrive_complete_and_all_waits_end() {
 }
 
 #[test]
-#[ignore = "tries two million orders, which takes minutes; run it with `make loom`"]
+#[ignore = "tries two million orders, which takes minutes; run it with `make test-loom FULL=1`"]
 fn loom_descriptors_arrive_complete_in_all_possible_orders() {
     transfer(2, None);
 }
