@@ -1,6 +1,7 @@
 //! Checks that `docs/metrics.md` matches the metrics in the code. `MOSEC_WRITE_DOCS=1` updates the page.
 #![allow(clippy::unwrap_used)] // Clippy does not recognize helper functions of tests.
 
+use std::collections::HashSet;
 use std::fmt::Write as _;
 
 use mosec_telemetry::MetricDescription;
@@ -26,7 +27,7 @@ const PROCESSES: [Process; 4] = [
     },
     Process {
         name: "Node agent",
-        text: "Available at `/metrics` on the address of `--admin`. `mosec_dispatch_*` cover the later stages, which receive their requests from workers on this node.",
+        text: "Available at `/metrics` on the address of `--admin`. An agent also has the gateway's `mosec_dispatch_*` and `mosec_link_*`, for the later stages that receive their requests from workers on this node.",
         described: mosec_node_agent::describe_metrics,
     },
     Process {
@@ -88,6 +89,7 @@ An agent reads `/metrics` of each of its [engines](engines.md) every 5 seconds, 
 
 fn render_page() -> String {
     let mut page = HEAD.to_owned();
+    let mut shared_rows = HashSet::new();
     for process in PROCESSES {
         write!(page, "\n## {}\n\n{}\n\n", process.name, process.text).unwrap();
         page.push_str("| Name | Kind | Labels | Meaning |\n|---|---|---|---|\n");
@@ -100,7 +102,12 @@ fn render_page() -> String {
         {
             let labels: Vec<_> = labels.iter().map(|label| format!("`{label}`")).collect();
             let (kind, labels) = (kind.name(), labels.join(", "));
-            writeln!(page, "| `{name}` | {kind} | {labels} | {help} |").unwrap();
+            let row = format!("| `{name}` | {kind} | {labels} | {help} |\n");
+            // Gateways and agents share these metrics, so the page lists them once.
+            let is_shared = name.starts_with("mosec_dispatch_") || name.starts_with("mosec_link_");
+            if !is_shared || shared_rows.insert(row.clone()) {
+                page.push_str(&row);
+            }
         }
     }
     page + TAIL
