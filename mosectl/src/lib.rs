@@ -1,32 +1,32 @@
 //! The `mosectl` command line, which can also run a whole cluster in one process.
 //!
-//! [`cli`] parses the arguments and runs one of the `commands`. [`local_cluster`] is the cluster of `mosectl up`.
-//! [`manifest`] parses manifests, and `report` formats the output of commands. Both have no side effects.
+//! Each module uses only those below it:
+//!
+//! | Module | Job |
+//! |---|---|
+//! | [`cli`] | Parses the arguments, runs a command, and returns its exit code |
+//! | `commands` | One module for each command |
+//! | `deploy` | Turns a script or manifest into a revision, and follows its rollout |
+//! | `options` | Options of several commands, such as `--output` and `--watch` |
+//! | [`connect`] | Finds the control plane |
+//! | `local` | The cluster of `mosectl up` |
+//! | `report` | Formats the responses of the control plane, without side effects |
+//! | `manifest` | Parses manifests, without side effects |
+//! | `failure` | Errors of commands, and their exit codes |
+//! | `terminal`, `nearest`, `old_names` | Output, suggestions for mistyped words, and names of earlier releases |
 
-mod bundle;
 pub mod cli;
 mod commands;
-mod connect;
-pub mod context;
-mod difference;
+pub mod connect;
+mod deploy;
 mod failure;
-mod features;
-mod follow;
-pub mod local_cluster;
-mod login;
-pub mod manifest;
+mod local;
+mod manifest;
 mod nearest;
 mod old_names;
-mod pki;
+mod options;
 mod report;
-mod requirements;
-mod resets;
-mod rollout_deadline;
-mod routes;
-mod script;
 #[cfg(test)]
 #[path = "../../tests/skips/skip.rs"]
 mod skip;
-mod stdio;
 mod terminal;
-mod watch;

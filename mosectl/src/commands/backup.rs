@@ -12,8 +12,8 @@ use tempfile::NamedTempFile;
 use super::status::Output;
 use crate::connect::{Connection, connect};
 use crate::failure::{Exit, Failure, Result};
+use crate::options::stdio::{self, Input};
 use crate::report::backup::{self as report, BackupReport};
-use crate::stdio::{self, Input};
 use crate::terminal;
 
 #[derive(Debug, clap::Args)]

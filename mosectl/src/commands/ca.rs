@@ -7,7 +7,7 @@ use mosec_types::units::parse_choice;
 use mosec_wire::tls::{ClusterCa, Role, UnknownRole};
 
 use crate::failure::{Failure, Result};
-use crate::pki;
+use crate::local::pki;
 use crate::terminal;
 
 #[derive(Debug, clap::Args)]

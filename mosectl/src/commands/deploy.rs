@@ -8,16 +8,16 @@ use mosec_bundle::Packed;
 use mosec_types::topology::{Deployment, Phase};
 use mosec_types::{KeyPolicy, PipelineName, PipelineSpec, StageSpec, units};
 
-use crate::bundle;
 use crate::connect::{Cluster, Connection, connect_for_write};
+use crate::deploy::bundle;
+use crate::deploy::features;
+use crate::deploy::follow;
+use crate::deploy::requirements;
+use crate::deploy::resets;
+use crate::deploy::routes::{self, PathChanges, RouteChange};
+use crate::deploy::script::{self, InspectedWorker, MissingPackages};
 use crate::failure::{Failure, Result};
-use crate::features;
-use crate::follow;
 use crate::manifest::Manifest;
-use crate::requirements;
-use crate::resets;
-use crate::routes::{self, PathChanges, RouteChange};
-use crate::script::{self, InspectedWorker, MissingPackages};
 use crate::terminal::{print_to_stderr, sanitize};
 
 #[derive(Debug, clap::Args)]

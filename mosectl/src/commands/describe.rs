@@ -8,8 +8,8 @@ use tonic::Code;
 use super::status::Output;
 use crate::connect::{Cluster, Connection, connect};
 use crate::failure::{Failure, Result, VERSION_MISMATCH};
+use crate::options::watch::{self, Watch};
 use crate::report::describe::{NodeDescription, PipelineDescription};
-use crate::watch::{self, Watch};
 
 #[derive(Debug, clap::Args)]
 #[command(args_conflicts_with_subcommands = true, subcommand_negates_reqs = true)]

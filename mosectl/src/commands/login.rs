@@ -7,9 +7,9 @@ use mosec_wire::control::{ClientConfig, ControlClient, JoinError, JoinTarget};
 use mosec_wire::tls::{Identity, LiveIdentity, Role};
 
 use crate::connect::ControlPlaneAddresses;
+use crate::connect::login::{Login, LoginDir, join_failure, join_with_progress};
 use crate::failure::{Failure, Result};
-use crate::login::{Login, LoginDir, join_failure, join_with_progress};
-use crate::pki;
+use crate::local::pki;
 use crate::terminal::{self, Progress};
 
 /// Roles of users. Tokens for other roles are for processes.

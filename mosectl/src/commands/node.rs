@@ -11,10 +11,10 @@ use super::deploy::parse_timeout;
 use super::status::{Output, fetch_report};
 use crate::connect::{Cluster, Connection, connect, connect_for_write};
 use crate::failure::{Failure, Result, call_failure};
+use crate::options::watch::{self, Watch};
 use crate::report::table::indent;
 use crate::report::{Report, nodes};
 use crate::terminal::{self, Progress};
-use crate::watch::{self, Watch};
 
 /// Interval between checks whether a node is drained.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);

@@ -9,10 +9,10 @@ use mosec_wire::control::proto;
 
 use super::deploy::{SpecOptions, prepare};
 use crate::connect::{Connection, connect};
-use crate::difference;
+use crate::deploy::difference;
+use crate::deploy::routes;
 use crate::failure::{Result, VERSION_MISMATCH};
 use crate::report::table::new_table;
-use crate::routes;
 use crate::terminal;
 
 #[derive(Debug, clap::Args)]

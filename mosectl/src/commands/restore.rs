@@ -9,8 +9,8 @@ use mosec_control_plane::cli::parse_initial_member;
 use mosec_wire::tls::Identity;
 
 use crate::failure::{Failure, Result};
+use crate::options::stdio::Input;
 use crate::report::history::format_time;
-use crate::stdio::Input;
 use crate::terminal;
 
 #[derive(Debug, clap::Args)]

@@ -8,11 +8,11 @@ use super::deploy::parse_timeout;
 use super::status::{Output, fetch_report};
 use super::{history, set_weight};
 use crate::connect::{Cluster, Connection, connect, connect_for_write};
+use crate::deploy::follow;
 use crate::failure::{Failure, Result, pipeline_call_failure};
-use crate::follow;
+use crate::options::watch::{self, Watch};
 use crate::report::{Report, RevisionReport, rollout};
 use crate::terminal;
-use crate::watch::{self, Watch};
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {

@@ -7,8 +7,8 @@ use mosec_types::PipelineName;
 
 use super::deploy::parse_timeout;
 use crate::connect::{Connection, connect_for_write};
+use crate::deploy::follow;
 use crate::failure::{Result, pipeline_call_failure};
-use crate::follow;
 
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "\

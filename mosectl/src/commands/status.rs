@@ -7,8 +7,8 @@ use serde::Serialize;
 use crate::connect::{Cluster, Connection, connect};
 use crate::failure::{Result, VERSION_MISMATCH};
 use crate::old_names::with_old_fields;
+use crate::options::watch::{self, Watch};
 use crate::report::{Report, table};
-use crate::watch::{self, Watch};
 
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "\

@@ -10,11 +10,11 @@ use mosec_types::units::parse_number;
 use mosec_wire::control::{ClientConfig, ControlClient};
 use tokio::time::{Instant, sleep};
 
-use crate::context::{Context, ContextDir, PublishedContext};
+use crate::connect::context::{Context, ContextDir, PublishedContext};
+use crate::deploy::script;
 use crate::failure::{Failure, Result};
-use crate::local_cluster::{LocalCluster, Options};
+use crate::local::{LocalCluster, Options};
 use crate::report::{Report, RevisionReport};
-use crate::script;
 use crate::terminal::{self, print_to_stderr};
 
 /// Maximum time until all parts are connected. On an idle machine, this takes a second.

@@ -18,8 +18,8 @@ use super::args::Args;
 use super::read::{Fields, FromNode, Names, Reader, Size};
 use super::rollout::{Cpus, Gpus};
 use super::yaml::{Node, Value};
+use crate::deploy::requirements;
 use crate::nearest::nearest_word;
-use crate::requirements;
 
 pub(super) const KEYS: &[&str] = &[
     "pipeline",

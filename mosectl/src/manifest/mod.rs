@@ -5,8 +5,6 @@
 
 mod args;
 mod draft;
-#[cfg(test)]
-mod input_tests;
 mod problem;
 mod read;
 mod rollout;

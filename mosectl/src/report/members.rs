@@ -7,8 +7,8 @@ use mosec_wire::control::proto;
 use serde::Serialize;
 
 use super::table::{dash, new_table};
+use crate::options::watch::Watchable;
 use crate::terminal::sanitize;
-use crate::watch::Watchable;
 
 /// Members of the control plane and their failure tolerance.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]

@@ -24,8 +24,8 @@ use mosec_wire::control::{ConvertError, proto};
 use serde::Serialize;
 
 use self::former_history::FormerHistoryReport;
+use crate::options::watch::Watchable;
 use crate::terminal::sanitize;
-use crate::watch::Watchable;
 
 /// State of a replica that its node has not reported yet, although the node is up.
 const PLACED: &str = "placed";

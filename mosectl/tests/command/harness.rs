@@ -77,7 +77,7 @@ impl User {
     /// Returns the address of the running cluster's control plane.
     pub fn control_plane(&self) -> String {
         let context = fs::read(self.path("run/mosec/context.json")).unwrap();
-        let context: mosectl::context::Context = serde_json::from_slice(&context).unwrap();
+        let context: mosectl::connect::context::Context = serde_json::from_slice(&context).unwrap();
         context.control_plane.concat()
     }
 

@@ -11,8 +11,8 @@ use mosec_wire::tls::{ClusterCa, Role};
 use super::systemd::{self, Host};
 use super::{MemberAddress, MemberOptions, format_settings, path_to_string};
 use crate::connect::ControlPlaneAddresses;
+use crate::connect::login::{join_failure, join_with_progress};
 use crate::failure::{Failure, Result};
-use crate::login::{join_failure, join_with_progress};
 use crate::{old_names, terminal};
 
 /// File name of a member's settings.

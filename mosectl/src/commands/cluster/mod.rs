@@ -18,10 +18,10 @@ use super::deploy::parse_timeout;
 use super::status::Output;
 use crate::connect::{Connection, connect, connect_for_write};
 use crate::failure::{Failure, Result};
+use crate::options::watch::{self, Watch};
 use crate::report::former_history::{self, FormerHistoryReport};
 use crate::report::members::{self, MembersReport};
 use crate::terminal::{self, Progress};
-use crate::watch::{self, Watch};
 
 /// Interval between the steps of a membership change.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);

@@ -7,11 +7,11 @@ use mosec_wire::control::{ConvertError, proto};
 use serde::Serialize;
 
 use super::{format_size, latest_events};
+use crate::options::watch::Watchable;
 use crate::report::audit::{self, AuditReport};
 use crate::report::table::{self, dash, new_table};
 use crate::report::{NodeReport, ReplicaReport, Report, nodes};
 use crate::terminal::sanitize;
-use crate::watch::Watchable;
 
 /// Output of `mosectl describe node`. Scripts parse this as JSON, so do not remove or rename fields.
 #[derive(Debug, Clone, Serialize)]

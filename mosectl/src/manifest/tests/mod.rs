@@ -1,3 +1,6 @@
+#[cfg(test)]
+mod input;
+
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;

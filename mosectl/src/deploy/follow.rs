@@ -11,10 +11,10 @@ use tokio::time::{Instant, sleep};
 
 use crate::commands::status::fetch_report;
 use crate::connect::{Cluster, OUTAGE_TIMEOUT};
+use crate::deploy::rollout_deadline::{RolloutDeadline, WaitDecision};
 use crate::failure::{Failure, Result, VERSION_MISMATCH};
 use crate::report::table::indent;
 use crate::report::{Report, RevisionReport, StageReport};
-use crate::rollout_deadline::{RolloutDeadline, WaitDecision};
 use crate::terminal::{self, Progress};
 
 /// Interval between status requests. Short enough for a live display, and negligible load for the leader.

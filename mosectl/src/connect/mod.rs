@@ -1,5 +1,8 @@
 //! Finds the control plane from flags, environment variables, a running `mosectl up` or the login, in this order.
 
+pub mod context;
+pub(crate) mod login;
+
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -9,9 +12,9 @@ use clap::{Arg, ArgMatches, FromArgMatches};
 use mosec_wire::control::{ClientConfig, ControlClient, parse_address};
 use mosec_wire::tls::Identity;
 
-use crate::context::{Context, ContextDir, ContextState};
+use crate::connect::context::{Context, ContextDir, ContextState};
+use crate::connect::login::LoginDir;
 use crate::failure::{Exit, Failure, Result};
-use crate::login::LoginDir;
 use crate::terminal;
 
 /// Maximum time of a call, including retries. Longer than an election, but not longer than users want to wait.

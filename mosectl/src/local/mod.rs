@@ -3,6 +3,8 @@
 //! The parts communicate over loopback with mTLS, gRPC and QUIC, like processes on separate hosts. They are tasks of
 //! [`LocalCluster::run`], which stops the gateway first, then the agents, then the control plane.
 
+pub(crate) mod pki;
+
 use std::collections::BTreeMap;
 use std::fs::{DirBuilder, File, TryLockError};
 use std::future::Future;
@@ -23,7 +25,7 @@ use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
-use crate::pki;
+use crate::local::pki;
 
 /// Name of all clusters that `mosectl up` starts. Each has its own certificate authority.
 const CLUSTER: &str = "local";

@@ -1,0 +1,4 @@
+//! Options that several commands have.
+
+pub(crate) mod stdio;
+pub(crate) mod watch;
