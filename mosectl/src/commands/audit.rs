@@ -4,9 +4,9 @@ use std::num::NonZeroU32;
 
 use mosec_types::units::parse_number;
 
-use super::status::Output;
 use crate::connect::{Connection, connect};
 use crate::failure::Result;
+use crate::options::Output;
 use crate::report::audit::{self, AuditReport};
 use crate::terminal;
 

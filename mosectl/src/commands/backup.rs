@@ -9,9 +9,9 @@ use mosec_files::durable;
 use mosec_wire::control::BackupStream;
 use tempfile::NamedTempFile;
 
-use super::status::Output;
 use crate::connect::{Connection, connect};
 use crate::failure::{Exit, Failure, Result};
+use crate::options::Output;
 use crate::options::stdio::{self, Input};
 use crate::report::backup::{self as report, BackupReport};
 use crate::terminal;

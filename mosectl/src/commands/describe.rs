@@ -5,9 +5,9 @@ use mosec_types::{NodeId, PipelineName};
 use mosec_wire::control::ControlError;
 use tonic::Code;
 
-use super::status::Output;
 use crate::connect::{Cluster, Connection, connect};
 use crate::failure::{Failure, Result, VERSION_MISMATCH};
+use crate::options::Output;
 use crate::options::watch::{self, Watch};
 use crate::report::describe::{NodeDescription, PipelineDescription};
 

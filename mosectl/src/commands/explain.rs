@@ -4,7 +4,7 @@ use mosec_types::ErrorCode;
 
 use crate::failure::{Failure, Result};
 use crate::nearest::nearest_word;
-use crate::report::table::new_table;
+use crate::report::format::new_table;
 use crate::terminal;
 
 #[derive(Debug, clap::Args)]

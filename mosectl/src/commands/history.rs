@@ -4,9 +4,9 @@ use mosec_types::PipelineName;
 use mosec_wire::control::ControlError;
 use tonic::Code;
 
-use super::status::Output;
 use crate::connect::{Connection, connect};
 use crate::failure::{Failure, Result};
+use crate::options::Output;
 use crate::report::history::{self, DeploymentReport};
 use crate::terminal;
 

@@ -9,9 +9,9 @@ use mosec_control_plane::cli::parse_lifetime;
 use mosec_types::{ApiKey, KeyName, Rate};
 use mosec_wire::tls::{API_KEY_PREFIX, generate_api_key, hash_api_key};
 
-use super::status::Output;
 use crate::connect::{Connection, connect, connect_for_write};
 use crate::failure::{Failure, Result};
+use crate::options::Output;
 use crate::report::keys::{self, KeyReport};
 use crate::terminal;
 

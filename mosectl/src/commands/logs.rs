@@ -13,9 +13,9 @@ use mosec_wire::control::{ControlError, proto};
 use tokio::time::{Instant, sleep};
 use tonic::{Code, Status, Streaming};
 
-use super::deploy::parse_timeout;
 use crate::connect::{Cluster, Connection, OUTAGE_TIMEOUT, connect};
 use crate::failure::{Exit, Failure, Result, call_failure};
+use crate::options::parse_timeout;
 use crate::report::logs::{Entry, LogPositions, Style, sort_by_time};
 use crate::terminal;
 

@@ -7,13 +7,13 @@ use mosec_types::NodeId;
 use tokio::time::{Instant, sleep};
 use tonic::Code;
 
-use super::deploy::parse_timeout;
-use super::status::{Output, fetch_report};
-use crate::connect::{Cluster, Connection, connect, connect_for_write};
+use crate::connect::{Cluster, Connection, connect, connect_for_write, fetch_report};
 use crate::failure::{Failure, Result, call_failure};
 use crate::options::watch::{self, Watch};
-use crate::report::table::indent;
-use crate::report::{Report, nodes};
+use crate::options::{Output, parse_timeout};
+use crate::report::format::indent;
+use crate::report::nodes;
+use crate::report::status::Report;
 use crate::terminal::{self, Progress};
 
 /// Interval between checks whether a node is drained.

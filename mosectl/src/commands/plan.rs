@@ -7,12 +7,11 @@ use mosec_types::PipelineSpec;
 use mosec_types::topology::Placement;
 use mosec_wire::control::proto;
 
-use super::deploy::{SpecOptions, prepare};
 use crate::connect::{Connection, connect};
-use crate::deploy::difference;
-use crate::deploy::routes;
+use crate::deploy::load::SpecOptions;
+use crate::deploy::{difference, prepare, routes};
 use crate::failure::{Result, VERSION_MISMATCH};
-use crate::report::table::new_table;
+use crate::report::format::new_table;
 use crate::terminal;
 
 #[derive(Debug, clap::Args)]

@@ -10,7 +10,7 @@ use mosec_wire::tls::Identity;
 
 use crate::failure::{Failure, Result};
 use crate::options::stdio::Input;
-use crate::report::history::format_time;
+use crate::report::format::format_time;
 use crate::terminal;
 
 #[derive(Debug, clap::Args)]

@@ -4,14 +4,14 @@ use std::time::Duration;
 
 use mosec_types::{PipelineName, Revision};
 
-use super::deploy::parse_timeout;
-use super::status::{Output, fetch_report};
 use super::{history, set_weight};
-use crate::connect::{Cluster, Connection, connect, connect_for_write};
+use crate::connect::{Cluster, Connection, connect, connect_for_write, fetch_report};
 use crate::deploy::follow;
 use crate::failure::{Failure, Result, pipeline_call_failure};
 use crate::options::watch::{self, Watch};
-use crate::report::{Report, RevisionReport, rollout};
+use crate::options::{Output, parse_timeout};
+use crate::report::rollout;
+use crate::report::status::{Report, RevisionReport};
 use crate::terminal;
 
 #[derive(Debug, clap::Args)]

@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use mosec_types::PipelineName;
 
-use super::deploy::parse_timeout;
 use crate::connect::{Connection, connect_for_write};
 use crate::deploy::follow;
 use crate::failure::{Result, pipeline_call_failure};
+use crate::options::parse_timeout;
 
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "\

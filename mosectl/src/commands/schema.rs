@@ -1,8 +1,7 @@
 //! `mosectl schema`: prints the JSON Schema of manifests, for editors.
 
 use crate::failure::Result;
-use crate::manifest;
-use crate::terminal;
+use crate::{manifest, terminal};
 
 pub(crate) fn run() -> Result {
     Ok(terminal::print(manifest::SCHEMA)?)

@@ -8,10 +8,10 @@ use mosec_types::NodeId;
 use mosec_wire::control::TokenSpec;
 use mosec_wire::tls::{Fingerprint, JoinToken, Role};
 
-use super::status::Output;
 use crate::connect::{Connection, connect, connect_for_write};
 use crate::failure::Result;
-use crate::report::history::format_time;
+use crate::options::Output;
+use crate::report::format::format_time;
 use crate::report::tokens::{self, TokenReport};
 use crate::terminal;
 

@@ -14,7 +14,7 @@ use crate::connect::context::{Context, ContextDir, PublishedContext};
 use crate::deploy::script;
 use crate::failure::{Failure, Result};
 use crate::local::{LocalCluster, Options};
-use crate::report::{Report, RevisionReport};
+use crate::report::status::{Report, RevisionReport};
 use crate::terminal::{self, print_to_stderr};
 
 /// Maximum time until all parts are connected. On an idle machine, this takes a second.

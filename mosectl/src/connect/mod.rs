@@ -14,7 +14,8 @@ use mosec_wire::tls::Identity;
 
 use crate::connect::context::{Context, ContextDir, ContextState};
 use crate::connect::login::LoginDir;
-use crate::failure::{Exit, Failure, Result};
+use crate::failure::{Exit, Failure, Result, VERSION_MISMATCH};
+use crate::report::status::Report;
 use crate::terminal;
 
 /// Maximum time of a call, including retries. Longer than an election, but not longer than users want to wait.
@@ -149,6 +150,13 @@ pub(crate) struct Cluster {
     /// URL of the gateway, such as `http://127.0.0.1:8000`, if known. The control plane does not know its gateways.
     pub(crate) gateway: Option<String>,
     notice: Option<String>,
+}
+
+/// Requests the state of the cluster from its leader.
+pub(crate) async fn fetch_report(cluster: &Cluster) -> Result<Report> {
+    let response = cluster.client.status().await.context("cannot get the status")?;
+    let report = Report::try_from(response);
+    Ok(report.context(VERSION_MISMATCH)?)
 }
 
 /// Like [`connect`], for commands that change the cluster. If several clusters are available and none was selected with

@@ -9,12 +9,11 @@ use mosec_wire::control::ControlError;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::{Instant, sleep};
 
-use crate::commands::status::fetch_report;
-use crate::connect::{Cluster, OUTAGE_TIMEOUT};
+use crate::connect::{Cluster, OUTAGE_TIMEOUT, fetch_report};
 use crate::deploy::rollout_deadline::{RolloutDeadline, WaitDecision};
 use crate::failure::{Failure, Result, VERSION_MISMATCH};
-use crate::report::table::indent;
-use crate::report::{Report, RevisionReport, StageReport};
+use crate::report::format::indent;
+use crate::report::status::{Report, RevisionReport, StageReport};
 use crate::terminal::{self, Progress};
 
 /// Interval between status requests. Short enough for a live display, and negligible load for the leader.
@@ -304,7 +303,7 @@ fn serving_message(pipeline: &PipelineName, revision: &RevisionReport, gateway: 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::report::tests::response;
+    use crate::report::status::tests::response;
 
     #[test]
     fn the_outcome_depends_on_the_phase() {

@@ -1,11 +1,108 @@
 //! Turns a script or manifest into a revision, and follows its rollout.
+//!
+//! [`load`] creates the specification, [`prepare`] checks it against the cluster, [`bundle`] uploads the code, and
+//! [`follow`] waits until the revision serves.
 
 pub(crate) mod bundle;
 pub(crate) mod difference;
-pub(crate) mod features;
+mod features;
 pub(crate) mod follow;
-pub(crate) mod requirements;
-pub(crate) mod resets;
-pub(crate) mod rollout_deadline;
+pub(crate) mod load;
+mod requirements;
+mod resets;
+mod rollout_deadline;
 pub(crate) mod routes;
 pub(crate) mod script;
+
+use std::path::Path;
+
+use anyhow::Context as _;
+use mosec_bundle::Packed;
+use mosec_types::topology::{Deployment, Phase};
+use mosec_types::{PipelineName, PipelineSpec};
+
+use self::load::{SpecOptions, extension_of, load_spec, resolve_file};
+use self::routes::PathChanges;
+use crate::connect::Cluster;
+use crate::failure::{Failure, Result};
+use crate::terminal::print_to_stderr;
+
+/// Returns the specification and the code of a new revision, after all checks and warnings that `deploy` and `plan`
+/// have in common. Changes nothing in the cluster.
+pub(crate) async fn prepare(
+    cluster: &Cluster,
+    file: &Path,
+    options: &SpecOptions,
+) -> Result<(PipelineSpec, Option<Packed>)> {
+    let mut spec = load_spec(file, options)?;
+    keep_existing_name(cluster, file, options, &mut spec).await?;
+    features::check(cluster, &spec).await?;
+    let packed = options.pack(&mut spec)?;
+    let is_script = extension_of(&resolve_file(file)?) == "py";
+    let (current, goals): (Vec<_>, Vec<_>) =
+        current_revisions(cluster, &spec.name).await?.into_iter().unzip();
+    if is_script && options.keys.is_none() && spec.keys.is_none() {
+        check_is_open(&spec.name, &current)?;
+    }
+    let serving = current
+        .iter()
+        .filter(|revision| revision.phase.accepts_requests());
+    let changes = PathChanges::new(serving.map(|revision| &*revision.spec), &spec);
+    if is_script && options.routes.is_empty() {
+        changes.check_not_moved_to_default()?;
+    }
+    print_to_stderr(&changes.warnings());
+    for (revision, goal) in current.iter().zip(&goals) {
+        if revision.phase == Phase::Serving {
+            print_to_stderr(&resets::warnings(&revision.spec, goal, &spec));
+        }
+    }
+    Ok((spec, packed))
+}
+
+/// Returns the revisions of a pipeline that serve or are being rolled out, each with the number of replicas that its
+/// stages should have.
+async fn current_revisions(cluster: &Cluster, name: &PipelineName) -> Result<Vec<(Deployment, Vec<u32>)>> {
+    let status = cluster
+        .client
+        .status()
+        .await
+        .context("cannot read the current revisions")?;
+    let deployments = status.deployments.into_iter();
+    Ok(deployments
+        .filter_map(|status| Some((Deployment::try_from(status.deployment?).ok()?, status.goal)))
+        .filter(|(deployment, _)| &deployment.spec.name == name && deployment.phase.needs_replicas())
+        .collect())
+}
+
+/// Returns an error if a pipeline requires API keys. A script does not contain this setting, so a forgotten flag
+/// would open the pipeline to all clients.
+fn check_is_open(name: &PipelineName, current: &[Deployment]) -> Result {
+    if current.iter().any(|revision| revision.spec.keys.is_required()) {
+        let problem = format!("pipeline {name} requires API keys, but the new revision would not");
+        return Err(
+            Failure::usage(problem).hint("add `--keys required`, or `--keys none` to open it to all clients")
+        );
+    }
+    Ok(())
+}
+
+/// Uses the name that earlier releases derived from a script's path, if the cluster has such a pipeline. Otherwise, an
+/// update would create a second one.
+async fn keep_existing_name(
+    cluster: &Cluster,
+    path: &Path,
+    args: &SpecOptions,
+    spec: &mut PipelineSpec,
+) -> Result {
+    let file = resolve_file(path)?;
+    if args.name.is_none()
+        && extension_of(&file) == "py"
+        && let Some(old) = script::derive_old_pipeline_name(&std::path::absolute(file)?)
+        && old != spec.name
+        && !current_revisions(cluster, &old).await?.is_empty()
+    {
+        spec.name = old;
+    }
+    Ok(())
+}

@@ -10,6 +10,7 @@ use mosec_types::PipelineSpec;
 use mosec_types::requirements::{REINSTALL_COMMENT, hide_passwords, may_use_source};
 use mosec_types::spec::{MAX_REQUIREMENTS, MAX_SPEC_BYTES, PythonSource, check_requirement};
 
+use crate::manifest::with_plain_blanks;
 use crate::terminal::{print_to_stderr, sanitize};
 
 /// Files with which projects usually list their packages.
@@ -217,11 +218,6 @@ fn parse(text: &str) -> Vec<String> {
     }
     found.iter_mut().for_each(mark_path);
     found
-}
-
-/// Replaces tabs and other blanks by spaces, because specifications contain no control characters.
-pub(crate) fn with_plain_blanks(line: &str) -> String {
-    line.replace(|c: char| c.is_whitespace() && !matches!(c, '\n' | '\r'), " ")
 }
 
 /// Adds `./` to a line that pip takes for a relative path, such as `vendor/x.whl`, so that all processes recognize it.

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use crate::report::{Report, RevisionReport};
+use crate::report::status::{Report, RevisionReport};
 
 /// Extra time after the control plane's own deadline, so that mosectl can show why the control plane failed the
 /// rollout.
@@ -131,7 +131,7 @@ fn current_step(report: &Report, revision: &RevisionReport) -> Step {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::report::tests::response;
+    use crate::report::status::tests::response;
 
     const TIMEOUT: Duration = Duration::from_secs(120);
 

@@ -25,8 +25,6 @@ use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
-use crate::local::pki;
-
 /// Name of all clusters that `mosectl up` starts. Each has its own certificate authority.
 const CLUSTER: &str = "local";
 /// The heartbeat interval is short, so that the only member becomes the leader quickly. Late heartbeats do no harm,
@@ -38,21 +36,21 @@ const RAFT: RaftTiming = RaftTiming {
 
 /// Options for a cluster.
 #[derive(Debug, Clone)]
-pub struct Options {
+pub(crate) struct Options {
     /// Address on which the gateway listens.
-    pub address: String,
-    pub port: u16,
-    pub http: mosec_gateway::HttpOptions,
+    pub(crate) address: String,
+    pub(crate) port: u16,
+    pub(crate) http: mosec_gateway::HttpOptions,
     /// Number of node agents, named `node-1` and so on.
-    pub agents: u16,
+    pub(crate) agents: u16,
     /// Python interpreter for pipelines that do not set one.
-    pub python: String,
+    pub(crate) python: String,
     /// Directory for the log, snapshots and certificates. It is created if necessary.
-    pub data_dir: PathBuf,
+    pub(crate) data_dir: PathBuf,
 }
 
 /// Cluster that has bound its ports but is not running yet.
-pub struct LocalCluster {
+pub(crate) struct LocalCluster {
     control_plane: ControlPlane,
     agents: Vec<(String, mosec_node_agent::Service)>,
     gateway: mosec_gateway::Service,
@@ -65,7 +63,7 @@ pub struct LocalCluster {
 
 impl LocalCluster {
     /// Binds the ports, and creates or loads the files in the data directory.
-    pub async fn build(options: &Options) -> anyhow::Result<Self> {
+    pub(crate) async fn build(options: &Options) -> anyhow::Result<Self> {
         let data_dir = std::path::absolute(&options.data_dir)?;
         // The directory contains the CA key, which allows impersonating any process.
         durable::create_dir(durable::parent(&data_dir))
@@ -155,7 +153,7 @@ impl LocalCluster {
     }
 
     /// Returns the URL of the gateway, such as `http://127.0.0.1:8000`.
-    pub fn url(&self) -> String {
+    pub(crate) fn url(&self) -> String {
         let mut gateway_address = self.gateway_address;
         match gateway_address {
             // Clients cannot connect to a wildcard address.
@@ -171,26 +169,26 @@ impl LocalCluster {
     }
 
     /// Returns the address of the gateway's admin port, if there is one.
-    pub fn admin_address(&self) -> std::io::Result<Option<SocketAddr>> {
+    pub(crate) fn admin_address(&self) -> std::io::Result<Option<SocketAddr>> {
         self.gateway.admin_addr()
     }
 
     /// Returns the address of the control plane, as `host:port`.
-    pub fn control_plane_address(&self) -> String {
+    pub(crate) fn control_plane_address(&self) -> String {
         self.control_plane.local_addr().to_string()
     }
 
-    pub fn operator(&self) -> &Identity {
+    pub(crate) fn operator(&self) -> &Identity {
         &self.operator
     }
 
     /// Returns the directory with the identity of [`LocalCluster::operator`].
-    pub fn operator_dir(&self) -> &PathBuf {
+    pub(crate) fn operator_dir(&self) -> &PathBuf {
         &self.operator_dir
     }
 
     /// Runs until `stop` is cancelled or a part ends, then drains all parts.
-    pub async fn run(self, stop: CancellationToken) -> anyhow::Result<()> {
+    pub(crate) async fn run(self, stop: CancellationToken) -> anyhow::Result<()> {
         let ended = CancellationToken::new();
         let _lock = self.lock;
         let control_plane = self.control_plane;

@@ -17,8 +17,8 @@ use mosec_types::{
 use super::args::Args;
 use super::read::{Fields, FromNode, Names, Reader, Size};
 use super::rollout::{Cpus, Gpus};
+use super::with_plain_blanks;
 use super::yaml::{Node, Value};
-use crate::deploy::requirements;
 use crate::nearest::nearest_word;
 
 pub(super) const KEYS: &[&str] = &[
@@ -196,10 +196,7 @@ impl FromNode for Requirements {
         match &node.value {
             Value::List(_) => {
                 let lines: Vec<String> = Vec::read(reader, path, node)?;
-                let lines: Vec<_> = lines
-                    .iter()
-                    .map(|line| requirements::with_plain_blanks(line))
-                    .collect();
+                let lines: Vec<_> = lines.iter().map(|line| with_plain_blanks(line)).collect();
                 Some(Self::Lines(lines))
             }
             Value::Scalar(_) => String::read(reader, path, node).map(Self::File),

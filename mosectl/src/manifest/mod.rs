@@ -21,21 +21,21 @@ use self::draft::{Draft, KEYS};
 use self::read::{FromNode as _, Reader};
 use self::yaml::{Node, Value};
 
-pub use self::problem::{ManifestError, Problem};
+pub(crate) use self::problem::{ManifestError, Problem};
 
 /// The JSON Schema of manifests.
 pub(crate) const SCHEMA: &str = include_str!("../../../docs/manifest.schema.json");
 
 /// A valid manifest, converted to a specification.
 #[derive(Debug)]
-pub struct Manifest {
+pub(crate) struct Manifest {
     /// Specification of the pipeline. Properties that depend on the worker classes, such as content types, still have
     /// their defaults.
-    pub spec: PipelineSpec,
+    pub(crate) spec: PipelineSpec,
     /// File with the Python requirements, relative to the source directory. `spec` does not contain them yet.
-    pub requirements_file: Option<String>,
+    pub(crate) requirements_file: Option<String>,
     /// Lines about values that are probably mistakes.
-    pub warnings: Vec<String>,
+    pub(crate) warnings: Vec<String>,
     file: String,
     tree: Node,
 }
@@ -48,7 +48,7 @@ impl Manifest {
     /// # Errors
     ///
     /// Returns all mistakes in the manifest.
-    pub fn parse(text: &str, file: &str, base_dir: &Path) -> Result<Self, ManifestError> {
+    pub(crate) fn parse(text: &str, file: &str, base_dir: &Path) -> Result<Self, ManifestError> {
         Self::parse_text(text, file, base_dir).map_err(|mut error| {
             let hint = yaml::find_unusual_space(text).map(|(line, space)| {
                 let code = u32::from(space);
@@ -117,18 +117,13 @@ impl Manifest {
     }
 
     /// Returns the stages without an engine.
-    pub fn worker_stages(&self) -> Vec<&StageSpec> {
+    pub(crate) fn worker_stages(&self) -> Vec<&StageSpec> {
         let stages = self.spec.stages.iter();
         stages.filter(|stage| stage.engine.is_none()).collect()
     }
 
-    /// Creates an error about one key, such as `stages[1].worker`.
-    pub fn key_error(&self, key: &str, message: impl Into<String>) -> ManifestError {
-        self.key_errors([(key.to_owned(), message.into())])
-    }
-
-    /// Creates an error about several keys.
-    pub fn key_errors(&self, problems: impl IntoIterator<Item = (String, String)>) -> ManifestError {
+    /// Creates an error about keys, such as `stages[1].worker`.
+    pub(crate) fn key_errors(&self, problems: impl IntoIterator<Item = (String, String)>) -> ManifestError {
         let problem = |(key, message): (String, String)| Problem {
             position: self.tree.closest_node(&key).position,
             key,
@@ -172,6 +167,11 @@ fn manifest_key(path: &str) -> String {
     }
     let rename = |(from, to): &(&str, &str)| path.strip_suffix(from).map(|start| format!("{start}{to}"));
     renamed.iter().find_map(rename).unwrap_or_else(|| path.to_owned())
+}
+
+/// Replaces tabs and other blanks by spaces, because specifications contain no control characters.
+pub(crate) fn with_plain_blanks(line: &str) -> String {
+    line.replace(|c: char| c.is_whitespace() && !matches!(c, '\n' | '\r'), " ")
 }
 
 #[cfg(test)]

@@ -11,21 +11,21 @@ const MAX_MESSAGE_CHARS: usize = 500;
 
 /// One problem.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Problem {
+pub(crate) struct Problem {
     /// Line and column, both starting at 1, if known.
-    pub position: Option<(u64, u64)>,
+    pub(crate) position: Option<(u64, u64)>,
     /// Key with the problem, such as `stages[1].replicas`. Empty for the whole file.
-    pub key: String,
-    pub message: String,
+    pub(crate) key: String,
+    pub(crate) message: String,
 }
 
 /// All problems that were found in a manifest, in the order of the file.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub struct ManifestError {
-    pub file: String,
-    pub problems: Vec<Problem>,
+pub(crate) struct ManifestError {
+    pub(crate) file: String,
+    pub(crate) problems: Vec<Problem>,
     /// Lines that may explain the problems.
-    pub warnings: Vec<String>,
+    pub(crate) warnings: Vec<String>,
 }
 
 impl ManifestError {

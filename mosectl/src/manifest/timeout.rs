@@ -12,7 +12,7 @@ impl Manifest {
     ///
     /// If the manifest sets none, and the timeouts that the stages of a route set exceed the default, the default is
     /// added to them as time for the queues. Same as `request_timeout` in python-worker/python/mosec/runtime.py.
-    pub fn request_timeout(&self, spec: &PipelineSpec) -> Duration {
+    pub(crate) fn request_timeout(&self, spec: &PipelineSpec) -> Duration {
         if self.tree.has_key("", "timeout") {
             return spec.timeout;
         }

@@ -2,3 +2,57 @@
 
 pub(crate) mod stdio;
 pub(crate) mod watch;
+
+use std::time::Duration;
+
+use anyhow::Context as _;
+use clap::ValueEnum;
+use mosec_types::units;
+use serde::Serialize;
+
+use crate::failure::Result;
+use crate::old_names::with_old_fields;
+
+#[derive(Debug, Clone, Copy, Default, ValueEnum)]
+pub(crate) enum Output {
+    /// Human-readable table.
+    #[default]
+    Table,
+    /// JSON object, described in docs/mosectl.md.
+    Json,
+}
+
+impl Output {
+    /// Returns `value` as JSON, or as the table that `render` creates.
+    pub(crate) fn format<T: Serialize + ?Sized>(
+        self,
+        value: &T,
+        render: impl FnOnce(&T) -> String,
+    ) -> Result<String> {
+        Ok(match self {
+            Self::Table => render(value),
+            Self::Json => {
+                let text = with_old_fields(value).and_then(|json| serde_json::to_string_pretty(&json));
+                text.context("cannot write JSON")? + "\n"
+            }
+        })
+    }
+}
+
+pub(crate) fn parse_timeout(text: &str) -> Result<Duration, String> {
+    match units::parse_duration(text)? {
+        Duration::ZERO => Err("expected a time above zero".into()),
+        timeout => Ok(timeout),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_timeout_must_be_above_zero() {
+        assert_eq!(parse_timeout("2m"), Ok(Duration::from_secs(120)));
+        assert!(parse_timeout("0s").is_err() && parse_timeout("120").is_err());
+    }
+}

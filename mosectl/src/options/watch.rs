@@ -7,10 +7,11 @@ use anyhow::Context as _;
 use serde::Serialize;
 use tokio::time::{Instant, sleep};
 
-use crate::commands::status::Output;
+use super::Output;
 use crate::connect::OUTAGE_TIMEOUT;
 use crate::failure::{Failure, Result};
 use crate::old_names::with_old_fields;
+use crate::report::Watchable;
 use crate::terminal::{self, Event, Screen};
 
 /// Interval between requests. Short enough for users, and long enough to cause little load on the leader.
@@ -44,22 +45,6 @@ pub(crate) async fn show<T: Watchable, F: Future<Output = Result<T>>>(
     match screen {
         Some(screen) => redraw(screen, first, fetch, view).await,
         None => print_changes(first, fetch, view).await,
-    }
-}
-
-/// Value that can be compared with an earlier one to find changes.
-pub(crate) trait Watchable: Serialize + Clone {
-    /// Returns the value without fields that change all the time, such as the time since the last heartbeat and the
-    /// memory usage. Most types have no such fields.
-    #[must_use]
-    fn without_volatile_fields(&self) -> Self {
-        self.clone()
-    }
-}
-
-impl<T: Watchable> Watchable for Vec<T> {
-    fn without_volatile_fields(&self) -> Self {
-        self.iter().map(T::without_volatile_fields).collect()
     }
 }
 
@@ -195,8 +180,8 @@ mod tests {
     use mosec_wire::control::ControlError;
 
     use super::*;
-    use crate::report::Report;
-    use crate::report::tests::response;
+    use crate::report::status::Report;
+    use crate::report::status::tests::response;
 
     #[test]
     fn passing_time_is_not_a_change() {
@@ -207,7 +192,7 @@ mod tests {
             later.without_volatile_fields()
         };
         for output in [Output::Table, Output::Json] {
-            let render = crate::report::table::render;
+            let render = crate::report::status::table::render;
             let view = ValueFormat { output, render };
             let shown = view.to_text(&now.without_volatile_fields()).unwrap();
             let later = at(|report| report.nodes[0].last_contact_ms = Some(900));

@@ -7,8 +7,7 @@ use mosec_control_plane::backup::{Contents, MissingBundle};
 use mosec_types::{PipelineName, Revision};
 use serde::Serialize;
 
-use super::history::format_time;
-use super::table::{dash, new_table};
+use super::format::{dash, format_time, new_table};
 use crate::terminal::sanitize;
 
 /// Summary of a backup whose checksums are correct.

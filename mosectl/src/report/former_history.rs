@@ -8,7 +8,7 @@ use std::fmt::Write as _;
 use mosec_wire::control::proto;
 use serde::Serialize;
 
-use super::Report;
+use super::status::Report;
 use crate::terminal::sanitize;
 
 /// Former history of the control plane.
@@ -72,7 +72,7 @@ pub(super) fn append_explanation(text: &mut String, report: &Report) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::report::tests::response;
+    use crate::report::status::tests::response;
 
     #[test]
     fn the_status_explains_a_lost_history() {

@@ -1,10 +1,9 @@
 //! Formats the deployments of a pipeline for `mosectl history`.
 
-use chrono::{DateTime, SecondsFormat};
 use mosec_wire::control::proto;
 use serde::Serialize;
 
-use super::table::{dash, new_table, summarize_error};
+use super::format::{dash, format_time, new_table, summarize_error};
 use crate::terminal::sanitize;
 
 /// Deployment of a pipeline. Scripts parse this as JSON, so do not remove or rename fields.
@@ -39,16 +38,6 @@ impl From<proto::RevisionRecord> for DeploymentReport {
             at: format_time(record.at_unix_ms),
         }
     }
-}
-
-/// Formats a time with seconds. Returns an empty string if it is out of range.
-pub(crate) fn format_time(unix_ms: u64) -> String {
-    let date = i64::try_from(unix_ms)
-        .ok()
-        .and_then(DateTime::from_timestamp_millis);
-    date.map_or_else(String::new, |date| {
-        date.to_rfc3339_opts(SecondsFormat::Secs, true)
-    })
 }
 
 /// Formats the records as a table, the newest last.

@@ -6,8 +6,8 @@ use std::fmt::Write as _;
 use mosec_wire::control::proto;
 use serde::Serialize;
 
-use super::table::{dash, new_table};
-use crate::options::watch::Watchable;
+use super::Watchable;
+use super::format::{dash, new_table};
 use crate::terminal::sanitize;
 
 /// Members of the control plane and their failure tolerance.

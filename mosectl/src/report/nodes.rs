@@ -2,8 +2,8 @@
 
 use std::fmt::Write as _;
 
-use super::table::{dash, new_table};
-use super::{NodeReport, UnreachableReport};
+use super::format::{dash, new_table};
+use super::status::{NodeReport, UnreachableReport};
 use crate::terminal::sanitize;
 
 /// Formats the nodes as a table.

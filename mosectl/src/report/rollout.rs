@@ -1,7 +1,7 @@
 //! Formats the revisions of a pipeline for `mosectl rollout status`.
 
-use super::table::{dash, indent, new_table, summarize_error};
-use super::{RevisionReport, StageReport};
+use super::format::{dash, indent, new_table, summarize_error};
+use super::status::{RevisionReport, StageReport};
 use crate::terminal::sanitize;
 
 /// Formats the revisions as a table, followed by the conditions for which they wait.

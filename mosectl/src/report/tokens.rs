@@ -3,8 +3,7 @@
 use mosec_wire::control::proto;
 use serde::Serialize;
 
-use super::history::format_time;
-use super::table::{dash, new_table};
+use super::format::{dash, format_time, new_table};
 use crate::terminal::sanitize;
 
 /// Join token. Scripts parse this as JSON, so do not remove or rename fields.

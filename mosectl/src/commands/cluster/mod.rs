@@ -14,11 +14,10 @@ use mosec_types::HistoryId;
 use mosec_wire::control::{ControlError, proto};
 use tokio::time::{Instant, sleep};
 
-use super::deploy::parse_timeout;
-use super::status::Output;
 use crate::connect::{Connection, connect, connect_for_write};
 use crate::failure::{Failure, Result};
 use crate::options::watch::{self, Watch};
+use crate::options::{Output, parse_timeout};
 use crate::report::former_history::{self, FormerHistoryReport};
 use crate::report::members::{self, MembersReport};
 use crate::terminal::{self, Progress};

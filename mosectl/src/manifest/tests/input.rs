@@ -1,6 +1,6 @@
 //! Tests manifests as people write them: other spellings, likely mistakes, and files beyond the limits.
 
-use crate::manifest::*;
+use super::*;
 
 const START: &str = "pipeline: echo\nstages:\n  - name: a\n    worker: server:Echo\n";
 

@@ -1,4 +1,3 @@
-#[cfg(test)]
 mod input;
 
 use std::collections::BTreeMap;
@@ -791,7 +790,7 @@ routes:
 fn errors_about_workers_have_a_position() {
     let manifest = Manifest::parse(SMALLEST, "p.yaml", Path::new("/srv")).unwrap();
     assert_eq!(manifest.worker_stages()[0].class, "Echo");
-    let error = manifest.key_error("stages[0].worker", "there is no module server");
+    let error = manifest.key_errors([("stages[0].worker".into(), "there is no module server".into())]);
     assert_eq!(
         error.to_string(),
         "p.yaml:4:13: stages[0].worker: there is no module server"

@@ -27,17 +27,6 @@ fn latest_events(audit: Vec<proto::AuditRecord>, name: &str) -> Vec<AuditReport>
     named.split_off(named.len().saturating_sub(MAX_EVENTS))
 }
 
-/// Formats a number of bytes in the largest suitable unit, such as `80GiB`.
-pub(crate) fn format_size(bytes: u64) -> String {
-    for (unit, name) in [(1u64 << 30, "GiB"), (1 << 20, "MiB"), (1 << 10, "KiB")] {
-        if bytes >= unit {
-            let tenths = (bytes as f64 / unit as f64 * 10.0).round() / 10.0;
-            return format!("{tenths}{name}");
-        }
-    }
-    format!("{bytes}B")
-}
-
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeMap;
@@ -45,7 +34,8 @@ mod tests {
     use mosec_types::{NodeId, PipelineName};
 
     use super::*;
-    use crate::report::tests::response;
+    use crate::report::format::format_size;
+    use crate::report::status::tests::response;
 
     fn record(index: u64, by: &str, action: &str) -> proto::AuditRecord {
         proto::AuditRecord {
@@ -120,7 +110,7 @@ mod tests {
         }
         assert_eq!(found.events.len(), 1);
         let other = PipelineName::new("none").unwrap();
-        let none = PipelineDescription::new(&other, crate::report::tests::response(), vec![], vec![]);
+        let none = PipelineDescription::new(&other, crate::report::status::tests::response(), vec![], vec![]);
         assert!(none.unwrap().is_none());
     }
 
@@ -163,7 +153,7 @@ mod tests {
         );
         let none = NodeDescription::new(
             &NodeId::new("z").unwrap(),
-            crate::report::tests::response(),
+            crate::report::status::tests::response(),
             vec![],
         );
         assert!(none.unwrap().is_none());

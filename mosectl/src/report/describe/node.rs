@@ -6,11 +6,11 @@ use mosec_types::NodeId;
 use mosec_wire::control::{ConvertError, proto};
 use serde::Serialize;
 
-use super::{format_size, latest_events};
-use crate::options::watch::Watchable;
+use super::latest_events;
 use crate::report::audit::{self, AuditReport};
-use crate::report::table::{self, dash, new_table};
-use crate::report::{NodeReport, ReplicaReport, Report, nodes};
+use crate::report::format::{dash, format_size, new_table, summarize_error};
+use crate::report::status::{NodeReport, ReplicaReport, Report};
+use crate::report::{Watchable, nodes};
 use crate::terminal::sanitize;
 
 /// Output of `mosectl describe node`. Scripts parse this as JSON, so do not remove or rename fields.
@@ -175,10 +175,7 @@ impl NodeDescription {
                 cpu,
                 memory,
                 replica.restarts.to_string(),
-                replica
-                    .last_error
-                    .as_deref()
-                    .map_or_else(dash, table::summarize_error),
+                replica.last_error.as_deref().map_or_else(dash, summarize_error),
             ]);
         }
         table.trim_fmt()

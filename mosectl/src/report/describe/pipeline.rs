@@ -9,10 +9,10 @@ use serde::Serialize;
 use serde_json::Value;
 
 use super::{latest_events, spec};
-use crate::options::watch::Watchable;
 use crate::report::audit::{self, AuditReport};
 use crate::report::history::{self, DeploymentReport};
-use crate::report::{Report, RevisionReport, UnreachableReport, rollout, table};
+use crate::report::status::{Report, RevisionReport, UnreachableReport, table};
+use crate::report::{Watchable, rollout};
 
 /// Description of a pipeline. Scripts parse this as JSON, so do not remove or rename fields.
 #[derive(Debug, Clone, Serialize)]

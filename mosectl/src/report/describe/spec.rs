@@ -9,9 +9,8 @@ use mosec_types::spec::{Batching, Delivery, Spread};
 use mosec_types::{PipelineSpec, StageSpec};
 use serde_json::Value;
 
-use super::format_size;
-use crate::report::StageReport;
-use crate::report::table::{dash, new_table};
+use crate::report::format::{dash, format_size, new_table};
+use crate::report::status::StageReport;
 use crate::terminal::sanitize;
 
 /// Returns false for the environment variables that `mosectl deploy` adds for its own purposes.

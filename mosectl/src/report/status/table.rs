@@ -2,15 +2,13 @@
 
 use std::fmt::Write as _;
 
-use comfy_table::{ContentArrangement, Table, presets};
+use comfy_table::Table;
 
-use super::former_history;
-use super::nodes::{append_node_problems, describe_health};
 use super::{NodeReport, ReplicaReport, Report, RevisionReport};
+use crate::report::format::{dash, indent, new_table, summarize_error};
+use crate::report::former_history;
+use crate::report::nodes::{append_node_problems, describe_health};
 use crate::terminal::sanitize;
-
-/// Maximum length of an error in a table cell.
-const CELL_CHARS: usize = 72;
 
 /// Formats the whole report.
 pub(crate) fn render(report: &Report) -> String {
@@ -79,19 +77,6 @@ fn append_section(text: &mut String, table: Table, empty: &str) {
     }
 }
 
-/// Creates a table without borders.
-pub(crate) fn new_table(header: &[&str]) -> Table {
-    let mut table = Table::new();
-    table
-        .load_style(presets::NOTHING)
-        .set_content_arrangement(ContentArrangement::Disabled)
-        .set_header(header);
-    for column in table.column_iter_mut() {
-        column.set_padding((0, 2));
-    }
-    table
-}
-
 fn pipeline_table(report: &Report) -> Table {
     let mut table = new_table(&[
         "PIPELINE", "REVISION", "PHASE", "WEIGHT", "READY", "ROUTES", "REASON",
@@ -111,7 +96,7 @@ fn pipeline_table(report: &Report) -> Table {
 }
 
 /// Lists the replicas of these revisions.
-pub(super) fn replica_table(revisions: &[RevisionReport]) -> Table {
+pub(crate) fn replica_table(revisions: &[RevisionReport]) -> Table {
     let header = [
         "PIPELINE",
         "REVISION",
@@ -243,7 +228,7 @@ fn append_details(text: &mut String, revision: &RevisionReport) {
 }
 
 /// Appends the complete errors of replicas that cannot start.
-pub(super) fn append_failed_starts(text: &mut String, revision: &RevisionReport) {
+pub(crate) fn append_failed_starts(text: &mut String, revision: &RevisionReport) {
     let RevisionReport {
         name,
         revision: number,
@@ -272,31 +257,4 @@ pub(super) fn append_failed_starts(text: &mut String, revision: &RevisionReport)
             );
         }
     }
-}
-
-pub(crate) fn indent(text: &str) -> String {
-    let lines: Vec<_> = sanitize(text)
-        .trim_end()
-        .lines()
-        .map(|line| format!("    {line}").trim_end().to_owned())
-        .collect();
-    lines.join("\n")
-}
-
-/// Returns the most useful line of an error: the last line of a traceback, or else the first line.
-pub(super) fn summarize_error(error: &str) -> String {
-    let mut lines = error.lines().map(str::trim).filter(|line| !line.is_empty());
-    let line = match error.contains("Traceback (most recent call last)") {
-        true => lines.next_back(),
-        false => lines.next(),
-    };
-    let line = sanitize(line.unwrap_or_default()).replace('\t', " ");
-    if line.chars().count() <= CELL_CHARS {
-        return line;
-    }
-    line.chars().take(CELL_CHARS - 3).chain("...".chars()).collect()
-}
-
-pub(super) fn dash() -> String {
-    "-".into()
 }

@@ -5,6 +5,7 @@ use mosec_types::{
 };
 
 use super::*;
+use crate::report::nodes;
 
 fn spec(name: &str) -> PipelineSpec {
     let stage = |name: &str, replicas| StageSpec {

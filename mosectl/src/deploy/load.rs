@@ -1,0 +1,346 @@
+//! Creates a specification from a script or manifest and the options of the command. Needs no cluster.
+
+use std::path::{Path, PathBuf};
+
+use anyhow::Context as _;
+use mosec_bundle::Packed;
+use mosec_types::{KeyPolicy, PipelineName, PipelineSpec, StageSpec, units};
+
+use super::routes::RouteChange;
+use super::script::{self, InspectedWorker, MissingPackages};
+use super::{bundle, requirements};
+use crate::failure::{Failure, Result};
+use crate::manifest::Manifest;
+use crate::terminal::{print_to_stderr, sanitize};
+
+/// Options for creating a pipeline from a file.
+#[derive(Debug, clap::Args)]
+pub(crate) struct SpecOptions {
+    /// Name of the pipeline [default: the name in the manifest, or one derived from the script's path].
+    #[arg(long)]
+    pub(super) name: Option<PipelineName>,
+    /// Serve the only route, or /inference, at this path. Use OLD=NEW for other routes. Can be repeated.
+    #[arg(long = "route", value_name = "[OLD=]PATH")]
+    pub(super) routes: Vec<RouteChange>,
+    /// Import all packages of the code on this host, and fail if one is missing [default: missing packages become
+    /// placeholders, and the nodes check the real classes].
+    #[arg(long)]
+    check: bool,
+    /// Python interpreter for this host and the nodes. It needs mosec-cluster [default: the
+    /// interpreter in the manifest. If there is none, this host uses MOSEC_PYTHON or python3, and each node its own
+    /// default].
+    #[arg(long)]
+    python: Option<String>,
+    /// Directory with the script's code, which is copied to the nodes and used as working directory [default: the
+    /// script's directory]. For a manifest, set its key `source` instead.
+    #[arg(long = "source", value_name = "DIR", conflicts_with = "no_bundle")]
+    source_dir: Option<PathBuf>,
+    /// Packages that the nodes install: a requirements file or a pyproject.toml [default: `requirements` of the script
+    /// or manifest].
+    #[arg(long, value_name = "FILE")]
+    requirements: Option<PathBuf>,
+    /// Do not install requirements again only because the content of a URL or Git branch may have changed.
+    #[arg(long)]
+    no_reinstall: bool,
+    /// Whether requests need an API key: required or none [default: none]. For a manifest, set its key `keys` instead.
+    #[arg(long, value_name = "POLICY")]
+    pub(super) keys: Option<KeyPolicy>,
+    /// Do not copy code to the nodes, because each node has it in the same directory.
+    #[arg(long)]
+    no_bundle: bool,
+    /// Maximum size of the compressed code bundle. The control plane has its own limit.
+    #[arg(long, default_value = "64MiB", value_name = "SIZE", value_parser = units::parse_size)]
+    max_bundle_size: u64,
+    /// Arguments of the script.
+    #[arg(last = true, value_name = "SCRIPT ARGS")]
+    arguments: Vec<String>,
+}
+
+impl SpecOptions {
+    /// Packs the code of `spec`, unless `--no-bundle` is set.
+    pub(super) fn pack(&self, spec: &mut PipelineSpec) -> Result<Option<Packed>> {
+        if self.no_bundle {
+            return Ok(None);
+        }
+        bundle::pack(spec, self.max_bundle_size).map(Some)
+    }
+
+    /// Sets the requirements that the nodes install. `file`: the one that the script or manifest names.
+    fn resolve_requirements(
+        &self,
+        spec: &mut PipelineSpec,
+        file: Option<&str>,
+        python: &str,
+    ) -> Result<(), String> {
+        let flag = self.requirements.as_deref();
+        requirements::resolve(
+            spec,
+            file,
+            requirements::Options {
+                flag,
+                python,
+                is_bundle: !self.no_bundle,
+                reinstalls: !self.no_reinstall,
+            },
+        )
+    }
+
+    fn missing_packages(&self) -> MissingPackages {
+        if self.check {
+            MissingPackages::Fail
+        } else {
+            MissingPackages::Replace
+        }
+    }
+}
+
+/// File names to look for in a directory, in order of preference.
+const DEFAULT_FILES: [&str; 3] = ["pipeline.yaml", "pipeline.yml", "server.py"];
+
+/// Returns `path`, unless it is a directory. For a directory, returns the manifest or script in it.
+pub(super) fn resolve_file(path: &Path) -> Result<PathBuf> {
+    if !path.is_dir() {
+        return Ok(path.to_owned());
+    }
+    let mut files = DEFAULT_FILES.iter().map(|name| path.join(name));
+    files.find(|file| file.is_file()).ok_or_else(|| {
+        let (dir, names) = (path.display(), DEFAULT_FILES.join(", "));
+        Failure::usage(format!("the directory {dir} contains none of {names}"))
+    })
+}
+
+pub(super) fn extension_of(file: &Path) -> String {
+    file.extension()
+        .unwrap_or_default()
+        .to_string_lossy()
+        .to_lowercase()
+}
+
+/// Reads a script, a manifest or a directory with one of them, and inspects its Python code.
+pub(crate) fn load_spec(path: &Path, args: &SpecOptions) -> Result<PipelineSpec> {
+    let file = &resolve_file(path)?;
+    let mut spec = match extension_of(file).as_str() {
+        "py" => from_script(file, args)?,
+        "yaml" | "yml" if args.source_dir.is_some() => {
+            return Err(Failure::usage(
+                "--source is only for scripts: set the key `source` in the manifest",
+            ));
+        }
+        "yaml" | "yml" if args.keys.is_some() => {
+            return Err(Failure::usage(
+                "--keys is only for scripts: set the key `keys` in the manifest",
+            ));
+        }
+        "yaml" | "yml" if !args.arguments.is_empty() => {
+            return Err(Failure::usage(
+                "arguments after -- are only for scripts: remove them",
+            ));
+        }
+        "yaml" | "yml" => from_manifest(file, args)?,
+        _ => {
+            let file = file.display();
+            return Err(Failure::usage(format!(
+                "expected a .py script or a .yaml manifest, found {file}"
+            )));
+        }
+    };
+    if let Some(name) = &args.name {
+        spec.name = name.clone();
+    }
+    if let Some(keys) = args.keys {
+        spec.keys = keys;
+    }
+    if let Some(python) = &args.python {
+        spec.source.python = Some(script::absolute_interpreter(python)?);
+    }
+    for change in &args.routes {
+        change.apply(&mut spec)?;
+    }
+    spec.validate_for_cluster().context("the pipeline is not valid")?;
+    for stage in spec.stages_with_unused_timeout() {
+        print_to_stderr(&format!(
+            "warning: stage {}: timeout {:?} has no effect, because requests of the pipeline end after {:?}: raise the \
+             pipeline's timeout\n",
+            stage.name, stage.timeout, spec.timeout
+        ));
+    }
+    Ok(spec)
+}
+
+fn from_script(file: &Path, args: &SpecOptions) -> Result<PipelineSpec> {
+    let python = args.python.clone().unwrap_or_else(default_python);
+    let (mut spec, requirements_file) = if args.no_bundle {
+        script::inspect_script(&python, file, &args.arguments, None, args.missing_packages())?
+    } else {
+        // Run the script in the bundle's directory, as on the nodes.
+        let (dir, script) = bundle::locate_script(file, args.source_dir.as_deref())?;
+        let python = script::absolute_interpreter(&python)?;
+        script::inspect_script(
+            &python,
+            &script,
+            &args.arguments,
+            Some(&dir),
+            args.missing_packages(),
+        )?
+    };
+    args.resolve_requirements(&mut spec, requirements_file.as_deref(), &python)
+        .map_err(|problem| anyhow::anyhow!("{}: requirements: {problem}", file.display()))?;
+    // Nodes may have their interpreter at another path than this host.
+    spec.source.python = None;
+    if args.name.is_none() {
+        let name = script::derive_pipeline_name(&std::path::absolute(file)?);
+        spec.name = name.ok_or_else(|| {
+            Failure::usage(format!("cannot derive a pipeline name from {}", file.display()))
+                .hint("choose a name with --name")
+        })?;
+    }
+    Ok(spec)
+}
+
+fn from_manifest(path: &Path, args: &SpecOptions) -> Result<PipelineSpec> {
+    let text = mosec_files::text::read(path).with_context(|| format!("cannot read {}", path.display()))?;
+    let absolute = std::path::absolute(path)?;
+    let manifest_dir = absolute.parent().unwrap_or(Path::new("/"));
+    let manifest = Manifest::parse(&text, &path.to_string_lossy(), manifest_dir)?;
+    for warning in &manifest.warnings {
+        print_to_stderr(&format!("warning: {}\n", sanitize(warning)));
+    }
+    let manifest_python = manifest.spec.source.python.clone();
+    let python = args
+        .python
+        .clone()
+        .or(manifest_python)
+        .unwrap_or_else(default_python);
+    let dir = Path::new(&manifest.spec.source.dir);
+    let workers = script::inspect_workers(&python, dir, &manifest.worker_stages(), args.missing_packages())?;
+    let mut spec = manifest.spec.clone();
+    let mut problems = Vec::new();
+    if let Err(problem) = args.resolve_requirements(&mut spec, manifest.requirements_file.as_deref(), &python)
+    {
+        problems.push(("requirements".to_owned(), problem));
+    }
+    let stages = spec.stages.iter_mut().enumerate();
+    let stages = stages.filter(|(_, stage)| stage.engine.is_none());
+    for ((index, stage), worker) in stages.zip(workers) {
+        if let Err((key, problem)) = apply_worker(stage, worker) {
+            problems.push((format!("stages[{index}].{key}"), problem));
+        }
+    }
+    if !problems.is_empty() {
+        return Err(manifest.key_errors(problems).into());
+    }
+    spec.timeout = manifest.request_timeout(&spec);
+    Ok(spec)
+}
+
+/// Sets the properties of a stage that depend on its worker class, by the same rules as `append_worker`.
+///
+/// # Errors
+///
+/// Returns the key of the stage that does not suit the class, and the problem.
+fn apply_worker(stage: &mut StageSpec, worker: InspectedWorker) -> Result<(), (&'static str, String)> {
+    if let Some(error) = worker.error {
+        return Err(("worker", error.to_string()));
+    }
+    if let Some(problem) = worker.args_error {
+        return Err(("args", problem));
+    }
+    let (class, batch_size) = (&stage.class, stage.max_batch_size);
+    let concurrency = stage.max_concurrency.unwrap_or(1);
+    if concurrency > 1 && (worker.steps || worker.streaming || !worker.is_async) {
+        let fix = if worker.steps || worker.streaming {
+            "set max_batch_size instead"
+        } else {
+            "define its `forward` with `async def`"
+        };
+        return Err((
+            "max_concurrency",
+            format!("expected 1 for the class {class}, found {concurrency}: {fix}"),
+        ));
+    }
+    if worker.yields && worker.streaming {
+        let problem = format!("{class} is an SSEWorker whose `forward` yields: inherit from Worker instead");
+        return Err(("worker", problem));
+    }
+    if worker.yields && batch_size > 1 {
+        let problem =
+            format!("expected 1, because `forward` of {class} yields, found {batch_size}: remove it");
+        return Err(("max_batch_size", problem));
+    }
+    stage.max_concurrency = if worker.steps {
+        // Requests join the steps one by one, so they are not batched before.
+        Some(std::mem::replace(&mut stage.max_batch_size, 1))
+    } else {
+        (worker.yields || concurrency > 1).then_some(concurrency)
+    };
+    if let Some(mime) = worker.mime {
+        stage.mime = mime;
+    }
+    stage.streaming = worker.streaming;
+    stage.request_headers = worker.request_headers;
+    if !worker.env.is_empty() {
+        stage.env.resize_with(stage.replicas as usize, Default::default);
+        for env in &mut stage.env {
+            env.extend(worker.env.clone());
+        }
+    }
+    Ok(())
+}
+
+/// Returns `MOSEC_PYTHON`, or `python3` if it is not set. The launcher in the Python wheel sets it to the interpreter
+/// of the installation.
+fn default_python() -> String {
+    std::env::var("MOSEC_PYTHON").unwrap_or_else(|_| "python3".into())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_directory_is_resolved_to_its_manifest_or_script() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path();
+        let error = resolve_file(path).unwrap_err().to_string();
+        assert!(
+            error.ends_with("contains none of pipeline.yaml, pipeline.yml, server.py"),
+            "{error}"
+        );
+        for name in ["server.py", "pipeline.yml", "pipeline.yaml"] {
+            std::fs::write(path.join(name), "").unwrap();
+            assert_eq!(resolve_file(path).unwrap(), path.join(name));
+        }
+        assert_eq!(
+            resolve_file(&path.join("server.py")).unwrap(),
+            path.join("server.py")
+        );
+    }
+
+    #[test]
+    fn stages_of_manifests_follow_the_rules_of_scripts() {
+        for (properties, max_batch_size, max_concurrency, expected) in [
+            ("", 8, None, Ok((8, None))),
+            ("", 1, Some(1), Ok((1, None))),
+            ("is_async", 1, Some(8), Ok((1, Some(8)))),
+            ("yields", 1, None, Ok((1, Some(1)))),
+            ("yields is_async", 1, Some(8), Ok((1, Some(8)))),
+            ("steps", 8, None, Ok((1, Some(8)))),
+            ("", 1, Some(8), Err("max_concurrency")),
+            ("yields", 1, Some(8), Err("max_concurrency")),
+            ("steps", 1, Some(8), Err("max_concurrency")),
+            ("streaming is_async", 1, Some(8), Err("max_concurrency")),
+            ("yields", 8, None, Err("max_batch_size")),
+            ("yields streaming", 1, None, Err("worker")),
+        ] {
+            let worker = properties.split_whitespace().map(|name| (name, true)).collect();
+            let mut stage = StageSpec {
+                max_batch_size,
+                max_concurrency,
+                ..StageSpec::new("a", "m", "A")
+            };
+            let result = apply_worker(&mut stage, serde_json::from_value(worker).unwrap());
+            let limits = result.map(|()| (stage.max_batch_size, stage.max_concurrency));
+            assert_eq!(limits.map_err(|(key, _)| key), expected, "{properties}");
+        }
+    }
+}

@@ -1,0 +1,586 @@
+//! The cluster status for `mosectl status`: the JSON object that `docs/mosectl.md` describes, and its tables.
+//!
+//! Scripts parse this as JSON, so do not remove or rename fields.
+
+pub(crate) mod table;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use mosec_types::resources::{UnusableGpu, WHOLE_CPU, unreserved_gpu_users};
+use mosec_types::topology::{Deployment, Node, NodeHealth, Phase, Placement};
+use mosec_types::{PipelineName, RolloutSpec, StageIndex, StageSpec, WorkerState, WorkerStatus};
+use mosec_wire::control::{ConvertError, proto};
+use serde::Serialize;
+
+use super::Watchable;
+use super::format::{dash, format_size, summarize_error};
+use super::former_history::{self, FormerHistoryReport};
+use crate::terminal::sanitize;
+
+/// State of a replica that its node has not reported yet, although the node is up.
+const PLACED: &str = "placed";
+
+/// State of the whole cluster.
+#[derive(Debug, Clone, PartialEq, Serialize)]
+pub(crate) struct Report {
+    pub(crate) cluster: String,
+    /// Increases with every change of the desired state.
+    pub(crate) version: u64,
+    pub(crate) leader: Option<u64>,
+    pub(crate) term: u64,
+    pub(crate) members: Vec<MemberReport>,
+    pub(crate) nodes: Vec<NodeReport>,
+    pub(crate) gateways: Vec<GatewayReport>,
+    /// Id of the control plane's log. `None` until the log has started.
+    pub(crate) history: Option<String>,
+    /// Former histories that some processes still follow.
+    pub(crate) former: Vec<FormerHistoryReport>,
+    /// All revisions of all pipelines.
+    pub(crate) pipelines: Vec<RevisionReport>,
+}
+
+/// Member of the control plane.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub(crate) struct MemberReport {
+    pub(crate) id: u64,
+    pub(crate) address: String,
+    pub(crate) leader: bool,
+    /// Last log entry that the member has, as far as the leader knows.
+    pub(crate) matched: Option<u64>,
+    /// Milliseconds since it last responded to the leader; null for the leader.
+    pub(crate) last_contact_ms: Option<u64>,
+    /// `up`, or `unreachable` if the leader's last message did not reach it.
+    pub(crate) health: &'static str,
+}
+
+/// Gateway that has reported to this leader and has not shut down.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub(crate) struct GatewayReport {
+    pub(crate) name: String,
+    /// `up`, or `unreachable` if it has not reported for 3 s.
+    pub(crate) health: &'static str,
+    /// Milliseconds since its last report to this leader.
+    pub(crate) last_contact_ms: u64,
+    /// Version of its build.
+    pub(crate) build: String,
+    /// Settings of pipelines that its build does not support.
+    pub(crate) missing_features: Vec<String>,
+}
+
+/// Node with an agent.
+#[derive(Debug, Clone, PartialEq, Serialize)]
+pub(crate) struct NodeReport {
+    pub(crate) name: String,
+    /// `up`, `suspect` or `down`.
+    pub(crate) health: &'static str,
+    pub(crate) address: String,
+    /// Increases each time its agent starts.
+    pub(crate) incarnation: u64,
+    pub(crate) labels: BTreeMap<String, String>,
+    /// Milliseconds since its last heartbeat to this leader.
+    pub(crate) last_contact_ms: Option<u64>,
+    /// Whether its replicas are being moved to other nodes.
+    pub(crate) draining: bool,
+    /// Number of replicas placed on the node.
+    pub(crate) replicas: u32,
+    /// Number of workers that are no longer placed there and are finishing their requests.
+    pub(crate) leaving: u32,
+    /// Models of the GPUs that it offers, in the order of their numbers.
+    pub(crate) gpus: Vec<String>,
+    /// The number of each GPU in `gpus`.
+    pub(crate) gpu_numbers: Vec<u32>,
+    /// Its GPUs that are lost or cannot run replicas for another reason.
+    pub(crate) unusable_gpus: Vec<UnusableGpu>,
+    /// Number of CPUs; zero if unknown.
+    pub(crate) cpus: f64,
+    /// Memory in bytes; zero if unknown.
+    pub(crate) memory: u64,
+    /// Version of its agent's build, if known.
+    pub(crate) build: Option<String>,
+    /// Settings of pipelines that its build does not support.
+    pub(crate) missing_features: Vec<String>,
+    /// Some of the processes that cannot reach its address at the moment.
+    pub(crate) unreachable: Vec<UnreachableReport>,
+    /// Number of all processes that cannot reach its address.
+    pub(crate) unreachable_from: u32,
+}
+
+/// Report of a process that cannot reach a node.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub(crate) struct UnreachableReport {
+    pub(crate) node: String,
+    /// Role and name of the process, such as `gateway/edge-1`.
+    pub(crate) from: String,
+    pub(crate) address: String,
+    pub(crate) cause: String,
+}
+
+/// Revision of a pipeline.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub(crate) struct RevisionReport {
+    pub(crate) name: String,
+    pub(crate) revision: u64,
+    /// `starting`, `canary`, `rolling`, `serving`, `retiring` or `failed`.
+    pub(crate) phase: &'static str,
+    /// Percentage of the pipeline's requests.
+    pub(crate) weight: u32,
+    /// Reason for the failure.
+    pub(crate) reason: Option<String>,
+    pub(crate) routes: Vec<String>,
+    pub(crate) stages: Vec<StageReport>,
+    pub(crate) replicas: Vec<ReplicaReport>,
+    /// Replicas that cannot be placed, with the reasons.
+    pub(crate) unplaced: Vec<String>,
+    /// Warnings about its stages that can use the reserved GPUs of others.
+    #[serde(skip)]
+    pub(crate) gpu_warnings: BTreeSet<String>,
+    /// Condition for which its rollout waits.
+    pub(crate) waits_for: Option<String>,
+    /// Whether its rollout waits for a manual promotion.
+    pub(crate) waits_for_promotion: bool,
+    /// Whether its rollout waits for enough requests for an automatic promotion.
+    pub(crate) waits_for_requests: bool,
+    /// Whether stopping replicas still use GPUs that it needs.
+    #[serde(skip)]
+    pub(crate) waits_for_gpus: bool,
+    /// Rules for replacing the serving revision.
+    #[serde(skip)]
+    pub(crate) rollout: RolloutSpec,
+    /// Nodes of its replicas that are unreachable for other processes.
+    pub(crate) unreachable: Vec<UnreachableReport>,
+    pub(crate) traffic: TrafficReport,
+}
+
+/// Requests of a revision that gateways have reported to this leader.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize)]
+pub(crate) struct TrafficReport {
+    pub(crate) requests: u64,
+    pub(crate) errors: u64,
+    /// Requests that took longer than `max_p99` of its rollout.
+    pub(crate) slow: u64,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub(crate) struct StageReport {
+    pub(crate) name: String,
+    /// Desired number of replicas now.
+    pub(crate) replicas: u32,
+    /// Desired number of replicas after the rollout.
+    pub(crate) goal: u32,
+    pub(crate) ready: u32,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub(crate) struct ReplicaReport {
+    pub(crate) stage: String,
+    pub(crate) replica: u32,
+    pub(crate) node: String,
+    /// Numbers of the node's GPUs that the replica uses.
+    pub(crate) gpus: Vec<u32>,
+    /// State of its worker, `placed` until its node has reported it, or `unknown` while the node is not up.
+    pub(crate) state: &'static str,
+    pub(crate) pid: Option<u32>,
+    pub(crate) restarts: u32,
+    /// Number of failed starts since the last successful one.
+    pub(crate) failed_starts: u32,
+    pub(crate) last_error: Option<String>,
+    /// Private memory of its processes, in bytes.
+    pub(crate) memory: Option<u64>,
+    /// Memory that its stage requests, in bytes; zero if none.
+    #[serde(skip)]
+    pub(crate) declared_memory: u64,
+    /// CPU usage of its processes; 100 is one CPU.
+    pub(crate) cpu_percent: Option<u32>,
+    /// Whether its node is up and reports an available worker.
+    #[serde(skip)]
+    is_available: bool,
+}
+
+impl ReplicaReport {
+    /// Returns whether its node has not reported it yet. After a leader change, this can also be the case for a ready
+    /// replica.
+    pub(crate) fn is_unreported(&self) -> bool {
+        self.state == PLACED
+    }
+}
+
+impl TryFrom<proto::StatusResponse> for Report {
+    type Error = ConvertError;
+
+    fn try_from(response: proto::StatusResponse) -> Result<Self, ConvertError> {
+        let leader = (response.leader > 0).then_some(response.leader);
+        let nodes = response
+            .nodes
+            .into_iter()
+            .filter_map(reported_node)
+            .collect::<Result<Vec<_>, _>>()?;
+        let (mut deployments, mut pipelines) = (Vec::new(), Vec::new());
+        for mut status in response.deployments {
+            if let Some(deployment) = status.deployment.take().map(Deployment::try_from).transpose()? {
+                pipelines.push(revision_report(&deployment, status, &nodes));
+                deployments.push(deployment);
+            }
+        }
+        for user in unreserved_gpu_users(&deployments) {
+            if let Some(report) = pipelines
+                .iter_mut()
+                .find(|it| it.revision == user.deployment.revision.0)
+            {
+                report.gpu_warnings.insert(sanitize(&user.to_string()));
+            }
+        }
+        pipelines.sort_by(|a, b| (&a.name, a.revision).cmp(&(&b.name, b.revision)));
+        let member = |member: proto::MemberStatus| MemberReport {
+            id: member.id,
+            address: member.address,
+            leader: leader == Some(member.id),
+            matched: member.matched,
+            last_contact_ms: member.last_contact_ms,
+            health: health_name(member.is_unreachable),
+        };
+        let gateway = |gateway: proto::GatewayStatus| GatewayReport {
+            name: gateway.name,
+            health: health_name(gateway.is_unreachable),
+            last_contact_ms: gateway.last_contact_ms,
+            build: gateway.build,
+            missing_features: gateway.missing_features,
+        };
+        Ok(Self {
+            cluster: response.cluster_id,
+            version: response.version,
+            leader,
+            term: response.term,
+            members: response.members.into_iter().map(member).collect(),
+            nodes: with_replica_counts(nodes, &pipelines),
+            gateways: response.gateways.into_iter().map(gateway).collect(),
+            history: (response.history > 0).then(|| former_history::format_history_id(response.history)),
+            former: response
+                .former
+                .into_iter()
+                .map(FormerHistoryReport::from)
+                .collect(),
+            pipelines,
+        })
+    }
+}
+
+fn health_name(is_unreachable: bool) -> &'static str {
+    if is_unreachable { "unreachable" } else { "up" }
+}
+
+impl Watchable for Report {
+    fn without_volatile_fields(&self) -> Self {
+        Self {
+            members: self.members.without_volatile_fields(),
+            nodes: self.nodes.without_volatile_fields(),
+            gateways: self.gateways.without_volatile_fields(),
+            pipelines: self.pipelines.without_volatile_fields(),
+            ..self.clone()
+        }
+    }
+}
+
+impl Watchable for MemberReport {
+    fn without_volatile_fields(&self) -> Self {
+        Self {
+            last_contact_ms: self.last_contact_ms.map(|_| 0),
+            ..self.clone()
+        }
+    }
+}
+
+impl Watchable for GatewayReport {
+    fn without_volatile_fields(&self) -> Self {
+        Self {
+            last_contact_ms: 0,
+            ..self.clone()
+        }
+    }
+}
+
+impl Watchable for NodeReport {
+    fn without_volatile_fields(&self) -> Self {
+        Self {
+            last_contact_ms: self.last_contact_ms.map(|_| 0),
+            ..self.clone()
+        }
+    }
+}
+
+impl Watchable for RevisionReport {
+    fn without_volatile_fields(&self) -> Self {
+        Self {
+            replicas: self.replicas.without_volatile_fields(),
+            ..self.clone()
+        }
+    }
+}
+
+impl Watchable for ReplicaReport {
+    fn without_volatile_fields(&self) -> Self {
+        Self {
+            memory: None,
+            cpu_percent: None,
+            ..self.clone()
+        }
+    }
+}
+
+impl Report {
+    /// Returns the revisions of a pipeline, oldest first.
+    pub(crate) fn revisions_of(&self, pipeline: &PipelineName) -> Vec<&RevisionReport> {
+        let of_pipeline = |report: &&RevisionReport| report.name == pipeline.as_str();
+        self.pipelines.iter().filter(of_pipeline).collect()
+    }
+
+    pub(crate) fn revision(&self, revision: u64) -> Option<&RevisionReport> {
+        self.pipelines.iter().find(|report| report.revision == revision)
+    }
+}
+
+impl ReplicaReport {
+    /// Returns its CPU and memory usage as table cells.
+    pub(crate) fn usage(&self) -> [String; 2] {
+        let cpu = self.cpu_percent.map(|percent| format!("{percent}%"));
+        let memory = self.memory.map(|bytes| match self.declared_memory {
+            0 => format_size(bytes),
+            declared => format!("{}/{}", format_size(bytes), format_size(declared)),
+        });
+        [cpu, memory].map(|cell| cell.unwrap_or_else(dash))
+    }
+}
+
+impl RevisionReport {
+    /// Formats the number of ready replicas of each stage, such as `decode 1/1  find 0/2`.
+    pub(crate) fn readiness(&self) -> String {
+        let stage = |stage: &StageReport| format!("{} {}/{}", stage.name, stage.ready, stage.replicas);
+        self.stages.iter().map(stage).collect::<Vec<_>>().join("  ")
+    }
+
+    /// Returns one line for each replica that is not ready or not placed, and for each unreachable node.
+    pub(crate) fn problems(&self) -> Vec<String> {
+        let unready = self.replicas.iter().filter(|replica| !replica.is_available);
+        let mut lines: Vec<_> = unready
+            .map(|replica| {
+                let ReplicaReport {
+                    stage,
+                    replica: number,
+                    node,
+                    state,
+                    restarts,
+                    last_error,
+                    ..
+                } = replica;
+                let why = match last_error {
+                    Some(error) => format!(", started {} times: {}", restarts + 1, summarize_error(error)),
+                    None => String::new(),
+                };
+                format!("stage {stage} replica {number} on node {node} is {state}{why}")
+            })
+            .collect();
+        lines.extend(self.unplaced.iter().cloned());
+        lines.extend(self.unreachable.iter().map(UnreachableReport::to_line));
+        lines
+    }
+}
+
+impl UnreachableReport {
+    fn new(node: &str, found: proto::UnreachableFrom) -> Self {
+        Self {
+            node: node.to_owned(),
+            from: found.from,
+            address: found.address,
+            cause: found.cause,
+        }
+    }
+
+    pub(crate) fn to_line(&self) -> String {
+        let Self {
+            node,
+            from,
+            address,
+            cause,
+        } = self;
+        let from = from.replacen('/', " ", 1);
+        sanitize(&format!(
+            "node {node} is unreachable from {from}: {address}: {cause}"
+        ))
+    }
+}
+
+struct ReportedNode {
+    report: NodeReport,
+    workers: Vec<WorkerStatus>,
+}
+
+fn reported_node(status: proto::NodeStatus) -> Option<Result<ReportedNode, ConvertError>> {
+    let node = match Node::try_from(status.node?) {
+        Ok(node) => node,
+        Err(error) => return Some(Err(error)),
+    };
+    let workers = status
+        .workers
+        .into_iter()
+        .map(WorkerStatus::try_from)
+        .collect::<Result<_, _>>();
+    Some(workers.map(|workers| {
+        ReportedNode {
+            report: NodeReport {
+                unreachable: status
+                    .unreachable
+                    .into_iter()
+                    .map(|found| UnreachableReport::new(node.id.as_str(), found))
+                    .collect(),
+                unreachable_from: status.unreachable_from,
+                missing_features: status.missing_features,
+                name: node.id.into(),
+                health: node.health.name(),
+                address: node.address,
+                incarnation: node.incarnation.0,
+                labels: node.labels,
+                last_contact_ms: status.last_contact_ms,
+                draining: node.draining,
+                replicas: 0,
+                leaving: 0,
+                gpus: node
+                    .capacity
+                    .offered_gpus()
+                    .map(|(_, gpu)| gpu.model.clone())
+                    .collect(),
+                gpu_numbers: node.capacity.offered_gpus().map(|(number, _)| number).collect(),
+                unusable_gpus: node.capacity.unusable_gpus,
+                cpus: f64::from(node.capacity.cpus) / f64::from(WHOLE_CPU),
+                memory: node.capacity.memory,
+                build: node.build,
+            },
+            workers,
+        }
+    }))
+}
+
+/// Returns the reports of the nodes with their numbers of replicas.
+fn with_replica_counts(nodes: Vec<ReportedNode>, pipelines: &[RevisionReport]) -> Vec<NodeReport> {
+    let counted = |node: ReportedNode| {
+        let replicas = pipelines.iter().flat_map(|revision| &revision.replicas);
+        let here = replicas
+            .filter(|replica| replica.node == node.report.name)
+            .count();
+        let leaving = node
+            .workers
+            .iter()
+            .filter(|worker| worker.state == WorkerState::Draining)
+            .count();
+        NodeReport {
+            replicas: here.try_into().unwrap_or(u32::MAX),
+            leaving: leaving.try_into().unwrap_or(u32::MAX),
+            ..node.report
+        }
+    };
+    nodes.into_iter().map(counted).collect()
+}
+
+fn revision_report(
+    deployment: &Deployment,
+    status: proto::DeploymentStatus,
+    nodes: &[ReportedNode],
+) -> RevisionReport {
+    let mut placements: Vec<&Placement> = deployment.placements.iter().collect();
+    placements.sort();
+    let replicas: Vec<_> = placements
+        .iter()
+        .map(|placement| replica_report(deployment, placement, nodes))
+        .collect();
+    let ready = |stage: &str| {
+        let is_ready = |r: &&ReplicaReport| r.stage == stage && r.is_available;
+        // A replica that is being moved may be ready on two nodes.
+        let ready: BTreeSet<_> = replicas
+            .iter()
+            .filter(is_ready)
+            .map(|replica| replica.replica)
+            .collect();
+        ready.len().try_into().unwrap_or(u32::MAX)
+    };
+    let spec = &deployment.spec;
+    let stage = |(index, stage): (StageIndex, &StageSpec)| StageReport {
+        name: stage.name.clone(),
+        replicas: deployment.replica_count(index),
+        goal: status
+            .goal
+            .get(usize::from(index.0))
+            .copied()
+            .unwrap_or(stage.replicas),
+        ready: ready(&stage.name),
+    };
+    let traffic = status.traffic.unwrap_or_default();
+    let has_replicas = |node: &&ReportedNode| {
+        let name = &node.report.name;
+        replicas.iter().any(|replica| replica.node == *name)
+    };
+    let used_nodes = nodes.iter().filter(has_replicas);
+    let unreachable = used_nodes.flat_map(|node| node.report.unreachable.iter().cloned());
+    RevisionReport {
+        unreachable: unreachable.collect(),
+        name: spec.name.to_string(),
+        revision: deployment.revision.0,
+        phase: deployment.phase.name(),
+        reason: match &deployment.phase {
+            Phase::Failed { reason } => Some(reason.clone()),
+            _ => None,
+        },
+        routes: spec.routes.iter().map(|route| route.path.clone()).collect(),
+        stages: deployment.stages().map(stage).collect(),
+        weight: deployment.weight,
+        unplaced: status.unplaced,
+        gpu_warnings: BTreeSet::new(),
+        waits_for: Some(status.waits_for).filter(|text| !text.is_empty()),
+        waits_for_promotion: status.waits_for_promotion,
+        waits_for_requests: status.waits_for_requests,
+        waits_for_gpus: status.waits_for_gpus,
+        rollout: spec.rollout.clone(),
+        traffic: TrafficReport {
+            requests: traffic.requests,
+            errors: traffic.errors,
+            slow: traffic.slow,
+        },
+        replicas,
+    }
+}
+
+fn replica_report(deployment: &Deployment, placement: &Placement, nodes: &[ReportedNode]) -> ReplicaReport {
+    let node = nodes
+        .iter()
+        .find(|node| node.report.name == placement.node.as_str());
+    let worker = node.and_then(|node| {
+        node.workers.iter().find(|worker| {
+            worker.stage.revision == deployment.revision
+                && worker.stage.stage == placement.stage
+                && worker.replica == placement.replica
+        })
+    });
+    let is_up = node.is_some_and(|node| node.report.health == NodeHealth::Up.name());
+    let state = match worker {
+        _ if !is_up => "unknown",
+        Some(worker) => worker.state.name(),
+        None => PLACED,
+    };
+    let stage = deployment.spec.stage(placement.stage);
+    let usage = worker.and_then(|worker| worker.usage);
+    ReplicaReport {
+        stage: stage.map_or_else(|| placement.stage.to_string(), |stage| stage.name.clone()),
+        replica: placement.replica.0,
+        node: placement.node.to_string(),
+        gpus: placement.gpus.clone(),
+        state,
+        pid: worker.and_then(|worker| worker.pid),
+        restarts: worker.map_or(0, |worker| worker.restarts),
+        failed_starts: worker.map_or(0, |worker| worker.failed_starts),
+        last_error: worker.and_then(|worker| worker.last_error.clone()),
+        memory: usage.map(|usage| usage.memory_bytes),
+        declared_memory: stage.map_or(0, |stage| stage.needs.memory),
+        cpu_percent: usage.map(|usage| usage.cpu_percent),
+        is_available: is_up && worker.is_some_and(|worker| worker.state.is_available()),
+    }
+}
+
+#[cfg(test)]
+pub(crate) mod tests;
