@@ -6,9 +6,9 @@ use hyper::header::HeaderValue;
 use mosec_types::{ErrorCode, RequestId};
 use tokio::time::Instant;
 
-use crate::routes::Route;
-use crate::throttle::Throttle;
-use crate::traffic::is_service_failure;
+use crate::limits::log_throttle::Throttle;
+use crate::metrics::traffic::is_service_failure;
+use crate::routing::table::Route;
 
 /// Minimum time between two warnings about timeouts, because thousands of requests per second may time out
 /// during an overload.

@@ -8,8 +8,8 @@ use clap::{Args, Command, FromArgMatches as _};
 use ipnet::IpNet;
 use mosec_types::units::parse_number;
 
-use crate::clients::parse_network;
-use crate::cors::AllowedOrigin;
+use crate::http::cors::AllowedOrigin;
+use crate::limits::clients::parse_network;
 
 /// Settings of the port for clients.
 #[derive(Debug, Clone, Default, Args)]

@@ -20,22 +20,22 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::admin;
-use crate::admission::Admission;
-use crate::body::BodyMemory;
-use crate::clients::Clients;
-use crate::compression::Compressor;
 use crate::config::Config;
-use crate::connection::{accept_connections, max_connections};
 use crate::failure_log::FailureLog;
+use crate::http::compression::Compressor;
+use crate::http::request_body::BodyMemory;
 use crate::keys::Keys;
+use crate::limits::admission::Admission;
+use crate::limits::clients::Clients;
+use crate::listen::admin;
+use crate::listen::connection::{accept_connections, max_connections};
+use crate::listen::port::{Port, Ports};
+use crate::listen::tls::Tls;
 use crate::metrics::Metrics;
-use crate::port::{Port, Ports};
-use crate::readiness::UnreadyStages;
 use crate::request::{RequestIds, Shared};
-use crate::routes::RouteTable;
-use crate::tls::Tls;
-use crate::topology;
+use crate::routing::readiness::UnreadyStages;
+use crate::routing::table::RouteTable;
+use crate::routing::topology;
 
 /// Maximum time for closing all connections after the last response.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);

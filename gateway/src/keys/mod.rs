@@ -2,7 +2,6 @@
 
 mod limit;
 mod list;
-mod openapi;
 
 use std::collections::HashMap;
 use std::num::NonZeroU32;
@@ -23,12 +22,11 @@ use tokio::time::Instant;
 
 use self::limit::{Exceeded, Share, Usage};
 pub use self::list::{KeyListError, parse_key_list};
-pub(crate) use self::openapi::describe_keys;
-use crate::body;
-use crate::errors::ErrorFormat;
+use crate::http::errors::ErrorFormat;
+use crate::http::request_body;
+use crate::http::response::{self, HttpResponse};
 use crate::request::Shared;
-use crate::respond::{self, HttpResponse};
-use crate::routes::Route;
+use crate::routing::table::Route;
 
 /// The keys that this gateway accepts, and their use.
 pub(crate) struct Keys {
@@ -233,7 +231,7 @@ impl Rejection {
             // The end of the other requests is unknown, so this is the shortest time that the header allows.
             Self::Parallel { .. } => (RETRY_AFTER, HeaderValue::from_static("1")),
         };
-        let mut response = respond::error(code, detail.map(Bytes::from));
+        let mut response = response::error(code, detail.map(Bytes::from));
         response.headers_mut().insert(name, value);
         match code {
             // OpenAI's name for this error.
@@ -256,6 +254,6 @@ pub(crate) async fn reject(
     shared.failure_log.write(id, route, rejection.code());
     route.metrics.count_rejection(rejection.code());
     let format = ErrorFormat::of(route, http.headers());
-    body::discard_request(http).await;
+    request_body::discard_request(http).await;
     rejection.to_response(format)
 }

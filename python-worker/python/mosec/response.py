@@ -72,7 +72,7 @@ def pack_error(error: HTTPError) -> bytes:
 
 
 def pack_head(status: int, headers: Headers) -> bytes:
-    """Returns the start of a payload with the code `RESPONSE`, which gateway/src/worker_response.rs reads."""
+    """Returns the start of a payload with the code `RESPONSE`, which gateway/src/http/worker_response.rs reads."""
     lines = "".join(f"{name}:{value}\n" for name, value in headers)
     return f"{status:d}\n{lines}\n".encode("latin-1")
 

@@ -1,0 +1,217 @@
+//! Lets web pages of other origins call the gateway (CORS). Pure.
+//!
+//! If origins are configured, only the gateway decides about them. It replaces the decision of an engine, because many
+//! engines allow every origin by default. Otherwise, it passes preflights and headers on unchanged.
+
+use std::str::FromStr;
+
+use hyper::header::{
+    ACCESS_CONTROL_ALLOW_CREDENTIALS, ACCESS_CONTROL_ALLOW_HEADERS, ACCESS_CONTROL_ALLOW_METHODS,
+    ACCESS_CONTROL_ALLOW_ORIGIN, ACCESS_CONTROL_EXPOSE_HEADERS, ACCESS_CONTROL_MAX_AGE,
+    ACCESS_CONTROL_REQUEST_HEADERS, ACCESS_CONTROL_REQUEST_METHOD, HOST, HeaderValue, ORIGIN, VARY,
+};
+use hyper::http::uri::Authority;
+use hyper::{HeaderMap, Method, Request, StatusCode};
+
+use crate::http::response::{self, HttpResponse};
+
+/// Seconds for which a browser may reuse a preflight. A removed origin can send requests for this long.
+const MAX_AGE: HeaderValue = HeaderValue::from_static("600");
+/// Headers that pages may read. Browsers ignore the `*` if a request has cookies, so the gateway's headers are also named.
+const EXPOSED: HeaderValue =
+    HeaderValue::from_static("x-request-id, retry-after, x-should-retry, server-timing, *");
+
+/// A value of `--cors-origins`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum AllowedOrigin {
+    Any,
+    /// An origin in the form that browsers send.
+    Named(String),
+}
+
+impl FromStr for AllowedOrigin {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        const EXPECTED: &str =
+            "expected an origin without a path or wildcard, such as https://app.example.com:8443, or only *";
+        let text = text.trim().to_ascii_lowercase();
+        if text == "*" {
+            return Ok(Self::Any);
+        }
+        let (scheme, rest) = text.split_once("://").ok_or(EXPECTED)?;
+        let rest = rest.strip_suffix('/').unwrap_or(rest);
+        let authority: Authority = rest.parse().map_err(|_| EXPECTED)?;
+        let (host, port) = (authority.host(), authority.port_u16());
+        let is_scheme_byte = |byte: u8| byte.is_ascii_alphanumeric() || b"+-.".contains(&byte);
+        let is_valid = !scheme.is_empty()
+            && scheme.bytes().all(is_scheme_byte)
+            && !host.is_empty()
+            && !rest.contains(['*', '@'])
+            && (port.is_some() || host == rest);
+        if !is_valid {
+            return Err(EXPECTED);
+        }
+        Ok(Self::Named(match (scheme, port) {
+            // Browsers omit the default port.
+            (_, None) | ("http", Some(80)) | ("https", Some(443)) => format!("{scheme}://{host}"),
+            (_, Some(port)) => format!("{scheme}://{host}:{port}"),
+        }))
+    }
+}
+
+/// The access that the origin of a request has.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum Access {
+    /// The origin is not allowed, or the request has none.
+    Denied,
+    /// Only `*` matches. Cookies are not allowed, because any page could then act as the user.
+    WithoutCookies,
+    WithCookies(HeaderValue),
+}
+
+impl Access {
+    /// Returns `None` if no origins are configured.
+    pub(crate) fn of(allowed: &[AllowedOrigin], headers: &HeaderMap) -> Option<Self> {
+        if allowed.is_empty() {
+            return None;
+        }
+        let is_named = |origin: &HeaderValue| {
+            let matches =
+                |allowed: &AllowedOrigin| matches!(allowed, AllowedOrigin::Named(name) if origin == name);
+            allowed.iter().any(matches)
+        };
+        Some(match headers.get(ORIGIN) {
+            Some(origin) if is_named(origin) => Self::WithCookies(origin.clone()),
+            Some(_) if allowed.contains(&AllowedOrigin::Any) => Self::WithoutCookies,
+            _ => Self::Denied,
+        })
+    }
+
+    /// Returns the response if the request is a preflight. All methods and headers are allowed, so that the page can read
+    /// the error of the actual request.
+    pub(crate) fn respond_to_preflight<B>(&self, http: &Request<B>) -> Option<HttpResponse> {
+        let method = requested_method(http)?;
+        if *self == Self::Denied {
+            let text = "this origin is not allowed: add it to --cors-origins";
+            return Some(response::as_plain_text(response::text(
+                StatusCode::FORBIDDEN,
+                text,
+            )));
+        }
+        let mut response = response::text(StatusCode::NO_CONTENT, "");
+        let headers = response.headers_mut();
+        headers.insert(ACCESS_CONTROL_ALLOW_METHODS, method.clone());
+        for names in http.headers().get_all(ACCESS_CONTROL_REQUEST_HEADERS) {
+            headers.append(ACCESS_CONTROL_ALLOW_HEADERS, names.clone());
+        }
+        headers.insert(ACCESS_CONTROL_MAX_AGE, MAX_AGE);
+        Some(response)
+    }
+
+    /// Changes the headers of a response, so that they grant exactly this access.
+    pub(crate) fn apply(self, headers: &mut HeaderMap) {
+        headers.remove(ACCESS_CONTROL_ALLOW_ORIGIN);
+        headers.remove(ACCESS_CONTROL_ALLOW_CREDENTIALS);
+        // Caches must not use this response for another origin.
+        headers.append(VARY, HeaderValue::from_static("origin"));
+        let origin = match self {
+            Self::Denied => return,
+            Self::WithoutCookies => HeaderValue::from_static("*"),
+            Self::WithCookies(origin) => {
+                headers.insert(ACCESS_CONTROL_ALLOW_CREDENTIALS, HeaderValue::from_static("true"));
+                origin
+            }
+        };
+        headers.insert(ACCESS_CONTROL_ALLOW_ORIGIN, origin);
+        headers.append(ACCESS_CONTROL_EXPOSE_HEADERS, EXPOSED);
+    }
+}
+
+/// Returns the method for which a preflight asks, or `None` if the request is not a preflight.
+pub(crate) fn requested_method<B>(http: &Request<B>) -> Option<&HeaderValue> {
+    if http.method() != Method::OPTIONS || !http.headers().contains_key(ORIGIN) {
+        return None;
+    }
+    http.headers().get(ACCESS_CONTROL_REQUEST_METHOD)
+}
+
+/// Returns the origin of a request, unless it is that of the gateway itself. Browsers also send it in that case.
+pub(crate) fn other_origin<B>(http: &Request<B>) -> Option<&HeaderValue> {
+    let origin = http.headers().get(ORIGIN)?;
+    let authority = http.uri().authority().map(Authority::as_str);
+    let own = authority.or_else(|| http.headers().get(HOST)?.to_str().ok());
+    let host = origin
+        .to_str()
+        .ok()
+        .and_then(|origin| Some(origin.split_once("://")?.1));
+    (host != own).then_some(origin)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn origins_are_converted_to_the_form_that_browsers_send() {
+        for (text, expected) in [
+            (" HTTPS://App.Example/", Some("https://app.example")),
+            ("https://a:443", Some("https://a")),
+            ("http://a:80", Some("http://a")),
+            ("http://a:443", Some("http://a:443")),
+            ("http://[::1]:3000", Some("http://[::1]:3000")),
+            ("chrome-extension://abc", Some("chrome-extension://abc")),
+            ("app.example", None),
+            ("null", None),
+            ("", None),
+            ("://a", None),
+            ("https://", None),
+            ("https://a/page", None),
+            ("https://a:port", None),
+            ("https://*.example", None),
+            ("https://user@a:1", None),
+        ] {
+            let expected = expected.map(|name| AllowedOrigin::Named(name.into()));
+            assert_eq!(text.parse().ok(), expected, "{text}");
+        }
+    }
+
+    #[test]
+    fn the_origin_of_the_gateway_is_not_another_origin() {
+        for (uri, origin, is_other) in [
+            ("/", "http://a:1", false),
+            ("https://b/", "https://b", false),
+            ("/", "http://a:2", true),
+            ("/", "null", true),
+        ] {
+            let http = Request::post(uri).header(HOST, "a:1").header(ORIGIN, origin);
+            assert_eq!(
+                other_origin(&http.body(()).unwrap()).is_some(),
+                is_other,
+                "{origin}"
+            );
+        }
+    }
+
+    #[test]
+    fn only_origins_that_match_exactly_may_use_cookies() {
+        let access = |allowed: &str, origin: &'static str| {
+            let allowed: Vec<_> = allowed.split(',').map(|text| text.parse().unwrap()).collect();
+            let headers = HeaderMap::from_iter([(ORIGIN, HeaderValue::from_static(origin))]);
+            Access::of(&allowed, &headers).unwrap()
+        };
+        let named = Access::WithCookies(HeaderValue::from_static("https://a"));
+        assert_eq!(access("*,https://a", "https://a"), named);
+        for other in [
+            "http://a",
+            "https://a.b",
+            "https://ba",
+            "https://a:1",
+            "null",
+            "*",
+        ] {
+            assert_eq!(access("https://a", other), Access::Denied, "{other}");
+            assert_eq!(access("*,https://a", other), Access::WithoutCookies, "{other}");
+        }
+    }
+}

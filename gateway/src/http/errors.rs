@@ -1,0 +1,213 @@
+//! Creates the response for an error in the format that its client reads: MOSEC's text or OpenAI's JSON. Pure.
+
+use std::num::NonZeroUsize;
+
+use bytes::Bytes;
+use hyper::header::{CONTENT_LENGTH, HeaderName, HeaderValue, USER_AGENT};
+use hyper::{HeaderMap, Method, Request as HttpRequest};
+use mosec_types::ErrorCode;
+use serde_json::json;
+
+use crate::config::Config;
+use crate::http::response::{self, HttpResponse};
+use crate::routing::table::Route;
+
+/// All current `openai` clients send this header. Their `user-agent` names the class of the client, which may be any
+/// subclass, and browsers replace it.
+const X_STAINLESS_LANG: HeaderName = HeaderName::from_static("x-stainless-lang");
+/// Without this header, `openai` clients repeat a request twice after status 408, 409, 429 and 5xx.
+const X_SHOULD_RETRY: HeaderName = HeaderName::from_static("x-should-retry");
+
+/// The form in which a client gets errors.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum ErrorFormat {
+    Text,
+    /// `{"error": {"message", "type", "param", "code"}}`
+    OpenAi,
+}
+
+impl ErrorFormat {
+    /// Returns the format for a request to a route.
+    pub(crate) fn of(route: &Route, headers: &HeaderMap) -> Self {
+        if route.is_engine {
+            Self::OpenAi
+        } else {
+            Self::of_client(headers)
+        }
+    }
+
+    /// Returns the format for the client that has sent these headers.
+    pub(crate) fn of_client(headers: &HeaderMap) -> Self {
+        let agent = headers.get(USER_AGENT).map_or(&[][..], HeaderValue::as_bytes);
+        // Later words are comments or other products, such as the address of a crawler.
+        let product = agent.split(|&byte| byte == b' ').next().unwrap_or_default();
+        let names_openai = product
+            .windows(6)
+            .any(|word| word.eq_ignore_ascii_case(b"openai"));
+        if names_openai || headers.contains_key(X_STAINLESS_LANG) {
+            Self::OpenAi
+        } else {
+            Self::Text
+        }
+    }
+
+    /// Converts a response whose body is the text of an error. `code`: the name of the error.
+    pub(crate) fn apply(self, mut response: HttpResponse, code: &str) -> HttpResponse {
+        if self == Self::Text {
+            return response;
+        }
+        let text = response.body().full_bytes().map_or(&[][..], |text| text);
+        *response.body_mut() = Bytes::from(to_json(response.status().as_u16(), code, text)).into();
+        response.headers_mut().remove(CONTENT_LENGTH);
+        response::with_content_type(response, HeaderValue::from_static("application/json"))
+    }
+
+    /// Replaces a body that MOSEC leaves empty, unless the client is one of MOSEC.
+    fn explain(self, mut response: HttpResponse, code: ErrorCode, text: String) -> HttpResponse {
+        if self == Self::OpenAi {
+            *response.body_mut() = Bytes::from(text).into();
+        }
+        self.apply(response, code.name())
+    }
+}
+
+/// Returns an error in OpenAI's format, on one line.
+pub(crate) fn to_json(status: u16, code: &str, text: &[u8]) -> String {
+    let kind = match status {
+        429 => "rate_limit_error",
+        408 | 500.. => "server_error",
+        _ => "invalid_request_error",
+    };
+    let message = String::from_utf8_lossy(text);
+    json!({"error": {"message": message, "type": kind, "param": null, "code": code}}).to_string()
+}
+
+/// The error of a request that has no response from a replica of its last stage.
+pub(crate) struct RequestError {
+    pub(crate) code: ErrorCode,
+    /// Text from a stage. `None` if the gateway itself has ended the request.
+    pub(crate) text: Option<Bytes>,
+}
+
+impl From<ErrorCode> for RequestError {
+    fn from(code: ErrorCode) -> Self {
+        Self { code, text: None }
+    }
+}
+
+impl RequestError {
+    #[cold]
+    pub(crate) fn into_response(self, format: ErrorFormat, route: &Route, config: &Config) -> HttpResponse {
+        let (code, was_queued) = (self.code, self.text.is_some());
+        let text = self
+            .text
+            .or_else(|| name_limit(code, format, route, config).map(Bytes::from));
+        let mut response = response::error(code, text);
+        match format {
+            ErrorFormat::Text if route.is_streaming => response::for_streaming_route(response, code),
+            ErrorFormat::Text => response,
+            ErrorFormat::OpenAi => {
+                let follows_processing = was_queued && route.has_at_most_once_stage_before_last();
+                if !allows_retry(code, route.has_at_most_once_stage(), follows_processing) {
+                    let headers = response.headers_mut();
+                    headers.insert(X_SHOULD_RETRY, HeaderValue::from_static("false"));
+                }
+                format.apply(response, code.name())
+            }
+        }
+    }
+}
+
+/// Returns the text of an error together with the limit that caused it. MOSEC's clients keep MOSEC's texts.
+fn name_limit(code: ErrorCode, format: ErrorFormat, route: &Route, config: &Config) -> Option<String> {
+    let (text, pipeline) = (code.text(), &route.pipeline);
+    Some(match code {
+        ErrorCode::UploadLimit => with_client_limit(text, config.http.max_client_uploads),
+        _ if format == ErrorFormat::Text => return None,
+        ErrorCode::BodyTooLarge => format!("{text}: the limit is {} bytes", pipeline.max_request_bytes),
+        ErrorCode::QueueFull => format!("{text}: the limit is {} waiting requests", pipeline.capacity),
+        ErrorCode::UnsupportedCoding => "the content-encoding is not supported: use gzip or zstd".into(),
+        _ => return None,
+    })
+}
+
+/// Adds the limit for each client address to a text.
+pub(crate) fn with_client_limit(text: &str, limit: Option<NonZeroUsize>) -> String {
+    match limit {
+        Some(limit) => format!("{text}: the limit is {limit}"),
+        None => format!("{text}: the rest is reserved for other addresses"),
+    }
+}
+
+/// Decides whether a client may repeat a request by itself.
+///
+/// `is_at_most_once`: a stage of the route must not process a request twice. `follows_processing`: such a stage may
+/// have finished the request before a later stage failed.
+fn allows_retry(code: ErrorCode, is_at_most_once: bool, follows_processing: bool) -> bool {
+    match code {
+        // Another attempt would use the whole time limit again, or end more workers.
+        ErrorCode::ForwardTimeout | ErrorCode::DeadlineExceeded | ErrorCode::WorkerCrashed => false,
+        // The stage that reports these errors has not started the request.
+        ErrorCode::QueueFull
+        | ErrorCode::NoReplica
+        | ErrorCode::Draining
+        | ErrorCode::UnknownStage
+        | ErrorCode::BodyMemory
+        | ErrorCode::UploadLimit => !follows_processing,
+        _ => !is_at_most_once,
+    }
+}
+
+/// Creates the response for a path without a route.
+pub(crate) fn unknown_route<B>(http: &HttpRequest<B>) -> HttpResponse {
+    let code = ErrorCode::UnknownRoute;
+    let text = format!("no route has the path {}: check the base URL", http.uri().path());
+    ErrorFormat::of_client(http.headers()).explain(response::error(code, None), code, text)
+}
+
+/// Creates the response for a request with an unsupported method. `allowed` lists the supported methods.
+#[cold]
+pub(crate) fn method_not_allowed<B>(http: &HttpRequest<B>, allowed: &[Method]) -> HttpResponse {
+    let names: Vec<_> = allowed.iter().map(Method::as_str).collect();
+    let (path, method) = (http.uri().path(), http.method());
+    let text = format!("{path} does not accept {method}: use {}", names.join(" or "));
+    let response = response::method_not_allowed(allowed);
+    ErrorFormat::of_client(http.headers()).explain(response, ErrorCode::MethodNotAllowed, text)
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    #[test]
+    fn openai_clients_are_recognized_by_their_product_or_their_own_header() {
+        for (name, value, is_openai) in [
+            ("user-agent", "OpenAI/Python 1.109.1", true),
+            ("user-agent", "AsyncAzureOpenAI/Python 2.0.0", true),
+            ("user-agent", "OpenAI/JS 6.1.0", true),
+            ("user-agent", "OpenAI/v1 PythonBindings/0.28.1", true),
+            ("x-stainless-lang", "js", true),
+            ("user-agent", "Mozilla/5.0 (+https://openai.com/bot)", false),
+            ("user-agent", "python-httpx/0.28.1", false),
+            ("user-agent", "", false),
+            ("accept", "application/json", false),
+        ] {
+            let headers =
+                HeaderMap::from_iter([(HeaderName::from_static(name), HeaderValue::from_static(value))]);
+            let format = ErrorFormat::of_client(&headers);
+            assert_eq!(format == ErrorFormat::OpenAi, is_openai, "{name}: {value}");
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn any_text_becomes_one_line_of_json(text in prop::collection::vec(any::<u8>(), 0..40)) {
+            let line = to_json(422, "validation", &text);
+            prop_assert!(!line.contains(['\n', '\r']));
+            let parsed: serde_json::Value = serde_json::from_str(&line).unwrap();
+            prop_assert_eq!(&parsed["error"]["message"], &*String::from_utf8_lossy(&text));
+        }
+    }
+}

@@ -1,0 +1,139 @@
+//! Creates the `server-timing` header, which shows where a request spent its time.
+
+use std::fmt::Write as _;
+use std::time::Duration;
+
+use hyper::{HeaderMap, Response};
+use mosec_types::{PipelineSpec, Span, SpanKind, StageIndex};
+
+use crate::http::response::SERVER_TIMING;
+use crate::routing::table::stage_name;
+
+/// If a request has this header with any value, its response has a `server-timing` header.
+const TRACE_HEADER: &str = "mosec-trace";
+
+/// Adds a `server-timing` header if the request has asked for it.
+pub(crate) fn add_server_timing<B>(
+    response: &mut Response<B>,
+    request_headers: &HeaderMap,
+    pipeline: &PipelineSpec,
+    spans: &[Span],
+    total: Duration,
+) {
+    if request_headers.contains_key(TRACE_HEADER)
+        && let Ok(value) = server_timing(pipeline, spans, total).parse()
+    {
+        response.headers_mut().append(SERVER_TIMING, value);
+    }
+}
+
+/// Returns the value of the `server-timing` header. The time that the spans do not explain is that of the
+/// gateway itself.
+///
+/// Durations are in milliseconds. For example, `queue-2;desc="Find_2";dur=0.120` is the time in the queue of
+/// the second stage.
+fn server_timing(pipeline: &PipelineSpec, spans: &[Span], total: Duration) -> String {
+    let total_micros = u32::try_from(total.as_micros()).unwrap_or(u32::MAX);
+    let gateway = Span::of_rest(SpanKind::Gateway, StageIndex(0), total, spans);
+    let mut text = String::new();
+    write_entry(&mut text, "total", None, total_micros);
+    write_entry(&mut text, SpanKind::Gateway.name(), None, gateway.micros);
+    for span in merge(spans) {
+        let name = format!("{}-{}", span.kind.name(), span.stage.0 + 1);
+        let stage = stage_name(pipeline, span.stage);
+        write_entry(&mut text, &name, Some(stage), span.micros);
+    }
+    text
+}
+
+/// Adds up the spans of the same kind and stage. Keeps the order in which they first occur.
+fn merge(spans: &[Span]) -> Vec<Span> {
+    let mut merged: Vec<Span> = Vec::new();
+    for span in spans {
+        match merged
+            .iter_mut()
+            .find(|other| other.kind == span.kind && other.stage == span.stage)
+        {
+            Some(other) => other.micros = other.micros.saturating_add(span.micros),
+            None => merged.push(*span),
+        }
+    }
+    merged
+}
+
+fn write_entry(text: &mut String, name: &str, description: Option<&str>, micros: u32) {
+    if !text.is_empty() {
+        text.push_str(", ");
+    }
+    text.push_str(name);
+    if let Some(description) = description {
+        let _ = write!(text, ";desc=\"{}\"", description.replace(['"', '\\'], ""));
+    }
+    let _ = write!(text, ";dur={}.{:03}", micros / 1000, micros % 1000);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn spans_of_the_same_kind_and_stage_are_merged() {
+        let span = |kind, stage, micros| Span {
+            kind,
+            stage: StageIndex(stage),
+            micros,
+        };
+        let spans = [
+            span(SpanKind::Queue, 0, 5),
+            span(SpanKind::Agent, 0, 1),
+            span(SpanKind::Worker, 0, 7),
+            span(SpanKind::Agent, 0, 2),
+            span(SpanKind::Agent, 1, 4),
+        ];
+        let micros: Vec<_> = merge(&spans).iter().map(|span| span.micros).collect();
+        assert_eq!(micros, [5, 3, 7, 4]);
+    }
+
+    #[test]
+    fn the_gateway_entry_is_the_time_without_spans() {
+        let spec: PipelineSpec = serde_json::from_value(serde_json::json!({
+            "name": "p", "source": {"dir": "/srv"}, "routes": [], "timeout": 1, "capacity": 1,
+            "max_request_bytes": 1, "stages": [{
+                "name": "a \"quoted\" \\ name", "module": "m", "class": "C", "replicas": 1, "max_batch_size": 1,
+                "max_wait": 1, "timeout": 1, "attempts": 1, "mime": "x",
+            }],
+        }))
+        .unwrap();
+        let span = |micros| Span {
+            kind: SpanKind::Worker,
+            stage: StageIndex(0),
+            micros,
+        };
+        let worker = "worker-1;desc=\"a quoted  name\"";
+        for (spans, micros, expected) in [
+            (vec![], 1_234, "total;dur=1.234, gateway;dur=1.234".to_owned()),
+            (
+                vec![span(1_000)],
+                1_234,
+                format!("total;dur=1.234, gateway;dur=0.234, {worker};dur=1.000"),
+            ),
+            // The spans may be longer than the total, because they are measured separately. There are no
+            // negative durations.
+            (
+                vec![span(2_000)],
+                1_234,
+                format!("total;dur=1.234, gateway;dur=0.000, {worker};dur=2.000"),
+            ),
+            (
+                vec![span(u32::MAX), span(1)],
+                5,
+                format!("total;dur=0.005, gateway;dur=0.000, {worker};dur=4294967.295"),
+            ),
+        ] {
+            assert_eq!(
+                server_timing(&spec, &spans, Duration::from_micros(micros)),
+                expected
+            );
+        }
+    }
+}

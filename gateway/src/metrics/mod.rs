@@ -1,0 +1,99 @@
+//! Metrics of a gateway: those that MOSEC defines for the whole service, and those of the gateway itself.
+
+pub(crate) mod revision;
+pub(crate) mod stream;
+pub(crate) mod traffic;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use mosec_dispatch::DispatchMetrics;
+use mosec_telemetry::{MetricDescription, MetricsRegistry, ServiceMetricsConfig};
+use prometheus::{Histogram, IntCounter, IntGauge};
+
+use crate::config::Config;
+use crate::http::request_body::BodyMemory;
+use crate::keys::Keys;
+use crate::metrics::revision::Families;
+
+pub(crate) struct Metrics {
+    /// Separate from the registry of the process. In an embedded server, both have a metric with the same
+    /// name: MOSEC's `process_duration_second`.
+    registry: MetricsRegistry,
+    /// MOSEC's histogram of request durations.
+    duration: Histogram,
+    pub(crate) requests_in_flight: IntGauge,
+    pub(crate) connections: IntGauge,
+    pub(crate) rejected_connections: IntCounter,
+    pub(crate) rejected_client_connections: IntCounter,
+    pub(crate) uploads: IntGauge,
+    pub(crate) rejected_uploads: IntCounter,
+    pub(crate) failed_handshakes: IntCounter,
+    pub(crate) failed_reloads: IntCounter,
+    pub(crate) of_revisions: Arc<Families>,
+}
+
+impl Metrics {
+    pub(crate) fn new(service: &ServiceMetricsConfig, body_memory: BodyMemory) -> prometheus::Result<Self> {
+        let registry = MetricsRegistry::default();
+        registry.gauge_read(
+            "mosec_gateway_body_bytes",
+            "Memory used by the bodies of requests in progress.",
+            move || mosec_telemetry::saturating_i64(body_memory.used_bytes()),
+        )?;
+        let throughput = service.throughput(&registry)?;
+        Ok(Self {
+            duration: service.request_duration(&registry)?,
+            requests_in_flight: service.remaining(&registry)?,
+            connections: registry.gauge("mosec_gateway_connections", "Open client connections.")?,
+            rejected_connections: registry.counter(
+                "mosec_gateway_connections_rejected_total",
+                "Connections rejected with 503 because the maximum number was reached.",
+            )?,
+            rejected_client_connections: registry.counter(
+                "mosec_gateway_client_connections_rejected_total",
+                "Connections, and requests through trusted proxies, rejected with 429 because their client address had too many.",
+            )?,
+            uploads: registry.gauge("mosec_gateway_uploads", "Requests whose body is still arriving.")?,
+            rejected_uploads: registry.counter(
+                "mosec_gateway_uploads_rejected_total",
+                "Requests rejected because their client address, or all clients together, had too many bodies that were still arriving.",
+            )?,
+            failed_handshakes: registry.counter(
+                "mosec_gateway_tls_handshake_failures_total",
+                "Client connections whose TLS handshake failed or timed out, or that used plain HTTP instead.",
+            )?,
+            failed_reloads: registry.counter(
+                "mosec_gateway_tls_reload_failures_total",
+                "Changes of the files of `--tls-cert` and `--tls-key` that were ignored because the files were invalid.",
+            )?,
+            of_revisions: Arc::new(Families::new(&registry, throughput)?),
+            registry,
+        })
+    }
+
+    pub(crate) fn registry(&self) -> &MetricsRegistry {
+        &self.registry
+    }
+
+    /// Records a duration in MOSEC's metric: the time to the response of a successful request, or to the end of
+    /// any stream.
+    pub(crate) fn observe_duration(&self, duration: Duration) {
+        self.duration.observe(duration.as_secs_f64());
+    }
+}
+
+/// Describes the metrics of a gateway, except those that all processes have.
+pub fn describe_metrics() -> prometheus::Result<Vec<MetricDescription>> {
+    let process_metrics = MetricsRegistry::default();
+    DispatchMetrics::new(&process_metrics)?;
+    Keys::new(&process_metrics)?;
+    let mut described = Metrics::new(
+        &ServiceMetricsConfig::default(),
+        BodyMemory::new(&Config::default()),
+    )?
+    .registry()
+    .described();
+    described.extend(process_metrics.described());
+    Ok(described)
+}

@@ -1,0 +1,278 @@
+//! Hot path. Metrics of each revision's requests.
+//!
+//! They exist as long as the revision is in the topology. Metrics that several revisions of a pipeline share
+//! exist as long as the last of these revisions.
+
+use std::collections::HashMap;
+use std::sync::{Arc, OnceLock, Weak};
+use std::time::Duration;
+
+use mosec_telemetry::{Counters, Histograms, MetricsRegistry};
+use mosec_types::topology::Deployment;
+use mosec_types::{ErrorCode, PipelineSpec, Revision, RouteIndex, Span, SpanKind, Topology};
+use prometheus::{Histogram, HistogramOpts, IntCounter};
+
+use crate::metrics::stream::{StreamFamilies, StreamMetrics};
+use crate::metrics::traffic::Traffic;
+
+/// The spans of each stage.
+const STAGE_SPANS: [SpanKind; 6] = [
+    SpanKind::Queue,
+    SpanKind::Link,
+    SpanKind::Agent,
+    SpanKind::Shm,
+    SpanKind::Worker,
+    SpanKind::Batch,
+];
+
+/// Failures that have a counter before they first occur. Prometheus cannot calculate the rate of a counter
+/// that appears with the value 1.
+const INITIAL_STATUSES: [&str; 4] = ["408", "429", "500", "503"];
+/// Reasons for rejections that have a counter before they first occur.
+const INITIAL_REASONS: [ErrorCode; 6] = [
+    ErrorCode::QueueFull,
+    ErrorCode::NoReplica,
+    ErrorCode::Draining,
+    ErrorCode::BodyTooLarge,
+    ErrorCode::BodyUnreadable,
+    ErrorCode::BodyMemory,
+];
+
+/// Maximum number of spans of a request, far more than any route creates. If a response has more, all are ignored.
+const MAX_SPANS: usize = 1024;
+
+/// The registered metrics. Each has values for all revisions.
+pub(crate) struct Families {
+    /// MOSEC's counter of responses.
+    throughput: Counters,
+    requests: Counters,
+    rejected: Counters,
+    latency: Histograms,
+    spans: Histograms,
+    streams: StreamFamilies,
+}
+
+impl Families {
+    pub(crate) fn new(registry: &MetricsRegistry, throughput: Counters) -> prometheus::Result<Self> {
+        // From 1 ms, the latency of a small model, to 65 s, after which few clients still wait.
+        let latency = HistogramOpts::new(
+            "mosec_gateway_request_seconds",
+            "Time from the arrival of a successful request to its response, or to the first part of a stream.",
+        )
+        .buckets(prometheus::exponential_buckets(0.001, 2.0, 17)?);
+        // From 50 µs, the time to pass a request to another process, to 26 s.
+        let spans = HistogramOpts::new(
+            "mosec_gateway_span_seconds",
+            "Time that a successful request spent in one part of the system. Streams of an `SSEWorker` are not included, and others only up to their head. \
+             The parts are gateway and, for \
+             each stage, queue (no replica was free), batch (waiting for more requests), link, agent, shm and worker.",
+        )
+        .buckets(prometheus::exponential_buckets(0.00005, 2.0, 20)?);
+        Ok(Self {
+            throughput,
+            requests: registry.counters(
+                "mosec_gateway_requests_total",
+                "Requests by the HTTP status of their response, or 499 if the client disconnected before its end. A stream counts \
+                 when it ends. If it ends with an error, `code` is the status of the error, although the response started with \
+                 200. Requests that are rejected because of their API key are not included.",
+                &["pipeline", "revision", "route", "code"],
+            )?,
+            rejected: registry.counters(
+                "mosec_gateway_rejected_total",
+                "Requests rejected before they entered a queue. `reason` is the name of the error.",
+                &["pipeline", "reason"],
+            )?,
+            latency: registry.histograms(latency, &["pipeline", "revision"])?,
+            spans: registry.histograms(spans, &["pipeline", "stage", "part"])?,
+ streams: StreamFamilies::new(registry)?,
+        })
+    }
+}
+
+/// Metrics of one revision. Caches those that most requests need.
+pub(crate) struct RevisionMetrics {
+    pub(crate) traffic: Traffic,
+    families: Arc<Families>,
+    pipeline: Arc<PipelineSpec>,
+    revision: Revision,
+    /// Number of requests with status 200, by route.
+    successful: Vec<IntCounter>,
+    /// MOSEC's counter of responses with status 200, by route. As in MOSEC, it does not exist before the
+    /// first such response.
+    throughput: Vec<OnceLock<IntCounter>>,
+    latency: Histogram,
+    gateway_span: Histogram,
+    /// The histograms of [`STAGE_SPANS`], by stage.
+    stage_spans: Vec<[Histogram; STAGE_SPANS.len()]>,
+    owner: Weak<()>,
+    /// Owner of the counters for rejections, which all revisions of the pipeline share.
+    pipeline_owner: Weak<()>,
+}
+
+/// Metrics of a revision in the topology. Dropping this removes them, even if requests still use them.
+#[derive(Clone)]
+pub(crate) struct OwnedMetrics {
+    pub(crate) metrics: Arc<RevisionMetrics>,
+    _owner: Arc<()>,
+    pipeline_owner: Arc<()>,
+}
+
+/// Metrics of the revisions in a topology.
+pub(crate) type MetricsByRevision = HashMap<Revision, OwnedMetrics>;
+
+impl OwnedMetrics {
+    /// Returns the metrics of the revisions in a topology. Keeps those in `previous`, which belong to the previous
+    /// topology, and creates missing ones for revisions that accept requests.
+    pub(crate) fn of_topology(
+        topology: &Topology,
+        previous: &MetricsByRevision,
+        families: &Arc<Families>,
+    ) -> MetricsByRevision {
+        let mut revisions = previous.clone();
+        let accepts_requests = |deployment: &&Deployment| deployment.phase.accepts_requests();
+        for deployment in topology.deployments.iter().filter(accepts_requests) {
+            if !revisions.contains_key(&deployment.revision) {
+                let name = &deployment.spec.name;
+                let mut others = revisions.values();
+                let other = others.find(|other| other.metrics.pipeline.name == *name);
+                let pipeline_owner = other.map(|other| other.pipeline_owner.clone());
+                let metrics = Self::new(families, deployment, pipeline_owner.unwrap_or_default());
+                revisions.insert(deployment.revision, metrics);
+            }
+        }
+        revisions.retain(|&revision, _| topology.deployment(revision).is_some());
+        revisions
+    }
+
+    fn new(families: &Arc<Families>, deployment: &Deployment, pipeline_owner: Arc<()>) -> Self {
+        let (pipeline, revision) = (&deployment.spec, deployment.revision);
+        let (name, revision_label) = (pipeline.name.as_str(), revision.to_string());
+        let strong_owner = Arc::new(());
+        let owner = Arc::downgrade(&strong_owner);
+        let span = |stage: &str, kind: SpanKind| {
+            let labels = [name, stage, kind.name()];
+            families.spans.owned_by(&owner, &labels)
+        };
+        let requests = |path: &str, status: &str| {
+            let labels = [name, &revision_label, path, status];
+            families.requests.owned_by(&owner, &labels)
+        };
+        for route in &pipeline.routes {
+            for status in INITIAL_STATUSES {
+                requests(&route.path, status);
+            }
+        }
+        for reason in INITIAL_REASONS {
+            let labels = [name, reason.name()];
+            families
+                .rejected
+                .owned_by(&Arc::downgrade(&pipeline_owner), &labels);
+        }
+        let metrics = RevisionMetrics {
+            traffic: Traffic::default(),
+            successful: pipeline
+                .routes
+                .iter()
+                .map(|route| requests(&route.path, "200"))
+                .collect(),
+            throughput: pipeline.routes.iter().map(|_| OnceLock::new()).collect(),
+            latency: families.latency.owned_by(&owner, &[name, &revision_label]),
+            gateway_span: span("", SpanKind::Gateway),
+            stage_spans: pipeline
+                .stages
+                .iter()
+                .map(|stage| STAGE_SPANS.map(|kind| span(&stage.name, kind)))
+                .collect(),
+            families: families.clone(),
+            pipeline: pipeline.clone(),
+            revision,
+            owner,
+            pipeline_owner: Arc::downgrade(&pipeline_owner),
+        };
+        Self {
+            metrics: Arc::new(metrics),
+            _owner: strong_owner,
+            pipeline_owner,
+        }
+    }
+}
+
+impl RevisionMetrics {
+    /// Counts a request that has ended with `status`.
+    pub(crate) fn count_request(&self, route: RouteIndex, status: u16) {
+        match self.successful.get(usize::from(route.0)) {
+            Some(counter) if status == 200 => counter.inc(),
+            _ => {
+                let (revision, status) = (self.revision.to_string(), status.to_string());
+                let labels = [self.pipeline.name.as_str(), &revision, self.path(route), &status];
+                self.families.requests.owned_by(&self.owner, &labels).inc();
+            }
+        }
+    }
+
+    /// Counts a response in MOSEC's metric. `status`: the status in its head.
+    pub(crate) fn count_response(&self, route: RouteIndex, status: u16) {
+        let counter = || {
+            let status = status.to_string();
+            let labels = [status.as_str(), self.path(route)];
+            self.families.throughput.with_label_values(&labels)
+        };
+        match self.throughput.get(usize::from(route.0)) {
+            Some(successful) if status == 200 => successful.get_or_init(counter).inc(),
+            _ => counter().inc(),
+        }
+    }
+
+    /// Returns the path of a route. The number of such paths is limited, but clients may request any path.
+    fn path(&self, route: RouteIndex) -> &str {
+        self.pipeline.route(route).map_or("", |route| &route.path)
+    }
+
+    /// Returns the metrics of the streams of a route, and creates them if necessary.
+    pub(crate) fn streams(&self, path: &str) -> StreamMetrics {
+        let labels = [self.pipeline.name.as_str(), &self.revision.to_string(), path];
+        self.families.streams.of_route(&self.owner, &labels)
+    }
+
+    /// Counts a request that was rejected before it entered a queue.
+    pub(crate) fn count_rejection(&self, code: ErrorCode) {
+        let labels = [self.pipeline.name.as_str(), code.name()];
+        let rejected = &self.families.rejected;
+        rejected.owned_by(&self.pipeline_owner, &labels).inc();
+    }
+
+    /// Records the latency of a successful request. The latency of a stream is the time to its first part.
+    pub(crate) fn observe_latency(&self, latency: Duration) {
+        self.latency.observe(latency.as_secs_f64());
+    }
+
+    /// Records the spans of a request. Spans of the same kind and stage are added up, because a request has
+    /// several if it was sent to a stage more than once.
+    pub(crate) fn observe_spans(&self, latency: Duration, spans: &[Span]) {
+        if spans.len() > MAX_SPANS {
+            return;
+        }
+        let mut total = Duration::ZERO;
+        for (index, span) in spans.iter().enumerate() {
+            total += Duration::from_micros(span.micros.into());
+            let is_same = |other: &&Span| other.kind == span.kind && other.stage == span.stage;
+            if spans[..index].iter().any(|other| is_same(&other)) {
+                continue;
+            }
+            let same = spans[index..].iter().filter(is_same);
+            let micros: u64 = same.map(|span| u64::from(span.micros)).sum();
+            if let Some(histogram) = self.stage_span(span) {
+                histogram.observe(Duration::from_micros(micros).as_secs_f64());
+            }
+        }
+        // The gateway needed the rest of the time.
+        self.gateway_span
+            .observe(latency.saturating_sub(total).as_secs_f64());
+    }
+
+    fn stage_span(&self, span: &Span) -> Option<&Histogram> {
+        let histograms = self.stage_spans.get(usize::from(span.stage.0))?;
+        let index = STAGE_SPANS.iter().position(|&kind| kind == span.kind)?;
+        histograms.get(index)
+    }
+}

@@ -1,0 +1,283 @@
+//! Changes the heads of requests and responses that pass the gateway. Pure.
+
+use hyper::header::{
+    ACCEPT, CONNECTION, CONTENT_LENGTH, COOKIE, EXPECT, HOST, HeaderMap, HeaderName, HeaderValue,
+    PROXY_AUTHENTICATE, PROXY_AUTHORIZATION, TE, TRANSFER_ENCODING, UPGRADE,
+};
+use hyper::http::request::Parts;
+use hyper::{Method, Request, Uri, Version};
+use mosec_files::text;
+use mosec_types::{ErrorCode, RequestId};
+use percent_encoding::percent_decode_str;
+
+use super::forwarded::{self, Origin};
+use crate::http::response::X_REQUEST_ID;
+use crate::routing::table::Route;
+
+/// Headers that describe a connection instead of a request (RFC 9110, section 7.6.1).
+const CONNECTION_HEADERS: [HeaderName; 8] = [
+    CONNECTION,
+    HeaderName::from_static("keep-alive"),
+    HeaderName::from_static("proxy-connection"),
+    PROXY_AUTHENTICATE,
+    PROXY_AUTHORIZATION,
+    TE,
+    TRANSFER_ENCODING,
+    UPGRADE,
+];
+/// With the value `false`, a worker sends all parts in one response.
+const MOSEC_STREAM: HeaderName = HeaderName::from_static("mosec-stream");
+
+/// If a body is a JSON object with `"stream": false`, repeats this in a header, because later stages do not get the body.
+pub(super) fn copy_stream_field(body: &[u8], headers: &mut HeaderMap) {
+    #[derive(serde::Deserialize)]
+    struct Fields {
+        stream: bool,
+    }
+    let decoded = text::needs_decoding(body).then(|| text::decode_lossy(body));
+    let body = decoded.as_ref().map_or(body, String::as_bytes);
+    let is_object = body.trim_ascii_start().starts_with(b"{");
+    if is_object && serde_json::from_slice(body).is_ok_and(|Fields { stream }| !stream) {
+        headers.insert(MOSEC_STREAM, HeaderValue::from_static("false"));
+    }
+}
+
+/// Returns whether a request opens a WebSocket.
+pub(super) fn is_upgrade<B>(http: &Request<B>) -> bool {
+    // Other protocols, such as HTTP/2, would let the client send any request to the engine.
+    let protocol = http.headers().get(UPGRADE).map(HeaderValue::as_bytes);
+    http.version() == Version::HTTP_11 && protocol.is_some_and(|name| name.eq_ignore_ascii_case(b"websocket"))
+}
+
+/// Returns an error if the path contains `..`, because it could lead out of the route.
+pub(super) fn check_path(uri: &Uri) -> Result<(), ErrorCode> {
+    // Some servers decode the path first, and others ignore everything after a semicolon.
+    let path: Vec<u8> = percent_decode_str(uri.path()).collect();
+    let is_parent = |segment: &[u8]| segment.split(|&byte| byte == b';').next() == Some(&b".."[..]);
+    if path.split(|byte| b"/\\".contains(byte)).any(is_parent) {
+        return Err(ErrorCode::BadRequest);
+    }
+    Ok(())
+}
+
+/// Returns an error if the engine could read the host or the body in another way than the gateway (RFC 9112, sections 3.2
+/// and 6.1).
+pub(super) fn check_headers(headers: &HeaderMap) -> Result<(), ErrorCode> {
+    let mut codings = headers.get_all(TRANSFER_ENCODING).iter();
+    let has_other_coding = codings.any(|coding| !coding.as_bytes().eq_ignore_ascii_case(b"chunked"));
+    if has_other_coding || headers.get_all(HOST).iter().count() > 1 {
+        return Err(ErrorCode::BadRequest);
+    }
+    Ok(())
+}
+
+/// Returns the `location` for a request that opens the first page of an app without the final slash. A browser would
+/// resolve the page's relative URLs outside of the route.
+pub(super) fn root_redirect<B>(http: &Request<B>, strip: &str) -> Option<HeaderValue> {
+    let (prefix, rest) = split_path(http.uri(), strip);
+    if prefix.is_empty() || rest.starts_with('/') {
+        return None;
+    }
+    // Clients of APIs send `*/*` or the type of their data, and many of them do not follow redirects.
+    let names_html = |value: &HeaderValue| value.to_str().is_ok_and(|types| types.contains("text/html"));
+    let is_page = matches!(*http.method(), Method::GET | Method::HEAD)
+        && !is_upgrade(http)
+        && http.headers().get(ACCEPT).is_none_or(names_html);
+    // A relative URL is also right behind a proxy that removes a prefix of its own.
+    let name = prefix.rsplit('/').next().filter(|_| is_page)?;
+    HeaderValue::try_from(format!("./{name}/{rest}")).ok()
+}
+
+/// Returns the head of a client's request in the form that the engine gets. `has_body`: whether a body follows the head.
+///
+/// # Errors
+///
+/// Returns an error if the path is invalid without the route's `strip`.
+pub(super) fn for_engine(
+    client_head: &Parts,
+    route: &Route,
+    id: RequestId,
+    origin: &Origin,
+    has_body: bool,
+    is_upgrade: bool,
+) -> Result<Parts, ErrorCode> {
+    let uri = engine_uri(&client_head.uri, &route.strip)?;
+    let mut head = Request::new(()).into_parts().0;
+    head.method = client_head.method.clone();
+    head.uri = uri;
+    head.headers = client_head.headers.clone();
+    let headers = &mut head.headers;
+    remove_connection_headers(headers, is_upgrade);
+    // HTTP/2 clients may send several `cookie` headers, but HTTP/1.1 allows only one.
+    let cookies: Vec<_> = headers
+        .get_all(COOKIE)
+        .iter()
+        .map(HeaderValue::as_bytes)
+        .collect();
+    if cookies.len() > 1
+        && let Ok(cookie) = HeaderValue::from_bytes(&cookies.join(&b"; "[..]))
+    {
+        headers.insert(COOKIE, cookie);
+    }
+    // The gateway has already asked the client for the body.
+    headers.remove(EXPECT);
+    if !route.is_engine {
+        headers.remove(CONTENT_LENGTH);
+    } else if has_body && !headers.contains_key(CONTENT_LENGTH) {
+        // Without this header, hyper would drop the body of a GET.
+        headers.insert(TRANSFER_ENCODING, HeaderValue::from_static("chunked"));
+    }
+    // Clients send the host in this header, or over HTTP/2 in the URI.
+    let host = client_head.uri.authority();
+    if let Some(host) = host.and_then(|host| HeaderValue::from_str(host.as_str()).ok()) {
+        headers.insert(HOST, host);
+    }
+    if route.engine_rules().check_forwarded {
+        let (prefix, _) = split_path(&client_head.uri, &route.strip);
+        forwarded::replace(headers, origin, client_head.version, prefix);
+    } else {
+        forwarded::extend(headers, origin);
+    }
+    // HTTP/1.0 clients may omit it, but many engines reject HTTP/1.1 requests without it.
+    headers
+        .entry(HOST)
+        .or_insert(HeaderValue::from_static("localhost"));
+    if let Ok(id) = HeaderValue::try_from(id.to_hex())
+        && !(route.is_engine && headers.contains_key(&X_REQUEST_ID))
+    {
+        headers.insert(X_REQUEST_ID, id);
+    }
+    Ok(head)
+}
+
+/// Splits the path and the query after `strip`.
+fn split_path<'a>(uri: &'a Uri, strip: &str) -> (&'a str, &'a str) {
+    let full = uri.path_and_query().map_or("/", |full| full.as_str());
+    // The client may have percent-encoded `strip`, so only its number of segments is certain.
+    let mut ends = full.match_indices(['/', '?']).map(|(at, _)| at);
+    full.split_at(ends.nth(strip.matches('/').count()).unwrap_or(full.len()))
+}
+
+/// Returns the path and the query that the engine gets. `strip`: start of the path that is removed.
+fn engine_uri(uri: &Uri, strip: &str) -> Result<Uri, ErrorCode> {
+    let (_, rest) = split_path(uri, strip);
+    let is_complete = rest.starts_with('/');
+    let path = if is_complete {
+        rest.to_owned()
+    } else {
+        format!("/{rest}")
+    };
+    path.parse().map_err(|_| ErrorCode::BadRequest)
+}
+
+/// Removes the headers that only apply to one connection. If the protocol changes, keeps those that request or confirm it.
+pub(crate) fn remove_connection_headers(headers: &mut HeaderMap, is_upgrade: bool) {
+    let listed: Vec<HeaderName> = headers
+        .get_all(CONNECTION)
+        .iter()
+        .filter_map(|value| value.to_str().ok())
+        .flat_map(|value| value.split(','))
+        .filter_map(|name| name.trim().parse().ok())
+        .collect();
+    let upgrade = headers.get(UPGRADE).cloned().filter(|_| is_upgrade);
+    // The coding overrides the length, which may therefore be wrong (RFC 9112, section 6.3).
+    if headers.contains_key(TRANSFER_ENCODING) {
+        headers.remove(CONTENT_LENGTH);
+    }
+    for name in listed.iter().chain(&CONNECTION_HEADERS) {
+        headers.remove(name);
+    }
+    if let Some(protocol) = upgrade {
+        headers.insert(CONNECTION, HeaderValue::from_static("upgrade"));
+        headers.insert(UPGRADE, protocol);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_configured_start_of_a_path_is_removed() {
+        for (uri, strip, expected) in [
+            ("/v1/models", "", Ok("/v1/models")),
+            ("/qwen/v1/models?a=b%2F", "/qwen", Ok("/v1/models?a=b%2F")),
+            ("/app", "/app", Ok("/")),
+            ("/app?q=1", "/app", Ok("/?q=1")),
+            ("/app/", "/app", Ok("/")),
+            ("/caf%C3%A9/a%20b?c=/d", "/café", Ok("/a%20b?c=/d")),
+            ("/v1/a%2Fb//c", "", Ok("/v1/a%2Fb//c")),
+            ("http://host/v1/x", "", Ok("/v1/x")),
+            ("/v1/../secret", "", Err(ErrorCode::BadRequest)),
+            ("/v1/%2e%2E/secret", "", Err(ErrorCode::BadRequest)),
+            ("/v1/..%2fsecret", "", Err(ErrorCode::BadRequest)),
+            ("/v1/..;a/secret", "", Err(ErrorCode::BadRequest)),
+            ("/v1/..x", "", Ok("/v1/..x")),
+        ] {
+            let uri = uri.parse().unwrap();
+            let result = check_path(&uri).and_then(|()| engine_uri(&uri, strip));
+            let expected = expected.map(|path| path.parse().unwrap());
+            assert_eq!(result, expected, "{uri} without {strip:?}");
+        }
+    }
+
+    #[test]
+    fn only_the_first_page_is_redirected() {
+        const BROWSER: Option<&str> = Some("text/html,*/*;q=0.8");
+        for (method, uri, strip, accept, expected) in [
+            ("GET", "/app", "/app", BROWSER, Some("./app/")),
+            ("HEAD", "/a/b:c?d=/e", "/a/b:c", None, Some("./b:c/?d=/e")),
+            ("GET", "/caf%C3%A9", "/café", BROWSER, Some("./caf%C3%A9/")),
+            ("GET", "/app/", "/app", BROWSER, None),
+            ("GET", "/app/page", "/app", BROWSER, None),
+            ("GET", "/app", "", BROWSER, None),
+            ("GET", "/app", "/app", Some("*/*"), None),
+            ("POST", "/app", "/app", BROWSER, None),
+        ] {
+            let mut http = Request::builder().method(method).uri(uri).body(()).unwrap();
+            let accept = accept.map(|types| (ACCEPT, HeaderValue::from_static(types)));
+            http.headers_mut().extend(accept);
+            let expected = expected.map(HeaderValue::from_static);
+            assert_eq!(root_redirect(&http, strip), expected, "{method} {uri}");
+        }
+    }
+
+    #[test]
+    fn only_the_top_level_stream_field_is_copied() {
+        for (body, is_copied) in [
+            (r#" {"a": [1], "stream": false}"#, true),
+            (r#"{"stream": true}"#, false),
+            (r#"{"stream": 0}"#, false),
+            (r#"{"a": {"stream": false}}"#, false),
+            ("\u{feff}{\"stream\": false}", true),
+            ("[false]", false),
+            ("", false),
+        ] {
+            let mut headers = HeaderMap::new();
+            copy_stream_field(body.as_bytes(), &mut headers);
+            assert_eq!(headers.contains_key(MOSEC_STREAM), is_copied, "{body}");
+        }
+    }
+
+    #[test]
+    fn headers_of_the_connection_are_not_passed_on() {
+        let mut headers = HeaderMap::new();
+        for (name, value) in [
+            ("connection", "keep-alive, x-hop"),
+            ("x-hop", "1"),
+            ("transfer-encoding", "chunked"),
+            ("content-length", "1"),
+            ("upgrade", "websocket"),
+            ("content-type", "a/b"),
+        ] {
+            headers.insert(HeaderName::from_static(name), HeaderValue::from_static(value));
+        }
+        let mut upgraded = headers.clone();
+        remove_connection_headers(&mut headers, false);
+        assert_eq!(headers.len(), 1);
+        remove_connection_headers(&mut upgraded, true);
+        assert_eq!(upgraded.get(UPGRADE).unwrap(), "websocket");
+        assert_eq!(upgraded.get(CONNECTION).unwrap(), "upgrade");
+        assert_eq!(upgraded.len(), 3);
+    }
+}

@@ -1,0 +1,328 @@
+//! Passes HTTP requests to engines, and their responses to clients. Bodies are streamed in both directions.
+//!
+//! The stage of the route selects an engine, as it selects a worker for other requests. The gateway then gets a connection
+//! to this engine, and uses it for one request. Workers that process several requests at the same time are engines, too.
+
+mod affinity;
+mod exchange;
+mod forwarded;
+mod head;
+mod repeat;
+mod request_body;
+mod response_body;
+mod tunnels;
+mod worker_error;
+
+use std::io;
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use hyper::body::{Body as _, Incoming};
+use hyper::client::conn::http1;
+use hyper::header::{EXPECT, LOCATION};
+use hyper::upgrade::OnUpgrade;
+use hyper::{Request as HttpRequest, Response, StatusCode, Version};
+use hyper_util::rt::TokioIo;
+use mosec_dispatch::Tunnel;
+use mosec_types::{ErrorCode, RequestId, Span, SpanKind};
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, split};
+use tokio::time::Instant;
+use tokio_util::task::AbortOnDropHandle;
+
+use self::exchange::Exchange;
+use self::forwarded::Origin;
+pub(crate) use self::head::remove_connection_headers;
+pub(crate) use self::request_body::BodyError;
+use self::request_body::{Activity, ClientBody, ClientBodyReader};
+pub(crate) use self::response_body::EngineBody;
+use self::tunnels::Tunnels;
+pub(crate) use self::tunnels::{TunnelReceiver, tunnel_channel};
+use crate::http::errors::{ErrorFormat, RequestError};
+use crate::http::request_body::MemoryPermit;
+use crate::http::response::{self, HttpResponse, ResponseBody};
+use crate::http::{server_timing, worker_response};
+use crate::limits::admission::RequestPermit;
+use crate::request::{CountGuard, ReceivedRequest, Shared, receive_body};
+use crate::routing::table::Route;
+
+/// Size of the buffers for upgraded connections, such as WebSockets.
+const BUFFER_BYTES: usize = 16 * 1024;
+
+/// Handles a request for an engine, and counts it by its result.
+pub(crate) async fn handle(
+    shared: &Arc<Shared>,
+    route: Arc<Route>,
+    id: RequestId,
+    client: IpAddr,
+    http: HttpRequest<Incoming>,
+) -> HttpResponse {
+    if route.engine_rules().redirect_root
+        && let Some(location) = head::root_redirect(&http, &route.strip)
+    {
+        // Browsers would remember a permanent redirect after the route has changed.
+        let mut response = response::empty(StatusCode::TEMPORARY_REDIRECT);
+        response.headers_mut().insert(LOCATION, location);
+        return response;
+    }
+    let started = Instant::now();
+    let mut guard = CountGuard::new(route);
+    let format = ErrorFormat::of(&guard.route, http.headers());
+    let result = forward(shared, &mut guard.route, id, client, format, http).await;
+    match result {
+        Ok(forwarded) => forwarded.into_response(shared, id, started, guard),
+        Err(RequestError { code, text }) => {
+            let latency = started.elapsed();
+            let response = if code == ErrorCode::Response {
+                worker_response::create(&guard.route, id, &text.unwrap_or_default(), latency, || format)
+            } else {
+                guard.record_error(shared, id, code);
+                RequestError { code, text }.into_response(format, &guard.route, &shared.config)
+            };
+            let status = response.status().as_u16();
+            if status < 400 {
+                shared.observe_latency(&guard.route, latency);
+            }
+            guard.count(status, status);
+            response
+        }
+    }
+}
+
+/// The response of an engine, whose body may not have arrived yet.
+struct Forwarded {
+    response: Response<Incoming>,
+    connection: AbortOnDropHandle<()>,
+    activity: Arc<Activity>,
+    permit: RequestPermit,
+    /// Set if the client has asked to use another protocol on its connection.
+    upgrade: Option<OnUpgrade>,
+}
+
+impl Forwarded {
+    fn into_response(
+        mut self,
+        shared: &Arc<Shared>,
+        id: RequestId,
+        started: Instant,
+        guard: CountGuard,
+    ) -> HttpResponse {
+        let status = self.response.status();
+        let is_upgraded = status == StatusCode::SWITCHING_PROTOCOLS;
+        remove_connection_headers(self.response.headers_mut(), is_upgraded);
+        // With the engine's HTTP/1.0, the response would have no chunks, and a broken stream would look complete.
+        *self.response.version_mut() = Version::HTTP_11;
+        let mut exchange = Exchange::new(shared.clone(), id, started, guard, self.permit, &self.response);
+        if let Some(client) = self.upgrade.filter(|_| is_upgraded) {
+            let engine = hyper::upgrade::on(&mut self.response);
+            let activity = self.activity;
+            // The handshake is the first part, because the engine may send nothing until the client does.
+            exchange.record_part();
+            tokio::spawn(async move {
+                let result = connect_upgraded(client, engine, &activity, &mut exchange).await;
+                tracing::debug!(?result, "an upgraded connection has ended");
+                exchange.finish();
+            });
+            // The connection ends by itself when both upgrades are complete.
+            self.connection.detach();
+            return self.response.map(|_| Bytes::new().into());
+        }
+        let body = |incoming| EngineBody::new(incoming, self.connection, self.activity, exchange);
+        self.response
+            .map(|incoming| ResponseBody::Engine(Box::new(body(incoming))))
+    }
+}
+
+/// Sends a request to a replica, and waits for the head of the response. If the replica fails before that, uses the tunnel
+/// of the next attempt.
+async fn forward(
+    shared: &Arc<Shared>,
+    route: &mut Arc<Route>,
+    id: RequestId,
+    client: IpAddr,
+    format: ErrorFormat,
+    mut http: HttpRequest<Incoming>,
+) -> Result<Forwarded, RequestError> {
+    let started = Instant::now();
+    head::check_path(http.uri())?;
+    if route.is_engine {
+        head::check_headers(http.headers())?;
+    }
+    let upgrade = head::is_upgrade(&http).then(|| hyper::upgrade::on(&mut http));
+    let (mut parts, mut incoming) = http.into_parts();
+    let has_body = !incoming.is_end_stream();
+    let origin = Origin {
+        peer: client,
+        earlier: shared.clients.behind_proxy(client, &parts.headers),
+        scheme: shared.config.http.scheme(),
+    };
+    let activity = Activity::new(route.max_silence);
+    // An engine gets the body through the tunnel. A worker gets it from its agent, like the result of an earlier stage.
+    let (permit, incoming, payload) = if route.is_engine {
+        let permit = shared
+            .admission
+            .admit(&parts.extensions)
+            .ok_or(ErrorCode::Draining)?;
+        (permit, Some(incoming), Bytes::new())
+    } else {
+        let mut memory_permit = MemoryPermit::default();
+        let received = receive_body(shared, route, client, &parts, &mut incoming, &mut memory_permit).await;
+        let (permit, body) = received.inspect_err(|&code| route.metrics.count_rejection(code))?;
+        (permit, None, memory_permit.attach_to(body))
+    };
+    if route.last_stage != route.first_stage.stage {
+        head::copy_stream_field(&payload, &mut parts.headers);
+    }
+    let max_kept_bytes = usize::try_from(route.pipeline.max_request_bytes).unwrap_or(usize::MAX);
+    let memory = shared.body_memory.clone();
+    let body = ClientBody::new(
+        incoming,
+        activity.clone(),
+        memory,
+        max_kept_bytes,
+        shared.config.body_idle_timeout,
+    );
+    let expects_continue = parts.headers.contains_key(EXPECT);
+    let admit_upload = || shared.clients.admit_upload(client, &parts.headers);
+    if let Err(code) = body.count_upload(expects_continue, admit_upload).await {
+        route.metrics.count_rejection(code);
+        if !expects_continue && parts.version <= Version::HTTP_11 {
+            body.discard().await;
+        }
+        return Err(code.into());
+    }
+    let mut request = ReceivedRequest::new(id, &parts, payload);
+    if let Some(affinity) = route.affinity() {
+        request.affinity = affinity::find_key(affinity, &parts.headers, &body).await?;
+    }
+    let queued = Instant::now();
+    let mut tunnels = Tunnels::new(request);
+    let (mut response, connection, connected) = loop {
+        let tunnel = tokio::select! {
+            tunnel = tunnels.next(shared, route, &parts.headers) => tunnel,
+            // Hyper notices that the client has disconnected only while the body is read.
+            Err(code) = body.read_ahead(usize::MAX), if !expects_continue => Err(code.into()),
+        };
+        if tunnel.is_err() && !expects_continue {
+            body.discard().await;
+        }
+        let (tunnel, connected) = (tunnel?, Instant::now());
+        activity.record();
+        let head = head::for_engine(&parts, route, id, &origin, has_body, upgrade.is_some())?;
+        let code = match send(tunnel, HttpRequest::from_parts(head, body.restart()), &activity).await {
+            Ok((response, connection)) => break (response, connection, connected),
+            Err(SendError::Timeout) => ErrorCode::DeadlineExceeded,
+            // The client has disconnected, or its body is invalid.
+            Err(SendError::Connection(error)) if error.is_user() => {
+                return Err(ErrorCode::BodyUnreadable.into());
+            }
+            Err(SendError::Connection(error)) => {
+                tracing::debug!(%error, "a replica failed before it responded");
+                let may_repeat = !route.engine_rules().safe_retries
+                    || repeat::is_harmless(&parts.method, parts.uri.path());
+                if may_repeat && body.can_restart() {
+                    continue;
+                }
+                ErrorCode::ReplicaLost
+            }
+        };
+        route.record_result(code, queued.elapsed());
+        return Err(code.into());
+    };
+    body.stop_keeping();
+    if !route.is_engine
+        && let Some(code) = worker_error::take_code(&mut response)
+        && format == ErrorFormat::OpenAi
+    {
+        let text = worker_error::read_text(response, code, route.timeout).await;
+        route.record_result(code, started.elapsed());
+        return Err(RequestError {
+            code,
+            text: Some(text),
+        });
+    }
+    let spans = [
+        Span::new(SpanKind::Queue, route.last_stage, connected - queued),
+        Span::new(SpanKind::Worker, route.last_stage, connected.elapsed()),
+    ];
+    let latency = started.elapsed();
+    if response.status().is_success() {
+        route.metrics.observe_spans(latency, &spans);
+    }
+    server_timing::add_server_timing(&mut response, &parts.headers, &route.pipeline, &spans, latency);
+    Ok(Forwarded {
+        response,
+        connection,
+        activity,
+        permit,
+        upgrade,
+    })
+}
+
+enum SendError {
+    /// Neither side has sent anything for too long.
+    Timeout,
+    Connection(hyper::Error),
+}
+
+/// Sends a request, and waits for the head of the response. Also returns the task that receives its body.
+async fn send(
+    tunnel: Tunnel,
+    request: HttpRequest<ClientBodyReader>,
+    activity: &Arc<Activity>,
+) -> Result<(Response<Incoming>, AbortOnDropHandle<()>), SendError> {
+    let handshake = http1::handshake(TokioIo::new(tunnel)).await;
+    let (mut sender, connection) = handshake.map_err(SendError::Connection)?;
+    let connection = AbortOnDropHandle::new(tokio::spawn(async move {
+        // The request or its response reports errors.
+        let _ = connection.with_upgrades().await;
+    }));
+    tokio::select! {
+        response = sender.send_request(request) => {
+            let response = response.map_err(SendError::Connection)?;
+            activity.record();
+            Ok((response, connection))
+        }
+        () = activity.clone().wait_until_silent() => Err(SendError::Timeout),
+    }
+}
+
+/// Copies data between a client and an engine that have changed the protocol of their connections.
+async fn connect_upgraded(
+    client: OnUpgrade,
+    engine: OnUpgrade,
+    activity: &Arc<Activity>,
+    exchange: &mut Exchange,
+) -> Result<(), BodyError> {
+    let (client, engine) = tokio::try_join!(client, engine)?;
+    let (from_client, to_client) = split(TokioIo::new(client));
+    let (from_engine, to_engine) = split(TokioIo::new(engine));
+    let record_part = || {
+        activity.record();
+        exchange.record_part();
+    };
+    tokio::select! {
+        // A closed direction ends both, because engines treat it as a disconnect, too.
+        result = copy(from_client, to_engine, || activity.record()) => result?,
+        result = copy(from_engine, to_client, record_part) => result?,
+        () = activity.clone().wait_until_silent() => {}
+    }
+    Ok(())
+}
+
+async fn copy(
+    mut from: impl AsyncRead + Unpin,
+    mut to: impl AsyncWrite + Unpin,
+    mut on_data: impl FnMut(),
+) -> io::Result<()> {
+    let mut buffer = vec![0; BUFFER_BYTES];
+    loop {
+        let count = from.read(&mut buffer).await?;
+        if count == 0 {
+            return to.shutdown().await;
+        }
+        on_data();
+        to.write_all(&buffer[..count]).await?;
+        to.flush().await?;
+    }
+}

@@ -1,0 +1,114 @@
+//! Queues a request, and receives a tunnel for each of its attempts.
+//!
+//! The stages decide about retries, as for other requests. A replica starts only when the gateway sends the head of the
+//! request, so a tunnel that is not used has no effect.
+
+use std::sync::Arc;
+
+use hyper::HeaderMap;
+use mosec_dispatch::{Outcome, ResponseSink, Tunnel};
+use mosec_types::ErrorCode;
+use tokio::sync::mpsc;
+use tokio::time::{Instant, timeout_at};
+
+use crate::http::errors::RequestError;
+use crate::request::{PendingResponse, ReceivedRequest, Shared, enqueue};
+use crate::routing::table::Route;
+
+/// Receives the tunnels of a request, and then its outcome. Dropping it before the response starts cancels the request.
+pub(crate) type TunnelReceiver = mpsc::UnboundedReceiver<Result<Tunnel, Outcome>>;
+
+pub(crate) struct TunnelSender(mpsc::UnboundedSender<Result<Tunnel, Outcome>>);
+
+/// Creates the channel of one request. The number of attempts limits its length.
+pub(crate) fn tunnel_channel() -> (TunnelSender, TunnelReceiver) {
+    let (sender, receiver) = mpsc::unbounded_channel();
+    (TunnelSender(sender), receiver)
+}
+
+impl ResponseSink for TunnelSender {
+    fn respond(self: Box<Self>, outcome: Outcome) {
+        let _ = self.0.send(Err(outcome));
+    }
+
+    fn connect(&self, tunnel: Tunnel) {
+        let _ = self.0.send(Ok(tunnel));
+    }
+
+    fn is_wanted(&self) -> bool {
+        !self.0.is_closed()
+    }
+
+    fn can_resend(&self) -> bool {
+        true
+    }
+}
+
+/// The tunnels of one request.
+pub(super) struct Tunnels {
+    request: ReceivedRequest,
+    /// `None` while no revision has the request.
+    receiver: Option<TunnelReceiver>,
+}
+
+impl Tunnels {
+    pub(super) fn new(request: ReceivedRequest) -> Self {
+        Self {
+            request,
+            receiver: None,
+        }
+    }
+
+    /// Waits for the tunnel of the next attempt. If the revision is replaced in the meantime, updates `route`.
+    pub(super) async fn next(
+        &mut self,
+        shared: &Shared,
+        route: &mut Arc<Route>,
+        headers: &HeaderMap,
+    ) -> Result<Tunnel, RequestError> {
+        let (request, is_engine) = (&mut self.request, route.is_engine);
+        // Each attempt has the full time limit, because the previous one may have run for longer than that.
+        request.arrived = Instant::now();
+        let error: RequestError = loop {
+            let receiver = match &mut self.receiver {
+                Some(receiver) => receiver,
+                None => match enqueue(shared, route, headers, request)? {
+                    PendingResponse::Tunnels(receiver) if route.is_engine == is_engine => {
+                        self.receiver.insert(receiver)
+                    }
+                    // The successor of the route gets its requests in another way. The client has to try again.
+                    _ => return Err(ErrorCode::Draining.into()),
+                },
+            };
+            let outcome = match timeout_at(request.deadline(route), receiver.recv()).await {
+                Ok(Some(Ok(tunnel))) => return Ok(tunnel),
+                Ok(Some(Err(outcome))) => outcome,
+                Ok(None) => break ErrorCode::Internal.into(),
+                Err(_) => break ErrorCode::DeadlineExceeded.into(),
+            };
+            match (outcome.returned, outcome.code) {
+                (Some(returned), _) => {
+                    request.migrate(shared, route, headers, returned)?;
+                    self.receiver = None;
+                }
+                // The response had started, but its head was incomplete or invalid.
+                (None, ErrorCode::Ok) => break ErrorCode::ReplicaLost.into(),
+                // An engine that closes connections has not always crashed.
+                (None, ErrorCode::WorkerCrashed) if is_engine => break ErrorCode::ReplicaLost.into(),
+                // An earlier stage has responded. The caller counts the response by its status.
+                (None, code @ ErrorCode::Response) => {
+                    let text = Some(outcome.payload.to_bytes());
+                    return Err(RequestError { code, text });
+                }
+                (None, code) => {
+                    let text = Some(outcome.payload.to_bytes());
+                    break RequestError { code, text };
+                }
+            }
+        };
+        // This cancels the request.
+        self.receiver = None;
+        route.record_result(error.code, request.arrived.elapsed());
+        Err(error)
+    }
+}
