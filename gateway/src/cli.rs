@@ -10,7 +10,11 @@ use mosec_types::units::{parse_mebibytes, parse_number};
 use mosec_wire::control::{JoinTarget, host_name, load_or_join, parse_address};
 use mosec_wire::tls::Role;
 
-use crate::{Config, HttpOptions, Ports, Service, old_names};
+use crate::cluster::Service;
+use crate::config::Config;
+use crate::listen::port::Ports;
+use crate::old_names;
+use crate::options::HttpOptions;
 
 /// Run a gateway, which receives HTTP requests and sends them to workers in batches
 #[derive(Debug, Parser)]

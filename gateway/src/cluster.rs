@@ -19,7 +19,9 @@ use tokio::time::MissedTickBehavior;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::{Config, Gateway, Ports};
+use crate::config::Config;
+use crate::listen::port::Ports;
+use crate::server::Gateway;
 
 /// Time between reports to the control plane, which uses them to evaluate rollouts and to show the state of
 /// gateways and nodes.

@@ -8,7 +8,7 @@ use tokio::time::Instant;
 
 use crate::limits::log_throttle::Throttle;
 use crate::metrics::traffic::is_service_failure;
-use crate::routing::table::Route;
+use crate::routing::route::Route;
 
 /// Minimum time between two warnings about timeouts, because thousands of requests per second may time out
 /// during an overload.

@@ -1,9 +1,11 @@
 //! The gateway receives HTTP requests, sends them to node agents in batches, and returns the responses.
 //!
-//! There is one task that accepts connections, one for each connection and HTTP/2 stream, and one that applies new
-//! topologies.
-//! [`request`] contains the steps of a request. [`http::response`] creates all HTTP responses, and [`http::errors`] adapts
-//! errors to their clients.
+//! A request arrives through [`listen`], and takes the steps in [`request`] unless it asks for one of the [`pages`].
+//! The steps use the parts of [`shared`]: [`routing`], [`keys`], [`limits`] and [`metrics`]. [`http`] reads and writes
+//! the messages.
+//!
+//! [`server`] runs one task that accepts connections, one for each connection and HTTP/2 stream, and one that applies new
+//! topologies. [`cluster`] connects it to the control plane.
 
 pub mod cli;
 mod cluster;
@@ -20,6 +22,7 @@ mod pages;
 mod request;
 mod routing;
 mod server;
+mod shared;
 
 pub use cluster::Service;
 pub use config::Config;

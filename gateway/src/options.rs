@@ -1,15 +1,14 @@
 //! Flags that `mosec-gateway`, `mosectl up` and `python server.py` share.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::num::NonZeroUsize;
 use std::path::PathBuf;
+use std::str::FromStr;
 
 use clap::{Args, Command, FromArgMatches as _};
+use hyper::http::uri::Authority;
 use ipnet::IpNet;
 use mosec_types::units::parse_number;
-
-use crate::http::cors::AllowedOrigin;
-use crate::limits::clients::parse_network;
 
 /// Settings of the port for clients.
 #[derive(Debug, Clone, Default, Args)]
@@ -71,9 +70,82 @@ impl HttpOptions {
     }
 }
 
+/// A value of `--cors-origins`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum AllowedOrigin {
+    Any,
+    /// An origin in the form that browsers send.
+    Named(String),
+}
+
+impl FromStr for AllowedOrigin {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        const EXPECTED: &str =
+            "expected an origin without a path or wildcard, such as https://app.example.com:8443, or only *";
+        let text = text.trim().to_ascii_lowercase();
+        if text == "*" {
+            return Ok(Self::Any);
+        }
+        let (scheme, rest) = text.split_once("://").ok_or(EXPECTED)?;
+        let rest = rest.strip_suffix('/').unwrap_or(rest);
+        let authority: Authority = rest.parse().map_err(|_| EXPECTED)?;
+        let (host, port) = (authority.host(), authority.port_u16());
+        let is_scheme_byte = |byte: u8| byte.is_ascii_alphanumeric() || b"+-.".contains(&byte);
+        let is_valid = !scheme.is_empty()
+            && scheme.bytes().all(is_scheme_byte)
+            && !host.is_empty()
+            && !rest.contains(['*', '@'])
+            && (port.is_some() || host == rest);
+        if !is_valid {
+            return Err(EXPECTED);
+        }
+        Ok(Self::Named(match (scheme, port) {
+            // Browsers omit the default port.
+            (_, None) | ("http", Some(80)) | ("https", Some(443)) => format!("{scheme}://{host}"),
+            (_, Some(port)) => format!("{scheme}://{host}:{port}"),
+        }))
+    }
+}
+
+/// Parses a value of `--trusted-proxies`.
+pub(crate) fn parse_network(text: &str) -> Result<IpNet, &'static str> {
+    let text = text.trim();
+    let address = text.parse::<IpAddr>();
+    address
+        .map(|address| address.to_canonical().into())
+        .or_else(|_| text.parse())
+        .map_err(|_| "expected an IP address or a network, such as 127.0.0.1 or 10.0.0.0/8")
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn origins_are_converted_to_the_form_that_browsers_send() {
+        for (text, expected) in [
+            (" HTTPS://App.Example/", Some("https://app.example")),
+            ("https://a:443", Some("https://a")),
+            ("http://a:80", Some("http://a")),
+            ("http://a:443", Some("http://a:443")),
+            ("http://[::1]:3000", Some("http://[::1]:3000")),
+            ("chrome-extension://abc", Some("chrome-extension://abc")),
+            ("app.example", None),
+            ("null", None),
+            ("", None),
+            ("://a", None),
+            ("https://", None),
+            ("https://a/page", None),
+            ("https://a:port", None),
+            ("https://*.example", None),
+            ("https://user@a:1", None),
+        ] {
+            let expected = expected.map(|name| AllowedOrigin::Named(name.into()));
+            assert_eq!(text.parse().ok(), expected, "{text}");
+        }
+    }
 
     #[test]
     fn errors_name_the_flag_in_one_line() {

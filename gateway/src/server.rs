@@ -1,14 +1,12 @@
-//! Creates a gateway from its parts, runs it and drains it.
+//! Creates a gateway, runs it and drains it.
 
 use std::future::pending;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::time::Duration;
 
 use anyhow::Context as _;
-use arc_swap::ArcSwap;
 use mosec_dispatch::{Links, Registry};
 use mosec_telemetry::MetricsRegistry;
 use mosec_types::traffic::Counts;
@@ -21,21 +19,12 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::config::Config;
-use crate::failure_log::FailureLog;
-use crate::http::compression::Compressor;
-use crate::http::request_body::BodyMemory;
-use crate::keys::Keys;
-use crate::limits::admission::Admission;
-use crate::limits::clients::Clients;
+use crate::listen::accept::accept_connections;
 use crate::listen::admin;
-use crate::listen::connection::{accept_connections, max_connections};
-use crate::listen::port::{Port, Ports};
+use crate::listen::port::{Ports, listen};
 use crate::listen::tls::Tls;
-use crate::metrics::Metrics;
-use crate::request::{RequestIds, Shared};
-use crate::routing::readiness::UnreadyStages;
-use crate::routing::table::RouteTable;
 use crate::routing::topology;
+use crate::shared::Shared;
 
 /// Maximum time for closing all connections after the last response.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -73,30 +62,12 @@ impl Gateway {
         dispatchers: Registry,
         process_metrics: MetricsRegistry,
     ) -> anyhow::Result<Self> {
-        let body_memory = BodyMemory::new(&config);
-        let metrics = Metrics::new(&config.service_metrics, body_memory.clone())?;
-        let listener = ports.clients.listen()?;
-        let admin = ports.admin.map(Port::listen).transpose()?;
+        let shared = Arc::new(Shared::new(config, dispatchers, process_metrics)?);
+        let listener = listen(ports.clients)?;
+        let admin = ports.admin.map(listen).transpose()?;
         if let Some(admin) = &admin {
             tracing::info!(addr = %admin.local_addr()?, "admin port is open");
         }
-        let shared = Arc::new(Shared {
-            admission: Admission::new(metrics.requests_in_flight.clone()),
-            clients: Clients::new(&config, max_connections(&config), &metrics),
-            keys: Keys::new(metrics.registry())?,
-            routes: ArcSwap::from_pointee(RouteTable::default()),
-            has_topology: AtomicBool::new(false),
-            dispatchers,
-            unready_stages: UnreadyStages::default(),
-            metrics,
-            process_metrics,
-            request_ids: RequestIds::new(),
-            request_counter: AtomicU64::new(0),
-            failure_log: FailureLog::new(),
-            body_memory,
-            compressor: config.compression.then(Compressor::new),
-            config,
-        });
         Ok(Self {
             listener,
             admin,
@@ -118,7 +89,7 @@ impl Gateway {
     pub fn request_counts(&self) -> impl Fn() -> Vec<(Revision, Counts)> + Send + Sync + 'static {
         let shared = self.shared.clone();
         move || {
-            let routes = shared.routes.load();
+            let routes = shared.router.routes.load();
             let revisions = routes.revisions.iter();
             revisions
                 .map(|(&revision, owned)| (revision, owned.metrics.traffic.counts()))
@@ -129,7 +100,7 @@ impl Gateway {
     /// Returns a function that receives the control plane's reports about stages without a ready worker.
     pub fn unready_stages_setter(&self) -> impl Fn(Vec<StageKey>) + Send + Sync + 'static {
         let shared = self.shared.clone();
-        move |stages| shared.unready_stages.replace(stages, Instant::now())
+        move |stages| shared.router.unready_stages.replace(stages, Instant::now())
     }
 
     /// Serves requests until `stop` is cancelled. Then rejects new requests, and waits for those in flight.
@@ -152,9 +123,11 @@ impl Gateway {
         let connections = TaskTracker::new();
         let closing = CancellationToken::new();
         // Create the routes before the first connection is accepted.
-        topology::apply(&self.shared, &topology.borrow(), None);
-        let follow_topology = topology::follow(self.shared.clone(), topology, links, closing.clone());
-        let topology_task = tokio::spawn(follow_topology);
+        let (shared, stop_following) = (self.shared.clone(), closing.clone());
+        topology::apply(&shared.router, &shared.keys, &topology.borrow(), None);
+        let topology_task = tokio::spawn(async move {
+            topology::follow(&shared.router, &shared.keys, topology, links, stop_following).await;
+        });
         let accept = accept_connections(
             &self.listener,
             self.tls.as_ref(),
@@ -179,7 +152,7 @@ impl Gateway {
             tracing::info!("gateway is draining");
             // Requests in flight may use their full timeout, even if the drain timeout is shorter. This includes those
             // of replaced revisions.
-            let longest_request = self.shared.dispatchers.longest_request();
+            let longest_request = self.shared.router.dispatchers.longest_request();
             let drain_timeout = self.shared.config.drain_timeout;
             let timeout = drain_timeout.max(longest_request);
             if tokio::time::timeout(timeout, self.shared.admission.drain())

@@ -3,8 +3,6 @@
 //! If origins are configured, only the gateway decides about them. It replaces the decision of an engine, because many
 //! engines allow every origin by default. Otherwise, it passes preflights and headers on unchanged.
 
-use std::str::FromStr;
-
 use hyper::header::{
     ACCESS_CONTROL_ALLOW_CREDENTIALS, ACCESS_CONTROL_ALLOW_HEADERS, ACCESS_CONTROL_ALLOW_METHODS,
     ACCESS_CONTROL_ALLOW_ORIGIN, ACCESS_CONTROL_EXPOSE_HEADERS, ACCESS_CONTROL_MAX_AGE,
@@ -13,52 +11,14 @@ use hyper::header::{
 use hyper::http::uri::Authority;
 use hyper::{HeaderMap, Method, Request, StatusCode};
 
-use crate::http::response::{self, HttpResponse};
+use super::response::{self, HttpResponse};
+use crate::options::AllowedOrigin;
 
 /// Seconds for which a browser may reuse a preflight. A removed origin can send requests for this long.
 const MAX_AGE: HeaderValue = HeaderValue::from_static("600");
 /// Headers that pages may read. Browsers ignore the `*` if a request has cookies, so the gateway's headers are also named.
 const EXPOSED: HeaderValue =
     HeaderValue::from_static("x-request-id, retry-after, x-should-retry, server-timing, *");
-
-/// A value of `--cors-origins`.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum AllowedOrigin {
-    Any,
-    /// An origin in the form that browsers send.
-    Named(String),
-}
-
-impl FromStr for AllowedOrigin {
-    type Err = &'static str;
-
-    fn from_str(text: &str) -> Result<Self, Self::Err> {
-        const EXPECTED: &str =
-            "expected an origin without a path or wildcard, such as https://app.example.com:8443, or only *";
-        let text = text.trim().to_ascii_lowercase();
-        if text == "*" {
-            return Ok(Self::Any);
-        }
-        let (scheme, rest) = text.split_once("://").ok_or(EXPECTED)?;
-        let rest = rest.strip_suffix('/').unwrap_or(rest);
-        let authority: Authority = rest.parse().map_err(|_| EXPECTED)?;
-        let (host, port) = (authority.host(), authority.port_u16());
-        let is_scheme_byte = |byte: u8| byte.is_ascii_alphanumeric() || b"+-.".contains(&byte);
-        let is_valid = !scheme.is_empty()
-            && scheme.bytes().all(is_scheme_byte)
-            && !host.is_empty()
-            && !rest.contains(['*', '@'])
-            && (port.is_some() || host == rest);
-        if !is_valid {
-            return Err(EXPECTED);
-        }
-        Ok(Self::Named(match (scheme, port) {
-            // Browsers omit the default port.
-            (_, None) | ("http", Some(80)) | ("https", Some(443)) => format!("{scheme}://{host}"),
-            (_, Some(port)) => format!("{scheme}://{host}:{port}"),
-        }))
-    }
-}
 
 /// The access that the origin of a request has.
 #[derive(Debug, PartialEq, Eq)]
@@ -151,30 +111,6 @@ pub(crate) fn other_origin<B>(http: &Request<B>) -> Option<&HeaderValue> {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn origins_are_converted_to_the_form_that_browsers_send() {
-        for (text, expected) in [
-            (" HTTPS://App.Example/", Some("https://app.example")),
-            ("https://a:443", Some("https://a")),
-            ("http://a:80", Some("http://a")),
-            ("http://a:443", Some("http://a:443")),
-            ("http://[::1]:3000", Some("http://[::1]:3000")),
-            ("chrome-extension://abc", Some("chrome-extension://abc")),
-            ("app.example", None),
-            ("null", None),
-            ("", None),
-            ("://a", None),
-            ("https://", None),
-            ("https://a/page", None),
-            ("https://a:port", None),
-            ("https://*.example", None),
-            ("https://user@a:1", None),
-        ] {
-            let expected = expected.map(|name| AllowedOrigin::Named(name.into()));
-            assert_eq!(text.parse().ok(), expected, "{text}");
-        }
-    }
 
     #[test]
     fn the_origin_of_the_gateway_is_not_another_origin() {

@@ -3,20 +3,24 @@
 use std::num::NonZeroUsize;
 
 use bytes::Bytes;
-use hyper::header::{CONTENT_LENGTH, HeaderName, HeaderValue, USER_AGENT};
-use hyper::{HeaderMap, Method, Request as HttpRequest};
+use hyper::header::{
+    ACCEPT_ENCODING, ALLOW, CONTENT_LENGTH, HeaderName, HeaderValue, RETRY_AFTER, SERVER, USER_AGENT,
+};
+use hyper::{HeaderMap, Method, Request as HttpRequest, StatusCode};
 use mosec_types::ErrorCode;
 use serde_json::json;
 
+use super::response::{self, HttpResponse};
 use crate::config::Config;
-use crate::http::response::{self, HttpResponse};
-use crate::routing::table::Route;
+use crate::routing::route::Route;
 
 /// All current `openai` clients send this header. Their `user-agent` names the class of the client, which may be any
 /// subclass, and browsers replace it.
 const X_STAINLESS_LANG: HeaderName = HeaderName::from_static("x-stainless-lang");
 /// Without this header, `openai` clients repeat a request twice after status 408, 409, 429 and 5xx.
 const X_SHOULD_RETRY: HeaderName = HeaderName::from_static("x-should-retry");
+/// A restarted worker is usually ready after a second.
+const RETRY_AFTER_SECONDS: HeaderValue = HeaderValue::from_static("1");
 
 /// The form in which a client gets errors.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -102,9 +106,9 @@ impl RequestError {
         let text = self
             .text
             .or_else(|| name_limit(code, format, route, config).map(Bytes::from));
-        let mut response = response::error(code, text);
+        let mut response = text_response(code, text);
         match format {
-            ErrorFormat::Text if route.is_streaming => response::for_streaming_route(response, code),
+            ErrorFormat::Text if route.is_streaming => for_streaming_route(response, code),
             ErrorFormat::Text => response,
             ErrorFormat::OpenAi => {
                 let follows_processing = was_queued && route.has_at_most_once_stage_before_last();
@@ -115,6 +119,62 @@ impl RequestError {
                 format.apply(response, code.name())
             }
         }
+    }
+}
+
+/// Creates the response for an error in MOSEC's format. The body is `detail`, or the standard text of the error.
+pub(crate) fn text_response(code: ErrorCode, detail: Option<Bytes>) -> HttpResponse {
+    let status = StatusCode::from_u16(code.http_status()).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
+    let body = detail.unwrap_or_else(|| Bytes::from_static(code.text().as_bytes()));
+    let mut response = response::text(status, body);
+    match code {
+        // As in MOSEC, these responses have no `server` header.
+        ErrorCode::UnknownRoute | ErrorCode::MethodNotAllowed => {
+            response.headers_mut().remove(SERVER);
+        }
+        ErrorCode::UnsupportedCoding => {
+            response.headers_mut().remove(SERVER);
+            let supported = HeaderValue::from_static("zstd,gzip");
+            response.headers_mut().insert(ACCEPT_ENCODING, supported);
+        }
+        _ if code.is_retryable() => {
+            response.headers_mut().insert(RETRY_AFTER, RETRY_AFTER_SECONDS);
+        }
+        _ => {}
+    }
+    if exists_in_mosec(code) {
+        response
+    } else {
+        response::as_plain_text(response)
+    }
+}
+
+/// Returns whether MOSEC has this error, whose response has no content type there.
+fn exists_in_mosec(code: ErrorCode) -> bool {
+    !matches!(
+        code,
+        ErrorCode::NoReplica
+            | ErrorCode::ReplicaLost
+            | ErrorCode::WorkerCrashed
+            | ErrorCode::UnknownStage
+            | ErrorCode::ArenaFull
+            | ErrorCode::BodyMemory
+            | ErrorCode::InvalidKey
+            | ErrorCode::KeyRateLimit
+            | ErrorCode::KeyParallelLimit
+            | ErrorCode::UploadLimit
+    )
+}
+
+/// Adapts the response for an error to a streaming request that fails before its stream starts.
+fn for_streaming_route(response: HttpResponse, code: ErrorCode) -> HttpResponse {
+    match code {
+        // MOSEC creates these responses in the same way for all routes.
+        ErrorCode::BodyTooLarge
+        | ErrorCode::BodyUnreadable
+        | ErrorCode::UnknownRoute
+        | ErrorCode::UnsupportedCoding => response,
+        _ => response::with_streaming_route_headers(response),
     }
 }
 
@@ -162,7 +222,7 @@ fn allows_retry(code: ErrorCode, is_at_most_once: bool, follows_processing: bool
 pub(crate) fn unknown_route<B>(http: &HttpRequest<B>) -> HttpResponse {
     let code = ErrorCode::UnknownRoute;
     let text = format!("no route has the path {}: check the base URL", http.uri().path());
-    ErrorFormat::of_client(http.headers()).explain(response::error(code, None), code, text)
+    ErrorFormat::of_client(http.headers()).explain(text_response(code, None), code, text)
 }
 
 /// Creates the response for a request with an unsupported method. `allowed` lists the supported methods.
@@ -171,7 +231,13 @@ pub(crate) fn method_not_allowed<B>(http: &HttpRequest<B>, allowed: &[Method]) -
     let names: Vec<_> = allowed.iter().map(Method::as_str).collect();
     let (path, method) = (http.uri().path(), http.method());
     let text = format!("{path} does not accept {method}: use {}", names.join(" or "));
-    let response = response::method_not_allowed(allowed);
+    let mut response = text_response(ErrorCode::MethodNotAllowed, None);
+    let headers = response.headers_mut();
+    if let Ok(value) = HeaderValue::try_from(names.join(",")) {
+        headers.insert(ALLOW, value);
+    }
+    // As in MOSEC, this header is always present, also over HTTP/2 and for HEAD.
+    headers.insert(CONTENT_LENGTH, HeaderValue::from_static("0"));
     ErrorFormat::of_client(http.headers()).explain(response, ErrorCode::MethodNotAllowed, text)
 }
 
@@ -180,6 +246,28 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+
+    #[test]
+    fn errors_have_their_status_and_retryable_ones_have_a_retry_time() {
+        for code in ErrorCode::all() {
+            let response = text_response(code, None);
+            assert_eq!(response.status().as_u16(), code.http_status(), "{code}");
+            assert_eq!(
+                response.headers().contains_key(RETRY_AFTER),
+                code.is_retryable(),
+                "{code}"
+            );
+        }
+    }
+
+    #[test]
+    fn errors_of_mosec_have_no_content_type() {
+        assert!(
+            !text_response(ErrorCode::Validation, Some(Bytes::from_static(b"x")))
+                .headers()
+                .contains_key(hyper::header::CONTENT_TYPE)
+        );
+    }
 
     #[test]
     fn openai_clients_are_recognized_by_their_product_or_their_own_header() {

@@ -1,11 +1,13 @@
 //! HTTP messages: reads the bodies of requests, and creates responses in all their forms.
 
 pub(crate) mod compression;
+pub(crate) mod connection_headers;
 pub(crate) mod cors;
 pub(crate) mod errors;
 pub(crate) mod events;
 pub(crate) mod request_body;
 pub(crate) mod response;
+pub(crate) mod response_body;
 pub(crate) mod server_timing;
 pub(crate) mod stall;
 pub(crate) mod worker_response;

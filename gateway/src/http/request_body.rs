@@ -1,9 +1,8 @@
-//! Hot path. Reads request bodies within their limits, and limits the memory that all bodies use together.
+//! Hot path. Reads request bodies within their limits.
 //!
 //! A body that has already arrived is used without a timer or a copy. Before the gateway waits for the rest
 //! of a body, it checks whether it would reject the request anyway.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -13,15 +12,11 @@ use hyper::body::{Body as _, Frame, Incoming};
 use hyper::header::EXPECT;
 use hyper::{Request, Version};
 use mosec_types::ErrorCode;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 
 use crate::config::{Config, MIN_BODY_RATE};
+use crate::limits::body_memory::{BodyMemory, MemoryPermit};
 use crate::limits::clients::UploadPermit;
-
-/// Unit in which body memory is reserved. Single bytes would be too small, because a semaphore grants at most
-/// 2^32 permits at once.
-const BLOCK_BYTES: usize = 1024;
 
 /// Maximum memory that is reserved when the first of several pieces of a body arrives, unless the piece is larger.
 /// A larger declared length is not reserved at once, because the client may never send that much.
@@ -36,118 +31,14 @@ const DECLARED_INITIAL_BYTES: usize = 4 << 20;
 const MAX_DISCARDED_BYTES: usize = 16 << 20;
 pub(crate) const DISCARD_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Limits the memory that all request bodies use together. Clones share the limit.
-#[derive(Clone)]
-pub(crate) struct BodyMemory {
-    free_blocks: Arc<Semaphore>,
-    total_blocks: u32,
-    /// Maximum time that a body waits for memory.
-    timeout: Duration,
-}
-
-/// Memory that is reserved for one body. Dropping the permit releases it.
-#[derive(Default)]
-pub(crate) struct MemoryPermit(Option<OwnedSemaphorePermit>);
-
-impl MemoryPermit {
-    /// Releases the memory beyond `bytes`.
-    pub(crate) fn shrink(&mut self, bytes: usize) {
-        if let Some(permit) = &mut self.0 {
-            let excess = permit.num_permits().saturating_sub(bytes.div_ceil(BLOCK_BYTES));
-            drop(permit.split(excess));
-        }
-    }
-
-    /// Attaches the permit to a body. The memory is released when the last clone of the result is dropped,
-    /// because a worker may use the body for longer than its client waits.
-    pub(crate) fn attach_to(self, body: Bytes) -> Bytes {
-        Bytes::from_owner(ReservedBody { body, _permit: self })
-    }
-}
-
-/// A body and its memory.
-struct ReservedBody {
-    body: Bytes,
-    _permit: MemoryPermit,
-}
-
-impl AsRef<[u8]> for ReservedBody {
-    fn as_ref(&self) -> &[u8] {
-        &self.body
-    }
-}
-
-impl BodyMemory {
-    pub(crate) fn new(config: &Config) -> Self {
-        Self::with_limit(config.max_body_bytes, config.body_memory_wait)
-    }
-
-    pub(crate) fn with_limit(max_bytes: u64, timeout: Duration) -> Self {
-        let blocks = u32::try_from(max_bytes.div_ceil(BLOCK_BYTES as u64)).unwrap_or(u32::MAX);
-        Self {
-            free_blocks: Arc::new(Semaphore::new(blocks as usize)),
-            total_blocks: blocks,
-            timeout,
-        }
-    }
-
-    /// Returns the number of reserved bytes.
-    pub(crate) fn used_bytes(&self) -> usize {
-        (self.total_blocks as usize - self.free_blocks.available_permits()) * BLOCK_BYTES
-    }
-
-    /// Returns whether at least half of the memory stays free if a body reserves `bytes`.
-    fn is_half_free_after(&self, bytes: usize) -> bool {
-        let free_blocks = self.free_blocks.available_permits();
-        free_blocks.saturating_sub(bytes.div_ceil(BLOCK_BYTES)) >= self.total_blocks as usize / 2
-    }
-
-    /// Increases `permit` to `bytes`, or to the total memory if `bytes` is larger. Such a body must wait
-    /// until no other body uses memory.
-    ///
-    /// # Errors
-    ///
-    /// Returns [`ErrorCode::BodyMemory`] if other bodies do not release enough memory in time.
-    pub(crate) async fn grow(&self, permit: &mut MemoryPermit, bytes: usize) -> Result<(), ErrorCode> {
-        let needed = u32::try_from(bytes.div_ceil(BLOCK_BYTES)).unwrap_or(u32::MAX);
-        let reserved = permit.0.as_ref().map_or(0, OwnedSemaphorePermit::num_permits);
-        let missing = needed.min(self.total_blocks).saturating_sub(reserved as u32);
-        if missing == 0 {
-            return Ok(());
-        }
-        let added = match self.free_blocks.clone().try_acquire_many_owned(missing) {
-            Ok(added) => added,
-            Err(_) => {
-                let acquire = self.free_blocks.clone().acquire_many_owned(missing);
-                match tokio::time::timeout(self.timeout, acquire).await {
-                    Ok(Ok(added)) => added,
-                    Ok(Err(_)) | Err(_) => return Err(ErrorCode::BodyMemory),
-                }
-            }
-        };
-        match &mut permit.0 {
-            Some(reserved) => reserved.merge(added),
-            None => permit.0 = Some(added),
-        }
-        Ok(())
-    }
-}
-
-/// Limits for one body.
-pub(crate) struct BodyLimits {
-    pub(crate) max_bytes: usize,
-    /// Maximum time between two pieces of the body.
-    pub(crate) idle_timeout: Duration,
-    /// Maximum time for the whole body. [`MIN_BODY_RATE`] extends it for large bodies.
-    pub(crate) total_timeout: Duration,
-}
-
 /// Reads one request body.
 pub(crate) struct BodyReader<'a> {
     pub(crate) body: &'a mut Incoming,
     pub(crate) memory: &'a BodyMemory,
     pub(crate) permit: &'a mut MemoryPermit,
-    pub(crate) limits: BodyLimits,
+    pub(crate) max_bytes: usize,
+    /// Contains the timeouts.
+    pub(crate) config: &'a Config,
     /// Whether the client sends the body only after `100 Continue`. Hyper sends this response when the body
     /// is first read.
     pub(crate) expects_continue: bool,
@@ -186,7 +77,7 @@ impl BodyReader<'_> {
             .size_hint()
             .exact()
             .map(|bytes| usize::try_from(bytes).unwrap_or(usize::MAX));
-        if declared_bytes.is_some_and(|bytes| bytes > self.limits.max_bytes) {
+        if declared_bytes.is_some_and(|bytes| bytes > self.max_bytes) {
             return Err(ErrorCode::BodyTooLarge);
         }
         let mut upload = None;
@@ -223,7 +114,7 @@ impl BodyReader<'_> {
                 Some(Ok(Ok(data))) => data,
                 Some(Err(_)) => return Err(ErrorCode::BodyUnreadable),
             };
-            if data.len() > self.limits.max_bytes - received.len() {
+            if data.len() > self.max_bytes - received.len() {
                 return Err(ErrorCode::BodyTooLarge);
             }
             if received.is_empty() && self.body.is_end_stream() {
@@ -252,8 +143,8 @@ impl BodyReader<'_> {
         received_bytes: usize,
     ) -> Result<Option<Result<Frame<Bytes>, hyper::Error>>, ErrorCode> {
         let extension = Duration::from_secs(received_bytes as u64 / MIN_BODY_RATE);
-        let total_deadline = wait_started + self.limits.total_timeout + extension;
-        let deadline = total_deadline.min(Instant::now() + self.limits.idle_timeout);
+        let total_deadline = wait_started + self.config.body_timeout + extension;
+        let deadline = total_deadline.min(Instant::now() + self.config.body_idle_timeout);
         tokio::time::timeout_at(deadline, self.body.frame())
             .await
             .map_err(|_| ErrorCode::BodyUnreadable)
@@ -269,7 +160,7 @@ impl BodyReader<'_> {
     ) -> Result<(), ErrorCode> {
         let needed = received.len() + data.len();
         if needed > received.capacity() {
-            let max_bytes = declared_bytes.unwrap_or(self.limits.max_bytes);
+            let max_bytes = declared_bytes.unwrap_or(self.max_bytes);
             let declared_initial = declared_bytes
                 .map(|bytes| bytes.min(DECLARED_INITIAL_BYTES))
                 .filter(|&bytes| self.memory.is_half_free_after(bytes));
@@ -314,61 +205,4 @@ async fn discard(body: &mut Incoming) {
     };
     // The response is sent in any case.
     let _ = tokio::time::timeout(DISCARD_TIMEOUT, read_rest).await;
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn body_memory(bytes: u64) -> BodyMemory {
-        BodyMemory::new(&Config {
-            max_body_bytes: bytes,
-            ..Default::default()
-        })
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn memory_is_reserved_in_blocks_and_released_on_drop() {
-        let memory = body_memory(4096);
-        let mut permit = MemoryPermit::default();
-        for (bytes, used) in [(0, 0), (1, 1024), (1024, 1024), (1025, 2048), (4096, 4096)] {
-            memory.grow(&mut permit, bytes).await.unwrap();
-            assert_eq!(memory.used_bytes(), used, "{bytes}");
-        }
-        let mut other = MemoryPermit::default();
-        assert_eq!(memory.grow(&mut other, 1).await, Err(ErrorCode::BodyMemory));
-        drop(permit);
-        memory
-            .grow(&mut other, 1 << 30)
-            .await
-            .expect("a body larger than the total memory gets all of it");
-        assert_eq!(memory.used_bytes(), 4096);
-        drop(other);
-        assert_eq!(memory.used_bytes(), 0);
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn a_waiting_body_gets_released_memory() {
-        let memory = body_memory(4096);
-        let (mut first, mut second) = (MemoryPermit::default(), MemoryPermit::default());
-        memory.grow(&mut first, 4096).await.unwrap();
-        let (result, ()) = tokio::join!(memory.grow(&mut second, 4096), async {
-            tokio::time::sleep(Duration::from_millis(100)).await;
-            drop(first);
-        });
-        assert_eq!(result, Ok(()));
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn the_memory_of_a_body_is_released_with_its_last_clone() {
-        let memory = body_memory(4096);
-        let mut permit = MemoryPermit::default();
-        memory.grow(&mut permit, 1024).await.unwrap();
-        let body = permit.attach_to(Bytes::from_static(b"abc"));
-        let clone = body.clone();
-        drop(body);
-        assert_eq!((&clone[..], memory.used_bytes()), (&b"abc"[..], 1024));
-        drop(clone);
-        assert_eq!(memory.used_bytes(), 0);
-    }
 }

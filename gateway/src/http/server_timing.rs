@@ -3,12 +3,13 @@
 use std::fmt::Write as _;
 use std::time::Duration;
 
+use hyper::header::HeaderName;
 use hyper::{HeaderMap, Response};
 use mosec_types::{PipelineSpec, Span, SpanKind, StageIndex};
 
-use crate::http::response::SERVER_TIMING;
-use crate::routing::table::stage_name;
+use crate::routing::route::stage_name;
 
+const SERVER_TIMING: HeaderName = HeaderName::from_static("server-timing");
 /// If a request has this header with any value, its response has a `server-timing` header.
 const TRACE_HEADER: &str = "mosec-trace";
 

@@ -11,11 +11,11 @@ use hyper::{HeaderMap, StatusCode};
 use mosec_types::spec::MAX_HEADER_BYTES;
 use mosec_types::{ErrorCode, RequestId};
 
-use crate::http::errors::ErrorFormat;
-use crate::http::response::{self, HttpResponse};
+use super::connection_headers::remove_connection_headers;
+use super::errors::{self, ErrorFormat};
+use super::response::{self, HttpResponse};
 use crate::metrics::traffic::code_of_status;
-use crate::request::engine::remove_connection_headers;
-use crate::routing::table::Route;
+use crate::routing::route::Route;
 
 /// Maximum number of headers. Hyper has the same limit for the responses of engines.
 const MAX_HEADERS: usize = 100;
@@ -97,7 +97,10 @@ pub(crate) fn create(
         }
         Err(error) => {
             tracing::error!(request_id = id.to_hex(), path = route.path, %error, "a worker sent an invalid response");
-            error_format().apply(response::error(ErrorCode::Worker, None), ErrorCode::Worker.name())
+            error_format().apply(
+                errors::text_response(ErrorCode::Worker, None),
+                ErrorCode::Worker.name(),
+            )
         }
     };
     route.record_result(code_of_status(response.status().as_u16()), latency);

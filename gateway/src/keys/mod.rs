@@ -9,12 +9,10 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use arc_swap::ArcSwap;
-use bytes::Bytes;
 use hyper::Request as HttpRequest;
-use hyper::body::Incoming;
-use hyper::header::{AUTHORIZATION, HeaderValue, RETRY_AFTER, WWW_AUTHENTICATE};
+use hyper::header::{AUTHORIZATION, HeaderValue};
 use mosec_telemetry::{Counters, Gauges, MetricsRegistry};
-use mosec_types::{ApiKey, ErrorCode, KeyHash, KeySet, Rate, RequestId};
+use mosec_types::{ApiKey, ErrorCode, KeyHash, KeySet, Rate};
 use mosec_wire::tls::hash_api_key;
 use parking_lot::Mutex;
 use prometheus::{IntCounter, IntGauge};
@@ -22,11 +20,6 @@ use tokio::time::Instant;
 
 use self::limit::{Exceeded, Share, Usage};
 pub use self::list::{KeyListError, parse_key_list};
-use crate::http::errors::ErrorFormat;
-use crate::http::request_body;
-use crate::http::response::{self, HttpResponse};
-use crate::request::Shared;
-use crate::routing::table::Route;
 
 /// The keys that this gateway accepts, and their use.
 pub(crate) struct Keys {
@@ -199,61 +192,11 @@ fn now_unix_ms() -> u64 {
 }
 
 impl Rejection {
-    fn code(self) -> ErrorCode {
+    pub(crate) fn code(self) -> ErrorCode {
         match self {
             Self::Missing | Self::Unknown | Self::Expired => ErrorCode::InvalidKey,
             Self::Rate { .. } => ErrorCode::KeyRateLimit,
             Self::Parallel { .. } => ErrorCode::KeyParallelLimit,
         }
     }
-
-    fn to_response(self, format: ErrorFormat) -> HttpResponse {
-        let (code, text) = (self.code(), self.code().text());
-        let detail = match self {
-            Self::Missing => {
-                Some("an API key is required: send the header `Authorization: Bearer KEY`".into())
-            }
-            Self::Expired => Some("the API key has expired".into()),
-            Self::Unknown => None,
-            Self::Rate { limit, .. } => limit.map(|limit| format!("{text}: the limit is {limit}")),
-            Self::Parallel { limit } => limit.map(|limit| format!("{text}: the limit is {limit}")),
-        };
-        let (name, value) = match self {
-            Self::Missing => (WWW_AUTHENTICATE, HeaderValue::from_static("Bearer")),
-            Self::Unknown | Self::Expired => (
-                WWW_AUTHENTICATE,
-                HeaderValue::from_static(r#"Bearer error="invalid_token""#),
-            ),
-            Self::Rate { retry_after, .. } => {
-                let seconds = retry_after.as_secs() + u64::from(retry_after.subsec_nanos() > 0);
-                (RETRY_AFTER, seconds.into())
-            }
-            // The end of the other requests is unknown, so this is the shortest time that the header allows.
-            Self::Parallel { .. } => (RETRY_AFTER, HeaderValue::from_static("1")),
-        };
-        let mut response = response::error(code, detail.map(Bytes::from));
-        response.headers_mut().insert(name, value);
-        match code {
-            // OpenAI's name for this error.
-            ErrorCode::InvalidKey => format.apply(response, "invalid_api_key"),
-            _ => format.apply(response, code.name()),
-        }
-    }
-}
-
-/// Responds to a rejected request without storing its body.
-///
-/// The request is not counted for its revision, because a single client could then cause alerts about the service.
-pub(crate) async fn reject(
-    shared: &Shared,
-    route: &Route,
-    id: RequestId,
-    rejection: Rejection,
-    http: HttpRequest<Incoming>,
-) -> HttpResponse {
-    shared.failure_log.write(id, route, rejection.code());
-    route.metrics.count_rejection(rejection.code());
-    let format = ErrorFormat::of(route, http.headers());
-    request_body::discard_request(http).await;
-    rejection.to_response(format)
 }

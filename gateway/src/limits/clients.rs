@@ -9,15 +9,15 @@ use std::time::Duration;
 use hyper::HeaderMap;
 use hyper::header::HeaderName;
 use ipnet::{IpNet, Ipv6Net};
-use mosec_telemetry::GaugeGuard;
+use mosec_telemetry::{GaugeGuard, raise_open_file_limit};
 use mosec_types::ErrorCode;
 use prometheus::{IntCounter, IntGauge};
 use tokio::time::Instant;
 
+use super::body_memory::{BodyMemory, MemoryPermit};
+use super::log_throttle::Throttle;
+use super::quota::{Exceeded, Limits, Permit, Quota};
 use crate::config::Config;
-use crate::http::request_body::{BodyMemory, MemoryPermit};
-use crate::limits::log_throttle::Throttle;
-use crate::limits::quota::{Exceeded, Limits, Permit, Quota};
 use crate::metrics::Metrics;
 
 pub(crate) const X_FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
@@ -32,6 +32,8 @@ const MIN_TOTAL_UPLOADS: usize = 16_384;
 const EXEMPT_DIVISOR: u64 = 128;
 /// Minimum time between two warnings, because a client at its limit may be rejected thousands of times per second.
 const WARNING_INTERVAL: Duration = Duration::from_secs(10);
+/// Number of open files that this process needs for other purposes than client connections, such as links and logs.
+const OTHER_FILES: u64 = 512;
 
 /// The limits for client addresses.
 pub(crate) struct Clients {
@@ -75,12 +77,12 @@ impl UploadPermit {
 }
 
 impl Clients {
-    pub(crate) fn new(config: &Config, max_connections: usize, metrics: &Metrics) -> Self {
-        let options = &config.http;
+    pub(crate) fn new(config: &Config, metrics: &Metrics) -> Self {
+        let (options, max_connections) = (&config.http, max_connections(config));
         let quota = |total, per_client| Quota::new(Limits { total, per_client });
         let per_client = options.max_client_connections;
         let total_uploads = max_connections.saturating_mul(2).max(MIN_TOTAL_UPLOADS);
-        let bulk_memory = || BodyMemory::with_limit(config.max_body_bytes / 4 * 3, config.body_memory_wait);
+        let bulk_memory = || BodyMemory::new(config.max_body_bytes / 4 * 3, config.body_memory_wait);
         Self {
             trusted_proxies: options.trusted_proxies.clone(),
             connections: quota(max_connections, per_client),
@@ -170,14 +172,22 @@ impl Clients {
     }
 }
 
-/// Parses a value of `--trusted-proxies`.
-pub(crate) fn parse_network(text: &str) -> Result<IpNet, &'static str> {
-    let text = text.trim();
-    let address = text.parse::<IpAddr>();
-    address
-        .map(|address| address.to_canonical().into())
-        .or_else(|_| text.parse())
-        .map_err(|_| "expected an IP address or a network, such as 127.0.0.1 or 10.0.0.0/8")
+/// Returns the configured maximum number of connections, or less if the process cannot open enough files.
+/// Raises the limit of open files if possible.
+fn max_connections(config: &Config) -> usize {
+    let limit = raise_open_file_limit();
+    let available_files = limit.saturating_sub(OTHER_FILES).max(limit / 2);
+    let max_connections = config
+        .max_connections
+        .min(usize::try_from(available_files).unwrap_or(usize::MAX))
+        .max(1);
+    if max_connections < config.max_connections {
+        tracing::warn!(
+            max_connections,
+            "the limit of open files reduces the maximum number of connections"
+        );
+    }
+    max_connections
 }
 
 fn is_trusted(proxies: &[IpNet], address: IpAddr) -> bool {
@@ -228,6 +238,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+    use crate::options::parse_network;
 
     fn client_of(peer: &str, lines: &[&[u8]]) -> Option<String> {
         let proxies = ["10.0.0.0/8", " ::1"].map(|text| parse_network(text).unwrap());

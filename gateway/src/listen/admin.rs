@@ -9,9 +9,9 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 
-use crate::listen::connection::accept;
+use super::accept::accept;
 use crate::pages;
-use crate::request::Shared;
+use crate::shared::Shared;
 
 /// Maximum number of connections, as on the admin port of other processes. Further ones are closed immediately.
 const MAX_CONNECTIONS: usize = 64;

@@ -1,6 +1,9 @@
 //! Ports and connections: everything that happens before a request reaches [`crate::request::handle`].
 
+pub(crate) mod accept;
 pub(crate) mod admin;
-pub(crate) mod connection;
+mod connection;
+mod counted;
+mod idle;
 pub(crate) mod port;
 pub(crate) mod tls;

@@ -4,11 +4,11 @@ use std::io;
 use std::net::SocketAddr;
 
 use anyhow::Context as _;
-use mosec_wire::port;
+use mosec_wire::port::Port;
 use tokio::net::TcpListener;
 
+use super::tls::Tls;
 use crate::config::Config;
-use crate::listen::tls::Tls;
 
 /// Everything that a gateway needs to listen. It is acquired early, so that wrong settings are reported before a slow start.
 pub struct Ports {
@@ -25,57 +25,48 @@ impl Ports {
     /// Returns an error if the host name cannot be resolved, a port is in use, or the files for TLS are invalid.
     pub async fn bind(config: &Config) -> anyhow::Result<Self> {
         let bind_admin = |address| {
-            let port = port::Port::bind(address).map(Port);
+            let port = Port::bind(address);
             port.with_context(|| format!("cannot listen on --admin {address}"))
         };
         Ok(Self {
-            clients: Port::bind(&config.address, config.port).await?,
+            clients: bind_host(&config.address, config.port).await?,
             admin: config.http.admin.map(bind_admin).transpose()?,
             tls: Tls::load(&config.http)?,
         })
     }
 }
 
-/// A port that is bound, but not open yet. Until it is, the kernel rejects connections.
-pub(crate) struct Port(port::Port);
-
-impl Port {
-    /// Binds `port` on `address`: a host name, an IPv4 address, or an IPv6 address with or without brackets.
-    ///
-    /// # Errors
-    ///
-    /// Returns an error if the host name cannot be resolved or the port is in use.
-    async fn bind(address: &str, port: u16) -> anyhow::Result<Self> {
-        let host = address
-            .strip_prefix('[')
-            .and_then(|rest| rest.strip_suffix(']'))
-            .unwrap_or(address);
-        let resolved = tokio::net::lookup_host((host, port))
-            .await
-            .with_context(|| format!("cannot resolve the address {address:?}"))?;
-        let mut candidates: Vec<_> = resolved.collect();
-        // Some names, such as localhost, have IPv4 and IPv6 addresses. Prefer IPv4, because all clients try it.
-        candidates.sort_by_key(SocketAddr::is_ipv6);
-        let mut last_error = io::Error::new(io::ErrorKind::AddrNotAvailable, "the host name has no address");
-        for candidate in candidates {
-            match port::Port::bind(candidate) {
-                Ok(port) => return Ok(Self(port)),
-                Err(error) => last_error = error,
-            }
+/// Binds `port` on `address`: a host name, an IPv4 address, or an IPv6 address with or without brackets.
+///
+/// # Errors
+///
+/// Returns an error if the host name cannot be resolved or the port is in use.
+async fn bind_host(address: &str, port: u16) -> anyhow::Result<Port> {
+    let host = address
+        .strip_prefix('[')
+        .and_then(|rest| rest.strip_suffix(']'))
+        .unwrap_or(address);
+    let resolved = tokio::net::lookup_host((host, port))
+        .await
+        .with_context(|| format!("cannot resolve the address {address:?}"))?;
+    let mut candidates: Vec<_> = resolved.collect();
+    // Some names, such as localhost, have IPv4 and IPv6 addresses. Prefer IPv4, because all clients try it.
+    candidates.sort_by_key(SocketAddr::is_ipv6);
+    let mut last_error = io::Error::new(io::ErrorKind::AddrNotAvailable, "the host name has no address");
+    for candidate in candidates {
+        match Port::bind(candidate) {
+            Ok(port) => return Ok(port),
+            Err(error) => last_error = error,
         }
-        Err(last_error).with_context(|| format!("cannot listen on {address}:{port}"))
     }
+    Err(last_error).with_context(|| format!("cannot listen on {address}:{port}"))
+}
 
-    fn local_addr(&self) -> SocketAddr {
-        self.0.local_addr()
-    }
-
-    /// Opens the port for connections.
-    pub(crate) fn listen(self) -> anyhow::Result<TcpListener> {
-        let address = self.local_addr();
-        let listener = self.0.listen();
-        listener.with_context(|| format!("cannot listen on {address}"))
-    }
+/// Opens a port for connections. Until then, the kernel rejects them.
+pub(crate) fn listen(port: Port) -> anyhow::Result<TcpListener> {
+    let address = port.local_addr();
+    port.listen()
+        .with_context(|| format!("cannot listen on {address}"))
 }
 
 #[cfg(test)]
@@ -92,14 +83,14 @@ mod tests {
             ("[::1]", "::1"),
             ("::", "::"),
         ] {
-            let port = Port::bind(address, 0).await.unwrap();
+            let port = bind_host(address, 0).await.unwrap();
             assert_eq!(port.local_addr().ip().to_string(), expected, "{address}");
         }
     }
 
     #[tokio::test]
     async fn the_error_contains_a_name_that_cannot_be_resolved() {
-        let Err(error) = Port::bind("no such host", 8000).await else {
+        let Err(error) = bind_host("no such host", 8000).await else {
             panic!("the name was resolved");
         };
         assert_eq!(error.to_string(), "cannot resolve the address \"no such host\"");

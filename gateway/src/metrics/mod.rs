@@ -11,15 +11,13 @@ use mosec_dispatch::DispatchMetrics;
 use mosec_telemetry::{MetricDescription, MetricsRegistry, ServiceMetricsConfig};
 use prometheus::{Histogram, IntCounter, IntGauge};
 
-use crate::config::Config;
-use crate::http::request_body::BodyMemory;
+use self::revision::Families;
 use crate::keys::Keys;
-use crate::metrics::revision::Families;
 
 pub(crate) struct Metrics {
     /// Separate from the registry of the process. In an embedded server, both have a metric with the same
     /// name: MOSEC's `process_duration_second`.
-    registry: MetricsRegistry,
+    pub(crate) registry: MetricsRegistry,
     /// MOSEC's histogram of request durations.
     duration: Histogram,
     pub(crate) requests_in_flight: IntGauge,
@@ -34,12 +32,16 @@ pub(crate) struct Metrics {
 }
 
 impl Metrics {
-    pub(crate) fn new(service: &ServiceMetricsConfig, body_memory: BodyMemory) -> prometheus::Result<Self> {
+    /// `body_bytes` returns the memory that request bodies use.
+    pub(crate) fn new(
+        service: &ServiceMetricsConfig,
+        body_bytes: impl Fn() -> usize + Send + Sync + 'static,
+    ) -> prometheus::Result<Self> {
         let registry = MetricsRegistry::default();
         registry.gauge_read(
             "mosec_gateway_body_bytes",
             "Memory used by the bodies of requests in progress.",
-            move || mosec_telemetry::saturating_i64(body_memory.used_bytes()),
+            move || mosec_telemetry::saturating_i64(body_bytes()),
         )?;
         let throughput = service.throughput(&registry)?;
         Ok(Self {
@@ -72,10 +74,6 @@ impl Metrics {
         })
     }
 
-    pub(crate) fn registry(&self) -> &MetricsRegistry {
-        &self.registry
-    }
-
     /// Records a duration in MOSEC's metric: the time to the response of a successful request, or to the end of
     /// any stream.
     pub(crate) fn observe_duration(&self, duration: Duration) {
@@ -88,12 +86,8 @@ pub fn describe_metrics() -> prometheus::Result<Vec<MetricDescription>> {
     let process_metrics = MetricsRegistry::default();
     DispatchMetrics::new(&process_metrics)?;
     Keys::new(&process_metrics)?;
-    let mut described = Metrics::new(
-        &ServiceMetricsConfig::default(),
-        BodyMemory::new(&Config::default()),
-    )?
-    .registry()
-    .described();
+    let metrics = Metrics::new(&ServiceMetricsConfig::default(), || 0)?;
+    let mut described = metrics.registry.described();
     described.extend(process_metrics.described());
     Ok(described)
 }

@@ -12,8 +12,8 @@ use mosec_types::topology::Deployment;
 use mosec_types::{ErrorCode, PipelineSpec, Revision, RouteIndex, Span, SpanKind, Topology};
 use prometheus::{Histogram, HistogramOpts, IntCounter};
 
-use crate::metrics::stream::{StreamFamilies, StreamMetrics};
-use crate::metrics::traffic::Traffic;
+use super::stream::{StreamFamilies, StreamMetrics};
+use super::traffic::Traffic;
 
 /// The spans of each stage.
 const STAGE_SPANS: [SpanKind; 6] = [
@@ -84,7 +84,7 @@ impl Families {
             )?,
             latency: registry.histograms(latency, &["pipeline", "revision"])?,
             spans: registry.histograms(spans, &["pipeline", "stage", "part"])?,
- streams: StreamFamilies::new(registry)?,
+            streams: StreamFamilies::new(registry)?,
         })
     }
 }

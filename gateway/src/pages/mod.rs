@@ -1,25 +1,23 @@
 //! Pages of the gateway itself: health, metrics and the description of the service.
 
+mod health;
 mod openapi;
 mod openapi_keys;
 
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
-use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use hyper::body::Incoming;
 use hyper::header::{CONTENT_ENCODING, ETAG, HeaderValue, IF_NONE_MATCH, LOCATION, VARY};
 use hyper::{HeaderMap, Method, Request as HttpRequest, StatusCode};
 use mosec_types::ErrorCode;
-use percent_encoding::percent_decode_str;
 use tokio::sync::OnceCell;
 
 use self::openapi_keys::describe_keys;
 use crate::http::compression::{self, ContentCoding};
 use crate::http::errors;
 use crate::http::response::{self, HttpResponse};
-use crate::request::Shared;
-use crate::routing::table::{PathRoutes, Route};
+use crate::shared::Shared;
 
 /// A page with Swagger UI, compressed with gzip. Created by `assets/make_swagger_page.py`.
 const SWAGGER_GZIP: &[u8] = include_bytes!("../../assets/swagger.html.gz");
@@ -30,8 +28,6 @@ static SWAGGER: OnceCell<Bytes> = OnceCell::const_new();
 
 /// Path of the health page. A pipeline may have a route with this path, if it does not accept GET.
 const HEALTH: &str = "/healthz";
-/// Maximum size of the list of broken routes. Some health checks read only the first few KiB.
-const MAX_HEALTH_BYTES: usize = 4 << 10;
 
 /// Returns whether the request is for the health page.
 pub(crate) fn is_health_check(http: &HttpRequest<Incoming>) -> bool {
@@ -80,13 +76,13 @@ async fn create_page(shared: &Shared, http: &HttpRequest<Incoming>) -> HttpRespo
             errors::method_not_allowed(http, &[Method::GET, Method::HEAD])
         }
         "/" if shared.admission.is_draining() => {
-            response::as_plain_text(response::error(ErrorCode::Draining, None))
+            response::as_plain_text(errors::text_response(ErrorCode::Draining, None))
         }
         "/" => response::as_plain_text(response::text(StatusCode::OK, "MOSEC service")),
-        HEALTH => health_page(shared, http.uri().query()),
+        HEALTH => health::health_page(shared, http.uri().query()),
         "/metrics" => metrics_page(shared),
         "/openapi/metadata.json" => {
-            let routes = shared.routes.load();
+            let routes = shared.router.routes.load();
             let document = describe_keys(openapi::create_document(routes.pipelines()), routes.pipelines());
             with_etag(http.headers(), response::document(document, "application/json"))
         }
@@ -101,81 +97,8 @@ async fn create_page(shared: &Shared, http: &HttpRequest<Incoming>) -> HttpRespo
     }
 }
 
-/// Creates the health page, in the same format as on the admin port of other processes. With `?route=PATH`,
-/// it shows only the health of this route.
-///
-/// The gateway is healthy even if a route has no workers, because it can still serve other routes. Other
-/// gateways could not serve this route either, because they use the same workers.
-fn health_page(shared: &Shared, query: Option<&str>) -> HttpResponse {
-    let has_topology = shared.has_topology.load(Ordering::Relaxed);
-    let (status, text) = match (shared.admission.is_draining(), has_topology) {
-        (true, _) => (
-            StatusCode::SERVICE_UNAVAILABLE,
-            "the gateway is stopping: it finishes its requests and accepts no new ones\n".to_owned(),
-        ),
-        (false, false) => (
-            StatusCode::SERVICE_UNAVAILABLE,
-            "the gateway has not received the pipelines from the control plane yet\n".to_owned(),
-        ),
-        (false, true) => match route_parameter(query) {
-            Some(path) => route_health(shared, &path),
-            None => (StatusCode::OK, format!("ok\n{}", list_broken_routes(shared))),
-        },
-    };
-    response::as_plain_text(response::text(status, text))
-}
-
-/// Returns the decoded path in `?route=PATH`.
-fn route_parameter(query: Option<&str>) -> Option<String> {
-    let mut pairs = query?.split('&');
-    let path = pairs.find_map(|pair| pair.strip_prefix("route="))?;
-    Some(percent_decode_str(path).decode_utf8_lossy().into_owned())
-}
-
-fn route_health(shared: &Shared, path: &str) -> (StatusCode, String) {
-    let routes = shared.routes.load();
-    let Some(route) = routes.find(path).and_then(PathRoutes::main_route) else {
-        let text = format!("no pipeline has the route {path:?}: `mosectl status` lists the routes\n");
-        return (StatusCode::NOT_FOUND, text);
-    };
-    match shared.unready_stage(route) {
-        Some(stage) => (
-            StatusCode::SERVICE_UNAVAILABLE,
-            describe_unready_stage(route, stage),
-        ),
-        None => (StatusCode::OK, "ok\n".to_owned()),
-    }
-}
-
-/// Returns a line for each route that has a stage without a ready worker.
-fn list_broken_routes(shared: &Shared) -> String {
-    let routes = shared.routes.load();
-    let mut text = String::new();
-    let mut omitted = 0;
-    for route in routes.main_routes() {
-        let Some(stage) = shared.unready_stage(route) else {
-            continue;
-        };
-        let line = describe_unready_stage(route, stage);
-        if text.len() + line.len() <= MAX_HEALTH_BYTES {
-            text += &line;
-        } else {
-            omitted += 1;
-        }
-    }
-    if omitted > 0 {
-        text += &format!("and {omitted} more routes\n");
-    }
-    text
-}
-
-fn describe_unready_stage(route: &Route, stage: &str) -> String {
-    let (path, pipeline) = (&route.path, &route.pipeline.name);
-    format!("{path}: stage {stage} of pipeline {pipeline} has no ready worker\n")
-}
-
 fn metrics_page(shared: &Shared) -> HttpResponse {
-    let text = mosec_telemetry::render(&[shared.metrics.registry(), &shared.process_metrics]);
+    let text = mosec_telemetry::render(&[&shared.metrics.registry, &shared.process_metrics]);
     let content_type = HeaderValue::from_static(mosec_telemetry::METRICS_TYPE);
     response::with_content_type(response::text(StatusCode::OK, text), content_type)
 }
@@ -189,7 +112,7 @@ async fn swagger_page(headers: &HeaderMap) -> HttpResponse {
     } else {
         match SWAGGER.get_or_try_init(decompress_swagger).await {
             Ok(page) => response::document(page.clone(), "text/html"),
-            Err(code) => return response::error(code, None),
+            Err(code) => return errors::text_response(code, None),
         }
     };
     let vary = HeaderValue::from_static("accept-encoding");

@@ -5,7 +5,7 @@ use serde_json::{Map, Value, json};
 
 /// Creates the document of the service. If there is only one pipeline, and it has a document, this is
 /// returned unchanged.
-pub(crate) fn create_document<'a>(pipelines: impl IntoIterator<Item = &'a PipelineSpec>) -> String {
+pub(super) fn create_document<'a>(pipelines: impl IntoIterator<Item = &'a PipelineSpec>) -> String {
     let pipelines: Vec<_> = pipelines.into_iter().collect();
     if let [only] = pipelines[..]
         && let Some(text) = &only.openapi
@@ -113,15 +113,15 @@ fn describe_routes(pipeline: &PipelineSpec) -> Map<String, Value> {
         let last_stage = route.last().and_then(|stage| pipeline.stage(stage));
         if last_stage.is_some_and(|stage| stage.engine.is_some()) {
             let description = "An engine serves all methods and all paths below this one.";
-            return (route.path.clone(), json!({"summary": "Engine", "description": description}));
+            return (
+                route.path.clone(),
+                json!({"summary": "Engine", "description": description}),
+            );
         }
         let mime = match last_stage {
             Some(stage) if stage.streaming => "text/event-stream",
             Some(stage) => stage.mime.as_str(),
             None => "application/octet-stream",
-        };
-        let text_response = |description: &str| {
-            json!({"description": description, "content": {"text/plain": {"schema": {"type": "string"}}}})
         };
         let operation = json!({
             "summary": format!("Inference by {}", pipeline.name),
@@ -139,16 +139,19 @@ fn describe_routes(pipeline: &PipelineSpec) -> Map<String, Value> {
         let operations = route.accepted_methods().map(|method| {
             let mut operation = operation.clone();
             if matches!(method, "POST" | "PUT" | "PATCH") {
-                operation["requestBody"] = json!({"content": {"application/json": {"schema": {}}}, "required": true});
+                operation["requestBody"] =
+                    json!({"content": {"application/json": {"schema": {}}}, "required": true});
             }
             (method.to_ascii_lowercase(), operation)
         });
         (route.path.clone(), Value::Object(operations.collect()))
     });
-    let paths: Map<String, Value> = paths.collect();
-    let mut document = Map::new();
-    document.insert("paths".into(), paths.into());
-    document
+    Map::from_iter([("paths".into(), Value::Object(paths.collect()))])
+}
+
+/// Describes a response whose body is the text of an error.
+pub(super) fn text_response(description: &str) -> Value {
+    json!({"description": description, "content": {"text/plain": {"schema": {"type": "string"}}}})
 }
 
 #[cfg(test)]

@@ -3,11 +3,13 @@
 use mosec_types::PipelineSpec;
 use serde_json::{Map, Value, json};
 
+use super::openapi::text_response;
+
 /// Name of the security scheme.
 const SCHEME: &str = "apiKey";
 
 /// Adds the key to the operations of the routes that require one. Without such routes, returns `text` unchanged.
-pub(crate) fn describe_keys<'a>(text: String, pipelines: impl Iterator<Item = &'a PipelineSpec>) -> String {
+pub(super) fn describe_keys<'a>(text: String, pipelines: impl Iterator<Item = &'a PipelineSpec>) -> String {
     let protected = pipelines.filter(|pipeline| pipeline.keys.is_required());
     let routes = protected.flat_map(|pipeline| &pipeline.routes);
     let routes: Vec<_> = routes.filter(|route| !route.public).collect();
@@ -17,8 +19,6 @@ pub(crate) fn describe_keys<'a>(text: String, pipelines: impl Iterator<Item = &'
     let Ok(mut document) = serde_json::from_str::<Value>(&text) else {
         return text;
     };
-    let error =
-        |text| json!({"description": text, "content": {"text/plain": {"schema": {"type": "string"}}}});
     for route in routes {
         let item = document
             .get_mut("paths")
@@ -32,8 +32,10 @@ pub(crate) fn describe_keys<'a>(text: String, pipelines: impl Iterator<Item = &'
             if let Some(responses) = operation.get_mut("responses").and_then(Value::as_object_mut) {
                 responses
                     .entry("401")
-                    .or_insert(error("API key is missing or not valid"));
-                responses.entry("429").or_insert(error("Too many requests"));
+                    .or_insert(text_response("API key is missing or not valid"));
+                responses
+                    .entry("429")
+                    .or_insert(text_response("Too many requests"));
             }
         }
     }

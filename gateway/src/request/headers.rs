@@ -10,7 +10,7 @@ use mosec_types::spec::MAX_HEADER_BYTES;
 /// Returns the method and the query of a request as lines for [`collect`]. No header can have their names.
 ///
 /// The result is empty for `POST` without a query. Workers get `HEAD` as `GET`.
-pub(crate) fn method_and_query(head: &Parts) -> Bytes {
+pub(super) fn method_and_query(head: &Parts) -> Bytes {
     let mut lines = String::new();
     match head.method {
         Method::POST => {}
@@ -29,7 +29,7 @@ pub(crate) fn method_and_query(head: &Parts) -> Bytes {
 /// # Errors
 ///
 /// Returns an error if the result exceeds [`MAX_HEADER_BYTES`].
-pub(crate) fn collect(
+pub(super) fn collect(
     first_lines: &[u8],
     names: &[HeaderName],
     headers: &HeaderMap,

@@ -1,5 +1,104 @@
-//! Finds the route of a request in the current topology.
+//! Hot path. Finds the route of a request in the current topology, and the dispatcher of its first stage.
 
-pub(crate) mod readiness;
+mod readiness;
+pub(crate) mod route;
 pub(crate) mod table;
 pub(crate) mod topology;
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
+
+use arc_swap::ArcSwap;
+use hyper::{HeaderMap, Method};
+use mosec_dispatch::Registry;
+use mosec_types::{ErrorCode, StageIndex, StageKey};
+use tokio::time::Instant;
+
+use self::readiness::UnreadyStages;
+use self::route::{Route, stage_name};
+use self::table::RouteTable;
+use crate::metrics::revision::Families;
+
+/// The current routes and their dispatchers. [`topology`] updates them.
+pub(crate) struct Router {
+    pub(crate) routes: ArcSwap<RouteTable>,
+    /// Whether the gateway has a topology, from the control plane or from an earlier run. The topology may
+    /// have no pipelines.
+    pub(crate) has_topology: AtomicBool,
+    pub(crate) dispatchers: Registry,
+    pub(crate) unready_stages: UnreadyStages,
+    /// Numbers the requests, so that each revision gets its share.
+    request_counter: AtomicU64,
+    families: Arc<Families>,
+    replica_grace: Duration,
+}
+
+impl Router {
+    pub(crate) fn new(dispatchers: Registry, families: Arc<Families>, replica_grace: Duration) -> Self {
+        Self {
+            routes: ArcSwap::default(),
+            has_topology: AtomicBool::new(false),
+            dispatchers,
+            unready_stages: UnreadyStages::default(),
+            request_counter: AtomicU64::new(0),
+            families,
+            replica_grace,
+        }
+    }
+
+    /// Selects the route of a request. If several revisions serve the path, each call counts as one request when
+    /// their shares are calculated.
+    pub(crate) fn select_route(&self, path: &str, headers: &HeaderMap) -> Option<Arc<Route>> {
+        let routes = self.routes.load();
+        let path_routes = routes.find(path)?;
+        let request_number = self.request_counter.fetch_add(1, Ordering::Relaxed);
+        path_routes.select(headers, request_number).cloned()
+    }
+
+    /// Selects the new route of a request whose revision was replaced.
+    pub(crate) fn select_successor(
+        &self,
+        replaced: &Route,
+        method: &Method,
+        headers: &HeaderMap,
+    ) -> Result<Arc<Route>, ErrorCode> {
+        let successor = self.select_route(&replaced.path, headers);
+        let successor = successor.ok_or(ErrorCode::UnknownRoute)?;
+        // The request has not passed the checks of the successor, so the client has to send it again.
+        if (successor.requires_key && !replaced.requires_key) || !successor.accepts(method) {
+            return Err(ErrorCode::Draining);
+        }
+        Ok(successor)
+    }
+
+    /// Returns an error if the request would be rejected after its body has arrived.
+    pub(crate) fn check_admission(&self, route: &Route) -> Result<(), ErrorCode> {
+        let dispatcher = self.dispatchers.dispatcher(route.first_stage);
+        match dispatcher.and_then(|dispatcher| dispatcher.check_admission()) {
+            // Without a dispatcher, or if it is draining, the revision may have a successor when the body has arrived.
+            None | Some(ErrorCode::Draining) => Ok(()),
+            Some(code) => Err(code),
+        }
+    }
+
+    /// Returns the name of the first stage on the route without a ready worker. Requests on this route fail with 503.
+    pub(crate) fn unready_stage<'r>(&self, route: &'r Route) -> Option<&'r str> {
+        let stages = &route.pipeline.route(route.index)?.stages;
+        let unready = stages.iter().find(|&&stage| !self.is_ready(route, stage))?;
+        Some(stage_name(&route.pipeline, *unready))
+    }
+
+    fn is_ready(&self, route: &Route, stage: StageIndex) -> bool {
+        let stage = StageKey {
+            revision: route.first_stage.revision,
+            stage,
+        };
+        let grace = self.replica_grace;
+        match self.dispatchers.dispatcher(stage) {
+            // The dispatcher of a first stage has more recent information than the control plane.
+            Some(dispatcher) => dispatcher.has_replica(),
+            None => !self.unready_stages.contains(stage, grace, Instant::now()),
+        }
+    }
+}

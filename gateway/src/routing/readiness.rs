@@ -1,14 +1,11 @@
-//! Finds routes that have a stage without a ready worker. Only health checks use this, not the processing of requests.
+//! Remembers the stages without a ready worker. Only health checks use this, not the processing of requests.
 
 use std::collections::HashMap;
 use std::time::Duration;
 
-use mosec_types::{StageIndex, StageKey};
+use mosec_types::StageKey;
 use parking_lot::Mutex;
 use tokio::time::Instant;
-
-use crate::request::Shared;
-use crate::routing::table::{Route, stage_name};
 
 /// Stages without a ready worker, as reported by the control plane. Each has the time since which all reports
 /// have included it.
@@ -27,7 +24,7 @@ impl UnreadyStages {
     }
 
     /// Returns whether the stage has had no ready worker for at least `grace`.
-    fn contains(&self, stage: StageKey, grace: Duration, now: Instant) -> bool {
+    pub(super) fn contains(&self, stage: StageKey, grace: Duration, now: Instant) -> bool {
         let stages = self.0.lock();
         stages
             .get(&stage)
@@ -35,31 +32,9 @@ impl UnreadyStages {
     }
 }
 
-impl Shared {
-    /// Returns the name of the first stage on the route without a ready worker. Requests on this route fail with 503.
-    pub(crate) fn unready_stage<'r>(&self, route: &'r Route) -> Option<&'r str> {
-        let stages = &route.pipeline.route(route.index)?.stages;
-        let unready = stages.iter().find(|&&stage| !self.is_ready(route, stage))?;
-        Some(stage_name(&route.pipeline, *unready))
-    }
-
-    fn is_ready(&self, route: &Route, stage: StageIndex) -> bool {
-        let stage = StageKey {
-            revision: route.first_stage.revision,
-            stage,
-        };
-        let grace = self.config.replica_grace;
-        match self.dispatchers.dispatcher(stage) {
-            // The dispatcher of a first stage has more recent information than the control plane.
-            Some(dispatcher) => dispatcher.has_replica(),
-            None => !self.unready_stages.contains(stage, grace, Instant::now()),
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
-    use mosec_types::Revision;
+    use mosec_types::{Revision, StageIndex};
 
     use super::*;
 

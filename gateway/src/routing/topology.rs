@@ -1,4 +1,4 @@
-//! Applies each new topology to the routes, the dispatchers of first stages, and the links to nodes.
+//! Applies each new topology to the routes, the API keys, the dispatchers of first stages, and the links to nodes.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -10,14 +10,16 @@ use mosec_types::topology::Node;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use crate::request::Shared;
-use crate::routing::table::RouteTable;
+use super::Router;
+use super::table::RouteTable;
+use crate::keys::Keys;
 
 /// Applies each new topology until `stop` is cancelled.
 ///
 /// `links` is `None` if the workers are in this process, because they register with the dispatchers directly.
 pub(crate) async fn follow(
-    shared: Arc<Shared>,
+    router: &Router,
+    keys: &Keys,
     mut topology: watch::Receiver<Arc<Topology>>,
     mut links: Option<Links>,
     stop: CancellationToken,
@@ -29,11 +31,11 @@ pub(crate) async fn follow(
             was_received |= current.has_changed();
             current.clone()
         };
-        apply(&shared, &current, links.as_mut());
+        apply(router, keys, &current, links.as_mut());
         // The version does not show whether there is a topology. It is 0 in a new cluster, but also before
         // the first topology.
         if was_received {
-            shared.has_topology.store(true, Ordering::Relaxed);
+            router.has_topology.store(true, Ordering::Relaxed);
         }
         tokio::select! {
             changed = topology.changed() => {
@@ -50,31 +52,30 @@ pub(crate) async fn follow(
 }
 
 /// Applies a topology. Replaces the routes after their dispatchers have been created.
-pub(crate) fn apply(shared: &Shared, topology: &Topology, links: Option<&mut Links>) {
-    let previous_routes = shared.routes.load_full();
-    let families = &shared.metrics.of_revisions;
-    let routes = Arc::new(RouteTable::new(topology, &previous_routes, families));
+pub(crate) fn apply(router: &Router, keys: &Keys, topology: &Topology, links: Option<&mut Links>) {
+    let previous_routes = router.routes.load_full();
+    let routes = Arc::new(RouteTable::new(topology, &previous_routes, &router.families));
     for (stage, route) in routes.first_stages() {
-        if let Some(config) = StageConfig::of(&route.pipeline, stage, shared.config.replica_grace) {
-            shared.dispatchers.ensure(config);
+        if let Some(config) = StageConfig::of(&route.pipeline, stage, router.replica_grace) {
+            router.dispatchers.ensure(config);
         }
     }
     if let Some(links) = links {
         links.set_nodes(first_stage_nodes(topology));
     }
     tracing::debug!(version = topology.version, "topology applied");
-    shared.keys.apply(&topology.keys);
-    shared.routes.store(routes.clone());
+    keys.apply(&topology.keys);
+    router.routes.store(routes.clone());
     if topology.version > 0 {
-        shared.has_topology.store(true, Ordering::Relaxed);
+        router.has_topology.store(true, Ordering::Relaxed);
     }
     // Requests in the queues of replaced revisions move to their successors. They could otherwise wait for
     // slow or broken replicas.
     for stage in routes.replaced_stages(&previous_routes) {
-        shared.dispatchers.migrate_queued(stage);
+        router.dispatchers.migrate_queued(stage);
     }
     // Dispatchers of finished revisions are removed as soon as they have no requests.
-    shared.dispatchers.retire(|stage| {
+    router.dispatchers.retire(|stage| {
         topology
             .deployment(stage.revision)
             .is_some_and(|deployment| !deployment.is_finished())

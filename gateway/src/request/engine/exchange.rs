@@ -12,7 +12,8 @@ use crate::failure_log;
 use crate::limits::admission::RequestPermit;
 use crate::metrics::stream::StreamMeter;
 use crate::metrics::traffic::code_of_status;
-use crate::request::{CountGuard, Shared};
+use crate::request::count::CountGuard;
+use crate::shared::Shared;
 
 /// Trailer with the status of an error that a worker has reported inside its stream. Clients do not get it.
 const STATUS_TRAILER: HeaderName = HeaderName::from_static("mosec-status");

@@ -24,7 +24,7 @@ const PROXY_HEADERS: [&str; 5] = [
 ];
 
 /// The connection on which a request has arrived.
-pub(super) struct Origin {
+pub(super) struct Source {
     pub(super) peer: IpAddr,
     /// If the peer is a trusted proxy: the client and the earlier proxies, as far as they can be believed.
     pub(super) earlier: Option<Vec<IpAddr>>,
@@ -32,30 +32,30 @@ pub(super) struct Origin {
 }
 
 /// Keeps the headers of any peer, and adds the missing ones.
-pub(super) fn extend(headers: &mut HeaderMap, origin: &Origin) {
-    add_scheme_and_host(headers, origin);
-    if let Ok(peer) = HeaderValue::try_from(origin.peer.to_canonical().to_string()) {
+pub(super) fn extend(headers: &mut HeaderMap, source: &Source) {
+    add_scheme_and_host(headers, source);
+    if let Ok(peer) = HeaderValue::try_from(source.peer.to_canonical().to_string()) {
         headers.append(X_FORWARDED_FOR, peer);
     }
 }
 
 /// Keeps only the headers of a trusted proxy, and adds those of the gateway. `prefix`: start of the path that the engine
 /// does not get.
-pub(super) fn replace(headers: &mut HeaderMap, origin: &Origin, version: Version, prefix: &str) {
-    if origin.earlier.is_none() {
+pub(super) fn replace(headers: &mut HeaderMap, source: &Source, version: Version, prefix: &str) {
+    if source.earlier.is_none() {
         let names = headers.keys().filter(|name| is_proxy_header(name.as_str()));
         for name in names.cloned().collect::<Vec<_>>() {
             headers.remove(name);
         }
     }
-    add_scheme_and_host(headers, origin);
-    let earlier = origin.earlier.iter().flatten();
-    let addresses: Vec<_> = earlier.chain([&origin.peer]).map(IpAddr::to_canonical).collect();
+    add_scheme_and_host(headers, source);
+    let earlier = source.earlier.iter().flatten();
+    let addresses: Vec<_> = earlier.chain([&source.peer]).map(IpAddr::to_canonical).collect();
     let texts: Vec<_> = addresses.iter().map(IpAddr::to_string).collect();
     set(headers, X_FORWARDED_FOR, texts.join(", "));
     if headers.contains_key(FORWARDED) {
         let host = first_value(headers, &HOST);
-        let own = forwarded_element(origin.peer, host, Some(origin.scheme));
+        let own = forwarded_element(source.peer, host, Some(source.scheme));
         append(headers, FORWARDED, &own);
     } else {
         let (host, scheme) = (
@@ -84,11 +84,11 @@ pub(super) fn replace(headers: &mut HeaderMap, origin: &Origin, version: Version
     append(headers, VIA, via);
 }
 
-fn add_scheme_and_host(headers: &mut HeaderMap, origin: &Origin) {
+fn add_scheme_and_host(headers: &mut HeaderMap, source: &Source) {
     if let Some(host) = headers.get(HOST).cloned() {
         headers.entry(X_FORWARDED_HOST).or_insert(host);
     }
-    let scheme = HeaderValue::from_static(origin.scheme);
+    let scheme = HeaderValue::from_static(source.scheme);
     headers.entry(X_FORWARDED_PROTO).or_insert(scheme);
 }
 
@@ -146,18 +146,18 @@ fn append(headers: &mut HeaderMap, name: HeaderName, entry: &str) {
 mod tests {
     use super::*;
 
-    /// Returns the sorted lines that an engine gets. `earlier`: as in [`Origin`].
+    /// Returns the sorted lines that an engine gets. `earlier`: as in [`Source`].
     fn replaced(peer: &str, earlier: Option<&[&str]>, prefix: &str, lines: &[&str]) -> Vec<String> {
         let mut headers = HeaderMap::new();
         for (name, value) in lines.iter().map(|line| line.split_once(": ").unwrap()) {
             headers.append(HeaderName::try_from(name).unwrap(), value.parse().unwrap());
         }
-        let origin = Origin {
+        let source = Source {
             peer: peer.parse().unwrap(),
             earlier: earlier.map(|texts| texts.iter().map(|text| text.parse().unwrap()).collect()),
             scheme: "http",
         };
-        replace(&mut headers, &origin, Version::HTTP_11, prefix);
+        replace(&mut headers, &source, Version::HTTP_11, prefix);
         let line = |(name, value): (_, &HeaderValue)| format!("{name}: {}", value.to_str().unwrap());
         let mut lines: Vec<_> = headers.iter().map(line).collect();
         lines.sort();

@@ -1,8 +1,8 @@
 //! Changes the heads of requests and responses that pass the gateway. Pure.
 
 use hyper::header::{
-    ACCEPT, CONNECTION, CONTENT_LENGTH, COOKIE, EXPECT, HOST, HeaderMap, HeaderName, HeaderValue,
-    PROXY_AUTHENTICATE, PROXY_AUTHORIZATION, TE, TRANSFER_ENCODING, UPGRADE,
+    ACCEPT, CONTENT_LENGTH, COOKIE, EXPECT, HOST, HeaderMap, HeaderName, HeaderValue, TRANSFER_ENCODING,
+    UPGRADE,
 };
 use hyper::http::request::Parts;
 use hyper::{Method, Request, Uri, Version};
@@ -10,21 +10,11 @@ use mosec_files::text;
 use mosec_types::{ErrorCode, RequestId};
 use percent_encoding::percent_decode_str;
 
-use super::forwarded::{self, Origin};
+use super::forwarded::{self, Source};
+use crate::http::connection_headers::remove_connection_headers;
 use crate::http::response::X_REQUEST_ID;
-use crate::routing::table::Route;
+use crate::routing::route::Route;
 
-/// Headers that describe a connection instead of a request (RFC 9110, section 7.6.1).
-const CONNECTION_HEADERS: [HeaderName; 8] = [
-    CONNECTION,
-    HeaderName::from_static("keep-alive"),
-    HeaderName::from_static("proxy-connection"),
-    PROXY_AUTHENTICATE,
-    PROXY_AUTHORIZATION,
-    TE,
-    TRANSFER_ENCODING,
-    UPGRADE,
-];
 /// With the value `false`, a worker sends all parts in one response.
 const MOSEC_STREAM: HeaderName = HeaderName::from_static("mosec-stream");
 
@@ -97,7 +87,7 @@ pub(super) fn for_engine(
     client_head: &Parts,
     route: &Route,
     id: RequestId,
-    origin: &Origin,
+    source: &Source,
     has_body: bool,
     is_upgrade: bool,
 ) -> Result<Parts, ErrorCode> {
@@ -134,9 +124,9 @@ pub(super) fn for_engine(
     }
     if route.engine_rules().check_forwarded {
         let (prefix, _) = split_path(&client_head.uri, &route.strip);
-        forwarded::replace(headers, origin, client_head.version, prefix);
+        forwarded::replace(headers, source, client_head.version, prefix);
     } else {
-        forwarded::extend(headers, origin);
+        forwarded::extend(headers, source);
     }
     // HTTP/1.0 clients may omit it, but many engines reject HTTP/1.1 requests without it.
     headers
@@ -168,29 +158,6 @@ fn engine_uri(uri: &Uri, strip: &str) -> Result<Uri, ErrorCode> {
         format!("/{rest}")
     };
     path.parse().map_err(|_| ErrorCode::BadRequest)
-}
-
-/// Removes the headers that only apply to one connection. If the protocol changes, keeps those that request or confirm it.
-pub(crate) fn remove_connection_headers(headers: &mut HeaderMap, is_upgrade: bool) {
-    let listed: Vec<HeaderName> = headers
-        .get_all(CONNECTION)
-        .iter()
-        .filter_map(|value| value.to_str().ok())
-        .flat_map(|value| value.split(','))
-        .filter_map(|name| name.trim().parse().ok())
-        .collect();
-    let upgrade = headers.get(UPGRADE).cloned().filter(|_| is_upgrade);
-    // The coding overrides the length, which may therefore be wrong (RFC 9112, section 6.3).
-    if headers.contains_key(TRANSFER_ENCODING) {
-        headers.remove(CONTENT_LENGTH);
-    }
-    for name in listed.iter().chain(&CONNECTION_HEADERS) {
-        headers.remove(name);
-    }
-    if let Some(protocol) = upgrade {
-        headers.insert(CONNECTION, HeaderValue::from_static("upgrade"));
-        headers.insert(UPGRADE, protocol);
-    }
 }
 
 #[cfg(test)]
@@ -257,27 +224,5 @@ mod tests {
             copy_stream_field(body.as_bytes(), &mut headers);
             assert_eq!(headers.contains_key(MOSEC_STREAM), is_copied, "{body}");
         }
-    }
-
-    #[test]
-    fn headers_of_the_connection_are_not_passed_on() {
-        let mut headers = HeaderMap::new();
-        for (name, value) in [
-            ("connection", "keep-alive, x-hop"),
-            ("x-hop", "1"),
-            ("transfer-encoding", "chunked"),
-            ("content-length", "1"),
-            ("upgrade", "websocket"),
-            ("content-type", "a/b"),
-        ] {
-            headers.insert(HeaderName::from_static(name), HeaderValue::from_static(value));
-        }
-        let mut upgraded = headers.clone();
-        remove_connection_headers(&mut headers, false);
-        assert_eq!(headers.len(), 1);
-        remove_connection_headers(&mut upgraded, true);
-        assert_eq!(upgraded.get(UPGRADE).unwrap(), "websocket");
-        assert_eq!(upgraded.get(CONNECTION).unwrap(), "upgrade");
-        assert_eq!(upgraded.len(), 3);
     }
 }

@@ -3,6 +3,7 @@
 //! The stage of the route selects an engine, as it selects a worker for other requests. The gateway then gets a connection
 //! to this engine, and uses it for one request. Workers that process several requests at the same time are engines, too.
 
+mod activity;
 mod affinity;
 mod exchange;
 mod forwarded;
@@ -11,9 +12,9 @@ mod repeat;
 mod request_body;
 mod response_body;
 mod tunnels;
+mod upgrade;
 mod worker_error;
 
-use std::io;
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -26,31 +27,31 @@ use hyper::{Request as HttpRequest, Response, StatusCode, Version};
 use hyper_util::rt::TokioIo;
 use mosec_dispatch::Tunnel;
 use mosec_types::{ErrorCode, RequestId, Span, SpanKind};
-use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, split};
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
+use self::activity::Activity;
 use self::exchange::Exchange;
-use self::forwarded::Origin;
-pub(crate) use self::head::remove_connection_headers;
-pub(crate) use self::request_body::BodyError;
-use self::request_body::{Activity, ClientBody, ClientBodyReader};
-pub(crate) use self::response_body::EngineBody;
+use self::forwarded::Source;
+use self::request_body::{ClientBody, ClientBodyReader};
+use self::response_body::EngineBody;
 use self::tunnels::Tunnels;
-pub(crate) use self::tunnels::{TunnelReceiver, tunnel_channel};
+use self::upgrade::connect_upgraded;
+use super::count::CountGuard;
+use super::enqueue::ReceivedRequest;
+use super::receive::receive_body;
+use crate::http::connection_headers::remove_connection_headers;
 use crate::http::errors::{ErrorFormat, RequestError};
-use crate::http::request_body::MemoryPermit;
-use crate::http::response::{self, HttpResponse, ResponseBody};
+use crate::http::response::{self, HttpResponse};
+use crate::http::response_body::ResponseBody;
 use crate::http::{server_timing, worker_response};
 use crate::limits::admission::RequestPermit;
-use crate::request::{CountGuard, ReceivedRequest, Shared, receive_body};
-use crate::routing::table::Route;
-
-/// Size of the buffers for upgraded connections, such as WebSockets.
-const BUFFER_BYTES: usize = 16 * 1024;
+use crate::limits::body_memory::MemoryPermit;
+use crate::routing::route::Route;
+use crate::shared::Shared;
 
 /// Handles a request for an engine, and counts it by its result.
-pub(crate) async fn handle(
+pub(super) async fn handle(
     shared: &Arc<Shared>,
     route: Arc<Route>,
     id: RequestId,
@@ -129,7 +130,7 @@ impl Forwarded {
         }
         let body = |incoming| EngineBody::new(incoming, self.connection, self.activity, exchange);
         self.response
-            .map(|incoming| ResponseBody::Engine(Box::new(body(incoming))))
+            .map(|incoming| ResponseBody::Engine(Box::pin(body(incoming))))
     }
 }
 
@@ -151,7 +152,7 @@ async fn forward(
     let upgrade = head::is_upgrade(&http).then(|| hyper::upgrade::on(&mut http));
     let (mut parts, mut incoming) = http.into_parts();
     let has_body = !incoming.is_end_stream();
-    let origin = Origin {
+    let source = Source {
         peer: client,
         earlier: shared.clients.behind_proxy(client, &parts.headers),
         scheme: shared.config.http.scheme(),
@@ -199,7 +200,7 @@ async fn forward(
     let mut tunnels = Tunnels::new(request);
     let (mut response, connection, connected) = loop {
         let tunnel = tokio::select! {
-            tunnel = tunnels.next(shared, route, &parts.headers) => tunnel,
+            tunnel = tunnels.next(&shared.router, route, &parts.headers) => tunnel,
             // Hyper notices that the client has disconnected only while the body is read.
             Err(code) = body.read_ahead(usize::MAX), if !expects_continue => Err(code.into()),
         };
@@ -208,7 +209,7 @@ async fn forward(
         }
         let (tunnel, connected) = (tunnel?, Instant::now());
         activity.record();
-        let head = head::for_engine(&parts, route, id, &origin, has_body, upgrade.is_some())?;
+        let head = head::for_engine(&parts, route, id, &source, has_body, upgrade.is_some())?;
         let code = match send(tunnel, HttpRequest::from_parts(head, body.restart()), &activity).await {
             Ok((response, connection)) => break (response, connection, connected),
             Err(SendError::Timeout) => ErrorCode::DeadlineExceeded,
@@ -284,45 +285,5 @@ async fn send(
             Ok((response, connection))
         }
         () = activity.clone().wait_until_silent() => Err(SendError::Timeout),
-    }
-}
-
-/// Copies data between a client and an engine that have changed the protocol of their connections.
-async fn connect_upgraded(
-    client: OnUpgrade,
-    engine: OnUpgrade,
-    activity: &Arc<Activity>,
-    exchange: &mut Exchange,
-) -> Result<(), BodyError> {
-    let (client, engine) = tokio::try_join!(client, engine)?;
-    let (from_client, to_client) = split(TokioIo::new(client));
-    let (from_engine, to_engine) = split(TokioIo::new(engine));
-    let record_part = || {
-        activity.record();
-        exchange.record_part();
-    };
-    tokio::select! {
-        // A closed direction ends both, because engines treat it as a disconnect, too.
-        result = copy(from_client, to_engine, || activity.record()) => result?,
-        result = copy(from_engine, to_client, record_part) => result?,
-        () = activity.clone().wait_until_silent() => {}
-    }
-    Ok(())
-}
-
-async fn copy(
-    mut from: impl AsyncRead + Unpin,
-    mut to: impl AsyncWrite + Unpin,
-    mut on_data: impl FnMut(),
-) -> io::Result<()> {
-    let mut buffer = vec![0; BUFFER_BYTES];
-    loop {
-        let count = from.read(&mut buffer).await?;
-        if count == 0 {
-            return to.shutdown().await;
-        }
-        on_data();
-        to.write_all(&buffer[..count]).await?;
-        to.flush().await?;
     }
 }

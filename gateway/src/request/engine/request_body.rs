@@ -1,6 +1,5 @@
 //! Passes the body of a client's request to engines.
 
-use std::error::Error;
 use std::future::poll_fn;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -14,43 +13,13 @@ use hyper::HeaderMap;
 use hyper::body::{Body, Frame, Incoming, SizeHint};
 use mosec_types::ErrorCode;
 use parking_lot::Mutex;
-use tokio::time::{Instant, Sleep};
+use tokio::time::Sleep;
 
-use crate::http::request_body::{BodyMemory, DISCARD_TIMEOUT, MemoryPermit};
+use super::activity::Activity;
+use crate::http::request_body::DISCARD_TIMEOUT;
+use crate::http::response_body::BodyError;
+use crate::limits::body_memory::{BodyMemory, MemoryPermit};
 use crate::limits::clients::UploadPermit;
-
-pub(crate) type BodyError = Box<dyn Error + Send + Sync>;
-
-/// When data last passed between a client and an engine.
-pub(super) struct Activity {
-    last: Mutex<Instant>,
-    /// Maximum time without data.
-    timeout: Duration,
-}
-
-impl Activity {
-    pub(super) fn new(timeout: Duration) -> Arc<Self> {
-        Arc::new(Self {
-            last: Mutex::new(Instant::now()),
-            timeout,
-        })
-    }
-
-    pub(super) fn record(&self) {
-        *self.last.lock() = Instant::now();
-    }
-
-    /// Completes when no data has passed for the timeout.
-    pub(super) async fn wait_until_silent(self: Arc<Self>) {
-        loop {
-            let deadline = *self.last.lock() + self.timeout;
-            if deadline <= Instant::now() {
-                return;
-            }
-            tokio::time::sleep_until(deadline).await;
-        }
-    }
-}
 
 /// Body of a client's request. Until the response begins, it keeps the received data, so that the request can be sent to
 /// another engine if the first one fails.

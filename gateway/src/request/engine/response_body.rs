@@ -12,15 +12,16 @@ use mosec_types::ErrorCode;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 
+use super::activity::Activity;
 use super::exchange::Exchange;
-use super::request_body::{Activity, BodyError};
+use crate::http::response_body::BodyError;
 use crate::http::stall::ReadProgress;
 
 /// Time in which hyper can send the head of a broken response. It does not report when it has done this.
 const HEAD_PAUSE: Duration = Duration::from_millis(10);
 
 /// Body of an engine's response. If it is dropped before its end, the connection to the engine is closed.
-pub(crate) struct EngineBody {
+pub(super) struct EngineBody {
     incoming: Incoming,
     /// Sends the request and receives the response.
     connection: AbortOnDropHandle<()>,

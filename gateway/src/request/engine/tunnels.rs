@@ -6,43 +6,14 @@
 use std::sync::Arc;
 
 use hyper::HeaderMap;
-use mosec_dispatch::{Outcome, ResponseSink, Tunnel};
+use mosec_dispatch::Tunnel;
 use mosec_types::ErrorCode;
-use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout_at};
 
 use crate::http::errors::RequestError;
-use crate::request::{PendingResponse, ReceivedRequest, Shared, enqueue};
-use crate::routing::table::Route;
-
-/// Receives the tunnels of a request, and then its outcome. Dropping it before the response starts cancels the request.
-pub(crate) type TunnelReceiver = mpsc::UnboundedReceiver<Result<Tunnel, Outcome>>;
-
-pub(crate) struct TunnelSender(mpsc::UnboundedSender<Result<Tunnel, Outcome>>);
-
-/// Creates the channel of one request. The number of attempts limits its length.
-pub(crate) fn tunnel_channel() -> (TunnelSender, TunnelReceiver) {
-    let (sender, receiver) = mpsc::unbounded_channel();
-    (TunnelSender(sender), receiver)
-}
-
-impl ResponseSink for TunnelSender {
-    fn respond(self: Box<Self>, outcome: Outcome) {
-        let _ = self.0.send(Err(outcome));
-    }
-
-    fn connect(&self, tunnel: Tunnel) {
-        let _ = self.0.send(Ok(tunnel));
-    }
-
-    fn is_wanted(&self) -> bool {
-        !self.0.is_closed()
-    }
-
-    fn can_resend(&self) -> bool {
-        true
-    }
-}
+use crate::request::enqueue::{PendingResponse, ReceivedRequest, TunnelReceiver, enqueue};
+use crate::routing::Router;
+use crate::routing::route::Route;
 
 /// The tunnels of one request.
 pub(super) struct Tunnels {
@@ -62,7 +33,7 @@ impl Tunnels {
     /// Waits for the tunnel of the next attempt. If the revision is replaced in the meantime, updates `route`.
     pub(super) async fn next(
         &mut self,
-        shared: &Shared,
+        router: &Router,
         route: &mut Arc<Route>,
         headers: &HeaderMap,
     ) -> Result<Tunnel, RequestError> {
@@ -72,7 +43,7 @@ impl Tunnels {
         let error: RequestError = loop {
             let receiver = match &mut self.receiver {
                 Some(receiver) => receiver,
-                None => match enqueue(shared, route, headers, request)? {
+                None => match enqueue(router, route, headers, request)? {
                     PendingResponse::Tunnels(receiver) if route.is_engine == is_engine => {
                         self.receiver.insert(receiver)
                     }
@@ -88,7 +59,7 @@ impl Tunnels {
             };
             match (outcome.returned, outcome.code) {
                 (Some(returned), _) => {
-                    request.migrate(shared, route, headers, returned)?;
+                    request.migrate(router, route, headers, returned)?;
                     self.receiver = None;
                 }
                 // The response had started, but its head was incomplete or invalid.

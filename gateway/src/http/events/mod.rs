@@ -1,25 +1,30 @@
-//! Hot path. Streams of server-sent events, in MOSEC's format.
+//! Hot path. Streams of server-sent events.
 //!
 //! The dispatcher never waits for slow clients. Events that a client has not read are buffered up to a limit,
 //! and beyond it the stream ends.
 
-use std::convert::Infallible;
+mod format;
+
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-use bytes::{BufMut as _, Bytes, BytesMut};
-use hyper::StatusCode;
+use bytes::{Bytes, BytesMut};
+use hyper::Response;
 use hyper::body::{Body, Frame};
+use hyper::header::{CACHE_CONTROL, CONTENT_TYPE, HeaderValue};
 use mosec_dispatch::{Outcome, Payload, ResponseSink, Returned};
 use mosec_types::ErrorCode;
 use parking_lot::Mutex;
 use tokio::time::{Instant, Sleep, sleep_until};
 
-use crate::http::errors::{self, ErrorFormat};
-use crate::http::stall::ReadProgress;
-use crate::http::worker_response::WorkerResponse;
+use self::format::{write_error, write_event};
+use super::errors::ErrorFormat;
+use super::response::HttpResponse;
+use super::response_body::{BodyError, ResponseBody};
+use super::stall::ReadProgress;
+use super::worker_response::WorkerResponse;
 use crate::metrics::stream::StreamMeter;
 use crate::metrics::traffic::code_of_status;
 
@@ -41,7 +46,7 @@ const SLOW_CLIENT_ERROR: &[u8] = b"the client reads too slowly";
 /// If there is no event for `idle_timeout`, the stream ends with an error.
 pub(crate) fn channel(idle_timeout: Duration, error_format: ErrorFormat) -> (EventSink, EventStream) {
     let now = Instant::now();
-    let shared = Arc::new(Shared {
+    let channel = Arc::new(Channel {
         idle_timeout,
         state: Mutex::new(State {
             error_format,
@@ -56,7 +61,7 @@ pub(crate) fn channel(idle_timeout: Duration, error_format: ErrorFormat) -> (Eve
         }),
     });
     let stream = EventStream {
-        shared: shared.clone(),
+        channel: channel.clone(),
         next_keep_alive: now + KEEP_ALIVE_INTERVAL,
         timer: Box::pin(sleep_until(now + KEEP_ALIVE_INTERVAL)),
         on_end: None,
@@ -64,10 +69,10 @@ pub(crate) fn channel(idle_timeout: Duration, error_format: ErrorFormat) -> (Eve
         meter: None,
         progress: ReadProgress::watch(),
     };
-    (EventSink(shared), stream)
+    (EventSink(channel), stream)
 }
 
-struct Shared {
+struct Channel {
     idle_timeout: Duration,
     state: Mutex<State>,
 }
@@ -92,7 +97,7 @@ struct State {
 }
 
 /// Receives the events and the response of one request.
-pub(crate) struct EventSink(Arc<Shared>);
+pub(crate) struct EventSink(Arc<Channel>);
 
 impl ResponseSink for EventSink {
     fn respond(self: Box<Self>, outcome: Outcome) {
@@ -233,13 +238,13 @@ type Resend = Box<dyn FnMut(Returned) -> Result<EventStream, ErrorCode> + Send>;
 
 /// Body of a response that is a stream of events. Dropping it cancels the request.
 pub(crate) struct EventStream {
-    shared: Arc<Shared>,
+    channel: Arc<Channel>,
     next_keep_alive: Instant,
     timer: Pin<Box<Sleep>>,
     on_end: Option<Box<dyn FnOnce(StreamEnd) + Send>>,
     /// `None` after the first event, so that the body of the request is released.
     resend: Option<Resend>,
-    meter: Option<StreamMeter>,
+    pub(crate) meter: Option<StreamMeter>,
     /// `None` if the kernel detects clients that do not read.
     progress: Option<Arc<ReadProgress>>,
 }
@@ -264,14 +269,18 @@ impl EventStream {
     fn migrate(&mut self, returned: Returned) {
         let resend = self.resend.as_mut().ok_or(ErrorCode::Draining);
         match resend.and_then(|resend| resend(returned)) {
-            Ok(mut next) => std::mem::swap(&mut self.shared, &mut next.shared),
-            Err(code) => self.shared.state.lock().fail(code),
+            Ok(mut next) => std::mem::swap(&mut self.channel, &mut next.channel),
+            Err(code) => self.channel.state.lock().fail(code),
         }
     }
 
-    pub(crate) fn with_meter(mut self, meter: Option<StreamMeter>) -> Self {
-        self.meter = meter;
-        self
+    /// Creates the response whose body is this stream.
+    pub(crate) fn into_response(self) -> HttpResponse {
+        let mut response = Response::new(ResponseBody::Events(Box::pin(self)));
+        let headers = response.headers_mut();
+        headers.insert(CONTENT_TYPE, HeaderValue::from_static("text/event-stream"));
+        headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-cache"));
+        response
     }
 
     fn report_end(&mut self, end: StreamEnd) {
@@ -284,19 +293,19 @@ impl EventStream {
 
 impl Body for EventStream {
     type Data = Bytes;
-    type Error = Infallible;
+    type Error = BodyError;
 
     fn poll_frame(
         self: Pin<&mut Self>,
         context: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
+    ) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
         let this = self.get_mut();
         if let Some(progress) = &this.progress {
             progress.mark_read();
         }
         loop {
             let now = Instant::now();
-            let mut state = this.shared.state.lock();
+            let mut state = this.channel.state.lock();
             if state.is_open() && state.deadline <= now {
                 state.fail(ErrorCode::DeadlineExceeded);
             }
@@ -344,7 +353,7 @@ impl Body for EventStream {
 impl Drop for EventStream {
     fn drop(&mut self) {
         let end = {
-            let mut state = self.shared.state.lock();
+            let mut state = self.channel.state.lock();
             let end = state.end;
             // Further events are no longer needed.
             state.close(ErrorCode::Cancelled);
@@ -354,40 +363,6 @@ impl Drop for EventStream {
             self.report_end(end);
         }
     }
-}
-
-/// Writes one event. Each line of the text gets its own `data` field. As in MOSEC, a carriage return ends a
-/// line and is kept, and an empty text gets no field.
-fn write_event(out: &mut BytesMut, text: &[u8]) {
-    const FIELD: &[u8] = b"data: ";
-    if !text.is_empty() {
-        out.put_slice(FIELD);
-        for line in text.split_inclusive(|&byte| byte == b'\n' || byte == b'\r') {
-            out.put_slice(line);
-            if line.ends_with(b"\n") || line.ends_with(b"\r") {
-                out.put_slice(FIELD);
-            }
-        }
-        out.put_u8(b'\n');
-    }
-    out.put_u8(b'\n');
-}
-
-/// Writes an event that reports an error.
-fn write_error(out: &mut BytesMut, format: ErrorFormat, status: u16, code: ErrorCode, text: &[u8]) {
-    out.put_slice(b"event: error\n");
-    if format == ErrorFormat::OpenAi {
-        return write_event(out, errors::to_json(status, code.name(), text).as_bytes());
-    }
-    let reason = match StatusCode::from_u16(status) {
-        // MOSEC uses the name from RFC 9110. The library has an older one.
-        Ok(StatusCode::UNPROCESSABLE_ENTITY) => "Unprocessable Content",
-        Ok(status) => status.canonical_reason().unwrap_or("Error"),
-        Err(_) => "Error",
-    };
-    let mut message = format!("SSE inference error: {status}: {reason}: ").into_bytes();
-    message.extend_from_slice(text);
-    write_event(out, &message);
 }
 
 #[cfg(test)]
@@ -421,64 +396,6 @@ mod tests {
         let frame = poll_fn(|context| Pin::new(&mut *stream).poll_frame(context)).await?;
         let data = frame.unwrap().into_data().unwrap();
         Some(String::from_utf8(data.to_vec()).unwrap())
-    }
-
-    #[test]
-    fn events_have_the_format_of_mosec() {
-        for (text, expected) in [
-            ("a", "data: a\n\n"),
-            ("", "\n"),
-            ("b\nc", "data: b\ndata: c\n\n"),
-            ("d\re", "data: d\rdata: e\n\n"),
-            ("f\r\ng", "data: f\rdata: \ndata: g\n\n"),
-            ("a\n", "data: a\ndata: \n\n"),
-            ("\n", "data: \ndata: \n\n"),
-            ("\r", "data: \rdata: \n\n"),
-            ("é", "data: é\n\n"),
-        ] {
-            let mut out = BytesMut::new();
-            write_event(&mut out, text.as_bytes());
-            assert_eq!(out, expected, "{text:?}");
-        }
-    }
-
-    #[test]
-    fn errors_have_the_format_of_mosec() {
-        for (code, text, expected) in [
-            (
-                ErrorCode::Validation,
-                "request validation error: text is required",
-                "422: Unprocessable Content: request validation error: text is required",
-            ),
-            (
-                ErrorCode::BadRequest,
-                "decoding error: decoding error",
-                "400: Bad Request: decoding error: decoding error",
-            ),
-            (
-                ErrorCode::DeadlineExceeded,
-                "inference timeout",
-                "408: Request Timeout: inference timeout",
-            ),
-            (
-                ErrorCode::Inference,
-                "inference internal error",
-                "500: Internal Server Error: inference internal error",
-            ),
-        ] {
-            let mut out = BytesMut::new();
-            write_error(
-                &mut out,
-                ErrorFormat::Text,
-                code.http_status(),
-                code,
-                text.as_bytes(),
-            );
-            assert_eq!(
-                out,
-                format!("event: error\ndata: SSE inference error: {expected}\n\n")
-            );
-        }
     }
 
     #[tokio::test(start_paused = true)]

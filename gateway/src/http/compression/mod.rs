@@ -1,16 +1,19 @@
 //! Decompresses request bodies and compresses responses, with gzip or zstd.
 
+mod coding;
+
 use std::io::{self, BufRead, Read};
 use std::sync::Arc;
 
 use bytes::{Buf as _, Bytes};
 use hyper::HeaderMap;
-use hyper::header::{ACCEPT_ENCODING, CONTENT_ENCODING, CONTENT_TYPE, HeaderValue, VARY};
+use hyper::header::{CONTENT_ENCODING, CONTENT_TYPE, HeaderValue, VARY};
 use mosec_types::ErrorCode;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::sync::Semaphore;
 
-use crate::http::request_body::{BodyMemory, MemoryPermit};
-use crate::http::response::HttpResponse;
+pub(crate) use self::coding::ContentCoding;
+use super::response::HttpResponse;
+use crate::limits::body_memory::{BodyMemory, MemoryPermit};
 
 /// Minimum size of responses that are compressed. Compression makes shorter ones longer.
 const MIN_RESPONSE_BYTES: usize = 32;
@@ -28,15 +31,7 @@ const FIRST_STEP_BYTES: usize = 256 * 1024;
 /// Maximum window of zstd: 8 MiB, the limit of RFC 9659 for HTTP. The library's default allows 128 MiB for each request.
 const ZSTD_WINDOW_LOG: u32 = 23;
 
-/// A compression format that HTTP calls "content coding".
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum ContentCoding {
-    Gzip,
-    Zstd,
-}
-
 /// Compresses and decompresses bodies. Large bodies use other threads, at most one for each core.
-#[derive(Clone)]
 pub(crate) struct Compressor {
     free_threads: Arc<Semaphore>,
 }
@@ -60,21 +55,6 @@ impl Compressor {
         memory: &BodyMemory,
         permit: &mut MemoryPermit,
     ) -> Result<Bytes, ErrorCode> {
-        let decompressed = self
-            .decompress_in_steps(coding, body, max_bytes, memory, permit)
-            .await?;
-        permit.shrink(decompressed.len());
-        Ok(decompressed)
-    }
-
-    async fn decompress_in_steps(
-        &self,
-        coding: ContentCoding,
-        body: Bytes,
-        max_bytes: usize,
-        memory: &BodyMemory,
-        permit: &mut MemoryPermit,
-    ) -> Result<Bytes, ErrorCode> {
         let compressed_bytes = body.len();
         if compressed_bytes <= MAX_INLINE_COMPRESSED_BYTES {
             memory
@@ -82,12 +62,13 @@ impl Compressor {
                 .await?;
             let mut decompression = Decompression::new(coding, body.clone().reader(), max_bytes)?;
             if decompression.continue_to(MAX_INLINE_DECOMPRESSED_BYTES)? {
-                return Ok(decompression.into_bytes());
+                return Ok(decompression.finish(permit));
             }
             // The body is larger, so another thread decompresses it from the start. The first decoder is dropped,
             // because it would use memory while the request waits for the thread.
         }
-        let mut thread_permit = self.wait_for_thread().await?;
+        let thread_permit = self.free_threads.clone().acquire_owned().await;
+        let mut thread_permit = thread_permit.map_err(|_| ErrorCode::Internal)?;
         let mut decompression = Decompression::new(coding, body.reader(), max_bytes)?;
         loop {
             let target = decompression.next_target();
@@ -102,11 +83,12 @@ impl Compressor {
                 (is_complete, decompression, thread_permit, memory_permit)
             };
             let is_complete;
-            (is_complete, decompression, thread_permit, memory_permit) =
-                tokio::task::spawn_blocking(step).await.map_err(|_| TaskFailed)?;
+            (is_complete, decompression, thread_permit, memory_permit) = tokio::task::spawn_blocking(step)
+                .await
+                .map_err(|_| ErrorCode::Internal)?;
             *permit = memory_permit;
             if is_complete? {
-                return Ok(decompression.into_bytes());
+                return Ok(decompression.finish(permit));
             }
         }
     }
@@ -143,143 +125,18 @@ impl Compressor {
     }
 
     /// Compresses `body`, on another thread if it is large.
-    async fn compress_body(&self, coding: ContentCoding, body: Bytes) -> io::Result<Vec<u8>> {
+    async fn compress_body(&self, coding: ContentCoding, body: Bytes) -> anyhow::Result<Vec<u8>> {
         if body.len() <= MAX_INLINE_RESPONSE_BYTES {
-            return compress(coding, &body);
+            return Ok(compress(coding, &body)?);
         }
-        let thread_permit = self.wait_for_thread().await?;
+        let thread_permit = self.free_threads.clone().acquire_owned().await?;
         let task = move || {
             let result = compress(coding, &body);
             drop(thread_permit);
             result
         };
-        tokio::task::spawn_blocking(task).await.map_err(|_| TaskFailed)?
+        Ok(tokio::task::spawn_blocking(task).await??)
     }
-
-    async fn wait_for_thread(&self) -> Result<OwnedSemaphorePermit, TaskFailed> {
-        self.free_threads
-            .clone()
-            .acquire_owned()
-            .await
-            .map_err(|_| TaskFailed)
-    }
-}
-
-/// A task on another thread panicked, or the runtime is shutting down.
-struct TaskFailed;
-
-impl From<TaskFailed> for ErrorCode {
-    fn from(_: TaskFailed) -> Self {
-        Self::Internal
-    }
-}
-
-impl From<TaskFailed> for io::Error {
-    fn from(_: TaskFailed) -> Self {
-        Self::other("the compression task failed")
-    }
-}
-
-impl ContentCoding {
-    fn name(self) -> &'static str {
-        match self {
-            Self::Gzip => "gzip",
-            Self::Zstd => "zstd",
-        }
-    }
-
-    fn from_name(name: &str) -> Option<Self> {
-        match name.to_ascii_lowercase().as_str() {
-            "gzip" | "x-gzip" => Some(Self::Gzip),
-            "zstd" => Some(Self::Zstd),
-            _ => None,
-        }
-    }
-
-    /// Returns the coding of a request's body, or `None` if it is not compressed.
-    ///
-    /// # Errors
-    ///
-    /// Returns an error if the coding is not supported, or if there are several.
-    pub(crate) fn of_request(headers: &HeaderMap) -> Result<Option<Self>, ErrorCode> {
-        let mut values = headers.get_all(CONTENT_ENCODING).into_iter();
-        let Some(value) = values.next() else {
-            return Ok(None);
-        };
-        let name = value.to_str().unwrap_or("").trim();
-        if values.next().is_some() {
-            return Err(ErrorCode::UnsupportedCoding);
-        }
-        if name.eq_ignore_ascii_case("identity") {
-            return Ok(None);
-        }
-        Self::from_name(name)
-            .map(Some)
-            .ok_or(ErrorCode::UnsupportedCoding)
-    }
-
-    /// Returns whether the client accepts this coding, even if it prefers another one.
-    pub(crate) fn is_accepted(self, headers: &HeaderMap) -> bool {
-        quality(headers, Some(self)) > 0
-    }
-
-    /// Returns the coding that the client prefers, or `None` if it prefers uncompressed responses.
-    ///
-    /// If the client has no preference, zstd comes before gzip, and gzip before no compression.
-    pub(crate) fn preferred(headers: &HeaderMap) -> Option<Self> {
-        let options = [Some(Self::Zstd), Some(Self::Gzip), None];
-        let qualities = options.map(|option| quality(headers, option));
-        let best = qualities.into_iter().max().filter(|&best| best > 0)?;
-        let index = qualities.iter().position(|&quality| quality == best)?;
-        options[index]
-    }
-}
-
-/// Returns the `q` value of a coding in the `accept-encoding` header, in thousandths. `None` stands for `identity`,
-/// which means no compression.
-///
-/// If the header does not name the coding, the value of `*` applies, except to `identity`.
-fn quality(headers: &HeaderMap, coding: Option<ContentCoding>) -> u16 {
-    let mut default = 0;
-    for (name, quality) in accepted_codings(headers) {
-        let is_named = match coding {
-            Some(coding) => ContentCoding::from_name(name) == Some(coding),
-            None => name.eq_ignore_ascii_case("identity"),
-        };
-        if is_named {
-            return quality;
-        }
-        if name == "*" && coding.is_some() {
-            default = quality;
-        }
-    }
-    default
-}
-
-/// Returns the names in the `accept-encoding` header with their `q` values, in thousandths.
-fn accepted_codings(headers: &HeaderMap) -> impl Iterator<Item = (&str, u16)> {
-    let values = headers.get_all(ACCEPT_ENCODING).into_iter();
-    let entries = values
-        .filter_map(|value| value.to_str().ok())
-        .flat_map(|value| value.split(','));
-    entries.map(|entry| {
-        let (name, parameters) = entry.split_once(';').unwrap_or((entry, ""));
-        (name.trim(), parse_quality(parameters))
-    })
-}
-
-/// Parses `q=0.5` and returns it in thousandths. Returns 1000 if there is no `q`, and 0 if it is not a number.
-fn parse_quality(parameters: &str) -> u16 {
-    let Some(value) = parameters
-        .trim()
-        .strip_prefix("q=")
-        .or(parameters.trim().strip_prefix("Q="))
-    else {
-        return 1000;
-    };
-    let value: f32 = value.trim().parse().unwrap_or(0.0);
-    // The conversion of NaN returns 0.
-    (value.clamp(0.0, 1.0) * 1000.0) as u16
 }
 
 /// Returns whether compression makes the content smaller. Most image formats are compressed already.
@@ -338,8 +195,10 @@ impl<'a> Decompression<'a> {
         Ok(read < missing)
     }
 
-    fn into_bytes(mut self) -> Bytes {
+    /// Returns the body, and releases the memory that it does not need.
+    fn finish(mut self, permit: &mut MemoryPermit) -> Bytes {
         self.decompressed.shrink_to_fit();
+        permit.shrink(self.decompressed.len());
         self.decompressed.into()
     }
 }
@@ -354,7 +213,7 @@ fn zstd_decoder<'a, R: BufRead>(body: R) -> io::Result<zstd::stream::read::Decod
 pub(crate) fn decompress(coding: ContentCoding, data: &[u8], max_bytes: usize) -> Result<Bytes, ErrorCode> {
     let mut decompression = Decompression::new(coding, data, max_bytes)?;
     while !decompression.continue_to(decompression.next_target())? {}
-    Ok(decompression.into_bytes())
+    Ok(decompression.finish(&mut MemoryPermit::default()))
 }
 
 fn compress(coding: ContentCoding, data: &[u8]) -> io::Result<Vec<u8>> {
@@ -375,55 +234,6 @@ mod tests {
 
     use super::*;
 
-    fn headers(name: hyper::header::HeaderName, values: &[&str]) -> HeaderMap {
-        let pairs = values.iter().map(|value| (name.clone(), value.parse().unwrap()));
-        pairs.collect()
-    }
-
-    #[test]
-    fn the_preferred_coding_of_a_client_is_selected() {
-        for (values, expected) in [
-            (&[][..], None),
-            (&[""], None),
-            (&["gzip"], Some(ContentCoding::Gzip)),
-            (&["GZIP"], Some(ContentCoding::Gzip)),
-            (&["gzip, zstd"], Some(ContentCoding::Zstd)),
-            (&["gzip", "zstd"], Some(ContentCoding::Zstd)),
-            (&["gzip, zstd;q=0"], Some(ContentCoding::Gzip)),
-            (&["gzip;q=0.9,zstd; q=0.5"], Some(ContentCoding::Gzip)),
-            (&["*"], Some(ContentCoding::Zstd)),
-            (&["*, zstd;q=0"], Some(ContentCoding::Gzip)),
-            (&["*;q=0"], None),
-            (&["gzip;q=0"], None),
-            (&["br, deflate"], None),
-            (&["identity, gzip;q=0.5"], None),
-            (&["identity;q=0.5, gzip;q=0.5"], Some(ContentCoding::Gzip)),
-            (&["gzip;q=x"], None),
-            (&["gzip;q=nan"], None),
-        ] {
-            let headers = headers(ACCEPT_ENCODING, values);
-            assert_eq!(ContentCoding::preferred(&headers), expected, "{values:?}");
-        }
-    }
-
-    #[test]
-    fn the_coding_of_a_request_is_read_from_its_headers() {
-        let unsupported = Err(ErrorCode::UnsupportedCoding);
-        for (values, expected) in [
-            (&[][..], Ok(None)),
-            (&["identity"], Ok(None)),
-            (&["gzip"], Ok(Some(ContentCoding::Gzip))),
-            (&["Zstd"], Ok(Some(ContentCoding::Zstd))),
-            (&["br"], unsupported),
-            (&[""], unsupported),
-            (&["gzip, gzip"], unsupported),
-            (&["gzip", "gzip"], unsupported),
-        ] {
-            let headers = headers(CONTENT_ENCODING, values);
-            assert_eq!(ContentCoding::of_request(&headers), expected, "{values:?}");
-        }
-    }
-
     #[test]
     fn zstd_windows_above_the_limit_are_rejected() {
         let body = vec![b'x'; 1 << 20];
@@ -437,20 +247,13 @@ mod tests {
         }
     }
 
-    fn body_memory(bytes: u64) -> BodyMemory {
-        BodyMemory::new(&crate::config::Config {
-            max_body_bytes: bytes,
-            ..Default::default()
-        })
-    }
-
     #[tokio::test(start_paused = true)]
     async fn bodies_are_only_decompressed_if_there_is_enough_memory() {
         // The small body is decompressed in the async task, the large one on another thread.
         for size in [10, 1 << 20] {
             for coding in [ContentCoding::Gzip, ContentCoding::Zstd] {
                 let body = Bytes::from(compress(coding, &vec![b'x'; size]).unwrap());
-                let memory = body_memory(4 << 20);
+                let memory = BodyMemory::new(4 << 20, std::time::Duration::from_secs(1));
                 let (compressor, mut permit) = (Compressor::new(), MemoryPermit::default());
                 let decompressed = compressor
                     .decompress_request(coding, body.clone(), size, &memory, &mut permit)

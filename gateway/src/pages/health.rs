@@ -1,0 +1,87 @@
+//! The health page.
+
+use std::sync::atomic::Ordering;
+
+use hyper::StatusCode;
+use percent_encoding::percent_decode_str;
+
+use crate::http::response::{self, HttpResponse};
+use crate::routing::route::Route;
+use crate::routing::table::PathRoutes;
+use crate::shared::Shared;
+
+/// Maximum size of the list of broken routes. Some health checks read only the first few KiB.
+const MAX_HEALTH_BYTES: usize = 4 << 10;
+
+/// Creates the health page, in the same format as on the admin port of other processes. With `?route=PATH`,
+/// it shows only the health of this route.
+///
+/// The gateway is healthy even if a route has no workers, because it can still serve other routes. Other
+/// gateways could not serve this route either, because they use the same workers.
+pub(super) fn health_page(shared: &Shared, query: Option<&str>) -> HttpResponse {
+    let has_topology = shared.router.has_topology.load(Ordering::Relaxed);
+    let (status, text) = match (shared.admission.is_draining(), has_topology) {
+        (true, _) => (
+            StatusCode::SERVICE_UNAVAILABLE,
+            "the gateway is stopping: it finishes its requests and accepts no new ones\n".to_owned(),
+        ),
+        (false, false) => (
+            StatusCode::SERVICE_UNAVAILABLE,
+            "the gateway has not received the pipelines from the control plane yet\n".to_owned(),
+        ),
+        (false, true) => match route_parameter(query) {
+            Some(path) => route_health(shared, &path),
+            None => (StatusCode::OK, format!("ok\n{}", list_broken_routes(shared))),
+        },
+    };
+    response::as_plain_text(response::text(status, text))
+}
+
+/// Returns the decoded path in `?route=PATH`.
+fn route_parameter(query: Option<&str>) -> Option<String> {
+    let mut pairs = query?.split('&');
+    let path = pairs.find_map(|pair| pair.strip_prefix("route="))?;
+    Some(percent_decode_str(path).decode_utf8_lossy().into_owned())
+}
+
+fn route_health(shared: &Shared, path: &str) -> (StatusCode, String) {
+    let routes = shared.router.routes.load();
+    let Some(route) = routes.find(path).and_then(PathRoutes::main_route) else {
+        let text = format!("no pipeline has the route {path:?}: `mosectl status` lists the routes\n");
+        return (StatusCode::NOT_FOUND, text);
+    };
+    match shared.router.unready_stage(route) {
+        Some(stage) => (
+            StatusCode::SERVICE_UNAVAILABLE,
+            describe_unready_stage(route, stage),
+        ),
+        None => (StatusCode::OK, "ok\n".to_owned()),
+    }
+}
+
+/// Returns a line for each route that has a stage without a ready worker.
+fn list_broken_routes(shared: &Shared) -> String {
+    let routes = shared.router.routes.load();
+    let mut text = String::new();
+    let mut omitted = 0;
+    for route in routes.main_routes() {
+        let Some(stage) = shared.router.unready_stage(route) else {
+            continue;
+        };
+        let line = describe_unready_stage(route, stage);
+        if text.len() + line.len() <= MAX_HEALTH_BYTES {
+            text += &line;
+        } else {
+            omitted += 1;
+        }
+    }
+    if omitted > 0 {
+        text += &format!("and {omitted} more routes\n");
+    }
+    text
+}
+
+fn describe_unready_stage(route: &Route, stage: &str) -> String {
+    let (path, pipeline) = (&route.path, &route.pipeline.name);
+    format!("{path}: stage {stage} of pipeline {pipeline} has no ready worker\n")
+}

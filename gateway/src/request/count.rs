@@ -1,0 +1,55 @@
+//! Hot path. Counts each request in the metrics by its result.
+
+use std::sync::Arc;
+
+use mosec_types::{ErrorCode, RequestId};
+
+use crate::routing::route::Route;
+use crate::shared::Shared;
+
+/// Counts a request in the metrics exactly once. If the guard is dropped before that, it counts the request
+/// as one whose client disconnected.
+pub(super) struct CountGuard {
+    pub(super) route: Arc<Route>,
+    is_armed: bool,
+}
+
+impl CountGuard {
+    pub(super) fn new(route: Arc<Route>) -> Self {
+        Self {
+            route,
+            is_armed: true,
+        }
+    }
+
+    /// Counts the request by `head_status` in MOSEC's metric, and by `result_status` in that of the gateway.
+    pub(super) fn count(mut self, head_status: u16, result_status: u16) {
+        if std::mem::take(&mut self.is_armed) {
+            let metrics = &self.route.metrics;
+            metrics.count_request(self.route.index, result_status);
+            metrics.count_response(self.route.index, head_status);
+        }
+    }
+
+    /// Logs an error of the gateway. If the client has exceeded its own limit, the request is not counted, because a
+    /// single client could then cause alerts about the service.
+    pub(super) fn record_error(&mut self, shared: &Shared, id: RequestId, code: ErrorCode) {
+        shared.failure_log.write(id, &self.route, code);
+        self.is_armed &= code != ErrorCode::UploadLimit;
+    }
+
+    /// Drops the guard without counting the request.
+    pub(super) fn disarm(mut self) {
+        self.is_armed = false;
+    }
+}
+
+impl Drop for CountGuard {
+    fn drop(&mut self) {
+        if self.is_armed {
+            // MOSEC's metric does not count cancelled requests.
+            let status = ErrorCode::Cancelled.http_status();
+            self.route.metrics.count_request(self.route.index, status);
+        }
+    }
+}

@@ -1,0 +1,196 @@
+//! Hot path. Queues a request at its first stage, and moves it to the successor if its revision is replaced.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use hyper::http::request::Parts;
+use hyper::{HeaderMap, Method};
+use mosec_dispatch::{
+    AffinityKey, Outcome, Payload, Request, Responder, ResponseSink, Returned, Stream, Tunnel,
+};
+use mosec_types::{ErrorCode, RequestId};
+use tokio::sync::{mpsc, oneshot};
+use tokio::time::Instant;
+
+use super::headers;
+use crate::http::errors::ErrorFormat;
+use crate::http::events::{self, EventStream};
+use crate::routing::Router;
+use crate::routing::route::Route;
+
+/// Queues a request at the first stage of its route. If the revision of the route was replaced, tries its
+/// successor once, and updates `route`.
+pub(super) fn enqueue(
+    router: &Router,
+    route: &mut Arc<Route>,
+    http_headers: &HeaderMap,
+    received: &ReceivedRequest,
+) -> Result<PendingResponse, ErrorCode> {
+    // Only requests that never entered a queue count as rejected.
+    let count_rejection = |route: &Route, code| {
+        if !received.was_queued {
+            route.metrics.count_rejection(code);
+        }
+    };
+    let mut is_last_attempt = false;
+    loop {
+        let headers = headers::collect(&received.method_and_query, &route.headers, http_headers)?;
+        let (responder, response) = PendingResponse::new(route, http_headers);
+        let request = Request {
+            id: received.id,
+            route: route.index,
+            deadline: received.deadline(route),
+            arrived: received.arrived,
+            headers,
+            payload: Payload::Bytes(received.body.clone()),
+            losses: received.losses,
+            affinity: received.affinity,
+            // The metrics contain the spans of all requests except streams and requests with a connection.
+            traced: !(route.is_streaming || route.has_connections),
+            spans: Vec::new(),
+            stream: Stream::new(route.pipeline.timeout),
+            responder,
+        };
+        let dispatcher = router.dispatchers.dispatcher(route.first_stage);
+        let rejected = match &dispatcher {
+            None => Some((request, ErrorCode::NoReplica)),
+            Some(dispatcher) if received.was_queued => dispatcher.resubmit(request),
+            Some(dispatcher) => dispatcher.try_submit(request),
+        };
+        let Some((request, code)) = rejected else {
+            return Ok(response);
+        };
+        // Every request needs a response, although nothing reads this one.
+        request.fail(code);
+        let is_replaced = dispatcher.is_none() || code == ErrorCode::Draining;
+        if !is_replaced || is_last_attempt {
+            route.record_result(code, received.arrived.elapsed());
+            count_rejection(route, code);
+            return Err(code);
+        }
+        let successor = router.select_successor(route, &received.method, http_headers);
+        *route = successor.inspect_err(|&code| count_rejection(route, code))?;
+        is_last_attempt = true;
+    }
+}
+
+/// A request with its complete body. If its revision is replaced, it is queued again at the successor.
+pub(super) struct ReceivedRequest {
+    pub(super) id: RequestId,
+    /// Empty for an engine, which gets the body over a connection.
+    body: Bytes,
+    method: Method,
+    /// See [`headers::method_and_query`].
+    method_and_query: Bytes,
+    /// When the complete body had arrived. The deadline counts from here, so that a slow upload does not shorten it.
+    pub(super) arrived: Instant,
+    /// Whether a queue has accepted the request before. If so, other queues accept it even if they are full.
+    was_queued: bool,
+    /// Number of replicas that failed while they had the request.
+    losses: u8,
+    pub(super) affinity: Option<AffinityKey>,
+}
+
+impl ReceivedRequest {
+    pub(super) fn new(id: RequestId, head: &Parts, body: Bytes) -> Self {
+        Self {
+            id,
+            body,
+            method: head.method.clone(),
+            method_and_query: headers::method_and_query(head),
+            arrived: Instant::now(),
+            was_queued: false,
+            losses: 0,
+            affinity: None,
+        }
+    }
+
+    pub(super) fn deadline(&self, route: &Route) -> Instant {
+        self.arrived + route.timeout
+    }
+
+    /// Changes `route` to its successor, because its revision was replaced and has returned the request.
+    pub(super) fn migrate(
+        &mut self,
+        router: &Router,
+        route: &mut Arc<Route>,
+        headers: &HeaderMap,
+        returned: Returned,
+    ) -> Result<(), ErrorCode> {
+        self.was_queued = true;
+        self.losses = returned.losses;
+        let successor = router.select_successor(route, &self.method, headers)?;
+        let replaced = std::mem::replace(route, successor);
+        if returned.losses > 0 && route.has_at_most_once_stage() {
+            // The lost replica may have processed the request, and a stage must not do this twice.
+            replaced.record_result(ErrorCode::ReplicaLost, self.arrived.elapsed());
+            return Err(ErrorCode::ReplicaLost);
+        }
+        Ok(())
+    }
+}
+
+/// Receives the response to a request.
+pub(super) enum PendingResponse {
+    Outcome(oneshot::Receiver<Outcome>),
+    Events(EventStream),
+    Tunnels(TunnelReceiver),
+}
+
+/// Receives the tunnels of a request, and then its outcome. Dropping it before the response starts cancels the request.
+pub(super) type TunnelReceiver = mpsc::UnboundedReceiver<Result<Tunnel, Outcome>>;
+
+impl PendingResponse {
+    /// Returns the responder for the dispatcher, and the receiver of its response.
+    fn new(route: &Route, headers: &HeaderMap) -> (Responder, Self) {
+        if route.has_connections {
+            // The number of attempts limits the length of the channel.
+            let (sender, tunnels) = mpsc::unbounded_channel();
+            (Responder::new(TunnelSender(sender)), Self::Tunnels(tunnels))
+        } else if route.is_streaming {
+            let (sink, events) = events::channel(route.pipeline.timeout, ErrorFormat::of(route, headers));
+            (Responder::new(sink), Self::Events(events))
+        } else {
+            let (sender, outcome) = oneshot::channel();
+            (Responder::new(OutcomeSender(sender)), Self::Outcome(outcome))
+        }
+    }
+}
+
+/// Sends the outcome of a request to [`super::infer`], which queues the request again if it was returned.
+struct OutcomeSender(oneshot::Sender<Outcome>);
+
+impl ResponseSink for OutcomeSender {
+    fn respond(self: Box<Self>, outcome: Outcome) {
+        // This fails if the client has disconnected.
+        let _ = self.0.send(outcome);
+    }
+
+    fn is_wanted(&self) -> bool {
+        !self.0.is_closed()
+    }
+
+    fn can_resend(&self) -> bool {
+        true
+    }
+}
+
+struct TunnelSender(mpsc::UnboundedSender<Result<Tunnel, Outcome>>);
+
+impl ResponseSink for TunnelSender {
+    fn respond(self: Box<Self>, outcome: Outcome) {
+        let _ = self.0.send(Err(outcome));
+    }
+
+    fn connect(&self, tunnel: Tunnel) {
+        let _ = self.0.send(Ok(tunnel));
+    }
+
+    fn is_wanted(&self) -> bool {
+        !self.0.is_closed()
+    }
+
+    fn can_resend(&self) -> bool {
+        true
+    }
+}

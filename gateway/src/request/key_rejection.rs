@@ -1,0 +1,64 @@
+//! Responds to requests that are rejected because of their API key.
+
+use bytes::Bytes;
+use hyper::Request as HttpRequest;
+use hyper::body::Incoming;
+use hyper::header::{HeaderValue, RETRY_AFTER, WWW_AUTHENTICATE};
+use mosec_types::{ErrorCode, RequestId};
+
+use crate::http::errors::{self, ErrorFormat};
+use crate::http::request_body;
+use crate::http::response::HttpResponse;
+use crate::keys::Rejection;
+use crate::routing::route::Route;
+use crate::shared::Shared;
+
+/// Responds to a rejected request without storing its body.
+///
+/// The request is not counted for its revision, because a single client could then cause alerts about the service.
+pub(super) async fn respond(
+    shared: &Shared,
+    route: &Route,
+    id: RequestId,
+    rejection: Rejection,
+    http: HttpRequest<Incoming>,
+) -> HttpResponse {
+    shared.failure_log.write(id, route, rejection.code());
+    route.metrics.count_rejection(rejection.code());
+    let format = ErrorFormat::of(route, http.headers());
+    request_body::discard_request(http).await;
+    to_response(rejection, format)
+}
+
+fn to_response(rejection: Rejection, format: ErrorFormat) -> HttpResponse {
+    let (code, text) = (rejection.code(), rejection.code().text());
+    let detail = match rejection {
+        Rejection::Missing => {
+            Some("an API key is required: send the header `Authorization: Bearer KEY`".into())
+        }
+        Rejection::Expired => Some("the API key has expired".into()),
+        Rejection::Unknown => None,
+        Rejection::Rate { limit, .. } => limit.map(|limit| format!("{text}: the limit is {limit}")),
+        Rejection::Parallel { limit } => limit.map(|limit| format!("{text}: the limit is {limit}")),
+    };
+    let (name, value) = match rejection {
+        Rejection::Missing => (WWW_AUTHENTICATE, HeaderValue::from_static("Bearer")),
+        Rejection::Unknown | Rejection::Expired => (
+            WWW_AUTHENTICATE,
+            HeaderValue::from_static(r#"Bearer error="invalid_token""#),
+        ),
+        Rejection::Rate { retry_after, .. } => {
+            let seconds = retry_after.as_secs() + u64::from(retry_after.subsec_nanos() > 0);
+            (RETRY_AFTER, seconds.into())
+        }
+        // The end of the other requests is unknown, so this is the shortest time that the header allows.
+        Rejection::Parallel { .. } => (RETRY_AFTER, HeaderValue::from_static("1")),
+    };
+    let mut response = errors::text_response(code, detail.map(Bytes::from));
+    response.headers_mut().insert(name, value);
+    match code {
+        // OpenAI's name for this error.
+        ErrorCode::InvalidKey => format.apply(response, "invalid_api_key"),
+        _ => format.apply(response, code.name()),
+    }
+}

@@ -1,0 +1,67 @@
+//! Hot path. Waits for the outcome of a request that is not a stream, and creates its response.
+
+use hyper::HeaderMap;
+use mosec_dispatch::Outcome;
+use mosec_types::{ErrorCode, RequestId};
+use tokio::sync::oneshot;
+use tokio::time::Instant;
+
+use crate::http::errors::{ErrorFormat, RequestError};
+use crate::http::response::{self, HttpResponse};
+use crate::http::{server_timing, worker_response};
+use crate::routing::route::Route;
+use crate::shared::Shared;
+
+/// Waits for the outcome of a request until its deadline.
+///
+/// If the client disconnects, hyper drops this future and thus the receiver, which cancels the request.
+pub(super) async fn wait_for_outcome(
+    deadline: Instant,
+    outcome: oneshot::Receiver<Outcome>,
+) -> Result<Outcome, ErrorCode> {
+    match tokio::time::timeout_at(deadline, outcome).await {
+        Ok(Ok(outcome)) => Ok(outcome),
+        Ok(Err(_)) => Err(ErrorCode::Internal),
+        Err(_) => Err(ErrorCode::DeadlineExceeded),
+    }
+}
+
+/// Creates the response to a request that is not a stream, and records its result and latency.
+pub(super) fn create_response(
+    shared: &Shared,
+    route: &Route,
+    id: RequestId,
+    http_headers: &HeaderMap,
+    outcome: Outcome,
+    started: Instant,
+) -> HttpResponse {
+    let latency = started.elapsed();
+    let payload = outcome.payload.to_bytes();
+    let mut response = match outcome.code {
+        ErrorCode::Ok => {
+            route.record_result(ErrorCode::Ok, latency);
+            response::result(payload, route.mime.as_ref())
+        }
+        ErrorCode::Response => worker_response::create(route, id, &payload, latency, || {
+            ErrorFormat::of(route, http_headers)
+        }),
+        code => {
+            route.record_result(code, latency);
+            shared.failure_log.write(id, route, code);
+            let (text, format) = (Some(payload), ErrorFormat::of(route, http_headers));
+            RequestError { code, text }.into_response(format, route, &shared.config)
+        }
+    };
+    if response.status().as_u16() < 400 {
+        shared.observe_latency(route, latency);
+        route.metrics.observe_spans(latency, &outcome.spans);
+    }
+    server_timing::add_server_timing(
+        &mut response,
+        http_headers,
+        &route.pipeline,
+        &outcome.spans,
+        latency,
+    );
+    response
+}

@@ -1,0 +1,185 @@
+//! The route of one revision: everything that its requests need to know about their pipeline.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use hyper::Method;
+use hyper::header::{HeaderName, HeaderValue};
+use mosec_types::spec::{Affinity, Delivery, EngineRules};
+use mosec_types::topology::Deployment;
+use mosec_types::{ErrorCode, PipelineSpec, RouteIndex, RouteSpec, StageIndex, StageKey, StageSpec};
+use tokio::time::Instant;
+
+use crate::metrics::revision::RevisionMetrics;
+use crate::metrics::stream::{StreamMeter, StreamMetrics};
+
+/// Maximum time without data from a worker that has a connection. Only limits the effect of defects.
+const MAX_WORKER_SILENCE: Duration = Duration::from_secs(24 * 3600);
+
+/// Route of one revision: a path and the stages that process its requests.
+pub(crate) struct Route {
+    pub(crate) path: String,
+    pub(crate) first_stage: StageKey,
+    pub(crate) last_stage: StageIndex,
+    pub(crate) index: RouteIndex,
+    pub(crate) pipeline: Arc<PipelineSpec>,
+    /// Content type of the responses, from the last stage. `None` if it is not valid in a header.
+    pub(crate) mime: Option<HeaderValue>,
+    /// Whether the responses are streams of events, because the last stage sends events.
+    pub(crate) is_streaming: bool,
+    /// Whether requests get a connection to a replica, instead of being part of a batch.
+    pub(crate) has_connections: bool,
+    /// Whether an engine serves the route and all paths below it.
+    pub(crate) is_engine: bool,
+    /// Methods that the route accepts, unless it has an engine.
+    pub(crate) methods: Vec<Method>,
+    /// Whether a `POST` without a body gets the fixed response of MOSEC, and no worker is called.
+    pub(crate) skips_empty_posts: bool,
+    /// Whether requests need an API key.
+    pub(crate) requires_key: bool,
+    /// Start of the path that is removed for an engine.
+    pub(crate) strip: String,
+    /// Maximum time from the arrival of a request to its response, or until it has a connection to a replica.
+    pub(crate) timeout: Duration,
+    /// Maximum time without data on a connection to a replica.
+    pub(crate) max_silence: Duration,
+    /// Names of the request headers that the stages need.
+    pub(crate) headers: Vec<HeaderName>,
+    pub(crate) metrics: Arc<RevisionMetrics>,
+    /// `None` if the route never responds with a stream.
+    stream_metrics: Option<StreamMetrics>,
+}
+
+impl Route {
+    fn stages(&self) -> impl Iterator<Item = &StageSpec> {
+        let route = self.pipeline.route(self.index);
+        let stages = route.into_iter().flat_map(|route| &route.stages);
+        stages.filter_map(|&stage| self.pipeline.stage(stage))
+    }
+
+    pub(crate) fn accepts(&self, method: &Method) -> bool {
+        self.is_engine || self.methods.contains(method)
+    }
+
+    /// Counts the result of a request for the rollout of its revision. The latency of a stream is the time to
+    /// its first part.
+    pub(crate) fn record_result(&self, code: ErrorCode, latency: Duration) {
+        self.metrics.traffic.record(&self.pipeline, code, latency);
+    }
+
+    /// Starts to measure a stream, if the route has streams. `started`: when its request arrived.
+    pub(crate) fn measure_stream(&self, started: Instant) -> Option<StreamMeter> {
+        Some(StreamMeter::new(self.stream_metrics.as_ref()?, started))
+    }
+
+    /// Returns whether a stage of the route must not process a request twice.
+    pub(crate) fn has_at_most_once_stage(&self) -> bool {
+        self.stages().any(|stage| stage.delivery == Delivery::AtMostOnce)
+    }
+
+    /// Returns whether such a stage passes its results to another stage.
+    pub(crate) fn has_at_most_once_stage_before_last(&self) -> bool {
+        let mut earlier = self.stages().take(self.stages().count().saturating_sub(1));
+        earlier.any(|stage| stage.delivery == Delivery::AtMostOnce)
+    }
+
+    pub(crate) fn affinity(&self) -> Option<&Affinity> {
+        self.stages().next()?.engine.as_ref()?.affinity.as_ref()
+    }
+
+    /// Returns the rules of the route's engine. For workers, all are off.
+    pub(crate) fn engine_rules(&self) -> EngineRules {
+        let engine = self.stages().next().and_then(|stage| stage.engine.as_ref());
+        engine.map(|engine| engine.rules).unwrap_or_default()
+    }
+
+    /// Returns the first stage whose timeout has no effect, because the timeout of the pipeline is shorter.
+    pub(crate) fn stage_with_unused_timeout(&self) -> Option<&StageSpec> {
+        self.stages()
+            .find(|stage| stage.exceeds_request_timeout(self.pipeline.timeout))
+    }
+}
+
+pub(super) fn routes_of<'a>(
+    deployment: &'a Deployment,
+    metrics: &'a Arc<RevisionMetrics>,
+    protected: &'a [&'a PipelineSpec],
+) -> impl Iterator<Item = Route> + 'a {
+    let pipeline = &deployment.spec;
+    pipeline
+        .routes
+        .iter()
+        .enumerate()
+        .filter_map(move |(index, route)| {
+            let last_stage = pipeline.stage(route.last()?)?;
+            let first_stage = StageKey {
+                revision: deployment.revision,
+                stage: route.first()?,
+            };
+            let has_streams = last_stage.streaming || last_stage.max_concurrency.is_some();
+            Some(Route {
+                path: route.path.clone(),
+                first_stage,
+                last_stage: route.last()?,
+                index: RouteIndex(u16::try_from(index).ok()?),
+                pipeline: pipeline.clone(),
+                mime: HeaderValue::from_str(&last_stage.mime).ok(),
+                is_streaming: last_stage.streaming,
+                has_connections: last_stage.max_concurrency.is_some(),
+                is_engine: last_stage.engine.is_some(),
+                methods: methods_of(route),
+                skips_empty_posts: route.methods.is_empty(),
+                requires_key: requires_key(route, protected),
+                strip: route.strip.trim_end_matches('/').to_owned(),
+                timeout: match last_stage.engine {
+                    Some(_) => last_stage.timeout,
+                    // A request may have to wait for the end of another response.
+                    None if last_stage.max_concurrency.is_some() => pipeline.timeout.max(last_stage.timeout),
+                    None => pipeline.timeout,
+                },
+                max_silence: match last_stage.engine {
+                    Some(_) => last_stage.timeout,
+                    // Workers apply their timeout to each part, and may send nothing until the response is complete.
+                    None => MAX_WORKER_SILENCE,
+                },
+                headers: required_headers(pipeline, route),
+                metrics: metrics.clone(),
+                stream_metrics: has_streams.then(|| metrics.streams(&route.path)),
+            })
+        })
+}
+
+/// Returns whether a route needs an API key. `protected`: the revisions of its pipeline that require keys.
+///
+/// The strictest revision decides, because clients could otherwise retry until they get another one.
+fn requires_key(route: &RouteSpec, protected: &[&PipelineSpec]) -> bool {
+    protected.iter().any(|spec| {
+        let mut others = spec.routes.iter();
+        !route.public || others.any(|other| other.path == route.path && !other.public)
+    })
+}
+
+/// Returns the methods that a route accepts, including `HEAD`.
+fn methods_of(route: &RouteSpec) -> Vec<Method> {
+    // Parsing cannot fail, because the control plane has validated the names.
+    let mut methods: Vec<Method> = route
+        .accepted_methods()
+        .filter_map(|name| name.parse().ok())
+        .collect();
+    if let Some(get) = methods.iter().position(|method| method == Method::GET) {
+        methods.insert(get + 1, Method::HEAD);
+    }
+    methods
+}
+
+/// Returns the names of the request headers that the stages of a route need.
+fn required_headers(pipeline: &PipelineSpec, route: &RouteSpec) -> Vec<HeaderName> {
+    let names = pipeline.headers_of(route);
+    // Parsing cannot fail, because the control plane has validated the names.
+    names.into_iter().filter_map(|name| name.parse().ok()).collect()
+}
+
+/// Returns the name of a stage, or an empty string if the pipeline has no such stage.
+pub(crate) fn stage_name(pipeline: &PipelineSpec, stage: StageIndex) -> &str {
+    pipeline.stage(stage).map_or("", |stage| stage.name.as_str())
+}

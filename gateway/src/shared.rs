@@ -1,0 +1,71 @@
+//! Hot path. State that all connections and requests share.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use mosec_dispatch::Registry;
+use mosec_telemetry::MetricsRegistry;
+use mosec_types::RequestId;
+
+use crate::config::Config;
+use crate::failure_log::FailureLog;
+use crate::http::compression::Compressor;
+use crate::keys::Keys;
+use crate::limits::admission::Admission;
+use crate::limits::body_memory::BodyMemory;
+use crate::limits::clients::Clients;
+use crate::metrics::Metrics;
+use crate::routing::Router;
+use crate::routing::route::Route;
+
+pub(crate) struct Shared {
+    pub(crate) admission: Admission,
+    pub(crate) clients: Clients,
+    pub(crate) keys: Keys,
+    pub(crate) router: Router,
+    pub(crate) metrics: Metrics,
+    /// Metrics of the other components in this process.
+    pub(crate) process_metrics: MetricsRegistry,
+    next_request_id: AtomicU64,
+    pub(crate) failure_log: FailureLog,
+    pub(crate) body_memory: BodyMemory,
+    /// `None` if compression is disabled, and bodies are passed on unchanged.
+    pub(crate) compressor: Option<Compressor>,
+    pub(crate) config: Config,
+}
+
+impl Shared {
+    pub(crate) fn new(
+        config: Config,
+        dispatchers: Registry,
+        process_metrics: MetricsRegistry,
+    ) -> prometheus::Result<Self> {
+        let body_memory = BodyMemory::new(config.max_body_bytes, config.body_memory_wait);
+        let measured = body_memory.clone();
+        let metrics = Metrics::new(&config.service_metrics, move || measured.used_bytes())?;
+        Ok(Self {
+            admission: Admission::new(metrics.requests_in_flight.clone()),
+            clients: Clients::new(&config, &metrics),
+            keys: Keys::new(&metrics.registry)?,
+            router: Router::new(dispatchers, metrics.of_revisions.clone(), config.replica_grace),
+            metrics,
+            process_metrics,
+            next_request_id: AtomicU64::new(rand::random::<u64>() << 32),
+            failure_log: FailureLog::new(),
+            body_memory,
+            compressor: config.compression.then(Compressor::new),
+            config,
+        })
+    }
+
+    /// Returns an ID that is unique in this process and, because of a random start, almost certainly among gateways.
+    pub(crate) fn new_request_id(&self) -> RequestId {
+        RequestId(self.next_request_id.fetch_add(1, Ordering::Relaxed))
+    }
+
+    /// Records the latency of a request that has succeeded.
+    pub(crate) fn observe_latency(&self, route: &Route, latency: Duration) {
+        self.metrics.observe_duration(latency);
+        route.metrics.observe_latency(latency);
+    }
+}
