@@ -10,23 +10,16 @@
 //! version of zstd may produce another ID for the same directory. The only effect is that the directory is
 //! uploaded again.
 
-mod git_patterns;
-mod ignore_files;
 mod links;
 mod pack;
-mod private_keys;
-mod repository;
-mod selection;
+mod select;
 mod unpack;
-mod walk;
-#[cfg(test)]
-mod walk_tests;
 
 pub use links::LinkOutside;
 pub use pack::{PackError, Packed, pack, pack_selection};
-pub use selection::{LeftOut, Reason, Selection, Warning};
+pub use select::selection::{LeftOut, Reason, Selection, Warning};
+pub use select::{is_env_file, select};
 pub use unpack::{UnpackError, unpack};
-pub use walk::{is_env_file, select};
 
 use mosec_types::BundleId;
 

@@ -15,8 +15,8 @@ use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::MetricsRegistry;
-use crate::render::{METRICS_TYPE, render};
+use crate::metrics::registry::MetricsRegistry;
+use crate::metrics::render::{METRICS_TYPE, render};
 
 /// Maximum number of connections. Further connections are closed immediately.
 const MAX_CONNECTIONS: usize = 64;

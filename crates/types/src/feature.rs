@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 use std::fmt;
 
-use crate::PipelineSpec;
+use crate::spec::PipelineSpec;
 
 /// A setting that a process must know to run a pipeline that uses it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

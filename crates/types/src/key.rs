@@ -7,8 +7,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::KeyName;
-use crate::id::parse_digest;
+use crate::id::{KeyName, parse_digest};
 use crate::units::{parse_choice, parse_duration, parse_number};
 
 /// Maximum number of keys. Limits the size of the topology and the number of time series of each gateway.

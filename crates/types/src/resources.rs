@@ -5,7 +5,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use crate::NodeId;
+use crate::id::NodeId;
 use crate::spec::Problems;
 use crate::topology::Deployment;
 

@@ -1,6 +1,8 @@
 //! Specification of a pipeline: its stages, their workers, and its routes.
 
 mod engine;
+pub mod requirements;
+pub mod rollout;
 mod route;
 mod source;
 mod spread;
@@ -15,6 +17,7 @@ pub use self::engine::{
     Affinity, DEFAULT_ENGINE_CONCURRENCY, DEFAULT_ENGINE_ROUTE, DEFAULT_ENGINE_TIMEOUT, DEFAULT_HEALTH_PATH,
     DEFAULT_START_TIMEOUT, EngineRules, EngineSpec,
 };
+use self::rollout::{RolloutSpec, optional_millis};
 pub use self::route::{RESERVED_PATHS, RouteIndex, RouteSpec, contains_path};
 pub use self::source::{MAX_REQUIREMENT_BYTES, MAX_REQUIREMENTS, PythonSource, check_requirement};
 pub use self::spread::{MAX_SPREADS, Spread};
@@ -23,8 +26,8 @@ pub use self::stage::{
     Batching, DEFAULT_ATTEMPTS, DEFAULT_MIME, DEFAULT_TIMEOUT, DEFAULT_WAIT, Delivery, MAX_ATTEMPTS,
     MAX_BATCH_SIZE, MAX_CONCURRENCY, MAX_REPLICAS, MAX_STAGE_HEADERS, StageSpec,
 };
-use crate::rollout::optional_millis;
-use crate::{KeyPolicy, PipelineName, RolloutSpec, StageIndex};
+use crate::id::{PipelineName, StageIndex};
+use crate::key::KeyPolicy;
 
 /// Maximum number of stages, and maximum number of routes, in a pipeline. Limits the size of messages.
 pub const MAX_STAGES: usize = 256;

@@ -3,8 +3,8 @@
 use serde::{Deserialize, Serialize};
 
 use super::Problems;
-use crate::BundleId;
-use crate::requirements::{hide_passwords, refers_to_file};
+use crate::id::BundleId;
+use crate::spec::requirements::{hide_passwords, refers_to_file};
 
 /// Maximum number of requirements. Enough for the output of `pip freeze` for a large service, and small enough for
 /// the Raft log.

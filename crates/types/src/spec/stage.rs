@@ -10,8 +10,9 @@ use serde::{Deserialize, Serialize};
 use super::engine::{DEFAULT_ENGINE_CONCURRENCY, DEFAULT_ENGINE_TIMEOUT, ENGINE_MIME, EngineSpec};
 use super::spread::{self, Spread};
 use super::{Problems, millis};
+use crate::id::{ReplicaId, StageIndex};
+use crate::resources::ResourceRequirements;
 use crate::units::parse_choice;
-use crate::{ResourceRequirements, StageIndex};
 
 /// Maximum number of replicas of one stage.
 pub const MAX_REPLICAS: u32 = 4096;
@@ -193,7 +194,7 @@ impl StageSpec {
     /// Returns the environment variables that this stage sets for one replica.
     ///
     /// `replica` counts from 1, like `worker_id`.
-    pub fn env_of(&self, replica: crate::ReplicaId) -> Option<&BTreeMap<String, String>> {
+    pub fn env_of(&self, replica: ReplicaId) -> Option<&BTreeMap<String, String>> {
         let env = self.env.get((replica.0 as usize).checked_sub(1)?);
         env.or_else(|| self.env.first().filter(|_| self.has_one_env()))
     }

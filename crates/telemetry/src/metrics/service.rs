@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use prometheus::{Histogram, HistogramOpts, IntGauge};
 
-use crate::{Counters, Histograms, MetricsRegistry};
+use crate::metrics::labeled::{Counters, Histograms};
+use crate::metrics::registry::MetricsRegistry;
 
 /// Number of latency buckets if services with different timeouts share the metrics. The largest bucket is 9 minutes.
 const DEFAULT_BUCKETS: usize = 20;

@@ -1,5 +1,7 @@
 //! Packs a directory into a bundle.
 
+mod private_keys;
+
 use std::collections::BTreeMap;
 use std::fmt;
 use std::fs::File;
@@ -10,9 +12,9 @@ use mosec_types::BundleId;
 use tar::{EntryType, Header};
 
 use crate::links::LinkOutside;
-use crate::selection::Selection;
-use crate::walk::{self, Entry};
-use crate::{IGNORE_FILE, MAX_ENTRIES, MAX_UNPACKED_BYTES, id_of, private_keys};
+use crate::select::selection::Selection;
+use crate::select::{self, Entry};
+use crate::{IGNORE_FILE, MAX_ENTRIES, MAX_UNPACKED_BYTES, id_of};
 
 /// Compression level for zstd. This is its default; higher levels take much longer and save little.
 const COMPRESSION_LEVEL: i32 = 3;
@@ -95,7 +97,7 @@ impl PackError {
 ///
 /// Returns an error if the directory cannot be read, is too large or contains something that a bundle cannot contain.
 pub fn pack(root: &Path, max_bytes: u64) -> Result<Packed, PackError> {
-    pack_selection(&walk::select(root)?, max_bytes)
+    pack_selection(&select::select(root)?, max_bytes)
 }
 
 /// Like [`pack`], for files that are already selected.
@@ -260,5 +262,4 @@ fn format_size(bytes: u64) -> String {
 }
 
 #[cfg(test)]
-#[path = "pack_tests.rs"]
 pub(crate) mod tests;

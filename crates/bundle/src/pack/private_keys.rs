@@ -6,9 +6,9 @@ use std::path::{Path, PathBuf};
 
 use mosec_files::text;
 
-use crate::ignore_files::read_own_patterns;
 use crate::pack::PackError;
-use crate::walk::Entry;
+use crate::select::Entry;
+use crate::select::ignore_files::read_own_patterns;
 
 /// Maximum size of a file that is searched. A key with a long chain of certificates has less than half of it.
 const MAX_SEARCHED_BYTES: u64 = 64 << 10;

@@ -6,7 +6,7 @@ use prometheus::Registry;
 use prometheus::core::{Collector, Desc};
 use prometheus::proto::MetricFamily;
 
-use crate::MetricsRegistry;
+use crate::metrics::registry::MetricsRegistry;
 
 /// Label with the name of the agent. The metrics of links already use `node` for their other end.
 const LABEL: &str = "agent";

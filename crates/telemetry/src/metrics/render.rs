@@ -9,8 +9,8 @@ use std::fmt::{self, Write as _};
 
 use prometheus::proto::{Histogram, LabelPair, Metric, MetricFamily, MetricType};
 
-use crate::MetricsRegistry;
-use crate::replica_metrics::write_replicas;
+use crate::metrics::registry::MetricsRegistry;
+use crate::metrics::replica::write_replicas;
 
 /// Content type of [`render`]'s text.
 pub const METRICS_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
@@ -130,8 +130,8 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::ServiceMetricsConfig;
-    use crate::registry::Kind;
+    use crate::metrics::registry::Kind;
+    use crate::metrics::service::ServiceMetricsConfig;
 
     /// Response of MOSEC 0.9.8, except for the order of metrics and labels, and the declared name of the counter.
     const MOSEC_METRICS: &str = r#"# HELP mosec_service_batch_size batch size for each connection in each stage.

@@ -6,8 +6,8 @@ use prometheus::proto::{Counter, MetricFamily};
 use prometheus::{IntGauge, Opts};
 use rustix::time::{ClockId, clock_gettime};
 
-use crate::identity::describe_identity;
-use crate::registry::{Kind, MetricDescription, MetricsRegistry};
+use crate::metrics::certificate::describe_identity;
+use crate::metrics::registry::{Kind, MetricDescription, MetricsRegistry};
 
 /// Registers `mosec_build_info` and the standard `process_*` metrics.
 ///
@@ -72,7 +72,7 @@ fn kind_of(name: &str) -> Kind {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::render;
+    use crate::metrics::render::render;
 
     #[test]
     fn processes_report_their_version_and_usage() {

@@ -10,8 +10,8 @@ use prometheus::core::{Collector, Desc};
 use prometheus::proto::{self, MetricFamily, MetricType};
 use prometheus::{Histogram, HistogramOpts, IntCounter, IntGauge, Opts, Registry};
 
-use crate::ReplicaMetrics;
-use crate::labeled::{Counters, Gauges, Histograms};
+use crate::metrics::labeled::{Counters, Gauges, Histograms};
+use crate::metrics::replica::ReplicaMetrics;
 
 /// The metrics of a process. Clones share the same metrics.
 #[derive(Clone, Default)]

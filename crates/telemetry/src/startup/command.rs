@@ -8,8 +8,10 @@ use clap::{Arg, ArgAction, Command, Parser};
 use mosec_types::units::parse_bool;
 use tokio::runtime::{Builder, Runtime};
 
-use crate::signals::survive_hangups;
-use crate::{LogFormat, OldName, init_logging, keep_files_private};
+use crate::log::{LogFormat, init_logging};
+use crate::startup::old_names::OldName;
+use crate::startup::signals::survive_hangups;
+use crate::startup::umask::keep_files_private;
 
 /// The parts of a command line that its derived parser does not contain.
 #[derive(Debug, Clone, Copy)]

@@ -1,6 +1,6 @@
 //! Reports about nodes that a process cannot connect to.
 
-use crate::NodeId;
+use crate::id::NodeId;
 
 /// Maximum number of unreachable nodes in one report. If there are more, they usually have the same cause.
 pub const MAX_UNREACHABLE: usize = 64;

@@ -4,7 +4,8 @@ use proptest::prelude::*;
 
 use super::parse::parse_sample;
 use super::*;
-use crate::{MetricsRegistry, render};
+use crate::metrics::registry::MetricsRegistry;
+use crate::metrics::render::render;
 
 fn include(registry: &MetricsRegistry, page: &str, replica: u32) -> Arc<ReplicaMetrics> {
     registry.include(

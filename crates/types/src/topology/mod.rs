@@ -2,15 +2,19 @@
 //!
 //! Gateways and node agents receive it from the control plane, or start with a fixed one that never changes.
 
+pub mod delta;
+pub mod history;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use crate::{
-    Capacity, ClusterHistory, Incarnation, KeySet, NodeId, PipelineSpec, ReplicaId, Revision, StageIndex,
-    StageSpec,
-};
+use self::history::ClusterHistory;
+use crate::id::{Incarnation, NodeId, ReplicaId, Revision, StageIndex};
+use crate::key::KeySet;
+use crate::resources::Capacity;
+use crate::spec::{PipelineSpec, StageSpec};
 
 /// A consistent snapshot of the cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]

@@ -1,13 +1,18 @@
 //! Selects the files of a directory that belong in its bundle.
 
+mod git_patterns;
+pub(crate) mod ignore_files;
+mod repository;
+pub(crate) mod selection;
+
 use std::fs;
 use std::os::unix::fs::{FileTypeExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 
-use crate::ignore_files::{Rules, Verdict};
 use crate::links;
 use crate::pack::PackError;
-use crate::selection::{LeftOut, Reason, Selection, Warning};
+use crate::select::ignore_files::{Rules, Verdict};
+use crate::select::selection::{LeftOut, Reason, Selection, Warning};
 
 /// A directory that contains all of these files is excluded, because it contains a certificate with its key.
 /// `mosectl ca issue` creates such directories.
@@ -192,3 +197,6 @@ fn read_entry(path: &Path) -> Result<Entry, PackError> {
         what,
     })
 }
+
+#[cfg(test)]
+mod tests;

@@ -4,7 +4,7 @@ use std::time::UNIX_EPOCH;
 
 use mosec_wire::tls::LiveIdentity;
 
-use crate::registry::{MetricsRegistry, saturating_i64};
+use crate::metrics::registry::{MetricsRegistry, saturating_i64};
 
 const NAME: &str = "mosec_certificate_expiry_timestamp_seconds";
 const HELP: &str = "Time at which this process's certificate expires, in seconds since 1970.";

@@ -5,9 +5,9 @@ use std::fmt;
 use std::path::{Path, PathBuf};
 
 use crate::IGNORE_FILE;
-use crate::walk::Entry;
+use crate::select::Entry;
 
-/// The result of [`select`](crate::select). All paths are relative to the directory, unless their description differs.
+/// The result of [`select`](super::select). All paths are relative to the directory, unless their description differs.
 #[derive(Debug, Default)]
 pub struct Selection {
     pub(crate) root: PathBuf,

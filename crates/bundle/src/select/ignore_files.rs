@@ -6,10 +6,11 @@ use ignore::Match;
 use ignore::gitignore::{Gitignore, GitignoreBuilder, Glob};
 use mosec_files::text;
 
+use crate::IGNORE_FILE;
 use crate::pack::PackError;
-use crate::repository::Repository;
-use crate::selection::{Reason, Warning};
-use crate::{IGNORE_FILE, git_patterns};
+use crate::select::git_patterns;
+use crate::select::repository::Repository;
+use crate::select::selection::{Reason, Warning};
 
 /// The rules of a directory and of those above it, outermost first.
 pub(crate) struct Rules {

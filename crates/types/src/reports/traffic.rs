@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::rollout::{HUNDRED_PERCENT, Thresholds};
+use crate::spec::rollout::{HUNDRED_PERCENT, Thresholds};
 
 /// Request counts of one revision since its gateway started. Counts of several gateways can be added.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]

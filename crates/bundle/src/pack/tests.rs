@@ -20,7 +20,7 @@ pub(crate) fn dir_with(files: &[(&str, &str)]) -> TempDir {
 }
 
 pub(crate) fn bundled_paths(root: &Path) -> Vec<String> {
-    let entries = walk::select(root).unwrap().entries;
+    let entries = select::select(root).unwrap().entries;
     entries.keys().map(|path| path.display().to_string()).collect()
 }
 
@@ -304,7 +304,7 @@ proptest! {
         let out = tempfile::tempdir().unwrap();
         let to = out.path().join("dir");
         unpack(&packed.bytes, &packed.id, &to, packed.unpacked_bytes).unwrap();
-        prop_assert_eq!(walk::select(root.path()).unwrap().entries, walk::select(&to).unwrap().entries);
+        prop_assert_eq!(select::select(root.path()).unwrap().entries, select::select(&to).unwrap().entries);
         prop_assert_eq!(super::pack(&to, DEFAULT_MAX_BYTES).unwrap().id, packed.id, "the bundle must be identical");
         prop_assert_eq!(fs::read_dir(out.path()).unwrap().count(), 1, "no temporary files may remain");
     }

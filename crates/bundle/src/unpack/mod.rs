@@ -203,5 +203,4 @@ fn write_error(path: &Path, source: io::Error) -> UnpackError {
 }
 
 #[cfg(test)]
-#[path = "unpack_tests.rs"]
 mod tests;

@@ -12,7 +12,7 @@ use prometheus::core::{Collector, Desc, Describer, Metric};
 use prometheus::proto::{MetricFamily, MetricType};
 use prometheus::{Counter, Gauge, Histogram, HistogramOpts, IntCounter, IntGauge, Opts};
 
-use crate::registry::create_family;
+use crate::metrics::registry::create_family;
 
 /// Counters with labels.
 pub type Counters = LabeledMetric<IntCounter>;
@@ -203,7 +203,8 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::{MetricsRegistry, render};
+    use crate::metrics::registry::MetricsRegistry;
+    use crate::metrics::render::render;
 
     fn render_metrics(metrics: &MetricsRegistry) -> String {
         render(&[metrics])

@@ -8,8 +8,9 @@ use proptest::test_runner::RngSeed;
 use tempfile::TempDir;
 
 use crate::pack::tests::{bundled_paths, dir_with};
-use crate::repository::git;
-use crate::{Reason, Warning, select};
+use crate::select::repository::git;
+use crate::select::select;
+use crate::select::selection::{Reason, Warning};
 
 /// Creates a repository with these files. Its `core.excludesFile` is `.git/global`, instead of the user's.
 fn repository_with(files: &[(&str, &str)]) -> TempDir {
@@ -105,7 +106,7 @@ proptest! {
 
     #[test]
     fn every_pattern_can_be_translated(line in r"[-a!^/*?:{}\[\]\\ é]{0,12}") {
-        if let Some(glob) = crate::git_patterns::translate(&line) {
+        if let Some(glob) = crate::select::git_patterns::translate(&line) {
             let mut builder = ignore::gitignore::GitignoreBuilder::new("/");
             prop_assert!(builder.add_line(None, &glob).is_ok_and(|builder| builder.build().is_ok()), "{glob}");
         }

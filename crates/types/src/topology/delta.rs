@@ -3,8 +3,11 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use crate::topology::{Deployment, Node, Phase, Placement};
-use crate::{ClusterHistory, KeySet, NodeId, PipelineSpec, Revision, Topology};
+use super::history::ClusterHistory;
+use super::{Deployment, Node, Phase, Placement, Topology};
+use crate::id::{NodeId, Revision};
+use crate::key::KeySet;
+use crate::spec::PipelineSpec;
 
 /// The changes from one version of the topology to a later one.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]

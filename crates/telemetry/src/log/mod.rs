@@ -1,5 +1,7 @@
 //! Sets up logging with `tracing`.
 
+pub(crate) mod format;
+
 use std::io::IsTerminal as _;
 
 use mosec_types::units::parse_choice;
@@ -7,7 +9,7 @@ use tracing_subscriber::EnvFilter;
 use tracing_subscriber::filter::LevelFilter;
 use tracing_subscriber::fmt;
 
-use crate::format::{JsonLines, TextLines};
+use crate::log::format::{JsonLines, TextLines};
 
 /// Format of log lines.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
