@@ -1,4 +1,6 @@
-//! Reads the text files that users write, and writes files that must survive a power failure. All functions block.
+//! Reads the text files that users write, writes files that must survive a power failure, and locks directories. All
+//! functions block.
 
 pub mod durable;
+pub mod lock;
 pub mod text;

@@ -13,7 +13,6 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::net::TcpListener;
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
-use tokio_util::task::TaskTracker;
 
 use crate::metrics::registry::MetricsRegistry;
 use crate::metrics::render::{METRICS_TYPE, render};
@@ -58,7 +57,6 @@ impl Admin {
 
     /// Serves requests until `stop` is cancelled, then closes all connections.
     pub async fn run(self, stop: CancellationToken) {
-        let tasks = TaskTracker::new();
         let permits = Arc::new(Semaphore::new(MAX_CONNECTIONS));
         loop {
             let stream = tokio::select! {
@@ -78,7 +76,7 @@ impl Admin {
             };
             let (metrics, check) = (self.metrics.clone(), self.check.clone());
             let stop = stop.clone();
-            tasks.spawn(async move {
+            tokio::spawn(async move {
                 let service = service_fn(|request| std::future::ready(respond(&request, &metrics, &check)));
                 let connection = hyper::server::conn::http1::Builder::new()
                     .timer(TokioTimer::new())

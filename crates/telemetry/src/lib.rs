@@ -1,11 +1,13 @@
 //! Startup, logging, metrics and the admin endpoint for all processes.
 
 mod admin;
+mod clock;
 mod log;
 mod metrics;
 mod startup;
 
 pub use admin::Admin;
+pub use clock::now_unix_ms;
 pub use log::format::json_log_to_text;
 pub use log::{LogFormat, init_logging};
 pub use metrics::certificate::register_identity;

@@ -11,6 +11,7 @@ mod reports;
 pub mod resources;
 pub mod span;
 pub mod spec;
+pub mod text;
 pub mod topology;
 pub mod units;
 

@@ -1,13 +1,8 @@
 //! Resources that replicas require and that nodes provide.
 
-use std::collections::BTreeSet;
-use std::fmt;
-
 use serde::{Deserialize, Serialize};
 
-use crate::id::NodeId;
-use crate::spec::Problems;
-use crate::topology::Deployment;
+pub use crate::topology::unreserved_gpu_users;
 
 /// Value of [`ResourceRequirements::gpus`] for one whole GPU.
 pub const WHOLE_GPU: u32 = 100;
@@ -93,96 +88,5 @@ impl Gpu {
 impl ResourceRequirements {
     pub fn is_none(&self) -> bool {
         *self == Self::default()
-    }
-
-    pub(crate) fn validate(&self, at: &str, problems: &mut Problems) {
-        let limit = MAX_GPUS as u32 * WHOLE_GPU;
-        let is_valid_share = self.gpus < WHOLE_GPU || self.gpus.is_multiple_of(WHOLE_GPU);
-        problems.check(is_valid_share && self.gpus <= limit, &format!("{at}.gpus"), || {
-            let gpus = f64::from(self.gpus) / f64::from(WHOLE_GPU);
-            format!(
-                "expected a fraction of one GPU, such as 0.25, or 1 to {MAX_GPUS} whole GPUs, found {gpus}"
-            )
-        });
-        problems.check(
-            self.gpu_memory == 0 || self.gpus > 0,
-            &format!("{at}.gpu_memory"),
-            || "requires gpus: set the number of GPUs that each replica uses".into(),
-        );
-    }
-}
-
-/// A stage that can use GPUs which other stages have reserved on its node. Displayed as a warning.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct UnreservedGpuUser<'a> {
-    pub deployment: &'a Deployment,
-    pub stage: &'a str,
-    pub node: &'a NodeId,
-}
-
-/// Returns an entry for each replica that neither reserves nor selects GPUs, on a node where others reserve some.
-pub fn unreserved_gpu_users(deployments: &[Deployment]) -> impl Iterator<Item = UnreservedGpuUser<'_>> {
-    let placements = || {
-        let active = deployments
-            .iter()
-            .filter(|deployment| deployment.phase.needs_replicas());
-        active.flat_map(|deployment| deployment.placements.iter().map(move |at| (deployment, at)))
-    };
-    let reserving = placements().filter(|(_, at)| !at.gpus.is_empty());
-    let nodes: BTreeSet<_> = reserving.map(|(_, at)| &at.node).collect();
-    let others = placements().filter(move |(_, at)| at.gpus.is_empty() && nodes.contains(&at.node));
-    others.filter_map(|(deployment, at)| {
-        let stage = deployment.spec.stage(at.stage)?;
-        let selects = stage
-            .env_of(at.replica)
-            .is_some_and(|env| env.contains_key(VISIBLE_DEVICES));
-        (!selects).then_some(UnreservedGpuUser {
-            deployment,
-            stage: &stage.name,
-            node: &at.node,
-        })
-    })
-}
-
-impl fmt::Display for UnreservedGpuUser<'_> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self {
-            deployment,
-            stage,
-            node,
-        } = self;
-        write!(
-            f,
-            "stage {stage} of {} does not set `gpus`, so it can use GPUs that others have reserved on node {node}: \
-             set `gpus`, to 0 if it needs none",
-            deployment.spec.name
-        )
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_replica_cannot_use_one_gpu_and_a_fraction() {
-        let invalid_key = |gpus, gpu_memory| {
-            let needs = ResourceRequirements {
-                gpus,
-                gpu_memory,
-                ..Default::default()
-            };
-            let mut problems = Problems::with_limit(1);
-            needs.validate("s", &mut problems);
-            problems.into_result().map_err(|error| error.path)
-        };
-        for gpus in [0, 1, 99, 100, 800, 3200] {
-            assert_eq!(invalid_key(gpus, 0), Ok(()), "{gpus}");
-        }
-        for gpus in [101, 250, 3300] {
-            assert_eq!(invalid_key(gpus, 0), Err("s.gpus".into()), "{gpus}");
-        }
-        assert_eq!(invalid_key(0, 1), Err("s.gpu_memory".into()));
-        assert_eq!(invalid_key(50, 1), Ok(()));
     }
 }

@@ -11,10 +11,11 @@ use std::path::{Path, PathBuf};
 use mosec_types::BundleId;
 use tar::{EntryType, Header};
 
-use crate::links::LinkOutside;
-use crate::select::selection::Selection;
-use crate::select::{self, Entry};
-use crate::{IGNORE_FILE, MAX_ENTRIES, MAX_UNPACKED_BYTES, id_of};
+use crate::error::{PackError, format_size};
+use crate::id::id_of;
+use crate::limits::{MAX_ENTRIES, MAX_UNPACKED_BYTES};
+use crate::select;
+use crate::select::selection::{Entry, Selection};
 
 /// Compression level for zstd. This is its default; higher levels take much longer and save little.
 const COMPRESSION_LEVEL: i32 = 3;
@@ -38,54 +39,6 @@ pub struct Packed {
 impl fmt::Debug for Packed {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Packed({}, {} files)", self.id, self.files)
-    }
-}
-
-/// Error when packing a directory.
-#[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
-pub enum PackError {
-    #[error("{} is not a directory", .0.display())]
-    NotADirectory(PathBuf),
-    #[error("{} cannot be read", path.display())]
-    Io { path: PathBuf, source: io::Error },
-    #[error("{} contains an invalid pattern", path.display())]
-    Pattern { path: PathBuf, source: ignore::Error },
-    #[error(transparent)]
-    LinkOutside(#[from] LinkOutside),
-    #[error("{} is {what}, but a bundle can only contain files, directories and links: exclude it with {IGNORE_FILE}", path.display())]
-    Special { path: PathBuf, what: &'static str },
-    #[error(
-        "{path} contains a private key: add the line `/{path}` to {IGNORE_FILE} to exclude it, or `!/{path}` to upload it",
-        path = .0.display()
-    )]
-    PrivateKey(PathBuf),
-    #[error("{} changed while it was being packed: try again", .0.display())]
-    Changed(PathBuf),
-    #[error("the directory {} contains {found} files and directories, more than {MAX_ENTRIES}: exclude some with {IGNORE_FILE}", path.display())]
-    TooMany { path: PathBuf, found: usize },
-    #[error(
-        "the directory {} is larger than {} {state}: exclude files with {IGNORE_FILE}; its largest files are {largest}",
-        path.display(),
-        format_size(*limit)
-    )]
-    TooLarge {
-        path: PathBuf,
-        limit: u64,
-        /// `compressed` or `unpacked`.
-        state: &'static str,
-        largest: String,
-    },
-    #[error("cannot write the archive")]
-    Write(#[source] io::Error),
-}
-
-impl PackError {
-    pub(crate) fn io(path: &Path, source: io::Error) -> Self {
-        Self::Io {
-            path: path.to_owned(),
-            source,
-        }
     }
 }
 
@@ -127,12 +80,10 @@ pub fn pack_selection(selection: &Selection, max_bytes: u64) -> Result<Packed, P
         is_full: false,
     };
     let encoder = zstd::Encoder::new(buffer, COMPRESSION_LEVEL).map_err(PackError::Write)?;
-    let mut archive = Archive {
-        tar: tar::Builder::new(encoder),
-    };
+    let mut archive = tar::Builder::new(encoder);
     for (path, entry) in entries {
-        if let Err(error) = archive.add(root, path, entry) {
-            let is_full = archive.tar.get_ref().get_ref().is_full;
+        if let Err(error) = add(&mut archive, root, path, entry) {
+            let is_full = archive.get_ref().get_ref().is_full;
             return Err(if is_full {
                 too_large(max_bytes, "compressed")
             } else {
@@ -140,7 +91,7 @@ pub fn pack_selection(selection: &Selection, max_bytes: u64) -> Result<Packed, P
             });
         }
     }
-    let buffer = archive.tar.into_inner().and_then(zstd::Encoder::finish);
+    let buffer = archive.into_inner().and_then(zstd::Encoder::finish);
     let bytes = match buffer {
         Ok(buffer) => buffer.bytes,
         // The limit can also be exceeded when the remaining compressed data is written.
@@ -160,42 +111,44 @@ pub fn pack_selection(selection: &Selection, max_bytes: u64) -> Result<Packed, P
     })
 }
 
-struct Archive<'a> {
-    tar: tar::Builder<zstd::Encoder<'a, LimitedBuffer>>,
+type Archive<'a> = tar::Builder<zstd::Encoder<'a, LimitedBuffer>>;
+
+fn add(archive: &mut Archive<'_>, root: &Path, path: &Path, entry: &Entry) -> Result<(), PackError> {
+    match entry {
+        Entry::Directory => {
+            let mut header = header(EntryType::Directory, 0o755, 0);
+            archive.append_data(&mut header, path, io::empty())
+        }
+        Entry::Link { target } => {
+            let mut header = header(EntryType::Symlink, 0o777, 0);
+            archive.append_link(&mut header, path, target)
+        }
+        Entry::File { bytes, executable } => return add_file(archive, root, path, *bytes, *executable),
+    }
+    .map_err(PackError::Write)
 }
 
-impl Archive<'_> {
-    fn add(&mut self, root: &Path, path: &Path, entry: &Entry) -> Result<(), PackError> {
-        match entry {
-            Entry::Directory => {
-                let mut header = header(EntryType::Directory, 0o755, 0);
-                self.tar.append_data(&mut header, path, io::empty())
-            }
-            Entry::Link { target } => {
-                let mut header = header(EntryType::Symlink, 0o777, 0);
-                self.tar.append_link(&mut header, path, target)
-            }
-            Entry::File { bytes, executable } => return self.add_file(root, path, *bytes, *executable),
-        }
-        .map_err(PackError::Write)
+fn add_file(
+    archive: &mut Archive<'_>,
+    root: &Path,
+    path: &Path,
+    bytes: u64,
+    executable: bool,
+) -> Result<(), PackError> {
+    let full = root.join(path);
+    let file = File::open(&full).map_err(|source| PackError::io(&full, source))?;
+    let mut header = header(EntryType::Regular, if executable { 0o755 } else { 0o644 }, bytes);
+    // The header contains the size, so exactly this number of bytes must follow, even if the file changes now.
+    let mut content = file.take(bytes);
+    archive
+        .append_data(&mut header, path, &mut content)
+        .map_err(PackError::Write)?;
+    let is_shorter = content.limit() > 0;
+    let is_longer = content.into_inner().read(&mut [0]).unwrap_or(0) > 0;
+    if is_shorter || is_longer {
+        return Err(PackError::Changed(full));
     }
-
-    fn add_file(&mut self, root: &Path, path: &Path, bytes: u64, executable: bool) -> Result<(), PackError> {
-        let full = root.join(path);
-        let file = File::open(&full).map_err(|source| PackError::io(&full, source))?;
-        let mut header = header(EntryType::Regular, if executable { 0o755 } else { 0o644 }, bytes);
-        // The header contains the size, so exactly this number of bytes must follow, even if the file changes now.
-        let mut content = file.take(bytes);
-        self.tar
-            .append_data(&mut header, path, &mut content)
-            .map_err(PackError::Write)?;
-        let is_shorter = content.limit() > 0;
-        let is_longer = content.into_inner().read(&mut [0]).unwrap_or(0) > 0;
-        if is_shorter || is_longer {
-            return Err(PackError::Changed(full));
-        }
-        Ok(())
-    }
+    Ok(())
 }
 
 /// Returns a header with a constant owner and time, so that the same content gives the same bytes.
@@ -251,14 +204,6 @@ fn largest_files(entries: &BTreeMap<PathBuf, Entry>) -> String {
         |(bytes, path): &(u64, &PathBuf)| format!("{} ({})", path.display(), format_size(*bytes));
     let listed: Vec<_> = files.iter().take(MAX_LISTED_FILES).map(format_file).collect();
     listed.join(", ")
-}
-
-fn format_size(bytes: u64) -> String {
-    match bytes {
-        0..1024 => format!("{bytes} B"),
-        1024..1_048_576 => format!("{:.1} KiB", bytes as f64 / 1024.0),
-        _ => format!("{:.1} MiB", bytes as f64 / 1_048_576.0),
-    }
 }
 
 #[cfg(test)]

@@ -6,9 +6,9 @@ use std::path::{Path, PathBuf};
 
 use mosec_files::text;
 
-use crate::pack::PackError;
-use crate::select::Entry;
+use crate::error::PackError;
 use crate::select::ignore_files::read_own_patterns;
+use crate::select::selection::Entry;
 
 /// Maximum size of a file that is searched. A key with a long chain of certificates has less than half of it.
 const MAX_SEARCHED_BYTES: u64 = 64 << 10;

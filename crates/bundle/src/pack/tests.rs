@@ -6,7 +6,8 @@ use proptest::prelude::*;
 use tempfile::TempDir;
 
 use super::*;
-use crate::{DEFAULT_MAX_BYTES, unpack};
+use crate::limits::DEFAULT_MAX_BYTES;
+use crate::unpack::unpack;
 
 /// Creates a directory with these files.
 pub(crate) fn dir_with(files: &[(&str, &str)]) -> TempDir {

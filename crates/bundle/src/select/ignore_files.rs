@@ -6,8 +6,8 @@ use ignore::Match;
 use ignore::gitignore::{Gitignore, GitignoreBuilder, Glob};
 use mosec_files::text;
 
-use crate::IGNORE_FILE;
-use crate::pack::PackError;
+use crate::error::PackError;
+use crate::limits::IGNORE_FILE;
 use crate::select::git_patterns;
 use crate::select::repository::Repository;
 use crate::select::selection::{Reason, Warning};
@@ -189,7 +189,7 @@ impl Rules {
     }
 }
 
-fn is_repository(dir: &Path) -> bool {
+pub(super) fn is_repository(dir: &Path) -> bool {
     dir.join(".git").exists()
 }
 

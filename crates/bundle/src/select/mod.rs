@@ -7,12 +7,12 @@ pub(crate) mod selection;
 
 use std::fs;
 use std::os::unix::fs::{FileTypeExt as _, PermissionsExt as _};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
+use crate::error::PackError;
 use crate::links;
-use crate::pack::PackError;
-use crate::select::ignore_files::{Rules, Verdict};
-use crate::select::selection::{LeftOut, Reason, Selection, Warning};
+use crate::select::ignore_files::{Rules, Verdict, is_repository};
+use crate::select::selection::{Entry, LeftOut, Reason, Selection, Warning};
 
 /// A directory that contains all of these files is excluded, because it contains a certificate with its key.
 /// `mosectl ca issue` creates such directories.
@@ -20,14 +20,6 @@ const IDENTITY_FILES: [&str; 3] = ["ca.pem", "cert.pem", "key.pem"];
 /// A directory that contains this file is excluded, because the file is the key of a certificate authority.
 /// `mosectl ca init` creates it.
 const CA_KEY_FILE: &str = "ca-key.pem";
-
-/// One entry of a bundle.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Entry {
-    Directory,
-    File { bytes: u64, executable: bool },
-    Link { target: PathBuf },
-}
 
 /// Selects the files below `root` that Git tracks or does not ignore, with the changes that `.mosecignore` makes.
 ///
@@ -45,7 +37,7 @@ pub fn select(root: &Path) -> Result<Selection, PackError> {
     if !metadata.is_dir() {
         return Err(PackError::NotADirectory(root.to_owned()));
     }
-    let in_git = root.ancestors().any(|dir| dir.join(".git").exists());
+    let in_git = root.ancestors().any(is_repository);
     let resolved = root
         .canonicalize()
         .map_err(|source| PackError::io(root, source))?;

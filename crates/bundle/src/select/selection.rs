@@ -4,8 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::path::{Path, PathBuf};
 
-use crate::IGNORE_FILE;
-use crate::select::Entry;
+use crate::limits::IGNORE_FILE;
 
 /// The result of [`select`](super::select). All paths are relative to the directory, unless their description differs.
 #[derive(Debug, Default)]
@@ -27,6 +26,14 @@ impl Selection {
             .filter(|(_, entry)| **entry != Entry::Directory);
         files.map(|(path, _)| path.as_path())
     }
+}
+
+/// One entry of a bundle.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum Entry {
+    Directory,
+    File { bytes: u64, executable: bool },
+    Link { target: PathBuf },
 }
 
 /// A file or directory that is not part of the bundle.

@@ -4,16 +4,18 @@
 //! is harmless.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::{self, DirBuilder, File, OpenOptions};
+use std::fs::{self, DirBuilder, OpenOptions};
 use std::io::{self, Read};
 use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
 use std::path::{Component, Path, PathBuf};
 
+use mosec_files::durable;
 use mosec_types::BundleId;
 use tar::EntryType;
 
+use crate::id::id_of;
+use crate::limits::MAX_ENTRIES;
 use crate::links::{self, LinkOutside};
-use crate::{MAX_ENTRIES, id_of};
 
 /// Maximum size of an entry in the archive without its content: a header of 512 bytes, padding, and a long name with
 /// its own header.
@@ -191,8 +193,7 @@ fn create_dir(path: &Path) -> Result<(), UnpackError> {
 }
 
 fn sync_dir(dir: &Path) -> Result<(), UnpackError> {
-    let synced = File::open(dir).and_then(|dir| dir.sync_all());
-    synced.map_err(|source| write_error(dir, source))
+    durable::sync(dir).map_err(|source| write_error(dir, source))
 }
 
 fn write_error(path: &Path, source: io::Error) -> UnpackError {

@@ -9,10 +9,8 @@ use std::sync::{Arc, Weak};
 
 use parking_lot::RwLock;
 use prometheus::core::{Collector, Desc, Describer, Metric};
-use prometheus::proto::{MetricFamily, MetricType};
+use prometheus::proto::{self, MetricFamily, MetricType};
 use prometheus::{Counter, Gauge, Histogram, HistogramOpts, IntCounter, IntGauge, Opts};
-
-use crate::metrics::registry::create_family;
 
 /// Counters with labels.
 pub type Counters = LabeledMetric<IntCounter>;
@@ -196,6 +194,15 @@ impl<M: SupportsLabels> Collector for LabeledMetric<M> {
         let metrics = owned.map(|series| series.metric.metric()).collect();
         vec![create_family(&self.0.desc, M::TYPE, metrics)]
     }
+}
+
+pub(super) fn create_family(desc: &Desc, kind: MetricType, metrics: Vec<proto::Metric>) -> MetricFamily {
+    let mut family = MetricFamily::default();
+    family.set_name(desc.fq_name.clone());
+    family.set_help(desc.help.clone());
+    family.set_field_type(kind);
+    family.set_metric(metrics);
+    family
 }
 
 #[cfg(test)]

@@ -2,6 +2,7 @@
 
 mod agent;
 pub(crate) mod certificate;
+mod escape;
 pub(crate) mod gauge_guard;
 pub(crate) mod labeled;
 pub(crate) mod process;

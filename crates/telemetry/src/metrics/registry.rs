@@ -10,7 +10,7 @@ use prometheus::core::{Collector, Desc};
 use prometheus::proto::{self, MetricFamily, MetricType};
 use prometheus::{Histogram, HistogramOpts, IntCounter, IntGauge, Opts, Registry};
 
-use crate::metrics::labeled::{Counters, Gauges, Histograms};
+use crate::metrics::labeled::{Counters, Gauges, Histograms, create_family};
 use crate::metrics::replica::ReplicaMetrics;
 
 /// The metrics of a process. Clones share the same metrics.
@@ -120,7 +120,7 @@ impl MetricsRegistry {
     }
 
     /// Registers a collector whose metrics have different types. `kind` returns the type of a metric by its name.
-    pub fn add_mixed<C: Collector + 'static>(
+    pub(super) fn add_mixed<C: Collector + 'static>(
         &self,
         kind: impl Fn(&str) -> Kind,
         collector: C,
@@ -224,15 +224,6 @@ fn time_series(kind: Kind, desc: &Desc, labels: &[String], value: f64) -> proto:
         metric.set_gauge(gauge);
     }
     metric
-}
-
-pub(crate) fn create_family(desc: &Desc, kind: MetricType, metrics: Vec<proto::Metric>) -> MetricFamily {
-    let mut family = MetricFamily::default();
-    family.set_name(desc.fq_name.clone());
-    family.set_help(desc.help.clone());
-    family.set_field_type(kind);
-    family.set_metric(metrics);
-    family
 }
 
 /// Converts a size or count to `i64`, the value type of gauges. Larger values become `i64::MAX`.

@@ -9,6 +9,7 @@ use std::fmt::{self, Write as _};
 
 use prometheus::proto::{Histogram, LabelPair, Metric, MetricFamily, MetricType};
 
+use crate::metrics::escape::Escaped;
 use crate::metrics::registry::MetricsRegistry;
 use crate::metrics::replica::write_replicas;
 
@@ -105,23 +106,6 @@ impl fmt::Display for Labels<'_> {
             (None, []) => Ok(()),
             _ => f.write_char('}'),
         }
-    }
-}
-
-/// Formats text with escaped backslashes, quotes and newlines.
-pub(crate) struct Escaped<'a>(pub(crate) &'a str);
-
-impl fmt::Display for Escaped<'_> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for character in self.0.chars() {
-            match character {
-                '\\' => f.write_str("\\\\")?,
-                '"' => f.write_str("\\\"")?,
-                '\n' => f.write_str("\\n")?,
-                other => f.write_char(other)?,
-            }
-        }
-        Ok(())
     }
 }
 

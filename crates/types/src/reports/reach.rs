@@ -1,6 +1,7 @@
 //! Reports about nodes that a process cannot connect to.
 
 use crate::id::NodeId;
+use crate::text::first_bytes;
 
 /// Maximum number of unreachable nodes in one report. If there are more, they usually have the same cause.
 pub const MAX_UNREACHABLE: usize = 64;
@@ -22,16 +23,10 @@ impl Unreachable {
     pub fn new(node: NodeId, address: &str, cause: &str) -> Self {
         Self {
             node,
-            address: truncate(address).to_owned(),
-            cause: truncate(cause).to_owned(),
+            address: first_bytes(address, MAX_TEXT_BYTES).to_owned(),
+            cause: first_bytes(cause, MAX_TEXT_BYTES).to_owned(),
         }
     }
-}
-
-/// Truncates `text` to at most [`MAX_TEXT_BYTES`] without splitting a character.
-fn truncate(text: &str) -> &str {
-    let end = (0..=text.len().min(MAX_TEXT_BYTES)).rfind(|&at| text.is_char_boundary(at));
-    &text[..end.unwrap_or_default()]
 }
 
 #[cfg(test)]

@@ -5,6 +5,7 @@ use std::borrow::Cow;
 use serde::{Deserialize, Serialize};
 
 use crate::id::{ReplicaId, StageKey};
+use crate::text::last_bytes;
 
 /// State of a worker process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -99,10 +100,7 @@ pub fn trim_error(text: &str) -> String {
     if text.len() <= MAX_ERROR_BYTES {
         return text.to_owned();
     }
-    let start = (text.len() - MAX_ERROR_BYTES..text.len())
-        .find(|&at| text.is_char_boundary(at))
-        .unwrap_or(text.len());
-    format!("...{}", &text[start..])
+    format!("...{}", last_bytes(text, MAX_ERROR_BYTES))
 }
 
 /// Replaces a Python traceback in `text` with its last line, which names the exception.

@@ -2,6 +2,7 @@
 
 mod engine;
 pub mod requirements;
+mod resources;
 pub mod rollout;
 mod route;
 mod source;
@@ -332,7 +333,7 @@ pub(crate) mod millis {
     use serde::{Deserialize, Deserializer, Serializer};
 
     pub(crate) fn serialize<S: Serializer>(value: &Duration, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.serialize_u64(value.as_millis().try_into().unwrap_or(u64::MAX))
+        serializer.serialize_u64(crate::units::to_millis(*value))
     }
 
     pub(crate) fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Duration, D::Error> {

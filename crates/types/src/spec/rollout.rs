@@ -146,8 +146,7 @@ pub(crate) mod optional_millis {
     use serde::{Deserialize, Deserializer, Serialize as _, Serializer};
 
     pub(crate) fn serialize<S: Serializer>(value: &Option<Duration>, to: S) -> Result<S::Ok, S::Error> {
-        let millis = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
-        value.map(millis).serialize(to)
+        value.map(crate::units::to_millis).serialize(to)
     }
 
     pub(crate) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Duration>, D::Error> {

@@ -3,7 +3,8 @@
 //! Gateways and node agents receive it from the control plane, or start with a fixed one that never changes.
 
 pub mod delta;
-pub mod history;
+pub(crate) mod history;
+mod unreserved_gpus;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,6 +12,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use self::history::ClusterHistory;
+pub use self::unreserved_gpus::{UnreservedGpuUser, unreserved_gpu_users};
 use crate::id::{Incarnation, NodeId, ReplicaId, Revision, StageIndex};
 use crate::key::KeySet;
 use crate::resources::Capacity;

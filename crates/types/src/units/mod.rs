@@ -12,4 +12,4 @@ mod time;
 pub use choice::{parse_bool, parse_choice};
 pub use number::{parse_number, parse_parts, parse_share};
 pub use size::{parse_mebibytes, parse_size};
-pub use time::{parse_duration, parse_exact_duration, parse_millis, parse_seconds};
+pub use time::{parse_duration, parse_exact_duration, parse_millis, parse_seconds, to_millis};

@@ -75,6 +75,11 @@ pub fn parse_exact_duration(text: &str) -> Result<Duration, String> {
     }
 }
 
+/// Converts a time to whole milliseconds, the unit of messages and stored data. Longer times become `u64::MAX`.
+pub fn to_millis(time: Duration) -> u64 {
+    time.as_millis().try_into().unwrap_or(u64::MAX)
+}
+
 fn parse_with_default_unit(text: &str, unit: &str) -> Result<Duration, String> {
     match Decimal::split(text) {
         Some((_, "")) => parse_duration(&format!("{text}{unit}")),

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, HashSet};
 
 use super::{Family, MAX_SERIES, ReplicaMetrics, Sample, Source, base_name};
-use crate::metrics::render::Escaped;
+use crate::metrics::escape::Escaped;
 
 const KINDS: [&str; 4] = ["counter", "gauge", "histogram", "summary"];
 

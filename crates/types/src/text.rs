@@ -1,0 +1,29 @@
+//! Prepares text for messages and reports.
+
+use std::error::Error;
+use std::iter;
+
+/// Returns at most the first `bytes` of `text`, without splitting a character.
+pub fn first_bytes(text: &str, bytes: usize) -> &str {
+    let mut ends = (0..=bytes.min(text.len())).rev();
+    ends.find_map(|end| text.get(..end)).unwrap_or_default()
+}
+
+/// Returns at most the last `bytes` of `text`, without splitting a character.
+pub fn last_bytes(text: &str, bytes: usize) -> &str {
+    let mut starts = text.len().saturating_sub(bytes)..text.len();
+    starts.find_map(|start| text.get(start..)).unwrap_or_default()
+}
+
+/// Replaces control characters with spaces, except line breaks and tabs.
+///
+/// In text from other processes, they could move the cursor or change the state of a terminal.
+pub fn sanitize(text: &str) -> String {
+    text.replace(|c: char| c.is_control() && c != '\n' && c != '\t', " ")
+}
+
+/// Returns the messages of an error and all its causes.
+pub fn with_causes(error: &dyn Error) -> String {
+    let causes = iter::successors(error.source(), |&cause| cause.source());
+    causes.fold(error.to_string(), |text, cause| format!("{text}: {cause}"))
+}
