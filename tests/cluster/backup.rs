@@ -210,12 +210,7 @@ fn check_that_invalid_backups_are_rejected(cluster: &Cluster, valid_backup: &Pat
 
 #[tokio::test(flavor = "multi_thread")]
 async fn backup_fails_only_if_the_bundle_of_a_running_revision_is_missing() -> anyhow::Result<()> {
-    let mut cluster = Cluster::start(Options {
-        members: 1,
-        agents: vec!["a"],
-        ..Options::default()
-    })
-    .await?;
+    let mut cluster = Cluster::start(Options::minimal()).await?;
     let client = cluster.client(0);
     let bundles = cluster.dir().join("data-1/bundles");
     cluster

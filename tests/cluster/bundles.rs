@@ -187,21 +187,9 @@ fn error_of(output: &std::process::Output) -> String {
     error
 }
 
-/// Writes a manifest to a file and returns its path.
-fn write_manifest(cluster: &Cluster, manifest: &str) -> anyhow::Result<String> {
-    let path = cluster.path("pipeline.yaml");
-    fs::write(&path, manifest)?;
-    Ok(path)
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn requirements_are_installed_or_the_revision_fails() -> anyhow::Result<()> {
-    let cluster = Cluster::start(Options {
-        members: 1,
-        agents: vec!["a"],
-        ..Options::default()
-    })
-    .await?;
+    let cluster = Cluster::start(Options::minimal()).await?;
     let dir = cluster.dir().join("service");
     write_service(&dir, "one")?;
     cluster.deploy(&manifest(&dir, 2, "")).await?;
@@ -214,7 +202,7 @@ async fn requirements_are_installed_or_the_revision_fails() -> anyhow::Result<()
 
     fs::write(dir.join("text.txt"), "two")?;
     let missing = manifest(&dir, 2, "requirements: [--no-index, no-such-thing==9.9]\n");
-    let file = write_manifest(&cluster, &missing)?;
+    let file = cluster.write_manifest(&missing)?;
     let started = Instant::now();
     let error = error_of(&cluster.mosectl(&["deploy", "--timeout", "60s", &file])?);
     assert!(started.elapsed() < Duration::from_secs(60));
@@ -250,7 +238,7 @@ async fn requirements_are_installed_or_the_revision_fails() -> anyhow::Result<()
         .flat_map(|n| n.wrapping_mul(2_654_435_761).to_be_bytes())
         .collect();
     fs::write(dir.join("weights.bin"), incompressible)?;
-    let file = write_manifest(&cluster, &manifest(&dir, 1, ""))?;
+    let file = cluster.write_manifest(&manifest(&dir, 1, ""))?;
     let deploy = ["deploy", "--max-bundle-size", "100KiB", &file];
     let error = error_of(&cluster.mosectl(&deploy)?);
     for expected in [

@@ -206,10 +206,8 @@ async fn only_the_http_port_responds_without_a_certificate() -> anyhow::Result<(
 #[tokio::test(flavor = "multi_thread")]
 async fn permission_error_contains_the_rejected_command() -> anyhow::Result<()> {
     let options = Options {
-        members: 1,
         gateways: 0,
-        agents: vec!["a"],
-        ..Options::default()
+        ..Options::minimal()
     };
     let cluster = Cluster::start(options).await?;
     // The certificate of an agent allows none of these commands.

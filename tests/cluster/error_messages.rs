@@ -7,12 +7,7 @@ use mosec_tests::{Cluster, Options, eventually, services};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn rejected_requests_get_the_documented_errors() -> anyhow::Result<()> {
-    let mut cluster = Cluster::start(Options {
-        members: 1,
-        agents: vec!["a"],
-        ..Options::default()
-    })
-    .await?;
+    let mut cluster = Cluster::start(Options::minimal()).await?;
     let manifest = format!(
         "pipeline: slow
 source: {}
@@ -105,12 +100,7 @@ routes:
 
 #[tokio::test(flavor = "multi_thread")]
 async fn errors_of_deployments_name_the_problem() -> anyhow::Result<()> {
-    let cluster = Cluster::start(Options {
-        members: 1,
-        agents: vec!["a"],
-        ..Options::default()
-    })
-    .await?;
+    let cluster = Cluster::start(Options::minimal()).await?;
     // `settings`: additional lines of the stage.
     let manifest = |worker: &str, settings: &str| {
         format!(
@@ -130,9 +120,8 @@ async fn errors_of_deployments_name_the_problem() -> anyhow::Result<()> {
             &["NotAWorker", "mosec.Worker"],
         ),
     ] {
-        let file = cluster.dir().join("pipeline.yaml");
-        std::fs::write(&file, &manifest)?;
-        let output = cluster.mosectl(&["deploy", &file.to_string_lossy()])?;
+        let file = cluster.write_manifest(&manifest)?;
+        let output = cluster.mosectl(&["deploy", &file])?;
         let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
         assert!(!output.status.success(), "should be rejected: {manifest}");
         for part in expected {
@@ -141,9 +130,8 @@ async fn errors_of_deployments_name_the_problem() -> anyhow::Result<()> {
     }
 
     let started = Instant::now();
-    let file = cluster.dir().join("pipeline.yaml");
-    std::fs::write(&file, manifest("invalid_workers:FailsToStart", ""))?;
-    let output = cluster.mosectl(&["deploy", "--timeout", "60s", &file.to_string_lossy()])?;
+    let file = cluster.write_manifest(&manifest("invalid_workers:FailsToStart", ""))?;
+    let output = cluster.mosectl(&["deploy", "--timeout", "60s", &file])?;
     assert!(!output.status.success() && started.elapsed() < Duration::from_secs(60));
     let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
     assert!(

@@ -9,11 +9,9 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 
 async fn start_cluster() -> anyhow::Result<Cluster> {
     let options = Options {
-        members: 1,
         gateways: 0,
         cert_ttl: Some("1h"),
-        agents: vec!["a"],
-        ..Options::default()
+        ..Options::minimal()
     };
     Cluster::start(options).await
 }

@@ -24,15 +24,6 @@ routes:
     )
 }
 
-async fn start_cluster() -> anyhow::Result<Cluster> {
-    let options = Options {
-        members: 1,
-        agents: vec!["a"],
-        ..Options::default()
-    };
-    Cluster::start(options).await
-}
-
 fn start_load(client: Client, path: &str) -> RunningLoad {
     let load = Load {
         concurrency: 8,
@@ -56,7 +47,7 @@ async fn wait_until_ready(cluster: &Cluster, restarts: u64) -> anyhow::Result<()
 
 #[tokio::test(flavor = "multi_thread")]
 async fn crashing_request_affects_only_its_worker() -> anyhow::Result<()> {
-    let cluster = start_cluster().await?;
+    let cluster = Cluster::start(Options::minimal()).await?;
     // Workers need 6 s to start. If the crashing request were retried, it would crash all three workers, and the
     // pipeline would be down for that time.
     cluster.deploy(&manifest(3, 6)).await?;
@@ -157,7 +148,7 @@ async fn hanging_worker_is_replaced_and_does_not_delay_shutdown() -> anyhow::Res
 async fn no_request_fails_while_many_workers_start() -> anyhow::Result<()> {
     // A small machine needs minutes to start 300 workers.
     let workers = std::env::var("MOSEC_TEST_STARTS").map_or(Ok(40), |text| text.parse::<u32>())?;
-    let cluster = start_cluster().await?;
+    let cluster = Cluster::start(Options::minimal()).await?;
     cluster.deploy(&manifest(1, 0)).await?;
     cluster.wait_for_route(0, "/faults").await?;
     let load = start_load(cluster.client(0), "/faults");

@@ -43,12 +43,7 @@ fn find_accessible(path: &Path, accessible: &mut Vec<PathBuf>) -> anyhow::Result
 async fn files_of_daemons_are_private_and_files_of_workers_follow_the_umask() -> anyhow::Result<()> {
     // The usual default umask. All programs in this test inherit it.
     rustix::process::umask(Mode::WGRP | Mode::WOTH);
-    let mut cluster = Cluster::start(Options {
-        members: 1,
-        agents: vec!["a"],
-        ..Options::default()
-    })
-    .await?;
+    let mut cluster = Cluster::start(Options::minimal()).await?;
     let source = cluster.dir().join("source");
     fs::create_dir(&source)?;
     fs::write(source.join("service.py"), SERVICE)?;

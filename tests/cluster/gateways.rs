@@ -73,12 +73,7 @@ async fn status_distinguishes_unreachable_and_stopped_gateways() -> anyhow::Resu
 
 #[tokio::test(flavor = "multi_thread")]
 async fn gateway_stays_healthy_if_one_pipeline_is_broken() -> anyhow::Result<()> {
-    let cluster = Cluster::start(Options {
-        members: 1,
-        agents: vec!["a"],
-        ..Options::default()
-    })
-    .await?;
+    let cluster = Cluster::start(Options::minimal()).await?;
     let failure_flag = cluster.dir().join("fail");
     for name in ["good", "bad"] {
         let manifest = format!(

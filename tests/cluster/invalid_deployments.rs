@@ -29,12 +29,7 @@ stages:
 
 #[tokio::test(flavor = "multi_thread")]
 async fn failed_deployments_report_the_cause_within_their_timeout() -> anyhow::Result<()> {
-    let cluster = Cluster::start(Options {
-        members: 1,
-        agents: vec!["a"],
-        ..Options::default()
-    })
-    .await?;
+    let cluster = Cluster::start(Options::minimal()).await?;
     cluster.deploy(&manifest("Echo", "")).await?;
     cluster.wait_for_route(0, "/inference").await?;
     let load = Load {

@@ -100,10 +100,8 @@ async fn send_at_rate(
 #[tokio::test(flavor = "multi_thread")]
 async fn an_overloaded_key_keeps_its_rate_with_and_without_the_control_plane() -> anyhow::Result<()> {
     let mut cluster = Cluster::start(Options {
-        members: 1,
         gateways: 2,
-        agents: vec!["a"],
-        ..Options::default()
+        ..Options::minimal()
     })
     .await?;
     let manifest = format!(
@@ -189,10 +187,8 @@ async fn an_overloaded_key_keeps_its_rate_with_and_without_the_control_plane() -
 #[tokio::test(flavor = "multi_thread")]
 async fn keys_protect_a_script_and_survive_a_restore() -> anyhow::Result<()> {
     let mut cluster = Cluster::start(Options {
-        members: 1,
         gateways: 2,
-        agents: vec!["a"],
-        ..Options::default()
+        ..Options::minimal()
     })
     .await?;
     let script = services().join("headers.py").to_string_lossy().into_owned();

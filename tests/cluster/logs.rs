@@ -158,15 +158,12 @@ async fn worker_logs_are_available_after_crashes_of_the_worker_and_the_leader() 
 #[tokio::test(flavor = "multi_thread")]
 async fn worker_logs_of_a_failed_deployment_are_available() -> anyhow::Result<()> {
     let cluster = Cluster::start(Options {
-        members: 1,
         gateways: 0,
-        agents: vec!["a"],
-        ..Options::default()
+        ..Options::minimal()
     })
     .await?;
-    let file = cluster.dir().join("bad.yaml");
-    std::fs::write(&file, manifest("failing_starts:RaisesMemoryError"))?;
-    let output = cluster.mosectl(&["deploy", "--timeout", "20s", &file.to_string_lossy()])?;
+    let file = cluster.write_manifest(&manifest("failing_starts:RaisesMemoryError"))?;
+    let output = cluster.mosectl(&["deploy", "--timeout", "20s", &file])?;
     assert_eq!(output.status.code(), Some(1));
     cluster
         .wait_for_status("all workers have stopped", TIMEOUT, |status| {

@@ -4,7 +4,9 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use mosec_tests::{Client, Cluster, Load, Options, eventually, services};
+use mosec_tests::{Cluster, Load, Options, eventually, services};
+
+use crate::updates::wait_until_served_by;
 
 /// Time between the loss of the disk and `mosectl cluster accept`. `MOSEC_TEST_LOST_SECONDS` overrides it. If agents
 /// followed the empty control plane, they would stop all workers after 8 s.
@@ -33,14 +35,6 @@ routes:
 ",
         services().display()
     )
-}
-
-async fn wait_until_served_by(client: &Client, revision: &str) -> anyhow::Result<()> {
-    eventually(revision, Duration::from_secs(30), || async {
-        let response = client.post("/revised", "{\"id\": 0}").await.ok()?.json().ok()?;
-        (response["first"] == revision).then_some(())
-    })
-    .await
 }
 
 /// Returns the process ids of all ready workers.

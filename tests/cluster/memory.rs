@@ -29,20 +29,10 @@ routes:
     )
 }
 
-async fn start_cluster() -> anyhow::Result<Cluster> {
-    let options = Options {
-        members: 1,
-        agents: vec!["a"],
-        ..Options::default()
-    };
-    Cluster::start(options).await
-}
-
 /// Runs `mosectl deploy`, which may fail, with a timeout of one minute.
 fn deploy(cluster: &Cluster, manifest: &str) -> anyhow::Result<Output> {
-    let file = cluster.dir().join("bad.yaml");
-    std::fs::write(&file, manifest)?;
-    cluster.mosectl(&["deploy", "--timeout", "60s", &file.to_string_lossy()])
+    let file = cluster.write_manifest(manifest)?;
+    cluster.mosectl(&["deploy", "--timeout", "60s", &file])
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -51,7 +41,7 @@ async fn out_of_memory_kill_is_reported() -> anyhow::Result<()> {
     let Some(cgroup) = create_cgroup() else {
         return Ok(());
     };
-    let cluster = start_cluster().await?;
+    let cluster = Cluster::start(Options::minimal()).await?;
     cluster.deploy(&manifest("service", "Echo")).await?;
     cluster.wait_for_route(0, "/service").await?;
     let agent = cluster.agents["a"].pid();
@@ -85,7 +75,7 @@ async fn killed_worker_is_not_reported_as_out_of_memory() -> anyhow::Result<()> 
     let Some(cgroup) = create_cgroup() else {
         return Ok(());
     };
-    let cluster = start_cluster().await?;
+    let cluster = Cluster::start(Options::minimal()).await?;
     cgroup.add(cluster.agents["a"].pid())?;
     cluster.deploy(&manifest("first", "Echo")).await?;
     cluster.wait_for_route(0, "/first").await?;
@@ -120,7 +110,7 @@ async fn request_that_exhausts_memory_restarts_only_two_workers() -> anyhow::Res
     let Some(cgroup) = create_cgroup() else {
         return Ok(());
     };
-    let cluster = start_cluster().await?;
+    let cluster = Cluster::start(Options::minimal()).await?;
     cgroup.add(cluster.agents["a"].pid())?;
     let manifest = format!(
         "pipeline: faults
@@ -174,10 +164,8 @@ async fn worker_memory_is_limited_to_the_memory_of_its_stage() -> anyhow::Result
         return Ok(());
     };
     let options = Options {
-        members: 1,
-        agents: vec!["a"],
         agent_env: vec![("MOSEC_ARENA_MIB", "64")],
-        ..Options::default()
+        ..Options::minimal()
     };
     let cluster = Cluster::start(options).await?;
     let manifest_with_limit =

@@ -58,12 +58,7 @@ async fn no_request_fails_while_workers_and_an_agent_are_killed() -> anyhow::Res
 
 #[tokio::test(flavor = "multi_thread")]
 async fn request_that_crashes_its_worker_does_not_fail_the_rest_of_its_batch() -> anyhow::Result<()> {
-    let cluster = Cluster::start(Options {
-        members: 1,
-        agents: vec!["a"],
-        ..Options::default()
-    })
-    .await?;
+    let cluster = Cluster::start(Options::minimal()).await?;
     let manifest = format!(
         "pipeline: poison
 source: {}

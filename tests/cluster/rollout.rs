@@ -5,6 +5,8 @@ use std::time::Duration;
 use mosec_tests::{Client, Cluster, Load, Options, RunningLoad, eventually, services};
 use serde_json::Value;
 
+use crate::updates::check_revision;
+
 /// Minimum number of requests at each gateway between two operations. `MOSEC_TEST_REQUESTS` overrides it.
 const REQUESTS_PER_STEP: u64 = 150;
 const TIMEOUT: Duration = Duration::from_secs(120);
@@ -59,14 +61,6 @@ fn fast_update<'a>(revision: &'a str, rollout: &'a str) -> Update<'a> {
         revision,
         duration: "0.01",
         rollout,
-    }
-}
-
-fn check_revision(response: &Value) -> Result<(), String> {
-    if response["first"] == response["last"] && response["first"].is_string() {
-        Ok(())
-    } else {
-        Err(format!("served by two revisions: {response}"))
     }
 }
 
@@ -127,9 +121,8 @@ impl ClusterUnderLoad {
 
     /// Deploys an update. Returns the output and whether the command succeeded.
     fn deploy(&self, update: &Update<'_>) -> anyhow::Result<(String, bool)> {
-        let file = self.cluster.dir().join("next.yaml");
-        std::fs::write(&file, update.manifest())?;
-        let output = self.cluster.mosectl(&["deploy", &file.to_string_lossy()])?;
+        let file = self.cluster.write_manifest(&update.manifest())?;
+        let output = self.cluster.mosectl(&["deploy", &file])?;
         let text = [output.stdout, output.stderr].concat();
         Ok((
             String::from_utf8_lossy(&text).into_owned(),
@@ -283,18 +276,12 @@ async fn no_request_fails_during_pipeline_operations() -> anyhow::Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn deploy_command_does_not_wait_for_requests_to_a_canary() -> anyhow::Result<()> {
-    let cluster = Cluster::start(Options {
-        members: 1,
-        agents: vec!["a"],
-        ..Options::default()
-    })
-    .await?;
+    let cluster = Cluster::start(Options::minimal()).await?;
     cluster.deploy(&fast_update("r0", "{}").manifest()).await?;
     cluster.wait_for_route(0, "/revised").await?;
     let rollout = "{canary: {weight: 50%, auto_promote: true}, min_healthy_time: 1s, thresholds: {max_error_rate: 1%, min_requests: 20}}";
-    let file = cluster.dir().join("next.yaml");
-    std::fs::write(&file, fast_update("r1", rollout).manifest())?;
-    let output = cluster.run_mosectl(&["deploy", &file.to_string_lossy()])?;
+    let file = cluster.write_manifest(&fast_update("r1", rollout).manifest())?;
+    let output = cluster.run_mosectl(&["deploy", &file])?;
     assert!(
         output.contains("is a healthy canary with 50% of the requests\n")
             && output.contains(

@@ -13,11 +13,7 @@ use mosec_wire::{Batch, Item, Payload};
 
 /// Returns options for a cluster with one process of each kind.
 fn options() -> Options {
-    Options {
-        members: 1,
-        agents: vec!["a"],
-        ..Options::default()
-    }
+    Options::minimal()
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -30,12 +30,7 @@ routes:
 
 /// Starts a cluster with two agents, `a` and `b`. Agent `b` advertises this address.
 async fn start_cluster(address: &str) -> anyhow::Result<Cluster> {
-    let options = Options {
-        members: 1,
-        agents: vec!["a"],
-        ..Options::default()
-    };
-    let mut cluster = Cluster::start(options).await?;
+    let mut cluster = Cluster::start(Options::minimal()).await?;
     cluster.set_advertised_address("b", Some(address));
     cluster.join_agent("b")?;
     cluster

@@ -38,7 +38,7 @@ routes:
     )
 }
 
-fn check_revision(response: &Value) -> Result<(), String> {
+pub(crate) fn check_revision(response: &Value) -> Result<(), String> {
     if response["first"] == response["last"] && response["first"].is_string() {
         Ok(())
     } else {
@@ -46,7 +46,7 @@ fn check_revision(response: &Value) -> Result<(), String> {
     }
 }
 
-async fn wait_until_served_by(client: &Client, revision: &str) -> anyhow::Result<()> {
+pub(crate) async fn wait_until_served_by(client: &Client, revision: &str) -> anyhow::Result<()> {
     eventually(revision, Duration::from_secs(30), || async {
         let response = client.post("/revised", "{\"id\": 0}").await.ok()?.json().ok()?;
         (response["first"] == revision).then_some(())

@@ -6,12 +6,7 @@ use mosec_tests::{Cluster, Load, Options, eventually, services};
 
 /// Deploys workers with the key `limit`, and sends requests until `replacements` workers have been replaced.
 async fn check_replacement(replicas: u32, limit: &str, replacements: usize) -> anyhow::Result<()> {
-    let options = Options {
-        members: 1,
-        agents: vec!["a"],
-        ..Options::default()
-    };
-    let cluster = Cluster::start(options).await?;
+    let cluster = Cluster::start(Options::minimal()).await?;
     let manifest = format!(
         "pipeline: leaks
 source: {}

@@ -45,6 +45,17 @@ impl Default for Options {
     }
 }
 
+impl Options {
+    /// One member, one gateway and the agent `a`.
+    pub fn minimal() -> Self {
+        Self {
+            members: 1,
+            agents: vec!["a"],
+            ..Self::default()
+        }
+    }
+}
+
 /// A running cluster. Dropping it kills all processes.
 pub struct Cluster {
     pub members: BTreeMap<u64, Daemon>,
@@ -420,9 +431,15 @@ impl Cluster {
     /// Deploys a manifest and waits until the revision serves. Gateways may need slightly longer to add its routes:
     /// wait for them with [`wait_for_route`](Self::wait_for_route).
     pub async fn deploy(&self, manifest: &str) -> anyhow::Result<()> {
-        let path = self.dir.path().join("pipeline.yaml");
+        self.run_mosectl(&["deploy", &self.write_manifest(manifest)?])
+            .map(drop)
+    }
+
+    /// Writes `pipeline.yaml` in the cluster's directory, and returns its path.
+    pub fn write_manifest(&self, manifest: &str) -> anyhow::Result<String> {
+        let path = self.path("pipeline.yaml");
         std::fs::write(&path, manifest)?;
-        self.run_mosectl(&["deploy", &path.to_string_lossy()]).map(drop)
+        Ok(path)
     }
 
     /// Waits until a gateway has the route of a new deployment.
