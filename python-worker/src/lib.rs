@@ -1,4 +1,5 @@
-//! The extension `mosec._native`: worker channel, JSON encoder, embedded server and command-line programs.
+//! The extension `mosec._native`: the `channel` of a worker, the `json` encoder, the `embedded` server, the
+//! `commands` and their grammars of `units`.
 //!
 //! Contains only the Python bindings. The implementations are in `mosec-shm-ring`, the gateway, the agent and
 //! `mosectl`.
@@ -7,12 +8,7 @@ mod channel;
 mod commands;
 mod embedded;
 mod json;
-mod json_indent;
-mod json_text;
-mod request_state;
 mod units;
-mod view;
-mod watchdog;
 
 use pyo3::prelude::*;
 
@@ -25,15 +21,15 @@ mod _native {
     #[pymodule_export]
     use super::channel::Channel;
     #[pymodule_export]
+    use super::channel::request_state::RequestState;
+    #[pymodule_export]
     use super::commands::{run_program, serve};
     #[pymodule_export]
     use super::embedded::{DryRun, StopHandle};
     #[pymodule_export]
     use super::json::encode_json;
     #[pymodule_export]
-    use super::json_indent::indent_json;
-    #[pymodule_export]
-    use super::request_state::RequestState;
+    use super::json::indent::indent_json;
     #[pymodule_export]
     use super::units::{parse_bool, parse_choice, parse_number, parse_parts, parse_size, parse_time};
 

@@ -1,5 +1,9 @@
 //! Hot path. Exposes a worker's channel to Python.
 
+pub(crate) mod request_state;
+mod view;
+mod watchdog;
+
 use std::ffi::OsString;
 use std::fs::DirBuilder;
 use std::os::unix::fs::DirBuilderExt as _;
@@ -17,9 +21,9 @@ use pyo3::exceptions::{PyIndexError, PyRuntimeError, PyValueError};
 use pyo3::prelude::*;
 use pyo3::types::{PyByteArray, PyBytes, PyList, PyMemoryView};
 
-use crate::request_state::RequestState;
-use crate::view::View;
-use crate::watchdog::Watchdog;
+use crate::channel::request_state::RequestState;
+use crate::channel::view::View;
+use crate::channel::watchdog::Watchdog;
 
 /// A worker's connection to the node agent.
 #[pyclass(frozen, module = "mosec._native")]
@@ -381,7 +385,7 @@ fn forward_timeout(spec: &str) -> PyResult<Duration> {
     Ok(Duration::from_millis(millis.max(1)))
 }
 
-pub(crate) fn runtime_error(error: impl std::error::Error) -> PyErr {
+fn runtime_error(error: impl std::error::Error) -> PyErr {
     let mut text = error.to_string();
     let mut source = error.source();
     while let Some(cause) = source {

@@ -8,17 +8,20 @@
 //! Encoding never runs Python code, so containers cannot change while they are read. It creates no objects
 //! that the garbage collector tracks, because these could start a collection, which runs finalizers.
 
+pub(crate) mod indent;
+mod text;
+
 use pyo3::PyTypeInfo;
 use pyo3::prelude::*;
 use pyo3::types::{PyBool, PyBytes, PyDict, PyFloat, PyInt, PyList, PyString, PyTuple};
 
-use crate::json_text::{write_float, write_text};
+use crate::json::text::{write_float, write_text};
 
 /// Maximum nesting depth. Far below the limit of `json`, and more than typical responses need.
 const MAX_DEPTH: usize = 100;
-pub(crate) const INDENT: usize = 2;
+const INDENT: usize = 2;
 /// Maximum size of an indented text: the limit for responses on a cluster. Larger ones are sent without blanks.
-pub(crate) const MAX_INDENTED_BYTES: usize = mosec_types::spec::MAX_LINK_REQUEST_BYTES as usize;
+const MAX_INDENTED_BYTES: usize = mosec_types::spec::MAX_LINK_REQUEST_BYTES as usize;
 /// A comma, a line feed and the maximum indentation.
 const LINE_START: [u8; 2 + INDENT * MAX_DEPTH] = {
     let mut line = [b' '; 2 + INDENT * MAX_DEPTH];
