@@ -20,13 +20,13 @@ const SIGNAL_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// then raises the same exception.
 #[pyfunction]
 pub(crate) fn serve(py: Python<'_>, config: String, stop: Py<StopHandle>) -> PyResult<i32> {
-    let stop_request = stop.get().request();
+    let server_stop = stop.clone_ref(py);
     // The server thread owns `end_signal`. The wait below ends when it is dropped, even if the server panics.
     let (end_signal, ended) = mpsc::channel::<()>();
     let server = thread::Builder::new()
         .name("mosec-server".into())
         .spawn(move || {
-            let result = embedded::serve(&config, &stop_request);
+            let result = embedded::serve(&config, server_stop.get());
             drop(end_signal);
             result
         })?;
@@ -53,7 +53,7 @@ pub(crate) fn serve(py: Python<'_>, config: String, stop: Py<StopHandle>) -> PyR
         Ok(()) => Ok(0),
         Err(error) => {
             tracing::error!(target: "mosec", error = format!("{error:#}"), "server failed");
-            let _ = stop.get().request().error.set(format!("{error:#}"));
+            let _ = stop.get().error.set(format!("{error:#}"));
             Ok(1)
         }
     }

@@ -4,23 +4,24 @@ mod dry_run;
 mod gpus;
 mod keys;
 mod node;
+mod stop;
 
 use std::path::PathBuf;
-use std::sync::{Arc, OnceLock};
+use std::sync::OnceLock;
 use std::time::Duration;
 
 use anyhow::Context as _;
 use mosec_gateway::{Gateway, HttpOptions, Ports};
 use mosec_telemetry::{LogFormat, ServiceMetricsConfig, init_logging};
 use mosec_types::PipelineSpec;
-use pyo3::prelude::*;
 use serde::Deserialize;
 use tokio::runtime::Runtime;
-use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
 pub(crate) use self::dry_run::DryRun;
 use self::node::{LocalNode, ShutdownMode};
+pub(crate) use self::stop::StopHandle;
+use self::stop::{wait_for_stop, wait_for_stop_timeout};
 
 /// Consecutive failed starts per replica before the server stops with an error. Applies only until the
 /// service is ready.
@@ -55,15 +56,12 @@ struct GatewayOptions {
     port: u16,
     namespace: String,
     log_level: String,
-    #[serde(default)]
     compression: bool,
     /// In milliseconds.
     forward_grace: u64,
     /// Flags of [`HttpOptions`].
-    #[serde(default)]
     http_flags: Vec<String>,
     /// File with the API keys. If `None` and the specification requires keys, they are in the environment.
-    #[serde(default)]
     keys_file: Option<PathBuf>,
 }
 
@@ -80,87 +78,11 @@ impl ServeConfig {
     }
 }
 
-/// Stops a running server from Python, and reports its port and its error. Only the first stop has an effect.
-#[pyclass(frozen, module = "mosec._native")]
-#[derive(Default)]
-pub(crate) struct StopHandle(Arc<StopRequest>);
-
-/// Python's request to stop the server, and the state that the server reports back.
-#[derive(Default)]
-pub(crate) struct StopRequest {
-    token: CancellationToken,
-    reason: OnceLock<StopReason>,
-    port: OnceLock<u16>,
-    pub(crate) error: OnceLock<String>,
-}
-
-#[derive(Debug, Clone)]
-enum StopReason {
-    /// A normal shutdown.
-    Signal(i32),
-    /// A normal shutdown that the program has requested.
-    Call,
-    Failure(String),
-}
-
-#[pymethods]
-impl StopHandle {
-    #[new]
-    fn new() -> Self {
-        Self::default()
-    }
-
-    /// Finishes in-flight requests, then ends the server with an error.
-    pub(crate) fn stop_with_error(&self, reason: String) {
-        self.0.set(StopReason::Failure(reason));
-    }
-
-    /// Finishes in-flight requests, then ends the server normally.
-    fn stop_after_signal(&self, number: i32) {
-        self.0.set(StopReason::Signal(number));
-    }
-
-    /// Same as `stop_after_signal`, without a signal.
-    fn stop(&self) {
-        self.0.set(StopReason::Call);
-    }
-
-    /// Returns the port, or `None` if it has not been opened yet.
-    fn port(&self) -> Option<u16> {
-        self.0.port.get().copied()
-    }
-
-    /// Returns the error with which the server has ended, if any.
-    fn error(&self) -> Option<String> {
-        self.0.error.get().cloned()
-    }
-}
-
-impl StopHandle {
-    pub(crate) fn request(&self) -> Arc<StopRequest> {
-        self.0.clone()
-    }
-}
-
-impl StopRequest {
-    fn set(&self, reason: StopReason) {
-        // Keep the first reason, because the server is already stopping.
-        let _ = self.reason.set(reason);
-        self.token.cancel();
-    }
-
-    /// Waits for the request and returns its reason.
-    async fn wait(&self) -> Option<StopReason> {
-        self.token.cancelled().await;
-        self.reason.get().cloned()
-    }
-}
-
 /// Runs the server until the process gets a signal or `stop` is used.
 ///
 /// # Errors
 /// Returns an error if the server could not start, failed, or was stopped because of a failure.
-pub(crate) fn serve(config: &str, stop: &StopRequest) -> anyhow::Result<()> {
+pub(crate) fn serve(config: &str, stop: &StopHandle) -> anyhow::Result<()> {
     let config = read_config(config)?;
     let runtime = build_runtime()?;
     let stop_timeout = config.process.stop_timeout.map(Duration::from_millis);
@@ -173,16 +95,6 @@ pub(crate) fn serve(config: &str, stop: &StopRequest) -> anyhow::Result<()> {
     });
     runtime.shutdown_timeout(Duration::from_secs(1));
     result
-}
-
-/// Waits until `timeout` has passed since a stop from Python. Never returns without a timeout.
-async fn wait_for_stop_timeout(stop: &StopRequest, timeout: Option<Duration>) {
-    let Some(timeout) = timeout else {
-        return std::future::pending().await;
-    };
-    stop.wait().await;
-    tokio::time::sleep(timeout).await;
-    tracing::warn!(target: "mosec", ?timeout, "killing the workers that have not stopped");
 }
 
 /// Reads the configuration. Sets up logging first, so that errors are logged.
@@ -220,7 +132,7 @@ fn build_runtime() -> std::io::Result<Runtime> {
         .build()
 }
 
-async fn run_server(config: ServeConfig, stop: &StopRequest) -> anyhow::Result<()> {
+async fn run_server(config: ServeConfig, stop: &StopHandle) -> anyhow::Result<()> {
     let stopped = wait_for_stop(stop, config.process.ignore_signals)?;
     let read_keys = || keys::read(config.gateway.keys_file.as_deref());
     let keys = config.spec.keys.is_required().then(read_keys).transpose()?;
@@ -274,38 +186,6 @@ async fn serve_until(
     gateway_stop.cancel();
     gateway.await.context("the gateway failed")??;
     result
-}
-
-/// Waits for SIGTERM, SIGINT or a stop from Python. Returns an error if Python reported a failure.
-///
-/// Installs the signal handlers immediately, not when the future is first polled. Ignores further signals.
-fn wait_for_stop(
-    stop: &StopRequest,
-    ignore_signals: bool,
-) -> std::io::Result<impl Future<Output = anyhow::Result<()>>> {
-    let listen = |kind| (!ignore_signals).then(|| signal(kind)).transpose();
-    let mut terminate = listen(SignalKind::terminate())?;
-    let mut interrupt = listen(SignalKind::interrupt())?;
-    Ok(async move {
-        let number = tokio::select! {
-            Some(()) = async { terminate.as_mut()?.recv().await } => SignalKind::terminate().as_raw_value(),
-            Some(()) = async { interrupt.as_mut()?.recv().await } => SignalKind::interrupt().as_raw_value(),
-            reason = stop.wait() => match reason {
-                Some(StopReason::Signal(number)) => number,
-                Some(StopReason::Call) => return Ok(()),
-                reason => {
-                    let reason = match reason {
-                        Some(StopReason::Failure(reason)) => reason,
-                        _ => String::new(),
-                    };
-                    tracing::error!(target: "mosec", "terminating server [{reason}]");
-                    anyhow::bail!("{reason}");
-                }
-            },
-        };
-        tracing::info!(target: "mosec", "received signum[{number}], terminating server");
-        Ok(())
-    })
 }
 
 fn gateway_config(config: &ServeConfig) -> anyhow::Result<mosec_gateway::Config> {
