@@ -11,10 +11,10 @@ import time
 from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
-from http.client import HTTPConnection
+from http.client import HTTPConnection, HTTPResponse
 from pathlib import Path
 from types import TracebackType
-from typing import Any
+from typing import Any, Self
 
 # Maximum time to wait for a process or response, in seconds. Generous, for busy machines.
 TIMEOUT = 60
@@ -26,16 +26,20 @@ Response = tuple[int, dict[str, str], bytes]
 
 
 class Program:
-    """Runs a script in its own process group, with its output in a file. Kills the group when the `with` block ends."""
+    """Runs a script in its own process group, with its output in a file. Kills the group when the `with` block ends.
+
+    `script`: a file, or the text for `server.py` in the directory.
+    """
 
     def __init__(
         self,
         directory: Path,
-        script: Path,
+        script: Path | str,
         *options: str,
         env: Mapping[str, str] | None = None,
         python: str = sys.executable,
     ) -> None:
+        script = write_script(directory, script) if isinstance(script, str) else script
         inherited = {key: value for key, value in os.environ.items() if not key.startswith("MOSEC_")}
         self._output = directory / "output"
         with self._output.open("w") as output:
@@ -48,7 +52,7 @@ class Program:
                 start_new_session=True,
             )
 
-    def __enter__(self) -> "Program":
+    def __enter__(self) -> Self:
         return self
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, at: TracebackType | None) -> None:
@@ -90,17 +94,10 @@ class Program:
 class Service(Program):
     """A running service on a free port. By default, requests time out after `TIMEOUT`."""
 
-    def __init__(
-        self,
-        directory: Path,
-        script: Path,
-        *options: str,
-        env: Mapping[str, str] | None = None,
-        python: str = sys.executable,
-    ) -> None:
+    def __init__(self, directory: Path, script: Path | str, *options: str, **settings: Any) -> None:
         start = time.monotonic()
         defaults = ("--address", "127.0.0.1", "--port", "0", "--timeout", str(TIMEOUT * 1000))
-        super().__init__(directory, script, *defaults, *options, env=env, python=python)
+        super().__init__(directory, script, *defaults, *options, **settings)
         try:
             (fields,) = self.wait_for_log("http service is running", 1)
         except BaseException:
@@ -109,8 +106,11 @@ class Service(Program):
         self.start_seconds = time.monotonic() - start
         self.port = port_from_log(fields)
 
-    def __enter__(self) -> "Service":
-        return self
+    def post_json(self, path: str, data: Any, headers: Mapping[str, str] | None = None) -> HTTPResponse:
+        """Posts JSON, and returns the response when its head has arrived."""
+        connection = HTTPConnection("127.0.0.1", self.port, timeout=TIMEOUT)
+        connection.request("POST", path, json.dumps(data, default=str), headers or {})
+        return connection.getresponse()
 
     def get(self, path: str) -> Response:
         return request(self.port, "GET", path)
@@ -128,6 +128,12 @@ class Service(Program):
 
         with ThreadPoolExecutor(len(bodies)) as threads:
             return list(threads.map(send, bodies))
+
+
+def write_script(directory: Path, text: str) -> Path:
+    path = directory / "server.py"
+    path.write_text(text)
+    return path
 
 
 @contextmanager

@@ -12,8 +12,6 @@ from typing import Any
 import pytest
 from processes import TIMEOUT, Service, wait_until
 
-pytest.importorskip("mosec._native", reason="the extension is not built: `make wheel-dev` installs it")
-
 SCRIPT = Path(__file__).with_name("stream_service.py")
 IS_LONG_RUN = "MOSEC_TEST_LONG" in os.environ
 long_test = pytest.mark.skipif(not IS_LONG_RUN, reason="waits for a long time limit: `make test-python FULL=1`")

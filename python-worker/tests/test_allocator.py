@@ -27,8 +27,7 @@ if __name__ == "__main__":
 @pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="needs the allocator of glibc")
 @pytest.mark.parametrize(("env", "is_reused"), [({}, True), ({"MALLOC_TRIM_THRESHOLD_": "0"}, False)])
 def test_freed_memory_is_reused_unless_the_user_has_set_the_limits(tmp_path, env, is_reused):
-    (tmp_path / "server.py").write_text(SCRIPT)
-    with Service(tmp_path, tmp_path / "server.py", env=env) as service:
+    with Service(tmp_path, SCRIPT, env=env) as service:
         first, *_, last, large = (json.loads(service.post("/inference", b"%d" % n)[2]) for n in [4] * 20 + [256])
     # Without reuse, each request has 1024 faults with pages of 4 KiB.
     assert (last["faults"] - first["faults"] < 1000) == is_reused

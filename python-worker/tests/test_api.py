@@ -14,11 +14,11 @@ import pytest
 
 import mosec
 from mosec import ClientError, DecodingError, EncodingError, ServerError, ValidationError, Worker, log
-from mosec._batching import batch_loop
 from mosec.coordinator import State
 from mosec.errors import MosecError, MosecTimeoutError
 from mosec.mixin import MsgpackMixin, TypedMsgPackMixin
 from mosec.protocol import HTTPStatusCode
+from mosec.worker import EGRESS, INGRESS
 
 if TYPE_CHECKING:
     from nowhere import Missing
@@ -49,7 +49,7 @@ def test_status_codes_have_the_values_of_mosec() -> None:
 
 def test_state_flags_have_the_values_of_mosec() -> None:
     assert {flag.name: flag.value for flag in State} == {"INGRESS": 1, "EGRESS": 2}
-    assert (batch_loop.INGRESS, batch_loop.EGRESS) == (State.INGRESS, State.EGRESS)
+    assert (INGRESS, EGRESS) == (State.INGRESS, State.EGRESS)
 
 
 def test_exported_names_exist() -> None:

@@ -9,8 +9,6 @@ from pathlib import Path
 import pytest
 from processes import TIMEOUT, Service, wait_until
 
-pytest.importorskip("mosec._native", reason="the extension is not built: `make wheel-dev` installs it")
-
 # Adds a line to the file `notes` for each request that reaches `forward`. The request `hold` waits until the file `go`
 # exists, and the request `wait` until its client disconnects.
 SCRIPT = """
@@ -57,10 +55,8 @@ class ServiceWithNotes(Service):
 
     def __init__(self, directory: Path, monkeypatch: pytest.MonkeyPatch, *options: str) -> None:
         self.directory = directory
-        script = directory / "server.py"
-        script.write_text(SCRIPT)
         monkeypatch.chdir(directory)
-        super().__init__(directory, script, *options)
+        super().__init__(directory, SCRIPT, *options)
 
     def notes(self) -> list[str]:
         path = self.directory / "notes"

@@ -4,10 +4,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-import pytest
 from processes import TIMEOUT
-
-pytest.importorskip("mosec._native")
 
 
 def run(program: str, *arguments: str) -> "subprocess.CompletedProcess[str]":

@@ -16,8 +16,6 @@ from pathlib import Path
 import pytest
 from processes import TIMEOUT, is_running, request, wait_until
 
-pytest.importorskip("mosec._native")
-
 SERVICE = """
 import os
 from mosec import Server, Worker

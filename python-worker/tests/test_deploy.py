@@ -13,8 +13,6 @@ from typing import NamedTuple
 import pytest
 from processes import TIMEOUT, Program, request, wait_until
 
-pytest.importorskip("mosec._native")
-
 MOSECTL = Path(sys.executable).with_name("mosectl")
 PACKAGE = """
 FACTOR = 3

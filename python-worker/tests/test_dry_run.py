@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from mosec import Worker
-from mosec._modes import dry_run
+from mosec._modes import dry_run, usage
 
 
 class Echo(Worker):
@@ -72,6 +72,6 @@ def test_dry_run_uses_one_worker_per_stage_and_a_long_timeout() -> None:
 
 
 def test_resource_usage_is_read_from_the_process() -> None:
-    assert dry_run._cpu_seconds(os.getpid()) > 0 and dry_run._cpu_seconds_in_ticks(os.getpid()) >= 0
-    assert dry_run._max_rss_bytes(os.getpid()) > 1024 * 1024
-    assert (dry_run._cpu_seconds(None), dry_run._max_rss_bytes(None)) == (0, 0)
+    assert usage.cpu_seconds(os.getpid()) > 0 and usage._cpu_seconds_in_ticks(os.getpid()) >= 0
+    assert usage.max_rss_bytes(os.getpid()) > 1024 * 1024
+    assert (usage.cpu_seconds(None), usage.max_rss_bytes(None)) == (0, 0)

@@ -24,8 +24,6 @@ from streams import long_test
 
 from mosec import Server
 
-pytest.importorskip("mosec._native", reason="the extension is not built: `make wheel-dev` installs it")
-
 ENGINE = f"{sys.executable} {Path(__file__).with_name('http_engine.py')}"
 ON_SOCKET = f"{ENGINE} --socket {{socket}}"
 ON_PORT = f"{ENGINE} --port {{port}}"
@@ -44,10 +42,8 @@ if __name__ == "__main__":
 """
 
 
-def write_script(directory: Path, *calls: str) -> Path:
-    path = directory / "server.py"
-    path.write_text(SCRIPT.format(calls="\n    ".join(calls)))
-    return path
+def script_with(*calls: str) -> str:
+    return SCRIPT.format(calls="\n    ".join(calls))
 
 
 def append_engine(command: str, **arguments: object) -> str:
@@ -57,7 +53,7 @@ def append_engine(command: str, **arguments: object) -> str:
 
 def start(directory: Path, command: str = ON_SOCKET, **arguments: object) -> Service:
     """Starts a server with only this stage."""
-    script = write_script(directory, append_engine(command, **arguments))
+    script = script_with(append_engine(command, **arguments))
     return Service(directory, script)
 
 
@@ -65,8 +61,7 @@ def start(directory: Path, command: str = ON_SOCKET, **arguments: object) -> Ser
 def service(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Service]:
     """A server with a worker and two engines."""
     directory = tmp_path_factory.mktemp("engines")
-    script = write_script(
-        directory,
+    script = script_with(
         "server.append_worker(Echo, route=['/inference', '/v1/worker'])",
         append_engine(ON_SOCKET, route=["/v1", "/other/path"]),
         append_engine(ON_PORT, route="/app/v2", strip="/app", delivery="retry", trust_forwarded=True),
@@ -522,7 +517,7 @@ def short_directory() -> Iterator[Path]:
 
 
 def test_nothing_is_left_after_the_server_has_stopped(tmp_path: Path, short_directory: Path) -> None:
-    script = write_script(tmp_path, append_engine(ON_SOCKET, num=2))
+    script = script_with(append_engine(ON_SOCKET, num=2))
     with Service(tmp_path, script, env={"TMPDIR": str(short_directory)}) as service:
         child, file = get_json(service, "/v1/child")
         engine = get_json(service, "/v1/echo")
@@ -533,7 +528,7 @@ def test_nothing_is_left_after_the_server_has_stopped(tmp_path: Path, short_dire
 
 
 def test_nothing_is_left_if_the_server_stops_while_an_engine_starts(tmp_path: Path, short_directory: Path) -> None:
-    script = write_script(tmp_path, append_engine(ON_SOCKET, env=[{"HEALTH_STATUS": "503"}]))
+    script = script_with(append_engine(ON_SOCKET, env=[{"HEALTH_STATUS": "503"}]))
     env = {"TMPDIR": str(short_directory)}
     with Program(tmp_path, script, "--port", "0", "--address", "127.0.0.1", env=env) as program:
         wait_until(lambda: any(short_directory.glob("mosec-*/engine.sock")), "the engine listens")
@@ -592,7 +587,7 @@ def test_open_streams_finish_before_the_server_stops(tmp_path: Path) -> None:
     ],
 )
 def test_engine_that_does_not_start_is_reported(tmp_path: Path, arguments: dict[str, Any], reason: str) -> None:
-    script = write_script(tmp_path, append_engine(**({"command": ON_SOCKET} | arguments)))
+    script = script_with(append_engine(**({"command": ON_SOCKET} | arguments)))
     with Program(tmp_path, script, "--port", "0", "--address", "127.0.0.1") as program:
         assert program.process.wait(TIMEOUT) == 1
         (failed,) = program.log_fields("server failed")
@@ -606,11 +601,11 @@ def test_engine_that_does_not_start_is_reported(tmp_path: Path, arguments: dict[
 def test_health_check_is_strict_if_its_path_is_set(arguments: dict[str, Any], is_strict: bool) -> None:
     server = Server()
     server.append_engine("serve {socket}", **arguments)
-    assert server._engines["/v1"].spec()["engine"]["rules"]["strict_health"] == is_strict
+    assert server._routes.engines["/v1"].spec()["engine"]["rules"]["strict_health"] == is_strict
 
 
 def test_dry_run_starts_the_engines(tmp_path: Path) -> None:
-    script = write_script(tmp_path, append_engine(ON_SOCKET))
+    script = script_with(append_engine(ON_SOCKET))
     with Program(tmp_path, script, "--dry-run") as program:
         assert program.process.wait(TIMEOUT) == 0, program.output
         assert "engine is ready" in program.output
@@ -658,7 +653,7 @@ def test_wrong_arguments_are_rejected(arguments: dict[str, Any], reason: str) ->
     ],
 )
 def test_wrong_services_are_rejected_at_the_start(tmp_path: Path, calls: list[str], reason: str) -> None:
-    with Program(tmp_path, write_script(tmp_path, *calls), "--port", "0", "--address", "127.0.0.1") as program:
+    with Program(tmp_path, script_with(*calls), "--port", "0", "--address", "127.0.0.1") as program:
         assert program.process.wait(TIMEOUT) == 1
         (failed,) = program.log_fields("server failed")
         assert reason in failed["error"]

@@ -17,8 +17,7 @@ from test_loop import INFERENCE, run_loop
 
 from mosec import ClientError, Context, SSEWorker, Worker
 from mosec._batching.forward import Forward
-from mosec.log import internal_logger
-from mosec.runner import close_worker, warm_up
+from mosec._process.lifecycle import close_worker, warm_up
 from mosec.worker import header_names
 
 
@@ -28,13 +27,6 @@ def make_worker(
     worker = type("Fake", (base,), {"forward": forward, **members})()
     worker.worker_id, worker.stage, worker.max_batch_size = 1, "Fake_1", max_batch_size
     return worker
-
-
-@pytest.fixture
-def log_records(monkeypatch: pytest.MonkeyPatch) -> list[logging.LogRecord]:
-    records: list[logging.LogRecord] = []
-    monkeypatch.setattr(internal_logger(), "handle", records.append)
-    return records
 
 
 def make_items(*bodies: bytes) -> list[tuple[int, bytes]]:

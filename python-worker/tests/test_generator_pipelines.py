@@ -6,14 +6,11 @@ import re
 import signal
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from http.client import HTTPConnection, HTTPResponse, IncompleteRead
+from http.client import HTTPResponse, IncompleteRead
 from pathlib import Path
-from typing import Any
 
 import pytest
 from processes import TIMEOUT, Program, Service
-
-pytest.importorskip("mosec._native", reason="the extension is not built: `make wheel-dev` installs it")
 
 WORKERS = """
 import asyncio, os
@@ -65,17 +62,14 @@ if __name__ == "__main__":
 """
 
 
-def write_script(directory: Path, *stages: str) -> Path:
-    path = directory / "server.py"
-    path.write_text(WORKERS + "".join(f"    server.append_worker({stage})\n" for stage in stages) + "    server.run()")
-    return path
+def script_with(*stages: str) -> str:
+    return WORKERS + "".join(f"    server.append_worker({stage})\n" for stage in stages) + "    server.run()"
 
 
 @pytest.fixture(scope="module")
 def service(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Service]:
     directory = tmp_path_factory.mktemp("service")
-    script = write_script(
-        directory,
+    script = script_with(
         "Split, max_batch_size=8, route=['/events', '/lines', '/raw']",
         "Events, max_concurrency=4, route=['/events', '/direct']",
         "Lines, max_batch_size=4, route='/lines'",
@@ -84,12 +78,6 @@ def service(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Service]:
     with Service(directory, script) as running:
         yield running
         assert running.stop() == 0, running.output
-
-
-def send(service: Service, data: Any, path: str = "/inference", headers: dict[str, str] | None = None) -> HTTPResponse:
-    connection = HTTPConnection("127.0.0.1", service.port, timeout=TIMEOUT)
-    connection.request("POST", path, json.dumps(data, default=str), headers or {})
-    return connection.getresponse()
 
 
 @pytest.mark.parametrize(
@@ -101,9 +89,9 @@ def send(service: Service, data: Any, path: str = "/inference", headers: dict[st
     ],
 )
 def test_last_stage_streams_or_sends_one_response(service: Service, path: str, streamed: bytes, single: bytes) -> None:
-    response = send(service, {"text": "a b"}, path)
+    response = service.post_json(path, {"text": "a b"})
     assert response.chunked and response.read() == streamed
-    response = send(service, {"text": "a b", "stream": False}, path)
+    response = service.post_json(path, {"text": "a b", "stream": False})
     assert not response.chunked and response.read().replace(b" ", b"") == single
 
 
@@ -116,31 +104,31 @@ def test_requests_of_a_batch_get_their_own_streams_and_errors(service: Service) 
 
 
 def test_large_result_reaches_the_last_stage(service: Service) -> None:
-    assert send(service, {"text": "x" * (8 << 20)}, "/raw").read() == b"x" * (8 << 20)
+    assert service.post_json("/raw", {"text": "x" * (8 << 20)}).read() == b"x" * (8 << 20)
 
 
 def test_stage_can_be_first_on_one_route_and_later_on_another(service: Service) -> None:
-    assert send(service, ["a"], "/direct").read() == b"data: a\n\n"
-    assert send(service, ["a", "b"], "/direct", {"mosec-stream": "false"}).read() == b'"ab"'
+    assert service.post_json("/direct", ["a"]).read() == b"data: a\n\n"
+    assert service.post_json("/direct", ["a", "b"], {"mosec-stream": "false"}).read() == b'"ab"'
 
 
 def test_trace_shows_the_time_until_the_head(service: Service) -> None:
-    timing = send(service, {"text": "a"}, "/events", {"mosec-trace": "1"}).headers["server-timing"]
+    timing = service.post_json("/events", {"text": "a"}, {"mosec-trace": "1"}).headers["server-timing"]
     assert re.findall(r"(?:^|, )([\w-]+)", timing) == ["total", "gateway", "queue-2", "worker-2"]
-    assert "server-timing" not in send(service, {"text": "a"}, "/events").headers
+    assert "server-timing" not in service.post_json("/events", {"text": "a"}).headers
 
 
 def test_generator_must_be_the_last_stage(tmp_path: Path) -> None:
-    with Program(tmp_path, write_script(tmp_path, "Events", "Prepare"), "--port", "0") as program:
+    with Program(tmp_path, script_with("Events", "Prepare"), "--port", "0") as program:
         assert program.process.wait(TIMEOUT) != 0
         assert "as the last stage, because it yields" in program.output
 
 
 def test_request_waits_for_as_long_as_the_timeout_of_its_stage(tmp_path: Path) -> None:
-    script = write_script(tmp_path, f"Fragile, timeout={TIMEOUT}")
+    script = script_with(f"Fragile, timeout={TIMEOUT}")
     with Service(tmp_path, script, "--timeout", "50") as service, ThreadPoolExecutor() as threads:
-        first = send(service, {"begin": True, "gate": tmp_path / "never"})
-        second = threads.submit(send, service, {"gate": tmp_path})
+        first = service.post_json("/inference", {"begin": True, "gate": tmp_path / "never"})
+        second = threads.submit(service.post_json, "/inference", {"gate": tmp_path})
         with pytest.raises(TimeoutError):
             second.result(0.5)
         first.close()
@@ -149,17 +137,20 @@ def test_request_waits_for_as_long_as_the_timeout_of_its_stage(tmp_path: Path) -
 
 def begin(service: Service, gate: Path) -> tuple[int, HTTPResponse]:
     """Opens a stream that ends when `gate` exists. Also returns the process that serves it."""
-    response = send(service, {"begin": True, "gate": gate})
+    response = service.post_json("/inference", {"begin": True, "gate": gate})
     return int(response.readline().removeprefix(b"data:")), response
 
 
 def test_crash_fails_only_begun_requests_and_its_cause(tmp_path: Path) -> None:
-    script = write_script(tmp_path, "Prepare", "Fragile, max_concurrency=64")
+    script = script_with("Prepare", "Fragile, max_concurrency=64")
     with Service(tmp_path, script) as service, ThreadPoolExecutor(24) as threads:
         begun = [begin(service, tmp_path / "never")[1] for _ in range(40)]
-        waiting = [threads.submit(send, service, {"gate": tmp_path / "go", "stream": False}) for _ in range(23)]
+        waiting = [
+            threads.submit(service.post_json, "/inference", {"gate": tmp_path / "go", "stream": False})
+            for _ in range(23)
+        ]
         service.wait_for_log("started", 63)
-        cause = threads.submit(send, service, {"gate": tmp_path, "crash": True})
+        cause = threads.submit(service.post_json, "/inference", {"gate": tmp_path, "crash": True})
         # The 24 requests run together once more, and then one at a time.
         service.wait_for_log("crashing", 2)
         (tmp_path / "go").touch()
@@ -173,20 +164,22 @@ def test_crash_fails_only_begun_requests_and_its_cause(tmp_path: Path) -> None:
 
 
 def test_request_that_crashes_a_worker_does_not_reach_the_streams_of_another(tmp_path: Path) -> None:
-    with Service(tmp_path, write_script(tmp_path, "Fragile, num=2, max_concurrency=8")) as service:
+    with Service(tmp_path, script_with("Fragile, num=2, max_concurrency=8")) as service:
         service.wait_for_log("worker is ready", 2)
         _, stream = begin(service, tmp_path / "go")
-        assert send(service, {"gate": tmp_path, "crash": True}).status == 500
+        assert service.post_json("/inference", {"gate": tmp_path, "crash": True}).status == 500
         (tmp_path / "go").touch()
         assert stream.read().endswith(b"data: end\n\n")
 
 
 def test_requests_of_a_killed_worker_move_to_a_busy_one(tmp_path: Path) -> None:
-    script = write_script(tmp_path, "Fragile, num=2, max_concurrency=8")
+    script = script_with("Fragile, num=2, max_concurrency=8")
     with Service(tmp_path, script) as service, ThreadPoolExecutor() as threads:
         pids = {int(fields["pid"]) for fields in service.wait_for_log("worker is ready", 2)}
         busy, stream = begin(service, tmp_path / "go")
-        moved = threads.submit(send, service, {"begin": True, "gate": tmp_path / "go", "stream": False})
+        moved = threads.submit(
+            service.post_json, "/inference", {"begin": True, "gate": tmp_path / "go", "stream": False}
+        )
         service.wait_for_log("started", 2)
         (other,) = pids - {busy}
         os.kill(other, signal.SIGKILL)

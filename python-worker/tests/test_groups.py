@@ -315,8 +315,7 @@ if __name__ == "__main__":
 
 
 def test_a_short_request_does_not_wait_for_a_long_list_of_its_batch(tmp_path):
-    (tmp_path / "server.py").write_text(SCRIPT)
-    with Service(tmp_path, tmp_path / "server.py") as service, ThreadPoolExecutor(2) as threads:
+    with Service(tmp_path, SCRIPT) as service, ThreadPoolExecutor(2) as threads:
         long, short = (
             threads.submit(service.post, "/inference", json.dumps({"input": texts}).encode())
             for texts in [["hold", "b", "c"], ["a"]]
@@ -334,14 +333,14 @@ def test_a_short_request_does_not_wait_for_a_long_list_of_its_batch(tmp_path):
 
 
 def test_a_worker_that_yields_cannot_split_requests(tmp_path):
-    (tmp_path / "server.py").write_text(SCRIPT.replace("return [text", "yield [text").replace("size=2", "size=1"))
-    with Program(tmp_path, tmp_path / "server.py", "--address=127.0.0.1", "--port=0") as program:
+    script = SCRIPT.replace("return [text", "yield [text").replace("size=2", "size=1")
+    with Program(tmp_path, script, "--address=127.0.0.1", "--port=0") as program:
         assert program.process.wait(TIMEOUT) == 1
         assert "Upper.split_request has no effect" in program.output
 
 
 def test_a_dry_run_passes_the_example_to_forward(tmp_path):
-    (tmp_path / "server.py").write_text(SCRIPT.replace("max_batch_cost = 4", "example = ['a', 'b']"))
-    with Program(tmp_path, tmp_path / "server.py", "--dry-run") as program:
+    script = SCRIPT.replace("max_batch_cost = 4", "example = ['a', 'b']")
+    with Program(tmp_path, script, "--dry-run") as program:
         assert program.process.wait(TIMEOUT) == 0, program.output
         assert "dry run result" in program.output

@@ -4,14 +4,12 @@ import functools
 import json
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from http.client import HTTPConnection, HTTPResponse, IncompleteRead
+from http.client import IncompleteRead
 from pathlib import Path
 from typing import Any
 
 import pytest
 from processes import TIMEOUT, Program, Service, wait_until
-
-pytest.importorskip("mosec._native", reason="the extension is not built: `make wheel-dev` installs it")
 
 SERVER = """
 import asyncio, os, time
@@ -64,17 +62,9 @@ if __name__ == "__main__":
 @pytest.fixture(scope="module")
 def service(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Service]:
     directory = tmp_path_factory.mktemp("service")
-    (directory / "server.py").write_text(SERVER)
-    with Service(directory, directory / "server.py") as running:
+    with Service(directory, SERVER) as running:
         yield running
         assert running.stop() == 0, running.output
-
-
-def send(service: Service, path: str, data: Any) -> HTTPResponse:
-    """Sends a request and returns the response when its head has arrived."""
-    connection = HTTPConnection("127.0.0.1", service.port, timeout=TIMEOUT)
-    connection.request("POST", path, json.dumps(data))
-    return connection.getresponse()
 
 
 def numbers(name: str, count: int) -> bytes:
@@ -82,39 +72,39 @@ def numbers(name: str, count: int) -> bytes:
 
 
 def test_errors_before_the_first_part_have_their_status(service: Service) -> None:
-    response = send(service, "/count", {"count": -1})
+    response = service.post_json("/count", {"count": -1})
     assert (response.status, response.read()) == (422, b"request validation error: count must not be negative")
-    response = send(service, "/count", {"count": 1, "fail": 0})
+    response = service.post_json("/count", {"count": 1, "fail": 0})
     assert (response.status, response.read()) == (500, b"inference internal error")
 
 
 def test_an_error_after_the_first_part_ends_the_stream_with_an_event(service: Service) -> None:
-    body = send(service, "/count", {"count": 3, "fail": 1}).read()
+    body = service.post_json("/count", {"count": 3, "fail": 1}).read()
     assert body == numbers("", 1) + (
         b'event: error\ndata: {"error": {"message": "inference internal error", "code": 500}}\n\n'
     )
 
 
 def test_a_crash_breaks_started_streams(service: Service) -> None:
-    response = send(service, "/count", {"count": 3, "exit": 1})
+    response = service.post_json("/count", {"count": 3, "exit": 1})
     with pytest.raises(IncompleteRead):
         response.read()
-    assert send(service, "/count", {"count": 1}).read() == numbers("", 1)
+    assert service.post_json("/count", {"count": 1}).read() == numbers("", 1)
 
 
 def test_an_async_forward_without_yield_serves_requests_at_the_same_time(service: Service) -> None:
     with ThreadPoolExecutor(40) as threads:
-        responses = list(threads.map(lambda index: send(service, "/plain", {"a": index}).read(), range(40)))
+        responses = list(threads.map(lambda index: service.post_json("/plain", {"a": index}).read(), range(40)))
     assert [json.loads(response) for response in responses] == [{"a": index} for index in range(40)]
 
 
 def test_a_blocking_call_is_named_in_the_log(service: Service) -> None:
-    assert send(service, "/plain", {"block": 1}).status == 200
+    assert service.post_json("/plain", {"block": 1}).status == 200
     wait_until(lambda: 'time.sleep(data[\\"block\\"])' in service.output, "the line is in the log")
 
 
 def test_a_generator_sends_bytes_with_its_status_and_headers(service: Service) -> None:
-    response = send(service, "/raw", {"blocks": 20})
+    response = service.post_json("/raw", {"blocks": 20})
     assert (response.status, response.headers["x-a"]) == (201, "b")
     assert response.read() == b"x" * 65536 * 20
 
@@ -209,8 +199,8 @@ def test_dry_run_encodes_all_parts_of_the_examples(tmp_path: Path) -> None:
 
 def test_result_of_a_generator_is_the_whole_response_or_its_last_part(service: Service) -> None:
     for parts, stream in [([], True), ([], False), ([None], False)]:
-        response = send(service, "/either", {"parts": parts, "result": {"a": 1}, "stream": stream})
+        response = service.post_json("/either", {"parts": parts, "result": {"a": 1}, "stream": stream})
         assert (response.headers["content-type"], json.load(response)) == ("application/json", {"a": 1})
-    assert send(service, "/either", {"parts": ["a"], "result": "b"}).read() == b"data: a\n\ndata: b\n\n"
-    response = send(service, "/either", {"parts": [], "result": None})
+    assert service.post_json("/either", {"parts": ["a"], "result": "b"}).read() == b"data: a\n\ndata: b\n\n"
+    response = service.post_json("/either", {"parts": [], "result": None})
     assert (response.headers["content-type"], response.read()) == ("text/event-stream", b"")

@@ -32,8 +32,7 @@ class Echo(Worker):
 @pytest.fixture(scope="module")
 def service(tmp_path_factory):
     directory = tmp_path_factory.mktemp("service")
-    (directory / "server.py").write_text(SCRIPT)
-    with Service(directory, directory / "server.py") as service:
+    with Service(directory, SCRIPT) as service:
         yield service
 
 

@@ -14,8 +14,7 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from mosec import DecodingError, EncodingError, Worker
-
-native = pytest.importorskip("mosec._native", reason="the extension is not built: `make wheel-dev` installs it")
+from mosec import _native as native
 
 # No time limit per example, because timings vary on a busy machine.
 thorough = settings(max_examples=200, deadline=None, database=None, print_blob=True)

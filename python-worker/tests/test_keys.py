@@ -2,7 +2,6 @@
 
 import hashlib
 import json
-from http.client import HTTPConnection
 from pathlib import Path
 
 import pytest
@@ -29,25 +28,13 @@ if __name__ == "__main__":
 """
 
 
-@pytest.fixture
-def script(tmp_path: Path) -> Path:
-    path = tmp_path / "server.py"
-    path.write_text(SCRIPT)
-    return path
-
-
 def post(service: Service, key: str) -> tuple[int, bytes]:
-    connection = HTTPConnection("127.0.0.1", service.port, timeout=TIMEOUT)
-    try:
-        connection.request("POST", "/inference", b"{}", {"Authorization": f"Bearer {key}"})
-        response = connection.getresponse()
+    with service.post_json("/inference", {}, {"Authorization": f"Bearer {key}"}) as response:
         return response.status, response.read()
-    finally:
-        connection.close()
 
 
-def test_keys_of_the_environment_do_not_reach_workers(tmp_path: Path, script: Path) -> None:
-    with Service(tmp_path, script, env={"MOSEC_KEYS": f"{KEY},{OTHER_KEY}"}) as service:
+def test_keys_of_the_environment_do_not_reach_workers(tmp_path: Path) -> None:
+    with Service(tmp_path, SCRIPT, env={"MOSEC_KEYS": f"{KEY},{OTHER_KEY}"}) as service:
         status, headers, _ = service.post("/inference", b"{}")
         assert (status, headers["www-authenticate"]) == (401, "Bearer")
         assert post(service, "wrong")[0] == 401
@@ -59,10 +46,10 @@ def test_keys_of_the_environment_do_not_reach_workers(tmp_path: Path, script: Pa
         assert KEY not in service.output
 
 
-def test_a_file_has_hashes_and_limits_and_overrides_the_environment(tmp_path: Path, script: Path) -> None:
+def test_a_file_has_hashes_and_limits_and_overrides_the_environment(tmp_path: Path) -> None:
     file = tmp_path / "keys"
     file.write_text(f"# comment\nsha256:{hashlib.sha256(KEY.encode()).hexdigest()} name=app rate=2/h\n")
-    with Service(tmp_path, script, "--keys-file", str(file), env={"MOSEC_KEYS": OTHER_KEY}) as service:
+    with Service(tmp_path, SCRIPT, "--keys-file", str(file), env={"MOSEC_KEYS": OTHER_KEY}) as service:
         assert [post(service, key)[0] for key in (KEY, KEY, KEY, OTHER_KEY)] == [200, 200, 429, 401]
 
 
@@ -75,8 +62,8 @@ def test_a_file_has_hashes_and_limits_and_overrides_the_environment(tmp_path: Pa
         ({"MOSEC_KEYS_FILE": "/missing"}, "cannot read the API keys in /missing"),
     ],
 )
-def test_a_mistake_does_not_open_the_service(tmp_path: Path, script: Path, env: dict[str, str], message: str) -> None:
-    with Program(tmp_path, script, "--address", "127.0.0.1", "--port", "0", env=env) as program:
+def test_a_mistake_does_not_open_the_service(tmp_path: Path, env: dict[str, str], message: str) -> None:
+    with Program(tmp_path, SCRIPT, "--address", "127.0.0.1", "--port", "0", env=env) as program:
         assert program.process.wait(TIMEOUT) != 0
         assert message in program.output
 
@@ -91,8 +78,8 @@ def test_similar_option_gets_a_warning() -> None:
 
 
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "cp1252"])
-def test_a_file_from_windows_is_read(tmp_path: Path, script: Path, encoding: str) -> None:
+def test_a_file_from_windows_is_read(tmp_path: Path, encoding: str) -> None:
     file = tmp_path / "keys.txt"
     file.write_bytes(f"{KEY} name=app rate=10/s\r\n# café\r\n{OTHER_KEY}\r\n".encode(encoding))
-    with Service(tmp_path, script, "--keys-file", str(file)) as service:
+    with Service(tmp_path, SCRIPT, "--keys-file", str(file)) as service:
         assert [post(service, key)[0] for key in (KEY, OTHER_KEY, "wrong")] == [200, 200, 401]

@@ -78,13 +78,6 @@ def raise_in_forward(error: BaseException) -> Callable[[Any], Any]:
     return forward
 
 
-@pytest.fixture
-def log_records(monkeypatch: pytest.MonkeyPatch) -> list[logging.LogRecord]:
-    records: list[logging.LogRecord] = []
-    monkeypatch.setattr(internal_logger(), "handle", records.append)
-    return records
-
-
 def test_json_response_is_indented() -> None:
     value = {"a": [1, "é"]}
     assert run_item(make_worker(lambda data: data), value) == (0, json.dumps(value, indent=2).encode())

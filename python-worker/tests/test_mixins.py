@@ -123,9 +123,7 @@ if __name__ == "__main__":
 
 
 def test_workers_use_the_redis_url_set_by_the_script(tmp_path: Path, redis_socket: Path) -> None:
-    pytest.importorskip("mosec._native", reason="the extension is not built: `make wheel-dev` installs it")
-    script = tmp_path / "server.py"
-    script.write_text(SERVICE.replace("SOCKET", str(redis_socket)))
+    script = SERVICE.replace("SOCKET", str(redis_socket))
     with Service(tmp_path, script) as service:
         status, _, body = service.post("/inference", b'{"word": "x"}')
         assert (status, json.loads(body)) == (200, ["x"]), service.output
@@ -149,7 +147,6 @@ def test_plasma_data_is_deleted_after_it_is_read(tmp_path: Path, monkeypatch: py
 
 
 def test_workers_use_the_plasma_path_set_by_the_script(tmp_path: Path) -> None:
-    pytest.importorskip("mosec._native", reason="the extension is not built: `make wheel-dev` installs it")
     plasma = pytest.importorskip("pyarrow.plasma", reason="Plasma needs pyarrow below 12: `make test-python FULL=1`")
     script = tmp_path / "server.py"
     with plasma.start_plasma_store(10_000_000) as (path, _):

@@ -21,13 +21,13 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from hypothesis.extra import numpy as arrays
-from test_loop import log_records, make_worker, run_batch, run_item  # noqa: F401
+from test_loop import make_worker, run_batch, run_item
 
 from mosec import EncodingError, Response, Worker
+from mosec._responses.encoder import ResponseEncoder
 from mosec._results import plain, to_json
 from mosec._results.batch import batch_results
 from mosec.mixin import MsgpackMixin, TypedMsgPackMixin
-from mosec.response import ResponseEncoder
 
 
 class Echo(Worker):
@@ -161,7 +161,7 @@ def test_sets_are_sorted_if_possible() -> None:
     ],
     ids=range(7),
 )
-def test_error_has_the_type_and_the_place(value: Any, text: str, log_records: list[logging.LogRecord]) -> None:  # noqa: F811
+def test_error_has_the_type_and_the_place(value: Any, text: str, log_records: list[logging.LogRecord]) -> None:
     assert run_item(make_worker(lambda _: value)) == (3, b"encoding error: encoding error"), "as in MOSEC"
     assert text in log_records[-1].getMessage()
     for encode in (read_part, Packed().serialize, Typed().serialize):
@@ -188,7 +188,7 @@ def test_json_rejects_what_it_cannot_represent(value: Any, text: str) -> None:
 def test_nan_is_sent_and_logged_once(
     encode: Any,
     scores: Any,
-    log_records: list[logging.LogRecord],  # noqa: F811
+    log_records: list[logging.LogRecord],
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(to_json, "_has_warned", False)

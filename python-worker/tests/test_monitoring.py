@@ -15,8 +15,6 @@ from pathlib import Path
 import pytest
 from processes import TIMEOUT, Service, wait_until
 
-pytest.importorskip("mosec._native", reason="the extension is not built: `make wheel-dev` installs it")
-
 ENGINE = f"{sys.executable} {Path(__file__).with_name('metrics_engine.py')} {{socket}}"
 MODEL_BYTES = 100 << 20
 OPEN_FILES = 256
@@ -50,8 +48,7 @@ if __name__ == "__main__":
 
 
 def start(directory: Path, *calls: str, **env: str) -> Service:
-    script = directory / "server.py"
-    script.write_text(SCRIPT + "".join(f"    server.{call}\n" for call in (*calls, "run()")))
+    script = SCRIPT + "".join(f"    server.{call}\n" for call in (*calls, "run()"))
     return Service(directory, script, env=env)
 
 

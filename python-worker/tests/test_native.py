@@ -18,8 +18,7 @@ from openapi_spec_validator import OpenAPIV31SpecValidator
 from processes import INVALID_JSON_ERROR, TIMEOUT, Service, is_running, wait_until
 
 import mosec
-
-native = pytest.importorskip("mosec._native", reason="the extension is not built: `make wheel-dev` installs it")
+from mosec import _native as native
 
 SERVICE = Path(__file__).with_name("native_service.py")
 STUBS = Path(mosec.__file__).with_name("_native.pyi")
@@ -200,6 +199,7 @@ def test_unencodable_result_is_an_encoding_error(service: Service) -> None:
 
 TWO_STAGES = """
 import os, sys, time
+from mosec import _native as native
 from mosec import Server, Worker
 
 class First(Worker):
@@ -226,9 +226,7 @@ if __name__ == "__main__":
 def test_server_finishes_requests_after_a_signal(
     request: pytest.FixtureRequest, tmp_path: Path, signum: signal.Signals, to_group: bool
 ) -> None:
-    script = tmp_path / "server.py"
-    script.write_text(TWO_STAGES)
-    with Service(tmp_path, script, "--timeout", "30000") as service, ThreadPoolExecutor(1) as threads:
+    with Service(tmp_path, TWO_STAGES, "--timeout", "30000") as service, ThreadPoolExecutor(1) as threads:
         write_to_terminal(request, f" [two stages, started in {service.start_seconds:.2f} s]")
         status, _, body = service.post("/inference", json.dumps(str(tmp_path)).encode())
         workers = json.loads(body)
@@ -252,8 +250,7 @@ def test_server_finishes_requests_after_a_signal(
 
 
 def test_warns_if_a_stage_timeout_exceeds_the_request_timeout(tmp_path: Path) -> None:
-    script = tmp_path / "server.py"
-    script.write_text(TWO_STAGES.replace("append_worker(First)", "append_worker(First, timeout=30)"))
+    script = TWO_STAGES.replace("append_worker(First)", "append_worker(First, timeout=30)")
     with Service(tmp_path, script, "--timeout", "300") as service:
 
         def warnings(part: str) -> list[dict[str, Any]]:

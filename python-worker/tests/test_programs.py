@@ -5,15 +5,13 @@ import os
 import signal
 import subprocess
 import sys
-import types
 from pathlib import Path
 
 import pytest
 
-import mosec
-from mosec import commands
+from mosec import _native, commands
 
-# Text of `sitecustomize.py`, which Python imports at start. Replaces the native extension with a fake.
+# Text of `sitecustomize.py`, which Python imports at start. Replaces the native channel with a fake.
 SITECUSTOMIZE = """
 import sys, types
 import mosec
@@ -21,9 +19,7 @@ sys.path.append({tests!r})
 from fake_channel import FakeChannel
 sys.path.remove({tests!r})
 channel = FakeChannel([[(3, b"1")]])
-native = types.ModuleType("mosec._native")
-native.Channel = types.SimpleNamespace(attach=lambda: (channel, {spec!r}))
-sys.modules["mosec._native"] = mosec._native = native
+mosec._native.Channel = types.SimpleNamespace(attach=lambda: (channel, {spec!r}))
 import atexit, json
 atexit.register(lambda: print(json.dumps([channel.calls, [payload.decode() for _, payload in channel.responses[1]]])))
 """
@@ -72,10 +68,9 @@ def test_worker_does_not_search_its_start_directory(tmp_path: Path, python_path:
 )
 def test_console_script_runs_its_program(monkeypatch: pytest.MonkeyPatch, entry: object, name: str) -> None:
     calls: list[object] = []
-    native = types.ModuleType("mosec._native")
-    native.run_program = lambda *call: calls.append((*call, signal.getsignal(signal.SIGINT))) or 7
-    monkeypatch.setitem(sys.modules, "mosec._native", native)
-    monkeypatch.setattr(mosec, "_native", native, raising=False)
+    monkeypatch.setattr(
+        _native, "run_program", lambda *call: calls.append((*call, signal.getsignal(signal.SIGINT))) or 7
+    )
     monkeypatch.setattr(sys, "argv", [f"/usr/bin/{name}", "--help"])
     before = signal.getsignal(signal.SIGINT)
     try:

@@ -21,8 +21,6 @@ from websockets.asyncio.client import ClientConnection, connect
 
 from mosec import args
 
-pytest.importorskip("mosec._native", reason="the extension is not built: `make wheel-dev` installs it")
-
 SCRIPT = Path(__file__).with_name("public_service.py")
 NGINX_CONFIG = Path(__file__).parents[2] / "configs/nginx/mosec.conf"
 PROGRAMS = Path(sys.executable).parent

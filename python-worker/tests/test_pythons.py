@@ -83,11 +83,9 @@ def test_wheel_serves_requests(version: str, wheel: Path, tmp_path: Path) -> Non
     install = [sys.executable, "-m", "pip", "--python", python, "install", "--quiet", "--no-index", "--no-deps", wheel]
     subprocess.run(install, check=True, timeout=TIMEOUT)
 
-    script = tmp_path / "server.py"
-    script.write_text(SCRIPT)
     value = {"text": "ä", "numbers": [1, 2.5, None]}
     options = ("--timeout", "60000")
-    with Service(tmp_path, script, *options, python=python, env={"PYTHONPATH": ""}) as service:
+    with Service(tmp_path, SCRIPT, *options, python=python, env={"PYTHONPATH": ""}) as service:
         status, _, body = service.post("/inference", json.dumps(value).encode())
         assert (status, body) == (200, json.dumps({"python": version, "data": value}, indent=2).encode())
         assert service.stop() == 0, service.output

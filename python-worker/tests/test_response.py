@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 
 from mosec import EncodingError, Response, Worker
-from mosec.response import ResponseEncoder
+from mosec._responses.encoder import ResponseEncoder
 
 
 class Events(Worker):

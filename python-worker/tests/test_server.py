@@ -5,7 +5,6 @@ import multiprocessing
 import socket
 import subprocess
 import sys
-import types
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -43,11 +42,7 @@ class Streaming(SSEWorker):
 def served_configs(monkeypatch: pytest.MonkeyPatch) -> list[dict[str, Any]]:
     """Records the configurations that `run` passes to the native extension. Each call returns 0."""
     calls: list[dict[str, Any]] = []
-    native = types.ModuleType("mosec._native")
-    native.serve = lambda text, stop: calls.append(json.loads(text)) or 0
-    native.StopHandle = lambda: types.SimpleNamespace(stop_with_error=lambda reason: None)
-    monkeypatch.setitem(sys.modules, "mosec._native", native)
-    monkeypatch.setattr(mosec, "_native", native, raising=False)
+    monkeypatch.setattr(mosec._native, "serve", lambda text, stop: calls.append(json.loads(text)) or 0)
     monkeypatch.setattr(sys, "argv", ["server.py", "--port", "0"])
     return calls
 

@@ -8,9 +8,17 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from processes import TIMEOUT, Program, Service, is_running, port_from_log, request, reserved_port, wait_until
-
-pytest.importorskip("mosec._native", reason="the extension is not built: `make wheel-dev` installs it")
+from processes import (
+    TIMEOUT,
+    Program,
+    Service,
+    is_running,
+    port_from_log,
+    request,
+    reserved_port,
+    wait_until,
+    write_script,
+)
 
 TWO_STAGES = """
 import multiprocessing, os, subprocess, sys, threading, time
@@ -45,14 +53,8 @@ if __name__ == "__main__":
 """
 
 
-def write_script(directory: Path, text: str) -> Path:
-    path = directory / "server.py"
-    path.write_text(text)
-    return path
-
-
 def test_environment_variables_apply_only_to_their_process(tmp_path: Path) -> None:
-    with Service(tmp_path, write_script(tmp_path, TWO_STAGES)) as service:
+    with Service(tmp_path, TWO_STAGES) as service:
         status, _, body = service.post("/inference", b'{"word": "x"}')
         assert (status, json.loads(body)[:3]) == (200, ["x", "second's", "unset"])
         status, _, body = service.post("/second", b'"y"')
@@ -62,7 +64,7 @@ def test_environment_variables_apply_only_to_their_process(tmp_path: Path) -> No
 
 
 def test_documented_messages_are_logged(tmp_path: Path) -> None:
-    with Service(tmp_path, write_script(tmp_path, TWO_STAGES)) as service:
+    with Service(tmp_path, TWO_STAGES) as service:
         service.post("/inference", b'{"word": "x"}')
         assert service.post("/inference", b'{"word": "bad"}')[0] == 422
         assert service.stop() == 0
@@ -119,7 +121,7 @@ def test_address_can_be_a_host_name_or_an_ipv6_address(tmp_path: Path, address: 
         socket.create_server((address, 0), family=socket.AF_INET6 if ":" in address else socket.AF_INET).close()
     except OSError as error:
         pytest.skip(f"this machine has no {address}: {error}")
-    with Program(tmp_path, write_script(tmp_path, TWO_STAGES), "--port", "0", "--address", address) as service:
+    with Program(tmp_path, TWO_STAGES, "--port", "0", "--address", address) as service:
         port = port_from_log(service.wait_for_log("http service is running", 1)[0])
         connection = HTTPConnection(address, port, timeout=TIMEOUT)
         connection.request("POST", "/second", b'"y"')
@@ -181,7 +183,7 @@ RUN_WITH_DAEMON = """
 def test_server_stops_when_a_daemon_exits(tmp_path: Path, code: int) -> None:
     run_with_daemon = RUN_WITH_DAEMON.format(code=code, go=str(tmp_path / "go"))
     text = TWO_STAGES.replace("    server.run()\n", run_with_daemon)
-    with Service(tmp_path, write_script(tmp_path, text)) as service:
+    with Service(tmp_path, text) as service:
         status, _, body = service.post("/second", b'"y"')
         assert status == 200
         (tmp_path / "go").touch()
@@ -199,7 +201,7 @@ def test_running_daemon_is_not_terminated(tmp_path: Path) -> None:
         "    helper = multiprocessing.Process(target=time.sleep, args=(1000,), daemon=True)\n    helper.start()\n"
         "    server.register_daemon('helper', helper)\n",
     ).replace('print("run returned;', 'print("helper", helper.exitcode, "run returned;')
-    with Service(tmp_path, write_script(tmp_path, text)) as service:
+    with Service(tmp_path, text) as service:
         assert service.stop() == 0
         assert "helper None run returned" in service.output
 
@@ -212,7 +214,7 @@ def dry_run_results(program: Program) -> list[dict[str, Any]]:
 
 def test_dry_run_sends_examples_and_logs_a_report(tmp_path: Path) -> None:
     directory = tmp_path / "work"
-    with Program(tmp_path, write_script(tmp_path, TWO_STAGES), "--dry-run", "--path", str(directory)) as program:
+    with Program(tmp_path, TWO_STAGES, "--dry-run", "--path", str(directory)) as program:
         assert program.process.wait(TIMEOUT) == 0, program.output
         first, second = dry_run_results(program)
         assert "run returned" in program.output and "http service is running" not in program.output
@@ -241,7 +243,7 @@ def test_dry_run_sends_examples_and_logs_a_report(tmp_path: Path) -> None:
 )
 def test_failed_dry_run_exits_with_status_1(tmp_path: Path, change: tuple[str, str], reason: str) -> None:
     assert change[0] in TWO_STAGES
-    with Program(tmp_path, write_script(tmp_path, TWO_STAGES.replace(*change)), "--dry-run") as program:
+    with Program(tmp_path, TWO_STAGES.replace(*change), "--dry-run") as program:
         assert program.process.wait(TIMEOUT) == 1, program.output
         errors = [line["fields"]["message"] for line in program.log_lines() if line["level"] == "ERROR"]
         assert any(reason in message for message in errors), program.output
@@ -250,7 +252,7 @@ def test_failed_dry_run_exits_with_status_1(tmp_path: Path, change: tuple[str, s
 
 def test_dry_run_without_examples_only_starts_the_workers(tmp_path: Path) -> None:
     text = TWO_STAGES.replace('example = MappingProxyType({"word": "warm"})', "").replace('self.example = ["up"]', "")
-    with Program(tmp_path, write_script(tmp_path, text), env={"MOSEC_DRY_RUN": "true"}) as program:
+    with Program(tmp_path, text, env={"MOSEC_DRY_RUN": "true"}) as program:
         assert program.process.wait(TIMEOUT) == 0, program.output
         assert len(program.log_fields("cannot find the example in the 1st stage worker, skip warmup")) == 2
         assert dry_run_results(program) == []

@@ -2,8 +2,10 @@
 
 import dataclasses
 import functools
+import inspect
 import json
 import sys
+from dataclasses import MISSING
 from pathlib import Path
 from typing import Any
 
@@ -12,6 +14,7 @@ from configured_service import Concurrent, Events, Parts, Plain, Steps, Surround
 from processes import TIMEOUT, Program
 
 from mosec import Runtime, Server, Worker
+from mosec._engines.engine import Engine
 from mosec.testing import TestClient
 
 DRY_RUN = """
@@ -53,8 +56,7 @@ def test_every_kind_of_worker_gets_its_arguments(server: Server) -> None:
 
 
 def test_dry_run_uses_arguments_and_any_name(tmp_path: Path) -> None:
-    (tmp_path / "server.py").write_text(DRY_RUN)
-    with Program(tmp_path, tmp_path / "server.py", "--dry-run", env={"CUDA_VISIBLE_DEVICES": ""}) as program:
+    with Program(tmp_path, DRY_RUN, "--dry-run", env={"CUDA_VISIBLE_DEVICES": ""}) as program:
         assert program.process.wait(TIMEOUT) == 0, program.output
     assert "from args" in program.output and "owner/model" in program.output
     assert "`gpus` has no effect on this machine" in program.output
@@ -90,6 +92,36 @@ def test_resources_and_variables_are_part_of_the_specification(server: Server) -
     assert worker["env"] == [{"A": "b"}, {"A": "b"}] and "args" not in worker
     assert engine["needs"] == {"gpus": 200, "cpus": 0, "gpu_memory": 1024, "memory": 5}
     assert (engine["name"], engine["env"]) == ("llm", [{"C": "d"}])
+
+
+# Values other than the defaults, for each setting that has an effect on the specification.
+SHARED = {"num": 2, "env": {"A": "b"}, "timeout": 7, "max_concurrency": 2, "name": "b", "gpus": 2, "gpu_memory": 1}
+SHARED |= {"cpus": 1, "memory": 1}
+OF_WORKERS = {"worker": Parts, "max_batch_size": 2, "max_wait_time": 7, "batching": "adaptive", "max_requests": 1}
+OF_WORKERS |= {"max_memory": 1, "args": {"model": 2}}
+OF_ENGINES = {"command": "b {port}", "strip": "/v1", "health": "/b", "start_timeout": 7, "affinity": "prompt"}
+OF_ENGINES |= {"delivery": "retry", "strict_health": True, "trust_forwarded": True, "redirect_root": False}
+
+
+@pytest.mark.parametrize(
+    ("settings", "append", "base", "values"),
+    [
+        (Runtime, Server.append_worker, {"worker": Concurrent, "args": {"model": 1}}, SHARED | OF_WORKERS),
+        (Engine, Server.append_engine, {"command": "a {port}"}, SHARED | OF_ENGINES),
+    ],
+)
+@pytest.mark.usefixtures("server")
+def test_every_setting_reaches_the_specification(settings: Any, append: Any, base: Any, values: Any) -> None:
+    def spec(**changes: Any) -> Any:
+        append(server := Server(), **base | {"name": "a", "gpus": 1} | changes)
+        return server._spec()
+
+    parameters = inspect.signature(append).parameters
+    defaults = {field.name: field.default for field in dataclasses.fields(settings)}
+    assert set(parameters) - {"self", "route", "methods", "public"} == set(defaults)
+    assert [name for name, value in defaults.items() if value not in (parameters[name].default, MISSING)] == []
+    assert set(defaults) - {"start_method"} == set(values), "each setting needs a value in this file"
+    assert [name for name, value in values.items() if spec(**{name: value}) == spec()] == []
 
 
 class Positional(Surroundings):

@@ -9,23 +9,20 @@ from typing import Any
 
 import pytest
 
-from mosec import runner
 from mosec._batching.forward import Forward
+from mosec._process import lifecycle
 from mosec.worker import Worker
 
-# Replaces the native extension with a fake, and prints the recorded calls as the last line.
+# Replaces the native channel with a fake, and prints the recorded calls as the last line.
 HARNESS = """
 import json, sys, types
 import mosec
 sys.path.insert(0, {tests!r})
 from fake_channel import FakeChannel
 channel = FakeChannel([[(3, b'{{"from": "client"}}')]])
-native = types.ModuleType("mosec._native")
-native.Channel = types.SimpleNamespace(attach=lambda: (channel, {spec!r}))
-sys.modules["mosec._native"] = mosec._native = native
+mosec._native.Channel = types.SimpleNamespace(attach=lambda: (channel, {spec!r}))
 sys.path.remove({tests!r})
 from mosec import runner
-from mosec._batching.forward import Forward
 status = runner.main()
 responses = [[code, payload.decode()] for items in channel.responses.values() for code, payload in items]
 print(json.dumps({{"status": status, "calls": channel.calls, "responses": responses}}))
@@ -196,10 +193,10 @@ def test_warm_up_passes_examples_unchanged() -> None:
     array = AmbiguousTruth()
     for given, seen in [({"example": [1, 2]}, [[1, 2]]), ({"example": 0}, []), ({"example": array}, [array])]:
         worker = type("W", (RecordsData,), given)()
-        runner.warm_up(worker, Forward(worker).warm_up)
+        lifecycle.warm_up(worker, Forward(worker).warm_up)
         assert worker.seen == seen
     worker = type("W", (RecordsData,), {"example": 1, "multi_examples": [2, 3]})()
-    runner.warm_up(worker, Forward(worker).warm_up)
+    lifecycle.warm_up(worker, Forward(worker).warm_up)
     assert worker.seen == [2, 3]
 
 

@@ -12,8 +12,6 @@ from pathlib import Path
 import pytest
 from processes import INVALID_JSON_ERROR, TIMEOUT, Service, wait_until
 
-pytest.importorskip("mosec._native", reason="the extension is not built: `make wheel-dev` installs it")
-
 SCRIPT = """
 import os, threading, time
 from mosec import Runtime, Server, SSEWorker, ValidationError, Worker
@@ -94,12 +92,10 @@ REQUEST_TIMEOUT = 3.0
 @pytest.fixture(scope="module")
 def service(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Service]:
     directory = tmp_path_factory.mktemp("stream")
-    script = directory / "server.py"
-    script.write_text(SCRIPT)
     previous_directory = Path.cwd()
     os.chdir(directory)
     try:
-        with Service(directory, script, "--timeout", str(int(REQUEST_TIMEOUT * 1000))) as service:
+        with Service(directory, SCRIPT, "--timeout", str(int(REQUEST_TIMEOUT * 1000))) as service:
             service.wait_for_log("worker is ready", 5)
             yield service
     finally:

@@ -17,9 +17,6 @@ import pytest
 from processes import TIMEOUT, Program, is_running, port_from_log, request
 
 from mosec import Context, Server, ValidationError, Worker
-
-pytest.importorskip("mosec._native")
-
 from mosec.testing import StartError, StatusError, TestClient  # noqa: E402
 
 

@@ -17,18 +17,10 @@ from hypothesis import strategies as st
 from processes import TIMEOUT, Service
 from test_openapi import body_contents, validated_document
 
-from mosec import (
-    DecodingError,
-    EncodingError,
-    Runtime,
-    Server,
-    Upload,
-    ValidationError,
-    Worker,
-    class_check,
-    runner,
-    typed,
-)
+from mosec import DecodingError, EncodingError, Runtime, Server, Upload, ValidationError, Worker
+from mosec._process import lifecycle
+from mosec._requests import typed
+from mosec._user_code import class_check
 from mosec.mixin import MsgpackMixin
 
 Item = TypeVar("Item")
@@ -66,7 +58,7 @@ def worker_class(annotation: Any, *bases: type, result: Any = Any, **attributes:
 
 def create(annotation: Any, *bases: type, batch: int = 1, **attributes: Any) -> Worker:
     spec = {"replica": 1, "stage": {"name": "Typed_1", "max_batch_size": batch}}
-    return runner.instantiate(worker_class(annotation, *bases, **attributes), spec)
+    return lifecycle.instantiate(worker_class(annotation, *bases, **attributes), spec)
 
 
 @pytest.mark.parametrize("order", [Order, PydanticOrder])

@@ -11,8 +11,6 @@ from pathlib import Path
 import pytest
 from processes import TIMEOUT, Service, request, reserved_port, wait_until
 
-pytest.importorskip("mosec._native", reason="the extension is not built: `make wheel-dev` installs it")
-
 SCRIPT = """
 import multiprocessing, os, signal, subprocess, sys, time
 from mosec import Runtime, Server, SSEWorker, Worker
@@ -62,9 +60,7 @@ if __name__ == "__main__":
 @pytest.fixture
 def service(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Service]:
     monkeypatch.chdir(tmp_path)
-    script = tmp_path / "server.py"
-    script.write_text(SCRIPT)
-    with Service(tmp_path, script, "--timeout", "20000") as running:
+    with Service(tmp_path, SCRIPT, "--timeout", "20000") as running:
         yield running
 
 

@@ -8,8 +8,6 @@ from collections.abc import Iterator, Sequence
 import pytest
 from processes import TIMEOUT, Service, wait_until
 
-pytest.importorskip("mosec._native", reason="the extension is not built: `make wheel-dev` installs it")
-
 SCRIPT = """
 import pickle
 import numpy
@@ -116,9 +114,7 @@ MANY = 80
 @pytest.fixture(scope="module")
 def service(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Service]:
     directory = tmp_path_factory.mktemp("views")
-    script = directory / "server.py"
-    script.write_text(SCRIPT)
-    with Service(directory, script, "--timeout", "20000") as service:
+    with Service(directory, SCRIPT, "--timeout", "20000") as service:
         yield service
 
 

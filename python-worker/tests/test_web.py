@@ -239,8 +239,6 @@ if __name__ == "__main__":
 
 @pytest.mark.parametrize(("status", "exit_code"), [(201, 0), (403, 1)])
 def test_dry_run_fails_only_for_the_status_of_an_error(tmp_path: Path, status: int, exit_code: int) -> None:
-    script = tmp_path / "server.py"
-    script.write_text(DRY_RUN)
-    with Program(tmp_path, script, "--dry-run", env={"STATUS": str(status)}) as program:
+    with Program(tmp_path, DRY_RUN, "--dry-run", env={"STATUS": str(status)}) as program:
         assert program.process.wait(TIMEOUT) == exit_code, program.output
         assert ("status 403: text" in program.output) == bool(exit_code)

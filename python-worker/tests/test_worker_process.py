@@ -12,8 +12,6 @@ from typing import Any
 import pytest
 from processes import Program, Service, is_running, wait_until
 
-pytest.importorskip("mosec._native")
-
 SCRIPT = """
 import asyncio, atexit, contextlib, dataclasses, multiprocessing, os, signal, subprocess, sys, threading, time
 from concurrent.futures import ProcessPoolExecutor

@@ -19,9 +19,9 @@ from transformers import BatchEncoding
 from transformers.modeling_outputs import SequenceClassifierOutput
 
 from mosec import EncodingError, Worker
-from mosec._batching.batch_loop import pickle_in_pieces
 from mosec._process import gpu_errors
 from mosec._results.batch import batch_results
+from mosec._results.pickling import pickle_in_pieces
 
 
 class Echo(Worker):

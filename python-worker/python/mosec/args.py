@@ -8,7 +8,7 @@ import warnings
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import PurePath
-from typing import NoReturn
+from typing import Any, NoReturn
 
 from mosec import env
 from mosec._options import abbreviations, http_flags
@@ -187,20 +187,21 @@ def _expand(argv: Sequence[str]) -> list[str]:
 
 def _add_options(parser: argparse.ArgumentParser) -> argparse.ArgumentParser:
     parser.allow_abbrev = False
-    option = parser.add_argument
+
+    def option(flag: str, **settings: Any) -> None:
+        if "action" not in settings and "type" not in settings:
+            settings["type"] = _flag(env.CONVERTERS[flag.removeprefix("--").replace("-", "_")])
+        parser.add_argument(flag, **settings)
+
     option("--path", metavar="DIR", help="working directory; if it does not exist, it is created and removed on exit")
-    option(
-        "--capacity", type=_flag(env.positive), default=1024, help="maximum queue length of each stage (%(default)s)"
-    )
+    option("--capacity", default=1024, help="maximum queue length of each stage (%(default)s)")
     option(
         "--timeout",
-        type=_flag(env.time_limit),
         default=_Default(3000),
         help="maximum time for a request, in milliseconds or with a unit (%(default)s, plus longer timeouts of stages)",
     )
     option(
         "--forward-grace",
-        type=_flag(env.rounded_duration),
         default="10s",
         help="extra time for a forward that exceeds its timeout, before its worker is replaced (%(default)s)",
     )
@@ -211,14 +212,14 @@ def _add_options(parser: argparse.ArgumentParser) -> argparse.ArgumentParser:
         help="deprecated: maximum time that a batch waits for more requests, in milliseconds",
     )
     option("--address", default="0.0.0.0", help="address or host name to listen on (%(default)s)")
-    option("--port", type=_flag(env.port), default=8000, help="port to listen on (%(default)s)")
+    option("--port", default=8000, help="port to listen on (%(default)s)")
     option("--namespace", default="mosec_service", help="prefix of the metrics (%(default)s)")
     option(
         "--debug",
         action="store_true",
         help="same as --log-level debug; in a terminal also: one worker per stage, no timeouts, and breakpoint() works",
     )
-    option("--log-level", type=_flag(env.log_level), default="info", help="debug, info, warning or error (%(default)s)")
+    option("--log-level", default="info", help="debug, info, warning or error (%(default)s)")
     option(
         "--dry-run",
         action="store_true",
@@ -229,7 +230,6 @@ def _add_options(parser: argparse.ArgumentParser) -> argparse.ArgumentParser:
     )
     option(
         "--max-request-size",
-        type=_flag(env.size),
         default=10 * 1024 * 1024,
         help="maximum request body size in bytes or with a unit, after decompression (%(default)s)",
     )

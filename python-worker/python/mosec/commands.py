@@ -5,6 +5,8 @@ import signal
 import sys
 from typing import NoReturn
 
+from mosec import _native
+
 
 def mosectl() -> NoReturn:
     _run("mosectl")
@@ -23,8 +25,6 @@ def control_plane() -> NoReturn:
 
 
 def _run(name: str) -> NoReturn:
-    from mosec import _native
-
     # Python's default handler only sets a flag, which the interpreter does not check while native code runs.
     signal.signal(signal.SIGINT, signal.SIG_DFL)
     # By default, worker processes are started with the same Python executable as this program.

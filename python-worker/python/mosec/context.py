@@ -10,20 +10,26 @@ from urllib.parse import parse_qsl
 from mosec._old_names import context_arguments
 
 
-class _WarmUpState:
-    """State of an example during warm-up. It has no headers and no deadline, and is never cancelled."""
+class RequestState:
+    """Same as `_native.RequestState`, for requests with a connection. The defaults are those of an example."""
+
+    def __init__(self, number: int = 0, header_lines: bytes = b"") -> None:
+        self.number = number
+        self.header_lines = header_lines
+        self.is_cancelled = False
+        self.expires_at = math.inf
 
     def request_id(self) -> int:
-        return 0
+        return self.number
 
     def headers(self) -> bytes:
-        return b""
+        return self.header_lines
 
     def deadline(self) -> float:
-        return math.inf
+        return self.expires_at
 
     def cancelled(self) -> bool:
-        return False
+        return self.is_cancelled
 
 
 class Query(dict[str, str]):
@@ -49,10 +55,10 @@ class Context:
     __slots__ = ("_header_names", "_headers", "_state")
 
     def __init__(self, state: Any = None, header_names: Collection[str] = (), **old_names: Any) -> None:
-        """`state`: a `_native.RequestState`. `header_names`: the worker's `request_headers`, in lower case."""
+        """`state`: a `RequestState` of either kind. `header_names`: the worker's `request_headers`, in lower case."""
         if old_names:
             state, header_names = context_arguments(state, header_names, **old_names)
-        self._state = _WarmUpState() if state is None else state
+        self._state = RequestState() if state is None else state
         self._header_names = header_names
         self._headers: Mapping[str, str] | None = None
 

@@ -15,10 +15,6 @@ def positive(text: str) -> int:
     return _at_least(1, _integer(text, _native.parse_number))
 
 
-def not_negative(text: str) -> int:
-    return _at_least(0, _integer(text, _native.parse_number))
-
-
 def duration(text: str) -> int:
     """Converts a time such as `10s` to milliseconds. The command-line programs use the same format."""
     return round(_native.parse_time(text) * 1000)
@@ -58,10 +54,6 @@ def log_level(text: str) -> str:
     return "warning" if text.strip().lower() == "warn" else _native.parse_choice(text, LOG_LEVELS)
 
 
-def boolean(text: str) -> bool:
-    return _native.parse_bool(text)
-
-
 def _integer(text: str, parse: Callable[[str], int]) -> int:
     """Returns the value of a plain number, as MOSEC reads it. Uses `parse` for other texts."""
     try:
@@ -76,8 +68,8 @@ def _at_least(minimum: int, value: int) -> int:
     return value
 
 
-# Options that can be set as environment variables, with the function that converts each value.
-_CONVERTERS: dict[str, Callable[[str], Any]] = {
+#: Options that can also be set as environment variables, with the function that converts each value.
+CONVERTERS: dict[str, Callable[[str], Any]] = {
     "path": str,
     "capacity": positive,
     "timeout": time_limit,
@@ -85,10 +77,10 @@ _CONVERTERS: dict[str, Callable[[str], Any]] = {
     "address": str,
     "port": port,
     "namespace": str,
-    "debug": boolean,
+    "debug": _native.parse_bool,
     "log_level": log_level,
-    "dry_run": boolean,
-    "compression": boolean,
+    "dry_run": _native.parse_bool,
+    "compression": _native.parse_bool,
     "max_request_size": size,
 }
 
@@ -99,7 +91,7 @@ def get_env_namespace(prefix: str = "MOSEC_") -> argparse.Namespace:
     Ignores empty values. Warns about invalid values and ignores them, too.
     """
     namespace = argparse.Namespace()
-    for name, convert in _CONVERTERS.items():
+    for name, convert in CONVERTERS.items():
         variable = f"{prefix}{name.upper()}"
         text = os.environ.get(variable)
         if not text:

@@ -88,7 +88,7 @@ VALIDATION = 2
 WORKER = 3
 INFERENCE = 4
 FORWARD_TIMEOUT = 5
-# The payload begins with the status and headers, see `response.pack_head`.
+# The payload begins with the status and headers, see `pack_head` in _responses/complete.py.
 RESPONSE = 22
 
 # Status of responses with these codes.

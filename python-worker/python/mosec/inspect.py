@@ -17,6 +17,7 @@ from typing import Any, NoReturn
 
 from mosec import server
 from mosec._user_code import class_check, init_args, launch, main_block, placeholders, source
+from mosec._user_code.placeholders import error_result
 from mosec.mixin.variables import PLASMA_PATH, REDIS_URL
 from mosec.worker import Worker
 
@@ -48,10 +49,10 @@ def _inspect(argv: Sequence[str]) -> dict[str, Any]:
 def inspect_script(argv: Sequence[str]) -> dict[str, Any]:
     """Runs the script up to `Server.run()` and returns the specification."""
     if not argv:
-        return _error("no script was given", expected="python -m mosec.inspect script.py [args]")
+        return error_result("no script was given", expected="python -m mosec.inspect script.py [args]")
     path = argv[0]
     if not os.path.isfile(path):
-        return _error(f"there is no file {path}", file=path, expected=_EXPECTED)
+        return error_result(f"there is no file {path}", file=path, expected=_EXPECTED)
     specs: list[dict[str, Any]] = []
 
     def capture(spec: dict[str, Any]) -> NoReturn:
@@ -70,7 +71,7 @@ def inspect_script(argv: Sequence[str]) -> dict[str, Any]:
             return _script_error(path, script_directory, error)
     if not specs:
         expected = f"{_EXPECTED}; for a web app such as FastAPI, write one that uses Server.append_engine()"
-        return _error("never called Server.run()", file=path, expected=expected)
+        return error_result("never called Server.run()", file=path, expected=expected)
     spec, code = specs[0], specs[0]["source"]
     if isinstance(code.get("requirements"), str):
         code["requirements_file"] = os.path.join(script_directory, code.pop("requirements"))
@@ -100,21 +101,21 @@ def check_worker(reference: str, arg_names: Sequence[str] = ()) -> dict[str, Any
     result: dict[str, Any] = {"module": module, "class": name}
     expected = "module:Class with a subclass of mosec.Worker"
     if not module or not name:
-        return result | _error(f"{reference!r} does not name a class", expected=expected)
+        return result | error_result(f"{reference!r} does not name a class", expected=expected)
     try:
         worker = source.load_worker_class(module, name)
     except source.SourceError as error:
-        return result | _error(str(error), expected=expected)
+        return result | error_result(str(error), expected=expected)
     except ModuleNotFoundError as error:
         if error.name is not None and (module == error.name or module.startswith(f"{error.name}.")):
-            return result | _error(f"there is no module {error.name}", expected=expected)
+            return result | error_result(f"there is no module {error.name}", expected=expected)
         return result | _import_error(module, error)
     except BaseException as error:  # the module's own code may raise anything
         return result | _import_error(module, error)
     try:
         result |= class_check.properties(worker)
     except TypeError as error:
-        return result | _error(str(error), expected='a list of names such as ["x-user"]')
+        return result | error_result(str(error), expected='a list of names such as ["x-user"]')
     try:
         init_args.check(worker, arg_names)
     except TypeError as error:
@@ -130,7 +131,7 @@ def _check_workers(argv: Sequence[str]) -> dict[str, Any]:
     values = parser.parse_args(argv)
     directory = os.path.abspath(values.dir)
     if not os.path.isdir(directory):
-        return _error(f"there is no directory {directory}", expected="the directory of the pipeline's code")
+        return error_result(f"there is no directory {directory}", expected="the directory of the pipeline's code")
     server.intercept = lambda _spec: None
     source.prepare_process(directory, None, [])
     arg_names = values.arg_names or [()] * len(values.check)
@@ -139,15 +140,17 @@ def _check_workers(argv: Sequence[str]) -> dict[str, Any]:
 
 def _import_error(module: str, error: BaseException) -> dict[str, Any]:
     placeholders.record_error(error)
-    return _error(_summary(error), *_location(error, os.getcwd()), expected=f"a module {module} that can be imported")
+    return error_result(
+        _summary(error), *_location(error, os.getcwd()), expected=f"a module {module} that can be imported"
+    )
 
 
 def _script_error(path: str, directory: str, error: BaseException) -> dict[str, Any]:
     placeholders.record_error(error)
     file, line = _location(error, directory, default=path)
     if isinstance(error, SystemExit):
-        return _error(f"exited with {error.code!r} before it called Server.run()", file, line, _EXPECTED)
-    return _error(_summary(error), file, line)
+        return error_result(f"exited with {error.code!r} before it called Server.run()", file, line, _EXPECTED)
+    return error_result(_summary(error), file, line)
 
 
 def _summary(error: BaseException) -> str:
@@ -162,12 +165,6 @@ def _location(error: BaseException, directory: str, default: str | None = None) 
     frames = traceback.extract_tb(error.__traceback__)
     user_frames = [frame for frame in frames if frame.filename.startswith(os.path.join(directory, ""))]
     return (user_frames[-1].filename, user_frames[-1].lineno) if user_frames else (default, None)
-
-
-def _error(
-    message: str, file: str | None = None, line: int | None = None, expected: str | None = None
-) -> dict[str, Any]:
-    return {"error": {"message": message, "file": file, "line": line, "expected": expected}}
 
 
 if __name__ == "__main__":

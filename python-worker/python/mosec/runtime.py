@@ -3,106 +3,79 @@
 import contextlib
 import inspect
 import itertools
-import math
-from collections.abc import Callable, Iterable, Mapping, Sequence
+import json
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import KW_ONLY, dataclass
 from typing import Any
 
 from mosec import _native
-from mosec._user_code import init_args
+from mosec._options import stage as checks
+from mosec._options.stage import ATTEMPTS, GPUS_NOT_SET, Env, from_text, require, require_number
+from mosec._responses.complete import mime_of
+from mosec._user_code import init_args, source
+from mosec.args import Options
 from mosec.env import duration
-from mosec.worker import SSEWorker, StepWorker, Worker, is_async, yields
+from mosec.worker import SSEWorker, StepWorker, Worker, header_names, is_async, yields
 
-# Maximum attempts for a request at one stage. Same as `DEFAULT_ATTEMPTS` in crates/types/src/spec/stage.rs.
-ATTEMPTS = 3
 _START_METHODS = ("fork", "spawn")
 _BATCHING = ("window", "adaptive")
 # One counter for the whole process, so that stage names are unique across routes.
 _stage_numbers = itertools.count(1)
-# Same as in crates/types/src/resources.rs.
-_WHOLE_GPU = 100
-_WHOLE_CPU = 1000
-_MAX_GPUS = 32
-# Same as in `StageSpec::validate` of crates/types/src/spec/stage.rs.
-_MAX_NAME_BYTES = 200
-
-#: Environment variables of a stage: one dictionary for all processes, or one for each.
-Env = Mapping[str, str] | Sequence[dict[str, str]]
 
 
-class _Default(int):
-    """A default value that differs by its identity from the same number as an argument."""
-
-
-#: Default of `gpus`. Like 0, it reserves no GPU. Unlike 0, it does not hide the GPUs.
-GPUS_NOT_SET = _Default(0)
-
-
+@dataclass(eq=False, repr=False)
 class Runtime:
-    """One stage: a worker class and how it runs. Several routes can share a stage and its queue."""
+    """One stage: a worker class and how it runs. Several routes can share a stage and its queue.
 
-    def __init__(
-        self,
-        worker: type[Worker],
-        num: int = 1,
-        max_batch_size: int = 1,
-        max_wait_time: int | str = 0,
-        timeout: float | str = 0.0,
-        start_method: str = "spawn",
-        env: Env | None = None,
-        batching: str = "window",
-        max_requests: int = 0,
-        max_memory: int | str = 0,
-        max_concurrency: int = 1,
-        *,
-        name: str | None = None,
-        args: Mapping[str, Any] | None = None,
-        gpus: float | str = GPUS_NOT_SET,
-        gpu_memory: int | str = 0,
-        cpus: float | str = 0,
-        memory: int | str = 0,
-    ) -> None:
-        """`max_wait_time`: maximum time in ms that a batch waits for more requests; 0 uses `--wait`.
+    `Server.append_worker` describes the settings. Times and sizes that are passed as texts become numbers.
+    """
 
-        `timeout`: maximum time of `forward` in s; 0 uses `--timeout`. `env`: variables for all processes, or a list.
-        `start_method`: accepted for compatibility with MOSEC; processes are always spawned. `batching`: "window", or
-        "adaptive" to send a batch immediately if a process is idle. `max_requests`, `max_memory` (bytes): limits after
-        which a process is replaced; 0 for no limit. `max_concurrency`: number of requests that an async `forward`
-        handles at the same time in one process. Times and sizes may also be texts with a unit, such as "30s" or "2GiB".
-        `Server.append_worker` describes `name`, `args` and the resources.
-        """
-        self.max_wait_time: int = from_text("maximum wait time", max_wait_time, duration)
-        self.timeout: float = from_text("forward timeout", timeout, _native.parse_time)
-        self.max_memory: int = from_text("max_memory", max_memory, _native.parse_size)
+    # A new setting also needs a parameter of `append_worker` and a key in `stage_spec`. A test checks both.
+    worker: type[Worker]
+    num: int = 1
+    max_batch_size: int = 1
+    max_wait_time: int | str = 0
+    timeout: float | str = 0.0
+    #: Accepted for compatibility with MOSEC. Processes are always spawned.
+    start_method: str = "spawn"
+    env: Env | None = None
+    batching: str = "window"
+    max_requests: int = 0
+    max_memory: int | str = 0
+    max_concurrency: int = 1
+    _: KW_ONLY
+    name: str | None = None
+    args: Mapping[str, Any] | None = None
+    gpus: float | str = GPUS_NOT_SET
+    gpu_memory: int | str = 0
+    cpus: float | str = 0
+    memory: int | str = 0
+
+    def __post_init__(self) -> None:
+        self.max_wait_time = from_text("maximum wait time", self.max_wait_time, duration)
+        self.timeout = timeout = from_text("forward timeout", self.timeout, _native.parse_time)
+        self.max_memory = from_text("max_memory", self.max_memory, _native.parse_size)
         with contextlib.suppress(TypeError, ValueError):  # reported below
-            batching = _native.parse_choice(batching, _BATCHING)
+            self.batching = _native.parse_choice(self.batching, _BATCHING)
+        worker = self.worker
         require(isinstance(worker, type) and issubclass(worker, Worker), "worker must be inherited from mosec.Worker")
-        require_number("worker number", num, 1)
-        require_number("maximum batch size", max_batch_size, 1)
+        require_number("worker number", self.num, 1)
+        require_number("maximum batch size", self.max_batch_size, 1)
         require_number("maximum wait time", self.max_wait_time, 0)
-        require(
-            isinstance(self.timeout, int | float),
-            f"forward timeout must be a number but you give {type(timeout)}",
-        )
-        require(self.timeout >= 0, "forward timeout must be no less than 0")
-        require(start_method in _START_METHODS, f"start method must be one of {set(_START_METHODS)}")
-        self.env = env_of_each(env, num)
-        require(batching in _BATCHING, f"batching must be one of {_BATCHING} but you give {batching!r}")
-        require_number("max_requests", max_requests, 0)
+        require(isinstance(timeout, int | float), f"forward timeout must be a number but you give {type(timeout)}")
+        require(timeout >= 0, "forward timeout must be no less than 0")
+        require(self.start_method in _START_METHODS, f"start method must be one of {set(_START_METHODS)}")
+        env = checks.env_of_each(self.env, self.num)
+        require(self.batching in _BATCHING, f"batching must be one of {_BATCHING} but you give {self.batching!r}")
+        require_number("max_requests", self.max_requests, 0)
         require_number("max_memory", self.max_memory, 0)
-        require_number("max_concurrency", max_concurrency, 1)
-        require_concurrency(worker, max_batch_size, max_concurrency)
-        self.worker = worker
-        self.num = num
-        self.max_batch_size = max_batch_size
-        self.start_method = start_method
-        self.batching = batching
-        self.max_requests = max_requests
-        self.max_concurrency = max_concurrency
-        self.needs = resources(gpus, gpu_memory, cpus, memory)
-        self.env = env_for_gpus(self.env, num, gpus)
-        self.args = init_args.to_json(args)
+        require_number("max_concurrency", self.max_concurrency, 1)
+        require_concurrency(worker, self.max_batch_size, self.max_concurrency)
+        self.needs = checks.resources(self.gpus, self.gpu_memory, self.cpus, self.memory)
+        self.env = checks.env_for_gpus(env, self.num, self.gpus)
+        self.args = init_args.to_json(self.args)
         init_args.check(worker, self.args)
-        self.name = stage_name(name, f"{worker.__name__}_{next(_stage_numbers)}")
+        self.name = checks.stage_name(self.name, f"{worker.__name__}_{next(_stage_numbers)}")
 
     @property
     def concurrency(self) -> int | None:
@@ -112,67 +85,49 @@ class Runtime:
         return self.max_concurrency if self.max_concurrency > 1 or yields(self.worker) else None
 
 
+def stage_spec(stage: Runtime, options: Options) -> dict[str, Any]:
+    """Returns a stage as a `StageSpec` of crates/types/src/spec/stage.rs. `options`: provides defaults."""
+    module, name = source.locate(stage.worker)
+    mime = mime_of(stage.worker)
+    if not isinstance(mime, str):
+        raise TypeError(f"expected a string as {name}.resp_mime_type, found {mime!r}")
+    return {
+        "name": stage.name,
+        "module": module,
+        "class": name,
+        "replicas": int(stage.num),
+        "max_batch_size": 1 if stage.concurrency is not None else int(stage.max_batch_size),
+        "max_concurrency": stage.concurrency,
+        "max_wait": stage.max_wait_time or options.wait,
+        "batching": stage.batching,
+        # In whole milliseconds, and at least 1, because a specification with a timeout of zero is invalid.
+        "timeout": max(1, _timeout_ms(stage)) if stage.timeout else options.timeout,
+        "env": stage.env or [],
+        "node_selector": {},
+        "delivery": "retry",
+        "attempts": ATTEMPTS,
+        "mime": mime,
+        "streaming": issubclass(stage.worker, SSEWorker),
+        "request_headers": header_names(stage.worker),
+        "max_requests": stage.max_requests or None,
+        "max_memory": stage.max_memory or None,
+        "needs": stage.needs,
+    } | ({"args": json.dumps(stage.args)} if stage.args else {})
+
+
 def request_timeout(routes: Iterable[Sequence[Runtime]], default: int) -> int:
     """Returns the timeout of requests in ms, for a service that sets none. Same as in mosectl/src/manifest/timeout.rs.
 
     If the timeouts that the stages of a route set exceed `default`, it is added to them as time for the queues.
     """
     # The gateway already extends the deadline for stages with connections.
-    sums = (sum(round(stage.timeout * 1000) for stage in stages if stage.concurrency is None) for stages in routes)
+    sums = (sum(_timeout_ms(stage) for stage in stages if stage.concurrency is None) for stages in routes)
     longest = max(sums, default=0)
     return default + longest if longest > default else default
 
 
-def from_text(name: str, value: Any, parse: Callable[[str], float]) -> Any:
-    """Converts an argument that is a text such as "30s". Returns other values unchanged."""
-    try:
-        return parse(value) if isinstance(value, str) else value
-    except ValueError as error:
-        raise AssertionError(f"{name} must be a number or a valid text: {error}, found {value!r}") from None
-
-
-def stage_name(name: str | None, default: str) -> str:
-    """Returns the name of a stage, after checking it."""
-    if name is None:
-        return default
-    require(
-        isinstance(name, str) and name.isprintable() and 0 < len(name.encode()) <= _MAX_NAME_BYTES,
-        f"name must be a printable string of 1 to {_MAX_NAME_BYTES} bytes but you give {name!r}",
-    )
-    return name
-
-
-def resources(gpus: float | str, gpu_memory: int | str, cpus: float | str, memory: int | str) -> dict[str, int]:
-    """Returns the needs of one process as `ResourceRequirements` of crates/types/src/resources.rs."""
-    needs = {"gpus": _parts("gpus", gpus, _WHOLE_GPU), "cpus": _parts("cpus", cpus, _WHOLE_CPU)}
-    for name, size in (("gpu_memory", gpu_memory), ("memory", memory)):
-        needs[name] = from_text(name, size, _native.parse_size)
-        require_number(name, needs[name], 0)
-    whole, fraction = divmod(needs["gpus"], _WHOLE_GPU)
-    require(
-        not (whole and fraction) and whole <= _MAX_GPUS,
-        f"gpus must be a fraction of one GPU, such as 0.25, or 1 to {_MAX_GPUS} whole GPUs but you give {gpus!r}",
-    )
-    require(needs["gpus"] > 0 or needs["gpu_memory"] == 0, "gpu_memory needs `gpus`: set the GPUs of each process")
-    return needs
-
-
-def env_for_gpus(env: list[dict[str, str]] | None, num: int, gpus: float | str) -> list[dict[str, str]] | None:
-    """Returns the variables of `num` processes. They hide all GPUs if the user has set `gpus` to 0."""
-    if gpus is GPUS_NOT_SET or _parts("gpus", gpus, _WHOLE_GPU) > 0:
-        return env
-    return [{"CUDA_VISIBLE_DEVICES": ""} | variables for variables in env or [{}] * num]
-
-
-def _parts(name: str, value: float | str, whole: int) -> int:
-    """Converts an amount to multiples of `1 / whole`. Rounds down, so that three processes with 1 / 3 fit into 1."""
-    if isinstance(value, str):
-        return int(from_text(name, value, lambda text: _native.parse_parts(text, whole)))
-    require(
-        isinstance(value, int | float) and (value == 0 or 1 <= value * whole < 2**32),
-        f"{name} must be 0 or a number from {1 / whole} to {2**32 // whole} but you give {value!r}",
-    )
-    return math.floor(round(value * whole, 6))
+def _timeout_ms(stage: Runtime) -> int:
+    return round(float(stage.timeout) * 1000)
 
 
 def require_concurrency(worker: type[Worker], max_batch_size: int, max_concurrency: int) -> None:
@@ -191,32 +146,3 @@ def require_concurrency(worker: type[Worker], max_batch_size: int, max_concurren
         require(
             not issubclass(worker, SSEWorker), "an SSEWorker sends events with `send_stream_event`, not with `yield`"
         )
-
-
-def require(condition: bool, message: str) -> None:
-    """Same as `assert`, but also works with `python -O`. Users of MOSEC may catch the `AssertionError`."""
-    if not condition:
-        raise AssertionError(message)
-
-
-def require_number(name: str, value: Any, minimum: int) -> None:
-    require(isinstance(value, int), f"{name} must be integer but you give {type(value)}")
-    require(value >= minimum, f"{name} must be no less than {minimum}")
-
-
-def env_of_each(env: Any, num: int) -> list[dict[str, str]] | None:
-    """Returns the environment variables of each of `num` processes, after checking them."""
-    if env is None:
-        return None
-    if isinstance(env, Mapping):
-        for name, value in env.items():
-            is_text = isinstance(name, str) and isinstance(value, str)
-            require(is_text, f"env must contain only strings but you give {type(value)} for {name!r}")
-        return [dict(env) for _ in range(num)]
-    message = "env must be a list of string dictionary"
-    require(isinstance(env, Sequence) and not isinstance(env, str | bytes), message)
-    require(len(env) == num, "len(env) must equal to num")
-    for variables in env:
-        require(isinstance(variables, dict), message)
-        require(all(isinstance(text, str) for pair in variables.items() for text in pair), message)
-    return list(env)

@@ -200,7 +200,7 @@ class TestClient:
                 yield TestResponse(response)
 
     def _spec(self, server: Server) -> dict[str, Any]:
-        server._require_routes()
+        server._routes.require_any()
         spec = server._spec()
         if self._arguments:
             spec["source"]["argv"] = self._arguments

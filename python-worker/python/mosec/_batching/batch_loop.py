@@ -6,59 +6,34 @@
 
 import contextlib
 import gc
-import pickle
 import time
 from collections.abc import Mapping, Sequence
 from types import MethodType
 from typing import Any
 
 from mosec import errors
+from mosec._batching.events import EventSender
 from mosec._batching.forward import Forward
 from mosec._batching.grouped_batch import GroupedBatch
 from mosec._batching.items import needs_groups
 from mosec._batching.out_of_memory import is_out_of_memory
+from mosec._batching.result_encoder import ResultEncoder
 from mosec._process import gpu_errors
 from mosec._responses import failure
 from mosec._responses.failure import FAILURES
-from mosec._results import pickling
 from mosec._results.batch import batch_results
 from mosec.context import Context
-from mosec.errors import EncodingError, MosecTimeoutError
+from mosec.errors import MosecTimeoutError
 from mosec.log import MAX_IDS, current_request_ids, internal_logger
-from mosec.response import Response, pack
-from mosec.worker import EGRESS, INGRESS, SSEWorker, Worker, decode_without_body, header_names, worker_label
+from mosec.worker import INGRESS, SSEWorker, Worker, decode_without_body, header_names, worker_label
 
-# Default codecs between stages. User code may replace them in the class later.
-_SERIALIZE_IPC = Worker.serialize_ipc
+# Default codec between stages. User code may replace it in the class later.
 _DESERIALIZE_IPC = Worker.deserialize_ipc
-# Minimum size of a result that is worth pickling in pieces. `pickle` copies smaller buffers anyway.
-_LARGE_RESULT = 64 * 1024
-# Results that end their request at any stage.
-_FINAL_RESULTS = (*FAILURES, Response)
 # Takes the place of a response if the request must run in another process.
 _NO_RESPONSE = -1, b""
 
 #: The code and payload of responses, by the position of their request in its batch.
 Responses = dict[int, tuple[int, Any]]
-
-
-class EventSender:
-    """Sends the events of an `SSEWorker`, from any thread."""
-
-    def __init__(self, channel: Any) -> None:
-        self._send = channel.send_event
-        #: Id of the running batch, and the positions in this batch of the items passed to `forward`. `None` if no batch
-        #: is running.
-        self.batch: tuple[int, Sequence[int]] | None = None
-
-    def send(self, text: str, index: int) -> None:
-        """Sends an event to the client. Does nothing if no batch is running."""
-        if self.batch is None:
-            return
-        batch, positions = self.batch
-        if not 0 <= index < len(positions):
-            raise IndexError(f"there is no item {index} in a batch of {len(positions)}")
-        self._send(batch, positions[index], text)
 
 
 class BatchLoop:
@@ -76,11 +51,9 @@ class BatchLoop:
         self._call = forward.call
         # Look up codecs for each item, as MOSEC does, because user code may replace them.
         self.worker = worker
-        self._default_serialize_ipc = MethodType(_SERIALIZE_IPC, worker)
+        self.encode = ResultEncoder(worker).encode
         self._default_deserialize_ipc = MethodType(_DESERIALIZE_IPC, worker)
         self._zero_copy = worker.zero_copy
-        # Whether this worker has sent a large result to the next stage. If so, it pickles further results in pieces.
-        self._has_large_results = False
         self._forward_started = channel.forward_started
         self._forward_ended = channel.forward_ended
         self._header_names = frozenset(header_names(type(worker)))
@@ -265,7 +238,8 @@ class BatchLoop:
                 event_sender.batch = None
 
     def _ctx_argument(self) -> Any:
-        return self._forward.ctx_argument([self.context(position) for position in self.positions])
+        contexts = [self.context(position) for position in self.positions]
+        return contexts if self._batching else contexts[0]
 
     def context(self, position: int) -> Context:
         return Context(self._channel.request_state(self._batch, position), self._header_names)
@@ -289,23 +263,6 @@ class BatchLoop:
             data = bytearray(data)
         return self.worker.deserialize_ipc(data)
 
-    def encode(self, flags: int, result: Any) -> tuple[int, Any]:
-        if isinstance(result, _FINAL_RESULTS):
-            if isinstance(result, Response):
-                return errors.RESPONSE, pack(self.worker, result)
-            raise result
-        if flags & EGRESS:
-            payload = self.worker.serialize(result)
-            if self._event_sender is not None:
-                payload = b""  # the client has received the events; the result is only encoded to check it
-        elif self._has_large_results and self.worker.serialize_ipc == self._default_serialize_ipc:
-            return errors.OK, pickle_in_pieces(result)
-        else:
-            payload = self.worker.serialize_ipc(result)
-            if type(payload) is bytes and len(payload) >= _LARGE_RESULT:
-                self._has_large_results = True
-        return errors.OK, payload if type(payload) is bytes else _as_buffer(payload)
-
     def error_response(self, error: BaseException) -> tuple[int, bytes]:
         """Logs an error of the requests at `positions`, and returns their response."""
         if not self._fatal_reason:
@@ -321,33 +278,3 @@ class BatchLoop:
             with contextlib.suppress(IndexError):  # the item has ended, such as the stream of a slow client
                 ids.append(self.context(position).request_id)
         return ids
-
-
-class _Pieces(list[Any]):
-    """A file for `pickle.dump` that keeps the written objects."""
-
-    write = list.append
-
-
-def pickle_in_pieces(data: Any) -> Any:
-    """Returns the same bytes as `Worker.serialize_ipc`, as a list of buffers if there are many.
-
-    Does not copy large buffers, such as the memory of arrays, because `pickle` passes them to files unchanged. Takes
-    slightly longer than `pickle.dumps` for small data.
-    """
-    pieces = _Pieces()
-    pickling.dump(data, pieces)
-    if len(pieces) == 1:
-        return pieces[0]
-    return [piece if type(piece) is bytes else pickle.PickleBuffer(piece).raw() for piece in pieces]
-
-
-def _as_buffer(payload: Any) -> Any:
-    """Converts a payload to a contiguous buffer of bytes, which the channel can send."""
-    if isinstance(payload, (bytes, bytearray)):
-        return payload
-    try:
-        view = memoryview(payload)
-    except TypeError:
-        raise EncodingError(f"serialize returned {type(payload).__name__}, expected bytes") from None
-    return view if view.ndim == 1 and view.format == "B" and view.c_contiguous else view.tobytes()

@@ -2,7 +2,7 @@
 
 import asyncio
 import inspect
-from collections.abc import Callable, Coroutine, Sequence
+from collections.abc import Callable, Coroutine
 from typing import Any
 
 from mosec.context import Context
@@ -34,16 +34,8 @@ class Forward:
 
     def warm_up(self, example: Any) -> None:
         """Calls `forward` with an example and empty contexts."""
-        if not self.takes_context:
-            self.call(example)
-        elif self._batching:
-            self.call(example, ctx=[Context() for _ in example])
-        else:
-            self.call(example, ctx=Context())
-
-    def ctx_argument(self, contexts: Sequence[Context]) -> Any:
-        """Returns the value of `ctx` for a batch with these contexts: the list itself, or its only element."""
-        return contexts if self._batching else contexts[0]
+        is_list = self.takes_context and self._batching
+        self.call(example, [Context() for _ in example] if is_list else Context())
 
     def run_coroutine(self, coroutine: Coroutine[Any, Any, Any]) -> Any:
         """Runs a coroutine of the worker until it completes. All coroutines use the same event loop."""

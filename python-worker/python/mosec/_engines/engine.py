@@ -4,10 +4,12 @@ import contextlib
 import itertools
 import re
 import shlex
+from dataclasses import dataclass
 from typing import Any
 
 from mosec import _native
-from mosec.runtime import ATTEMPTS, Env, env_of_each, from_text, require, require_number, stage_name
+from mosec._options import stage as checks
+from mosec._options.stage import ATTEMPTS, Env, from_text, require, require_number
 
 _PLACEHOLDERS = ("{socket}", "{port}")
 _AFFINITY = re.compile(r"prompt|(header|cookie):[\w!#$%&'*+.^`|~-]{1,256}", re.ASCII | re.IGNORECASE)
@@ -23,77 +25,67 @@ class _DefaultPath(str):
 DEFAULT_HEALTH: str = _DefaultPath("/health")
 
 
+@dataclass(eq=False, repr=False)
 class Engine:
-    """One stage with an engine. Several routes can share it."""
+    """One stage with an engine. Several routes can share it. `Server.append_engine` describes the settings."""
 
-    def __init__(
-        self,
-        command: str,
-        num: int,
-        env: Env | None,
-        timeout: float | str,
-        max_concurrency: int,
-        strip: str,
-        health: str,
-        start_timeout: float | str,
-        affinity: str | None,
-        name: str | None = None,
-        needs: dict[str, int] | None = None,
-        *,
-        delivery: str | None = None,
-        strict_health: bool | None = None,
-        trust_forwarded: bool = False,
-        redirect_root: bool = True,
-    ) -> None:
+    command: str
+    num: int
+    env: Env | None
+    timeout: float | str
+    max_concurrency: int
+    strip: str
+    health: str
+    start_timeout: float | str
+    affinity: str | None
+    name: str | None
+    gpus: float | str
+    gpu_memory: int | str
+    cpus: float | str
+    memory: int | str
+    delivery: str | None
+    strict_health: bool | None
+    trust_forwarded: bool
+    redirect_root: bool
+
+    def __post_init__(self) -> None:
+        command, health, affinity = self.command, self.health, self.affinity
+        self.needs = checks.resources(self.gpus, self.gpu_memory, self.cpus, self.memory)
         require(isinstance(command, str), f"command must be a string but you give {type(command)}")
         require(
             any(placeholder in command for placeholder in _PLACEHOLDERS),
             f"command must contain {{socket}} or {{port}}, which is where requests are sent: {command!r}",
         )
-        require_number("engine number", num, 1)
-        require_number("max_concurrency", max_concurrency, 1)
-        self.env = env_of_each(env, num)
-        self.timeout = from_text("timeout", timeout, _native.parse_time)
-        self.start_timeout = from_text("start_timeout", start_timeout, _native.parse_time)
+        require_number("engine number", self.num, 1)
+        require_number("max_concurrency", self.max_concurrency, 1)
+        self.env = checks.env_for_gpus(checks.env_of_each(self.env, self.num), self.num, self.gpus)
+        self.timeout = from_text("timeout", self.timeout, _native.parse_time)
+        self.start_timeout = from_text("start_timeout", self.start_timeout, _native.parse_time)
         for setting, seconds in (("timeout", self.timeout), ("start_timeout", self.start_timeout)):
             is_valid = isinstance(seconds, int | float) and seconds > 0
             require(is_valid, f"{setting} must be a number of seconds above 0 but you give {seconds!r}")
-        require(isinstance(strip, str), f"strip must be a string but you give {type(strip)}")
+        require(isinstance(self.strip, str), f"strip must be a string but you give {type(self.strip)}")
         is_path = isinstance(health, str) and health.startswith("/")
         require(is_path, f"health must be a path that starts with '/' but you give {health!r}")
         require(
             affinity is None or (isinstance(affinity, str) and bool(_AFFINITY.fullmatch(affinity))),
             f"affinity must be 'prompt', 'header:NAME' or 'cookie:NAME' but you give {affinity!r}",
         )
-        if isinstance(delivery, str):
+        if isinstance(self.delivery, str):
             with contextlib.suppress(ValueError):
-                delivery = _native.parse_choice(delivery, _DELIVERIES)
-        is_known = delivery is None or delivery in _DELIVERIES
-        require(is_known, f"delivery must be 'retry' or 'at_most_once' but you give {delivery!r}")
-        if strict_health is None:
-            strict_health = health is not DEFAULT_HEALTH
-        switches = {"strict_health": strict_health, "trust_forwarded": trust_forwarded, "redirect_root": redirect_root}
-        for setting, value in switches.items():
+                self.delivery = _native.parse_choice(self.delivery, _DELIVERIES)
+        is_known = self.delivery is None or self.delivery in _DELIVERIES
+        require(is_known, f"delivery must be 'retry' or 'at_most_once' but you give {self.delivery!r}")
+        if self.strict_health is None:
+            self.strict_health = health is not DEFAULT_HEALTH
+        for setting in ("strict_health", "trust_forwarded", "redirect_root"):
+            value = getattr(self, setting)
             require(isinstance(value, bool), f"{setting} must be True or False but you give {value!r}")
-        self.delivery = delivery or "retry"
-        self.rules = {
-            "strict_health": strict_health,
-            "safe_retries": delivery is None,
-            "check_forwarded": not trust_forwarded,
-            "redirect_root": redirect_root,
-        }
-        self.command = command
-        self.affinity = affinity
-        self.num = num
-        self.needs = needs or {}
-        self.max_concurrency = max_concurrency
-        self.strip = strip
-        self.health = str(health)
         try:
             program = shlex.split(command)[0].rpartition("/")[2]
         except ValueError as error:
             raise ValueError(f"command cannot be split into arguments: {error}: {command!r}") from None
-        self.name = stage_name(name, f"{program}_{next(_engine_numbers)}")
+        self.name = checks.stage_name(self.name, f"{program}_{next(_engine_numbers)}")
 
     def spec(self) -> dict[str, Any]:
         """Returns the stage as a `StageSpec` of crates/types/src/spec/stage.rs."""
@@ -101,17 +93,22 @@ class Engine:
             "name": self.name,
             "engine": {
                 "command": self.command,
-                "health": self.health,
-                "start_timeout": round(self.start_timeout * 1000),
+                "health": str(self.health),
+                "start_timeout": round(float(self.start_timeout) * 1000),
                 "affinity": self.affinity,
-                "rules": self.rules,
+                "rules": {
+                    "strict_health": self.strict_health,
+                    "safe_retries": self.delivery is None,
+                    "check_forwarded": not self.trust_forwarded,
+                    "redirect_root": self.redirect_root,
+                },
             },
-            "delivery": self.delivery,
+            "delivery": self.delivery or "retry",
             "replicas": self.num,
             "max_batch_size": 1,
             "max_concurrency": self.max_concurrency,
             "max_wait": 0,
-            "timeout": max(1, round(self.timeout * 1000)),
+            "timeout": max(1, round(float(self.timeout) * 1000)),
             "env": self.env or [],
             "needs": self.needs,
             "attempts": ATTEMPTS,

@@ -21,10 +21,11 @@ from mosec._batching.forward import CLEAN_UP_SECONDS, with_context
 from mosec._independent.connection import Exchange, replace_process, serve_requests
 from mosec._independent.time_limit import TimeLimit
 from mosec._modes import debug
+from mosec._responses.complete import to_response
+from mosec._responses.encoder import ResponseEncoder
 from mosec._responses.failure import FAILURES
 from mosec.context import Context
 from mosec.log import current_request_ids, internal_logger
-from mosec.response import ResponseEncoder, to_response
 from mosec.worker import Worker, worker_label
 
 # Time for which the event loop may stop before it counts as blocked.

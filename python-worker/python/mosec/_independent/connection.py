@@ -2,7 +2,6 @@
 
 import asyncio
 import contextlib
-import math
 import os
 import struct
 import threading
@@ -14,9 +13,10 @@ from mosec._batching.forward import CLEAN_UP_SECONDS
 from mosec._process import gpu_errors
 from mosec._requests import typed
 from mosec._responses import failure
-from mosec.context import Context
+from mosec._responses.complete import Headers, unpack
+from mosec._responses.encoder import ResponseEncoder
+from mosec.context import Context, RequestState
 from mosec.errors import HTTP_STATUS, INFERENCE, INFERENCE_TEXT, RESPONSE
-from mosec.response import Headers, ResponseEncoder, unpack, wants_single
 from mosec.worker import INGRESS, Worker, decode_without_body, header_names, worker_label
 
 # Start of a connection: the flags and the length of the payload that follows.
@@ -29,28 +29,6 @@ _MAX_UNREAD_BYTES = 1024 * 1024
 # status of its own only if nothing was sent before.
 _KEEP_ALIVE_SECONDS = 3.0
 _FIRST_KEEP_ALIVE_SECONDS = 15.0
-
-
-@dataclass
-class RequestState:
-    """State of a request for its `Context`."""
-
-    number: int
-    header_lines: bytes
-    is_cancelled: bool = False
-    expires_at: float = math.inf
-
-    def request_id(self) -> int:
-        return self.number
-
-    def headers(self) -> bytes:
-        return self.header_lines
-
-    def deadline(self) -> float:
-        return self.expires_at
-
-    def cancelled(self) -> bool:
-        return self.is_cancelled
 
 
 @dataclass
@@ -100,7 +78,7 @@ class Exchange:
         """Decodes the request. If it contains `"stream": false`, its client gets all parts in one response."""
         data = self._body.decode(self._worker, self.context)
         is_in_body = self._body.is_from_client and typed.wants_single(self._worker, self._body.payload)
-        self.encoder.is_single = self._body.is_single or is_in_body or wants_single(data)
+        self.encoder.is_single = self._body.is_single or is_in_body or typed.is_single(data)
         return data
 
     @property

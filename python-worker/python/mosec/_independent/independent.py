@@ -5,7 +5,6 @@ import contextlib
 from collections.abc import Callable, Iterator
 from typing import Any
 
-from mosec import runner
 from mosec._batching.batch_loop import BatchLoop
 from mosec._batching.forward import Forward
 from mosec._batching.items import reject_groups
@@ -13,7 +12,7 @@ from mosec._independent.concurrent import ConcurrentLoop
 from mosec._independent.steps import StepLoop
 from mosec._independent.time_limit import TimeLimit
 from mosec._modes import dry_run
-from mosec._process import ending
+from mosec._process import ending, lifecycle
 from mosec._process.signals import install_signal_handlers
 from mosec.log import internal_logger
 from mosec.runtime import require_concurrency
@@ -33,9 +32,9 @@ def run(channel: Any, worker_class: type[Worker], spec: dict[str, Any], size: in
     reject_groups(worker_class)
     limit = TimeLimit(channel, spec["stage"]["timeout"] / 1000, spec.get("forward_grace", _FORWARD_GRACE) / 1000)
     if is_async(worker_class):
-        _run_async(channel, lambda: runner.instantiate(worker_class, spec), size, limit)
+        _run_async(channel, lambda: lifecycle.instantiate(worker_class, spec), size, limit)
     else:
-        _run_steps(channel, lambda: runner.instantiate(worker_class, spec, size), size, limit)
+        _run_steps(channel, lambda: lifecycle.instantiate(worker_class, spec, size), size, limit)
 
 
 @contextlib.contextmanager
@@ -66,10 +65,10 @@ def _run_async(channel: Any, create_worker: Callable[[], Worker], size: int, lim
         if dry_run.is_on():
             _serve_dry_run(channel, worker, run_example, limit)
         else:
-            runner.warm_up(worker, run_example)
+            lifecycle.warm_up(worker, run_example)
             install_signal_handlers(loop.on_alarm)
             event_loop.run(loop.serve(channel))
-        runner.close_worker(worker, event_loop.run)
+        lifecycle.close_worker(worker, event_loop.run)
 
 
 def _run_steps(channel: Any, create_worker: Callable[[], Worker], size: int, limit: TimeLimit) -> None:
@@ -79,10 +78,10 @@ def _run_steps(channel: Any, create_worker: Callable[[], Worker], size: int, lim
     if dry_run.is_on():
         _serve_dry_run(channel, worker, lambda example: loop.run_examples([example]), limit)
     else:
-        runner.warm_up(worker, loop.run_examples, together=True)
+        lifecycle.warm_up(worker, loop.run_examples, together=True)
         install_signal_handlers(limit.on_alarm)
         loop.serve(channel)
-    runner.close_worker(worker, asyncio.run)
+    lifecycle.close_worker(worker, asyncio.run)
 
 
 def _serve_dry_run(channel: Any, worker: Worker, run_example: Callable[[Any], bytes], limit: TimeLimit) -> None:

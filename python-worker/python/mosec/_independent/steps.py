@@ -14,11 +14,13 @@ from typing import Any
 from mosec._batching.forward import with_context
 from mosec._independent.connection import Exchange, replace_process, serve_requests
 from mosec._independent.time_limit import TimeLimit
+from mosec._responses.complete import to_response
+from mosec._responses.encoder import ResponseEncoder
 from mosec._responses.failure import FAILURES
 from mosec._results.batch import batch_results
 from mosec.context import Context
 from mosec.log import MAX_IDS, current_request_ids
-from mosec.response import Response, ResponseEncoder, to_response
+from mosec.response import Response
 from mosec.worker import Done, StepWorker, Worker
 
 _NOT_DECODED = object()

@@ -10,11 +10,12 @@ import os
 import time
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Any, Protocol
+from typing import Any
 
-from mosec import errors
+from mosec import _native, errors
+from mosec._modes import usage
+from mosec._responses.complete import unpack
 from mosec.log import internal_logger
-from mosec.response import unpack
 from mosec.worker import Worker, splits
 
 # Environment variable with the directory for descriptions of the examples. Set only in workers of a dry run.
@@ -27,14 +28,6 @@ _TIMEOUT = 60 * 60 * 1000
 
 class DryRunError(Exception):
     """A worker did not start, or a request failed."""
-
-
-class Service(Protocol):
-    """Interface of `_native.DryRun`."""
-
-    def send(self, route: int, payloads: list[bytes]) -> list[tuple[int, bytes]]: ...
-    def pids(self) -> list[int | None]: ...
-    def stop(self) -> None: ...
 
 
 def adapt_spec(spec: dict[str, Any]) -> dict[str, Any]:
@@ -55,8 +48,6 @@ def run(spec: dict[str, Any], gateway: dict[str, Any], directory: str) -> None:
 
     Raises `DryRunError` if a worker does not start or a request fails.
     """
-    from mosec import _native
-
     logger = internal_logger()
     for route in spec["routes"]:
         names = [spec["stages"][stage]["name"] for stage in route["stages"]]
@@ -127,7 +118,7 @@ def _description_path(directory: str, stage: str) -> Path:
     return Path(directory) / f"example_{stage}.json".replace("/", "\t")
 
 
-def _run_route(service: Service, spec: dict[str, Any], route: int, directory: str) -> None:
+def _run_route(service: _native.DryRun, spec: dict[str, Any], route: int, directory: str) -> None:
     logger = internal_logger()
     stages = spec["routes"][route]["stages"]
     example = json.loads(_description_path(directory, spec["stages"][stages[0]]["name"]).read_text())
@@ -135,7 +126,7 @@ def _run_route(service: Service, spec: dict[str, Any], route: int, directory: st
         logger.info("cannot find the example in the 1st stage worker, skip warmup")
         return
     pids = service.pids()
-    cpu_before = {stage: _cpu_seconds(pids[stage]) for stage in stages}
+    cpu_before = {stage: usage.cpu_seconds(pids[stage]) for stage in stages}
     start = time.perf_counter()
     responses = service.send(route, [str(number).encode() for number in range(example["items"])])
     duration = time.perf_counter() - start
@@ -149,10 +140,10 @@ def _run_route(service: Service, spec: dict[str, Any], route: int, directory: st
     metrics = [
         {
             "stage": spec["stages"][stage]["name"],
-            "cpu_time_seconds": _cpu_seconds(pids[stage]) - cpu_before[stage],
-            "max_rss_bytes": _max_rss_bytes(pids[stage]),
+            "cpu_time_seconds": usage.cpu_seconds(pids[stage]) - cpu_before[stage],
+            "max_rss_bytes": usage.max_rss_bytes(pids[stage]),
         }
-        | _gpu_memory(pids[stage])
+        | usage.gpu_memory(pids[stage])
         for stage in stages
     ]
     report = {
@@ -162,50 +153,3 @@ def _run_route(service: Service, spec: dict[str, Any], route: int, directory: st
         "stage_metrics": metrics,
     }
     logger.info("dry run result: %s", json.dumps(report))
-
-
-def _cpu_seconds(pid: int | None) -> float:
-    """Returns the CPU time of a process's threads, or zero if the process has exited."""
-    try:
-        tasks = list(Path(f"/proc/{pid}/task").iterdir())
-        return sum(int((task / "schedstat").read_text().split()[0]) for task in tasks) / 1e9
-    except OSError:
-        return _cpu_seconds_in_ticks(pid)
-
-
-def _cpu_seconds_in_ticks(pid: int | None) -> float:
-    """Returns the CPU time in the kernel's coarser unit, for kernels without `schedstat`."""
-    try:
-        # Skip the process name, because it may contain spaces. State is field 3, utime 14 and stime 15.
-        fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
-    except OSError:
-        return 0.0
-    return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
-
-
-def _max_rss_bytes(pid: int | None) -> int:
-    try:
-        lines = Path(f"/proc/{pid}/status").read_text().splitlines()
-    except OSError:
-        return 0
-    kilobytes = [line.split()[1] for line in lines if line.startswith("VmHWM:")]
-    return int(kilobytes[0]) * 1024 if kilobytes else 0
-
-
-def _gpu_memory(pid: int | None) -> dict[str, int]:
-    """Returns the GPU memory of a process. Empty if `pynvml` is not installed or the process does not use a GPU."""
-    try:
-        import pynvml
-    except ImportError:
-        return {}
-    try:
-        pynvml.nvmlInit()
-        for index in range(pynvml.nvmlDeviceGetCount()):
-            device = pynvml.nvmlDeviceGetHandleByIndex(index)
-            for process in pynvml.nvmlDeviceGetComputeRunningProcesses(device):
-                if process.pid == pid:
-                    total = pynvml.nvmlDeviceGetMemoryInfo(device).total
-                    return {"gpu_memory_used_bytes": process.usedGpuMemory or 0, "gpu_memory_total_bytes": total}
-    except pynvml.NVMLError as error:
-        internal_logger().debug("failed to read the GPU memory: %s", error)
-    return {}

@@ -4,13 +4,13 @@ For development. Polls the modification times of all Python files below the scri
 and works on every file system.
 """
 
+import contextlib
 import os
 import signal
 import subprocess
 import sys
 import threading
 import time
-from collections.abc import Iterator
 from pathlib import Path
 from typing import NoReturn
 
@@ -38,15 +38,7 @@ def run_in_child() -> None:
 
 def read_modification_times(directory: Path) -> ModificationTimes:
     """Returns the modification time of each Python file below `directory`."""
-    return dict(_python_files(str(directory)))
-
-
-def changed_files(before: ModificationTimes, after: ModificationTimes) -> list[str]:
-    """Returns files that were added, removed or modified."""
-    return sorted(path for path in before.keys() | after.keys() if before.get(path) != after.get(path))
-
-
-def _python_files(directory: str) -> Iterator[tuple[str, int]]:
+    times = {}
     for parent_path, directories, files in os.walk(directory):
         # Skip hidden directories, such as .git, and virtual environments, which contain pyvenv.cfg.
         directories[:] = [
@@ -59,10 +51,14 @@ def _python_files(directory: str) -> Iterator[tuple[str, int]]:
         for name in files:
             if name.endswith(".py"):
                 path = os.path.join(parent_path, name)
-                try:
-                    yield path, os.stat(path).st_mtime_ns
-                except FileNotFoundError:
-                    continue  # replaced by an editor at this moment
+                with contextlib.suppress(FileNotFoundError):  # replaced by an editor at this moment
+                    times[path] = os.stat(path).st_mtime_ns
+    return times
+
+
+def changed_files(before: ModificationTimes, after: ModificationTimes) -> list[str]:
+    """Returns files that were added, removed or modified."""
+    return sorted(path for path in before.keys() | after.keys() if before.get(path) != after.get(path))
 
 
 def _supervise() -> NoReturn:

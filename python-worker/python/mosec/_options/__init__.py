@@ -1,1 +1,1 @@
-"""Parses the parts of the command line that `mosec.args` does not share with MOSEC."""
+"""Parses and checks what users set: the flags that MOSEC does not have, and the arguments of stages."""

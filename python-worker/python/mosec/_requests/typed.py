@@ -8,8 +8,8 @@ from dataclasses import dataclass
 from types import NoneType, UnionType
 from typing import Any, Literal, Union, get_args, get_origin, is_typeddict
 
-from mosec import response
 from mosec._requests import annotations, forms
+from mosec._requests.validators import PydanticValidator, StructValidator
 from mosec._results import models
 from mosec.context import Query
 from mosec.errors import DecodingError, ValidationError
@@ -62,12 +62,17 @@ def _contains_upload(type_: Any) -> bool:
     return type_ is Upload or any(map(_contains_upload, get_args(type_)))
 
 
+def is_single(data: Any) -> bool:
+    """Returns whether a decoded request asks for all parts in one response."""
+    return (data.get("stream") if isinstance(data, dict) else getattr(data, "stream", None)) is False
+
+
 def wants_single(worker: Worker, body: bytes) -> bool:
     """Returns whether a converted request has `"stream": false`. Reads the body, because a model may lack the field."""
     if not isinstance(worker.deserialize, _Decoder) or b'"stream"' not in (_to_utf8(body) or body):
         return False
     try:
-        return response.wants_single(json.loads(body))
+        return is_single(json.loads(body))
     except (ValueError, RecursionError):  # the body is a form
         return False
 
@@ -134,11 +139,11 @@ def _options(type_: Any) -> tuple[Any, ...]:
     return (type_,)
 
 
-def _create_validator(type_: Any) -> models.StructValidator | models.PydanticValidator:
+def _create_validator(type_: Any) -> StructValidator | PydanticValidator:
     model = models.find_model(type_)
     if model is None:
         raise TypeError("use `data: Upload` for one file, or make this type a field of a Struct or a pydantic model")
-    return models.StructValidator(type_) if models.is_struct(model) else models.PydanticValidator(type_)
+    return StructValidator(type_) if models.is_struct(model) else PydanticValidator(type_)
 
 
 class _Decoder:
@@ -149,7 +154,7 @@ class _Decoder:
         self._fields = form_fields(type_)
 
     @functools.cached_property
-    def _validator(self) -> models.StructValidator | models.PydanticValidator:
+    def _validator(self) -> StructValidator | PydanticValidator:
         """Created for the first request, because later stages can have types that JSON cannot represent."""
         return _create_validator(self._type)
 

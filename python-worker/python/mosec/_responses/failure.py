@@ -4,9 +4,9 @@ import asyncio
 import logging
 
 from mosec import errors
+from mosec._responses.complete import pack_error
 from mosec.errors import HTTPError, MosecError, MosecTimeoutError
 from mosec.log import internal_logger
-from mosec.response import pack_error
 
 # Exceptions that fail a request. Others, such as SystemExit and KeyboardInterrupt, end the process.
 FAILURES = (Exception, MosecTimeoutError, asyncio.CancelledError)

@@ -44,3 +44,22 @@ class _TensorPickler(pickle.Pickler):
         copy = copy if type(copy) is type(value) else copy.as_subclass(type(value))
         vars(copy).update(vars(value))
         return copy.__reduce_ex__(pickle.HIGHEST_PROTOCOL)
+
+
+class _Pieces(list[Any]):
+    """A file for `pickle.dump` that keeps the written objects."""
+
+    write = list.append
+
+
+def pickle_in_pieces(data: Any) -> Any:
+    """Returns the same bytes as `dumps`, as a list of buffers if there are many.
+
+    Does not copy large buffers, such as the memory of arrays, because `pickle` passes them to files unchanged. Takes
+    slightly longer than `pickle.dumps` for small data.
+    """
+    pieces = _Pieces()
+    dump(data, pieces)
+    if len(pieces) == 1:
+        return pieces[0]
+    return [piece if type(piece) is bytes else pickle.PickleBuffer(piece).raw() for piece in pieces]

@@ -1,1 +1,1 @@
-"""The parts of `Server`: its routes, their specification and OpenAPI document, and the server on this machine."""
+"""The parts of `Server`: its routes, their OpenAPI document, its daemons, and the set-up of its process."""

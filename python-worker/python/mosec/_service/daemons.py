@@ -1,9 +1,10 @@
 """Watches processes that a service depends on. If one exits, the server stops."""
 
+import contextlib
 import multiprocessing.process
 import subprocess
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 
 Process = subprocess.Popen[bytes] | subprocess.Popen[str] | multiprocessing.process.BaseProcess
 
@@ -36,14 +37,20 @@ class Daemons:
                 process.terminate()
         return list(self._processes)
 
-    def watch(self, on_exit: Callable[[str], None], interval: float, stop: threading.Event) -> None:
-        """Checks the processes every `interval` seconds in a thread, until `stop` is set.
+    @contextlib.contextmanager
+    def watch(self, on_exit: Callable[[str], None], interval: float) -> Iterator[None]:
+        """Checks the processes every `interval` seconds in a thread, during a `with` block.
 
         When the first one exits, calls `on_exit` with an error message and stops checking.
         """
+        stop = threading.Event()
         if self._processes:
             arguments = (on_exit, interval, stop)
             threading.Thread(target=self._watch, args=arguments, name="mosec-daemons", daemon=True).start()
+        try:
+            yield
+        finally:
+            stop.set()
 
     def _watch(self, on_exit: Callable[[str], None], interval: float, stop: threading.Event) -> None:
         while (exited := self.find_exited()) is None:

@@ -6,28 +6,19 @@ get an empty schema, which allows any value. Errors here never prevent a service
 
 import json
 from collections.abc import Callable, Mapping, Sequence
-from functools import partial
 from typing import Any
 
 from mosec import upload
+from mosec._native import __version__
 from mosec._requests import annotations, forms, typed
-from mosec._results import models
-from mosec._user_code import placeholders
+from mosec._responses.complete import mime_of
+from mosec._service.schemas import ANY_VALUE, COMPONENTS, Schemas
 from mosec.log import internal_logger
-from mosec.response import mime_of
 from mosec.runtime import Runtime
 from mosec.worker import Worker, sends_parts
 
-try:
-    from mosec._native import __version__
-except ModuleNotFoundError:  # the extension is not built
-    __version__ = "0"
-
 # Same as `MAX_OPENAPI_BYTES` in crates/types/src/spec/mod.rs.
 _MAX_BYTES = 1024 * 1024
-_COMPONENTS = "#/components/schemas/"
-# Schema that allows any value.
-_ANY_VALUE: dict[str, Any] = {}
 _ONE_FILE = {"type": "object", "properties": {"file": upload.SCHEMA}, "required": ["file"]}
 _TEXT = {"type": "string"}
 _ENGINE = {"summary": "Engine", "description": "An engine serves all methods and all paths below this one."}
@@ -53,7 +44,7 @@ def generate(
     `methods`: the methods of paths that do not only accept POST.
     """
     body_types = {path: _body_types(stages) for path, stages in routes.items()}
-    schemas = _Schemas([use for types in body_types.values() for use in _uses(types) if use[0] is not Any])
+    schemas = Schemas([use for types in body_types.values() for use in _uses(types) if use[0] is not Any])
     try:
         text = json.dumps(_build_document(routes, engine_routes, body_types, schemas, methods or {}), allow_nan=False)
         if len(text) <= _MAX_BYTES:
@@ -62,14 +53,14 @@ def generate(
     except (TypeError, ValueError) as error:  # a type provided an invalid schema
         problem = str(error)
     internal_logger().warning("the OpenAPI document does not describe types: %s", problem)
-    return json.dumps(_build_document(routes, engine_routes, body_types, _Schemas([]), methods or {}))
+    return json.dumps(_build_document(routes, engine_routes, body_types, Schemas([]), methods or {}))
 
 
 def _build_document(
     routes: Mapping[str, Sequence[Runtime]],
     engine_routes: Sequence[str],
     body_types: Mapping[str, tuple[Any, Any]],
-    schemas: "_Schemas",
+    schemas: Schemas,
     methods: Mapping[str, Sequence[str]],
 ) -> dict[str, Any]:
     # Each route has the full error list, because gateways that merge documents copy only paths and schemas.
@@ -98,13 +89,13 @@ def _build_document(
     }
 
 
-def _request_content(stage: Runtime, schema: dict[str, Any], schemas: "_Schemas") -> dict[str, Any]:
+def _request_content(stage: Runtime, schema: dict[str, Any], schemas: Schemas) -> dict[str, Any]:
     """Describes the body of requests. It is a form if it has files, or if `req_mime_type` says so."""
     type_ = typed.request_type(stage.worker, stage.max_batch_size > 1)
     if type_ is upload.Upload:
         return _content(forms.MULTIPART, _ONE_FILE)
     mime = forms.MULTIPART if typed.has_files(type_) else stage.worker.req_mime_type
-    model = schemas.components.get(schema.get("$ref", "").removeprefix(_COMPONENTS), {})
+    model = schemas.components.get(schema.get("$ref", "").removeprefix(COMPONENTS), {})
     if mime not in (forms.MULTIPART, forms.URLENCODED) or "properties" not in model:
         return _content(mime, schema)
     properties = {name: _without_null(field) for name, field in model["properties"].items()}
@@ -122,9 +113,9 @@ def _without_null(field: dict[str, Any]) -> dict[str, Any]:
     return options[0] | {key: value for key, value in field.items() if key != "anyOf" and value is not None}
 
 
-def _with_query(operation: dict[str, Any], request: dict[str, Any], schemas: "_Schemas") -> dict[str, Any]:
+def _with_query(operation: dict[str, Any], request: dict[str, Any], schemas: Schemas) -> dict[str, Any]:
     """Returns an operation without a body. The fields of the request's schema become parameters of the query."""
-    request = schemas.components.get(request.get("$ref", "").removeprefix(_COMPONENTS), request)
+    request = schemas.components.get(request.get("$ref", "").removeprefix(COMPONENTS), request)
     parameters = [
         {"name": name, "in": "query", "required": name in request.get("required", ()), "schema": schema}
         for name, schema in request.get("properties", {}).items()
@@ -153,7 +144,7 @@ def _gateway_paths() -> dict[str, Any]:
 
 
 def _text_response(description: str) -> dict[str, Any]:
-    return {"description": description, "content": _content("text/plain", _ANY_VALUE)}
+    return {"description": description, "content": _content("text/plain", ANY_VALUE)}
 
 
 def _content(mime: str, schema: dict[str, Any]) -> dict[str, Any]:
@@ -193,82 +184,3 @@ def _annotated_type(stage: Runtime, read_type: Callable[[type[Worker], bool], An
 def _has_default_codec(worker: type[Worker], codec: str) -> bool:
     """Returns whether the codec comes from this package, so that the annotations of `forward` describe the body."""
     return getattr(worker, codec).__module__.partition(".")[0] == "mosec"
-
-
-class _Schemas:
-    """Schemas by type. Each named type is one component of the document."""
-
-    def __init__(self, uses: list[tuple[Any, str]]) -> None:
-        """`uses`: types with their modes."""
-        self.components: dict[str, Any] = {}
-        # A list, because some types are not hashable, such as `Annotated` with a list.
-        self._known: list[tuple[Any, dict[str, Any]]] = []
-        self._add_with_msgspec([type_ for type_, _ in uses if not _has_pydantic_model(type_)])
-        self._add_with_pydantic([use for use in uses if _has_pydantic_model(use[0])])
-
-    def schema_of(self, use: tuple[Any, str]) -> dict[str, Any]:
-        return next((schema for known, schema in self._known if known in (use, use[0])), _ANY_VALUE)
-
-    def _add_with_msgspec(self, types: list[Any]) -> None:
-        if not types or "msgspec" in placeholders.installed:
-            return
-        try:
-            import msgspec
-        except ImportError:
-            return
-        describe = partial(
-            msgspec.json.schema_components, schema_hook=_custom_schema, ref_template=f"{_COMPONENTS}{{name}}"
-        )
-        # First describe each type separately, to skip unsupported types. Then describe all supported types
-        # together, so that msgspec gives them distinct names.
-        separate = [(type_, _try_describe(describe, [type_])) for type_ in types]
-        separate = [(type_, described) for type_, described in separate if described is not None]
-        combined = _try_describe(describe, [type_ for type_, _ in separate])
-        if combined is not None:
-            schemas, self.components = combined
-            self._known += zip((type_ for type_, _ in separate), schemas, strict=True)
-        else:  # several types have the same name and module
-            for type_, ((schema,), components) in separate:
-                self._add(type_, schema, components)
-
-    def _add_with_pydantic(self, uses: list[tuple[Any, str]]) -> None:
-        # Skip unsupported types, and describe the others together, as above.
-        uses = [use for use in uses if _try_describe(_describe_with_pydantic, [use]) is not None]
-        if uses and (described := _try_describe(_describe_with_pydantic, uses)):
-            schemas, components = described
-            for use, schema in zip(uses, schemas, strict=True):
-                self._add(use, schema, components)
-
-    def _add(self, type_: Any, schema: dict[str, Any], components: dict[str, Any]) -> None:
-        """Adds the type, unless one of its component names is already used by another type."""
-        if all(self.components.get(name, component) == component for name, component in components.items()):
-            self.components |= components
-            self._known.append((type_, schema))
-
-
-def _has_pydantic_model(type_: Any) -> bool:
-    return models.is_pydantic(models.find_model(type_))
-
-
-def _describe_with_pydantic(uses: list[tuple[Any, str]]) -> tuple[list[dict[str, Any]], dict[str, Any]]:
-    """Returns the schema of each type, and the components."""
-    from pydantic import TypeAdapter
-
-    inputs: list[Any] = [(index, mode, TypeAdapter(type_)) for index, (type_, mode) in enumerate(uses)]
-    schemas, shared = TypeAdapter.json_schemas(inputs, ref_template=f"{_COMPONENTS}{{model}}")
-    return [schemas[index, mode] for index, mode, _ in inputs], shared.get("$defs", {})
-
-
-def _custom_schema(type_: type) -> dict[str, Any]:
-    """Describes the types that msgspec does not know."""
-    if type_ is not upload.Upload:
-        raise NotImplementedError
-    return dict(upload.SCHEMA)
-
-
-def _try_describe(describe: Any, *arguments: Any, **options: Any) -> Any:
-    """Calls the function. Returns `None` if it does not support the type."""
-    try:
-        return describe(*arguments, **options)
-    except Exception:  # `describe` can be user code, which can raise any exception
-        return None

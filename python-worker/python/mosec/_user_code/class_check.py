@@ -9,7 +9,7 @@ import os
 from typing import Any
 
 from mosec._requests import typed
-from mosec.response import mime_of
+from mosec._responses.complete import mime_of
 from mosec.worker import SSEWorker, StepWorker, Worker, header_names, is_async, splits, yields
 
 # Environment variable with the properties that were read, as JSON. Properties that are false or empty are left out,

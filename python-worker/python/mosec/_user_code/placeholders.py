@@ -54,9 +54,9 @@ def inspect(read: Callable[[], dict[str, Any]]) -> dict[str, Any]:
         settings = _settings(result)
         if _MARK in settings:
             value = settings.partition(_MARK)[2].partition(">")[0]
-            result = _error(f"a setting of the service uses the value of {value}")
+            result = error_result(f"a setting of the service uses the value of {value}")
         elif condition is not None and settings != _settings(read_with(truth=True)[0]):
-            result = _error(f"the service depends on a condition with a missing package, such as {condition}")
+            result = error_result(f"the service depends on a condition with a missing package, such as {condition}")
     names = ", ".join(packages)
     for error in _errors(result):
         error["expected"] = f"code that can be read without {names}, or these packages on this machine: install them"
@@ -104,15 +104,18 @@ def _run_in_child(
         status = os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
         file.seek(0)
         text = file.read()
-    return json.loads(text) if text else (_error(f"the code ended its process with status {status}"), [], None)
+    return json.loads(text) if text else (error_result(f"the code ended its process with status {status}"), [], None)
 
 
 def _errors(result: dict[str, Any]) -> list[dict[str, Any]]:
     return [part["error"] for part in (result, *result.get("workers", [])) if "error" in part]
 
 
-def _error(message: str) -> dict[str, Any]:
-    return {"error": {"message": message, "file": None, "line": None, "expected": None}}
+def error_result(
+    message: str, file: str | None = None, line: int | None = None, expected: str | None = None
+) -> dict[str, Any]:
+    """Returns an error as `mosec.inspect` reports it."""
+    return {"error": {"message": message, "file": file, "line": line, "expected": expected}}
 
 
 def _settings(result: dict[str, Any]) -> str:

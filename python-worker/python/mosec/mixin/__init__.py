@@ -15,15 +15,7 @@ _MODULES = {
     "RedisShmIPCMixin": "redis_worker",
     "TypedMsgPackMixin": "typed_worker",
 }
-
-__all__ = [
-    "MsgpackMixin",
-    "NumBinIPCMixin",
-    "OpenAIEmbeddingsMixin",
-    "PlasmaShmIPCMixin",
-    "RedisShmIPCMixin",
-    "TypedMsgPackMixin",
-]
+__all__ = list(_MODULES)
 
 
 def __getattr__(name: str) -> Any:

@@ -10,7 +10,7 @@ from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from types import ModuleType
 
 
-def send_script_by_value() -> None:
+def register() -> None:
     """Applies to each copy of cloudpickle when it is imported. Packages such as joblib contain their own."""
     sys.meta_path.insert(0, _Finder())
     for name, module in list(sys.modules.items()):

@@ -1,0 +1,72 @@
+"""Creates, warms up and closes the instance of a worker class."""
+
+import contextlib
+import dataclasses
+import inspect
+import json
+from collections.abc import Callable
+from typing import Any
+
+from mosec import errors
+from mosec._process import gpu_errors
+from mosec._requests import typed
+from mosec._responses.failure import FAILURES
+from mosec.log import internal_logger
+from mosec.worker import Worker, worker_label
+
+
+def instantiate(worker_class: type[Worker], spec: dict[str, Any], step_size: int | None = None) -> Worker:
+    """Creates a worker and sets its attributes. `step_size`: the `max_batch_size` of a `StepWorker`."""
+    stage = spec["stage"]
+    attributes = {"worker_id": spec["replica"], "stage": stage["name"], "max_batch_size": stage["max_batch_size"]}
+    # `__init__` reads the values of the class. Creating the object in two steps would bypass metaclasses.
+    for name, value in (attributes | ({"max_batch_size": step_size} if step_size else {})).items():
+        if getattr(worker_class, f"_{name}") is getattr(Worker, f"_{name}"):
+            setattr(worker_class, f"_{name}", value)
+    worker = worker_class(**json.loads(stage.get("args", "{}")))
+    with contextlib.suppress(dataclasses.FrozenInstanceError):
+        for name, value in attributes.items():
+            setattr(worker, name, value)
+    typed.install(worker)
+    return worker
+
+
+def warm_up(worker: Worker, run_example: Callable[[Any], object], together: bool = False) -> None:
+    """Calls `run_example` with each example, or with a list of all if `together` is set.
+
+    Logs errors and continues, unless they have left the GPU unusable.
+    """
+    logger = internal_logger()
+    try:
+        if _has_example(worker.multi_examples):
+            examples = worker.multi_examples
+        elif _has_example(worker.example):
+            examples = [worker.example]
+        else:
+            return
+        for example in [examples] if together else examples:
+            run_example(example)
+        logger.info("%s warmup successfully", worker_label(worker))
+    except FAILURES as error:
+        if gpu_errors.find_fatal(error):
+            raise
+        logger.exception("%s warmup failed: %s", worker_label(worker), errors.summarize(error))
+
+
+def close_worker(worker: Worker, run_coroutine: Callable[[Any], Any]) -> None:
+    """Calls the worker's `close` method, if it has one. Logs errors and continues."""
+    try:
+        method = getattr(worker, "close", None)
+        if callable(method):
+            result = method()
+            if inspect.iscoroutine(result):
+                run_coroutine(result)
+    except FAILURES as error:
+        internal_logger().exception("%s close failed: %s", worker_label(worker), errors.summarize(error))
+
+
+def _has_example(example: Any) -> bool:
+    try:
+        return bool(example)
+    except ValueError:  # a NumPy array has no truth value
+        return True

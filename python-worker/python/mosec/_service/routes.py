@@ -1,0 +1,158 @@
+"""Collects and checks the routes of a service, and describes the service for the gateway and the agent."""
+
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any
+
+from mosec._engines.engine import Engine
+from mosec._requests import typed
+from mosec._service import openapi
+from mosec._user_code import source
+from mosec.args import Options
+from mosec.runtime import Runtime, request_timeout, stage_spec
+
+_RESERVED = ("/", "/metrics", "/openapi", "/openapi/metadata.json", "/openapi/swagger", "/openapi/swagger/")
+# Same as `METHODS` in crates/types/src/spec/route.rs.
+_METHODS = ("GET", "POST", "PUT", "PATCH", "DELETE", "OPTIONS")
+
+
+class Routes:
+    """The stages of each path."""
+
+    def __init__(self) -> None:
+        self.workers: dict[str, list[Runtime]] = {}
+        self.engines: dict[str, Engine] = {}
+        #: HTTP methods of the routes that list them. Others accept only POST.
+        self._methods: dict[str, list[str]] = {}
+        #: Routes that need no API key.
+        self._public: set[str] = set()
+
+    def append_worker(self, stage: Runtime, paths: list[str], methods: Sequence[str] | None, public: bool) -> None:
+        _check_paths(paths)
+        self._check_names([stage])
+        if methods is not None:
+            self._set_methods(dict.fromkeys(paths, methods))
+        self._public.update(paths if public else ())
+        for path in paths:
+            self.workers.setdefault(path, []).append(stage)
+
+    def append_engine(self, engine: Engine, paths: list[str], public: bool) -> None:
+        """`paths`: the result of `engine_paths`."""
+        self._check_names([engine])
+        for path in paths:
+            if path in self.engines or path in self.workers:
+                raise ValueError(f"the route {path!r} is already in use")
+            self.engines[path] = engine
+        self._public.update(paths if public else ())
+
+    def register(
+        self, routes: dict[str, list[Runtime]], methods: Mapping[str, Sequence[str]], public: Sequence[str]
+    ) -> None:
+        if self.workers:
+            raise RuntimeError("`register_runtime` can only be registered to an empty mosec server")
+        _check_paths(list(routes))
+        for path, stages in routes.items():
+            for stage in stages:
+                if not isinstance(stage, Runtime):
+                    raise TypeError(f"route {path!r}: expected mosec.Runtime objects, found {stage!r}")
+            if not stages or len(set(map(id, stages))) != len(stages):
+                raise ValueError(f"route {path!r}: expected at least one stage and no duplicates")
+        if unknown := [path for path in methods if path not in routes]:
+            raise ValueError(f"expected only routes as the keys of `methods`, found {unknown}")
+        if unknown := [path for path in public if path not in routes]:
+            raise ValueError(f"expected a list of routes as `public`, found {unknown}")
+        self._check_names(stage for stages in routes.values() for stage in stages)
+        self._public.update(public)
+        self._set_methods(methods)
+        self.workers = {path: list(stages) for path, stages in routes.items()}
+
+    def require_any(self) -> None:
+        if not (self.workers or self.engines):
+            raise AssertionError(
+                "no worker registered\nhelp: use `.append_worker(...)` to register at least one worker"
+            )
+
+    def stages(self) -> list[Runtime]:
+        """Returns all stages with workers without duplicates, in the order of the routes."""
+        return list({id(stage): stage for stages in self.workers.values() for stage in stages}.values())
+
+    def spec(self, options: Options, requires_keys: bool) -> dict[str, Any]:
+        """Returns the service as a `PipelineSpec` of crates/types/src/spec/mod.rs."""
+        stages, engines = self.stages(), list(dict.fromkeys(self.engines.values()))
+        for first, *_ in self.workers.values():
+            typed.check(first.worker, first.max_batch_size > 1)
+        indexes = {id(stage): index for index, stage in enumerate([*stages, *engines])}
+        routes: list[dict[str, Any]] = [
+            {"path": path, "stages": [indexes[id(stage)] for stage in stages]} | self._methods_spec(path)
+            for path, stages in self.workers.items()
+        ]
+        routes += [
+            {"path": path, "stages": [indexes[id(engine)]], "strip": engine.strip}
+            for path, engine in self.engines.items()
+        ]
+        timeout = options.timeout
+        return {
+            "name": "local",
+            "source": source.describe_main(),
+            "stages": [stage_spec(stage, options) for stage in stages] + [engine.spec() for engine in engines],
+            "routes": [route | ({"public": True} if route["path"] in self._public else {}) for route in routes],
+            "timeout": timeout if options.has_timeout else request_timeout(self.workers.values(), timeout),
+            "capacity": options.capacity,
+            "max_request_bytes": options.max_request_bytes,
+            "keys": "required" if requires_keys else "none",
+            "openapi": openapi.generate(self.workers, list(self.engines), self._methods),
+        }
+
+    def _methods_spec(self, path: str) -> dict[str, Any]:
+        if path in self._methods:
+            return {"methods": self._methods[path]}
+        # If a route lists its methods, requests without a body also reach the worker, which validates them.
+        first = self.workers[path][0]
+        return {} if typed.request_type(first.worker, first.max_batch_size > 1) is None else {"methods": ["POST"]}
+
+    def _check_names(self, new_stages: Iterable[Runtime | Engine]) -> None:
+        stages: dict[str | None, Runtime | Engine] = {}
+        for stage in (*self.stages(), *self.engines.values(), *new_stages):
+            if stages.setdefault(stage.name, stage) is not stage:
+                raise ValueError(f"the name {stage.name!r} is already used by another stage: choose a different one")
+
+    def _set_methods(self, methods: Mapping[str, Sequence[str]]) -> None:
+        checked = {path: _checked_methods(path, names) for path, names in methods.items()}
+        for path, names in checked.items():
+            if self._methods.get(path, names) != names:
+                raise ValueError(f"route {path!r} has the methods {self._methods[path]}, found {names}: list them once")
+        self._methods |= checked
+
+
+def to_paths(route: str | list[str]) -> list[str]:
+    return [route] if isinstance(route, str) else list(route)
+
+
+def engine_paths(route: str | list[str]) -> list[str]:
+    """Returns the paths of an engine, after checking them."""
+    paths = to_paths(route)
+    if "/" in paths:
+        raise ValueError("""'/' is reserved: use a prefix, as in route="/app", strip="/app", or list the routes""")
+    _check_paths(paths)
+    return paths
+
+
+def _check_paths(paths: list[str]) -> None:
+    if not paths:
+        raise ValueError("expected at least one route")
+    if len(set(paths)) != len(paths):
+        raise ValueError(f"expected each route once, found {paths}")
+    for path in paths:
+        if path in _RESERVED:
+            raise ValueError(f"'{path}' is reserved, try another one")
+        if not isinstance(path, str) or not path.startswith("/") or any(character in path for character in "{}?#"):
+            raise ValueError(f"expected a route that starts with '/' and has no '{{', '}}', '?' or '#', found {path!r}")
+
+
+def _checked_methods(path: str, methods: Sequence[str]) -> list[str]:
+    """Returns the methods of a route in upper case, in a fixed order and without HEAD, which GET includes."""
+    names = {str(method).strip().upper() for method in (methods.split(",") if isinstance(methods, str) else methods)}
+    if "GET" in names:
+        names.discard("HEAD")
+    if not names or not names.issubset(_METHODS):
+        raise ValueError(f"route {path!r}: expected a list of {', '.join(_METHODS)} as methods, found {methods!r}")
+    return [method for method in _METHODS if method in names]
