@@ -1,5 +1,5 @@
 //! Shared memory between a node agent and its Python workers. Contains the workspace's `unsafe` code, except for the
-//! buffer in `python-worker/src/view.rs`.
+//! buffer in `python-worker/src/channel/view.rs`.
 //!
 //! Payloads are in an [`Arena`] that all workers of a node share, and only the agent allocates memory in it. In
 //! addition, each worker has its own channel: two rings of 64-byte descriptors, an eventfd for each direction that
