@@ -7,10 +7,10 @@ use std::time::Duration;
 
 use mosec_wire::tls::{Identity, Role};
 
+use crate::access::cert_issuer::CertificateIssuer;
 use crate::bundles::BundleLimits;
-use crate::cert_issuer::CertificateIssuer;
 use crate::raft::MemberId;
-use crate::reconcile::lease::LeaseTiming;
+use crate::reports::lease::LeaseTiming;
 use crate::state::Formats;
 
 /// Default of [`Config::healthy_deadline`]. Enough to load a large model whose files are in the disk cache.

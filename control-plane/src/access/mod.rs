@@ -3,6 +3,8 @@
 //! [`table`] defines which roles may make each call. [`layer`] rejects all other calls before decoding
 //! their messages. The calls themselves only check that an agent acts for its own node.
 
+pub(crate) mod cert_issuer;
+pub(crate) mod incoming;
 pub(crate) mod layer;
 pub(crate) mod table;
 

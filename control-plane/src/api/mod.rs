@@ -3,24 +3,13 @@
 //! Every member accepts calls and forwards those that need the leader, at most once ([`forward`]). Heartbeats
 //! are redirected instead, because they are frequent and use a stream.
 
-mod audit;
-mod backup;
-mod bundles;
-mod changes;
-mod features;
+pub(crate) mod cluster;
+pub(crate) mod credentials;
 mod forward;
-mod heartbeat;
-mod history;
-pub(crate) mod join;
-mod keys;
 mod logs;
-pub(crate) mod members;
-mod plan;
+pub(crate) mod pipelines;
 mod read_timeout;
-mod revisions;
-mod status;
-mod tokens;
-mod traffic;
+pub(crate) mod reports;
 mod watch;
 
 use std::pin::Pin;
@@ -36,18 +25,18 @@ use tokio::sync::{Semaphore, watch as channel};
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status, Streaming};
 
-use self::members::MissingBundles;
+use self::cluster::members::MissingBundles;
 use crate::access;
+use crate::access::cert_issuer::CertificateIssuer;
+use crate::api::logs::relay::Relay;
+use crate::api::watch::cache::WatchCache;
 use crate::bundles::Bundles;
-use crate::cert_issuer::CertificateIssuer;
 use crate::metrics::Metrics;
 use crate::raft::handle::{ProposeError, RaftHandle};
 use crate::raft::members::MembershipChanger;
-use crate::raft::network::Network;
+use crate::raft::transport::network::Network;
 use crate::reconcile::SharedLeaderState;
-use crate::relay::Relay;
 use crate::state::{Command, Dedup, Model, Origin, Proposal, Refusal, Reply};
-use crate::watch_cache::WatchCache;
 
 /// Maximum length of the client name in a deduplication ID. Limits the size of the state.
 const MAX_CLIENT_BYTES: usize = 64;
@@ -114,7 +103,7 @@ impl control_plane_server::ControlPlane for Api {
     ) -> Result<Response<Self::HeartbeatStream>, Status> {
         let allowed_node = access::allowed_node(&request);
         let expiry = access::until_certificate_expires(access::caller(&request));
-        let replies = heartbeat::respond(self.clone(), allowed_node, request.into_inner());
+        let replies = reports::heartbeat::respond(self.clone(), allowed_node, request.into_inner());
         Ok(Response::new(Box::pin(replies.take_until(expiry))))
     }
 
@@ -122,21 +111,21 @@ impl control_plane_server::ControlPlane for Api {
         &self,
         request: Request<proto::DeployRequest>,
     ) -> Result<Response<proto::DeployResponse>, Status> {
-        revisions::deploy(self, request).await
+        pipelines::revisions::deploy(self, request).await
     }
 
     async fn rollback(
         &self,
         request: Request<proto::RollbackRequest>,
     ) -> Result<Response<proto::DeployResponse>, Status> {
-        revisions::rollback(self, request).await
+        pipelines::revisions::rollback(self, request).await
     }
 
     async fn history(
         &self,
         request: Request<proto::HistoryRequest>,
     ) -> Result<Response<proto::HistoryResponse>, Status> {
-        revisions::history(self, request).await
+        pipelines::revisions::history(self, request).await
     }
 
     async fn delete(
@@ -167,7 +156,7 @@ impl control_plane_server::ControlPlane for Api {
         request: Request<proto::PromoteRequest>,
     ) -> Result<Response<proto::ChangeResponse>, Status> {
         let send = |mut client: forward::Client, request| async move { client.promote(request).await };
-        changes::apply_or_forward(self, request, send).await
+        pipelines::changes::apply_or_forward(self, request, send).await
     }
 
     async fn abort(
@@ -175,7 +164,7 @@ impl control_plane_server::ControlPlane for Api {
         request: Request<proto::AbortRequest>,
     ) -> Result<Response<proto::ChangeResponse>, Status> {
         let send = |mut client: forward::Client, request| async move { client.abort(request).await };
-        changes::apply_or_forward(self, request, send).await
+        pipelines::changes::apply_or_forward(self, request, send).await
     }
 
     async fn scale(
@@ -183,7 +172,7 @@ impl control_plane_server::ControlPlane for Api {
         request: Request<proto::ScaleRequest>,
     ) -> Result<Response<proto::ChangeResponse>, Status> {
         let send = |mut client: forward::Client, request| async move { client.scale(request).await };
-        changes::apply_or_forward(self, request, send).await
+        pipelines::changes::apply_or_forward(self, request, send).await
     }
 
     async fn set_traffic(
@@ -191,7 +180,7 @@ impl control_plane_server::ControlPlane for Api {
         request: Request<proto::SetTrafficRequest>,
     ) -> Result<Response<proto::ChangeResponse>, Status> {
         let send = |mut client: forward::Client, request| async move { client.set_traffic(request).await };
-        changes::apply_or_forward(self, request, send).await
+        pipelines::changes::apply_or_forward(self, request, send).await
     }
 
     async fn drain_node(
@@ -199,7 +188,7 @@ impl control_plane_server::ControlPlane for Api {
         request: Request<proto::DrainNodeRequest>,
     ) -> Result<Response<proto::ChangeResponse>, Status> {
         let send = |mut client: forward::Client, request| async move { client.drain_node(request).await };
-        changes::apply_or_forward(self, request, send).await
+        pipelines::changes::apply_or_forward(self, request, send).await
     }
 
     async fn remove_node(
@@ -207,35 +196,35 @@ impl control_plane_server::ControlPlane for Api {
         request: Request<proto::RemoveNodeRequest>,
     ) -> Result<Response<proto::ChangeResponse>, Status> {
         let send = |mut client: forward::Client, request| async move { client.remove_node(request).await };
-        changes::apply_or_forward(self, request, send).await
+        pipelines::changes::apply_or_forward(self, request, send).await
     }
 
     async fn plan(
         &self,
         request: Request<proto::PlanRequest>,
     ) -> Result<Response<proto::PlanResponse>, Status> {
-        plan::plan(self, request).await
+        pipelines::plan::plan(self, request).await
     }
 
     async fn report_traffic(
         &self,
         request: Request<proto::TrafficReport>,
     ) -> Result<Response<proto::TrafficAck>, Status> {
-        traffic::report(self, request).await
+        reports::traffic::report(self, request).await
     }
 
     async fn put_bundle(
         &self,
         request: Request<Streaming<proto::BundleChunk>>,
     ) -> Result<Response<proto::PutBundleResponse>, Status> {
-        bundles::put(self, request).await
+        pipelines::bundles::put(self, request).await
     }
 
     async fn has_bundle(
         &self,
         request: Request<proto::HasBundleRequest>,
     ) -> Result<Response<proto::HasBundleResponse>, Status> {
-        bundles::has(self, request).await
+        pipelines::bundles::has(self, request).await
     }
 
     type GetBundleStream = ReplyStream<proto::BundleChunk>;
@@ -244,7 +233,7 @@ impl control_plane_server::ControlPlane for Api {
         &self,
         request: Request<proto::GetBundleRequest>,
     ) -> Result<Response<Self::GetBundleStream>, Status> {
-        bundles::get(self, request).await
+        pipelines::bundles::get(self, request).await
     }
 
     type BackupStream = ReplyStream<proto::BackupChunk>;
@@ -253,7 +242,7 @@ impl control_plane_server::ControlPlane for Api {
         &self,
         request: Request<proto::BackupRequest>,
     ) -> Result<Response<Self::BackupStream>, Status> {
-        backup::create(self, &request).await
+        cluster::backup::create(self, &request).await
     }
 
     async fn status(
@@ -261,7 +250,7 @@ impl control_plane_server::ControlPlane for Api {
         request: Request<proto::StatusRequest>,
     ) -> Result<Response<proto::StatusResponse>, Status> {
         let send = |mut client: forward::Client, request| async move { client.status(request).await };
-        self.read_on_leader(request, send, |_| Ok(status::build(self)))
+        self.read_on_leader(request, send, |_| Ok(cluster::status::build(self)))
             .await
     }
 
@@ -280,7 +269,7 @@ impl control_plane_server::ControlPlane for Api {
         &self,
         request: Request<proto::AuditRequest>,
     ) -> Result<Response<proto::AuditResponse>, Status> {
-        audit::audit(self, request).await
+        cluster::audit::audit(self, request).await
     }
 
     type LogsStream = ReplyStream<proto::LogsReply>;
@@ -300,21 +289,21 @@ impl control_plane_server::ControlPlane for Api {
         &self,
         request: Request<proto::CreateTokenRequest>,
     ) -> Result<Response<proto::CreateTokenResponse>, Status> {
-        tokens::create(self, request).await
+        credentials::tokens::create(self, request).await
     }
 
     async fn list_tokens(
         &self,
         request: Request<proto::ListTokensRequest>,
     ) -> Result<Response<proto::ListTokensResponse>, Status> {
-        tokens::list(self, request).await
+        credentials::tokens::list(self, request).await
     }
 
     async fn revoke_token(
         &self,
         request: Request<proto::RevokeTokenRequest>,
     ) -> Result<Response<proto::RevokeTokenResponse>, Status> {
-        tokens::revoke(self, request).await
+        credentials::tokens::revoke(self, request).await
     }
 
     async fn create_key(
@@ -322,14 +311,14 @@ impl control_plane_server::ControlPlane for Api {
         request: Request<proto::CreateKeyRequest>,
     ) -> Result<Response<proto::ChangeResponse>, Status> {
         let send = |mut client: forward::Client, request| async move { client.create_key(request).await };
-        changes::apply_or_forward(self, request, send).await
+        pipelines::changes::apply_or_forward(self, request, send).await
     }
 
     async fn list_keys(
         &self,
         request: Request<proto::ListKeysRequest>,
     ) -> Result<Response<proto::ListKeysResponse>, Status> {
-        keys::list(self, request).await
+        credentials::keys::list(self, request).await
     }
 
     async fn delete_key(
@@ -337,67 +326,67 @@ impl control_plane_server::ControlPlane for Api {
         request: Request<proto::DeleteKeyRequest>,
     ) -> Result<Response<proto::ChangeResponse>, Status> {
         let send = |mut client: forward::Client, request| async move { client.delete_key(request).await };
-        changes::apply_or_forward(self, request, send).await
+        pipelines::changes::apply_or_forward(self, request, send).await
     }
 
     async fn join(&self, request: Request<proto::JoinRequest>) -> Result<Response<proto::Certified>, Status> {
-        join::join(self, request).await
+        credentials::join::join(self, request).await
     }
 
     async fn use_token(
         &self,
         request: Request<proto::UseTokenRequest>,
     ) -> Result<Response<proto::UseTokenResponse>, Status> {
-        join::use_token(self, request).await
+        credentials::join::use_token(self, request).await
     }
 
     async fn reserve_name(
         &self,
         request: Request<proto::ReserveNameRequest>,
     ) -> Result<Response<proto::ReserveNameResponse>, Status> {
-        join::reserve_name(self, request).await
+        credentials::join::reserve_name(self, request).await
     }
 
     async fn renew(
         &self,
         request: Request<proto::RenewRequest>,
     ) -> Result<Response<proto::Certified>, Status> {
-        join::renew(self, request).await
+        credentials::join::renew(self, request).await
     }
 
     async fn report_history(
         &self,
         request: Request<proto::ReportHistoryRequest>,
     ) -> Result<Response<proto::ReportHistoryResponse>, Status> {
-        history::report(self, request).await
+        cluster::history::report(self, request).await
     }
 
     async fn accept_history(
         &self,
         request: Request<proto::AcceptHistoryRequest>,
     ) -> Result<Response<proto::AcceptHistoryResponse>, Status> {
-        history::accept(self, request).await
+        cluster::history::accept(self, request).await
     }
 
     async fn list_members(
         &self,
         request: Request<proto::ListMembersRequest>,
     ) -> Result<Response<proto::ListMembersResponse>, Status> {
-        Ok(Response::new(members::list(self, request).await))
+        Ok(Response::new(cluster::members::list(self, request).await))
     }
 
     async fn add_member(
         &self,
         request: Request<proto::AddMemberRequest>,
     ) -> Result<Response<proto::MemberChange>, Status> {
-        members::add(self, request).await
+        cluster::members::add(self, request).await
     }
 
     async fn remove_member(
         &self,
         request: Request<proto::RemoveMemberRequest>,
     ) -> Result<Response<proto::MemberChange>, Status> {
-        members::remove(self, request).await
+        cluster::members::remove(self, request).await
     }
 }
 
@@ -497,7 +486,7 @@ fn rejection_status(refusal: &Refusal) -> Status {
     match refusal {
         // Agents recognize by this code that they have been replaced.
         Refusal::StaleIncarnation { .. } | Refusal::StaleWrite { .. } => Status::aborted(text),
-        Refusal::Token { problem, .. } => tokens::rejection_status(problem, text),
+        Refusal::Token { problem, .. } => credentials::tokens::rejection_status(problem, text),
         Refusal::KeyExists(_) => Status::already_exists(text),
         Refusal::TooManyNodes(_) | Refusal::TooManyKeys(_) | Refusal::TooManyReplicas { .. } => {
             Status::resource_exhausted(text)

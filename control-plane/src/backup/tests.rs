@@ -12,10 +12,10 @@ use super::file::{BackupError, Encoder, Header, SectionKind, check};
 use super::restore::{RestoreError, RestoreOptions, UNFINISHED_MARKER, restore};
 use crate::fixtures::{pipeline, stage, up_node};
 use crate::raft::codec;
-use crate::raft::log_store::{LogStore, Owner};
-use crate::raft::sled_kv::SledKv;
-use crate::raft::snapshot::SnapshotDir;
-use crate::raft::state_machine::{Snapshots, StateMachine};
+use crate::raft::store::log_store::{LogStore, Owner};
+use crate::raft::store::sled_kv::SledKv;
+use crate::raft::store::snapshot::SnapshotDir;
+use crate::raft::store::state_machine::{Snapshots, StateMachine};
 use crate::state::{Command, Model, apply};
 
 /// Returns a code bundle and its id.

@@ -15,8 +15,8 @@ use tonic::transport::Channel;
 use tonic::{Request, Status};
 
 use super::Bundles;
-use crate::peers::are_majority;
 use crate::raft::MemberId;
+use crate::raft::peers::are_majority;
 
 /// Timeout for asking another member which bundles it has. Less than a client's timeout for one attempt.
 const REQUEST_TIMEOUT: Duration = Duration::from_millis(1500);

@@ -23,8 +23,8 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tonic::Status;
 
 use self::store::{BundleStore, StoreError};
-use crate::peers::Peers;
 use crate::raft::MemberId;
+use crate::raft::peers::Peers;
 
 /// Maximum number of concurrent transfers, in both directions. If each transfers a different bundle of the default
 /// maximum size, they need 2 GiB of memory.

@@ -15,6 +15,7 @@
 //! `spread` and `anti_affinity` apply to all placements of a revision, including the old placements of replicas that
 //! are moving. Placements of other revisions do not count.
 
+pub mod failures;
 mod layout;
 pub mod usage;
 

@@ -27,8 +27,8 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, MissedTickBehavior};
 use tokio_util::sync::CancellationToken;
 
-use super::inbox::Inbox;
 use super::{MemberId, Raft, Vote};
+use crate::raft::transport::inbox::Inbox;
 
 /// Delays between campaigns. All are multiples of the heartbeat interval, so that one setting scales them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

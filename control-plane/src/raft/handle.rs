@@ -10,7 +10,7 @@ use openraft::{BasicNode, ChangeMembers, ServerState};
 use tokio::sync::{Mutex as AsyncMutex, watch};
 
 use super::{LogId, MAX_ENTRY_BYTES, MemberId, Raft, codec};
-use crate::peers::Peers;
+use crate::raft::peers::Peers;
 use crate::state::{Command, Format, Model, Proposal, Reply};
 
 /// Maximum number of bytes that a log entry adds to its proposal, for example for the log id.

@@ -1,31 +1,22 @@
 //! Replicates the control plane's state with openraft, sled and gRPC.
 //!
-//! The log, the vote and a few other values are stored in sled, through the [`kv::LogKv`] trait. The state is in
+//! The log, the vote and a few other values are stored in sled, through the [`store::kv::LogKv`] trait. The state is in
 //! memory. After a restart, it is rebuilt from the newest snapshot and the log entries after that snapshot. One
 //! thread performs all writes to the log, see [`log_store`].
 //!
 //! A member that lost its disk receives the state from the leader. It no longer knows which votes it had granted and
 //! which entries it had acknowledged. So it does not vote until it is in sync, see [`recovery`].
 
-pub mod blocking;
 pub mod codec;
 pub mod describe;
 pub mod election;
-mod entry_limit;
 pub mod format_upgrade;
 pub mod handle;
-pub mod inbox;
-pub mod kv;
-pub mod log_store;
-mod log_writer;
 pub mod members;
-pub mod memory_kv;
-pub mod network;
+pub mod peers;
 pub mod recovery;
-pub mod service;
-pub mod sled_kv;
-pub mod snapshot;
-pub mod state_machine;
+pub mod store;
+pub mod transport;
 
 use std::io::Cursor;
 

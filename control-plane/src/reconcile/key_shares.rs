@@ -2,9 +2,9 @@
 
 use std::time::{Duration, Instant};
 
-use super::gateways::Gateways;
+use crate::reports::gateways::Gateways;
 use crate::state::Command;
-use crate::state::keys::Keys;
+use crate::state::model::keys::Keys;
 
 /// Time in which all running gateways find a new leader and report to it. Until then, the leader does not lower the
 /// number, because the shares would add up to more than the limits.
@@ -30,7 +30,7 @@ pub(super) fn next_count(
 mod tests {
     use super::*;
     use crate::fixtures::api_key;
-    use crate::reconcile::gateways::UNREACHABLE_AFTER;
+    use crate::reports::gateways::UNREACHABLE_AFTER;
     use crate::state::{Model, Origin, apply};
 
     #[test]

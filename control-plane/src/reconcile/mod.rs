@@ -1,20 +1,13 @@
 //! The leader's control loop: compares the state with the nodes' reports, and proposes the necessary changes.
 //!
-//! [`lease`] and [`rollout`] make the decisions, and this module applies them. The loop runs on every member
+//! [`lease`](crate::reports::lease) and [`rollout`] make the decisions, and this module applies them. The loop runs on every member
 //! but only acts on the leader. Its memory is a [`LeaderState`], which exists while this member leads and is
 //! shared with the API.
 
-pub mod failures;
-pub mod former;
-pub mod gateways;
 mod key_shares;
-pub mod lease;
 mod place;
-pub mod reach;
 pub mod retire;
 pub mod rollout;
-pub mod traffic;
-mod update;
 pub mod view;
 
 use std::collections::BTreeMap;
@@ -32,16 +25,16 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 
-use self::failures::StartFailures;
-use self::former::FormerHistories;
-use self::gateways::Gateways;
-use self::lease::{LeaseError, LeaseTiming, Leases};
-use self::reach::UnreachableReports;
 use self::retire::RetirementTracker;
 use self::rollout::RolloutTracker;
-use self::traffic::Traffic;
-pub use self::update::WaitReason;
+pub use self::rollout::step::WaitReason;
+use crate::planner::failures::StartFailures;
 use crate::raft::handle::RaftHandle;
+use crate::reports::former::FormerHistories;
+use crate::reports::gateways::Gateways;
+use crate::reports::lease::{LeaseError, LeaseTiming, Leases};
+use crate::reports::reach::UnreachableReports;
+use crate::reports::traffic::Traffic;
 use crate::state::{Command, Format, Model, Reply, Rollout};
 
 /// Interval for decisions that depend only on time. A tenth of the shortest lease is precise enough.

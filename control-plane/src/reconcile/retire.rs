@@ -11,8 +11,8 @@ use std::time::{Duration, Instant};
 use mosec_types::topology::{Deployment, Placement};
 use mosec_types::{PipelineSpec, Revision, StageIndex};
 
-use super::lease::Leases;
 use super::place::placement_command;
+use crate::reports::lease::Leases;
 use crate::state::{Command, Model};
 
 /// A revision loses all its replicas after the duration of its longest request and this additional time,
@@ -105,7 +105,7 @@ mod tests {
 
     use super::*;
     use crate::fixtures::{model, pipeline, placement, rollout, stage, up_node, worker};
-    use crate::reconcile::lease::LeaseTiming;
+    use crate::reports::lease::LeaseTiming;
 
     /// Returns a state with these routes, given as stages. Revision 5 is retiring and has one replica of each
     /// placed stage on node a.

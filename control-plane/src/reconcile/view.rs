@@ -9,9 +9,9 @@ use mosec_types::topology::{Deployment, Node, Placement};
 use mosec_types::worker::MAX_ERROR_BYTES;
 use mosec_types::{NodeId, ReplicaId, StageIndex, StageKey, WorkerState, WorkerStatus};
 
-use super::failures::MAX_FAILED_STARTS;
-use super::lease::Leases;
 use crate::planner::Plan;
+use crate::planner::failures::MAX_FAILED_STARTS;
+use crate::reports::lease::Leases;
 use crate::state::Model;
 
 /// Maximum number of replicas listed in the reason for a missed deadline.

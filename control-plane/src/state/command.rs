@@ -12,7 +12,7 @@ use mosec_types::{
 use serde::{Deserialize, Serialize};
 
 use super::format::Format;
-use super::tokens::{NewToken, Peer, TokenProblem, TokenUse};
+use crate::state::model::tokens::{NewToken, Peer, TokenProblem, TokenUse};
 
 /// A command as it is proposed and logged.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -10,8 +10,8 @@ use std::path::Path;
 use serde::de::value::{Error, StrDeserializer};
 use serde::de::{self, DeserializeOwned, DeserializeSeed, Deserializer, Error as _, Visitor};
 
-use super::tokens::Token;
 use super::{Formats, Model, Proposal};
+use crate::state::model::tokens::Token;
 
 const LISTED: &str = include_str!("stored_fields.txt");
 

@@ -10,8 +10,8 @@ use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::access;
+use crate::api::logs::relay::{LogPublisher, Part};
 use crate::api::{Api, invalid};
-use crate::relay::{LogPublisher, Part};
 
 /// Time limit for an agent's next chunk of existing logs.
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(15);
@@ -150,8 +150,8 @@ mod tests {
     use futures_util::stream;
 
     use super::*;
+    use crate::api::logs::relay::{LogRequest, Relay};
     use crate::fixtures::node_id;
-    use crate::relay::{LogRequest, Relay};
 
     /// Returns a chunk with a number of workers without lines.
     fn chunk(node: &str, workers: usize, caught_up: bool) -> proto::LogsChunk {

@@ -13,9 +13,9 @@ use tokio::time::{Instant, sleep, sleep_until};
 use tonic::{Request, Response, Status};
 
 use crate::access;
+use crate::api::logs::relay::{LogRequest, LogSubscriber, Part};
 use crate::api::{Api, ReplyStream, forward, invalid, rejection_status};
 use crate::raft::handle::ProposeError;
-use crate::relay::{LogRequest, LogSubscriber, Part};
 use crate::state::{Model, Refusal};
 
 /// Time limit for an agent to start its response. Allows for several heartbeats, which pass on the request.

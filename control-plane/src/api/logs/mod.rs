@@ -1,8 +1,9 @@
-//! API calls for worker logs: requests from clients, and responses from agents. [`crate::relay`] connects the
+//! API calls for worker logs: requests from clients, and responses from agents. [`crate::api::logs::relay`] connects the
 //! two.
 
 mod agent;
 mod client;
+pub(crate) mod relay;
 
 pub(super) use agent::receive_from_agent;
 pub(super) use client::stream_to_client;

@@ -1,0 +1,238 @@
+//! API calls that list, add and remove control-plane members.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use mosec_wire::control::{FORWARDED_KEY, port_of, proto};
+use openraft::{BasicNode, Membership};
+use tokio::sync::watch;
+use tokio::time::timeout;
+use tonic::{Request, Response, Status};
+
+use crate::access;
+use crate::api::{Api, check_reply, forward, invalid, origin};
+use crate::bundles::Bundles;
+use crate::raft::MemberId;
+use crate::raft::describe::{Description, describe_all};
+use crate::raft::handle::ProposeError;
+use crate::raft::members::{BundleStatus, ChangeError, Progress, next_number};
+use crate::state::{Command, Model};
+
+/// Maximum length of a member's address.
+const MAX_ADDRESS_BYTES: usize = 256;
+
+/// Time limit for the leader's response. The leader asks all members, and waits for one second if one of them does
+/// not respond. The time limit of clients is twice as long as this one.
+const LEADER_TIMEOUT: Duration = Duration::from_millis(1500);
+
+/// Counts the referenced bundles that a member lacks.
+#[derive(Clone)]
+pub(crate) struct MissingBundles {
+    pub(crate) bundles: Bundles,
+    pub(crate) model: watch::Receiver<Arc<Model>>,
+}
+
+impl BundleStatus for MissingBundles {
+    async fn missing_bundles(&self, member: MemberId, address: &str) -> Result<usize, String> {
+        let wanted = self.model.borrow().bundles();
+        let missing = self.bundles.count_missing(member, address, &wanted).await;
+        missing.map_err(|status| status.message().to_owned())
+    }
+}
+
+/// Returns the state of every member. The leader collects it, because it knows the latest membership. If the
+/// leader does not respond, this member collects it.
+pub(crate) async fn list(
+    api: &Api,
+    request: Request<proto::ListMembersRequest>,
+) -> proto::ListMembersResponse {
+    let is_forwarded = request.metadata().contains_key(FORWARDED_KEY);
+    let leader = api
+        .handle
+        .leader()
+        .filter(|leader| leader.id != api.handle.member && !is_forwarded);
+    if leader.is_some() {
+        let send = |mut client: forward::Client, request| async move { client.list_members(request).await };
+        if let Ok(Ok(response)) = timeout(LEADER_TIMEOUT, api.forward(leader, request, send)).await {
+            return response.into_inner();
+        }
+    }
+    describe_members(api).await
+}
+
+async fn describe_members(api: &Api) -> proto::ListMembersResponse {
+    let members = api.handle.peers.all();
+    let mut descriptions = describe_all(&api.members.describer, &api.cluster_id, members.clone()).await;
+    let membership = api.handle.peers.membership();
+    let metrics = api.handle.raft.metrics();
+    let metrics = metrics.borrow();
+    proto::ListMembersResponse {
+        cluster_id: api.cluster_id.clone(),
+        answered_by: api.handle.member,
+        leader: metrics.current_leader,
+        term: metrics.current_term,
+        next: next_number(&membership, &api.model.borrow().retired_members),
+        changing: membership.get_joint_config().len() > 1,
+        members: members
+            .into_iter()
+            .filter_map(|(member, address)| {
+                Some(member_record(
+                    &membership,
+                    member,
+                    address,
+                    descriptions.remove(&member)?,
+                ))
+            })
+            .collect(),
+    }
+}
+
+fn member_record(
+    membership: &Membership<MemberId, BasicNode>,
+    member: MemberId,
+    address: String,
+    description: Result<Description, String>,
+) -> proto::MemberRecord {
+    let index = |id: Option<crate::raft::LogId>| id.map_or(0, |id| id.index);
+    let (report, problem) = match description {
+        Ok(description) => {
+            let report = proto::MemberReport {
+                last_log: index(description.position.last_log_id),
+                last_applied: index(description.last_applied),
+                build: description.build,
+                level: description.is_in_sync,
+                has_ca_key: description.has_ca_key,
+            };
+            (Some(report), String::new())
+        }
+        Err(problem) => (None, problem),
+    };
+    proto::MemberRecord {
+        id: member,
+        address,
+        voter: membership.voter_ids().any(|voter| voter == member),
+        report,
+        problem,
+    }
+}
+
+pub(crate) async fn add(
+    api: &Api,
+    mut request: Request<proto::AddMemberRequest>,
+) -> Result<Response<proto::MemberChange>, Status> {
+    let user = access::requesting_user(&request, &request.get_ref().by);
+    let (member, address) = (request.get_ref().member, request.get_ref().address.clone());
+    check_number(member)?;
+    check_address(&address)?;
+    let configured = api.handle.peers.configured_address(member);
+    if let Some(configured) = configured.filter(|configured| *configured != address) {
+        return Err(Status::failed_precondition(format!(
+            "member {member} has the address {configured} in --initial-members of member {}: choose another number",
+            api.handle.member
+        )));
+    }
+    let command = Command::AddMember {
+        member,
+        address: address.clone(),
+        origin: origin(&user),
+    };
+    request.get_mut().by = user;
+    match api
+        .members
+        .add(member, &address, async || record_change(api, command).await)
+        .await
+    {
+        Err(ChangeFailure::NotLeader(leader)) => {
+            let send = |mut client: forward::Client, request| async move { client.add_member(request).await };
+            api.forward(leader, request, send).await
+        }
+        Err(ChangeFailure::Status(status)) => Err(status),
+        Ok(progress) => Ok(Response::new(progress.into())),
+    }
+}
+
+pub(crate) async fn remove(
+    api: &Api,
+    mut request: Request<proto::RemoveMemberRequest>,
+) -> Result<Response<proto::MemberChange>, Status> {
+    let user = access::requesting_user(&request, &request.get_ref().by);
+    let member = request.get_ref().member;
+    check_number(member)?;
+    let command = Command::RemoveMember {
+        member,
+        origin: origin(&user),
+    };
+    request.get_mut().by = user;
+    match api
+        .members
+        .remove(member, async || record_change(api, command).await)
+        .await
+    {
+        Err(ChangeFailure::NotLeader(leader)) => {
+            let send =
+                |mut client: forward::Client, request| async move { client.remove_member(request).await };
+            api.forward(leader, request, send).await
+        }
+        Err(ChangeFailure::Status(status)) => Err(status),
+        Ok(progress) => Ok(Response::new(progress.into())),
+    }
+}
+
+/// Records in the audit trail who changes the members. Raft's own log entries make the change.
+async fn record_change(api: &Api, command: Command) -> Result<(), ChangeFailure> {
+    let recorded = api.handle.propose(command.into()).await;
+    if let Err(error @ ProposeError::Format { .. }) = &recorded {
+        // Earlier formats cannot represent the audit entry. The change does not depend on it.
+        tracing::info!(%error, "membership change is missing from the audit trail");
+        return Ok(());
+    }
+    check_reply(recorded).map(drop).map_err(ChangeFailure::Status)
+}
+
+/// The reason for a failed change, or the leader that can make it.
+enum ChangeFailure {
+    NotLeader(Option<proto::LeaderInfo>),
+    Status(Status),
+}
+
+impl From<ChangeError> for ChangeFailure {
+    fn from(error: ChangeError) -> Self {
+        match error {
+            ChangeError::Propose(ProposeError::NotLeader { leader }) => Self::NotLeader(leader),
+            ChangeError::Propose(error) => Self::Status(forward::error_status(error)),
+            ChangeError::Rejected(refusal) => Self::Status(Status::failed_precondition(refusal.to_string())),
+        }
+    }
+}
+
+impl From<Progress> for proto::MemberChange {
+    fn from(progress: Progress) -> Self {
+        match progress {
+            Progress::Done => Self {
+                done: true,
+                waits_for: String::new(),
+            },
+            Progress::Waiting(waits_for) => Self {
+                done: false,
+                waits_for,
+            },
+        }
+    }
+}
+
+fn check_number(member: MemberId) -> Result<(), Status> {
+    match member {
+        0 => Err(invalid("member", "expected 1 or more, found 0")),
+        _ => Ok(()),
+    }
+}
+
+fn check_address(address: &str) -> Result<(), Status> {
+    match port_of(address) {
+        Ok(_) if address.len() <= MAX_ADDRESS_BYTES => Ok(()),
+        _ => Err(invalid(
+            "address",
+            format!("expected host:port of at most {MAX_ADDRESS_BYTES} bytes, found {address:?}"),
+        )),
+    }
+}

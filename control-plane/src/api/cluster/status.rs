@@ -1,0 +1,188 @@
+//! The cluster status, as seen by the leader.
+
+use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
+
+use mosec_types::feature::{Feature, Features};
+use mosec_types::topology::{Node, Phase, Placement};
+use mosec_wire::control::proto;
+
+use super::history;
+use crate::api::Api;
+use crate::reconcile::rollout::{is_placed, plan_rollout};
+use crate::reconcile::{LeaderState, WaitReason};
+use crate::reports::gateways::Gateway;
+use crate::reports::lease::Leases;
+use crate::reports::reach::UnreachableReport;
+use crate::state::{Model, Rollout};
+
+/// Maximum number of processes listed per unreachable node. A few are enough to see whether they report the
+/// same cause.
+const MAX_REPORTERS: usize = 8;
+
+/// Builds the response from the state, the leases and Raft's metrics. The caller ensures that the state is
+/// current.
+pub(crate) fn build(api: &Api) -> proto::StatusResponse {
+    let model = api.model.borrow().clone();
+    let nodes = |leader_state: Option<&LeaderState>| {
+        let unreachable =
+            leader_state.map(|leader_state| leader_state.unreachable.reports_by_node(Instant::now()));
+        let unreachable = unreachable.unwrap_or_default();
+        let status = |node: &Node| {
+            let found = unreachable.get(&node.id).map(Vec::as_slice);
+            node_status(
+                node,
+                leader_state.map(|leader_state| &leader_state.leases),
+                found.unwrap_or_default(),
+            )
+        };
+        model.nodes.values().map(status).collect()
+    };
+    let metrics = api.handle.raft.metrics();
+    let metrics = metrics.borrow();
+    let matched = |id: &u64| metrics.replication.as_ref()?.get(id)?.map(|log_id| log_id.index);
+    let member = |(id, node): (&u64, &openraft::BasicNode)| {
+        // Only the leader contacts the other members. If this member is not the leader, its contacts are
+        // outdated.
+        let is_current = metrics.current_leader == Some(metrics.id) && *id != metrics.id;
+        let contact = is_current.then(|| api.handle.peers.contact(*id));
+        let last_response = contact.and_then(|contact| contact.last_response);
+        proto::MemberStatus {
+            id: *id,
+            address: api.handle.peers.address(*id, &node.addr).to_owned(),
+            matched: matched(id),
+            last_contact_ms: last_response.map(elapsed_ms),
+            is_unreachable: contact.is_some_and(|contact| contact.is_unreachable),
+        }
+    };
+    proto::StatusResponse {
+        nodes: api
+            .leadership
+            .read(|leader_state| nodes(Some(leader_state)))
+            .unwrap_or_else(|| nodes(None)),
+        deployments: model
+            .rollouts
+            .values()
+            .map(|rollout| {
+                api.leadership
+                    .read(|leader_state| deployment_status(&model, rollout, Some(leader_state)))
+                    .unwrap_or_else(|| deployment_status(&model, rollout, None))
+            })
+            .collect(),
+        members: metrics.membership_config.nodes().map(member).collect(),
+        leader: metrics.current_leader.unwrap_or_default(),
+        term: metrics.current_term,
+        version: model.version,
+        cluster_id: api.cluster_id.clone(),
+        history: model.history.as_ref().map_or(0, |history| history.id.get()),
+        former: history::former_history_messages(api),
+        features: Feature::names_of_build(),
+        gateways: api
+            .leadership
+            .read(|leader_state| {
+                leader_state
+                    .gateways
+                    .list(Instant::now())
+                    .map(gateway_status)
+                    .collect()
+            })
+            .unwrap_or_default(),
+    }
+}
+
+fn elapsed_ms(since: Instant) -> u64 {
+    millis(Instant::now().saturating_duration_since(since))
+}
+
+fn millis(duration: Duration) -> u64 {
+    duration.as_millis().try_into().unwrap_or(u64::MAX)
+}
+
+fn gateway_status(gateway: Gateway<'_>) -> proto::GatewayStatus {
+    proto::GatewayStatus {
+        name: gateway.name.to_owned(),
+        build: gateway.build.to_owned(),
+        last_contact_ms: millis(gateway.last_report_age),
+        is_unreachable: gateway.is_unreachable(),
+        missing_features: names(gateway.missing_features),
+    }
+}
+
+fn names(features: &Features) -> Vec<String> {
+    features.iter().map(|feature| feature.name().to_owned()).collect()
+}
+
+fn node_status(
+    node: &Node,
+    leases: Option<&Leases>,
+    unreachable: &[UnreachableReport<'_>],
+) -> proto::NodeStatus {
+    let lease = leases.and_then(|leases| leases.get(node));
+    let last_heartbeat = lease.and_then(|lease| lease.last_heartbeat);
+    let current_reports = || unreachable.iter().filter(|found| found.is_about(node));
+    let to_message = |found: &UnreachableReport<'_>| proto::UnreachableFrom {
+        from: found.reporter.to_owned(),
+        address: found.address.to_owned(),
+        cause: found.cause.to_owned(),
+    };
+    proto::NodeStatus {
+        unreachable: current_reports().take(MAX_REPORTERS).map(to_message).collect(),
+        unreachable_from: current_reports().count().try_into().unwrap_or(u32::MAX),
+        node: Some(node.into()),
+        missing_features: lease
+            .map(|lease| names(&lease.missing_features))
+            .unwrap_or_default(),
+        last_contact_ms: last_heartbeat.map(elapsed_ms),
+        workers: lease
+            .map(|lease| lease.workers.iter().map(Into::into).collect())
+            .unwrap_or_default(),
+    }
+}
+
+fn is_promoted_automatically(rollout: &Rollout) -> bool {
+    let canary = rollout.deployment.spec.rollout.canary.as_ref();
+    canary.is_some_and(|canary| canary.auto_promote)
+}
+
+fn deployment_status(
+    model: &Model,
+    rollout: &Rollout,
+    leader_state: Option<&LeaderState>,
+) -> proto::DeploymentStatus {
+    let revision = rollout.deployment.revision;
+    let traffic = leader_state
+        .map(|leader_state| leader_state.traffic.counts(revision))
+        .unwrap_or_default();
+    let wait_reason =
+        leader_state.and_then(|leader_state| leader_state.wait_reason(model, rollout, Instant::now()));
+    let deployment = &rollout.deployment;
+    let must_move =
+        |placement: &Placement| model.nodes.get(&placement.node).is_some_and(|node| node.draining);
+    let is_settled = is_placed(deployment) && !deployment.placements.iter().any(must_move);
+    let unplaced = if !deployment.phase.needs_replicas() || is_settled {
+        Vec::new()
+    } else {
+        let outdated = leader_state.map(|leader_state| leader_state.leases.outdated_nodes());
+        let plan = plan_rollout(model, outdated.unwrap_or_default(), rollout, &BTreeSet::new());
+        plan.unplaced.iter().map(ToString::to_string).collect()
+    };
+    proto::DeploymentStatus {
+        deployment: Some((&rollout.deployment).into()),
+        unplaced,
+        goal: rollout.goal(),
+        traffic: Some(proto::RevisionTraffic {
+            revision: revision.0,
+            requests: traffic.requests,
+            errors: traffic.errors,
+            slow: traffic.slow,
+        }),
+        waits_for_promotion: rollout.deployment.phase == Phase::Canary
+            && !rollout.promoted
+            && !is_promoted_automatically(rollout),
+        waits_for_requests: matches!(wait_reason, Some(WaitReason::Requests { .. })),
+        waits_for_gpus: wait_reason == Some(WaitReason::Gpus),
+        waits_for: wait_reason
+            .map(|wait_reason| wait_reason.to_string())
+            .unwrap_or_default(),
+    }
+}

@@ -1,0 +1,135 @@
+//! API calls that store and return code bundles.
+
+use bytes::{Bytes, BytesMut};
+use futures_util::stream;
+use mosec_types::BundleId;
+use mosec_wire::control::{BUNDLE_TIMEOUT, FORWARDED_KEY, bundle_chunks, collect_bundle, proto};
+use tokio::time::timeout;
+use tonic::{Request, Response, Status, Streaming};
+
+use crate::api::read_timeout::with_read_timeout;
+use crate::api::{Api, ReplyStream, invalid};
+use crate::state::Command;
+
+pub(crate) async fn put(
+    api: &Api,
+    request: Request<Streaming<proto::BundleChunk>>,
+) -> Result<Response<proto::PutBundleResponse>, Status> {
+    let is_from_member = is_forwarded(&request);
+    // A member that sends a bundle already holds a permit for the transfer. If this member waited for one, too,
+    // the two could deadlock.
+    let _permit = match is_from_member {
+        true => None,
+        false => Some(api.bundles.acquire_transfer().await?),
+    };
+    let timed_out =
+        |_| Status::deadline_exceeded(format!("the bundle was not received within {BUNDLE_TIMEOUT:?}"));
+    let (id, bytes) = timeout(BUNDLE_TIMEOUT, receive(api, request.into_inner()))
+        .await
+        .map_err(timed_out)??;
+    let this_member = api.handle.member;
+    let members = if is_from_member {
+        vec![this_member]
+    } else {
+        let holders = api.bundles.replicate(id, &bytes).await;
+        let membership = api.bundles.membership();
+        if !holders.are_majority(&membership) {
+            // The client should not retry automatically, because each retry sends the bundle again.
+            return Err(Status::aborted(holders.majority_error(&id, &membership)));
+        }
+        holders.members.into_iter().collect()
+    };
+    tracing::info!(bundle = %id.short(), bytes = bytes.len(), ?members, "bundle stored");
+    Ok(Response::new(proto::PutBundleResponse { members }))
+}
+
+/// Receives a bundle and stores it.
+async fn receive(api: &Api, mut chunks: Streaming<proto::BundleChunk>) -> Result<(BundleId, Bytes), Status> {
+    let first = chunks.message().await?;
+    let first = first.ok_or_else(|| invalid("chunks", "expected at least one, found none"))?;
+    let id = parse_bundle_id(&first.id)?;
+    let start = BytesMut::from(&first.data[..]);
+    let bytes = collect_bundle(chunks, start, api.bundles.limits().max_bytes).await?;
+    api.bundles.put(id, bytes.clone()).await?;
+    Ok((id, bytes))
+}
+
+pub(crate) async fn has(
+    api: &Api,
+    request: Request<proto::HasBundleRequest>,
+) -> Result<Response<proto::HasBundleResponse>, Status> {
+    let id = parse_bundle_id(&request.get_ref().id)?;
+    let response = if is_forwarded(&request) {
+        let members = api.bundles.touch(id).await?.then_some(api.handle.member);
+        proto::HasBundleResponse {
+            members: members.into_iter().collect(),
+            majority: false,
+        }
+    } else {
+        let holders = api.bundles.find_holders(id).await;
+        proto::HasBundleResponse {
+            majority: holders.are_majority(&api.bundles.membership()),
+            members: holders.members.into_iter().collect(),
+        }
+    };
+    Ok(Response::new(response))
+}
+
+pub(crate) async fn get(
+    api: &Api,
+    request: Request<proto::GetBundleRequest>,
+) -> Result<Response<ReplyStream<proto::BundleChunk>>, Status> {
+    let id = parse_bundle_id(&request.get_ref().id)?;
+    let (permit, bytes) = if is_forwarded(&request) {
+        let local = api.bundles.load(id).await?;
+        (None, local.ok_or_else(|| Status::not_found("has no copy"))?)
+    } else {
+        let permit = api.bundles.acquire_transfer().await?;
+        (Some(permit), api.bundles.get_or_fetch(id).await?)
+    };
+    // The permit and the bundle are released when the transfer ends or times out.
+    let chunks = bundle_chunks(&id, &bytes);
+    let held = (chunks, permit, bytes);
+    let chunks = stream::unfold(held, |(mut chunks, permit, bytes)| async move {
+        let chunk = chunks.next()?;
+        Some((Ok(chunk), (chunks, permit, bytes)))
+    });
+    let shutdown = api.shutdown.clone();
+    let cancelled = async move {
+        tokio::select! {
+            () = shutdown.cancelled() => Status::unavailable("this member is shutting down"),
+            () = tokio::time::sleep(BUNDLE_TIMEOUT) => {
+                Status::unavailable(format!("the client did not receive the bundle within {BUNDLE_TIMEOUT:?}"))
+            }
+        }
+    };
+    Ok(Response::new(with_read_timeout(chunks, cancelled)))
+}
+
+/// Returns an error if the command is a deployment whose bundle is not stored by a majority of the members.
+/// Called on the leader before the deployment is logged.
+pub(crate) async fn ensure_replicated(api: &Api, command: &Command) -> Result<(), Status> {
+    let id = match command {
+        Command::Deploy { spec, .. } => spec.source.bundle,
+        _ => None,
+    };
+    let Some(id) = id else {
+        return Ok(());
+    };
+    let (holders, membership) = (api.bundles.find_holders(id).await, api.bundles.membership());
+    if holders.are_majority(&membership) {
+        Ok(())
+    } else {
+        Err(Status::failed_precondition(
+            holders.majority_error(&id, &membership),
+        ))
+    }
+}
+
+fn is_forwarded<T>(request: &Request<T>) -> bool {
+    request.metadata().contains_key(FORWARDED_KEY)
+}
+
+fn parse_bundle_id(text: &str) -> Result<BundleId, Status> {
+    text.parse().map_err(|error| invalid("id", error))
+}

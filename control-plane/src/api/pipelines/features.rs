@@ -1,0 +1,88 @@
+//! Rejects pipelines with settings that a process of the cluster would ignore.
+
+use std::time::{Duration, Instant};
+
+use mosec_types::PipelineSpec;
+use mosec_types::feature::{Feature, Features, Unsupported};
+use mosec_types::topology::{Node, NodeHealth};
+use mosec_wire::control::has_lost_args;
+use tonic::Status;
+
+use crate::api::{Api, forward};
+use crate::raft::describe::describe_all;
+use crate::raft::handle::ProposeError;
+use crate::reconcile::LeaderState;
+use crate::state::format::feature_format;
+use crate::state::{Format, Model};
+
+/// Time after which a new leader knows the running gateways and agents. They report every second.
+const REPORT_TIME: Duration = Duration::from_secs(2);
+
+/// Returns an error with the names of the processes that lack a feature of `spec`.
+///
+/// Accepts everything if this member is not the leader, because the caller then forwards the request.
+pub(crate) async fn check(api: &Api, spec: &PipelineSpec) -> Result<(), Status> {
+    let is_incomplete = spec.stages.iter().any(has_lost_args);
+    let mut needed = Feature::needed_by(spec);
+    needed.extend(is_incomplete.then_some(Feature::Args));
+    if needed.is_empty() {
+        return Ok(());
+    }
+    match api.handle.read_barrier().await {
+        Err(ProposeError::NotLeader { .. }) => return Ok(()),
+        result => result.map_err(forward::error_status)?,
+    }
+    let since = api.leadership.read(LeaderState::since);
+    let no_leader = || Status::unavailable("the leader is changing: try again");
+    tokio::time::sleep_until((since.ok_or_else(no_leader)? + REPORT_TIME).into()).await;
+    for feature in needed {
+        let mut processes = old_members(api, feature_format(feature)).await;
+        let model = api.model.borrow().clone();
+        let list = |state: &LeaderState| old_clients(state, &model, feature, Instant::now());
+        processes.extend(api.leadership.read(list).ok_or_else(no_leader)?);
+        if !processes.is_empty() {
+            let error = Unsupported { feature, processes };
+            return Err(Status::failed_precondition(error.to_string()));
+        }
+    }
+    if is_incomplete {
+        return Err(Status::failed_precondition(
+            "a process of an earlier release has removed `args` from the pipeline: deploy it again with this release",
+        ));
+    }
+    Ok(())
+}
+
+/// Returns the members that cannot read the format `needed`.
+async fn old_members(api: &Api, needed: Format) -> Vec<String> {
+    if api.model.borrow().format >= needed {
+        return Vec::new();
+    }
+    let others = api.handle.peers.others(api.handle.member);
+    let descriptions = describe_all(&api.members.describer, &api.cluster_id, others).await;
+    let old = descriptions
+        .into_iter()
+        .filter_map(|(member, description)| match description {
+            Ok(found) => (found.formats.max < needed).then(|| format!("member {member} ({})", found.build)),
+            // The format does not change until the member responds.
+            Err(_) => Some(format!("member {member} (unknown, because it does not respond)")),
+        });
+    old.collect()
+}
+
+/// Returns the running agents and gateways without `feature`.
+fn old_clients(state: &LeaderState, model: &Model, feature: Feature, now: Instant) -> Vec<String> {
+    let lacks = |missing: &Features| missing.contains(&feature);
+    let is_old = |node: &&Node| {
+        let lease = state.leases.get(node).filter(|_| node.health == NodeHealth::Up);
+        lease.is_some_and(|lease| lacks(&lease.missing_features))
+    };
+    let agents = model.nodes.values().filter(is_old).map(|node| {
+        let build = node.build.as_deref().unwrap_or("unknown");
+        format!("agent {} ({build})", node.id)
+    });
+    let gateways = state.gateways.list(now);
+    let gateways = gateways.filter(|gateway| !gateway.is_unreachable() && lacks(gateway.missing_features));
+    let gateways = gateways.map(|gateway| format!("gateway {} ({})", gateway.name, gateway.build));
+    agents.chain(gateways).collect()
+}

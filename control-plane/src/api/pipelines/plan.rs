@@ -1,0 +1,58 @@
+//! API call of `mosectl plan`: returns where a deployment would place its replicas, without deploying it.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Instant;
+
+use mosec_types::topology::{Deployment, Phase};
+use mosec_types::{PipelineSpec, Revision};
+use mosec_wire::control::proto;
+use tonic::{Request, Response, Status};
+
+use super::features;
+use super::revisions::parse_spec;
+use crate::api::{Api, forward, rejection_status};
+use crate::planner::failures::StartFailures;
+use crate::reconcile::rollout::plan_with_failures;
+use crate::state::{Model, Rollout, check_routes};
+
+pub(crate) async fn plan(
+    api: &Api,
+    request: Request<proto::PlanRequest>,
+) -> Result<Response<proto::PlanResponse>, Status> {
+    let spec = parse_spec(request.get_ref().spec.clone())?;
+    features::check(api, &spec).await?;
+    let send = |mut client: forward::Client, request| async move { client.plan(request).await };
+    let respond = |_: &proto::PlanRequest| {
+        let model = api.model.borrow().clone();
+        // A deployment would fail if another pipeline uses one of the routes, so the plan fails too.
+        check_routes(&model, &spec).map_err(|refusal| rejection_status(&refusal))?;
+        let failures = api
+            .leadership
+            .read(|leader_state| leader_state.leases.start_failures(Instant::now()));
+        Ok(plan_response(&model, &failures.unwrap_or_default(), spec))
+    };
+    api.read_on_leader(request, send, respond).await
+}
+
+/// Returns where the replicas of a new revision would be placed while all current replicas keep running.
+fn plan_response(model: &Model, failures: &StartFailures, spec: PipelineSpec) -> proto::PlanResponse {
+    let serving = model.serving(&spec.name);
+    let (revision, serving_spec) = match serving {
+        Some(rollout) => {
+            let Deployment { revision, spec, .. } = &rollout.deployment;
+            (Some(revision.0), Some(spec.as_ref().into()))
+        }
+        None => (None, None),
+    };
+    // Revisions are numbered by state version, so no revision has the next version's number yet.
+    let next = Revision(model.version.saturating_add(1));
+    let deployment = Deployment::new(next, Arc::new(spec), Phase::Starting, Vec::new());
+    let plan = plan_with_failures(failures, model, &Rollout::new(deployment, 0), &BTreeSet::new());
+    proto::PlanResponse {
+        placements: plan.placements.iter().map(Into::into).collect(),
+        unplaced: plan.unplaced.iter().map(ToString::to_string).collect(),
+        serving: revision,
+        serving_spec,
+    }
+}

@@ -1,0 +1,130 @@
+//! Heartbeat streams. Each heartbeat renews a lease in the leader's memory. Other members redirect the node
+//! to the leader.
+
+use futures_util::{Stream, stream};
+use mosec_types::feature::Feature;
+use mosec_types::{Incarnation, NodeId, WorkerStatus};
+use mosec_wire::control::proto;
+use mosec_wire::control::proto::heartbeat_reply::Reply;
+use tokio::sync::watch;
+use tonic::{Status, Streaming};
+
+use super::traffic;
+use crate::access;
+use crate::api::{Api, invalid};
+use crate::reports::lease::LeaseError;
+
+/// Responds to heartbeats until one is rejected, the node disconnects, or this process stops.
+pub(crate) fn respond(
+    api: Api,
+    allowed_node: Option<NodeId>,
+    heartbeats: Streaming<proto::HeartbeatRequest>,
+) -> impl Stream<Item = Result<proto::HeartbeatReply, Status>> {
+    let responder = HeartbeatResponder {
+        log_requests: api.relay.subscribe(),
+        api,
+        allowed_node,
+        heartbeats,
+        accepted: None,
+    };
+    stream::unfold(Some(responder), |responder| async {
+        let mut responder = responder?;
+        let reply = responder.next().await?;
+        let continues = matches!(reply, Ok(Reply::Ack(_)));
+        let reply = reply.map(|reply| proto::HeartbeatReply { reply: Some(reply) });
+        Some((reply, continues.then_some(responder)))
+    })
+}
+
+/// State of one heartbeat stream.
+struct HeartbeatResponder {
+    api: Api,
+    allowed_node: Option<NodeId>,
+    heartbeats: Streaming<proto::HeartbeatRequest>,
+    log_requests: watch::Receiver<()>,
+    /// The node and the number of the last accepted heartbeat.
+    accepted: Option<(NodeId, u64)>,
+}
+
+impl HeartbeatResponder {
+    /// Returns the next response, or `None` if the node has disconnected.
+    async fn next(&mut self) -> Option<Result<Reply, Status>> {
+        loop {
+            tokio::select! {
+                () = self.api.shutdown.cancelled() => return Some(Err(Status::unavailable("shutting down"))),
+                heartbeat = self.heartbeats.message() => return Some(self.accept(heartbeat.ok().flatten()?)),
+                // A client requests worker logs. Repeat the last response and add the request.
+                Ok(()) = self.log_requests.changed() => {
+                    if let Some((node, seq)) = &self.accepted {
+                        let logs = self.api.relay.pending_requests(node);
+                        if !logs.is_empty() {
+                            return Some(Ok(Reply::Ack(proto::HeartbeatAck { seq: *seq, logs })));
+                        }
+                    }
+                }
+            }
+        }
+    }
+
+    fn accept(&mut self, heartbeat: proto::HeartbeatRequest) -> Result<Reply, Status> {
+        let node = NodeId::new(&heartbeat.node).map_err(|error| invalid("node", error))?;
+        let mut reply = self.api.accept(self.allowed_node.as_ref(), &node, heartbeat)?;
+        if let Reply::Ack(ack) = &mut reply {
+            ack.logs = self.api.relay.pending_requests(&node);
+            self.accepted = Some((node, ack.seq));
+        }
+        Ok(reply)
+    }
+}
+
+impl Api {
+    fn accept(
+        &self,
+        allowed_node: Option<&NodeId>,
+        node: &NodeId,
+        heartbeat: proto::HeartbeatRequest,
+    ) -> Result<Reply, Status> {
+        access::check_node(allowed_node, node)?;
+        let workers = heartbeat
+            .workers
+            .into_iter()
+            .map(WorkerStatus::try_from)
+            .collect::<Result<_, _>>();
+        let workers = workers.map_err(|error| invalid("workers", error))?;
+        let unreachable = traffic::parse_unreachable(&heartbeat.unreachable);
+        // A leader without a majority may have been replaced, so nodes must look for the new one.
+        let leads = self.handle.leading_term().is_some();
+        let renewed = leads.then(|| {
+            let model = self.model.borrow().clone();
+            let missing_features = Feature::missing_in(&heartbeat.features);
+            self.leadership.renew_lease(
+                &model,
+                node,
+                Incarnation(heartbeat.incarnation),
+                workers,
+                missing_features,
+            )
+        });
+        Ok(match renewed.flatten() {
+            Some(Ok(())) => {
+                let from = format!("agent/{node}");
+                self.leadership.record_unreachable(&from, &from, unreachable);
+                Reply::Ack(proto::HeartbeatAck {
+                    seq: heartbeat.seq,
+                    logs: Vec::new(),
+                })
+            }
+            Some(Err(LeaseError::NotRegistered)) => {
+                Reply::Refused(proto::HeartbeatRefusal::NotRegistered.into())
+            }
+            Some(Err(LeaseError::Stale)) => Reply::Refused(proto::HeartbeatRefusal::StaleIncarnation.into()),
+            None => {
+                let leader = self
+                    .handle
+                    .leader()
+                    .filter(|leader| leader.id != self.handle.member);
+                Reply::Redirect(proto::LeaderRedirect { leader })
+            }
+        })
+    }
+}

@@ -1,0 +1,4 @@
+//! API calls with which agents and gateways report to the leader.
+
+pub(crate) mod heartbeat;
+pub(crate) mod traffic;

@@ -1,0 +1,123 @@
+//! API call for reports of gateways: request counts of revisions, and unreachable nodes.
+
+use std::collections::BTreeMap;
+use std::time::Instant;
+
+use mosec_types::feature::Feature;
+use mosec_types::reach::MAX_UNREACHABLE;
+use mosec_types::traffic::Counts;
+use mosec_types::{Revision, StageIndex, Unreachable};
+use mosec_wire::control::proto;
+use tonic::{Request, Response, Status};
+
+use crate::access;
+use crate::api::{Api, forward, invalid};
+use crate::reconcile::view::RevisionView;
+use crate::reconcile::{GatewayReport, LeaderState};
+
+/// Maximum length of the ID that identifies one run of a gateway process.
+const MAX_RUN_ID_BYTES: usize = 128;
+/// Maximum length of a gateway's build version.
+const MAX_BUILD_BYTES: usize = 64;
+/// Number of characters of the run ID to display if the gateway has no name.
+const SHORT_RUN_CHARS: usize = 8;
+/// Maximum number of revisions in a report. Gateways never route requests to that many at the same time.
+const MAX_REVISIONS: usize = 16 * 1024;
+
+pub(crate) async fn report(
+    api: &Api,
+    mut request: Request<proto::TrafficReport>,
+) -> Result<Response<proto::TrafficAck>, Status> {
+    let name = access::requesting_user(&request, &request.get_ref().name);
+    request.get_mut().name.clone_from(&name);
+    let message = request.get_ref();
+    if !(1..=MAX_RUN_ID_BYTES).contains(&message.gateway.len()) {
+        let found = message.gateway.len();
+        let problem = format!("expected 1 to {MAX_RUN_ID_BYTES} bytes, found {found}");
+        return Err(invalid("gateway", problem));
+    }
+    let build = message.build.as_deref().unwrap_or_default();
+    if build.len() > MAX_BUILD_BYTES {
+        let problem = format!("expected at most {MAX_BUILD_BYTES} bytes, found {}", build.len());
+        return Err(invalid("build", problem));
+    }
+    if message.revisions.len() > MAX_REVISIONS {
+        let found = message.revisions.len();
+        return Err(invalid(
+            "revisions",
+            format!("expected at most {MAX_REVISIONS}, found {found}"),
+        ));
+    }
+    // If the connection has no certificate, `name` is empty, and the start of the run ID replaces it.
+    let run = message.gateway.get(..SHORT_RUN_CHARS).unwrap_or(&message.gateway);
+    let name = Some(name.as_str()).filter(|name| !name.is_empty());
+    let report = GatewayReport {
+        run: message.gateway.clone(),
+        name: name.unwrap_or(run).to_owned(),
+        build: message.build.clone(),
+        missing_features: Feature::missing_in(&message.features),
+        is_shutting_down: message.ends,
+        counts: parse_counts(&message.revisions),
+        unreachable: parse_unreachable(&message.unreachable),
+    };
+    let leads = api.handle.leading_term().is_some();
+    if leads && api.leadership.record_gateway_report(report) {
+        return Ok(Response::new(proto::TrafficAck {
+            unready: unready_stages(api),
+        }));
+    }
+    let send = |mut client: forward::Client, request| async move { client.report_traffic(request).await };
+    api.forward(api.handle.leader(), request, send).await
+}
+
+/// Returns the stages without a ready replica, for all revisions that accept requests.
+fn unready_stages(api: &Api) -> Vec<proto::StageRef> {
+    let model = api.model.borrow().clone();
+    let stages = |leader_state: &LeaderState| {
+        let now = Instant::now();
+        let unreachable = leader_state
+            .unreachable
+            .reports_by_node(now)
+            .into_keys()
+            .collect();
+        let accepting = model.rollouts.values().map(|rollout| &rollout.deployment);
+        let accepting = accepting.filter(|deployment| deployment.phase.accepts_requests());
+        let of_deployment = |deployment| {
+            let view = RevisionView {
+                model: &model,
+                leases: &leader_state.leases,
+                deployment,
+                now,
+            };
+            let revision = deployment.revision.0;
+            let stage = move |stage: StageIndex| proto::StageRef {
+                revision,
+                stage: stage.0.into(),
+            };
+            view.unready_stages(&unreachable).into_iter().map(stage)
+        };
+        accepting.flat_map(of_deployment).collect()
+    };
+    api.leadership.read(stages).unwrap_or_default()
+}
+
+fn parse_counts(revisions: &[proto::RevisionTraffic]) -> BTreeMap<Revision, Counts> {
+    let of_revision = |traffic: &proto::RevisionTraffic| {
+        let counts = Counts {
+            requests: traffic.requests,
+            errors: traffic.errors,
+            slow: traffic.slow,
+        };
+        (Revision(traffic.revision), counts)
+    };
+    revisions.iter().map(of_revision).collect()
+}
+
+/// Returns the unreachable nodes in a gateway's report or an agent's heartbeat. Ignores invalid and surplus
+/// entries, because the rest of the report is more important.
+pub(crate) fn parse_unreachable(nodes: &[proto::UnreachableNode]) -> Vec<Unreachable> {
+    let nodes = nodes.iter().take(MAX_UNREACHABLE).cloned();
+    nodes
+        .filter_map(|node| Unreachable::try_from(node).ok())
+        .collect()
+}

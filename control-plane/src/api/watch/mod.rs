@@ -1,0 +1,162 @@
+//! Streams topology changes to clients such as gateways. Each member sends its own copy of the state, which
+//! can be older than the leader's.
+
+pub(crate) mod cache;
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::{Stream, stream};
+use mosec_telemetry::GaugeGuard;
+use mosec_wire::control::proto;
+use tokio::sync::watch::Receiver;
+use tokio::time::Instant;
+use tonic::Status;
+
+use super::{Api, forward};
+use crate::api::watch::cache::WatcherVersion;
+use crate::state::Model;
+
+/// Interval at which an idle stream checks whether this member's state is still current.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// How long a stream continues if this member has no contact with the leader, or an older topology than the caller.
+/// After that, the stream ends and the caller must use another member.
+const STALE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Returns a stream of all changes since the caller's version, followed by each new change.
+///
+/// # Errors
+///
+/// Returns an error if this member has no cluster state yet.
+pub(super) fn follow(
+    api: Api,
+    request: &proto::WatchTopologyRequest,
+) -> Result<impl Stream<Item = Result<proto::TopologyUpdate, Status>> + use<>, Status> {
+    if !api.handle.has_state() {
+        // Do not send an empty topology: the caller would stop using the nodes and pipelines that other
+        // members know.
+        return Err(Status::unavailable("this member has no cluster state yet"));
+    }
+    let model = api.model.clone();
+    let gauge = GaugeGuard::new(&api.metrics.watch_clients);
+    // Each Raft log has its own history ID, and versions of different logs cannot be compared. Callers
+    // without a history send zero.
+    let history = model
+        .borrow()
+        .history
+        .as_ref()
+        .map_or(0, |history| history.id.get());
+    let is_known = request.from_version > 0 && [0, history].contains(&request.history);
+    let client_version = is_known.then_some(WatcherVersion::Reported {
+        version: request.from_version,
+        crc: request.from_crc,
+    });
+    let watcher = Watcher {
+        api,
+        model,
+        client_version,
+        pending: VecDeque::new(),
+        sent_members: request.wants_members.then(Vec::new),
+        stale_since: None,
+        _gauge: gauge,
+    };
+    Ok(stream::unfold(Some(watcher), |watcher| async {
+        let mut watcher = watcher?;
+        match watcher.next().await {
+            Ok(update) => Some((Ok(update), Some(watcher))),
+            Err(status) => Some((Err(status), None)),
+        }
+    }))
+}
+
+struct Watcher {
+    api: Api,
+    model: Receiver<Arc<Model>>,
+    /// Version that the caller has after it receives all updates in `pending`. `None` if the caller needs the whole
+    /// topology.
+    client_version: Option<WatcherVersion>,
+    /// Updates that must be sent next. The watch cache limits their size.
+    pending: VecDeque<proto::TopologyUpdate>,
+    /// Member addresses that the caller has received. `None` if it did not request them.
+    sent_members: Option<Vec<String>>,
+    /// Time when a check first found no contact with the leader, or an older topology than the caller's. `None`
+    /// if the last check found neither.
+    stale_since: Option<Instant>,
+    _gauge: GaugeGuard,
+}
+
+impl Watcher {
+    async fn next(&mut self) -> Result<proto::TopologyUpdate, Status> {
+        loop {
+            if let Some(update) = self.pending.pop_front() {
+                return Ok(update);
+            }
+            let model = self.model.borrow_and_update().clone();
+            self.api.watch_cache.update(&model);
+            self.pending = self.api.watch_cache.since(self.client_version).into();
+            if let Some(last) = self.pending.back() {
+                self.client_version = Some(WatcherVersion::Sent(last.version));
+                continue;
+            }
+            let members = self.api.handle.peers.addresses();
+            if let Some(sent_members) = self
+                .sent_members
+                .as_mut()
+                .filter(|sent_members| **sent_members != members)
+            {
+                sent_members.clone_from(&members);
+                return Ok(proto::TopologyUpdate {
+                    version: self.client_version.map_or(0, WatcherVersion::version),
+                    change: None,
+                    members,
+                });
+            }
+            let (shutdown, shutting_down) =
+                (self.api.shutdown.clone(), || Status::unavailable("shutting down"));
+            tokio::select! {
+                () = shutdown.cancelled() => return Err(shutting_down()),
+                changed = self.model.changed() => changed.map_err(|_| shutting_down())?,
+                () = tokio::time::sleep(CHECK_INTERVAL) => {
+                    if let Some(update) = self.check().await? {
+                        return Ok(update);
+                    }
+                }
+            }
+        }
+    }
+
+    /// Checks whether this member can still serve the caller. Returns the whole topology if the caller has a
+    /// version that the control plane has lost.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if the caller must use another member.
+    async fn check(&mut self) -> Result<Option<proto::TopologyUpdate>, Status> {
+        let version = self.client_version.map(WatcherVersion::version);
+        let is_behind = version > Some(self.model.borrow().version);
+        if !is_behind && self.api.handle.has_leader_contact() {
+            self.stale_since = None;
+            return Ok(None);
+        }
+        let since = *self.stale_since.get_or_insert_with(Instant::now);
+        if since.elapsed() < STALE_TIMEOUT {
+            return Ok(None);
+        }
+        if is_behind && self.api.handle.read_barrier().await.is_ok() {
+            // This member is the leader and its state is up to date. The caller's version is newer, so the
+            // control plane has lost it.
+            let model = self.model.borrow_and_update().clone();
+            tracing::warn!(
+                theirs = version,
+                ours = model.version,
+                "client has a newer version than the leader; sending the whole topology"
+            );
+            self.api.watch_cache.update(&model);
+            let full_update = self.api.watch_cache.full_update();
+            self.client_version = Some(WatcherVersion::Sent(full_update.version));
+            return Ok(Some(full_update));
+        }
+        Err(forward::not_leader(self.api.handle.leader().as_ref()))
+    }
+}

@@ -1,0 +1,114 @@
+//! Receives Raft messages from other members over gRPC.
+
+use std::sync::Arc;
+
+use mosec_wire::control::raft::{
+    Addressing, DescribeReply, DescribeRequest, RaftReply, RaftRequest, SnapshotChunk, raft_server,
+};
+use openraft::error::RaftError;
+use openraft::raft::InstallSnapshotRequest;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use tokio::sync::watch;
+use tonic::{Request, Response, Status};
+
+use super::inbox::Inbox;
+use crate::raft::codec::CodecError;
+use crate::raft::describe::Description;
+use crate::raft::{MemberId, TypeConfig, codec};
+use crate::state::Model;
+use crate::state::format::BUILD;
+
+/// Checks and decodes messages from other members, and passes them to this member's [`Inbox`].
+pub struct RaftService {
+    pub inbox: Inbox,
+    pub cluster_id: String,
+    pub member: MemberId,
+    pub model: watch::Receiver<Arc<Model>>,
+    /// Whether this member has the certificate authority's key.
+    pub has_ca_key: bool,
+}
+
+impl RaftService {
+    /// Returns an error if a message is for another member or comes from another cluster.
+    fn check(&self, addressing: Option<&Addressing>) -> Result<(), Status> {
+        let addressing = addressing.ok_or_else(|| Status::invalid_argument("addressing: missing"))?;
+        if addressing.cluster_id != self.cluster_id {
+            let (theirs, ours) = (&addressing.cluster_id, &self.cluster_id);
+            return Err(Status::failed_precondition(format!(
+                "the message is for cluster {theirs:?}, but this is cluster {ours:?}"
+            )));
+        }
+        if addressing.to != self.member {
+            let (to, member) = (addressing.to, self.member);
+            return Err(Status::failed_precondition(format!(
+                "the message is for member {to}, but this is member {member}"
+            )));
+        }
+        Ok(())
+    }
+
+    /// Decodes a message. If this build does not support its format, records that the build is outdated.
+    fn decode<T: DeserializeOwned>(&self, payload: &[u8]) -> Result<T, Status> {
+        codec::decode_as(self.inbox.formats, payload).map_err(|error| match error {
+            CodecError::Format(error) => {
+                self.inbox.unsupported_format.record(error);
+                Status::failed_precondition(format!("member {} rejected the message: {error}", self.member))
+            }
+            error => Status::invalid_argument(format!("payload: {error}")),
+        })
+    }
+}
+
+fn stopped_status(error: RaftError<MemberId>) -> Status {
+    Status::unavailable(format!("this member has stopped: {error}"))
+}
+
+fn encode_reply<T: Serialize>(result: &T) -> Result<Response<RaftReply>, Status> {
+    let payload = codec::encode(result)
+        .map_err(|error| Status::internal(error.to_string()))?
+        .into();
+    Ok(Response::new(RaftReply { payload }))
+}
+
+#[tonic::async_trait]
+impl raft_server::Raft for RaftService {
+    async fn append_entries(&self, request: Request<RaftRequest>) -> Result<Response<RaftReply>, Status> {
+        self.check(request.get_ref().addressing.as_ref())?;
+        let message = self.decode(&request.get_ref().payload)?;
+        encode_reply(&self.inbox.append_entries(message).await)
+    }
+
+    async fn vote(&self, request: Request<RaftRequest>) -> Result<Response<RaftReply>, Status> {
+        self.check(request.get_ref().addressing.as_ref())?;
+        let message = self.decode(&request.get_ref().payload)?;
+        encode_reply(&self.inbox.vote(message).await)
+    }
+
+    async fn install_snapshot(&self, request: Request<SnapshotChunk>) -> Result<Response<RaftReply>, Status> {
+        self.check(request.get_ref().addressing.as_ref())?;
+        let chunk = request.into_inner();
+        let mut message: InstallSnapshotRequest<TypeConfig> = self.decode(&chunk.payload)?;
+        message.data = chunk.data.into();
+        encode_reply(&self.inbox.install_snapshot(message).await)
+    }
+
+    async fn describe(&self, _: Request<DescribeRequest>) -> Result<Response<DescribeReply>, Status> {
+        let position = self.inbox.position().await.map_err(stopped_status)?;
+        let metrics = self.inbox.raft.metrics();
+        let metrics = metrics.borrow();
+        let described = Description {
+            cluster_id: self.cluster_id.clone(),
+            member: self.member,
+            build: BUILD.to_owned(),
+            formats: self.inbox.formats,
+            format: self.model.borrow().format,
+            is_in_sync: self.inbox.recovery.is_in_sync(),
+            has_ca_key: self.has_ca_key,
+            leader: metrics.current_leader,
+            last_applied: metrics.last_applied,
+            position,
+        };
+        Ok(Response::new(described.into()))
+    }
+}

@@ -1,0 +1,181 @@
+//! The gateways that report to the leader. Kept in the leader's memory. Does not read the clock: the caller
+//! passes `now`.
+//!
+//! This data is displayed, and decides each gateway's share of the limits of API keys. A new leader only knows the
+//! gateways that have reported since it became the leader.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use mosec_types::feature::Features;
+
+/// Silence after which a gateway is unreachable. Gateways report every second, so this is three lost reports
+/// in a row.
+pub const UNREACHABLE_AFTER: Duration = Duration::from_secs(3);
+
+/// How long an unreachable gateway is listed. This is long enough to investigate an incident. Afterwards, the
+/// gateway has probably been removed.
+pub const LISTED_FOR: Duration = Duration::from_secs(60 * 60);
+
+/// Maximum number of gateways. If there are more, the gateways with the oldest reports are removed.
+pub const MAX_GATEWAYS: usize = 1024;
+
+/// The gateways that have reported and have not shut down.
+#[derive(Debug, Default)]
+pub struct Gateways {
+    /// Gateways by name. A restarted gateway keeps its entry.
+    entries: BTreeMap<String, GatewayEntry>,
+}
+
+#[derive(Debug)]
+struct GatewayEntry {
+    /// Identifies one run of the gateway process.
+    run: String,
+    build: String,
+    missing_features: Features,
+    last_report: Instant,
+}
+
+/// The current state of a gateway.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Gateway<'a> {
+    pub name: &'a str,
+    /// Its build version.
+    pub build: &'a str,
+    /// Features of this build that the gateway does not have.
+    pub missing_features: &'a Features,
+    /// Time since its last report.
+    pub last_report_age: Duration,
+}
+
+impl Gateways {
+    /// Records a report by a `run` of the gateway `name`.
+    pub fn record_report(
+        &mut self,
+        name: &str,
+        run: &str,
+        build: &str,
+        missing_features: Features,
+        now: Instant,
+    ) {
+        self.entries
+            .retain(|_, entry| now.saturating_duration_since(entry.last_report) < LISTED_FOR);
+        let entry = GatewayEntry {
+            run: run.to_owned(),
+            build: build.to_owned(),
+            missing_features,
+            last_report: now,
+        };
+        self.entries.insert(name.to_owned(), entry);
+        remove_oldest(&mut self.entries, |entry| entry.last_report);
+    }
+
+    /// Removes a gateway whose `run` has shut down, unless a newer run has reported.
+    pub fn remove_run(&mut self, name: &str, run: &str) {
+        if self.entries.get(name).is_some_and(|entry| entry.run == run) {
+            self.entries.remove(name);
+        }
+    }
+
+    /// Returns the gateways to display, sorted by name.
+    pub fn list(&self, now: Instant) -> impl Iterator<Item = Gateway<'_>> {
+        let gateways = self.entries.iter().map(move |(name, entry)| Gateway {
+            name,
+            build: &entry.build,
+            missing_features: &entry.missing_features,
+            last_report_age: now.saturating_duration_since(entry.last_report),
+        });
+        gateways.filter(|gateway| gateway.last_report_age < LISTED_FOR)
+    }
+}
+
+/// Removes the gateway with the oldest report if there are more than [`MAX_GATEWAYS`]. `last_report` returns
+/// the time of the last report.
+pub(crate) fn remove_oldest<T>(gateways: &mut BTreeMap<String, T>, last_report: impl Fn(&T) -> Instant) {
+    if gateways.len() > MAX_GATEWAYS {
+        let oldest = gateways.iter().min_by_key(|(_, gateway)| last_report(gateway));
+        let oldest = oldest.map(|(name, _)| name.clone());
+        oldest.and_then(|name| gateways.remove(&name));
+    }
+}
+
+impl Gateway<'_> {
+    pub fn is_unreachable(&self) -> bool {
+        self.last_report_age >= UNREACHABLE_AFTER
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SECOND: Duration = Duration::from_secs(1);
+
+    /// Returns the names of the listed gateways, and whether each is unreachable.
+    fn listed(gateways: &Gateways, now: Instant) -> Vec<(&str, bool)> {
+        let gateways = gateways.list(now);
+        gateways
+            .map(|gateway| (gateway.name, gateway.is_unreachable()))
+            .collect()
+    }
+
+    #[test]
+    fn silent_gateway_is_unreachable_and_then_removed() {
+        let (mut gateways, start) = (Gateways::default(), Instant::now());
+        gateways.record_report("x", "1", "0.1.0", [].into(), start);
+        gateways.record_report("y", "2", "0.1.0", [].into(), start + 2 * SECOND);
+        assert_eq!(
+            listed(&gateways, start + UNREACHABLE_AFTER),
+            [("x", true), ("y", false)]
+        );
+        assert_eq!(listed(&gateways, start + LISTED_FOR), [("y", true)]);
+        gateways.record_report("y", "2", "0.1.0", [].into(), start + LISTED_FOR);
+        assert_eq!(
+            gateways.entries.len(),
+            1,
+            "gateways that are no longer listed are removed"
+        );
+    }
+
+    #[test]
+    fn restarted_gateway_keeps_its_entry() {
+        let (mut gateways, start) = (Gateways::default(), Instant::now());
+        gateways.record_report("x", "1", "0.1.0", [].into(), start);
+        gateways.record_report("x", "2", "0.2.0", [].into(), start + 9 * SECOND);
+        let found: Vec<_> = gateways.list(start + 10 * SECOND).collect();
+        let expected = Gateway {
+            name: "x",
+            build: "0.2.0",
+            missing_features: &Features::new(),
+            last_report_age: SECOND,
+        };
+        assert_eq!(found, [expected]);
+    }
+
+    #[test]
+    fn stopped_gateway_is_removed() {
+        let (mut gateways, start) = (Gateways::default(), Instant::now());
+        gateways.record_report("x", "1", "0.1.0", [].into(), start);
+        gateways.record_report("x", "2", "0.1.0", [].into(), start);
+        gateways.remove_run("x", "1");
+        assert_eq!(
+            listed(&gateways, start),
+            [("x", false)],
+            "the next run has reported"
+        );
+        gateways.remove_run("x", "2");
+        gateways.remove_run("x", "2");
+        assert!(listed(&gateways, start).is_empty());
+    }
+
+    #[test]
+    fn longest_silent_gateway_is_removed_first() {
+        let (mut gateways, start) = (Gateways::default(), Instant::now());
+        for number in 0..=MAX_GATEWAYS {
+            let at = start + Duration::from_millis(number as u64);
+            gateways.record_report(&number.to_string(), "1", "0.1.0", [].into(), at);
+        }
+        assert_eq!(gateways.entries.len(), MAX_GATEWAYS);
+        assert!(!gateways.entries.contains_key("0"));
+    }
+}

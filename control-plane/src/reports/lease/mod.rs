@@ -1,0 +1,287 @@
+//! Leases of nodes, in the leader's memory. Does not read the clock: the caller passes `now`.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use mosec_types::feature::Features;
+use mosec_types::topology::{Node, NodeHealth};
+use mosec_types::{Incarnation, NodeId, Revision, WorkerStatus};
+
+use crate::planner::failures::{self, MAX_FAILED_STARTS, StartFailures};
+use crate::state::format::SECOND;
+use crate::state::{Command, Model};
+
+/// How long a node without replicas stays in the state after it went down. Until then, `mosectl status` lists
+/// the node, and the node keeps its draining flag if it returns.
+const FORGET_AFTER: Duration = Duration::from_secs(24 * 60 * 60);
+
+/// Timeouts for nodes that stop sending heartbeats.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct LeaseTiming {
+    /// Time without heartbeats after which a node is suspect. The default is three missed heartbeats.
+    pub suspect_after: Duration,
+    /// Additional time after which the node is down and its replicas move to other nodes.
+    pub down_after: Duration,
+    /// Additional time that a new leader grants to every known node, so that nodes can find the new leader.
+    pub takeover_grace: Duration,
+}
+
+impl Default for LeaseTiming {
+    fn default() -> Self {
+        Self {
+            suspect_after: Duration::from_secs(3),
+            down_after: Duration::from_secs(30),
+            takeover_grace: Duration::from_secs(3),
+        }
+    }
+}
+
+/// A node's lease.
+#[derive(Debug, Clone)]
+pub struct Lease {
+    pub incarnation: Incarnation,
+    /// Time of the last heartbeat received by this leader.
+    pub last_heartbeat: Option<Instant>,
+    /// Start of the lease, used until the first heartbeat arrives.
+    granted: Instant,
+    pub workers: Vec<WorkerStatus>,
+    /// Features of this build that the agent does not have. Empty until its first heartbeat.
+    pub missing_features: Features,
+    /// Time of the last failed start on this node, by revision.
+    failures: BTreeMap<Revision, Instant>,
+}
+
+impl Lease {
+    fn time_since_heartbeat(&self, now: Instant) -> Duration {
+        now.saturating_duration_since(self.last_heartbeat.unwrap_or(self.granted))
+    }
+}
+
+/// Reason for rejecting a heartbeat.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum LeaseError {
+    NotRegistered,
+    Stale,
+}
+
+/// The leases of all nodes, kept by one leader.
+#[derive(Debug)]
+pub struct Leases {
+    timing: LeaseTiming,
+    leases: BTreeMap<NodeId, Lease>,
+}
+
+impl Leases {
+    /// Grants every known node a full lease and the additional time for a new leader.
+    pub fn take_over(timing: LeaseTiming, nodes: &BTreeMap<NodeId, Node>, now: Instant) -> Self {
+        let mut this = Self {
+            timing,
+            leases: BTreeMap::new(),
+        };
+        this.observe(nodes, now + timing.takeover_grace);
+        this
+    }
+
+    pub fn len(&self) -> usize {
+        self.leases.len()
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.leases.is_empty()
+    }
+
+    /// Returns the lease of a node, if the lease belongs to the current incarnation of the node.
+    pub fn get(&self, node: &Node) -> Option<&Lease> {
+        self.leases
+            .get(&node.id)
+            .filter(|lease| lease.incarnation == node.incarnation)
+    }
+
+    /// Returns the workers that a node reported. Returns `None` if the report is too old.
+    pub fn fresh_workers(&self, node: &Node, now: Instant) -> Option<&[WorkerStatus]> {
+        self.get(node)
+            .filter(|lease| self.is_fresh(lease, now))
+            .map(|lease| lease.workers.as_slice())
+    }
+
+    /// Renews a lease after a heartbeat. Returns whether the heartbeat contains changes. `node` is the sender
+    /// as registered in the state.
+    ///
+    /// # Errors
+    /// Returns an error if the node is not registered, or if a newer incarnation of the node is registered.
+    pub fn renew(
+        &mut self,
+        node: Option<&Node>,
+        incarnation: Incarnation,
+        workers: Vec<WorkerStatus>,
+        now: Instant,
+    ) -> Result<bool, LeaseError> {
+        let Some(node) = node else {
+            return Err(LeaseError::NotRegistered);
+        };
+        match incarnation.cmp(&node.incarnation) {
+            std::cmp::Ordering::Less => return Err(LeaseError::Stale),
+            std::cmp::Ordering::Greater => return Err(LeaseError::NotRegistered),
+            std::cmp::Ordering::Equal => {}
+        }
+        let is_same = |lease: &Lease| {
+            let known = &lease.workers;
+            known.len() == workers.len()
+                && known
+                    .iter()
+                    .zip(&workers)
+                    .all(|(known, now)| known.equals_except_usage(now))
+        };
+        let has_changed = node.health != NodeHealth::Up || !self.get(node).is_some_and(is_same);
+        let previous = self.leases.remove(&node.id);
+        let previous = previous.filter(|lease| lease.incarnation == incarnation);
+        let mut failures = previous.map(|lease| lease.failures).unwrap_or_default();
+        failures.retain(|_, last| is_recent(*last, now));
+        for worker in workers.iter().filter(is_stuck) {
+            let revision = worker.stage.revision;
+            if failures.insert(revision, now).is_none() {
+                let node = &node.id;
+                tracing::warn!(%node, %revision, "workers fail to start on this node; it is the last choice for new replicas");
+            }
+        }
+        let lease = Lease {
+            incarnation,
+            last_heartbeat: Some(now),
+            granted: now,
+            workers,
+            missing_features: Features::new(),
+            failures,
+        };
+        self.leases.insert(node.id.clone(), lease);
+        Ok(has_changed)
+    }
+
+    /// Records the features that a node lacks, after [`renew`](Self::renew) has accepted its heartbeat.
+    pub fn set_missing_features(&mut self, node: &NodeId, missing: Features) {
+        if let Some(lease) = self.leases.get_mut(node) {
+            lease.missing_features = missing;
+        }
+    }
+
+    /// Returns the nodes that lack features of this build, with these features.
+    pub fn outdated_nodes(&self) -> BTreeMap<NodeId, Features> {
+        let outdated = self
+            .leases
+            .iter()
+            .filter(|(_, lease)| !lease.missing_features.is_empty());
+        outdated
+            .map(|(node, lease)| (node.clone(), lease.missing_features.clone()))
+            .collect()
+    }
+
+    /// Starts leases for newly registered nodes, and removes those of unknown nodes.
+    pub fn observe(&mut self, nodes: &BTreeMap<NodeId, Node>, now: Instant) {
+        self.leases.retain(|id, _| nodes.contains_key(id));
+        for node in nodes.values() {
+            if self.get(node).is_none() {
+                let lease = Lease {
+                    incarnation: node.incarnation,
+                    last_heartbeat: None,
+                    granted: now,
+                    workers: Vec::new(),
+                    missing_features: Features::new(),
+                    failures: BTreeMap::new(),
+                };
+                self.leases.insert(node.id.clone(), lease);
+            }
+        }
+    }
+
+    /// Returns the workers that recently failed to start.
+    pub fn start_failures(&self, now: Instant) -> StartFailures {
+        let mut all = StartFailures::with_outdated(self.outdated_nodes());
+        for (node, lease) in &self.leases {
+            if lease.last_heartbeat.is_none() {
+                all.unreported.insert(node.clone());
+            }
+            let recent = lease.failures.iter().filter(|(_, last)| is_recent(**last, now));
+            for (revision, _) in recent {
+                all.nodes.entry(*revision).or_default().insert(node.clone());
+            }
+            if self.is_fresh(lease, now) {
+                let stuck = lease.workers.iter().filter(is_stuck);
+                all.stuck
+                    .extend(stuck.map(|worker| (node.clone(), worker.stage, worker.replica)));
+            }
+        }
+        all
+    }
+
+    /// Returns commands for nodes whose health differs from the state.
+    pub fn health_changes(&self, nodes: &BTreeMap<NodeId, Node>, now: Instant) -> Vec<Command> {
+        let mark = |node: &Node| {
+            let health = self.health(self.get(node)?, node.health, now);
+            (health != node.health).then(|| Command::MarkNode {
+                node: node.id.clone(),
+                incarnation: node.incarnation,
+                health,
+            })
+        };
+        nodes.values().filter_map(mark).collect()
+    }
+
+    /// Returns commands that remove nodes which have been down and empty for a long time. Otherwise, an
+    /// autoscaled fleet would reach the maximum number of nodes. A new leader restarts the countdown.
+    pub fn node_removals(&self, model: &Model, now: Instant) -> Vec<Command> {
+        if model.format < SECOND {
+            return Vec::new();
+        }
+        let is_expired = |node: &&Node| {
+            let lease = self.get(node).filter(|_| node.health == NodeHealth::Down);
+            lease.is_some_and(|lease| lease.time_since_heartbeat(now) >= FORGET_AFTER)
+        };
+        let mut removable: BTreeMap<_, _> = model
+            .nodes
+            .values()
+            .filter(is_expired)
+            .map(|node| (&node.id, node.incarnation))
+            .collect();
+        if !removable.is_empty() {
+            for rollout in model.rollouts.values() {
+                for placement in &rollout.deployment.placements {
+                    removable.remove(&placement.node);
+                }
+            }
+        }
+        let forget = |(node, incarnation): (&NodeId, Incarnation)| Command::ForgetNode {
+            node: node.clone(),
+            incarnation,
+        };
+        removable.into_iter().map(forget).collect()
+    }
+
+    fn health(&self, lease: &Lease, health: NodeHealth, now: Instant) -> NodeHealth {
+        let time_since_heartbeat = lease.time_since_heartbeat(now);
+        match health {
+            _ if self.is_fresh(lease, now) => NodeHealth::Up,
+            NodeHealth::Down => NodeHealth::Down,
+            _ if time_since_heartbeat >= self.timing.suspect_after + self.timing.down_after => {
+                NodeHealth::Down
+            }
+            NodeHealth::Up if time_since_heartbeat >= self.timing.suspect_after => NodeHealth::Suspect,
+            unchanged => unchanged,
+        }
+    }
+
+    fn is_fresh(&self, lease: &Lease, now: Instant) -> bool {
+        lease.last_heartbeat.is_some_and(|last_heartbeat| {
+            now.saturating_duration_since(last_heartbeat) < self.timing.suspect_after
+        })
+    }
+}
+
+fn is_stuck(worker: &&WorkerStatus) -> bool {
+    worker.failed_starts >= MAX_FAILED_STARTS
+}
+
+fn is_recent(failure: Instant, now: Instant) -> bool {
+    now.saturating_duration_since(failure) < failures::FAILURE_TTL
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,7 @@
+//! The reports of agents and gateways. They are only in the leader's memory.
+
+pub mod former;
+pub mod gateways;
+pub mod lease;
+pub mod reach;
+pub mod traffic;

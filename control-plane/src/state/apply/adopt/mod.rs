@@ -1,0 +1,177 @@
+//! Cluster histories. A history is one Raft log with its ID.
+//!
+//! A control plane that has lost its disks starts a new history. The workers, gateways and agents of the
+//! former history keep running. When an operator accepts the new history, the control plane adopts the
+//! revisions that still run.
+
+use std::collections::BTreeMap;
+
+use mosec_types::topology::{Deployment, NodeHealth, Phase};
+use mosec_types::{ClusterHistory, HistoryId, PipelineName, StageIndex, Topology};
+
+use super::revisions::check_routes;
+use crate::state::apply::Effect;
+use crate::state::command::{Command, Origin, Refusal};
+use crate::state::model::revision_log::{Outcome, RevisionRecord};
+use crate::state::model::{Model, Rollout, VERSION_GAP};
+
+/// Maximum number of placements per log entry. They take a few KiB. The rest of the maximum size of 64 KiB is
+/// left for the specification.
+const MAX_PLACEMENTS_PER_ENTRY: usize = 128;
+
+pub(crate) fn begin_history(model: &mut Model, id: HistoryId) -> Result<Effect, Refusal> {
+    if model.history.is_some() {
+        return Ok(Effect::ConditionFailed);
+    }
+    model.history = Some(ClusterHistory {
+        // A new log starts with low versions, so a high version means that the state was restored from a
+        // backup. The backup is from an earlier build, which did not store a history.
+        restored: model.version >= VERSION_GAP,
+        ..ClusterHistory::new(id)
+    });
+    Ok(Effect::Changed)
+}
+
+/// Replaces the history `former`, whose last known version is `last_version`. `version` is the version that
+/// this change creates.
+pub(crate) fn accept_history(
+    model: &mut Model,
+    version: u64,
+    former: HistoryId,
+    last_version: u64,
+) -> Result<Effect, Refusal> {
+    let Some(history) = model.history.as_mut() else {
+        return Ok(Effect::ConditionFailed);
+    };
+    if history.includes(former) {
+        return Ok(Effect::ConditionFailed);
+    }
+    history.replaces.insert(former);
+    // Skip the versions that the former history may have used. Versions become revision numbers, which must
+    // stay unique.
+    let next = last_version.saturating_add(VERSION_GAP);
+    model.version_offset = model.version_offset.saturating_add(next.saturating_sub(version));
+    Ok(Effect::Changed)
+}
+
+pub(crate) fn adopt(model: &mut Model, mut rollout: Rollout, origin: Origin) -> Result<Effect, Refusal> {
+    let Deployment {
+        revision,
+        spec,
+        phase,
+        ..
+    } = &rollout.deployment;
+    if let Some(known) = model.rollouts.get_mut(revision) {
+        let known = &mut known.deployment;
+        if known.spec != *spec {
+            return Err(Refusal::NumberTaken {
+                revision: *revision,
+                pipeline: known.spec.name.clone(),
+            });
+        }
+        known.placements.append(&mut rollout.deployment.placements);
+        known.placements.sort();
+        known.placements.dedup();
+        return Ok(Effect::Changed);
+    }
+    check_routes(model, spec)?;
+    let outcome = match phase {
+        Phase::Starting => Outcome::Starting,
+        Phase::Canary => Outcome::Canary,
+        Phase::Rolling => Outcome::Rolling,
+        Phase::Serving => Outcome::Serving,
+        Phase::Retiring | Phase::Failed { .. } => return Ok(Effect::ConditionFailed),
+    };
+    rollout.promoted = matches!(phase, Phase::Rolling | Phase::Serving) || spec.rollout.canary.is_none();
+    let record = RevisionRecord {
+        revision: *revision,
+        spec: spec.clone(),
+        origin,
+        rollback_of: None,
+        outcome,
+    };
+    let history = model.histories.entry(spec.name.clone()).or_default();
+    history.add_revision(record);
+    model.rollouts.insert(*revision, rollout);
+    Ok(Effect::Changed)
+}
+
+/// Returns the commands that add the API keys, nodes and running revisions of a former history to `model`, in order.
+///
+/// Skips pipelines that already serve in `model`, because their new revisions replace the former ones.
+pub fn commands_to_adopt(
+    model: &Model,
+    former: &Topology,
+    healthy_deadline_ms: u64,
+    origin: &Origin,
+) -> Vec<Command> {
+    let mut commands = model.keys.commands_to_adopt(&former.keys, origin);
+    // Agents register themselves, but some may do so late. Without their nodes, the planner would move their
+    // replicas.
+    let is_missing = |id| !model.nodes.contains_key(id);
+    for node in &former.nodes {
+        if is_missing(&node.id) {
+            if node.health == NodeHealth::Down {
+                continue;
+            }
+            commands.push(Command::RegisterNode {
+                id: node.id.clone(),
+                incarnation: node.incarnation,
+                address: node.address.clone(),
+                labels: node.labels.clone(),
+                capacity: node.capacity.clone(),
+                build: node.build.clone(),
+            });
+        }
+        if node.draining {
+            commands.push(Command::DrainNode {
+                node: node.id.clone(),
+                draining: true,
+                origin: origin.clone(),
+            });
+        }
+    }
+    let is_served_here = |pipeline: &PipelineName| {
+        let serving = model.serving(pipeline);
+        serving.is_some_and(|rollout| former.deployment(rollout.deployment.revision).is_none())
+    };
+    let running = former
+        .deployments
+        .iter()
+        .filter(|deployment| deployment.phase.needs_replicas());
+    for deployment in running.filter(|deployment| !is_served_here(&deployment.spec.name)) {
+        let mut parts: Vec<_> = deployment.placements.chunks(MAX_PLACEMENTS_PER_ENTRY).collect();
+        if parts.is_empty() {
+            parts.push(&[]);
+        }
+        commands.extend(parts.into_iter().map(|part| Command::Adopt {
+            revision: deployment.revision,
+            spec: deployment.spec.clone(),
+            phase: deployment.phase.clone(),
+            weight: deployment.weight,
+            replicas: deployment.replica_counts(),
+            scale: scale_of(former, deployment),
+            places: part.iter().cloned().collect(),
+            healthy_deadline_ms,
+            origin: origin.clone(),
+        }));
+    }
+    commands
+}
+
+/// Returns the replica counts of a serving revision that differ from its specification. Returns none during a
+/// rollout, when the revision temporarily has fewer replicas.
+fn scale_of(former: &Topology, deployment: &Deployment) -> BTreeMap<StageIndex, u32> {
+    let is_rollout = |other: &Deployment| other.phase.is_rollout() && other.spec.name == deployment.spec.name;
+    if deployment.phase != Phase::Serving || former.deployments.iter().any(is_rollout) {
+        return BTreeMap::new();
+    }
+    let stages = deployment
+        .stages()
+        .map(|(stage, spec)| (stage, spec.replicas, deployment.replica_count(stage)));
+    let scaled = stages.filter(|(_, specified, count)| specified != count);
+    scaled.map(|(stage, _, count)| (stage, count)).collect()
+}
+
+#[cfg(test)]
+mod tests;

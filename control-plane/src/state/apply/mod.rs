@@ -1,0 +1,263 @@
+//! Applies commands to the state.
+
+pub(crate) mod adopt;
+pub(crate) mod nodes;
+pub(crate) mod revisions;
+pub(crate) mod rollouts;
+
+use mosec_types::Revision;
+use mosec_types::topology::{Deployment, Node, NodeHealth};
+
+use super::command::{Command, Dedup, Proposal, Refusal, Reply};
+use super::model::{LastWrite, MAX_CLIENTS, Model, Rollout};
+use crate::state::model::revision_log::{Outcome, RevisionRecord};
+use crate::state::model::tokens::{self, Peer};
+
+/// Applies the proposal logged at `index`. If a client repeats its last write, returns the first reply and
+/// changes nothing.
+pub fn apply(model: &mut Model, index: u64, proposal: Proposal) -> Reply {
+    // The version that the command may create.
+    let version = index.saturating_add(model.version_offset);
+    let Some(dedup) = proposal.dedup else {
+        return apply_command(model, version, proposal.command);
+    };
+    match model.clients.get(&dedup.client) {
+        Some(last) if last.seq == dedup.seq => last.reply.clone(),
+        Some(last) if last.seq > dedup.seq => Reply::Refused(Refusal::StaleWrite {
+            seq: dedup.seq,
+            last: last.seq,
+        }),
+        _ => {
+            let reply = apply_command(model, version, proposal.command);
+            store_last_write(model, version, dedup, reply.clone());
+            reply
+        }
+    }
+}
+
+fn store_last_write(model: &mut Model, version: u64, dedup: Dedup, reply: Reply) {
+    model.clients.insert(
+        dedup.client,
+        LastWrite {
+            seq: dedup.seq,
+            index: version,
+            reply,
+        },
+    );
+    while model.clients.len() > MAX_CLIENTS {
+        let oldest = model
+            .clients
+            .iter()
+            .min_by_key(|(_, last)| last.index)
+            .map(|(client, _)| client.clone());
+        oldest.and_then(|client| model.clients.remove(&client));
+    }
+}
+
+/// Applies a command, and adds it to the audit trail if [`Command::audit_action`] describes it.
+fn apply_command(model: &mut Model, version: u64, command: Command) -> Reply {
+    let audit_entry = command
+        .audit_action()
+        .map(|(origin, action)| (origin.clone(), action));
+    let reply = execute(model, version, command);
+    if let Some((origin, action)) = audit_entry {
+        model.audit.record(version, origin, action, &reply);
+    }
+    reply
+}
+
+fn execute(model: &mut Model, version: u64, command: Command) -> Reply {
+    let outcome = match command {
+        Command::RegisterNode {
+            id,
+            incarnation,
+            address,
+            labels,
+            capacity,
+            build,
+        } => nodes::register(
+            model,
+            Node {
+                id,
+                incarnation,
+                address,
+                health: NodeHealth::Up,
+                labels,
+                draining: false,
+                capacity,
+                build,
+            },
+        ),
+        Command::MarkNode {
+            node,
+            incarnation,
+            health,
+        } => nodes::mark(model, &node, incarnation, health),
+        Command::Deploy {
+            spec,
+            healthy_deadline_ms,
+            origin,
+        } => revisions::deploy(
+            model,
+            healthy_deadline_ms,
+            RevisionRecord {
+                revision: Revision(version),
+                spec,
+                origin,
+                rollback_of: None,
+                outcome: Outcome::Starting,
+            },
+            false,
+        ),
+        Command::Rollback {
+            pipeline,
+            to,
+            healthy_deadline_ms,
+            origin,
+            skip_canary,
+        } => revisions::rollback_target(model, &pipeline, to).and_then(|target| {
+            let record = RevisionRecord {
+                revision: Revision(version),
+                spec: target.spec,
+                origin,
+                rollback_of: Some(target.revision),
+                outcome: Outcome::Starting,
+            };
+            revisions::deploy(model, healthy_deadline_ms, record, skip_canary)
+        }),
+        Command::SetPlacement {
+            revision,
+            places,
+            instead_of,
+            based_on,
+        } => revisions::set_placement(model, revision, &places, instead_of.as_ref(), based_on),
+        Command::SetPhase { revision, phase } => revisions::set_phase(model, revision, phase),
+        Command::Advance {
+            revision,
+            step,
+            based_on,
+        } => rollouts::advance(model, revision, step, based_on),
+        Command::Promote {
+            pipeline, revision, ..
+        } => rollouts::promote(model, &pipeline, revision),
+        Command::Abort {
+            pipeline,
+            revision,
+            origin,
+        } => rollouts::abort(model, &pipeline, revision, &origin),
+        Command::Scale {
+            pipeline, replicas, ..
+        } => rollouts::scale(model, &pipeline, &replicas),
+        Command::SetTraffic {
+            pipeline,
+            revision,
+            weight,
+            ..
+        } => rollouts::set_traffic(model, &pipeline, revision, weight),
+        Command::DrainNode { node, draining, .. } => nodes::drain(model, &node, draining),
+        Command::RemoveNode { node, .. } => nodes::remove(model, &node),
+        Command::ForgetNode { node, incarnation } => nodes::forget(model, &node, incarnation),
+        Command::Delete { pipeline, .. } => revisions::delete(model, &pipeline),
+        Command::CreateToken { token, origin } => model
+            .tokens
+            .create(*token, origin)
+            .map(|()| Effect::ChangedOutsideTopology)
+            .map_err(Refusal::from),
+        Command::UseToken { usage, origin } => {
+            let joined = tokens::join(model, &usage, origin.at_unix_ms);
+            joined.map(Effect::Joined).map_err(Refusal::from)
+        }
+        Command::ReserveName { peer, until_unix_ms } => {
+            model.tokens.reserve_name(&peer, until_unix_ms);
+            Ok(Effect::ChangedOutsideTopology)
+        }
+        Command::RevokeToken { id, origin } => model
+            .tokens
+            .revoke(&id, origin)
+            .map(|()| Effect::ChangedOutsideTopology)
+            .map_err(Refusal::from),
+        Command::CreateKey { key, origin } => model.keys.create(*key, origin),
+        Command::DeleteKey { name, .. } => model.keys.delete(name),
+        Command::CountGateways { count } => Ok(model.keys.set_gateways(count)),
+        Command::AddMember { .. } => Ok(Effect::ChangedOutsideTopology),
+        Command::RemoveMember { member, .. } => {
+            model.retired_members.insert(member);
+            Ok(Effect::ChangedOutsideTopology)
+        }
+        Command::RaiseFormat { to } if to > model.format => {
+            model.format = to;
+            Ok(Effect::ChangedOutsideTopology)
+        }
+        Command::RaiseFormat { .. } => Ok(Effect::ConditionFailed),
+        Command::BeginHistory { id } => adopt::begin_history(model, id),
+        Command::Adopt {
+            revision,
+            spec,
+            phase,
+            weight,
+            replicas,
+            scale,
+            places,
+            healthy_deadline_ms,
+            origin,
+        } => {
+            let placements = places.to_placements();
+            let deployment = Deployment {
+                revision,
+                spec,
+                phase,
+                replicas,
+                weight,
+                placements,
+            };
+            let rollout = Rollout {
+                scale,
+                ..Rollout::new(deployment, healthy_deadline_ms)
+            };
+            adopt::adopt(model, rollout, origin)
+        }
+        Command::AcceptHistory {
+            replaces,
+            last_version,
+            ..
+        } => adopt::accept_history(model, version, replaces, last_version),
+    };
+    match outcome {
+        Ok(Effect::Changed) => {
+            model.version = version;
+            Reply::Done { version }
+        }
+        Ok(Effect::Deployed) => {
+            model.version = version;
+            Reply::Deployed {
+                revision: Revision(version),
+            }
+        }
+        Ok(Effect::Joined(peer)) => Reply::Joined { peer },
+        // These effects do not create a new version.
+        Ok(Effect::AlreadyDone | Effect::ChangedOutsideTopology) => Reply::Done {
+            version: model.version,
+        },
+        Ok(Effect::ConditionFailed) => Reply::Unchanged,
+        Err(refusal) => Reply::Refused(refusal),
+    }
+}
+
+/// How a command changed the state.
+pub(crate) enum Effect {
+    /// The state changed and gets a new version.
+    Changed,
+    /// A new revision was created. Its number is the new version.
+    Deployed,
+    /// The state was already as requested. The client gets the same reply as for a change.
+    AlreadyDone,
+    /// The state changed, but not the topology. The version stays the same.
+    ChangedOutsideTopology,
+    /// A join token was used.
+    Joined(Peer),
+    /// The command had no effect, because its condition no longer held.
+    ConditionFailed,
+}
+
+#[cfg(test)]
+mod tests;

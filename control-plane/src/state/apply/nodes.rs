@@ -1,0 +1,90 @@
+//! Commands that change nodes: registration, health, draining and removal.
+
+use mosec_types::topology::{Node, NodeHealth};
+use mosec_types::{Incarnation, NodeId};
+
+use crate::state::apply::Effect;
+use crate::state::command::Refusal;
+use crate::state::model::{MAX_NODES, Model};
+
+pub(crate) fn register(model: &mut Model, mut node: Node) -> Result<Effect, Refusal> {
+    // A restarted node stays drained, because only operators end a drain.
+    node.draining = model.nodes.get(&node.id).is_some_and(|known| known.draining);
+    match model.nodes.get(&node.id) {
+        Some(known) if known.incarnation > node.incarnation => {
+            let (offered, current) = (node.incarnation, known.incarnation);
+            return Err(Refusal::StaleIncarnation {
+                node: node.id,
+                offered,
+                current,
+            });
+        }
+        Some(known) if *known == node => return Ok(Effect::AlreadyDone),
+        None if model.nodes.len() >= MAX_NODES => return Err(Refusal::TooManyNodes(MAX_NODES)),
+        _ => {}
+    }
+    model.nodes.insert(node.id.clone(), node);
+    Ok(Effect::Changed)
+}
+
+pub(crate) fn mark(
+    model: &mut Model,
+    id: &NodeId,
+    incarnation: Incarnation,
+    health: NodeHealth,
+) -> Result<Effect, Refusal> {
+    match model.nodes.get_mut(id) {
+        Some(node) if node.incarnation == incarnation && node.health != health => {
+            node.health = health;
+            Ok(Effect::Changed)
+        }
+        _ => Ok(Effect::ConditionFailed),
+    }
+}
+
+pub(crate) fn drain(model: &mut Model, id: &NodeId, draining: bool) -> Result<Effect, Refusal> {
+    let node = model.nodes.get_mut(id);
+    let node = node.ok_or_else(|| Refusal::UnknownNode(id.clone()))?;
+    if node.draining == draining {
+        return Ok(Effect::AlreadyDone);
+    }
+    node.draining = draining;
+    Ok(Effect::Changed)
+}
+
+/// Removes a node. Rejected if the node is up, because the node would register again. Also rejected if the
+/// node is suspect and has replicas, because these may still be running.
+pub(crate) fn remove(model: &mut Model, id: &NodeId) -> Result<Effect, Refusal> {
+    let node = model.nodes.get(id);
+    let health = node.ok_or_else(|| Refusal::UnknownNode(id.clone()))?.health;
+    let replicas = replicas_on(model, id);
+    let in_use = match health {
+        NodeHealth::Up => true,
+        NodeHealth::Suspect => replicas > 0,
+        NodeHealth::Down => false,
+    };
+    if in_use {
+        return Err(Refusal::NodeInUse {
+            node: id.clone(),
+            health: health.name().into(),
+            replicas,
+        });
+    }
+    model.nodes.remove(id);
+    Ok(Effect::Changed)
+}
+
+pub(crate) fn forget(model: &mut Model, id: &NodeId, incarnation: Incarnation) -> Result<Effect, Refusal> {
+    let is_down = |node: &Node| node.incarnation == incarnation && node.health == NodeHealth::Down;
+    if !model.nodes.get(id).is_some_and(is_down) || replicas_on(model, id) > 0 {
+        return Ok(Effect::ConditionFailed);
+    }
+    model.nodes.remove(id);
+    Ok(Effect::Changed)
+}
+
+fn replicas_on(model: &Model, id: &NodeId) -> usize {
+    let rollouts = model.rollouts.values();
+    let placements = rollouts.flat_map(|rollout| &rollout.deployment.placements);
+    placements.filter(|placement| &placement.node == id).count()
+}

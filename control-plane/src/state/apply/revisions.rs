@@ -1,0 +1,236 @@
+//! Commands that deploy, place, roll back and delete revisions.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use mosec_types::topology::{Deployment, Phase};
+use mosec_types::{PipelineName, PipelineSpec, Revision};
+
+use super::rollouts;
+use crate::state::apply::Effect;
+use crate::state::command::{PlacementsByNode, Refusal};
+use crate::state::format::SECOND;
+use crate::state::model::revision_log::{Outcome, RevisionRecord};
+use crate::state::model::{MAX_FAILED, MAX_RETIRING, Model, Rollout};
+
+/// Returns the record of the revision to roll back to: `to`, or the revision that served before the current
+/// one.
+pub(crate) fn rollback_target(
+    model: &Model,
+    pipeline: &PipelineName,
+    to: Option<Revision>,
+) -> Result<RevisionRecord, Refusal> {
+    let history = model
+        .histories
+        .get(pipeline)
+        .ok_or_else(|| Refusal::UnknownPipeline(pipeline.clone()))?;
+    let Some(revision) = to else {
+        let previous = history.previously_serving().cloned();
+        return previous.ok_or_else(|| Refusal::NoPreviousRevision(pipeline.clone()));
+    };
+    let record = history.find(revision).ok_or_else(|| {
+        let known: Vec<_> = history.records().iter().map(|r| r.revision.to_string()).collect();
+        Refusal::NotInHistory {
+            pipeline: pipeline.clone(),
+            revision,
+            known: known.join(", "),
+        }
+    })?;
+    match record.outcome {
+        Outcome::Starting | Outcome::Canary | Outcome::Rolling | Outcome::Serving => {
+            Err(Refusal::AlreadyActive {
+                pipeline: pipeline.clone(),
+                revision,
+                outcome: record.outcome.name().into(),
+            })
+        }
+        Outcome::Replaced { .. } | Outcome::Superseded { .. } | Outcome::Failed { .. } => Ok(record.clone()),
+    }
+}
+
+pub(crate) fn deploy(
+    model: &mut Model,
+    healthy_deadline_ms: u64,
+    record: RevisionRecord,
+    skip_canary: bool,
+) -> Result<Effect, Refusal> {
+    let (revision, spec) = (record.revision, record.spec.clone());
+    check_routes(model, &spec)?;
+    for older in model.revisions_of(&spec.name) {
+        if model.rollouts[&older].deployment.phase.is_rollout() {
+            supersede(model, older, revision);
+        }
+    }
+    remove_old_revisions(model, &spec.name);
+    // A rollback keeps the current number of replicas.
+    let scale = match (record.rollback_of, model.serving(&spec.name)) {
+        (Some(_), Some(serving)) => rollouts::scale_for(serving, &spec),
+        _ => BTreeMap::new(),
+    };
+    let is_update = model.serving(&spec.name).is_some();
+    let pipeline = spec.name.clone();
+    model.histories.entry(pipeline).or_default().add_revision(record);
+    let mut deployment = Deployment::new(revision, spec, Phase::Starting, Vec::new());
+    deployment.weight = 0;
+    let mut rollout = Rollout {
+        scale,
+        skip_canary,
+        ..Rollout::new(deployment, healthy_deadline_ms)
+    };
+    rollout.promoted = skip_canary || !is_update || rollout.deployment.spec.rollout.canary.is_none();
+    rollout.deployment.replicas = if is_update {
+        rollouts::first_step(&rollout)
+    } else {
+        rollout.goal()
+    };
+    model.rollouts.insert(revision, rollout);
+    Ok(Effect::Deployed)
+}
+
+/// Ends the rollout of a revision because a newer one replaces it.
+fn supersede(model: &mut Model, older: Revision, by: Revision) {
+    if model.format < SECOND {
+        // All members must reach the same state, so this is the text that earlier builds use.
+        let reason = format!("replaced by revision {by} before it was healthy");
+        return rollouts::fail(model, older, &reason);
+    }
+    rollouts::fail(
+        model,
+        older,
+        &format!("superseded by revision {by} before it served"),
+    );
+    let pipeline = &model.rollouts[&older].deployment.spec.name;
+    if let Some(history) = model.histories.get_mut(pipeline) {
+        history.supersede(older, by);
+    }
+}
+
+/// Checks that no other pipeline uses the paths of `spec`.
+pub(crate) fn check_routes(model: &Model, spec: &PipelineSpec) -> Result<(), Refusal> {
+    let others = model.rollouts.values().map(|rollout| &rollout.deployment);
+    for other in others.filter(|other| other.phase.needs_replicas() && other.spec.name != spec.name) {
+        if let Some(route) = other
+            .spec
+            .routes
+            .iter()
+            .find(|taken| spec.routes.iter().any(|r| r.path == taken.path))
+        {
+            return Err(Refusal::RouteTaken {
+                path: route.path.clone(),
+                pipeline: other.spec.name.clone(),
+            });
+        }
+    }
+    Ok(())
+}
+
+/// Removes the oldest failed and retiring revisions beyond [`MAX_FAILED`] and [`MAX_RETIRING`].
+pub(crate) fn remove_old_revisions(model: &mut Model, pipeline: &PipelineName) {
+    let is_retiring = |revision: &Revision| model.rollouts[revision].deployment.phase == Phase::Retiring;
+    let revisions = model.revisions_of(pipeline).into_iter();
+    let (retiring, mut failed): (Vec<_>, Vec<_>) = revisions.partition(is_retiring);
+    failed.retain(|revision| !model.rollouts[revision].deployment.phase.needs_replicas());
+    let old_failures = failed.iter().rev().skip(MAX_FAILED);
+    for revision in old_failures.chain(retiring.iter().rev().skip(MAX_RETIRING)) {
+        model.rollouts.remove(revision);
+    }
+}
+
+pub(crate) fn set_placement(
+    model: &mut Model,
+    revision: Revision,
+    places: &PlacementsByNode,
+    instead_of: Option<&PlacementsByNode>,
+    based_on: u64,
+) -> Result<Effect, Refusal> {
+    if model.version != based_on {
+        return Ok(Effect::ConditionFailed);
+    }
+    let rollout = model
+        .rollouts
+        .get_mut(&revision)
+        .ok_or(Refusal::UnknownRevision(revision))?;
+    let deployment = &mut rollout.deployment;
+    let mut placements = places.to_placements();
+    if let Some(replaced) = instead_of {
+        let replaced: BTreeSet<_> = replaced.to_placements().into_iter().collect();
+        let kept = deployment
+            .placements
+            .iter()
+            .filter(|kept| !replaced.contains(kept));
+        placements.extend(kept.cloned());
+        placements.sort();
+        placements.dedup();
+    }
+    // Failed and retiring revisions can only lose placements.
+    let only_removes = || {
+        placements
+            .iter()
+            .all(|placement| deployment.placements.contains(placement))
+    };
+    if deployment.placements == placements || !(deployment.phase.needs_replicas() || only_removes()) {
+        return Ok(Effect::ConditionFailed);
+    }
+    deployment.placements = placements;
+    if deployment.phase == Phase::Retiring && deployment.placements.is_empty() {
+        model.rollouts.remove(&revision);
+    }
+    Ok(Effect::Changed)
+}
+
+pub(crate) fn set_phase(model: &mut Model, revision: Revision, phase: Phase) -> Result<Effect, Refusal> {
+    let rollout = rollouts::find_rolling_out(model, revision)?;
+    let pipeline = rollout.deployment.spec.name.clone();
+    match phase {
+        Phase::Starting | Phase::Canary | Phase::Rolling | Phase::Retiring => {
+            return Ok(Effect::ConditionFailed);
+        }
+        Phase::Failed { reason } => rollouts::fail(model, revision, &reason),
+        Phase::Serving => {
+            rollout.deployment.replicas = rollout.goal();
+            rollout.deployment.phase = Phase::Serving;
+            rollout.deployment.weight = 100;
+            let replaced = |rollout: &Rollout| {
+                let Deployment {
+                    revision: other,
+                    phase,
+                    ..
+                } = &rollout.deployment;
+                *other != revision && *phase == Phase::Serving
+            };
+            retire(model, &pipeline, replaced);
+            record_phase(model, &pipeline, revision, &Phase::Serving);
+        }
+    }
+    remove_old_revisions(model, &pipeline);
+    Ok(Effect::Changed)
+}
+
+pub(crate) fn record_phase(model: &mut Model, pipeline: &PipelineName, revision: Revision, phase: &Phase) {
+    if let Some(history) = model.histories.get_mut(pipeline) {
+        history.record_phase(revision, phase);
+    }
+}
+
+pub(crate) fn delete(model: &mut Model, pipeline: &PipelineName) -> Result<Effect, Refusal> {
+    let is_not_retiring = |rollout: &Rollout| rollout.deployment.phase != Phase::Retiring;
+    if !model.rollouts_of(pipeline).any(is_not_retiring) {
+        return Err(Refusal::UnknownPipeline(pipeline.clone()));
+    }
+    model.histories.remove(pipeline);
+    retire(model, pipeline, is_not_retiring);
+    remove_old_revisions(model, pipeline);
+    Ok(Effect::Changed)
+}
+
+/// Retires the revisions of a pipeline for which `is_selected` returns true. They finish their requests but
+/// receive no new ones. Revisions without placements are removed immediately.
+fn retire(model: &mut Model, pipeline: &PipelineName, is_selected: impl Fn(&Rollout) -> bool) {
+    model.rollouts.retain(|_, rollout| {
+        if &rollout.deployment.spec.name != pipeline || !is_selected(rollout) {
+            return true;
+        }
+        rollout.deployment.phase = Phase::Retiring;
+        rollout.deployment.weight = 0;
+        !rollout.deployment.placements.is_empty()
+    });
+}

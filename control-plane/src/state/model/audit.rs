@@ -1,0 +1,234 @@
+//! The audit trail: who did what, when, and with which result.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+
+use crate::state::command::{Command, Origin, Reply};
+
+/// Maximum number of entries. Holds months of deployments and limits the size of the state.
+pub const MAX_ENTRIES: usize = 1000;
+/// Maximum length of a text in an entry. Names are short, but an error may quote a path or a list.
+const MAX_TEXT_BYTES: usize = 300;
+
+/// The newest entries, oldest first.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct Audit(VecDeque<Arc<AuditEntry>>);
+
+/// One request by a user.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AuditEntry {
+    /// Log index of the command plus [`Model::version_offset`](crate::state::Model::version_offset). For a
+    /// deployment, this is the revision number.
+    pub index: u64,
+    pub origin: Origin,
+    /// Description in one line.
+    pub action: String,
+    /// Reason if the command was rejected.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub refusal: Option<String>,
+}
+
+impl Audit {
+    pub fn entries(&self) -> impl ExactSizeIterator<Item = &AuditEntry> {
+        self.0.iter().map(|entry| &**entry)
+    }
+
+    pub(crate) fn record(&mut self, index: u64, mut origin: Origin, action: String, reply: &Reply) {
+        if let Reply::Joined { peer } = reply {
+            origin.by = peer.0.to_string();
+        }
+        let refusal = match reply {
+            Reply::Refused(refusal) => Some(shorten(refusal.to_string())),
+            _ => None,
+        };
+        self.0.push_back(Arc::new(AuditEntry {
+            index,
+            origin,
+            action: shorten(action),
+            refusal,
+        }));
+        if self.0.len() > MAX_ENTRIES {
+            self.0.pop_front();
+        }
+    }
+}
+
+impl Command {
+    /// Returns the origin of this command and a one-line description for the audit trail. Returns `None` for
+    /// commands that users do not request directly.
+    pub fn audit_action(&self) -> Option<(&Origin, String)> {
+        match self {
+            Self::RegisterNode { .. }
+            | Self::MarkNode { .. }
+            | Self::ForgetNode { .. }
+            | Self::ReserveName { .. }
+            | Self::CountGateways { .. }
+            | Self::SetPlacement { .. }
+            | Self::Advance { .. }
+            | Self::SetPhase { .. }
+            | Self::RaiseFormat { .. }
+            | Self::BeginHistory { .. }
+            | Self::Adopt { .. } => None,
+            Self::AcceptHistory { replaces, origin, .. } => {
+                Some((origin, format!("replace history {replaces}")))
+            }
+            Self::Deploy { spec, origin, .. } => {
+                let replicas: u64 = spec.stages.iter().map(|stage| u64::from(stage.replicas)).sum();
+                let stages = spec.stages.len();
+                let action = format!("deploy {} (stages: {stages}, replicas: {replicas})", spec.name);
+                Some((origin, action))
+            }
+            Self::Rollback {
+                pipeline, to, origin, ..
+            } => {
+                let to = to.map_or_else(
+                    || "the previous revision".into(),
+                    |revision| format!("revision {revision}"),
+                );
+                Some((origin, format!("roll {pipeline} back to {to}")))
+            }
+            Self::Promote { pipeline, origin, .. } => {
+                Some((origin, format!("promote the canary of {pipeline}")))
+            }
+            Self::Abort { pipeline, origin, .. } => {
+                Some((origin, format!("abort the rollout of {pipeline}")))
+            }
+            Self::Scale {
+                pipeline,
+                replicas,
+                origin,
+            } => {
+                let stages = replicas.iter().map(|(stage, count)| format!("{stage}={count}"));
+                let stages = stages.collect::<Vec<_>>().join(" ");
+                Some((origin, format!("scale {pipeline} {stages}")))
+            }
+            Self::SetTraffic {
+                pipeline,
+                weight,
+                origin,
+                ..
+            } => Some((
+                origin,
+                format!("send {weight} % of the requests of {pipeline} to its canary"),
+            )),
+            Self::DrainNode {
+                node,
+                draining,
+                origin,
+            } => {
+                let what = if *draining { "drain" } else { "undrain" };
+                Some((origin, format!("{what} node {node}")))
+            }
+            Self::RemoveNode { node, origin } => Some((origin, format!("remove node {node}"))),
+            Self::Delete { pipeline, origin } => Some((origin, format!("delete {pipeline}"))),
+            Self::CreateToken { token, origin } => Some((origin, format!("create {token}"))),
+            Self::UseToken { usage, origin } => Some((origin, format!("join with token {}", usage.id))),
+            Self::RevokeToken { id, origin } => Some((origin, format!("revoke token {id}"))),
+            Self::CreateKey { key, origin } => Some((origin, format!("create {key}"))),
+            Self::DeleteKey { name, origin } => Some((origin, format!("delete key {name}"))),
+            Self::AddMember {
+                member,
+                address,
+                origin,
+            } => Some((origin, format!("add member {member} at {address}"))),
+            Self::RemoveMember { member, origin } => Some((origin, format!("remove member {member}"))),
+        }
+    }
+}
+
+fn shorten(mut text: String) -> String {
+    if text.len() > MAX_TEXT_BYTES {
+        let end = (0..=MAX_TEXT_BYTES).rev().find(|&end| text.is_char_boundary(end));
+        text.truncate(end.unwrap_or(0));
+        text.push('…');
+    }
+    // Names and paths may contain line breaks.
+    text.replace(char::is_control, " ")
+}
+
+#[cfg(test)]
+mod tests {
+    use mosec_types::topology::NodeHealth;
+    use mosec_types::{Incarnation, PipelineName};
+
+    use super::*;
+    use crate::fixtures::{model, node_id, pipeline, stage, up_node};
+    use crate::state::apply;
+
+    fn origin(at_unix_ms: u64) -> Origin {
+        Origin {
+            by: "ada".into(),
+            at_unix_ms,
+        }
+    }
+
+    fn delete(name: &str, at: u64) -> Command {
+        Command::Delete {
+            pipeline: PipelineName::new(name).unwrap(),
+            origin: origin(at),
+        }
+    }
+
+    #[test]
+    fn only_user_actions_are_audited() {
+        let mut state = model(1, [up_node("a")], vec![]);
+        let deploy = Command::Deploy {
+            spec: Arc::new(pipeline("p", vec![stage("A", 2), stage("B", 1)])),
+            healthy_deadline_ms: 1,
+            origin: origin(5),
+        };
+        apply(&mut state, 7, deploy.into());
+        let mark = Command::MarkNode {
+            node: node_id("a"),
+            incarnation: Incarnation(1),
+            health: NodeHealth::Down,
+        };
+        apply(&mut state, 8, mark.into());
+        apply(&mut state, 9, delete("q", 6).into());
+        let expected = [
+            AuditEntry {
+                index: 7,
+                origin: origin(5),
+                action: "deploy p (stages: 2, replicas: 3)".into(),
+                refusal: None,
+            },
+            AuditEntry {
+                index: 9,
+                origin: origin(6),
+                action: "delete q".into(),
+                refusal: Some("there is no pipeline q".into()),
+            },
+        ];
+        assert_eq!(state.audit.entries().cloned().collect::<Vec<_>>(), expected);
+    }
+
+    #[test]
+    fn repeated_writes_are_audited_once_and_entries_are_limited() {
+        let mut state = model(1, [], vec![]);
+        let once = crate::state::Proposal {
+            command: delete("q", 1),
+            dedup: Some(crate::state::Dedup {
+                client: "c".into(),
+                seq: 1,
+            }),
+        };
+        apply(&mut state, 2, once.clone());
+        apply(&mut state, 3, once);
+        assert_eq!(state.audit.entries().len(), 1);
+        for index in 4..1500 {
+            apply(&mut state, index, delete("q", index).into());
+        }
+        assert_eq!(state.audit.entries().len(), MAX_ENTRIES);
+        assert_eq!(state.audit.entries().next().map(|entry| entry.index), Some(500));
+    }
+
+    #[test]
+    fn texts_are_short_single_lines() {
+        assert_eq!(shorten("a\nb".into()), "a b");
+        let long = shorten("é".repeat(400));
+        assert!(long.len() <= MAX_TEXT_BYTES + 3 && long.ends_with('…'));
+    }
+}

@@ -1,0 +1,202 @@
+//! The replicated state and its limits.
+
+pub mod audit;
+pub mod keys;
+pub mod revision_log;
+pub mod tokens;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use mosec_types::topology::{Deployment, Node, Phase};
+use mosec_types::{
+    BundleId, ClusterHistory, NodeId, PipelineName, Revision, StageIndex, StageSpec, Topology,
+};
+use serde::{Deserialize, Serialize};
+
+use super::command::{Origin, Reply, is_false};
+use super::format::Format;
+use crate::state::model::audit::Audit;
+use crate::state::model::keys::Keys;
+use crate::state::model::revision_log::DeploymentHistory;
+use crate::state::model::tokens::Tokens;
+
+/// Maximum number of nodes in a cluster. Limits the memory that registrations under new names can take.
+pub const MAX_NODES: usize = 4096;
+/// Maximum number of replicas of a pipeline. Limits the planning time and the size of the topology.
+pub const MAX_PIPELINE_REPLICAS: u64 = 4096;
+/// Maximum number of clients whose last write is stored. If there are more, the clients with the oldest
+/// writes are removed.
+pub const MAX_CLIENTS: usize = 1024;
+/// Maximum number of retiring revisions per pipeline. If there are more, the oldest are removed.
+pub const MAX_RETIRING: usize = 8;
+/// Maximum number of failed revisions kept per pipeline, so that users can read the reasons.
+pub const MAX_FAILED: usize = 3;
+
+/// Number of versions that are skipped when a control plane is restored from a backup, or replaces a lost
+/// one. The lost log may have contained entries after the last known version. The gap covers one entry per
+/// second for three years, so version and revision numbers stay unique.
+pub const VERSION_GAP: u64 = 100_000_000;
+
+/// The replicated state.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct Model {
+    /// Number of the last log entry that changed the topology: its index plus [`Model::version_offset`].
+    pub version: u64,
+    pub nodes: BTreeMap<NodeId, Node>,
+    pub rollouts: BTreeMap<Revision, Rollout>,
+    /// Deployment history of each existing pipeline.
+    #[serde(default)]
+    pub histories: BTreeMap<PipelineName, DeploymentHistory>,
+    /// Last write of each client that numbers its writes.
+    pub clients: BTreeMap<String, LastWrite>,
+    /// Actions of users.
+    #[serde(default)]
+    pub audit: Audit,
+    /// Join tokens.
+    #[serde(default)]
+    pub tokens: Tokens,
+    /// API keys.
+    #[serde(default, skip_serializing_if = "Keys::is_unused")]
+    pub keys: Keys,
+    /// Numbers of removed members. New members never get these numbers, because other members may still
+    /// have the addresses of the removed ones.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub retired_members: BTreeSet<u64>,
+    /// The current format: the latest one that commands and state may use (see [`super::format`]).
+    #[serde(default, skip_serializing_if = "Format::is_first")]
+    pub format: Format,
+    /// ID of this log, and the logs that it replaces. `None` until the first leader has set it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub history: Option<ClusterHistory>,
+    /// Version minus log index. Zero unless this log has replaced that of a lost control plane.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub version_offset: u64,
+}
+
+fn is_zero(number: &u64) -> bool {
+    *number == 0
+}
+
+/// A revision and the settings of its rollout.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Rollout {
+    pub deployment: Deployment,
+    /// Maximum time until all replicas of a rollout step are ready.
+    pub healthy_deadline_ms: u64,
+    /// Number of replicas of each scaled stage. It overrides the number in the specification.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub scale: BTreeMap<StageIndex, u32>,
+    /// Whether the canary was promoted. Also true if the rollout has no canary.
+    #[serde(default)]
+    pub promoted: bool,
+    /// Whether the rollout skips the canary and all waiting times, and only waits for replicas to become
+    /// ready. Only set for rollbacks, because their specification has been deployed before.
+    #[serde(default, alias = "at_once", skip_serializing_if = "is_false")]
+    pub skip_canary: bool,
+}
+
+impl Rollout {
+    pub fn new(deployment: Deployment, healthy_deadline_ms: u64) -> Self {
+        Self {
+            deployment,
+            healthy_deadline_ms,
+            scale: BTreeMap::new(),
+            promoted: false,
+            skip_canary: false,
+        }
+    }
+
+    /// Returns the number of replicas that each stage has after the rollout, in stage order.
+    pub fn goal(&self) -> Vec<u32> {
+        let of_stage = |(index, spec): (StageIndex, &StageSpec)| {
+            self.scale.get(&index).copied().unwrap_or(spec.replicas)
+        };
+        self.deployment.stages().map(of_stage).collect()
+    }
+}
+
+/// A client's last write and its reply. If the client repeats the write, it gets the same reply.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LastWrite {
+    pub seq: u64,
+    /// Version at which the write was applied. The clients with the lowest versions are removed first.
+    pub index: u64,
+    pub reply: Reply,
+}
+
+impl Model {
+    /// Prepares the state of a backup for a restored control plane, whose log continues after `index`.
+    /// `taken_at_unix_ms` is the time of the backup.
+    ///
+    /// `index` becomes the version. It must be higher than any version that gateways and agents have seen,
+    /// because they ignore older ones.
+    pub(crate) fn prepare_restored(&mut self, index: u64, taken_at_unix_ms: u64) {
+        self.version = index;
+        self.version_offset = 0;
+        if let Some(history) = &mut self.history {
+            history.restore(index);
+        }
+        self.tokens.extend_expiries(taken_at_unix_ms);
+        let origin = Origin {
+            by: String::new(),
+            at_unix_ms: taken_at_unix_ms,
+        };
+        self.audit.record(
+            index,
+            origin,
+            "restore a backup taken at this time".into(),
+            &Reply::Unchanged,
+        );
+    }
+
+    /// Returns the topology that gateways and agents follow.
+    pub fn topology(&self) -> Topology {
+        Topology {
+            version: self.version,
+            history: self.history.clone(),
+            nodes: self.nodes.values().cloned().collect(),
+            deployments: self
+                .rollouts
+                .values()
+                .map(|rollout| rollout.deployment.clone())
+                .collect(),
+            keys: Arc::new(self.keys.to_set()),
+        }
+    }
+
+    /// Returns the rollouts of a pipeline, oldest first.
+    pub fn rollouts_of(&self, pipeline: &PipelineName) -> impl Iterator<Item = &Rollout> {
+        let of_pipeline = move |rollout: &&Rollout| &rollout.deployment.spec.name == pipeline;
+        self.rollouts.values().filter(of_pipeline)
+    }
+
+    /// Returns the serving revision of a pipeline.
+    pub fn serving(&self, pipeline: &PipelineName) -> Option<&Rollout> {
+        self.rollouts_of(pipeline)
+            .find(|rollout| rollout.deployment.phase == Phase::Serving)
+    }
+
+    /// Returns the revision of a pipeline that is rolling out.
+    pub fn rolling_out(&self, pipeline: &PipelineName) -> Option<&Rollout> {
+        self.rollouts_of(pipeline)
+            .find(|rollout| rollout.deployment.phase.is_rollout())
+    }
+
+    /// Returns the bundles of all revisions that run or can be rolled back to.
+    pub fn bundles(&self) -> BTreeSet<BundleId> {
+        let remembered = self.histories.values().flat_map(DeploymentHistory::records);
+        let specs = remembered.map(|record| &record.spec);
+        let running = self.rollouts.values().map(|rollout| &rollout.deployment.spec);
+        specs
+            .chain(running)
+            .filter_map(|spec| spec.source.bundle)
+            .collect()
+    }
+
+    /// Returns the revisions of a pipeline, oldest first.
+    pub fn revisions_of(&self, pipeline: &PipelineName) -> Vec<Revision> {
+        let revision = |rollout: &Rollout| rollout.deployment.revision;
+        self.rollouts_of(pipeline).map(revision).collect()
+    }
+}

@@ -1,0 +1,182 @@
+//! Deployment history of each pipeline: the revisions, who deployed them, and their outcomes. Users can roll
+//! back to any earlier revision in it.
+
+use std::sync::Arc;
+
+use mosec_types::topology::Phase;
+use mosec_types::{PipelineSpec, Revision};
+use serde::{Deserialize, Serialize};
+
+use crate::state::command::Origin;
+
+/// Maximum number of revisions kept per pipeline. Limits the memory for their specifications.
+pub const MAX_RECORDS: usize = 10;
+
+/// One revision of a pipeline.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RevisionRecord {
+    pub revision: Revision,
+    pub spec: Arc<PipelineSpec>,
+    pub origin: Origin,
+    /// For a rollback, the revision whose specification it uses.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub rollback_of: Option<Revision>,
+    pub outcome: Outcome,
+}
+
+/// The outcome of a revision.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Outcome {
+    Starting,
+    Canary,
+    Rolling,
+    Serving,
+    /// The revision served until another revision replaced it.
+    Replaced {
+        by: Revision,
+    },
+    /// A newer revision was deployed during its rollout. Added in format 2: earlier formats record it as
+    /// failed.
+    Superseded {
+        by: Revision,
+    },
+    Failed {
+        reason: String,
+    },
+}
+
+impl Outcome {
+    pub fn name(&self) -> &'static str {
+        match self {
+            Self::Starting => "starting",
+            Self::Canary => "canary",
+            Self::Rolling => "rolling",
+            Self::Serving => "serving",
+            Self::Replaced { .. } => "replaced",
+            Self::Superseded { .. } => "superseded",
+            Self::Failed { .. } => "failed",
+        }
+    }
+}
+
+/// The revisions of one pipeline, oldest first.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct DeploymentHistory(Vec<RevisionRecord>);
+
+impl DeploymentHistory {
+    pub fn records(&self) -> &[RevisionRecord] {
+        &self.0
+    }
+
+    pub fn find(&self, revision: Revision) -> Option<&RevisionRecord> {
+        self.0.iter().find(|record| record.revision == revision)
+    }
+
+    /// Returns the revision that served before the current one.
+    pub fn previously_serving(&self) -> Option<&RevisionRecord> {
+        let served = |record: &&RevisionRecord| matches!(record.outcome, Outcome::Replaced { .. });
+        self.0.iter().rev().find(served)
+    }
+
+    /// Adds a starting revision. If the history is full, removes the oldest revision that does not serve.
+    pub(crate) fn add_revision(&mut self, record: RevisionRecord) {
+        self.0.push(record);
+        if self.0.len() > MAX_RECORDS {
+            let oldest = self
+                .0
+                .iter()
+                .position(|record| record.outcome != Outcome::Serving);
+            self.0.remove(oldest.unwrap_or(0));
+        }
+    }
+
+    /// Records that a newer revision replaced this one during its rollout.
+    pub(crate) fn supersede(&mut self, revision: Revision, by: Revision) {
+        if let Some(record) = self.0.iter_mut().find(|record| record.revision == revision) {
+            record.outcome = Outcome::Superseded { by };
+        }
+    }
+
+    /// Records a revision's phase. A revision that starts to serve replaces the previous one.
+    pub(crate) fn record_phase(&mut self, revision: Revision, phase: &Phase) {
+        for record in &mut self.0 {
+            record.outcome = match (phase, &record.outcome) {
+                (Phase::Failed { reason }, _) if record.revision == revision => Outcome::Failed {
+                    reason: reason.clone(),
+                },
+                (Phase::Serving, _) if record.revision == revision => Outcome::Serving,
+                (Phase::Canary, _) if record.revision == revision => Outcome::Canary,
+                (Phase::Rolling, _) if record.revision == revision => Outcome::Rolling,
+                (Phase::Serving, Outcome::Serving) => Outcome::Replaced { by: revision },
+                _ => continue,
+            };
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::fixtures::{pipeline, stage};
+
+    fn record(revision: u64) -> RevisionRecord {
+        RevisionRecord {
+            revision: Revision(revision),
+            spec: Arc::new(pipeline("p", vec![stage("A", 1)])),
+            origin: Origin::default(),
+            rollback_of: None,
+            outcome: Outcome::Starting,
+        }
+    }
+
+    fn failed() -> Phase {
+        Phase::Failed { reason: "why".into() }
+    }
+
+    fn outcomes(history: &DeploymentHistory) -> Vec<(u64, &'static str)> {
+        let row = |record: &RevisionRecord| (record.revision.0, record.outcome.name());
+        history.records().iter().map(row).collect()
+    }
+
+    #[test]
+    fn previous_serving_revision_is_found() {
+        let mut history = DeploymentHistory::default();
+        assert_eq!(history.previously_serving(), None);
+        for (revision, phase) in [
+            (3, Phase::Serving),
+            (5, failed()),
+            (8, Phase::Serving),
+            (9, failed()),
+        ] {
+            history.add_revision(record(revision));
+            history.record_phase(Revision(revision), &phase);
+        }
+        let expected = [(3, "replaced"), (5, "failed"), (8, "serving"), (9, "failed")];
+        assert_eq!(outcomes(&history), expected);
+        assert_eq!(
+            history.records()[0].outcome,
+            Outcome::Replaced { by: Revision(8) }
+        );
+        assert_eq!(
+            history.previously_serving().map(|record| record.revision),
+            Some(Revision(3))
+        );
+        assert!(history.find(Revision(5)).is_some() && history.find(Revision(4)).is_none());
+    }
+
+    #[test]
+    fn history_is_limited_and_keeps_the_serving_revision() {
+        let mut history = DeploymentHistory::default();
+        for revision in 1..=30 {
+            history.add_revision(record(revision));
+            let phase = if revision == 2 { Phase::Serving } else { failed() };
+            history.record_phase(Revision(revision), &phase);
+        }
+        assert_eq!(history.records().len(), MAX_RECORDS);
+        let first = history.find(Revision(2)).expect("it serves");
+        assert_eq!(first.outcome, Outcome::Serving);
+        assert_eq!(outcomes(&history)[1].0, 22, "only the newest failures are kept");
+    }
+}

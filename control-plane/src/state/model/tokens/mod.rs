@@ -1,0 +1,424 @@
+//! Join tokens: credentials to join the cluster, limited in time and number of uses.
+//!
+//! The state only contains a hash of each secret. Each use is a command in the log, so that two joins through
+//! different members cannot both take the last use. The command also carries the time, from the clock of the
+//! leader.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::sync::Arc;
+
+use mosec_types::NodeId;
+use mosec_wire::tls::{PeerIdentity, Role};
+use serde::{Deserialize, Serialize};
+
+use crate::state::command::{Origin, Refusal};
+use crate::state::model::Model;
+
+/// Maximum number of tokens, including recently expired ones.
+pub const MAX_TOKENS: usize = 256;
+/// Maximum number of uses of a token. Limits the size of the state.
+pub const MAX_USES: u32 = 256;
+/// Maximum number of reserved names. If all are taken, only tokens for a specific name work.
+pub const MAX_NAMES: usize = 16_384;
+/// How long an expired token is kept, so that late joiners get a specific error: one week.
+const EXPIRED_TOKEN_TTL_MS: u64 = 7 * 24 * 60 * 60 * 1000;
+/// Minimum time that names stay reserved after a restore, counted from the time of the backup. Certificates
+/// may have been renewed after the backup, so this is longer than usual values of `--cert-ttl`.
+const MIN_RESERVATION_MS: u64 = 400 * 24 * 60 * 60 * 1000;
+/// How long a name stays reserved after its last certificate has expired. A host with a slow clock still
+/// accepts the expired certificate, and must not see two processes with one name.
+const NAME_MARGIN_MS: u64 = 24 * 60 * 60 * 1000;
+
+/// Role and name in a certificate, serialized as one string.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(try_from = "String", into = "String")]
+pub struct Peer(pub PeerIdentity);
+
+/// A new token.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NewToken {
+    pub id: String,
+    pub secret_hash: String,
+    /// Name of the role that joiners get.
+    pub role: String,
+    /// The only name that may join, even if it is taken. If `None`, any free name may join.
+    pub name: Option<NodeId>,
+    pub expires_at_unix_ms: u64,
+    pub uses: u32,
+}
+
+/// An attempt to join with a token.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TokenUse {
+    pub id: String,
+    pub secret_hash: String,
+    /// Names of the roles that the joiner accepts. Empty for any role.
+    pub roles: Vec<String>,
+    /// The requested name. If `None`, the token's name is used.
+    pub name: Option<NodeId>,
+    /// The name to use if neither the joiner nor the token has one.
+    #[serde(default)]
+    pub fallback: Option<NodeId>,
+    /// Hash of the joiner's public key.
+    pub key: String,
+    /// Lifetime of the certificate to issue.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cert_ttl_ms: Option<u64>,
+}
+
+/// A token and its uses.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Token {
+    #[serde(flatten)]
+    pub new: NewToken,
+    pub created: Origin,
+    /// Names and keys that have joined with this token, oldest first.
+    #[serde(default)]
+    pub used_by: Vec<(Peer, String)>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub revoked: Option<Origin>,
+}
+
+/// All tokens and reserved names.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct Tokens {
+    by_id: BTreeMap<String, Arc<Token>>,
+    /// Reserved names as `<role>/<name>`, or `person/<name>` for all roles of users. Users share one
+    /// namespace, so that names in the audit trail are unambiguous.
+    taken: Arc<BTreeSet<String>>,
+    /// Expiry of the last certificate of each reserved name, in milliseconds since 1970. A name without an
+    /// entry stays reserved.
+    #[serde(default, skip_serializing_if = "is_empty")]
+    expiries: Arc<BTreeMap<String, u64>>,
+}
+
+fn is_empty(expiries: &Arc<BTreeMap<String, u64>>) -> bool {
+    expiries.is_empty()
+}
+
+/// Reason for rejecting a token. In error messages, the text follows `token <ID>`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+#[serde(rename_all = "snake_case")]
+pub enum TokenProblem {
+    #[error("is not known to this cluster")]
+    Unknown,
+    #[error("has a different secret")]
+    WrongSecret,
+    #[error("was revoked by {by:?}")]
+    Revoked { by: String },
+    #[error("expired {ago_s} s ago")]
+    Expired {
+        // The stored state uses this name, although the unit is seconds.
+        #[serde(rename = "ago_ms", alias = "ago_s")]
+        ago_s: u64,
+    },
+    #[error("is used up (uses: {uses}, last used by: {last})")]
+    UsedUp { uses: u32, last: String },
+    #[error("has the role {role}, expected {expected}")]
+    WrongRole { role: String, expected: String },
+    #[error("is for the name {name}, not for {found}")]
+    WrongName { name: NodeId, found: NodeId },
+    #[error("does not set a name: choose one to join with")]
+    NoName,
+    #[error("cannot be used because the name {0} is taken: to rejoin, create a token with --name {0}")]
+    NameTaken(String),
+    #[error("cannot be used: all {MAX_NAMES} names are taken until the first of their certificates expires")]
+    TooManyNames,
+    #[error("cannot be created: the cluster already has the maximum of {MAX_TOKENS} tokens")]
+    TooMany,
+    #[error("already exists")]
+    Exists,
+    #[error("has the unknown role {0:?}")]
+    #[serde(rename = "no_role")]
+    UnknownRole(String),
+}
+
+/// Whether a token can still be used.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum TokenState {
+    Open,
+    UsedUp,
+    Expired,
+    Revoked,
+}
+
+impl TokenState {
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Open => "open",
+            Self::UsedUp => "used up",
+            Self::Expired => "expired",
+            Self::Revoked => "revoked",
+        }
+    }
+}
+
+impl Token {
+    pub fn state(&self, now_unix_ms: u64) -> TokenState {
+        let uses = usize::try_from(self.new.uses).unwrap_or(usize::MAX);
+        if self.revoked.is_some() {
+            TokenState::Revoked
+        } else if self.used_by.len() >= uses {
+            TokenState::UsedUp
+        } else if now_unix_ms >= self.new.expires_at_unix_ms {
+            TokenState::Expired
+        } else {
+            TokenState::Open
+        }
+    }
+
+    /// Returns the identity that `usage` gets, and whether `usage` repeats an earlier join with the same key. Does
+    /// not check whether the name is free.
+    fn identity_for(&self, usage: &TokenUse, now_unix_ms: u64) -> Result<(Peer, bool), TokenProblem> {
+        if self.new.secret_hash != usage.secret_hash {
+            return Err(TokenProblem::WrongSecret);
+        }
+        if let Some(by) = &self.revoked {
+            return Err(TokenProblem::Revoked { by: by.by.clone() });
+        }
+        let ago_ms = now_unix_ms.checked_sub(self.new.expires_at_unix_ms);
+        if let Some(ago_ms) = ago_ms {
+            return Err(TokenProblem::Expired { ago_s: ago_ms / 1000 });
+        }
+        // A joiner that lost the response may repeat the request with the same key.
+        if let Some((peer, _)) = self.used_by.iter().find(|(_, key)| *key == usage.key) {
+            return Ok((peer.clone(), true));
+        }
+        if self.state(now_unix_ms) == TokenState::UsedUp {
+            let last = self.used_by.last().map(|(peer, _)| peer.0.to_string());
+            return Err(TokenProblem::UsedUp {
+                uses: self.new.uses,
+                last: last.unwrap_or_default(),
+            });
+        }
+        let role = self.new.role.parse::<Role>();
+        let role = role.map_err(|_| TokenProblem::UnknownRole(self.new.role.clone()))?;
+        if !usage.roles.is_empty() && !usage.roles.contains(&self.new.role) {
+            return Err(TokenProblem::WrongRole {
+                role: self.new.role.clone(),
+                expected: usage.roles.join(" or "),
+            });
+        }
+        let name = match (&self.new.name, usage.name.as_ref()) {
+            (Some(name), Some(found)) if name != found => {
+                return Err(TokenProblem::WrongName {
+                    name: name.clone(),
+                    found: found.clone(),
+                });
+            }
+            (Some(name), _) | (None, Some(name)) => name.clone(),
+            (None, None) => usage.fallback.clone().ok_or(TokenProblem::NoName)?,
+        };
+        Ok((Peer(PeerIdentity { role, name }), false))
+    }
+}
+
+impl Tokens {
+    /// Returns the tokens in the order in which they expire.
+    pub fn list(&self) -> Vec<&Token> {
+        let mut tokens: Vec<_> = self.by_id.values().map(|token| &**token).collect();
+        tokens.sort_by_key(|token| token.new.expires_at_unix_ms);
+        tokens
+    }
+
+    pub(crate) fn create(&mut self, token: NewToken, origin: Origin) -> Result<(), TokenRefusal> {
+        let refused = |problem| TokenRefusal(token.id.clone(), problem);
+        let now = origin.at_unix_ms;
+        self.by_id
+            .retain(|_, known| known.new.expires_at_unix_ms.saturating_add(EXPIRED_TOKEN_TTL_MS) > now);
+        if token.role.parse::<Role>().is_err() {
+            return Err(refused(TokenProblem::UnknownRole(token.role.clone())));
+        }
+        match self.by_id.get(&token.id) {
+            // The client repeats the request because it lost the response.
+            Some(known) if known.new.secret_hash == token.secret_hash => return Ok(()),
+            Some(_) => return Err(refused(TokenProblem::Exists)),
+            None if self.by_id.len() >= MAX_TOKENS => return Err(refused(TokenProblem::TooMany)),
+            None => {}
+        }
+        let stored = Token {
+            new: token,
+            created: origin,
+            used_by: Vec::new(),
+            revoked: None,
+        };
+        self.by_id.insert(stored.new.id.clone(), Arc::new(stored));
+        Ok(())
+    }
+
+    pub(crate) fn revoke(&mut self, id: &str, origin: Origin) -> Result<(), TokenRefusal> {
+        let token = self.by_id.get_mut(id);
+        let token = token.ok_or_else(|| TokenRefusal(id.to_owned(), TokenProblem::Unknown))?;
+        // Keep the first revocation.
+        if token.revoked.is_none() {
+            Arc::make_mut(token).revoked = Some(origin);
+        }
+        Ok(())
+    }
+}
+
+impl Tokens {
+    /// Returns whether a process or user with this name has joined with a token.
+    pub(crate) fn has_joined(&self, peer: &PeerIdentity) -> bool {
+        self.taken.contains(&name_key(peer))
+    }
+
+    /// Returns whether a certificate with this name is known to be valid at the given time.
+    pub(crate) fn is_valid_at(&self, peer: &PeerIdentity, unix_ms: u64) -> bool {
+        let until = self.expiries.get(&name_key(peer));
+        until.is_some_and(|until| *until > unix_ms)
+    }
+
+    /// Keeps a name reserved until its new certificate expires. Does nothing if the name is not reserved.
+    pub(crate) fn reserve_name(&mut self, Peer(peer): &Peer, until_unix_ms: u64) {
+        if self.has_joined(peer) {
+            let until = Arc::make_mut(&mut self.expiries)
+                .entry(name_key(peer))
+                .or_default();
+            *until = until_unix_ms.max(*until);
+        }
+    }
+
+    /// Extends the reservations of all names after a restore, because their certificates may have been
+    /// renewed after the backup.
+    pub(crate) fn extend_expiries(&mut self, backup_unix_ms: u64) {
+        let latest_expiry = backup_unix_ms.saturating_add(MIN_RESERVATION_MS);
+        for expiry in Arc::make_mut(&mut self.expiries).values_mut() {
+            *expiry = latest_expiry.max(*expiry);
+        }
+    }
+
+    fn has_expired(&self, name: &str, now_unix_ms: u64) -> bool {
+        let until = self.expiries.get(name);
+        until.is_some_and(|until| until.saturating_add(NAME_MARGIN_MS) <= now_unix_ms)
+    }
+
+    fn count_taken_names(&self, now_unix_ms: u64) -> usize {
+        let names = self.taken.iter();
+        names.filter(|name| !self.has_expired(name, now_unix_ms)).count()
+    }
+
+    /// Frees names whose certificates have expired.
+    fn free_expired_names(&mut self, now_unix_ms: u64) {
+        let names = self.expiries.keys();
+        let expired: BTreeSet<_> = names
+            .filter(|name| self.has_expired(name, now_unix_ms))
+            .cloned()
+            .collect();
+        if expired.is_empty() {
+            return;
+        }
+        Arc::make_mut(&mut self.taken).retain(|name| !expired.contains(name));
+        Arc::make_mut(&mut self.expiries).retain(|name, _| !expired.contains(name));
+        // Clear the keys that joined with these names. Otherwise, they could repeat their joins after the
+        // names have been given to others.
+        let is_freed = |(peer, _): &(Peer, String)| expired.contains(&name_key(&peer.0));
+        for token in self.by_id.values_mut() {
+            if token.used_by.iter().any(is_freed) {
+                let users = Arc::make_mut(token).used_by.iter_mut();
+                users
+                    .filter(|user| is_freed(user))
+                    .for_each(|(_, key)| key.clear());
+            }
+        }
+    }
+}
+
+/// Returns the identity that a join would get, and whether it repeats an earlier join. Changes nothing.
+///
+/// # Errors
+/// Returns the reason if the token does not allow this join.
+pub fn check_join(model: &Model, usage: &TokenUse, now_unix_ms: u64) -> Result<(Peer, bool), TokenRefusal> {
+    let refused = |problem| TokenRefusal(usage.id.clone(), problem);
+    let tokens = &model.tokens;
+    let token = tokens
+        .by_id
+        .get(&usage.id)
+        .ok_or_else(|| refused(TokenProblem::Unknown))?;
+    let (peer, is_repeat) = token.identity_for(usage, now_unix_ms).map_err(refused)?;
+    if !is_repeat {
+        let is_node = peer.0.role == Role::Agent && model.nodes.contains_key(&peer.0.name);
+        let name = name_key(&peer.0);
+        let is_taken = is_node || (tokens.taken.contains(&name) && !tokens.has_expired(&name, now_unix_ms));
+        if token.new.name.is_none() && is_taken {
+            return Err(refused(TokenProblem::NameTaken(peer.0.name.to_string())));
+        }
+        let is_full =
+            || tokens.taken.len() >= MAX_NAMES && tokens.count_taken_names(now_unix_ms) >= MAX_NAMES;
+        if token.new.name.is_none() && is_full() {
+            return Err(refused(TokenProblem::TooManyNames));
+        }
+    }
+    Ok((peer, is_repeat))
+}
+
+/// Uses a token for one join. A repeated join with the same key does not count as another use.
+pub(crate) fn join(model: &mut Model, usage: &TokenUse, now_unix_ms: u64) -> Result<Peer, TokenRefusal> {
+    let (peer, is_repeat) = check_join(model, usage, now_unix_ms)?;
+    if !is_repeat {
+        let tokens = &mut model.tokens;
+        tokens.free_expired_names(now_unix_ms);
+        if let Some(token) = tokens.by_id.get_mut(&usage.id) {
+            let user = (peer.clone(), usage.key.clone());
+            Arc::make_mut(token).used_by.push(user);
+        }
+        if tokens.taken.len() < MAX_NAMES {
+            Arc::make_mut(&mut tokens.taken).insert(name_key(&peer.0));
+        }
+    }
+    // A repeated join gets a new certificate, which expires later.
+    if let Some(ttl) = usage.cert_ttl_ms {
+        model.tokens.reserve_name(&peer, now_unix_ms.saturating_add(ttl));
+    }
+    Ok(peer)
+}
+
+/// Returns the key under which a name is reserved.
+fn name_key(peer: &PeerIdentity) -> String {
+    if peer.role.is_user() {
+        format!("person/{}", peer.name)
+    } else {
+        peer.to_string()
+    }
+}
+
+/// The id of a rejected token and the reason.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct TokenRefusal(pub String, pub TokenProblem);
+
+impl From<TokenRefusal> for Refusal {
+    fn from(TokenRefusal(id, problem): TokenRefusal) -> Self {
+        Self::Token { id, problem }
+    }
+}
+
+impl fmt::Display for NewToken {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (id, role, uses) = (&self.id, &self.role, self.uses);
+        write!(f, "token {id} (role: {role}, ")?;
+        if let Some(name) = &self.name {
+            write!(f, "name: {name}, ")?;
+        }
+        write!(f, "uses: {uses})")
+    }
+}
+
+impl From<Peer> for String {
+    fn from(Peer(peer): Peer) -> Self {
+        peer.to_string()
+    }
+}
+
+impl TryFrom<String> for Peer {
+    type Error = String;
+
+    fn try_from(text: String) -> Result<Self, String> {
+        text.parse()
+            .map(Self)
+            .map_err(|error: mosec_wire::tls::TlsError| error.to_string())
+    }
+}
+
+#[cfg(test)]
+mod tests;
