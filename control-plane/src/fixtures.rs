@@ -101,7 +101,7 @@ pub(crate) fn model(
         version,
         nodes: nodes(node_list),
         rollouts,
-        histories: BTreeMap::new(),
+        revision_logs: BTreeMap::new(),
         clients: BTreeMap::new(),
         ..Model::default()
     }

@@ -493,7 +493,7 @@ fn rejection_status(refusal: &Refusal) -> Status {
         }
         Refusal::UnknownPipeline(_)
         | Refusal::UnknownRevision(_)
-        | Refusal::NotInHistory { .. }
+        | Refusal::NotInRevisionLog { .. }
         | Refusal::UnknownStage { .. }
         | Refusal::UnknownKey(_)
         | Refusal::UnknownNode(_) => Status::not_found(text),

@@ -22,8 +22,8 @@ pub struct MissingBundle {
 
 impl MissingBundle {
     pub(super) fn new(bundle: BundleId, reason: String, model: &Model) -> Self {
-        let historical = model.histories.iter().flat_map(|(name, history)| {
-            let records = history.records().iter();
+        let logged = model.revision_logs.iter().flat_map(|(name, log)| {
+            let records = log.records().iter();
             records.map(move |record| (name, record.revision, &*record.spec))
         });
         let rollouts = model.rollouts.values().map(|rollout| &rollout.deployment);
@@ -34,15 +34,13 @@ impl MissingBundle {
             let uses_bundle = deployment.spec.source.bundle == Some(bundle);
             uses_bundle.then(|| (deployment.spec.name.clone(), deployment.revision))
         };
-        let historical = historical
+        let logged = logged
             .filter(|(_, _, spec)| spec.source.bundle == Some(bundle))
             .map(|(name, revision, _)| (name.clone(), revision));
         Self {
             bundle,
             reason,
-            revisions: historical
-                .chain(rollouts.filter_map(revision_using_bundle))
-                .collect(),
+            revisions: logged.chain(rollouts.filter_map(revision_using_bundle)).collect(),
             needed_by: running.filter_map(revision_using_bundle).collect(),
         }
     }

@@ -21,8 +21,8 @@ pub(super) fn next_count(
     let count = u32::try_from(reachable.count()).ok()?;
     let knows_all = now.saturating_duration_since(leader_since) >= DISCOVERY_TIME;
     // If no gateway reports, it is more likely that the leader is cut off than that none is running.
-    let is_lower = (1..keys.gateways()).contains(&count);
-    let is_due = count > keys.gateways() || (is_lower && knows_all);
+    let is_lower = (1..keys.gateways).contains(&count);
+    let is_due = count > keys.gateways || (is_lower && knows_all);
     (is_due && keys.has_limits()).then_some(Command::CountGateways { count })
 }
 

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use mosec_types::{ClusterHistory, HistoryId, Topology};
 
 use super::gateways::MAX_GATEWAYS;
-use crate::state::model::MAX_NODES;
+use crate::state::limits::MAX_NODES;
 
 /// How long a report is valid. Processes report every two seconds, so a process is forgotten after four lost
 /// reports in a row.

@@ -12,8 +12,8 @@
 //!
 //! Formats 1 and 2 are released and must not change. Additions go into format 3:
 //! 1. List the new fields with their format in `stored_fields.txt`. A test prints the missing lines.
-//! 2. Return the format for the new command or field in [`Command::format`].
-//! 3. If the cluster can work without the addition, remove it in [`Command::adapted_to`] until the format is
+//! 2. Return the format for the new command or field in `Command::format`.
+//! 3. If the cluster can work without the addition, remove it in `Command::adapted_to` until the format is
 //!    the current one. Otherwise the proposer must reject the command with an error message.
 //! 4. Give new fields of the state a serde default, skip that default when writing, and set them only by such commands.
 //! 5. If gateways or agents must know a new setting, add a [`Feature`] for it.
@@ -25,8 +25,6 @@ use std::fmt;
 use mosec_types::feature::Feature;
 use mosec_types::{PipelineSpec, RouteSpec, StageSpec};
 use serde::{Deserialize, Serialize};
-
-use super::command::Command;
 
 /// Version of this build.
 pub const BUILD: &str = env!("CARGO_PKG_VERSION");
@@ -155,7 +153,7 @@ pub fn feature_format(feature: Feature) -> Format {
 /// Returns the lowest format that can represent a specification.
 ///
 /// This and the next functions name every field, so that each new one needs a decision.
-fn spec_format(spec: &PipelineSpec) -> Format {
+pub(super) fn spec_format(spec: &PipelineSpec) -> Format {
     let PipelineSpec {
         name: _,
         source,
@@ -232,104 +230,6 @@ fn second_if(condition: bool) -> Format {
     if condition { SECOND } else { FIRST }
 }
 
-impl Command {
-    /// Returns the lowest format that can represent this command.
-    ///
-    /// The match is exhaustive, so that each new command needs a decision about members that do not know it.
-    pub fn format(&self) -> Format {
-        match self {
-            Self::RegisterNode { capacity, .. } if !capacity.unusable_gpus.is_empty() => THIRD,
-            Self::RegisterNode { build: Some(_), .. }
-            | Self::ForgetNode { .. }
-            | Self::ReserveName { .. }
-            | Self::CreateKey { .. }
-            | Self::DeleteKey { .. }
-            | Self::CountGateways { .. }
-            | Self::AddMember { .. }
-            | Self::RemoveMember { .. }
-            | Self::BeginHistory { .. }
-            | Self::AcceptHistory { .. } => SECOND,
-            Self::Deploy { spec, .. } => spec_format(spec),
-            Self::Adopt { spec, .. } => spec_format(spec).max(SECOND),
-            Self::Rollback {
-                skip_canary: true, ..
-            } => SECOND,
-            Self::UseToken { usage, .. } if usage.cert_ttl_ms.is_some() => SECOND,
-            Self::SetPlacement {
-                instead_of: Some(_), ..
-            } => SECOND,
-            Self::Promote {
-                revision: Some(_), ..
-            }
-            | Self::Abort {
-                revision: Some(_), ..
-            }
-            | Self::SetTraffic {
-                revision: Some(_), ..
-            } => SECOND,
-            // Later records may use the new format, so a member without support for it must stop here.
-            Self::RaiseFormat { to } => *to,
-            Self::RegisterNode { build: None, .. }
-            | Self::MarkNode { .. }
-            | Self::Rollback {
-                skip_canary: false, ..
-            }
-            | Self::SetPlacement { instead_of: None, .. }
-            | Self::Advance { .. }
-            | Self::SetPhase { .. }
-            | Self::Promote { revision: None, .. }
-            | Self::Abort { revision: None, .. }
-            | Self::SetTraffic { revision: None, .. }
-            | Self::Scale { .. }
-            | Self::DrainNode { .. }
-            | Self::RemoveNode { .. }
-            | Self::Delete { .. }
-            | Self::CreateToken { .. }
-            | Self::UseToken { .. }
-            | Self::RevokeToken { .. } => FIRST,
-        }
-    }
-
-    /// Returns the command without fields that `current` does not contain, if the cluster can work without
-    /// them.
-    pub fn adapted_to(mut self, current: Format) -> Self {
-        if current < THIRD
-            && let Self::RegisterNode { capacity, .. } = &mut self
-        {
-            // The gaps remain, so the GPUs are still avoided.
-            capacity.unusable_gpus.clear();
-        }
-        // Engines can be deployed during an upgrade. They then behave as in the earlier release.
-        if current == SECOND
-            && let Self::Deploy { spec, .. } | Self::Adopt { spec, .. } = &mut self
-        {
-            let stages = &mut std::sync::Arc::make_mut(spec).stages;
-            for engine in stages.iter_mut().filter_map(|stage| stage.engine.as_mut()) {
-                engine.rules = Default::default();
-            }
-        }
-        if current >= SECOND {
-            return self;
-        }
-        match &mut self {
-            Self::RegisterNode { build, .. } => *build = None,
-            // Without the lifetime, the name has no expiry until its certificate is renewed under a later
-            // format.
-            Self::UseToken { usage, .. } => usage.cert_ttl_ms = None,
-            // Earlier builds cannot skip the canary. The rollback then follows its specification, and
-            // users can promote the canary.
-            Self::Rollback { skip_canary, .. } => *skip_canary = false,
-            // Earlier builds find the rollout by its pipeline. Without the revision, users can control
-            // rollouts during an upgrade, too.
-            Self::Promote { revision, .. }
-            | Self::Abort { revision, .. }
-            | Self::SetTraffic { revision, .. } => *revision = None,
-            _ => {}
-        }
-        self
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -356,79 +256,5 @@ mod tests {
             text.contains("upgrade all members to an intermediate build"),
             "{text}"
         );
-    }
-
-    #[test]
-    fn new_specification_fields_need_a_later_format() {
-        use crate::fixtures::{pipeline, stage};
-        let deploy = |spec| Command::Deploy {
-            spec: std::sync::Arc::new(spec),
-            healthy_deadline_ms: 1,
-            origin: Default::default(),
-        };
-        let plain = pipeline("p", vec![stage("A", 1), stage("B", 1)]);
-        assert_eq!(deploy(plain.clone()).format(), FIRST);
-        let mut separated = plain.clone();
-        separated.stages[1].anti_affinity = vec![mosec_types::StageIndex(0)];
-        assert_eq!(deploy(separated).format(), SECOND);
-        let mut limited = plain.clone();
-        limited.stages[1].max_requests = Some(1);
-        assert_eq!(deploy(limited).format(), SECOND);
-        let mut with_args = plain.clone();
-        with_args.stages[1].args = Some(r#"{"a":1}"#.into());
-        assert_eq!(deploy(with_args).adapted_to(SECOND).format(), THIRD);
-        let mut with_engine = plain.clone();
-        with_engine.stages[1].engine = Some(mosec_types::spec::EngineSpec::new("serve {socket}"));
-        assert_eq!(deploy(with_engine.clone()).adapted_to(THIRD).format(), THIRD);
-        let adapted = deploy(with_engine).adapted_to(SECOND);
-        assert_eq!(adapted.format(), SECOND);
-        assert!(!serde_json::to_string(&adapted).unwrap().contains("rules"));
-        let mut with_deadline = plain;
-        with_deadline.rollout.progress_deadline = Some(std::time::Duration::from_secs(1));
-        assert_eq!(deploy(with_deadline).format(), SECOND);
-    }
-
-    #[test]
-    fn rollback_is_compatible_with_earlier_builds() {
-        let rollback = Command::Rollback {
-            pipeline: mosec_types::PipelineName::new("p").unwrap(),
-            to: None,
-            healthy_deadline_ms: 1,
-            origin: Default::default(),
-            skip_canary: true,
-        };
-        assert_eq!(rollback.format(), SECOND);
-        assert_eq!(rollback.clone().adapted_to(SECOND), rollback);
-        let adapted = rollback.adapted_to(FIRST);
-        assert_eq!(adapted.format(), FIRST);
-        let text = serde_json::to_string(&adapted).unwrap();
-        assert!(!text.contains("skip_canary"), "{text}");
-        assert_eq!(serde_json::from_str::<Command>(&text).unwrap(), adapted);
-    }
-
-    #[test]
-    fn command_is_adapted_to_the_current_format() {
-        let registration = Command::RegisterNode {
-            id: crate::fixtures::node_id("a"),
-            incarnation: mosec_types::Incarnation(1),
-            address: "a:1".into(),
-            labels: Default::default(),
-            capacity: Default::default(),
-            build: Some("9.9.9".into()),
-        };
-        assert_eq!(registration.format(), SECOND);
-        assert_eq!(registration.clone().adapted_to(SECOND), registration);
-        let mut with_reason = registration.clone();
-        if let Command::RegisterNode { capacity, .. } = &mut with_reason {
-            let reason = "lost".into();
-            capacity.unusable_gpus = vec![mosec_types::resources::UnusableGpu { number: 0, reason }];
-        }
-        assert_eq!(with_reason.clone().adapted_to(THIRD).format(), THIRD);
-        assert_eq!(with_reason.adapted_to(SECOND), registration);
-        let adapted = registration.adapted_to(FIRST);
-        assert_eq!(adapted.format(), FIRST);
-        // Earlier builds do not write this field.
-        let text = serde_json::to_string(&adapted).unwrap();
-        assert!(!text.contains("build"), "{text}");
     }
 }

@@ -3,20 +3,25 @@
 //! This module is pure: it uses no clock, randomness or I/O. Every member applies the same commands in the
 //! same order and must reach the same state. A change of behaviour here also changes the effect of entries
 //! that are already in the log.
+//!
+//! Each module uses only those before it: `limits`, `format`, `reply`, `model` (the state), `command`, `apply`.
 
-pub mod apply;
-pub mod command;
+mod apply;
+mod command;
 pub mod format;
+pub mod limits;
 pub mod model;
+mod reply;
 #[cfg(test)]
 mod stored_fields;
 
 pub use apply::adopt::commands_to_adopt;
 pub use apply::apply;
 pub(crate) use apply::revisions::{check_routes, rollback_target};
-pub use command::{Command, Dedup, Origin, PlacementsByNode, Proposal, Refusal, Reply, Step};
+pub use command::{Command, Dedup, PlacementsByNode, Proposal, Step};
 pub use format::{Format, FormatError, Formats};
-pub use model::audit::{Audit, AuditEntry};
-pub use model::revision_log::{DeploymentHistory, Outcome, RevisionRecord};
-pub use model::tokens::{NewToken, Peer, TokenProblem, TokenUse, Tokens};
+pub use model::audit::{AuditEntry, Origin};
+pub use model::revision_log::{Outcome, RevisionLog, RevisionRecord};
+pub use model::tokens::{NewToken, TokenUse};
 pub use model::{Model, Rollout};
+pub use reply::{Peer, Refusal, Reply, TokenProblem};

@@ -56,7 +56,7 @@ async fn a_cluster_can_be_restored_from_a_backup_of_any_member() {
         assert_eq!(contents.header.bundles.len(), 2);
         let members = (1..=3).map(|id| (id, cluster.address(id).to_string()));
         assert_eq!(contents.header.members, members.collect());
-        assert_eq!(contents.model.histories.len(), 2);
+        assert_eq!(contents.model.revision_logs.len(), 2);
     }
     let client = cluster.client(&[1, 2, 3]);
     let late = client.deploy(&pipeline("late", 1), None).await.unwrap();

@@ -403,7 +403,7 @@ fn outcome_of(reply: &Reply) -> Outcome {
         Reply::Joined { .. } => Outcome::Rejected(Rejection::Other),
         Reply::Refused(refusal) => Outcome::Rejected(match refusal {
             Refusal::UnknownPipeline(_) => Rejection::UnknownPipeline,
-            Refusal::NotInHistory { .. } => Rejection::NotInHistory,
+            Refusal::NotInRevisionLog { .. } => Rejection::NotInHistory,
             Refusal::AlreadyActive { .. } => Rejection::AlreadyActive,
             Refusal::UnknownRevision(_) | Refusal::RevisionNotRollingOut { .. } => {
                 Rejection::RevisionNotRollingOut
@@ -423,8 +423,8 @@ pub fn view_of(model: &Model) -> View {
         version: model.version,
         ..View::default()
     };
-    for (name, history) in &model.histories {
-        let marks = history
+    for (name, log) in &model.revision_logs {
+        let marks = log
             .records()
             .iter()
             .map(|record| (record.revision.0, mark(record)));
@@ -432,7 +432,7 @@ pub fn view_of(model: &Model) -> View {
         let shares = model.rollouts_of(name).filter_map(|rollout| {
             let deployment = &rollout.deployment;
             let accepts_requests = matches!(deployment.phase, Phase::Canary | Phase::Serving);
-            let record = accepts_requests.then(|| history.find(deployment.revision))??;
+            let record = accepts_requests.then(|| log.find(deployment.revision))??;
             Some((mark(record), deployment.weight))
         });
         view.shares.insert(name.to_string(), shares.collect());

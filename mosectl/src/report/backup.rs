@@ -92,7 +92,7 @@ impl From<&Contents> for BackupReport {
             member,
             address: address.clone(),
         });
-        let pipeline = |(name, history): (&PipelineName, &mosec_control_plane::state::DeploymentHistory)| {
+        let pipeline = |(name, history): (&PipelineName, &mosec_control_plane::state::RevisionLog)| {
             let serving = model.serving(name);
             PipelineInBackup {
                 name: name.to_string(),
@@ -113,7 +113,7 @@ impl From<&Contents> for BackupReport {
             bundles: header.bundles.len() - missing.len(),
             nodes: model.nodes.len(),
             tokens: model.tokens.list().len(),
-            pipelines: model.histories.iter().map(pipeline).collect(),
+            pipelines: model.revision_logs.iter().map(pipeline).collect(),
             missing: missing.iter().map(MissingInBackup::from).collect(),
         }
     }

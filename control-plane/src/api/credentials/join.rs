@@ -16,7 +16,7 @@ use crate::access::{self, Caller};
 use crate::api::{Api, check_reply, forward, invalid, now_unix_ms, origin, unexpected_reply};
 use crate::raft::handle::ProposeError;
 use crate::state::model::tokens;
-use crate::state::{Command, Peer, Refusal, Reply, TokenUse};
+use crate::state::{Command, Peer, Reply, TokenUse};
 
 /// Once less than a sixth of its lifetime is left, a certificate is renewed even if the renewal cannot be logged.
 /// Processes try to renew at least five times in that period.
@@ -103,7 +103,6 @@ pub(crate) async fn use_token(
         match api.handle.read_barrier().await {
             Ok(()) => {
                 if let Err(refusal) = tokens::check_join(&api.model.borrow(), &usage, now) {
-                    let refusal = Refusal::from(refusal);
                     tracing::info!(%refusal, "join rejected");
                     return Err(crate::api::rejection_status(&refusal));
                 }

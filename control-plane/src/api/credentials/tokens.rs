@@ -8,7 +8,8 @@ use tonic::{Request, Response, Status};
 use crate::access;
 use crate::api::{Api, check_reply, forward, invalid, now_unix_ms, origin, unexpected_reply};
 use crate::raft::handle::ProposeError;
-use crate::state::model::tokens::{MAX_USES, Token};
+use crate::state::limits::MAX_USES;
+use crate::state::model::tokens::Token;
 use crate::state::{Command, NewToken, Reply, TokenProblem};
 
 /// Maximum lifetime of a token, so that leaked tokens expire. A month is enough to deliver and install new hosts.

@@ -115,8 +115,8 @@ fn check_pipeline_and_stage(model: &Model, query: &proto::LogsQuery) -> Result<(
 fn known_stages<'a>(model: &'a Model, pipeline: &PipelineName) -> BTreeSet<&'a str> {
     let running = model.rollouts.values().map(|rollout| &rollout.deployment.spec);
     let running = running.filter(|spec| spec.name == *pipeline);
-    let history = model.histories.get(pipeline).into_iter();
-    let remembered = history.flat_map(|history| history.records().iter().map(|record| &record.spec));
+    let log = model.revision_logs.get(pipeline).into_iter();
+    let remembered = log.flat_map(|log| log.records().iter().map(|record| &record.spec));
     let specs = running.chain(remembered);
     specs
         .flat_map(|spec| spec.stages.iter().map(|stage| stage.name.as_str()))

@@ -12,7 +12,7 @@ use crate::access;
 use crate::api::cluster::history as histories;
 use crate::api::{Api, check_reply, forward, invalid, origin, parse_dedup, unexpected_reply};
 use crate::raft::handle::ProposeError;
-use crate::state::model::MAX_PIPELINE_REPLICAS;
+use crate::state::limits::MAX_PIPELINE_REPLICAS;
 use crate::state::{Command, Origin, Outcome, Proposal, Reply, RevisionRecord, rollback_target};
 
 pub(crate) async fn deploy(
@@ -91,10 +91,10 @@ pub(crate) async fn history(
     let send = |mut client: forward::Client, request| async move { client.history(request).await };
     let respond = |_: &proto::HistoryRequest| {
         let model = api.model.borrow().clone();
-        let history = model.histories.get(&pipeline);
-        let history = history.ok_or_else(|| Status::not_found(format!("there is no pipeline {pipeline}")))?;
+        let log = model.revision_logs.get(&pipeline);
+        let log = log.ok_or_else(|| Status::not_found(format!("there is no pipeline {pipeline}")))?;
         Ok(proto::HistoryResponse {
-            revisions: history.records().iter().map(to_message).collect(),
+            revisions: log.records().iter().map(to_message).collect(),
         })
     };
     api.read_on_leader(request, send, respond).await

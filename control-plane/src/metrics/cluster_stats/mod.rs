@@ -160,8 +160,8 @@ impl RolloutOutcome {
             return None;
         }
         // Deleting a pipeline also deletes its history.
-        let mut histories = model.histories.values();
-        let outcome = histories.find_map(|history| Some(&history.find(revision)?.outcome));
+        let mut logs = model.revision_logs.values();
+        let outcome = logs.find_map(|log| Some(&log.find(revision)?.outcome));
         Some(match outcome {
             Some(Outcome::Serving | Outcome::Replaced { .. }) => Self::Promoted,
             Some(Outcome::Superseded { .. }) => Self::Superseded,

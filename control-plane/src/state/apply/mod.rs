@@ -1,17 +1,18 @@
 //! Applies commands to the state.
 
-pub(crate) mod adopt;
-pub(crate) mod nodes;
-pub(crate) mod revisions;
-pub(crate) mod rollouts;
+pub(super) mod adopt;
+mod nodes;
+pub(super) mod revisions;
+mod rollouts;
 
 use mosec_types::Revision;
 use mosec_types::topology::{Deployment, Node, NodeHealth};
 
-use super::command::{Command, Dedup, Proposal, Refusal, Reply};
-use super::model::{LastWrite, MAX_CLIENTS, Model, Rollout};
-use crate::state::model::revision_log::{Outcome, RevisionRecord};
-use crate::state::model::tokens::{self, Peer};
+use super::command::{Command, Dedup, Proposal};
+use super::limits::MAX_CLIENTS;
+use super::model::revision_log::{Outcome, RevisionRecord};
+use super::model::{LastWrite, Model, Rollout, tokens};
+use super::reply::{Peer, Refusal, Reply};
 
 /// Applies the proposal logged at `index`. If a client repeats its last write, returns the first reply and
 /// changes nothing.
@@ -67,7 +68,7 @@ fn apply_command(model: &mut Model, version: u64, command: Command) -> Reply {
 }
 
 fn execute(model: &mut Model, version: u64, command: Command) -> Reply {
-    let outcome = match command {
+    let effect = match command {
         Command::RegisterNode {
             id,
             incarnation,
@@ -161,11 +162,9 @@ fn execute(model: &mut Model, version: u64, command: Command) -> Reply {
         Command::CreateToken { token, origin } => model
             .tokens
             .create(*token, origin)
-            .map(|()| Effect::ChangedOutsideTopology)
-            .map_err(Refusal::from),
+            .map(|()| Effect::ChangedOutsideTopology),
         Command::UseToken { usage, origin } => {
-            let joined = tokens::join(model, &usage, origin.at_unix_ms);
-            joined.map(Effect::Joined).map_err(Refusal::from)
+            tokens::join(model, &usage, origin.at_unix_ms).map(Effect::Joined)
         }
         Command::ReserveName { peer, until_unix_ms } => {
             model.tokens.reserve_name(&peer, until_unix_ms);
@@ -174,11 +173,14 @@ fn execute(model: &mut Model, version: u64, command: Command) -> Reply {
         Command::RevokeToken { id, origin } => model
             .tokens
             .revoke(&id, origin)
-            .map(|()| Effect::ChangedOutsideTopology)
-            .map_err(Refusal::from),
-        Command::CreateKey { key, origin } => model.keys.create(*key, origin),
-        Command::DeleteKey { name, .. } => model.keys.delete(name),
-        Command::CountGateways { count } => Ok(model.keys.set_gateways(count)),
+            .map(|()| Effect::ChangedOutsideTopology),
+        Command::CreateKey { key, origin } => model.keys.create(*key, origin).map(|()| Effect::Changed),
+        Command::DeleteKey { name, .. } => model.keys.delete(name).map(|()| Effect::Changed),
+        Command::CountGateways { count } if count == model.keys.gateways => Ok(Effect::AlreadyDone),
+        Command::CountGateways { count } => {
+            model.keys.gateways = count;
+            Ok(Effect::Changed)
+        }
         Command::AddMember { .. } => Ok(Effect::ChangedOutsideTopology),
         Command::RemoveMember { member, .. } => {
             model.retired_members.insert(member);
@@ -222,7 +224,7 @@ fn execute(model: &mut Model, version: u64, command: Command) -> Reply {
             ..
         } => adopt::accept_history(model, version, replaces, last_version),
     };
-    match outcome {
+    match effect {
         Ok(Effect::Changed) => {
             model.version = version;
             Reply::Done { version }
@@ -244,7 +246,7 @@ fn execute(model: &mut Model, version: u64, command: Command) -> Reply {
 }
 
 /// How a command changed the state.
-pub(crate) enum Effect {
+enum Effect {
     /// The state changed and gets a new version.
     Changed,
     /// A new revision was created. Its number is the new version.

@@ -3,11 +3,12 @@
 use mosec_types::topology::{Node, NodeHealth};
 use mosec_types::{Incarnation, NodeId};
 
-use crate::state::apply::Effect;
-use crate::state::command::Refusal;
-use crate::state::model::{MAX_NODES, Model};
+use super::Effect;
+use crate::state::limits::MAX_NODES;
+use crate::state::model::Model;
+use crate::state::reply::Refusal;
 
-pub(crate) fn register(model: &mut Model, mut node: Node) -> Result<Effect, Refusal> {
+pub(super) fn register(model: &mut Model, mut node: Node) -> Result<Effect, Refusal> {
     // A restarted node stays drained, because only operators end a drain.
     node.draining = model.nodes.get(&node.id).is_some_and(|known| known.draining);
     match model.nodes.get(&node.id) {
@@ -27,7 +28,7 @@ pub(crate) fn register(model: &mut Model, mut node: Node) -> Result<Effect, Refu
     Ok(Effect::Changed)
 }
 
-pub(crate) fn mark(
+pub(super) fn mark(
     model: &mut Model,
     id: &NodeId,
     incarnation: Incarnation,
@@ -42,7 +43,7 @@ pub(crate) fn mark(
     }
 }
 
-pub(crate) fn drain(model: &mut Model, id: &NodeId, draining: bool) -> Result<Effect, Refusal> {
+pub(super) fn drain(model: &mut Model, id: &NodeId, draining: bool) -> Result<Effect, Refusal> {
     let node = model.nodes.get_mut(id);
     let node = node.ok_or_else(|| Refusal::UnknownNode(id.clone()))?;
     if node.draining == draining {
@@ -54,7 +55,7 @@ pub(crate) fn drain(model: &mut Model, id: &NodeId, draining: bool) -> Result<Ef
 
 /// Removes a node. Rejected if the node is up, because the node would register again. Also rejected if the
 /// node is suspect and has replicas, because these may still be running.
-pub(crate) fn remove(model: &mut Model, id: &NodeId) -> Result<Effect, Refusal> {
+pub(super) fn remove(model: &mut Model, id: &NodeId) -> Result<Effect, Refusal> {
     let node = model.nodes.get(id);
     let health = node.ok_or_else(|| Refusal::UnknownNode(id.clone()))?.health;
     let replicas = replicas_on(model, id);
@@ -74,7 +75,7 @@ pub(crate) fn remove(model: &mut Model, id: &NodeId) -> Result<Effect, Refusal> 
     Ok(Effect::Changed)
 }
 
-pub(crate) fn forget(model: &mut Model, id: &NodeId, incarnation: Incarnation) -> Result<Effect, Refusal> {
+pub(super) fn forget(model: &mut Model, id: &NodeId, incarnation: Incarnation) -> Result<Effect, Refusal> {
     let is_down = |node: &Node| node.incarnation == incarnation && node.health == NodeHealth::Down;
     if !model.nodes.get(id).is_some_and(is_down) || replicas_on(model, id) > 0 {
         return Ok(Effect::ConditionFailed);

@@ -5,12 +5,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use mosec_types::topology::{Deployment, Phase};
 use mosec_types::{PipelineName, PipelineSpec, Revision};
 
+use super::Effect;
 use super::rollouts;
-use crate::state::apply::Effect;
-use crate::state::command::{PlacementsByNode, Refusal};
+use crate::state::command::PlacementsByNode;
 use crate::state::format::SECOND;
+use crate::state::limits::{MAX_FAILED, MAX_RETIRING};
 use crate::state::model::revision_log::{Outcome, RevisionRecord};
-use crate::state::model::{MAX_FAILED, MAX_RETIRING, Model, Rollout};
+use crate::state::model::{Model, Rollout};
+use crate::state::reply::Refusal;
 
 /// Returns the record of the revision to roll back to: `to`, or the revision that served before the current
 /// one.
@@ -19,17 +21,17 @@ pub(crate) fn rollback_target(
     pipeline: &PipelineName,
     to: Option<Revision>,
 ) -> Result<RevisionRecord, Refusal> {
-    let history = model
-        .histories
+    let log = model
+        .revision_logs
         .get(pipeline)
         .ok_or_else(|| Refusal::UnknownPipeline(pipeline.clone()))?;
     let Some(revision) = to else {
-        let previous = history.previously_serving().cloned();
+        let previous = log.previously_serving().cloned();
         return previous.ok_or_else(|| Refusal::NoPreviousRevision(pipeline.clone()));
     };
-    let record = history.find(revision).ok_or_else(|| {
-        let known: Vec<_> = history.records().iter().map(|r| r.revision.to_string()).collect();
-        Refusal::NotInHistory {
+    let record = log.find(revision).ok_or_else(|| {
+        let known: Vec<_> = log.records().iter().map(|r| r.revision.to_string()).collect();
+        Refusal::NotInRevisionLog {
             pipeline: pipeline.clone(),
             revision,
             known: known.join(", "),
@@ -47,7 +49,7 @@ pub(crate) fn rollback_target(
     }
 }
 
-pub(crate) fn deploy(
+pub(super) fn deploy(
     model: &mut Model,
     healthy_deadline_ms: u64,
     record: RevisionRecord,
@@ -68,7 +70,11 @@ pub(crate) fn deploy(
     };
     let is_update = model.serving(&spec.name).is_some();
     let pipeline = spec.name.clone();
-    model.histories.entry(pipeline).or_default().add_revision(record);
+    model
+        .revision_logs
+        .entry(pipeline)
+        .or_default()
+        .add_revision(record);
     let mut deployment = Deployment::new(revision, spec, Phase::Starting, Vec::new());
     deployment.weight = 0;
     let mut rollout = Rollout {
@@ -99,8 +105,8 @@ fn supersede(model: &mut Model, older: Revision, by: Revision) {
         &format!("superseded by revision {by} before it served"),
     );
     let pipeline = &model.rollouts[&older].deployment.spec.name;
-    if let Some(history) = model.histories.get_mut(pipeline) {
-        history.supersede(older, by);
+    if let Some(log) = model.revision_logs.get_mut(pipeline) {
+        log.supersede(older, by);
     }
 }
 
@@ -124,7 +130,7 @@ pub(crate) fn check_routes(model: &Model, spec: &PipelineSpec) -> Result<(), Ref
 }
 
 /// Removes the oldest failed and retiring revisions beyond [`MAX_FAILED`] and [`MAX_RETIRING`].
-pub(crate) fn remove_old_revisions(model: &mut Model, pipeline: &PipelineName) {
+pub(super) fn remove_old_revisions(model: &mut Model, pipeline: &PipelineName) {
     let is_retiring = |revision: &Revision| model.rollouts[revision].deployment.phase == Phase::Retiring;
     let revisions = model.revisions_of(pipeline).into_iter();
     let (retiring, mut failed): (Vec<_>, Vec<_>) = revisions.partition(is_retiring);
@@ -135,7 +141,7 @@ pub(crate) fn remove_old_revisions(model: &mut Model, pipeline: &PipelineName) {
     }
 }
 
-pub(crate) fn set_placement(
+pub(super) fn set_placement(
     model: &mut Model,
     revision: Revision,
     places: &PlacementsByNode,
@@ -177,7 +183,7 @@ pub(crate) fn set_placement(
     Ok(Effect::Changed)
 }
 
-pub(crate) fn set_phase(model: &mut Model, revision: Revision, phase: Phase) -> Result<Effect, Refusal> {
+pub(super) fn set_phase(model: &mut Model, revision: Revision, phase: Phase) -> Result<Effect, Refusal> {
     let rollout = rollouts::find_rolling_out(model, revision)?;
     let pipeline = rollout.deployment.spec.name.clone();
     match phase {
@@ -205,18 +211,18 @@ pub(crate) fn set_phase(model: &mut Model, revision: Revision, phase: Phase) -> 
     Ok(Effect::Changed)
 }
 
-pub(crate) fn record_phase(model: &mut Model, pipeline: &PipelineName, revision: Revision, phase: &Phase) {
-    if let Some(history) = model.histories.get_mut(pipeline) {
-        history.record_phase(revision, phase);
+pub(super) fn record_phase(model: &mut Model, pipeline: &PipelineName, revision: Revision, phase: &Phase) {
+    if let Some(log) = model.revision_logs.get_mut(pipeline) {
+        log.record_phase(revision, phase);
     }
 }
 
-pub(crate) fn delete(model: &mut Model, pipeline: &PipelineName) -> Result<Effect, Refusal> {
+pub(super) fn delete(model: &mut Model, pipeline: &PipelineName) -> Result<Effect, Refusal> {
     let is_not_retiring = |rollout: &Rollout| rollout.deployment.phase != Phase::Retiring;
     if !model.rollouts_of(pipeline).any(is_not_retiring) {
         return Err(Refusal::UnknownPipeline(pipeline.clone()));
     }
-    model.histories.remove(pipeline);
+    model.revision_logs.remove(pipeline);
     retire(model, pipeline, is_not_retiring);
     remove_old_revisions(model, pipeline);
     Ok(Effect::Changed)

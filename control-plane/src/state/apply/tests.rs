@@ -11,9 +11,9 @@ use proptest::prelude::*;
 use super::*;
 use crate::fixtures::{model, node, node_id, pipeline, placement, rollout, stage, up_node};
 use crate::state::Format;
-use crate::state::command::{Origin, Step};
+use crate::state::limits::{MAX_FAILED, MAX_NODES, MAX_RETIRING};
 use crate::state::model::revision_log::MAX_RECORDS;
-use crate::state::model::{MAX_FAILED, MAX_NODES, MAX_RETIRING};
+use crate::state::{Origin, Step};
 
 /// Applies `command` as entry 50, and compares the reply and the whole state, except the audit trail.
 fn check(name: &str, before: &Model, command: Command, reply: Reply, edit: impl FnOnce(&mut Model)) {
@@ -83,7 +83,11 @@ fn record(revision: u64, spec: &PipelineSpec) -> RevisionRecord {
 
 fn add_to_history(model: &mut Model, record: RevisionRecord) {
     let pipeline = record.spec.name.clone();
-    model.histories.entry(pipeline).or_default().add_revision(record);
+    model
+        .revision_logs
+        .entry(pipeline)
+        .or_default()
+        .add_revision(record);
 }
 
 fn failed(reason: &str) -> Phase {
@@ -360,7 +364,7 @@ fn rollback_deploys_an_earlier_specification() {
         run(11, rollback(Some(7))),
         Reply::Refused(already_active(7, "serving"))
     );
-    let not_in_history = Refusal::NotInHistory {
+    let not_in_history = Refusal::NotInRevisionLog {
         pipeline: name("p"),
         revision: Revision(4),
         known: "2, 5, 7, 9".into(),
@@ -377,7 +381,7 @@ fn rollback_deploys_an_earlier_specification() {
         (&*rolled_back.deployment.spec, rolled_back.healthy_deadline_ms),
         (&old, 9)
     );
-    let rows: Vec<_> = state.histories[&name("p")]
+    let rows: Vec<_> = state.revision_logs[&name("p")]
         .records()
         .iter()
         .map(|r| (r.revision.0, r.rollback_of.map(|of| of.0), r.outcome.clone()))
@@ -399,7 +403,7 @@ fn rollback_deploys_an_earlier_specification() {
         ]
     );
     apply(&mut state, 16, delete("p").into());
-    assert!(state.histories.is_empty());
+    assert!(state.revision_logs.is_empty());
 }
 
 #[test]
@@ -794,7 +798,7 @@ proptest! {
                 prop_assert!(phases.iter().filter(|phase| **phase == Phase::Retiring).count() <= MAX_RETIRING);
                 let running = |r: &Revision| state.rollouts[r].deployment.phase.needs_replicas();
                 let expected: Vec<_> = state.revisions_of(pipeline).into_iter().filter(running).collect();
-                let records = state.histories.get(pipeline).map_or(&[][..], |history| history.records());
+                let records = state.revision_logs.get(pipeline).map_or(&[][..], |history| history.records());
                 let is_final = |outcome: &Outcome| matches!(outcome, Outcome::Failed { .. } | Outcome::Replaced { .. } | Outcome::Superseded { .. });
                 let found: Vec<_> = records.iter().filter(|record| !is_final(&record.outcome)).map(|record| record.revision).collect();
                 prop_assert_eq!(found, expected, "the history lists the running revisions");

@@ -5,12 +5,22 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use crate::state::command::{Command, Origin, Reply};
+use crate::state::reply::Reply;
 
 /// Maximum number of entries. Holds months of deployments and limits the size of the state.
 pub const MAX_ENTRIES: usize = 1000;
 /// Maximum length of a text in an entry. Names are short, but an error may quote a path or a list.
 const MAX_TEXT_BYTES: usize = 300;
+
+/// The user who requested a change, and the time. Commands for join tokens use the time to check expiry.
+/// Otherwise, this information is only displayed.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct Origin {
+    /// Name in the caller's certificate. Empty if the connection was plain text.
+    pub by: String,
+    /// Milliseconds since 1970, from the clock of the leader that proposed the command.
+    pub at_unix_ms: u64,
+}
 
 /// The newest entries, oldest first.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -56,89 +66,6 @@ impl Audit {
     }
 }
 
-impl Command {
-    /// Returns the origin of this command and a one-line description for the audit trail. Returns `None` for
-    /// commands that users do not request directly.
-    pub fn audit_action(&self) -> Option<(&Origin, String)> {
-        match self {
-            Self::RegisterNode { .. }
-            | Self::MarkNode { .. }
-            | Self::ForgetNode { .. }
-            | Self::ReserveName { .. }
-            | Self::CountGateways { .. }
-            | Self::SetPlacement { .. }
-            | Self::Advance { .. }
-            | Self::SetPhase { .. }
-            | Self::RaiseFormat { .. }
-            | Self::BeginHistory { .. }
-            | Self::Adopt { .. } => None,
-            Self::AcceptHistory { replaces, origin, .. } => {
-                Some((origin, format!("replace history {replaces}")))
-            }
-            Self::Deploy { spec, origin, .. } => {
-                let replicas: u64 = spec.stages.iter().map(|stage| u64::from(stage.replicas)).sum();
-                let stages = spec.stages.len();
-                let action = format!("deploy {} (stages: {stages}, replicas: {replicas})", spec.name);
-                Some((origin, action))
-            }
-            Self::Rollback {
-                pipeline, to, origin, ..
-            } => {
-                let to = to.map_or_else(
-                    || "the previous revision".into(),
-                    |revision| format!("revision {revision}"),
-                );
-                Some((origin, format!("roll {pipeline} back to {to}")))
-            }
-            Self::Promote { pipeline, origin, .. } => {
-                Some((origin, format!("promote the canary of {pipeline}")))
-            }
-            Self::Abort { pipeline, origin, .. } => {
-                Some((origin, format!("abort the rollout of {pipeline}")))
-            }
-            Self::Scale {
-                pipeline,
-                replicas,
-                origin,
-            } => {
-                let stages = replicas.iter().map(|(stage, count)| format!("{stage}={count}"));
-                let stages = stages.collect::<Vec<_>>().join(" ");
-                Some((origin, format!("scale {pipeline} {stages}")))
-            }
-            Self::SetTraffic {
-                pipeline,
-                weight,
-                origin,
-                ..
-            } => Some((
-                origin,
-                format!("send {weight} % of the requests of {pipeline} to its canary"),
-            )),
-            Self::DrainNode {
-                node,
-                draining,
-                origin,
-            } => {
-                let what = if *draining { "drain" } else { "undrain" };
-                Some((origin, format!("{what} node {node}")))
-            }
-            Self::RemoveNode { node, origin } => Some((origin, format!("remove node {node}"))),
-            Self::Delete { pipeline, origin } => Some((origin, format!("delete {pipeline}"))),
-            Self::CreateToken { token, origin } => Some((origin, format!("create {token}"))),
-            Self::UseToken { usage, origin } => Some((origin, format!("join with token {}", usage.id))),
-            Self::RevokeToken { id, origin } => Some((origin, format!("revoke token {id}"))),
-            Self::CreateKey { key, origin } => Some((origin, format!("create {key}"))),
-            Self::DeleteKey { name, origin } => Some((origin, format!("delete key {name}"))),
-            Self::AddMember {
-                member,
-                address,
-                origin,
-            } => Some((origin, format!("add member {member} at {address}"))),
-            Self::RemoveMember { member, origin } => Some((origin, format!("remove member {member}"))),
-        }
-    }
-}
-
 fn shorten(mut text: String) -> String {
     if text.len() > MAX_TEXT_BYTES {
         let end = (0..=MAX_TEXT_BYTES).rev().find(|&end| text.is_char_boundary(end));
@@ -156,7 +83,7 @@ mod tests {
 
     use super::*;
     use crate::fixtures::{model, node_id, pipeline, stage, up_node};
-    use crate::state::apply;
+    use crate::state::{Command, apply};
 
     fn origin(at_unix_ms: u64) -> Origin {
         Origin {

@@ -7,15 +7,15 @@ use mosec_types::key::MAX_KEYS;
 use mosec_types::{ApiKey, KeyName, KeySet};
 use serde::{Deserialize, Serialize};
 
-use crate::state::apply::Effect;
-use crate::state::command::{Command, Origin, Refusal};
+use super::audit::Origin;
+use crate::state::reply::Refusal;
 
 /// The API keys of a cluster. Expired keys stay until they are deleted.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Keys {
     records: BTreeMap<KeyName, Arc<KeyRecord>>,
     /// Number of gateways that share the limits. Only kept current while a key has limits.
-    gateways: u32,
+    pub gateways: u32,
 }
 
 /// A key and its creation.
@@ -29,10 +29,6 @@ impl Keys {
     /// Returns all keys, ordered by name.
     pub fn records(&self) -> impl Iterator<Item = &KeyRecord> {
         self.records.values().map(Arc::as_ref)
-    }
-
-    pub fn gateways(&self) -> u32 {
-        self.gateways
     }
 
     pub fn has_limits(&self) -> bool {
@@ -52,12 +48,12 @@ impl Keys {
     }
 
     /// Returns the key with the same name or hash as `key`.
-    fn find_conflict(&self, key: &ApiKey) -> Option<&ApiKey> {
+    pub(crate) fn find_conflict(&self, key: &ApiKey) -> Option<&ApiKey> {
         let mut keys = self.records().map(|record| &record.key);
         keys.find(|other| other.name == key.name || other.hash == key.hash)
     }
 
-    pub(crate) fn create(&mut self, key: ApiKey, created: Origin) -> Result<Effect, Refusal> {
+    pub(crate) fn create(&mut self, key: ApiKey, created: Origin) -> Result<(), Refusal> {
         if let Some(other) = self.find_conflict(&key) {
             return Err(Refusal::KeyExists(other.name.clone()));
         }
@@ -66,35 +62,14 @@ impl Keys {
         }
         self.records
             .insert(key.name.clone(), Arc::new(KeyRecord { key, created }));
-        Ok(Effect::Changed)
+        Ok(())
     }
 
-    pub(crate) fn delete(&mut self, name: KeyName) -> Result<Effect, Refusal> {
-        match self.records.remove(&name) {
-            Some(_) => Ok(Effect::Changed),
-            None => Err(Refusal::UnknownKey(name)),
-        }
-    }
-
-    pub(crate) fn set_gateways(&mut self, count: u32) -> Effect {
-        if std::mem::replace(&mut self.gateways, count) == count {
-            Effect::AlreadyDone
-        } else {
-            Effect::Changed
-        }
-    }
-
-    /// Returns the commands that add the keys of a former history. A key of this history replaces a former key with
-    /// the same name.
-    pub(crate) fn commands_to_adopt(&self, former: &KeySet, origin: &Origin) -> Vec<Command> {
-        let count = former.gateways;
-        let gateways = (count > self.gateways).then_some(Command::CountGateways { count });
-        let missing = former.keys.iter().filter(|key| self.find_conflict(key).is_none());
-        let create = |key: &ApiKey| Command::CreateKey {
-            key: Box::new(key.clone()),
-            origin: origin.clone(),
-        };
-        gateways.into_iter().chain(missing.map(create)).collect()
+    pub(crate) fn delete(&mut self, name: KeyName) -> Result<(), Refusal> {
+        self.records
+            .remove(&name)
+            .map(drop)
+            .ok_or(Refusal::UnknownKey(name))
     }
 }
 
@@ -103,7 +78,7 @@ mod tests {
     use super::*;
     use crate::fixtures::{api_key, pipeline, stage};
     use crate::state::format::SECOND;
-    use crate::state::{Model, Reply, apply, commands_to_adopt};
+    use crate::state::{Command, Model, Reply, apply, commands_to_adopt};
 
     fn create(key: ApiKey) -> Command {
         Command::CreateKey {

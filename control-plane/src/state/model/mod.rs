@@ -1,4 +1,4 @@
-//! The replicated state and its limits.
+//! The replicated state.
 
 pub mod audit;
 pub mod keys;
@@ -14,24 +14,12 @@ use mosec_types::{
 };
 use serde::{Deserialize, Serialize};
 
-use super::command::{Origin, Reply, is_false};
+use self::audit::{Audit, Origin};
+use self::keys::Keys;
+use self::revision_log::RevisionLog;
+use self::tokens::Tokens;
 use super::format::Format;
-use crate::state::model::audit::Audit;
-use crate::state::model::keys::Keys;
-use crate::state::model::revision_log::DeploymentHistory;
-use crate::state::model::tokens::Tokens;
-
-/// Maximum number of nodes in a cluster. Limits the memory that registrations under new names can take.
-pub const MAX_NODES: usize = 4096;
-/// Maximum number of replicas of a pipeline. Limits the planning time and the size of the topology.
-pub const MAX_PIPELINE_REPLICAS: u64 = 4096;
-/// Maximum number of clients whose last write is stored. If there are more, the clients with the oldest
-/// writes are removed.
-pub const MAX_CLIENTS: usize = 1024;
-/// Maximum number of retiring revisions per pipeline. If there are more, the oldest are removed.
-pub const MAX_RETIRING: usize = 8;
-/// Maximum number of failed revisions kept per pipeline, so that users can read the reasons.
-pub const MAX_FAILED: usize = 3;
+use super::reply::Reply;
 
 /// Number of versions that are skipped when a control plane is restored from a backup, or replaces a lost
 /// one. The lost log may have contained entries after the last known version. The gap covers one entry per
@@ -45,9 +33,9 @@ pub struct Model {
     pub version: u64,
     pub nodes: BTreeMap<NodeId, Node>,
     pub rollouts: BTreeMap<Revision, Rollout>,
-    /// Deployment history of each existing pipeline.
-    #[serde(default)]
-    pub histories: BTreeMap<PipelineName, DeploymentHistory>,
+    /// Recent revisions of each existing pipeline.
+    #[serde(default, rename = "histories")]
+    pub revision_logs: BTreeMap<PipelineName, RevisionLog>,
     /// Last write of each client that numbers its writes.
     pub clients: BTreeMap<String, LastWrite>,
     /// Actions of users.
@@ -72,6 +60,11 @@ pub struct Model {
     /// Version minus log index. Zero unless this log has replaced that of a lost control plane.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub version_offset: u64,
+}
+
+/// Returns whether `flag` is false. Such fields are not serialized, because earlier builds do not know them.
+pub(super) fn is_false(flag: &bool) -> bool {
+    !flag
 }
 
 fn is_zero(number: &u64) -> bool {
@@ -185,7 +178,7 @@ impl Model {
 
     /// Returns the bundles of all revisions that run or can be rolled back to.
     pub fn bundles(&self) -> BTreeSet<BundleId> {
-        let remembered = self.histories.values().flat_map(DeploymentHistory::records);
+        let remembered = self.revision_logs.values().flat_map(RevisionLog::records);
         let specs = remembered.map(|record| &record.spec);
         let running = self.rollouts.values().map(|rollout| &rollout.deployment.spec);
         specs

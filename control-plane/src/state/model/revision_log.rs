@@ -1,5 +1,5 @@
-//! Deployment history of each pipeline: the revisions, who deployed them, and their outcomes. Users can roll
-//! back to any earlier revision in it.
+//! The revision log of a pipeline: its revisions, who deployed them, and their outcomes. `mosectl history` shows
+//! it, and users can roll back to any earlier revision in it.
 
 use std::sync::Arc;
 
@@ -7,7 +7,7 @@ use mosec_types::topology::Phase;
 use mosec_types::{PipelineSpec, Revision};
 use serde::{Deserialize, Serialize};
 
-use crate::state::command::Origin;
+use super::audit::Origin;
 
 /// Maximum number of revisions kept per pipeline. Limits the memory for their specifications.
 pub const MAX_RECORDS: usize = 10;
@@ -63,9 +63,9 @@ impl Outcome {
 /// The revisions of one pipeline, oldest first.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(transparent)]
-pub struct DeploymentHistory(Vec<RevisionRecord>);
+pub struct RevisionLog(Vec<RevisionRecord>);
 
-impl DeploymentHistory {
+impl RevisionLog {
     pub fn records(&self) -> &[RevisionRecord] {
         &self.0
     }
@@ -80,7 +80,7 @@ impl DeploymentHistory {
         self.0.iter().rev().find(served)
     }
 
-    /// Adds a starting revision. If the history is full, removes the oldest revision that does not serve.
+    /// Adds a starting revision. If the log is full, removes the oldest revision that does not serve.
     pub(crate) fn add_revision(&mut self, record: RevisionRecord) {
         self.0.push(record);
         if self.0.len() > MAX_RECORDS {
@@ -135,48 +135,45 @@ mod tests {
         Phase::Failed { reason: "why".into() }
     }
 
-    fn outcomes(history: &DeploymentHistory) -> Vec<(u64, &'static str)> {
+    fn outcomes(log: &RevisionLog) -> Vec<(u64, &'static str)> {
         let row = |record: &RevisionRecord| (record.revision.0, record.outcome.name());
-        history.records().iter().map(row).collect()
+        log.records().iter().map(row).collect()
     }
 
     #[test]
     fn previous_serving_revision_is_found() {
-        let mut history = DeploymentHistory::default();
-        assert_eq!(history.previously_serving(), None);
+        let mut log = RevisionLog::default();
+        assert_eq!(log.previously_serving(), None);
         for (revision, phase) in [
             (3, Phase::Serving),
             (5, failed()),
             (8, Phase::Serving),
             (9, failed()),
         ] {
-            history.add_revision(record(revision));
-            history.record_phase(Revision(revision), &phase);
+            log.add_revision(record(revision));
+            log.record_phase(Revision(revision), &phase);
         }
         let expected = [(3, "replaced"), (5, "failed"), (8, "serving"), (9, "failed")];
-        assert_eq!(outcomes(&history), expected);
+        assert_eq!(outcomes(&log), expected);
+        assert_eq!(log.records()[0].outcome, Outcome::Replaced { by: Revision(8) });
         assert_eq!(
-            history.records()[0].outcome,
-            Outcome::Replaced { by: Revision(8) }
-        );
-        assert_eq!(
-            history.previously_serving().map(|record| record.revision),
+            log.previously_serving().map(|record| record.revision),
             Some(Revision(3))
         );
-        assert!(history.find(Revision(5)).is_some() && history.find(Revision(4)).is_none());
+        assert!(log.find(Revision(5)).is_some() && log.find(Revision(4)).is_none());
     }
 
     #[test]
-    fn history_is_limited_and_keeps_the_serving_revision() {
-        let mut history = DeploymentHistory::default();
+    fn log_is_limited_and_keeps_the_serving_revision() {
+        let mut log = RevisionLog::default();
         for revision in 1..=30 {
-            history.add_revision(record(revision));
+            log.add_revision(record(revision));
             let phase = if revision == 2 { Phase::Serving } else { failed() };
-            history.record_phase(Revision(revision), &phase);
+            log.record_phase(Revision(revision), &phase);
         }
-        assert_eq!(history.records().len(), MAX_RECORDS);
-        let first = history.find(Revision(2)).expect("it serves");
+        assert_eq!(log.records().len(), MAX_RECORDS);
+        let first = log.find(Revision(2)).expect("it serves");
         assert_eq!(first.outcome, Outcome::Serving);
-        assert_eq!(outcomes(&history)[1].0, 22, "only the newest failures are kept");
+        assert_eq!(outcomes(&log)[1].0, 22, "only the newest failures are kept");
     }
 }

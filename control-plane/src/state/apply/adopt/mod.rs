@@ -7,19 +7,22 @@
 use std::collections::BTreeMap;
 
 use mosec_types::topology::{Deployment, NodeHealth, Phase};
-use mosec_types::{ClusterHistory, HistoryId, PipelineName, StageIndex, Topology};
+use mosec_types::{ApiKey, ClusterHistory, HistoryId, KeySet, PipelineName, StageIndex, Topology};
 
+use super::Effect;
 use super::revisions::check_routes;
-use crate::state::apply::Effect;
-use crate::state::command::{Command, Origin, Refusal};
+use crate::state::command::Command;
+use crate::state::model::audit::Origin;
+use crate::state::model::keys::Keys;
 use crate::state::model::revision_log::{Outcome, RevisionRecord};
 use crate::state::model::{Model, Rollout, VERSION_GAP};
+use crate::state::reply::Refusal;
 
 /// Maximum number of placements per log entry. They take a few KiB. The rest of the maximum size of 64 KiB is
 /// left for the specification.
 const MAX_PLACEMENTS_PER_ENTRY: usize = 128;
 
-pub(crate) fn begin_history(model: &mut Model, id: HistoryId) -> Result<Effect, Refusal> {
+pub(super) fn begin_history(model: &mut Model, id: HistoryId) -> Result<Effect, Refusal> {
     if model.history.is_some() {
         return Ok(Effect::ConditionFailed);
     }
@@ -34,7 +37,7 @@ pub(crate) fn begin_history(model: &mut Model, id: HistoryId) -> Result<Effect, 
 
 /// Replaces the history `former`, whose last known version is `last_version`. `version` is the version that
 /// this change creates.
-pub(crate) fn accept_history(
+pub(super) fn accept_history(
     model: &mut Model,
     version: u64,
     former: HistoryId,
@@ -54,7 +57,7 @@ pub(crate) fn accept_history(
     Ok(Effect::Changed)
 }
 
-pub(crate) fn adopt(model: &mut Model, mut rollout: Rollout, origin: Origin) -> Result<Effect, Refusal> {
+pub(super) fn adopt(model: &mut Model, mut rollout: Rollout, origin: Origin) -> Result<Effect, Refusal> {
     let Deployment {
         revision,
         spec,
@@ -90,8 +93,8 @@ pub(crate) fn adopt(model: &mut Model, mut rollout: Rollout, origin: Origin) -> 
         rollback_of: None,
         outcome,
     };
-    let history = model.histories.entry(spec.name.clone()).or_default();
-    history.add_revision(record);
+    let log = model.revision_logs.entry(spec.name.clone()).or_default();
+    log.add_revision(record);
     model.rollouts.insert(*revision, rollout);
     Ok(Effect::Changed)
 }
@@ -105,7 +108,7 @@ pub fn commands_to_adopt(
     healthy_deadline_ms: u64,
     origin: &Origin,
 ) -> Vec<Command> {
-    let mut commands = model.keys.commands_to_adopt(&former.keys, origin);
+    let mut commands = commands_for_keys(&model.keys, &former.keys, origin);
     // Agents register themselves, but some may do so late. Without their nodes, the planner would move their
     // replicas.
     let is_missing = |id| !model.nodes.contains_key(id);
@@ -157,6 +160,19 @@ pub fn commands_to_adopt(
         }));
     }
     commands
+}
+
+/// Returns the commands that add the keys of a former history. A key of this history replaces a former key with
+/// the same name.
+fn commands_for_keys(keys: &Keys, former: &KeySet, origin: &Origin) -> Vec<Command> {
+    let count = former.gateways;
+    let gateways = (count > keys.gateways).then_some(Command::CountGateways { count });
+    let missing = former.keys.iter().filter(|key| keys.find_conflict(key).is_none());
+    let create = |key: &ApiKey| Command::CreateKey {
+        key: Box::new(key.clone()),
+        origin: origin.clone(),
+    };
+    gateways.into_iter().chain(missing.map(create)).collect()
 }
 
 /// Returns the replica counts of a serving revision that differ from its specification. Returns none during a

@@ -77,7 +77,7 @@ fn running_revisions_are_adopted_unchanged() {
     let nodes: Vec<_> = topology.nodes.iter().map(|node| node.id.as_str()).collect();
     assert_eq!(nodes, ["a", "b"], "nodes that are down are not adopted");
     assert!(former.may_be_replaced_by(&topology));
-    let outcomes = model.histories.values().flat_map(|history| history.records());
+    let outcomes = model.revision_logs.values().flat_map(|history| history.records());
     assert_eq!(
         outcomes.map(|record| record.outcome.name()).collect::<Vec<_>>(),
         ["serving"; 2]

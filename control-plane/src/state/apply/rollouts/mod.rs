@@ -7,14 +7,17 @@ use mosec_types::topology::Phase;
 use mosec_types::worker::trim_error;
 use mosec_types::{PipelineName, PipelineSpec, Revision, StageIndex};
 
+use super::Effect;
 use super::revisions::{record_phase, remove_old_revisions};
-use crate::state::apply::Effect;
-use crate::state::command::{Origin, Refusal, Step};
-use crate::state::model::{MAX_PIPELINE_REPLICAS, Model, Rollout};
+use crate::state::command::Step;
+use crate::state::limits::MAX_PIPELINE_REPLICAS;
+use crate::state::model::audit::Origin;
+use crate::state::model::{Model, Rollout};
+use crate::state::reply::Refusal;
 
 /// Returns the number of replicas of each stage in the first step of an update. The limit is the size of the
 /// canary, or `max_parallel` without a canary.
-pub(crate) fn first_step(rollout: &Rollout) -> Vec<u32> {
+pub(super) fn first_step(rollout: &Rollout) -> Vec<u32> {
     let spec = &rollout.deployment.spec.rollout;
     let max_replicas = match &spec.canary {
         Some(canary) if !rollout.promoted => canary.replicas,
@@ -30,7 +33,7 @@ fn limit_each(goal: &[u32], max: u32) -> Vec<u32> {
 }
 
 /// Returns the scaled numbers of replicas of `serving` for another specification. Stages are matched by name.
-pub(crate) fn scale_for(serving: &Rollout, spec: &PipelineSpec) -> BTreeMap<StageIndex, u32> {
+pub(super) fn scale_for(serving: &Rollout, spec: &PipelineSpec) -> BTreeMap<StageIndex, u32> {
     let scaled = |(index, stage): (StageIndex, &mosec_types::StageSpec)| {
         let mut stages = serving.deployment.stages();
         let (serving_index, _) = stages.find(|(_, other)| other.name == stage.name)?;
@@ -45,7 +48,7 @@ pub(crate) fn scale_for(serving: &Rollout, spec: &PipelineSpec) -> BTreeMap<Stag
 ///
 /// # Errors
 /// Returns a refusal if the revision is unknown or not rolling out.
-pub(crate) fn find_rolling_out(model: &mut Model, revision: Revision) -> Result<&mut Rollout, Refusal> {
+pub(super) fn find_rolling_out(model: &mut Model, revision: Revision) -> Result<&mut Rollout, Refusal> {
     let rollout = model.rollouts.get_mut(&revision);
     let rollout = rollout.ok_or(Refusal::UnknownRevision(revision))?;
     if rollout.deployment.phase.is_rollout() {
@@ -59,7 +62,7 @@ pub(crate) fn find_rolling_out(model: &mut Model, revision: Revision) -> Result<
 
 /// Fails a rollout. The revision finishes its requests but receives no new ones. The serving revision gets
 /// back all its replicas and requests.
-pub(crate) fn fail(model: &mut Model, revision: Revision, reason: &str) {
+pub(super) fn fail(model: &mut Model, revision: Revision, reason: &str) {
     let Some(rollout) = model.rollouts.get_mut(&revision) else {
         return;
     };
@@ -86,7 +89,7 @@ fn serving_mut<'a>(model: &'a mut Model, pipeline: &PipelineName) -> Option<&'a 
     })
 }
 
-pub(crate) fn advance(
+pub(super) fn advance(
     model: &mut Model,
     revision: Revision,
     step: Step,
@@ -165,7 +168,7 @@ fn find_canary<'a>(
 }
 
 /// Promotes a canary. If it is still starting, the rollout skips the canary phase.
-pub(crate) fn promote(
+pub(super) fn promote(
     model: &mut Model,
     pipeline: &PipelineName,
     expected: Option<Revision>,
@@ -175,7 +178,7 @@ pub(crate) fn promote(
     Ok(Effect::Changed)
 }
 
-pub(crate) fn abort(
+pub(super) fn abort(
     model: &mut Model,
     pipeline: &PipelineName,
     expected: Option<Revision>,
@@ -191,7 +194,7 @@ pub(crate) fn abort(
     Ok(Effect::Changed)
 }
 
-pub(crate) fn set_traffic(
+pub(super) fn set_traffic(
     model: &mut Model,
     pipeline: &PipelineName,
     expected: Option<Revision>,
@@ -210,7 +213,7 @@ pub(crate) fn set_traffic(
     Ok(Effect::Changed)
 }
 
-pub(crate) fn scale(
+pub(super) fn scale(
     model: &mut Model,
     pipeline: &PipelineName,
     replicas: &BTreeMap<String, u32>,

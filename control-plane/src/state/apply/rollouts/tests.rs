@@ -315,7 +315,7 @@ fn rollback_ends_the_current_canary() {
     // replaces it.
     let expected = [(3, "serving", 4, 100), (5, "failed", 1, 0), (7, "starting", 4, 0)];
     assert_eq!(state.rows(), expected);
-    let history = &state.model.histories[&name()];
+    let history = &state.model.revision_logs[&name()];
     let record = history.find(Revision(7)).unwrap();
     assert_eq!(
         record.rollback_of,
@@ -337,7 +337,7 @@ fn replaced_rollout_is_superseded() {
         state
     };
     let outcome = |state: &State, revision| {
-        let record = state.model.histories[&name()].find(Revision(revision));
+        let record = state.model.revision_logs[&name()].find(Revision(revision));
         record.unwrap().outcome.clone()
     };
     let mut state = state_with_format(SECOND);

@@ -12,15 +12,11 @@ use mosec_types::NodeId;
 use mosec_wire::tls::{PeerIdentity, Role};
 use serde::{Deserialize, Serialize};
 
-use crate::state::command::{Origin, Refusal};
-use crate::state::model::Model;
+use super::Model;
+use super::audit::Origin;
+use crate::state::limits::{MAX_NAMES, MAX_TOKENS};
+use crate::state::reply::{Peer, Refusal, TokenProblem};
 
-/// Maximum number of tokens, including recently expired ones.
-pub const MAX_TOKENS: usize = 256;
-/// Maximum number of uses of a token. Limits the size of the state.
-pub const MAX_USES: u32 = 256;
-/// Maximum number of reserved names. If all are taken, only tokens for a specific name work.
-pub const MAX_NAMES: usize = 16_384;
 /// How long an expired token is kept, so that late joiners get a specific error: one week.
 const EXPIRED_TOKEN_TTL_MS: u64 = 7 * 24 * 60 * 60 * 1000;
 /// Minimum time that names stay reserved after a restore, counted from the time of the backup. Certificates
@@ -29,11 +25,6 @@ const MIN_RESERVATION_MS: u64 = 400 * 24 * 60 * 60 * 1000;
 /// How long a name stays reserved after its last certificate has expired. A host with a slow clock still
 /// accepts the expired certificate, and must not see two processes with one name.
 const NAME_MARGIN_MS: u64 = 24 * 60 * 60 * 1000;
-
-/// Role and name in a certificate, serialized as one string.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(try_from = "String", into = "String")]
-pub struct Peer(pub PeerIdentity);
 
 /// A new token.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -95,43 +86,6 @@ pub struct Tokens {
 
 fn is_empty(expiries: &Arc<BTreeMap<String, u64>>) -> bool {
     expiries.is_empty()
-}
-
-/// Reason for rejecting a token. In error messages, the text follows `token <ID>`.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
-#[serde(rename_all = "snake_case")]
-pub enum TokenProblem {
-    #[error("is not known to this cluster")]
-    Unknown,
-    #[error("has a different secret")]
-    WrongSecret,
-    #[error("was revoked by {by:?}")]
-    Revoked { by: String },
-    #[error("expired {ago_s} s ago")]
-    Expired {
-        // The stored state uses this name, although the unit is seconds.
-        #[serde(rename = "ago_ms", alias = "ago_s")]
-        ago_s: u64,
-    },
-    #[error("is used up (uses: {uses}, last used by: {last})")]
-    UsedUp { uses: u32, last: String },
-    #[error("has the role {role}, expected {expected}")]
-    WrongRole { role: String, expected: String },
-    #[error("is for the name {name}, not for {found}")]
-    WrongName { name: NodeId, found: NodeId },
-    #[error("does not set a name: choose one to join with")]
-    NoName,
-    #[error("cannot be used because the name {0} is taken: to rejoin, create a token with --name {0}")]
-    NameTaken(String),
-    #[error("cannot be used: all {MAX_NAMES} names are taken until the first of their certificates expires")]
-    TooManyNames,
-    #[error("cannot be created: the cluster already has the maximum of {MAX_TOKENS} tokens")]
-    TooMany,
-    #[error("already exists")]
-    Exists,
-    #[error("has the unknown role {0:?}")]
-    #[serde(rename = "no_role")]
-    UnknownRole(String),
 }
 
 /// Whether a token can still be used.
@@ -222,8 +176,8 @@ impl Tokens {
         tokens
     }
 
-    pub(crate) fn create(&mut self, token: NewToken, origin: Origin) -> Result<(), TokenRefusal> {
-        let refused = |problem| TokenRefusal(token.id.clone(), problem);
+    pub(crate) fn create(&mut self, token: NewToken, origin: Origin) -> Result<(), Refusal> {
+        let refused = |problem| refusal(&token.id, problem);
         let now = origin.at_unix_ms;
         self.by_id
             .retain(|_, known| known.new.expires_at_unix_ms.saturating_add(EXPIRED_TOKEN_TTL_MS) > now);
@@ -247,18 +201,16 @@ impl Tokens {
         Ok(())
     }
 
-    pub(crate) fn revoke(&mut self, id: &str, origin: Origin) -> Result<(), TokenRefusal> {
+    pub(crate) fn revoke(&mut self, id: &str, origin: Origin) -> Result<(), Refusal> {
         let token = self.by_id.get_mut(id);
-        let token = token.ok_or_else(|| TokenRefusal(id.to_owned(), TokenProblem::Unknown))?;
+        let token = token.ok_or_else(|| refusal(id, TokenProblem::Unknown))?;
         // Keep the first revocation.
         if token.revoked.is_none() {
             Arc::make_mut(token).revoked = Some(origin);
         }
         Ok(())
     }
-}
 
-impl Tokens {
     /// Returns whether a process or user with this name has joined with a token.
     pub(crate) fn has_joined(&self, peer: &PeerIdentity) -> bool {
         self.taken.contains(&name_key(peer))
@@ -329,8 +281,8 @@ impl Tokens {
 ///
 /// # Errors
 /// Returns the reason if the token does not allow this join.
-pub fn check_join(model: &Model, usage: &TokenUse, now_unix_ms: u64) -> Result<(Peer, bool), TokenRefusal> {
-    let refused = |problem| TokenRefusal(usage.id.clone(), problem);
+pub fn check_join(model: &Model, usage: &TokenUse, now_unix_ms: u64) -> Result<(Peer, bool), Refusal> {
+    let refused = |problem| refusal(&usage.id, problem);
     let tokens = &model.tokens;
     let token = tokens
         .by_id
@@ -354,7 +306,7 @@ pub fn check_join(model: &Model, usage: &TokenUse, now_unix_ms: u64) -> Result<(
 }
 
 /// Uses a token for one join. A repeated join with the same key does not count as another use.
-pub(crate) fn join(model: &mut Model, usage: &TokenUse, now_unix_ms: u64) -> Result<Peer, TokenRefusal> {
+pub(crate) fn join(model: &mut Model, usage: &TokenUse, now_unix_ms: u64) -> Result<Peer, Refusal> {
     let (peer, is_repeat) = check_join(model, usage, now_unix_ms)?;
     if !is_repeat {
         let tokens = &mut model.tokens;
@@ -383,14 +335,9 @@ fn name_key(peer: &PeerIdentity) -> String {
     }
 }
 
-/// The id of a rejected token and the reason.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct TokenRefusal(pub String, pub TokenProblem);
-
-impl From<TokenRefusal> for Refusal {
-    fn from(TokenRefusal(id, problem): TokenRefusal) -> Self {
-        Self::Token { id, problem }
-    }
+fn refusal(id: &str, problem: TokenProblem) -> Refusal {
+    let id = id.to_owned();
+    Refusal::Token { id, problem }
 }
 
 impl fmt::Display for NewToken {
@@ -401,22 +348,6 @@ impl fmt::Display for NewToken {
             write!(f, "name: {name}, ")?;
         }
         write!(f, "uses: {uses})")
-    }
-}
-
-impl From<Peer> for String {
-    fn from(Peer(peer): Peer) -> Self {
-        peer.to_string()
-    }
-}
-
-impl TryFrom<String> for Peer {
-    type Error = String;
-
-    fn try_from(text: String) -> Result<Self, String> {
-        text.parse()
-            .map(Self)
-            .map_err(|error: mosec_wire::tls::TlsError| error.to_string())
     }
 }
 

@@ -63,6 +63,13 @@ fn join_at(state: &mut Model, usage: TokenUse, at_unix_ms: u64) -> Result<String
     }
 }
 
+fn problem(refusal: Refusal) -> TokenProblem {
+    match refusal {
+        Refusal::Token { problem, .. } => problem,
+        other => panic!("{other:?}"),
+    }
+}
+
 fn revoke(state: &mut Model) {
     let revoke = Command::RevokeToken {
         id: "t".into(),
@@ -194,7 +201,7 @@ fn user_roles_share_one_namespace() {
     state.tokens.create(admin, origin(0)).unwrap();
     (eve.id, eve.key) = ("u".into(), "k2".into());
     assert_eq!(
-        check_join(&state, &eve, 0).unwrap_err().1,
+        problem(check_join(&state, &eve, 0).unwrap_err()),
         TokenProblem::NameTaken("eve".into())
     );
 }
@@ -204,7 +211,7 @@ fn tokens_are_unique_limited_and_removed_after_a_week() {
     let mut state = model_with_token(|_| {});
     let mut create = |id: &str, hash: &str, at| {
         let new = token(|token| (token.id, token.secret_hash) = (id.into(), hash.into()));
-        state.tokens.create(new, origin(at)).map_err(|refusal| refusal.1)
+        state.tokens.create(new, origin(at)).map_err(problem)
     };
     assert_eq!(create("t", "hash", 0), Ok(()));
     assert_eq!(create("t", "other", 0), Err(TokenProblem::Exists));
@@ -218,7 +225,7 @@ fn tokens_are_unique_limited_and_removed_after_a_week() {
     assert_eq!(state.tokens.list().len(), 1);
     let with_unknown_role = token(|token| (token.id, token.role) = ("k".into(), "king".into()));
     let refused = state.tokens.create(with_unknown_role, origin(0)).unwrap_err();
-    assert_eq!(refused.1, TokenProblem::UnknownRole("king".into()));
+    assert_eq!(problem(refused), TokenProblem::UnknownRole("king".into()));
 }
 
 #[test]
@@ -234,7 +241,7 @@ fn token_states_survive_serialization() {
     let json = serde_json::to_string(&state).unwrap();
     assert_eq!(serde_json::from_str::<Model>(&json).unwrap(), state);
     let unknown = state.tokens.revoke("x", origin(0)).unwrap_err();
-    assert_eq!(unknown.1, TokenProblem::Unknown);
+    assert_eq!(problem(unknown), TokenProblem::Unknown);
 }
 
 #[test]

@@ -1,0 +1,183 @@
+//! Replies to commands. The state stores them, so the meaning of a field must never change.
+
+use mosec_types::{Incarnation, KeyName, NodeId, PipelineName, Revision};
+use mosec_wire::tls::{PeerIdentity, TlsError};
+use serde::{Deserialize, Serialize};
+
+use super::limits::{MAX_NAMES, MAX_TOKENS};
+
+/// The result of a command.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Reply {
+    /// The command was applied. `version` includes the change.
+    Done {
+        version: u64,
+    },
+    /// The command created a revision.
+    Deployed {
+        revision: Revision,
+    },
+    /// A join token was used. Its user gets a certificate with this identity.
+    Joined {
+        peer: Peer,
+    },
+    /// The command's condition no longer held, or it changed nothing.
+    #[serde(alias = "void")]
+    Unchanged,
+    Refused(Refusal),
+}
+
+/// Reason for rejecting a command. It is the same on every member. The stored state contains the
+/// serialized names, so they must not change.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+#[serde(rename_all = "snake_case")]
+pub enum Refusal {
+    #[error("incarnation {offered} of node {node} is older than the registered incarnation {current}")]
+    StaleIncarnation {
+        node: NodeId,
+        offered: Incarnation,
+        current: Incarnation,
+    },
+    #[error("the cluster already has the maximum of {0} nodes")]
+    TooManyNodes(usize),
+    #[error("path {path:?} is already used by pipeline {pipeline}")]
+    RouteTaken { path: String, pipeline: PipelineName },
+    #[error("there is no pipeline {0}")]
+    UnknownPipeline(PipelineName),
+    #[error("there is no revision {0}")]
+    UnknownRevision(Revision),
+    #[error("revision {revision} of pipeline {pipeline} is not in its history: choose one of {known}")]
+    #[serde(rename = "forgotten_revision")]
+    NotInRevisionLog {
+        pipeline: PipelineName,
+        revision: Revision,
+        known: String,
+    },
+    #[error("pipeline {0} has no earlier revision that served: choose a revision by number")]
+    #[serde(rename = "nothing_before")]
+    NoPreviousRevision(PipelineName),
+    #[error("revision {revision} of pipeline {pipeline} is already {outcome}")]
+    #[serde(rename = "already_there")]
+    AlreadyActive {
+        pipeline: PipelineName,
+        revision: Revision,
+        outcome: String,
+    },
+    #[error("revision {revision} is {phase}, not rolling out")]
+    #[serde(rename = "not_starting")]
+    RevisionNotRollingOut { revision: Revision, phase: String },
+    #[error("pipeline {0} has no rollout in progress")]
+    NoRollout(PipelineName),
+    #[error("revision {revision} of pipeline {pipeline} is not rolling out: revision {current} is")]
+    OtherRollout {
+        pipeline: PipelineName,
+        revision: Revision,
+        current: Revision,
+    },
+    #[error(
+        "cannot {what} revision {revision} of pipeline {pipeline}: it is not a canary or is already promoted (phase: {phase})"
+    )]
+    NoCanary {
+        pipeline: PipelineName,
+        revision: Revision,
+        phase: String,
+        what: String,
+    },
+    #[error("pipeline {pipeline} has no stage {stage}: choose one of {known}")]
+    UnknownStage {
+        pipeline: PipelineName,
+        stage: String,
+        known: String,
+    },
+    #[error(
+        "stage {stage} has {most} sets of environment variables, too few for {wanted} replicas: add sets to env"
+    )]
+    TooFewEnvironments { stage: String, most: usize, wanted: u32 },
+    #[error("expected at most {most} replicas in total, found {found}")]
+    TooManyReplicas { found: u64, most: u64 },
+    #[error("there is no node {0}")]
+    UnknownNode(NodeId),
+    #[error("node {node} is {health} and has {replicas} replicas: drain it and stop its agent first")]
+    NodeInUse {
+        node: NodeId,
+        health: String,
+        replicas: usize,
+    },
+    #[error("token {id} {problem}")]
+    Token { id: String, problem: TokenProblem },
+    #[error("key {0} already exists: choose another name, or run `mosectl key delete {0}` first")]
+    KeyExists(KeyName),
+    #[error("there is no key {0}: `mosectl key list` shows the names")]
+    UnknownKey(KeyName),
+    #[error("the cluster already has the maximum of {0} keys: delete unused or expired ones")]
+    TooManyKeys(usize),
+    #[error(
+        "revision {revision} of pipeline {pipeline} has the same number as a revision of the former history: \
+         run `mosectl delete {pipeline}` first"
+    )]
+    NumberTaken {
+        revision: Revision,
+        pipeline: PipelineName,
+    },
+    #[error("write {seq} of this client is older than its last write {last}")]
+    StaleWrite { seq: u64, last: u64 },
+}
+
+/// Reason for rejecting a token. In error messages, the text follows `token <ID>`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+#[serde(rename_all = "snake_case")]
+pub enum TokenProblem {
+    #[error("is not known to this cluster")]
+    Unknown,
+    #[error("has a different secret")]
+    WrongSecret,
+    #[error("was revoked by {by:?}")]
+    Revoked { by: String },
+    #[error("expired {ago_s} s ago")]
+    Expired {
+        // The stored state uses this name, although the unit is seconds.
+        #[serde(rename = "ago_ms", alias = "ago_s")]
+        ago_s: u64,
+    },
+    #[error("is used up (uses: {uses}, last used by: {last})")]
+    UsedUp { uses: u32, last: String },
+    #[error("has the role {role}, expected {expected}")]
+    WrongRole { role: String, expected: String },
+    #[error("is for the name {name}, not for {found}")]
+    WrongName { name: NodeId, found: NodeId },
+    #[error("does not set a name: choose one to join with")]
+    NoName,
+    #[error("cannot be used because the name {0} is taken: to rejoin, create a token with --name {0}")]
+    NameTaken(String),
+    #[error("cannot be used: all {MAX_NAMES} names are taken until the first of their certificates expires")]
+    TooManyNames,
+    #[error("cannot be created: the cluster already has the maximum of {MAX_TOKENS} tokens")]
+    TooMany,
+    #[error("already exists")]
+    Exists,
+    #[error("has the unknown role {0:?}")]
+    #[serde(rename = "no_role")]
+    UnknownRole(String),
+}
+
+/// Role and name in a certificate, serialized as one string.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(try_from = "String", into = "String")]
+pub struct Peer(pub PeerIdentity);
+
+impl From<Peer> for String {
+    fn from(Peer(peer): Peer) -> Self {
+        peer.to_string()
+    }
+}
+
+impl TryFrom<String> for Peer {
+    type Error = String;
+
+    fn try_from(text: String) -> Result<Self, String> {
+        text.parse()
+            .map(Self)
+            .map_err(|error: TlsError| error.to_string())
+    }
+}
