@@ -7,12 +7,25 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     println!("cargo::rerun-if-changed=proto");
     let files = protox::compile(["control.proto", "raft.proto"], ["proto"])?;
     let out = std::env::var("OUT_DIR")?;
-    let mut method_paths = String::new();
+    let (mut method_paths, mut calls) = (String::new(), String::new());
     for file in &files.file {
         for service in &file.service {
             for method in &service.method {
                 let path = format!("/{}.{}/{}", file.package(), service.name(), method.name());
                 writeln!(method_paths, "    {path:?},")?;
+                if service.name() == "ControlPlane" && !method.client_streaming() {
+                    let mut messages = file.message_type.iter();
+                    let request = messages.find(|message| message.name() == type_name(method.input_type()));
+                    let request = request.ok_or("a request is not in the file of its service")?;
+                    let has_user = request.field.iter().any(|field| field.name() == "by");
+                    let mut response = format!("proto::{}", type_name(method.output_type()));
+                    if method.server_streaming() {
+                        response = format!("tonic::Streaming<{response}>");
+                    }
+                    let (request, method) = (request.name(), snake_case(method.name()));
+                    let user = if has_user { ", by" } else { "" };
+                    writeln!(calls, "call!({request}, {method}, {response}{user});")?;
+                }
             }
         }
     }
@@ -20,6 +33,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         Path::new(&out).join("method_paths.rs"),
         format!("&[\n{method_paths}]\n"),
     )?;
+    std::fs::write(Path::new(&out).join("calls.rs"), calls)?;
     tonic_prost_build::configure()
         // Serializes labels and variables in a deterministic order, and matches the types of `mosec_types`.
         .btree_map(".")
@@ -29,4 +43,20 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .bytes(".mosec.control.v1.BackupChunk")
         .compile_fds(files)?;
     Ok(())
+}
+
+/// Returns the name of a message without its package.
+fn type_name(path: &str) -> &str {
+    path.rsplit('.').next().unwrap_or(path)
+}
+
+fn snake_case(name: &str) -> String {
+    let mut result = String::new();
+    for letter in name.chars() {
+        if letter.is_uppercase() && !result.is_empty() {
+            result.push('_');
+        }
+        result.push(letter.to_ascii_lowercase());
+    }
+    result
 }

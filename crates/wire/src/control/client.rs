@@ -7,16 +7,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use mosec_types::{PipelineName, PipelineSpec, Revision};
 use parking_lot::Mutex;
 use rand::Rng;
 use tokio::time::Instant;
-use tonic::transport::Channel;
 use tonic::{Code, Request, Response, Status};
 
+use super::call::{Call, Service};
 use super::endpoint::{Channels, EndpointError};
-use super::heartbeat::Registration;
-use super::proto::control_plane_client::ControlPlaneClient;
 use super::{LEADER_KEY, MAX_MESSAGE_BYTES, proto};
 use crate::tls::{Identity, LiveIdentity};
 
@@ -73,9 +70,6 @@ pub struct ControlClient {
     shared: Arc<Shared>,
 }
 
-/// gRPC client for one member.
-pub(super) type Service = ControlPlaneClient<Channel>;
-
 struct Shared {
     config: ClientConfig,
     channels: Mutex<Channels>,
@@ -115,91 +109,6 @@ impl ControlClient {
         })
     }
 
-    /// Registers a node. Returns the topology version that contains it.
-    pub async fn register_node(&self, node: &Registration) -> Result<u64, ControlError> {
-        let request = proto::RegisterNodeRequest::from(node);
-        let reply = self.call(request, |mut client, request| async move {
-            client.register_node(request).await
-        });
-        Ok(reply.await?.version)
-    }
-
-    /// Deploys a new revision of a pipeline. Retries after a lost response do not create another revision.
-    ///
-    /// `healthy_deadline` limits how long the replicas of each rollout step may take to become ready. If it is
-    /// `None`, the control plane's default applies.
-    pub async fn deploy(
-        &self,
-        spec: &PipelineSpec,
-        healthy_deadline: Option<Duration>,
-    ) -> Result<Revision, ControlError> {
-        let request = proto::DeployRequest {
-            spec: Some(spec.into()),
-            dedup: Some(self.next_dedup()),
-            healthy_deadline_ms: healthy_deadline.map_or(0, to_nonzero_millis),
-            by: String::new(),
-        };
-        let reply = self.call(request, |mut client, request| async move {
-            client.deploy(request).await
-        });
-        Ok(Revision(reply.await?.revision))
-    }
-
-    /// Deploys the specification of revision `to` again, as a new revision. If `to` is `None`, uses the revision that
-    /// served previously.
-    pub async fn rollback(
-        &self,
-        pipeline: &PipelineName,
-        to: Option<Revision>,
-        healthy_deadline: Option<Duration>,
-    ) -> Result<Revision, ControlError> {
-        let request = proto::RollbackRequest {
-            pipeline: pipeline.to_string(),
-            revision: to.map(|revision| revision.0),
-            dedup: Some(self.next_dedup()),
-            healthy_deadline_ms: healthy_deadline.map_or(0, to_nonzero_millis),
-            by: String::new(),
-        };
-        let reply = self.call(request, |mut client, request| async move {
-            client.rollback(request).await
-        });
-        Ok(Revision(reply.await?.revision))
-    }
-
-    /// Returns the revisions of a pipeline, oldest first.
-    pub async fn history(&self, pipeline: &PipelineName) -> Result<Vec<proto::RevisionRecord>, ControlError> {
-        let request = proto::HistoryRequest {
-            pipeline: pipeline.to_string(),
-        };
-        let reply = self.call(request, |mut client, request| async move {
-            client.history(request).await
-        });
-        Ok(reply.await?.revisions)
-    }
-
-    /// Deletes all revisions of a pipeline.
-    pub async fn delete(&self, pipeline: &PipelineName) -> Result<(), ControlError> {
-        let request = proto::DeleteRequest {
-            pipeline: pipeline.to_string(),
-            dedup: Some(self.next_dedup()),
-            by: String::new(),
-        };
-        self.call(request, |mut client, request| async move {
-            client.delete(request).await
-        })
-        .await?;
-        Ok(())
-    }
-
-    /// Returns the state of the cluster as seen by the leader.
-    pub async fn status(&self) -> Result<proto::StatusResponse, ControlError> {
-        let request = proto::StatusRequest {};
-        self.call(request, |mut client, request| async move {
-            client.status(request).await
-        })
-        .await
-    }
-
     /// Returns the random name of this client. It is different in each run of the process.
     pub(super) fn name(&self) -> &str {
         &self.shared.name
@@ -214,19 +123,23 @@ impl ControlClient {
     }
 
     /// Sends `request` to the members in turn until one completes it or the time limit of the call expires.
-    pub(super) async fn call<Q, R, F, Fut>(&self, request: Q, send: F) -> Result<R, ControlError>
-    where
-        Q: Clone,
-        F: Fn(ControlPlaneClient<Channel>, Request<Q>) -> Fut,
-        Fut: Future<Output = Result<Response<R>, Status>>,
-    {
+    pub(super) async fn call<Q: Call>(&self, request: Q) -> Result<Q::Response, ControlError> {
         let config = &self.shared.config;
         let limits = (config.attempt_timeout, config.call_timeout);
-        self.call_within(limits, request, send).await
+        self.call_within(limits, request).await
     }
 
     /// Like `call`, but with time limits for one attempt and for all attempts.
-    pub(super) async fn call_within<Q, R, F, Fut>(
+    pub(super) async fn call_within<Q: Call>(
+        &self,
+        limits: (Duration, Duration),
+        request: Q,
+    ) -> Result<Q::Response, ControlError> {
+        self.call_with(limits, request, Q::send).await
+    }
+
+    /// Like `call_within`, but `send` makes each attempt.
+    pub(super) async fn call_with<Q, R, F, Fut>(
         &self,
         (attempt_timeout, call_timeout): (Duration, Duration),
         request: Q,
@@ -234,7 +147,7 @@ impl ControlClient {
     ) -> Result<R, ControlError>
     where
         Q: Clone,
-        F: Fn(ControlPlaneClient<Channel>, Request<Q>) -> Fut,
+        F: Fn(Service, Request<Q>) -> Fut,
         Fut: Future<Output = Result<Response<R>, Status>>,
     {
         let config = &self.shared.config;
@@ -334,14 +247,14 @@ impl ControlClient {
     }
 
     /// Returns a gRPC client for `address`, which must be configured or checked with `is_valid_address`.
-    pub(super) fn service(&self, address: &str) -> ControlPlaneClient<Channel> {
+    pub(super) fn service(&self, address: &str) -> Service {
         let mut channels = self.shared.channels.lock();
         let first = &self.shared.config.endpoints[0];
         let channel = channels
             .get(address)
             .or_else(|_| channels.get(first))
             .expect("`new` has checked the configured endpoints and their TLS configuration");
-        ControlPlaneClient::new(channel)
+        Service::new(channel)
             .max_decoding_message_size(MAX_MESSAGE_BYTES)
             .max_encoding_message_size(MAX_MESSAGE_BYTES)
     }
@@ -465,11 +378,6 @@ pub fn with_cause(status: Status) -> Status {
         Some(_) => Status::new(code, status.message()),
         None => status,
     }
-}
-
-/// Converts a deadline to milliseconds. Returns at least 1, because 0 means the control plane's default.
-fn to_nonzero_millis(deadline: Duration) -> u64 {
-    u64::try_from(deadline.as_millis()).unwrap_or(u64::MAX).max(1)
 }
 
 fn is_retryable(code: Code) -> bool {

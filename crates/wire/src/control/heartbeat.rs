@@ -86,6 +86,12 @@ enum StreamEnd {
 }
 
 impl ControlClient {
+    /// Registers a node. Returns the topology version that contains it.
+    pub async fn register_node(&self, node: &Registration) -> Result<u64, ControlError> {
+        let request = proto::RegisterNodeRequest::from(node);
+        Ok(self.call(request).await?.version)
+    }
+
     /// Registers the node and keeps its lease until `cancel` is cancelled. Switches to another member if one fails.
     ///
     /// # Errors

@@ -3,6 +3,7 @@
 //! Gateways, agents and `mosectl` use [`ControlClient`]. The control plane implements the services in
 //! [`proto`] and [`raft`].
 
+mod call;
 mod calls;
 mod client;
 mod convert;
@@ -13,10 +14,11 @@ mod renew;
 mod topology_cache;
 mod watch;
 
+pub use call::{Call, Service};
 pub use calls::backup::BackupStream;
 pub use calls::bundles::{BUNDLE_CALL_TIMEOUT, BUNDLE_TIMEOUT, bundle_chunks, collect_bundle};
+pub use calls::credentials::TokenSpec;
 pub use calls::logs::{LogRequest, MAX_CHUNK_BYTES, MAX_POSITIONS};
-pub use calls::operators::TokenSpec;
 pub use calls::reports::GatewayReport;
 pub use client::{ClientConfig, ControlClient, ControlError, with_cause};
 pub use convert::{ConvertError, has_lost_args};

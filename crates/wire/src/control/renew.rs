@@ -36,10 +36,7 @@ impl ControlClient {
             signing_request: key.request()?,
             peer: String::new(),
         };
-        let reply = self.call(request, |mut client, request| async move {
-            client.renew(request).await
-        });
-        let issued = reply.await?;
+        let issued = self.call(request).await?;
         Ok(key.into_identity(&issued.ca_pem, &issued.cert_pem)?)
     }
 

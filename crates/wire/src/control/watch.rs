@@ -14,7 +14,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tonic::{Code, Status};
 
-use super::client::{ControlClient, Service, leader_hint};
+use super::client::{ControlClient, leader_hint};
 use super::convert;
 use super::proto;
 use super::proto::topology_update::Change;
@@ -201,8 +201,7 @@ impl ControlClient {
             from: String::new(),
         };
         let limits = (REPORT_TIMEOUT, REPORT_TIMEOUT);
-        let send = |mut client: Service, request| async move { client.report_history(request).await };
-        match self.call_within(limits, request, send).await {
+        match self.call_within(limits, request).await {
             Ok(response) => {
                 watched.pending = Some(PendingAcceptance {
                     wants_topology: response.wants_topology,

@@ -27,13 +27,8 @@ impl ControlClient {
     /// The backup is complete if the stream ends without an error and the checksums in the file match.
     pub async fn backup(&self) -> Result<BackupStream, ControlError> {
         let limits = (OPEN_TIMEOUT, OPEN_CALL_TIMEOUT);
-        let request = proto::BackupRequest {};
-        let chunks = self.call_within(limits, request, |mut client, request| async move {
-            client.backup(request).await
-        });
-        Ok(BackupStream {
-            chunks: chunks.await?,
-        })
+        let chunks = self.call_within(limits, proto::BackupRequest {}).await?;
+        Ok(BackupStream { chunks })
     }
 }
 

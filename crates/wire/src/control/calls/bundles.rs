@@ -26,7 +26,7 @@ impl ControlClient {
             return Ok(());
         }
         let limits = (BUNDLE_TIMEOUT, BUNDLE_CALL_TIMEOUT);
-        let put = self.call_within(limits, (id, bytes), |mut client, request| async move {
+        let put = self.call_with(limits, (id, bytes), |mut client, request| async move {
             let (id, bytes) = request.into_inner();
             client.put_bundle(stream::iter(bundle_chunks(&id, &bytes))).await
         });
@@ -36,17 +36,14 @@ impl ControlClient {
     /// Returns whether a majority of the members has a bundle.
     pub async fn has_bundle(&self, id: &BundleId) -> Result<bool, ControlError> {
         let request = proto::HasBundleRequest { id: id.to_string() };
-        let reply = self.call(request, |mut client, request| async move {
-            client.has_bundle(request).await
-        });
-        Ok(reply.await?.majority)
+        Ok(self.call(request).await?.majority)
     }
 
     /// Downloads a bundle of at most `max_bytes`. Does not verify its hash.
     pub async fn get_bundle(&self, id: &BundleId, max_bytes: u64) -> Result<Bytes, ControlError> {
         let limits = (BUNDLE_TIMEOUT, BUNDLE_CALL_TIMEOUT);
         let request = proto::GetBundleRequest { id: id.to_string() };
-        self.call_within(limits, request, |mut client, request: Request<_>| async move {
+        self.call_with(limits, request, |mut client, request: Request<_>| async move {
             let chunks = client.get_bundle(request).await?.into_inner();
             collect_bundle(chunks, BytesMut::new(), max_bytes)
                 .await

@@ -27,10 +27,7 @@ impl ControlClient {
         &self,
         request: proto::LogsRequest,
     ) -> Result<Streaming<proto::LogsReply>, ControlError> {
-        self.call(request, |mut client, request| async move {
-            client.logs(request).await
-        })
-        .await
+        self.call(request).await
     }
 
     /// Sends a node's worker logs to the member at `address` that requested them. Returns when `chunks` ends

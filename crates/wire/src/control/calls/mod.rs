@@ -1,10 +1,9 @@
-//! The calls of [`ControlClient`](super::ControlClient), in files with the names of their handlers in the control plane.
+//! The calls of [`ControlClient`](super::ControlClient), named like their handlers in the control plane's `api`.
 
-pub(crate) mod backup;
-pub(crate) mod bundles;
-pub(crate) mod changes;
-pub(crate) mod keys;
-pub(crate) mod logs;
-pub(crate) mod members;
-pub(crate) mod operators;
-pub(crate) mod reports;
+pub(super) mod backup;
+pub(super) mod bundles;
+mod cluster;
+pub(super) mod credentials;
+pub(super) mod logs;
+mod pipelines;
+pub(super) mod reports;

@@ -4,7 +4,7 @@ use mosec_types::feature::Feature;
 use mosec_types::traffic::Counts;
 use mosec_types::{Revision, StageIndex, StageKey, Unreachable};
 
-use crate::control::client::{ControlClient, ControlError, Service};
+use crate::control::client::{ControlClient, ControlError};
 use crate::control::proto;
 
 /// A gateway's report. Gateways send one every second.
@@ -39,8 +39,7 @@ impl ControlClient {
             ends: report.ends,
             features: Feature::names_of_build(),
         };
-        let send = |mut client: Service, request| async move { client.report_traffic(request).await };
-        let unready = self.call(request, send).await?.unready;
+        let unready = self.call(request).await?.unready;
         let key = |stage: proto::StageRef| {
             Some(StageKey {
                 revision: Revision(stage.revision),

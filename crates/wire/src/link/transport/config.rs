@@ -13,7 +13,7 @@ use quinn_proto::HashedConnectionIdGenerator;
 use ring::{digest, hmac};
 
 use super::SetupError;
-use super::loopback::LoopbackCongestion;
+use super::loopback::{LoopbackCongestion, MAX_LOOPBACK_PACKET_BYTES};
 use crate::link::frame::DEFAULT_MAX_BODY_BYTES;
 use crate::tls::{self, Identity, LiveIdentity, Role};
 
@@ -42,8 +42,11 @@ const KEEP_ALIVE_INTERVAL: Duration = Duration::from_millis(750);
 /// Quinn sends up to ten packets with one call, which can send at most 65,507 bytes. With larger packets, such calls fail,
 /// and quinn then uses the smallest packets.
 const MAX_PACKET_BYTES: u16 = 6550;
-/// Largest packet on loopback, where the CPU time depends on the number of packets, not on their size.
-pub(super) const MAX_LOOPBACK_PACKET_BYTES: u16 = 65_000;
+/// Frames with a larger body do not use the common stream.
+pub const MAX_INLINE_BYTES: usize = 32 * 1024;
+/// Time after which a link fails if the peer reads nothing.
+pub(super) const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
+pub(super) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Limits and timers of both ends.
 #[derive(Debug, Clone)]

@@ -20,6 +20,7 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
 use super::close_code::{CloseCode, close, link_error};
+use super::config::{MAX_INLINE_BYTES, WRITE_TIMEOUT};
 use super::large_frame::read_only_frame;
 use super::reader::{FrameReader, ReadError};
 use super::tcp::{LinkTcp, MAX_QUIC_BODY_BYTES, TcpConnection, TcpReceiver};
@@ -28,10 +29,6 @@ use crate::link::frame::{Frame, FrameBuffer, FrameError, MAX_ITEMS};
 use crate::link::{BoxFuture, LinkError, LinkStats};
 use crate::tls::PeerIdentity;
 
-/// Frames with a larger body do not use the common stream.
-pub const MAX_INLINE_BYTES: usize = 32 * 1024;
-/// Time after which a link fails if the peer reads nothing.
-pub(super) const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum memory that the buffer for the common stream keeps while it is empty.
 const MAX_KEPT_BYTES: usize = 256 * 1024;
 

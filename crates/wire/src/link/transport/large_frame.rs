@@ -9,7 +9,7 @@ use bytes::Bytes;
 use mosec_shm_ring::{Arena, Extent, Slice};
 use quinn::RecvStream;
 
-use super::connection::MAX_INLINE_BYTES;
+use super::config::MAX_INLINE_BYTES;
 use super::reader::{ReadError, max_growth};
 use crate::link::frame::{Frame, FrameError, HEADER_BYTES, Header, Kind};
 

@@ -15,7 +15,7 @@ use tokio_util::task::TaskTracker;
 use tracing::{debug, warn};
 
 use super::close_code::{CloseCode, close};
-use super::config::{ALPN, ListenerConfig, PeerConfigs, server_configs};
+use super::config::{ALPN, HANDSHAKE_TIMEOUT, ListenerConfig, PeerConfigs, server_configs};
 use super::connection::ConnectionParts;
 use super::connector::peer_of;
 use super::reader::FrameReader;
@@ -28,7 +28,6 @@ use crate::tls;
 
 /// Maximum number of handshakes in progress. Further connections are rejected.
 const MAX_HANDSHAKES: usize = 64;
-pub(super) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Pause after an error of the TCP socket. Usually, the process has no free file descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 

@@ -7,7 +7,8 @@ use std::time::Instant;
 use quinn::congestion::{Controller, ControllerFactory, Cubic, CubicConfig};
 use quinn_proto::RttEstimator;
 
-use super::config::MAX_LOOPBACK_PACKET_BYTES;
+/// Largest packet on loopback, where the CPU time depends on the number of packets, not on their size.
+pub(super) const MAX_LOOPBACK_PACKET_BYTES: u16 = 65_000;
 
 /// Maximum size of the data in transit. Loopback delivers packets immediately, so more data would only wait in the receive
 /// buffer of the peer. There, it would delay small frames and leave the cache of the processor. A payload of 1 MiB fits.

@@ -23,8 +23,8 @@ mod tcp;
 mod tunnel;
 
 pub use close_code::CloseCode;
-pub use config::{ALPN, ListenerConfig, ResetSecret, Settings};
-pub use connection::{Connection, FrameReceiver, FrameSender, MAX_INLINE_BYTES, OnWritten, in_memory};
+pub use config::{ALPN, ListenerConfig, MAX_INLINE_BYTES, ResetSecret, Settings};
+pub use connection::{Connection, FrameReceiver, FrameSender, OnWritten, in_memory};
 pub use connector::QuicConnector;
 pub use listener::QuicListener;
 pub use socket::LinkSocket;

@@ -5,7 +5,7 @@ use std::io;
 use bytes::{Buf as _, Bytes, BytesMut};
 use tokio::io::{AsyncRead, AsyncReadExt as _};
 
-use super::connection::MAX_INLINE_BYTES;
+use super::config::MAX_INLINE_BYTES;
 use crate::link::frame::{Frame, FrameError, HEADER_BYTES, Header};
 
 /// Free space of the buffer before each read.

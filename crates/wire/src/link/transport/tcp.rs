@@ -28,9 +28,8 @@ use tokio::time::{sleep, timeout};
 use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
 use tracing::debug;
 
-use super::connection::WRITE_TIMEOUT;
+use super::config::{HANDSHAKE_TIMEOUT, WRITE_TIMEOUT};
 use super::large_frame::{Source, read_frame};
-use super::listener::HANDSHAKE_TIMEOUT;
 use super::reader::ReadError;
 use crate::link::BoxFuture;
 use crate::link::frame::{Frame, FrameBuffer};

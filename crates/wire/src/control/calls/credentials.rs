@@ -1,0 +1,76 @@
+//! Client calls for join tokens and API keys.
+
+use std::time::Duration;
+
+use mosec_types::{ApiKey, KeyName};
+
+use crate::control::client::{ControlClient, ControlError};
+use crate::control::proto;
+use crate::tls::{JoinToken, Role};
+
+/// Properties of a new join token.
+#[derive(Debug, Clone)]
+pub struct TokenSpec {
+    /// Role of the certificates issued for the token.
+    pub role: Role,
+    /// Name that the token is valid for. If `None`, it is valid for any unused name.
+    pub name: Option<String>,
+    pub ttl: Duration,
+    pub uses: u32,
+}
+
+impl ControlClient {
+    /// Registers a token that the caller has created. Returns its expiry time in milliseconds since 1970. The call can
+    /// be repeated safely.
+    pub async fn create_token(&self, token: &JoinToken, spec: &TokenSpec) -> Result<u64, ControlError> {
+        let request = proto::CreateTokenRequest {
+            id: token.id().to_owned(),
+            secret_hash: token.secret_hash(),
+            role: spec.role.name().to_owned(),
+            name: spec.name.clone().unwrap_or_default(),
+            ttl_ms: u64::try_from(spec.ttl.as_millis()).unwrap_or(u64::MAX),
+            uses: spec.uses,
+            by: String::new(),
+        };
+        Ok(self.call(request).await?.expires_at_unix_ms)
+    }
+
+    /// Returns all tokens, ordered by expiry time.
+    pub async fn tokens(&self) -> Result<Vec<proto::TokenRecord>, ControlError> {
+        Ok(self.call(proto::ListTokensRequest {}).await?.tokens)
+    }
+
+    /// Revokes a token.
+    pub async fn revoke_token(&self, id: &str) -> Result<(), ControlError> {
+        let request = proto::RevokeTokenRequest {
+            id: id.to_owned(),
+            by: String::new(),
+        };
+        self.call(request).await.map(drop)
+    }
+
+    /// Registers a key that the caller has created. It expires after `ttl`, by the clock of the leader.
+    pub async fn create_key(&self, key: &ApiKey, ttl: Option<Duration>) -> Result<(), ControlError> {
+        let request = proto::CreateKeyRequest {
+            key: Some(key.into()),
+            ttl_ms: ttl.map(|ttl| u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX)),
+            dedup: Some(self.next_dedup()),
+            by: String::new(),
+        };
+        self.call(request).await.map(drop)
+    }
+
+    /// Returns all keys, ordered by name.
+    pub async fn keys(&self) -> Result<Vec<proto::KeyRecord>, ControlError> {
+        Ok(self.call(proto::ListKeysRequest {}).await?.keys)
+    }
+
+    pub async fn delete_key(&self, name: &KeyName) -> Result<(), ControlError> {
+        let request = proto::DeleteKeyRequest {
+            name: name.to_string(),
+            dedup: Some(self.next_dedup()),
+            by: String::new(),
+        };
+        self.call(request).await.map(drop)
+    }
+}
