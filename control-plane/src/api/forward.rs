@@ -1,51 +1,114 @@
-//! Forwards a call to the leader, at most once.
+//! The way to the leader.
+//!
+//! A handler reads and writes as if this member were the leader. If it is not, the handler ends with
+//! [`Failure::NotLeader`], and the call is forwarded, at most once.
 
-use std::future::Future;
+use std::sync::Arc;
 use std::time::Duration;
 
-use mosec_wire::control::proto::LeaderInfo;
-use mosec_wire::control::proto::control_plane_client::ControlPlaneClient;
-use mosec_wire::control::{FORWARDED_KEY, LEADER_KEY, MAX_MESSAGE_BYTES, with_cause};
-use tonic::transport::Channel;
+use mosec_wire::control::proto::{self, LeaderInfo};
+use mosec_wire::control::{Call, FORWARDED_KEY, LEADER_KEY, MAX_MESSAGE_BYTES, Service, with_cause};
 use tonic::{Request, Response, Status};
 
-use super::Api;
+use super::refusal::rejection_status;
+use super::{Api, invalid};
+use crate::access;
 use crate::raft::handle::ProposeError;
+use crate::state::{Command, Dedup, Model, Proposal, Reply};
 
-pub(super) type Client = ControlPlaneClient<Channel>;
+pub(super) type Client = Service;
 
 /// Time allowed for the connection, in addition to the leader's own time limit.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+/// Maximum length of the client name in a deduplication ID. Limits the size of the state.
+const MAX_CLIENT_BYTES: usize = 64;
+
+/// The reason why this member has not completed a call.
+pub(crate) enum Failure {
+    NotLeader(Option<LeaderInfo>),
+    Status(Status),
+}
+
+impl From<Status> for Failure {
+    fn from(status: Status) -> Self {
+        Self::Status(status)
+    }
+}
+
+impl From<ProposeError> for Failure {
+    fn from(error: ProposeError) -> Self {
+        match error {
+            ProposeError::NotLeader { leader } => Self::NotLeader(leader),
+            error => Self::Status(error_status(error)),
+        }
+    }
+}
 
 impl Api {
+    /// Returns a state with all changes that were acknowledged before the call.
+    pub(super) async fn read(&self) -> Result<Arc<Model>, Failure> {
+        self.handle.read_barrier().await?;
+        Ok(self.model.borrow().clone())
+    }
+
+    /// Commits and applies a command. A rejection is an error.
+    pub(super) async fn write(&self, command: Command, dedup: Option<Dedup>) -> Result<Reply, Failure> {
+        Ok(check_reply(
+            self.handle.propose(Proposal { command, dedup }).await?,
+        )?)
+    }
+
+    /// Like [`Api::write`], for calls that respond with the version that contains the change.
+    pub(super) async fn change(
+        &self,
+        command: Command,
+        dedup: &Option<proto::Dedup>,
+    ) -> Result<proto::ChangeResponse, Failure> {
+        let version = version_of(self.write(command, parse_dedup(dedup)?).await?)?;
+        Ok(proto::ChangeResponse { version })
+    }
+
+    /// Responds with the result of a handler, or forwards the request if this member is not the leader.
+    pub(super) async fn respond_or_forward<Q: Call>(
+        &self,
+        result: Result<Q::Response, Failure>,
+        request: Request<Q>,
+    ) -> Result<Response<Q::Response>, Status> {
+        match result {
+            Ok(response) => Ok(Response::new(response)),
+            Err(Failure::Status(status)) => Err(status),
+            Err(Failure::NotLeader(leader)) => self.forward(leader, request).await,
+        }
+    }
+
     /// Sends `request` to the leader. If `request` was already forwarded, returns an error that names the
     /// leader.
-    pub(super) async fn forward<Q, R, F, Fut>(
+    pub(super) async fn forward<Q: Call>(
         &self,
         leader: Option<LeaderInfo>,
         request: Request<Q>,
-        send: F,
-    ) -> Result<Response<R>, Status>
-    where
-        F: FnOnce(Client, Request<Q>) -> Fut,
-        Fut: Future<Output = Result<Response<R>, Status>>,
-    {
+    ) -> Result<Response<Q::Response>, Status> {
+        self.forward_with(leader, request, Q::send).await
+    }
+
+    async fn forward_with<Q, R, Fut: Future<Output = Result<Response<R>, Status>>>(
+        &self,
+        leader: Option<LeaderInfo>,
+        request: Request<Q>,
+        send: impl FnOnce(Service, Request<Q>) -> Fut,
+    ) -> Result<Response<R>, Status> {
         let target = leader.clone().filter(|leader| leader.id != self.handle.member);
-        let forwarded = request.metadata().contains_key(FORWARDED_KEY);
-        let (Some(target), false) = (target, forwarded) else {
+        let (Some(target), false) = (target, is_forwarded(&request)) else {
             return Err(not_leader(leader.as_ref()));
         };
         let channel = self.handle.peers.channel(target.id, &target.address);
         let channel = channel.map_err(|error| Status::unavailable(error.to_string()))?;
-        let client = ControlPlaneClient::new(channel)
+        let client = Service::new(channel)
             .max_decoding_message_size(MAX_MESSAGE_BYTES)
             .max_encoding_message_size(MAX_MESSAGE_BYTES);
-        let mut forwarded_request = Request::new(request.into_inner());
-        forwarded_request
-            .metadata_mut()
-            .insert(FORWARDED_KEY, self.handle.member.into());
+        let request = self.forwarded(request.into_inner());
         let timeout = self.handle.quorum_timeout + CONNECT_TIMEOUT;
-        match tokio::time::timeout(timeout, send(client, forwarded_request)).await {
+        match tokio::time::timeout(timeout, send(client, request)).await {
             Ok(response) => response.map_err(with_cause),
             Err(_) => Err(Status::unavailable(format!(
                 "the leader at {} did not respond in time",
@@ -53,27 +116,80 @@ impl Api {
             ))),
         }
     }
-}
 
-impl Api {
     /// Responds to a read request with the leader's state. Forwards the request if this member is not the
     /// leader.
-    pub(super) async fn read_on_leader<Q, R, F, Fut>(
+    pub(super) async fn read_on_leader<Q, R, Fut: Future<Output = Result<Response<R>, Status>>>(
         &self,
         request: Request<Q>,
-        send: F,
+        send: impl FnOnce(Service, Request<Q>) -> Fut,
         respond: impl FnOnce(&Q) -> Result<R, Status>,
-    ) -> Result<Response<R>, Status>
-    where
-        F: FnOnce(Client, Request<Q>) -> Fut,
-        Fut: Future<Output = Result<Response<R>, Status>>,
-    {
-        match self.handle.read_barrier().await {
-            Err(ProposeError::NotLeader { leader }) => self.forward(leader, request, send).await,
-            Err(error) => Err(error_status(error)),
-            Ok(()) => respond(request.get_ref()).map(Response::new),
+    ) -> Result<Response<R>, Status> {
+        match self.read().await {
+            Ok(_) => respond(request.get_ref()).map(Response::new),
+            Err(Failure::Status(status)) => Err(status),
+            Err(Failure::NotLeader(leader)) => self.forward_with(leader, request, send).await,
         }
     }
+
+    /// Returns a request that the receiving member does not forward again.
+    pub(super) fn forwarded<Q>(&self, message: Q) -> Request<Q> {
+        let mut request = Request::new(message);
+        request
+            .metadata_mut()
+            .insert(FORWARDED_KEY, self.handle.member.into());
+        request
+    }
+}
+
+pub(super) fn is_forwarded<Q>(request: &Request<Q>) -> bool {
+    request.metadata().contains_key(FORWARDED_KEY)
+}
+
+/// Puts the caller's name into the field `by`, if the request has it. Only members may name another user.
+pub(super) fn set_user<Q: Call>(request: &mut Request<Q>) {
+    let named = request.get_mut().user_mut().map(std::mem::take);
+    let user = access::requesting_user(request, &named.unwrap_or_default());
+    if let Some(by) = request.get_mut().user_mut() {
+        *by = user;
+    }
+}
+
+pub(super) fn parse_dedup(message: &Option<proto::Dedup>) -> Result<Option<Dedup>, Status> {
+    let Some(proto::Dedup { client, seq }) = message.clone() else {
+        return Ok(None);
+    };
+    if !(1..=MAX_CLIENT_BYTES).contains(&client.len()) {
+        return Err(invalid(
+            "dedup.client",
+            format!("expected 1 to {MAX_CLIENT_BYTES} bytes, found {}", client.len()),
+        ));
+    }
+    Ok(Some(Dedup { client, seq }))
+}
+
+/// Converts a rejection into an error.
+pub(super) fn check_reply(reply: Reply) -> Result<Reply, Status> {
+    match reply {
+        Reply::Refused(refusal) => Err(rejection_status(&refusal)),
+        reply => Ok(reply),
+    }
+}
+
+/// Returns the version that contains a change.
+pub(super) fn version_of(reply: Reply) -> Result<u64, Status> {
+    match reply {
+        Reply::Done { version } => Ok(version),
+        other => Err(unexpected_reply(&other)),
+    }
+}
+
+/// Returns the error for a reply that does not match the request. The cause is a client that reuses the
+/// deduplication ID of another write.
+pub(super) fn unexpected_reply(reply: &Reply) -> Status {
+    Status::internal(format!(
+        "unexpected reply {reply:?}: the client may have reused the deduplication ID of another write"
+    ))
 }
 
 /// Returns the error of a member that is not the leader. The error names the leader if this member knows it.

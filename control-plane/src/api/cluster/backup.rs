@@ -17,7 +17,6 @@ use crate::api::read_timeout::with_read_timeout;
 use crate::api::{Api, ReplyStream, forward, now_unix_ms};
 use crate::backup::{Encoder, Header, MAX_REASON_BYTES, SectionKind};
 use crate::raft::codec;
-use crate::raft::handle::ProposeError;
 use crate::state::Model;
 use crate::state::format::BUILD;
 
@@ -28,17 +27,12 @@ const BACKUP_TIMEOUT: Duration = Duration::from_secs(60 * 60);
 
 pub(crate) async fn create(
     api: &Api,
-    request: &Request<proto::BackupRequest>,
+    request: Request<proto::BackupRequest>,
 ) -> Result<Response<ReplyStream<proto::BackupChunk>>, Status> {
     // A backup counts as a bundle transfer, because it also holds one bundle in memory at a time.
     let permit = api.bundles.acquire_transfer().await?;
-    let read_index = match api.handle.read_index().await {
-        Ok(read_index) => read_index,
-        // The client must connect to the leader, because forwarding a whole backup through another member has
-        // no benefit.
-        Err(ProposeError::NotLeader { leader }) => return Err(forward::not_leader(leader.as_ref())),
-        Err(error) => return Err(forward::error_status(error)),
-    };
+    // The client must connect to the leader, because forwarding a whole backup through another member has no benefit.
+    let read_index = api.handle.read_index().await.map_err(forward::error_status)?;
     let model = api.model.borrow().clone();
     let (term, last_index) = {
         let metrics = api.handle.raft.metrics();
@@ -59,7 +53,7 @@ pub(crate) async fn create(
         last_index,
         bundles,
     };
-    let caller = access::caller(request);
+    let caller = access::caller(&request);
     tracing::info!(%caller, index = header.index, bundles = header.bundles.len(), "creating a backup");
     let backup = BackupStream::start(api.clone(), header, &model, permit).await?;
     let chunks = stream::try_unfold(backup, |mut backup| async {

@@ -12,9 +12,10 @@ use mosec_wire::tls::Role;
 use tonic::{Request, Response, Status};
 
 use crate::access;
-use crate::api::pipelines::revisions;
-use crate::api::{Api, check_reply, forward, invalid, origin};
-use crate::raft::handle::{ProposeError, check_size};
+use crate::api::forward::{check_reply, error_status};
+use crate::api::pipelines::spec;
+use crate::api::{Api, invalid, origin};
+use crate::raft::handle::check_size;
 use crate::reconcile::LeaderState;
 use crate::reports::former::FollowedHistory;
 use crate::state::{Command, Model, Origin, Proposal, Refusal, Reply, apply, commands_to_adopt};
@@ -66,8 +67,7 @@ pub(crate) async fn report(
     if leads && let Some(wants_topology) = api.leadership.modify(record) {
         return Ok(Response::new(proto::ReportHistoryResponse { wants_topology }));
     }
-    let send = |mut client: forward::Client, request| async move { client.report_history(request).await };
-    api.forward(api.handle.leader(), request, send).await
+    api.forward(api.handle.leader(), request).await
 }
 
 /// Replaces all former histories with the history of this control plane. Adopts their revisions first, so that
@@ -77,14 +77,9 @@ pub(crate) async fn accept(
     request: Request<proto::AcceptHistoryRequest>,
 ) -> Result<Response<proto::AcceptHistoryResponse>, Status> {
     let user = access::requesting_user(&request, &request.get_ref().by);
-    if let Err(error) = api.handle.read_barrier().await {
-        let ProposeError::NotLeader { leader } = error else {
-            return Err(forward::error_status(error));
-        };
-        // The client must call the leader itself. This call writes hundreds of log entries, and a forwarded call
-        // would time out before that.
-        return Err(forward::not_leader(leader.as_ref()));
-    }
+    // The client must call the leader itself. This call writes hundreds of log entries, and a forwarded call would time
+    // out before that.
+    api.handle.read_barrier().await.map_err(error_status)?;
     // The client's own timeout may also expire. A separate task therefore finishes the work even if the client
     // disconnects.
     let (api, expected) = (api.clone(), request.get_ref().history);
@@ -125,9 +120,9 @@ async fn replace(
         };
         let origin = origin(user);
         for command in adoption_commands(api, &former, topology, &origin)? {
-            match api.handle.propose(command.into()).await {
+            match api.handle.propose(command.into()).await.map_err(error_status)? {
                 // The agent has registered itself in the meantime, with a newer incarnation.
-                Ok(Reply::Refused(Refusal::StaleIncarnation { .. })) => {}
+                Reply::Refused(Refusal::StaleIncarnation { .. }) => {}
                 reply => drop(check_reply(reply)?),
             }
         }
@@ -162,7 +157,7 @@ fn check_topology(former: &FollowedHistory, topology: &Topology) -> Result<(), S
         .iter()
         .filter(|deployment| deployment.phase.needs_replicas())
     {
-        revisions::validate(&deployment.spec).map_err(|status| problem(&status.message()))?;
+        spec::validate(&deployment.spec).map_err(|status| problem(&status.message()))?;
         if let Some(count) = deployment
             .replica_counts()
             .into_iter()
@@ -195,10 +190,8 @@ fn adoption_commands(
     let index = model.version;
     for (index, command) in (index + 1..).zip(&commands) {
         let proposal = Proposal::from(command.clone());
-        check_size(&proposal).map_err(forward::error_status)?;
-        if let Reply::Refused(refusal) = apply(&mut model, index, proposal) {
-            return Err(crate::api::rejection_status(&refusal));
-        }
+        check_size(&proposal).map_err(error_status)?;
+        check_reply(apply(&mut model, index, proposal))?;
     }
     Ok(commands)
 }

@@ -3,14 +3,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use mosec_wire::control::{FORWARDED_KEY, port_of, proto};
+use mosec_wire::control::{port_of, proto};
 use openraft::{BasicNode, Membership};
 use tokio::sync::watch;
 use tokio::time::timeout;
 use tonic::{Request, Response, Status};
 
-use crate::access;
-use crate::api::{Api, check_reply, forward, invalid, origin};
+use crate::api::forward::{Failure, check_reply, error_status};
+use crate::api::{Api, invalid, origin};
 use crate::bundles::Bundles;
 use crate::raft::MemberId;
 use crate::raft::describe::{Description, describe_all};
@@ -45,19 +45,16 @@ impl BundleStatus for MissingBundles {
 pub(crate) async fn list(
     api: &Api,
     request: Request<proto::ListMembersRequest>,
-) -> proto::ListMembersResponse {
-    let is_forwarded = request.metadata().contains_key(FORWARDED_KEY);
+) -> Result<Response<proto::ListMembersResponse>, Status> {
     let leader = api
         .handle
         .leader()
-        .filter(|leader| leader.id != api.handle.member && !is_forwarded);
-    if leader.is_some() {
-        let send = |mut client: forward::Client, request| async move { client.list_members(request).await };
-        if let Ok(Ok(response)) = timeout(LEADER_TIMEOUT, api.forward(leader, request, send)).await {
-            return response.into_inner();
-        }
+        .filter(|leader| leader.id != api.handle.member);
+    // Fails immediately if there is no other leader, or if the request was already forwarded.
+    match timeout(LEADER_TIMEOUT, api.forward(leader, request)).await {
+        Ok(Ok(response)) => Ok(Response::new(response.into_inner())),
+        _ => Ok(Response::new(describe_members(api).await)),
     }
-    describe_members(api).await
 }
 
 async fn describe_members(api: &Api) -> proto::ListMembersResponse {
@@ -118,88 +115,58 @@ fn member_record(
 
 pub(crate) async fn add(
     api: &Api,
-    mut request: Request<proto::AddMemberRequest>,
-) -> Result<Response<proto::MemberChange>, Status> {
-    let user = access::requesting_user(&request, &request.get_ref().by);
-    let (member, address) = (request.get_ref().member, request.get_ref().address.clone());
+    request: &proto::AddMemberRequest,
+) -> Result<proto::MemberChange, Failure> {
+    let (member, address) = (request.member, &request.address);
     check_number(member)?;
-    check_address(&address)?;
+    check_address(address)?;
     let configured = api.handle.peers.configured_address(member);
-    if let Some(configured) = configured.filter(|configured| *configured != address) {
-        return Err(Status::failed_precondition(format!(
+    if let Some(configured) = configured.filter(|configured| *configured != address.as_str()) {
+        let problem = format!(
             "member {member} has the address {configured} in --initial-members of member {}: choose another number",
             api.handle.member
-        )));
+        );
+        return Err(Status::failed_precondition(problem).into());
     }
     let command = Command::AddMember {
         member,
         address: address.clone(),
-        origin: origin(&user),
+        origin: origin(&request.by),
     };
-    request.get_mut().by = user;
-    match api
-        .members
-        .add(member, &address, async || record_change(api, command).await)
-        .await
-    {
-        Err(ChangeFailure::NotLeader(leader)) => {
-            let send = |mut client: forward::Client, request| async move { client.add_member(request).await };
-            api.forward(leader, request, send).await
-        }
-        Err(ChangeFailure::Status(status)) => Err(status),
-        Ok(progress) => Ok(Response::new(progress.into())),
-    }
+    let record = async || record_change(api, command).await;
+    Ok(api.members.add(member, address, record).await?.into())
 }
 
 pub(crate) async fn remove(
     api: &Api,
-    mut request: Request<proto::RemoveMemberRequest>,
-) -> Result<Response<proto::MemberChange>, Status> {
-    let user = access::requesting_user(&request, &request.get_ref().by);
-    let member = request.get_ref().member;
+    request: &proto::RemoveMemberRequest,
+) -> Result<proto::MemberChange, Failure> {
+    let member = request.member;
     check_number(member)?;
     let command = Command::RemoveMember {
         member,
-        origin: origin(&user),
+        origin: origin(&request.by),
     };
-    request.get_mut().by = user;
-    match api
-        .members
-        .remove(member, async || record_change(api, command).await)
-        .await
-    {
-        Err(ChangeFailure::NotLeader(leader)) => {
-            let send =
-                |mut client: forward::Client, request| async move { client.remove_member(request).await };
-            api.forward(leader, request, send).await
-        }
-        Err(ChangeFailure::Status(status)) => Err(status),
-        Ok(progress) => Ok(Response::new(progress.into())),
-    }
+    let record = async || record_change(api, command).await;
+    Ok(api.members.remove(member, record).await?.into())
 }
 
 /// Records in the audit trail who changes the members. Raft's own log entries make the change.
-async fn record_change(api: &Api, command: Command) -> Result<(), ChangeFailure> {
+async fn record_change(api: &Api, command: Command) -> Result<(), Failure> {
     let recorded = api.handle.propose(command.into()).await;
     if let Err(error @ ProposeError::Format { .. }) = &recorded {
         // Earlier formats cannot represent the audit entry. The change does not depend on it.
         tracing::info!(%error, "membership change is missing from the audit trail");
         return Ok(());
     }
-    check_reply(recorded).map(drop).map_err(ChangeFailure::Status)
+    check_reply(recorded.map_err(error_status)?)?;
+    Ok(())
 }
 
-/// The reason for a failed change, or the leader that can make it.
-enum ChangeFailure {
-    NotLeader(Option<proto::LeaderInfo>),
-    Status(Status),
-}
-
-impl From<ChangeError> for ChangeFailure {
+impl From<ChangeError> for Failure {
     fn from(error: ChangeError) -> Self {
         match error {
-            ChangeError::Propose(ProposeError::NotLeader { leader }) => Self::NotLeader(leader),
-            ChangeError::Propose(error) => Self::Status(forward::error_status(error)),
+            ChangeError::Propose(error) => error.into(),
             ChangeError::Rejected(refusal) => Self::Status(Status::failed_precondition(refusal.to_string())),
         }
     }

@@ -1,7 +1,18 @@
-//! API calls about the cluster as a whole: its status, members, backups, history and audit trail.
+//! API calls about the cluster as a whole: its status, nodes, members, backups, history and audit trail.
 
 pub(crate) mod audit;
 pub(crate) mod backup;
 pub(crate) mod history;
 pub(crate) mod members;
-pub(crate) mod status;
+pub(crate) mod nodes;
+mod status;
+
+use mosec_wire::control::proto;
+
+use super::Api;
+use super::forward::Failure;
+
+pub(super) async fn status(api: &Api, _: &proto::StatusRequest) -> Result<proto::StatusResponse, Failure> {
+    api.read().await?;
+    Ok(status::build(api))
+}

@@ -5,7 +5,8 @@
 
 use std::time::{Duration, SystemTime};
 
-use mosec_wire::control::{FORWARDED_KEY, JOIN_ATTEMPT_TIMEOUT, MAX_MESSAGE_BYTES, proto};
+use mosec_wire::control::proto::control_plane_server::ControlPlane as _;
+use mosec_wire::control::{Call, JOIN_ATTEMPT_TIMEOUT, MAX_MESSAGE_BYTES, Service, proto};
 use mosec_wire::tls::{PeerIdentity, Role, SigningRequest, hash_secret};
 use tokio::time::Instant;
 use tonic::{Code, Request, Response, Status};
@@ -13,8 +14,9 @@ use tonic::{Code, Request, Response, Status};
 use super::tokens::optional_name;
 use crate::access::cert_issuer::CertificateIssuer;
 use crate::access::{self, Caller};
-use crate::api::{Api, check_reply, forward, invalid, now_unix_ms, origin, unexpected_reply};
-use crate::raft::handle::ProposeError;
+use crate::api::forward::{Failure, is_forwarded, unexpected_reply};
+use crate::api::refusal::rejection_status;
+use crate::api::{Api, invalid, now_unix_ms, origin};
 use crate::state::model::tokens;
 use crate::state::{Command, Peer, Reply, TokenUse};
 
@@ -61,8 +63,7 @@ pub(crate) async fn join(
     }
     let signing = parse_signing_request(&message.signing_request)?;
     let Some(cert_issuer) = &api.cert_issuer else {
-        let send = |mut client: forward::Client, request| async move { client.join(request).await };
-        return api.forward_to_issuer(request, send).await;
+        return api.forward_to_issuer(request).await;
     };
     let usage = proto::UseTokenRequest {
         token: message.token.clone(),
@@ -73,7 +74,7 @@ pub(crate) async fn join(
         key: signing.key_hash(),
         cert_ttl_ms: millis(cert_issuer.cert_ttl()),
     };
-    let joined = use_token(api, Request::new(usage)).await?.into_inner();
+    let joined = api.use_token(Request::new(usage)).await?.into_inner();
     let role = joined.role.parse().map_err(|error| invalid("role", error))?;
     let name = mosec_types::NodeId::new(joined.name).map_err(|error| invalid("name", error))?;
     let peer = PeerIdentity { role, name };
@@ -81,12 +82,11 @@ pub(crate) async fn join(
     sign(cert_issuer, &signing, &peer)
 }
 
-/// Records one use of a token in the log. Only the leader does this. Other members forward the call to it.
+/// Records one use of a token in the log.
 pub(crate) async fn use_token(
     api: &Api,
-    request: Request<proto::UseTokenRequest>,
-) -> Result<Response<proto::UseTokenResponse>, Status> {
-    let message = request.get_ref();
+    message: &proto::UseTokenRequest,
+) -> Result<proto::UseTokenResponse, Failure> {
     let usage = TokenUse {
         id: message.token.clone(),
         secret_hash: message.secret_hash.clone(),
@@ -100,15 +100,10 @@ pub(crate) async fn use_token(
     // Reject invalid requests before writing to the log, because callers without a certificate could fill it.
     // The local state may be outdated, so confirm the rejection with the latest state.
     if tokens::check_join(&api.model.borrow(), &usage, now).is_err() {
-        match api.handle.read_barrier().await {
-            Ok(()) => {
-                if let Err(refusal) = tokens::check_join(&api.model.borrow(), &usage, now) {
-                    tracing::info!(%refusal, "join rejected");
-                    return Err(crate::api::rejection_status(&refusal));
-                }
-            }
-            Err(ProposeError::NotLeader { leader }) => return forward_use_token(api, leader, request).await,
-            Err(error) => return Err(forward::error_status(error)),
+        let model = api.read().await?;
+        if let Err(refusal) = tokens::check_join(&model, &usage, now) {
+            tracing::info!(%refusal, "join rejected");
+            return Err(rejection_status(&refusal).into());
         }
     }
     let command = Command::UseToken {
@@ -116,48 +111,28 @@ pub(crate) async fn use_token(
         origin: origin(&format!("token {}", usage.id)),
         usage: Box::new(usage),
     };
-    match api.handle.propose(command.into()).await {
-        Err(ProposeError::NotLeader { leader }) => forward_use_token(api, leader, request).await,
-        reply => match check_reply(reply)? {
-            Reply::Joined { peer } => Ok(Response::new(proto::UseTokenResponse {
-                role: peer.0.role.name().into(),
-                name: peer.0.name.to_string(),
-            })),
-            other => Err(unexpected_reply(&other)),
-        },
+    match api.write(command, None).await? {
+        Reply::Joined { peer } => Ok(proto::UseTokenResponse {
+            role: peer.0.role.name().into(),
+            name: peer.0.name.to_string(),
+        }),
+        other => Err(unexpected_reply(&other).into()),
     }
 }
 
-async fn forward_use_token(
-    api: &Api,
-    leader: Option<proto::LeaderInfo>,
-    request: Request<proto::UseTokenRequest>,
-) -> Result<Response<proto::UseTokenResponse>, Status> {
-    let send = |mut client: forward::Client, request| async move { client.use_token(request).await };
-    api.forward(leader, request, send).await
-}
-
-/// Records the renewal of a certificate in the log. Only the leader does this. Other members forward the call
-/// to it.
+/// Records the renewal of a certificate in the log.
 pub(crate) async fn reserve_name(
     api: &Api,
-    request: Request<proto::ReserveNameRequest>,
-) -> Result<Response<proto::ReserveNameResponse>, Status> {
-    let message = request.get_ref();
+    message: &proto::ReserveNameRequest,
+) -> Result<proto::ReserveNameResponse, Failure> {
     let peer = message.peer.parse();
     let peer = peer.map_err(|error: mosec_wire::tls::TlsError| invalid("peer", error))?;
     let command = Command::ReserveName {
         peer: Peer(peer),
         until_unix_ms: now_unix_ms().saturating_add(message.cert_ttl_ms),
     };
-    match api.handle.propose(command.into()).await {
-        Err(ProposeError::NotLeader { leader }) => {
-            let send =
-                |mut client: forward::Client, request| async move { client.reserve_name(request).await };
-            api.forward(leader, request, send).await
-        }
-        reply => check_reply(reply).map(|_| Response::new(proto::ReserveNameResponse {})),
-    }
+    api.write(command, None).await?;
+    Ok(proto::ReserveNameResponse {})
 }
 
 fn millis(duration: Duration) -> u64 {
@@ -186,18 +161,14 @@ pub(crate) async fn renew(
     let signing = parse_signing_request(&request.get_ref().signing_request)?;
     let Some(cert_issuer) = &api.cert_issuer else {
         request.get_mut().peer = peer.to_string();
-        let send = |mut client: forward::Client, request| async move { client.renew(request).await };
-        return api.forward_to_issuer(request, send).await;
+        return api.forward_to_issuer(request).await;
     };
     if api.model.borrow().tokens.has_joined(&peer) {
         let cert_ttl_ms = millis(cert_issuer.cert_ttl());
-        let reserved = reserve_name(
-            api,
-            Request::new(proto::ReserveNameRequest {
-                peer: peer.to_string(),
-                cert_ttl_ms,
-            }),
-        );
+        let reserved = api.reserve_name(Request::new(proto::ReserveNameRequest {
+            peer: peer.to_string(),
+            cert_ttl_ms,
+        }));
         if let Err(status) = reserved.await {
             // Without the log entry, the name would become free before the new certificate expires, so the
             // process must retry. Shortly before the old certificate expires, issue a new one anyway, because
@@ -244,18 +215,9 @@ fn member_timeout(remaining: Duration, members: usize) -> Duration {
 impl Api {
     /// Forwards the request to a member with the key of the certificate authority. Tries the members in the
     /// order of their numbers.
-    async fn forward_to_issuer<Q, F, Fut>(
-        &self,
-        request: Request<Q>,
-        send: F,
-    ) -> Result<Response<proto::Certified>, Status>
-    where
-        Q: Clone,
-        F: Fn(forward::Client, Request<Q>) -> Fut,
-        Fut: Future<Output = Result<Response<proto::Certified>, Status>>,
-    {
+    async fn forward_to_issuer<Q: Call>(&self, request: Request<Q>) -> Result<Response<Q::Response>, Status> {
         let this_member = self.handle.member;
-        if request.metadata().contains_key(FORWARDED_KEY) {
+        if is_forwarded(&request) {
             return Err(Status::unimplemented(format!(
                 "member {this_member} does not have the key of the certificate authority"
             )));
@@ -268,12 +230,8 @@ impl Api {
             let timeout = member_timeout(deadline.saturating_duration_since(Instant::now()), count - tried);
             let channel = self.handle.peers.channel(member, &address);
             let channel = channel.map_err(|error| Status::internal(error.to_string()))?;
-            let client = forward::Client::new(channel).max_decoding_message_size(MAX_MESSAGE_BYTES);
-            let mut forwarded_request = Request::new(message.clone());
-            forwarded_request
-                .metadata_mut()
-                .insert(FORWARDED_KEY, this_member.into());
-            match tokio::time::timeout(timeout, send(client, forwarded_request)).await {
+            let client = Service::new(channel).max_decoding_message_size(MAX_MESSAGE_BYTES);
+            match tokio::time::timeout(timeout, Q::send(client, self.forwarded(message.clone()))).await {
                 Ok(Err(status)) if status.code() == Code::Unimplemented => {}
                 Ok(Err(status)) if matches!(status.code(), Code::Unavailable | Code::Unknown) => {
                     unreachable.push(format!("member {member} at {address}: {}", status.message()));

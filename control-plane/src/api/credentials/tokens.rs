@@ -3,14 +3,13 @@
 use mosec_types::NodeId;
 use mosec_wire::control::proto;
 use mosec_wire::tls::Role;
-use tonic::{Request, Response, Status};
+use tonic::Status;
 
-use crate::access;
-use crate::api::{Api, check_reply, forward, invalid, now_unix_ms, origin, unexpected_reply};
-use crate::raft::handle::ProposeError;
+use crate::api::forward::Failure;
+use crate::api::{Api, invalid, now_unix_ms, origin};
 use crate::state::limits::MAX_USES;
 use crate::state::model::tokens::Token;
-use crate::state::{Command, NewToken, Reply, TokenProblem};
+use crate::state::{Command, NewToken};
 
 /// Maximum lifetime of a token, so that leaked tokens expire. A month is enough to deliver and install new hosts.
 const MAX_TTL_MS: u64 = 30 * 24 * 60 * 60 * 1000;
@@ -20,62 +19,35 @@ const HASH_DIGITS: usize = 64;
 
 pub(crate) async fn create(
     api: &Api,
-    mut request: Request<proto::CreateTokenRequest>,
-) -> Result<Response<proto::CreateTokenResponse>, Status> {
-    let user = access::requesting_user(&request, &request.get_ref().by);
-    let origin = origin(&user);
-    let token = new_token(request.get_ref(), origin.at_unix_ms)?;
+    request: &proto::CreateTokenRequest,
+) -> Result<proto::CreateTokenResponse, Failure> {
+    let origin = origin(&request.by);
+    let token = Box::new(new_token(request, origin.at_unix_ms)?);
     let expires_at_unix_ms = token.expires_at_unix_ms;
-    request.get_mut().by = user;
-    let command = Command::CreateToken {
-        token: Box::new(token),
-        origin,
-    };
-    match api.handle.propose(command.into()).await {
-        Err(ProposeError::NotLeader { leader }) => {
-            let send =
-                |mut client: forward::Client, request| async move { client.create_token(request).await };
-            api.forward(leader, request, send).await
-        }
-        reply => match check_reply(reply)? {
-            Reply::Done { .. } => Ok(Response::new(proto::CreateTokenResponse { expires_at_unix_ms })),
-            other => Err(unexpected_reply(&other)),
-        },
-    }
+    api.write(Command::CreateToken { token, origin }, None).await?;
+    Ok(proto::CreateTokenResponse { expires_at_unix_ms })
 }
 
 pub(crate) async fn list(
     api: &Api,
-    request: Request<proto::ListTokensRequest>,
-) -> Result<Response<proto::ListTokensResponse>, Status> {
-    let send = |mut client: forward::Client, request| async move { client.list_tokens(request).await };
-    let respond = |_: &proto::ListTokensRequest| {
-        let (model, now) = (api.model.borrow().clone(), now_unix_ms());
-        let tokens = model.tokens.list();
-        let tokens = tokens.into_iter().map(|token| to_message(token, now)).collect();
-        Ok(proto::ListTokensResponse { tokens })
-    };
-    api.read_on_leader(request, send, respond).await
+    _: &proto::ListTokensRequest,
+) -> Result<proto::ListTokensResponse, Failure> {
+    let (model, now) = (api.read().await?, now_unix_ms());
+    let tokens = model.tokens.list();
+    let tokens = tokens.into_iter().map(|token| to_message(token, now)).collect();
+    Ok(proto::ListTokensResponse { tokens })
 }
 
 pub(crate) async fn revoke(
     api: &Api,
-    mut request: Request<proto::RevokeTokenRequest>,
-) -> Result<Response<proto::RevokeTokenResponse>, Status> {
-    let user = access::requesting_user(&request, &request.get_ref().by);
+    request: &proto::RevokeTokenRequest,
+) -> Result<proto::RevokeTokenResponse, Failure> {
     let command = Command::RevokeToken {
-        id: hex_digits("id", &request.get_ref().id, ID_DIGITS)?,
-        origin: origin(&user),
+        id: hex_digits("id", &request.id, ID_DIGITS)?,
+        origin: origin(&request.by),
     };
-    request.get_mut().by = user;
-    match api.handle.propose(command.into()).await {
-        Err(ProposeError::NotLeader { leader }) => {
-            let send =
-                |mut client: forward::Client, request| async move { client.revoke_token(request).await };
-            api.forward(leader, request, send).await
-        }
-        reply => check_reply(reply).map(|_| Response::new(proto::RevokeTokenResponse {})),
-    }
+    api.write(command, None).await?;
+    Ok(proto::RevokeTokenResponse {})
 }
 
 fn new_token(message: &proto::CreateTokenRequest, now_unix_ms: u64) -> Result<NewToken, Status> {
@@ -129,23 +101,5 @@ fn to_message(token: &Token, now_unix_ms: u64) -> proto::TokenRecord {
         created_by: token.created.by.clone(),
         created_at_unix_ms: token.created.at_unix_ms,
         state: token.state(now_unix_ms).name().into(),
-    }
-}
-
-/// Returns the status for a rejected token operation.
-pub(crate) fn rejection_status(problem: &TokenProblem, text: String) -> Status {
-    match problem {
-        TokenProblem::TooMany | TokenProblem::TooManyNames => Status::resource_exhausted(text),
-        TokenProblem::Exists => Status::already_exists(text),
-        TokenProblem::UnknownRole(_) => Status::invalid_argument(text),
-        TokenProblem::Unknown => Status::not_found(text),
-        TokenProblem::WrongSecret
-        | TokenProblem::Revoked { .. }
-        | TokenProblem::Expired { .. }
-        | TokenProblem::UsedUp { .. }
-        | TokenProblem::WrongRole { .. }
-        | TokenProblem::WrongName { .. }
-        | TokenProblem::NoName
-        | TokenProblem::NameTaken(_) => Status::permission_denied(text),
     }
 }

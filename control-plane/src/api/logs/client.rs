@@ -14,8 +14,8 @@ use tonic::{Request, Response, Status};
 
 use crate::access;
 use crate::api::logs::relay::{LogRequest, LogSubscriber, Part};
-use crate::api::{Api, ReplyStream, forward, invalid, rejection_status};
-use crate::raft::handle::ProposeError;
+use crate::api::refusal::rejection_status;
+use crate::api::{Api, ReplyStream, forward, invalid};
 use crate::state::{Model, Refusal};
 
 /// Time limit for an agent to start its response. Allows for several heartbeats, which pass on the request.
@@ -36,15 +36,12 @@ pub(in crate::api) async fn stream_to_client(
 ) -> Result<Response<ReplyStream<proto::LogsReply>>, Status> {
     let caller = access::caller(&request);
     let until_stream_ends = until_stream_ends(api.clone(), caller);
-    match api.handle.read_barrier().await {
-        Err(ProposeError::NotLeader { leader }) => {
-            let send = |mut client: forward::Client, request| async move { client.logs(request).await };
-            let forwarded = api.forward(leader, request, send).await?.into_inner();
+    match api.read().await {
+        Err(failure) => {
+            let forwarded = api.respond_or_forward(Err(failure), request).await?.into_inner();
             Ok(Response::new(Box::pin(forwarded.take_until(until_stream_ends))))
         }
-        Err(error) => Err(forward::error_status(error)),
-        Ok(()) => {
-            let model = api.model.borrow().clone();
+        Ok(model) => {
             let log_request = log_request(&model, request.into_inner())?;
             let replies = open_stream(api.clone(), &model, log_request)?;
             Ok(Response::new(Box::pin(replies.take_until(until_stream_ends))))

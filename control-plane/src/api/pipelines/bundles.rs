@@ -3,13 +3,13 @@
 use bytes::{Bytes, BytesMut};
 use futures_util::stream;
 use mosec_types::BundleId;
-use mosec_wire::control::{BUNDLE_TIMEOUT, FORWARDED_KEY, bundle_chunks, collect_bundle, proto};
+use mosec_wire::control::{BUNDLE_TIMEOUT, bundle_chunks, collect_bundle, proto};
 use tokio::time::timeout;
 use tonic::{Request, Response, Status, Streaming};
 
+use crate::api::forward::is_forwarded;
 use crate::api::read_timeout::with_read_timeout;
 use crate::api::{Api, ReplyStream, invalid};
-use crate::state::Command;
 
 pub(crate) async fn put(
     api: &Api,
@@ -106,16 +106,9 @@ pub(crate) async fn get(
     Ok(Response::new(with_read_timeout(chunks, cancelled)))
 }
 
-/// Returns an error if the command is a deployment whose bundle is not stored by a majority of the members.
-/// Called on the leader before the deployment is logged.
-pub(crate) async fn ensure_replicated(api: &Api, command: &Command) -> Result<(), Status> {
-    let id = match command {
-        Command::Deploy { spec, .. } => spec.source.bundle,
-        _ => None,
-    };
-    let Some(id) = id else {
-        return Ok(());
-    };
+/// Returns an error if no majority of the members stores the bundle. Called on the leader before a deployment is
+/// logged.
+pub(crate) async fn ensure_replicated(api: &Api, id: BundleId) -> Result<(), Status> {
     let (holders, membership) = (api.bundles.find_holders(id).await, api.bundles.membership());
     if holders.are_majority(&membership) {
         Ok(())
@@ -124,10 +117,6 @@ pub(crate) async fn ensure_replicated(api: &Api, command: &Command) -> Result<()
             holders.majority_error(&id, &membership),
         ))
     }
-}
-
-fn is_forwarded<T>(request: &Request<T>) -> bool {
-    request.metadata().contains_key(FORWARDED_KEY)
 }
 
 fn parse_bundle_id(text: &str) -> Result<BundleId, Status> {

@@ -10,8 +10,9 @@ use mosec_wire::control::proto;
 use tonic::{Request, Response, Status};
 
 use super::features;
-use super::revisions::parse_spec;
-use crate::api::{Api, forward, rejection_status};
+use super::spec::parse_spec;
+use crate::api::refusal::rejection_status;
+use crate::api::{Api, forward};
 use crate::planner::failures::StartFailures;
 use crate::reconcile::rollout::plan_with_failures;
 use crate::state::{Model, Rollout, check_routes};

@@ -1,65 +1,50 @@
-//! API calls that create and list revisions.
+//! API calls that create, list and delete revisions.
 
 use std::sync::Arc;
 
-use mosec_types::spec::MAX_SPEC_BYTES;
-use mosec_types::{PipelineName, PipelineSpec, Revision};
+use mosec_types::{PipelineName, Revision};
 use mosec_wire::control::proto;
-use tonic::{Request, Response, Status};
+use tonic::Status;
 
+use super::spec::parse_spec;
 use super::{bundles, features};
-use crate::access;
-use crate::api::cluster::history as histories;
-use crate::api::{Api, check_reply, forward, invalid, origin, parse_dedup, unexpected_reply};
-use crate::raft::handle::ProposeError;
-use crate::state::limits::MAX_PIPELINE_REPLICAS;
-use crate::state::{Command, Origin, Outcome, Proposal, Reply, RevisionRecord, rollback_target};
+use crate::api::cluster::history::check_no_former_history;
+use crate::api::forward::{Failure, parse_dedup, unexpected_reply};
+use crate::api::{Api, invalid, origin};
+use crate::state::{Command, Outcome, Reply, RevisionRecord, rollback_target};
 
 pub(crate) async fn deploy(
     api: &Api,
-    mut request: Request<proto::DeployRequest>,
-) -> Result<Response<proto::DeployResponse>, Status> {
-    let user = access::requesting_user(&request, &request.get_ref().by);
-    let proposal = deploy_proposal(api, request.get_ref().clone(), origin(&user))?;
-    request.get_mut().by = user;
-    if let Command::Deploy { spec, .. } = &proposal.command {
-        features::check(api, spec).await?;
+    request: &proto::DeployRequest,
+) -> Result<proto::DeployResponse, Failure> {
+    let spec = parse_spec(request.spec.clone())?;
+    let (origin, dedup) = (origin(&request.by), parse_dedup(&request.dedup)?);
+    features::check(api, &spec).await?;
+    // Only the leader logs deployments with a bundle, because it checks first that a majority has the bundle.
+    let leader = api.handle.leader();
+    let leads = leader
+        .as_ref()
+        .is_some_and(|leader| leader.id == api.handle.member);
+    if spec.source.bundle.is_some() && !leads {
+        return Err(Failure::NotLeader(leader));
     }
-    let has_bundle =
-        matches!(&proposal.command, Command::Deploy { spec, .. } if spec.source.bundle.is_some());
-    let reply = match api.handle.leader() {
-        // Only the leader logs deployments with a bundle, because it checks first that a majority has the
-        // bundle.
-        leader
-            if has_bundle
-                && leader
-                    .as_ref()
-                    .is_none_or(|leader| leader.id != api.handle.member) =>
-        {
-            Err(ProposeError::NotLeader { leader })
-        }
-        _ => {
-            histories::check_no_former_history(api)?;
-            bundles::ensure_replicated(api, &proposal.command).await?;
-            api.handle.propose(proposal).await
-        }
+    check_no_former_history(api)?;
+    if let Some(bundle) = spec.source.bundle {
+        bundles::ensure_replicated(api, bundle).await?;
+    }
+    let command = Command::Deploy {
+        spec: Arc::new(spec),
+        healthy_deadline_ms: healthy_deadline(api, request.healthy_deadline_ms),
+        origin,
     };
-    match reply {
-        Err(ProposeError::NotLeader { leader }) => {
-            let send = |mut client: forward::Client, request| async move { client.deploy(request).await };
-            api.forward(leader, request, send).await
-        }
-        reply => deploy_response(reply),
-    }
+    deploy_response(api.write(command, dedup).await?)
 }
 
 pub(crate) async fn rollback(
     api: &Api,
-    mut request: Request<proto::RollbackRequest>,
-) -> Result<Response<proto::DeployResponse>, Status> {
-    let user = access::requesting_user(&request, &request.get_ref().by);
-    let message = request.get_ref();
-    let (pipeline, to) = (parse_pipeline(&message.pipeline)?, message.revision.map(Revision));
+    request: &proto::RollbackRequest,
+) -> Result<proto::DeployResponse, Failure> {
+    let (pipeline, to) = (parse_pipeline(&request.pipeline)?, request.revision.map(Revision));
     // If there is no such revision, the command reports it.
     let target = rollback_target(&api.model.borrow(), &pipeline, to);
     if let Ok(target) = target {
@@ -68,116 +53,43 @@ pub(crate) async fn rollback(
     let command = Command::Rollback {
         pipeline,
         to,
-        healthy_deadline_ms: healthy_deadline(api, message.healthy_deadline_ms),
-        origin: origin(&user),
+        healthy_deadline_ms: healthy_deadline(api, request.healthy_deadline_ms),
+        origin: origin(&request.by),
         skip_canary: true,
     };
-    let dedup = parse_dedup(message.dedup.clone())?;
-    request.get_mut().by = user;
-    match api.handle.propose(Proposal { command, dedup }).await {
-        Err(ProposeError::NotLeader { leader }) => {
-            let send = |mut client: forward::Client, request| async move { client.rollback(request).await };
-            api.forward(leader, request, send).await
-        }
-        reply => deploy_response(reply),
-    }
+    deploy_response(api.write(command, parse_dedup(&request.dedup)?).await?)
 }
 
-pub(crate) async fn history(
+pub(crate) async fn delete(
     api: &Api,
-    request: Request<proto::HistoryRequest>,
-) -> Result<Response<proto::HistoryResponse>, Status> {
-    let pipeline = parse_pipeline(&request.get_ref().pipeline)?;
-    let send = |mut client: forward::Client, request| async move { client.history(request).await };
-    let respond = |_: &proto::HistoryRequest| {
-        let model = api.model.borrow().clone();
-        let log = model.revision_logs.get(&pipeline);
-        let log = log.ok_or_else(|| Status::not_found(format!("there is no pipeline {pipeline}")))?;
-        Ok(proto::HistoryResponse {
-            revisions: log.records().iter().map(to_message).collect(),
-        })
+    request: &proto::DeleteRequest,
+) -> Result<proto::DeleteResponse, Failure> {
+    let command = Command::Delete {
+        pipeline: parse_pipeline(&request.pipeline)?,
+        origin: origin(&request.by),
     };
-    api.read_on_leader(request, send, respond).await
+    api.write(command, parse_dedup(&request.dedup)?).await?;
+    Ok(proto::DeleteResponse {})
 }
 
-fn deploy_response(reply: Result<Reply, ProposeError>) -> Result<Response<proto::DeployResponse>, Status> {
-    match check_reply(reply)? {
-        Reply::Deployed { revision } => {
-            tracing::info!(%revision, "revision deployed");
-            Ok(Response::new(proto::DeployResponse { revision: revision.0 }))
-        }
-        other => Err(unexpected_reply(&other)),
-    }
+pub(crate) async fn list(
+    api: &Api,
+    request: &proto::HistoryRequest,
+) -> Result<proto::HistoryResponse, Failure> {
+    let pipeline = parse_pipeline(&request.pipeline)?;
+    let model = api.read().await?;
+    let log = model.revision_logs.get(&pipeline);
+    let log = log.ok_or_else(|| Status::not_found(format!("there is no pipeline {pipeline}")))?;
+    let revisions = log.records().iter().map(to_message).collect();
+    Ok(proto::HistoryResponse { revisions })
 }
 
-fn deploy_proposal(api: &Api, message: proto::DeployRequest, origin: Origin) -> Result<Proposal, Status> {
-    let command = Command::Deploy {
-        spec: Arc::new(parse_spec(message.spec)?),
-        healthy_deadline_ms: healthy_deadline(api, message.healthy_deadline_ms),
-        origin,
+fn deploy_response(reply: Reply) -> Result<proto::DeployResponse, Failure> {
+    let Reply::Deployed { revision } = reply else {
+        return Err(unexpected_reply(&reply).into());
     };
-    Ok(Proposal {
-        command,
-        dedup: parse_dedup(message.dedup)?,
-    })
-}
-
-/// Returns the specification in a request after checking that it can run on a cluster.
-pub(crate) fn parse_spec(spec: Option<proto::PipelineSpec>) -> Result<PipelineSpec, Status> {
-    let spec = spec.ok_or_else(|| invalid("spec", "is missing"))?;
-    let spec = PipelineSpec::try_from(spec).map_err(|error| invalid("spec", error))?;
-    validate(&spec)?;
-    check_size(&spec)?;
-    Ok(spec)
-}
-
-/// Rejects a specification that does not fit into a log entry, and names its largest part.
-fn check_size(spec: &PipelineSpec) -> Result<(), Status> {
-    fn size(value: &impl serde::Serialize) -> usize {
-        serde_json::to_vec(value).map_or(0, |json| json.len())
-    }
-    let total = size(spec);
-    if total <= MAX_SPEC_BYTES {
-        return Ok(());
-    }
-    let env: usize = spec.stages.iter().map(|stage| size(&stage.env)).sum();
-    let args: usize = spec.stages.iter().flat_map(|stage| &stage.args).map(size).sum();
-    let parts = [
-        (args, "`args`: move large values into files of the code"),
-        (
-            env,
-            "`env`, which counts once for each replica: move large values into files of the code",
-        ),
-        (
-            size(&spec.stages) - env - args,
-            "stages: split them into several pipelines",
-        ),
-        (size(&spec.routes), "routes: split them into several pipelines"),
-        (
-            size(&spec.source),
-            "requirements and arguments: install some packages on the nodes instead",
-        ),
-        (
-            size(&spec.openapi),
-            "the OpenAPI document: shorten the docstrings and types of the workers",
-        ),
-    ];
-    let (bytes, part) = parts.into_iter().max().unwrap_or_default();
-    Err(Status::invalid_argument(format!(
-        "the pipeline takes {total} bytes, but the maximum is {MAX_SPEC_BYTES}; {bytes} of them are for {part}"
-    )))
-}
-
-/// Rejects a specification that cannot run on a cluster.
-pub(crate) fn validate(spec: &PipelineSpec) -> Result<(), Status> {
-    spec.validate_for_cluster()
-        .map_err(|error| Status::invalid_argument(error.to_string()))?;
-    let replicas: u64 = spec.stages.iter().map(|stage| u64::from(stage.replicas)).sum();
-    if replicas > MAX_PIPELINE_REPLICAS {
-        let problem = format!("expected at most {MAX_PIPELINE_REPLICAS} replicas in total, found {replicas}");
-        return Err(invalid("stages", problem));
-    }
-    Ok(())
+    tracing::info!(%revision, "revision deployed");
+    Ok(proto::DeployResponse { revision: revision.0 })
 }
 
 /// Returns the requested deadline, or the control plane's default.

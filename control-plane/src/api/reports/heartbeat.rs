@@ -1,39 +1,40 @@
 //! Heartbeat streams. Each heartbeat renews a lease in the leader's memory. Other members redirect the node
 //! to the leader.
 
-use futures_util::{Stream, stream};
+use futures_util::{StreamExt as _, stream};
 use mosec_types::feature::Feature;
 use mosec_types::{Incarnation, NodeId, WorkerStatus};
 use mosec_wire::control::proto;
 use mosec_wire::control::proto::heartbeat_reply::Reply;
 use tokio::sync::watch;
-use tonic::{Status, Streaming};
+use tonic::{Request, Response, Status, Streaming};
 
 use super::traffic;
 use crate::access;
-use crate::api::{Api, invalid};
+use crate::api::{Api, ReplyStream, invalid};
 use crate::reports::lease::LeaseError;
 
-/// Responds to heartbeats until one is rejected, the node disconnects, or this process stops.
-pub(crate) fn respond(
-    api: Api,
-    allowed_node: Option<NodeId>,
-    heartbeats: Streaming<proto::HeartbeatRequest>,
-) -> impl Stream<Item = Result<proto::HeartbeatReply, Status>> {
+/// Responds to heartbeats until one is rejected, the node disconnects, its certificate expires, or this process stops.
+pub(crate) async fn respond(
+    api: &Api,
+    request: Request<Streaming<proto::HeartbeatRequest>>,
+) -> Result<Response<ReplyStream<proto::HeartbeatReply>>, Status> {
+    let expiry = access::until_certificate_expires(access::caller(&request));
     let responder = HeartbeatResponder {
         log_requests: api.relay.subscribe(),
-        api,
-        allowed_node,
-        heartbeats,
+        api: api.clone(),
+        allowed_node: access::allowed_node(&request),
+        heartbeats: request.into_inner(),
         accepted: None,
     };
-    stream::unfold(Some(responder), |responder| async {
+    let replies = stream::unfold(Some(responder), |responder| async {
         let mut responder = responder?;
         let reply = responder.next().await?;
         let continues = matches!(reply, Ok(Reply::Ack(_)));
         let reply = reply.map(|reply| proto::HeartbeatReply { reply: Some(reply) });
         Some((reply, continues.then_some(responder)))
-    })
+    });
+    Ok(Response::new(Box::pin(replies.take_until(expiry))))
 }
 
 /// State of one heartbeat stream.

@@ -11,7 +11,7 @@ use mosec_wire::control::proto;
 use tonic::{Request, Response, Status};
 
 use crate::access;
-use crate::api::{Api, forward, invalid};
+use crate::api::{Api, invalid};
 use crate::reconcile::view::RevisionView;
 use crate::reconcile::{GatewayReport, LeaderState};
 
@@ -66,8 +66,7 @@ pub(crate) async fn report(
             unready: unready_stages(api),
         }));
     }
-    let send = |mut client: forward::Client, request| async move { client.report_traffic(request).await };
-    api.forward(api.handle.leader(), request, send).await
+    api.forward(api.handle.leader(), request).await
 }
 
 /// Returns the stages without a ready replica, for all revisions that accept requests.

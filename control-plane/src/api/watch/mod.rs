@@ -7,15 +7,16 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::{Stream, stream};
+use futures_util::{StreamExt as _, stream};
 use mosec_telemetry::GaugeGuard;
 use mosec_wire::control::proto;
 use tokio::sync::watch::Receiver;
 use tokio::time::Instant;
-use tonic::Status;
+use tonic::{Request, Response, Status};
 
-use super::{Api, forward};
-use crate::api::watch::cache::WatcherVersion;
+use self::cache::WatcherVersion;
+use super::{Api, ReplyStream, forward};
+use crate::access;
 use crate::state::Model;
 
 /// Interval at which an idle stream checks whether this member's state is still current.
@@ -29,10 +30,12 @@ const STALE_TIMEOUT: Duration = Duration::from_secs(5);
 /// # Errors
 ///
 /// Returns an error if this member has no cluster state yet.
-pub(super) fn follow(
-    api: Api,
-    request: &proto::WatchTopologyRequest,
-) -> Result<impl Stream<Item = Result<proto::TopologyUpdate, Status>> + use<>, Status> {
+pub(super) async fn follow(
+    api: &Api,
+    request: Request<proto::WatchTopologyRequest>,
+) -> Result<Response<ReplyStream<proto::TopologyUpdate>>, Status> {
+    let expiry = access::until_certificate_expires(access::caller(&request));
+    let request = request.into_inner();
     if !api.handle.has_state() {
         // Do not send an empty topology: the caller would stop using the nodes and pipelines that other
         // members know.
@@ -53,7 +56,7 @@ pub(super) fn follow(
         crc: request.from_crc,
     });
     let watcher = Watcher {
-        api,
+        api: api.clone(),
         model,
         client_version,
         pending: VecDeque::new(),
@@ -61,13 +64,14 @@ pub(super) fn follow(
         stale_since: None,
         _gauge: gauge,
     };
-    Ok(stream::unfold(Some(watcher), |watcher| async {
+    let updates = stream::unfold(Some(watcher), |watcher| async {
         let mut watcher = watcher?;
         match watcher.next().await {
             Ok(update) => Some((Ok(update), Some(watcher))),
             Err(status) => Some((Err(status), None)),
         }
-    }))
+    });
+    Ok(Response::new(Box::pin(updates.take_until(expiry))))
 }
 
 struct Watcher {

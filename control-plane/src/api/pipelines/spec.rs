@@ -1,0 +1,67 @@
+//! Checks the specification in a request.
+
+use mosec_types::PipelineSpec;
+use mosec_types::spec::MAX_SPEC_BYTES;
+use mosec_wire::control::proto;
+use tonic::Status;
+
+use crate::api::invalid;
+use crate::state::limits::MAX_PIPELINE_REPLICAS;
+
+/// Returns the specification in a request after checking that it can run on a cluster.
+pub(crate) fn parse_spec(spec: Option<proto::PipelineSpec>) -> Result<PipelineSpec, Status> {
+    let spec = spec.ok_or_else(|| invalid("spec", "is missing"))?;
+    let spec = PipelineSpec::try_from(spec).map_err(|error| invalid("spec", error))?;
+    validate(&spec)?;
+    check_size(&spec)?;
+    Ok(spec)
+}
+
+/// Rejects a specification that does not fit into a log entry, and names its largest part.
+fn check_size(spec: &PipelineSpec) -> Result<(), Status> {
+    fn size(value: &impl serde::Serialize) -> usize {
+        serde_json::to_vec(value).map_or(0, |json| json.len())
+    }
+    let total = size(spec);
+    if total <= MAX_SPEC_BYTES {
+        return Ok(());
+    }
+    let env: usize = spec.stages.iter().map(|stage| size(&stage.env)).sum();
+    let args: usize = spec.stages.iter().flat_map(|stage| &stage.args).map(size).sum();
+    let parts = [
+        (args, "`args`: move large values into files of the code"),
+        (
+            env,
+            "`env`, which counts once for each replica: move large values into files of the code",
+        ),
+        (
+            size(&spec.stages) - env - args,
+            "stages: split them into several pipelines",
+        ),
+        (size(&spec.routes), "routes: split them into several pipelines"),
+        (
+            size(&spec.source),
+            "requirements and arguments: install some packages on the nodes instead",
+        ),
+        (
+            size(&spec.openapi),
+            "the OpenAPI document: shorten the docstrings and types of the workers",
+        ),
+    ];
+    let (bytes, part) = parts.into_iter().max().unwrap_or_default();
+    Err(Status::invalid_argument(format!(
+        "the pipeline takes {total} bytes, but the maximum is {MAX_SPEC_BYTES}; {bytes} of them are for {part}"
+    )))
+}
+
+/// Rejects a specification that cannot run on a cluster.
+pub(crate) fn validate(spec: &PipelineSpec) -> Result<(), Status> {
+    spec.validate_for_cluster()
+        .map_err(|error| Status::invalid_argument(error.to_string()))?;
+    let replicas: u64 = spec.stages.iter().map(|stage| u64::from(stage.replicas)).sum();
+    if replicas > MAX_PIPELINE_REPLICAS {
+        let problem = format!("expected at most {MAX_PIPELINE_REPLICAS} replicas in total, found {replicas}");
+        return Err(invalid("stages", problem));
+    }
+    Ok(())
+}

@@ -1,0 +1,51 @@
+//! The gRPC status of each rejected command.
+
+use tonic::Status;
+
+use crate::state::{Refusal, TokenProblem};
+
+pub(super) fn rejection_status(refusal: &Refusal) -> Status {
+    let text = refusal.to_string();
+    match refusal {
+        // Agents recognize by this code that they have been replaced.
+        Refusal::StaleIncarnation { .. } | Refusal::StaleWrite { .. } => Status::aborted(text),
+        Refusal::Token { problem, .. } => token_status(problem, text),
+        Refusal::KeyExists(_) => Status::already_exists(text),
+        Refusal::TooManyNodes(_) | Refusal::TooManyKeys(_) | Refusal::TooManyReplicas { .. } => {
+            Status::resource_exhausted(text)
+        }
+        Refusal::UnknownPipeline(_)
+        | Refusal::UnknownRevision(_)
+        | Refusal::NotInRevisionLog { .. }
+        | Refusal::UnknownStage { .. }
+        | Refusal::UnknownKey(_)
+        | Refusal::UnknownNode(_) => Status::not_found(text),
+        Refusal::RouteTaken { .. }
+        | Refusal::RevisionNotRollingOut { .. }
+        | Refusal::NoPreviousRevision(_)
+        | Refusal::AlreadyActive { .. }
+        | Refusal::NoRollout(_)
+        | Refusal::OtherRollout { .. }
+        | Refusal::NoCanary { .. }
+        | Refusal::TooFewEnvironments { .. }
+        | Refusal::NumberTaken { .. }
+        | Refusal::NodeInUse { .. } => Status::failed_precondition(text),
+    }
+}
+
+fn token_status(problem: &TokenProblem, text: String) -> Status {
+    match problem {
+        TokenProblem::TooMany | TokenProblem::TooManyNames => Status::resource_exhausted(text),
+        TokenProblem::Exists => Status::already_exists(text),
+        TokenProblem::UnknownRole(_) => Status::invalid_argument(text),
+        TokenProblem::Unknown => Status::not_found(text),
+        TokenProblem::WrongSecret
+        | TokenProblem::Revoked { .. }
+        | TokenProblem::Expired { .. }
+        | TokenProblem::UsedUp { .. }
+        | TokenProblem::WrongRole { .. }
+        | TokenProblem::WrongName { .. }
+        | TokenProblem::NoName
+        | TokenProblem::NameTaken(_) => Status::permission_denied(text),
+    }
+}

@@ -1,0 +1,91 @@
+//! All calls of the API, and their handlers.
+
+use mosec_wire::control::Call;
+use mosec_wire::control::proto::control_plane_server::ControlPlane;
+use mosec_wire::control::proto::*;
+use tonic::{Request, Response, Status, Streaming};
+
+use super::forward::set_user;
+use super::{Api, ReplyStream, cluster, credentials, logs, pipelines, reports, watch};
+
+macro_rules! service {
+    (
+        on_leader { $($call:ident($message:ty) = $on_leader:path;)* }
+        on_any_member { $($other:ident($request:ty) -> $response:ty = $on_any_member:path;)* }
+    ) => {
+        #[tonic::async_trait]
+        impl ControlPlane for Api {
+            type BackupStream = ReplyStream<BackupChunk>;
+            type GetBundleStream = ReplyStream<BundleChunk>;
+            type HeartbeatStream = ReplyStream<HeartbeatReply>;
+            type LogsStream = ReplyStream<LogsReply>;
+            type WatchTopologyStream = ReplyStream<TopologyUpdate>;
+
+            $(async fn $call(
+                &self,
+                mut request: Request<$message>,
+            ) -> Result<Response<<$message as Call>::Response>, Status> {
+                set_user(&mut request);
+                let result = $on_leader(self, request.get_ref()).await;
+                self.respond_or_forward(result, request).await
+            })*
+
+            $(async fn $other(&self, request: Request<$request>) -> Result<Response<$response>, Status> {
+                $on_any_member(self, request).await
+            })*
+        }
+    };
+}
+
+service! {
+    // These handlers are written for the leader. They get the message, with the caller's name in `by`. If one fails
+    // because this member is not the leader, the call is forwarded.
+    on_leader {
+        deploy(DeployRequest) = pipelines::revisions::deploy;
+        rollback(RollbackRequest) = pipelines::revisions::rollback;
+        delete(DeleteRequest) = pipelines::revisions::delete;
+        history(HistoryRequest) = pipelines::revisions::list;
+        promote(PromoteRequest) = pipelines::rollouts::promote;
+        abort(AbortRequest) = pipelines::rollouts::abort;
+        scale(ScaleRequest) = pipelines::rollouts::scale;
+        set_traffic(SetTrafficRequest) = pipelines::rollouts::set_traffic;
+
+        status(StatusRequest) = cluster::status;
+        audit(AuditRequest) = cluster::audit::list;
+        drain_node(DrainNodeRequest) = cluster::nodes::drain;
+        remove_node(RemoveNodeRequest) = cluster::nodes::remove;
+        add_member(AddMemberRequest) = cluster::members::add;
+        remove_member(RemoveMemberRequest) = cluster::members::remove;
+
+        create_token(CreateTokenRequest) = credentials::tokens::create;
+        list_tokens(ListTokensRequest) = credentials::tokens::list;
+        revoke_token(RevokeTokenRequest) = credentials::tokens::revoke;
+        use_token(UseTokenRequest) = credentials::join::use_token;
+        reserve_name(ReserveNameRequest) = credentials::join::reserve_name;
+        create_key(CreateKeyRequest) = credentials::keys::create;
+        list_keys(ListKeysRequest) = credentials::keys::list;
+        delete_key(DeleteKeyRequest) = credentials::keys::delete;
+    }
+    // These handlers get the whole request, and decide themselves which member responds.
+    on_any_member {
+        plan(PlanRequest) -> PlanResponse = pipelines::plan::plan;
+        put_bundle(Streaming<BundleChunk>) -> PutBundleResponse = pipelines::bundles::put;
+        has_bundle(HasBundleRequest) -> HasBundleResponse = pipelines::bundles::has;
+        get_bundle(GetBundleRequest) -> ReplyStream<BundleChunk> = pipelines::bundles::get;
+
+        register_node(RegisterNodeRequest) -> RegisterNodeResponse = cluster::nodes::register;
+        list_members(ListMembersRequest) -> ListMembersResponse = cluster::members::list;
+        backup(BackupRequest) -> ReplyStream<BackupChunk> = cluster::backup::create;
+        report_history(ReportHistoryRequest) -> ReportHistoryResponse = cluster::history::report;
+        accept_history(AcceptHistoryRequest) -> AcceptHistoryResponse = cluster::history::accept;
+
+        join(JoinRequest) -> Certified = credentials::join::join;
+        renew(RenewRequest) -> Certified = credentials::join::renew;
+
+        heartbeat(Streaming<HeartbeatRequest>) -> ReplyStream<HeartbeatReply> = reports::heartbeat::respond;
+        report_traffic(TrafficReport) -> TrafficAck = reports::traffic::report;
+        watch_topology(WatchTopologyRequest) -> ReplyStream<TopologyUpdate> = watch::follow;
+        logs(LogsRequest) -> ReplyStream<LogsReply> = logs::stream_to_client;
+        send_logs(Streaming<LogsChunk>) -> SendLogsResponse = logs::receive_from_agent;
+    }
+}
