@@ -16,11 +16,13 @@ use mosec_wire::port::Port;
 use mosec_wire::tls::{ClusterCa, Identity, PeerIdentity, Role};
 use tokio_util::sync::CancellationToken;
 
-use crate::config::DEFAULT_HEALTHY_DEADLINE;
+use crate::access::cert_issuer::CertificateIssuer;
+use crate::bundles::BundleLimits;
+use crate::config::{Config, DEFAULT_HEALTHY_DEADLINE, RaftTiming, Security};
+use crate::old_names;
+use crate::reports::lease::LeaseTiming;
+use crate::server::ControlPlane;
 use crate::state::Formats;
-use crate::{
-    BundleLimits, CertificateIssuer, Config, ControlPlane, LeaseTiming, RaftTiming, Security, old_names,
-};
 
 /// Run a member of the control plane
 #[derive(Debug, Parser)]

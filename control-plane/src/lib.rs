@@ -1,10 +1,17 @@
 //! The control plane of a cluster. Stores which revisions of which pipelines should run, and places their
 //! replicas on nodes.
 //!
-//! [`state`] is the replicated state, and [`raft`] replicates it. On the leader, [`planner`] and
-//! [`reconcile`] decide what must change. `bundles` stores the deployed code outside the Raft log. `relay`
-//! passes on worker logs. [`api`](mod@api) is the gRPC service for gateways, agents and `mosectl`. [`server`]
-//! assembles all parts.
+//! | Module | Job |
+//! |---|---|
+//! | [`state`] | The replicated state, and the commands that change it. Pure. |
+//! | [`raft`] | Stores and replicates the commands. |
+//! | `bundles`, [`backup`] | The deployed code, and copies of it and the state in one file. |
+//! | [`planner`] | Decides where replicas run. Pure. |
+//! | [`reports`] | The reports of agents and gateways, in the leader's memory. |
+//! | [`reconcile`] | The leader's loop, which compares the state with the reports and proposes commands. |
+//! | `metrics` | Metrics and the health check. |
+//! | `access`, `api` | The gRPC service for gateways, agents and `mosectl`, and its access rules. |
+//! | [`config`], [`server`], [`cli`] | Configure, assemble and run a member. |
 
 mod access;
 mod api;

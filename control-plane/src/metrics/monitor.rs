@@ -17,7 +17,6 @@ use crate::raft::handle::RaftHandle;
 use crate::raft::store::log_store::LogStore;
 use crate::raft::{MemberId, StorageError};
 use crate::reconcile::SharedLeaderState;
-use crate::server::RunError;
 use crate::state::Model;
 
 /// Interval for updating metrics that no event updates.
@@ -42,7 +41,8 @@ struct PreviousValues {
 }
 
 impl Monitor {
-    pub(crate) async fn run(self, stop: CancellationToken) -> Result<(), RunError> {
+    /// Returns the reason if Raft stops before `stop` is cancelled.
+    pub(crate) async fn run(self, stop: CancellationToken) -> Result<(), String> {
         let mut raft = self.handle.raft.metrics();
         let mut model = self.handle.model.clone();
         let mut ticks = tokio::time::interval(UPDATE_INTERVAL);
@@ -52,16 +52,12 @@ impl Monitor {
             // metrics, because holding the lock would block Raft.
             let now = raft.borrow_and_update().clone();
             if let Err(fatal) = self.update(&now, &mut previous) {
-                return if stop.is_cancelled() {
-                    Ok(())
-                } else {
-                    Err(RunError::Raft(fatal))
-                };
+                return if stop.is_cancelled() { Ok(()) } else { Err(fatal) };
             }
             tokio::select! {
                 () = stop.cancelled() => return Ok(()),
                 changed = raft.changed() => if changed.is_err() {
-                    return if stop.is_cancelled() { Ok(()) } else { Err(RunError::Raft("its task has ended".into())) };
+                    return if stop.is_cancelled() { Ok(()) } else { Err("its task has ended".into()) };
                 },
                 Ok(()) = model.changed() => self.count_rollouts(&model.borrow_and_update().clone(), &mut previous),
                 _ = ticks.tick() => {

@@ -2,7 +2,7 @@
 //!
 //! The log, the vote and a few other values are stored in sled, through the [`store::kv::LogKv`] trait. The state is in
 //! memory. After a restart, it is rebuilt from the newest snapshot and the log entries after that snapshot. One
-//! thread performs all writes to the log, see [`log_store`].
+//! thread performs all writes to the log, see [`store::log_store`].
 //!
 //! A member that lost its disk receives the state from the leader. It no longer knows which votes it had granted and
 //! which entries it had acknowledged. So it does not vote until it is in sync, see [`recovery`].

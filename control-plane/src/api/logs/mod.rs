@@ -1,5 +1,4 @@
-//! API calls for worker logs: requests from clients, and responses from agents. [`crate::api::logs::relay`] connects the
-//! two.
+//! API calls for worker logs: requests from clients, and responses from agents. [`relay`] connects the two.
 
 mod agent;
 mod client;

@@ -7,10 +7,10 @@ use openraft::ChangeMembers;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use super::super::describe::{DescribeMember, describe_all};
-use super::super::election::LeaderContact;
-use super::super::handle::RaftHandle;
 use super::policy::is_removed;
+use crate::raft::describe::{DescribeMember, describe_all};
+use crate::raft::election::LeaderContact;
+use crate::raft::handle::RaftHandle;
 
 /// How long a change of voters may stay incomplete before the leader completes it. Until then, the change is probably
 /// still in progress.

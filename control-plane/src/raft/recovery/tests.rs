@@ -1,8 +1,8 @@
 use openraft::{CommittedLeaderId, Membership};
 use proptest::prelude::*;
 
-use super::super::StoredMembership;
 use super::*;
+use crate::raft::StoredMembership;
 
 fn log(term: u64, index: u64) -> Option<LogId> {
     Some(LogId::new(CommittedLeaderId::new(term, 1), index))

@@ -51,7 +51,7 @@ pub struct Model {
     /// have the addresses of the removed ones.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub retired_members: BTreeSet<u64>,
-    /// The current format: the latest one that commands and state may use (see [`super::format`]).
+    /// The current format: the latest one that commands and state may use (see [`crate::state::format`]).
     #[serde(default, skip_serializing_if = "Format::is_first")]
     pub format: Format,
     /// ID of this log, and the logs that it replaces. `None` until the first leader has set it.

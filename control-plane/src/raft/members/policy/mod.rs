@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use openraft::{BasicNode, Membership};
 
-use super::super::describe::{Description, Position};
-use super::super::{LogId, MemberId};
+use crate::raft::describe::{Description, Position};
 use crate::raft::peers::are_majority;
+use crate::raft::{LogId, MemberId};
 use crate::state::{Format, Formats};
 
 /// Maximum number of members. Seven members tolerate three failures. More members would slow down writes, which wait

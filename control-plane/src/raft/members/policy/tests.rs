@@ -1,5 +1,5 @@
-use super::super::super::{StoredMembership, Vote};
 use super::*;
+use crate::raft::{StoredMembership, Vote};
 use crate::state::{Format, Formats};
 
 fn membership(voters: &[&[MemberId]], learners: &[MemberId]) -> Membership<MemberId, BasicNode> {

@@ -1,10 +1,9 @@
 //! Assembles and runs a control-plane member.
 //!
-//! [`ControlPlane::run`] runs and awaits all tasks. The gRPC server offers the public API and Raft on one
-//! port, so that each member has a single address. Access depends on the caller's certificate, see
-//! [`crate::access`]. Other tasks run the leader's control loop, keep the code bundles in sync and update the
-//! metrics. If Raft stops, the member stops too. The usual cause is a storage error. The process must then be
-//! restarted, because data is only loaded at startup.
+//! The gRPC server offers the public API and Raft on one port, so that each member has a single address. Access depends
+//! on the caller's certificate, see [`crate::access`].
+
+mod run;
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -15,24 +14,19 @@ use std::time::Duration;
 use mosec_telemetry::{MetricsRegistry, register_identity, register_process};
 use mosec_wire::control::proto::control_plane_server::ControlPlaneServer;
 use mosec_wire::control::raft::raft_server::RaftServer;
-use mosec_wire::control::{
-    ClientConfig, ControlClient, EndpointError, MAX_MESSAGE_BYTES, renew_periodically,
-};
+use mosec_wire::control::{ClientConfig, ControlClient, EndpointError, MAX_MESSAGE_BYTES};
 use mosec_wire::link::BoxFuture;
-use mosec_wire::tls::{Identity, LiveIdentity, TlsError};
-use openraft::error::{InitializeError, RaftError};
+use mosec_wire::tls::{Identity, LiveIdentity};
 use openraft::{BasicNode, SnapshotPolicy};
 use tokio::net::TcpListener;
 use tokio::sync::{Semaphore, watch};
-use tokio::task::JoinSet;
-use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
+use tonic::transport::Server;
 use tonic::transport::server::Router;
-use tonic::transport::{self, Server};
 use tower::layer::util::{Identity as NoLayer, Stack};
 
+pub use self::run::{RunError, bootstrap};
 use crate::access::cert_issuer::CertificateIssuer;
-use crate::access::incoming::connections;
 use crate::access::layer::AccessLayer;
 use crate::api::Api;
 use crate::api::cluster::members::MissingBundles;
@@ -49,12 +43,12 @@ use crate::config::{Config, ConfigError};
 use crate::metrics::Metrics;
 use crate::metrics::health::Health;
 use crate::metrics::monitor::Monitor;
-use crate::raft::election::{self, ElectionTiming, LeaderContact};
-use crate::raft::format_upgrade;
+use crate::raft::Raft;
+use crate::raft::election::{ElectionTiming, LeaderContact};
 use crate::raft::handle::RaftHandle;
-use crate::raft::members::{MembershipChanger, finish_changes, wait_until_removed};
+use crate::raft::members::MembershipChanger;
 use crate::raft::peers::Peers;
-use crate::raft::recovery::{self, OtherMembers, Recovery};
+use crate::raft::recovery::{OtherMembers, Recovery};
 use crate::raft::store::blocking::Blocking;
 use crate::raft::store::kv::{KvError, LogKv};
 use crate::raft::store::log_store::{LogStore, OpenError, Owner};
@@ -65,9 +59,9 @@ use crate::raft::store::state_machine::{RestoreError, Snapshots, StateMachine};
 use crate::raft::transport::inbox::Inbox;
 use crate::raft::transport::network::Network;
 use crate::raft::transport::service::RaftService;
-use crate::raft::{MemberId, Raft};
-use crate::reconcile::{Reconciler, SharedLeaderState};
-use crate::state::{FormatError, Model};
+use crate::reconcile::SharedLeaderState;
+use crate::reconcile::reconciler::Reconciler;
+use crate::state::Model;
 
 /// How long a restarted member waits for the previous process to release the log store.
 const STORE_LOCK_TIMEOUT: Duration = Duration::from_secs(10);
@@ -78,11 +72,6 @@ const PING_INTERVAL: Duration = Duration::from_secs(10);
 const PING_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of concurrent calls and streams per connection. Clients need only a few.
 const MAX_STREAMS: u32 = 256;
-/// Interval for updating the member addresses used to renew this member's certificate. A minute is short
-/// enough, because renewals are weeks apart.
-const ADDRESS_UPDATE_INTERVAL: Duration = Duration::from_secs(60);
-/// Time limit for open calls to finish at shutdown.
-const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The member could not be started.
 #[derive(Debug, thiserror::Error)]
@@ -120,23 +109,6 @@ pub enum BuildError {
     Peers(#[from] EndpointError),
     #[error("startup was interrupted")]
     Interrupted(#[from] tokio::task::JoinError),
-}
-
-/// The member stopped because of an error.
-#[derive(Debug, thiserror::Error)]
-pub enum RunError {
-    #[error("cannot set up TLS")]
-    Tls(#[from] TlsError),
-    #[error("the server failed")]
-    Serve(#[from] transport::Error),
-    #[error("raft has stopped: {0}")]
-    Raft(String),
-    #[error("member {0} was removed from the cluster: do not restart it, and delete its --data-dir")]
-    Removed(MemberId),
-    #[error(transparent)]
-    UnsupportedFormat(#[from] FormatError),
-    #[error("a task of the member panicked")]
-    Task(#[from] tokio::task::JoinError),
 }
 
 /// A member that is ready to run, with its port bound.
@@ -338,126 +310,6 @@ impl ControlPlane {
         let health = self.monitor.health.clone();
         move || health.check()
     }
-
-    /// Runs until `stop` is cancelled, or until Raft or the server fails.
-    #[inline(never)] // compiles the future once, with the options of this crate (ADR 30)
-    pub fn run(self, stop: CancellationToken) -> BoxFuture<'static, Result<(), RunError>> {
-        Box::pin(self.serve(stop))
-    }
-
-    async fn serve(self, stop: CancellationToken) -> Result<(), RunError> {
-        let raft = self.monitor.handle.raft.clone();
-        let peers = self.monitor.handle.peers.clone();
-        let (member, log) = (self.monitor.handle.member, self.monitor.log.clone());
-        let shutdown = self.shutdown;
-        let incoming = connections(self.listener, self.identity.clone())?;
-        let shutdown_requested = shutdown.clone().cancelled_owned();
-        let serving = self
-            .router
-            .serve_with_incoming_shutdown(incoming, shutdown_requested);
-        let mut tasks = JoinSet::new();
-        tasks.spawn(async move { serving.await.map_err(RunError::from) });
-        let (reconciler, token) = (self.reconciler, shutdown.clone());
-        tasks.spawn(async move {
-            reconciler.run(token.clone()).await;
-            // The loop also ends if Raft stops. The monitor then stops the member and reports the reason.
-            token.cancelled().await;
-            Ok(())
-        });
-        let (bundle_reconciler, token) = (self.bundle_reconciler, shutdown.clone());
-        tasks.spawn(async move {
-            bundle_reconciler.run(token).await;
-            Ok(())
-        });
-        let (formats, describer, token) = (
-            self.inbox.formats,
-            self.others.describer.clone(),
-            shutdown.clone(),
-        );
-        let handle = self.monitor.handle.clone();
-        let cluster_id = self.others.cluster_id.clone();
-        tasks.spawn(async move {
-            format_upgrade::run(handle, cluster_id, formats, describer, token).await;
-            Ok(())
-        });
-        let (handle, token) = (self.monitor.handle.clone(), shutdown.clone());
-        tasks.spawn(async move {
-            finish_changes(handle, token).await;
-            Ok(())
-        });
-        let (handle, leader_contact) = (self.monitor.handle.clone(), self.inbox.leader_contact.clone());
-        let (cluster_id, describer) = (self.others.cluster_id.clone(), self.others.describer.clone());
-        let token = shutdown.clone();
-        tasks.spawn(async move {
-            tokio::select! {
-                () = token.cancelled() => Ok(()),
-                () = wait_until_removed(&handle, &cluster_id, &describer, &leader_contact) => {
-                    Err(RunError::Removed(member))
-                }
-            }
-        });
-        tasks.spawn(self.monitor.run(shutdown.clone()));
-        let ((watch_cache, model), token) = (self.watch_cache, shutdown.clone());
-        tasks.spawn(async move {
-            watch_cache.run(model, token.clone()).await;
-            token.cancelled().await;
-            Ok(())
-        });
-        if let (Some(identity), Some((client, dir))) = (self.identity, self.renewal) {
-            let renewal_client = client.clone();
-            let token = shutdown.clone();
-            tasks.spawn(async move {
-                tokio::select! {
-                    () = renew_periodically(client, identity, dir, token) => {}
-                    // The client starts with the configured addresses. Members may have been added or removed
-                    // since then, so its addresses are updated regularly.
-                    () = async {
-                        loop {
-                            renewal_client.update_members(peers.addresses());
-                            sleep(ADDRESS_UPDATE_INTERVAL).await
-                        }
-                    } => {}
-                }
-                Ok(())
-            });
-        }
-        let (inbox, heartbeat, token) = (self.inbox.clone(), self.heartbeat, shutdown.clone());
-        tasks.spawn(async move {
-            election::run(inbox, member, heartbeat, token).await;
-            Ok(())
-        });
-        let unsupported_format = self.inbox.unsupported_format.clone();
-        let token = shutdown.clone();
-        tasks.spawn(async move {
-            tokio::select! {
-                () = token.cancelled() => Ok(()),
-                why = unsupported_format.wait() => Err(why.into()),
-            }
-        });
-        let (inbox, others, token) = (self.inbox, self.others, shutdown.clone());
-        let bootstrap_members = self.bootstrap_members;
-        tasks.spawn(async move {
-            recovery::run(&inbox.recovery, &inbox.raft, &log, others, &token).await;
-            if let Some(members) = bootstrap_members.filter(|_| inbox.recovery.is_in_sync()) {
-                bootstrap(&inbox.raft, members).await?;
-            }
-            token.cancelled().await;
-            Ok(())
-        });
-        let mut result = tokio::select! {
-            () = stop.cancelled() => Ok(()),
-            Some(finished) = tasks.join_next() => finished.map_err(RunError::from).flatten(),
-        };
-        shutdown.cancel();
-        let stopped = raft.shutdown().await.map_err(RunError::from);
-        result = result.and(stopped);
-        let drain = async { while tasks.join_next().await.is_some() {} };
-        if tokio::time::timeout(DRAIN_TIMEOUT, drain).await.is_err() {
-            tracing::debug!("open calls did not finish in time and were dropped");
-        }
-        tasks.shutdown().await;
-        result
-    }
 }
 
 async fn open_storage(
@@ -564,24 +416,4 @@ fn bootstrap_members(config: &Config) -> Option<BTreeMap<u64, BasicNode>> {
 fn initial_nodes(config: &Config) -> BTreeMap<u64, BasicNode> {
     let node = |(&id, address): (&u64, &String)| (id, BasicNode::new(address));
     config.initial_members.iter().map(node).collect()
-}
-
-/// Bootstraps the cluster, unless this has already been done.
-pub async fn bootstrap(raft: &Raft, members: BTreeMap<u64, BasicNode>) -> Result<(), RunError> {
-    let is_bootstrapped = raft
-        .is_initialized()
-        .await
-        .map_err(|error| RunError::Raft(error.to_string()))?;
-    if is_bootstrapped {
-        return Ok(());
-    }
-    match raft.initialize(members).await {
-        Ok(()) => {
-            tracing::info!("cluster bootstrapped");
-            Ok(())
-        }
-        // Another member has become leader in the meantime.
-        Err(RaftError::APIError(InitializeError::NotAllowed(_))) => Ok(()),
-        Err(error) => Err(RunError::Raft(error.to_string())),
-    }
 }
