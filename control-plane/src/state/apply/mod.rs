@@ -76,19 +76,21 @@ fn execute(model: &mut Model, version: u64, command: Command) -> Reply {
             labels,
             capacity,
             build,
-        } => nodes::register(
-            model,
-            Node {
+        } => {
+            let known = model.nodes.get(&id);
+            let node = Node {
                 id,
                 incarnation,
                 address,
                 health: NodeHealth::Up,
                 labels,
-                draining: false,
+                // Settings of operators survive a restart of the node.
+                draining: known.is_some_and(|known| known.draining),
                 capacity,
                 build,
-            },
-        ),
+            };
+            nodes::register(model, node)
+        }
         Command::MarkNode {
             node,
             incarnation,

@@ -8,9 +8,7 @@ use crate::state::limits::MAX_NODES;
 use crate::state::model::Model;
 use crate::state::reply::Refusal;
 
-pub(super) fn register(model: &mut Model, mut node: Node) -> Result<Effect, Refusal> {
-    // A restarted node stays drained, because only operators end a drain.
-    node.draining = model.nodes.get(&node.id).is_some_and(|known| known.draining);
+pub(super) fn register(model: &mut Model, node: Node) -> Result<Effect, Refusal> {
     match model.nodes.get(&node.id) {
         Some(known) if known.incarnation > node.incarnation => {
             let (offered, current) = (node.incarnation, known.incarnation);

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use mosec_types::topology::{Deployment, NodeHealth, Phase};
+use mosec_types::topology::{Deployment, Node, NodeHealth, Phase};
 use mosec_types::{ApiKey, ClusterHistory, HistoryId, KeySet, PipelineName, StageIndex, Topology};
 
 use super::Effect;
@@ -108,29 +108,47 @@ pub fn commands_to_adopt(
     healthy_deadline_ms: u64,
     origin: &Origin,
 ) -> Vec<Command> {
-    let mut commands = commands_for_keys(&model.keys, &former.keys, origin);
-    // Agents register themselves, but some may do so late. Without their nodes, the planner would move their
-    // replicas.
-    let is_missing = |id| !model.nodes.contains_key(id);
-    for node in &former.nodes {
-        if is_missing(&node.id) {
-            if node.health == NodeHealth::Down {
+    // The patterns name every field, so that each new one needs a decision.
+    let Topology {
+        version: _,
+        history: _,
+        nodes,
+        deployments,
+        keys,
+    } = former;
+    let mut commands = commands_for_keys(&model.keys, keys, origin);
+    for node in nodes {
+        let Node {
+            id,
+            incarnation,
+            address,
+            health,
+            labels,
+            draining,
+            capacity,
+            build,
+        } = node.clone();
+        // Agents register themselves, but some may do so late. Without their nodes, the planner would move their
+        // replicas.
+        if !model.nodes.contains_key(&id) {
+            if health == NodeHealth::Down {
                 continue;
             }
             commands.push(Command::RegisterNode {
-                id: node.id.clone(),
-                incarnation: node.incarnation,
-                address: node.address.clone(),
-                labels: node.labels.clone(),
-                capacity: node.capacity.clone(),
-                build: node.build.clone(),
+                id: id.clone(),
+                incarnation,
+                address,
+                labels,
+                capacity,
+                build,
             });
         }
-        if node.draining {
+        if draining {
+            let origin = origin.clone();
             commands.push(Command::DrainNode {
-                node: node.id.clone(),
-                draining: true,
-                origin: origin.clone(),
+                node: id,
+                draining,
+                origin,
             });
         }
     }
@@ -138,8 +156,7 @@ pub fn commands_to_adopt(
         let serving = model.serving(pipeline);
         serving.is_some_and(|rollout| former.deployment(rollout.deployment.revision).is_none())
     };
-    let running = former
-        .deployments
+    let running = deployments
         .iter()
         .filter(|deployment| deployment.phase.needs_replicas());
     for deployment in running.filter(|deployment| !is_served_here(&deployment.spec.name)) {
