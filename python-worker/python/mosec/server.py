@@ -16,7 +16,7 @@ from mosec._options.stage import GPUS_NOT_SET, Env, select
 from mosec._service import set_up
 from mosec._service.daemons import Daemons, Process
 from mosec._service.routes import Routes, engine_paths, to_paths
-from mosec._user_code import main_block, source
+from mosec._user_code import source
 from mosec.log import internal_logger
 from mosec.runtime import Runtime
 from mosec.worker import Worker
@@ -172,6 +172,8 @@ class Server:
         if in_worker:
             internal_logger().warning("`run()` does nothing in a worker: put it under `if __name__ == '__main__':`")
             return
+        from mosec._user_code import main_block  # would delay the start of every worker
+
         source.export_variables()
         spec = self._spec()
         workers = [stage.worker for stage in self._routes.stages()]

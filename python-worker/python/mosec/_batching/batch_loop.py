@@ -51,7 +51,7 @@ class BatchLoop:
         self._call = forward.call
         # Look up codecs for each item, as MOSEC does, because user code may replace them.
         self.worker = worker
-        self.encode = ResultEncoder(worker).encode
+        self.encoder = ResultEncoder(worker)
         self._default_deserialize_ipc = MethodType(_DESERIALIZE_IPC, worker)
         self._zero_copy = worker.zero_copy
         self._forward_started = channel.forward_started
@@ -148,7 +148,7 @@ class BatchLoop:
     def _run_item(self, position: tuple[int], flags: int, data: Any) -> tuple[int, Any]:
         self.positions = position
         try:
-            return self.encode(flags, self._timed_forward(self.decode(flags, data)))
+            return self.encoder.encode(flags, self._timed_forward(self.decode(flags, data)))
         except FAILURES as error:
             return self.error_response(error)
 
@@ -184,7 +184,7 @@ class BatchLoop:
         for position, result in zip(positions, results, strict=True):
             current[0] = position
             try:
-                responses[position] = self.encode(items[position][0], result)
+                responses[position] = self.encoder.encode(items[position][0], result)
             except FAILURES as error:
                 responses[position] = self.error_response(error)
         return responses

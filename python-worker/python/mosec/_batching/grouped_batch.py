@@ -147,7 +147,7 @@ class GroupedBatch:
     def _encode(self, request: _Request, result: Any) -> None:
         self._loop.positions = (request.position,)
         try:
-            self._finish(request, self._loop.encode(request.flags, result))
+            self._finish(request, self._loop.encoder.encode(request.flags, result))
         except FAILURES as error:
             self._fail([request], error)
 

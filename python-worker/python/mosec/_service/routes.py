@@ -5,7 +5,6 @@ from typing import Any
 
 from mosec._engines.engine import Engine
 from mosec._requests import typed
-from mosec._service import openapi
 from mosec._user_code import source
 from mosec.args import Options
 from mosec.runtime import Runtime, request_timeout, stage_spec
@@ -77,6 +76,8 @@ class Routes:
 
     def spec(self, options: Options, requires_keys: bool) -> dict[str, Any]:
         """Returns the service as a `PipelineSpec` of crates/types/src/spec/mod.rs."""
+        from mosec._service import openapi  # workers import this module too, and would start later
+
         stages, engines = self.stages(), list(dict.fromkeys(self.engines.values()))
         for first, *_ in self.workers.values():
             typed.check(first.worker, first.max_batch_size > 1)

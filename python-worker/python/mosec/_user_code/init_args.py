@@ -1,6 +1,5 @@
 """Checks the `args` of a stage, which its processes pass to `__init__` of the worker class."""
 
-import difflib
 import inspect
 import math
 from collections.abc import Collection, Mapping
@@ -56,6 +55,8 @@ def check(worker: type[Worker], names: Collection[str]) -> None:
     if positional := [parameter.name for parameter in required if parameter.kind not in _BY_NAME]:
         raise TypeError(f"{method} takes {positional[0]!r} only by position, but `args` are named: remove the `/`")
     if not takes_all and (unknown := [name for name in names if name not in known]):
+        import difflib  # would delay the start of every worker
+
         similar = difflib.get_close_matches(unknown[0], known, n=1)
         guess = f", did you mean {similar[0]!r}?" if similar else ""
         raise TypeError(f"{method} has no parameter {unknown[0]!r}{guess} (it takes {', '.join(known) or 'none'})")
