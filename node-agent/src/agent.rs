@@ -21,14 +21,15 @@ use tokio_util::sync::CancellationToken;
 use crate::code::{self, CodeStore};
 use crate::config::Config;
 use crate::gpus::{self, Device, GpuMetrics};
+use crate::host::oom::Cgroups;
+use crate::host::usage::{MEASURE_INTERVAL, Meter, UsageMetrics};
 use crate::logs::WorkerLogs;
 use crate::metrics::AgentMetrics;
+use crate::pool::credit_windows::{Upstream, Windows};
 use crate::pool::{Pool, PoolTarget};
 use crate::reconcile;
 use crate::status::StatusBoard;
-use crate::usage::{MEASURE_INTERVAL, Meter, UsageMetrics};
-use crate::windows::{Upstream, Windows};
-use crate::workers::{Cgroups, Replica, StartLimiter, WorkerMetrics, thread_count};
+use crate::supervisor::{Replica, StartLimiter, WorkerMetrics, thread_count};
 
 /// Interval of [`Agent::run_maintenance`].
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(1);

@@ -14,9 +14,13 @@ use mosec_types::{Gpu, NodeId};
 use mosec_wire::control::{JoinTarget, host_name, load_or_join, parse_address};
 use mosec_wire::tls::Role;
 
+use crate::cluster::service;
+use crate::config::Config;
 use crate::gpus::{self, parse_gpu};
-use crate::inherited_env::parse_pattern;
-use crate::{Config, HostResources, InheritedEnv, LogLimits, host, old_names, service};
+use crate::host::claim::HostResources;
+use crate::host::inherited_env::{InheritedEnv, parse_pattern};
+use crate::logs::LogLimits;
+use crate::{host, old_names};
 
 /// Run a node agent, which starts Python workers on this host and sends them requests
 #[derive(Debug, Parser)]

@@ -7,7 +7,8 @@ use mosec_telemetry::ServiceMetricsConfig;
 use mosec_types::NodeId;
 
 use crate::gpus::Device;
-use crate::{InheritedEnv, LogLimits};
+use crate::host::inherited_env::InheritedEnv;
+use crate::logs::LogLimits;
 
 /// Settings of a node agent.
 #[derive(Debug, Clone)]

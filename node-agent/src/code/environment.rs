@@ -11,7 +11,7 @@ use serde::Deserialize;
 use super::CodeError;
 use super::installer::{Requirements, Target, last_lines};
 use super::program::run_program;
-use crate::InheritedEnv;
+use crate::host::inherited_env::InheritedEnv;
 
 /// Time limit for programs that only print information. Starting an interpreter from a slow disk can take seconds.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(30);

@@ -12,7 +12,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::program::run_program;
-use crate::InheritedEnv;
+use crate::host::inherited_env::InheritedEnv;
 
 macro_rules! modules {
     ($($name:literal),*) => {

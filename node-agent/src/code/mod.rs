@@ -31,7 +31,7 @@ use self::environment::{Interpreter, Recipe};
 use self::eviction::CacheLimits;
 pub use self::installer::{RequirementInputs, Requirements};
 pub(crate) use self::sync::sync_with_topology;
-use crate::InheritedEnv;
+use crate::host::inherited_env::InheritedEnv;
 
 /// Limits for unused bundles. Bundles of the topology are always kept.
 const BUNDLE_LIMITS: CacheLimits = CacheLimits {
@@ -336,5 +336,4 @@ fn with_causes(error: &dyn std::error::Error) -> String {
 }
 
 #[cfg(test)]
-#[path = "code_tests.rs"]
 mod tests;

@@ -229,5 +229,4 @@ fn unix_ms() -> u64 {
 }
 
 #[cfg(test)]
-#[path = "logs_tests.rs"]
 mod tests;

@@ -14,7 +14,7 @@ use tokio_util::sync::CancellationToken;
 use super::plan::{self, ReplicaKey};
 use crate::agent::Agent;
 use crate::gpus::Device;
-use crate::workers::{ShutdownTokens, supervise};
+use crate::supervisor::{ShutdownTokens, supervise};
 
 /// Time for a killed process on a lost GPU to end. It may hang in the driver forever, and its requests must not wait for that.
 const ABANDON_TIMEOUT: Duration = Duration::from_secs(1);

@@ -114,7 +114,7 @@ mod tests {
     use mosec_types::StageIndex;
 
     use super::*;
-    use crate::windows::Upstream;
+    use crate::pool::credit_windows::Upstream;
 
     fn node(name: &str) -> NodeId {
         NodeId::new(name).unwrap()

@@ -9,7 +9,7 @@ use mosec_types::ErrorCode;
 use tokio::sync::oneshot;
 
 use super::harness::{TestNode, TestUpstream, TestWorker, request, request_with_sink, try_response};
-use crate::workers::{BatchPlace, QueuedRequest};
+use crate::pool::worker::batch::{BatchPlace, QueuedRequest};
 
 fn watches<const N: usize>(worker: &TestWorker) -> [Watch; N] {
     let batch = worker.next_batch().unwrap();

@@ -20,7 +20,7 @@ use rustix::net::{
 
 use super::harness::{TestNode, TestUpstream, TestWorker, request, request_with_sink, try_response, within};
 use super::pool::{DEPTH, OK, pool_with_worker};
-use crate::workers::read_ring;
+use crate::pool::worker::ring_reader::read_ring;
 
 /// Returns a time in microseconds at which all running batches count as stuck.
 fn stuck_time() -> u64 {

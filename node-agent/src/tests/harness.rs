@@ -25,9 +25,11 @@ use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
+use crate::agent::Agent;
+use crate::config::Config;
+use crate::pool::worker::Worker;
+use crate::pool::worker::ring_reader::handle_responses;
 use crate::pool::{Pool, PoolTarget, WorkerGuard};
-use crate::workers::{Worker, handle_responses};
-use crate::{Agent, Config};
 
 /// Time limit for each step of a test. It is enough for a busy machine.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(20);

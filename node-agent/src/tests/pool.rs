@@ -470,7 +470,12 @@ async fn a_worker_that_reports_twice_that_it_is_ready_is_counted_once() {
         replicas: 1,
         limit: DEPTH as u32,
     };
-    let windows = node.agent.windows.subscribe(crate::Upstream::Local).next().await;
+    let windows = node
+        .agent
+        .windows
+        .subscribe(crate::pool::credit_windows::Upstream::Local)
+        .next()
+        .await;
     assert_eq!(windows, [(key(1, 0), Some(window))]);
     assert_eq!(node.gauge("mosec_agent_ready_workers", "A"), 1.0);
     worker.kill();

@@ -18,7 +18,8 @@ use tokio_util::sync::CancellationToken;
 
 use super::harness::{TIMEOUT, TestNode, key, topology, wait_for, wait_for_batch, within};
 use super::later_stages::add_next_stage;
-use crate::{Upstream, serve_link};
+use crate::pool::credit_windows::Upstream;
+use crate::upstream::server::serve_link;
 
 /// The upstream's end of a link, and the agent's task that serves it.
 pub(super) struct TestLink {

@@ -110,7 +110,7 @@ async fn after_a_worker_failure_only_streams_that_have_started_fail() {
 async fn events_that_wait_in_the_ring_share_a_frame() {
     let node = TestNode::new();
     let worker = node.add_worker(&node.pool(1, 0));
-    let mut link = TestLink::new(&node, crate::Upstream::Gateway);
+    let mut link = TestLink::new(&node, crate::pool::credit_windows::Upstream::Gateway);
     link.send(key(1, 0), 0, &["a"]);
     let batch = wait_for_batch(&worker).await;
     worker.send_events(&batch, 0, &["1", "2", "3"]);
@@ -125,7 +125,7 @@ async fn events_that_wait_in_the_ring_share_a_frame() {
 async fn events_are_sent_over_a_link_in_order_and_before_the_last_response() {
     let node = TestNode::new();
     let worker = node.add_worker(&node.pool(1, 0));
-    let mut link = TestLink::new(&node, crate::Upstream::Gateway);
+    let mut link = TestLink::new(&node, crate::pool::credit_windows::Upstream::Gateway);
     let number = link.send(key(1, 0), 0, &["a", "b"]);
     let batch = wait_for_batch(&worker).await;
     worker.send_event(&batch, 1, "1");

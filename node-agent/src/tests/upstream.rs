@@ -13,7 +13,9 @@ use mosec_wire::link::transport::{Connection, in_memory};
 use tokio_util::sync::CancellationToken;
 
 use super::harness::{TIMEOUT, TestNode, key, request, topology, wait_for_batch, within};
-use crate::{Agent, Upstream, serve_link};
+use crate::agent::Agent;
+use crate::pool::credit_windows::Upstream;
+use crate::upstream::server::serve_link;
 
 /// Agents by the names of their nodes.
 struct Agents(HashMap<NodeId, Agent>);

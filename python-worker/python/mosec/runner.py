@@ -25,7 +25,7 @@ from mosec._user_code import class_check, launch, source
 from mosec.log import add_request_ids_to_other_loggers, internal_logger
 from mosec.worker import Worker, is_async, is_default, worker_label
 
-# Same as `CLASS_REMARK` in node-agent/src/workers/process.rs.
+# Same as `CLASS_REMARK` in node-agent/src/supervisor/process.rs.
 _CLASS_REMARK = " (needs a newer `mosec` package in this Python interpreter)"
 
 

@@ -12,8 +12,8 @@ use hyper_util::rt::TokioIo;
 use mosec_telemetry::{MetricsRegistry, ReplicaMetrics, Source};
 use tokio_util::task::AbortOnDropHandle;
 
-use super::engine::Engine;
-use super::supervisor::Replica;
+use super::replica::Replica;
+use crate::pool::worker::engine::Engine;
 
 const READ_INTERVAL: Duration = Duration::from_secs(5);
 const READ_TIMEOUT: Duration = Duration::from_secs(5);

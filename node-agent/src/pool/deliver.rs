@@ -8,7 +8,7 @@ use mosec_types::{ErrorCode, RouteIndex, StageIndex, StageKey};
 use tokio::time::Instant;
 
 use crate::pool::Pool;
-use crate::workers::{BatchPlace, QueuedRequest};
+use crate::pool::worker::batch::{BatchPlace, QueuedRequest};
 
 impl Pool {
     /// Returns which codecs apply to a request of this route. The first stage decodes the client's data, and the last one

@@ -5,11 +5,11 @@ use mosec_telemetry::{MetricDescription, MetricsRegistry};
 use mosec_types::NodeId;
 use tokio::sync::watch;
 
-use crate::Config;
+use crate::cluster::health::register_lease;
+use crate::config::Config;
 use crate::gpus::GpuMetrics;
-use crate::health::register_lease;
+use crate::host::usage::UsageMetrics;
 use crate::metrics::AgentMetrics;
-use crate::usage::UsageMetrics;
 
 /// Returns descriptions of the metrics of an agent, except for those that every process has.
 pub fn describe_metrics() -> prometheus::Result<Vec<MetricDescription>> {

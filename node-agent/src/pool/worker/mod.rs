@@ -1,5 +1,11 @@
 //! Hot path. A worker process from the agent's view: its ring, and the batches that it has.
 
+pub(crate) mod batch;
+pub(crate) mod engine;
+pub(crate) mod engine_activity;
+pub(crate) mod hang;
+pub(crate) mod ring_reader;
+
 use std::collections::VecDeque;
 use std::io::{self, ErrorKind};
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
@@ -20,11 +26,11 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use super::batch::{BatchPlace, QueuedRequest, WorkerBatch};
-use super::engine::{ClosedBy, Engine, Input};
-use super::hang::RunningBatch;
 use crate::metrics::WorkerMetrics;
 use crate::pool::Pool;
+use crate::pool::worker::batch::{BatchPlace, QueuedRequest, WorkerBatch};
+use crate::pool::worker::engine::{ClosedBy, Engine, Input};
+use crate::pool::worker::hang::RunningBatch;
 
 /// Minimum size of the memory that a worker receives with a batch for its responses.
 const MIN_RESPONSE_BYTES: usize = 4096;
@@ -67,7 +73,7 @@ pub(crate) struct Worker {
     /// Cancelled, while `state` is locked, when the process has ended. The worker accepts no further batches then.
     ended: CancellationToken,
     /// Number of places in the ring that are in use or reserved, see [`BatchPlace`].
-    pub(super) used_places: AtomicU32,
+    pub(crate) used_places: AtomicU32,
     /// Maximum number of batches in the ring. Zero while the worker is stuck.
     depth: AtomicU32,
     /// When the running batch becomes slow, as a value of [`now_micros`]. [`u64::MAX`] without a batch.
@@ -130,7 +136,7 @@ impl Worker {
     }
 
     /// Sends all requests to an engine. Must be called before the worker is added to its pool.
-    pub(super) fn use_engine(&self, engine: Engine) {
+    pub(crate) fn use_engine(&self, engine: Engine) {
         self.depth.store(engine.max_concurrency, Ordering::Relaxed);
         // A process reports its engine only once. If it does it again, the first address stays in use.
         let _ = self.engine.set(engine);
@@ -580,7 +586,7 @@ impl Worker {
     }
 
     /// Returns the ids of the unfinished requests that the process may have started, separated by commas.
-    pub(super) fn started_request_ids(&self) -> Option<String> {
+    pub(crate) fn started_request_ids(&self) -> Option<String> {
         let state = self.state.lock();
         // Batches in the ring run one after the other, and connections at the same time.
         let started = if self.has_connections() { usize::MAX } else { 1 };

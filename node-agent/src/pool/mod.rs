@@ -3,6 +3,11 @@
 //! All requests wait in one queue, whichever upstream sent them. When a worker has capacity, it gets the oldest requests as
 //! one batch. Small batches of several upstreams therefore merge while all workers are busy.
 
+mod backpressure;
+pub(crate) mod credit_windows;
+mod deliver;
+pub(crate) mod worker;
+
 use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -19,10 +24,11 @@ use mosec_types::{ErrorCode, PipelineSpec, ReplicaId, StageIndex, StageKey};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::backpressure::awaited_stages;
 use crate::metrics::PoolMetrics;
-use crate::windows::Windows;
-use crate::workers::{BatchPlace, QueuedRequest, Worker};
+use crate::pool::backpressure::awaited_stages;
+use crate::pool::credit_windows::Windows;
+use crate::pool::worker::Worker;
+use crate::pool::worker::batch::{BatchPlace, QueuedRequest};
 
 /// Maximum length of the queue, in full batches. If a stage has many upstreams, each has two credits, so this is enough
 /// for full batches from 512 upstreams. Usually the queue is much shorter.

@@ -234,5 +234,4 @@ fn size_of_dir(dir: &Path) -> u64 {
 }
 
 #[cfg(test)]
-#[path = "cache_tests.rs"]
 mod tests;

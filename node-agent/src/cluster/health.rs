@@ -6,7 +6,7 @@ use mosec_telemetry::MetricsRegistry;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use crate::service::HEARTBEAT_INTERVAL;
+use crate::cluster::service::HEARTBEAT_INTERVAL;
 
 /// Time for which an acknowledged heartbeat extends the lease. When the lease expires, the control plane marks the node as
 /// suspect.

@@ -1,4 +1,10 @@
-//! Processors and memory of this host.
+//! The host of the agent: its processors and memory, their use by workers, and its ports, directories and variables.
+
+pub(crate) mod claim;
+pub(crate) mod inherited_env;
+pub(crate) mod memory_limit;
+pub(crate) mod oom;
+pub(crate) mod usage;
 
 use std::path::Path;
 

@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use mosec_shm_ring::{ChannelError, Readable};
 
-use super::worker::Worker;
 use crate::pool::Pool;
+use crate::pool::worker::Worker;
 
 /// Reads the responses of a worker until its ring is invalid.
 ///
@@ -30,7 +30,7 @@ async fn read_responses(worker: &Worker, pool: &Pool) -> Result<(), String> {
 }
 
 /// Reads the last responses of a worker that has ended.
-pub(super) fn drain_ring(worker: &Worker, pool: &Pool) {
+pub(crate) fn drain_ring(worker: &Worker, pool: &Pool) {
     if let Err(error) = handle_responses(worker, pool) {
         tracing::debug!(%error, "cannot read the last responses of an ended worker");
     }

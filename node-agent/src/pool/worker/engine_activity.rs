@@ -16,12 +16,12 @@ const MAX_INTERVAL: Duration = Duration::from_secs(1);
 pub(crate) struct Activity(Arc<AtomicBool>);
 
 impl Activity {
-    pub(super) fn record(&self) {
+    pub(crate) fn record(&self) {
         self.0.store(true, Ordering::Relaxed);
     }
 
     /// Creates the file in `dir` after each interval with data. `timeout`: that of the stage. Never returns.
-    pub(super) async fn report(self, dir: PathBuf, timeout: Duration) {
+    pub(crate) async fn report(self, dir: PathBuf, timeout: Duration) {
         loop {
             // This is shorter than the pause between two health checks.
             tokio::time::sleep(MAX_INTERVAL.min(timeout / 4)).await;

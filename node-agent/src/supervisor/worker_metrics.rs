@@ -16,7 +16,7 @@ use tokio::sync::Mutex as AsyncMutex;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::engine_metrics::{Labels, MAX_PAGE_BYTES, labels_of};
-use super::supervisor::Replica;
+use super::replica::Replica;
 
 /// A process that is killed may leave a page without this line.
 const END_OF_PAGE: &str = "# EOF\n";

@@ -11,18 +11,18 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::backoff::BackOff;
-use super::engine::Engine;
-use super::engine_activity::Activity;
 use super::engine_metrics::{labels_of, publish_metrics};
-use super::hang::{ForwardLimits, ForwardState};
 use super::process::{Exit, Process, worker_spec};
 use super::recycle::{self, RecycleLimits};
-use super::ring_reader::{drain_ring, read_ring};
 use super::starts::{self, StartPermit};
-use super::worker::Worker;
 use crate::agent::Agent;
 use crate::code::{self, CodeError, PreparedCode};
 use crate::logs::{LogCapture, WorkerLog};
+use crate::pool::worker::Worker;
+use crate::pool::worker::engine::Engine;
+use crate::pool::worker::engine_activity::Activity;
+use crate::pool::worker::hang::{ForwardLimits, ForwardState};
+use crate::pool::worker::ring_reader::{drain_ring, read_ring};
 use crate::pool::{Pool, ReplacementPermit, WorkerGuard};
 
 /// Time for a worker to exit after a request to stop.

@@ -215,7 +215,7 @@ mod tests {
 
     #[test]
     fn the_documentation_lists_all_variables() {
-        let text = include_str!("../../docs/daemons.md");
+        let text = include_str!("../../../docs/daemons.md");
         for pattern in WORKERS.iter().chain(INSTALLERS) {
             assert!(
                 text.contains(&format!("`{pattern}`")),

@@ -14,8 +14,8 @@ use tokio_util::sync::CancellationToken;
 
 use crate::agent::Agent;
 use crate::pool::PoolTarget;
-use crate::responder::{IncomingBatches, LinkResponder, RemoteOwner};
-pub use crate::windows::Upstream;
+use crate::pool::credit_windows::Upstream;
+use crate::upstream::responder::{IncomingBatches, LinkResponder, RemoteOwner};
 
 /// Explains why [`may_send`] rejects a batch.
 const SENDER_RULE: &str =

@@ -329,5 +329,4 @@ impl LogReader {
 }
 
 #[cfg(test)]
-#[path = "store_tests.rs"]
 mod tests;

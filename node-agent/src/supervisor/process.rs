@@ -16,11 +16,11 @@ use rustix::process::{Pid, Signal};
 use serde::Serialize;
 use tokio::process::{Child, ChildStderr, ChildStdout};
 
-use super::memory_limit::{MemoryLimit, limit_memory};
-use super::oom::{CHECK_INTERVAL, CgroupMonitor, KillReason};
-use super::supervisor::Replica;
+use super::replica::Replica;
 use super::worker_metrics::MetricsSocket;
 use crate::code::PreparedCode;
+use crate::host::memory_limit::{MemoryLimit, limit_memory};
+use crate::host::oom::{CHECK_INTERVAL, CgroupMonitor, KillReason};
 
 /// Variable with the name of the socket to which a worker sends its metrics.
 const METRICS_SOCKET: &str = "MOSEC_WORKER_METRICS_SOCKET";

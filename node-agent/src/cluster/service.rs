@@ -23,13 +23,16 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+use crate::agent::Agent;
+use crate::cluster::health::{check_health, register_lease};
+use crate::cluster::registration::keep_registered;
 use crate::code::{CodeStore, FetchBundle};
-use crate::health::{check_health, register_lease};
-use crate::host_resources::DataDir;
+use crate::config::Config;
+use crate::host::claim::{DataDir, HostResources};
+use crate::host::memory_limit::prepare_memory_limits;
 use crate::logs::publish_logs;
-use crate::registration::keep_registered;
-use crate::workers::prepare_memory_limits;
-use crate::{Agent, Config, HostResources, Upstream, serve_link};
+use crate::pool::credit_windows::Upstream;
+use crate::upstream::server::serve_link;
 
 /// Time between heartbeats. After three missed ones, the control plane marks the node as suspect.
 pub(crate) const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);

@@ -9,8 +9,8 @@ use mosec_telemetry::GaugeGuard;
 use mosec_types::{Span, SpanKind, StageIndex};
 use tokio::time::Instant;
 
-use super::worker::Worker;
 use crate::pool::Pool;
+use crate::pool::worker::Worker;
 
 /// A request that waits for a worker of this node, or that a worker has.
 pub(crate) struct QueuedRequest {
@@ -26,7 +26,7 @@ pub(crate) struct QueuedRequest {
 impl QueuedRequest {
     /// If the request is traced, adds the time for which it waited in this process. Called when the request enters a
     /// ring.
-    pub(super) fn add_agent_span(&mut self, stage: StageIndex, now: Instant) {
+    pub(crate) fn add_agent_span(&mut self, stage: StageIndex, now: Instant) {
         let request = &mut self.request;
         if request.traced {
             let waited = now.saturating_duration_since(request.arrived);
@@ -37,7 +37,7 @@ impl QueuedRequest {
     }
 
     /// Adds the time from the ring to the response, if the request is traced. `worker`: the part that the worker measured.
-    pub(super) fn add_worker_spans(&mut self, stage: StageIndex, round_trip: Duration, worker: Duration) {
+    pub(crate) fn add_worker_spans(&mut self, stage: StageIndex, round_trip: Duration, worker: Duration) {
         if self.request.traced {
             let worker = worker.min(round_trip);
             let spans = [(SpanKind::Shm, round_trip - worker), (SpanKind::Worker, worker)];
@@ -71,9 +71,9 @@ impl WorkerBatch {
 /// reference frees the place, sends waiting requests to the worker, and then returns the credits.
 pub(crate) struct BatchPlace {
     pub(crate) worker: Arc<Worker>,
-    pub(super) pool: Arc<Pool>,
+    pub(crate) pool: Arc<Pool>,
     /// Empty until the batch is in the ring.
-    pub(super) owners: Vec<Arc<dyn BatchOwner>>,
+    pub(crate) owners: Vec<Arc<dyn BatchOwner>>,
     is_suspect: AtomicBool,
 }
 

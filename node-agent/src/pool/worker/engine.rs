@@ -31,15 +31,15 @@ pub(crate) struct Engine {
 
 /// The data of a request for a Python worker. Only the agent may send it, because workers unpickle the results of earlier
 /// stages.
-pub(super) struct Input {
+pub(crate) struct Input {
     /// Selects the codec, see [`Pool::item_flags`](crate::pool::Pool::item_flags).
-    pub(super) flags: u32,
-    pub(super) payload: Payload,
+    pub(crate) flags: u32,
+    pub(crate) payload: Payload,
 }
 
 /// The side that has closed a connection first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum ClosedBy {
+pub(crate) enum ClosedBy {
     Gateway,
     Replica,
 }
@@ -47,7 +47,7 @@ pub(super) enum ClosedBy {
 impl Engine {
     /// Opens a connection and sends `input`: its flags (4 bytes), its length (8 bytes) and its payload. The receiver
     /// completes when the tunnel is dropped.
-    pub(super) async fn connect(
+    pub(crate) async fn connect(
         &self,
         input: Option<Input>,
     ) -> io::Result<(Tunnel, oneshot::Receiver<ClosedBy>)> {

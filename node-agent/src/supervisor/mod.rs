@@ -1,0 +1,15 @@
+//! Keeps replicas running. Each [`replica`] has a task that starts its worker [`process`], and replaces it when it ends.
+
+mod backoff;
+mod engine_metrics;
+mod process;
+mod recycle;
+mod replica;
+mod starts;
+mod threads;
+mod worker_metrics;
+
+pub(crate) use replica::{Replica, ShutdownTokens, supervise};
+pub(crate) use starts::StartLimiter;
+pub(crate) use threads::thread_count;
+pub(crate) use worker_metrics::WorkerMetrics;
