@@ -198,8 +198,8 @@ mod tests {
     use tokio::sync::oneshot;
 
     use super::*;
-    use crate::retry::FailureCause;
-    use crate::tests::{DEADLINE, GRACE, request, spec};
+    use crate::dispatcher::tests::{DEADLINE, GRACE, request, spec};
+    use crate::policy::retry::FailureCause;
     use crate::{DispatchedBatch, Outcome, Request};
 
     /// Keeps the batches that it receives.

@@ -22,7 +22,7 @@
 //! | Bytes  | Name      | Meaning                                                                                 |
 //! |--------|-----------|-----------------------------------------------------------------------------------------|
 //! | 0..12  | payload   | region                                                                                  |
-//! | 12..16 | flags     | [`crate::ITEM_INGRESS`], [`crate::ITEM_EGRESS`]                                         |
+//! | 12..16 | flags     | [`ITEM_INGRESS`], [`ITEM_EGRESS`]                                                       |
 //! | 16..24 | deadline  | on the clock of [`crate::now_micros`]; zero: none. The agent may change it later        |
 //! | 24..32 | request   | ID of the request                                                                       |
 //! | 32..36 | cancelled | not zero if the response is no longer needed. The agent may set it later                |
@@ -33,6 +33,11 @@
 //!
 //! A **response table** has a row of 16 bytes for each response: item (4 bytes), code (2), flags (2; bit 0: last
 //! response of the item), offset of the payload from the start of the table (4), length of the payload (4).
+
+/// Flag of an item that comes directly from a client. The worker decodes it with `deserialize`.
+pub const ITEM_INGRESS: u32 = 1;
+/// Flag of an item whose response goes directly to a client. The worker encodes the response with `serialize`.
+pub const ITEM_EGRESS: u32 = 2;
 
 pub(crate) const DESCRIPTOR_BYTES: usize = 64;
 pub(crate) const ITEM_ENTRY_BYTES: usize = 48;

@@ -13,31 +13,25 @@
 
 mod descriptor;
 mod ring;
-mod sync;
 
 #[cfg(not(loom))]
 mod agent;
 #[cfg(not(loom))]
 mod arena;
 #[cfg(not(loom))]
-mod buddy;
+mod channel;
 #[cfg(not(loom))]
 mod clock;
-#[cfg(not(loom))]
-mod control;
 #[cfg(not(loom))]
 mod doorbell;
 #[cfg(not(loom))]
 mod family;
 #[cfg(not(loom))]
-mod layout;
-#[cfg(not(loom))]
-mod readable;
-#[cfg(not(loom))]
 mod segment;
 #[cfg(not(loom))]
 mod worker;
 
+pub use self::descriptor::{ITEM_EGRESS, ITEM_INGRESS};
 pub use self::ring::CorruptRing;
 #[cfg(not(loom))]
 pub use self::{
@@ -46,26 +40,13 @@ pub use self::{
         ProtocolViolation, RequestItem, ResponseItem, SubmitError, WorkerEvent,
     },
     arena::{Arena, ArenaConfig, ArenaFull, ArenaStats, Extent, Slice},
+    channel::{SOCKET_DIR_VARIABLE, control::ControlError, readable::Readable},
     clock::{now_micros, now_nanos},
-    control::ControlError,
     doorbell::WaitResult,
     family::Family,
-    readable::Readable,
     segment::{OutOfBounds, SegmentError, ShmBackend, ShmConfig, remove_stale_segments},
     worker::{
         AttachError, Batch, BatchItem, Next, OnAgentExit, Payload, PendingResponses, Progress, RespondError,
         Response, SkippedItems, View, Watch, WorkerChannel, WorkerError,
     },
 };
-
-/// Version of the protocol between agent and worker: memory layouts, descriptors and control messages.
-pub const PROTOCOL_VERSION: u32 = 3;
-
-/// Flag of an item that comes directly from a client. The worker decodes it with `deserialize`.
-pub const ITEM_INGRESS: u32 = 1;
-/// Flag of an item whose response goes directly to a client. The worker encodes the response with `serialize`.
-pub const ITEM_EGRESS: u32 = 2;
-
-/// Environment variable with the path of a directory that a worker may create for its sockets. The agent deletes the directory
-/// when the worker has ended. If the agent ends first, the worker deletes it.
-pub const SOCKET_DIR_VARIABLE: &str = "MOSEC_WORKER_SOCKET_DIR";

@@ -6,10 +6,10 @@ use std::time::Duration;
 use mosec_types::ErrorCode;
 use tokio::time::Instant;
 
-use crate::credit::BatchTime;
-use crate::queue::{Queue, UpstreamCredit};
-use crate::retry::FailureCause;
-use crate::targets::Targets;
+use crate::dispatcher::queue::{Queue, UpstreamCredit};
+use crate::policy::credit::BatchTime;
+use crate::policy::retry::FailureCause;
+use crate::policy::targets::Targets;
 use crate::{DispatchedBatch, Request, Target};
 
 #[derive(Default)]

@@ -73,7 +73,9 @@ impl FaultyWorker {
         for (slot, words) in (0..SLOTS).zip(slots) {
             self.responses.write(slot, words);
         }
-        self.responses.tail().store(tail, crate::sync::Ordering::Release);
+        self.responses
+            .tail()
+            .store(tail, crate::ring::sync::Ordering::Release);
     }
 
     /// Checks all responses that the agent accepts, and that all memory can be freed.

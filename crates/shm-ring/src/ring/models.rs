@@ -9,7 +9,7 @@ use loom::thread;
 
 use super::{Consumer, PeerState, Producer, RingMemory};
 use crate::descriptor::Words;
-use crate::sync::AtomicU32;
+use crate::ring::sync::AtomicU32;
 
 const CAPACITY: u32 = 2;
 

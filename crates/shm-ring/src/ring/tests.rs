@@ -5,7 +5,7 @@ use std::sync::Arc;
 use proptest::prelude::*;
 
 use super::*;
-use crate::layout::{SharedRing, channel_bytes};
+use crate::channel::layout::{SharedRing, channel_bytes};
 use crate::segment::{Segment, ShmBackend, ShmConfig};
 
 fn ring(capacity: u32) -> (Producer<SharedRing>, Consumer<SharedRing>, SharedRing) {

@@ -11,7 +11,7 @@ use parking_lot::{Condvar, Mutex};
 use rustix::process::{Signal, getpid};
 
 use crate::arena::MAX_SEGMENTS;
-use crate::control::{AgentMessage, ControlError, ControlSocket, Datagram};
+use crate::channel::control::{AgentMessage, ControlError, ControlSocket, Datagram};
 use crate::doorbell::Doorbell;
 use crate::family::Family;
 use crate::segment::{Segment, SegmentError};
@@ -138,7 +138,7 @@ enum ThreadError {
 /// Starts the control thread.
 pub(super) fn spawn(shared: Arc<Shared>, on_agent_exit: OnAgentExit) -> io::Result<JoinHandle<()>> {
     // The variable is read before user code can change it.
-    let socket_dir = std::env::var_os(crate::SOCKET_DIR_VARIABLE);
+    let socket_dir = std::env::var_os(crate::channel::SOCKET_DIR_VARIABLE);
     std::thread::Builder::new()
         .name("mosec-control".to_owned())
         .spawn(move || {

@@ -10,6 +10,8 @@
 //! An [`Extent`] frees its block on drop. If it was converted into a [`Slice`], this happens when the last clone is
 //! dropped.
 
+mod buddy;
+
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicU64};
 use std::thread;
@@ -18,7 +20,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-use crate::buddy::{BuddyAllocator, MAX_BLOCK_BYTES, MIN_BLOCK_BYTES, block_bytes, order_of};
+use self::buddy::{BuddyAllocator, MAX_BLOCK_BYTES, MIN_BLOCK_BYTES, block_bytes, order_of};
 use crate::descriptor::Region;
 use crate::doorbell::Doorbell;
 use crate::segment::{OutOfBounds, Segment, SegmentError, ShmConfig};
@@ -466,7 +468,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::ShmBackend;
+    use crate::segment::ShmBackend;
 
     fn arena(initial_bytes: usize, max_bytes: usize) -> Arena {
         let shm = ShmConfig {

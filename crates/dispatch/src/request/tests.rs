@@ -9,8 +9,8 @@ use mosec_wire::ItemResponse;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::link_tests::{Bench, response, until};
-use crate::retry::{self, FailureCause, RetryDecision, RetryPolicy};
+use crate::link::tests::{Bench, response, until};
+use crate::policy::retry::{self, FailureCause, RetryDecision, RetryPolicy};
 use crate::*;
 
 const IDLE: Duration = Duration::from_secs(3);

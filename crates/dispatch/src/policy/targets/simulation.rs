@@ -11,8 +11,8 @@ use rand::{Rng as _, SeedableRng as _, seq::SliceRandom as _};
 use tokio::time::Instant;
 
 use super::{TargetId, Targets};
-use crate::batch::{self, Decision, Limits, QueueView};
-use crate::credit;
+use crate::policy::batch::{self, Decision, Limits, QueueView};
+use crate::policy::credit;
 
 const NODES: usize = 1000;
 const SLOW_NODE: usize = 7;

@@ -14,8 +14,10 @@
 //! see the slot. Each side keeps its own position in private memory, and returns an error if the other side's position
 //! is impossible.
 
+pub(crate) mod sync;
+
+use self::sync::{AtomicU32, Ordering, fence};
 use crate::descriptor::Words;
-use crate::sync::{AtomicU32, Ordering, fence};
 
 pub(crate) const TAIL_OFFSET: usize = 0;
 pub(crate) const HEAD_OFFSET: usize = 64;
@@ -215,9 +217,7 @@ impl<M: RingMemory> Consumer<M> {
 }
 
 #[cfg(all(test, loom))]
-#[path = "ring/models.rs"]
 mod models;
 
 #[cfg(all(test, not(loom)))]
-#[path = "ring/tests.rs"]
 mod tests;

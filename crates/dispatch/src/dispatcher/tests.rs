@@ -13,9 +13,9 @@ use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-use crate::batch::{DEFAULT_MAX_BYTES, Limits};
 use crate::dispatcher::EXPIRY_CHECK_INTERVAL;
-use crate::retry::{FailureCause, RetryPolicy};
+use crate::policy::batch::{DEFAULT_MAX_BYTES, Limits};
+use crate::policy::retry::{FailureCause, RetryPolicy};
 use crate::*;
 
 pub(crate) const DEADLINE: Duration = Duration::from_secs(3);

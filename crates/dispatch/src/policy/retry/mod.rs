@@ -169,3 +169,6 @@ fn final_error(
     let was_last_attempt = has_started || u32::from(request.losses) >= policy.attempts;
     (was_last_attempt || !policy.permits_retry(cause, request.route)).then_some(code)
 }
+
+#[cfg(test)]
+mod tests;

@@ -9,8 +9,8 @@ use mosec_wire::{AffinityKey, Window};
 use rustc_hash::FxHashMap;
 use tokio::time::Instant;
 
-use crate::affinity::{self, Candidate};
-use crate::batch::Availability;
+use crate::policy::affinity::{self, Candidate};
+use crate::policy::batch::Availability;
 
 /// Identifies a target. Unique within the process, also among targets that no longer exist.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]

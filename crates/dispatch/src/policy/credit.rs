@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use mosec_wire::Window;
 
-use crate::targets::Load;
+use crate::policy::targets::Load;
 
 /// Duration of the work that may wait at a replica. This is several times the round trip and wake-up of a dispatcher
 /// (about 0.1 ms on a busy machine), so that a replica always has work. It is short, so that few requests wait at a

@@ -10,8 +10,8 @@ use mosec_types::spec::Batching;
 use mosec_types::{ErrorCode, Revision, SpanKind, StageIndex, StageKey};
 use tokio::sync::oneshot;
 
-use crate::retry::FailureCause;
-use crate::tests::{Kept, request, spec};
+use crate::dispatcher::tests::{Kept, request, spec};
+use crate::policy::retry::FailureCause;
 use crate::*;
 
 const LABELS: &str = "{pipeline=\"p\",stage=\"S_0\"}";

@@ -1,5 +1,7 @@
 //! Hot path. A node at the other end of a link, to which batches are sent.
 
+pub(crate) mod links;
+
 use std::collections::HashMap;
 use std::sync::Arc;
 
@@ -11,7 +13,7 @@ use parking_lot::Mutex;
 use prometheus::IntCounter;
 use tokio::time::Instant;
 
-use crate::retry::FailureCause;
+use crate::policy::retry::FailureCause;
 use crate::{BatchOwner, DispatchedBatch, Payload, Request, Target};
 
 /// Sends batches to a node, and keeps their requests until the node has responded.
@@ -300,3 +302,6 @@ fn add_spans(request: &mut Request, node: &[Span], sent: Instant) {
     request.spans.push(link);
     request.spans.extend_from_slice(node);
 }
+
+#[cfg(test)]
+pub(crate) mod tests;

@@ -1,5 +1,7 @@
 //! Metrics of dispatchers.
 
+pub(crate) mod link;
+
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 
@@ -8,7 +10,7 @@ use mosec_types::ErrorCode;
 use parking_lot::Mutex;
 use prometheus::{Histogram, HistogramOpts, IntCounter};
 
-use crate::link_metrics::LinkMetrics;
+use crate::metrics::link::LinkMetrics;
 use crate::{Dispatcher, Outages, StageConfig};
 
 /// Names of the labels of a stage's metrics.
@@ -236,3 +238,6 @@ impl StageMetrics {
         }
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -4,6 +4,8 @@
 //! the batching policy, releases the lock, and sends the batches. One timer task per dispatcher handles what only depends on
 //! time: the waiting time of batches, deadlines, and pauses of targets.
 
+pub(crate) mod config;
+pub(crate) mod queue;
 mod state;
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -17,12 +19,12 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use self::state::{DeferredActions, State, can_migrate};
-use crate::batch::{self, Availability, Decision};
-use crate::credit;
+use crate::dispatcher::queue::UpstreamCredit;
 use crate::metrics::{StageMetrics, StageSnapshot};
-use crate::queue::UpstreamCredit;
-use crate::retry::{self, FailureCause, RetryDecision};
-use crate::targets::Load;
+use crate::policy::batch::{self, Availability, Decision};
+use crate::policy::credit;
+use crate::policy::retry::{self, FailureCause, RetryDecision};
+use crate::policy::targets::Load;
 use crate::{BatchOwner, DispatchMetrics, DispatchedBatch, Request, StageConfig, Target, TargetId};
 
 /// Time for which a target gets no batches after it has rejected one. By then, its new window has usually arrived.
@@ -517,3 +519,6 @@ impl Drop for SentBatch {
         }
     }
 }
+
+#[cfg(test)]
+pub(crate) mod tests;

@@ -24,12 +24,11 @@ use mosec_types::worker::trim_error;
 use parking_lot::Mutex;
 use rustix::process::{Pid, getpid};
 
-use crate::PROTOCOL_VERSION;
-use crate::agent::RING_SLOTS;
-use crate::control::{AgentMessage, ControlError, ControlSocket, HelloVersion, WorkerMessage};
+use crate::channel::control::{AgentMessage, ControlError, ControlSocket, HelloVersion, WorkerMessage};
+use crate::channel::layout::{SharedRing, channel_bytes};
+use crate::channel::{PROTOCOL_VERSION, RING_SLOTS};
 use crate::descriptor::{Body, Descriptor, ItemEntry, Region};
 use crate::doorbell::{Doorbell, WaitResult};
-use crate::layout::{SharedRing, channel_bytes};
 use crate::ring::{Consumer, CorruptRing, PeerState, Producer};
 use crate::segment::{OutOfBounds, Segment, SegmentError};
 

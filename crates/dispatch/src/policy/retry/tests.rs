@@ -6,8 +6,8 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use crate::Request;
-use crate::retry::{self, Blame, FailureCause, RetryDecision, RetryPolicy, WorkerEnd};
-use crate::tests::{request, spec};
+use crate::dispatcher::tests::{request, spec};
+use crate::policy::retry::{self, Blame, FailureCause, RetryDecision, RetryPolicy, WorkerEnd};
 
 /// Decides about a request that `losses` replicas had before.
 fn decide(losses: u8, route: u16, cause: FailureCause, policy: &RetryPolicy) -> RetryDecision {

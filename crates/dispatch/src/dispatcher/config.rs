@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use mosec_types::{PipelineName, PipelineSpec, StageKey};
 
-use crate::batch::Limits;
-use crate::retry::RetryPolicy;
+use crate::policy::batch::Limits;
+use crate::policy::retry::RetryPolicy;
 
 /// A stage, as far as its dispatcher needs it.
 #[derive(Debug, Clone)]

@@ -12,11 +12,11 @@ use std::ptr::NonNull;
 use std::sync::Arc;
 
 use crate::descriptor::{DESCRIPTOR_BYTES, Words};
+use crate::ring::sync::AtomicU32;
 use crate::ring::{
     CONSUMER_WAITING_OFFSET, HEAD_OFFSET, PRODUCER_WAITING_OFFSET, RingMemory, SLOTS_OFFSET, TAIL_OFFSET,
 };
 use crate::segment::{OutOfBounds, Segment};
-use crate::sync::AtomicU32;
 
 /// Returns the size of a segment for two rings of `capacity` slots each.
 pub(crate) fn channel_bytes(capacity: u32) -> usize {

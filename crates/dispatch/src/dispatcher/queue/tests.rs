@@ -7,7 +7,7 @@ use mosec_types::spec::Delivery;
 use tokio::sync::oneshot;
 
 use crate::dispatcher::EXPIRY_CHECK_INTERVAL;
-use crate::tests::{Bench, code, echo};
+use crate::dispatcher::tests::{Bench, code, echo};
 use crate::{Dispatcher, Outcome, UpstreamCredit};
 
 /// Credits of an earlier stage.

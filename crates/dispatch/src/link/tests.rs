@@ -18,7 +18,7 @@ use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-use crate::tests::{DEADLINE, GRACE, code, request, spec};
+use crate::dispatcher::tests::{DEADLINE, GRACE, code, request, spec};
 use crate::*;
 
 const KEY: StageKey = StageKey {

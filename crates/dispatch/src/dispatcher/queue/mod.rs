@@ -11,7 +11,7 @@ use std::time::Duration;
 use mosec_types::spec::Batching;
 
 use crate::Request;
-use crate::batch::{self, Limits, QueueView};
+use crate::policy::batch::{self, Limits, QueueView};
 
 /// The credit of a batch at the previous stage. Dropping the last reference returns it.
 pub type UpstreamCredit = Arc<dyn Any + Send + Sync>;
@@ -134,3 +134,6 @@ impl Queue {
         self.credits -= credits.len() - before;
     }
 }
+
+#[cfg(test)]
+mod tests;

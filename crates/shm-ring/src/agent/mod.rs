@@ -24,14 +24,14 @@ use parking_lot::Mutex;
 use rustix::fs::MemfdFlags;
 use rustix::io::Errno;
 
-use crate::arena::Arena;
-use crate::control::{AgentMessage, ControlError, ControlSocket, WorkerMessage};
+use crate::arena::{Arena, ArenaFull};
+use crate::channel::control::{AgentMessage, ControlError, ControlSocket, WorkerMessage};
+use crate::channel::layout::{SharedRing, channel_bytes};
+use crate::channel::{PROTOCOL_VERSION, RING_SLOTS};
 use crate::descriptor::{Body, Descriptor, Words};
 use crate::doorbell::Doorbell;
-use crate::layout::{SharedRing, channel_bytes};
 use crate::ring::{Consumer, CorruptRing, PeerState, Producer};
 use crate::segment::{Segment, SegmentError};
-use crate::{ArenaFull, PROTOCOL_VERSION};
 
 pub use in_flight::{BatchResponse, ProtocolViolation, ResponseItem};
 use in_flight::{HeldPayloads, InFlightBatch};
@@ -44,10 +44,6 @@ pub struct ChannelConfig {
     /// that a worker gets, so that the worker can stream many events before the agent reads them.
     pub ring_slots: u32,
 }
-
-/// Limits of [`ChannelConfig::ring_slots`]. The minimum leaves space for a batch and a `Grant`, and the maximum keeps
-/// the segment small.
-pub(crate) const RING_SLOTS: std::ops::RangeInclusive<u32> = 4..=4096;
 
 impl Default for ChannelConfig {
     fn default() -> Self {

@@ -10,7 +10,7 @@ use tokio::time::Instant;
 use tokio_util::io::InspectReader;
 use tokio_util::sync::CancellationToken;
 
-use crate::retry::FailureCause;
+use crate::policy::retry::FailureCause;
 
 /// Time limit of a request that has a tunnel. The gateway checks itself whether data arrives.
 const TUNNEL_TIMEOUT: Duration = Duration::from_secs(365 * 24 * 3600);
@@ -256,3 +256,6 @@ impl ResponseSink for tokio::sync::oneshot::Sender<Outcome> {
         !self.is_closed()
     }
 }
+
+#[cfg(test)]
+mod tests;

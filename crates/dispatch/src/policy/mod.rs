@@ -1,0 +1,7 @@
+//! Pure decisions, which receive the time as an argument. Dispatchers and the pools of agents carry them out.
+
+pub mod affinity;
+pub mod batch;
+pub mod credit;
+pub mod retry;
+pub(crate) mod targets;
