@@ -7,13 +7,13 @@ use mosec_shm_ring::{ITEM_EGRESS, ITEM_INGRESS, ResponseItem};
 use mosec_types::{ErrorCode, RouteIndex, StageIndex, StageKey};
 use tokio::time::Instant;
 
-use crate::pool::Pool;
-use crate::pool::worker::batch::{BatchPlace, QueuedRequest};
+use super::Pool;
+use super::worker::batch::{BatchPlace, QueuedRequest};
 
 impl Pool {
     /// Returns which codecs apply to a request of this route. The first stage decodes the client's data, and the last one
     /// encodes the response. Between stages, workers use their own format.
-    pub(crate) fn item_flags(&self, route: RouteIndex) -> u32 {
+    pub(super) fn item_flags(&self, route: RouteIndex) -> u32 {
         let Some(route) = self.spec.route(route) else {
             return ITEM_INGRESS | ITEM_EGRESS;
         };
@@ -29,14 +29,14 @@ impl Pool {
 
     /// Sends events to the client. Returns false if they were dropped. Only events of the last stage are sent, because
     /// clients receive only its results.
-    pub(crate) fn send_events(&self, request: &mut Request, events: Vec<Payload>) -> bool {
+    pub(super) fn send_events(&self, request: &mut Request, events: Vec<Payload>) -> bool {
         self.item_flags(request.route) & ITEM_EGRESS != 0 && request.events(events, Instant::now())
     }
 
     /// Delivers results of one batch. Results for the same next stage stay together, so that they can form one batch there.
     ///
     /// `place`: stays in use while the queue of the next stage is full, unless the stages could wait for each other.
-    pub(crate) fn deliver(&self, results: Vec<(QueuedRequest, ResponseItem)>, place: &Arc<BatchPlace>) {
+    pub(super) fn deliver(&self, results: Vec<(QueuedRequest, ResponseItem)>, place: &Arc<BatchPlace>) {
         let now = Instant::now();
         let mut next_requests: Vec<(StageIndex, Vec<Request>)> = Vec::new();
         for (QueuedRequest { mut request, .. }, item) in results {

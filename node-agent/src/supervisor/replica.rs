@@ -18,12 +18,14 @@ use super::starts::{self, StartPermit};
 use crate::agent::Agent;
 use crate::code::{self, CodeError, PreparedCode};
 use crate::logs::{LogCapture, WorkerLog};
+use crate::pool::Pool;
+use crate::pool::replicas::ReplacementPermit;
+use crate::pool::retries::WorkerGuard;
 use crate::pool::worker::Worker;
 use crate::pool::worker::engine::Engine;
 use crate::pool::worker::engine_activity::Activity;
 use crate::pool::worker::hang::{ForwardLimits, ForwardState};
 use crate::pool::worker::ring_reader::{drain_ring, read_ring};
-use crate::pool::{Pool, ReplacementPermit, WorkerGuard};
 
 /// Time for a worker to exit after a request to stop.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);

@@ -27,9 +27,11 @@ use tokio::time::Instant;
 
 use crate::agent::Agent;
 use crate::config::Config;
+use crate::pool::Pool;
+use crate::pool::queue::PoolTarget;
+use crate::pool::retries::WorkerGuard;
 use crate::pool::worker::Worker;
 use crate::pool::worker::ring_reader::handle_responses;
-use crate::pool::{Pool, PoolTarget, WorkerGuard};
 
 /// Time limit for each step of a test. It is enough for a busy machine.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(20);

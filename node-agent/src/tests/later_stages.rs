@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 
 use super::harness::{TIMEOUT, TestNode, TestWorker, key, request, topology, try_response};
 use super::pool::{DEPTH, OK, pool_with_worker};
-use crate::pool::PoolTarget;
+use crate::pool::queue::PoolTarget;
 
 /// A later stage on another node. Stores the batches that it receives.
 #[derive(Default)]

@@ -11,7 +11,8 @@ use mosec_types::ErrorCode;
 use tokio::time::Instant;
 
 use super::harness::{TestNode, TestUpstream, TestWorker, key, request, try_response};
-use crate::pool::{MAX_QUEUED_BATCHES, Pool};
+use crate::pool::Pool;
+use crate::pool::queue::MAX_QUEUED_BATCHES;
 
 pub(super) const OK: ErrorCode = ErrorCode::Ok;
 

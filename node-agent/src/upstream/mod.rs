@@ -1,4 +1,5 @@
-//! The links of upstreams: [`server`] receives their batches, and [`responder`] sends the responses.
+//! The links of upstreams: [`server`] receives their [`batches`], and [`responder`] sends the responses.
 
+mod batches;
 mod responder;
 pub(crate) mod server;

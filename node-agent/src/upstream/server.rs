@@ -12,10 +12,11 @@ use mosec_wire::{Batch, Item, LinkError};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
+use super::batches::{IncomingBatches, RemoteOwner};
+use super::responder::LinkResponder;
 use crate::agent::Agent;
-use crate::pool::PoolTarget;
 use crate::pool::credit_windows::Upstream;
-use crate::upstream::responder::{IncomingBatches, LinkResponder, RemoteOwner};
+use crate::pool::queue::PoolTarget;
 
 /// Explains why [`may_send`] rejects a batch.
 const SENDER_RULE: &str =

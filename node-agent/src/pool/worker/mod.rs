@@ -1,60 +1,37 @@
 //! Hot path. A worker process from the agent's view: its ring, and the batches that it has.
+//!
+//! [`Worker::submit`] adds a batch to the ring, or gives each of its requests a [`connection`]. [`ring_reader`] reads the
+//! [`responses`].
 
 pub(crate) mod batch;
+mod connection;
 pub(crate) mod engine;
 pub(crate) mod engine_activity;
 pub(crate) mod hang;
+mod responses;
 pub(crate) mod ring_reader;
+mod watch;
 
 use std::collections::VecDeque;
-use std::io::{self, ErrorKind};
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use bytes::Bytes;
 use mosec_dispatch::credit::{self, BatchTime};
-use mosec_dispatch::retry::FailureCause;
-use mosec_dispatch::{BatchOwner, Payload, Request};
-use mosec_shm_ring::{
-    AgentChannel, BatchResponse, ItemPayload, PreparedBatch, RequestItem, ResponseItem, SubmitError,
-    now_micros,
-};
-use mosec_types::{ErrorCode, ReplicaId};
+use mosec_dispatch::{BatchOwner, Payload};
+use mosec_shm_ring::{AgentChannel, ItemPayload, PreparedBatch, RequestItem, SubmitError, now_micros};
+use mosec_types::ReplicaId;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
+use self::batch::{BatchPlace, QueuedRequest, WorkerBatch};
+use self::engine::Engine;
+use self::hang::RunningBatch;
+use self::responses::MIN_RESPONSE_BYTES;
 use crate::metrics::WorkerMetrics;
 use crate::pool::Pool;
-use crate::pool::worker::batch::{BatchPlace, QueuedRequest, WorkerBatch};
-use crate::pool::worker::engine::{ClosedBy, Engine, Input};
-use crate::pool::worker::hang::RunningBatch;
-
-/// Minimum size of the memory that a worker receives with a batch for its responses.
-const MIN_RESPONSE_BYTES: usize = 4096;
-/// Maximum size of this memory. Workers request memory for larger responses when they need it. If each worker kept more,
-/// none would be left for others.
-const MAX_RESPONSE_BYTES: usize = 64 << 20;
-
-/// Maximum size of several events of a stream that are sent together. A larger event is sent alone, so that the limits for
-/// unread events apply to each one.
-const MAX_EVENT_GROUP_BYTES: usize = 32 << 10;
-
-/// Interval of the checks for cancelled requests that a worker has. This is short enough to save most of a long `forward`,
-/// and 20 checks per second cost little.
-const CHECK_INTERVAL: Duration = Duration::from_millis(50);
-
-/// Minimum time for which a batch runs before its worker counts as stuck. Moving requests earlier would save little time.
-const MIN_STUCK_TIME: Duration = Duration::from_secs(1);
-
-/// Time for which a request stays with a Python worker that has closed its connection without a response. The process is
-/// probably ending, and the way in which it ends decides where the request runs again.
-const WORKER_EXIT_TIMEOUT: Duration = Duration::from_secs(5);
-/// The same time for an engine, which may also close connections for other reasons. If it has ended, it accepts no
-/// connections after this time.
-const ENGINE_EXIT_TIMEOUT: Duration = Duration::from_millis(50);
 
 /// Maximum number of request ids in the message about an ended worker. They take a quarter of the longest log line.
 const MAX_LOGGED_IDS: usize = 240;
@@ -65,7 +42,7 @@ pub(crate) struct Worker {
     pub(crate) channel: AgentChannel,
     /// The engine that the process has started. It gets connections instead of batches in the ring.
     engine: OnceLock<Engine>,
-    pub(crate) metrics: WorkerMetrics,
+    metrics: WorkerMetrics,
     /// Cancelled when the ring cannot be read any longer.
     pub(crate) ring_failed: CancellationToken,
     /// Cancelled when the process has refused a connection. The worker is no longer in its pool then.
@@ -73,7 +50,7 @@ pub(crate) struct Worker {
     /// Cancelled, while `state` is locked, when the process has ended. The worker accepts no further batches then.
     ended: CancellationToken,
     /// Number of places in the ring that are in use or reserved, see [`BatchPlace`].
-    pub(crate) used_places: AtomicU32,
+    used_places: AtomicU32,
     /// Maximum number of batches in the ring. Zero while the worker is stuck.
     depth: AtomicU32,
     /// When the running batch becomes slow, as a value of [`now_micros`]. [`u64::MAX`] without a batch.
@@ -98,14 +75,6 @@ struct State {
     response_count: u64,
     /// Size of the memory for the responses to the next batch.
     response_bytes: usize,
-}
-
-impl State {
-    fn is_stuck(&self, now_micros: u64) -> bool {
-        let stuck_after = credit::slow_after(self.batch_time.mean()).max(MIN_STUCK_TIME);
-        let running = self.running;
-        running.is_some_and(|running| running.runs_for(now_micros) > stuck_after)
-    }
 }
 
 impl Worker {
@@ -164,19 +133,6 @@ impl Worker {
     /// Returns whether the running batch takes so long that no other batch should wait behind it.
     pub(crate) fn is_slow(&self, now_micros: u64) -> bool {
         now_micros > self.slow_at.load(Ordering::Relaxed)
-    }
-
-    /// Returns whether the running batch takes so much longer than usual that no request should wait for the worker.
-    pub(crate) fn is_stuck(&self, now_micros: u64) -> bool {
-        self.state.lock().is_stuck(now_micros)
-    }
-
-    /// If the worker is stuck, closes it for further batches until the running one is finished. Returns false if it is not
-    /// stuck, or was already closed.
-    pub(crate) fn close_if_stuck(&self, now_micros: u64) -> bool {
-        // While the lock is held, the batch cannot finish. Otherwise, the worker could stay closed.
-        let state = self.state.lock();
-        state.is_stuck(now_micros) && self.depth.swap(0, Ordering::Relaxed) > 0
     }
 
     /// Returns the number of requests that the worker has responded to.
@@ -291,102 +247,6 @@ impl Worker {
         Ok(())
     }
 
-    /// Connects a request with the process. When the connection has ended, responds or returns the request to its owner.
-    async fn run_connection(self: Arc<Self>, engine: Engine, pool: Arc<Pool>, number: u64, item: usize) {
-        let failure = match self.connect(&engine, &pool, number, item).await {
-            Ok(failure) => failure,
-            Err(error) => {
-                // Other errors, such as too many open files, say nothing about the process.
-                let is_refused = matches!(error.kind(), ErrorKind::ConnectionRefused | ErrorKind::NotFound);
-                if is_refused && !self.refused.is_cancelled() {
-                    tracing::warn!(stage = %pool.stage, replica = %self.replica, address = %engine.address, %error, "cannot connect to a replica");
-                    pool.remove_worker(&self);
-                    self.refused.cancel();
-                } else {
-                    tracing::debug!(replica = %self.replica, %error, "a connection to a replica has failed");
-                }
-                Some(FailureCause::Rejected)
-            }
-        };
-        if failure == Some(FailureCause::Worker) {
-            let limit = if pool.has_engines() {
-                ENGINE_EXIT_TIMEOUT
-            } else {
-                WORKER_EXIT_TIMEOUT
-            };
-            let _ = tokio::time::timeout(limit, self.ended.cancelled()).await;
-        }
-        // If the process has ended, the pool has already taken the request back.
-        let Some((QueuedRequest { request, owner, .. }, _place)) = self.take_request(number, item) else {
-            return;
-        };
-        match failure {
-            None => request.respond(ErrorCode::Ok, Payload::Bytes(Bytes::new())),
-            Some(cause) => owner.return_requests(vec![request], cause),
-        }
-    }
-
-    /// Gives a request its tunnel, and waits until the tunnel is closed. Returns a failure if the process closed it without a
-    /// response.
-    async fn connect(
-        &self,
-        engine: &Engine,
-        pool: &Arc<Pool>,
-        number: u64,
-        item: usize,
-    ) -> io::Result<Option<FailureCause>> {
-        let input = self.with_request(number, item, |request, _| Input {
-            flags: pool.item_flags(request.route),
-            payload: request.payload.clone(),
-        });
-        let (tunnel, mut closed) = engine.connect(input.filter(|_| !pool.has_engines())).await?;
-        let connected = self.with_request(number, item, |request, _| request.connect(tunnel, Instant::now()));
-        let Some(first_byte) = connected else {
-            return Ok(None);
-        };
-        tokio::select! {
-            biased;
-            () = first_byte.cancelled() => {}
-            closed_by = &mut closed => return Ok((closed_by == Ok(ClosedBy::Replica)).then_some(FailureCause::Worker)),
-        }
-        if let Some(place) = self.with_request(number, item, |request, place| {
-            request.release_payload();
-            place.clone()
-        }) {
-            pool.clear_suspect(&place);
-        }
-        let _ = closed.await;
-        Ok(None)
-    }
-
-    /// Calls `action` with a request and the place of its batch. Returns `None` if the worker no longer has the request.
-    fn with_request<T>(
-        &self,
-        number: u64,
-        item: usize,
-        action: impl FnOnce(&mut Request, &Arc<BatchPlace>) -> T,
-    ) -> Option<T> {
-        let mut state = self.state.lock();
-        let batch = state.batches.iter_mut().find(|batch| batch.number == number)?;
-        let queued = batch.requests.get_mut(item)?.as_mut()?;
-        Some(action(&mut queued.request, &batch.place))
-    }
-
-    /// Takes a request from an engine, and removes its batch if no request is left.
-    fn take_request(&self, number: u64, item: usize) -> Option<(QueuedRequest, Arc<BatchPlace>)> {
-        let (queued, place, _finished) = {
-            let mut state = self.state.lock();
-            let index = state.batches.iter().position(|batch| batch.number == number)?;
-            let batch = &mut state.batches[index];
-            let (queued, place) = (batch.requests[item].take()?, batch.place.clone());
-            let is_finished = batch.requests.iter().all(Option::is_none);
-            let finished = is_finished.then(|| state.batches.remove(index));
-            state.response_count += 1;
-            (queued, place, finished)
-        };
-        Some((queued, place))
-    }
-
     /// Records that the oldest batch starts now, if there is one.
     fn start_oldest(&self, state: &mut State) {
         let since_micros = now_micros();
@@ -401,152 +261,6 @@ impl Worker {
         self.slow_at.store(slow_at, Ordering::Relaxed);
     }
 
-    /// Makes [`Worker::watch_batches`] check the worker and the queue once, or for as long as the worker has batches.
-    pub(crate) fn check_soon(&self) {
-        self.needs_check.notify_one();
-    }
-
-    /// Reports cancelled requests to the process while it has batches, and moves requests to other workers if they wait for
-    /// too long. Also sends requests that have waited for shared memory. Never returns.
-    pub(crate) async fn watch_batches(&self, pool: &Arc<Pool>) {
-        loop {
-            self.needs_check.notified().await;
-            loop {
-                tokio::time::sleep(CHECK_INTERVAL).await;
-                pool.send_queue();
-                if !self.report_cancelled(Instant::now()) {
-                    break;
-                }
-                pool.move_waiting(self, now_micros());
-            }
-        }
-    }
-
-    /// Reports expired and cancelled requests to the process. Returns false if the worker has no batch.
-    pub(crate) fn report_cancelled(&self, now: Instant) -> bool {
-        let mut cancelled = Vec::new();
-        {
-            let mut state = self.state.lock();
-            if state.batches.is_empty() {
-                state.is_watched = false;
-                return false;
-            }
-            for batch in &state.batches {
-                let items = (0..).zip(&batch.requests);
-                let items = items
-                    .filter(|(_, queued)| queued.as_ref().is_some_and(|queued| !queued.request.is_live(now)));
-                cancelled.extend(items.map(|(item, _)| (batch.number, item)));
-            }
-        }
-        self.channel.cancel(cancelled);
-        true
-    }
-
-    /// Handles one response from the ring.
-    pub(crate) fn on_response(&self, pool: &Pool, response: BatchResponse) {
-        // Events are copied before the lock is taken, because they may be large and sending a batch needs the same lock.
-        let events: Vec<_> = response
-            .items
-            .iter()
-            .filter(|item| !item.last)
-            .map(|item| Payload::Bytes(item.payload.to_bytes()))
-            .collect();
-        let mut events = events.into_iter();
-        let worker_time = Duration::from_nanos(response.worker_nanos);
-        let mut results = Vec::with_capacity(response.items.len());
-        let mut state = self.state.lock();
-        let mut batches = state.batches.iter_mut().enumerate();
-        let Some((index, batch)) = batches.find(|(_, batch)| batch.number == response.batch) else {
-            tracing::warn!(replica = %self.replica, batch = response.batch, "response for an unknown batch");
-            return;
-        };
-        let (place, round_trip) = (batch.place.clone(), batch.sent.elapsed());
-        let mut items = response.items.into_iter().peekable();
-        while let Some(item) = items.next() {
-            let event = if item.last { None } else { events.next() };
-            let Some(request) = batch.requests.get_mut(item.item as usize) else {
-                tracing::warn!(replica = %self.replica, item = item.item, "response for an unknown item");
-                continue;
-            };
-            let Some(event) = event else {
-                results.extend(request.take().map(|queued| (queued, item)));
-                continue;
-            };
-            let mut bytes = event.len();
-            let mut group = vec![event];
-            while items
-                .next_if(|next| {
-                    bytes += next.payload.len();
-                    !next.last && next.item == item.item && bytes <= MAX_EVENT_GROUP_BYTES
-                })
-                .is_some()
-            {
-                group.extend(events.next());
-            }
-            // Events are sent while the lock is held, so that they come before the response. Their receivers never wait.
-            if let Some(queued) = request
-                && pool.send_events(&mut queued.request, group)
-            {
-                let deadline = deadline_micros(queued.request.deadline, Instant::now(), now_micros());
-                self.channel.set_deadline(response.batch, item.item, deadline);
-            }
-        }
-        state.response_count += results.len() as u64;
-        let (mut finished, mut has_new_depth) = (None, false);
-        if response.done {
-            finished = state.batches.remove(index);
-            has_new_depth = self.record_end(&mut state, pool, &results, worker_time);
-        }
-        drop(state);
-        if has_new_depth {
-            pool.publish_window();
-        }
-        for (queued, _) in &mut results {
-            queued.add_worker_spans(pool.stage.stage, round_trip, worker_time);
-        }
-        pool.deliver(results, &place);
-        // A worker that finishes a batch without a response to each request has a defect.
-        let without_response = finished.into_iter().flat_map(|batch| batch.requests);
-        for queued in without_response.flatten() {
-            queued.request.fail(ErrorCode::Internal);
-        }
-    }
-
-    /// Records the end of the running batch. `results`: its last results. Returns whether `depth` has changed.
-    fn record_end(
-        &self,
-        state: &mut State,
-        pool: &Pool,
-        results: &[(QueuedRequest, ResponseItem)],
-        worker_time: Duration,
-    ) -> bool {
-        let is_successful = results.iter().any(|(_, item)| is_success(item));
-        pool.metrics.worker_time.observe(worker_time.as_secs_f64());
-        if is_successful {
-            self.metrics.record_duration(worker_time);
-        }
-        if let (Some(longest), Some(running)) = (state.warm_up, state.running) {
-            let warm_up = longest.max(running.runs_for(now_micros()));
-            state.warm_up = (!is_successful).then_some(warm_up);
-            if is_successful {
-                *pool.warm_up.lock() = Some(warm_up);
-            }
-        }
-        state.response_bytes = next_response_bytes(state.response_bytes, results);
-        state.batch_time.observe(worker_time);
-        self.start_oldest(state);
-        // A failure of this node ends prefetched requests that must not run again, so their size does not add more.
-        let batch_bytes = results
-            .iter()
-            .map(|(queued, _)| queued.request.payload.len())
-            .sum();
-        let depth = credit::depth(
-            state.batch_time.mean(),
-            if pool.may_retry() { batch_bytes } else { 0 },
-        );
-        self.depth.swap(depth, Ordering::Relaxed) != depth
-    }
-
     /// Returns the credits of all batches before they are finished.
     pub(crate) fn return_credits(&self) {
         let places: Vec<_> = {
@@ -556,21 +270,6 @@ impl Worker {
         for place in places {
             place.return_credits();
         }
-    }
-
-    /// Takes back the requests that wait behind the oldest batch, oldest first. The process skips them, and their places
-    /// stay in use until then.
-    pub(crate) fn take_waiting(&self) -> Vec<(Vec<QueuedRequest>, Arc<BatchPlace>)> {
-        let (mut taken, mut cancelled) = (Vec::new(), Vec::new());
-        for batch in self.state.lock().batches.iter_mut().skip(1) {
-            cancelled.extend((0..).zip(&batch.requests).map(|(item, _)| (batch.number, item)));
-            let requests = batch.take_requests();
-            if !requests.is_empty() {
-                taken.push((requests, batch.place.clone()));
-            }
-        }
-        self.channel.cancel(cancelled);
-        taken
     }
 
     /// Takes back all requests except those with these ids, oldest first. The process must have ended.
@@ -607,13 +306,6 @@ impl Worker {
     }
 }
 
-/// Returns whether a worker has sent a result, or a response with a status below 400.
-fn is_success(item: &ResponseItem) -> bool {
-    item.code == ErrorCode::Ok.to_wire()
-        || (item.code == ErrorCode::Response.to_wire()
-            && matches!(item.payload.prefix(1).to_bytes()[..], [b'2' | b'3']))
-}
-
 fn micros(duration: Duration) -> u64 {
     u64::try_from(duration.as_micros()).unwrap_or(u64::MAX)
 }
@@ -634,29 +326,4 @@ fn owners(requests: &[QueuedRequest]) -> Vec<Arc<dyn BatchOwner>> {
         }
     }
     owners
-}
-
-/// Returns the size of the memory for the responses to the next batch. It is slightly larger than the last responses, and
-/// shrinks slowly.
-fn next_response_bytes(last: usize, results: &[(QueuedRequest, ResponseItem)]) -> usize {
-    let bytes: usize = results.iter().map(|(_, item)| item.payload.len() + 64).sum();
-    bytes
-        .max(last - last / 8)
-        .clamp(MIN_RESPONSE_BYTES, MAX_RESPONSE_BYTES)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_memory_for_responses_follows_their_size_within_limits() {
-        assert_eq!(next_response_bytes(MIN_RESPONSE_BYTES, &[]), MIN_RESPONSE_BYTES);
-        assert_eq!(next_response_bytes(8 << 20, &[]), 7 << 20);
-        assert_eq!(
-            next_response_bytes(600 << 20, &[]),
-            MAX_RESPONSE_BYTES,
-            "one very large response does not use all memory"
-        );
-    }
 }

@@ -1,0 +1,203 @@
+//! Hot path. Queues the requests of a stage, and sends them to its workers in batches.
+//!
+//! All requests wait in one queue, whichever upstream sent them. When a worker has capacity, it gets the oldest requests as
+//! one batch. Small batches of several upstreams therefore merge while all workers are busy.
+
+use std::cell::LazyCell;
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use mosec_dispatch::affinity::{self, Candidate};
+use mosec_dispatch::batch::{self, Limits};
+use mosec_dispatch::retry::FailureCause;
+use mosec_dispatch::{AffinityKey, DispatchedBatch, Target};
+use mosec_shm_ring::{SubmitError, now_micros};
+use mosec_types::ErrorCode;
+use tokio::time::Instant;
+
+use super::retries::return_to_owners;
+use super::worker::Worker;
+use super::worker::batch::{BatchPlace, QueuedRequest};
+use super::{Pool, State};
+
+/// Maximum length of the queue, in full batches. If a stage has many upstreams, each has two credits, so this is enough
+/// for full batches from 512 upstreams. Usually the queue is much shorter.
+pub(crate) const MAX_QUEUED_BATCHES: usize = 1024;
+
+/// The workers of a stage as a target of dispatchers and links.
+pub(crate) struct PoolTarget(pub(crate) Arc<Pool>);
+
+impl Target for PoolTarget {
+    fn send(&self, batch: DispatchedBatch) {
+        self.0.enqueue(batch);
+    }
+
+    fn is_local(&self) -> bool {
+        true
+    }
+}
+
+impl Pool {
+    /// Queues the requests of an upstream. If a worker has capacity, they are sent to it immediately and as one batch.
+    fn enqueue(self: &Arc<Self>, batch: DispatchedBatch) {
+        let DispatchedBatch {
+            requests,
+            owner,
+            collected,
+            ..
+        } = batch;
+        let next = {
+            let mut state = self.state.lock();
+            state.last_arrival = Some(Instant::now());
+            let max_queued = self.limits.max_requests.saturating_mul(MAX_QUEUED_BATCHES);
+            if state.ready.is_empty() || state.queue.len() + requests.len() > max_queued {
+                drop(state);
+                return owner.return_requests(requests, FailureCause::Rejected);
+            }
+            self.metrics.queue_requests.add(requests.len() as i64);
+            // If a worker failed while it had a request, upstreams send the request again in a batch of its own.
+            let runs_alone = matches!(&requests[..], [request] if request.losses > 0);
+            let requests = requests.into_iter().map(|request| QueuedRequest {
+                request,
+                owner: owner.clone(),
+                runs_alone,
+                collected,
+            });
+            state.queue.extend(requests);
+            self.next_batch(&mut state)
+        };
+        self.send_batches(next);
+    }
+
+    /// Sends waiting requests to workers that have capacity.
+    pub(crate) fn send_queue(self: &Arc<Self>) {
+        let next = self.next_batch(&mut self.state.lock());
+        self.send_batches(next);
+    }
+
+    /// Sends `next` and the batches after it, until no worker has capacity, no request waits, or sending fails.
+    fn send_batches(self: &Arc<Self>, mut next: Option<(BatchPlace, Vec<QueuedRequest>)>) {
+        while let Some((place, requests)) = next
+            && self.send_batch(place, requests)
+        {
+            next = self.next_batch(&mut self.state.lock());
+        }
+    }
+
+    /// Removes the next batch from the queue, and reserves a place for it. `None` if no worker has capacity or no request
+    /// waits.
+    fn next_batch(self: &Arc<Self>, state: &mut State) -> Option<(BatchPlace, Vec<QueuedRequest>)> {
+        let (worker, is_suspect) = match state.pick_worker_for_suspect(&self.retry_policy) {
+            Some(worker) => (worker, true),
+            None => match state.queue.front()?.request.affinity {
+                Some(key) => (state.pick_worker_by_affinity(key)?, false),
+                None => (state.pick_worker()?, false),
+            },
+        };
+        let place = BatchPlace::reserve(worker, self.clone(), is_suspect);
+        let requests = if is_suspect {
+            state.running_suspects += 1;
+            state.suspects.drain(..1).collect()
+        } else {
+            state.take_batch(self.limits)
+        };
+        self.metrics.queue_requests.sub(requests.len() as i64);
+        Some((place, requests))
+    }
+
+    /// Sends requests to a worker, except for expired ones. If this fails, they return to their owners. Returns false
+    /// if further batches would fail, too, for example because shared memory is full.
+    fn send_batch(&self, place: BatchPlace, mut requests: Vec<QueuedRequest>) -> bool {
+        let now = Instant::now();
+        for expired in requests.extract_if(.., |queued| !queued.request.is_live(now)) {
+            expired.request.fail(ErrorCode::DeadlineExceeded);
+        }
+        if requests.is_empty() {
+            return true;
+        }
+        let worker = place.worker.clone();
+        let mut is_too_large = false;
+        let result = match worker.prepare(&requests, self) {
+            Ok(prepared) => worker.submit(place, prepared, requests),
+            Err(error) => {
+                tracing::debug!(stage = %self.stage, %error, "cannot copy a batch into shared memory");
+                // If a batch needs more than a quarter of the memory, there may still be enough for others.
+                is_too_large = matches!(error, SubmitError::ArenaFull(full) if full.requested_bytes > full.max_bytes / 4);
+                drop(place);
+                Err(requests)
+            }
+        };
+        let Err(unsent) = result else { return true };
+        return_to_owners(unsent, FailureCause::Rejected);
+        if !is_too_large {
+            // Tries again soon, because other stages may have freed memory by then.
+            worker.check_soon();
+        }
+        is_too_large
+    }
+
+    /// Fails requests that have expired or were cancelled while they waited.
+    pub(crate) fn remove_expired(&self, now: Instant) {
+        let expired = {
+            let mut state = self.state.lock();
+            let mut expired = take_expired(&mut state.queue, now);
+            expired.append(&mut take_expired(&mut state.suspects, now));
+            expired
+        };
+        self.metrics.queue_requests.sub(expired.len() as i64);
+        for queued in expired {
+            queued.request.fail(ErrorCode::DeadlineExceeded);
+        }
+    }
+}
+
+impl State {
+    /// Picks the worker with the fewest batches. If there are several, it is the one that got its last batch the longest
+    /// time ago.
+    ///
+    /// Nothing is sent to a worker that runs a slow batch, because another worker may be free earlier.
+    pub(super) fn pick_worker(&mut self) -> Option<Arc<Worker>> {
+        let now = LazyCell::new(now_micros);
+        let isolated = self.isolated.as_ref().map(|isolated| &isolated.worker);
+        let available = self
+            .ready
+            .iter()
+            .enumerate()
+            .filter(|(_, worker)| worker.has_free_place())
+            .filter(|(_, worker)| isolated.is_none_or(|isolated| !Arc::ptr_eq(isolated, worker)))
+            .filter(|(_, worker)| worker.used_places() == 0 || !worker.is_slow(*now));
+        let (index, _) = available.min_by_key(|(_, worker)| worker.used_places())?;
+        let worker = self.ready.remove(index);
+        self.ready.push(worker.clone());
+        Some(worker)
+    }
+
+    fn pick_worker_by_affinity(&self, key: AffinityKey) -> Option<Arc<Worker>> {
+        let candidates = self.ready.iter().map(|worker| {
+            let candidate = Candidate {
+                name: worker.replica.0.to_le_bytes(),
+                requests: worker.used_places() as usize,
+                capacity: worker.depth() as usize,
+            };
+            (worker, candidate)
+        });
+        affinity::pick(key, candidates).cloned()
+    }
+
+    /// Removes the oldest requests that fit into one batch.
+    fn take_batch(&mut self, limits: Limits) -> Vec<QueuedRequest> {
+        let oldest_runs_alone = self.queue.front().is_some_and(|oldest| oldest.runs_alone);
+        let can_join = |queued: &&QueuedRequest| !oldest_runs_alone && !queued.runs_alone;
+        let others = self.queue.iter().skip(1).take_while(can_join);
+        let candidates = self.queue.front().into_iter().chain(others);
+        let count = batch::fitting(candidates.map(|queued| queued.request.size()), limits);
+        self.queue.drain(..count).collect()
+    }
+}
+
+fn take_expired(queue: &mut VecDeque<QueuedRequest>, now: Instant) -> VecDeque<QueuedRequest> {
+    let all = std::mem::take(queue).into_iter();
+    let (waiting, expired) = all.partition(|queued| queued.request.is_live(now));
+    *queue = waiting;
+    expired
+}

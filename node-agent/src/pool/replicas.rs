@@ -1,0 +1,109 @@
+//! Adds and removes the replicas and workers of a pool, and permits their replacement.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use mosec_telemetry::GaugeGuard;
+use mosec_types::ReplicaId;
+
+use super::Pool;
+use super::worker::Worker;
+
+impl Pool {
+    /// Counts a replica until the guard is dropped.
+    pub(crate) fn register_replica(self: &Arc<Self>, replica: ReplicaId) -> ReplicaGuard {
+        self.state.lock().replicas.insert(replica, true);
+        ReplicaGuard {
+            pool: self.clone(),
+            replica,
+            _counted: self.metrics.count_replica(),
+        }
+    }
+
+    /// Adds a worker that is ready.
+    pub(crate) fn add_worker(self: &Arc<Self>, worker: Arc<Worker>) {
+        {
+            let mut state = self.state.lock();
+            // Workers should report only once that they are ready, but their messages are not trusted.
+            if state.ready.iter().any(|other| Arc::ptr_eq(other, &worker)) {
+                return;
+            }
+            if let Some(is_expected) = state.replicas.get_mut(&worker.replica) {
+                *is_expected = true;
+            }
+            state.ready.push(worker);
+        }
+        self.publish_window();
+        self.send_queue();
+    }
+
+    /// Removes a worker, so that it gets no further batches. It finishes those that it has.
+    pub(crate) fn remove_worker(&self, worker: &Arc<Worker>) {
+        self.state
+            .lock()
+            .ready
+            .retain(|other| !Arc::ptr_eq(other, worker));
+        self.publish_window();
+        // Without a ready worker, requests do not wait on this node.
+        self.return_queue_if(|state| state.ready.is_empty());
+    }
+
+    /// Removes a worker that has exceeded its timeout or is stopping, and returns the credits of its batches.
+    ///
+    /// Without this worker, upstreams have fewer credits. If its batches kept theirs, none might be left for the other
+    /// workers.
+    pub(crate) fn pause_worker(&self, worker: &Arc<Worker>) {
+        self.remove_worker(worker);
+        worker.return_credits();
+    }
+
+    /// Permits the replacement of one worker at a time. If the node has several replicas, another one must be ready.
+    pub(crate) fn permit_replacement(self: &Arc<Self>, max_start: Duration) -> Option<ReplacementPermit> {
+        let mut state = self.state.lock();
+        let is_permitted = !state.is_replacing && (state.ready.len() > 1 || state.replicas.len() == 1);
+        state.is_replacing |= is_permitted;
+        is_permitted.then(|| ReplacementPermit {
+            pool: self.clone(),
+            max_start,
+        })
+    }
+}
+
+/// Counts a replica of the stage on this node, from its first start until it is removed.
+pub(crate) struct ReplicaGuard {
+    pool: Arc<Pool>,
+    replica: ReplicaId,
+    _counted: GaugeGuard,
+}
+
+impl ReplicaGuard {
+    /// Records that the replica could not start. No request waits for it until it is ready.
+    pub(crate) fn record_failed_start(&self) {
+        self.pool.state.lock().replicas.insert(self.replica, false);
+        self.pool.update_suspects();
+    }
+}
+
+impl Drop for ReplicaGuard {
+    fn drop(&mut self) {
+        self.pool.state.lock().replicas.remove(&self.replica);
+        self.pool.update_suspects();
+    }
+}
+
+/// Permission to replace a worker that has reached a limit or is broken. It lasts until the successor is ready.
+///
+/// If the stage has no other worker on this node, the stage still counts as ready during this time, but grants no credits.
+/// Upstreams therefore send requests to other nodes or keep them in their queues, and do not reject them.
+pub(crate) struct ReplacementPermit {
+    pool: Arc<Pool>,
+    /// Maximum time for the start of the successor. The permission ends after it.
+    pub(crate) max_start: Duration,
+}
+
+impl Drop for ReplacementPermit {
+    fn drop(&mut self) {
+        self.pool.state.lock().is_replacing = false;
+        self.pool.publish_window();
+    }
+}

@@ -1,0 +1,127 @@
+//! Hot path. Gives each request a connection to the process, if the worker has connections instead of batches (ADR 21).
+
+use std::io::{self, ErrorKind};
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use mosec_dispatch::retry::FailureCause;
+use mosec_dispatch::{Payload, Request};
+use mosec_types::ErrorCode;
+use tokio::time::Instant;
+
+use super::Worker;
+use super::batch::{BatchPlace, QueuedRequest};
+use super::engine::{ClosedBy, Engine, Input};
+use crate::pool::Pool;
+
+/// Time for which a request stays with a Python worker that has closed its connection without a response. The process is
+/// probably ending, and the way in which it ends decides where the request runs again.
+const WORKER_EXIT_TIMEOUT: Duration = Duration::from_secs(5);
+/// The same time for an engine, which may also close connections for other reasons. If it has ended, it accepts no
+/// connections after this time.
+const ENGINE_EXIT_TIMEOUT: Duration = Duration::from_millis(50);
+
+impl Worker {
+    /// Connects a request with the process. When the connection has ended, responds or returns the request to its owner.
+    pub(super) async fn run_connection(
+        self: Arc<Self>,
+        engine: Engine,
+        pool: Arc<Pool>,
+        number: u64,
+        item: usize,
+    ) {
+        let failure = match self.connect(&engine, &pool, number, item).await {
+            Ok(failure) => failure,
+            Err(error) => {
+                // Other errors, such as too many open files, say nothing about the process.
+                let is_refused = matches!(error.kind(), ErrorKind::ConnectionRefused | ErrorKind::NotFound);
+                if is_refused && !self.refused.is_cancelled() {
+                    tracing::warn!(stage = %pool.stage, replica = %self.replica, address = %engine.address, %error, "cannot connect to a replica");
+                    pool.remove_worker(&self);
+                    self.refused.cancel();
+                } else {
+                    tracing::debug!(replica = %self.replica, %error, "a connection to a replica has failed");
+                }
+                Some(FailureCause::Rejected)
+            }
+        };
+        if failure == Some(FailureCause::Worker) {
+            let limit = if pool.has_engines() {
+                ENGINE_EXIT_TIMEOUT
+            } else {
+                WORKER_EXIT_TIMEOUT
+            };
+            let _ = tokio::time::timeout(limit, self.ended.cancelled()).await;
+        }
+        // If the process has ended, the pool has already taken the request back.
+        let Some((QueuedRequest { request, owner, .. }, _place)) = self.take_request(number, item) else {
+            return;
+        };
+        match failure {
+            None => request.respond(ErrorCode::Ok, Payload::Bytes(Bytes::new())),
+            Some(cause) => owner.return_requests(vec![request], cause),
+        }
+    }
+
+    /// Gives a request its tunnel, and waits until the tunnel is closed. Returns a failure if the process closed it without a
+    /// response.
+    async fn connect(
+        &self,
+        engine: &Engine,
+        pool: &Arc<Pool>,
+        number: u64,
+        item: usize,
+    ) -> io::Result<Option<FailureCause>> {
+        let input = self.with_request(number, item, |request, _| Input {
+            flags: pool.item_flags(request.route),
+            payload: request.payload.clone(),
+        });
+        let (tunnel, mut closed) = engine.connect(input.filter(|_| !pool.has_engines())).await?;
+        let connected = self.with_request(number, item, |request, _| request.connect(tunnel, Instant::now()));
+        let Some(first_byte) = connected else {
+            return Ok(None);
+        };
+        tokio::select! {
+            biased;
+            () = first_byte.cancelled() => {}
+            closed_by = &mut closed => return Ok((closed_by == Ok(ClosedBy::Replica)).then_some(FailureCause::Worker)),
+        }
+        if let Some(place) = self.with_request(number, item, |request, place| {
+            request.release_payload();
+            place.clone()
+        }) {
+            pool.clear_suspect(&place);
+        }
+        let _ = closed.await;
+        Ok(None)
+    }
+
+    /// Calls `action` with a request and the place of its batch. Returns `None` if the worker no longer has the request.
+    fn with_request<T>(
+        &self,
+        number: u64,
+        item: usize,
+        action: impl FnOnce(&mut Request, &Arc<BatchPlace>) -> T,
+    ) -> Option<T> {
+        let mut state = self.state.lock();
+        let batch = state.batches.iter_mut().find(|batch| batch.number == number)?;
+        let queued = batch.requests.get_mut(item)?.as_mut()?;
+        Some(action(&mut queued.request, &batch.place))
+    }
+
+    /// Takes a request from an engine, and removes its batch if no request is left.
+    fn take_request(&self, number: u64, item: usize) -> Option<(QueuedRequest, Arc<BatchPlace>)> {
+        let (queued, place, _finished) = {
+            let mut state = self.state.lock();
+            let index = state.batches.iter().position(|batch| batch.number == number)?;
+            let batch = &mut state.batches[index];
+            let (queued, place) = (batch.requests[item].take()?, batch.place.clone());
+            let is_finished = batch.requests.iter().all(Option::is_none);
+            let finished = is_finished.then(|| state.batches.remove(index));
+            state.response_count += 1;
+            (queued, place, finished)
+        };
+        Some((queued, place))
+    }
+}
