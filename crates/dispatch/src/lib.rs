@@ -4,7 +4,7 @@
 //! make the decisions, and [`Dispatcher`] carries them out.
 //!
 //! A request is in exactly one place at any time. [`Dispatcher::try_submit`] queues it. When the batching policy allows
-//! it and a credit is available, the dispatcher sends it in a [`DispatchedBatch`] to a [`Target`]: a [`Link`] to
+//! it and a credit is available, the dispatcher sends it in a [`DispatchedBatch`] to a [`Target`]: a link to
 //! another node, or the workers of this process. The target either responds, or returns the request to the
 //! [`BatchOwner`], which retries or fails it. If a request is dropped because of a defect, its client receives an
 //! internal error.
@@ -21,7 +21,6 @@ mod target;
 pub use dispatcher::Dispatcher;
 pub use dispatcher::config::StageConfig;
 pub use dispatcher::queue::UpstreamCredit;
-pub use link::Link;
 pub use link::links::{Connect, Links};
 pub use metrics::DispatchMetrics;
 pub use mosec_wire::{AffinityKey, Payload, Window};

@@ -10,7 +10,11 @@ use parking_lot::RwLock;
 use rustc_hash::FxHashMap;
 use tokio::time::Instant;
 
-use crate::{DispatchMetrics, Dispatcher, StageConfig, Target, TargetId};
+use crate::dispatcher::Dispatcher;
+use crate::dispatcher::config::StageConfig;
+use crate::metrics::DispatchMetrics;
+use crate::policy::targets::TargetId;
+use crate::target::Target;
 
 /// A dispatcher that is no longer needed is removed at the latest after the maximum duration of a request plus this
 /// time, which is for responses in transit.
@@ -199,8 +203,9 @@ mod tests {
 
     use super::*;
     use crate::dispatcher::tests::{DEADLINE, GRACE, request, spec};
-    use crate::policy::retry::FailureCause;
-    use crate::{DispatchedBatch, Outcome, Request};
+    use crate::request::FailureCause;
+    use crate::request::{Outcome, Request};
+    use crate::target::DispatchedBatch;
 
     /// Keeps the batches that it receives.
     #[derive(Default)]

@@ -5,8 +5,7 @@ use std::time::Duration;
 
 use mosec_types::StageKey;
 
-use crate::Request;
-use crate::policy::retry::FailureCause;
+use crate::request::{FailureCause, Request};
 
 /// Accepts batches: the workers of this process, or a node at the other end of a link.
 pub trait Target: Send + Sync {

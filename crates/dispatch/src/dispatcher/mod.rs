@@ -6,6 +6,7 @@
 
 pub(crate) mod config;
 pub(crate) mod queue;
+mod sent_batch;
 mod state;
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -18,17 +19,17 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use self::state::{DeferredActions, State, can_migrate};
-use crate::dispatcher::queue::UpstreamCredit;
-use crate::metrics::{StageMetrics, StageSnapshot};
+use self::config::StageConfig;
+use self::queue::UpstreamCredit;
+use self::sent_batch::SentBatch;
+use self::state::{DeferredActions, State};
+use crate::metrics::stage::{StageMetrics, StageSnapshot};
+use crate::metrics::{DispatchMetrics, Snapshot};
 use crate::policy::batch::{self, Availability, Decision};
 use crate::policy::credit;
-use crate::policy::retry::{self, FailureCause, RetryDecision};
-use crate::policy::targets::Load;
-use crate::{BatchOwner, DispatchMetrics, DispatchedBatch, Request, StageConfig, Target, TargetId};
-
-/// Time for which a target gets no batches after it has rejected one. By then, its new window has usually arrived.
-const REJECTION_PAUSE: Duration = Duration::from_millis(20);
+use crate::policy::targets::TargetId;
+use crate::request::Request;
+use crate::target::{DispatchedBatch, Target};
 
 /// Interval of the search for expired and cancelled requests, which use capacity until they are found. Rejections do not
 /// trigger a search, because full queues reject often and are slow to search.
@@ -48,9 +49,10 @@ pub struct Dispatcher {
 
 impl Dispatcher {
     /// Creates a dispatcher without targets, and starts its timer task.
-    pub fn new(config: StageConfig, metrics: &DispatchMetrics) -> Arc<Self> {
+    pub(crate) fn new(config: StageConfig, metrics: &DispatchMetrics) -> Arc<Self> {
+        let labels = [config.pipeline.to_string(), config.name.clone()];
         let dispatcher = Arc::new_cyclic(|this: &Weak<Self>| Self {
-            metrics: metrics.stage(&config, this.clone()),
+            metrics: metrics.stages.add(labels, this.clone()),
             state: Mutex::new(State::new(config.capacity)),
             timer: Notify::new(),
             open_batches: AtomicUsize::new(0),
@@ -159,7 +161,7 @@ impl Dispatcher {
     }
 
     /// Adds a target or changes its window. A window without replicas does not affect the batches in flight.
-    pub fn set_target(&self, id: TargetId, target: &Arc<dyn Target>, window: Window) {
+    pub(crate) fn set_target(&self, id: TargetId, target: &Arc<dyn Target>, window: Window) {
         self.change_targets(|state| state.targets.set(id, target.clone(), target.is_local(), window));
     }
 
@@ -169,7 +171,7 @@ impl Dispatcher {
     }
 
     /// Removes a target. It still has to respond to the requests that it has, or return them.
-    pub fn remove_target(&self, id: TargetId) {
+    pub(crate) fn remove_target(&self, id: TargetId) {
         self.change_targets(|state| state.targets.remove(id));
     }
 
@@ -207,7 +209,8 @@ impl Dispatcher {
     }
 
     /// Returns the number of batches in flight: batches that the stage has not finished.
-    pub fn in_flight(&self) -> usize {
+    #[cfg(test)]
+    pub(crate) fn in_flight(&self) -> usize {
         self.state.lock().targets.total().in_flight
     }
 
@@ -219,7 +222,7 @@ impl Dispatcher {
 
     /// Fails all queued requests with `code`, and rejects new ones with `Draining`. If `code` is `Draining`, requests that
     /// can be sent to another revision go back to their senders instead.
-    pub fn close(&self, code: ErrorCode) {
+    pub(crate) fn close(&self, code: ErrorCode) {
         self.update(|state, actions, now| {
             state.is_closed = true;
             if code == ErrorCode::Draining {
@@ -227,22 +230,6 @@ impl Dispatcher {
             }
             state.fail(|_| true, code, actions);
         });
-    }
-
-    /// Returns the current values of the gauges.
-    pub(crate) fn snapshot(&self) -> StageSnapshot {
-        let mut state = self.state.lock();
-        state.targets.resume(Instant::now());
-        let targets = state.targets.total();
-        let is_open = !state.is_draining();
-        StageSnapshot {
-            queued: state.queue.len(),
-            used_capacity: if is_open { state.used_capacity() } else { 0 },
-            queue_limit: if is_open { self.config.capacity } else { 0 },
-            batch_limit: self.config.limits.max_requests,
-            in_flight: targets.in_flight,
-            credits: targets.credits,
-        }
     }
 
     /// Changes the state, and runs the actions that follow from the change.
@@ -393,58 +380,22 @@ impl Dispatcher {
             }
         });
     }
+}
 
-    /// Removes a batch from those in flight. Records its duration, unless its target has returned requests.
-    fn finish_batch(&self, batch: &SentBatch) {
-        self.update(|state, _, now| {
-            if !batch.has_failures.load(Ordering::Relaxed) {
-                let elapsed = now.saturating_duration_since(batch.sent);
-                state.batch_time.observe(credit::time_of_one(elapsed, batch.load));
-            }
-            state.targets.finish_batch(batch.target, batch.size);
-        });
-    }
-
-    /// Retries, migrates or fails requests that a target has returned.
-    fn take_back(&self, requests: Vec<Request>, target: TargetId, cause: FailureCause) {
-        self.update(|state, actions, now| {
-            let (mut together, mut retries) = (Vec::new(), 0);
-            for mut request in requests {
-                let decision = retry::decide(&mut request, cause, &self.config.retry_policy, now);
-                if let RetryDecision::Fail(code) = decision {
-                    actions.failed.push((request, code));
-                    continue;
-                }
-                if request.traced {
-                    // The time at the target counts as time in the queue, so that the spans add up to the total time.
-                    let elapsed = now.saturating_duration_since(request.arrived);
-                    self.add_span(&mut request, SpanKind::Queue, elapsed);
-                }
-                request.arrived = now;
-                if state.is_draining() && can_migrate(&request, now) {
-                    actions.migrated.push(request);
-                    continue;
-                }
-                if state.is_closed {
-                    actions.failed.push((request, ErrorCode::Draining));
-                    continue;
-                }
-                retries += 1;
-                if decision == RetryDecision::RetryAlone {
-                    state.queue.retries.push_back(vec![request]);
-                } else {
-                    together.push(request);
-                }
-            }
-            if !together.is_empty() {
-                state.queue.retries.push_back(together);
-            }
-            if cause == FailureCause::Rejected {
-                state.targets.pause(target, now + REJECTION_PAUSE);
-            } else {
-                self.metrics.retries.inc_by(retries);
-            }
-        });
+impl Snapshot<StageSnapshot> for Dispatcher {
+    fn snapshot(&self) -> StageSnapshot {
+        let mut state = self.state.lock();
+        state.targets.resume(Instant::now());
+        let targets = state.targets.total();
+        let is_open = !state.is_draining();
+        StageSnapshot {
+            queued: state.queue.len(),
+            used_capacity: if is_open { state.used_capacity() } else { 0 },
+            queue_limit: if is_open { self.config.capacity } else { 0 },
+            batch_limit: self.config.limits.max_requests,
+            in_flight: targets.in_flight,
+            credits: targets.credits,
+        }
     }
 }
 
@@ -466,56 +417,6 @@ async fn run_timer(dispatcher: Weak<Dispatcher>) {
                 let notified = tokio::time::timeout(Duration::from_secs(1), dispatcher.timer.notified());
                 let _ = notified.await;
             }
-        }
-    }
-}
-
-/// A batch that was sent to a target.
-struct SentBatch {
-    dispatcher: Weak<Dispatcher>,
-    target: TargetId,
-    sent: Instant,
-    /// Number of requests.
-    size: usize,
-    /// Load of the target when the batch was sent.
-    load: Load,
-    /// Whether the target has returned requests. If so, the duration of the batch is not measured.
-    has_failures: AtomicBool,
-    is_credit_returned: AtomicBool,
-}
-
-impl BatchOwner for SentBatch {
-    fn return_requests(&self, requests: Vec<Request>, cause: FailureCause) {
-        self.has_failures.store(true, Ordering::Relaxed);
-        match self.dispatcher.upgrade() {
-            Some(dispatcher) => dispatcher.take_back(requests, self.target, cause),
-            None => requests
-                .into_iter()
-                .for_each(|request| request.fail(ErrorCode::Draining)),
-        }
-    }
-
-    fn report_idle(&self) {
-        if let Some(dispatcher) = self.dispatcher.upgrade() {
-            dispatcher.report_idle(self.target);
-        }
-    }
-
-    fn return_credit(&self) {
-        if self.is_credit_returned.swap(true, Ordering::Relaxed) {
-            return;
-        }
-        if let Some(dispatcher) = self.dispatcher.upgrade() {
-            dispatcher.finish_batch(self);
-        }
-    }
-}
-
-impl Drop for SentBatch {
-    fn drop(&mut self) {
-        self.return_credit();
-        if let Some(dispatcher) = self.dispatcher.upgrade() {
-            dispatcher.open_batches.fetch_sub(1, Ordering::Relaxed);
         }
     }
 }

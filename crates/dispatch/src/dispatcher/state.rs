@@ -8,9 +8,9 @@ use tokio::time::Instant;
 
 use crate::dispatcher::queue::{Queue, UpstreamCredit};
 use crate::policy::credit::BatchTime;
-use crate::policy::retry::FailureCause;
 use crate::policy::targets::Targets;
-use crate::{DispatchedBatch, Request, Target};
+use crate::request::{FailureCause, Request};
+use crate::target::{DispatchedBatch, Target};
 
 #[derive(Default)]
 pub(super) struct State {

@@ -1,4 +1,4 @@
-//! Hot path. Keeps a link to each node that may receive batches, and handles the frames that these nodes send.
+//! Keeps a link to each node that may receive batches.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -8,28 +8,20 @@ use mosec_types::NodeId;
 use mosec_types::topology::Node;
 use mosec_wire::LinkError;
 use mosec_wire::link::BoxFuture;
-use mosec_wire::link::frame::{Frame, FrameError};
-use mosec_wire::link::transport::{CloseCode, Connection, FrameReceiver, QuicConnector, TunnelListener};
+use mosec_wire::link::transport::{Connection, QuicConnector};
 use rand::Rng as _;
 use tokio::task::JoinSet;
-use tokio::time::{Instant, MissedTickBehavior};
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::link::Link;
+use super::connection::{LinkEnd, Stop, run};
 use crate::outage::{Outage, Outages};
-use crate::{Registry, Target, TargetId};
+use crate::registry::Registry;
 
 /// First pause between attempts to connect. An agent restarts in much less than a second.
 const FIRST_RETRY_PAUSE: Duration = Duration::from_millis(50);
 /// Longest pause between attempts. A node is used again at most this long after it has returned.
 const MAX_RETRY_PAUSE: Duration = Duration::from_secs(1);
-/// Time without any data after which a link has failed. Agents send four heartbeats in this time.
-const SILENCE_LIMIT: Duration = Duration::from_secs(1);
-/// Interval of the checks for expired requests and for silence.
-const CHECK_INTERVAL: Duration = Duration::from_millis(100);
-/// A link that is no longer needed closes at the latest after the maximum duration of a request plus this time.
-const CLOSE_MARGIN: Duration = Duration::from_secs(5);
-const IDLE_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Connects to nodes.
 pub trait Connect: Send + Sync + 'static {
@@ -49,15 +41,6 @@ impl Connect for QuicConnector {
     fn receive_buffer_bytes(&self) -> Option<usize> {
         Some(QuicConnector::receive_buffer_bytes(self))
     }
-}
-
-/// Requests to end a link.
-#[derive(Clone)]
-struct Stop {
-    /// The node has restarted or moved. The link ends immediately.
-    now: CancellationToken,
-    /// The node gets no new batches. The link ends when its batches are finished. Also cancelled with `now`.
-    idle: CancellationToken,
 }
 
 /// The links of a process. After this is dropped, each link ends when its batches are finished.
@@ -173,114 +156,4 @@ async fn keep_link(connect: Arc<dyn Connect>, registry: Registry, node: Node, st
         }
         pause = (pause * 2).min(MAX_RETRY_PAUSE);
     }
-}
-
-/// How a link ended.
-struct LinkEnd {
-    error: LinkError,
-    /// Whether the node had announced that it stops.
-    has_drained: bool,
-}
-
-/// Uses a connection until it ends.
-async fn run(connection: Connection, registry: &Registry, node: &NodeId, stop: &Stop) -> LinkEnd {
-    // Each connection is a target of its own, so that credits of an old one never count for a new one.
-    let id = TargetId::new();
-    let metrics = &registry.metrics().links;
-    let link = Arc::new(Link::new(
-        node.clone(),
-        connection.sender,
-        metrics.cancelled_batches.clone(),
-    ));
-    metrics.opened(node, &link);
-    let mut has_drained = false;
-    let error = tokio::select! {
-        error = receive(&link, connection.receiver, registry, node, id, &mut has_drained) => error,
-        () = accept_tunnels(&link, connection.tunnels) => LinkError::Closed,
-        () = stop.now.cancelled() => LinkError::Closed,
-        () = wait_until_idle(stop, registry, id, &link) => LinkError::Closed,
-    };
-    registry.remove_target(id);
-    link.close(match error {
-        LinkError::Silent(_) => CloseCode::Silent,
-        LinkError::Protocol(_) => CloseCode::Protocol,
-        _ => CloseCode::Closed,
-    });
-    LinkEnd { error, has_drained }
-}
-
-/// Passes the tunnels of engines to their requests. Never returns.
-async fn accept_tunnels(link: &Link, tunnels: TunnelListener) {
-    loop {
-        link.on_tunnel(tunnels.accept().await);
-    }
-}
-
-/// Handles the frames of a node until the link fails.
-async fn receive(
-    link: &Arc<Link>,
-    mut frames: FrameReceiver,
-    registry: &Registry,
-    node: &NodeId,
-    id: TargetId,
-    has_drained: &mut bool,
-) -> LinkError {
-    let target: Arc<dyn Target> = link.clone();
-    let mut check = tokio::time::interval(CHECK_INTERVAL);
-    // If this process was suspended, the missed checks are skipped. Frames that arrived in the meantime are read before
-    // further checks, so that the link does not seem silent.
-    check.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let mut silence = Duration::ZERO;
-    let mut progress = 0;
-    loop {
-        let frame = tokio::select! {
-            frame = frames.next() => frame,
-            now = check.tick() => {
-                link.cancel_expired(now);
-                // A large frame may take longer than the limit to arrive.
-                let previous = std::mem::replace(&mut progress, frames.progress());
-                if progress > previous {
-                    silence = Duration::ZERO;
-                }
-                silence += CHECK_INTERVAL;
-                if silence > SILENCE_LIMIT {
-                    return LinkError::Silent(SILENCE_LIMIT);
-                }
-                continue;
-            }
-        };
-        silence = Duration::ZERO;
-        match frame {
-            Ok(Some(Frame::Responses { batch, responses })) => link.on_responses(batch, responses),
-            Ok(Some(Frame::Credit { batch })) => link.on_credit(batch),
-            Ok(Some(Frame::Idle { stage })) => registry.report_idle(stage, id),
-            Ok(Some(Frame::Heartbeat)) => {}
-            // A draining node gets no further batches, so its windows no longer apply.
-            Ok(Some(Frame::Window { .. })) if *has_drained => {}
-            Ok(Some(Frame::Window { stage, window })) => {
-                registry.set_window(stage, id, &target, window);
-            }
-            Ok(Some(Frame::Drain)) => {
-                tracing::info!(%node, "node is draining");
-                *has_drained = true;
-                registry.close_windows(id);
-            }
-            Ok(Some(other)) => return FrameError::Unexpected(other.kind()).into(),
-            Ok(None) => return LinkError::Lost("closed by the peer".into()),
-            Err(error) => return error,
-        }
-    }
-}
-
-/// Completes when a link that is no longer needed has no batches, or after the longest time that they may take.
-async fn wait_until_idle(stop: &Stop, registry: &Registry, id: TargetId, link: &Link) {
-    stop.idle.cancelled().await;
-    // Dispatchers may be removed while the link waits.
-    let longest = registry.longest_request();
-    let finished = async {
-        while registry.is_busy(id) || link.in_flight() > 0 {
-            tokio::time::sleep(IDLE_CHECK_INTERVAL).await;
-        }
-    };
-    let _ = tokio::time::timeout(longest + CLOSE_MARGIN, finished).await;
 }

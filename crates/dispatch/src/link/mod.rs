@@ -1,5 +1,8 @@
 //! Hot path. A node at the other end of a link, to which batches are sent.
+//!
+//! [`links`] connects to each node, and [`connection`] passes the frames of the node to its [`Link`].
 
+mod connection;
 pub(crate) mod links;
 
 use std::collections::HashMap;
@@ -8,16 +11,18 @@ use std::sync::Arc;
 use mosec_types::{ErrorCode, NodeId, Span, SpanKind, StageIndex, StageKey};
 use mosec_wire::link::frame::Frame;
 use mosec_wire::link::transport::{CloseCode, FrameSender, IncomingTunnel};
-use mosec_wire::{Batch, Disposition, Item, ItemResponse, LinkStats};
+use mosec_wire::{Batch, Disposition, Item, ItemResponse, Payload};
 use parking_lot::Mutex;
 use prometheus::IntCounter;
 use tokio::time::Instant;
 
-use crate::policy::retry::FailureCause;
-use crate::{BatchOwner, DispatchedBatch, Payload, Request, Target};
+use crate::metrics::Snapshot;
+use crate::metrics::link::LinkValues;
+use crate::request::{FailureCause, Request};
+use crate::target::{BatchOwner, DispatchedBatch, Target};
 
 /// Sends batches to a node, and keeps their requests until the node has responded.
-pub struct Link {
+pub(crate) struct Link {
     node: NodeId,
     sender: FrameSender,
     batches: Mutex<Batches>,
@@ -49,7 +54,7 @@ enum OpenItem {
 }
 
 impl Link {
-    pub fn new(node: NodeId, sender: FrameSender, cancelled_batches: IntCounter) -> Self {
+    fn new(node: NodeId, sender: FrameSender, cancelled_batches: IntCounter) -> Self {
         Self {
             node,
             sender,
@@ -58,17 +63,13 @@ impl Link {
         }
     }
 
-    pub(crate) fn stats(&self) -> Option<LinkStats> {
-        self.sender.stats()
-    }
-
     /// Returns the number of batches with requests that have no response yet, including requests at later stages.
-    pub(crate) fn in_flight(&self) -> usize {
+    fn in_flight(&self) -> usize {
         self.batches.lock().open.len()
     }
 
     /// Handles responses of the node.
-    pub(crate) fn on_responses(&self, number: u64, responses: Vec<ItemResponse>) {
+    fn on_responses(&self, number: u64, responses: Vec<ItemResponse>) {
         let now = Instant::now();
         let (mut answered, mut rejected, mut lost) = (Vec::new(), Vec::new(), Vec::new());
         // Rejected requests that may have caused a worker of the node to fail. Each has to run alone.
@@ -141,7 +142,7 @@ impl Link {
     }
 
     /// Passes a tunnel to the sender of its request. Closes the tunnel if the request was cancelled.
-    pub(crate) fn on_tunnel(&self, tunnel: IncomingTunnel) {
+    fn on_tunnel(&self, tunnel: IncomingTunnel) {
         let mut batches = self.batches.lock();
         let batch = batches.open.get_mut(&tunnel.batch);
         let item = batch.and_then(|batch| batch.items.get_mut(tunnel.item as usize));
@@ -151,7 +152,7 @@ impl Link {
     }
 
     /// Returns the credit of a batch, because its stage has finished it.
-    pub(crate) fn on_credit(&self, number: u64) {
+    fn on_credit(&self, number: u64) {
         let owner = {
             let batches = self.batches.lock();
             batches.open.get(&number).map(|batch| batch.owner.clone())
@@ -165,7 +166,7 @@ impl Link {
     /// Fails expired and cancelled requests, and sends their positions to the node.
     ///
     /// Items are reported again until the node has responded, because a large batch may arrive after the first report.
-    pub(crate) fn cancel_expired(&self, now: Instant) {
+    fn cancel_expired(&self, now: Instant) {
         let (mut expired, mut frames) = (Vec::new(), Vec::new());
         {
             let mut batches = self.batches.lock();
@@ -211,7 +212,7 @@ impl Link {
     }
 
     /// Closes the link, and returns the requests of all batches to their owners.
-    pub(crate) fn close(&self, code: CloseCode) {
+    fn close(&self, code: CloseCode) {
         self.sender.abort(code);
         let open = {
             let mut batches = self.batches.lock();
@@ -233,6 +234,12 @@ impl Link {
                 batch.owner.return_requests(requests, FailureCause::Link);
             }
         }
+    }
+}
+
+impl Snapshot<Option<LinkValues>> for Link {
+    fn snapshot(&self) -> Option<LinkValues> {
+        Some((self.sender.stats()?, self.in_flight()))
     }
 }
 

@@ -18,6 +18,7 @@ use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
+use super::Link;
 use crate::dispatcher::tests::{DEADLINE, GRACE, code, request, spec};
 use crate::*;
 

@@ -11,10 +11,10 @@ use mosec_wire::{LinkError, LinkStats};
 use parking_lot::Mutex;
 use prometheus::IntCounter;
 
-use crate::link::Link;
+use super::Snapshot;
 
 /// Statistics of a link, and the number of its batches in flight.
-type LinkValues = (LinkStats, usize);
+pub(crate) type LinkValues = (LinkStats, usize);
 
 const GAUGES: [ReadMetric<LinkValues>; 4] = [
     (
@@ -85,7 +85,7 @@ pub(crate) struct LinkMetrics {
 
 /// The newest link to each node. Older links that are still open are never shown, because a change between links would look
 /// like a jump of the counters.
-type Open = Arc<Mutex<BTreeMap<NodeId, Weak<Link>>>>;
+type Open = Arc<Mutex<BTreeMap<NodeId, Weak<dyn Snapshot<Option<LinkValues>>>>>>;
 
 impl LinkMetrics {
     pub(crate) fn new(registry: &MetricsRegistry) -> prometheus::Result<Self> {
@@ -128,11 +128,12 @@ impl LinkMetrics {
     }
 
     /// Counts a link. Its statistics are shown until it is dropped or a newer link to the node is opened.
-    pub(crate) fn opened(&self, node: &NodeId, link: &Arc<Link>) {
+    pub(crate) fn opened(&self, node: &NodeId, link: &Arc<impl Snapshot<Option<LinkValues>> + 'static>) {
+        let link = Arc::downgrade(link);
         self.opened.inc();
         let mut open = self.open.lock();
         open.retain(|_, link| link.strong_count() > 0);
-        open.insert(node.clone(), Arc::downgrade(link));
+        open.insert(node.clone(), link);
     }
 
     pub(crate) fn lost(&self, error: &LinkError) {
@@ -153,10 +154,7 @@ fn ends() -> [LinkError; 3] {
 /// Returns the statistics of all open links, except for those without a transport.
 fn read_links(open: &Open) -> Vec<(Vec<String>, LinkValues)> {
     // The lock is released first, because reading the statistics may take some time.
-    let links = open.lock().clone();
-    let of_link = |(node, link): (NodeId, Weak<Link>)| {
-        let link = link.upgrade()?;
-        Some((vec![node.to_string()], (link.stats()?, link.in_flight())))
-    };
-    links.into_iter().filter_map(of_link).collect()
+    let links = open.lock().clone().into_iter();
+    let values = links.filter_map(|(node, link)| Some((vec![node.to_string()], link.upgrade()?.snapshot()?)));
+    values.collect()
 }

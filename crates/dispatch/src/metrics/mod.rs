@@ -1,109 +1,28 @@
-//! Metrics of dispatchers.
+//! Metrics of the dispatchers and links of a process.
 
 pub(crate) mod link;
+pub(crate) mod stage;
 
-use std::collections::BTreeMap;
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 
-use mosec_telemetry::{Counters, Histograms, Kind, MetricsRegistry, ReadMetric, saturating_i64};
-use mosec_types::ErrorCode;
-use parking_lot::Mutex;
-use prometheus::{Histogram, HistogramOpts, IntCounter};
+use mosec_telemetry::{MetricsRegistry, saturating_i64};
 
-use crate::metrics::link::LinkMetrics;
-use crate::{Dispatcher, Outages, StageConfig};
-
-/// Names of the labels of a stage's metrics.
-const LABELS: [&str; 2] = ["pipeline", "stage"];
-
-/// All reasons for rejections. Their counters exist before the first rejection, because a counter that starts at 1 has no
-/// rate.
-const REJECTIONS: [ErrorCode; 3] = [ErrorCode::QueueFull, ErrorCode::NoReplica, ErrorCode::Draining];
+use self::link::LinkMetrics;
+use self::stage::Families;
+use crate::outage::Outages;
 
 /// Metrics of all dispatchers of a process. Clones share them.
 #[derive(Clone)]
 pub struct DispatchMetrics {
-    families: Arc<Families>,
-    dispatchers: Dispatchers,
+    pub(crate) stages: Arc<Families>,
     pub(crate) links: LinkMetrics,
     pub(crate) outages: Outages,
 }
 
-/// The dispatchers whose gauges are read when metrics are collected, each with the names of its pipeline and stage. All
-/// revisions of the pipeline share the metrics.
-type Dispatchers = Arc<Mutex<Vec<([String; 2], Weak<Dispatcher>)>>>;
-
-struct Families {
-    queue_wait: Histograms,
-    batch_wait: Histograms,
-    batches: Counters,
-    batch_size: Histograms,
-    rejections: Counters,
-    retries: Counters,
-    migrated: Counters,
+/// A dispatcher or link, whose values are read when metrics are collected.
+pub(crate) trait Snapshot<T>: Send + Sync {
+    fn snapshot(&self) -> T;
 }
-
-/// Values of the gauges of a dispatcher.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) struct StageSnapshot {
-    pub(crate) queued: usize,
-    /// Requests that count against the limit. Zero if the dispatcher accepts no new ones.
-    pub(crate) used_capacity: usize,
-    /// Maximum number of requests in the queue. Zero if the dispatcher accepts no new ones.
-    pub(crate) queue_limit: usize,
-    pub(crate) batch_limit: usize,
-    pub(crate) in_flight: usize,
-    pub(crate) credits: usize,
-}
-
-impl StageSnapshot {
-    /// Combines the values of two revisions.
-    fn merge(self, other: Self) -> Self {
-        Self {
-            queued: self.queued + other.queued,
-            used_capacity: self.used_capacity + other.used_capacity,
-            queue_limit: self.queue_limit + other.queue_limit,
-            // A batch never contains requests of two revisions.
-            batch_limit: self.batch_limit.max(other.batch_limit),
-            in_flight: self.in_flight + other.in_flight,
-            credits: self.credits + other.credits,
-        }
-    }
-}
-
-const GAUGES: [ReadMetric<StageSnapshot>; 6] = [
-    (
-        "mosec_dispatch_queue_requests",
-        "Requests in the queue of a stage.",
-        |stage| stage.queued as f64,
-    ),
-    (
-        "mosec_dispatch_queue_used_requests",
-        "Requests that count against the queue limit of a stage: those in the queue, and those that were sent in \
-         advance and wait at busy replicas.",
-        |stage| stage.used_capacity as f64,
-    ),
-    (
-        "mosec_dispatch_queue_limit_requests",
-        "Maximum number of requests in the queue of a stage, as a sum over all revisions that accept requests.",
-        |stage| stage.queue_limit as f64,
-    ),
-    (
-        "mosec_dispatch_batch_limit_requests",
-        "Maximum number of requests in a batch of the stage.",
-        |stage| stage.batch_limit as f64,
-    ),
-    (
-        "mosec_dispatch_in_flight_batches",
-        "Batches sent to replicas and not finished.",
-        |stage| stage.in_flight as f64,
-    ),
-    (
-        "mosec_dispatch_credits",
-        "Batches that may be sent to ready replicas now, in addition to those in flight.",
-        |stage| stage.credits as f64,
-    ),
-];
 
 impl DispatchMetrics {
     /// Registers the metrics.
@@ -112,10 +31,7 @@ impl DispatchMetrics {
     ///
     /// Returns an error if a metric with the same name is already registered.
     pub fn new(registry: &MetricsRegistry) -> prometheus::Result<Self> {
-        let dispatchers = Dispatchers::default();
-        let read = dispatchers.clone();
-        registry.read(Kind::Gauge, &GAUGES, &LABELS, move || read_stages(&read))?;
-        let families = Arc::new(Families::new(registry)?);
+        let stages = Arc::new(Families::new(registry)?);
         let links = LinkMetrics::new(registry)?;
         let outages = Outages::default();
         let read = outages.clone();
@@ -126,116 +42,10 @@ impl DispatchMetrics {
             move || saturating_i64(read.list(usize::MAX).len()),
         )?;
         Ok(Self {
-            families,
-            dispatchers,
+            stages,
             links,
             outages,
         })
-    }
-
-    /// Returns the metrics of a new dispatcher. They are removed with the last dispatcher of the stage.
-    pub(crate) fn stage(&self, config: &StageConfig, dispatcher: Weak<Dispatcher>) -> StageMetrics {
-        let labels = [config.pipeline.to_string(), config.name.clone()];
-        let (families, owner) = (&self.families, Arc::new(()));
-        let weak_owner = Arc::downgrade(&owner);
-        let histogram = |histograms: &Histograms| histograms.owned_by(&weak_owner, &labels);
-        let counter = |counters: &Counters| counters.owned_by(&weak_owner, &labels);
-        let [pipeline, stage] = &labels;
-        let rejections = REJECTIONS.map(|code| {
-            let labels = [pipeline.as_str(), stage, code.name()];
-            (code, families.rejections.owned_by(&weak_owner, &labels))
-        });
-        let metrics = StageMetrics {
-            rejections,
-            queue_wait: histogram(&families.queue_wait),
-            batch_wait: histogram(&families.batch_wait),
-            batches: counter(&families.batches),
-            batch_size: histogram(&families.batch_size),
-            retries: counter(&families.retries),
-            migrated: counter(&families.migrated),
-            _owner: owner,
-        };
-        let mut dispatchers = self.dispatchers.lock();
-        dispatchers.retain(|(_, dispatcher)| dispatcher.strong_count() > 0);
-        dispatchers.push((labels, dispatcher));
-        metrics
-    }
-}
-
-/// Returns the gauges of each stage, as sums over its dispatchers.
-fn read_stages(dispatchers: &Dispatchers) -> Vec<(Vec<String>, StageSnapshot)> {
-    // The lock is released first, because dropping the last reference to a dispatcher responds to its requests.
-    let dispatchers = dispatchers.lock().clone();
-    let mut stages: BTreeMap<Vec<String>, StageSnapshot> = BTreeMap::new();
-    for (labels, dispatcher) in dispatchers {
-        if let Some(dispatcher) = dispatcher.upgrade() {
-            let stage = stages.entry(labels.to_vec()).or_default();
-            *stage = stage.merge(dispatcher.snapshot());
-        }
-    }
-    stages.into_iter().collect()
-}
-
-impl Families {
-    fn new(registry: &MetricsRegistry) -> prometheus::Result<Self> {
-        // From a wake-up (0.1 ms) to MOSEC's default time limit (3 s).
-        let seconds = prometheus::exponential_buckets(0.0001, 2.0, 16)?;
-        let sizes = prometheus::exponential_buckets(1.0, 2.0, 10)?;
-        let queue_wait = HistogramOpts::new(
-            "mosec_dispatch_queue_wait_seconds",
-            "Time from the arrival of a request in the queue of a stage until its batch is sent.",
-        );
-        let batch_wait = HistogramOpts::new(
-            "mosec_dispatch_batch_wait_seconds",
-            "Time that a batch waited for more requests while a replica was free.",
-        );
-        let batch_size =
-            HistogramOpts::new("mosec_dispatch_batch_requests", "Number of requests in a batch.");
-        let counters = |name, help| registry.counters(name, help, &LABELS);
-        Ok(Self {
-            queue_wait: registry.histograms(queue_wait.buckets(seconds.clone()), &LABELS)?,
-            batch_wait: registry.histograms(batch_wait.buckets(seconds), &LABELS)?,
-            batches: counters("mosec_dispatch_batches_total", "Batches sent to replicas.")?,
-            batch_size: registry.histograms(batch_size.buckets(sizes), &LABELS)?,
-            rejections: registry.counters(
-                "mosec_dispatch_rejected_total",
-                "Requests that the queue of a stage rejected. `reason` is the name of the error. A newer revision may still accept \
-                 requests with the reason `draining`.",
-                &[LABELS[0], LABELS[1], "reason"],
-            )?,
-            retries: counters(
-                "mosec_dispatch_retries_total",
-                "Requests queued again because their replica, or the link to it, failed. Retries on another worker of the same \
-                 node are counted in `mosec_agent_retries_total`.",
-            )?,
-            migrated: counters(
-                "mosec_dispatch_migrated_total",
-                "Requests moved from the queue of a replaced revision to a newer one.",
-            )?,
-        })
-    }
-}
-
-/// Metrics of one dispatcher.
-pub(crate) struct StageMetrics {
-    pub(crate) queue_wait: Histogram,
-    pub(crate) batch_wait: Histogram,
-    pub(crate) batches: IntCounter,
-    pub(crate) batch_size: Histogram,
-    pub(crate) retries: IntCounter,
-    pub(crate) migrated: IntCounter,
-    rejections: [(ErrorCode, IntCounter); REJECTIONS.len()],
-    _owner: Arc<()>,
-}
-
-impl StageMetrics {
-    /// Counts a rejection. Takes no lock, because it is called while the dispatcher's lock is held, mostly by a full queue.
-    pub(crate) fn count_rejection(&self, code: ErrorCode) {
-        let counter = self.rejections.iter().find(|(known, _)| *known == code);
-        debug_assert!(counter.is_some(), "{code:?} is not in REJECTIONS");
-        if let Some((_, counter)) = counter {
-            counter.inc();
-        }
     }
 }
 

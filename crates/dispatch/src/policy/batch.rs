@@ -8,7 +8,7 @@ use tokio::time::Instant;
 
 /// The state of a stage's queue, as far as the policy needs it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct QueueView {
+pub(crate) struct QueueView {
     pub requests: usize,
     pub oldest_arrival: Option<Instant>,
     /// Earliest deadline of the requests of an incomplete batch. Only set for `Adaptive` batching.
@@ -59,7 +59,7 @@ pub fn fitting(sizes: impl IntoIterator<Item = usize>, limits: Limits) -> usize 
 
 /// Availability of the best replica.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Availability {
+pub(crate) enum Availability {
     /// No replica may receive a batch.
     Full,
     /// A batch would wait behind another one at its replica.
@@ -69,7 +69,7 @@ pub enum Availability {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Decision {
+pub(crate) enum Decision {
     /// Send a batch of the oldest requests now.
     Send,
     /// Decide again at this time, or when a request arrives or a credit returns.
@@ -83,7 +83,7 @@ pub enum Decision {
 /// A full batch is sent to any replica with a credit. An incomplete batch is sent to an idle replica: immediately with
 /// `Adaptive` batching, and after `max_wait` with `Window` batching. If all replicas are busy, it waits here, where
 /// further requests can join it. `Adaptive` batching limits this time.
-pub fn decide(queue: QueueView, limits: Limits, availability: Availability, now: Instant) -> Decision {
+pub(crate) fn decide(queue: QueueView, limits: Limits, availability: Availability, now: Instant) -> Decision {
     let Some(oldest) = queue.oldest_arrival else {
         return Decision::Wait;
     };

@@ -89,7 +89,7 @@ pub fn share_of_connections(window: Window, upstreams: usize) -> Window {
 /// Estimates how long a batch ran, without the time that it waited behind other batches.
 ///
 /// `elapsed`: time from sending the batch until it was finished. `load`: the load of its target when it was sent.
-pub fn time_of_one(elapsed: Duration, load: Load) -> Duration {
+pub(crate) fn time_of_one(elapsed: Duration, load: Load) -> Duration {
     let ahead = load.in_flight / load.replicas.max(1);
     elapsed / u32::try_from(ahead).unwrap_or(u32::MAX).saturating_add(1)
 }

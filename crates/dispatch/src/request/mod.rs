@@ -10,8 +10,6 @@ use tokio::time::Instant;
 use tokio_util::io::InspectReader;
 use tokio_util::sync::CancellationToken;
 
-use crate::policy::retry::FailureCause;
-
 /// Time limit of a request that has a tunnel. The gateway checks itself whether data arrives.
 const TUNNEL_TIMEOUT: Duration = Duration::from_secs(365 * 24 * 3600);
 
@@ -167,6 +165,17 @@ pub struct Outcome {
     pub spans: Vec<Span>,
     /// Set if the request was returned without a response, so that its sender owns it again.
     pub returned: Option<Returned>,
+}
+
+/// Why a request was returned without a response.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum FailureCause {
+    /// The worker process ended while it had the request.
+    Worker,
+    /// The link to the node failed. The request may have run.
+    Link,
+    /// The request was rejected before it started.
+    Rejected,
 }
 
 /// Why a request returns to its sender.

@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use mosec_types::spec::Batching;
 
-use crate::Request;
 use crate::policy::batch::{self, Limits, QueueView};
+use crate::request::Request;
 
 /// The credit of a batch at the previous stage. Dropping the last reference returns it.
 pub type UpstreamCredit = Arc<dyn Any + Send + Sync>;

@@ -6,9 +6,11 @@ use mosec_types::ErrorCode;
 use mosec_types::spec::Delivery;
 use tokio::sync::oneshot;
 
+use crate::dispatcher::Dispatcher;
 use crate::dispatcher::EXPIRY_CHECK_INTERVAL;
+use crate::dispatcher::queue::UpstreamCredit;
 use crate::dispatcher::tests::{Bench, code, echo};
-use crate::{Dispatcher, Outcome, UpstreamCredit};
+use crate::request::Outcome;
 
 /// Credits of an earlier stage.
 struct Credits(Vec<Arc<()>>);

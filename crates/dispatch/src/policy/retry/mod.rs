@@ -6,18 +6,8 @@ use mosec_types::spec::{Delivery, RouteIndex};
 use mosec_types::{ErrorCode, PipelineSpec, StageIndex};
 use tokio::time::Instant;
 
-use crate::Request;
-
-/// Why a request was returned without a response.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum FailureCause {
-    /// The worker process ended while it had the request.
-    Worker,
-    /// The link to the node failed. The request may have run.
-    Link,
-    /// The request was rejected before it started.
-    Rejected,
-}
+pub use crate::request::FailureCause;
+use crate::request::Request;
 
 /// How a worker process ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

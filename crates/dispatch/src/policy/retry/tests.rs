@@ -5,9 +5,9 @@ use mosec_types::{ErrorCode, RouteIndex, StageIndex};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-use crate::Request;
 use crate::dispatcher::tests::{request, spec};
 use crate::policy::retry::{self, Blame, FailureCause, RetryDecision, RetryPolicy, WorkerEnd};
+use crate::request::Request;
 
 /// Decides about a request that `losses` replicas had before.
 fn decide(losses: u8, route: u16, cause: FailureCause, policy: &RetryPolicy) -> RetryDecision {

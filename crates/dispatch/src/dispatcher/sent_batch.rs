@@ -1,0 +1,123 @@
+//! Hot path. A batch that a target has, and the way back of its credit and of requests without a response.
+
+use std::sync::Weak;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use mosec_types::{ErrorCode, SpanKind};
+use tokio::time::Instant;
+
+use super::Dispatcher;
+use super::state::can_migrate;
+use crate::policy::credit;
+use crate::policy::retry::{self, RetryDecision};
+use crate::policy::targets::{Load, TargetId};
+use crate::request::{FailureCause, Request};
+use crate::target::BatchOwner;
+
+/// Time for which a target gets no batches after it has rejected one. By then, its new window has usually arrived.
+const REJECTION_PAUSE: Duration = Duration::from_millis(20);
+
+pub(super) struct SentBatch {
+    pub(super) dispatcher: Weak<Dispatcher>,
+    pub(super) target: TargetId,
+    pub(super) sent: Instant,
+    /// Number of requests.
+    pub(super) size: usize,
+    /// Load of the target when the batch was sent.
+    pub(super) load: Load,
+    /// Whether the target has returned requests. If so, the duration of the batch is not measured.
+    pub(super) has_failures: AtomicBool,
+    pub(super) is_credit_returned: AtomicBool,
+}
+
+impl BatchOwner for SentBatch {
+    fn return_requests(&self, requests: Vec<Request>, cause: FailureCause) {
+        self.has_failures.store(true, Ordering::Relaxed);
+        match self.dispatcher.upgrade() {
+            Some(dispatcher) => dispatcher.take_back(requests, self.target, cause),
+            None => requests
+                .into_iter()
+                .for_each(|request| request.fail(ErrorCode::Draining)),
+        }
+    }
+
+    fn report_idle(&self) {
+        if let Some(dispatcher) = self.dispatcher.upgrade() {
+            dispatcher.report_idle(self.target);
+        }
+    }
+
+    fn return_credit(&self) {
+        if self.is_credit_returned.swap(true, Ordering::Relaxed) {
+            return;
+        }
+        if let Some(dispatcher) = self.dispatcher.upgrade() {
+            dispatcher.finish_batch(self);
+        }
+    }
+}
+
+impl Drop for SentBatch {
+    fn drop(&mut self) {
+        self.return_credit();
+        if let Some(dispatcher) = self.dispatcher.upgrade() {
+            dispatcher.open_batches.fetch_sub(1, Ordering::Relaxed);
+        }
+    }
+}
+
+impl Dispatcher {
+    /// Removes a batch from those in flight. Records its duration, unless its target has returned requests.
+    fn finish_batch(&self, batch: &SentBatch) {
+        self.update(|state, _, now| {
+            if !batch.has_failures.load(Ordering::Relaxed) {
+                let elapsed = now.saturating_duration_since(batch.sent);
+                state.batch_time.observe(credit::time_of_one(elapsed, batch.load));
+            }
+            state.targets.finish_batch(batch.target, batch.size);
+        });
+    }
+
+    /// Retries, migrates or fails requests that a target has returned.
+    fn take_back(&self, requests: Vec<Request>, target: TargetId, cause: FailureCause) {
+        self.update(|state, actions, now| {
+            let (mut together, mut retries) = (Vec::new(), 0);
+            for mut request in requests {
+                let decision = retry::decide(&mut request, cause, &self.config.retry_policy, now);
+                if let RetryDecision::Fail(code) = decision {
+                    actions.failed.push((request, code));
+                    continue;
+                }
+                if request.traced {
+                    // The time at the target counts as time in the queue, so that the spans add up to the total time.
+                    let elapsed = now.saturating_duration_since(request.arrived);
+                    self.add_span(&mut request, SpanKind::Queue, elapsed);
+                }
+                request.arrived = now;
+                if state.is_draining() && can_migrate(&request, now) {
+                    actions.migrated.push(request);
+                    continue;
+                }
+                if state.is_closed {
+                    actions.failed.push((request, ErrorCode::Draining));
+                    continue;
+                }
+                retries += 1;
+                if decision == RetryDecision::RetryAlone {
+                    state.queue.retries.push_back(vec![request]);
+                } else {
+                    together.push(request);
+                }
+            }
+            if !together.is_empty() {
+                state.queue.retries.push_back(together);
+            }
+            if cause == FailureCause::Rejected {
+                state.targets.pause(target, now + REJECTION_PAUSE);
+            } else {
+                self.metrics.retries.inc_by(retries);
+            }
+        });
+    }
+}
