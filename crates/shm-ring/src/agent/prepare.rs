@@ -60,7 +60,7 @@ pub(super) fn prepare(
 ) -> Result<PreparedBatch, ArenaFull> {
     let copied_bytes = |item: &RequestItem<'_>| match item.payload {
         ItemPayload::Bytes(bytes) => Some(bytes.len()),
-        ItemPayload::Slice(slice) if arena.owns(slice) => None,
+        ItemPayload::Slice(slice) if slice.is_in(arena) => None,
         ItemPayload::Slice(slice) => Some(slice.len()),
     };
     let table_bytes = items.len() * ITEM_ENTRY_BYTES;
@@ -90,7 +90,7 @@ pub(super) fn prepare(
     for (row, item) in items.iter().enumerate() {
         let payload = match item.payload {
             ItemPayload::Bytes(bytes) => copy(next_payload(bytes.len()), bytes),
-            ItemPayload::Slice(slice) if arena.owns(slice) => {
+            ItemPayload::Slice(slice) if slice.is_in(arena) => {
                 inputs.push(slice.clone());
                 slice.region()
             }

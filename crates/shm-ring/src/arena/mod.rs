@@ -11,19 +11,19 @@
 //! dropped.
 
 mod buddy;
+mod extent;
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, AtomicU64};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
 use parking_lot::Mutex;
 
 use self::buddy::{BuddyAllocator, MAX_BLOCK_BYTES, MIN_BLOCK_BYTES, block_bytes, order_of};
-use crate::descriptor::Region;
 use crate::doorbell::Doorbell;
-use crate::segment::{OutOfBounds, Segment, SegmentError, ShmConfig};
+use crate::segment::{Segment, SegmentError, ShmConfig};
+
+pub use extent::{Extent, Slice};
 
 /// Maximum number of segments, which limits the mappings of a worker. Each segment is twice as large as the last one,
 /// so an arena normally has far fewer.
@@ -70,8 +70,6 @@ pub struct ArenaStats {
     pub bytes: usize,
     /// Size of all blocks in use.
     pub used_bytes: usize,
-    /// Highest value of `used_bytes` so far.
-    pub high_water_bytes: usize,
     /// Number of allocations that failed because no block was free.
     pub failed_allocations: u64,
 }
@@ -168,7 +166,7 @@ impl Arena {
             let first_bytes = state.segments[0].0.len();
             self.0.start_growth(state, first_bytes);
         }
-        let Some((segment, offset, order)) = found else {
+        let Some(block) = found else {
             state.stats.failed_allocations += 1;
             let (used_bytes, max_bytes) = (state.stats.used_bytes, self.0.config.max_bytes);
             return Err(ArenaFull {
@@ -177,14 +175,7 @@ impl Arena {
                 max_bytes,
             });
         };
-        let memory = Arc::clone(&state.segments[segment].0);
-        Ok(Extent {
-            arena: Arc::clone(&self.0),
-            memory,
-            segment,
-            offset,
-            order,
-        })
+        Ok(Extent::new(&self.0, state, block))
     }
 
     pub fn stats(&self) -> ArenaStats {
@@ -203,10 +194,6 @@ impl Arena {
             .segments
             .get(index)
             .map(|(segment, _)| Arc::clone(segment))
-    }
-
-    pub(crate) fn owns(&self, slice: &Slice) -> bool {
-        Arc::ptr_eq(&self.0, &slice.extent.arena)
     }
 }
 
@@ -286,7 +273,6 @@ impl State {
             .enumerate()
             .find_map(|(index, (_, blocks))| blocks.alloc(order).map(|offset| (index, offset, order)))?;
         self.stats.used_bytes += block_bytes(order);
-        self.stats.high_water_bytes = self.stats.high_water_bytes.max(self.stats.used_bytes);
         Some(found)
     }
 }
@@ -297,341 +283,5 @@ impl std::fmt::Debug for Arena {
     }
 }
 
-/// An allocated block of the arena. It is freed on drop.
-pub struct Extent {
-    arena: Arc<Inner>,
-    memory: Arc<Segment>,
-    segment: usize,
-    offset: usize,
-    /// The block has `block_bytes(order)` bytes.
-    order: u8,
-}
-
-impl Extent {
-    /// Returns the size of the block, which may be larger than requested.
-    pub fn capacity(&self) -> usize {
-        block_bytes(self.order)
-    }
-
-    /// Copies `source` into the block, starting at `offset`.
-    pub fn write(&mut self, offset: usize, source: &[u8]) -> Result<(), OutOfBounds> {
-        self.check_bounds(offset, source.len())?;
-        // SAFETY: in this process, the block can only be accessed through this extent, and `&mut self` excludes other
-        // threads.
-        unsafe { self.memory.write(self.offset + offset, source) }
-    }
-
-    /// Converts `len` bytes at `offset` into a payload that can be cloned. The block is freed when the last clone is
-    /// dropped.
-    pub fn into_slice(self, offset: usize, len: usize) -> Result<Slice, OutOfBounds> {
-        Slice::new(Arc::new(self), offset, len)
-    }
-
-    fn check_bounds(&self, offset: usize, len: usize) -> Result<(), OutOfBounds> {
-        let bytes = self.capacity();
-        match offset.checked_add(len) {
-            Some(end) if end <= bytes => Ok(()),
-            _ => Err(OutOfBounds { offset, len, bytes }),
-        }
-    }
-
-    /// Copies the bytes at `offset` into `target`, and reads each of them exactly once. Must not be used for
-    /// item tables, because the agent may change them at the same time.
-    pub(crate) fn read_once(&self, offset: usize, target: &mut [u8]) -> Result<(), OutOfBounds> {
-        self.check_bounds(offset, target.len())?;
-        // SAFETY: `write` needs `&mut self`, so no other thread of this process can call it now. Atomics can change
-        // memory without `&mut self`, but only in item tables, which are not read with this method.
-        unsafe { self.memory.read_once(self.offset + offset, target) }
-    }
-
-    /// Returns the word at `offset` as an atomic, which a worker can read at the same time.
-    pub(crate) fn atomic_u32(&self, offset: usize) -> Result<&AtomicU32, OutOfBounds> {
-        self.check_bounds(offset, 4)?;
-        self.memory.atomic_u32(self.offset + offset)
-    }
-
-    /// Like [`Extent::atomic_u32`], for eight bytes.
-    pub(crate) fn atomic_u64(&self, offset: usize) -> Result<&AtomicU64, OutOfBounds> {
-        self.check_bounds(offset, 8)?;
-        self.memory.atomic_u64(self.offset + offset)
-    }
-
-    pub(crate) fn segment(&self) -> usize {
-        self.segment
-    }
-
-    /// Returns the region of the whole block, for a descriptor.
-    pub(crate) fn region(&self) -> Region {
-        self.region_at(0, self.capacity())
-    }
-
-    /// Returns the region of `len` bytes at `offset`.
-    pub(crate) fn region_at(&self, offset: usize, len: usize) -> Region {
-        let narrow =
-            |number| u32::try_from(number).expect("an arena has few segments, and none is larger than 2 GiB");
-        Region {
-            segment: narrow(self.segment),
-            offset: narrow(self.offset + offset),
-            len: narrow(len),
-        }
-    }
-
-    /// Returns the offset of a region in this block, or `None` if the region is not inside of it. Regions from workers
-    /// must be checked with this method.
-    pub(crate) fn locate(&self, region: Region) -> Option<usize> {
-        if region.segment as usize != self.segment {
-            return None;
-        }
-        let offset = (region.offset as usize).checked_sub(self.offset)?;
-        self.check_bounds(offset, region.len as usize)
-            .ok()
-            .map(|()| offset)
-    }
-}
-
-impl Drop for Extent {
-    fn drop(&mut self) {
-        let mut state = self.arena.state.lock();
-        state.segments[self.segment].1.free(self.offset, self.order);
-        state.stats.used_bytes -= block_bytes(self.order);
-    }
-}
-
-impl std::fmt::Debug for Extent {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Extent")
-            .field("segment", &self.segment)
-            .field("offset", &self.offset)
-            .field("capacity", &self.capacity())
-            .finish()
-    }
-}
-
-/// A payload in the arena. Clones refer to the same memory, which is freed when the last one is dropped.
-#[derive(Debug, Clone)]
-pub struct Slice {
-    extent: Arc<Extent>,
-    /// Position in the extent.
-    offset: usize,
-    len: usize,
-}
-
-impl Slice {
-    pub(crate) fn new(extent: Arc<Extent>, offset: usize, len: usize) -> Result<Self, OutOfBounds> {
-        extent.check_bounds(offset, len)?;
-        Ok(Self { extent, offset, len })
-    }
-
-    pub fn len(&self) -> usize {
-        self.len
-    }
-
-    pub fn is_empty(&self) -> bool {
-        self.len == 0
-    }
-
-    /// Returns the start of the payload, with at most `len` bytes.
-    pub fn prefix(&self, len: usize) -> Self {
-        Self {
-            len: len.min(self.len),
-            ..self.clone()
-        }
-    }
-
-    /// Copies the payload out of shared memory. This is necessary before it is sent to another process, because the
-    /// worker still has this memory mapped and could change it.
-    pub fn to_bytes(&self) -> Bytes {
-        if self.len == 0 {
-            return Bytes::new();
-        }
-        // SAFETY: `Extent::write` needs `&mut Extent`, which no thread can get while slices share the extent. The agent
-        // also changes item tables through atomics, but there are no slices of these.
-        let copy = unsafe {
-            self.extent
-                .memory
-                .to_vec(self.extent.offset + self.offset, self.len)
-        };
-        Bytes::from(copy.expect("`new` has checked that the payload is inside of the extent"))
-    }
-
-    pub(crate) fn region(&self) -> Region {
-        self.extent.region_at(self.offset, self.len)
-    }
-
-    pub(crate) fn segment(&self) -> usize {
-        self.extent.segment
-    }
-}
-
 #[cfg(test)]
-mod tests {
-    use proptest::prelude::*;
-
-    use super::*;
-    use crate::segment::ShmBackend;
-
-    fn arena(initial_bytes: usize, max_bytes: usize) -> Arena {
-        let shm = ShmConfig {
-            backend: ShmBackend::Memfd,
-            ..ShmConfig::default()
-        };
-        Arena::new(ArenaConfig {
-            initial_bytes,
-            max_bytes,
-            shm,
-        })
-        .unwrap()
-    }
-
-    #[test]
-    fn a_payload_stays_until_its_last_clone_is_dropped() {
-        let arena = arena(64 << 10, 64 << 10);
-        let mut extent = arena.alloc(3000).unwrap();
-        extent.write(100, b"payload").unwrap();
-        let slice = extent.into_slice(100, 7).unwrap();
-        let clone = slice.clone();
-        drop(slice);
-        assert_eq!(clone.to_bytes(), "payload");
-        assert_eq!(arena.stats().used_bytes, 4096);
-        drop(clone);
-        assert_eq!(arena.stats().used_bytes, 0);
-        assert_eq!(arena.stats().high_water_bytes, 4096);
-    }
-
-    /// Waits until no thread adds a segment.
-    fn finish_growth(arena: &Arena) {
-        while arena.0.state.lock().is_growing {
-            thread::yield_now();
-        }
-    }
-
-    #[test]
-    fn the_arena_doubles_its_size_up_to_the_limit() {
-        let arena = arena(4 << 10, 32 << 10);
-        let size = || {
-            finish_growth(&arena);
-            (arena.stats().segments, arena.stats().bytes)
-        };
-        let first = arena.alloc(4 << 10).unwrap();
-        assert_eq!(size(), (2, 12 << 10));
-        let second = arena.alloc(1).unwrap();
-        assert_eq!(size(), (2, 12 << 10), "more than half is free");
-        let third = arena.alloc(4 << 10).unwrap();
-        assert_eq!(size(), (3, 28 << 10));
-        let fourth = arena.alloc(16 << 10).unwrap();
-        assert_eq!(size(), (4, 32 << 10));
-        let error = arena.alloc(8 << 10).unwrap_err();
-        assert_eq!(
-            error,
-            ArenaFull {
-                requested_bytes: 8 << 10,
-                used_bytes: 25 << 10,
-                max_bytes: 32 << 10
-            }
-        );
-        assert_eq!(arena.stats().failed_allocations, 1);
-        drop((first, second, third, fourth));
-        assert!(arena.alloc(16 << 10).is_ok());
-        assert!(arena.alloc(usize::MAX).is_err());
-        assert_eq!(size(), (4, 32 << 10));
-    }
-
-    /// An event loop allocates memory, so it must not wait until a segment has been created.
-    #[test]
-    fn allocations_do_not_wait_for_a_new_segment() {
-        let arena = arena(4 << 10, 1 << 20);
-        let doorbell = Arc::new(Doorbell::new().unwrap());
-        assert!(arena.alloc(64 << 10).is_err());
-        finish_growth(&arena);
-        let _first = arena.alloc(64 << 10).expect("the arena has grown");
-        finish_growth(&arena);
-        let large = || arena.alloc_or_wait(256 << 10, &doorbell).unwrap();
-        assert!(large().is_none());
-        doorbell.wait(None).unwrap();
-        assert!(large().is_some());
-        finish_growth(&arena);
-        let too_large = arena.alloc_or_wait(1 << 20, &doorbell);
-        assert!(too_large.is_err(), "the arena cannot grow enough");
-    }
-
-    #[test]
-    fn data_that_can_be_elsewhere_uses_at_most_half_of_the_arena() {
-        let arena = arena(8 << 10, 32 << 10);
-        assert!(
-            arena.alloc_if_half_free(9 << 10).is_none(),
-            "the arena must grow first"
-        );
-        finish_growth(&arena);
-        let half = arena.alloc_if_half_free(9 << 10).unwrap();
-        assert_eq!(half.capacity(), 16 << 10);
-        assert!(arena.alloc_if_half_free(1).is_none());
-        let _other = arena.alloc(8 << 10).unwrap();
-        drop(half);
-        assert!(arena.alloc_if_half_free(8 << 10).is_some());
-        assert!(arena.alloc_if_half_free(usize::MAX).is_none());
-    }
-
-    #[test]
-    fn accesses_outside_of_a_block_are_rejected() {
-        let arena = arena(64 << 10, 64 << 10);
-        let mut extent = arena.alloc(1024).unwrap();
-        assert!(extent.write(1020, b"12345").is_err());
-        assert!(extent.write(usize::MAX, b"1").is_err());
-        assert!(extent.into_slice(1000, 25).is_err());
-    }
-
-    #[test]
-    fn only_regions_inside_of_the_block_are_located() {
-        let arena = arena(64 << 10, 64 << 10);
-        let (_first, second) = (arena.alloc(1024).unwrap(), arena.alloc(1024).unwrap());
-        assert_eq!(second.locate(second.region_at(64, 960)), Some(64));
-        for (offset, len) in [(1023, 1), (1024, 1025), (2048, 1), (u32::MAX, u32::MAX)] {
-            assert_eq!(
-                second.locate(Region {
-                    segment: 0,
-                    offset,
-                    len
-                }),
-                None,
-                "{offset} {len}"
-            );
-        }
-        assert_eq!(
-            second.locate(Region {
-                segment: 1,
-                offset: 1024,
-                len: 1
-            }),
-            None
-        );
-    }
-
-    proptest! {
-        #![proptest_config(ProptestConfig::with_cases(200))]
-
-        #[test]
-        fn payloads_do_not_overlap_and_all_memory_is_freed(
-            steps in prop::collection::vec((any::<bool>(), 0_usize..6000, any::<u8>()), 1..60),
-        ) {
-            let arena = arena(8 << 10, 128 << 10);
-            let mut payloads: Vec<(Slice, Vec<u8>)> = Vec::new();
-            for (alloc, len, byte) in steps {
-                if alloc {
-                    let Ok(mut extent) = arena.alloc(len) else { continue };
-                    let bytes = vec![byte; len];
-                    extent.write(0, &bytes).unwrap();
-                    payloads.push((extent.into_slice(0, len).unwrap(), bytes));
-                } else if !payloads.is_empty() {
-                    payloads.swap_remove(len % payloads.len());
-                }
-                for (slice, bytes) in &payloads {
-                    prop_assert_eq!(&slice.to_bytes()[..], &bytes[..]);
-                }
-            }
-            payloads.clear();
-            let stats = arena.stats();
-            prop_assert_eq!(stats.used_bytes, 0);
-            prop_assert!(stats.bytes <= 128 << 10 && stats.high_water_bytes <= stats.bytes);
-        }
-    }
-}
+mod tests;

@@ -18,14 +18,12 @@ use rustix::fs::{FallocateFlags, MemfdFlags, Mode, SealFlags};
 use rustix::io::Errno;
 use rustix::mm::{MapFlags, ProtFlags};
 use rustix::shm;
-use serde::{Deserialize, Serialize};
 use shared_memory::ShmemConf;
 
 pub use names::remove_stale_segments;
 
 /// Source of shared memory.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum ShmBackend {
     /// `/dev/shm`, or `Memfd` if it is full. In containers, `/dev/shm` often has only 64 MiB.
     #[default]
