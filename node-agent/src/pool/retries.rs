@@ -4,7 +4,6 @@ use std::sync::Arc;
 
 use mosec_dispatch::Payload;
 use mosec_dispatch::retry::{self, Blame, FailureCause, RetryDecision, WorkerEnd};
-use mosec_shm_ring::now_micros;
 use tokio::time::Instant;
 
 use super::worker::Worker;

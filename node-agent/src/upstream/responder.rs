@@ -200,7 +200,7 @@ impl ResponseSink for LinkResponder {
 
 #[cfg(test)]
 mod tests {
-    use mosec_types::{Revision, StageIndex};
+    use mosec_types::{Revision, StageIndex, StageKey};
     use mosec_wire::link::frame::DEFAULT_MAX_BODY_BYTES;
     use mosec_wire::link::transport::{Connection, in_memory};
 

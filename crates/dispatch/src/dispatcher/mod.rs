@@ -26,7 +26,6 @@ use self::state::{DeferredActions, State};
 use crate::metrics::stage::{StageMetrics, StageSnapshot};
 use crate::metrics::{DispatchMetrics, Snapshot};
 use crate::policy::batch::{self, Availability, Decision};
-use crate::policy::credit;
 use crate::policy::targets::TargetId;
 use crate::request::Request;
 use crate::target::{DispatchedBatch, Target};

@@ -14,6 +14,7 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use crate::dispatcher::EXPIRY_CHECK_INTERVAL;
+use crate::metrics::Snapshot as _;
 use crate::policy::batch::{DEFAULT_MAX_BYTES, Limits};
 use crate::policy::retry::{FailureCause, RetryPolicy};
 use crate::*;

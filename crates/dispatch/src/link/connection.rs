@@ -7,7 +7,6 @@ use mosec_types::NodeId;
 use mosec_wire::LinkError;
 use mosec_wire::link::frame::{Frame, FrameError};
 use mosec_wire::link::transport::{CloseCode, Connection, FrameReceiver, TunnelListener};
-use rand::Rng as _;
 use tokio::time::MissedTickBehavior;
 use tokio_util::sync::CancellationToken;
 

@@ -42,7 +42,7 @@ const RANKS: usize = 3;
 const CHOICES_PER_PROBE: u32 = 64;
 
 /// Targets of type `T`, with the batches that they have.
-pub struct Targets<T> {
+pub(crate) struct Targets<T> {
     entries: FxHashMap<TargetId, Entry<T>>,
     /// The targets that may receive a batch now, by [`Rank`].
     available: [Vec<TargetId>; RANKS],
@@ -54,15 +54,15 @@ pub struct Targets<T> {
 
 /// The load of one target, or of all targets together.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Load {
+pub(crate) struct Load {
     /// Number of ready replicas.
-    pub replicas: usize,
+    pub(crate) replicas: usize,
     /// Number of batches in flight.
-    pub in_flight: usize,
+    pub(crate) in_flight: usize,
     /// Number of batches that may be sent now.
-    pub credits: usize,
+    pub(crate) credits: usize,
     /// Number of requests that were sent before a replica was free for them.
-    pub sent_ahead: usize,
+    pub(crate) sent_ahead: usize,
 }
 
 struct Entry<T> {
@@ -130,7 +130,7 @@ impl<T> Default for Targets<T> {
 
 impl<T: Clone> Targets<T> {
     /// Adds a target, or changes its window. `is_local`: whether its workers are on this node.
-    pub fn set(&mut self, id: TargetId, target: T, is_local: bool, window: Window) {
+    pub(crate) fn set(&mut self, id: TargetId, target: T, is_local: bool, window: Window) {
         if is_local {
             self.local = Some(id);
         }
@@ -146,7 +146,7 @@ impl<T: Clone> Targets<T> {
     }
 
     /// Removes a target with its batches.
-    pub fn remove(&mut self, id: TargetId) {
+    pub(crate) fn remove(&mut self, id: TargetId) {
         self.change(id, |entry| {
             entry.window = Window::default();
             entry.batch_sizes.clear();
@@ -156,18 +156,18 @@ impl<T: Clone> Targets<T> {
     }
 
     /// Sends no further batches to a target.
-    pub fn close(&mut self, id: TargetId) {
+    pub(crate) fn close(&mut self, id: TargetId) {
         self.change(id, |entry| entry.window = Window::default());
     }
 
     /// Sends no batches to a target until `until`. All pauses must have the same length.
-    pub fn pause(&mut self, id: TargetId, until: Instant) {
+    pub(crate) fn pause(&mut self, id: TargetId, until: Instant) {
         self.paused.push_back((until, id));
         self.change(id, |entry| entry.paused_until = Some(until));
     }
 
     /// Resumes the targets whose pauses have expired.
-    pub fn resume(&mut self, now: Instant) {
+    pub(crate) fn resume(&mut self, now: Instant) {
         while self.next_resume().is_some_and(|until| until <= now)
             && let Some((_, id)) = self.paused.pop_front()
         {
@@ -178,17 +178,17 @@ impl<T: Clone> Targets<T> {
     }
 
     /// Returns when the next pause ends.
-    pub fn next_resume(&self) -> Option<Instant> {
+    pub(crate) fn next_resume(&self) -> Option<Instant> {
         self.paused.front().map(|(until, _)| *until)
     }
 
     /// Records that a replica of a target has no batch of any upstream.
-    pub fn report_idle(&mut self, id: TargetId) {
+    pub(crate) fn report_idle(&mut self, id: TargetId) {
         self.change(id, |entry| entry.has_reported_idle = true);
     }
 
     /// Returns the availability of the best target.
-    pub fn availability(&self) -> Availability {
+    pub(crate) fn availability(&self) -> Availability {
         match self.available.iter().position(|ids| !ids.is_empty()) {
             Some(rank) if rank == Rank::Busy as usize => Availability::Busy,
             Some(_) => Availability::Idle,
@@ -206,7 +206,7 @@ impl<T: Clone> Targets<T> {
     ///
     /// Sources: Mitzenmacher, "The Power of Two Choices in Randomized Load Balancing", 2001; Lu et al., "Join-Idle-Queue: A
     /// Novel Load Balancing Algorithm for Dynamically Scalable Web Services", 2011.
-    pub fn pick(&self, draws: [u32; 3]) -> Option<TargetId> {
+    pub(crate) fn pick(&self, draws: [u32; 3]) -> Option<TargetId> {
         let availability = self.availability();
         let local_rank = self.local.and_then(|id| self.entries.get(&id)?.rank());
         if local_rank.is_some_and(|rank| (rank == Rank::Busy) == (availability == Availability::Busy)) {
@@ -229,7 +229,7 @@ impl<T: Clone> Targets<T> {
     }
 
     /// Picks the target for an affinity key. Returns `None` if the request would have to wait at each of them.
-    pub fn pick_by_affinity(&self, key: AffinityKey, name_of: fn(&T) -> &str) -> Option<TargetId> {
+    pub(crate) fn pick_by_affinity(&self, key: AffinityKey, name_of: fn(&T) -> &str) -> Option<TargetId> {
         let candidates = self.entries.iter().map(|(&id, entry)| {
             let load = entry.load();
             let candidate = Candidate {
@@ -243,7 +243,7 @@ impl<T: Clone> Targets<T> {
     }
 
     /// Records that a batch is sent to a target.
-    pub fn start_batch(&mut self, id: TargetId, requests: usize) {
+    pub(crate) fn start_batch(&mut self, id: TargetId, requests: usize) {
         self.change(id, |entry| {
             entry.batch_sizes.push_back(requests);
             entry.has_reported_idle = false;
@@ -251,7 +251,7 @@ impl<T: Clone> Targets<T> {
     }
 
     /// Records that a target has finished a batch with this number of requests.
-    pub fn finish_batch(&mut self, id: TargetId, requests: usize) {
+    pub(crate) fn finish_batch(&mut self, id: TargetId, requests: usize) {
         self.change(id, |entry| {
             let oldest = entry.batch_sizes.iter().position(|&size| size == requests);
             let removed = oldest.and_then(|index| entry.batch_sizes.remove(index));
@@ -259,17 +259,17 @@ impl<T: Clone> Targets<T> {
         });
     }
 
-    pub fn get(&self, id: TargetId) -> Option<&T> {
+    pub(crate) fn get(&self, id: TargetId) -> Option<&T> {
         self.entries.get(&id).map(|entry| &entry.target)
     }
 
     /// Returns the load of one target. It is zero if the target does not exist.
-    pub fn load(&self, id: TargetId) -> Load {
+    pub(crate) fn load(&self, id: TargetId) -> Load {
         self.entries.get(&id).map(Entry::load).unwrap_or_default()
     }
 
     /// Returns the load of all targets together.
-    pub fn total(&self) -> Load {
+    pub(crate) fn total(&self) -> Load {
         self.total
     }
 
