@@ -131,5 +131,6 @@ pub(crate) fn worker(revision: u64, stage: u16, replica: u32, state: WorkerState
         failed_starts: 0,
         last_error: None,
         usage: None,
+        start: None,
     }
 }

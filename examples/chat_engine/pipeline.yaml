@@ -1,4 +1,4 @@
-# Runs the model of llama.py on a cluster: `mosectl deploy pipeline.yaml --timeout 10m`.
+# Runs the model of llama.py on a cluster: `mosectl deploy pipeline.yaml`.
 pipeline: chat
 requirements: requirements.lock # lists all versions, so that every node installs the same packages
 stages:

@@ -1,4 +1,4 @@
-# Runs a larger model with vLLM on two GPUs: `mosectl deploy vllm.yaml --timeout 30m`.
+# Runs a larger model with vLLM on two GPUs: `mosectl deploy vllm.yaml`.
 pipeline: chat
 requirements: [vllm]
 stages:

@@ -196,7 +196,7 @@ impl Agent {
             return;
         };
         if let Some(stage) = StageConfig::of(&deployment.spec, key, self.config.replica_grace) {
-            self.registry.ensure(stage);
+            self.registry.ensure(stage).set_stopped(topology.is_stopped(key));
         }
     }
 

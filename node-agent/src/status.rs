@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use mosec_types::{ReplicaId, StageKey, WorkerState, WorkerStatus, WorkerUsage};
+use mosec_types::{ReplicaId, StageKey, StartProgress, WorkerState, WorkerStatus, WorkerUsage};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
@@ -38,11 +38,15 @@ impl StatusBoard {
             failed_starts: 0,
             last_error: None,
             usage: None,
+            start: None,
         });
         let old_pid = status.pid;
         change(status);
         if status.pid != old_pid {
             status.usage = None;
+        }
+        if !matches!(status.state, WorkerState::Starting | WorkerState::Replacing) {
+            status.start = None;
         }
         self.changes.send_replace(workers.values().cloned().collect());
     }
@@ -56,6 +60,21 @@ impl StatusBoard {
         }
         self.changes.send_if_modified(|states| {
             *states = workers.values().cloned().collect();
+            false
+        });
+    }
+
+    /// Sets the progress of a worker that starts. Receivers are not notified, as for the usage.
+    pub(crate) fn set_start(&self, stage: StageKey, replica: ReplicaId, progress: StartProgress) {
+        let mut workers = self.workers.lock();
+        let Some(status) = workers.get_mut(&(stage, replica)) else {
+            return;
+        };
+        status.start = Some(progress);
+        self.changes.send_if_modified(|states| {
+            if let Ok(at) = states.binary_search_by_key(&(stage, replica), |it| (it.stage, it.replica)) {
+                states[at].clone_from(status);
+            }
             false
         });
     }

@@ -12,6 +12,7 @@ use mosec_types::topology::{Deployment, Placement};
 use mosec_types::{PipelineSpec, Revision, StageIndex};
 
 use super::place::placement_command;
+use super::view::RevisionView;
 use crate::reports::lease::Leases;
 use crate::state::{Command, Model};
 
@@ -51,6 +52,18 @@ impl RetirementTracker {
             placement_command(model, deployment, &remaining)
         })
     }
+}
+
+/// Returns the number of replicas that each stage keeps for now, while a rollout stops the serving revision.
+pub(super) fn remaining_replicas(view: &RevisionView<'_>) -> Vec<u32> {
+    let deployment = view.deployment;
+    let busy = busy_stages(view.model, view.leases, deployment.revision, view.now);
+    let remaining = remaining_placements(deployment, &busy);
+    let count = |(stage, _)| {
+        let stays = remaining.iter().any(|placement| placement.stage == stage);
+        if stays { deployment.replica_count(stage) } else { 0 }
+    };
+    deployment.stages().map(count).collect()
 }
 
 /// Returns whether a revision no longer runs but still has replicas.

@@ -66,8 +66,26 @@ impl<'a> RevisionView<'a> {
         self.deployment.placements.iter().filter(ready)
     }
 
+    /// Returns the serving revision if a rollout in place has stopped it, or has begun to do so.
+    pub(super) fn stopped_predecessor(&self) -> Option<&'a Deployment> {
+        let serving = self.model.serving(&self.deployment.spec.name);
+        serving
+            .map(|it| &it.deployment)
+            .filter(|it| it.replicas.contains(&0))
+    }
+
     /// Returns whether a replica has not started because stopping replicas still use its GPUs.
     pub(super) fn waits_for_gpus(&self) -> bool {
+        // Later stages of a stopped revision keep their GPUs until the earlier ones have finished.
+        if let Some(old) = self.stopped_predecessor() {
+            let nodes = self.model.nodes.values();
+            let mut workers = nodes
+                .filter_map(|node| self.leases.fresh_workers(node, self.now))
+                .flatten();
+            if workers.any(|it| it.stage.revision == old.revision && it.state == WorkerState::Draining) {
+                return true;
+            }
+        }
         let placements = self.deployment.placements.iter();
         placements
             .filter(|placement| !placement.gpus.is_empty() && self.worker(placement).is_none())
@@ -146,7 +164,10 @@ impl<'a> RevisionView<'a> {
                         .last_error
                         .as_deref()
                         .map(|text| (self.describe(placement), text)));
-                    format!("is {}", worker.state.name())
+                    match &worker.start {
+                        Some(start) => format!("is {} ({})", worker.state.name(), start.phase.name()),
+                        None => format!("is {}", worker.state.name()),
+                    }
                 }
                 (None, Some(node)) if self.leases.fresh_workers(node, self.now).is_none() => {
                     format!(

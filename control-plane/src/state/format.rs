@@ -52,7 +52,8 @@ pub const FIRST: Format = Format(1);
 /// - the outcome "superseded" for revisions replaced during their rollout, which were "failed" before;
 /// - the ID of the log, and replacing the log of a lost control plane.
 pub const SECOND: Format = Format(2);
-/// The third format. It adds the `args` of stages, the `rules` of engines, and the reasons why GPUs are unusable.
+/// The third format. It adds the `args` and `start_timeout` of stages, the `rules` of engines, the reasons why GPUs are
+/// unusable, and rollouts in place or without a time limit of their own.
 pub const THIRD: Format = Format(3);
 
 impl Default for Format {
@@ -146,7 +147,7 @@ pub enum FormatError {
 pub fn feature_format(feature: Feature) -> Format {
     match feature {
         Feature::Args | Feature::MaxBatchCost | Feature::SplitRequest => THIRD,
-        Feature::RequirementFiles => THIRD,
+        Feature::RequirementFiles | Feature::StartTimeout | Feature::InPlace => THIRD,
     }
 }
 
@@ -169,6 +170,9 @@ pub(super) fn spec_format(spec: &PipelineSpec) -> Format {
     } = spec;
     if source.has_requirement_files() {
         return feature_format(Feature::RequirementFiles);
+    }
+    if rollout.in_place {
+        return feature_format(Feature::InPlace);
     }
     let own = second_if(rollout.progress_deadline.is_some() || drain_timeout.is_some() || keys.is_required());
     let parts = stages
@@ -203,7 +207,11 @@ fn stage_format(stage: &StageSpec) -> Format {
         max_requests,
         max_memory,
         args,
+        start_timeout,
     } = stage;
+    if start_timeout.is_some() {
+        return feature_format(Feature::StartTimeout);
+    }
     if args.is_some() {
         return feature_format(Feature::Args);
     }

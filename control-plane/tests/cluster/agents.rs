@@ -75,6 +75,7 @@ impl Agent {
             failed_starts: failure.map_or(0, |(count, _)| count),
             last_error: failure.map(|(_, error)| error.to_owned()),
             usage: None,
+            start: None,
         };
         self.workers.send_modify(|workers| workers.push(status));
     }

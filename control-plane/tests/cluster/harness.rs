@@ -391,7 +391,6 @@ pub fn deploy_request(spec: &PipelineSpec, seq: u64) -> proto::DeployRequest {
     proto::DeployRequest {
         spec: Some(spec.into()),
         dedup: Some(dedup),
-        healthy_deadline_ms: 0,
-        by: String::new(),
+        ..Default::default()
     }
 }

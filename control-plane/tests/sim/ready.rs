@@ -24,6 +24,7 @@ pub(crate) fn ready_workers(topology: &Topology) -> BTreeMap<NodeId, Vec<WorkerS
                     failed_starts: 0,
                     last_error: None,
                     usage: None,
+                    start: None,
                 });
         }
     }

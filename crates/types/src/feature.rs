@@ -19,6 +19,10 @@ pub enum Feature {
     SplitRequest,
     /// Requirements that refer to files of the source, such as `-r requirements.txt`.
     RequirementFiles,
+    /// [`StageSpec::start_timeout`](crate::StageSpec::start_timeout).
+    StartTimeout,
+    /// [`RolloutSpec::in_place`](crate::RolloutSpec::in_place).
+    InPlace,
 }
 
 /// Variable of a stage with the features of its class, separated by commas. `class_check.py` sets it.
@@ -28,11 +32,13 @@ const CLASS_FEATURES: &str = "MOSEC_INTERNAL_FEATURES";
 pub type Features = BTreeSet<Feature>;
 
 impl Feature {
-    const ALL: [Self; 4] = [
+    const ALL: [Self; 6] = [
         Self::Args,
         Self::MaxBatchCost,
         Self::SplitRequest,
         Self::RequirementFiles,
+        Self::StartTimeout,
+        Self::InPlace,
     ];
 
     /// Returns the name in messages between processes, which never changes.
@@ -42,7 +48,14 @@ impl Feature {
             Self::MaxBatchCost => "max_batch_cost",
             Self::SplitRequest => "split_request",
             Self::RequirementFiles => "requirements with files",
+            Self::StartTimeout => "start_timeout",
+            Self::InPlace => "in_place",
         }
+    }
+
+    /// Returns whether the `mosec` package of workers must know the feature, too.
+    pub fn concerns_workers(self) -> bool {
+        !matches!(self, Self::StartTimeout | Self::InPlace)
     }
 
     /// Returns the names of all features of this build.
@@ -61,6 +74,8 @@ impl Feature {
         let is_needed = |feature: &Self| match feature {
             Self::Args => spec.stages.iter().any(|stage| stage.args.is_some()),
             Self::RequirementFiles => spec.source.has_requirement_files(),
+            Self::StartTimeout => spec.stages.iter().any(|stage| stage.start_timeout.is_some()),
+            Self::InPlace => spec.rollout.in_place,
             Self::MaxBatchCost | Self::SplitRequest => spec
                 .stages
                 .iter()

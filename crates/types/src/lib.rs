@@ -22,7 +22,7 @@ pub use id::{
 };
 pub use key::{ApiKey, KeyHash, KeyPolicy, KeySet, Rate};
 pub use reports::reach::Unreachable;
-pub use reports::worker::{WorkerState, WorkerStatus, WorkerUsage};
+pub use reports::worker::{StartPhase, StartProgress, WorkerState, WorkerStatus, WorkerUsage};
 pub use reports::{reach, traffic, worker};
 pub use resources::{Capacity, Gpu, ResourceRequirements};
 pub use span::{Span, SpanKind};

@@ -57,7 +57,10 @@ pub(crate) fn apply(router: &Router, keys: &Keys, topology: &Topology, links: Op
     let routes = Arc::new(RouteTable::new(topology, &previous_routes, &router.families));
     for (stage, route) in routes.first_stages() {
         if let Some(config) = StageConfig::of(&route.pipeline, stage, router.replica_grace) {
-            router.dispatchers.ensure(config);
+            router
+                .dispatchers
+                .ensure(config)
+                .set_stopped(topology.is_stopped(stage));
         }
     }
     if let Some(links) = links {

@@ -16,15 +16,15 @@ Examples:
   mosectl deploy examples/ocr              the pipeline.yaml or server.py in a directory
   mosectl deploy server.py --route /ocr    another path than /inference
   mosectl deploy server.py --name ocr -- --timeout 5000
-  mosectl deploy pipeline.yaml --timeout 10m")]
+  mosectl deploy server.py --in-place      if the old and the new model do not both fit")]
 pub(crate) struct Args {
     /// MOSEC script (server.py), manifest (pipeline.yaml), or a directory that contains one of them.
     file: PathBuf,
     #[command(flatten)]
     spec: SpecOptions,
-    /// Maximum time for workers to become ready in each step of the rollout.
-    #[arg(long, default_value = "120s", value_parser = parse_timeout)]
-    timeout: Duration,
+    /// Maximum time for workers to become ready in each step of the rollout [default: `start_timeout` of the stages, 30m].
+    #[arg(long, value_parser = parse_timeout)]
+    timeout: Option<Duration>,
     /// List the files that would be uploaded, and why others are left out. Deploys nothing, and needs no cluster.
     #[arg(long, conflicts_with = "no_bundle")]
     list_files: bool,
@@ -44,7 +44,7 @@ pub(crate) async fn run(args: Args) -> Result {
     }
     let revision = cluster
         .client
-        .deploy(&spec, Some(args.timeout))
+        .deploy(&spec, args.timeout)
         .await
         .map_err(|error| routes::failure(error, "cannot deploy", &spec))?;
     follow::wait_until_serving(&cluster, &spec.name, revision, args.timeout).await

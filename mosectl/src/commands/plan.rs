@@ -10,7 +10,7 @@ use mosec_wire::control::proto;
 use crate::connect::{Connection, connect};
 use crate::deploy::load::SpecOptions;
 use crate::deploy::{difference, prepare, routes};
-use crate::failure::{Result, VERSION_MISMATCH};
+use crate::failure::{Failure, Result, VERSION_MISMATCH};
 use crate::report::format::new_table;
 use crate::terminal;
 
@@ -37,12 +37,18 @@ pub(crate) async fn run(args: Args) -> Result {
         .plan(&spec)
         .await
         .map_err(|error| routes::failure(error, "cannot plan", &spec))?;
-    let unplaced = plan.unplaced.len();
+    let (unplaced, proposal) = (plan.unplaced.len(), plan.proposal.clone());
     terminal::print(&render(&spec, plan)?)?;
     if unplaced == 0 {
         return Ok(());
     }
-    Err(anyhow!("cannot place {unplaced} replicas in addition to the running ones").into())
+    let failure = Failure::from(anyhow!(
+        "cannot place {unplaced} replicas in addition to the running ones"
+    ));
+    Err(match proposal {
+        Some(proposal) => failure.hint(terminal::sanitize(&proposal)),
+        None => failure,
+    })
 }
 
 fn render(spec: &PipelineSpec, plan: proto::PlanResponse) -> Result<String> {
@@ -80,6 +86,9 @@ fn render(spec: &PipelineSpec, plan: proto::PlanResponse) -> Result<String> {
     }
     if !table.is_empty() {
         text += &format!("\n{}\n", table.trim_fmt());
+    }
+    if plan.stops_serving {
+        text += "\nthe serving revision would stop first: requests get 503 until the new one is ready\n";
     }
     for line in plan.unplaced {
         text += &format!("\n{}\n", terminal::sanitize(&line));

@@ -21,9 +21,9 @@ pub(crate) struct Args {
     pipeline: PipelineName,
     /// Revision to return to [default: the one that served before].
     revision: Option<u64>,
-    /// Maximum time for the workers to become ready.
-    #[arg(long, default_value = "120s", value_parser = parse_timeout)]
-    timeout: Duration,
+    /// Maximum time for the workers to become ready [default: `start_timeout` of the stages, 30m].
+    #[arg(long, value_parser = parse_timeout)]
+    timeout: Option<Duration>,
     #[command(flatten)]
     connection: Connection,
 }
@@ -31,11 +31,7 @@ pub(crate) struct Args {
 pub(crate) async fn run(args: Args) -> Result {
     let cluster = connect_for_write(&args.connection)?;
     let to = args.revision.map(Revision);
-    match cluster
-        .client
-        .rollback(&args.pipeline, to, Some(args.timeout))
-        .await
-    {
+    match cluster.client.rollback(&args.pipeline, to, args.timeout).await {
         Ok(revision) => follow::wait_until_serving(&cluster, &args.pipeline, revision, args.timeout).await,
         Err(error) => {
             let hint = format!("`mosectl history {}` lists its revisions", args.pipeline);

@@ -63,9 +63,9 @@ struct Promote {
     pipeline: PipelineName,
     #[command(flatten)]
     target: RevisionOption,
-    /// Maximum time for workers to become ready in each step of the rollout.
-    #[arg(long, default_value = "120s", value_parser = parse_timeout)]
-    timeout: Duration,
+    /// Maximum time for workers to become ready in each step of the rollout [default: `start_timeout` of the stages, 30m].
+    #[arg(long, value_parser = parse_timeout)]
+    timeout: Option<Duration>,
     #[command(flatten)]
     connection: Connection,
 }
@@ -158,11 +158,8 @@ async fn abort(args: Abort) -> Result {
 /// Returns the serving revision, or `None` if there is none or the status is unavailable.
 async fn serving_revision(cluster: &Cluster, pipeline: &PipelineName) -> Option<u64> {
     let report = fetch_report(cluster).await.ok()?;
-    let serves = |revision: &&RevisionReport| revision.phase == "serving";
     report
-        .revisions_of(pipeline)
-        .into_iter()
-        .find(serves)
+        .serving(pipeline.as_str())
         .map(|revision| revision.revision)
 }
 

@@ -21,9 +21,9 @@ pub(crate) struct Args {
     /// Replicas of a stage, such as decode=4. Other stages do not change.
     #[arg(required = true, value_name = "STAGE=REPLICAS", value_parser = parse_count)]
     stages: Vec<(String, u32)>,
-    /// Maximum time to wait until the replicas are ready.
-    #[arg(long, default_value = "120s", value_parser = parse_timeout)]
-    timeout: Duration,
+    /// Maximum time to wait until the replicas are ready [default: `start_timeout` of the stages, 30m].
+    #[arg(long, value_parser = parse_timeout)]
+    timeout: Option<Duration>,
     /// Return as soon as the change is accepted.
     #[arg(long)]
     no_wait: bool,

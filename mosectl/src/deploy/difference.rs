@@ -45,7 +45,10 @@ fn to_manifest_keys(spec: &PipelineSpec) -> serde_json::Result<Value> {
             ("health", engine.map(|engine| json!(engine.health))),
             (
                 "start_timeout",
-                engine.map(|engine| format_duration(engine.start_timeout)),
+                engine
+                    .map(|engine| engine.start_timeout)
+                    .or(stage.start_timeout)
+                    .map(format_duration),
             ),
             (
                 "affinity",
@@ -126,6 +129,7 @@ fn rollout_to_manifest_keys(spec: &RolloutSpec) -> Value {
         max_parallel,
         min_healthy_time,
         progress_deadline,
+        in_place,
         canary,
         thresholds:
             Thresholds {
@@ -152,6 +156,7 @@ fn rollout_to_manifest_keys(spec: &RolloutSpec) -> Value {
         "max_parallel": count(*max_parallel),
         "min_healthy_time": format_duration(*min_healthy_time),
         "progress_deadline": progress_deadline.map(format_duration),
+        "in_place": in_place,
         "canary": canary,
         "thresholds": {
             "max_error_rate": max_errors.map(|share| format!("{}%", f64::from(share) / 100.0)),

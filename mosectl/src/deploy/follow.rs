@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use anyhow::{Context as _, anyhow};
+use mosec_types::rollout::MIN_STEP_TIMEOUT;
 use mosec_types::{PipelineName, Revision};
 use mosec_wire::control::ControlError;
 use tokio::signal::unix::{SignalKind, signal};
@@ -22,6 +23,7 @@ const CTRL_C_EXIT_CODE: u8 = 130;
 const MISSING_PACKAGE_HINT: &str = "if the nodes lack a package, add it to `requirements` in a manifest, or install it in the Python of each node";
 
 /// Waits until the revision serves, or until its canary needs more requests or a manual promotion. Prints the result.
+/// Without a `timeout`, each step may take as long as the revision's stages allow for their start.
 ///
 /// # Errors
 ///
@@ -30,7 +32,7 @@ pub(crate) async fn wait_until_serving(
     cluster: &Cluster,
     pipeline: &PipelineName,
     revision: Revision,
-    timeout: Duration,
+    timeout: Option<Duration>,
 ) -> Result {
     let mut progress = Progress::new();
     let mut interrupt = signal(SignalKind::interrupt()).context("cannot handle Ctrl-C")?;
@@ -54,9 +56,14 @@ pub(crate) async fn wait_until_serving(
         }
         Outcome::Failed { reason, serving } => {
             progress.clear();
-            let serving_note = serving
-                .map(|other| format!("\nrevision {other} keeps serving"))
-                .unwrap_or_default();
+            let serving_note = match serving {
+                None => String::new(),
+                Some(other) if other.is_serving() => format!("\nrevision {} keeps serving", other.revision),
+                Some(other) => format!(
+                    "\nrevision {} serves again when its replicas are ready",
+                    other.revision
+                ),
+            };
             let error = anyhow!(
                 "{pipeline} revision {revision} failed:\n{}{serving_note}",
                 indent(&reason)
@@ -64,6 +71,8 @@ pub(crate) async fn wait_until_serving(
             let failure = Failure::from(error);
             Err(if reason.contains("ModuleNotFoundError") {
                 failure.hint(MISSING_PACKAGE_HINT)
+            } else if let Some(setting) = exceeded_setting(&reason, timeout) {
+                failure.hint(format!("if the start needs more time, raise `{setting}`"))
             } else {
                 failure
             })
@@ -82,11 +91,28 @@ pub(crate) async fn wait_until_serving(
         }
         Outcome::InProgress(found) => {
             progress.clear();
-            let error = anyhow!(timeout_message(pipeline, &found, timeout));
+            let error = anyhow!(timeout_message(
+                pipeline,
+                &found,
+                timeout.unwrap_or(found.step_timeout)
+            ));
             let hint =
                 format!("the rollout continues: follow it with `mosectl rollout status {pipeline} --watch`");
             Err(Failure::from(error).hint(hint))
         }
+    }
+}
+
+/// Returns the setting whose time limit has ended a rollout while a replica was starting.
+fn exceeded_setting(reason: &str, timeout: Option<Duration>) -> Option<&'static str> {
+    let line = reason.lines().next()?;
+    if !line.contains(" is starting") || line.contains("cannot be placed") {
+        None
+    } else if line.starts_with("no further replica") {
+        Some("rollout.progress_deadline")
+    } else {
+        let setting = timeout.map_or("start_timeout", |_| "--timeout");
+        line.starts_with("not healthy").then_some(setting)
     }
 }
 
@@ -97,7 +123,7 @@ enum Outcome {
     Failed {
         reason: String,
         /// Revision that serves the pipeline's requests instead.
-        serving: Option<u64>,
+        serving: Option<RevisionReport>,
     },
     /// The revision receives some requests, and waits until a user promotes it.
     WaitingForPromotion(RevisionReport),
@@ -116,16 +142,10 @@ fn rollout_outcome(report: &Report, revision: Revision) -> Outcome {
             reason: Some(reason),
             name,
             ..
-        }) => {
-            let serving = report
-                .pipelines
-                .iter()
-                .find(|other| other.name == *name && other.phase == "serving");
-            Outcome::Failed {
-                reason: reason.clone(),
-                serving: serving.map(|other| other.revision),
-            }
-        }
+        }) => Outcome::Failed {
+            reason: reason.clone(),
+            serving: report.serving(name).cloned(),
+        },
         Some(found) if found.waits_for_promotion => Outcome::WaitingForPromotion(found.clone()),
         Some(found) => Outcome::InProgress(found.clone()),
     }
@@ -136,10 +156,11 @@ async fn wait_for_outcome(
     cluster: &Cluster,
     revision: Revision,
     progress: &mut Progress,
-    timeout: Duration,
+    timeout: Option<Duration>,
 ) -> Result<Outcome> {
     let mut last_response = Instant::now();
-    let mut deadline = RolloutDeadline::new(timeout, last_response.into_std());
+    let mut deadline = None;
+    let mut has_stopped = false;
     loop {
         match cluster.client.status().await {
             Ok(response) => {
@@ -147,7 +168,17 @@ async fn wait_for_outcome(
                 let report = Report::try_from(response).context(VERSION_MISMATCH)?;
                 match rollout_outcome(&report, revision) {
                     Outcome::InProgress(found) => {
-                        match deadline.check(&report, &found, last_response.into_std()) {
+                        if let Some(old) = report.serving(&found.name).filter(|old| old.is_stopped())
+                            && !std::mem::replace(&mut has_stopped, true)
+                        {
+                            progress.print_line(&format!(
+                                "revision {} stops first: requests get 503 until revision {revision} is ready",
+                                old.revision
+                            ));
+                        }
+                        let (limit, now) = (timeout.unwrap_or(found.step_timeout), last_response.into_std());
+                        let deadline = deadline.get_or_insert_with(|| RolloutDeadline::new(limit, now));
+                        match deadline.check(&report, &found, now) {
                             WaitDecision::Wait => {
                                 progress.show_with_details(&progress_line(&found), &found.problems())
                             }
@@ -162,7 +193,9 @@ async fn wait_for_outcome(
             }
             // The control plane is unavailable during a leader change. The rollout continues meanwhile.
             Err(ControlError::Unavailable { .. })
-                if deadline.is_before_deadline(Instant::now().into_std())
+                if deadline
+                    .as_ref()
+                    .is_none_or(|it| it.is_before_deadline(Instant::now().into_std()))
                     && last_response.elapsed() < OUTAGE_TIMEOUT =>
             {
                 progress.show("the control plane does not respond");
@@ -249,12 +282,12 @@ pub(crate) async fn wait_until_scaled(
     cluster: &Cluster,
     pipeline: &PipelineName,
     replicas: &BTreeMap<String, u32>,
-    timeout: Duration,
+    timeout: Option<Duration>,
 ) -> Result {
     let mut progress = Progress::new();
-    let deadline = Instant::now() + timeout;
+    let began = Instant::now();
+    let mut limit = timeout.unwrap_or(MIN_STEP_TIMEOUT);
     loop {
-        let is_late = Instant::now() >= deadline;
         match fetch_report(cluster).await {
             Ok(report) => {
                 let revisions = report.revisions_of(pipeline);
@@ -274,14 +307,22 @@ pub(crate) async fn wait_until_scaled(
                     progress.clear();
                     return Ok(terminal::print(&format!("{pipeline}: {}\n", serving.progress()))?);
                 }
-                if is_late {
+                // Only a start that goes well gets more time.
+                let has_failures = serving.replicas.iter().any(|replica| replica.failed_starts > 0);
+                let is_starting = serving.unplaced.is_empty() && !has_failures;
+                limit = timeout.unwrap_or(if is_starting {
+                    serving.step_timeout
+                } else {
+                    MIN_STEP_TIMEOUT
+                });
+                if began.elapsed() >= limit {
                     progress.clear();
                     let problems = indent(&serving.problems().join("\n"));
-                    return Err(anyhow!("{pipeline} is not scaled after {timeout:?}:\n{problems}").into());
+                    return Err(anyhow!("{pipeline} is not scaled after {limit:?}:\n{problems}").into());
                 }
                 progress.show_with_details(&serving.progress(), &serving.problems());
             }
-            Err(error) if is_late => return Err(error),
+            Err(error) if began.elapsed() >= limit => return Err(error),
             // The control plane is unavailable during a leader change.
             Err(_) => progress.show("the control plane does not respond"),
         }

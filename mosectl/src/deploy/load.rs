@@ -45,6 +45,9 @@ pub(crate) struct SpecOptions {
     /// Whether requests need an API key: required or none [default: none]. For a manifest, set its key `keys` instead.
     #[arg(long, value_name = "POLICY")]
     pub(super) keys: Option<KeyPolicy>,
+    /// If both revisions do not fit, stop the serving one first. Requests get 503 until the new one is ready.
+    #[arg(long)]
+    in_place: bool,
     /// Do not copy code to the nodes, because each node has it in the same directory.
     #[arg(long)]
     no_bundle: bool,
@@ -150,6 +153,7 @@ pub(crate) fn load_spec(path: &Path, args: &SpecOptions) -> Result<PipelineSpec>
     if let Some(keys) = args.keys {
         spec.keys = keys;
     }
+    spec.rollout.in_place |= args.in_place;
     if let Some(python) = &args.python {
         spec.source.python = Some(script::absolute_interpreter(python)?);
     }

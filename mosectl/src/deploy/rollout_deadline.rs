@@ -117,10 +117,7 @@ impl RolloutDeadline {
 /// Returns the current step of the rollout of `revision`.
 fn current_step(report: &Report, revision: &RevisionReport) -> Step {
     let counts = |revision: &RevisionReport| revision.stages.iter().map(|stage| stage.replicas).collect();
-    let serving = report
-        .pipelines
-        .iter()
-        .find(|other| other.name == revision.name && other.phase == "serving");
+    let serving = report.serving(&revision.name);
     (
         revision.phase,
         counts(revision),

@@ -68,7 +68,6 @@ pub(super) const STAGE_KEYS: &[&str] = &[
 /// Keys of a stage that only apply to engines.
 const ENGINE_KEYS: &[&str] = &[
     "health",
-    "start_timeout",
     "affinity",
     "strict_health",
     "trust_forwarded",
@@ -123,6 +122,7 @@ struct Stage {
     anti_affinity: Option<Vec<String>>,
     max_requests: Option<u32>,
     max_memory: Option<Size>,
+    start_timeout: Option<Duration>,
 }
 
 /// One or more rules for spreading replicas.
@@ -237,6 +237,10 @@ impl FromNode for Stage {
             .map(|Names(names)| names);
         let max_requests = reader.optional(&fields, "max_requests");
         let max_memory = reader.optional(&fields, "max_memory");
+        let start_timeout = fields
+            .contains("worker")
+            .then(|| reader.optional(&fields, "start_timeout"))
+            .flatten();
         let hides_gpus = matches!(gpus, Some(Gpus(0)));
         let needs = ResourceRequirements {
             gpus: gpus.map_or(0, |Gpus(parts)| parts),
@@ -264,6 +268,7 @@ impl FromNode for Stage {
             anti_affinity,
             max_requests,
             max_memory,
+            start_timeout,
         })
     }
 }
@@ -274,7 +279,6 @@ impl Program {
         let worker = reader.optional(fields, "worker").map(Self::Worker);
         let command: Option<String> = reader.optional(fields, "engine");
         let health = reader.optional(fields, "health");
-        let start_timeout = reader.optional(fields, "start_timeout");
         let affinity = reader.optional(fields, "affinity");
         let rules = EngineRules {
             strict_health: reader
@@ -307,7 +311,9 @@ impl Program {
                 let defaults = EngineSpec::new(command.unwrap_or_default());
                 Some(Self::Engine(EngineSpec {
                     health: health.unwrap_or(defaults.health),
-                    start_timeout: start_timeout.unwrap_or(defaults.start_timeout),
+                    start_timeout: reader
+                        .optional(fields, "start_timeout")
+                        .unwrap_or(defaults.start_timeout),
                     command: defaults.command,
                     affinity,
                     rules,
@@ -589,6 +595,7 @@ impl Stage {
             anti_affinity,
             max_requests: self.max_requests,
             max_memory: self.max_memory.map(|Size(bytes)| bytes),
+            start_timeout: self.start_timeout,
             ..defaults
         }
     }

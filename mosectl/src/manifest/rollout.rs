@@ -17,6 +17,7 @@ pub(super) const KEYS: &[&str] = &[
     "progress_deadline",
     "canary",
     "thresholds",
+    "in_place",
 ];
 pub(super) const CANARY_KEYS: &[&str] = &["replicas", "weight", "header", "auto_promote"];
 pub(super) const HEADER_KEYS: &[&str] = &["name", "value"];
@@ -68,6 +69,7 @@ impl FromNode for RolloutSpec {
             progress_deadline,
             canary,
             thresholds: thresholds.unwrap_or_default(),
+            in_place: reader.optional(&fields, "in_place").unwrap_or_default(),
         })
     }
 }

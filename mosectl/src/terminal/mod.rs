@@ -3,6 +3,7 @@
 use std::io::{IsTerminal as _, Write as _};
 use std::os::fd::AsFd;
 use std::sync::OnceLock;
+use std::time::{Duration, Instant};
 
 use clap::ColorChoice;
 
@@ -14,6 +15,9 @@ pub(crate) use self::screen::{Event, Screen};
 const DEFAULT_WIDTH: usize = 80;
 /// Height of a terminal that does not report its size.
 const DEFAULT_HEIGHT: usize = 24;
+/// First and longest pause between the details of a [`Progress`] in a log. Quick commands write none.
+const FIRST_DETAILS_PAUSE: Duration = Duration::from_secs(3);
+const MAX_DETAILS_PAUSE: Duration = Duration::from_secs(30);
 
 /// Value of `--color`, once it is parsed.
 static COLOURS: OnceLock<ColorChoice> = OnceLock::new();
@@ -127,6 +131,8 @@ const MAX_DETAILS: usize = 8;
 pub(crate) struct Progress {
     is_terminal: bool,
     shown: Vec<String>,
+    /// Without a terminal: the pause before details are written again, and when it began.
+    details_pause: (Duration, Instant),
 }
 
 impl Progress {
@@ -134,6 +140,7 @@ impl Progress {
         Self {
             is_terminal: std::io::stderr().is_terminal(),
             shown: Vec::new(),
+            details_pause: (FIRST_DETAILS_PAUSE, Instant::now()),
         }
     }
 
@@ -142,22 +149,26 @@ impl Progress {
         self.show_with_details(text, &[]);
     }
 
-    /// Like [`Progress::show`], but on a terminal also shows details, one per line.
+    /// Like [`Progress::show`], but also shows details, one per line. Without a terminal, they are written
+    /// with growing pauses, because they change all the time.
     pub(crate) fn show_with_details(&mut self, text: &str, details: &[String]) {
         let (width, height) = terminal_size(std::io::stderr());
         let lines = match self.is_terminal {
             true => fit_lines(text, details, width, height),
             false => vec![text.to_owned()],
         };
-        if self.shown == lines {
-            return;
+        if self.shown != lines {
+            print_to_stderr(&match self.is_terminal {
+                true => format!("{}{}", clear_lines(self.shown.len()), lines.join("\n")),
+                false => format!("{text}\n"),
+            });
+            self.shown = lines;
         }
-        let text = match self.is_terminal {
-            true => format!("{}{}", clear_lines(self.shown.len()), lines.join("\n")),
-            false => format!("{text}\n"),
-        };
-        print_to_stderr(&text);
-        self.shown = lines;
+        let (pause, since) = self.details_pause;
+        if !self.is_terminal && !details.is_empty() && since.elapsed() >= pause {
+            self.details_pause = ((pause * 2).min(MAX_DETAILS_PAUSE), Instant::now());
+            print_to_stderr(&(fit_lines(text, details, usize::MAX, usize::MAX)[1..].join("\n") + "\n"));
+        }
     }
 
     /// Writes a line that is not updated later.

@@ -22,7 +22,7 @@ use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use mosec_types::requirements::{REINSTALL_COMMENT, may_use_source};
 use mosec_types::spec::PythonSource;
-use mosec_types::{BundleId, PipelineSpec};
+use mosec_types::{BundleId, PipelineSpec, StartPhase};
 use tokio::sync::Semaphore;
 
 use self::build_variables::build_variables;
@@ -294,13 +294,13 @@ impl CodeStore {
     }
 }
 
-/// Describes the preparation of `source`, or returns `None` if it takes almost no time.
-pub(crate) fn describe_preparation(source: &PythonSource) -> Option<&'static str> {
-    match (&source.bundle, source.requirements.is_empty()) {
-        (None, true) => None,
-        (Some(_), true) => Some("fetching code"),
-        (None, false) => Some("installing requirements"),
-        (Some(_), false) => Some("fetching code and installing requirements"),
+/// Returns what [`prepare`] does for `source` at the moment.
+pub(crate) fn preparation_phase(store: Option<&CodeStore>, source: &PythonSource) -> StartPhase {
+    let has_bundle = |(store, id): (&CodeStore, BundleId)| store.0.bundles.is_complete(&id.to_string());
+    if store.zip(source.bundle).is_none_or(has_bundle) && !source.requirements.is_empty() {
+        StartPhase::Installing
+    } else {
+        StartPhase::Downloading
     }
 }
 

@@ -72,19 +72,16 @@ async fn only_local_code_can_run_without_a_store() {
     assert!(matches!(rejected, Err(CodeError::LocalOnly)));
 }
 
-#[test]
-fn the_description_names_the_steps_that_may_take_long() {
-    let mut source = PythonSource::default();
-    assert_eq!(describe_preparation(&source), None);
+#[tokio::test]
+async fn requirements_are_installed_after_the_download() {
+    let (dir, packed) = (tempfile::tempdir().unwrap(), pack("hello"));
+    let (fetch, _) = fetch_returning(packed.bytes.to_vec());
+    let store = open(dir.path(), fetch);
+    let mut source = source_with_bundle(packed.id);
     source.requirements.push("numpy".into());
-    assert_eq!(describe_preparation(&source), Some("installing requirements"));
-    source.bundle = Some(BundleId::from_digest([1; 32]));
-    assert_eq!(
-        describe_preparation(&source),
-        Some("fetching code and installing requirements")
-    );
-    source.requirements.clear();
-    assert_eq!(describe_preparation(&source), Some("fetching code"));
+    assert_eq!(preparation_phase(Some(&store), &source), StartPhase::Downloading);
+    let _pin = store.ensure_bundle(packed.id).await.unwrap();
+    assert_eq!(preparation_phase(Some(&store), &source), StartPhase::Installing);
 }
 
 #[tokio::test]

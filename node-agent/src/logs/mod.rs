@@ -7,6 +7,7 @@
 mod line;
 mod publisher;
 mod store;
+mod tail;
 
 use std::io::IsTerminal as _;
 use std::sync::Arc;
@@ -19,12 +20,14 @@ use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::process::{ChildStderr, ChildStdout};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
+use tokio_util::io::InspectReader;
 
 use self::line::{LineBuffer, LineSplitter, LogLine};
 pub(crate) use self::publisher::publish_logs;
 pub use self::store::LogLimits;
 pub(crate) use self::store::ReplicaKey;
 use self::store::{LogReader, LogStore};
+use self::tail::Tail;
 
 /// Maximum size of one read from a pipe. A pipe can contain 64 KiB.
 const READ_BYTES: usize = 8 * 1024;
@@ -112,9 +115,14 @@ impl WorkerLog {
 
     /// Starts to read the pipes of a new process.
     pub(crate) fn capture(&self, stdout: Option<ChildStdout>, stderr: Option<ChildStderr>) -> LogCapture {
-        let mut tasks = JoinSet::new();
+        let (mut tasks, tail) = (JoinSet::new(), Tail::default());
+        let keep_tail = || {
+            let tail = tail.clone();
+            move |bytes: &[u8]| tail.push(bytes)
+        };
         if let Some(pipe) = stdout {
             let (logs, replica) = (self.logs.clone(), self.replica);
+            let pipe = InspectReader::new(pipe, keep_tail());
             tasks.spawn(async move {
                 let agent_output = &logs.0.stdout;
                 logs.read_pipe(replica, OutputStream::Stdout, pipe, agent_output)
@@ -123,13 +131,14 @@ impl WorkerLog {
         }
         if let Some(pipe) = stderr {
             let (logs, replica) = (self.logs.clone(), self.replica);
+            let pipe = InspectReader::new(pipe, keep_tail());
             tasks.spawn(async move {
                 let agent_output = &logs.0.stderr;
                 logs.read_pipe(replica, OutputStream::Stderr, pipe, agent_output)
                     .await;
             });
         }
-        LogCapture(tasks)
+        LogCapture { tasks, tail }
     }
 }
 
@@ -210,12 +219,19 @@ async fn write_to(agent_output: &tokio::sync::Mutex<impl AsyncWrite + Unpin>, by
 }
 
 /// The tasks that read the pipes of a process. Dropping this stops them.
-pub(crate) struct LogCapture(JoinSet<()>);
+pub(crate) struct LogCapture {
+    tasks: JoinSet<()>,
+    tail: Tail,
+}
 
 impl LogCapture {
+    pub(crate) fn last_line(&self) -> String {
+        self.tail.last_line()
+    }
+
     /// Reads the rest of the output of a process that has ended.
     pub(crate) async fn finish(mut self) {
-        let finished = async { while self.0.join_next().await.is_some() {} };
+        let finished = async { while self.tasks.join_next().await.is_some() {} };
         if tokio::time::timeout(CLOSE_TIMEOUT, finished).await.is_err() {
             tracing::debug!("a child process keeps the output of its ended worker open");
         }

@@ -3,6 +3,7 @@
 mod backoff;
 mod engine_metrics;
 mod process;
+mod progress;
 mod recycle;
 mod replica;
 mod starts;

@@ -47,13 +47,18 @@ struct WorkerSpec<'a> {
     forward_grace: u128,
     /// Number of threads for numerical libraries, unless the user sets one.
     threads: Option<u32>,
+    /// Always true. Older agents do not know the message.
+    reports_warm_up: bool,
 }
 
 /// Returns the first message for a worker: its configuration as JSON.
 pub(crate) fn worker_spec(source: &PythonSource, replica: &Replica) -> serde_json::Result<String> {
     let (routes, index) = (&replica.pool.spec.routes, replica.pool.stage.stage);
     let mut stage = StageSpec::clone(&replica.stage);
-    if !Feature::needed_by(&replica.pool.spec).is_empty() {
+    if Feature::needed_by(&replica.pool.spec)
+        .into_iter()
+        .any(Feature::concerns_workers)
+    {
         stage.class += CLASS_REMARK;
     }
     serde_json::to_string(&WorkerSpec {
@@ -63,6 +68,7 @@ pub(crate) fn worker_spec(source: &PythonSource, replica: &Replica) -> serde_jso
         replica: replica.id,
         forward_grace: replica.agent.config.forward_grace.as_millis(),
         threads: replica.agent.thread_count(replica.pool.stage),
+        reports_warm_up: true,
         umask: mosec_telemetry::original_umask(),
     })
 }

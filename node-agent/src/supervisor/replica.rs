@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use mosec_dispatch::retry::WorkerEnd;
 use mosec_shm_ring::{AgentChannel, ChannelConfig, ControlError, Readable, WorkerEvent, now_micros};
-use mosec_types::{Generation, ReplicaId, StageSpec, WorkerState, worker};
+use mosec_types::{Generation, ReplicaId, StageSpec, StartPhase, WorkerState, worker};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
@@ -13,6 +13,7 @@ use tokio_util::task::AbortOnDropHandle;
 use super::backoff::BackOff;
 use super::engine_metrics::{labels_of, publish_metrics};
 use super::process::{Exit, Process, worker_spec};
+use super::progress::{self, StartReport};
 use super::recycle::{self, RecycleLimits};
 use super::starts::{self, StartPermit};
 use crate::agent::Agent;
@@ -208,25 +209,22 @@ impl Replica {
         shutdown: &ShutdownTokens,
         replacement: Option<ReplacementPermit>,
     ) -> RunEnd {
-        // The status shows this while the worker waits for its code, unless it already has the error of an earlier start.
-        let pending = code::describe_preparation(&self.pool.spec.source);
         self.update(|status| {
             status.state = match replacement {
                 Some(_) => WorkerState::Replacing,
                 None => WorkerState::Starting,
             };
             status.pid = None;
-            status.last_error = status.last_error.take().or(pending.map(str::to_owned));
         });
+        let report = StartReport::begin(&self.agent.board, self.pool.stage, self.id);
         let prepare = async {
-            let (spec, config) = (&self.pool.spec, &self.agent.config);
-            let prepared = code::prepare(self.agent.code.as_ref(), spec, &config.python).await?;
-            self.update(|status| {
-                if status.last_error.as_deref() == pending {
-                    status.last_error = None;
-                }
-            });
-            Ok::<_, CodeError>((prepared, self.agent.start_limiter.acquire(&self.pool).await))
+            let (store, spec) = (self.agent.code.as_ref(), &self.pool.spec);
+            let prepared = code::prepare(store, spec, &self.agent.config.python);
+            let prepared = report
+                .during(prepared, || code::preparation_phase(store, &spec.source))
+                .await?;
+            let permit = self.agent.start_limiter.acquire(&self.pool);
+            Ok::<_, CodeError>((prepared, report.during(permit, || StartPhase::Waiting).await))
         };
         // `prepared` keeps the directories of the code until the process has ended.
         let (prepared, start_permit) = match shutdown.stop.run_until_cancelled(prepare).await {
@@ -237,7 +235,7 @@ impl Replica {
         match self.start_process(generation, &prepared) {
             Ok(started) => {
                 let limits = RecycleLimits::of(&self.stage, self.id, generation);
-                self.supervise_process(started, start_permit, replacement, limits, shutdown)
+                self.supervise_process(started, report, start_permit, replacement, limits, shutdown)
                     .await
             }
             Err(error) => RunEnd::not_ready(format!("{error:#}")),
@@ -284,6 +282,7 @@ impl Replica {
     async fn supervise_process(
         &self,
         started: StartedProcess,
+        report: StartReport<'_>,
         start_permit: StartPermit,
         mut replacement: Option<ReplacementPermit>,
         limits: RecycleLimits,
@@ -316,6 +315,9 @@ impl Replica {
         let max_start = replacement
             .as_ref()
             .map_or(Duration::ZERO, |permit| permit.max_start);
+        let (mut phase, mut report_due) = (StartPhase::Loading, tokio::time::interval(progress::INTERVAL));
+        let start_timeout = self.stage.start_timeout.unwrap_or(Duration::MAX);
+        let mut is_late = std::pin::pin!(tokio::time::sleep(start_timeout));
         let mut reported_error = None;
         let mut ready_at = None;
         let mut engine_tasks = None;
@@ -345,6 +347,7 @@ impl Replica {
                         });
                         tracing::info!(stage = %self.pool.stage, replica = %self.id, pid = process.pid(), "worker is ready");
                     }
+                    Ok(WorkerEvent::WarmingUp) => phase = StartPhase::WarmingUp,
                     Ok(WorkerEvent::Failed { traceback }) => reported_error = Some(traceback),
                     Ok(WorkerEvent::Broken { reason, started }) => {
                         (is_broken, started_ids) = (true, started);
@@ -364,6 +367,13 @@ impl Replica {
                         break self.wait_or_kill(&mut process, &worker).await;
                     }
                 },
+                _ = report_due.tick(), if ready_at.is_none() => {
+                    report.publish(phase, capture.as_ref().map(LogCapture::last_line).unwrap_or_default());
+                }
+                () = &mut is_late, if ready_at.is_none() => {
+                    let text = format!("the worker was still {} after {start_timeout:?}: raise `start_timeout`", phase.name());
+                    break Exit { text, ..process.kill_and_wait().await };
+                }
                 () = tokio::time::sleep_until(started_at + starts::MAX_PERMIT_TIME), if start_permit.is_some() => {
                     start_permit = None;
                 }

@@ -36,6 +36,9 @@ class Channel:
     def create_socket_dir(self) -> str:
         """Creates the directory for the sockets of this process, and returns its path."""
 
+    def report_warm_up(self) -> None:
+        """Reports that the worker runs its examples."""
+
     def report_ready(self) -> None:
         """Reports that the worker accepts batches."""
 

@@ -15,7 +15,7 @@ from mosec import _native, server
 from mosec._batching.batch_loop import BatchLoop
 from mosec._batching.forward import Forward
 from mosec._modes import debug, dry_run
-from mosec._process import allocator, ending, script_by_value
+from mosec._process import allocator, ending, lifecycle, script_by_value
 from mosec._process.init_loop import create_with_loop
 from mosec._process.lifecycle import close_worker, instantiate, warm_up
 from mosec._process.metrics import export_metrics
@@ -47,6 +47,8 @@ def main() -> int:
     allocator.keep_freed_memory()
     add_request_ids_to_other_loggers()
     export_metrics()
+    if spec.get("reports_warm_up"):
+        lifecycle.report_warm_up = channel.report_warm_up
     pid = os.getpid()
     try:
         if debug.is_on():

@@ -4,6 +4,7 @@ import contextlib
 import inspect
 import itertools
 import json
+import math
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import KW_ONLY, dataclass
 from typing import Any
@@ -50,6 +51,7 @@ class Runtime:
     gpu_memory: int | str = 0
     cpus: float | str = 0
     memory: int | str = 0
+    start_timeout: float | str | None = None
 
     def __post_init__(self) -> None:
         self.max_wait_time = from_text("maximum wait time", self.max_wait_time, duration)
@@ -71,6 +73,8 @@ class Runtime:
         require_number("max_memory", self.max_memory, 0)
         require_number("max_concurrency", self.max_concurrency, 1)
         require_concurrency(worker, self.max_batch_size, self.max_concurrency)
+        if self.start_timeout is not None:
+            self.start_timeout = checks.seconds("start_timeout", self.start_timeout)
         self.needs = checks.resources(self.gpus, self.gpu_memory, self.cpus, self.memory)
         self.env = checks.env_for_gpus(env, self.num, self.gpus)
         self.args = init_args.to_json(self.args)
@@ -91,6 +95,11 @@ def stage_spec(stage: Runtime, options: Options) -> dict[str, Any]:
     mime = mime_of(stage.worker)
     if not isinstance(mime, str):
         raise TypeError(f"expected a string as {name}.resp_mime_type, found {mime!r}")
+    # `mosectl` of earlier releases rejects these keys, so they are left out unless they are set.
+    new_keys = {
+        "args": stage.args and json.dumps(stage.args),
+        "start_timeout": math.ceil(float(stage.start_timeout or 0) * 1000),
+    }
     return {
         "name": stage.name,
         "module": module,
@@ -112,7 +121,7 @@ def stage_spec(stage: Runtime, options: Options) -> dict[str, Any]:
         "max_requests": stage.max_requests or None,
         "max_memory": stage.max_memory or None,
         "needs": stage.needs,
-    } | ({"args": json.dumps(stage.args)} if stage.args else {})
+    } | {key: value for key, value in new_keys.items() if value}
 
 
 def request_timeout(routes: Iterable[Sequence[Runtime]], default: int) -> int:

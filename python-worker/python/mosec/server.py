@@ -80,6 +80,7 @@ class Server:
         gpu_memory: int | str = 0,
         cpus: float | str = 0,
         memory: int | str = 0,
+        start_timeout: float | str | None = None,
     ) -> None:
         """Appends a stage to each route.
 
@@ -95,6 +96,7 @@ class Server:
         `name`: name of the stage in logs, metrics and commands. `args`: keyword arguments for `__init__` of the worker,
         as JSON values. `gpus`, `gpu_memory`, `cpus`, `memory`: resources of each process. A cluster reserves them, and
         `python server.py` also runs without them. If you pass `gpus=0`, the processes see no GPU.
+        `start_timeout`: time in s after which a process that is not ready is killed.
         """
         paths = to_paths(route)
         max_wait_time, timeout = _at_least_zero(max_wait_time), _at_least_zero(timeout)

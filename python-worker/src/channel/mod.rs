@@ -79,6 +79,11 @@ impl Channel {
         Ok(dir)
     }
 
+    /// Reports that the worker runs its examples. Only allowed if its specification has `reports_warm_up`.
+    fn report_warm_up(&self) -> PyResult<()> {
+        self.inner.report_warm_up().map_err(runtime_error)
+    }
+
     /// Reports that the worker accepts batches.
     fn report_ready(&self) -> PyResult<()> {
         self.inner.report_ready().map_err(runtime_error)

@@ -180,7 +180,10 @@ fn adoption_commands(
 ) -> Result<Vec<Command>, Status> {
     check_topology(former, topology)?;
     let mut model = Model::clone(&api.model.borrow());
-    let deadline = u64::try_from(api.healthy_deadline.as_millis()).unwrap_or(u64::MAX);
+    // The limits that users have set are lost, so each rollout gets enough time for the slowest start.
+    let limits = topology.deployments.iter().map(|it| it.spec.step_timeout());
+    let deadline = limits.fold(api.healthy_deadline, Ord::max);
+    let deadline = u64::try_from(deadline.as_millis()).unwrap_or(u64::MAX);
     let mut commands = commands_to_adopt(&model, topology, deadline, origin);
     commands.push(Command::AcceptHistory {
         replaces: former.history,

@@ -14,7 +14,7 @@ use super::spec::parse_spec;
 use crate::api::refusal::rejection_status;
 use crate::api::{Api, forward};
 use crate::planner::failures::StartFailures;
-use crate::reconcile::rollout::plan_with_failures;
+use crate::reconcile::rollout::{in_place, plan_with_failures};
 use crate::state::{Model, Rollout, check_routes};
 
 pub(crate) async fn plan(
@@ -36,7 +36,8 @@ pub(crate) async fn plan(
     api.read_on_leader(request, send, respond).await
 }
 
-/// Returns where the replicas of a new revision would be placed while all current replicas keep running.
+/// Returns where the replicas of a new revision would be placed while all current replicas keep running, or after
+/// a rollout in place has stopped the serving ones.
 fn plan_response(model: &Model, failures: &StartFailures, spec: PipelineSpec) -> proto::PlanResponse {
     let serving = model.serving(&spec.name);
     let (revision, serving_spec) = match serving {
@@ -49,11 +50,23 @@ fn plan_response(model: &Model, failures: &StartFailures, spec: PipelineSpec) ->
     // Revisions are numbered by state version, so no revision has the next version's number yet.
     let next = Revision(model.version.saturating_add(1));
     let deployment = Deployment::new(next, Arc::new(spec), Phase::Starting, Vec::new());
-    let plan = plan_with_failures(failures, model, &Rollout::new(deployment, 0), &BTreeSet::new());
+    let rollout = Rollout {
+        promoted: deployment.spec.rollout.canary.is_none(),
+        ..Rollout::new(deployment, 0)
+    };
+    let beside = || plan_with_failures(failures, model, &rollout, &BTreeSet::new());
+    let is_allowed = serving.is_some_and(|serving| in_place::is_allowed(&rollout, serving));
+    let (plan, stops_serving, proposal) = match in_place::plan_if_needed(failures, model, &rollout) {
+        Some(plan) if is_allowed => (plan, true, None),
+        Some(_) => (beside(), false, Some(in_place::proposal(&rollout))),
+        None => (beside(), false, None),
+    };
     proto::PlanResponse {
         placements: plan.placements.iter().map(Into::into).collect(),
         unplaced: plan.unplaced.iter().map(ToString::to_string).collect(),
         serving: revision,
         serving_spec,
+        stops_serving,
+        proposal,
     }
 }

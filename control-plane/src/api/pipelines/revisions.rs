@@ -11,6 +11,7 @@ use super::{bundles, features};
 use crate::api::cluster::history::check_no_former_history;
 use crate::api::forward::{Failure, parse_dedup, unexpected_reply};
 use crate::api::{Api, invalid, origin};
+use crate::state::format::THIRD;
 use crate::state::{Command, Outcome, Reply, RevisionRecord, rollback_target};
 
 pub(crate) async fn deploy(
@@ -34,7 +35,7 @@ pub(crate) async fn deploy(
     }
     let command = Command::Deploy {
         spec: Arc::new(spec),
-        healthy_deadline_ms: healthy_deadline(api, request.healthy_deadline_ms),
+        healthy_deadline_ms: healthy_deadline(api, request.healthy_deadline_ms, request.uses_start_timeout),
         origin,
     };
     deploy_response(api.write(command, dedup).await?)
@@ -53,7 +54,7 @@ pub(crate) async fn rollback(
     let command = Command::Rollback {
         pipeline,
         to,
-        healthy_deadline_ms: healthy_deadline(api, request.healthy_deadline_ms),
+        healthy_deadline_ms: healthy_deadline(api, request.healthy_deadline_ms, request.uses_start_timeout),
         origin: origin(&request.by),
         skip_canary: true,
     };
@@ -92,9 +93,10 @@ fn deploy_response(reply: Reply) -> Result<proto::DeployResponse, Failure> {
     Ok(proto::DeployResponse { revision: revision.0 })
 }
 
-/// Returns the requested deadline, or the control plane's default.
-fn healthy_deadline(api: &Api, requested_ms: u64) -> u64 {
+/// Returns the requested deadline, the control plane's default, or zero if the specification decides.
+fn healthy_deadline(api: &Api, requested_ms: u64, uses_start_timeout: bool) -> u64 {
     match requested_ms {
+        _ if uses_start_timeout && api.model.borrow().format >= THIRD => 0,
         0 => u64::try_from(api.healthy_deadline.as_millis()).unwrap_or(u64::MAX),
         requested => requested,
     }

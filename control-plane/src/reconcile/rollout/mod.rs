@@ -5,8 +5,10 @@
 //! they have been ready for long enough, the next step sends more requests to the new revision. It also
 //! removes the same number of replicas from the serving revision. If there is no capacity for both, the
 //! serving revision loses replicas first. It keeps at least one replica of each stage until the new revision
-//! replaces it.
+//! replaces it, unless the rollout is [`in_place`].
 
+mod capacity;
+pub mod in_place;
 pub(crate) mod step;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -100,10 +102,14 @@ fn plan_with_usage(
 pub fn next_placement(model: &Model, leases: &Leases, now: Instant) -> Option<Command> {
     let mut usage = usage_of(model);
     let failures = leases.start_failures(now);
-    let running = model
+    let mut running: Vec<_> = model
         .rollouts
         .values()
-        .filter(|rollout| rollout.deployment.phase.needs_replicas());
+        .filter(|rollout| rollout.deployment.phase.needs_replicas())
+        .collect();
+    // Other pipelines must not take the resources that one revision passes to another.
+    let first = in_place::pipelines_in_transition(model);
+    running.sort_by_key(|rollout| !first.contains(&rollout.deployment.spec.name));
     running.into_iter().find_map(|rollout| {
         let deployment = &rollout.deployment;
         let view = view_of(model, leases, rollout, now);
@@ -152,6 +158,8 @@ pub struct Progress {
     /// Replicas of each stage in this step. A change starts a new step. If only the phase changes, the step
     /// continues, and healthy replicas do not have to wait for the minimum healthy time again.
     replicas: Vec<u32>,
+    /// Number of stages of the serving revision that the rollout has stopped. A change starts a new step, too.
+    stopped_stages: usize,
     /// The phase and its start time.
     phase: (Phase, Instant),
     pub(super) state: StepHealth,
@@ -177,7 +185,13 @@ impl Progress {
             Some(known) if known.phase.0 == deployment.phase => known.phase.clone(),
             _ => (deployment.phase.clone(), now),
         };
-        let known = known.filter(|known| known.replicas == deployment.replicas);
+        let stopped = view
+            .stopped_predecessor()
+            .into_iter()
+            .flat_map(|old| &old.replicas);
+        let stopped_stages = stopped.filter(|&&count| count == 0).count();
+        let known = known
+            .filter(|known| known.replicas == deployment.replicas && known.stopped_stages == stopped_stages);
         let max_ready = match &known {
             Some(known) if known.max_ready.0 >= ready => known.max_ready,
             _ => (ready, now),
@@ -204,6 +218,7 @@ impl Progress {
         };
         Self {
             replicas: deployment.replicas.clone(),
+            stopped_stages,
             phase,
             state,
             max_ready,

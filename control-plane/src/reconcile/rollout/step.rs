@@ -4,11 +4,13 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::time::{Duration, Instant};
 
+use mosec_types::rollout::MIN_STEP_TIMEOUT;
 use mosec_types::topology::{Deployment, Phase};
 use mosec_types::traffic::ThresholdResult;
 use mosec_types::{PipelineName, PipelineSpec, StageIndex, StageSpec};
 
-use crate::reconcile::rollout::{Progress, StepHealth, placed_counts, plan_rollout};
+use super::{Progress, StepHealth, is_placed, plan_rollout};
+use crate::planner::Plan;
 use crate::reconcile::view::RevisionView;
 use crate::reports::traffic::Traffic;
 use crate::state::{Command, Origin, Rollout, Step};
@@ -23,6 +25,8 @@ pub enum WaitReason {
     Replicas(Vec<String>),
     /// Stopping replicas still use GPUs that new ones need.
     Gpus,
+    /// The serving revision uses resources that the new one needs. Contains the proposal for the user.
+    Resources(String),
     /// All replicas are ready, but not for long enough yet.
     Health {
         healthy_for: Duration,
@@ -39,6 +43,7 @@ impl fmt::Display for WaitReason {
         match self {
             Self::Replicas(missing) => write!(f, "ready replicas: {}", missing.join(", ")),
             Self::Gpus => f.write_str("GPUs: stopping replicas are finishing their requests"),
+            Self::Resources(proposal) => write!(f, "free resources; {proposal}"),
             Self::Health {
                 healthy_for,
                 required,
@@ -64,11 +69,11 @@ pub(crate) struct Update<'a> {
 }
 
 impl Update<'_> {
-    fn deployment(&self) -> &Deployment {
+    pub(super) fn deployment(&self) -> &Deployment {
         &self.rollout.deployment
     }
 
-    fn spec(&self) -> &PipelineSpec {
+    pub(super) fn spec(&self) -> &PipelineSpec {
         &self.rollout.deployment.spec
     }
 
@@ -89,7 +94,7 @@ impl Update<'_> {
         self.view.now.saturating_duration_since(since)
     }
 
-    fn set_phase(&self, phase: Phase) -> Command {
+    pub(super) fn set_phase(&self, phase: Phase) -> Command {
         Command::SetPhase {
             revision: self.deployment().revision,
             phase,
@@ -128,6 +133,15 @@ impl Update<'_> {
         let Some(serving) = self.serving else {
             return Some(self.set_phase(Phase::Serving));
         };
+        if self.view.stopped_predecessor().is_some() && self.deployment().weight < 100 {
+            // No other revision can serve. The thresholds still apply during `min_healthy_time`.
+            return Some(self.advance(Step {
+                phase: Phase::Rolling,
+                weight: 100,
+                replicas: self.deployment().replicas.clone(),
+                predecessor: serving.deployment.replicas.clone(),
+            }));
+        }
         if healthy_for < self.min_healthy_time() {
             return None;
         }
@@ -182,7 +196,7 @@ impl Update<'_> {
         })
     }
 
-    fn advance(&self, step: Step) -> Command {
+    pub(super) fn advance(&self, step: Step) -> Command {
         Command::Advance {
             revision: self.deployment().revision,
             step,
@@ -210,6 +224,9 @@ impl Update<'_> {
         let StepHealth::Healthy(since) = self.progress.state else {
             if self.view.waits_for_gpus() {
                 return Some(WaitReason::Gpus);
+            }
+            if let Some(proposal) = self.in_place_proposal() {
+                return Some(WaitReason::Resources(proposal));
             }
             let ready = self.view.ready_counts();
             let stages = self.deployment().stages().zip(ready);
@@ -252,123 +269,6 @@ impl Update<'_> {
         self.spec().stages.iter().position(|stage| stage.name == name)
     }
 
-    /// Returns a command that frees capacity, if the replicas of the new revision do not fit while the
-    /// serving replicas keep their resources. Tries these changes in order: make the step smaller, remove
-    /// replicas of the serving revision, replace the serving revision now.
-    fn free_capacity(&self) -> Option<Command> {
-        let serving = self.serving?;
-        let deployment = self.deployment();
-        let ready: BTreeSet<_> = self.view.ready_placements().cloned().collect();
-        let plan = plan_rollout(
-            self.view.model,
-            self.view.leases.outdated_nodes(),
-            self.rollout,
-            &ready,
-        );
-        let full_stages: BTreeSet<_> = plan
-            .unplaced
-            .iter()
-            .filter(|unplaced| unplaced.lacks_resources())
-            .map(|unplaced| unplaced.stage)
-            .collect();
-        if full_stages.is_empty() {
-            return None;
-        }
-        let step = |replicas, predecessor| {
-            self.advance(Step {
-                phase: deployment.phase.clone(),
-                weight: deployment.weight,
-                replicas,
-                predecessor,
-            })
-        };
-        let current = serving.deployment.replica_counts();
-        let placed = placed_counts(deployment);
-        let ready = self.view.ready_counts();
-        if placed != ready && placed.iter().all(|&count| count > 0) {
-            // Reduce the step to the replicas that are already placed.
-            return Some(step(placed, current));
-        }
-        let smallest = smallest_step(&ready, &deployment.replicas);
-        if smallest != deployment.replicas {
-            return Some(step(smallest, current));
-        }
-        let mut reduced = current.clone();
-        for ((_, stage), count) in serving.deployment.stages().zip(&mut reduced) {
-            let wanted = self
-                .stage_index(&stage.name)
-                .and_then(|at| u16::try_from(at).ok());
-            if wanted.is_some_and(|at| full_stages.contains(&StageIndex(at))) && *count > 1 {
-                *count -= 1;
-            }
-        }
-        if reduced != current {
-            let would_help = self.fits_better_without(serving, &current, &reduced, plan.unplaced.len());
-            return would_help.then(|| step(deployment.replicas.clone(), reduced));
-        }
-        self.can_replace_now(&ready)
-            .then(|| self.set_phase(Phase::Serving))
-    }
-
-    /// Returns whether removing replicas of the serving revision would free enough capacity for the new
-    /// revision. `current` and `reduced` are the replica counts of the serving revision before and after the
-    /// removal. `unplaced` is the number of new replicas that do not fit now.
-    ///
-    /// The check assumes that the reduced stages have no serving replicas at all, because removing a single
-    /// replica may not free enough capacity.
-    fn fits_better_without(
-        &self,
-        serving: &Rollout,
-        current: &[u32],
-        reduced: &[u32],
-        unplaced: usize,
-    ) -> bool {
-        let mut without_serving = self.view.model.clone();
-        if let Some(serving) = without_serving.rollouts.get_mut(&serving.deployment.revision) {
-            let stays = |stage: StageIndex| {
-                let at = usize::from(stage.0);
-                current.get(at) == reduced.get(at)
-            };
-            serving
-                .deployment
-                .placements
-                .retain(|placement| stays(placement.stage));
-        }
-        plan_rollout(
-            &without_serving,
-            self.view.leases.outdated_nodes(),
-            self.rollout,
-            &BTreeSet::new(),
-        )
-        .unplaced
-        .len()
-            < unplaced
-    }
-
-    /// Returns whether the new revision may replace the serving one before all its replicas are ready. This
-    /// is necessary if the missing replicas need the capacity of the last serving ones.
-    fn can_replace_now(&self, ready: &[u32]) -> bool {
-        let accepts_requests = self.rollout.promoted && self.deployment().phase.accepts_requests();
-        if !accepts_requests || ready.contains(&0) {
-            return false;
-        }
-        // All replicas of the new revision must fit once the serving one is removed.
-        let mut without_serving = self.view.model.clone();
-        if let Some(serving) = self.serving {
-            without_serving.rollouts.remove(&serving.deployment.revision);
-        }
-        let mut complete = self.rollout.clone();
-        complete.deployment.replicas = complete.goal();
-        plan_rollout(
-            &without_serving,
-            self.view.leases.outdated_nodes(),
-            &complete,
-            &BTreeSet::new(),
-        )
-        .unplaced
-        .is_empty()
-    }
-
     /// Fails a rollout that does not become healthy in time.
     fn fail_if_late(&self, unhealthy_for: Duration) -> Option<Command> {
         let stalled_for = || {
@@ -376,7 +276,13 @@ impl Update<'_> {
                 .now
                 .saturating_duration_since(self.progress.last_progress())
         };
-        let limit = Duration::from_millis(self.rollout.healthy_deadline_ms);
+        // A slow start explains no delay of replicas that fit nowhere.
+        let makes_room = || self.serving.is_some_and(|serving| self.stops_first(serving));
+        let limit = match self.rollout.time_limit() {
+            Some(limit) => limit,
+            None if is_placed(self.deployment()) || makes_room() => self.spec().step_timeout(),
+            None => MIN_STEP_TIMEOUT,
+        };
         let missed_limit = match self.spec().rollout.progress_deadline {
             Some(limit) if stalled_for() >= limit => format!("no further replica was ready within {limit:?}"),
             None if unhealthy_for >= limit => format!("not healthy within {limit:?}"),
@@ -388,17 +294,17 @@ impl Update<'_> {
             self.rollout,
             &BTreeSet::new(),
         );
-        let reason = self.view.missed_deadline_reason(missed_limit, &plan);
-        Some(self.set_phase(Phase::Failed { reason }))
+        Some(self.fail_unready(missed_limit, &plan))
     }
-}
 
-/// Returns the smallest step that makes progress, limited to `wanted`. If some stages have no ready replica,
-/// only these stages get a replica. Otherwise, every stage gets one more.
-fn smallest_step(ready: &[u32], wanted: &[u32]) -> Vec<u32> {
-    let increment = if ready.contains(&0) { 0 } else { 1 };
-    let smallest_count = |(&ready, &wanted): (&u32, &u32)| (ready + increment).max(1).min(wanted);
-    ready.iter().zip(wanted).map(smallest_count).collect()
+    /// Fails the rollout. Adds the replicas that are not ready to `reason`.
+    pub(super) fn fail_unready(&self, reason: String, plan: &Plan) -> Command {
+        let mut reason = self.view.missed_deadline_reason(reason, plan);
+        if let Some(proposal) = self.in_place_proposal() {
+            reason = format!("{reason}\n{proposal}");
+        }
+        self.set_phase(Phase::Failed { reason })
+    }
 }
 
 /// Returns the percentage of requests that a revision with `ready` of `goal` replicas receives. This is the

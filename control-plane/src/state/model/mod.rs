@@ -7,6 +7,7 @@ pub mod tokens;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
 
 use mosec_types::topology::{Deployment, Node, Phase};
 use mosec_types::{
@@ -75,7 +76,7 @@ fn is_zero(number: &u64) -> bool {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Rollout {
     pub deployment: Deployment,
-    /// Maximum time until all replicas of a rollout step are ready.
+    /// Maximum time until all replicas of a rollout step are ready. Format 3 adds zero: see [`Rollout::time_limit`].
     pub healthy_deadline_ms: u64,
     /// Number of replicas of each scaled stage. It overrides the number in the specification.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
@@ -98,6 +99,11 @@ impl Rollout {
             promoted: false,
             skip_canary: false,
         }
+    }
+
+    /// Returns the time limit that the user has set for each step. Without one, the limit follows from the specification.
+    pub fn time_limit(&self) -> Option<Duration> {
+        (self.healthy_deadline_ms > 0).then(|| Duration::from_millis(self.healthy_deadline_ms))
     }
 
     /// Returns the number of replicas that each stage has after the rollout, in stage order.

@@ -159,6 +159,13 @@ impl Dispatcher {
         self.state.lock().is_replaced = false;
     }
 
+    /// Sets whether the stage should have no replicas. If so, new requests fail at once, without the grace period.
+    pub fn set_stopped(&self, is_stopped: bool) {
+        let mut state = self.state.lock();
+        state.is_stopped = is_stopped;
+        state.last_ready.take_if(|_| is_stopped);
+    }
+
     /// Adds a target or changes its window. A window without replicas does not affect the batches in flight.
     pub(crate) fn set_target(&self, id: TargetId, target: &Arc<dyn Target>, window: Window) {
         self.change_targets(|state| state.targets.set(id, target.clone(), target.is_local(), window));
@@ -178,7 +185,7 @@ impl Dispatcher {
         self.update(|state, _, now| {
             let was_ready = state.targets.total().replicas > 0;
             change(state);
-            if was_ready || state.targets.total().replicas > 0 {
+            if !state.is_stopped && (was_ready || state.targets.total().replicas > 0) {
                 state.last_ready = Some(now);
             }
         });

@@ -27,6 +27,8 @@ pub(super) struct State {
     pub(super) is_closed: bool,
     /// Whether another revision has replaced this one.
     pub(super) is_replaced: bool,
+    /// Whether the stage should have no replicas, so that new requests have nothing to wait for.
+    pub(super) is_stopped: bool,
 }
 
 /// Actions that follow from a change of the state.
@@ -81,7 +83,7 @@ impl State {
     pub(super) fn rejection(&self, grace: Duration, now: Instant) -> Option<ErrorCode> {
         if self.is_draining() {
             Some(ErrorCode::Draining)
-        } else if !self.has_replica(grace, now) {
+        } else if self.is_stopped || !self.has_replica(grace, now) {
             Some(ErrorCode::NoReplica)
         } else if self.queue.is_full(self.targets.total().sent_ahead) {
             Some(ErrorCode::QueueFull)

@@ -97,6 +97,8 @@ pub enum ChannelError {
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum WorkerEvent {
+    /// The worker runs its examples.
+    WarmingUp,
     /// The worker accepts batches.
     Ready,
     /// The engine that the process has started accepts connections. `address`: path of a Unix socket, or `host:port`.
@@ -322,6 +324,7 @@ impl AgentChannel {
     pub fn poll_event(&self) -> Result<Option<WorkerEvent>, ControlError> {
         match self.control.recv() {
             Ok(datagram) => Ok(Some(match datagram.message()? {
+                WorkerMessage::WarmingUp => WorkerEvent::WarmingUp,
                 WorkerMessage::Ready => WorkerEvent::Ready,
                 WorkerMessage::EngineReady { address } => WorkerEvent::EngineReady { address },
                 WorkerMessage::Failed { traceback } => WorkerEvent::Failed { traceback },

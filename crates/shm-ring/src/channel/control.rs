@@ -80,6 +80,8 @@ pub(crate) struct HelloVersion {
 #[derive(Debug, Serialize, Deserialize, PartialEq, Eq)]
 #[serde(tag = "type", rename_all = "snake_case")]
 pub(crate) enum WorkerMessage {
+    /// Only sent if the worker's specification asks for it, because older agents kill a worker that sends it.
+    WarmingUp,
     Ready,
     /// The process is an engine that accepts connections at `address`.
     EngineReady {

@@ -124,6 +124,11 @@ impl WorkerChannel {
         ))
     }
 
+    /// Reports that the worker runs its examples.
+    pub fn report_warm_up(&self) -> Result<(), ControlError> {
+        self.shared.control.send(&WorkerMessage::WarmingUp, &[])
+    }
+
     /// Reports that the worker accepts batches.
     pub fn report_ready(&self) -> Result<(), ControlError> {
         self.shared.control.send(&WorkerMessage::Ready, &[])

@@ -1,6 +1,7 @@
 //! Worker status that nodes report to the control plane.
 
 use std::borrow::Cow;
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
@@ -58,6 +59,52 @@ pub struct WorkerUsage {
     pub cpu_percent: u32,
 }
 
+/// What a replica does until it is ready.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum StartPhase {
+    /// The node downloads the code.
+    Downloading,
+    /// The node installs the requirements.
+    Installing,
+    /// Other workers of the node start first.
+    Waiting,
+    /// The process imports the code and creates the worker, or an engine is not healthy yet.
+    Loading,
+    /// The worker runs its examples.
+    WarmingUp,
+}
+
+impl StartPhase {
+    pub const ALL: [Self; 5] = [
+        Self::Downloading,
+        Self::Installing,
+        Self::Waiting,
+        Self::Loading,
+        Self::WarmingUp,
+    ];
+
+    /// Returns the name for users and in messages between processes, which never changes.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Downloading => "downloading",
+            Self::Installing => "installing",
+            Self::Waiting => "waiting",
+            Self::Loading => "loading",
+            Self::WarmingUp => "warming up",
+        }
+    }
+}
+
+/// Progress of a replica that starts.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StartProgress {
+    pub phase: StartPhase,
+    /// Time since this start began.
+    pub elapsed: Duration,
+    /// The last line of the process's output, which may contain escape sequences. Empty if there is none.
+    pub last_line: String,
+}
+
 /// Status of a worker as reported by its node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WorkerStatus {
@@ -74,10 +121,13 @@ pub struct WorkerStatus {
     /// `None` if the process is not running or has not been measured yet.
     #[serde(default)]
     pub usage: Option<WorkerUsage>,
+    /// `None` unless the replica is starting.
+    #[serde(default)]
+    pub start: Option<StartProgress>,
 }
 
 impl WorkerStatus {
-    /// Returns whether this status equals `other`, except for `usage`, which changes constantly.
+    /// Returns whether this status equals `other`, except for `usage` and `start`, which change constantly.
     pub fn equals_except_usage(&self, other: &Self) -> bool {
         let Self {
             stage,
@@ -88,6 +138,7 @@ impl WorkerStatus {
             failed_starts,
             last_error,
             usage: _,
+            start: _,
         } = self;
         (stage, replica, state, pid) == (&other.stage, &other.replica, &other.state, &other.pid)
             && (restarts, failed_starts, last_error)

@@ -18,7 +18,7 @@ pub use self::engine::{
     Affinity, DEFAULT_ENGINE_CONCURRENCY, DEFAULT_ENGINE_ROUTE, DEFAULT_ENGINE_TIMEOUT, DEFAULT_HEALTH_PATH,
     DEFAULT_START_TIMEOUT, EngineRules, EngineSpec,
 };
-use self::rollout::{RolloutSpec, optional_millis};
+use self::rollout::{MIN_STEP_TIMEOUT, RolloutSpec, optional_millis};
 pub use self::route::{RESERVED_PATHS, RouteIndex, RouteSpec, contains_path};
 pub use self::source::{MAX_REQUIREMENT_BYTES, MAX_REQUIREMENTS, PythonSource, check_requirement};
 pub use self::spread::{MAX_SPREADS, Spread};
@@ -145,6 +145,19 @@ impl PipelineSpec {
             None => stage.streaming.then_some(stage.timeout),
         });
         self.timeout + longest.max().unwrap_or_default()
+    }
+
+    /// Returns how long the replicas of a rollout step may take to become ready, unless the user sets a limit: the longest
+    /// `start_timeout` of a stage, but at least [`MIN_STEP_TIMEOUT`].
+    pub fn step_timeout(&self) -> Duration {
+        let of_stage = |stage: &StageSpec| match &stage.engine {
+            Some(engine) => engine.start_timeout,
+            None => stage.start_timeout.unwrap_or(DEFAULT_START_TIMEOUT),
+        };
+        self.stages
+            .iter()
+            .map(of_stage)
+            .fold(MIN_STEP_TIMEOUT, Duration::max)
     }
 
     /// Returns the stages whose own timeout has no effect, because the request's timeout expires first.

@@ -12,6 +12,8 @@ pub const DEFAULT_CANARY_WEIGHT: u32 = 10;
 pub const DEFAULT_CANARY_MIN_HEALTHY_TIME: Duration = Duration::from_secs(10);
 /// Default of [`Thresholds::min_requests`]. With fewer requests, a single failure could revert a rollout.
 pub const DEFAULT_MIN_REQUESTS: u32 = 50;
+/// Time limit of a step whose replicas fit on no node, and the least that other steps get. The user can set another limit.
+pub const MIN_STEP_TIMEOUT: Duration = Duration::from_secs(120);
 /// 100%, in ten-thousandths.
 pub const HUNDRED_PERCENT: u32 = 10_000;
 /// Maximum length of the value of a [`HeaderMatch`].
@@ -35,6 +37,9 @@ pub struct RolloutSpec {
     /// Error and latency limits for the new revision.
     #[serde(alias = "bounds")]
     pub thresholds: Thresholds,
+    /// Whether the serving revision stops first if both revisions do not fit.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub in_place: bool,
 }
 
 /// Settings for a canary: the first replicas of a new revision, which serve a share of the requests.
@@ -232,6 +237,7 @@ mod tests {
                 max_p99: Some(Duration::from_millis(250)),
                 ..Default::default()
             },
+            in_place: true,
         };
         let json = serde_json::to_string(&spec).unwrap();
         assert_eq!(serde_json::from_str::<RolloutSpec>(&json).unwrap(), spec);

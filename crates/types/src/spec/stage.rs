@@ -8,6 +8,7 @@ use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 
 use super::engine::{DEFAULT_ENGINE_CONCURRENCY, DEFAULT_ENGINE_TIMEOUT, ENGINE_MIME, EngineSpec};
+use super::rollout::optional_millis;
 use super::spread::{self, Spread};
 use super::{Problems, millis};
 use crate::id::{ReplicaId, StageIndex};
@@ -103,6 +104,9 @@ pub struct StageSpec {
     /// Bytes of private memory above which a worker process is replaced.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub max_memory: Option<u64>,
+    /// Time after which a worker process that is not ready is killed. An engine has its own setting.
+    #[serde(default, with = "optional_millis", skip_serializing_if = "Option::is_none")]
+    pub start_timeout: Option<Duration>,
 }
 
 /// Rule for sending a batch that is not full.
@@ -176,6 +180,7 @@ impl StageSpec {
             anti_affinity: Vec::new(),
             max_requests: None,
             max_memory: None,
+            start_timeout: None,
         }
     }
 
@@ -312,6 +317,11 @@ impl StageSpec {
         problems.check(self.max_memory != Some(0), &format!("{at}.max_memory"), || {
             "expected a size above zero, found 0: omit the key for no limit".into()
         });
+        problems.check(
+            self.start_timeout != Some(Duration::ZERO),
+            &format!("{at}.start_timeout"),
+            || "expected a time above zero, found 0".into(),
+        );
         self.needs.validate(at, problems);
         spread::validate(&self.spread, &format!("{at}.spread"), problems);
         self.validate_headers(&format!("{at}.request_headers"), problems);

@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use self::history::ClusterHistory;
 pub use self::unreserved_gpus::{UnreservedGpuUser, unreserved_gpu_users};
-use crate::id::{Incarnation, NodeId, ReplicaId, Revision, StageIndex};
+use crate::id::{Incarnation, NodeId, ReplicaId, Revision, StageIndex, StageKey};
 use crate::key::KeySet;
 use crate::resources::Capacity;
 use crate::spec::{PipelineSpec, StageSpec};
@@ -154,6 +154,12 @@ pub struct Placement {
 impl Topology {
     pub fn node(&self, id: &NodeId) -> Option<&Node> {
         self.nodes.iter().find(|node| &node.id == id)
+    }
+
+    /// Returns whether a rollout in place has taken all replicas of a stage.
+    pub fn is_stopped(&self, key: StageKey) -> bool {
+        self.deployment(key.revision)
+            .is_some_and(|it| it.replica_count(key.stage) == 0)
     }
 
     pub fn deployment(&self, revision: Revision) -> Option<&Deployment> {

@@ -55,6 +55,7 @@ fn defaults_are_those_of_mosec() {
         anti_affinity: Vec::new(),
         max_requests: None,
         max_memory: None,
+        start_timeout: None,
     };
     let expected = PipelineSpec {
         drain_timeout: None,
@@ -368,8 +369,8 @@ fn mistakes_with_engines_are_reported_with_their_position() {
         ),
         (
             WORKER,
-            "    start_timeout: 1m\n",
-            "p.yaml:5:5: stages[0].start_timeout: only applies to stages with `engine`",
+            "    affinity: prompt\n",
+            "p.yaml:5:5: stages[0].affinity: only applies to stages with `engine`",
         ),
     ];
     for (manifest, added, expected) in cases {
@@ -424,9 +425,11 @@ fn rollouts_and_resources_are_read() {
     gpu_memory: 10GiB
     cpus: 1.5
     memory: 2GiB
+    start_timeout: 1h
 rollout:
   max_parallel: 2
   progress_deadline: 10m
+  in_place: true
   canary:
     replicas: all
     weight: 5%
@@ -443,6 +446,7 @@ rollout:
         memory: 2 << 30,
     };
     assert_eq!(spec.stages[0].needs, needs);
+    assert_eq!(spec.stages[0].start_timeout, Some(Duration::from_secs(3600)));
     let canary = CanarySpec {
         replicas: 0,
         weight: 5,
@@ -456,6 +460,7 @@ rollout:
         max_parallel: 2,
         min_healthy_time: Duration::from_secs(10),
         progress_deadline: Some(Duration::from_secs(600)),
+        in_place: true,
         canary: Some(canary),
         thresholds: Thresholds {
             max_errors: Some(50),

@@ -170,7 +170,7 @@ impl NodeDescription {
                 placed.phase.to_owned(),
                 replica.stage.clone(),
                 replica.replica.to_string(),
-                replica.state.to_owned(),
+                replica.state_cell(),
                 replica.pid.map_or_else(dash, |pid| pid.to_string()),
                 cpu,
                 memory,

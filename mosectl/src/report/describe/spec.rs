@@ -128,6 +128,9 @@ fn format_rollout(spec: &PipelineSpec) -> String {
     if let Some(deadline) = rollout.progress_deadline {
         parts.push(format!("progress within {}", format_duration(deadline)));
     }
+    if rollout.in_place {
+        parts.push("in place if both revisions do not fit".into());
+    }
     if let Some(canary) = &rollout.canary {
         let replicas = match canary.replicas {
             0 => "all replicas".to_owned(),
@@ -242,6 +245,11 @@ fn format_needs(spec: &PipelineSpec, stage: &StageSpec) -> String {
         stage
             .max_memory
             .map(|bytes| format!("max_memory={}", format_size(bytes))),
+    );
+    parts.extend(
+        stage
+            .start_timeout
+            .map(|time| format!("start_timeout={}", format_duration(time))),
     );
     if parts.is_empty() {
         dash()

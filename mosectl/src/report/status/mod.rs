@@ -2,9 +2,11 @@
 //!
 //! Scripts parse this as JSON, so do not remove or rename fields.
 
+mod start;
 pub(crate) mod table;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use mosec_types::resources::{UnusableGpu, WHOLE_CPU, unreserved_gpu_users};
 use mosec_types::topology::{Deployment, Node, NodeHealth, Phase, Placement};
@@ -12,6 +14,7 @@ use mosec_types::{PipelineName, RolloutSpec, StageIndex, StageSpec, WorkerState,
 use mosec_wire::control::{ConvertError, proto};
 use serde::Serialize;
 
+use self::start::StartReport;
 use super::Watchable;
 use super::format::{dash, format_size, summarize_error};
 use super::former_history::{self, FormerHistoryReport};
@@ -146,6 +149,9 @@ pub(crate) struct RevisionReport {
     /// Rules for replacing the serving revision.
     #[serde(skip)]
     pub(crate) rollout: RolloutSpec,
+    /// Time limit of each step, unless the user sets one.
+    #[serde(skip)]
+    pub(crate) step_timeout: Duration,
     /// Nodes of its replicas that are unreachable for other processes.
     pub(crate) unreachable: Vec<UnreachableReport>,
     pub(crate) traffic: TrafficReport,
@@ -184,6 +190,8 @@ pub(crate) struct ReplicaReport {
     /// Number of failed starts since the last successful one.
     pub(crate) failed_starts: u32,
     pub(crate) last_error: Option<String>,
+    /// Null unless it is starting.
+    pub(crate) start: Option<StartReport>,
     /// Private memory of its processes, in bytes.
     pub(crate) memory: Option<u64>,
     /// Memory that its stage requests, in bytes; zero if none.
@@ -321,6 +329,7 @@ impl Watchable for ReplicaReport {
         Self {
             memory: None,
             cpu_percent: None,
+            start: self.start.as_ref().map(StartReport::without_volatile_fields),
             ..self.clone()
         }
     }
@@ -333,12 +342,27 @@ impl Report {
         self.pipelines.iter().filter(of_pipeline).collect()
     }
 
+    /// Returns the revision of a pipeline that has the phase `serving`.
+    pub(crate) fn serving(&self, pipeline: &str) -> Option<&RevisionReport> {
+        self.pipelines
+            .iter()
+            .find(|it| it.name == pipeline && it.phase == "serving")
+    }
+
     pub(crate) fn revision(&self, revision: u64) -> Option<&RevisionReport> {
         self.pipelines.iter().find(|report| report.revision == revision)
     }
 }
 
 impl ReplicaReport {
+    /// Returns its state as a table cell, such as `starting (loading)`.
+    pub(crate) fn state_cell(&self) -> String {
+        match &self.start {
+            Some(start) => format!("{} ({})", self.state, start.phase),
+            None => self.state.to_owned(),
+        }
+    }
+
     /// Returns its CPU and memory usage as table cells.
     pub(crate) fn usage(&self) -> [String; 2] {
         let cpu = self.cpu_percent.map(|percent| format!("{percent}%"));
@@ -351,6 +375,16 @@ impl ReplicaReport {
 }
 
 impl RevisionReport {
+    /// Returns whether each stage has a ready replica.
+    pub(crate) fn is_serving(&self) -> bool {
+        self.stages.iter().all(|stage| stage.ready > 0)
+    }
+
+    /// Returns whether a rollout in place has stopped it.
+    pub(crate) fn is_stopped(&self) -> bool {
+        self.stages.iter().any(|stage| stage.replicas == 0)
+    }
+
     /// Formats the number of ready replicas of each stage, such as `decode 1/1  find 0/2`.
     pub(crate) fn readiness(&self) -> String {
         let stage = |stage: &StageReport| format!("{} {}/{}", stage.name, stage.ready, stage.replicas);
@@ -369,8 +403,12 @@ impl RevisionReport {
                     state,
                     restarts,
                     last_error,
+                    start,
                     ..
                 } = replica;
+                let state = start
+                    .as_ref()
+                    .map_or_else(|| state.to_string(), StartReport::to_string);
                 let why = match last_error {
                     Some(error) => format!(", started {} times: {}", restarts + 1, summarize_error(error)),
                     None => String::new(),
@@ -537,6 +575,7 @@ fn revision_report(
         waits_for_requests: status.waits_for_requests,
         waits_for_gpus: status.waits_for_gpus,
         rollout: spec.rollout.clone(),
+        step_timeout: spec.step_timeout(),
         traffic: TrafficReport {
             requests: traffic.requests,
             errors: traffic.errors,
@@ -575,6 +614,10 @@ fn replica_report(deployment: &Deployment, placement: &Placement, nodes: &[Repor
         restarts: worker.map_or(0, |worker| worker.restarts),
         failed_starts: worker.map_or(0, |worker| worker.failed_starts),
         last_error: worker.and_then(|worker| worker.last_error.clone()),
+        start: worker
+            .and_then(|worker| worker.start.as_ref())
+            .filter(|_| is_up)
+            .map(StartReport::from),
         memory: usage.map(|usage| usage.memory_bytes),
         declared_memory: stage.map_or(0, |stage| stage.needs.memory),
         cpu_percent: usage.map(|usage| usage.cpu_percent),

@@ -120,7 +120,7 @@ pub(crate) fn replica_table(revisions: &[RevisionReport]) -> Table {
                 replica.stage.clone(),
                 replica.replica.to_string(),
                 replica.node.clone(),
-                replica.state.to_owned(),
+                replica.state_cell(),
                 replica.pid.map_or_else(dash, |pid| pid.to_string()),
                 cpu,
                 memory,

@@ -52,6 +52,7 @@ fn worker(revision: u64, stage: u16, replica: u32, state: WorkerState) -> Worker
         failed_starts: 0,
         last_error: None,
         usage: None,
+        start: None,
     }
 }
 
@@ -409,17 +410,17 @@ fn the_status_is_formatted_as_json() {
             {
                 "stage": "decode", "replica": 1, "node": "a", "state": "ready", "pid": 4001,
                 "gpus": [], "restarts": 0, "failed_starts": 0, "last_error": null,
-                "memory": 1_610_612_736, "cpu_percent": 152,
+                "memory": 1_610_612_736, "cpu_percent": 152, "start": null,
             },
             {
                 "stage": "find", "replica": 1, "node": "a", "state": "back-off", "pid": null,
                 "gpus": [], "restarts": 2, "failed_starts": 2, "last_error": TRACEBACK,
-                "memory": null, "cpu_percent": null,
+                "memory": null, "cpu_percent": null, "start": null,
             },
             {
                 "stage": "find", "replica": 2, "node": "b", "state": "unknown", "pid": 4002,
                 "gpus": [], "restarts": 0, "failed_starts": 0, "last_error": null,
-                "memory": null, "cpu_percent": null,
+                "memory": null, "cpu_percent": null, "start": null,
             },
         ],
         "unplaced": ["stage find replica 3 cannot be placed: b is suspect"],

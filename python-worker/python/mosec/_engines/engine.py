@@ -9,7 +9,7 @@ from typing import Any
 
 from mosec import _native
 from mosec._options import stage as checks
-from mosec._options.stage import ATTEMPTS, Env, from_text, require, require_number
+from mosec._options.stage import ATTEMPTS, Env, require, require_number
 
 _PLACEHOLDERS = ("{socket}", "{port}")
 _AFFINITY = re.compile(r"prompt|(header|cookie):[\w!#$%&'*+.^`|~-]{1,256}", re.ASCII | re.IGNORECASE)
@@ -59,11 +59,8 @@ class Engine:
         require_number("engine number", self.num, 1)
         require_number("max_concurrency", self.max_concurrency, 1)
         self.env = checks.env_for_gpus(checks.env_of_each(self.env, self.num), self.num, self.gpus)
-        self.timeout = from_text("timeout", self.timeout, _native.parse_time)
-        self.start_timeout = from_text("start_timeout", self.start_timeout, _native.parse_time)
-        for setting, seconds in (("timeout", self.timeout), ("start_timeout", self.start_timeout)):
-            is_valid = isinstance(seconds, int | float) and seconds > 0
-            require(is_valid, f"{setting} must be a number of seconds above 0 but you give {seconds!r}")
+        self.timeout = checks.seconds("timeout", self.timeout)
+        self.start_timeout = checks.seconds("start_timeout", self.start_timeout)
         require(isinstance(self.strip, str), f"strip must be a string but you give {type(self.strip)}")
         is_path = isinstance(health, str) and health.startswith("/")
         require(is_path, f"health must be a path that starts with '/' but you give {health!r}")

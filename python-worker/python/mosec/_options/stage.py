@@ -41,6 +41,14 @@ def from_text(name: str, value: Any, parse: Callable[[str], float]) -> Any:
         raise AssertionError(f"{name} must be a number or a valid text: {error}, found {value!r}") from None
 
 
+def seconds(name: str, value: float | str) -> float:
+    """Converts and checks a time that must be above zero."""
+    time: float = from_text(name, value, _native.parse_time)
+    is_valid = isinstance(time, int | float) and 0 < time < math.inf
+    require(is_valid, f"{name} must be a number of seconds above 0 but you give {time!r}")
+    return time
+
+
 def stage_name(name: str | None, default: str) -> str:
     """Returns the name of a stage, after checking it."""
     if name is None:

@@ -14,6 +14,9 @@ from mosec._responses.failure import FAILURES
 from mosec.log import internal_logger
 from mosec.worker import Worker, worker_label
 
+#: Tells the node agent that the warm-up begins. `runner` sets it if the agent knows this message.
+report_warm_up: Callable[[], None] | None = None
+
 
 def instantiate(worker_class: type[Worker], spec: dict[str, Any], step_size: int | None = None) -> Worker:
     """Creates a worker and sets its attributes. `step_size`: the `max_batch_size` of a `StepWorker`."""
@@ -44,6 +47,8 @@ def warm_up(worker: Worker, run_example: Callable[[Any], object], together: bool
             examples = [worker.example]
         else:
             return
+        if report_warm_up:
+            report_warm_up()
         for example in [examples] if together else examples:
             run_example(example)
         logger.info("%s warmup successfully", worker_label(worker))

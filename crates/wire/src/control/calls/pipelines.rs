@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use mosec_types::spec::DEFAULT_START_TIMEOUT;
 use mosec_types::{PipelineName, PipelineSpec, Revision};
 
 use crate::control::client::{ControlClient, ControlError};
@@ -12,7 +13,7 @@ impl ControlClient {
     /// Deploys a new revision of a pipeline. Retries after a lost response do not create another revision.
     ///
     /// `healthy_deadline` limits how long the replicas of each rollout step may take to become ready. If it is
-    /// `None`, the control plane's default applies.
+    /// `None`, the limit is [`PipelineSpec::step_timeout`].
     pub async fn deploy(
         &self,
         spec: &PipelineSpec,
@@ -21,7 +22,8 @@ impl ControlClient {
         let request = proto::DeployRequest {
             spec: Some(spec.into()),
             dedup: Some(self.next_dedup()),
-            healthy_deadline_ms: healthy_deadline.map_or(0, to_nonzero_millis),
+            healthy_deadline_ms: to_nonzero_millis(healthy_deadline.unwrap_or_else(|| spec.step_timeout())),
+            uses_start_timeout: healthy_deadline.is_none(),
             by: String::new(),
         };
         Ok(Revision(self.call(request).await?.revision))
@@ -39,7 +41,8 @@ impl ControlClient {
             pipeline: pipeline.to_string(),
             revision: to.map(|revision| revision.0),
             dedup: Some(self.next_dedup()),
-            healthy_deadline_ms: healthy_deadline.map_or(0, to_nonzero_millis),
+            healthy_deadline_ms: to_nonzero_millis(healthy_deadline.unwrap_or(DEFAULT_START_TIMEOUT)),
+            uses_start_timeout: healthy_deadline.is_none(),
             by: String::new(),
         };
         Ok(Revision(self.call(request).await?.revision))

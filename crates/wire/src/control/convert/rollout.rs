@@ -21,6 +21,7 @@ impl From<&RolloutSpec> for proto::RolloutSpec {
             canary: spec.canary.as_ref().map(Into::into),
             thresholds: Some(thresholds),
             progress_deadline_ms: spec.progress_deadline.map(to_millis),
+            in_place: spec.in_place,
         }
     }
 }
@@ -33,6 +34,7 @@ impl From<proto::RolloutSpec> for RolloutSpec {
             progress_deadline: message.progress_deadline_ms.map(Duration::from_millis),
             canary: message.canary.map(Into::into),
             thresholds: message.thresholds.map(Into::into).unwrap_or_default(),
+            in_place: message.in_place,
         }
     }
 }

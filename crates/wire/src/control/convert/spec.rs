@@ -142,6 +142,7 @@ impl From<&StageSpec> for proto::StageSpec {
             anti_affinity: stage.anti_affinity.iter().map(|stage| stage.0.into()).collect(),
             max_requests: stage.max_requests,
             max_memory: stage.max_memory,
+            start_timeout_ms: stage.start_timeout.map(to_millis),
             engine: stage.engine.as_ref().map(Into::into),
             max_concurrency: stage.max_concurrency,
         }
@@ -189,6 +190,7 @@ impl TryFrom<proto::StageSpec> for StageSpec {
             anti_affinity: anti_affinity.collect::<Result<_, _>>()?,
             max_requests: message.max_requests,
             max_memory: message.max_memory,
+            start_timeout: message.start_timeout_ms.map(Duration::from_millis),
             engine: message.engine.map(TryInto::try_into).transpose()?,
             max_concurrency: message.max_concurrency,
         })

@@ -11,7 +11,8 @@ use mosec_types::topology::{Deployment, Node, NodeHealth, Phase, Placement};
 use mosec_types::{
     ApiKey, BundleId, Capacity, ClusterHistory, Gpu, HistoryId, Incarnation, KeyHash, KeyPolicy, KeySet,
     NodeId, PipelineName, PipelineSpec, ReplicaId, ResourceRequirements, Revision, RolloutSpec, RouteSpec,
-    StageIndex, StageKey, StageSpec, Topology, WorkerState, WorkerStatus, WorkerUsage,
+    StageIndex, StageKey, StageSpec, StartPhase, StartProgress, Topology, WorkerState, WorkerStatus,
+    WorkerUsage,
 };
 use proptest::collection::{btree_map, vec};
 use proptest::option;
@@ -65,12 +66,12 @@ prop_compose! {
         batching in prop_oneof![Just(Batching::Window), Just(Batching::Adaptive)],
         request_headers in vec("[a-z-]{1,8}", 0..3),
         (gpus, gpu_memory, cpus, memory) in any::<(u32, u64, u32, u64)>(),
-        (max_requests, max_memory) in any::<(Option<u32>, Option<u64>)>(),
+        (max_requests, max_memory, start_timeout) in (any::<Option<u32>>(), any::<Option<u64>>(), option::of(millis())),
         spread in vec(("[a-z]{0,4}", any::<Option<u32>>()).prop_map(|(by, max)| Spread { by, max }), 0..3),
         anti_affinity in vec(any::<u16>().prop_map(StageIndex), 0..3),
         (engine, max_concurrency, args) in (option::of(engine()), any::<Option<u32>>(), option::of(".{0,9}")),
     ) -> StageSpec {
-        StageSpec { name, module, class, replicas, max_batch_size, max_wait, timeout, env, node_selector, delivery, attempts, mime, streaming, batching, request_headers, needs: ResourceRequirements { gpus, gpu_memory, cpus, memory }, spread, anti_affinity, max_requests, max_memory, engine, max_concurrency, args }
+        StageSpec { name, module, class, replicas, max_batch_size, max_wait, timeout, env, node_selector, delivery, attempts, mime, streaming, batching, request_headers, needs: ResourceRequirements { gpus, gpu_memory, cpus, memory }, spread, anti_affinity, max_requests, max_memory, engine, max_concurrency, args, start_timeout }
     }
 }
 
@@ -81,12 +82,13 @@ prop_compose! {
         progress_deadline in option::of(millis()),
         canary in option::of((any::<u32>(), any::<u32>(), option::of(("[a-z-]{1,5}", ".{0,5}")), any::<bool>())),
         (max_errors, max_p99, min_requests) in (any::<Option<u32>>(), option::of(millis()), any::<u32>()),
+        in_place in any::<bool>(),
     ) -> RolloutSpec {
         let canary = canary.map(|(replicas, weight, header, auto_promote)| CanarySpec {
             replicas, weight, auto_promote,
             header: header.map(|(name, value)| HeaderMatch { name, value }),
         });
-        RolloutSpec { max_parallel, min_healthy_time, progress_deadline, canary, thresholds: Thresholds { max_errors, max_p99, min_requests } }
+        RolloutSpec { max_parallel, min_healthy_time, progress_deadline, canary, thresholds: Thresholds { max_errors, max_p99, min_requests }, in_place }
     }
 }
 
@@ -182,10 +184,12 @@ prop_compose! {
         pid in any::<Option<u32>>(),
         last_error in option::of(".{0,30}"),
         usage in any::<Option<(u64, u32)>>(),
+        start in option::of((proptest::sample::select(&StartPhase::ALL[..]), millis(), ".{0,20}")),
     ) -> WorkerStatus {
+        let start = start.map(|(phase, elapsed, last_line)| StartProgress { phase, elapsed, last_line });
         let stage = StageKey { revision: Revision(revision), stage: StageIndex(stage) };
         let usage = usage.map(|(memory_bytes, cpu_percent)| WorkerUsage { memory_bytes, cpu_percent });
-        WorkerStatus { stage, replica: ReplicaId(replica), state, pid, restarts, failed_starts, last_error, usage }
+        WorkerStatus { stage, replica: ReplicaId(replica), state, pid, restarts, failed_starts, last_error, usage, start }
     }
 }
 

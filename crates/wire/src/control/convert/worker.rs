@@ -1,9 +1,13 @@
 //! Conversions of worker status.
 
-use mosec_types::worker::trim_error;
-use mosec_types::{ReplicaId, Revision, StageKey, WorkerState, WorkerStatus, WorkerUsage};
+use std::time::Duration;
 
-use super::{ConvertError, to_stage_index};
+use mosec_types::worker::trim_error;
+use mosec_types::{
+    ReplicaId, Revision, StageKey, StartPhase, StartProgress, WorkerState, WorkerStatus, WorkerUsage,
+};
+
+use super::{ConvertError, to_millis, to_stage_index};
 use crate::control::proto;
 
 impl From<&WorkerStatus> for proto::WorkerStatus {
@@ -28,6 +32,11 @@ impl From<&WorkerStatus> for proto::WorkerStatus {
             usage: worker.usage.map(|usage| proto::WorkerUsage {
                 memory_bytes: usage.memory_bytes,
                 cpu_percent: usage.cpu_percent,
+            }),
+            start: worker.start.as_ref().map(|start| proto::StartProgress {
+                phase: start.phase.name().into(),
+                elapsed_ms: to_millis(start.elapsed),
+                last_line: start.last_line.clone(),
             }),
         }
     }
@@ -62,6 +71,18 @@ impl TryFrom<proto::WorkerStatus> for WorkerStatus {
                 memory_bytes: usage.memory_bytes,
                 cpu_percent: usage.cpu_percent,
             }),
+            start: message.start.and_then(start_progress),
         })
     }
+}
+
+/// Returns `None` for a phase of a later release.
+fn start_progress(message: proto::StartProgress) -> Option<StartProgress> {
+    Some(StartProgress {
+        phase: StartPhase::ALL
+            .into_iter()
+            .find(|phase| phase.name() == message.phase)?,
+        elapsed: Duration::from_millis(message.elapsed_ms),
+        last_line: trim_error(&message.last_line),
+    })
 }

@@ -1,5 +1,7 @@
 //! Tests of placements and rollout steps.
 
+mod full_gpus;
+
 use std::time::Duration;
 
 use mosec_types::WorkerState::{BackOff, Draining, Ready, Starting};

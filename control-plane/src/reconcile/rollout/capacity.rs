@@ -1,0 +1,176 @@
+//! Decides how a rollout continues if the nodes have no capacity for both revisions.
+
+use std::collections::BTreeSet;
+
+use mosec_types::StageIndex;
+use mosec_types::topology::Phase;
+
+use super::step::Update;
+use super::{in_place, is_placed, placed_counts, plan_rollout};
+use crate::planner::failures::StartFailures;
+use crate::reconcile::retire;
+use crate::reconcile::view::RevisionView;
+use crate::state::{Command, Rollout, Step};
+
+impl Update<'_> {
+    /// Returns a command that frees capacity, if the replicas of the new revision do not fit while the
+    /// serving replicas keep their resources. Tries these changes in order: make the step smaller, remove
+    /// replicas of the serving revision, replace the serving revision now. If none of them can help, the
+    /// rollout is in place, or not at all.
+    pub(super) fn free_capacity(&self) -> Option<Command> {
+        let serving = self.serving?;
+        let deployment = self.deployment();
+        let ready: BTreeSet<_> = self.view.ready_placements().cloned().collect();
+        let plan = plan_rollout(
+            self.view.model,
+            self.view.leases.outdated_nodes(),
+            self.rollout,
+            &ready,
+        );
+        let full_stages: BTreeSet<_> = plan
+            .unplaced
+            .iter()
+            .filter(|unplaced| unplaced.lacks_resources())
+            .map(|unplaced| unplaced.stage)
+            .collect();
+        if full_stages.is_empty() {
+            return None;
+        }
+        let step = |replicas, predecessor| {
+            self.advance(Step {
+                phase: deployment.phase.clone(),
+                weight: deployment.weight,
+                replicas,
+                predecessor,
+            })
+        };
+        let current = serving.deployment.replica_counts();
+        let placed = placed_counts(deployment);
+        let ready = self.view.ready_counts();
+        let has_stopped = self.view.stopped_predecessor().is_some();
+        if has_stopped || self.stops_first(serving) {
+            // Stages that fit start first, so that their errors cause no outage.
+            let may_stop = has_stopped || placed == ready;
+            let remaining = retire::remaining_replicas(&RevisionView {
+                deployment: &serving.deployment,
+                ..self.view
+            });
+            return (may_stop && remaining != current).then(|| step(deployment.replicas.clone(), remaining));
+        }
+        if self.rollout.time_limit().is_none() && self.in_place_proposal().is_some() {
+            let reason = format!("does not fit beside revision {}", serving.deployment.revision);
+            return Some(self.fail_unready(reason, &plan));
+        }
+        if placed != ready && placed.iter().all(|&count| count > 0) {
+            // Reduce the step to the replicas that are already placed.
+            return Some(step(placed, current));
+        }
+        let smallest = smallest_step(&ready, &deployment.replicas);
+        if smallest != deployment.replicas {
+            return Some(step(smallest, current));
+        }
+        let without_one = |is_selected: &dyn Fn(usize) -> bool| -> Vec<u32> {
+            let reduce = |(at, &count): (usize, &u32)| count - u32::from(count > 1 && is_selected(at));
+            current.iter().enumerate().map(reduce).collect()
+        };
+        let full_specs = full_stages.iter().filter_map(|&stage| self.spec().stage(stage));
+        let full_names: Vec<_> = full_specs.map(|stage| &stage.name).collect();
+        let counterparts = without_one(&|at| full_names.contains(&&serving.deployment.spec.stages[at].name));
+        if counterparts == current && self.can_replace_now(&ready) {
+            return Some(self.set_phase(Phase::Serving));
+        }
+        // Another stage gives up a replica only if those with the same names cannot help.
+        let others = (0..current.len()).map(|stage| without_one(&|at| at == stage));
+        let mut choices = std::iter::once(counterparts).chain(others);
+        let helps = |reduced: &Vec<u32>| {
+            *reduced != current && self.fits_better_without(serving, &current, reduced, plan.unplaced.len())
+        };
+        Some(step(deployment.replicas.clone(), choices.find(helps)?))
+    }
+
+    /// Returns whether the rollout is in place, and the serving revision still has resources that it needs.
+    pub(super) fn stops_first(&self, serving: &Rollout) -> bool {
+        in_place::is_allowed(self.rollout, serving) && self.needs_in_place()
+    }
+
+    /// Returns whether the first step only fits after the serving revision has stopped.
+    fn needs_in_place(&self) -> bool {
+        let failures = || StartFailures::with_outdated(self.view.leases.outdated_nodes());
+        self.deployment().phase == Phase::Starting
+            && !is_placed(self.deployment())
+            && in_place::plan_if_needed(&failures(), self.view.model, self.rollout).is_some()
+    }
+
+    /// Returns a proposal for the user if the rollout needs to stop the serving revision, but may not.
+    pub(super) fn in_place_proposal(&self) -> Option<String> {
+        let is_blocked = !in_place::is_allowed(self.rollout, self.serving?) && self.needs_in_place();
+        is_blocked.then(|| in_place::proposal(self.rollout))
+    }
+
+    /// Returns whether removing replicas of the serving revision would free enough capacity for the new
+    /// revision. `current` and `reduced` are the replica counts of the serving revision before and after the
+    /// removal. `unplaced` is the number of new replicas that do not fit now.
+    ///
+    /// The check assumes that the reduced stages have no serving replicas at all, because removing a single
+    /// replica may not free enough capacity.
+    fn fits_better_without(
+        &self,
+        serving: &Rollout,
+        current: &[u32],
+        reduced: &[u32],
+        unplaced: usize,
+    ) -> bool {
+        let mut without_serving = self.view.model.clone();
+        if let Some(serving) = without_serving.rollouts.get_mut(&serving.deployment.revision) {
+            let stays = |stage: StageIndex| {
+                let at = usize::from(stage.0);
+                current.get(at) == reduced.get(at)
+            };
+            serving
+                .deployment
+                .placements
+                .retain(|placement| stays(placement.stage));
+        }
+        plan_rollout(
+            &without_serving,
+            self.view.leases.outdated_nodes(),
+            self.rollout,
+            &BTreeSet::new(),
+        )
+        .unplaced
+        .len()
+            < unplaced
+    }
+
+    /// Returns whether the new revision may replace the serving one before all its replicas are ready. This
+    /// is necessary if the missing replicas need the capacity of the last serving ones.
+    fn can_replace_now(&self, ready: &[u32]) -> bool {
+        let accepts_requests = self.rollout.promoted && self.deployment().phase.accepts_requests();
+        if !accepts_requests || ready.contains(&0) {
+            return false;
+        }
+        // All replicas of the new revision must fit once the serving one is removed.
+        let mut without_serving = self.view.model.clone();
+        if let Some(serving) = self.serving {
+            without_serving.rollouts.remove(&serving.deployment.revision);
+        }
+        let mut complete = self.rollout.clone();
+        complete.deployment.replicas = complete.goal();
+        plan_rollout(
+            &without_serving,
+            self.view.leases.outdated_nodes(),
+            &complete,
+            &BTreeSet::new(),
+        )
+        .unplaced
+        .is_empty()
+    }
+}
+
+/// Returns the smallest step that makes progress, limited to `wanted`. If some stages have no ready replica,
+/// only these stages get a replica. Otherwise, every stage gets one more.
+fn smallest_step(ready: &[u32], wanted: &[u32]) -> Vec<u32> {
+    let increment = if ready.contains(&0) { 0 } else { 1 };
+    let smallest_count = |(&ready, &wanted): (&u32, &u32)| (ready + increment).max(1).min(wanted);
+    ready.iter().zip(wanted).map(smallest_count).collect()
+}
