@@ -1,6 +1,6 @@
 //! Runs the Python workers of a node, sends batches to them, and delivers their results.
 //!
-//! - [`cluster`] connects the [`agent`] with the control plane. An embedded server runs the agent without it.
+//! - [`cluster`] connects the [`agent`] with the control plane. An embedded server runs its [`tasks`] without it.
 //! - [`upstream`] has one task for the link of each upstream, and passes batches to the [`pool`] of their stage.
 //! - [`reconcile`] starts and stops replicas according to the topology. Each replica has a [`supervisor`] task, which runs
 //!   one worker process at a time.
@@ -23,6 +23,7 @@ mod pool;
 mod reconcile;
 mod status;
 mod supervisor;
+mod tasks;
 #[cfg(test)]
 mod tests;
 mod upstream;

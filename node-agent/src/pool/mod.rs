@@ -29,7 +29,7 @@ use self::credit_windows::Windows;
 use self::suspects::IsolatedWorker;
 use self::worker::Worker;
 use self::worker::batch::QueuedRequest;
-use crate::metrics::PoolMetrics;
+use crate::metrics::{AgentMetrics, PoolMetrics};
 
 /// The workers of one stage on this node.
 pub(crate) struct Pool {
@@ -71,27 +71,27 @@ struct State {
 }
 
 impl Pool {
+    /// Creates a pool without workers. Returns `None` if the pipeline has no such stage.
     pub(crate) fn new(
-        stage: StageKey,
-        spec: Arc<PipelineSpec>,
-        limits: Limits,
-        retry_policy: RetryPolicy,
-        registry: Registry,
-        metrics: PoolMetrics,
-        windows: Windows,
-    ) -> Self {
-        Self {
-            stage,
-            awaited_stages: awaited_stages(&spec, stage.stage),
-            spec,
-            registry,
-            metrics,
-            limits,
-            retry_policy,
-            windows,
+        key: StageKey,
+        spec: &Arc<PipelineSpec>,
+        registry: &Registry,
+        metrics: &AgentMetrics,
+        windows: &Windows,
+    ) -> Option<Arc<Self>> {
+        let stage = spec.stage(key.stage)?;
+        Some(Arc::new(Self {
+            stage: key,
+            spec: spec.clone(),
+            registry: registry.clone(),
+            awaited_stages: awaited_stages(spec, key.stage),
+            metrics: metrics.pool(spec.name.as_str(), &stage.name, stage.max_batch_size > 1),
+            limits: Limits::of(stage),
+            retry_policy: RetryPolicy::of(spec, key.stage)?,
+            windows: windows.clone(),
             warm_up: Mutex::default(),
             state: Mutex::default(),
-        }
+        }))
     }
 
     /// Returns whether the stage may receive batches from more than one process.

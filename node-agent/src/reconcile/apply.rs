@@ -4,7 +4,7 @@ use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
-use mosec_dispatch::Links;
+use mosec_dispatch::{Links, StageConfig};
 use mosec_types::resources::{WHOLE_GPU, unreserved_gpu_users};
 use mosec_types::{ReplicaId, StageKey, Topology};
 use tokio::sync::watch;
@@ -14,7 +14,7 @@ use tokio_util::sync::CancellationToken;
 use super::plan::{self, ReplicaKey};
 use crate::agent::Agent;
 use crate::gpus::Device;
-use crate::supervisor::{ShutdownTokens, supervise};
+use crate::supervisor::{Replica, Shared, ShutdownTokens, supervise};
 
 /// Time for a killed process on a lost GPU to end. It may hang in the driver forever, and its requests must not wait for that.
 const ABANDON_TIMEOUT: Duration = Duration::from_secs(1);
@@ -22,6 +22,7 @@ const ABANDON_TIMEOUT: Duration = Duration::from_secs(1);
 /// The replicas that run on this node.
 struct Replicas {
     agent: Agent,
+    shared: Arc<Shared>,
     running: HashMap<ReplicaKey, RunningReplica>,
     tasks: JoinSet<ReplicaKey>,
     evict: CancellationToken,
@@ -55,6 +56,7 @@ pub(crate) async fn follow_topology(
     let mut devices = agent.devices.subscribe();
     let mut replicas = Replicas {
         warnings: BTreeSet::new(),
+        shared: Shared::new(&agent, topology.clone()),
         agent,
         running: HashMap::new(),
         tasks: JoinSet::new(),
@@ -86,7 +88,14 @@ pub(crate) async fn follow_topology(
 impl Replicas {
     fn apply(&mut self, topology: &Topology) {
         for key in plan::later_stages(topology) {
-            self.agent.ensure_dispatcher(topology, key);
+            if let Some(deployment) = topology.deployment(key.revision)
+                && let Some(stage) = StageConfig::of(&deployment.spec, key, self.agent.config.replica_grace)
+            {
+                self.agent
+                    .registry
+                    .ensure(stage)
+                    .set_stopped(topology.is_stopped(key));
+            }
         }
         self.agent.registry.retire(|key| {
             let deployment = topology.deployment(key.revision);
@@ -103,10 +112,7 @@ impl Replicas {
         for key in plan.stop {
             // `handle_end` removes the entry when the supervisor has ended.
             if let Some(running) = self.running.get(&key) {
-                if self.has_other_replica(topology, key) {
-                    running.shutdown.hand_over.cancel();
-                }
-                running.shutdown.stop.cancel();
+                self.stop(topology, key, running);
             }
         }
         self.stop_replicas_on_wrong_gpus(topology);
@@ -135,10 +141,7 @@ impl Replicas {
             if !self.are_usable(&running.gpus) {
                 running.gpu_lost.cancel();
             } else if !placed.is_empty() && placed != running.gpus {
-                if self.has_other_replica(topology, (key, id)) {
-                    running.shutdown.hand_over.cancel();
-                }
-                running.shutdown.stop.cancel();
+                self.stop(topology, (key, id), running);
             }
         }
     }
@@ -156,7 +159,7 @@ impl Replicas {
             tracing::debug!(stage = %key, replica = %id, "replica waits until its GPUs are free");
             return;
         }
-        let Some(replica) = self.agent.create_replica(topology, key, id) else {
+        let Some(replica) = Replica::new(&self.agent, &self.shared, topology, key, id) else {
             tracing::error!(stage = %key, replica = %id, "topology has a replica of an unknown stage");
             return;
         };
@@ -189,11 +192,14 @@ impl Replicas {
         );
     }
 
-    /// Returns whether the stage has another replica, which can receive new requests.
-    fn has_other_replica(&self, topology: &Topology, (key, id): ReplicaKey) -> bool {
+    /// Stops a replica. It gets no new requests if its stage has another replica.
+    fn stop(&self, topology: &Topology, (key, id): ReplicaKey, running: &RunningReplica) {
         let deployment = topology.deployment(key.revision);
         let node = &self.agent.config.node;
-        deployment.is_some_and(|deployment| deployment.has_other_placement(key.stage, id, node))
+        if deployment.is_some_and(|deployment| deployment.has_other_placement(key.stage, id, node)) {
+            running.shutdown.hand_over.cancel();
+        }
+        running.shutdown.stop.cancel();
     }
 
     /// Returns the GPUs that the topology assigns to a replica.
@@ -225,7 +231,7 @@ impl Replicas {
         match result {
             Ok((stage, id)) => {
                 self.running.remove(&(stage, id));
-                self.agent.worker_metrics.remove(stage, id);
+                self.shared.metrics_receiver.remove(stage, id);
                 if !self.running.keys().any(|(other, _)| *other == stage) {
                     self.agent.remove_pool(stage);
                 }

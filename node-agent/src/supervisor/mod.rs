@@ -6,11 +6,10 @@ mod process;
 mod progress;
 mod recycle;
 mod replica;
+mod setup;
 mod starts;
 mod threads;
 mod worker_metrics;
 
 pub(crate) use replica::{Replica, ShutdownTokens, supervise};
-pub(crate) use starts::StartLimiter;
-pub(crate) use threads::thread_count;
-pub(crate) use worker_metrics::WorkerMetrics;
+pub(crate) use setup::Shared;

@@ -67,7 +67,7 @@ pub(crate) fn worker_spec(source: &PythonSource, replica: &Replica) -> serde_jso
         is_first_stage: routes.iter().any(|route| route.first() == Some(index)),
         replica: replica.id,
         forward_grace: replica.agent.config.forward_grace.as_millis(),
-        threads: replica.agent.thread_count(replica.pool.stage),
+        threads: replica.thread_count(),
         reports_warm_up: true,
         umask: mosec_telemetry::original_umask(),
     })
@@ -121,7 +121,7 @@ impl Process {
         if let Some(bin) = &prepared.bin {
             command.env("PATH", path_starting_with(bin));
         }
-        command.envs(replica.agent.gpu_variables(replica));
+        command.envs(replica.gpu_variables());
         if let Some(env) = replica.stage.env_of(replica.id) {
             command.envs(env);
         }
@@ -139,12 +139,8 @@ impl Process {
         let memory_limit = pid
             .zip(replica.memory_limit)
             .and_then(|(pid, bytes)| try_limit_memory(pid, bytes));
-        let cgroup = pid.and_then(|pid| {
-            replica
-                .agent
-                .cgroups
-                .monitor(pid, memory_limit.as_ref().map(MemoryLimit::dir))
-        });
+        let own_dir = memory_limit.as_ref().map(MemoryLimit::dir);
+        let cgroup = pid.and_then(|pid| replica.shared.cgroups.monitor(pid, own_dir));
         Ok(Self {
             child,
             pid,
@@ -282,12 +278,8 @@ fn open_metrics_socket(replica: &Replica) -> Option<MetricsSocket> {
         return None;
     }
     let log_error = |error| tracing::warn!(%error, "cannot open the socket for the metrics of a worker");
-    replica
-        .agent
-        .worker_metrics
-        .listen(replica)
-        .map_err(log_error)
-        .ok()
+    let socket = replica.shared.metrics_receiver.listen(replica);
+    socket.map_err(log_error).ok()
 }
 
 /// Limits the memory of a process that has just started, if the kernel permits it.

@@ -15,6 +15,7 @@ use super::engine_metrics::{labels_of, publish_metrics};
 use super::process::{Exit, Process, worker_spec};
 use super::progress::{self, StartReport};
 use super::recycle::{self, RecycleLimits};
+use super::setup::Shared;
 use super::starts::{self, StartPermit};
 use crate::agent::Agent;
 use crate::code::{self, CodeError, PreparedCode};
@@ -48,6 +49,7 @@ const MIN_SERVING_FACTOR: u32 = 10;
 /// Configuration of one replica.
 pub(crate) struct Replica {
     pub(crate) agent: Agent,
+    pub(super) shared: Arc<Shared>,
     pub(crate) id: ReplicaId,
     pub(crate) stage: StageSpec,
     pub(crate) pool: Arc<Pool>,
@@ -223,7 +225,7 @@ impl Replica {
             let prepared = report
                 .during(prepared, || code::preparation_phase(store, &spec.source))
                 .await?;
-            let permit = self.agent.start_limiter.acquire(&self.pool);
+            let permit = self.shared.start_limiter.acquire(&self.pool);
             Ok::<_, CodeError>((prepared, report.during(permit, || StartPhase::Waiting).await))
         };
         // `prepared` keeps the directories of the code until the process has ended.

@@ -28,9 +28,9 @@ const ERROR_PAUSE: Duration = Duration::from_secs(1);
 /// The task of a process holds the lock until it has read the last page, so the task of the next process waits for it.
 type SharedPublisher = Arc<AsyncMutex<Publisher>>;
 
-/// The metrics of the workers of this agent. Clones share them.
-#[derive(Clone, Default)]
-pub(crate) struct WorkerMetrics(Arc<Mutex<HashMap<(StageKey, ReplicaId), SharedPublisher>>>);
+/// Receives the metrics of the workers of this agent.
+#[derive(Default)]
+pub(crate) struct MetricsReceiver(Mutex<HashMap<(StageKey, ReplicaId), SharedPublisher>>);
 
 /// The socket of one process. Must be dropped when the process has ended.
 pub(super) struct MetricsSocket {
@@ -39,7 +39,7 @@ pub(super) struct MetricsSocket {
     _has_ended: DropGuard,
 }
 
-impl WorkerMetrics {
+impl MetricsReceiver {
     /// Opens the socket for the next process of a replica.
     pub(super) fn listen(&self, replica: &Replica) -> io::Result<MetricsSocket> {
         let name = format!("mosec-metrics-{:016x}", rand::random::<u64>());

@@ -136,9 +136,8 @@ impl TestNode {
 
     pub(super) fn pool_of(&self, topology: &Topology, key: StageKey) -> Arc<Pool> {
         self.agent
-            .create_replica(topology, key, ReplicaId(1))
+            .ensure_pool(&topology.deployments[0].spec, key)
             .unwrap()
-            .pool
     }
 
     /// Adds a ready worker to `pool`.

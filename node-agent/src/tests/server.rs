@@ -19,6 +19,7 @@ use tokio_util::sync::CancellationToken;
 use super::harness::{TIMEOUT, TestNode, key, topology, wait_for, wait_for_batch, within};
 use super::later_stages::add_next_stage;
 use crate::pool::credit_windows::Upstream;
+use crate::supervisor::{Replica, Shared};
 use crate::upstream::server::serve_link;
 
 /// The upstream's end of a link, and the agent's task that serves it.
@@ -511,9 +512,7 @@ async fn links_and_replicas_with_connections_get_the_drain_timeout_of_their_pipe
     // The streams come from a later stage on another node.
     node.pool_of(&topology, key(1, 0));
     assert!(node.agent.drain_timeout() >= Duration::from_secs(300));
-    let replica = node
-        .agent
-        .create_replica(&topology, key(1, 1), ReplicaId(1))
-        .unwrap();
+    let shared = Shared::new(&node.agent, tokio::sync::watch::channel(Arc::default()).1);
+    let replica = Replica::new(&node.agent, &shared, &topology, key(1, 1), ReplicaId(1)).unwrap();
     assert_eq!(replica.drain_timeout, Duration::from_secs(300));
 }

@@ -1,0 +1,93 @@
+//! Derives the settings of a replica and its processes from the topology.
+
+use std::sync::Arc;
+
+use mosec_types::resources::VISIBLE_DEVICES;
+use mosec_types::spec::DEFAULT_DRAIN_TIMEOUT;
+use mosec_types::{ReplicaId, StageKey, Topology};
+use tokio::sync::watch;
+
+use super::replica::Replica;
+use super::starts::StartLimiter;
+use super::threads::thread_count;
+use super::worker_metrics::MetricsReceiver;
+use crate::agent::Agent;
+use crate::gpus;
+use crate::host::oom::Cgroups;
+
+/// The state that only the supervisors of a node share.
+pub(crate) struct Shared {
+    pub(super) cgroups: Cgroups,
+    pub(super) start_limiter: StartLimiter,
+    pub(crate) metrics_receiver: MetricsReceiver,
+    topology: watch::Receiver<Arc<Topology>>,
+}
+
+impl Shared {
+    pub(crate) fn new(agent: &Agent, topology: watch::Receiver<Arc<Topology>>) -> Arc<Self> {
+        Arc::new(Self {
+            cgroups: Cgroups::default(),
+            start_limiter: StartLimiter::new(agent.config.max_starts, agent.metrics.waiting_starts.clone()),
+            metrics_receiver: MetricsReceiver::default(),
+            topology,
+        })
+    }
+}
+
+impl Replica {
+    /// Creates a replica, and the pool of its stage if this node has none yet. Returns `None` if the topology does not
+    /// contain the stage.
+    pub(crate) fn new(
+        agent: &Agent,
+        shared: &Arc<Shared>,
+        topology: &Topology,
+        key: StageKey,
+        id: ReplicaId,
+    ) -> Option<Self> {
+        let (deployment, config) = (topology.deployment(key.revision)?, &agent.config);
+        let (spec, stage) = (&deployment.spec, deployment.spec.stage(key.stage)?.clone());
+        let declared = Some(stage.needs.memory).filter(|&bytes| bytes > 0);
+        let placement = deployment.placement(key.stage, id, &config.node);
+        Some(Self {
+            id,
+            pool: agent.ensure_pool(spec, key)?,
+            log: agent
+                .logs
+                .as_ref()
+                .map(|logs| logs.open((key, id), &spec.name, &stage.name)),
+            gpus: placement.map(|at| at.gpus.clone()).unwrap_or_default(),
+            // The limit includes the arena, because the kernel counts each of its pages for the process that first writes to it.
+            memory_limit: declared.map(|bytes| bytes.saturating_add(config.arena.max_bytes as u64)),
+            drain_timeout: match stage.max_concurrency {
+                Some(_) => spec.drain_timeout.unwrap_or(DEFAULT_DRAIN_TIMEOUT),
+                None => config.drain_timeout.max(spec.longest_request()),
+            },
+            stage,
+            agent: agent.clone(),
+            shared: shared.clone(),
+        })
+    }
+
+    /// Returns the number of threads for a worker that starts now.
+    pub(super) fn thread_count(&self) -> Option<u32> {
+        // This respects the affinity of the process and the quota of its cgroup.
+        let processors = std::thread::available_parallelism().ok()?.get().try_into().ok()?;
+        let topology = self.shared.topology.borrow().clone();
+        thread_count(&topology, self.pool.stage, &self.agent.config.node, processors)
+    }
+
+    /// Returns the variables that select the GPUs for a process that starts now.
+    pub(super) fn gpu_variables(&self) -> Vec<(&'static str, String)> {
+        let (devices, stage) = (self.agent.devices.borrow(), &self.stage);
+        let inherits_limit = std::env::var_os(VISIBLE_DEVICES).is_some();
+        let Some(assigned) = gpus::devices_of_worker(&devices, &self.gpus, inherits_limit) else {
+            return Vec::new();
+        };
+        // Engines of revisions from 0.1.0 keep their UUIDs.
+        let is_new_engine = stage
+            .engine
+            .as_ref()
+            .is_some_and(|engine| !engine.rules.are_off());
+        gpus::worker_variables(&assigned, is_new_engine, stage.env_of(self.id))
+    }
+}

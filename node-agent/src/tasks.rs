@@ -1,0 +1,163 @@
+//! Runs an agent: its reconciler, and the tasks in the background.
+
+use std::collections::{BTreeSet, HashMap};
+use std::sync::Arc;
+use std::time::Duration;
+
+use mosec_dispatch::{Links, Target, TargetId};
+use mosec_telemetry::saturating_i64;
+use mosec_types::{StageKey, Topology};
+use mosec_wire::link::BoxFuture;
+use tokio::sync::watch;
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+
+use crate::agent::Agent;
+use crate::code;
+use crate::gpus;
+use crate::host::usage::{MEASURE_INTERVAL, Meter};
+use crate::pool::credit_windows::Upstream;
+use crate::pool::queue::PoolTarget;
+use crate::reconcile;
+
+/// Interval of [`Agent::run_maintenance`].
+const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(1);
+
+impl Agent {
+    /// Runs the replicas that `topology` assigns to this node until `stop`, and then drains them. `evict` ends all workers
+    /// immediately.
+    #[inline(never)] // compiles the future once, with the options of this crate (ADR 30)
+    pub fn run(
+        self,
+        topology: watch::Receiver<Arc<Topology>>,
+        links: Option<Links>,
+        stop: CancellationToken,
+        evict: CancellationToken,
+    ) -> BoxFuture<'static, ()> {
+        Box::pin(self.serve(topology, links, stop, evict))
+    }
+
+    async fn serve(
+        self,
+        topology: watch::Receiver<Arc<Topology>>,
+        links: Option<Links>,
+        stop: CancellationToken,
+        evict: CancellationToken,
+    ) {
+        let background_tasks = [
+            tokio::spawn(self.clone().report_windows()),
+            tokio::spawn(self.clone().run_maintenance()),
+            tokio::spawn(self.clone().measure_workers()),
+        ];
+        let _gpu_monitor = gpus::start_monitor(self.devices.clone(), self.gpu_metrics.clone());
+        let code = self.code.clone();
+        let (node, python) = (self.config.node.clone(), self.config.python.clone());
+        let code_task = code.map(|code| {
+            tokio::spawn(code::sync_with_topology(
+                code,
+                node,
+                python,
+                topology.clone(),
+                stop.clone(),
+            ))
+        });
+        reconcile::follow_topology(self.clone(), topology, links, stop, evict).await;
+        for task in background_tasks {
+            task.abort();
+        }
+        if let Some(code_task) = code_task {
+            // `stop` has been cancelled, so the task ends soon.
+            let _ = code_task.await;
+        }
+    }
+
+    /// Reports the windows of the stages on this node to the dispatchers of this process.
+    async fn report_windows(self) {
+        let mut windows = self.windows.subscribe(Upstream::Local);
+        let mut targets: HashMap<StageKey, (TargetId, Arc<dyn Target>)> = HashMap::new();
+        loop {
+            for (key, window) in windows.next().await {
+                if let (Some(window), Some(pool)) = (window, self.pool(key)) {
+                    let new_target = || (TargetId::new(), Arc::new(PoolTarget(pool)) as Arc<dyn Target>);
+                    let (id, target) = targets.entry(key).or_insert_with(new_target);
+                    self.registry.set_window(key, *id, target, window);
+                } else if let Some((id, _)) = targets.remove(&key) {
+                    self.registry.remove_target(id);
+                }
+            }
+        }
+    }
+
+    /// Regularly removes old data and updates gauges.
+    async fn run_maintenance(self) {
+        let mut tick = tokio::time::interval(MAINTENANCE_INTERVAL);
+        loop {
+            tick.tick().await;
+            self.remove_old_data();
+            self.update_gauges();
+        }
+    }
+
+    /// Regularly measures the resource usage of workers, for the control plane and the metrics.
+    async fn measure_workers(self) {
+        let mut tick = tokio::time::interval(MEASURE_INTERVAL);
+        let mut meter = Meter::default();
+        // Processes for which a warning was logged.
+        let mut warned = BTreeSet::new();
+        loop {
+            tick.tick().await;
+            let workers = self.workers().borrow().clone();
+            let groups = workers.iter().filter_map(|worker| worker.pid).collect();
+            let measured = tokio::task::spawn_blocking(move || {
+                let measured = meter.measure(&groups);
+                (meter, measured)
+            });
+            // The task only fails if there is a defect.
+            let Ok((returned_meter, measured)) = measured.await else {
+                return;
+            };
+            meter = returned_meter;
+            self.board
+                .set_usage(&measured.iter().map(|(&pid, one)| (pid, one.usage)).collect());
+            warned.retain(|pid| measured.contains_key(pid));
+            let running = workers.iter().filter_map(|worker| {
+                let (pid, pool) = (worker.pid?, self.pool(worker.stage)?);
+                let (stage, measured) = (pool.spec.stage(worker.stage.stage)?, *measured.get(&pid)?);
+                let (used, declared) = (measured.usage.memory_bytes, stage.needs.memory);
+                if declared > 0 && used > declared && warned.insert(pid) {
+                    tracing::warn!(
+                        stage = %worker.stage, replica = %worker.replica, pid, used_bytes = used, declared_bytes = declared,
+                        "worker uses more memory than its stage declares"
+                    );
+                }
+                let labels = [pool.spec.name.to_string(), stage.name.clone(), worker.replica.to_string()];
+                Some((labels, measured))
+            });
+            self.usage_metrics.set(running);
+        }
+    }
+
+    /// Removes expired requests, old worker logs and old readings of GPUs.
+    fn remove_old_data(&self) {
+        let now = Instant::now();
+        self.gpu_metrics.remove_stale(now.into_std());
+        // The lock is released before requests fail, because their responses may start other batches.
+        for pool in self.pools() {
+            pool.remove_expired(now);
+        }
+        if let Some(logs) = &self.logs {
+            logs.remove_expired();
+        }
+    }
+
+    /// Updates the gauges that show the current state instead of counting changes.
+    fn update_gauges(&self) {
+        let metrics = &self.metrics;
+        if let Some(logs) = &self.logs {
+            metrics.output_bytes.set(saturating_i64(logs.bytes()));
+        }
+        let stats = self.arena.stats();
+        metrics.arena_used_bytes.set(saturating_i64(stats.used_bytes));
+        metrics.arena_bytes.set(saturating_i64(stats.bytes));
+    }
+}
