@@ -148,6 +148,7 @@ impl Stages {
         );
         let gauges =
             |name: &str, help: &str| registry.gauges(&format!("mosec_agent_{name}"), help, &STAGE_LABELS);
+        let counters = |name, help| registry.counters(name, help, &STAGE_LABELS);
         Ok(Self {
             service: [
                 service.batch_process_duration(registry)?,
@@ -160,25 +161,21 @@ impl Stages {
                 "Replicas on this node, including those that start or stop.",
             )?,
             ready: gauges("ready_workers", "Workers that are ready for batches.")?,
-            restarts: registry.counters(
+            restarts: counters(
                 "mosec_agent_worker_restarts_total",
                 "Restarts of failed worker processes.",
-                &STAGE_LABELS,
             )?,
-            hung: registry.counters(
+            hung: counters(
                 "mosec_agent_hung_workers_total",
                 "Worker processes killed because `forward` exceeded its timeout and the grace period.",
-                &STAGE_LABELS,
             )?,
-            replaced: registry.counters(
+            replaced: counters(
                 "mosec_agent_replaced_workers_total",
                 "Worker processes replaced because they reached `max_requests` or `max_memory`.",
-                &STAGE_LABELS,
             )?,
-            retries: registry.counters(
+            retries: counters(
                 "mosec_agent_retries_total",
                 "Requests retried on another worker of this node because their worker failed.",
-                &STAGE_LABELS,
             )?,
             queue_requests: gauges(
                 "queue_requests",

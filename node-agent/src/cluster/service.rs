@@ -70,9 +70,9 @@ pub struct Service {
     /// The certificate to renew, and its directory.
     identity_to_renew: Option<(LiveIdentity, PathBuf)>,
     /// Deleted when the agent has stopped.
-    temp_code_dir: Option<TempDir>,
+    _temp_code_dir: Option<TempDir>,
     /// Locked until the agent has stopped.
-    data_dir: Option<DataDir>,
+    _data_dir: Option<DataDir>,
 }
 
 impl Service {
@@ -151,8 +151,8 @@ impl Service {
             admin,
             topology_cache,
             identity_to_renew: options.identity_dir.map(|dir| (options.identity, dir)),
-            temp_code_dir,
-            data_dir,
+            _temp_code_dir: temp_code_dir,
+            _data_dir: data_dir,
         })
     }
 
@@ -169,32 +169,21 @@ impl Service {
     }
 
     async fn serve(self, stop: CancellationToken) -> anyhow::Result<()> {
-        let Self {
-            agent,
-            listener,
-            links,
-            control,
-            node,
-            acknowledged,
-            admin,
-            topology_cache,
-            identity_to_renew,
-            temp_code_dir: _temp_code_dir,
-            data_dir: _data_dir,
-        } = self;
+        let (agent, control, acknowledged) = (self.agent, self.control, self.acknowledged);
         let tasks = TaskTracker::new();
         // Cancelled after the workers have stopped. Until then, the agent sends heartbeats, and the admin endpoint responds.
         let done = CancellationToken::new();
-        let saved_topology = topology_cache
+        let saved_topology = self
+            .topology_cache
             .as_ref()
             .map(TopologyCache::load)
             .unwrap_or_default();
         let has_saved_topology = saved_topology.version > 0;
         let topology = control.watch_topology(saved_topology, &tasks, done.clone());
-        if let Some(cache) = topology_cache {
+        if let Some(cache) = self.topology_cache {
             tasks.spawn(cache.save_changes(topology.clone(), done.clone()));
         }
-        if let Some(admin) = admin {
+        if let Some(admin) = self.admin {
             let (acknowledged, stop) = (acknowledged.subscribe(), stop.clone());
             let check = move || {
                 let has_registered = acknowledged.borrow().is_some();
@@ -202,11 +191,11 @@ impl Service {
             };
             tasks.spawn(admin.with_health(check).run(done.clone()));
         }
-        if let Some((identity, dir)) = identity_to_renew {
+        if let Some((identity, dir)) = self.identity_to_renew {
             tasks.spawn(renew_periodically(control.clone(), identity, dir, done.clone()));
         }
         let (log_requests, received_log_requests) = mpsc::channel(MAX_LOG_REQUESTS);
-        let this_agent = (node.id.clone(), node.incarnation);
+        let this_agent = (self.node.id.clone(), self.node.incarnation);
         let logs = agent.logs.clone();
         tasks.spawn(publish_logs(
             logs,
@@ -215,10 +204,10 @@ impl Service {
             received_log_requests,
             done.clone(),
         ));
-        let outages = links.outages();
+        let outages = self.links.outages();
         let heartbeat_task = {
             let heartbeats = Heartbeats {
-                node,
+                node: self.node,
                 workers: agent.workers(),
                 interval: HEARTBEAT_INTERVAL,
                 unreachable: Arc::new(move || outages.list(MAX_UNREACHABLE)),
@@ -237,10 +226,10 @@ impl Service {
             })
         };
         let evict = CancellationToken::new();
-        let agent_task = tokio::spawn(agent.clone().run(topology, Some(links), stop.clone(), evict));
-        serve_links(&agent, &listener, &stop).await;
+        let agent_task = tokio::spawn(agent.clone().run(topology, Some(self.links), stop.clone(), evict));
+        serve_links(&agent, &self.listener, &stop).await;
         agent_task.await.context("the reconciler failed")?;
-        listener.shutdown().await;
+        self.listener.shutdown().await;
         done.cancel();
         tasks.close();
         tasks.wait().await;

@@ -11,45 +11,12 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::Mutex;
 
+use super::cgroup::{Hierarchy, V1, V2};
+
 /// Names of workers' cgroups consist of this prefix, the agent's process id, a hyphen and a number.
 const PREFIX: &str = "mosec-worker-";
 /// Name of the agent's own cgroup. Only used with cgroups v2.
 const AGENT: &str = "mosec-agent";
-
-/// A tree of cgroups that can limit memory.
-struct Hierarchy {
-    root: &'static str,
-    /// Returns whether a line of `/proc/PID/cgroup` belongs to this hierarchy. Receives the number and the controllers of
-    /// the line.
-    is_line: fn(&str, &str) -> bool,
-    /// Name of the file with the memory limit.
-    limit: &'static str,
-    /// Name and meaning of the file that limits swap. Without this limit, a worker that reaches its memory limit would swap.
-    swap_limit: (&'static str, SwapLimit),
-}
-
-#[derive(Clone, Copy)]
-enum SwapLimit {
-    /// The file limits the sum of memory and swap.
-    MemoryAndSwap,
-    /// The file limits only swap.
-    SwapOnly,
-}
-
-const HIERARCHIES: [Hierarchy; 2] = [
-    Hierarchy {
-        root: "/sys/fs/cgroup/memory",
-        is_line: |_, controllers| controllers.split(',').any(|name| name == "memory"),
-        limit: "memory.limit_in_bytes",
-        swap_limit: ("memory.memsw.limit_in_bytes", SwapLimit::MemoryAndSwap),
-    },
-    Hierarchy {
-        root: "/sys/fs/cgroup",
-        is_line: |number, controllers| number == "0" && controllers.is_empty(),
-        limit: "memory.max",
-        swap_limit: ("memory.swap.max", SwapLimit::SwapOnly),
-    },
-];
 
 /// The cgroup of one worker. Dropping this removes the cgroup. If its processes are still ending, it is removed when
 /// the next worker starts.
@@ -71,8 +38,7 @@ impl MemoryLimit {
 ///
 /// Has no effect if the kernel does not permit it.
 pub(crate) fn prepare_memory_limits() {
-    let [_, v2] = &HIERARCHIES;
-    let moved = own_dir(v2).and_then(|dir| {
+    let moved = own_dir(&V2).and_then(|dir| {
         // Another agent in this process has already done this.
         if dir.ends_with(AGENT) {
             return Ok(());
@@ -103,7 +69,11 @@ pub(crate) fn limit_memory(pid: u32, bytes: u64) -> io::Result<MemoryLimit> {
     static CREATING: Mutex<()> = Mutex::new(());
     static NUMBER: AtomicU64 = AtomicU64::new(0);
     let mut failed = io::Error::from(io::ErrorKind::NotFound);
-    for hierarchy in &HIERARCHIES {
+    // Without a limit for swap, a worker that reaches its memory limit would swap. Version 1 limits the sum of both.
+    for (hierarchy, swap_limit) in [
+        (&V1, ("memory.memsw.limit_in_bytes", bytes)),
+        (&V2, ("memory.swap.max", 0)),
+    ] {
         let parent = match own_dir(hierarchy) {
             Ok(dir) if dir.ends_with(AGENT) => dir.parent().unwrap_or(&dir).to_owned(),
             Ok(dir) => dir,
@@ -113,7 +83,7 @@ pub(crate) fn limit_memory(pid: u32, bytes: u64) -> io::Result<MemoryLimit> {
         remove_unused(&parent);
         let number = NUMBER.fetch_add(1, Ordering::Relaxed);
         let name = format!("{PREFIX}{}-{number}", std::process::id());
-        match create(hierarchy, parent.join(name), pid, bytes) {
+        match create(hierarchy, parent.join(name), pid, bytes, swap_limit) {
             Ok(limit) => return Ok(limit),
             Err(error) => failed = error,
         }
@@ -121,17 +91,19 @@ pub(crate) fn limit_memory(pid: u32, bytes: u64) -> io::Result<MemoryLimit> {
     Err(failed)
 }
 
-fn create(hierarchy: &Hierarchy, dir: PathBuf, pid: u32, bytes: u64) -> io::Result<MemoryLimit> {
+fn create(
+    hierarchy: &Hierarchy,
+    dir: PathBuf,
+    pid: u32,
+    bytes: u64,
+    (swap_file, swap_bytes): (&str, u64),
+) -> io::Result<MemoryLimit> {
     fs::create_dir(&dir)?;
     let limit = MemoryLimit(dir);
     let set = |name: &str, value: u64| fs::write(limit.0.join(name), value.to_string());
     set(hierarchy.limit, bytes)?;
-    let (swap_file, kind) = hierarchy.swap_limit;
     // This fails if the kernel does not count swap.
-    let _ = match kind {
-        SwapLimit::MemoryAndSwap => set(swap_file, bytes),
-        SwapLimit::SwapOnly => set(swap_file, 0),
-    };
+    let _ = set(swap_file, swap_bytes);
     set("cgroup.procs", pid.into())?;
     Ok(limit)
 }
@@ -139,14 +111,8 @@ fn create(hierarchy: &Hierarchy, dir: PathBuf, pid: u32, bytes: u64) -> io::Resu
 /// Returns the directory of this process's cgroup.
 fn own_dir(hierarchy: &Hierarchy) -> io::Result<PathBuf> {
     let cgroups = fs::read_to_string("/proc/self/cgroup")?;
-    let path = cgroups.lines().find_map(|line| {
-        let mut parts = line.splitn(3, ':');
-        let (number, controllers, path) = (parts.next()?, parts.next()?, parts.next()?);
-        (hierarchy.is_line)(number, controllers).then(|| path.trim_start_matches('/'))
-    });
-    let path = path.ok_or(io::ErrorKind::NotFound)?;
+    let path = hierarchy.path_in(&cgroups).ok_or(io::ErrorKind::NotFound)?;
     let root = Path::new(hierarchy.root);
-    // In a container, this may be the host's path, while the mounted tree begins at the container's own cgroup.
     let dirs = [root.join(path), root.to_owned()];
     let own = std::process::id().to_string();
     let found = dirs.into_iter().find(|dir| {

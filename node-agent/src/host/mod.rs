@@ -1,5 +1,6 @@
 //! The host of the agent: its processors and memory, their use by workers, and its ports, directories and variables.
 
+mod cgroup;
 pub(crate) mod claim;
 pub(crate) mod inherited_env;
 pub(crate) mod memory_limit;
@@ -11,12 +12,7 @@ use std::path::Path;
 use mosec_types::Capacity;
 use mosec_types::resources::WHOLE_CPU;
 
-/// Root of the cgroups, name of the controller in `/proc/self/cgroup`, and file with the memory limit, for cgroups v2 and
-/// v1. Without a limit, the file contains `max` in version 2, and a huge number in version 1.
-const MEMORY_LIMITS: [(&str, &str, &str); 2] = [
-    ("sys/fs/cgroup", "", "memory.max"),
-    ("sys/fs/cgroup/memory", "memory", "memory.limit_in_bytes"),
-];
+use self::cgroup::{V1, V2};
 
 /// Returns the processors and memory that this process may use, without GPUs.
 pub fn capacity() -> Capacity {
@@ -35,30 +31,19 @@ pub fn memory_bytes() -> usize {
 
 /// Like [`memory_bytes`], but reads the files below `root`.
 fn read_memory_bytes(root: &Path) -> usize {
-    let read = |name: &str| std::fs::read_to_string(root.join(name)).ok();
+    let read = |name: &Path| std::fs::read_to_string(root.join(name)).ok();
     let of_machine = || {
-        let text = read("proc/meminfo")?;
+        let text = read(Path::new("proc/meminfo"))?;
         let line = text.lines().find_map(|line| line.strip_prefix("MemTotal:"))?;
         let kib: usize = line.trim().strip_suffix("kB")?.trim().parse().ok()?;
         Some(kib * 1024)
     };
-    let cgroups = read("proc/self/cgroup").unwrap_or_default();
-    let limits = MEMORY_LIMITS.map(|(mount, controller, file)| {
-        let own = cgroups.lines().find_map(|line| {
-            let (controllers, path) = line.split_once(':')?.1.split_once(':')?;
-            controllers
-                .split(',')
-                .any(|name| name == controller)
-                .then_some(path)
-        });
+    let cgroups = read(Path::new("proc/self/cgroup")).unwrap_or_default();
+    let limits = [V2, V1].map(|hierarchy| {
         // The limits of all parents apply, too. In a container, only the last one may exist.
-        let parents = Path::new(own.unwrap_or("/")).ancestors();
-        let limit = |dir: &Path| {
-            read(&format!("{mount}{}/{file}", dir.display()))?
-                .trim()
-                .parse()
-                .ok()
-        };
+        let parents = Path::new(hierarchy.path_in(&cgroups).unwrap_or_default()).ancestors();
+        let mount = Path::new(hierarchy.root.trim_start_matches('/'));
+        let limit = |dir: &Path| read(&mount.join(dir).join(hierarchy.limit))?.trim().parse().ok();
         parents.filter_map(limit).min()
     });
     let all = limits.into_iter().chain([of_machine()]);
@@ -81,7 +66,7 @@ mod tests {
         assert_eq!(memory(), 0);
         write("proc/meminfo", "MemTotal:       16777216 kB\nMemFree: 1 kB\n");
         assert_eq!(memory(), 16 << 30);
-        let [v2, v1] = &MEMORY_LIMITS.map(|(mount, _, file)| format!("{mount}/{file}"));
+        let [v2, v1] = &[V2, V1].map(|hierarchy| format!(".{}/{}", hierarchy.root, hierarchy.limit));
         write(v1, "9223372036854771712\n");
         assert_eq!(memory(), 16 << 30);
         write(v1, "8589934592\n");

@@ -10,13 +10,13 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-/// Directory with the cgroups that limit memory, in version 1.
-const V1: &str = "/sys/fs/cgroup/memory";
-/// The same in version 2, which can also be mounted next to version 1.
-const V2: [&str; 2] = ["/sys/fs/cgroup", "/sys/fs/cgroup/unified"];
+use super::cgroup::{V1, V2};
+
+/// Root of version 2 if it is mounted next to version 1.
+const UNIFIED_ROOT: &str = "/sys/fs/cgroup/unified";
 /// Names of the files with the number of kills and with the memory limit.
-const V1_FILES: (&str, &str) = ("memory.oom_control", "memory.limit_in_bytes");
-const V2_FILES: (&str, &str) = ("memory.events", "memory.max");
+const V1_FILES: (&str, &str) = ("memory.oom_control", V1.limit);
+const V2_FILES: (&str, &str) = ("memory.events", V2.limit);
 /// Interval at which the number of kills is read while workers run.
 pub(crate) const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum time between a kill and the end of the killed worker. The kernel takes seconds to free the memory of a large
@@ -25,9 +25,9 @@ const MAX_KILL_AGE: Duration = Duration::from_secs(30);
 /// Maximum number of increases that are kept: one for each second of [`MAX_KILL_AGE`], and some more.
 const MAX_INCREASES: usize = 64;
 
-/// The cgroups of an agent's workers. Clones share them.
-#[derive(Clone, Default)]
-pub(crate) struct Cgroups(Arc<Mutex<BTreeMap<PathBuf, Weak<Cgroup>>>>);
+/// The cgroups of an agent's workers.
+#[derive(Default)]
+pub(crate) struct Cgroups(Mutex<BTreeMap<PathBuf, Weak<Cgroup>>>);
 
 /// A cgroup, which can contain several workers.
 struct Cgroup {
@@ -170,7 +170,6 @@ impl Files {
 
     /// Returns the memory limit in bytes, or `None` if there is no limit.
     fn read_limit(&self) -> Option<u64> {
-        // Without a limit, the file contains `max` in version 2, and a huge number in version 1.
         const UNLIMITED: u64 = 1 << 60;
         let text = std::fs::read_to_string(&self.limit).ok()?;
         text.trim().parse().ok().filter(|&limit| limit < UNLIMITED)
@@ -178,25 +177,16 @@ impl Files {
 }
 
 /// Returns the files that may belong to the cgroup of a process, most specific first. `cgroups`: its `/proc/PID/cgroup`.
-///
-/// In a container, this file may contain the host's path, while `/sys/fs/cgroup` begins at the container's own cgroup.
 fn possible_files(cgroups: &str) -> Vec<Files> {
     let mut found = Vec::new();
     for line in cgroups.lines() {
-        let mut parts = line.splitn(3, ':');
-        let (Some(number), Some(controllers), Some(path)) = (parts.next(), parts.next(), parts.next()) else {
-            continue;
-        };
-        let path = path.trim_start_matches('/');
-        let mut add = |root: &str, names| {
-            for dir in [Path::new(root).join(path), root.into()] {
-                found.push(Files::in_dir(&dir, names));
-            }
-        };
-        if controllers.split(',').any(|name| name == "memory") {
-            add(V1, V1_FILES);
-        } else if number == "0" && controllers.is_empty() {
-            V2.iter().for_each(|root| add(root, V2_FILES));
+        for (root, path, names) in [
+            (V1.root, V1.path_in(line), V1_FILES),
+            (V2.root, V2.path_in(line), V2_FILES),
+            (UNIFIED_ROOT, V2.path_in(line), V2_FILES),
+        ] {
+            let Some(path) = path else { continue };
+            found.extend([Path::new(root).join(path), root.into()].map(|dir| Files::in_dir(&dir, names)));
         }
     }
     found

@@ -1,14 +1,13 @@
 //! Cancellations and deadlines that workers can read, and batches that workers do not accept.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use mosec_shm_ring::{Watch, now_micros};
 use mosec_types::ErrorCode;
-use tokio::sync::oneshot;
 
-use super::harness::{TestNode, TestUpstream, TestWorker, request, request_with_sink, try_response};
+use super::harness::{TestNode, TestWorker, request, try_response};
+use super::pool::pool_with_worker;
 use crate::pool::worker::batch::{BatchPlace, QueuedRequest};
 
 fn watches<const N: usize>(worker: &TestWorker) -> [Watch; N] {
@@ -19,19 +18,12 @@ fn watches<const N: usize>(worker: &TestWorker) -> [Watch; N] {
 #[tokio::test(start_paused = true)]
 async fn cancelled_and_expired_requests_are_reported_to_the_worker() {
     let node = TestNode::new();
-    let pool = node.pool(1, 0);
-    let worker = node.add_worker(&pool);
-    let upstream = Arc::<TestUpstream>::default();
+    let (pool, worker, upstream) = pool_with_worker(&node);
     let watcher = tokio::spawn({
         let (worker, pool) = (worker.worker.clone(), pool.clone());
         async move { worker.watch_batches(&pool).await }
     });
-    let (mut requests, mut outcomes): (Vec<_>, Vec<_>) = (0..3)
-        .map(|_| {
-            let (responder, outcome) = oneshot::channel();
-            (request_with_sink(0, Bytes::new(), responder), outcome)
-        })
-        .unzip();
+    let (mut requests, mut outcomes): (Vec<_>, Vec<_>) = (0..3).map(|_| request(0, Bytes::new())).unzip();
     requests[2].deadline = tokio::time::Instant::now() + Duration::from_secs(1);
     upstream.send_requests(&pool, requests);
     let watches: [_; 3] = watches(&worker);
@@ -50,9 +42,7 @@ async fn cancelled_and_expired_requests_are_reported_to_the_worker() {
 #[tokio::test(start_paused = true)]
 async fn a_result_after_the_deadline_is_a_timeout() {
     let node = TestNode::new();
-    let pool = node.pool(1, 0);
-    let worker = node.add_worker(&pool);
-    let upstream = Arc::<TestUpstream>::default();
+    let (pool, worker, upstream) = pool_with_worker(&node);
     let (mut request, mut outcome) = request(0, Bytes::new());
     request.deadline = tokio::time::Instant::now() + Duration::from_secs(1);
     upstream.send_requests(&pool, vec![request]);
@@ -70,9 +60,7 @@ async fn a_result_after_the_deadline_is_a_timeout() {
 #[tokio::test(start_paused = true)]
 async fn an_idle_worker_is_not_checked_until_it_has_a_batch() {
     let node = TestNode::new();
-    let pool = node.pool(1, 0);
-    let worker = node.add_worker(&pool);
-    let upstream = Arc::<TestUpstream>::default();
+    let (pool, worker, upstream) = pool_with_worker(&node);
     let watcher = tokio::spawn({
         let (worker, pool) = (worker.worker.clone(), pool.clone());
         async move { worker.watch_batches(&pool).await }
@@ -95,9 +83,7 @@ async fn an_idle_worker_is_not_checked_until_it_has_a_batch() {
 #[tokio::test]
 async fn events_extend_the_deadline_that_the_worker_reads() {
     let node = TestNode::new();
-    let pool = node.pool(1, 0);
-    let worker = node.add_worker(&pool);
-    let upstream = Arc::<TestUpstream>::default();
+    let (pool, worker, upstream) = pool_with_worker(&node);
     let before = now_micros();
     let _outcomes = upstream.send(&pool, 0, &["a"]);
     let batch = worker.next_batch().unwrap();
@@ -113,12 +99,10 @@ async fn events_extend_the_deadline_that_the_worker_reads() {
 #[tokio::test]
 async fn a_worker_that_ends_while_a_batch_is_copied_returns_the_requests() {
     let node = TestNode::new();
-    let pool = node.pool(1, 0);
-    let worker = node.add_worker(&pool);
-    let upstream = Arc::<TestUpstream>::default();
-    let (responder, mut outcome) = oneshot::channel();
+    let (pool, worker, upstream) = pool_with_worker(&node);
+    let (request, mut outcome) = request(0, Bytes::from_static(b"a"));
     let requests = vec![QueuedRequest {
-        request: request_with_sink(0, Bytes::from_static(b"a"), responder),
+        request,
         owner: upstream.new_owner(),
         runs_alone: false,
         collected: None,

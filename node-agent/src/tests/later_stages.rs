@@ -22,15 +22,24 @@ impl Target for RecordingTarget {
     }
 }
 
+/// Adds a target to a stage. `depth`: credits for each of its replicas.
+fn add_target(node: &TestNode, stage: u16, target: Arc<dyn Target>, replicas: u32, depth: usize) {
+    let limit = replicas * depth as u32;
+    node.registry.set_window(
+        key(1, stage),
+        TargetId::new(),
+        &target,
+        Window { replicas, limit },
+    );
+}
+
 /// Adds stage `B` to the agent's dispatchers. Returns its only target.
-pub(super) fn add_next_stage(node: &TestNode, capacity: u32, window: Window) -> Arc<RecordingTarget> {
+pub(super) fn add_next_stage(node: &TestNode, capacity: u32, replicas: u32) -> Arc<RecordingTarget> {
     let topology = topology(1, capacity);
     let stage = StageConfig::of(&topology.deployments[0].spec, key(1, 1), Duration::from_secs(60)).unwrap();
     node.registry.ensure(stage);
     let next = Arc::<RecordingTarget>::default();
-    let target: Arc<dyn Target> = next.clone();
-    node.registry
-        .set_window(key(1, 1), TargetId::new(), &target, window);
+    add_target(node, 1, next.clone(), replicas, 1);
     next
 }
 
@@ -38,14 +47,7 @@ pub(super) fn add_next_stage(node: &TestNode, capacity: u32, window: Window) -> 
 async fn results_go_to_the_next_stage_and_errors_to_the_client() {
     let node = TestNode::new();
     let (pool, worker, upstream) = pool_with_worker(&node);
-    let next = add_next_stage(
-        &node,
-        16,
-        Window {
-            replicas: 4,
-            limit: 4,
-        },
-    );
+    let next = add_next_stage(&node, 16, 4);
     let mut outcomes = upstream.send(&pool, 1, &["a", "b"]);
     let batch = worker.next_batch().unwrap();
     worker.respond(
@@ -74,14 +76,7 @@ async fn results_go_to_the_next_stage_and_errors_to_the_client() {
 async fn a_full_next_stage_keeps_the_place_and_the_credit_of_the_batch() {
     let node = TestNode::new();
     let (pool, worker, upstream) = pool_with_worker(&node);
-    let next = add_next_stage(
-        &node,
-        1,
-        Window {
-            replicas: 1,
-            limit: 1,
-        },
-    );
+    let next = add_next_stage(&node, 1, 1);
     let mut outcomes = Vec::new();
     // At the next stage, one request runs, one waits within the capacity, and one is beyond it.
     for (text, credits) in [("1", 0), ("2", 0), ("3", 1)] {
@@ -109,11 +104,7 @@ async fn a_full_next_stage_keeps_the_place_and_the_credit_of_the_batch() {
 async fn a_finished_batch_reaches_the_next_stage_as_one_batch() {
     let node = TestNode::new();
     let (pool, worker, upstream) = pool_with_worker(&node);
-    let window = Window {
-        replicas: 4,
-        limit: 4,
-    };
-    let next = add_next_stage(&node, 16, window);
+    let next = add_next_stage(&node, 16, 4);
     let _outcomes = upstream.send(&pool, 1, &["a", "b", "c"]);
     let batch = worker.next_batch().unwrap();
     worker.respond(&batch, &[(0, OK, "A"), (1, OK, "B"), (2, OK, "C")]);
@@ -125,16 +116,10 @@ async fn a_finished_batch_reaches_the_next_stage_as_one_batch() {
 async fn results_go_to_an_idle_worker_of_this_node_before_other_nodes() {
     let node = TestNode::new();
     let (pool, worker, upstream) = pool_with_worker(&node);
-    let window = Window {
-        replicas: 1,
-        limit: 1,
-    };
-    let other_node = add_next_stage(&node, 16, window);
+    let other_node = add_next_stage(&node, 16, 1);
     let next_pool = node.pool(1, 1);
     let next_worker = node.add_worker(&next_pool);
-    let here: Arc<dyn Target> = Arc::new(PoolTarget(next_pool));
-    node.registry
-        .set_window(key(1, 1), TargetId::new(), &here, window);
+    add_target(&node, 1, Arc::new(PoolTarget(next_pool)), 1, 1);
     let mut outcomes = Vec::new();
     for text in ["1", "2"] {
         outcomes.extend(upstream.send(&pool, 1, &[text]));
@@ -176,13 +161,7 @@ async fn stages_of_crossing_routes_do_not_block_each_other() {
         workers.push(node.add_worker(&pool));
         let config = StageConfig::of(&topology.deployments[0].spec, key(1, stage), TIMEOUT).unwrap();
         node.registry.ensure(config);
-        let target: Arc<dyn Target> = Arc::new(PoolTarget(pool));
-        let window = Window {
-            replicas: 1,
-            limit: DEPTH as u32,
-        };
-        node.registry
-            .set_window(key(1, stage), TargetId::new(), &target, window);
+        add_target(&node, stage, Arc::new(PoolTarget(pool)), 1, DEPTH);
     }
     let mut outcomes = Vec::new();
     for _ in 0..20 {

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use mosec_dispatch::{Payload, Window};
+use mosec_dispatch::Payload;
 use mosec_types::{ErrorCode, Incarnation, ReplicaId, RequestId, RouteIndex, SpanKind, StageKey};
 use mosec_wire::link::frame::{Frame, FrameError, Kind};
 use mosec_wire::link::transport::{
@@ -409,11 +409,7 @@ async fn a_drain_finishes_large_batches_that_are_still_arriving() {
 async fn a_drain_waits_until_the_upstream_has_received_the_last_response() {
     let node = TestNode::new();
     let worker = node.add_worker(&node.pool(1, 0));
-    let window = Window {
-        replicas: 1,
-        limit: 1,
-    };
-    let next = add_next_stage(&node, 16, window);
+    let next = add_next_stage(&node, 16, 1);
     let mut link = TestLink::new(&node, Upstream::Gateway);
     let number = link.send(key(1, 0), 1, &["a"]);
     let batch = wait_for_batch(&worker).await;
@@ -473,11 +469,7 @@ async fn a_link_that_ends_cancels_its_requests() {
 async fn the_credit_of_a_batch_returns_before_the_responses_of_later_stages() {
     let node = TestNode::new();
     let worker = node.add_worker(&node.pool(1, 0));
-    let window = Window {
-        replicas: 1,
-        limit: 1,
-    };
-    let next = add_next_stage(&node, 16, window);
+    let next = add_next_stage(&node, 16, 1);
     let mut link = TestLink::new(&node, Upstream::Gateway);
     let number = link.send(key(1, 0), 1, &["a"]);
     let batch = wait_for_batch(&worker).await;

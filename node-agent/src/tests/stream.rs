@@ -8,8 +8,10 @@ use mosec_types::ErrorCode;
 use mosec_wire::link::frame::Frame;
 use parking_lot::Mutex;
 
-use super::harness::{TestNode, TestUpstream, key, request_with_sink, wait_for_batch};
+use super::harness::{TestNode, key, request_with_sink, wait_for_batch};
+use super::pool::pool_with_worker;
 use super::server::{TestLink, text};
+use crate::pool::credit_windows::Upstream;
 
 /// Records the events of a request and the code of its response, in order.
 #[derive(Clone, Default)]
@@ -39,9 +41,7 @@ fn event(text: &str) -> Result<String, ErrorCode> {
 #[tokio::test]
 async fn events_reach_the_client_in_order_and_before_the_response() {
     let node = TestNode::new();
-    let pool = node.pool(1, 0);
-    let worker = node.add_worker(&pool);
-    let upstream = Arc::<TestUpstream>::default();
+    let (pool, worker, upstream) = pool_with_worker(&node);
     let clients = [Client::default(), Client::default()];
     let requests = clients
         .iter()
@@ -67,9 +67,7 @@ async fn events_reach_the_client_in_order_and_before_the_response() {
 #[tokio::test]
 async fn events_of_earlier_stages_are_dropped() {
     let node = TestNode::new();
-    let pool = node.pool(1, 0);
-    let worker = node.add_worker(&pool);
-    let upstream = Arc::<TestUpstream>::default();
+    let (pool, worker, upstream) = pool_with_worker(&node);
     let client = Client::default();
     upstream.send_requests(&pool, vec![request_with_sink(1, Bytes::new(), client.clone())]);
     let batch = worker.next_batch().unwrap();
@@ -87,9 +85,7 @@ async fn events_of_earlier_stages_are_dropped() {
 #[tokio::test]
 async fn after_a_worker_failure_only_streams_that_have_started_fail() {
     let node = TestNode::new();
-    let pool = node.pool(1, 0);
-    let worker = node.add_worker(&pool);
-    let upstream = Arc::<TestUpstream>::default();
+    let (pool, worker, upstream) = pool_with_worker(&node);
     let clients = [Client::default(), Client::default()];
     let requests = clients
         .iter()
@@ -110,7 +106,7 @@ async fn after_a_worker_failure_only_streams_that_have_started_fail() {
 async fn events_that_wait_in_the_ring_share_a_frame() {
     let node = TestNode::new();
     let worker = node.add_worker(&node.pool(1, 0));
-    let mut link = TestLink::new(&node, crate::pool::credit_windows::Upstream::Gateway);
+    let mut link = TestLink::new(&node, Upstream::Gateway);
     link.send(key(1, 0), 0, &["a"]);
     let batch = wait_for_batch(&worker).await;
     worker.send_events(&batch, 0, &["1", "2", "3"]);
@@ -125,7 +121,7 @@ async fn events_that_wait_in_the_ring_share_a_frame() {
 async fn events_are_sent_over_a_link_in_order_and_before_the_last_response() {
     let node = TestNode::new();
     let worker = node.add_worker(&node.pool(1, 0));
-    let mut link = TestLink::new(&node, crate::pool::credit_windows::Upstream::Gateway);
+    let mut link = TestLink::new(&node, Upstream::Gateway);
     let number = link.send(key(1, 0), 0, &["a", "b"]);
     let batch = wait_for_batch(&worker).await;
     worker.send_event(&batch, 1, "1");
