@@ -197,25 +197,12 @@ impl Registry {
 
 #[cfg(test)]
 mod tests {
-    use parking_lot::Mutex;
     use tokio::runtime::Handle;
     use tokio::sync::oneshot;
 
     use super::*;
-    use crate::dispatcher::tests::{DEADLINE, GRACE, request, spec};
-    use crate::request::FailureCause;
-    use crate::request::{Outcome, Request};
-    use crate::target::DispatchedBatch;
-
-    /// Keeps the batches that it receives.
-    #[derive(Default)]
-    struct Kept(Mutex<Vec<DispatchedBatch>>);
-
-    impl Target for Kept {
-        fn send(&self, batch: DispatchedBatch) {
-            self.0.lock().push(batch);
-        }
-    }
+    use crate::dispatcher::tests::{DEADLINE, GRACE, KEY, Kept, request, spec};
+    use crate::request::{FailureCause, Outcome, Request};
 
     struct Bench {
         registry: Registry,
@@ -228,11 +215,7 @@ mod tests {
         /// Creates a registry with one dispatcher, which has one batch in flight.
         fn busy(timeout: Duration) -> Self {
             let metrics = DispatchMetrics::new(&mosec_telemetry::MetricsRegistry::default()).unwrap();
-            let key = StageKey {
-                revision: Default::default(),
-                stage: Default::default(),
-            };
-            let mut config = StageConfig::of(&spec(1, &[], &[&[0]]), key, GRACE).unwrap();
+            let mut config = StageConfig::of(&spec(1, &[], &[&[0]]), KEY, GRACE).unwrap();
             config.longest = timeout;
             let mut bench = Self {
                 registry: Registry::new(metrics),
@@ -246,9 +229,7 @@ mod tests {
                 replicas: 1,
                 limit: 1,
             };
-            bench
-                .registry
-                .set_window(bench.config.key, TargetId(0), &target, window);
+            bench.registry.set_window(KEY, TargetId(0), &target, window);
             let (responder, outcome) = oneshot::channel();
             bench.outcome = Some(outcome);
             dispatcher.submit(Request {
@@ -259,11 +240,11 @@ mod tests {
         }
 
         fn has_dispatcher(&self) -> bool {
-            self.registry.dispatcher(self.config.key).is_some()
+            self.registry.dispatcher(KEY).is_some()
         }
 
         fn respond(&self) {
-            for batch in std::mem::take(&mut *self.kept.0.lock()) {
+            for batch in self.kept.take() {
                 batch
                     .requests
                     .into_iter()
@@ -308,14 +289,14 @@ mod tests {
     async fn a_retired_dispatcher_retries_requests_that_fail_at_later_stages() {
         let bench = Bench::busy(DEADLINE);
         // The stage has finished the batch, but later stages on other nodes still have the requests.
-        let batch = bench.kept.0.lock().pop().unwrap();
+        let batch = bench.kept.take().pop().unwrap();
         batch.owner.return_credit();
         bench.registry.retire(|_| false);
         wait_for_checks().await;
         assert!(bench.has_dispatcher(), "the requests may return");
         batch.owner.return_requests(batch.requests, FailureCause::Link);
         drop(batch.owner);
-        assert_eq!(bench.kept.0.lock().len(), 1, "the requests are sent again");
+        assert_eq!(bench.kept.sizes().len(), 1, "the requests are sent again");
         bench.respond();
         wait_for_checks().await;
         assert!(!bench.has_dispatcher());

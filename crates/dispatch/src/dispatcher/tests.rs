@@ -7,7 +7,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use mosec_types::spec::{Batching, Delivery};
 use mosec_types::{
-    ErrorCode, PipelineName, PipelineSpec, RequestId, RouteIndex, RouteSpec, StageIndex, StageKey, StageSpec,
+    ErrorCode, PipelineName, PipelineSpec, RequestId, Revision, RouteIndex, RouteSpec, StageIndex, StageKey,
+    StageSpec,
 };
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
@@ -16,12 +17,17 @@ use tokio::time::Instant;
 use crate::dispatcher::EXPIRY_CHECK_INTERVAL;
 use crate::metrics::Snapshot as _;
 use crate::policy::batch::{DEFAULT_MAX_BYTES, Limits};
-use crate::policy::retry::{FailureCause, RetryPolicy};
+use crate::policy::retry::FailureCause;
 use crate::*;
 
 pub(crate) const DEADLINE: Duration = Duration::from_secs(3);
 const WAIT: Duration = Duration::from_millis(10);
 pub(crate) const GRACE: Duration = Duration::from_secs(1);
+
+pub(crate) const KEY: StageKey = StageKey {
+    revision: Revision(0),
+    stage: StageIndex(0),
+};
 
 /// Keeps the batches that it receives.
 #[derive(Default)]
@@ -45,7 +51,7 @@ impl Kept {
         std::mem::take(&mut *self.batches.lock())
     }
 
-    fn sizes(&self) -> Vec<usize> {
+    pub(crate) fn sizes(&self) -> Vec<usize> {
         let batches = self.batches.lock();
         batches.iter().map(|batch| batch.requests.len()).collect()
     }
@@ -63,27 +69,16 @@ impl Bench {
     }
 
     fn with(max_requests: usize, capacity: usize, delivery: Delivery, batching: Batching) -> Self {
-        let config = StageConfig {
-            key: StageKey {
-                revision: Default::default(),
-                stage: Default::default(),
-            },
-            pipeline: PipelineName::new("echo").unwrap(),
-            name: "Echo_1".into(),
-            limits: Limits {
-                max_requests,
-                max_bytes: DEFAULT_MAX_BYTES,
-                max_wait: WAIT,
-                batching,
-            },
-            capacity,
-            retry_policy: RetryPolicy {
-                delivery,
-                attempts: 3,
-                once_later: Vec::new(),
-            },
-            grace: GRACE,
-            longest: DEADLINE,
+        let mut spec = spec(1, &[], &[&[0]]);
+        spec.stages[0].delivery = delivery;
+        spec.stages[0].attempts = 3;
+        let mut config = StageConfig::of(&spec, KEY, GRACE).unwrap();
+        config.capacity = capacity;
+        config.limits = Limits {
+            max_requests,
+            max_bytes: DEFAULT_MAX_BYTES,
+            max_wait: WAIT,
+            batching,
         };
         let metrics = DispatchMetrics::new(&mosec_telemetry::MetricsRegistry::default()).unwrap();
         Self {
@@ -122,7 +117,7 @@ impl Bench {
     }
 }
 
-pub(crate) fn request(id: u64, responder: oneshot::Sender<Outcome>) -> Request {
+pub(crate) fn request(id: u64, responder: impl ResponseSink + 'static) -> Request {
     Request {
         id: RequestId(id),
         route: RouteIndex(0),

@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use mosec_telemetry::MetricsRegistry;
 use mosec_types::topology::{Node, NodeHealth};
-use mosec_types::{ErrorCode, Incarnation, NodeId, Revision, RouteIndex, StageIndex, StageKey, Unreachable};
+use mosec_types::{ErrorCode, Incarnation, NodeId, RouteIndex, Unreachable};
 use mosec_wire::link::BoxFuture;
 use mosec_wire::link::frame::{DEFAULT_MAX_BODY_BYTES, Frame};
 use mosec_wire::link::transport::{
@@ -19,13 +19,8 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use super::Link;
-use crate::dispatcher::tests::{DEADLINE, GRACE, code, request, spec};
+use crate::dispatcher::tests::{DEADLINE, GRACE, KEY, code, request, spec};
 use crate::*;
-
-const KEY: StageKey = StageKey {
-    revision: Revision(0),
-    stage: StageIndex(0),
-};
 
 /// A dispatcher with a link to one node.
 pub(crate) struct Bench {

@@ -63,16 +63,18 @@ impl Bench {
 
     /// Returns the number of requests that the stage has rejected for this reason.
     fn rejected(&self, reason: &str) -> Option<f64> {
-        let labels = format!("{{pipeline=\"p\",reason=\"{reason}\",stage=\"S_0\"}} ");
-        let start = format!("mosec_dispatch_rejected_total{labels}");
-        let page = self.page();
-        let line = page.lines().find_map(|line| line.strip_prefix(&start));
-        line.map(|value| value.parse().unwrap())
+        self.series(&format!(
+            "rejected_total{{pipeline=\"p\",reason=\"{reason}\",stage=\"S_0\"}}"
+        ))
     }
 
     /// Returns the value of a metric of the stage.
     fn value(&self, name: &str) -> Option<f64> {
-        let start = format!("mosec_dispatch_{name}{LABELS} ");
+        self.series(&format!("{name}{LABELS}"))
+    }
+
+    fn series(&self, series: &str) -> Option<f64> {
+        let start = format!("mosec_dispatch_{series} ");
         let page = self.page();
         let line = page.lines().find_map(|line| line.strip_prefix(&start));
         line.map(|value| value.parse().unwrap())

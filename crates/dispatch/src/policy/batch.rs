@@ -126,18 +126,20 @@ fn latest_start(queue: QueueView, limits: Limits, oldest: Instant) -> Instant {
 mod tests {
     use super::*;
 
-    const WAIT: Duration = Duration::from_millis(10);
+    fn limits(max_requests: usize, batching: Batching) -> Limits {
+        Limits {
+            max_requests,
+            max_bytes: 100,
+            max_wait: Duration::from_millis(10),
+            batching,
+        }
+    }
 
     #[test]
     fn window_batching_waits_for_a_full_batch_or_an_idle_replica() {
         let start = Instant::now();
         let ms = |n| start + Duration::from_millis(n);
-        let limits = Limits {
-            max_requests: 4,
-            max_bytes: 100,
-            max_wait: WAIT,
-            batching: Batching::Window,
-        };
+        let limits = limits(4, Batching::Window);
         let queue = |requests, oldest| QueueView {
             requests,
             oldest_arrival: oldest,
@@ -171,12 +173,7 @@ mod tests {
     fn adaptive_batching_uses_idle_replicas_at_once_and_waits_briefly_for_busy_ones() {
         let start = Instant::now();
         let ms = |n| start + Duration::from_millis(n);
-        let limits = Limits {
-            max_requests: 4,
-            max_bytes: 100,
-            max_wait: WAIT,
-            batching: Batching::Adaptive,
-        };
+        let limits = limits(4, Batching::Adaptive);
         // Three requests. The oldest one arrived at 5 ms.
         let some = |batch_time: Option<u64>, deadline: Option<u64>| QueueView {
             requests: 3,
@@ -247,12 +244,7 @@ mod tests {
 
     #[test]
     fn a_batch_is_bounded_by_requests_and_bytes() {
-        let limits = Limits {
-            max_requests: 3,
-            max_bytes: 100,
-            max_wait: WAIT,
-            batching: Batching::Window,
-        };
+        let limits = limits(3, Batching::Window);
         for (sizes, expected) in [
             (&[][..], 0),
             (&[1, 1], 2),
@@ -269,12 +261,7 @@ mod tests {
     #[test]
     fn a_batch_of_one_never_waits() {
         let now = Instant::now();
-        let limits = Limits {
-            max_requests: 1,
-            max_bytes: 100,
-            max_wait: WAIT,
-            batching: Batching::Window,
-        };
+        let limits = limits(1, Batching::Window);
         let queue = QueueView {
             requests: 1,
             oldest_arrival: Some(now),

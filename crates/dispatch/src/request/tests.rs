@@ -4,16 +4,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use mosec_types::{ErrorCode, RequestId, RouteIndex, spec::Delivery};
+use mosec_types::ErrorCode;
+use mosec_types::spec::Delivery;
 use mosec_wire::ItemResponse;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
+use crate::dispatcher::tests::DEADLINE;
 use crate::link::tests::{Bench, response, until};
 use crate::policy::retry::{self, FailureCause, RetryDecision, RetryPolicy};
 use crate::*;
-
-const IDLE: Duration = Duration::from_secs(3);
 
 /// Records the events of a request and the code of its response, in order.
 #[derive(Clone, Default)]
@@ -38,21 +38,7 @@ impl ResponseSink for Client {
 
 fn request() -> (Request, Client) {
     let client = Client::default();
-    let request = Request {
-        id: RequestId(1),
-        route: RouteIndex(0),
-        deadline: Instant::now() + IDLE,
-        arrived: Instant::now(),
-        headers: Bytes::new(),
-        payload: text("in"),
-        losses: 0,
-        traced: false,
-        affinity: None,
-        spans: Vec::new(),
-        stream: Stream::new(IDLE),
-        responder: Responder::new(client.clone()),
-    };
-    (request, client)
+    (crate::dispatcher::tests::request(1, client.clone()), client)
 }
 
 fn text(text: &'static str) -> Payload {
@@ -63,10 +49,10 @@ fn text(text: &'static str) -> Payload {
 async fn events_extend_the_deadline_unless_it_has_expired() {
     let (mut request, client) = request();
     for _ in 0..10 {
-        tokio::time::advance(IDLE - Duration::from_millis(1)).await;
+        tokio::time::advance(DEADLINE - Duration::from_millis(1)).await;
         assert!(request.events(vec![text("e")], Instant::now()));
     }
-    tokio::time::advance(IDLE).await;
+    tokio::time::advance(DEADLINE).await;
     assert!(!request.events(vec![text("late")], Instant::now()));
     assert!(!request.is_live(Instant::now()));
     assert_eq!(client.0.lock().len(), 10);
@@ -115,7 +101,7 @@ async fn events_over_a_link_reach_the_client_and_extend_the_deadline() {
         ..response(1)
     };
     for _ in 0..3 {
-        tokio::time::sleep(IDLE / 2).await;
+        tokio::time::sleep(DEADLINE / 2).await;
         agent.respond(&batch, [event.clone()]);
     }
     agent.respond(&batch, [response(1)]);
