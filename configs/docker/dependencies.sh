@@ -11,10 +11,10 @@ for program in control-plane gateway mosectl node-agent; do
   echo 'fn main() {}' >"$program/src/main.rs"
 done
 # The targets of the package `tests` are not in src/. They are not built, either.
-mkdir -p tests/harness tests/cluster
+mkdir -p tests/harness tests/cluster tests/architecture
 : >tests/harness/lib.rs
 : >tests/cluster/main.rs
-: >tests/architecture.rs
+: >tests/architecture/main.rs
 cargo build --release --locked -p mosectl -p mosec-gateway -p mosec-node-agent -p mosec-control-plane
 # Delete the stubs' build output. Otherwise Cargo considers it newer than the code that is copied over the stubs.
 cargo clean --release -p mosec-types -p mosec-files -p mosec-commit -p mosec-bundle -p mosec-wire -p mosec-dispatch -p mosec-shm-ring -p mosec-telemetry \

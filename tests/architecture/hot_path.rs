@@ -1,0 +1,77 @@
+//! Compares the table of the hot path in ARCHITECTURE.md with the marks in the files.
+
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+
+use anyhow::Context as _;
+
+use crate::workspace::{root, source_files};
+
+/// Returns the files and directories in the table of the hot path.
+fn hot_path_entries() -> anyhow::Result<(Vec<PathBuf>, Vec<PathBuf>)> {
+    let document = std::fs::read_to_string(root().join("ARCHITECTURE.md"))?;
+    let (_, table) = document
+        .split_once("## Hot path")
+        .context("ARCHITECTURE.md has no section about the hot path")?;
+    let table = table.split("\n## ").next().unwrap_or_default();
+    let cells = table.lines().filter_map(|line| line.split('|').nth(2));
+    let names: BTreeSet<_> = cells
+        .flat_map(|cell| cell.split('`').skip(1).step_by(2))
+        .flat_map(expand_braces)
+        .collect();
+    let (mut files, mut dirs) = (Vec::new(), Vec::new());
+    for name in names {
+        let path = root().join(&name);
+        let path = path
+            .canonicalize()
+            .with_context(|| format!("{name} does not exist"))?;
+        if name.ends_with('/') {
+            anyhow::ensure!(path.is_dir(), "{name} is not a directory");
+            dirs.push(path);
+        } else {
+            anyhow::ensure!(path.is_file(), "{name} is not a file");
+            files.push(path);
+        }
+    }
+    Ok((files, dirs))
+}
+
+/// Expands `a/{b,c}.rs` to `a/b.rs` and `a/c.rs`.
+fn expand_braces(name: &str) -> Vec<String> {
+    let Some((before, rest)) = name.split_once('{') else {
+        return vec![name.to_owned()];
+    };
+    let (choices, after) = rest.split_once('}').unwrap_or((rest, ""));
+    choices
+        .split(',')
+        .map(|choice| format!("{before}{choice}{after}"))
+        .collect()
+}
+
+#[test]
+fn hot_path_table_matches_the_files() -> anyhow::Result<()> {
+    let (files, dirs) = hot_path_entries()?;
+    assert!(files.len() > 8, "too few files in the table: {files:?}");
+    for file in &files {
+        assert!(
+            has_hot_path_marker(file)?,
+            "{} is in the hot path table of ARCHITECTURE.md, but does not begin with `//! Hot path.`",
+            file.display()
+        );
+    }
+    for source in source_files()? {
+        let source = source.canonicalize()?;
+        let is_listed = files.contains(&source) || dirs.iter().any(|dir| source.starts_with(dir));
+        assert!(
+            is_listed || !has_hot_path_marker(&source)?,
+            "{} begins with `//! Hot path.`, but is not in the hot path table of ARCHITECTURE.md",
+            source.display()
+        );
+    }
+    Ok(())
+}
+
+/// Returns whether a file begins with the comment that marks the hot path.
+fn has_hot_path_marker(source: &Path) -> std::io::Result<bool> {
+    Ok(std::fs::read_to_string(source)?.starts_with("//! Hot path."))
+}
