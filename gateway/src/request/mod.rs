@@ -16,7 +16,6 @@ use std::sync::Arc;
 use hyper::body::Incoming;
 use hyper::http::request::Parts;
 use hyper::{Method, Request as HttpRequest};
-use mosec_dispatch::Outcome;
 use mosec_types::{ErrorCode, RequestId};
 use tokio::time::Instant;
 
@@ -141,27 +140,8 @@ async fn infer(
     }
     let mut request = ReceivedRequest::new(id, parts, memory_permit.attach_to(body));
     loop {
-        match enqueue(&shared.router, route, &parts.headers, &request)? {
-            PendingResponse::Outcome(outcome) => {
-                let outcome = wait_for_outcome(request.deadline(route), outcome).await;
-                if let Ok(Outcome {
-                    returned: Some(returned),
-                    ..
-                }) = outcome
-                {
-                    request.migrate(&shared.router, route, &parts.headers, returned)?;
-                    continue;
-                }
-                let outcome = outcome.inspect_err(|&code| route.record_result(code, started.elapsed()))?;
-                return Ok(create_response(
-                    shared,
-                    route,
-                    id,
-                    &parts.headers,
-                    outcome,
-                    started,
-                ));
-            }
+        let pending = match enqueue(&shared.router, route, &parts.headers, &request)? {
+            PendingResponse::Outcome(pending) => pending,
             PendingResponse::Events(events) => {
                 let (route, headers) = (route.clone(), std::mem::take(&mut parts.headers));
                 return Ok(stream::respond(
@@ -170,6 +150,13 @@ async fn infer(
             }
             // The successor of the route gets connections instead of batches. The client has to send the request again.
             PendingResponse::Tunnels(_) => return Err(ErrorCode::Draining),
-        }
+        };
+        let outcome = wait_for_outcome(request.deadline(route), pending).await;
+        let outcome = outcome.inspect_err(|&code| route.record_result(code, started.elapsed()))?;
+        let Some(returned) = outcome.returned else {
+            let response = create_response(shared, route, id, &parts.headers, outcome, started);
+            return Ok(response);
+        };
+        request.migrate(&shared.router, route, &parts.headers, returned)?;
     }
 }
