@@ -41,20 +41,9 @@ pub struct Service {
 }
 
 impl Service {
-    /// Creates a gateway that listens on the configured address. It connects to other processes in [`Service::run`].
+    /// Creates a gateway that listens on `ports`. It connects to other processes in [`Service::run`].
     ///
     /// If `identity_dir` is set, the certificate is renewed before it expires, and saved in this directory.
-    pub async fn bind(
-        config: Config,
-        control_plane: Vec<String>,
-        identity: impl Into<LiveIdentity>,
-        identity_dir: Option<PathBuf>,
-    ) -> anyhow::Result<Self> {
-        let ports = Ports::bind(&config).await?;
-        Self::new(ports, config, control_plane, identity, identity_dir)
-    }
-
-    /// Same as [`Service::bind`], but listens on `ports`.
     pub fn new(
         ports: Ports,
         config: Config,

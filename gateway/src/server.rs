@@ -38,20 +38,6 @@ pub struct Gateway {
 }
 
 impl Gateway {
-    /// Creates a gateway that listens on the configured address.
-    ///
-    /// # Errors
-    ///
-    /// Returns an error if the address cannot be resolved or is in use.
-    pub async fn bind(
-        config: Config,
-        dispatchers: Registry,
-        process_metrics: MetricsRegistry,
-    ) -> anyhow::Result<Self> {
-        let ports = Ports::bind(&config).await?;
-        Self::new(ports, config, dispatchers, process_metrics)
-    }
-
     /// Creates a gateway that listens on `ports`.
     ///
     /// `dispatchers` connects the gateway with the targets of first stages. The gateway's `/metrics` page

@@ -196,7 +196,8 @@ async fn start_cluster(dir: &Path) -> SocketAddr {
         ..Default::default()
     };
     let links = Links::new(Arc::new(connector), registry.clone());
-    let gateway = Gateway::bind(config, registry, metrics).await.unwrap();
+    let ports = mosec_gateway::Ports::bind(&config).await.unwrap();
+    let gateway = Gateway::new(ports, config, registry, metrics).unwrap();
     let address = gateway.local_addr().unwrap();
     tokio::spawn(gateway.run(topology.subscribe(), Some(links), stop.clone()));
     let connection = listener.accept().await.unwrap();

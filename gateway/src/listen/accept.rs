@@ -120,7 +120,7 @@ async fn start_tls(
     let handshake = async {
         match tls::starts_with_handshake(&stream).await {
             None => Ok(None),
-            Some(true) => tls.accept(stream).await.map(Some),
+            Some(true) => tls.acceptor.accept(stream).await.map(Some),
             Some(false) => {
                 // `mosectl health` recognizes the status.
                 let text = "this port uses TLS: use https:// instead of http://";
@@ -150,7 +150,7 @@ async fn reject_connection(
 ) -> io::Result<()> {
     let stream: ClientStream = match tls {
         None => Either::Left(stream),
-        Some(tls) => Either::Right(Box::new(tls.accept_http1(stream).await?)),
+        Some(tls) => Either::Right(Box::new(tls.http1_acceptor.accept(stream).await?)),
     };
     let (status, text) = match exceeded {
         Exceeded::Total => (StatusCode::SERVICE_UNAVAILABLE, "too many connections".into()),

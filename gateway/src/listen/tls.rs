@@ -1,6 +1,5 @@
 //! TLS on the port for clients, with a certificate that is reloaded when its files change.
 
-use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,7 +16,6 @@ use rustls_pki_types::pem::PemObject as _;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsAcceptor;
-use tokio_rustls::server::TlsStream;
 
 use crate::options::HttpOptions;
 
@@ -32,9 +30,9 @@ pub(crate) struct Tls {
     /// Contents of the files at the start.
     initial: Contents,
     certificate: Arc<CurrentCertificate>,
-    acceptor: TlsAcceptor,
+    pub(super) acceptor: TlsAcceptor,
     /// Does not offer HTTP/2.
-    http1_acceptor: TlsAcceptor,
+    pub(super) http1_acceptor: TlsAcceptor,
 }
 
 impl Tls {
@@ -63,14 +61,6 @@ impl Tls {
             acceptor: acceptor(&["h2", "http/1.1", "http/1.0"]),
             http1_acceptor: acceptor(&["http/1.1", "http/1.0"]),
         }))
-    }
-
-    pub(crate) async fn accept(&self, stream: TcpStream) -> io::Result<TlsStream<TcpStream>> {
-        self.acceptor.accept(stream).await
-    }
-
-    pub(crate) async fn accept_http1(&self, stream: TcpStream) -> io::Result<TlsStream<TcpStream>> {
-        self.http1_acceptor.accept(stream).await
     }
 
     /// Replaces the certificate whenever the files have changed. Runs until it is dropped.

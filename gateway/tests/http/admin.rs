@@ -3,7 +3,7 @@
 use mosec_types::ErrorCode;
 
 use crate::client::{Client, Version, body};
-use crate::harness::{TestGateway, eventually, respond, single_request, spec, wait_until_stopped, within};
+use crate::harness::{TestGateway, eventually, respond, spec, wait_until_stopped, within};
 
 const FLAGS: &[&str] = &["--admin=127.0.0.1:0"];
 
@@ -38,7 +38,7 @@ async fn the_admin_port_reports_a_drain_and_closes_with_the_gateway() {
     let gateway = TestGateway::with_flags(FLAGS, spec()).await;
     let address = gateway.admin.unwrap();
     let response = gateway.post(Version::Http1, "1");
-    let (request, _credit) = single_request(gateway.next_batch().await);
+    let (request, _credit) = gateway.next_request().await;
     gateway.stop.cancel();
     eventually("the health check fails", async || {
         let mut admin = Client::connect(address, Version::Http1).await;

@@ -147,6 +147,18 @@ impl Drop for Client {
     }
 }
 
+/// Opens an HTTP/2 connection whose streams receive at most `window` unread bytes.
+pub(crate) async fn connect_with_window(address: SocketAddr, window: u32) -> http2::SendRequest<Body> {
+    let stream = TokioIo::new(TcpStream::connect(address).await.unwrap());
+    let mut builder = http2::Builder::new(TokioExecutor::new());
+    builder
+        .initial_stream_window_size(window)
+        .initial_connection_window_size(1 << 20);
+    let (sender, connection) = builder.handshake(stream).await.unwrap();
+    tokio::spawn(connection);
+    sender
+}
+
 /// Creates a body with a `content-length` header.
 pub(crate) fn body(bytes: impl Into<Bytes>) -> Body {
     Full::new(bytes.into()).boxed()

@@ -15,9 +15,7 @@ use tokio::io::AsyncWriteExt as _;
 use tokio::net::{TcpSocket, TcpStream};
 use tokio::task::JoinSet;
 
-use crate::harness::{
-    ONE_REPLICA, TestGateway, eventually, key, respond, serving, single_request, spec, within,
-};
+use crate::harness::{ONE_REPLICA, TestGateway, eventually, key, respond, serving, spec, within};
 use crate::raw_client::{read_to_end, read_until};
 
 const GET: &str = "GET / HTTP/1.1\r\nhost: x\r\n\r\n";
@@ -44,14 +42,11 @@ fn post(forwarded_for: &str, body: &str) -> String {
 }
 
 async fn wait_for_uploads(gateway: &TestGateway, count: f64) {
-    eventually("the number of uploads is reached", async || {
-        gateway.metric("mosec_gateway_uploads").await == count
-    })
-    .await;
+    gateway.wait_for_metric("mosec_gateway_uploads", count).await;
 }
 
 async fn assert_served(gateway: &TestGateway, client: &mut TcpStream) {
-    respond(single_request(gateway.next_batch().await).0, ErrorCode::Ok, "");
+    respond(gateway.next_request().await.0, ErrorCode::Ok, "");
     assert_eq!(status(client).await, 200);
 }
 
@@ -108,7 +103,7 @@ async fn behind_a_trusted_proxy_a_stream_counts_as_a_connection_until_it_ends() 
     let gateway = TestGateway::with_flags(&flags, spec).await;
     let mut stream = send_from(&gateway, 1, &post("2001:db8::1", "{}")).await;
     assert_eq!(status(&mut stream).await, 200);
-    let (request, _credit) = single_request(gateway.next_batch().await);
+    let (request, _credit) = gateway.next_request().await;
     for (client, expected) in [("1.1.1.1, 2001:db8::2", 429), ("2001:db8:0:1::1", 200)] {
         let mut other = send_from(&gateway, 1, &post(client, "{}")).await;
         let head = read_until(&mut other, "\r\n\r\n").await;
@@ -198,10 +193,9 @@ async fn by_default_the_uploads_of_one_address_cannot_use_all_memory() {
     for _ in 0..16 + 96 {
         uploads.push(send_from(&gateway, 2, &post("-", "{")).await);
     }
-    eventually("the memory is reserved", async || {
-        gateway.metric("mosec_gateway_body_bytes").await == f64::from(112 * KIB)
-    })
-    .await;
+    gateway
+        .wait_for_metric("mosec_gateway_body_bytes", f64::from(112 * KIB))
+        .await;
     let mut rejected = send_from(&gateway, 2, &post("-", "{")).await;
     assert_eq!(status(&mut rejected).await, 503);
     // The exception for the first uploads of an address ends at one KiB.

@@ -7,7 +7,7 @@ use mosec_gateway::Config;
 use mosec_types::ErrorCode;
 
 use crate::client::{HTTP_VERSIONS, Response, Version, body};
-use crate::harness::{ONE_REPLICA, TestGateway, key, respond, serving, single_request, spec};
+use crate::harness::{ONE_REPLICA, TestGateway, key, respond, serving, spec};
 
 async fn start_gateway(compression: bool) -> TestGateway {
     let config = Config {
@@ -64,7 +64,7 @@ async fn exchange(
     let mut client = gateway.client(version).await;
     let request = client.request_with_headers("POST", path, headers, body(sent));
     let (response, payload) = tokio::join!(request, async {
-        let (mut request, _credit) = single_request(gateway.next_batch().await);
+        let (mut request, _credit) = gateway.next_request().await;
         let payload = request.payload.to_bytes().to_vec();
         if path == "/text" {
             let event = mosec_dispatch::Payload::Bytes(result.to_owned().into());

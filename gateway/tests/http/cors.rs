@@ -3,7 +3,7 @@
 use mosec_types::ErrorCode;
 
 use crate::client::{HTTP_VERSIONS, Version, body};
-use crate::harness::{TestGateway, respond, single_request, spec};
+use crate::harness::{TestGateway, respond, spec};
 use crate::raw_client::{connect_and_send, read_until};
 
 const FLAGS: &[&str] = &["--cors-origins=http://other,https://app"];
@@ -63,7 +63,7 @@ async fn pages_can_read_results_errors_and_streams() {
         );
         let mut client = connect_and_send(&gateway, request.as_bytes()).await;
         if let Some(code) = code {
-            respond(single_request(gateway.next_batch().await).0, code, "text");
+            respond(gateway.next_request().await.0, code, "text");
         }
         let head = read_until(&mut client, "\r\n\r\n").await;
         assert!(head.starts_with(&format!("HTTP/1.1 {status} ")), "{head}");

@@ -4,13 +4,11 @@ use std::time::Duration;
 
 use mosec_gateway::Config;
 use mosec_types::{ErrorCode, PipelineSpec};
-use tokio::io::AsyncWriteExt as _;
 use tokio::net::TcpStream;
 
 use crate::client::{HTTP_VERSIONS, Version, body};
-use crate::harness::{
-    ONE_REPLICA, TestGateway, eventually, key, respond, serving, single_request, spec, wait_until_stopped,
-};
+use crate::harness::{TestGateway, key, respond, serving, spec, wait_until_stopped};
+use crate::raw_client::{INCOMPLETE_POST, connect_and_send};
 
 #[tokio::test]
 async fn a_draining_gateway_rejects_new_requests_and_finishes_those_in_flight() {
@@ -18,7 +16,7 @@ async fn a_draining_gateway_rejects_new_requests_and_finishes_those_in_flight() 
         let gateway = TestGateway::start(spec()).await;
         let idle_client = gateway.client(version).await;
         let in_flight = gateway.post(version, "1");
-        let (request, _credit) = single_request(gateway.next_batch().await);
+        let (request, _credit) = gateway.next_request().await;
         let mut earlier_client = gateway.client(version).await;
         assert_eq!(earlier_client.request("GET", "/", body("")).await.status, 200);
 
@@ -74,15 +72,8 @@ async fn start_gateway(request_timeout: Duration) -> TestGateway {
 async fn a_drain_ends_at_its_timeout() {
     let gateway = start_gateway(Duration::from_millis(50)).await;
     // Only a request without a complete body can last longer than the timeout of requests.
-    let mut stalled = TcpStream::connect(gateway.address).await.unwrap();
-    stalled
-        .write_all(b"POST /inference HTTP/1.1\r\nhost: x\r\ncontent-length: 9\r\n\r\n123")
-        .await
-        .unwrap();
-    eventually("the request is in flight", async || {
-        gateway.requests_in_flight().await == 1.0
-    })
-    .await;
+    let _stalled = connect_and_send(&gateway, INCOMPLETE_POST).await;
+    gateway.wait_until_in_flight(1).await;
     gateway.stop.cancel();
     wait_until_stopped(gateway.running).await;
 }
@@ -90,10 +81,9 @@ async fn a_drain_ends_at_its_timeout() {
 #[tokio::test]
 async fn a_drain_can_exceed_its_timeout_if_requests_have_a_longer_timeout() {
     let gateway = start_gateway(Duration::from_secs(20)).await;
-    gateway.wait_for_stage(key(1, 0)).await;
-    gateway.set_window(key(1, 0), ONE_REPLICA);
+    gateway.add_replica(key(1, 0)).await;
     let in_flight = gateway.post(Version::Http1, "1");
-    let (request, _credit) = single_request(gateway.next_batch().await);
+    let (request, _credit) = gateway.next_request().await;
     gateway.stop.cancel();
     tokio::time::sleep(Duration::from_millis(200)).await;
     assert!(!gateway.running.is_finished());
@@ -110,8 +100,7 @@ async fn the_error_contains_a_port_that_is_in_use() {
         port: gateway.address.port(),
         ..Default::default()
     };
-    let metrics = mosec_telemetry::MetricsRegistry::default();
-    let Err(error) = mosec_gateway::Gateway::bind(config, gateway.registry.clone(), metrics).await else {
+    let Err(error) = mosec_gateway::Ports::bind(&config).await else {
         panic!("two gateways use the same port");
     };
     assert_eq!(error.to_string(), format!("cannot listen on {}", gateway.address));

@@ -3,8 +3,6 @@
 use std::time::Duration;
 
 use http_body_util::BodyExt as _;
-use hyper::client::conn::http2;
-use hyper_util::rt::{TokioExecutor, TokioIo};
 use mosec_dispatch::Request;
 use mosec_gateway::Config;
 use mosec_types::spec::{EngineRules, EngineSpec};
@@ -13,10 +11,9 @@ use tokio::io::{AsyncWriteExt as _, DuplexStream, duplex};
 use tokio::net::TcpStream;
 use tokio::time::Instant;
 
-use crate::client::{Version, body};
+use crate::client::{Version, body, connect_with_window};
 use crate::harness::{
-    Credit, ONE_REPLICA, TestGateway, advance_clock, eventually, key, serving, single_request, spec,
-    topology, wait_until_stopped, within,
+    Credit, TestGateway, advance_clock, eventually, key, serving, spec, topology, wait_until_stopped, within,
 };
 use crate::raw_client::{connect_and_send, read_to_end, read_until};
 
@@ -48,8 +45,7 @@ async fn start_gateway(config: Config) -> TestGateway {
     };
     spec.rollout.thresholds.max_p99 = Some(LONG_PAUSE / 2);
     let gateway = TestGateway::with_config(config, serving(spec)).await;
-    gateway.wait_for_stage(key(1, 0)).await;
-    gateway.set_window(key(1, 0), ONE_REPLICA);
+    gateway.add_replica(key(1, 0)).await;
     gateway
 }
 
@@ -63,7 +59,7 @@ struct TestEngine {
 
 impl TestEngine {
     async fn accept(gateway: &TestGateway) -> Self {
-        let (mut request, credit) = single_request(gateway.next_batch().await);
+        let (mut request, credit) = gateway.next_request().await;
         let (tunnel, mut stream) = duplex(1 << 16);
         request.connect(Box::new(tunnel), Instant::now());
         let head = read_until(&mut stream, "\r\n\r\n").await;
@@ -109,7 +105,7 @@ async fn open_websocket(gateway: &TestGateway) -> (TcpStream, TestEngine) {
 
 async fn wait_until_counted(gateway: &TestGateway, status: u16) {
     let name = format!("mosec_gateway_requests_total{{code=\"{status}\",{LABELS}}}");
-    eventually(&name, async || gateway.metric(&name).await == 1.0).await;
+    gateway.wait_for_metric(&name, 1.0).await;
 }
 
 /// Returns the numbers of requests, errors and slow requests by which a rollout is evaluated.
@@ -225,14 +221,7 @@ async fn a_client_gets_everything_before_a_break() {
 async fn a_slow_http2_client_gets_everything_before_a_break() {
     const BYTES: usize = 2000;
     let gateway = start_gateway(Config::default()).await;
-    let stream = TokioIo::new(TcpStream::connect(gateway.address).await.unwrap());
-    let mut builder = http2::Builder::new(TokioExecutor::new());
-    let (mut sender, connection) = builder
-        .initial_stream_window_size(1000)
-        .handshake(stream)
-        .await
-        .unwrap();
-    tokio::spawn(connection);
+    let mut sender = connect_with_window(gateway.address, 1000).await;
     let response = sender.send_request(hyper::Request::get("http://x/v1").body(body("")).unwrap());
     let mut engine = TestEngine::accept(&gateway).await;
     engine.break_after(&chunk(&"a".repeat(BYTES))).await;
@@ -332,10 +321,9 @@ async fn data_that_arrives_with_the_head_counts_against_the_memory_for_uploads()
         gateway.metric(rejected).await == 1.0
     })
     .await;
-    eventually("three bodies use memory", async || {
-        gateway.metric("mosec_gateway_body_bytes").await == f64::from(3 * KIB)
-    })
-    .await;
+    gateway
+        .wait_for_metric("mosec_gateway_body_bytes", f64::from(3 * KIB))
+        .await;
 }
 
 #[tokio::test]
@@ -390,8 +378,7 @@ async fn a_drain_waits_for_streams_of_a_removed_revision() {
 #[tokio::test]
 async fn the_route_of_an_engine_has_no_operation_in_the_openapi_document() {
     let gateway = start_gateway(Config::default()).await;
-    let mut client = gateway.client(Version::Http1).await;
-    let response = client.request("GET", "/openapi/metadata.json", body("")).await;
+    let response = gateway.get(Version::Http1, "/openapi/metadata.json").await;
     let document: serde_json::Value = serde_json::from_str(response.text()).unwrap();
     let route = &document["paths"]["/v1"];
     assert!(

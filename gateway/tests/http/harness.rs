@@ -8,7 +8,7 @@ use bytes::Bytes;
 use mosec_dispatch::{
     BatchOwner, DispatchMetrics, DispatchedBatch, Payload, Registry, Request, Target, TargetId, Window,
 };
-use mosec_gateway::{Config, Gateway, HttpOptions};
+use mosec_gateway::{Config, Gateway, HttpOptions, Ports};
 use mosec_types::spec::PythonSource;
 use mosec_types::topology::{Deployment, Phase};
 use mosec_types::traffic::Counts;
@@ -24,6 +24,7 @@ use crate::client::{Client, Response, Version, body};
 
 /// Time limit for each step of a test. It is enough for a busy machine.
 const TIMEOUT: Duration = Duration::from_secs(20);
+const IN_FLIGHT: &str = "mosec_service_remaining_task";
 
 pub(crate) const ONE_REPLICA: Window = Window {
     replicas: 1,
@@ -103,10 +104,8 @@ pub(crate) fn deployment(revision: u64, spec: PipelineSpec, phase: Phase) -> Dep
 pub(crate) fn topology(version: u64, deployments: Vec<Deployment>) -> Arc<Topology> {
     Arc::new(Topology {
         version,
-        history: None,
-        keys: Default::default(),
-        nodes: Vec::new(),
         deployments,
+        ..Topology::default()
     })
 }
 
@@ -169,7 +168,8 @@ impl TestGateway {
         };
         let metrics = mosec_telemetry::MetricsRegistry::default();
         let registry = Registry::new(DispatchMetrics::new(&metrics).unwrap());
-        let gateway = Gateway::bind(config, registry.clone(), metrics).await.unwrap();
+        let ports = Ports::bind(&config).await.unwrap();
+        let gateway = Gateway::new(ports, config, registry.clone(), metrics).unwrap();
         let address = gateway.local_addr().unwrap();
         let admin = gateway.admin_addr().unwrap();
         let (topology, topology_receiver) = watch::channel(topology);
@@ -192,6 +192,10 @@ impl TestGateway {
         }
     }
 
+    pub(crate) fn set_topology(&self, topology: Arc<Topology>) {
+        self.topology.send(topology).unwrap();
+    }
+
     /// Reports the replicas and credits of the test target to a stage.
     pub(crate) fn set_window(&self, stage: StageKey, window: Window) {
         self.registry.set_window(stage, TargetId(0), &self.target, window);
@@ -201,6 +205,12 @@ impl TestGateway {
     pub(crate) async fn wait_for_stage(&self, stage: StageKey) {
         let has_dispatcher = async || self.registry.dispatcher(stage).is_some();
         eventually("the stage has a dispatcher", has_dispatcher).await;
+    }
+
+    /// Gives a stage one replica as soon as it has a dispatcher.
+    pub(crate) async fn add_replica(&self, stage: StageKey) {
+        self.wait_for_stage(stage).await;
+        self.set_window(stage, ONE_REPLICA);
     }
 
     /// Waits until the queue of the first stage of `/inference` has this number of requests.
@@ -215,14 +225,18 @@ impl TestGateway {
     /// Waits until the gateway rejects requests because it is stopping.
     pub(crate) async fn wait_until_draining(&self) {
         eventually("the gateway drains", async || {
-            let mut client = self.client(Version::Http1).await;
-            client.request("GET", "/", body("")).await.status == 503
+            self.get(Version::Http1, "/").await.status == 503
         })
         .await;
     }
 
     pub(crate) async fn client(&self, version: Version) -> Client {
         Client::connect(self.address, version).await
+    }
+
+    /// Requests a page on a new connection.
+    pub(crate) async fn get(&self, version: Version, path: &str) -> Response {
+        self.client(version).await.request("GET", path, body("")).await
     }
 
     /// Sends a request on a new connection. The returned task ends with the response.
@@ -238,6 +252,11 @@ impl TestGateway {
     pub(crate) async fn next_batch(&self) -> DispatchedBatch {
         let next = std::future::poll_fn(|context| self.batches.lock().poll_recv(context));
         within("batch", next).await.expect("the target owns the sender")
+    }
+
+    /// Returns the only request of the next batch, and the credit of the batch.
+    pub(crate) async fn next_request(&self) -> (Request, Credit) {
+        single_request(self.next_batch().await)
     }
 
     /// Returns whether the gateway has sent a batch that no test has received yet.
@@ -261,6 +280,13 @@ impl TestGateway {
         value.map_or(0.0, |value| value.parse().unwrap())
     }
 
+    pub(crate) async fn wait_for_metric(&self, name: &str, value: f64) {
+        eventually(&format!("{name} is {value}"), async || {
+            self.metric(name).await == value
+        })
+        .await;
+    }
+
     /// Describes the metrics of the streams of a route in revision 1.
     pub(crate) async fn stream_metrics(&self, route: &str) -> String {
         let labels = format!(r#"{{pipeline="echo",revision="1",route="{route}"}}"#);
@@ -275,7 +301,11 @@ impl TestGateway {
     }
 
     pub(crate) async fn requests_in_flight(&self) -> f64 {
-        self.metric("mosec_service_remaining_task").await
+        self.metric(IN_FLIGHT).await
+    }
+
+    pub(crate) async fn wait_until_in_flight(&self, requests: u8) {
+        self.wait_for_metric(IN_FLIGHT, requests.into()).await;
     }
 }
 
@@ -292,12 +322,9 @@ pub(crate) fn payload_text(request: &Request) -> String {
 pub(crate) type Credit = Arc<dyn BatchOwner>;
 
 /// Returns the only request of a batch, and the credit of the batch.
-pub(crate) fn single_request(batch: DispatchedBatch) -> (Request, Credit) {
-    let DispatchedBatch {
-        mut requests, owner, ..
-    } = batch;
-    assert_eq!(requests.len(), 1);
-    (requests.remove(0), owner)
+pub(crate) fn single_request(mut batch: DispatchedBatch) -> (Request, Credit) {
+    assert_eq!(batch.requests.len(), 1);
+    (batch.requests.remove(0), batch.owner)
 }
 
 /// Responds to a request as a worker.

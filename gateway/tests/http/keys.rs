@@ -11,10 +11,7 @@ use tokio::io::{AsyncWriteExt as _, duplex};
 use tokio::time::Instant;
 
 use crate::client::{HTTP_VERSIONS, Response, Version, body};
-use crate::harness::{
-    ONE_REPLICA, TestGateway, advance_clock, deployment, eventually, key, respond, single_request, spec,
-    topology,
-};
+use crate::harness::{TestGateway, advance_clock, deployment, eventually, key, respond, spec, topology};
 use crate::raw_client::{connect_and_send, read_until};
 
 const APP: &str = "secret-of-the-app";
@@ -78,8 +75,7 @@ async fn start_with(keys: KeySet, deployments: Vec<Deployment>) -> TestGateway {
     };
     let gateway = TestGateway::with_config(Config::default(), Arc::new(topology)).await;
     for stage in 0..4 {
-        gateway.wait_for_stage(key(1, stage)).await;
-        gateway.set_window(key(1, stage), ONE_REPLICA);
+        gateway.add_replica(key(1, stage)).await;
     }
     gateway
 }
@@ -269,7 +265,7 @@ async fn requests_count_as_parallel_until_they_end_and_do_not_reveal_their_key()
         let head =
             format!("{target} HTTP/1.1\r\nhost: x\r\nx-user: ann\r\nauthorization: Bearer {APP}\r\n{rest}");
         let mut client = connect_and_send(&gateway, head.as_bytes()).await;
-        let (mut request, _credit) = single_request(gateway.next_batch().await);
+        let (mut request, _credit) = gateway.next_request().await;
         let mut seen = format!("{:?}", request.headers);
         let (tunnel, mut engine) = duplex(1 << 16);
         if let Some(response) = response {
@@ -328,8 +324,7 @@ async fn request_without_a_key_does_not_move_to_a_revision_that_requires_one() {
     gateway
         .topology
         .send_replace(topology(2, vec![deployment(2, protected(), Phase::Serving)]));
-    gateway.wait_for_stage(key(2, 0)).await;
-    gateway.set_window(key(2, 0), ONE_REPLICA);
+    gateway.add_replica(key(2, 0)).await;
     stream.write_all(b"{}").await.unwrap();
     read_until(&mut stream, "HTTP/1.1 503").await;
 }

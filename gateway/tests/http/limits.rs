@@ -15,7 +15,7 @@ use crate::harness::{
     Credit, ONE_REPLICA, TestGateway, deployment, eventually, key, payload_text, respond, serving,
     single_request, spec, topology, within,
 };
-use crate::raw_client::{connect_and_send, read_to_end, read_until};
+use crate::raw_client::{INCOMPLETE_POST, connect_and_send, read_to_end, read_until};
 
 const SHORT: Duration = Duration::from_millis(50);
 
@@ -25,18 +25,24 @@ async fn start_gateway(config: Config, spec: PipelineSpec) -> TestGateway {
         ..config
     };
     let gateway = TestGateway::with_config(config, serving(spec)).await;
-    gateway.wait_for_stage(key(1, 0)).await;
-    gateway.set_window(key(1, 0), ONE_REPLICA);
+    gateway.add_replica(key(1, 0)).await;
     gateway
 }
 
 /// Fills the queue of `/inference`, whose capacity must be 1. Returns the request that is being processed.
 async fn fill_queue(gateway: &TestGateway) -> (mosec_dispatch::Request, Credit) {
     drop(gateway.post(Version::Http1, "1"));
-    let running = single_request(gateway.next_batch().await);
+    let running = gateway.next_request().await;
     drop(gateway.post(Version::Http1, "2"));
     gateway.wait_until_queued(1).await;
     running
+}
+
+fn spec_with_body_limit(max_request_bytes: u64) -> PipelineSpec {
+    PipelineSpec {
+        max_request_bytes,
+        ..spec()
+    }
 }
 
 fn spec_with_capacity_of_one() -> PipelineSpec {
@@ -79,7 +85,7 @@ async fn a_connection_is_closed_when_it_is_idle_but_not_during_a_request() {
     for version in HTTP_VERSIONS {
         let mut client = gateway.client(version).await;
         let (result, ()) = tokio::join!(client.request("POST", "/inference", body("1")), async {
-            let (request, _credit) = single_request(gateway.next_batch().await);
+            let (request, _credit) = gateway.next_request().await;
             tokio::time::sleep(SHORT * 8).await;
             respond(request, ErrorCode::Ok, "late");
         });
@@ -191,10 +197,7 @@ async fn a_request_for_a_full_queue_is_rejected_before_its_body_arrives() {
     .await;
     let rejected_requests =
         "mosec_dispatch_rejected_total{pipeline=\"echo\",reason=\"queue_full\",stage=\"Echo_1\"}";
-    eventually("both requests are rejected", async || {
-        gateway.metric(rejected_requests).await == 2.0
-    })
-    .await;
+    gateway.wait_for_metric(rejected_requests, 2.0).await;
     stream.write_all(&[b'x'; 8997]).await.unwrap();
     let rejected = read_until(&mut stream, "task queue is full").await;
     assert!(rejected.starts_with("HTTP/1.1 429 "), "{rejected}");
@@ -228,10 +231,7 @@ async fn a_full_queue_does_not_affect_empty_and_too_large_bodies() {
         b"POST /inference HTTP/1.1\r\nhost: x\r\ntransfer-encoding: chunked\r\n\r\n",
     )
     .await;
-    eventually("the request is in flight", async || {
-        gateway.requests_in_flight().await == 3.0
-    })
-    .await;
+    gateway.wait_until_in_flight(3).await;
     stream.write_all(b"0\r\n\r\n").await.unwrap();
     read_until(&mut stream, "no data provided").await;
 }
@@ -246,7 +246,7 @@ async fn a_request_with_an_expect_header_gets_100_continue() {
     .await;
     read_until(&mut stream, "HTTP/1.1 100 Continue\r\n\r\n").await;
     stream.write_all(b"abc").await.unwrap();
-    let (request, _credit) = single_request(gateway.next_batch().await);
+    let (request, _credit) = gateway.next_request().await;
     assert_eq!(payload_text(&request), "abc");
     respond(request, ErrorCode::Ok, "done");
     read_until(&mut stream, "done").await;
@@ -303,11 +303,7 @@ async fn a_body_that_stalls_is_rejected_with_400() {
         ..Default::default()
     };
     let gateway = start_gateway(config, spec()).await;
-    let mut stalled = connect_and_send(
-        &gateway,
-        b"POST /inference HTTP/1.1\r\nhost: x\r\ncontent-length: 9\r\n\r\n123",
-    )
-    .await;
+    let mut stalled = connect_and_send(&gateway, INCOMPLETE_POST).await;
     let response = read_to_end(&mut stalled).await;
     assert!(response.starts_with("HTTP/1.1 400 Bad Request\r\n"), "{response}");
 }
@@ -319,17 +315,13 @@ async fn bodies_are_rejected_if_there_is_not_enough_memory() {
         body_memory_wait: SHORT,
         ..Default::default()
     };
-    let spec = PipelineSpec {
-        max_request_bytes: 1 << 20,
-        ..spec()
-    };
-    let gateway = start_gateway(config, spec).await;
+    let gateway = start_gateway(config, spec_with_body_limit(1 << 20)).await;
     for version in HTTP_VERSIONS {
         // This body is larger than the total memory, so it uses all of it until its request has a response.
         let mut client = gateway.client(version).await;
         let large = Bytes::from(vec![b'x'; 100_000]);
         let (result, ()) = tokio::join!(client.request("POST", "/inference", body(large)), async {
-            let (request, _credit) = single_request(gateway.next_batch().await);
+            let (request, _credit) = gateway.next_request().await;
             assert_eq!(request.payload.len(), 100_000);
             assert_eq!(gateway.metric("mosec_gateway_body_bytes").await, 4096.0);
             let rejected = gateway.post(version, "small").await.unwrap();
@@ -341,10 +333,7 @@ async fn bodies_are_rejected_if_there_is_not_enough_memory() {
             respond(request, ErrorCode::Ok, "large");
         });
         assert_eq!(result.text(), "large");
-        eventually("the memory is free", async || {
-            gateway.metric("mosec_gateway_body_bytes").await == 0.0
-        })
-        .await;
+        gateway.wait_for_metric("mosec_gateway_body_bytes", 0.0).await;
     }
 }
 
@@ -353,7 +342,7 @@ async fn a_body_uses_memory_while_a_worker_has_it_even_if_its_client_disconnects
     let gateway = start_gateway(Config::default(), spec()).await;
     for version in HTTP_VERSIONS {
         let client = gateway.post(version, "1");
-        let (request, _credit) = single_request(gateway.next_batch().await);
+        let (request, _credit) = gateway.next_request().await;
         client.abort();
         eventually("the request is cancelled", async || {
             !request.responder.is_wanted()
@@ -367,17 +356,13 @@ async fn a_body_uses_memory_while_a_worker_has_it_even_if_its_client_disconnects
 
 #[tokio::test]
 async fn a_complete_body_of_undeclared_length_keeps_only_the_memory_that_it_needs() {
-    let spec = PipelineSpec {
-        max_request_bytes: 1 << 20,
-        ..spec()
-    };
-    let gateway = start_gateway(Config::default(), spec).await;
+    let gateway = start_gateway(Config::default(), spec_with_body_limit(1 << 20)).await;
     let mut stream = connect_and_send(
         &gateway,
         b"POST /inference HTTP/1.1\r\nhost: x\r\ntransfer-encoding: chunked\r\n\r\n3\r\nabc\r\n0\r\n\r\n",
     )
     .await;
-    let (request, _credit) = single_request(gateway.next_batch().await);
+    let (request, _credit) = gateway.next_request().await;
     assert_eq!(payload_text(&request), "abc");
     assert_eq!(gateway.metric("mosec_gateway_body_bytes").await, 1024.0);
     respond(request, ErrorCode::Ok, "done");
@@ -386,11 +371,7 @@ async fn a_complete_body_of_undeclared_length_keeps_only_the_memory_that_it_need
 
 #[tokio::test]
 async fn a_rejected_body_uses_no_memory_while_its_rest_is_discarded() {
-    let spec = PipelineSpec {
-        max_request_bytes: 1 << 20,
-        ..spec()
-    };
-    let gateway = start_gateway(Config::default(), spec).await;
+    let gateway = start_gateway(Config::default(), spec_with_body_limit(1 << 20)).await;
     let mut stream = connect_and_send(
         &gateway,
         b"POST /inference HTTP/1.1\r\nhost: x\r\ntransfer-encoding: chunked\r\n\r\n1\r\nx\r\n",
@@ -408,9 +389,7 @@ async fn a_rejected_body_uses_no_memory_while_its_rest_is_discarded() {
         response = read_until(&mut stream, "request body is too large") => {
             panic!("the body used memory until the response: {response}")
         }
-        () = eventually("the memory is free", async || {
-            gateway.metric("mosec_gateway_body_bytes").await == 0.0
-        }) => {}
+        () = gateway.wait_for_metric("mosec_gateway_body_bytes", 0.0)=> {}
     }
 }
 
@@ -420,11 +399,7 @@ async fn bodies_that_were_only_declared_reserve_at_most_half_of_the_memory() {
         max_body_bytes: 8 << 20,
         ..Default::default()
     };
-    let spec = PipelineSpec {
-        max_request_bytes: 4 << 20,
-        ..spec()
-    };
-    let gateway = start_gateway(config, spec).await;
+    let gateway = start_gateway(config, spec_with_body_limit(4 << 20)).await;
     let mut clients = Vec::new();
     for reserved_kib in [3072_u32, 3072 + 256, 3072 + 512] {
         let request = format!(
@@ -432,10 +407,9 @@ async fn bodies_that_were_only_declared_reserve_at_most_half_of_the_memory() {
             3 << 20
         );
         clients.push(connect_and_send(&gateway, request.as_bytes()).await);
-        eventually("the memory is reserved", async || {
-            gateway.metric("mosec_gateway_body_bytes").await == f64::from(reserved_kib << 10)
-        })
-        .await;
+        gateway
+            .wait_for_metric("mosec_gateway_body_bytes", f64::from(reserved_kib << 10))
+            .await;
     }
 }
 
@@ -451,7 +425,7 @@ async fn the_connection_of_a_client_that_does_not_read_is_closed() {
         b"POST /inference HTTP/1.1\r\nhost: x\r\ncontent-length: 1\r\n\r\n1",
     )
     .await;
-    let (request, _credit) = single_request(gateway.next_batch().await);
+    let (request, _credit) = gateway.next_request().await;
     respond(request, ErrorCode::Ok, &"x".repeat(32 << 20));
     eventually("only the connection that reads this metric is open", async || {
         gateway.metric("mosec_gateway_connections").await == 1.0
@@ -467,11 +441,8 @@ async fn replace_topology_during_body(gateway: &TestGateway, deployment: Deploym
         b"POST /inference HTTP/1.1\r\nhost: x\r\ncontent-length: 6\r\n\r\n123",
     )
     .await;
-    eventually("the request is in flight", async || {
-        gateway.requests_in_flight().await == 1.0
-    })
-    .await;
-    gateway.topology.send(topology(2, vec![deployment])).unwrap();
+    gateway.wait_until_in_flight(1).await;
+    gateway.set_topology(topology(2, vec![deployment]));
     eventually("the dispatcher of revision 1 was removed", async || {
         gateway.registry.dispatcher(key(1, 0)).is_none()
     })

@@ -4,9 +4,7 @@ use mosec_types::topology::Phase;
 use mosec_types::{ErrorCode, PipelineSpec, Span, SpanKind, StageIndex};
 
 use crate::client::{HTTP_VERSIONS, Version, body};
-use crate::harness::{
-    ONE_REPLICA, TestGateway, deployment, eventually, key, respond, single_request, spec, topology,
-};
+use crate::harness::{ONE_REPLICA, TestGateway, deployment, eventually, key, respond, spec, topology};
 
 /// Checks the format of a metrics page: each metric is declared once, and its values follow the declaration.
 fn check_format(page: &str) {
@@ -39,7 +37,7 @@ async fn requests_are_counted_with_their_labels_and_spans() {
     .await;
     for code in [ErrorCode::Ok, ErrorCode::Ok, ErrorCode::Inference] {
         let client = gateway.post(Version::Http1, "{}");
-        let (mut request, _credit) = single_request(gateway.next_batch().await);
+        let (mut request, _credit) = gateway.next_request().await;
         // Spans of the same kind and stage are added up.
         for micros in [1_000, 2_000] {
             request.spans.push(Span {
@@ -54,7 +52,7 @@ async fn requests_are_counted_with_their_labels_and_spans() {
     let mut client = gateway.client(Version::Http1).await;
     client.request("POST", "/inference", body(vec![0; 2048])).await;
     let _running = gateway.post(Version::Http1, "{}");
-    let (_request, _credit) = single_request(gateway.next_batch().await);
+    let (_request, _credit) = gateway.next_request().await;
     let _waiting = gateway.post(Version::Http1, "{}");
     gateway.wait_until_queued(1).await;
     assert_eq!(gateway.post(Version::Http1, "{}").await.unwrap().status, 429);
@@ -143,7 +141,7 @@ async fn a_request_counts_as_cancelled_if_its_client_disconnects() {
     };
     for (previous, version) in HTTP_VERSIONS.into_iter().enumerate() {
         let client = gateway.post(version, "{}");
-        let (request, credit) = single_request(gateway.next_batch().await);
+        let (request, credit) = gateway.next_request().await;
         client.abort();
         eventually("the request is counted", async || {
             requests(499).await == (previous + 1) as f64
@@ -161,21 +159,14 @@ async fn a_request_counts_as_cancelled_if_its_client_disconnects() {
 async fn metrics_of_a_removed_revision_disappear_and_do_not_return_with_a_late_response() {
     let gateway = TestGateway::start(spec()).await;
     let early = gateway.post(Version::Http1, "{}");
-    respond(
-        single_request(gateway.next_batch().await).0,
-        ErrorCode::Ok,
-        "early",
-    );
+    respond(gateway.next_request().await.0, ErrorCode::Ok, "early");
     assert_eq!(early.await.unwrap().text(), "early");
     let mut client = gateway.client(Version::Http1).await;
     client.request("POST", "/inference", body(vec![0; 2048])).await;
     let late = gateway.post(Version::Http1, "{}");
-    let (request, credit) = single_request(gateway.next_batch().await);
+    let (request, credit) = gateway.next_request().await;
     gateway.set_window(key(2, 0), ONE_REPLICA);
-    gateway
-        .topology
-        .send(topology(2, vec![deployment(2, spec(), Phase::Serving)]))
-        .unwrap();
+    gateway.set_topology(topology(2, vec![deployment(2, spec(), Phase::Serving)]));
     eventually("revision 2 has metrics", async || {
         gateway.metrics_page().await.contains("revision=\"2\"")
     })
@@ -197,7 +188,7 @@ async fn metrics_of_a_removed_revision_disappear_and_do_not_return_with_a_late_r
     assert!(!page.contains("revision=\"1\""), "{page}");
 
     // Without revisions, the pipeline has no metrics, except MOSEC's metrics of its routes.
-    gateway.topology.send(topology(3, Vec::new())).unwrap();
+    gateway.set_topology(topology(3, Vec::new()));
     eventually("the metrics of the pipeline were removed", async || {
         !gateway.metrics_page().await.contains("pipeline=\"echo\"")
     })

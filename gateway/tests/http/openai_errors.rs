@@ -5,7 +5,7 @@ use mosec_types::spec::Delivery;
 use serde_json::{Value, json};
 
 use crate::client::{HTTP_VERSIONS, Response, Version, body};
-use crate::harness::{TestGateway, respond, single_request, spec};
+use crate::harness::{TestGateway, respond, spec};
 
 const OPENAI: &[(&str, &str)] = &[("user-agent", "OpenAI/Python 2.0.0")];
 
@@ -18,7 +18,7 @@ fn error_of(response: &Response) -> Value {
 async fn fail(gateway: &TestGateway, path: &str, code: ErrorCode) -> Response {
     let mut client = gateway.client(Version::Http1).await;
     let stage = async {
-        let (request, _credit) = single_request(gateway.next_batch().await);
+        let (request, _credit) = gateway.next_request().await;
         respond(request, code, "a \"text\"");
     };
     tokio::join!(

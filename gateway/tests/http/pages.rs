@@ -7,8 +7,8 @@ use mosec_gateway::Config;
 use mosec_types::{ErrorCode, PipelineSpec};
 use mosec_wire::Window;
 
-use crate::client::{HTTP_VERSIONS, Response, Version, body};
-use crate::harness::{ONE_REPLICA, TestGateway, eventually, key, respond, serving, single_request, spec};
+use crate::client::{HTTP_VERSIONS, Version, body};
+use crate::harness::{TestGateway, eventually, key, respond, serving, spec};
 
 const DOCUMENT: &str = "/openapi/metadata.json";
 const SWAGGER: &str = "/openapi/swagger/";
@@ -54,11 +54,7 @@ async fn the_openapi_document_of_a_pipeline_is_served_unchanged_with_an_etag() {
 #[tokio::test]
 async fn the_routes_of_a_pipeline_without_an_openapi_document_are_described() {
     let gateway = TestGateway::start(spec()).await;
-    let document = gateway
-        .client(Version::Http1)
-        .await
-        .request("GET", DOCUMENT, body(""))
-        .await;
+    let document = gateway.get(Version::Http1, DOCUMENT).await;
     let document: serde_json::Value = serde_json::from_slice(&document.body).unwrap();
     assert_eq!(document["openapi"], "3.1.0");
     let paths: Vec<_> = document["paths"].as_object().unwrap().keys().collect();
@@ -112,7 +108,7 @@ async fn the_swagger_page_does_not_refer_to_other_files() {
 async fn a_gateway_is_healthy_after_its_first_topology_until_it_drains() {
     let gateway = TestGateway::with_config(Config::default(), Arc::default()).await;
     for version in HTTP_VERSIONS {
-        let unhealthy = get_health(&gateway, version).await;
+        let unhealthy = gateway.get(version, "/healthz").await;
         let reason = "the gateway has not received the pipelines from the control plane yet\n";
         assert_eq!(
             (unhealthy.status.as_u16(), unhealthy.text()),
@@ -126,20 +122,19 @@ async fn a_gateway_is_healthy_after_its_first_topology_until_it_drains() {
         assert_eq!((head.status.as_u16(), head.text()), (503, ""));
     }
     // The topology of a new cluster equals the placeholder, but now it was received.
-    gateway.topology.send(Arc::default()).unwrap();
+    gateway.set_topology(Arc::default());
     eventually("the gateway is healthy", async || {
-        get_health(&gateway, Version::Http1).await.text() == "ok\n"
+        gateway.get(Version::Http1, "/healthz").await.text() == "ok\n"
     })
     .await;
-    gateway.topology.send(serving(spec())).unwrap();
-    gateway.wait_for_stage(key(1, 0)).await;
-    gateway.set_window(key(1, 0), ONE_REPLICA);
+    gateway.set_topology(serving(spec()));
+    gateway.add_replica(key(1, 0)).await;
     let _running = gateway.post(Version::Http1, "{}");
-    let (_request, _credit) = single_request(gateway.next_batch().await);
-    assert_eq!(get_health(&gateway, Version::Http2).await.status, 200);
+    let (_request, _credit) = gateway.next_request().await;
+    assert_eq!(gateway.get(Version::Http2, "/healthz").await.status, 200);
     gateway.stop.cancel();
     eventually("the health page shows that the gateway drains", async || {
-        let response = get_health(&gateway, Version::Http1).await;
+        let response = gateway.get(Version::Http1, "/healthz").await;
         response.status == 503 && response.text().starts_with("the gateway is stopping: ")
     })
     .await;
@@ -148,7 +143,7 @@ async fn a_gateway_is_healthy_after_its_first_topology_until_it_drains() {
 #[tokio::test]
 async fn a_gateway_that_starts_with_a_saved_topology_is_healthy() {
     let gateway = TestGateway::start(spec()).await;
-    assert_eq!(get_health(&gateway, Version::Http1).await.status, 200);
+    assert_eq!(gateway.get(Version::Http1, "/healthz").await.status, 200);
     // The page only supports GET and HEAD.
     let mut client = gateway.client(Version::Http1).await;
     let rejected = client.request("POST", "/healthz", body("x")).await;
@@ -164,10 +159,10 @@ async fn a_pipeline_can_use_the_path_of_the_health_page() {
     spec.routes[0].path = "/healthz".into();
     let gateway = TestGateway::start(spec).await;
     for version in HTTP_VERSIONS {
-        assert_eq!(get_health(&gateway, version).await.text(), "ok\n");
+        assert_eq!(gateway.get(version, "/healthz").await.text(), "ok\n");
         let mut client = gateway.client(version).await;
         let (result, ()) = tokio::join!(client.request("POST", "/healthz", body("{}")), async {
-            let (request, _credit) = single_request(gateway.next_batch().await);
+            let (request, _credit) = gateway.next_request().await;
             respond(request, ErrorCode::Ok, "result");
         });
         assert_eq!(result.text(), "result", "{version:?}");
@@ -204,11 +199,6 @@ async fn the_health_page_lists_routes_without_workers_although_the_gateway_is_he
     assert_eq!(get(text).await, (503, lines[1].into()));
     (gateway.set_unready_stages)(vec![]);
     assert_eq!(get(text).await, ok);
-}
-
-async fn get_health(gateway: &TestGateway, version: Version) -> Response {
-    let mut client = gateway.client(version).await;
-    client.request("GET", "/healthz", body("")).await
 }
 
 #[tokio::test]

@@ -26,7 +26,7 @@ async fn a_full_queue_rejects_new_requests_and_processes_the_others() {
     })
     .await;
     let running = gateway.post(Version::Http1, "1");
-    let (first, credit) = single_request(gateway.next_batch().await);
+    let (first, credit) = gateway.next_request().await;
     let waiting = [
         gateway.post(Version::Http1, "2"),
         gateway.post(Version::Http2, "2"),
@@ -51,7 +51,7 @@ async fn a_full_queue_rejects_new_requests_and_processes_the_others() {
     assert_eq!(running.await.unwrap().status, 200);
     assert_eq!(counted_requests(), 1);
     for client in waiting {
-        let (request, _credit) = single_request(gateway.next_batch().await);
+        let (request, _credit) = gateway.next_request().await;
         assert_eq!(payload_text(&request), "2");
         respond(request, ErrorCode::Ok, "2");
         assert_eq!(client.await.unwrap().status, 200);
@@ -85,13 +85,12 @@ async fn a_request_waits_if_a_replica_was_ready_until_recently() {
         ..Default::default()
     };
     let gateway = TestGateway::with_config(config, serving(spec())).await;
-    gateway.wait_for_stage(key(1, 0)).await;
-    gateway.set_window(key(1, 0), ONE_REPLICA);
+    gateway.add_replica(key(1, 0)).await;
     gateway.set_window(key(1, 0), Window::default());
     let waiting = gateway.post(Version::Http1, "{}");
     gateway.wait_until_queued(1).await;
     gateway.set_window(key(1, 0), ONE_REPLICA);
-    let (request, _credit) = single_request(gateway.next_batch().await);
+    let (request, _credit) = gateway.next_request().await;
     respond(request, ErrorCode::Ok, "1");
     assert_eq!(waiting.await.unwrap().text(), "1");
 }
@@ -105,7 +104,7 @@ async fn requests_fail_at_their_deadline_in_the_queue_and_at_the_worker() {
     .await;
     for version in HTTP_VERSIONS {
         let running = gateway.post(version, "1");
-        let (request, credit) = single_request(gateway.next_batch().await);
+        let (request, credit) = gateway.next_request().await;
         let waiting = gateway.post(version, "2");
         for client in [running, waiting] {
             let response = client.await.unwrap();
@@ -129,16 +128,13 @@ async fn requests_of_disconnected_clients_leave_the_queue() {
     let gateway = TestGateway::start(spec()).await;
     for version in HTTP_VERSIONS {
         let running = gateway.post(version, "1");
-        let (first, credit) = single_request(gateway.next_batch().await);
+        let (first, credit) = gateway.next_request().await;
         let disconnecting = gateway.post(version, "2");
         gateway.wait_until_queued(1).await;
         let waiting = gateway.post(version, "3");
         gateway.wait_until_queued(2).await;
         disconnecting.abort();
-        eventually("two requests are in flight", async || {
-            gateway.requests_in_flight().await == 2.0
-        })
-        .await;
+        gateway.wait_until_in_flight(2).await;
 
         running.abort();
         eventually("the running request is cancelled", async || {
@@ -147,14 +143,11 @@ async fn requests_of_disconnected_clients_leave_the_queue() {
         .await;
         drop(first);
         drop(credit);
-        let (next, _credit) = single_request(gateway.next_batch().await);
+        let (next, _credit) = gateway.next_request().await;
         assert_eq!(payload_text(&next), "3", "{version:?}");
         respond(next, ErrorCode::Ok, "3");
         assert_eq!(waiting.await.unwrap().text(), "3");
-        eventually("no request is in flight", async || {
-            gateway.requests_in_flight().await == 0.0
-        })
-        .await;
+        gateway.wait_until_in_flight(0).await;
     }
 }
 
@@ -178,7 +171,7 @@ async fn queued_requests_of_a_replaced_revision_move_to_its_successor() {
     for version in HTTP_VERSIONS {
         let gateway = TestGateway::start(spec()).await;
         let running = gateway.post(version, "1");
-        let (first, _credit) = single_request(gateway.next_batch().await);
+        let (first, _credit) = gateway.next_request().await;
         let waiting = [(); 4].map(|()| gateway.post(version, "2"));
         gateway.wait_until_queued(4).await;
 
@@ -188,7 +181,7 @@ async fn queued_requests_of_a_replaced_revision_move_to_its_successor() {
             capacity: 1,
             ..spec()
         };
-        gateway.topology.send(with_successor(successor)).unwrap();
+        gateway.set_topology(with_successor(successor));
         for client in waiting {
             let batch = gateway.next_batch().await;
             assert_eq!(batch.stage, key(2, 0));
@@ -218,19 +211,19 @@ async fn queued_requests_of_a_replaced_revision_move_to_its_successor() {
 async fn queued_requests_stay_with_their_revision_if_its_successor_does_not_have_their_path() {
     let gateway = TestGateway::start(spec()).await;
     let running = gateway.post(Version::Http1, "1");
-    let (first, credit) = single_request(gateway.next_batch().await);
+    let (first, credit) = gateway.next_request().await;
     let waiting = gateway.post(Version::Http1, "2");
     gateway.wait_until_queued(1).await;
     let mut successor = spec();
     successor.routes.remove(0);
-    gateway.topology.send(with_successor(successor)).unwrap();
+    gateway.set_topology(with_successor(successor));
     eventually("the path is unknown", async || {
         gateway.post(Version::Http1, "3").await.unwrap().status == 404
     })
     .await;
     respond(first, ErrorCode::Ok, "1");
     drop(credit);
-    let (second, _credit) = single_request(gateway.next_batch().await);
+    let (second, _credit) = gateway.next_request().await;
     respond(second, ErrorCode::Ok, "2");
     for (client, text) in [(running, "1"), (waiting, "2")] {
         assert_eq!(client.await.unwrap().text(), text);
@@ -246,7 +239,7 @@ async fn a_request_moves_to_the_successor_if_its_replica_fails_and_retries_are_a
         gateway.set_window(key(2, 0), ONE_REPLICA);
         let mut successor = spec();
         successor.stages[0].delivery = delivery;
-        gateway.topology.send(with_successor(successor)).unwrap();
+        gateway.set_topology(with_successor(successor));
         wait_until_replaced(&gateway).await;
         gateway.set_window(key(1, 0), Window::default());
         batch.owner.return_credit();
@@ -271,12 +264,9 @@ async fn a_request_moves_to_the_successor_if_its_revision_is_replaced_while_its_
     let _batch = gateway.next_batch().await;
     let sent = b"POST /inference HTTP/1.1\r\nhost: a\r\ncontent-length: 2\r\n\r\n2";
     let mut stream = connect_and_send(&gateway, sent).await;
-    eventually("both requests are in flight", async || {
-        gateway.requests_in_flight().await == 2.0
-    })
-    .await;
+    gateway.wait_until_in_flight(2).await;
     gateway.set_window(key(2, 0), ONE_REPLICA);
-    gateway.topology.send(with_successor(spec())).unwrap();
+    gateway.set_topology(with_successor(spec()));
     wait_until_replaced(&gateway).await;
     stream.write_all(b"2").await.unwrap();
     let batch = gateway.next_batch().await;

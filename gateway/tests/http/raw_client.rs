@@ -5,6 +5,9 @@ use tokio::net::TcpStream;
 
 use crate::harness::{TestGateway, within};
 
+pub(crate) const INCOMPLETE_POST: &[u8] =
+    b"POST /inference HTTP/1.1\r\nhost: x\r\ncontent-length: 9\r\n\r\n123";
+
 /// Opens a connection and sends `bytes`.
 pub(crate) async fn connect_and_send(gateway: &TestGateway, bytes: &[u8]) -> TcpStream {
     let mut stream = TcpStream::connect(gateway.address).await.unwrap();

@@ -6,7 +6,7 @@ use mosec_types::{ErrorCode, PipelineSpec, Revision};
 use tokio::io::AsyncWriteExt as _;
 
 use crate::client::{Version, body};
-use crate::harness::{TestGateway, eventually, key, respond, single_request, spec};
+use crate::harness::{TestGateway, eventually, key, respond, spec};
 use crate::raw_client::{connect_and_send, read_until};
 
 #[tokio::test]
@@ -23,7 +23,7 @@ async fn mosecs_metric_counts_requests_by_status() {
         ErrorCode::Inference,
     ] {
         let client = gateway.post(Version::Http1, "{}");
-        let (request, _credit) = single_request(gateway.next_batch().await);
+        let (request, _credit) = gateway.next_request().await;
         assert_eq!(gateway.requests_in_flight().await, 1.0);
         respond(request, code, "");
         client.await.unwrap();
@@ -41,17 +41,14 @@ async fn mosecs_metric_counts_requests_by_status() {
     );
 
     let running = gateway.post(Version::Http1, "{}");
-    let (request, _credit) = single_request(gateway.next_batch().await);
+    let (request, _credit) = gateway.next_request().await;
     let waiting = gateway.post(Version::Http1, "{}");
     gateway.wait_until_queued(1).await;
     assert_eq!(gateway.post(Version::Http1, "{}").await.unwrap().status, 429);
     assert_eq!(gateway.requests_in_flight().await, 2.0);
     running.abort();
     waiting.abort();
-    eventually("no request is in flight", async || {
-        gateway.requests_in_flight().await == 0.0
-    })
-    .await;
+    gateway.wait_until_in_flight(0).await;
     drop(request);
 
     let mut total = 0.0;
@@ -82,7 +79,7 @@ async fn mosecs_metric_counts_requests_by_status() {
         1.0
     );
     let queued = "mosec_dispatch_queue_requests{pipeline=\"echo\",stage=\"Echo_1\"}";
-    eventually("the queue is empty", async || gateway.metric(queued).await == 0.0).await;
+    gateway.wait_for_metric(queued, 0.0).await;
 }
 
 #[tokio::test]

@@ -6,14 +6,14 @@ use bytes::Bytes;
 use mosec_gateway::Config;
 use mosec_types::ErrorCode;
 use mosec_types::topology::Phase;
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::net::TcpStream;
+use tokio::io::AsyncReadExt as _;
 
 use crate::client::{HTTP_VERSIONS, Response, body, chunked_body};
 use crate::harness::{
-    ONE_REPLICA, TestGateway, deployment, eventually, key, payload_text, respond, serving, single_request,
-    spec, topology, within,
+    TestGateway, deployment, eventually, key, payload_text, respond, serving, single_request, spec, topology,
+    within,
 };
+use crate::raw_client::{INCOMPLETE_POST, connect_and_send};
 
 const SERVER: &str = concat!("mosec/", env!("CARGO_PKG_VERSION"));
 
@@ -86,7 +86,7 @@ async fn errors_of_workers_have_the_status_of_their_code_and_their_own_text() {
             ),
         ] {
             let (result, ()) = tokio::join!(client.request("POST", "/inference", body("{}")), async {
-                let (request, _credit) = single_request(gateway.next_batch().await);
+                let (request, _credit) = gateway.next_request().await;
                 respond(request, code, text);
             });
             assert_error(&result, status, text);
@@ -101,7 +101,7 @@ async fn responses_have_the_id_of_their_request() {
         let mut client = gateway.client(version).await;
         for code in [ErrorCode::Ok, ErrorCode::BadRequest, ErrorCode::Inference] {
             let (result, id) = tokio::join!(client.request("POST", "/inference", body("{}")), async {
-                let (request, _credit) = single_request(gateway.next_batch().await);
+                let (request, _credit) = gateway.next_request().await;
                 let id = request.id.to_hex();
                 respond(request, code, "text");
                 id
@@ -238,7 +238,7 @@ async fn a_body_above_the_limit_is_rejected() {
         for allowed in [body(vec![b'x'; 1024]), chunked_body([half.clone(), half.clone()])] {
             let mut client = gateway.client(version).await;
             let (result, ()) = tokio::join!(client.request("POST", "/inference", allowed), async {
-                let (request, _credit) = single_request(gateway.next_batch().await);
+                let (request, _credit) = gateway.next_request().await;
                 assert_eq!(request.payload.len(), 1024);
                 respond(request, ErrorCode::Ok, "");
             });
@@ -265,11 +265,7 @@ async fn a_body_that_does_not_arrive_in_time_is_an_error() {
         ..Default::default()
     };
     let gateway = TestGateway::with_config(config, serving(spec())).await;
-    let mut stalled = TcpStream::connect(gateway.address).await.unwrap();
-    stalled
-        .write_all(b"POST /inference HTTP/1.1\r\nhost: x\r\ncontent-length: 9\r\n\r\n123")
-        .await
-        .unwrap();
+    let mut stalled = connect_and_send(&gateway, INCOMPLETE_POST).await;
     let mut response = String::new();
     within("end of the connection", stalled.read_to_string(&mut response))
         .await
@@ -284,20 +280,10 @@ async fn a_body_that_does_not_arrive_in_time_is_an_error() {
 #[tokio::test]
 async fn a_request_is_not_in_flight_after_its_client_disconnects_during_the_body() {
     let gateway = TestGateway::start(spec()).await;
-    let mut stream = TcpStream::connect(gateway.address).await.unwrap();
-    stream
-        .write_all(b"POST /inference HTTP/1.1\r\nhost: x\r\ncontent-length: 9\r\n\r\n123")
-        .await
-        .unwrap();
-    eventually("the request is in flight", async || {
-        gateway.requests_in_flight().await == 1.0
-    })
-    .await;
+    let stream = connect_and_send(&gateway, INCOMPLETE_POST).await;
+    gateway.wait_until_in_flight(1).await;
     drop(stream);
-    eventually("no request is in flight", async || {
-        gateway.requests_in_flight().await == 0.0
-    })
-    .await;
+    gateway.wait_until_in_flight(0).await;
     assert!(!gateway.has_batch());
 }
 
@@ -312,24 +298,19 @@ async fn routes_change_with_the_topology() {
     let mut client = gateway.client(HTTP_VERSIONS[0]).await;
     assert_eq!(client.request("POST", "/inference", body("{}")).await.status, 404);
 
-    gateway
-        .topology
-        .send(topology(2, vec![deployment(1, spec(), Phase::Serving)]))
-        .unwrap();
-    gateway.wait_for_stage(key(1, 0)).await;
-    gateway.set_window(key(1, 0), ONE_REPLICA);
+    gateway.set_topology(topology(2, vec![deployment(1, spec(), Phase::Serving)]));
+    gateway.add_replica(key(1, 0)).await;
     let (result, ()) = tokio::join!(client.request("POST", "/inference", body("{}")), async {
-        let (request, _credit) = single_request(gateway.next_batch().await);
+        let (request, _credit) = gateway.next_request().await;
         respond(request, ErrorCode::Ok, "1");
     });
     assert_eq!(result.text(), "1");
 
     let in_flight = gateway.post(HTTP_VERSIONS[0], "{}");
-    let (request, _credit) = single_request(gateway.next_batch().await);
-    gateway.topology.send(topology(3, Vec::new())).unwrap();
+    let (request, _credit) = gateway.next_request().await;
+    gateway.set_topology(topology(3, Vec::new()));
     eventually("the route was removed", async || {
-        let mut client = gateway.client(HTTP_VERSIONS[1]).await;
-        client.request("GET", "/inference", body("")).await.status == 404
+        gateway.get(HTTP_VERSIONS[1], "/inference").await.status == 404
     })
     .await;
     respond(request, ErrorCode::Ok, "late");

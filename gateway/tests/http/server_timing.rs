@@ -5,7 +5,7 @@ use std::time::Duration;
 use mosec_types::{ErrorCode, Span, SpanKind, StageIndex};
 
 use crate::client::{HTTP_VERSIONS, Version, body};
-use crate::harness::{TestGateway, respond, single_request, spec};
+use crate::harness::{TestGateway, respond, spec};
 
 /// Parses a header such as `name;desc="...";dur=1.234, ...`. Returns the name and the milliseconds of each entry.
 fn parse_durations(header: &str) -> Vec<(String, f64)> {
@@ -24,7 +24,7 @@ async fn the_durations_add_up_to_the_total() {
         let mut client = gateway.client(version).await;
         let request = client.request_with_headers("POST", "/text", &[("mosec-trace", "1")], body("{}"));
         let (result, ()) = tokio::join!(request, async {
-            let (mut request, _credit) = single_request(gateway.next_batch().await);
+            let (mut request, _credit) = gateway.next_request().await;
             assert!(request.traced);
             let span = Duration::from_millis(3);
             tokio::time::sleep(span * 2).await;
@@ -57,7 +57,7 @@ async fn the_durations_add_up_to_the_total() {
 async fn responses_have_no_server_timing_unless_the_client_requests_it() {
     let gateway = TestGateway::start(spec()).await;
     let client = gateway.post(Version::Http1, "{}");
-    let (request, _credit) = single_request(gateway.next_batch().await);
+    let (request, _credit) = gateway.next_request().await;
     respond(request, ErrorCode::Ok, "");
     assert_eq!(client.await.unwrap().header("server-timing"), None);
 }
@@ -70,7 +70,7 @@ async fn streams_have_no_server_timing() {
     let mut client = gateway.client(Version::Http1).await;
     let request = client.request_with_headers("POST", "/inference", &[("mosec-trace", "1")], body("{}"));
     let (result, ()) = tokio::join!(request, async {
-        let (request, _credit) = single_request(gateway.next_batch().await);
+        let (request, _credit) = gateway.next_request().await;
         assert!(!request.traced);
         assert!(request.spans.is_empty());
         respond(request, ErrorCode::Ok, "");

@@ -3,23 +3,25 @@
 use std::time::Duration;
 
 use http_body_util::BodyExt as _;
-use hyper::client::conn::http2;
-use hyper_util::rt::{TokioExecutor, TokioIo};
 use mosec_dispatch::{Payload, Request, Window};
 use mosec_gateway::Config;
 use mosec_types::topology::Phase;
 use mosec_types::traffic::Counts;
 use mosec_types::{ErrorCode, PipelineSpec};
 use tokio::io::AsyncReadExt as _;
-use tokio::net::TcpStream;
 use tokio::time::Instant;
 
-use crate::client::{HTTP_VERSIONS, Version, body};
+use crate::client::{HTTP_VERSIONS, Version, body, connect_with_window};
 use crate::harness::{
     ONE_REPLICA, TestGateway, advance_clock, deployment, eventually, key, payload_text, respond, serving,
-    single_request, spec, topology, wait_until_stopped, within,
+    spec, topology, wait_until_stopped, within,
 };
 use crate::raw_client::{connect_and_send, read_to_end, read_until};
+
+const TWO_CREDITS: Window = Window {
+    limit: 2,
+    ..ONE_REPLICA
+};
 
 const REQUEST: &[u8] = b"POST /inference HTTP/1.1\r\nhost: x\r\ncontent-length: 2\r\n\r\n{}";
 
@@ -49,7 +51,7 @@ fn send_event(request: &mut Request, text: &str) -> bool {
 async fn a_client_receives_the_head_and_each_event_immediately() {
     let gateway = TestGateway::start(streaming_spec()).await;
     let mut client = connect_and_send(&gateway, REQUEST).await;
-    let (mut request, _credit) = single_request(gateway.next_batch().await);
+    let (mut request, _credit) = gateway.next_request().await;
     // The head arrives before the first event.
     let head = read_until(&mut client, "\r\n\r\n").await.to_lowercase();
     let mut lines: Vec<_> = head
@@ -83,13 +85,8 @@ async fn a_client_receives_the_head_and_each_event_immediately() {
     );
     respond(request, ErrorCode::Ok, "");
     assert_eq!(read_until(&mut client, "\r\n\r\n").await, "0\r\n\r\n");
-    eventually("the request is counted", async || {
-        gateway
-            .metric("mosec_service_throughput_total{code=\"200\",endpoint=\"/inference\"}")
-            .await
-            == 1.0
-    })
-    .await;
+    let counted = "mosec_service_throughput_total{code=\"200\",endpoint=\"/inference\"}";
+    gateway.wait_for_metric(counted, 1.0).await;
     assert_eq!(gateway.requests_in_flight().await, 0.0);
     assert_eq!(gateway.metric("mosec_gateway_body_bytes").await, 0.0);
     assert_eq!(
@@ -104,7 +101,7 @@ async fn an_error_during_a_stream_is_sent_as_an_event() {
     for version in HTTP_VERSIONS {
         let mut client = gateway.client(version).await;
         let (result, ()) = tokio::join!(client.request("POST", "/inference", body("{}")), async {
-            let (mut request, _credit) = single_request(gateway.next_batch().await);
+            let (mut request, _credit) = gateway.next_request().await;
             send_event(&mut request, "a");
             respond(
                 request,
@@ -139,7 +136,7 @@ async fn a_stream_that_fails_counts_as_an_error_of_its_revision() {
     ] {
         let previous = requests(&gateway, code).await;
         let mut client = connect_and_send(&gateway, REQUEST).await;
-        let (mut request, _credit) = single_request(gateway.next_batch().await);
+        let (mut request, _credit) = gateway.next_request().await;
         assert!(send_event(&mut request, "a"));
         read_until(&mut client, "data: a\n\n\r\n").await;
         respond(request, code, "");
@@ -183,7 +180,7 @@ async fn the_latency_of_a_stream_is_the_time_to_its_first_event() {
     let gateway = TestGateway::start(spec).await;
     for (has_early_event, expected_requests, expected_slow) in [(true, 1, 0), (false, 2, 1)] {
         let mut client = connect_and_send(&gateway, REQUEST).await;
-        let (mut request, _credit) = single_request(gateway.next_batch().await);
+        let (mut request, _credit) = gateway.next_request().await;
         if has_early_event {
             assert!(send_event(&mut request, "a"));
         }
@@ -254,7 +251,7 @@ async fn a_request_is_cancelled_and_counted_if_its_client_disconnects_during_the
     let gateway = TestGateway::start(streaming_spec()).await;
     for (previous, version) in HTTP_VERSIONS.into_iter().enumerate() {
         let client = gateway.post(version, "{}");
-        let (mut request, _credit) = single_request(gateway.next_batch().await);
+        let (mut request, _credit) = gateway.next_request().await;
         assert!(send_event(&mut request, "a"));
         client.abort();
         eventually("the request is cancelled", async || {
@@ -262,10 +259,7 @@ async fn a_request_is_cancelled_and_counted_if_its_client_disconnects_during_the
         })
         .await;
         assert!(!send_event(&mut request, "b"), "{version:?}");
-        eventually("no request is in flight", async || {
-            gateway.requests_in_flight().await == 0.0
-        })
-        .await;
+        gateway.wait_until_in_flight(0).await;
         eventually("the request is counted", async || {
             requests(&gateway, ErrorCode::Cancelled).await == (previous + 1) as f64
         })
@@ -279,7 +273,7 @@ async fn a_request_is_cancelled_and_counted_if_its_client_disconnects_during_the
 async fn the_stream_of_a_client_that_does_not_read_ends_with_an_error() {
     let gateway = TestGateway::start(streaming_spec()).await;
     let mut client = connect_and_send(&gateway, REQUEST).await;
-    let (mut request, _credit) = single_request(gateway.next_batch().await);
+    let (mut request, _credit) = gateway.next_request().await;
     let text = "x".repeat(1 << 18);
     let mut sent = 0;
     while send_event(&mut request, &text) {
@@ -318,7 +312,7 @@ async fn the_timeout_limits_the_pauses_of_a_stream_but_not_its_length() {
     })
     .await;
     let client = gateway.post(Version::Http1, "{}");
-    let (mut request, _credit) = single_request(gateway.next_batch().await);
+    let (mut request, _credit) = gateway.next_request().await;
     // After a pause of 3 s, the gateway would send a comment. The client waits for at most 20 s.
     for _ in 0..8 {
         advance_clock(Duration::from_millis(1500)).await;
@@ -337,7 +331,7 @@ async fn the_timeout_limits_the_pauses_of_a_stream_but_not_its_length() {
 async fn a_draining_gateway_waits_for_streams() {
     let gateway = TestGateway::start(streaming_spec()).await;
     let client = gateway.post(Version::Http2, "{}");
-    let (mut request, _credit) = single_request(gateway.next_batch().await);
+    let (mut request, _credit) = gateway.next_request().await;
     gateway.stop.cancel();
     gateway.wait_until_draining().await;
     assert!(send_event(&mut request, "last"));
@@ -355,31 +349,16 @@ async fn an_unread_http2_stream_is_reset_without_closing_the_connection() {
     let mut spec = streaming_spec();
     spec.capacity = 2;
     let gateway = TestGateway::with_config(config, serving(spec)).await;
-    gateway.set_window(
-        key(1, 0),
-        Window {
-            limit: 2,
-            ..ONE_REPLICA
-        },
-    );
-    let io = TokioIo::new(TcpStream::connect(gateway.address).await.unwrap());
-    let (mut sender, connection) = http2::Builder::new(TokioExecutor::new())
-        .initial_stream_window_size(10)
-        .handshake(io)
-        .await
-        .unwrap();
-    let connection = tokio::spawn(connection);
+    gateway.set_window(key(1, 0), TWO_CREDITS);
+    let mut sender = connect_with_window(gateway.address, 10).await;
     let post = || {
         let post = hyper::Request::post("http://x/inference");
         post.body(body("{}")).unwrap()
     };
-    let (unread_response, (mut unread_request, _credit)) = tokio::join!(sender.send_request(post()), async {
-        single_request(gateway.next_batch().await)
-    });
+    let (unread_response, (mut unread_request, _credit)) =
+        tokio::join!(sender.send_request(post()), gateway.next_request());
     let (other_response, (mut other_request, _other_credit)) =
-        tokio::join!(sender.send_request(post()), async {
-            single_request(gateway.next_batch().await)
-        });
+        tokio::join!(sender.send_request(post()), gateway.next_request());
     within("cancellation of the unread stream", async {
         while send_event(&mut unread_request, "more than the client's window") {
             tokio::time::sleep(Duration::from_millis(2)).await;
@@ -387,10 +366,7 @@ async fn an_unread_http2_stream_is_reset_without_closing_the_connection() {
     })
     .await;
     drop(unread_request);
-    eventually("one request is in flight", async || {
-        gateway.requests_in_flight().await == 1.0
-    })
-    .await;
+    gateway.wait_until_in_flight(1).await;
     assert!(unread_response.unwrap().into_body().collect().await.is_err());
     // The other stream still works, although it was idle.
     assert!(send_event(&mut other_request, "a"));
@@ -403,7 +379,6 @@ async fn an_unread_http2_stream_is_reset_without_closing_the_connection() {
         .unwrap()
         .to_bytes();
     assert!(received.ends_with(b"data: a\n\n"), "{received:?}");
-    connection.abort();
 }
 
 #[tokio::test]
@@ -413,25 +388,12 @@ async fn an_unread_http2_response_is_reset_but_not_one_that_is_read_slowly() {
         ..Default::default()
     };
     let gateway = TestGateway::with_config(config, serving(spec())).await;
-    gateway.set_window(
-        key(1, 0),
-        Window {
-            limit: 2,
-            ..ONE_REPLICA
-        },
-    );
-    let io = TokioIo::new(TcpStream::connect(gateway.address).await.unwrap());
+    gateway.set_window(key(1, 0), TWO_CREDITS);
     let window: u32 = 100 << 10;
     // The client needs longer than the write timeout for this response, because a frame has at most 16 KiB. It
     // reads each chunk in much less time, even on a busy machine.
     let slow_response_bytes = 20 * window as usize;
-    let (mut sender, connection) = http2::Builder::new(TokioExecutor::new())
-        .initial_stream_window_size(window)
-        .initial_connection_window_size(1 << 20)
-        .handshake(io)
-        .await
-        .unwrap();
-    let connection = tokio::spawn(connection);
+    let mut sender = connect_with_window(gateway.address, window).await;
     let mut responses = Vec::new();
     // The first response exceeds the window of its stream by one byte, so only this byte cannot be sent. It
     // must still be detected that the client does not read.
@@ -439,7 +401,7 @@ async fn an_unread_http2_response_is_reset_but_not_one_that_is_read_slowly() {
         let post = hyper::Request::post("http://x/inference");
         let response = sender.send_request(post.body(body("{}")).unwrap());
         let (response, ()) = tokio::join!(response, async {
-            let (request, _credit) = single_request(gateway.next_batch().await);
+            let (request, _credit) = gateway.next_request().await;
             respond(request, ErrorCode::Ok, &"x".repeat(bytes));
         });
         responses.push(response.unwrap().into_body());
@@ -453,7 +415,6 @@ async fn an_unread_http2_response_is_reset_but_not_one_that_is_read_slowly() {
     assert_eq!(received_bytes, slow_response_bytes);
     let unread_response = responses.pop().unwrap().collect().await;
     assert!(unread_response.is_err(), "the stream was not reset");
-    connection.abort();
 }
 
 #[tokio::test]
@@ -465,9 +426,8 @@ async fn queued_stream_moves_to_the_next_revision() {
     let response = gateway.post(Version::Http1, "x");
     gateway.wait_until_queued(1).await;
     gateway.topology.send_replace(revision(2));
-    gateway.wait_for_stage(key(2, 0)).await;
-    gateway.set_window(key(2, 0), ONE_REPLICA);
-    let (mut request, _credit) = single_request(gateway.next_batch().await);
+    gateway.add_replica(key(2, 0)).await;
+    let (mut request, _credit) = gateway.next_request().await;
     assert_eq!(payload_text(&request), "x");
     send_event(&mut request, "moved");
     respond(request, ErrorCode::Ok, "");

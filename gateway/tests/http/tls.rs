@@ -13,9 +13,7 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
 use crate::client::{Client, Version, body};
-use crate::harness::{
-    TestGateway, advance_clock, eventually, respond, single_request, spec, wait_until_stopped, within,
-};
+use crate::harness::{TestGateway, advance_clock, eventually, respond, spec, wait_until_stopped, within};
 use crate::raw_client::{connect_and_send, read_to_end, read_until};
 
 const HANDSHAKE_FAILURES: &str = "mosec_gateway_tls_handshake_failures_total";
@@ -71,13 +69,7 @@ async fn clients_negotiate_http1_or_http2() {
             offered.first().map(|name| name.as_bytes())
         );
         let mut client = Client::with_stream(stream, gateway.address, version).await;
-        let worker = async {
-            respond(
-                single_request(gateway.next_batch().await).0,
-                ErrorCode::Ok,
-                &large,
-            )
-        };
+        let worker = async { respond(gateway.next_request().await.0, ErrorCode::Ok, &large) };
         let (response, ()) = tokio::join!(client.request("POST", "/inference", body("1")), worker);
         assert!(response.text() == large, "{version:?}");
     }
@@ -93,10 +85,7 @@ async fn a_client_without_tls_is_told_to_use_it() {
         response.ends_with("use https:// instead of http://"),
         "{response}"
     );
-    eventually("both connections have ended", async || {
-        gateway.metric("mosec_gateway_connections").await == 0.0
-    })
-    .await;
+    gateway.wait_for_metric("mosec_gateway_connections", 0.0).await;
     assert_eq!(
         gateway.metric(HANDSHAKE_FAILURES).await,
         1.0,
@@ -143,10 +132,9 @@ async fn a_new_certificate_is_used_when_its_key_is_there() {
     assert_eq!(earlier.request("GET", "/inference", body("")).await.status, 405);
 
     std::fs::write(dir.path().join("cert"), new.cert.pem()).unwrap();
-    eventually("the pair is rejected", async || {
-        gateway.metric("mosec_gateway_tls_reload_failures_total").await == 1.0
-    })
-    .await;
+    gateway
+        .wait_for_metric("mosec_gateway_tls_reload_failures_total", 1.0)
+        .await;
     connect(&gateway, &old, &[]).await.unwrap();
 
     std::fs::write(dir.path().join("key"), new.signing_key.serialize_pem()).unwrap();

@@ -3,14 +3,14 @@
 use mosec_types::{ErrorCode, Revision};
 
 use crate::client::{HTTP_VERSIONS, Version, body};
-use crate::harness::{TestGateway, payload_text, respond, single_request, spec};
+use crate::harness::{TestGateway, payload_text, respond, spec};
 
 #[tokio::test]
 async fn the_gateway_decides_how_the_response_of_a_worker_is_sent() {
     let gateway = TestGateway::start(spec()).await;
     for version in HTTP_VERSIONS {
         let client = gateway.post(version, "{}");
-        let (request, _credit) = single_request(gateway.next_batch().await);
+        let (request, _credit) = gateway.next_request().await;
         let payload = "201\nx-a:b\ncontent-length:1\ntransfer-encoding:chunked\nconnection:close\n\nbody";
         respond(request, ErrorCode::Response, payload);
         let response = client.await.unwrap();
@@ -33,7 +33,7 @@ async fn rollouts_count_responses_of_workers_by_their_status() {
         ("no head", 500, 5, 3),
     ] {
         let client = gateway.post(Version::Http1, "{}");
-        let (request, _credit) = single_request(gateway.next_batch().await);
+        let (request, _credit) = gateway.next_request().await;
         respond(request, ErrorCode::Response, payload);
         assert_eq!(client.await.unwrap().status, status, "{payload:?}");
         let (revision, counts) = (gateway.request_counts)().remove(0);
@@ -54,7 +54,7 @@ async fn get_and_head_reach_the_worker_without_a_body() {
         let mut client = gateway.client(version).await;
         for (method, expected) in [("HEAD", ""), ("GET", "page")] {
             let (response, ()) = tokio::join!(client.request(method, "/inference?a=b", body("")), async {
-                let (request, _credit) = single_request(gateway.next_batch().await);
+                let (request, _credit) = gateway.next_request().await;
                 assert_eq!(request.headers, "@method:GET\n@query:a=b\n");
                 assert_eq!(payload_text(&request), "");
                 respond(request, ErrorCode::Ok, "page");

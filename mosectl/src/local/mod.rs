@@ -89,8 +89,9 @@ impl LocalCluster {
             ..Default::default()
         };
         let gateway = identity(Role::Gateway, "gateway")?;
+        let ports = mosec_gateway::Ports::bind(&config).await?;
         let gateway =
-            mosec_gateway::Service::bind(config, control_plane_addresses.clone(), &gateway, None).await?;
+            mosec_gateway::Service::new(ports, config, control_plane_addresses.clone(), &gateway, None)?;
         let devices = mosec_node_agent::gpus::detect_devices();
         let host_capacity = host::capacity();
         let mut agents = Vec::new();
