@@ -108,19 +108,11 @@ impl Agent {
 
     /// Returns the pool of a stage, and creates it if this node has none yet. `None` if the pipeline has no such stage.
     pub(crate) fn ensure_pool(&self, spec: &Arc<PipelineSpec>, key: StageKey) -> Option<Arc<Pool>> {
-        let pool = match self.pools.write().entry(key) {
-            Entry::Occupied(entry) => entry.get().clone(),
-            Entry::Vacant(entry) => entry
-                .insert(Pool::new(
-                    key,
-                    spec,
-                    &self.registry,
-                    &self.metrics,
-                    &self.windows,
-                )?)
-                .clone(),
-        };
-        Some(pool)
+        let create = || Pool::new(key, spec, &self.registry, &self.metrics, &self.windows);
+        match self.pools.write().entry(key) {
+            Entry::Occupied(entry) => Some(entry.get().clone()),
+            Entry::Vacant(entry) => Some(entry.insert(create()?).clone()),
+        }
     }
 
     pub(crate) fn remove_pool(&self, key: StageKey) {

@@ -64,7 +64,7 @@ struct State {
     /// Replicas that have a supervisor, and whether each is expected to be ready soon. Those whose last start failed may
     /// never become ready.
     replicas: BTreeMap<ReplicaId, bool>,
-    /// Whether a [`ReplacementPermit`] exists.
+    /// Whether a [`replicas::ReplacementPermit`] exists.
     is_replacing: bool,
     /// When the latest batch arrived from an upstream.
     last_arrival: Option<Instant>,

@@ -1,4 +1,6 @@
 //! Keeps replicas running. Each [`replica`] has a task that starts its worker [`process`], and replaces it when it ends.
+//!
+//! [`run`] watches one process, and [`stop`] ends it.
 
 mod backoff;
 mod engine_metrics;
@@ -6,8 +8,10 @@ mod process;
 mod progress;
 mod recycle;
 mod replica;
+mod run;
 mod setup;
 mod starts;
+mod stop;
 mod threads;
 mod worker_metrics;
 
