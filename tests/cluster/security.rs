@@ -11,11 +11,6 @@ use mosec_wire::link::transport::{QuicConnector, Settings};
 use mosec_wire::tls::Identity;
 use mosec_wire::{Batch, Item, Payload};
 
-/// Returns options for a cluster with one process of each kind.
-fn options() -> Options {
-    Options::minimal()
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn workers_get_only_the_documented_variables_of_their_agent() -> anyhow::Result<()> {
     let options = Options {
@@ -28,7 +23,7 @@ async fn workers_get_only_the_documented_variables_of_their_agent() -> anyhow::R
             ("HF_HOME", "/models"),
             ("TORCH_HOME", "/agent"),
         ],
-        ..options()
+        ..Options::minimal()
     };
     let cluster = Cluster::start(options).await?;
     let manifest = format!(
@@ -63,7 +58,7 @@ routes:
 
 #[tokio::test(flavor = "multi_thread")]
 async fn agents_reject_batches_that_the_role_of_the_sender_does_not_allow() -> anyhow::Result<()> {
-    let cluster = Cluster::start(options()).await?;
+    let cluster = Cluster::start(Options::minimal()).await?;
     let manifest = format!(
         "pipeline: pair
 source: {}
@@ -133,7 +128,7 @@ routes:
 /// Follows the steps in `docs/access.md` for a stolen certificate.
 #[tokio::test(flavor = "multi_thread")]
 async fn new_certificate_authority_invalidates_stolen_certificates() -> anyhow::Result<()> {
-    let mut cluster = Cluster::start(options()).await?;
+    let mut cluster = Cluster::start(Options::minimal()).await?;
     let manifest = format!(
         "pipeline: pair\nsource: {}\nstages:\n  - {{name: first, worker: \"pair:First\"}}\nroutes:\n  - {{path: /pair, stages: [first]}}\n",
         services().display()

@@ -16,9 +16,10 @@ pub(crate) mod watch;
 
 use std::pin::Pin;
 use std::sync::Arc;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use futures_util::Stream;
+use mosec_telemetry::now_unix_ms;
 use tokio::sync::{Semaphore, watch as channel};
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
@@ -65,12 +66,6 @@ fn origin(by: &str) -> Origin {
         by: by.to_owned(),
         at_unix_ms: now_unix_ms(),
     }
-}
-
-/// Returns the current time in milliseconds since 1970, or 0 if the clock is set to an earlier time.
-fn now_unix_ms() -> u64 {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    u64::try_from(now.as_millis()).unwrap_or(u64::MAX)
 }
 
 fn invalid(field: &str, problem: impl std::fmt::Display) -> Status {

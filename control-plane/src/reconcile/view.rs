@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 use std::time::Instant;
 
+use mosec_types::text::{last_bytes, sanitize};
 use mosec_types::topology::{Deployment, Node, Placement};
 use mosec_types::worker::MAX_ERROR_BYTES;
 use mosec_types::{NodeId, ReplicaId, StageIndex, StageKey, WorkerState, WorkerStatus};
@@ -213,24 +214,5 @@ impl<'a> RevisionView<'a> {
 /// Returns the end of an error text, where a traceback is most specific. Replaces control characters, because
 /// each would take six bytes in a log entry.
 fn printable_end(text: &str) -> String {
-    let replace_control = |c: char| {
-        if c.is_control() && c != '\n' && c != '\t' {
-            ' '
-        } else {
-            c
-        }
-    };
-    last_bytes(text, MAX_ERROR_BYTES - REASON_MARGIN_BYTES)
-        .chars()
-        .map(replace_control)
-        .collect()
-}
-
-/// Returns at most the last `bytes` of `text`, without splitting a character.
-fn last_bytes(text: &str, bytes: usize) -> &str {
-    let start = text.len().saturating_sub(bytes);
-    let start = (start..=text.len())
-        .find(|&at| text.is_char_boundary(at))
-        .unwrap_or(text.len());
-    &text[start..]
+    sanitize(last_bytes(text, MAX_ERROR_BYTES - REASON_MARGIN_BYTES))
 }

@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mosec_telemetry::{MetricsRegistry, register_identity, register_process};
+use mosec_types::units::to_millis;
 use mosec_wire::control::proto::control_plane_server::ControlPlaneServer;
 use mosec_wire::control::raft::raft_server::RaftServer;
 use mosec_wire::control::{ClientConfig, ControlClient, EndpointError, MAX_MESSAGE_BYTES};
@@ -368,15 +369,14 @@ fn open_files(dir: &Path) -> Result<(Arc<dyn LogKv>, Snapshots), BuildError> {
 /// Converts a member's configuration to that of openraft.
 pub fn raft_config(config: &Config) -> Result<openraft::Config, BuildError> {
     let timing = config.raft;
-    let millis = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
     let config = openraft::Config {
         cluster_name: config.cluster_id.clone(),
-        heartbeat_interval: millis(timing.heartbeat),
+        heartbeat_interval: to_millis(timing.heartbeat),
         // `crate::raft::election` starts elections instead of openraft. openraft still uses the minimum as
         // the time limit of a vote, and the maximum as the leader's lease.
         enable_elect: false,
-        election_timeout_min: millis(timing.heartbeat * 3),
-        election_timeout_max: millis(ElectionTiming::lease(timing.heartbeat)),
+        election_timeout_min: to_millis(timing.heartbeat * 3),
+        election_timeout_max: to_millis(ElectionTiming::lease(timing.heartbeat)),
         snapshot_policy: SnapshotPolicy::LogsSinceLast(timing.snapshot_every),
         // Members that are a little behind catch up from the log. Others get a snapshot.
         max_in_snapshot_log_to_keep: timing.snapshot_every / 2,

@@ -6,12 +6,12 @@ mod list;
 use std::collections::HashMap;
 use std::num::NonZeroU32;
 use std::sync::Arc;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use hyper::Request as HttpRequest;
 use hyper::header::{AUTHORIZATION, HeaderValue};
-use mosec_telemetry::{Counters, Gauges, MetricsRegistry};
+use mosec_telemetry::{Counters, Gauges, MetricsRegistry, now_unix_ms};
 use mosec_types::{ApiKey, ErrorCode, KeyHash, KeySet, Rate};
 use mosec_wire::tls::hash_api_key;
 use parking_lot::Mutex;
@@ -184,11 +184,6 @@ fn bearer_token(header: &HeaderValue) -> Option<&[u8]> {
     const SCHEME: &[u8] = b"bearer ";
     let (scheme, token) = header.as_bytes().split_at_checked(SCHEME.len())?;
     scheme.eq_ignore_ascii_case(SCHEME).then(|| token.trim_ascii())
-}
-
-fn now_unix_ms() -> u64 {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    u64::try_from(now.as_millis()).unwrap_or(u64::MAX)
 }
 
 impl Rejection {

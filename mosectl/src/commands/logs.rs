@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, anyhow};
 use clap::ValueEnum;
-use mosec_types::units::{parse_choice, parse_number};
+use mosec_types::units::{parse_choice, parse_number, to_millis};
 use mosec_types::{NodeId, PipelineName, RequestId};
 use mosec_wire::control::proto::logs_reply::Part;
 use mosec_wire::control::{ControlError, proto};
@@ -130,7 +130,7 @@ impl Args {
                 stage: self.stage.clone().unwrap_or_default(),
                 replica: self.replica,
                 tail: self.tail.unwrap_or(tail),
-                since_ms: since.map(|since| u64::try_from(since.as_millis()).unwrap_or(u64::MAX)),
+                since_ms: since.map(to_millis),
                 follow: self.follow,
             }),
             node: self.node.as_ref().map(ToString::to_string).unwrap_or_default(),

@@ -3,11 +3,12 @@
 //! The file is in `$XDG_RUNTIME_DIR/mosec` or `/tmp/mosec-<uid>`. Only the user may have access to this directory,
 //! because a changed file could connect an operator to a malicious control plane.
 
-use std::fs::{self, DirBuilder, OpenOptions};
-use std::io::{self, Write as _};
-use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, OpenOptionsExt as _};
+use std::fs::{self, DirBuilder};
+use std::io;
+use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 
+use mosec_files::durable;
 use rustix::process::{Pid, geteuid, test_kill_process};
 use serde::{Deserialize, Serialize};
 
@@ -115,10 +116,7 @@ impl ContextDir {
             path: path.clone(),
             source,
         })?;
-        let temporary = self.0.join(format!("{FILE}.{}", context.pid));
-        write(&temporary, &text)
-            .and_then(|()| fs::rename(&temporary, &path))
-            .map_err(io_error(&path))?;
+        durable::write(&path, text.as_bytes()).map_err(io_error(&path))?;
         Ok(Some(PublishedContext { path }))
     }
 
@@ -153,16 +151,6 @@ impl Drop for PublishedContext {
         // Fails if the directory contains other files.
         let _ = self.path.parent().map(fs::remove_dir);
     }
-}
-
-fn write(path: &Path, text: &str) -> io::Result<()> {
-    let mut file = OpenOptions::new()
-        .write(true)
-        .create(true)
-        .truncate(true)
-        .mode(0o600)
-        .open(path)?;
-    file.write_all(text.as_bytes())
 }
 
 fn is_running(pid: u32) -> bool {

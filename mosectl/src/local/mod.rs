@@ -6,7 +6,7 @@
 pub(crate) mod pki;
 
 use std::collections::BTreeMap;
-use std::fs::{DirBuilder, File, TryLockError};
+use std::fs::{DirBuilder, File};
 use std::future::Future;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::os::unix::fs::DirBuilderExt as _;
@@ -292,21 +292,8 @@ fn write_gitignore(data_dir: &Path) -> anyhow::Result<()> {
 /// Locks the data directory until the returned file is dropped. The control plane also locks its files, but it would
 /// wait for the lock instead of returning an error.
 fn lock_data_dir(data_dir: &Path) -> anyhow::Result<File> {
-    let path = data_dir.join("lock");
-    let file = File::options()
-        .append(true)
-        .create(true)
-        .open(&path)
-        .with_context(|| format!("cannot write {}", path.display()))?;
-    match file.try_lock() {
-        Ok(()) => Ok(file),
-        Err(TryLockError::WouldBlock) => {
-            anyhow::bail!("{} is in use by another `mosectl up`", data_dir.display())
-        }
-        Err(TryLockError::Error(error)) => {
-            Err(error).with_context(|| format!("cannot lock {}", path.display()))
-        }
-    }
+    let lock = mosec_files::lock::try_lock(&data_dir.join("lock"))?;
+    lock.with_context(|| format!("{} is in use by another `mosectl up`", data_dir.display()))
 }
 
 #[cfg(test)]

@@ -50,12 +50,14 @@ pub(super) fn dash() -> String {
 
 /// Formats a time with seconds. Returns an empty string if it is out of range.
 pub(crate) fn format_time(unix_ms: u64) -> String {
+    format_time_as(unix_ms, SecondsFormat::Secs)
+}
+
+pub(crate) fn format_time_as(unix_ms: u64, precision: SecondsFormat) -> String {
     let date = i64::try_from(unix_ms)
         .ok()
         .and_then(DateTime::from_timestamp_millis);
-    date.map_or_else(String::new, |date| {
-        date.to_rfc3339_opts(SecondsFormat::Secs, true)
-    })
+    date.map_or_else(String::new, |date| date.to_rfc3339_opts(precision, true))
 }
 
 /// Formats a number of bytes in the largest suitable unit, such as `80GiB`.

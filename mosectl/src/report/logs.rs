@@ -3,12 +3,13 @@
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 
-use chrono::{DateTime, SecondsFormat};
+use chrono::SecondsFormat;
 use mosec_telemetry::json_log_to_text;
 use mosec_wire::control::MAX_POSITIONS;
 use mosec_wire::control::proto::{self, OutputStream};
 use serde::Serialize;
 
+use crate::report::format::format_time_as;
 use crate::terminal::{sanitize, sanitize_output};
 
 /// Colours of prefixes, readable on light and dark backgrounds: cyan, yellow, green, magenta, blue, red.
@@ -115,7 +116,7 @@ impl LogPositions {
             let skip = usize::try_from(skip).unwrap_or(usize::MAX);
             let new = worker.lines.iter().skip(skip);
             entries.extend(new.map(|line| Entry {
-                at: format_time(line.at_unix_ms),
+                at: format_time_as(line.at_unix_ms, SecondsFormat::Millis),
                 node: output.node.clone(),
                 pipeline: worker.pipeline.clone(),
                 revision: worker.revision,
@@ -159,16 +160,6 @@ fn stream_name(stream: OutputStream) -> &'static str {
         OutputStream::Agent => "agent",
         OutputStream::Stdout | OutputStream::Unspecified => "stdout",
     }
-}
-
-/// Formats a time with milliseconds. Returns an empty string if it is out of range.
-fn format_time(unix_ms: u64) -> String {
-    let date = i64::try_from(unix_ms)
-        .ok()
-        .and_then(DateTime::from_timestamp_millis);
-    date.map_or_else(String::new, |date| {
-        date.to_rfc3339_opts(SecondsFormat::Millis, true)
-    })
 }
 
 /// Sorts the lines of several workers by time. Lines of one worker keep their order.

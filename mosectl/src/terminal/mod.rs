@@ -6,6 +6,7 @@ use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
 use clap::ColorChoice;
+pub(crate) use mosec_types::text::sanitize;
 
 mod screen;
 
@@ -68,20 +69,6 @@ pub(crate) fn try_print(text: &str) -> std::io::Result<bool> {
         Err(error) if error.kind() == std::io::ErrorKind::BrokenPipe => Ok(false),
         result => result.map(|()| true),
     }
-}
-
-/// Replaces control characters in text from other processes, because they could move the cursor or change the
-/// terminal's state.
-pub(crate) fn sanitize(text: &str) -> String {
-    text.chars()
-        .map(|c| {
-            if c.is_control() && c != '\n' && c != '\t' {
-                ' '
-            } else {
-                c
-            }
-        })
-        .collect()
 }
 
 /// Removes escape sequences from a line of a program's output, because they could move the cursor or change the

@@ -22,6 +22,7 @@ use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use mosec_types::requirements::{REINSTALL_COMMENT, may_use_source};
 use mosec_types::spec::PythonSource;
+use mosec_types::text::with_causes;
 use mosec_types::{BundleId, PipelineSpec, StartPhase};
 use tokio::sync::Semaphore;
 
@@ -323,16 +324,6 @@ pub(crate) async fn prepare(
         Some(store) => store.prepare(code, build_variables(&spec.stages)).await,
         None => Err(CodeError::LocalOnly),
     }
-}
-
-fn with_causes(error: &dyn std::error::Error) -> String {
-    let mut text = error.to_string();
-    let mut cause = error.source();
-    while let Some(error) = cause {
-        text.push_str(&format!(": {error}"));
-        cause = error.source();
-    }
-    text
 }
 
 #[cfg(test)]

@@ -1,8 +1,8 @@
 //! Resources of the host that only one agent can use: ports and a data directory.
 
-use std::fs::{File, TryLockError};
+use std::fs::File;
 use std::net::SocketAddr;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use anyhow::Context as _;
 use mosec_telemetry::{Admin, MetricsRegistry};
@@ -78,28 +78,10 @@ impl DataDir {
         let dir = path.display();
         mosec_files::durable::create_dir(&path)
             .with_context(|| format!("cannot create the data directory {dir}"))?;
-        let lock = lock_dir(&path)?;
+        let lock = mosec_files::lock::try_lock(&path.join(LOCK_FILE))?.with_context(|| {
+            format!("the data directory {dir} is in use by another node agent: set a different --data-dir for each agent")
+        })?;
         Ok(Self { path, _lock: lock })
-    }
-}
-
-/// Locks a directory until the file is dropped or the process ends.
-fn lock_dir(dir: &Path) -> anyhow::Result<File> {
-    let path = dir.join(LOCK_FILE);
-    let file = File::options()
-        .append(true)
-        .create(true)
-        .open(&path)
-        .with_context(|| format!("cannot write {}", path.display()))?;
-    match file.try_lock() {
-        Ok(()) => Ok(file),
-        Err(TryLockError::WouldBlock) => anyhow::bail!(
-            "the data directory {} is in use by another node agent: set a different --data-dir for each agent",
-            dir.display()
-        ),
-        Err(TryLockError::Error(error)) => {
-            Err(error).with_context(|| format!("cannot lock {}", path.display()))
-        }
     }
 }
 

@@ -11,8 +11,9 @@ mod tail;
 
 use std::io::IsTerminal as _;
 use std::sync::Arc;
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant};
 
+use mosec_telemetry::now_unix_ms;
 use mosec_types::PipelineName;
 use mosec_wire::control::proto::{self, OutputStream};
 use parking_lot::Mutex;
@@ -84,7 +85,7 @@ impl WorkerLogs {
 
     fn push(&self, replica: ReplicaKey, stream: OutputStream, text: Box<str>, cut_bytes: u32) {
         let line = LogLine {
-            at_unix_ms: unix_ms(),
+            at_unix_ms: now_unix_ms(),
             stream,
             text,
             cut_bytes,
@@ -236,12 +237,6 @@ impl LogCapture {
             tracing::debug!("a child process keeps the output of its ended worker open");
         }
     }
-}
-
-/// Returns the milliseconds since 1970, or zero if the clock is set to an earlier time.
-fn unix_ms() -> u64 {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    u64::try_from(now.as_millis()).unwrap_or(u64::MAX)
 }
 
 #[cfg(test)]

@@ -4,14 +4,15 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures_util::{Stream, stream};
+use mosec_telemetry::now_unix_ms;
 use mosec_types::{Incarnation, NodeId, ReplicaId, Revision, StageIndex, StageKey};
 use mosec_wire::control::{ControlClient, LogRequest, MAX_CHUNK_BYTES, proto};
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
+use super::WorkerLogs;
 use super::store::{LogReader, ReplicaKey};
-use super::{WorkerLogs, unix_ms};
 
 /// Maximum number of simultaneous streams. This is twice the limit of a leader, because streams of the previous leader may
 /// still exist.
@@ -124,7 +125,7 @@ impl NewLines {
     fn new(logs: WorkerLogs, source: &AgentRun, wanted: &proto::LogsWanted) -> Self {
         let seen = wanted.seen.iter().filter_map(|seen| source.parse_position(seen));
         let query = wanted.query.clone().unwrap_or_default();
-        let reader = LogReader::new(query, seen.collect(), wanted.caught_up, unix_ms());
+        let reader = LogReader::new(query, seen.collect(), wanted.caught_up, now_unix_ms());
         let changes = logs.0.changes.subscribe();
         Self {
             logs,

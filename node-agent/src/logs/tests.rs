@@ -25,7 +25,7 @@ fn stored_lines(logs: &WorkerLogs) -> Vec<(OutputStream, String)> {
         tail: 100,
         ..Default::default()
     };
-    let mut reader = LogReader::new(query, Default::default(), false, unix_ms());
+    let mut reader = LogReader::new(query, Default::default(), false, now_unix_ms());
     let workers = logs.read(&mut reader, 100_000);
     let lines = workers.into_iter().flat_map(|worker| worker.lines);
     lines.map(|line| (line.stream(), line.text)).collect()

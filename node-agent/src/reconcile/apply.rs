@@ -5,7 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mosec_dispatch::{Links, StageConfig};
-use mosec_types::resources::{WHOLE_GPU, unreserved_gpu_users};
+use mosec_types::resources::WHOLE_GPU;
+use mosec_types::topology::unreserved_gpu_users;
 use mosec_types::{ReplicaId, StageKey, Topology};
 use tokio::sync::watch;
 use tokio::task::JoinSet;

@@ -16,6 +16,7 @@ use mosec_shm_ring::{
     SOCKET_DIR_VARIABLE, SkippedItems, WaitResult, WorkerChannel, now_nanos,
 };
 use mosec_types::ErrorCode;
+use mosec_types::text::with_causes;
 use pyo3::buffer::PyBuffer;
 use pyo3::exceptions::{PyIndexError, PyRuntimeError, PyValueError};
 use pyo3::prelude::*;
@@ -391,11 +392,5 @@ fn forward_timeout(spec: &str) -> PyResult<Duration> {
 }
 
 fn runtime_error(error: impl std::error::Error) -> PyErr {
-    let mut text = error.to_string();
-    let mut source = error.source();
-    while let Some(cause) = source {
-        text = format!("{text}: {cause}");
-        source = cause.source();
-    }
-    PyRuntimeError::new_err(text)
+    PyRuntimeError::new_err(with_causes(&error))
 }

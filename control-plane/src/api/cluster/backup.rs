@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::stream;
+use mosec_telemetry::now_unix_ms;
 use mosec_types::BundleId;
 use mosec_wire::control::proto;
 use openraft::ServerState;
@@ -14,7 +15,7 @@ use tonic::{Request, Response, Status};
 
 use crate::access;
 use crate::api::read_timeout::with_read_timeout;
-use crate::api::{Api, ReplyStream, forward, now_unix_ms};
+use crate::api::{Api, ReplyStream, forward};
 use crate::backup::{Encoder, Header, MAX_REASON_BYTES, SectionKind};
 use crate::raft::codec;
 use crate::state::Model;

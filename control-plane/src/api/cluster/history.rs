@@ -6,6 +6,7 @@
 use std::time::Instant;
 
 use mosec_types::spec::MAX_REPLICAS;
+use mosec_types::units::to_millis;
 use mosec_types::{HistoryId, Topology};
 use mosec_wire::control::proto;
 use mosec_wire::tls::Role;
@@ -183,7 +184,7 @@ fn adoption_commands(
     // The limits that users have set are lost, so each rollout gets enough time for the slowest start.
     let limits = topology.deployments.iter().map(|it| it.spec.step_timeout());
     let deadline = limits.fold(api.healthy_deadline, Ord::max);
-    let deadline = u64::try_from(deadline.as_millis()).unwrap_or(u64::MAX);
+    let deadline = to_millis(deadline);
     let mut commands = commands_to_adopt(&model, topology, deadline, origin);
     commands.push(Command::AcceptHistory {
         replaces: former.history,

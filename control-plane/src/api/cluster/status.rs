@@ -1,10 +1,11 @@
 //! The cluster status, as seen by the leader.
 
 use std::collections::BTreeSet;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use mosec_types::feature::{Feature, Features};
 use mosec_types::topology::{Node, Phase, Placement};
+use mosec_types::units::to_millis;
 use mosec_wire::control::proto;
 
 use super::history;
@@ -91,18 +92,14 @@ pub(crate) fn build(api: &Api) -> proto::StatusResponse {
 }
 
 fn elapsed_ms(since: Instant) -> u64 {
-    millis(Instant::now().saturating_duration_since(since))
-}
-
-fn millis(duration: Duration) -> u64 {
-    duration.as_millis().try_into().unwrap_or(u64::MAX)
+    to_millis(Instant::now().saturating_duration_since(since))
 }
 
 fn gateway_status(gateway: Gateway<'_>) -> proto::GatewayStatus {
     proto::GatewayStatus {
         name: gateway.name.to_owned(),
         build: gateway.build.to_owned(),
-        last_contact_ms: millis(gateway.last_report_age),
+        last_contact_ms: to_millis(gateway.last_report_age),
         is_unreachable: gateway.is_unreachable(),
         missing_features: names(gateway.missing_features),
     }

@@ -5,6 +5,8 @@
 
 use std::time::{Duration, SystemTime};
 
+use mosec_telemetry::now_unix_ms;
+use mosec_types::units::to_millis;
 use mosec_wire::control::proto::control_plane_server::ControlPlane as _;
 use mosec_wire::control::{Call, JOIN_ATTEMPT_TIMEOUT, MAX_MESSAGE_BYTES, Service, proto};
 use mosec_wire::tls::{PeerIdentity, Role, SigningRequest, hash_secret};
@@ -16,7 +18,7 @@ use crate::access::cert_issuer::CertificateIssuer;
 use crate::access::{self, Caller};
 use crate::api::forward::{Failure, is_forwarded, unexpected_reply};
 use crate::api::refusal::rejection_status;
-use crate::api::{Api, invalid, now_unix_ms, origin};
+use crate::api::{Api, invalid, origin};
 use crate::state::model::tokens;
 use crate::state::{Command, Peer, Reply, TokenUse};
 
@@ -72,7 +74,7 @@ pub(crate) async fn join(
         name: message.name.clone(),
         fallback_name: message.fallback_name.clone(),
         key: signing.key_hash(),
-        cert_ttl_ms: millis(cert_issuer.cert_ttl()),
+        cert_ttl_ms: to_millis(cert_issuer.cert_ttl()),
     };
     let joined = api.use_token(Request::new(usage)).await?.into_inner();
     let role = joined.role.parse().map_err(|error| invalid("role", error))?;
@@ -135,10 +137,6 @@ pub(crate) async fn reserve_name(
     Ok(proto::ReserveNameResponse {})
 }
 
-fn millis(duration: Duration) -> u64 {
-    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
-}
-
 /// Issues a certificate for a new key of the caller.
 pub(crate) async fn renew(
     api: &Api,
@@ -164,7 +162,7 @@ pub(crate) async fn renew(
         return api.forward_to_issuer(request).await;
     };
     if api.model.borrow().tokens.has_joined(&peer) {
-        let cert_ttl_ms = millis(cert_issuer.cert_ttl());
+        let cert_ttl_ms = to_millis(cert_issuer.cert_ttl());
         let reserved = api.reserve_name(Request::new(proto::ReserveNameRequest {
             peer: peer.to_string(),
             cert_ttl_ms,

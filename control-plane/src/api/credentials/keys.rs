@@ -1,10 +1,11 @@
 //! API calls that create, list and delete API keys.
 
+use mosec_telemetry::now_unix_ms;
 use mosec_types::{ApiKey, KeyName};
 use mosec_wire::control::proto;
 
 use crate::api::forward::Failure;
-use crate::api::{Api, invalid, now_unix_ms, origin};
+use crate::api::{Api, invalid, origin};
 use crate::state::Command;
 use crate::state::model::keys::KeyRecord;
 

@@ -1,12 +1,13 @@
 //! API calls that create, list and revoke join tokens.
 
+use mosec_telemetry::now_unix_ms;
 use mosec_types::NodeId;
 use mosec_wire::control::proto;
 use mosec_wire::tls::Role;
 use tonic::Status;
 
 use crate::api::forward::Failure;
-use crate::api::{Api, invalid, now_unix_ms, origin};
+use crate::api::{Api, invalid, origin};
 use crate::state::limits::MAX_USES;
 use crate::state::model::tokens::Token;
 use crate::state::{Command, NewToken};

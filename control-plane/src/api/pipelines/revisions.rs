@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use mosec_types::units::to_millis;
 use mosec_types::{PipelineName, Revision};
 use mosec_wire::control::proto;
 use tonic::Status;
@@ -97,7 +98,7 @@ fn deploy_response(reply: Reply) -> Result<proto::DeployResponse, Failure> {
 fn healthy_deadline(api: &Api, requested_ms: u64, uses_start_timeout: bool) -> u64 {
     match requested_ms {
         _ if uses_start_timeout && api.model.borrow().format >= THIRD => 0,
-        0 => u64::try_from(api.healthy_deadline.as_millis()).unwrap_or(u64::MAX),
+        0 => to_millis(api.healthy_deadline),
         requested => requested,
     }
 }

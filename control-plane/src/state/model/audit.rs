@@ -3,6 +3,7 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
+use mosec_types::text::first_bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::state::reply::Reply;
@@ -68,9 +69,7 @@ impl Audit {
 
 fn shorten(mut text: String) -> String {
     if text.len() > MAX_TEXT_BYTES {
-        let end = (0..=MAX_TEXT_BYTES).rev().find(|&end| text.is_char_boundary(end));
-        text.truncate(end.unwrap_or(0));
-        text.push('…');
+        text = format!("{}…", first_bytes(&text, MAX_TEXT_BYTES));
     }
     // Names and paths may contain line breaks.
     text.replace(char::is_control, " ")

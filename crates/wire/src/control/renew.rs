@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
+use mosec_types::text::with_causes;
 use rand::Rng as _;
 use tokio_util::sync::CancellationToken;
 
@@ -103,15 +104,4 @@ async fn try_renew(client: &ControlClient, identity: &LiveIdentity, dir: &Path) 
     tracing::info!(identity = %next.peer(), valid_for_s = left.as_secs(), "certificate renewed");
     identity.replace(next)?;
     Ok(())
-}
-
-/// Returns the messages of an error and all its causes.
-fn with_causes(error: &dyn std::error::Error) -> String {
-    let mut text = error.to_string();
-    let mut cause = error.source();
-    while let Some(error) = cause {
-        text = format!("{text}: {error}");
-        cause = error.source();
-    }
-    text
 }

@@ -8,8 +8,8 @@ pub(crate) mod table;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use mosec_types::resources::{UnusableGpu, WHOLE_CPU, unreserved_gpu_users};
-use mosec_types::topology::{Deployment, Node, NodeHealth, Phase, Placement};
+use mosec_types::resources::{UnusableGpu, WHOLE_CPU};
+use mosec_types::topology::{Deployment, Node, NodeHealth, Phase, Placement, unreserved_gpu_users};
 use mosec_types::{PipelineName, RolloutSpec, StageIndex, StageSpec, WorkerState, WorkerStatus};
 use mosec_wire::control::{ConvertError, proto};
 use serde::Serialize;

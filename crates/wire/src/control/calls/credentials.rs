@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use mosec_types::units::to_millis;
 use mosec_types::{ApiKey, KeyName};
 
 use crate::control::client::{ControlClient, ControlError};
@@ -28,7 +29,7 @@ impl ControlClient {
             secret_hash: token.secret_hash(),
             role: spec.role.name().to_owned(),
             name: spec.name.clone().unwrap_or_default(),
-            ttl_ms: u64::try_from(spec.ttl.as_millis()).unwrap_or(u64::MAX),
+            ttl_ms: to_millis(spec.ttl),
             uses: spec.uses,
             by: String::new(),
         };
@@ -53,7 +54,7 @@ impl ControlClient {
     pub async fn create_key(&self, key: &ApiKey, ttl: Option<Duration>) -> Result<(), ControlError> {
         let request = proto::CreateKeyRequest {
             key: Some(key.into()),
-            ttl_ms: ttl.map(|ttl| u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX)),
+            ttl_ms: ttl.map(to_millis),
             dedup: Some(self.next_dedup()),
             by: String::new(),
         };

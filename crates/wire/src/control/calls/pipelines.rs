@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use mosec_types::spec::DEFAULT_START_TIMEOUT;
+use mosec_types::units::to_millis;
 use mosec_types::{PipelineName, PipelineSpec, Revision};
 
 use crate::control::client::{ControlClient, ControlError};
@@ -134,5 +135,5 @@ impl ControlClient {
 
 /// Converts a deadline to milliseconds. Returns at least 1, because 0 means the control plane's default.
 fn to_nonzero_millis(deadline: Duration) -> u64 {
-    u64::try_from(deadline.as_millis()).unwrap_or(u64::MAX).max(1)
+    to_millis(deadline).max(1)
 }

@@ -76,9 +76,5 @@ fn to_stage_index(field: &str, number: u32) -> Result<mosec_types::StageIndex, C
         .map_err(|_| ConvertError::new(field, format_args!("stage {number} is out of range")))
 }
 
-fn to_millis(duration: std::time::Duration) -> u64 {
-    duration.as_millis().try_into().unwrap_or(u64::MAX)
-}
-
 #[cfg(test)]
 mod tests;

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use mosec_types::RolloutSpec;
 use mosec_types::rollout::{CanarySpec, HeaderMatch, Thresholds};
+use mosec_types::units::to_millis;
 
-use super::to_millis;
 use crate::control::proto;
 
 impl From<&RolloutSpec> for proto::RolloutSpec {

@@ -3,9 +3,10 @@
 use std::time::Duration;
 
 use mosec_types::spec::{Batching, Delivery, EngineRules, EngineSpec, PythonSource, Spread};
+use mosec_types::units::to_millis;
 use mosec_types::{KeyPolicy, PipelineSpec, RouteSpec, StageSpec};
 
-use super::{ConvertError, convert_all, parse, to_millis, to_stage_index};
+use super::{ConvertError, convert_all, parse, to_stage_index};
 use crate::control::proto;
 
 /// Follows the class of a stage with `args` in messages. A process of an earlier release ignores `args`, but keeps this

@@ -2,12 +2,13 @@
 
 use std::time::Duration;
 
+use mosec_types::units::to_millis;
 use mosec_types::worker::trim_error;
 use mosec_types::{
     ReplicaId, Revision, StageKey, StartPhase, StartProgress, WorkerState, WorkerStatus, WorkerUsage,
 };
 
-use super::{ConvertError, to_millis, to_stage_index};
+use super::{ConvertError, to_stage_index};
 use crate::control::proto;
 
 impl From<&WorkerStatus> for proto::WorkerStatus {
