@@ -1,13 +1,15 @@
 //! `mosectl plan`: shows what a deployment would change.
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use anyhow::{Context as _, anyhow};
-use mosec_types::PipelineSpec;
-use mosec_types::topology::Placement;
+use mosec_types::resources::unreserved_gpu_users;
+use mosec_types::topology::{Deployment, Phase, Placement};
+use mosec_types::{PipelineSpec, Revision};
 use mosec_wire::control::proto;
 
-use crate::connect::{Connection, connect};
+use crate::connect::{Cluster, Connection, connect};
 use crate::deploy::load::SpecOptions;
 use crate::deploy::{difference, prepare, routes};
 use crate::failure::{Failure, Result, VERSION_MISMATCH};
@@ -37,8 +39,13 @@ pub(crate) async fn run(args: Args) -> Result {
         .plan(&spec)
         .await
         .map_err(|error| routes::failure(error, "cannot plan", &spec))?;
+    let placements = plan.placements.iter().cloned().map(Placement::try_from);
+    let placements = placements
+        .collect::<Result<Vec<_>, _>>()
+        .context(VERSION_MISMATCH)?;
+    warn_of_unreserved_gpus(&cluster, &spec, &placements).await?;
     let (unplaced, proposal) = (plan.unplaced.len(), plan.proposal.clone());
-    terminal::print(&render(&spec, plan)?)?;
+    terminal::print(&render(&spec, plan, &placements)?)?;
     if unplaced == 0 {
         return Ok(());
     }
@@ -51,7 +58,35 @@ pub(crate) async fn run(args: Args) -> Result {
     })
 }
 
-fn render(spec: &PipelineSpec, plan: proto::PlanResponse) -> Result<String> {
+/// Prints the warnings that `deploy` prints when the revision serves.
+async fn warn_of_unreserved_gpus(cluster: &Cluster, spec: &PipelineSpec, placements: &[Placement]) -> Result {
+    let status = cluster
+        .client
+        .status()
+        .await
+        .context("cannot read the other pipelines")?;
+    let others = status
+        .deployments
+        .into_iter()
+        .filter_map(|it| Deployment::try_from(it.deployment?).ok());
+    let planned = Deployment::new(
+        Revision(0),
+        spec.clone().into(),
+        Phase::Serving,
+        placements.to_vec(),
+    );
+    let future: Vec<_> = others
+        .filter(|it| it.spec.name != spec.name)
+        .chain([planned])
+        .collect();
+    let users = unreserved_gpu_users(&future).filter(|user| user.deployment.spec.name == spec.name);
+    for warning in users.map(|user| user.to_string()).collect::<BTreeSet<_>>() {
+        terminal::print_to_stderr(&format!("warning: {}\n", terminal::sanitize(&warning)));
+    }
+    Ok(())
+}
+
+fn render(spec: &PipelineSpec, plan: proto::PlanResponse, placements: &[Placement]) -> Result<String> {
     let name = &spec.name;
     let mut text = match (plan.serving, plan.serving_spec) {
         (Some(revision), Some(serving)) => {
@@ -67,8 +102,7 @@ fn render(spec: &PipelineSpec, plan: proto::PlanResponse) -> Result<String> {
         _ => format!("{name}: a new pipeline\n"),
     };
     let mut table = new_table(&["STAGE", "REPLICA", "NODE", "GPUS"]);
-    for placement in plan.placements {
-        let placement = Placement::try_from(placement).context(VERSION_MISMATCH)?;
+    for placement in placements {
         let stage = spec
             .stage(placement.stage)
             .map_or("?", |stage| stage.name.as_str());

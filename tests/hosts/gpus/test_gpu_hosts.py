@@ -163,6 +163,10 @@ def test_each_kind_of_stage_sees_its_own_gpus(host, monkeypatch, capfd):
     warning = "warning: stage s of unset does not set `gpus`"
     assert warning in capfd.readouterr().err
     assert warning in host.cluster.mosectl("status")
+    manifest = {"pipeline": "unset", "source": str(HERE), "stages": [{"name": "s", "worker": "gpu_recorder:Model"}]}
+    (host.directory / "plan.yaml").write_text(json.dumps(manifest))
+    host.cluster.mosectl("plan", "-f", host.directory / "plan.yaml")
+    assert warning in capfd.readouterr().err
 
 
 def test_a_node_offers_the_gpus_that_work(host):

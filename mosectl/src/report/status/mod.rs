@@ -406,14 +406,15 @@ impl RevisionReport {
                     start,
                     ..
                 } = replica;
-                let state = start
-                    .as_ref()
-                    .map_or_else(|| state.to_string(), StartReport::to_string);
                 let why = match last_error {
                     Some(error) => format!(", started {} times: {}", restarts + 1, summarize_error(error)),
                     None => String::new(),
                 };
-                format!("stage {stage} replica {number} on node {node} is {state}{why}")
+                match start {
+                    // Shorter, to leave room for its output.
+                    Some(start) => format!("{stage} {number} on {node} is {start}{why}"),
+                    None => format!("stage {stage} replica {number} on node {node} is {state}{why}"),
+                }
             })
             .collect();
         lines.extend(self.unplaced.iter().cloned());
