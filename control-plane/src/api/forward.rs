@@ -16,8 +16,6 @@ use crate::access;
 use crate::raft::handle::ProposeError;
 use crate::state::{Command, Dedup, Model, Proposal, Reply};
 
-pub(super) type Client = Service;
-
 /// Time allowed for the connection, in addition to the leader's own time limit.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum length of the client name in a deduplication ID. Limits the size of the state.
@@ -88,15 +86,6 @@ impl Api {
         leader: Option<LeaderInfo>,
         request: Request<Q>,
     ) -> Result<Response<Q::Response>, Status> {
-        self.forward_with(leader, request, Q::send).await
-    }
-
-    async fn forward_with<Q, R, Fut: Future<Output = Result<Response<R>, Status>>>(
-        &self,
-        leader: Option<LeaderInfo>,
-        request: Request<Q>,
-        send: impl FnOnce(Service, Request<Q>) -> Fut,
-    ) -> Result<Response<R>, Status> {
         let target = leader.clone().filter(|leader| leader.id != self.handle.member);
         let (Some(target), false) = (target, is_forwarded(&request)) else {
             return Err(not_leader(leader.as_ref()));
@@ -108,27 +97,12 @@ impl Api {
             .max_encoding_message_size(MAX_MESSAGE_BYTES);
         let request = self.forwarded(request.into_inner());
         let timeout = self.handle.quorum_timeout + CONNECT_TIMEOUT;
-        match tokio::time::timeout(timeout, send(client, request)).await {
+        match tokio::time::timeout(timeout, Q::send(client, request)).await {
             Ok(response) => response.map_err(with_cause),
             Err(_) => Err(Status::unavailable(format!(
                 "the leader at {} did not respond in time",
                 target.address
             ))),
-        }
-    }
-
-    /// Responds to a read request with the leader's state. Forwards the request if this member is not the
-    /// leader.
-    pub(super) async fn read_on_leader<Q, R, Fut: Future<Output = Result<Response<R>, Status>>>(
-        &self,
-        request: Request<Q>,
-        send: impl FnOnce(Service, Request<Q>) -> Fut,
-        respond: impl FnOnce(&Q) -> Result<R, Status>,
-    ) -> Result<Response<R>, Status> {
-        match self.read().await {
-            Ok(_) => respond(request.get_ref()).map(Response::new),
-            Err(Failure::Status(status)) => Err(status),
-            Err(Failure::NotLeader(leader)) => self.forward_with(leader, request, send).await,
         }
     }
 

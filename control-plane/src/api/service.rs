@@ -45,6 +45,7 @@ service! {
         rollback(RollbackRequest) = pipelines::revisions::rollback;
         delete(DeleteRequest) = pipelines::revisions::delete;
         history(HistoryRequest) = pipelines::revisions::list;
+        plan(PlanRequest) = pipelines::plan::plan;
         promote(PromoteRequest) = pipelines::rollouts::promote;
         abort(AbortRequest) = pipelines::rollouts::abort;
         scale(ScaleRequest) = pipelines::rollouts::scale;
@@ -68,7 +69,6 @@ service! {
     }
     // These handlers get the whole request, and decide themselves which member responds.
     on_any_member {
-        plan(PlanRequest) -> PlanResponse = pipelines::plan::plan;
         put_bundle(Streaming<BundleChunk>) -> PutBundleResponse = pipelines::bundles::put;
         has_bundle(HasBundleRequest) -> HasBundleResponse = pipelines::bundles::has;
         get_bundle(GetBundleRequest) -> ReplyStream<BundleChunk> = pipelines::bundles::get;

@@ -7,33 +7,26 @@ use std::time::Instant;
 use mosec_types::topology::{Deployment, Phase};
 use mosec_types::{PipelineSpec, Revision};
 use mosec_wire::control::proto;
-use tonic::{Request, Response, Status};
 
 use super::features;
 use super::spec::parse_spec;
+use crate::api::Api;
+use crate::api::forward::Failure;
 use crate::api::refusal::rejection_status;
-use crate::api::{Api, forward};
 use crate::planner::failures::StartFailures;
 use crate::reconcile::rollout::{in_place, plan_with_failures};
 use crate::state::{Model, Rollout, check_routes};
 
-pub(crate) async fn plan(
-    api: &Api,
-    request: Request<proto::PlanRequest>,
-) -> Result<Response<proto::PlanResponse>, Status> {
-    let spec = parse_spec(request.get_ref().spec.clone())?;
+pub(crate) async fn plan(api: &Api, request: &proto::PlanRequest) -> Result<proto::PlanResponse, Failure> {
+    let spec = parse_spec(request.spec.clone())?;
     features::check(api, &spec).await?;
-    let send = |mut client: forward::Client, request| async move { client.plan(request).await };
-    let respond = |_: &proto::PlanRequest| {
-        let model = api.model.borrow().clone();
-        // A deployment would fail if another pipeline uses one of the routes, so the plan fails too.
-        check_routes(&model, &spec).map_err(|refusal| rejection_status(&refusal))?;
-        let failures = api
-            .leadership
-            .read(|leader_state| leader_state.leases.start_failures(Instant::now()));
-        Ok(plan_response(&model, &failures.unwrap_or_default(), spec))
-    };
-    api.read_on_leader(request, send, respond).await
+    let model = api.read().await?;
+    // A deployment would fail if another pipeline uses one of the routes, so the plan fails too.
+    check_routes(&model, &spec).map_err(|refusal| rejection_status(&refusal))?;
+    let failures = api
+        .leadership
+        .read(|leader_state| leader_state.leases.start_failures(Instant::now()));
+    Ok(plan_response(&model, &failures.unwrap_or_default(), spec))
 }
 
 /// Returns where the replicas of a new revision would be placed while all current replicas keep running, or after
