@@ -1,7 +1,7 @@
 //! Checks the structure of the source code: the crates, the modules inside them, and the hot path.
 
 mod crates;
-mod hot_path;
+mod document;
 mod modules;
 mod source;
 mod workspace;

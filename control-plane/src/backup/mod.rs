@@ -1,6 +1,6 @@
 //! Backs up the control plane's state and its revisions' code to one file, and restores them.
 //!
-//! The leader streams the file (`api/backup.rs`). `mosectl backup` checks and saves it ([`mod@file`]).
+//! The leader streams the file (`api/cluster/backup.rs`). `mosectl backup` checks and saves it ([`mod@file`]).
 //! `mosectl restore` creates the data directories of a new control plane from it ([`mod@restore`]).
 
 mod file;

@@ -1,4 +1,4 @@
-//! Compares the table of the hot path in ARCHITECTURE.md with the marks in the files.
+//! Compares the tables in ARCHITECTURE.md with the files, and the table of the hot path with their marks.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -66,6 +66,24 @@ fn hot_path_table_matches_the_files() -> anyhow::Result<()> {
             is_listed || !has_hot_path_marker(&source)?,
             "{} begins with `//! Hot path.`, but is not in the hot path table of ARCHITECTURE.md",
             source.display()
+        );
+    }
+    Ok(())
+}
+
+#[test]
+fn the_paths_of_a_request_and_a_deployment_name_files_that_exist() -> anyhow::Result<()> {
+    let document = std::fs::read_to_string(root().join("ARCHITECTURE.md"))?;
+    let sections = document.split("\n## ").filter(|text| text.starts_with("Path of"));
+    let cells = sections
+        .flat_map(str::lines)
+        .filter_map(|line| line.split('|').nth(2));
+    let names: Vec<_> = cells.filter_map(|cell| cell.split('`').nth(1)).collect();
+    anyhow::ensure!(!names.is_empty(), "ARCHITECTURE.md has no table of a path");
+    for name in names {
+        assert!(
+            root().join(name).is_file(),
+            "{name} in ARCHITECTURE.md does not exist"
         );
     }
     Ok(())
