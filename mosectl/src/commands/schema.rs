@@ -4,5 +4,5 @@ use crate::failure::Result;
 use crate::{manifest, terminal};
 
 pub(crate) fn run() -> Result {
-    Ok(terminal::print(manifest::SCHEMA)?)
+    Ok(terminal::print(&manifest::json_schema())?)
 }

@@ -4,9 +4,11 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use mosec_types::rollout::Thresholds;
-use mosec_types::{PipelineSpec, ResourceRequirements, RolloutSpec, StageIndex, StageSpec};
+use mosec_types::{PipelineSpec, RolloutSpec, StageIndex, StageSpec};
 use serde_json::{Map, Value, json};
 
+use crate::manifest::stage::setting::{self, Shown};
+use crate::manifest::stage::table;
 use crate::terminal::sanitize;
 
 /// Maximum length of a value that is shown in full, except for commands and arguments.
@@ -27,64 +29,19 @@ fn to_manifest_keys(spec: &PipelineSpec) -> serde_json::Result<Value> {
     let name = |index: &StageIndex| spec.stage(*index).map_or("?", |stage| stage.name.as_str());
     let names = |stages: &[StageIndex]| Value::from_iter(stages.iter().map(name));
     for (fields, stage) in objects_in(&mut value, "stages").zip(&spec.stages) {
-        for key in ["args", "needs", "module", "class", "engine", "node_selector"] {
-            fields.remove(key);
+        // The remaining fields without a setting, such as `mime`, are compared too.
+        for field in ["needs", "module", "class"] {
+            fields.remove(field);
         }
-        let ResourceRequirements {
-            gpus,
-            gpu_memory,
-            cpus,
-            memory,
-        } = stage.needs;
-        let engine = stage.engine.as_ref();
-        let rules = engine.map(|engine| engine.rules);
-        let worker = || Value::from(format!("{}:{}", stage.module, stage.class));
-        let keys = [
-            ("worker", engine.is_none().then(worker)),
-            ("engine", engine.map(|engine| json!(engine.command))),
-            ("health", engine.map(|engine| json!(engine.health))),
-            (
-                "start_timeout",
-                engine
-                    .map(|engine| engine.start_timeout)
-                    .or(stage.start_timeout)
-                    .map(format_duration),
-            ),
-            (
-                "affinity",
-                engine.and_then(|engine| Some(json!(engine.affinity.as_ref()?))),
-            ),
-            // Defaults are left out.
-            (
-                "strict_health",
-                rules.and_then(|rules| rules.strict_health.then_some(json!(true))),
-            ),
-            (
-                "trust_forwarded",
-                rules.and_then(|rules| (!rules.check_forwarded).then_some(json!(true))),
-            ),
-            (
-                "redirect_root",
-                rules.and_then(|rules| (!rules.redirect_root).then_some(json!(false))),
-            ),
-            (
-                "delivery",
-                rules.and_then(|rules| rules.safe_retries.then(|| json!("retry if harmless"))),
-            ),
-            ("node_selector", Some(json!(stage.node_selector))),
-            ("max_wait", Some(format_duration(stage.max_wait))),
-            ("timeout", Some(format_duration(stage.timeout))),
-            ("anti_affinity", Some(names(&stage.anti_affinity))),
-            ("gpus", (gpus > 0).then(|| format_parts(gpus, 100))),
-            ("gpu_memory", (gpu_memory > 0).then(|| format_size(gpu_memory))),
-            ("cpus", (cpus > 0).then(|| format_parts(cpus, 1000))),
-            ("memory", (memory > 0).then(|| format_size(memory))),
-            ("max_memory", stage.max_memory.map(format_size)),
-        ];
-        let keys = keys
-            .into_iter()
-            .filter_map(|(key, value)| Some((key.to_owned(), value?)));
-        fields.extend(keys);
+        for (key, shown) in setting::values(&table::ALL, stage) {
+            let value = match shown {
+                Shown::Size(bytes) => format_size(bytes),
+                Shown::Time(time) => format_duration(time),
+                Shown::Plain(value) => value,
+            };
+            fields.insert(key.into(), value);
+        }
+        fields.insert("anti_affinity".into(), names(&stage.anti_affinity));
         fields.insert("args".into(), args_as_texts(stage));
         if stage.has_one_env() {
             fields.insert("env".into(), json!(stage.env.first().unwrap_or(&BTreeMap::new())));
@@ -171,14 +128,6 @@ fn format_duration(time: Duration) -> Value {
     match time.is_zero() {
         true => Value::from("0s"),
         false => Value::from(format!("{time:?}")),
-    }
-}
-
-/// Converts a number of parts to units, such as 50 hundredths to 0.5. `whole`: number of parts in a unit.
-fn format_parts(parts: u32, whole: u32) -> Value {
-    match parts % whole {
-        0 => Value::from(parts / whole),
-        _ => Value::from(f64::from(parts) / f64::from(whole)),
     }
 }
 

@@ -3,11 +3,13 @@
 //! Parsing has no side effects. It collects all mistakes with their lines and columns. Callers check later whether the
 //! Python classes exist, and report missing ones with [`Manifest::key_errors`], which adds the lines and columns.
 
-mod args;
 mod draft;
+mod keys;
 mod problem;
 mod read;
 mod rollout;
+mod schema;
+pub(crate) mod stage;
 mod timeout;
 mod warnings;
 mod yaml;
@@ -17,14 +19,12 @@ use std::path::Path;
 use mosec_types::spec::InvalidSpec;
 use mosec_types::{PipelineSpec, StageSpec};
 
-use self::draft::{Draft, KEYS};
+use self::draft::Draft;
 use self::read::{FromNode as _, Reader};
 use self::yaml::{Node, Value};
 
+pub(crate) use self::keys::json_schema;
 pub(crate) use self::problem::{ManifestError, Problem};
-
-/// The JSON Schema of manifests.
-pub(crate) const SCHEMA: &str = include_str!("../../../docs/manifest.schema.json");
 
 /// A valid manifest, converted to a specification.
 #[derive(Debug)]
@@ -67,7 +67,7 @@ impl Manifest {
                 file,
                 "",
                 None,
-                format!("empty, expected the keys {}", KEYS.join(", ")),
+                format!("empty, expected the keys {}", keys::pipeline().join(", ")),
             ));
         }
         if let Some(position) = tree.find_char(mosec_files::text::UNREADABLE) {

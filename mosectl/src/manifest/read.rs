@@ -1,5 +1,6 @@
 //! Reads typed values from a YAML tree and collects all problems.
 
+use std::borrow::Borrow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -60,7 +61,13 @@ impl Reader {
     }
 
     /// Returns the entries of a map. Records a problem for each key that is not in `known`.
-    pub(super) fn fields<'n>(&mut self, path: &str, node: &'n Node, known: &[&str]) -> Option<Fields<'n>> {
+    pub(super) fn fields<'n>(
+        &mut self,
+        path: &str,
+        node: &'n Node,
+        known: &[impl Borrow<str>],
+    ) -> Option<Fields<'n>> {
+        let known: Vec<&str> = known.iter().map(Borrow::borrow).collect();
         let Value::Map(entries) = &node.value else {
             let expected = format!("a map with the keys {}", known.join(", "));
             return self.record_unexpected(path, node, &expected);
@@ -164,6 +171,11 @@ pub(super) fn join(path: &str, key: &str) -> String {
     } else {
         format!("{path}.{key}")
     }
+}
+
+/// Returns a unique replacement for a missing name, so that it causes no further errors.
+pub(super) fn placeholder(index: usize) -> String {
+    format!("\u{1}{index}")
 }
 
 impl FromNode for String {

@@ -8,20 +8,9 @@ use mosec_types::rollout::{
     HUNDRED_PERCENT, HeaderMatch, Thresholds,
 };
 
-use super::read::{FromNode, Parts, Reader, Share};
+use super::keys;
+use super::read::{FromNode, Reader, Share};
 use super::yaml::{Node, Scalar, Value};
-
-pub(super) const KEYS: &[&str] = &[
-    "max_parallel",
-    "min_healthy_time",
-    "progress_deadline",
-    "canary",
-    "thresholds",
-    "in_place",
-];
-pub(super) const CANARY_KEYS: &[&str] = &["replicas", "weight", "header", "auto_promote"];
-pub(super) const HEADER_KEYS: &[&str] = &["name", "value"];
-pub(super) const THRESHOLD_KEYS: &[&str] = &["max_error_rate", "max_p99", "min_requests"];
 
 /// Number of replicas of a stage, with 0 for all of them.
 struct ReplicaCount(u32);
@@ -52,7 +41,7 @@ impl FromNode for ReplicaCount {
 
 impl FromNode for RolloutSpec {
     fn read(reader: &mut Reader, path: &str, node: &Node) -> Option<Self> {
-        let fields = reader.fields(path, node, KEYS)?;
+        let fields = reader.fields(path, node, &keys::rollout())?;
         let max_parallel: Option<ReplicaCount> = reader.optional(&fields, "max_parallel");
         let canary: Option<CanarySpec> = reader.optional(&fields, "canary");
         let min_healthy_time: Option<Duration> = reader.optional(&fields, "min_healthy_time");
@@ -76,7 +65,7 @@ impl FromNode for RolloutSpec {
 
 impl FromNode for CanarySpec {
     fn read(reader: &mut Reader, path: &str, node: &Node) -> Option<Self> {
-        let fields = reader.fields(path, node, CANARY_KEYS)?;
+        let fields = reader.fields(path, node, &keys::canary())?;
         let replicas: Option<ReplicaCount> = reader.optional(&fields, "replicas");
         let weight: Option<Share> = reader.optional(&fields, "weight");
         let header = reader.optional(&fields, "header");
@@ -106,7 +95,7 @@ impl FromNode for CanarySpec {
 
 impl FromNode for HeaderMatch {
     fn read(reader: &mut Reader, path: &str, node: &Node) -> Option<Self> {
-        let fields = reader.fields(path, node, HEADER_KEYS)?;
+        let fields = reader.fields(path, node, &keys::header())?;
         let name: Option<String> = reader.required(&fields, "name", "the header's name, such as x-canary");
         let value = reader.required(&fields, "value", "the header's value");
         Some(Self {
@@ -118,7 +107,7 @@ impl FromNode for HeaderMatch {
 
 impl FromNode for Thresholds {
     fn read(reader: &mut Reader, path: &str, node: &Node) -> Option<Self> {
-        let fields = reader.fields(path, node, THRESHOLD_KEYS)?;
+        let fields = reader.fields(path, node, &keys::thresholds())?;
         let max_errors: Option<Share> = reader.optional(&fields, "max_error_rate");
         let max_p99 = reader.optional(&fields, "max_p99");
         let min_requests: Option<u32> = reader.optional(&fields, "min_requests");
@@ -127,25 +116,5 @@ impl FromNode for Thresholds {
             max_p99,
             min_requests: min_requests.unwrap_or(DEFAULT_MIN_REQUESTS),
         })
-    }
-}
-
-/// Hundredths of a GPU.
-pub(super) struct Gpus(pub(super) u32);
-
-impl FromNode for Gpus {
-    fn read(reader: &mut Reader, path: &str, node: &Node) -> Option<Self> {
-        Parts::<{ mosec_types::resources::WHOLE_GPU }>::read(reader, path, node)
-            .map(|Parts(parts)| Self(parts))
-    }
-}
-
-/// Thousandths of a CPU.
-pub(super) struct Cpus(pub(super) u32);
-
-impl FromNode for Cpus {
-    fn read(reader: &mut Reader, path: &str, node: &Node) -> Option<Self> {
-        Parts::<{ mosec_types::resources::WHOLE_CPU }>::read(reader, path, node)
-            .map(|Parts(parts)| Self(parts))
     }
 }

@@ -3,10 +3,8 @@
 use mosec_types::units::parse_number;
 
 use super::problem::{MAX_SHOWN, Problem};
+use super::stage;
 use super::yaml::{Node, Value};
-
-/// Keys of a stage with a size of memory.
-const MEMORY_KEYS: [&str; 3] = ["memory", "gpu_memory", "max_memory"];
 
 /// Returns the warnings about a manifest, which may be invalid.
 pub(super) fn find(manifest: &Node) -> Vec<Problem> {
@@ -34,7 +32,7 @@ pub(super) fn find(manifest: &Node) -> Vec<Problem> {
         &split_requirement,
     );
     for (index, stage) in get(manifest, "stages").map_or(&[][..], items).iter().enumerate() {
-        for key in MEMORY_KEYS {
+        for key in stage::size_keys() {
             check(format!("stages[{index}].{key}"), get(stage, key), &|node| {
                 missing_unit(node, 1 << 20)
             });

@@ -382,40 +382,12 @@ fn mistakes_with_engines_are_reported_with_their_position() {
     }
 }
 
-/// The schema for editors and the parser accept the same keys.
 #[test]
-fn the_schema_has_all_keys_and_no_others() {
-    let schema: serde_json::Value = serde_json::from_str(SCHEMA).unwrap();
-    let objects: [(&str, &[&str]); 8] = [
-        ("", KEYS),
-        ("/properties/stages/items", draft::STAGE_KEYS),
-        ("/properties/routes/items", draft::ROUTE_KEYS),
-        ("/$defs/spread", draft::SPREAD_KEYS),
-        ("/properties/rollout", rollout::KEYS),
-        ("/properties/rollout/properties/canary", rollout::CANARY_KEYS),
-        (
-            "/properties/rollout/properties/canary/properties/header",
-            rollout::HEADER_KEYS,
-        ),
-        (
-            "/properties/rollout/properties/thresholds",
-            rollout::THRESHOLD_KEYS,
-        ),
-    ];
-    for (pointer, parser_keys) in objects {
-        let object = schema.pointer(pointer).unwrap();
-        let mut schema_keys: Vec<_> = object["properties"]
-            .as_object()
-            .unwrap()
-            .keys()
-            .map(String::as_str)
-            .collect();
-        let mut parser_keys = parser_keys.to_vec();
-        schema_keys.sort_unstable();
-        parser_keys.sort_unstable();
-        assert_eq!(schema_keys, parser_keys, "{pointer}");
-        assert_eq!(object["additionalProperties"], false, "{pointer}");
-    }
+fn the_published_schema_is_current() {
+    assert!(
+        json_schema() == include_str!("../../../../docs/manifest.schema.json"),
+        "run `cargo run --bin mosectl schema > docs/manifest.schema.json`"
+    );
 }
 
 #[test]
@@ -683,7 +655,10 @@ fn each_mistake_is_reported_with_its_position() {
 fn missing_keys_are_reported() {
     assert_eq!(
         problems(""),
-        [format!("p.yaml: empty, expected the keys {}", KEYS.join(", "))]
+        [format!(
+            "p.yaml: empty, expected the keys {}",
+            keys::pipeline().join(", ")
+        )]
     );
     assert_eq!(
         problems("timeout: 1s\n"),
@@ -700,7 +675,7 @@ fn missing_keys_are_reported() {
         problems("- a\n"),
         [format!(
             "p.yaml:1:1: expected a map with the keys {}, found a list",
-            KEYS.join(", ")
+            keys::pipeline().join(", ")
         )]
     );
     assert!(

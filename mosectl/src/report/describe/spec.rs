@@ -4,11 +4,12 @@ use std::collections::BTreeSet;
 use std::fmt::Write as _;
 use std::time::Duration;
 
-use mosec_types::resources::{WHOLE_CPU, WHOLE_GPU};
 use mosec_types::spec::{Batching, Delivery, Spread};
 use mosec_types::{PipelineSpec, StageSpec};
 use serde_json::Value;
 
+use crate::manifest::stage::setting::{self, Shown};
+use crate::manifest::stage::table;
 use crate::report::format::{dash, format_size, new_table};
 use crate::report::status::StageReport;
 use crate::terminal::sanitize;
@@ -206,20 +207,18 @@ fn format_batch(stage: &StageSpec) -> String {
 
 /// Lists the resources that replicas need, the rules for their placement, and the limits of their processes.
 fn format_needs(spec: &PipelineSpec, stage: &StageSpec) -> String {
-    let needs = &stage.needs;
-    let mut parts = Vec::new();
-    if needs.gpus > 0 {
-        parts.push(format!("gpus={}", f64::from(needs.gpus) / f64::from(WHOLE_GPU)));
-    }
-    if needs.gpu_memory > 0 {
-        parts.push(format!("gpu_memory={}", format_size(needs.gpu_memory)));
-    }
-    if needs.cpus > 0 {
-        parts.push(format!("cpus={}", f64::from(needs.cpus) / f64::from(WHOLE_CPU)));
-    }
-    if needs.memory > 0 {
-        parts.push(format!("memory={}", format_size(needs.memory)));
-    }
+    let format = |(key, shown)| match shown {
+        Shown::Size(bytes) => format!("{key}={}", format_size(bytes)),
+        Shown::Time(time) => format!("{key}={}", format_duration(time)),
+        Shown::Plain(value) => format!("{key}={value}"),
+    };
+    // Every engine has a `start_timeout`, which is usually the default.
+    let is_listed = |(key, _): &(&str, Shown)| stage.engine.is_none() || *key != "start_timeout";
+    let list = |settings: Vec<_>| {
+        let values = setting::values(&settings, stage);
+        values.into_iter().filter(is_listed).map(format)
+    };
+    let mut parts: Vec<_> = list(table::resources()).collect();
     let labels = stage.node_selector.iter();
     parts.extend(labels.map(|(key, value)| format!("{key}={value}")));
     parts.extend(stage.spread.iter().map(|Spread { by, max }| match max {
@@ -231,26 +230,7 @@ fn format_needs(spec: &PipelineSpec, stage: &StageSpec) -> String {
     if !others.is_empty() {
         parts.push(format!("anti_affinity={}", others.join(",")));
     }
-    parts.extend(
-        stage
-            .max_concurrency
-            .map(|count| format!("max_concurrency={count}")),
-    );
-    parts.extend(
-        stage
-            .max_requests
-            .map(|requests| format!("max_requests={requests}")),
-    );
-    parts.extend(
-        stage
-            .max_memory
-            .map(|bytes| format!("max_memory={}", format_size(bytes))),
-    );
-    parts.extend(
-        stage
-            .start_timeout
-            .map(|time| format!("start_timeout={}", format_duration(time))),
-    );
+    parts.extend(list(table::limits()));
     if parts.is_empty() {
         dash()
     } else {

@@ -1,7 +1,7 @@
 //! Reads the key `args` of a stage, and converts it to JSON.
 
-use super::read::{FromNode, Reader, join};
-use super::yaml::{Node, Scalar, ScalarKind, Value};
+use crate::manifest::read::{FromNode, Reader, join};
+use crate::manifest::yaml::{Node, Scalar, ScalarKind, Value};
 
 /// Arguments as the text of a JSON object, with the keys in the order of the manifest. `None` if there are none.
 pub(super) struct Args(pub(super) Option<String>);

@@ -1,0 +1,240 @@
+//! The table of stage settings. The parser, the JSON Schema, `plan` and `describe` follow from it (ADR 42).
+//!
+//! A row names a key and its type, and stores its value. If [`StageSpec`] has a field with the key's name,
+//! `plan` and `describe` find the value there. Other rows need [`Setting::show`].
+
+use std::sync::LazyLock;
+
+use mosec_types::StageSpec;
+use mosec_types::resources::{MAX_GPUS, WHOLE_CPU, WHOLE_GPU};
+use mosec_types::spec::{
+    DEFAULT_ATTEMPTS, DEFAULT_HEALTH_PATH, EngineRules, MAX_ATTEMPTS, MAX_BATCH_SIZE, MAX_CONCURRENCY,
+    MAX_REPLICAS, MAX_SPREADS,
+};
+use serde_json::json;
+
+use super::Spreads;
+use super::args::Args;
+use super::setting::{Setting, Shown};
+use crate::manifest::read::{Names, Parts, Size};
+use crate::manifest::schema::Key;
+
+/// All settings, in the order in which they are read.
+pub(crate) static ALL: LazyLock<Vec<Setting>> = LazyLock::new(|| {
+    let groups = [basics(), resources(), placement(), limits(), engines()];
+    groups.into_iter().flatten().collect()
+});
+
+/// The program of a stage, and how it gets requests. `describe` has its own columns for these.
+fn basics() -> Vec<Setting> {
+    let texts = json!({"$ref": "#/$defs/texts"});
+    vec![
+        Key::text("name")
+            .with("minLength", 1)
+            .with("maxLength", 200)
+            .help("Unique in the pipeline.")
+            .read_first(),
+        Key::text("worker")
+            .with("pattern", "^[^:]+:[^:]+$")
+            .help("module:Class of a subclass of mosec.Worker.")
+            .read_first()
+            .show(|stage| {
+                let class = format!("{}:{}", stage.module, stage.class);
+                stage.engine.is_none().then(|| Shown::plain(class))
+            }),
+        Key::new("args", json!({"type": "object"}))
+            .help("Keyword arguments for __init__ of the worker class, as JSON values.")
+            .read(|stage, Args(args)| stage.args = args),
+        Key::text("engine")
+            .with("pattern", r"\{(socket|port)\}")
+            .help(
+                "Command that starts an HTTP server, instead of a worker. {socket} or {port} is the \
+                 address on which it must listen.",
+            )
+            .read_first()
+            .show(|stage| Some(Shown::plain(&stage.engine.as_ref()?.command))),
+        Key::count("replicas")
+            .with("maximum", MAX_REPLICAS)
+            .with("default", 1)
+            .help("Number of worker processes in the whole cluster.")
+            .read(|stage, count| stage.replicas = count),
+        Key::count("max_batch_size")
+            .with("maximum", MAX_BATCH_SIZE)
+            .with("default", 1)
+            .help("Maximum number of requests in one call of forward.")
+            .read_for_batches(|stage, count| stage.max_batch_size = count),
+        Key::time("max_wait")
+            .with("default", "10ms")
+            .help("Maximum time that a batch waits for more requests.")
+            .read_for_batches(|stage, time| stage.max_wait = time),
+        Key::choice("batching", &["window", "adaptive"])
+            .with("default", "window")
+            .help("When an incomplete batch starts.")
+            .read_for_batches(|stage, batching| stage.batching = batching),
+        Key::time("timeout")
+            .with("default", "3s")
+            .help(
+                "Maximum time of one call of forward. For an engine: longest time without data, 10m by \
+                 default.",
+            )
+            .read(|stage, time| stage.timeout = time),
+        Key::new(
+            "env",
+            json!({"oneOf": [texts, {"type": "array", "items": texts}]}),
+        )
+        .help("Environment variables: one map for all replicas, or one map for each.")
+        .read_into_draft(|draft, env| draft.env = Some(env)),
+        Key::new("node_selector", texts)
+            .help("Labels that a node must have to run this stage.")
+            .read(|stage, labels| stage.node_selector = labels),
+        Key::choice("delivery", &["retry", "at_most_once"])
+            .with("default", "retry")
+            .help("Whether a request is retried if its replica fails before it has responded.")
+            .read(|stage, delivery| {
+                stage.delivery = delivery;
+                if let Some(engine) = &mut stage.engine {
+                    engine.rules.safe_retries = false;
+                }
+            })
+            .show(|stage| {
+                let is_safe = stage.engine.as_ref()?.rules.safe_retries;
+                is_safe.then(|| Shown::plain("retry if harmless"))
+            }),
+        Key::count("attempts")
+            .with("maximum", MAX_ATTEMPTS)
+            .with("default", DEFAULT_ATTEMPTS)
+            .help("Maximum number of times that a request is sent to a replica of this stage.")
+            .read(|stage, count| stage.attempts = count),
+    ]
+}
+
+/// Resources that each replica reserves. `describe` lists those that are set.
+pub(crate) fn resources() -> Vec<Setting> {
+    let fraction = json!({"type": ["number", "string"], "pattern": "^[0-9.]+m?$", "minimum": 0});
+    vec![
+        Key::new("gpus", fraction.clone())
+            .with("maximum", MAX_GPUS)
+            .help("GPUs of each replica: a whole number, or a fraction to share one. 0 hides all GPUs.")
+            .read_into_draft(|draft, Parts::<WHOLE_GPU>(parts)| {
+                draft.spec.needs.gpus = parts;
+                draft.hides_gpus = parts == 0;
+            })
+            .show(|stage| Shown::parts(stage.needs.gpus, WHOLE_GPU)),
+        Key::size("gpu_memory")
+            .help("Memory that each GPU must have.")
+            .read(|stage, Size(bytes)| stage.needs.gpu_memory = bytes)
+            .show(|stage| Shown::size(stage.needs.gpu_memory)),
+        Key::new("cpus", fraction)
+            .with("default", 0)
+            .help("Processors that each replica reserves. Not enforced.")
+            .read(|stage, Parts::<WHOLE_CPU>(parts)| stage.needs.cpus = parts)
+            .show(|stage| Shown::parts(stage.needs.cpus, WHOLE_CPU)),
+        Key::size("memory")
+            .help("Memory that each replica reserves. Also a limit, if the system permits it.")
+            .read(|stage, Size(bytes)| stage.needs.memory = bytes)
+            .show(|stage| Shown::size(stage.needs.memory)),
+    ]
+}
+
+/// Rules for placing replicas. `describe` has its own notation for these.
+fn placement() -> Vec<Setting> {
+    let rule = json!({"$ref": "#/$defs/spread"});
+    let rules = json!({"type": "array", "maxItems": MAX_SPREADS, "items": rule});
+    vec![
+        Key::new("spread", json!({"oneOf": [rule, rules]}))
+            .help("Node labels over whose values the replicas are spread, the most important first.")
+            .read(|stage, Spreads(rules)| stage.spread = rules),
+        Key::list("anti_affinity", json!({"type": "string", "minLength": 1}))
+            .with("uniqueItems", true)
+            .help("Stages that never run on the same node as this one.")
+            .read_into_draft(|draft, Names(names)| draft.anti_affinity = names),
+    ]
+}
+
+/// The keys of one rule in `spread`.
+pub(in crate::manifest) fn spread() -> Vec<Key> {
+    vec![
+        Key::text("by")
+            .with("minLength", 1)
+            .with("maxLength", 200)
+            .help("Label of nodes, or node for single nodes."),
+        Key::count("max").with("maximum", MAX_REPLICAS).help(
+            "Maximum number of replicas on all nodes with the same value. Without it, replicas are \
+             spread as evenly as possible.",
+        ),
+    ]
+}
+
+/// Limits of each replica. `describe` lists those that are set.
+pub(crate) fn limits() -> Vec<Setting> {
+    vec![
+        Key::count("max_concurrency")
+            .with("maximum", MAX_CONCURRENCY)
+            .help(
+                "Maximum number of requests that one replica has at the same time. The default is 1 for \
+                 workers and 256 for engines.",
+            )
+            .read(|stage, count| stage.max_concurrency = Some(count)),
+        Key::count("max_requests")
+            .help("Number of requests after which a worker process is replaced.")
+            .read(|stage, count| stage.max_requests = Some(count)),
+        Key::size("max_memory")
+            .help("Private memory above which a worker process is replaced.")
+            .read(|stage, Size(bytes)| stage.max_memory = Some(bytes)),
+        Key::time("start_timeout")
+            .with("default", "30m")
+            .help("Maximum time until a worker or an engine is ready.")
+            .read(|stage, time| match &mut stage.engine {
+                Some(engine) => engine.start_timeout = time,
+                None => stage.start_timeout = Some(time),
+            })
+            .show(|stage| Some(Shown::Time(stage.engine.as_ref()?.start_timeout))),
+    ]
+}
+
+/// Settings that only engines have. `plan` leaves out flags that have their default.
+fn engines() -> Vec<Setting> {
+    vec![
+        Key::text("health")
+            .with("pattern", "^/")
+            .with("default", DEFAULT_HEALTH_PATH)
+            .help("Path that responds without an error when the engine is ready.")
+            .read_for_engine(|engine, path| {
+                engine.health = path;
+                engine.rules.strict_health = true;
+            })
+            .show(|stage| Some(Shown::plain(&stage.engine.as_ref()?.health))),
+        Key::text("affinity")
+            .with("pattern", r"^(prompt|(header|cookie):\S+)$")
+            .help("Sends related requests to the same engine: prompt, header:NAME or cookie:NAME.")
+            .read_for_engine(|engine, affinity| engine.affinity = Some(affinity))
+            .show(|stage| stage.engine.as_ref()?.affinity.as_ref().map(Shown::plain)),
+        Key::flag("strict_health")
+            .help(
+                "Whether a status of 400 to 499 fails a health check. The default is true if the stage \
+                 sets health.",
+            )
+            .read_for_engine(|engine, is_strict| engine.rules.strict_health = is_strict)
+            .show(|stage| rules(stage)?.strict_health.then(|| Shown::plain(true))),
+        Key::flag("trust_forwarded")
+            .with("default", false)
+            .help(
+                "Whether the engine gets the x-forwarded-* headers of any client, and not only those of \
+                 trusted proxies.",
+            )
+            .read_for_engine(|engine, trusts: bool| engine.rules.check_forwarded = !trusts)
+            .show(|stage| (!rules(stage)?.check_forwarded).then(|| Shown::plain(true))),
+        Key::flag("redirect_root")
+            .with("default", true)
+            .help(
+                "Whether a browser that opens the path strip is redirected to this path with a final \
+                 slash.",
+            )
+            .read_for_engine(|engine, redirects| engine.rules.redirect_root = redirects)
+            .show(|stage| (!rules(stage)?.redirect_root).then(|| Shown::plain(false))),
+    ]
+}
+
+fn rules(stage: &StageSpec) -> Option<EngineRules> {
+    Some(stage.engine.as_ref()?.rules)
+}
