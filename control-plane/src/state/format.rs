@@ -168,20 +168,21 @@ pub(super) fn spec_format(spec: &PipelineSpec) -> Format {
         keys,
         rollout,
     } = spec;
-    if source.has_requirement_files() {
-        return feature_format(Feature::RequirementFiles);
-    }
-    if rollout.in_place {
-        return feature_format(Feature::InPlace);
-    }
-    let own = second_if(rollout.progress_deadline.is_some() || drain_timeout.is_some() || keys.is_required());
+    let files = source.has_requirement_files();
+    let own = [
+        format_if(files, feature_format(Feature::RequirementFiles)),
+        format_if(rollout.in_place, feature_format(Feature::InPlace)),
+        format_if(rollout.progress_deadline.is_some(), SECOND),
+        format_if(drain_timeout.is_some() || keys.is_required(), SECOND),
+    ];
     let parts = stages
         .iter()
         .map(stage_format)
         .chain(routes.iter().map(route_format));
-    parts.fold(own, Format::max)
+    parts.chain(own).fold(FIRST, Format::max)
 }
 
+/// A new field also needs a [`Feature`], because agents and gateways of earlier releases would ignore it.
 fn stage_format(stage: &StageSpec) -> Format {
     let StageSpec {
         name: _,
@@ -209,18 +210,16 @@ fn stage_format(stage: &StageSpec) -> Format {
         args,
         start_timeout,
     } = stage;
-    if start_timeout.is_some() {
-        return feature_format(Feature::StartTimeout);
-    }
-    if args.is_some() {
-        return feature_format(Feature::Args);
-    }
-    if engine.as_ref().is_some_and(|engine| !engine.rules.are_off()) {
-        return THIRD;
-    }
-    let has_separation = !spread.is_empty() || !anti_affinity.is_empty();
-    let has_worker_limits = max_requests.is_some() || max_memory.is_some();
-    second_if(has_separation || has_worker_limits || max_concurrency.is_some() || engine.is_some())
+    let has_rules = engine.as_ref().is_some_and(|engine| !engine.rules.are_off());
+    let formats = [
+        format_if(!spread.is_empty() || !anti_affinity.is_empty(), SECOND),
+        format_if(max_requests.is_some() || max_memory.is_some(), SECOND),
+        format_if(max_concurrency.is_some() || engine.is_some(), SECOND),
+        format_if(has_rules, THIRD),
+        format_if(args.is_some(), feature_format(Feature::Args)),
+        format_if(start_timeout.is_some(), feature_format(Feature::StartTimeout)),
+    ];
+    formats.into_iter().fold(FIRST, Format::max)
 }
 
 fn route_format(route: &RouteSpec) -> Format {
@@ -231,11 +230,11 @@ fn route_format(route: &RouteSpec) -> Format {
         methods,
         public,
     } = route;
-    second_if(*public || !methods.is_empty() || !strip.is_empty())
+    format_if(*public || !methods.is_empty() || !strip.is_empty(), SECOND)
 }
 
-fn second_if(condition: bool) -> Format {
-    if condition { SECOND } else { FIRST }
+fn format_if(is_used: bool, format: Format) -> Format {
+    if is_used { format } else { FIRST }
 }
 
 #[cfg(test)]

@@ -110,42 +110,66 @@ impl TryFrom<proto::PythonSource> for PythonSource {
 
 impl From<&StageSpec> for proto::StageSpec {
     fn from(stage: &StageSpec) -> Self {
-        let delivery = match stage.delivery {
+        let StageSpec {
+            name,
+            module,
+            class,
+            args,
+            engine,
+            replicas,
+            max_batch_size,
+            max_concurrency,
+            max_wait,
+            batching,
+            timeout,
+            env,
+            node_selector,
+            delivery,
+            attempts,
+            mime,
+            streaming,
+            request_headers,
+            needs,
+            spread,
+            anti_affinity,
+            max_requests,
+            max_memory,
+            start_timeout,
+        } = stage.clone();
+        let delivery = match delivery {
             Delivery::Retry => proto::Delivery::Retry,
             Delivery::AtMostOnce => proto::Delivery::AtMostOnce,
         };
-        let batching = match stage.batching {
+        let batching = match batching {
             Batching::Window => proto::Batching::Window,
             Batching::Adaptive => proto::Batching::Adaptive,
         };
-        let env = |variables: &std::collections::BTreeMap<_, _>| proto::Environment {
-            variables: variables.clone(),
-        };
+        let to_env = |variables| proto::Environment { variables };
         Self {
-            name: stage.name.clone(),
-            module: stage.module.clone(),
-            class: stage.class.clone() + stage.args.as_ref().map_or("", |_| ARGS_REMARK),
-            args: stage.args.clone(),
-            replicas: stage.replicas,
-            max_batch_size: stage.max_batch_size,
-            max_wait_ms: to_millis(stage.max_wait),
-            timeout_ms: to_millis(stage.timeout),
-            env: stage.env.iter().map(env).collect(),
-            node_selector: stage.node_selector.clone(),
+            name,
+            module,
+            class: class + args.as_ref().map_or("", |_| ARGS_REMARK),
+            args,
+            replicas,
+            max_batch_size,
+            max_wait_ms: to_millis(max_wait),
+            timeout_ms: to_millis(timeout),
+            env: env.into_iter().map(to_env).collect(),
+            node_selector,
             delivery: delivery.into(),
-            attempts: stage.attempts,
-            mime: stage.mime.clone(),
-            streaming: stage.streaming,
-            request_headers: stage.request_headers.clone(),
-            needs: Some((&stage.needs).into()),
+            attempts,
+            mime,
+            streaming,
+            request_headers,
+            needs: Some((&needs).into()),
             batching: batching.into(),
-            spread: stage.spread.iter().map(Into::into).collect(),
-            anti_affinity: stage.anti_affinity.iter().map(|stage| stage.0.into()).collect(),
-            max_requests: stage.max_requests,
-            max_memory: stage.max_memory,
-            start_timeout_ms: stage.start_timeout.map(to_millis),
-            engine: stage.engine.as_ref().map(Into::into),
-            max_concurrency: stage.max_concurrency,
+            spread: spread.iter().map(Into::into).collect(),
+            anti_affinity: anti_affinity.iter().map(|stage| stage.0.into()).collect(),
+            max_requests,
+            max_memory,
+            start_timeout_ms: start_timeout.map(to_millis),
+            engine: engine.as_ref().map(Into::into),
+            max_concurrency,
         }
     }
 }
