@@ -3,6 +3,7 @@
 use std::fmt;
 
 use mosec_wire::control::ControlError;
+use tonic::Code;
 
 use crate::terminal;
 
@@ -130,17 +131,12 @@ impl<E: Into<anyhow::Error>> From<E> for Failure {
         } else {
             Exit::Failed
         };
-        Self {
-            exit,
-            error,
-            hint: None,
-            interrupted: None,
-        }
+        Self::new(exit, error)
     }
 }
 
 /// Converts the error of a call. Adds `hint` if the call was rejected with one of `codes`.
-pub(crate) fn call_failure(error: ControlError, codes: &[tonic::Code], hint: &str) -> Failure {
+pub(crate) fn call_failure(error: ControlError, codes: &[Code], hint: &str) -> Failure {
     let has_code = matches!(&error, ControlError::Rejected { code, .. } if codes.contains(code));
     let failure = Failure::from(error);
     if has_code { failure.hint(hint) } else { failure }
@@ -149,18 +145,19 @@ pub(crate) fn call_failure(error: ControlError, codes: &[tonic::Code], hint: &st
 /// Converts the error of a call about a pipeline. Adds `hint` if the operation is not possible now, or another hint if
 /// the pipeline, stage or revision does not exist.
 pub(crate) fn pipeline_call_failure(error: ControlError, hint: &str) -> Failure {
-    let failure = call_failure(error, &[tonic::Code::FailedPrecondition], hint);
-    let is_missing = matches!(
-        failure.error.downcast_ref(),
-        Some(ControlError::Rejected {
-            code: tonic::Code::NotFound,
-            ..
-        })
-    );
-    match is_missing {
-        true => failure.hint("`mosectl status` lists the pipelines with their stages and revisions"),
-        false => failure,
+    match error {
+        ControlError::Rejected {
+            code: Code::NotFound, ..
+        } => {
+            Failure::from(error).hint("`mosectl status` lists the pipelines with their stages and revisions")
+        }
+        _ => call_failure(error, &[Code::FailedPrecondition], hint),
     }
+}
+
+/// Converts the error of a call that only names a pipeline.
+pub(crate) fn hint_if_no_pipeline(error: ControlError) -> Failure {
+    call_failure(error, &[Code::NotFound], "`mosectl status` lists the pipelines")
 }
 
 #[cfg(test)]

@@ -8,7 +8,7 @@
 //! | `commands` | One module for each command |
 //! | `deploy` | Turns a script or manifest into a revision, and follows its rollout |
 //! | `options` | Options of several commands, such as `--output` and `--watch` |
-//! | [`connect`] | Finds the control plane |
+//! | `connect` | Finds the control plane |
 //! | `local` | The cluster of `mosectl up` |
 //! | `report` | Formats the responses of the control plane, without side effects |
 //! | `manifest` | Parses manifests, without side effects |
@@ -17,7 +17,7 @@
 
 pub mod cli;
 mod commands;
-pub mod connect;
+mod connect;
 mod deploy;
 mod failure;
 mod local;

@@ -7,8 +7,7 @@ use mosec_types::units::parse_number;
 use crate::connect::{Connection, connect};
 use crate::failure::Result;
 use crate::options::Output;
-use crate::report::audit::{self, AuditReport};
-use crate::terminal;
+use crate::report::audit;
 
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "\
@@ -28,7 +27,5 @@ pub(crate) struct Args {
 pub(crate) async fn run(args: Args) -> Result {
     let cluster = connect(&args.connection)?;
     let records = cluster.client.audit(args.limit).await?;
-    let records: Vec<_> = records.into_iter().map(AuditReport::from).collect();
-    let text = args.output.format(records.as_slice(), audit::render)?;
-    Ok(terminal::print(&text)?)
+    args.output.print_list(records, audit::render)
 }

@@ -1,11 +1,9 @@
 //! `mosectl delete`: deletes a pipeline.
 
 use mosec_types::PipelineName;
-use mosec_wire::control::ControlError;
-use tonic::Code;
 
 use crate::connect::{Connection, connect_for_write};
-use crate::failure::{Failure, Result};
+use crate::failure::{Result, hint_if_no_pipeline};
 use crate::terminal;
 
 #[derive(Debug, clap::Args)]
@@ -21,13 +19,7 @@ pub(crate) struct Args {
 
 pub(crate) async fn run(args: Args) -> Result {
     let cluster = connect_for_write(&args.connection)?;
-    match cluster.client.delete(&args.pipeline).await {
-        Ok(()) => Ok(terminal::print(&format!("deleted {}\n", args.pipeline))?),
-        Err(
-            error @ ControlError::Rejected {
-                code: Code::NotFound, ..
-            },
-        ) => Err(Failure::from(error).hint("`mosectl status` lists the pipelines")),
-        Err(error) => Err(error.into()),
-    }
+    let deleted = cluster.client.delete(&args.pipeline).await;
+    deleted.map_err(hint_if_no_pipeline)?;
+    Ok(terminal::print(&format!("deleted {}\n", args.pipeline))?)
 }

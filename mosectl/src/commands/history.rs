@@ -1,14 +1,11 @@
 //! `mosectl history`: lists the deployments of a pipeline.
 
 use mosec_types::PipelineName;
-use mosec_wire::control::ControlError;
-use tonic::Code;
 
 use crate::connect::{Connection, connect};
-use crate::failure::{Failure, Result};
+use crate::failure::{Result, hint_if_no_pipeline};
 use crate::options::Output;
-use crate::report::history::{self, DeploymentReport};
-use crate::terminal;
+use crate::report::history;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
@@ -22,16 +19,7 @@ pub(crate) struct Args {
 
 pub(crate) async fn run(args: Args) -> Result {
     let cluster = connect(&args.connection)?;
-    let records = match cluster.client.history(&args.pipeline).await {
-        Ok(records) => records,
-        Err(
-            error @ ControlError::Rejected {
-                code: Code::NotFound, ..
-            },
-        ) => return Err(Failure::from(error).hint("`mosectl status` lists the pipelines")),
-        Err(error) => return Err(error.into()),
-    };
-    let records: Vec<_> = records.into_iter().map(DeploymentReport::from).collect();
-    let text = args.output.format(records.as_slice(), history::render)?;
-    Ok(terminal::print(&text)?)
+    let records = cluster.client.history(&args.pipeline).await;
+    let records = records.map_err(hint_if_no_pipeline)?;
+    args.output.print_list(records, history::render)
 }

@@ -12,7 +12,7 @@ use mosec_wire::tls::{API_KEY_PREFIX, generate_api_key, hash_api_key};
 use crate::connect::{Connection, connect, connect_for_write};
 use crate::failure::{Failure, Result};
 use crate::options::Output;
-use crate::report::keys::{self, KeyReport};
+use crate::report::keys;
 use crate::terminal;
 
 #[derive(Debug, clap::Args)]
@@ -96,9 +96,7 @@ pub(crate) async fn run(args: Args) -> Result {
         }
         Action::List { output, connection } => {
             let found = connect(&connection)?.client.keys().await?;
-            let found: Vec<_> = found.into_iter().map(KeyReport::from).collect();
-            let text = output.format(found.as_slice(), keys::render)?;
-            Ok(terminal::print(&text)?)
+            output.print_list(found, keys::render)
         }
         Action::Delete { key, connection } => {
             let cluster = connect_for_write(&connection)?;

@@ -12,7 +12,7 @@ use crate::connect::{Connection, connect, connect_for_write};
 use crate::failure::Result;
 use crate::options::Output;
 use crate::report::format::format_time;
-use crate::report::tokens::{self, TokenReport};
+use crate::report::tokens;
 use crate::terminal;
 
 #[derive(Debug, clap::Args)]
@@ -85,9 +85,7 @@ pub(crate) async fn run(args: Args) -> Result {
         }
         Action::List { output, connection } => {
             let found = connect(&connection)?.client.tokens().await?;
-            let found: Vec<_> = found.into_iter().map(TokenReport::from).collect();
-            let text = output.format(found.as_slice(), tokens::render)?;
-            Ok(terminal::print(&text)?)
+            output.print_list(found, tokens::render)
         }
         Action::Revoke { token, connection } => {
             let id = token

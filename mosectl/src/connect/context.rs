@@ -16,20 +16,20 @@ const FILE: &str = "context.json";
 
 /// Addresses and identity of a running `mosectl up`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Context {
+pub(crate) struct Context {
     /// Addresses of the control plane, as `host:port`.
-    pub control_plane: Vec<String>,
+    pub(crate) control_plane: Vec<String>,
     /// Directory with the operator's certificate and key.
-    pub identity: PathBuf,
+    pub(crate) identity: PathBuf,
     /// URL of the gateway, such as `http://127.0.0.1:8000`.
-    pub gateway: String,
+    pub(crate) gateway: String,
     /// Id of the process that wrote this file.
-    pub pid: u32,
+    pub(crate) pid: u32,
 }
 
 /// Reason why the context file cannot be read or written.
 #[derive(Debug, thiserror::Error)]
-pub enum ContextError {
+pub(crate) enum ContextError {
     #[error("{} must be a directory that only this user can access", .0.display())]
     NotPrivate(PathBuf),
     #[error("cannot access {}", path.display())]
@@ -43,11 +43,11 @@ pub enum ContextError {
 
 /// Directory of the context file.
 #[derive(Debug, Clone)]
-pub struct ContextDir(PathBuf);
+pub(crate) struct ContextDir(PathBuf);
 
 /// State of the context file.
 #[derive(Debug, PartialEq, Eq)]
-pub enum ContextState {
+pub(crate) enum ContextState {
     Missing,
     /// The process that wrote the file has ended without removing the file.
     Stale(Context),
@@ -56,25 +56,21 @@ pub enum ContextState {
 
 /// Published context file, which is removed on drop.
 #[derive(Debug)]
-pub struct PublishedContext {
+pub(crate) struct PublishedContext {
     path: PathBuf,
 }
 
 impl ContextDir {
     /// Returns the current user's directory.
-    pub fn for_current_user() -> Self {
+    pub(crate) fn for_current_user() -> Self {
         match std::env::var_os("XDG_RUNTIME_DIR").map(PathBuf::from) {
             Some(dir) if dir.is_absolute() && dir.is_dir() => Self(dir.join("mosec")),
             _ => Self(PathBuf::from(format!("/tmp/mosec-{}", geteuid().as_raw()))),
         }
     }
 
-    pub fn new(dir: impl Into<PathBuf>) -> Self {
-        Self(dir.into())
-    }
-
     /// Reads the context file and checks whether its process is still running.
-    pub fn find(&self) -> Result<ContextState, ContextError> {
+    pub(crate) fn find(&self) -> Result<ContextState, ContextError> {
         if !self.exists()? {
             return Ok(ContextState::Missing);
         }
@@ -94,7 +90,7 @@ impl ContextDir {
     }
 
     /// Writes the file. Returns `None` if another running process has published its own.
-    pub fn publish(&self, context: &Context) -> Result<Option<PublishedContext>, ContextError> {
+    pub(crate) fn publish(&self, context: &Context) -> Result<Option<PublishedContext>, ContextError> {
         let io_error = |path: &Path| {
             let path = path.to_owned();
             move |source| ContextError::Io { path, source }
@@ -180,7 +176,7 @@ mod tests {
     #[test]
     fn a_published_context_is_found_until_it_is_dropped() {
         let parent = tempfile::tempdir().unwrap();
-        let dir = ContextDir::new(parent.path().join("mosec"));
+        let dir = ContextDir(parent.path().join("mosec"));
         assert_eq!(dir.find().unwrap(), ContextState::Missing);
         let mine = context(std::process::id());
         let published = dir.publish(&mine).unwrap().unwrap();
@@ -198,7 +194,7 @@ mod tests {
     #[test]
     fn the_file_of_an_ended_process_is_stale_and_replaced() {
         let parent = tempfile::tempdir().unwrap();
-        let dir = ContextDir::new(parent.path().join("mosec"));
+        let dir = ContextDir(parent.path().join("mosec"));
         std::mem::forget(dir.publish(&context(UNUSED_PID)).unwrap().unwrap());
         assert_eq!(dir.find().unwrap(), ContextState::Stale(context(UNUSED_PID)));
         let mine = context(std::process::id());
@@ -209,7 +205,7 @@ mod tests {
     #[test]
     fn a_directory_open_to_others_is_rejected() {
         let parent = tempfile::tempdir().unwrap();
-        let dir = ContextDir::new(parent.path().join("mosec"));
+        let dir = ContextDir(parent.path().join("mosec"));
         fs::create_dir(&dir.0).unwrap();
         fs::set_permissions(&dir.0, fs::Permissions::from_mode(0o755)).unwrap();
         assert!(matches!(dir.find(), Err(ContextError::NotPrivate(_))));
@@ -225,7 +221,7 @@ mod tests {
     #[test]
     fn an_invalid_file_causes_an_error_and_can_be_replaced() {
         let parent = tempfile::tempdir().unwrap();
-        let dir = ContextDir::new(parent.path().join("mosec"));
+        let dir = ContextDir(parent.path().join("mosec"));
         DirBuilder::new().mode(0o700).create(&dir.0).unwrap();
         fs::write(dir.0.join(FILE), "{").unwrap();
         assert!(matches!(dir.find(), Err(ContextError::Content { .. })));

@@ -1,6 +1,6 @@
 //! Finds the control plane from flags, environment variables, a running `mosectl up` or the login, in this order.
 
-pub mod context;
+pub(crate) mod context;
 pub(crate) mod login;
 
 use std::path::PathBuf;

@@ -12,6 +12,7 @@ use serde::Serialize;
 
 use crate::failure::Result;
 use crate::old_names::with_old_fields;
+use crate::terminal;
 
 #[derive(Debug, Clone, Copy, Default, ValueEnum)]
 pub(crate) enum Output {
@@ -36,6 +37,16 @@ impl Output {
                 text.context("cannot write JSON")? + "\n"
             }
         })
+    }
+
+    /// Prints the reports of a list of records.
+    pub(crate) fn print_list<R, T: From<R> + Serialize>(
+        self,
+        records: Vec<R>,
+        render: fn(&[T]) -> String,
+    ) -> Result {
+        let reports: Vec<_> = records.into_iter().map(T::from).collect();
+        Ok(terminal::print(&self.format(&reports[..], render)?)?)
     }
 }
 

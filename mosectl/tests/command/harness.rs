@@ -77,8 +77,8 @@ impl User {
     /// Returns the address of the running cluster's control plane.
     pub fn control_plane(&self) -> String {
         let context = fs::read(self.path("run/mosec/context.json")).unwrap();
-        let context: mosectl::connect::context::Context = serde_json::from_slice(&context).unwrap();
-        context.control_plane.concat()
+        let context: serde_json::Value = serde_json::from_slice(&context).unwrap();
+        context["control_plane"][0].as_str().unwrap().to_owned()
     }
 
     /// Starts `mosectl up` and waits until it is ready.
