@@ -124,6 +124,15 @@ def test_every_setting_reaches_the_specification(settings: Any, append: Any, bas
     assert [name for name, value in values.items() if spec(**{name: value}) == spec()] == []
 
 
+def test_scripts_have_the_settings_of_manifests() -> None:
+    schema = json.loads((Path(__file__).parents[2] / "docs/manifest.schema.json").read_text())
+    keys = set(schema["properties"]["stages"]["items"]["properties"])
+    fields = {field.name for settings in (Runtime, Engine) for field in dataclasses.fields(settings)}
+    with_other_names = {"replicas", "max_wait", "engine"}
+    only_in_manifests = {"node_selector", "attempts", "spread", "anti_affinity"}
+    assert keys - fields == with_other_names | only_in_manifests
+
+
 class Positional(Surroundings):
     def __init__(self, model: str, /) -> None: ...
 
