@@ -3,6 +3,7 @@
 use std::fmt;
 use std::str::FromStr;
 
+use hex::FromHex as _;
 use serde::{Deserialize, Serialize};
 
 macro_rules! number {
@@ -200,7 +201,7 @@ impl BundleId {
 
 impl fmt::Display for BundleId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.iter().try_for_each(|byte| write!(f, "{byte:02x}"))
+        f.write_str(&hex::encode(self.0))
     }
 }
 
@@ -222,20 +223,8 @@ impl FromStr for BundleId {
 
 /// Parses a SHA-256 digest that is written as 64 lower-case hexadecimal digits.
 pub(crate) fn parse_digest(text: &str) -> Option<[u8; 32]> {
-    let digit = |byte: u8| match byte {
-        b'0'..=b'9' => Some(byte - b'0'),
-        b'a'..=b'f' => Some(byte - b'a' + 10),
-        _ => None,
-    };
-    let (pairs, rest) = text.as_bytes().as_chunks::<2>();
-    if pairs.len() != 32 || !rest.is_empty() {
-        return None;
-    }
-    let mut digest = [0; 32];
-    for (byte, &[high, low]) in digest.iter_mut().zip(pairs) {
-        *byte = digit(high)? << 4 | digit(low)?;
-    }
-    Some(digest)
+    let is_lower_case = !text.bytes().any(|byte| byte.is_ascii_uppercase());
+    <[u8; 32]>::from_hex(text).ok().filter(|_| is_lower_case)
 }
 
 impl TryFrom<String> for BundleId {

@@ -115,7 +115,7 @@ impl TryFrom<String> for KeyHash {
 
 impl From<KeyHash> for String {
     fn from(hash: KeyHash) -> Self {
-        hash.0.iter().map(|byte| format!("{byte:02x}")).collect()
+        hex::encode(hash.0)
     }
 }
 

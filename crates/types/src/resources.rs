@@ -2,8 +2,6 @@
 
 use serde::{Deserialize, Serialize};
 
-pub use crate::topology::unreserved_gpu_users;
-
 /// Value of [`ResourceRequirements::gpus`] for one whole GPU.
 pub const WHOLE_GPU: u32 = 100;
 /// Value of [`ResourceRequirements::cpus`] for one whole CPU.

@@ -149,7 +149,7 @@ pub(crate) fn encode(frame: &Frame) -> Vec<u8> {
 
 fn main() -> io::Result<()> {
     for frame in samples() {
-        let hex: String = encode(&frame).iter().map(|byte| format!("{byte:02x}")).collect();
+        let hex = hex::encode(encode(&frame));
         writeln!(io::stdout(), "{:?} {hex}", frame.kind())?;
     }
     Ok(())

@@ -37,8 +37,7 @@ impl Release {
 
 fn parse_line(line: &str) -> (String, Vec<u8>) {
     let (kind, hex) = line.split_once(' ').expect("a line has a kind and a frame");
-    let byte = |at| u8::from_str_radix(&hex[at..at + 2], 16).expect("a frame is hexadecimal");
-    (kind.into(), (0..hex.len()).step_by(2).map(byte).collect())
+    (kind.into(), hex::decode(hex).expect("a frame is hexadecimal"))
 }
 
 /// Returns the releases with this build's link version, and the other ones.

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use anyhow::{Context as _, anyhow};
-use mosec_types::resources::unreserved_gpu_users;
+use mosec_types::topology::unreserved_gpu_users;
 use mosec_types::topology::{Deployment, Phase, Placement};
 use mosec_types::{PipelineSpec, Revision};
 use mosec_wire::control::proto;

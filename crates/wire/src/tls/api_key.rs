@@ -4,14 +4,15 @@ use mosec_types::KeyHash;
 use rand::Rng as _;
 use ring::digest;
 
-use super::hex::to_hex;
-
 /// Prefix of all generated keys, so that secret scanners can detect them.
 pub const API_KEY_PREFIX: &str = "mosec_key_";
 
 /// Creates a key with 256 random bits.
 pub fn generate_api_key() -> String {
-    format!("{API_KEY_PREFIX}{}", to_hex(&rand::rng().random::<[u8; 32]>()))
+    format!(
+        "{API_KEY_PREFIX}{}",
+        hex::encode(rand::rng().random::<[u8; 32]>())
+    )
 }
 
 /// Returns the hash that is stored instead of a key. A fast hash is safe, because random keys cannot be guessed.

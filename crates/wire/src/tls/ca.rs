@@ -13,7 +13,6 @@ use ring::digest;
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, CertificateSigningRequestDer};
 
-use super::hex::to_hex;
 use super::{Identity, PeerIdentity, Role, TlsError, Validity, files};
 
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
@@ -158,7 +157,7 @@ impl SigningRequest {
 
     /// Returns the SHA-256 hash of the public key.
     pub fn key_hash(&self) -> String {
-        to_hex(digest::digest(&digest::SHA256, &self.key.subject_public_key_info()).as_ref())
+        hex::encode(digest::digest(&digest::SHA256, &self.key.subject_public_key_info()).as_ref())
     }
 }
 

@@ -3,11 +3,11 @@
 use std::io;
 use std::path::Path;
 
+use hex::FromHex as _;
 use mosec_files::{durable, text};
 use rand::Rng as _;
 
 use super::TlsError;
-use super::hex::{from_hex, to_hex};
 
 pub(super) fn read(path: &Path) -> Result<String, TlsError> {
     text::read_lossy(path).map_err(file_error(path))
@@ -30,14 +30,14 @@ pub(super) fn write(path: &Path, text: &str) -> Result<(), TlsError> {
 /// Returns the secret stored in the file `path`. Creates the file with a random secret if it does not exist.
 pub fn load_or_create_secret(path: &Path) -> Result<[u8; 32], TlsError> {
     if path.exists() {
-        let secret = from_hex(read(path)?.trim()).and_then(|bytes| bytes.try_into().ok());
+        let secret = <[u8; 32]>::from_hex(read(path)?.trim()).ok();
         return secret.ok_or_else(|| {
             let reason = format!("{} does not contain 64 hexadecimal digits", path.display());
             TlsError::invalid("secret", reason)
         });
     }
     let secret: [u8; 32] = rand::rng().random();
-    write(path, &to_hex(&secret))?;
+    write(path, &hex::encode(secret))?;
     Ok(secret)
 }
 

@@ -15,7 +15,6 @@ mod ca;
 mod config;
 mod files;
 mod fingerprint;
-mod hex;
 mod identity;
 mod live;
 mod peer;

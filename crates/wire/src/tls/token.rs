@@ -4,10 +4,10 @@ use std::fmt;
 use std::path::Path;
 use std::str::FromStr;
 
+use hex::FromHex as _;
 use rand::Rng as _;
 use ring::digest;
 
-use super::hex::{from_hex, to_hex};
 use super::{Fingerprint, TlsError, files};
 
 /// Prefix of all tokens, so that secret scanners can detect them.
@@ -29,7 +29,7 @@ impl JoinToken {
     pub fn generate(fingerprint: Fingerprint) -> Self {
         let mut rng = rand::rng();
         Self {
-            id: to_hex(&rng.random::<[u8; 6]>()),
+            id: hex::encode(rng.random::<[u8; 6]>()),
             secret: rng.random(),
             fingerprint,
         }
@@ -56,7 +56,7 @@ impl JoinToken {
 
     /// Returns the secret as hexadecimal digits, the format that the control plane expects.
     pub fn secret(&self) -> String {
-        to_hex(&self.secret)
+        hex::encode(self.secret)
     }
 
     /// Returns the hash of the secret that the cluster stores.
@@ -73,7 +73,7 @@ pub fn hash_secret(id: &str, secret: &str) -> String {
         &digest::SHA256,
         format!("mosec join token {id} {secret}").as_bytes(),
     );
-    to_hex(digest.as_ref())
+    hex::encode(digest.as_ref())
 }
 
 impl fmt::Display for JoinToken {
@@ -97,12 +97,12 @@ impl FromStr for JoinToken {
         let [PREFIX, id, secret, fingerprint] = parts[..] else {
             return Err(invalid("expected mosec1_<id>_<secret>_<fingerprint>"));
         };
-        if from_hex(id).is_none_or(|id| id.len() != 6) {
+        if <[u8; 6]>::from_hex(id).is_err() {
             return Err(invalid(
                 "its ID does not have 12 hexadecimal digits: copy the complete token",
             ));
         }
-        let secret = from_hex(secret).and_then(|secret| secret.try_into().ok());
+        let secret = <[u8; 32]>::from_hex(secret).ok();
         Ok(Self {
             id: id.to_owned(),
             secret: secret.ok_or_else(|| {
