@@ -52,7 +52,7 @@ struct Args {
     #[arg(long, env = "MOSEC_IDENTITY", required_unless_present = "insecure")]
     identity: Option<PathBuf>,
     /// Token to join the cluster with, or @FILE to read it from a file. Only used if the --identity
-    /// directory has no certificate yet.
+    /// directory has no certificate, or an expired one.
     #[arg(
         long,
         env = "MOSEC_JOIN_TOKEN",

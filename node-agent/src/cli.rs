@@ -41,7 +41,7 @@ struct Args {
     #[arg(long, env = "MOSEC_IDENTITY")]
     identity: PathBuf,
     /// Token to join the cluster with, or @FILE to read it from a file. Only used if the --identity
-    /// directory has no certificate yet.
+    /// directory has no certificate, or an expired one.
     #[arg(long, env = "MOSEC_JOIN_TOKEN", hide_env_values = true, value_name = "TOKEN")]
     join_token: Option<String>,
     /// Name of this node in its certificate. Defaults to the name of the token, or to the host name.
