@@ -88,7 +88,8 @@ mod tests {
 
     use super::*;
     use crate::fixtures::{model, node_id, nodes, pipeline, placement, rollout, stage, up_node, worker};
-    use crate::reconcile::rollout::{RolloutTracker, next_placement, next_steps};
+    use crate::reconcile::placement::next_placement;
+    use crate::reconcile::rollout::{RolloutTracker, next_steps};
     use crate::reports::lease::{LeaseTiming, Leases};
     use crate::reports::traffic::Traffic;
     use crate::state::{Model, apply};

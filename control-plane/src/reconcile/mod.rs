@@ -4,7 +4,7 @@
 //! member leads, and is shared with the API. `reconciler` proposes the decisions.
 
 mod key_shares;
-mod place;
+pub mod placement;
 pub(crate) mod reconciler;
 pub mod retire;
 pub mod rollout;
@@ -105,8 +105,8 @@ impl LeaderState {
             failures.outdated.clear();
         }
         let plan_inputs = Some((model.version, model.format, failures));
-        if self.last_plan_inputs != plan_inputs || rollout::has_moving_replica(model) {
-            if let Some(placement) = rollout::next_placement(model, &self.leases, now) {
+        if self.last_plan_inputs != plan_inputs || placement::has_moving_replica(model) {
+            if let Some(placement) = placement::next_placement(model, &self.leases, now) {
                 return vec![placement];
             }
             self.last_plan_inputs = plan_inputs;

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use mosec_types::topology::{Deployment, Placement};
 use mosec_types::{PipelineSpec, Revision, StageIndex};
 
-use super::place::placement_command;
+use super::placement::placement_command;
 use super::view::RevisionView;
 use crate::reports::lease::Leases;
 use crate::state::{Command, Model};

@@ -13,7 +13,7 @@ use mosec_types::{NodeId, ReplicaId, StageIndex, StageKey, WorkerState, WorkerSt
 use crate::planner::Plan;
 use crate::planner::failures::MAX_FAILED_STARTS;
 use crate::reports::lease::Leases;
-use crate::state::Model;
+use crate::state::{Model, Rollout};
 
 /// Maximum number of replicas listed in the reason for a missed deadline.
 const MAX_LISTED_REPLICAS: usize = 8;
@@ -27,6 +27,20 @@ pub struct RevisionView<'a> {
     pub leases: &'a Leases,
     pub deployment: &'a Deployment,
     pub now: Instant,
+}
+
+pub(super) fn view_of<'a>(
+    model: &'a Model,
+    leases: &'a Leases,
+    rollout: &'a Rollout,
+    now: Instant,
+) -> RevisionView<'a> {
+    RevisionView {
+        model,
+        leases,
+        deployment: &rollout.deployment,
+        now,
+    }
 }
 
 impl<'a> RevisionView<'a> {

@@ -14,7 +14,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use mosec_control_plane::LeaseTiming;
-use mosec_control_plane::reconcile::rollout::next_placement;
+use mosec_control_plane::reconcile::placement::next_placement;
 use mosec_control_plane::reports::lease::Leases;
 use mosec_control_plane::state::{Command, Model, apply};
 use mosec_types::spec::PythonSource;

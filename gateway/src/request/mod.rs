@@ -1,12 +1,12 @@
 //! Hot path. The steps of a request: [`handle`] finds its route and checks its key, and [`infer`] receives its body,
 //! queues it and creates its response. Requests that get a connection to a replica continue in [`engine`] instead.
 
+mod complete_response;
 mod count;
 mod engine;
 mod enqueue;
 mod headers;
 mod key_rejection;
-mod outcome;
 mod receive;
 mod stream;
 
@@ -19,9 +19,9 @@ use hyper::{Method, Request as HttpRequest};
 use mosec_types::{ErrorCode, RequestId};
 use tokio::time::Instant;
 
+use self::complete_response::{create_response, wait_for_outcome};
 use self::count::CountGuard;
 use self::enqueue::{PendingResponse, ReceivedRequest, enqueue};
-use self::outcome::{create_response, wait_for_outcome};
 use self::receive::receive_body;
 use crate::http::compression::ContentCoding;
 use crate::http::cors;

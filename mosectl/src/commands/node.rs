@@ -12,7 +12,7 @@ use crate::failure::{Failure, Result, call_failure};
 use crate::options::watch::{self, Watch};
 use crate::options::{Output, parse_timeout};
 use crate::report::format::indent;
-use crate::report::nodes;
+use crate::report::node_list;
 use crate::report::status::Report;
 use crate::terminal::{self, Progress};
 
@@ -95,7 +95,7 @@ pub(crate) async fn run(args: Args) -> Result {
 async fn list(args: List) -> Result {
     let cluster = connect(&args.connection)?;
     let fetch = || async { Ok(fetch_report(&cluster).await?.nodes) };
-    watch::show(args.watch, args.output, fetch, |nodes| nodes::render(nodes)).await
+    watch::show(args.watch, args.output, fetch, |nodes| node_list::render(nodes)).await
 }
 
 fn node_failure(error: mosec_wire::control::ControlError) -> Failure {

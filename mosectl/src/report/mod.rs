@@ -9,7 +9,7 @@ pub(crate) mod history;
 pub(crate) mod keys;
 pub(crate) mod logs;
 pub(crate) mod members;
-pub(crate) mod nodes;
+pub(crate) mod node_list;
 pub(crate) mod rollout;
 pub(crate) mod status;
 pub(crate) mod tokens;

@@ -10,7 +10,7 @@ use mosec_wire::control::proto;
 
 use super::history;
 use crate::api::Api;
-use crate::reconcile::rollout::{is_placed, plan_rollout};
+use crate::reconcile::placement::{is_placed, plan_rollout};
 use crate::reconcile::{LeaderState, WaitReason};
 use crate::reports::gateways::Gateway;
 use crate::reports::lease::Leases;

@@ -14,7 +14,7 @@ use crate::api::Api;
 use crate::api::forward::Failure;
 use crate::api::refusal::rejection_status;
 use crate::planner::failures::StartFailures;
-use crate::reconcile::rollout::{in_place, plan_with_failures};
+use crate::reconcile::placement::{in_place, plan_with_failures};
 use crate::state::{Model, Rollout, check_routes};
 
 pub(crate) async fn plan(api: &Api, request: &proto::PlanRequest) -> Result<proto::PlanResponse, Failure> {

@@ -6,7 +6,7 @@ use mosec_telemetry::saturating_i64;
 use mosec_types::topology::{Node, NodeHealth, Phase, Placement};
 use mosec_types::{NodeId, PipelineName, ReplicaId, Revision, StageKey, WorkerState};
 
-use crate::reconcile::rollout::placed_counts;
+use crate::reconcile::placement::placed_counts;
 use crate::reports::lease::Leases;
 use crate::state::{Model, Outcome, Rollout};
 

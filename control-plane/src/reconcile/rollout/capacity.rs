@@ -6,8 +6,8 @@ use mosec_types::StageIndex;
 use mosec_types::topology::Phase;
 
 use super::step::Update;
-use super::{in_place, is_placed, placed_counts, plan_rollout};
 use crate::planner::failures::StartFailures;
+use crate::reconcile::placement::{in_place, is_placed, placed_counts, plan_rollout};
 use crate::reconcile::retire;
 use crate::reconcile::view::RevisionView;
 use crate::state::{Command, Rollout, Step};

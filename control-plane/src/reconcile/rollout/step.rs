@@ -9,8 +9,9 @@ use mosec_types::topology::{Deployment, Phase};
 use mosec_types::traffic::ThresholdResult;
 use mosec_types::{PipelineName, PipelineSpec, StageIndex, StageSpec};
 
-use super::{Progress, StepHealth, is_placed, plan_rollout};
+use super::{Progress, StepHealth};
 use crate::planner::Plan;
+use crate::reconcile::placement::{is_placed, plan_rollout};
 use crate::reconcile::view::RevisionView;
 use crate::reports::traffic::Traffic;
 use crate::state::{Command, Origin, Rollout, Step};
@@ -78,7 +79,7 @@ impl Update<'_> {
     }
 
     /// Returns the next command, or `None` if the rollout must wait.
-    pub(crate) fn next_command(&self) -> Option<Command> {
+    pub(crate) fn next_step(&self) -> Option<Command> {
         if let Some(reason) = self.view.start_failure().or_else(|| self.exceeded_threshold()) {
             return Some(self.set_phase(Phase::Failed { reason }));
         }

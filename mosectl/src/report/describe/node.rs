@@ -10,7 +10,7 @@ use super::latest_events;
 use crate::report::audit::{self, AuditReport};
 use crate::report::format::{dash, format_size, new_table, summarize_error};
 use crate::report::status::{NodeReport, ReplicaReport, Report};
-use crate::report::{Watchable, nodes};
+use crate::report::{Watchable, node_list};
 use crate::terminal::sanitize;
 
 /// Output of `mosectl describe node`. Scripts parse this as JSON, so do not remove or rename fields.
@@ -92,7 +92,7 @@ impl NodeDescription {
 
     pub(crate) fn render(&self) -> String {
         let node = &self.node;
-        let mut text = format!("node {}  {}", node.name, nodes::describe_health(node));
+        let mut text = format!("node {}  {}", node.name, node_list::describe_health(node));
         if let Some(millis) = node.last_contact_ms {
             let _ = write!(text, "  last contact {:.1}s ago", millis as f64 / 1000.0);
         }
@@ -111,7 +111,7 @@ impl NodeDescription {
         if node.leaving > 0 {
             let _ = writeln!(text, "workers finishing their last requests: {}", node.leaving);
         }
-        nodes::append_node_problems(&mut text, std::slice::from_ref(node));
+        node_list::append_node_problems(&mut text, std::slice::from_ref(node));
         if !node.gpus.is_empty() {
             let _ = writeln!(text, "\n{}", self.gpu_table().trim_fmt());
         }

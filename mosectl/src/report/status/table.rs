@@ -7,7 +7,7 @@ use comfy_table::Table;
 use super::{NodeReport, ReplicaReport, Report, RevisionReport};
 use crate::report::format::{dash, indent, new_table, summarize_error};
 use crate::report::former_history;
-use crate::report::nodes::{append_node_problems, describe_health};
+use crate::report::node_list::{append_node_problems, describe_health};
 use crate::terminal::sanitize;
 
 /// Formats the whole report.

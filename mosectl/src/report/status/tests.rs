@@ -5,7 +5,7 @@ use mosec_types::{
 };
 
 use super::*;
-use crate::report::nodes;
+use crate::report::node_list;
 
 fn spec(name: &str) -> PipelineSpec {
     let stage = |name: &str, replicas| StageSpec {
@@ -298,7 +298,7 @@ node a is unreachable from gateway x: 127.0.0.1:7443: no response within 3s
 node a is unreachable from gateway y: 127.0.0.1:7443: no response within 3s
 node a is unreachable from 3 more processes
 ";
-    for text in [table::render(&report), nodes::render(&report.nodes)] {
+    for text in [table::render(&report), node_list::render(&report.nodes)] {
         assert!(text.contains(lines) && text.contains("up, unreachable"), "{text}");
     }
     let of_revision = |number| report.revision(number).unwrap();

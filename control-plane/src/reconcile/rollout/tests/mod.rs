@@ -12,6 +12,7 @@ use mosec_types::{Incarnation, NodeId, PipelineSpec, StageIndex, StageSpec, Work
 
 use super::*;
 use crate::fixtures::{model, node, node_id, pipeline, placement, rollout, stage, up_node, worker};
+use crate::reconcile::placement::next_placement;
 use crate::reports::lease::LeaseTiming;
 use crate::state::Origin;
 

@@ -21,7 +21,7 @@ const _: () = assert!(MAX_CHANGED_PLACEMENTS * 200 <= MAX_PLACEMENTS_BYTES);
 /// several entries, and the caller plans again after each. Removed placements come first, because new ones
 /// may need their GPUs. Earlier builds cannot read such entries, so the change waits until all members
 /// support them.
-pub(super) fn placement_command(
+pub(in crate::reconcile) fn placement_command(
     model: &Model,
     deployment: &Deployment,
     planned: &[Placement],
