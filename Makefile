@@ -21,6 +21,7 @@ UV_INSTALL := $(TOOLS)/bin/uv pip install --quiet --no-deps
 CARGO ?= cargo
 # FULL=1 selects the long form of some tests. Only the command line sets it, because the name is common in environments.
 FULL :=
+override FULL := $(filter-out 0,$(FULL))
 # Servers that `make bench` compares, and other options of bench/run.py.
 BENCH_ARGS ?= --mosec $(REFERENCE)/bin/python --embedded $(BIN)/python --fastapi $(REFERENCE)/bin/python
 # Use nextest if it is installed, because it reports slow and leaky tests. `cargo test` runs the same tests.

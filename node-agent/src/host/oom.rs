@@ -170,6 +170,7 @@ impl Files {
 
     /// Returns the memory limit in bytes, or `None` if there is no limit.
     fn read_limit(&self) -> Option<u64> {
+        // Without a limit, version 1 has a huge number.
         const UNLIMITED: u64 = 1 << 60;
         let text = std::fs::read_to_string(&self.limit).ok()?;
         text.trim().parse().ok().filter(|&limit| limit < UNLIMITED)
