@@ -190,6 +190,7 @@ def test_update_does_not_reset_a_scale_or_arguments_silently(cluster: Cluster, t
     cluster.mosectl("deploy", *options, "--", "--timeout", "30000")
     (stage,) = json.loads(cluster.output("describe", "resets", "--output", "json"))["spec"]["stages"]
     cluster.mosectl("scale", "resets", f"{stage['name']}=2")
+    assert f"~ stages.{stage['name']}.replicas: 2 -> 1" in cluster.output("plan", "-f", *options)
     for command in (["plan", "-f"], ["deploy"]):
         output = cluster.mosectl(*command, *options)
         assert "is scaled to 2, but the new revision has 1" in output and "script arguments --timeout," in output

@@ -33,12 +33,18 @@ pub(crate) struct Args {
 pub(crate) async fn run(args: Args) -> Result {
     let cluster = connect(&args.connection)?;
     // The code is not uploaded. The id of its bundle shows whether it has changed.
-    let (spec, _) = prepare(&cluster, &args.file, &args.spec).await?;
+    let (spec, packed) = prepare(&cluster, &args.file, &args.spec).await?;
     let plan = cluster
         .client
         .plan(&spec)
         .await
         .map_err(|error| routes::failure(error, "cannot plan", &spec))?;
+    if let Some((packed, max_bytes)) = packed.zip(plan.max_bundle_bytes)
+        && packed.bytes.len() as u64 > max_bytes
+    {
+        let error = anyhow!("the bundle is larger than {max_bytes} bytes, the maximum of the control plane");
+        return Err(Failure::from(error).hint("exclude files in .mosecignore, or raise its --max-bundle-mib"));
+    }
     let placements = plan.placements.iter().cloned().map(Placement::try_from);
     let placements = placements
         .collect::<Result<Vec<_>, _>>()
@@ -90,7 +96,10 @@ fn render(spec: &PipelineSpec, plan: proto::PlanResponse, placements: &[Placemen
     let name = &spec.name;
     let mut text = match (plan.serving, plan.serving_spec) {
         (Some(revision), Some(serving)) => {
-            let serving = PipelineSpec::try_from(serving).context(VERSION_MISMATCH)?;
+            let mut serving = PipelineSpec::try_from(serving).context(VERSION_MISMATCH)?;
+            for (stage, scaled) in serving.stages.iter_mut().zip(plan.serving_replicas) {
+                stage.replicas = scaled;
+            }
             let lines = difference::compare_specs(&serving, spec).context("cannot compare")?;
             if lines.is_empty() {
                 format!("{name}: no changes from revision {revision}, which is serving\n")
@@ -121,10 +130,7 @@ fn render(spec: &PipelineSpec, plan: proto::PlanResponse, placements: &[Placemen
     if !table.is_empty() {
         text += &format!("\n{}\n", table.trim_fmt());
     }
-    if plan.stops_serving {
-        text += "\nthe serving revision would stop first: requests get 503 until the new one is ready\n";
-    }
-    for line in plan.unplaced {
+    for line in plan.notes.into_iter().chain(plan.unplaced) {
         text += &format!("\n{}\n", terminal::sanitize(&line));
     }
     Ok(text)

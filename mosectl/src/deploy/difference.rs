@@ -141,29 +141,14 @@ fn format_size(bytes: u64) -> Value {
     )
 }
 
-/// Converts lists of named items to maps by name.
-fn index_by_name(value: Value) -> Value {
-    match value {
-        Value::Array(items) => {
-            let name = |item: &Value| {
-                let name = item.get("name").or_else(|| item.get("path"))?;
-                name.as_str().map(str::to_owned)
-            };
-            let names: Option<Vec<_>> = items.iter().map(name).collect();
-            match names {
-                Some(names) if !items.is_empty() => {
-                    let entries = names.into_iter().zip(items.into_iter().map(index_by_name));
-                    Value::Object(entries.collect())
-                }
-                _ => Value::Array(items),
-            }
-        }
-        Value::Object(map) => {
-            let entries = map.into_iter().map(|(key, value)| (key, index_by_name(value)));
-            Value::Object(entries.collect())
-        }
-        other => other,
+/// Converts the lists of stages and routes to maps by name and path.
+fn index_by_name(mut spec: Value) -> Value {
+    for (list, key) in [("stages", "name"), ("routes", "path")] {
+        let entry =
+            |item: &mut Map<_, Value>| (item[key].as_str().unwrap_or_default().to_owned(), item.clone());
+        spec[list] = objects_in(&mut spec, list).map(entry).collect();
     }
+    spec
 }
 
 fn compare_values(path: &str, before: &Value, after: &Value, lines: &mut Vec<String>) {
@@ -190,6 +175,23 @@ fn compare_values(path: &str, before: &Value, after: &Value, lines: &mut Vec<Str
             };
             lines.push(format!("{sign} {path}: (hidden)"));
         }
+        // The changed items of a long list would be cut off.
+        (Value::Array(old), Value::Array(new)) if is_long(before) || is_long(after) => {
+            let removed = old
+                .iter()
+                .filter(|item| !new.contains(item))
+                .map(|item| ('-', item));
+            let added = new
+                .iter()
+                .filter(|item| !old.contains(item))
+                .map(|item| ('+', item));
+            let count = lines.len();
+            let line = |(sign, item)| format!("{sign} {path}: {}", format_value(path, item));
+            lines.extend(removed.chain(added).map(line));
+            if lines.len() == count {
+                lines.push(format!("~ {path}: the same items in another order or number"));
+            }
+        }
         (Value::Null, new) => lines.push(format!("+ {path}: {}", format_value(path, new))),
         (old, Value::Null) => lines.push(format!("- {path}: {}", format_value(path, old))),
         (old, new) => lines.push(format!(
@@ -198,6 +200,10 @@ fn compare_values(path: &str, before: &Value, after: &Value, lines: &mut Vec<Str
             format_value(path, new)
         )),
     }
+}
+
+fn is_long(value: &Value) -> bool {
+    value.to_string().chars().count() > MAX_VALUE_CHARS
 }
 
 /// Returns whether the key is the environment of a stage, or a variable in it.
@@ -261,6 +267,27 @@ mod tests {
             "+ stages.c: ...",
         ];
         assert_eq!(lines, expected);
+    }
+
+    #[test]
+    fn long_lists_show_their_changed_items_and_variables_stay_hidden() {
+        let with = |last: &str, secret: &str| {
+            let env = format!("[{{name: x}}, {{name: {secret}}}]");
+            let mut spec = spec(&format!(
+                "  - {{name: a, worker: 'm:A', replicas: 2, env: {env}}}\n"
+            ));
+            spec.source.requirements = vec!["long-".repeat(20), last.into()];
+            spec
+        };
+        let expected = [
+            "- source.requirements: \"torch==2.7\"",
+            "+ source.requirements: \"torch==2.8\"",
+            "~ stages.a.env: (hidden)",
+        ];
+        assert_eq!(
+            compare_specs(&with("torch==2.7", "y"), &with("torch==2.8", "z")).unwrap(),
+            expected
+        );
     }
 
     #[test]

@@ -234,6 +234,7 @@ def test_changed_url_and_the_runtime_and_programs_of_the_node(node, indexes, tmp
     assert not list(environment.glob("lib/*/site-packages/mosec*"))
     assert str(environment) in subprocess.check_output([environment / "bin/pip", "debug"], text=True)
     assert "****@" in node.mosectl("describe", "app", "--output=json")
+    write(tmp_path, {"pipeline.yaml": (tmp_path / "pipeline.yaml").read_text().replace("remote @", "other @")})
     assert "****@" in node.mosectl("plan", "-f", tmp_path)
 
 

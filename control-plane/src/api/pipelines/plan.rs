@@ -11,6 +11,7 @@ use mosec_wire::control::proto;
 use super::features;
 use super::spec::parse_spec;
 use crate::api::Api;
+use crate::api::cluster::history::check_no_former_history;
 use crate::api::forward::Failure;
 use crate::api::refusal::rejection_status;
 use crate::planner::failures::StartFailures;
@@ -21,25 +22,27 @@ pub(crate) async fn plan(api: &Api, request: &proto::PlanRequest) -> Result<prot
     let spec = parse_spec(request.spec.clone())?;
     features::check(api, &spec).await?;
     let model = api.read().await?;
+    check_no_former_history(api)?;
     // A deployment would fail if another pipeline uses one of the routes, so the plan fails too.
     check_routes(&model, &spec).map_err(|refusal| rejection_status(&refusal))?;
     let failures = api
         .leadership
         .read(|leader_state| leader_state.leases.start_failures(Instant::now()));
-    Ok(plan_response(&model, &failures.unwrap_or_default(), spec))
+    Ok(proto::PlanResponse {
+        max_bundle_bytes: Some(api.bundles.limits().max_bytes),
+        ..plan_response(&model, &failures.unwrap_or_default(), spec)
+    })
 }
 
-/// Returns where the replicas of a new revision would be placed while all current replicas keep running, or after
-/// a rollout in place has stopped the serving ones.
+/// Returns where the replicas of a new revision would be placed, and what happens to the other revisions.
 fn plan_response(model: &Model, failures: &StartFailures, spec: PipelineSpec) -> proto::PlanResponse {
     let serving = model.serving(&spec.name);
-    let (revision, serving_spec) = match serving {
-        Some(rollout) => {
-            let Deployment { revision, spec, .. } = &rollout.deployment;
-            (Some(revision.0), Some(spec.as_ref().into()))
-        }
-        None => (None, None),
-    };
+    let mut future = model.clone();
+    let mut notes = Vec::new();
+    if let Some(other) = model.rolling_out(&spec.name).map(|it| it.deployment.revision) {
+        future.rollouts.remove(&other);
+        notes.push(format!("the rollout of revision {other} would end"));
+    }
     // Revisions are numbered by state version, so no revision has the next version's number yet.
     let next = Revision(model.version.saturating_add(1));
     let deployment = Deployment::new(next, Arc::new(spec), Phase::Starting, Vec::new());
@@ -47,19 +50,83 @@ fn plan_response(model: &Model, failures: &StartFailures, spec: PipelineSpec) ->
         promoted: deployment.spec.rollout.canary.is_none(),
         ..Rollout::new(deployment, 0)
     };
-    let beside = || plan_with_failures(failures, model, &rollout, &BTreeSet::new());
-    let is_allowed = serving.is_some_and(|serving| in_place::is_allowed(&rollout, serving));
-    let (plan, stops_serving, proposal) = match in_place::plan_if_needed(failures, model, &rollout) {
-        Some(plan) if is_allowed => (plan, true, None),
-        Some(_) => (beside(), false, Some(in_place::proposal(&rollout))),
-        None => (beside(), false, None),
-    };
+    let mut plan = plan_with_failures(failures, &future, &rollout, &BTreeSet::new());
+    let mut proposal = None;
+    if let Some(serving) = serving.filter(|_| !plan.unplaced.is_empty()) {
+        let needs_in_place = in_place::plan_if_needed(failures, &future, &rollout).is_some();
+        future.rollouts.remove(&serving.deployment.revision);
+        let alone = plan_with_failures(failures, &future, &rollout, &BTreeSet::new());
+        if needs_in_place && !in_place::is_allowed(&rollout, serving) {
+            proposal = Some(in_place::proposal(&rollout));
+        } else if alone.unplaced.is_empty() {
+            plan = alone;
+            notes.push(match needs_in_place {
+                true => "the serving revision would stop first: requests get 503 until the new one is ready"
+                    .into(),
+                false => {
+                    "both revisions do not fit, so the serving one would give up its replicas step by step"
+                        .into()
+                }
+            });
+        }
+    }
     proto::PlanResponse {
         placements: plan.placements.iter().map(Into::into).collect(),
         unplaced: plan.unplaced.iter().map(ToString::to_string).collect(),
-        serving: revision,
-        serving_spec,
-        stops_serving,
+        serving: serving.map(|it| it.deployment.revision.0),
+        serving_spec: serving.map(|it| it.deployment.spec.as_ref().into()),
+        serving_replicas: serving.map(Rollout::goal).unwrap_or_default(),
+        notes,
         proposal,
+        max_bundle_bytes: None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use mosec_types::topology::Placement;
+
+    use super::*;
+    use crate::fixtures::{model, pipeline, placement, rollout, stage, up_node};
+
+    #[test]
+    fn a_plan_fails_only_if_the_deployment_would() {
+        let mut node = up_node("a");
+        node.capacity.gpus = vec![Default::default(); 2];
+        let spec = |replicas, gpus| {
+            let mut stage = stage("A", replicas);
+            stage.needs.gpus = gpus;
+            pipeline("p", vec![stage])
+        };
+        let on_gpu = |gpu: u32| Placement {
+            gpus: vec![gpu],
+            ..placement(0, gpu + 1, "a")
+        };
+        // The phase of a revision on both GPUs, the new one, the number of its unplaced replicas, and the advice.
+        for (phase, new, unplaced, expected) in [
+            (Phase::Serving, spec(2, 100), 0, "step by step"),
+            (
+                Phase::Starting,
+                spec(1, 200),
+                0,
+                "the rollout of revision 5 would end",
+            ),
+            (Phase::Serving, spec(1, 200), 1, "add `--in-place`"),
+            (Phase::Serving, spec(3, 100), 3, ""),
+        ] {
+            let old = rollout(5, &spec(2, 100), phase, vec![on_gpu(0), on_gpu(1)]);
+            let plan = plan_response(
+                &model(7, [node.clone()], vec![old]),
+                &StartFailures::default(),
+                new,
+            );
+            let advice = plan.notes.concat() + &plan.proposal.unwrap_or_default();
+            assert_eq!(
+                (plan.unplaced.len(), advice.is_empty()),
+                (unplaced, expected.is_empty()),
+                "{advice}"
+            );
+            assert!(advice.contains(expected), "{advice}");
+        }
     }
 }

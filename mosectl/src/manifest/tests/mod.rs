@@ -388,6 +388,11 @@ fn the_published_schema_is_current() {
         json_schema() == include_str!("../../../../docs/manifest.schema.json"),
         "run `cargo run --bin mosectl schema > docs/manifest.schema.json`"
     );
+    let count = |text| json_schema().matches(text).count();
+    assert_eq!(
+        count("\"additionalProperties\": false"),
+        count("\"properties\": {")
+    );
 }
 
 #[test]
