@@ -201,7 +201,7 @@ mod tests {
     use tokio::sync::oneshot;
 
     use super::*;
-    use crate::dispatcher::tests::{DEADLINE, GRACE, KEY, Kept, request, spec};
+    use crate::dispatcher::tests::{DEADLINE, GRACE, KEY, Kept, echo, request, spec, window};
     use crate::request::{FailureCause, Outcome, Request};
 
     struct Bench {
@@ -225,11 +225,7 @@ mod tests {
             };
             let dispatcher = bench.registry.ensure(bench.config.clone());
             let target: Arc<dyn Target> = bench.kept.clone();
-            let window = Window {
-                replicas: 1,
-                limit: 1,
-            };
-            bench.registry.set_window(KEY, TargetId(0), &target, window);
+            bench.registry.set_window(KEY, TargetId(0), &target, window(1, 1));
             let (responder, outcome) = oneshot::channel();
             bench.outcome = Some(outcome);
             dispatcher.submit(Request {
@@ -244,12 +240,7 @@ mod tests {
         }
 
         fn respond(&self) {
-            for batch in self.kept.take() {
-                batch
-                    .requests
-                    .into_iter()
-                    .for_each(|request| request.fail(ErrorCode::Ok));
-            }
+            self.kept.take().into_iter().for_each(echo);
         }
     }
 

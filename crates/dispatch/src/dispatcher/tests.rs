@@ -64,13 +64,12 @@ pub(crate) struct Bench {
 }
 
 impl Bench {
-    pub(crate) fn new(max_requests: usize, capacity: usize, delivery: Delivery) -> Self {
-        Self::with(max_requests, capacity, delivery, Batching::Window)
+    pub(crate) fn new(max_requests: usize, capacity: usize) -> Self {
+        Self::with(max_requests, capacity, Batching::Window)
     }
 
-    fn with(max_requests: usize, capacity: usize, delivery: Delivery, batching: Batching) -> Self {
+    fn with(max_requests: usize, capacity: usize, batching: Batching) -> Self {
         let mut spec = spec(1, &[], &[&[0]]);
-        spec.stages[0].delivery = delivery;
         spec.stages[0].attempts = 3;
         let mut config = StageConfig::of(&spec, KEY, GRACE).unwrap();
         config.capacity = capacity;
@@ -86,6 +85,11 @@ impl Bench {
             target: Arc::default(),
             next_id: 0,
         }
+    }
+
+    pub(crate) fn with_window(self, replicas: u32, limit: u32) -> Self {
+        self.window(replicas, limit);
+        self
     }
 
     pub(crate) fn window(&self, replicas: u32, limit: u32) {
@@ -115,6 +119,10 @@ impl Bench {
         let response = tokio::time::timeout(Duration::ZERO, outcome).await;
         response.expect("rejected at once").expect("a response").code
     }
+}
+
+pub(crate) fn window(replicas: u32, limit: u32) -> Window {
+    Window { replicas, limit }
 }
 
 pub(crate) fn request(id: u64, responder: impl ResponseSink + 'static) -> Request {
@@ -178,8 +186,7 @@ pub(crate) async fn code(outcome: oneshot::Receiver<Outcome>) -> ErrorCode {
 
 #[tokio::test(start_paused = true)]
 async fn each_request_has_its_own_response() {
-    let mut bench = Bench::new(4, 16, Delivery::Retry);
-    bench.window(1, 2);
+    let mut bench = Bench::new(4, 16).with_window(1, 2);
     let outcomes: Vec<_> = (0..4).map(|_| bench.submit()).collect();
     bench.target.take().into_iter().for_each(echo);
     for (index, outcome) in outcomes.into_iter().enumerate() {
@@ -190,14 +197,9 @@ async fn each_request_has_its_own_response() {
 
 #[tokio::test(start_paused = true)]
 async fn a_single_request_waits_for_max_wait_after_its_arrival() {
-    let mut bench = Bench::new(4, 16, Delivery::Retry);
-    bench.window(1, 2);
-    let start = Instant::now();
+    let mut bench = Bench::new(4, 16).with_window(1, 2);
     let _outcome = bench.submit();
-    while bench.target.sizes().is_empty() {
-        tokio::time::sleep(Duration::from_millis(1)).await;
-    }
-    let waited = start.elapsed();
+    let waited = until_sent(&bench, 1).await;
     assert!(
         waited >= WAIT && waited <= WAIT + Duration::from_millis(3),
         "{waited:?}"
@@ -206,8 +208,7 @@ async fn a_single_request_waits_for_max_wait_after_its_arrival() {
 
 #[tokio::test(start_paused = true)]
 async fn a_batch_reports_how_long_it_waited_for_further_requests() {
-    let mut bench = Bench::new(2, 8, Delivery::Retry);
-    bench.window(1, 1);
+    let mut bench = Bench::new(2, 8).with_window(1, 1);
     let _single = bench.submit();
     tokio::time::sleep(WAIT * 2).await;
     let [single] = bench.target.take().try_into().ok().unwrap();
@@ -223,8 +224,7 @@ async fn a_batch_reports_how_long_it_waited_for_further_requests() {
 
 #[tokio::test(start_paused = true)]
 async fn incomplete_batches_grow_while_the_replica_is_busy() {
-    let mut bench = Bench::new(4, 16, Delivery::Retry);
-    bench.window(1, 2);
+    let mut bench = Bench::new(4, 16).with_window(1, 2);
     let first = bench.submit();
     tokio::time::sleep(WAIT * 2).await;
     assert_eq!(bench.target.sizes(), [1]);
@@ -244,8 +244,7 @@ async fn incomplete_batches_grow_while_the_replica_is_busy() {
 
 #[tokio::test(start_paused = true)]
 async fn an_adaptive_batch_waits_only_briefly_and_only_if_the_replica_is_busy() {
-    let mut bench = Bench::with(4, 16, Delivery::Retry, Batching::Adaptive);
-    bench.window(1, 3);
+    let mut bench = Bench::with(4, 16, Batching::Adaptive).with_window(1, 3);
     let mut outcomes = vec![bench.submit()];
     assert_eq!(bench.target.sizes(), [1], "at once");
     // The duration of batches is not known yet.
@@ -284,8 +283,7 @@ async fn until_sent(bench: &Bench, batches: usize) -> Duration {
 
 #[tokio::test(start_paused = true)]
 async fn a_full_queue_rejects_requests_until_cancelled_ones_are_removed() {
-    let mut bench = Bench::new(1, 2, Delivery::Retry);
-    bench.window(1, 1);
+    let mut bench = Bench::new(1, 2).with_window(1, 1);
     let _running = bench.submit();
     let queued = [bench.submit(), bench.submit()];
     assert_eq!(bench.rejection().await, ErrorCode::QueueFull);
@@ -309,8 +307,7 @@ impl ResponseSink for WantedCounter {
 
 #[tokio::test(start_paused = true)]
 async fn rejections_do_not_search_the_queue() {
-    let mut bench = Bench::new(1, 50, Delivery::Retry);
-    bench.window(1, 0);
+    let mut bench = Bench::new(1, 50).with_window(1, 0);
     let calls = Arc::<AtomicUsize>::default();
     for _ in 0..50 {
         let (request, _) = bench.request();
@@ -328,8 +325,7 @@ async fn rejections_do_not_search_the_queue() {
 
 #[tokio::test(start_paused = true)]
 async fn a_rejected_request_is_returned_and_the_rejection_is_known_in_advance() {
-    let mut bench = Bench::new(1, 1, Delivery::Retry);
-    bench.window(1, 0);
+    let mut bench = Bench::new(1, 1).with_window(1, 0);
     assert_eq!(bench.dispatcher.check_admission(), None);
     let first = bench.submit();
     assert_eq!(bench.dispatcher.check_admission(), Some(ErrorCode::QueueFull));
@@ -349,8 +345,7 @@ async fn a_rejected_request_is_returned_and_the_rejection_is_known_in_advance() 
 
 #[tokio::test(start_paused = true)]
 async fn without_a_replica_requests_wait_for_the_grace_period_and_are_then_rejected() {
-    let mut bench = Bench::new(1, 8, Delivery::Retry);
-    bench.window(1, 1);
+    let mut bench = Bench::new(1, 8).with_window(1, 1);
     bench.window(0, 0);
     let waiting = bench.submit();
     tokio::time::sleep(GRACE / 2).await;
@@ -365,8 +360,7 @@ async fn without_a_replica_requests_wait_for_the_grace_period_and_are_then_rejec
 
 #[tokio::test(start_paused = true)]
 async fn the_grace_period_begins_when_the_last_target_is_removed() {
-    let mut bench = Bench::new(1, 8, Delivery::Retry);
-    bench.window(1, 1);
+    let mut bench = Bench::new(1, 8).with_window(1, 1);
     tokio::time::sleep(GRACE * 3).await;
     bench.dispatcher.remove_target(TargetId(0));
     let waiting = bench.submit();
@@ -378,8 +372,7 @@ async fn the_grace_period_begins_when_the_last_target_is_removed() {
 
 #[tokio::test(start_paused = true)]
 async fn expired_requests_are_never_sent() {
-    let mut bench = Bench::new(1, 8, Delivery::Retry);
-    bench.window(1, 1);
+    let mut bench = Bench::new(1, 8).with_window(1, 1);
     let running = bench.submit();
     let queued = bench.submit();
     assert_eq!(code(queued).await, ErrorCode::DeadlineExceeded);
@@ -392,8 +385,7 @@ async fn expired_requests_are_never_sent() {
 
 #[tokio::test(start_paused = true)]
 async fn a_returned_batch_is_sent_before_the_queue() {
-    let mut bench = Bench::new(2, 8, Delivery::Retry);
-    bench.window(1, 1);
+    let mut bench = Bench::new(2, 8).with_window(1, 1);
     let lost = [bench.submit(), bench.submit()];
     let _behind = [bench.submit(), bench.submit()];
     let batch = bench.target.take().pop().unwrap();
@@ -401,14 +393,8 @@ async fn a_returned_batch_is_sent_before_the_queue() {
     assert!(bench.target.sizes().is_empty(), "the credit is still in use");
     drop(batch.owner);
     let again = bench.target.take().pop().unwrap();
-    assert_eq!(
-        again
-            .requests
-            .iter()
-            .map(|r| (r.id.0, r.losses))
-            .collect::<Vec<_>>(),
-        [(1, 1), (2, 1)]
-    );
+    let losses: Vec<_> = again.requests.iter().map(|r| (r.id.0, r.losses)).collect();
+    assert_eq!(losses, [(1, 1), (2, 1)]);
     echo(again);
     for outcome in lost {
         assert_eq!(code(outcome).await, ErrorCode::Ok);
@@ -417,8 +403,7 @@ async fn a_returned_batch_is_sent_before_the_queue() {
 
 #[tokio::test(start_paused = true)]
 async fn a_target_that_rejects_a_batch_gets_none_for_a_short_time() {
-    let mut bench = Bench::new(1, 8, Delivery::Retry);
-    bench.window(1, 1);
+    let mut bench = Bench::new(1, 8).with_window(1, 1);
     let outcome = bench.submit();
     let batch = bench.target.take().pop().unwrap();
     batch
@@ -433,8 +418,7 @@ async fn a_target_that_rejects_a_batch_gets_none_for_a_short_time() {
 
 #[tokio::test(start_paused = true)]
 async fn closing_a_dispatcher_fails_queued_requests() {
-    let mut bench = Bench::new(1, 8, Delivery::Retry);
-    bench.window(1, 1);
+    let mut bench = Bench::new(1, 8).with_window(1, 1);
     let running = bench.submit();
     let queued = bench.submit();
     bench.dispatcher.close(ErrorCode::Draining);
@@ -446,8 +430,7 @@ async fn closing_a_dispatcher_fails_queued_requests() {
 
 #[tokio::test(start_paused = true)]
 async fn a_dropped_request_has_an_internal_error() {
-    let mut bench = Bench::new(1, 8, Delivery::Retry);
-    bench.window(1, 1);
+    let mut bench = Bench::new(1, 8).with_window(1, 1);
     let outcome = bench.submit();
     drop(bench.target.take());
     assert_eq!(code(outcome).await, ErrorCode::Internal);
@@ -456,8 +439,7 @@ async fn a_dropped_request_has_an_internal_error() {
 #[tokio::test(start_paused = true)]
 async fn requests_that_were_sent_ahead_count_against_the_capacity() {
     // The capacity of 3 is used by the request that was sent ahead and the two in the queue. Two others are running.
-    let mut bench = Bench::new(1, 3, Delivery::Retry);
-    bench.window(2, 3);
+    let mut bench = Bench::new(1, 3).with_window(2, 3);
     let mut outcomes: Vec<_> = (0..5).map(|_| bench.submit()).collect();
     assert_eq!((bench.target.sizes().len(), bench.dispatcher.queued()), (3, 2));
     assert_eq!(bench.dispatcher.check_admission(), Some(ErrorCode::QueueFull));
@@ -479,8 +461,7 @@ async fn requests_that_were_sent_ahead_count_against_the_capacity() {
 
 #[tokio::test(start_paused = true)]
 async fn returning_a_credit_early_allows_one_further_batch() {
-    let mut bench = Bench::new(1, 8, Delivery::Retry);
-    bench.window(1, 1);
+    let mut bench = Bench::new(1, 8).with_window(1, 1);
     let _outcomes = [bench.submit(), bench.submit(), bench.submit()];
     let first = bench.target.take().pop().unwrap();
     first.owner.return_credit();
@@ -492,8 +473,7 @@ async fn returning_a_credit_early_allows_one_further_batch() {
 
 #[tokio::test(start_paused = true)]
 async fn processed_requests_stay_in_one_batch() {
-    let mut bench = Bench::with(4, 16, Delivery::Retry, Batching::Adaptive);
-    bench.window(4, 4);
+    let mut bench = Bench::with(4, 16, Batching::Adaptive).with_window(4, 4);
     let (requests, _outcomes): (Vec<_>, Vec<_>) = (0..3).map(|_| bench.request()).unzip();
     bench.dispatcher.submit_processed(requests, None);
     assert_eq!(bench.target.sizes(), [3]);
@@ -501,15 +481,12 @@ async fn processed_requests_stay_in_one_batch() {
 
 #[tokio::test(start_paused = true)]
 async fn the_local_target_is_used_before_others_while_it_is_idle() {
-    let mut bench = Bench::new(1, 8, Delivery::Retry);
+    let mut bench = Bench::new(1, 8);
     let local = Arc::new(Kept {
         is_local: true,
         ..Kept::default()
     });
-    let window = Window {
-        replicas: 2,
-        limit: 2,
-    };
+    let window = window(2, 2);
     bench.add_target(TargetId(1), &bench.target, window);
     bench.add_target(TargetId(2), &local, window);
     let mut outcomes = vec![bench.submit(), bench.submit()];
@@ -520,15 +497,10 @@ async fn the_local_target_is_used_before_others_while_it_is_idle() {
 
 #[tokio::test(start_paused = true)]
 async fn the_credits_of_a_target_count_again_after_its_pause() {
-    let mut bench = Bench::new(1, 10, Delivery::Retry);
-    bench.window(1, 1);
+    let mut bench = Bench::new(1, 10).with_window(1, 1);
     let _outcome = bench.submit();
     let other = Arc::<Kept>::default();
-    let window = Window {
-        replicas: 1,
-        limit: 1,
-    };
-    bench.add_target(TargetId(1), &other, window);
+    bench.add_target(TargetId(1), &other, window(1, 1));
     let DispatchedBatch { requests, owner, .. } = bench.target.take().remove(0);
     owner.return_requests(requests, FailureCause::Rejected);
     drop(owner);

@@ -19,7 +19,7 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use super::Link;
-use crate::dispatcher::tests::{DEADLINE, GRACE, KEY, code, request, spec};
+use crate::dispatcher::tests::{DEADLINE, GRACE, KEY, code, request, spec, window};
 use crate::*;
 
 /// A dispatcher with a link to one node.
@@ -71,6 +71,18 @@ impl Bench {
         }
     }
 
+    fn connected(max_batch_size: u32) -> (Self, Agent) {
+        let bench = Self::new(max_batch_size);
+        let agent = bench.connect();
+        (bench, agent)
+    }
+
+    /// Creates a link that the dispatcher does not know.
+    fn link(&self, connection: &Connection) -> Arc<Link> {
+        let cancelled = self.metrics.links.cancelled_batches.clone();
+        Arc::new(Link::new(node().id, connection.sender.clone(), cancelled))
+    }
+
     /// Lets the next attempt to connect succeed. The agent has one replica.
     pub(crate) fn connect(&self) -> Agent {
         let (connection, agent) = in_memory();
@@ -82,11 +94,14 @@ impl Bench {
     }
 
     fn submit(&self, route: u16) -> oneshot::Receiver<Outcome> {
+        self.submit_with(|request| request.route = RouteIndex(route))
+    }
+
+    fn submit_with(&self, change: impl FnOnce(&mut Request)) -> oneshot::Receiver<Outcome> {
         let (responder, outcome) = oneshot::channel();
-        self.dispatcher.submit(Request {
-            route: RouteIndex(route),
-            ..request(1, responder)
-        });
+        let mut request = request(1, responder);
+        change(&mut request);
+        self.dispatcher.submit(request);
         outcome
     }
 
@@ -129,10 +144,7 @@ impl Agent {
     }
 
     fn grant(&self, batches: u32) {
-        let window = Window {
-            replicas: batches,
-            limit: batches,
-        };
+        let window = window(batches, batches);
         self.send(Frame::Window { stage: KEY, window });
     }
 
@@ -197,8 +209,7 @@ pub(crate) async fn until(condition: impl Fn() -> bool) {
 #[tokio::test(start_paused = true)]
 async fn requests_of_a_broken_link_are_retried_unless_a_later_stage_must_not_run_twice() {
     for (route, expected) in [(0, ErrorCode::Ok), (1, ErrorCode::ReplicaLost)] {
-        let bench = Bench::new(1);
-        let mut agent = bench.connect();
+        let (bench, mut agent) = Bench::connected(1);
         let outcome = bench.submit(route);
         let batch = agent.batch().await;
         // The stage has finished the batch, but a later stage may still have the request.
@@ -218,18 +229,12 @@ async fn requests_of_a_broken_link_are_retried_unless_a_later_stage_must_not_run
 async fn a_closed_link_rejects_batches_without_counting_a_loss() {
     let bench = Bench::new(1);
     let (connection, _agent) = in_memory();
-    let link = Link::new(
-        node().id,
-        connection.sender,
-        bench.metrics.links.cancelled_batches.clone(),
-    );
+    let link = bench.link(&connection);
     link.close(CloseCode::Closed);
-    let closed: Arc<dyn Target> = Arc::new(link);
-    let window = Window {
-        replicas: 1,
-        limit: 1,
-    };
-    bench.dispatcher.set_target(TargetId::new(), &closed, window);
+    let closed: Arc<dyn Target> = link;
+    bench
+        .dispatcher
+        .set_target(TargetId::new(), &closed, window(1, 1));
     // A lost link would be the end of this request, because a later stage must not run twice.
     let _outcome = bench.submit(1);
     let mut agent = bench.connect();
@@ -242,8 +247,7 @@ async fn returned_requests_are_retried_before_the_rest_of_their_batch_is_finishe
         (Disposition::Rejected { losses: 1 }, 1),
         (Disposition::Lost { losses: 1 }, 2),
     ] {
-        let bench = Bench::new(2);
-        let mut agent = bench.connect();
+        let (bench, mut agent) = Bench::connected(2);
         agent.grant(2);
         let _outcomes = [bench.submit(0), bench.submit(0)];
         let batch = agent.batch().await;
@@ -260,8 +264,7 @@ async fn returned_requests_are_retried_before_the_rest_of_their_batch_is_finishe
 #[tokio::test(start_paused = true)]
 async fn requests_that_may_have_ended_a_worker_stay_separate_when_their_node_returns_them() {
     for (losses, batch_sizes) in [(0, vec![2]), (1, vec![1, 1])] {
-        let bench = Bench::new(2);
-        let mut agent = bench.connect();
+        let (bench, mut agent) = Bench::connected(2);
         agent.grant(2);
         let _outcomes = [bench.submit(0), bench.submit(0)];
         let batch = agent.batch().await;
@@ -278,8 +281,7 @@ async fn requests_that_may_have_ended_a_worker_stay_separate_when_their_node_ret
 
 #[tokio::test(start_paused = true)]
 async fn the_next_batch_is_sent_after_the_last_response_or_a_credit_frame() {
-    let bench = Bench::new(2);
-    let mut agent = bench.connect();
+    let (bench, mut agent) = Bench::connected(2);
     let [outcome, others @ ..] = [(); 6].map(|()| bench.submit(0));
     let first = agent.batch().await;
     agent.respond(&first, [response(0)]);
@@ -298,13 +300,8 @@ async fn the_next_batch_is_sent_after_the_last_response_or_a_credit_frame() {
 
 #[tokio::test(start_paused = true)]
 async fn expired_and_cancelled_requests_are_reported_until_the_agent_responds() {
-    let bench = Bench::new(3);
-    let mut agent = bench.connect();
-    let (responder, expired) = oneshot::channel();
-    bench.dispatcher.submit(Request {
-        deadline: Instant::now() + DEADLINE / 3,
-        ..request(1, responder)
-    });
+    let (bench, mut agent) = Bench::connected(3);
+    let expired = bench.submit_with(|request| request.deadline = Instant::now() + DEADLINE / 3);
     let [cancelled, wanted] = [bench.submit(0), bench.submit(0)];
     let batch = agent.batch().await;
     let cancel = |items: &[u32]| {
@@ -328,8 +325,7 @@ async fn expired_and_cancelled_requests_are_reported_until_the_agent_responds() 
 
 #[tokio::test(start_paused = true)]
 async fn a_batch_without_clients_is_counted_once_and_keeps_its_credit_until_the_agent_responds() {
-    let bench = Bench::new(2);
-    let mut agent = bench.connect();
+    let (bench, mut agent) = Bench::connected(2);
     let cancelled_batches = &bench.metrics.links.cancelled_batches;
     let [first, second] = [bench.submit(0), bench.submit(0)];
     let batch = agent.batch().await;
@@ -349,13 +345,9 @@ async fn a_batch_without_clients_is_counted_once_and_keeps_its_credit_until_the_
 
 #[tokio::test(start_paused = true)]
 async fn a_request_that_exceeds_the_frame_limit_fails_and_returns_its_credit() {
-    let bench = Bench::new(1);
-    let mut agent = bench.connect();
-    let (responder, outcome) = oneshot::channel();
-    bench.dispatcher.submit(Request {
-        payload: Payload::Bytes(vec![0; DEFAULT_MAX_BODY_BYTES].into()),
-        ..request(1, responder)
-    });
+    let (bench, mut agent) = Bench::connected(1);
+    let outcome =
+        bench.submit_with(|request| request.payload = Payload::Bytes(vec![0; DEFAULT_MAX_BODY_BYTES].into()));
     let _next = bench.submit(0);
     assert_eq!(code(outcome).await, ErrorCode::BodyTooLarge);
     agent.batch().await;
@@ -379,8 +371,7 @@ async fn a_silent_agent_loses_its_link() {
 #[tokio::test(start_paused = true)]
 async fn a_link_that_is_no_longer_needed_ends_when_it_is_idle() {
     for is_dropped in [false, true] {
-        let mut bench = Bench::new(1);
-        let mut agent = bench.connect();
+        let (mut bench, mut agent) = Bench::connected(1);
         let outcome = bench.submit(0);
         let batch = agent.batch().await;
         if is_dropped {
@@ -399,14 +390,9 @@ async fn a_link_that_is_no_longer_needed_ends_when_it_is_idle() {
 
 #[tokio::test(start_paused = true)]
 async fn a_link_that_is_no_longer_needed_ends_after_the_time_of_the_longest_request() {
-    let mut bench = Bench::new(1);
-    let mut agent = bench.connect();
-    let (responder, _outcome) = oneshot::channel();
-    bench.dispatcher.submit(Request {
-        // The events of a stream may extend the deadline without end.
-        deadline: Instant::now() + DEADLINE * 1000,
-        ..request(1, responder)
-    });
+    let (mut bench, mut agent) = Bench::connected(1);
+    // The events of a stream may extend the deadline without end.
+    let _outcome = bench.submit_with(|request| request.deadline = Instant::now() + DEADLINE * 1000);
     agent.batch().await;
     let start = Instant::now();
     bench.links.set_nodes([]);
@@ -416,8 +402,7 @@ async fn a_link_that_is_no_longer_needed_ends_after_the_time_of_the_longest_requ
 
 #[tokio::test(start_paused = true)]
 async fn the_link_to_a_restarted_node_is_replaced_at_once() {
-    let mut bench = Bench::new(1);
-    let mut agent = bench.connect();
+    let (mut bench, mut agent) = Bench::connected(1);
     let _outcome = bench.submit(0);
     agent.batch().await;
     let start = Instant::now();
@@ -433,8 +418,7 @@ async fn the_link_to_a_restarted_node_is_replaced_at_once() {
 
 #[tokio::test(start_paused = true)]
 async fn a_draining_node_finishes_its_batches_and_is_not_counted_as_lost() {
-    let bench = Bench::new(1);
-    let mut agent = bench.connect();
+    let (bench, mut agent) = Bench::connected(1);
     let outcome = bench.submit(0);
     let batch = agent.batch().await;
     agent.send(Frame::Drain);
@@ -513,11 +497,7 @@ async fn transport_metrics_of_an_older_link_stay_hidden_after_a_newer_one_has_en
     let metrics = &bench.metrics.links;
     // Both links use the same connection.
     let open = || {
-        let link = Arc::new(Link::new(
-            node().id,
-            connection.sender.clone(),
-            metrics.cancelled_batches.clone(),
-        ));
+        let link = bench.link(&connection);
         metrics.opened(&node().id, &link);
         link
     };

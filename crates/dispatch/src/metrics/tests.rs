@@ -10,7 +10,7 @@ use mosec_types::spec::Batching;
 use mosec_types::{ErrorCode, Revision, SpanKind, StageIndex, StageKey};
 use tokio::sync::oneshot;
 
-use crate::dispatcher::tests::{Kept, request, spec};
+use crate::dispatcher::tests::{Kept, echo, request, spec};
 use crate::policy::retry::FailureCause;
 use crate::*;
 
@@ -93,10 +93,8 @@ fn submit(dispatcher: &Dispatcher, id: u64) -> oneshot::Receiver<Outcome> {
 #[tokio::test(start_paused = true)]
 async fn metrics_are_sums_over_the_revisions_of_a_stage() {
     let bench = Bench::new();
-    let (old, new) = (
-        bench.dispatcher(1, Duration::from_secs(1)),
-        bench.dispatcher(2, Duration::from_secs(1)),
-    );
+    let old = bench.dispatcher(1, Duration::from_secs(1));
+    let new = bench.dispatcher(2, Duration::from_secs(1));
     bench.window(&old, 1, 2);
     let _outcomes: Vec<_> = (0..3).map(|id| submit(&old, id)).collect();
     let _waits = submit(&new, 3);
@@ -221,18 +219,11 @@ async fn metrics_are_removed_with_the_last_dispatcher_of_a_stage() {
     let bench = Bench::new();
     let before = bench.page();
     for _ in 0..2 {
-        let (old, new) = (
-            bench.dispatcher(1, Duration::ZERO),
-            bench.dispatcher(2, Duration::from_secs(1)),
-        );
+        let old = bench.dispatcher(1, Duration::ZERO);
+        let new = bench.dispatcher(2, Duration::from_secs(1));
         bench.window(&new, 1, 1);
         let outcome = submit(&new, 1);
-        bench
-            .target
-            .take()
-            .into_iter()
-            .flat_map(|batch| batch.requests)
-            .for_each(|request| request.fail(ErrorCode::Ok));
+        bench.target.take().into_iter().for_each(echo);
         outcome.await.unwrap();
         let rejected = || ["queue_full", "no_replica", "draining"].map(|reason| bench.rejected(reason));
         assert_eq!(rejected(), [Some(0.0); 3], "before the first rejection");

@@ -124,6 +124,7 @@ fn latest_start(queue: QueueView, limits: Limits, oldest: Instant) -> Instant {
 
 #[cfg(test)]
 mod tests {
+    use super::Availability::{Busy, Full, Idle};
     use super::*;
 
     fn limits(max_requests: usize, batching: Batching) -> Limits {
@@ -149,16 +150,16 @@ mod tests {
         let some = queue(3, Some(ms(5)));
         let full = queue(4, Some(ms(5)));
         let cases = [
-            (empty, Availability::Idle, 50, Decision::Wait),
-            (some, Availability::Full, 50, Decision::Wait),
-            (full, Availability::Full, 50, Decision::Wait),
-            (full, Availability::Busy, 6, Decision::Send),
-            (full, Availability::Idle, 6, Decision::Send),
-            (queue(9, Some(ms(5))), Availability::Busy, 6, Decision::Send),
-            (some, Availability::Busy, 50, Decision::Wait),
-            (some, Availability::Idle, 6, Decision::WaitUntil(ms(15))),
-            (some, Availability::Idle, 15, Decision::Send),
-            (some, Availability::Idle, 16, Decision::Send),
+            (empty, Idle, 50, Decision::Wait),
+            (some, Full, 50, Decision::Wait),
+            (full, Full, 50, Decision::Wait),
+            (full, Busy, 6, Decision::Send),
+            (full, Idle, 6, Decision::Send),
+            (queue(9, Some(ms(5))), Busy, 6, Decision::Send),
+            (some, Busy, 50, Decision::Wait),
+            (some, Idle, 6, Decision::WaitUntil(ms(15))),
+            (some, Idle, 15, Decision::Send),
+            (some, Idle, 16, Decision::Send),
         ];
         for (queue, availability, at, expected) in cases {
             assert_eq!(
@@ -186,52 +187,27 @@ mod tests {
             ..some(Some(3), Some(900))
         };
         let cases = [
-            (QueueView::default(), Availability::Idle, 50, Decision::Wait),
-            (full, Availability::Full, 6, Decision::Wait),
-            (full, Availability::Busy, 6, Decision::Send),
-            (some(Some(3), Some(900)), Availability::Full, 50, Decision::Wait),
+            (QueueView::default(), Idle, 50, Decision::Wait),
+            (full, Full, 6, Decision::Wait),
+            (full, Busy, 6, Decision::Send),
+            (some(Some(3), Some(900)), Full, 50, Decision::Wait),
             // A replica is idle.
-            (some(None, None), Availability::Idle, 5, Decision::Send),
-            (some(Some(3), Some(900)), Availability::Idle, 5, Decision::Send),
+            (some(None, None), Idle, 5, Decision::Send),
+            (some(Some(3), Some(900)), Idle, 5, Decision::Send),
             // All replicas are busy. The batch waits for `max_wait` if batches take longer or their duration is not
             // known.
-            (
-                some(None, Some(900)),
-                Availability::Busy,
-                6,
-                Decision::WaitUntil(ms(15)),
-            ),
-            (
-                some(Some(80), Some(900)),
-                Availability::Busy,
-                6,
-                Decision::WaitUntil(ms(15)),
-            ),
-            (some(Some(80), Some(900)), Availability::Busy, 15, Decision::Send),
+            (some(None, Some(900)), Busy, 6, Decision::WaitUntil(ms(15))),
+            (some(Some(80), Some(900)), Busy, 6, Decision::WaitUntil(ms(15))),
+            (some(Some(80), Some(900)), Busy, 15, Decision::Send),
             // It waits for the duration of a batch if this is shorter than `max_wait`.
-            (
-                some(Some(3), Some(900)),
-                Availability::Busy,
-                6,
-                Decision::WaitUntil(ms(8)),
-            ),
-            (some(Some(3), Some(900)), Availability::Busy, 8, Decision::Send),
-            (some(Some(0), Some(900)), Availability::Busy, 5, Decision::Send),
+            (some(Some(3), Some(900)), Busy, 6, Decision::WaitUntil(ms(8))),
+            (some(Some(3), Some(900)), Busy, 8, Decision::Send),
+            (some(Some(0), Some(900)), Busy, 5, Decision::Send),
             // It is sent early enough to finish before the nearest deadline.
-            (
-                some(None, Some(12)),
-                Availability::Busy,
-                6,
-                Decision::WaitUntil(ms(12)),
-            ),
-            (
-                some(Some(9), Some(16)),
-                Availability::Busy,
-                6,
-                Decision::WaitUntil(ms(7)),
-            ),
-            (some(Some(9), Some(16)), Availability::Busy, 7, Decision::Send),
-            (some(Some(80), Some(16)), Availability::Busy, 5, Decision::Send),
+            (some(None, Some(12)), Busy, 6, Decision::WaitUntil(ms(12))),
+            (some(Some(9), Some(16)), Busy, 6, Decision::WaitUntil(ms(7))),
+            (some(Some(9), Some(16)), Busy, 7, Decision::Send),
+            (some(Some(80), Some(16)), Busy, 5, Decision::Send),
         ];
         for (queue, availability, at, expected) in cases {
             assert_eq!(
@@ -267,6 +243,6 @@ mod tests {
             oldest_arrival: Some(now),
             ..QueueView::default()
         };
-        assert_eq!(decide(queue, limits, Availability::Busy, now), Decision::Send);
+        assert_eq!(decide(queue, limits, Busy, now), Decision::Send);
     }
 }

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use mosec_types::ErrorCode;
-use mosec_types::spec::Delivery;
+
 use tokio::sync::oneshot;
 
 use crate::dispatcher::Dispatcher;
@@ -49,8 +49,7 @@ impl Drop for Crossing {
 
 #[tokio::test(start_paused = true)]
 async fn returned_credits_may_call_the_dispatcher() {
-    let mut bench = Bench::new(1, 1, Delivery::Retry);
-    bench.window(1, 1);
+    let mut bench = Bench::new(1, 1).with_window(1, 1);
     for _ in 0..4 {
         let credit: UpstreamCredit = Arc::new(Crossing(bench.dispatcher.clone()));
         let (request, _outcome) = bench.request();
@@ -63,8 +62,7 @@ async fn returned_credits_may_call_the_dispatcher() {
 
 #[tokio::test(start_paused = true)]
 async fn requests_beyond_the_capacity_keep_the_credit_of_the_earlier_stage() {
-    let mut bench = Bench::new(1, 1, Delivery::Retry);
-    bench.window(1, 1);
+    let mut bench = Bench::new(1, 1).with_window(1, 1);
     let (credits, _outcomes) = Credits::submit(&mut bench, 4);
     // One request is running, one is queued within the capacity, and two are beyond it.
     assert_eq!(credits.kept(), [false, false, true, true]);
@@ -76,8 +74,7 @@ async fn requests_beyond_the_capacity_keep_the_credit_of_the_earlier_stage() {
 
 #[tokio::test(start_paused = true)]
 async fn the_requests_of_one_batch_share_its_credit() {
-    let mut bench = Bench::new(1, 2, Delivery::Retry);
-    bench.window(1, 0);
+    let mut bench = Bench::new(1, 2).with_window(1, 0);
     let credit = Arc::new(());
     let (requests, _outcomes): (Vec<_>, Vec<_>) = (0..4).map(|_| bench.request()).unzip();
     let shared: UpstreamCredit = credit.clone();
@@ -100,8 +97,7 @@ async fn the_requests_of_one_batch_share_its_credit() {
 
 #[tokio::test(start_paused = true)]
 async fn a_credit_is_returned_when_its_request_is_within_the_capacity() {
-    let mut bench = Bench::new(1, 2, Delivery::Retry);
-    bench.window(1, 0);
+    let mut bench = Bench::new(1, 2).with_window(1, 0);
     let _clients = [bench.submit(), bench.submit()];
     let (credits, _outcomes) = Credits::submit(&mut bench, 1);
     // Another request follows, so the queue does not become shorter than its capacity.
@@ -115,8 +111,7 @@ async fn a_credit_is_returned_when_its_request_is_within_the_capacity() {
 
 #[tokio::test(start_paused = true)]
 async fn cancelled_requests_return_their_credits() {
-    let mut bench = Bench::new(1, 1, Delivery::Retry);
-    bench.window(1, 0);
+    let mut bench = Bench::new(1, 1).with_window(1, 0);
     let first = bench.submit();
     let (credits, mut outcomes) = Credits::submit(&mut bench, 3);
     assert_eq!(credits.kept(), [true, true, true]);
@@ -130,8 +125,7 @@ async fn cancelled_requests_return_their_credits() {
 
 #[tokio::test(start_paused = true)]
 async fn without_a_credit_requests_are_rejected_beyond_twice_the_capacity() {
-    let mut bench = Bench::new(1, 2, Delivery::Retry);
-    bench.window(1, 0);
+    let mut bench = Bench::new(1, 2).with_window(1, 0);
     let _clients = [bench.submit(), bench.submit()];
     assert_eq!(bench.rejection().await, ErrorCode::QueueFull);
     let (requests, mut outcomes): (Vec<_>, Vec<_>) = (0..3).map(|_| bench.request()).unzip();
@@ -143,8 +137,7 @@ async fn without_a_credit_requests_are_rejected_beyond_twice_the_capacity() {
 
 #[tokio::test(start_paused = true)]
 async fn requests_that_were_sent_ahead_use_capacity() {
-    let mut bench = Bench::new(1, 2, Delivery::Retry);
-    bench.window(1, 2);
+    let mut bench = Bench::new(1, 2).with_window(1, 2);
     let (credits, _outcomes) = Credits::submit(&mut bench, 4);
     // One request is running, one was sent ahead, one is queued within the rest of the capacity, and one is beyond it.
     assert_eq!(credits.kept(), [false, false, false, true]);

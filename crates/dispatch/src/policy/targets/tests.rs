@@ -4,6 +4,7 @@ use std::time::Duration;
 use proptest::prelude::*;
 
 use super::*;
+use crate::dispatcher::tests::window;
 
 const A: TargetId = TargetId(1);
 const B: TargetId = TargetId(2);
@@ -61,11 +62,7 @@ fn the_local_target_comes_before_others_with_the_same_availability() {
         ((1, 2, 2), (1, 9, 8), B),
     ] {
         let mut targets = targets([(A, local.0, local.1, local.2), (B, other.0, other.1, other.2)]);
-        let window = Window {
-            replicas: local.0,
-            limit: local.1,
-        };
-        targets.set(A, (), true, window);
+        targets.set(A, (), true, window(local.0, local.1));
         for draws in DRAWS {
             assert_eq!(targets.pick(draws), Some(expected), "{local:?} {other:?}");
         }
@@ -96,23 +93,16 @@ fn a_reported_idle_replica_is_preferred_until_the_next_batch() {
 #[test]
 fn a_paused_target_gets_no_batch_until_its_last_pause_ends() {
     let mut targets = targets([(A, 1, 9, 0)]);
-    let ms = {
-        let start = Instant::now();
-        move |ms| start + Duration::from_millis(ms)
-    };
+    let start = Instant::now();
+    let ms = |ms| start + Duration::from_millis(ms);
+    let next = |targets: &Targets<()>| (targets.pick(DRAWS[0]), targets.next_resume());
     targets.pause(A, ms(20));
     targets.pause(A, ms(25));
-    assert_eq!(
-        (targets.pick(DRAWS[0]), targets.next_resume()),
-        (None, Some(ms(20)))
-    );
+    assert_eq!(next(&targets), (None, Some(ms(20))));
     targets.resume(ms(20));
-    assert_eq!(
-        (targets.pick(DRAWS[0]), targets.next_resume()),
-        (None, Some(ms(25)))
-    );
+    assert_eq!(next(&targets), (None, Some(ms(25))));
     targets.resume(ms(25));
-    assert_eq!((targets.pick(DRAWS[0]), targets.next_resume()), (Some(A), None));
+    assert_eq!(next(&targets), (Some(A), None));
 }
 
 #[derive(Debug, Clone)]
@@ -209,15 +199,7 @@ fn affinity_depends_on_names_and_skips_paused_targets() {
     let named = |names: [&'static str; 3]| {
         let mut targets = Targets::default();
         for (id, name) in [A, B, C].into_iter().zip(names) {
-            targets.set(
-                id,
-                name,
-                false,
-                Window {
-                    replicas: 4,
-                    limit: 8,
-                },
-            );
+            targets.set(id, name, false, window(4, 8));
         }
         targets
     };
