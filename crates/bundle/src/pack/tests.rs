@@ -25,6 +25,10 @@ pub(crate) fn bundled_paths(root: &Path) -> Vec<String> {
     entries.keys().map(|path| path.display().to_string()).collect()
 }
 
+fn pack_error(root: &Path) -> PackError {
+    pack(root, DEFAULT_MAX_BYTES).unwrap_err()
+}
+
 fn pack_dir(root: &Path) -> Packed {
     pack(root, DEFAULT_MAX_BYTES).unwrap()
 }
@@ -94,10 +98,7 @@ fn ignore_files_apply_in_every_encoding() {
         fs::write(root.path().join(name), b"a\ndonn\xE9es/\n").unwrap();
         assert_eq!(bundled_paths(root.path()), [name]);
         fs::write(root.path().join(name), b"a\nb\0\0\0").unwrap();
-        assert!(matches!(
-            pack(root.path(), DEFAULT_MAX_BYTES),
-            Err(PackError::Io { .. })
-        ));
+        assert!(matches!(pack_error(root.path()), PackError::Io { .. }));
     }
 }
 
@@ -121,10 +122,7 @@ fn a_private_key_is_found_in_every_encoding() {
     {
         let root = dir_with(&[]);
         fs::write(root.path().join("a.pem"), content).unwrap();
-        assert!(matches!(
-            pack(root.path(), DEFAULT_MAX_BYTES),
-            Err(PackError::PrivateKey(_))
-        ));
+        assert!(matches!(pack_error(root.path()), PackError::PrivateKey(_)));
     }
 }
 
@@ -216,28 +214,23 @@ fn unsupported_files_are_reported() {
     let root = dir_with(&[("a.py", "")]);
     let link = root.path().join("models");
     symlink("/srv/models", &link).unwrap();
-    let error = pack(root.path(), DEFAULT_MAX_BYTES).unwrap_err().to_string();
+    let error = pack_error(root.path()).to_string();
     assert_eq!(
         error,
         "the link models points outside the directory, to /srv/models"
     );
     fs::remove_file(&link).unwrap();
     let _socket = UnixListener::bind(root.path().join("s")).unwrap();
-    let error = pack(root.path(), DEFAULT_MAX_BYTES).unwrap_err().to_string();
+    let error = pack_error(root.path()).to_string();
     assert!(error.contains("/s is a socket"), "{error}");
-    let error = pack(&root.path().join("a.py"), DEFAULT_MAX_BYTES)
-        .unwrap_err()
-        .to_string();
+    let error = pack_error(&root.path().join("a.py")).to_string();
     assert!(error.ends_with("a.py is not a directory"), "{error}");
 }
 
 #[test]
 fn an_invalid_pattern_is_an_error() {
     let root = dir_with(&[("a.py", ""), (".mosecignore", "{broken\n")]);
-    assert!(matches!(
-        pack(root.path(), DEFAULT_MAX_BYTES),
-        Err(PackError::Pattern { .. })
-    ));
+    assert!(matches!(pack_error(root.path()), PackError::Pattern { .. }));
 }
 
 #[test]

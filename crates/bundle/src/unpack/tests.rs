@@ -37,6 +37,14 @@ impl MaliciousArchive {
         self
     }
 
+    fn dir(self, path: &str) -> Self {
+        self.entry(EntryType::Directory, path, "")
+    }
+
+    fn link(self, path: &str, target: &str) -> Self {
+        self.entry(EntryType::Symlink, path, target)
+    }
+
     fn bytes(self) -> Vec<u8> {
         zstd::encode_all(&*self.0.into_inner().unwrap(), 1).unwrap()
     }
@@ -65,9 +73,7 @@ fn unpack_error(archive: MaliciousArchive) -> UnpackError {
 #[test]
 fn paths_outside_the_directory_are_rejected() {
     for path in ["../x", "/tmp/x", "a/../../x", "a/..", "."] {
-        let archive = MaliciousArchive::new()
-            .entry(EntryType::Directory, "a", "")
-            .file(path, "no");
+        let archive = MaliciousArchive::new().dir("a").file(path, "no");
         let error = unpack_error(archive);
         assert!(matches!(error, UnpackError::Outside { .. }), "{path}: {error}");
     }
@@ -76,16 +82,14 @@ fn paths_outside_the_directory_are_rejected() {
 #[test]
 fn links_that_point_outside_are_rejected() {
     for target in ["/etc", "..", "../../x", "a/../.."] {
-        let archive = MaliciousArchive::new()
-            .entry(EntryType::Directory, "a", "")
-            .entry(EntryType::Symlink, "link", target);
+        let archive = MaliciousArchive::new().dir("a").link("link", target);
         let error = unpack_error(archive);
         assert!(matches!(error, UnpackError::LinkOutside(_)), "{target}: {error}");
     }
     let link_through_link = MaliciousArchive::new()
-        .entry(EntryType::Directory, "a", "")
-        .entry(EntryType::Symlink, "a/up", "..")
-        .entry(EntryType::Symlink, "x", "a/up/../secret");
+        .dir("a")
+        .link("a/up", "..")
+        .link("x", "a/up/../secret");
     assert!(matches!(
         unpack_error(link_through_link),
         UnpackError::LinkOutside(_)
@@ -94,12 +98,8 @@ fn links_that_point_outside_are_rejected() {
 
 #[test]
 fn nothing_is_written_through_a_link_or_over_another_entry() {
-    let through_link = MaliciousArchive::new()
-        .entry(EntryType::Symlink, "link", "/tmp")
-        .file("link/x", "no");
-    let over_link = MaliciousArchive::new()
-        .entry(EntryType::Symlink, "x", "y")
-        .file("x", "no");
+    let through_link = MaliciousArchive::new().link("link", "/tmp").file("link/x", "no");
+    let over_link = MaliciousArchive::new().link("x", "y").file("x", "no");
     let twice = MaliciousArchive::new().file("x", "1").file("./x", "2");
     let no_parent = MaliciousArchive::new().file("no/directory", "");
     let file_as_directory = MaliciousArchive::new().file("x", "").file("x/y", "");
@@ -171,9 +171,9 @@ proptest! {
             bytes.truncate(bytes.len() - cut_bytes % bytes.len());
         };
         let archive = MaliciousArchive::new()
-            .entry(EntryType::Directory, "a", "")
+            .dir("a")
             .file("a/file", "content")
-            .entry(EntryType::Symlink, "link", "a/file");
+            .link("link", "a/file");
         let mut tar = archive.0.into_inner().unwrap();
         if before_compression {
             corrupt(&mut tar);

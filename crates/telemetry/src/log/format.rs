@@ -157,33 +157,10 @@ impl Visit for Fields {
 
 #[cfg(test)]
 mod tests {
-    use std::io::{self, Write};
-    use std::sync::{Arc, Mutex};
 
-    use tracing_subscriber::fmt::MakeWriter;
+    use std::sync::Mutex;
 
     use super::*;
-
-    #[derive(Clone, Default)]
-    struct Sink(Arc<Mutex<Vec<u8>>>);
-
-    impl Write for Sink {
-        fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-            self.0.lock().unwrap().write(bytes)
-        }
-
-        fn flush(&mut self) -> io::Result<()> {
-            Ok(())
-        }
-    }
-
-    impl MakeWriter<'_> for Sink {
-        type Writer = Self;
-
-        fn make_writer(&self) -> Self {
-            self.clone()
-        }
-    }
 
     fn log_output<F>(format: F, log: impl FnOnce()) -> String
     where
@@ -193,13 +170,14 @@ mod tests {
             + 'static,
     {
         use tracing_subscriber::layer::SubscriberExt as _;
-        let sink = Sink::default();
+        // The pipe holds much more than these tests write.
+        let (reader, writer) = std::io::pipe().unwrap();
         let layer = tracing_subscriber::fmt::layer()
             .event_format(format)
             .with_ansi(false)
-            .with_writer(sink.clone());
+            .with_writer(Mutex::new(writer));
         tracing::subscriber::with_default(tracing_subscriber::registry().with(layer), log);
-        String::from_utf8(sink.0.lock().unwrap().clone()).unwrap()
+        std::io::read_to_string(reader).unwrap()
     }
 
     fn log_event() {

@@ -213,10 +213,6 @@ mod tests {
     use crate::metrics::registry::MetricsRegistry;
     use crate::metrics::render::render;
 
-    fn render_metrics(metrics: &MetricsRegistry) -> String {
-        render(&[metrics])
-    }
-
     #[test]
     fn time_series_with_the_same_joined_label_values_are_separate() {
         let metrics = MetricsRegistry::default();
@@ -228,22 +224,16 @@ mod tests {
         other.inc();
         let before = "batches_total{connection=\"1\",stage=\"rerank2\"} 1\n\
                       batches_total{connection=\"21\",stage=\"rerank\"} 3\n# EOF\n";
-        assert!(
-            render_metrics(&metrics).ends_with(before),
-            "{}",
-            render_metrics(&metrics)
-        );
+        let page = render(&[&metrics]);
+        assert!(page.ends_with(before), "{page}");
         batches.remove(&["rerank", "21"]);
         batches.remove(&["rerank", "21"]);
         other.inc();
         let after = "counter\nbatches_total{connection=\"1\",stage=\"rerank2\"} 2\n# EOF\n";
-        assert!(
-            render_metrics(&metrics).ends_with(after),
-            "{}",
-            render_metrics(&metrics)
-        );
+        let page = render(&[&metrics]);
+        assert!(page.ends_with(after), "{page}");
         batches.clear();
-        assert_eq!(render_metrics(&metrics), "# EOF\n");
+        assert_eq!(render(&[&metrics]), "# EOF\n");
     }
 
     #[test]
@@ -253,21 +243,21 @@ mod tests {
         let count = |owner: &Arc<()>| batches.owned_by(&Arc::downgrade(owner), &["rerank"]).inc();
         let has = |count| {
             let line = format!("batches_total{{stage=\"rerank\"}} {count}\n");
-            render_metrics(&metrics).contains(&line)
+            render(&[&metrics]).contains(&line)
         };
         let (first, second) = (Arc::new(()), Arc::new(()));
         count(&first);
         count(&second);
         drop(first);
-        assert!(has(2), "{}", render_metrics(&metrics));
+        assert!(has(2), "{}", render(&[&metrics]));
         let late = Arc::downgrade(&second);
         drop(second);
-        assert_eq!(render_metrics(&metrics), "# EOF\n");
+        assert_eq!(render(&[&metrics]), "# EOF\n");
         batches.owned_by(&late, &["rerank"]).inc();
-        assert_eq!(render_metrics(&metrics), "# EOF\n");
+        assert_eq!(render(&[&metrics]), "# EOF\n");
         let third = Arc::new(());
         count(&third);
-        assert!(has(1), "{}", render_metrics(&metrics));
+        assert!(has(1), "{}", render(&[&metrics]));
     }
 
     #[test]

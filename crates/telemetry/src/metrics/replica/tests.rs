@@ -18,7 +18,10 @@ fn include(registry: &MetricsRegistry, page: &str, replica: u32) -> Arc<ReplicaM
 fn samples(page: &str) -> Vec<String> {
     let registry = MetricsRegistry::default();
     let _engine = include(&registry, page, 1);
-    let text = render(&[&registry]);
+    values(&render(&[&registry]))
+}
+
+fn values(text: &str) -> Vec<String> {
     text.lines()
         .filter(|line| !line.starts_with('#'))
         .map(str::to_owned)
@@ -184,11 +187,7 @@ fn totals_after(pages: &[Option<&str>]) -> Vec<String> {
             None => totals.end_process(),
         }
     }
-    let text = write(&[totals.sum()]).replace("r=\"1\"", "").replace("{}", "");
-    text.lines()
-        .filter(|line| !line.starts_with('#'))
-        .map(str::to_owned)
-        .collect()
+    values(&write(&[totals.sum()]).replace("r=\"1\"", "").replace("{}", ""))
 }
 
 #[test]
