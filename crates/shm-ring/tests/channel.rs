@@ -1,42 +1,33 @@
 //! Tests of a channel with both sides in one process, on two threads.
 #![cfg(not(loom))]
 
+pub mod support;
+
 use std::os::fd::BorrowedFd;
 use std::thread;
 use std::time::Duration;
 
 use bytes::Bytes;
 use mosec_shm_ring::{
-    AgentChannel, Arena, ArenaConfig, BatchResponse, ChannelConfig, ItemPayload, Next, OnAgentExit, Payload,
-    RequestItem, Response, ResponseItem, ShmBackend, ShmConfig, SubmitError, WorkerChannel, WorkerEvent,
+    AgentChannel, Arena, BatchResponse, ChannelConfig, ItemPayload, Next, OnAgentExit, Payload, RequestItem,
+    Response, ResponseItem, ShmBackend, Slice, SubmitError, WorkerChannel, WorkerEvent,
 };
 use mosec_types::{ErrorCode, Generation};
 use rustix::event::{PollFd, PollFlags};
 
+use crate::support::{arena_of, connect, item, next_batch, response};
+
 const TIMEOUT: Duration = Duration::from_secs(20);
 
 fn arena(initial_bytes: usize, max_bytes: usize) -> Arena {
-    let shm = ShmConfig {
-        backend: ShmBackend::Posix,
-        prefix: "mosec-channel-test".to_owned(),
-    };
-    Arena::new(ArenaConfig {
-        initial_bytes,
-        max_bytes,
-        shm,
-    })
-    .expect("memory")
+    arena_of(ShmBackend::Posix, initial_bytes, max_bytes)
 }
 
-/// Returns both sides of a channel after `Hello`.
-fn pair(arena: &Arena, ring_slots: u32) -> (AgentChannel, WorkerChannel) {
-    let config = ChannelConfig { ring_slots };
-    let (agent, fd) = AgentChannel::create(arena, Generation(7), &config).expect("a channel");
-    agent.send_hello(r#"{"stage":"a"}"#).expect("hello");
-    let (worker, spec) = WorkerChannel::attach(fd, OnAgentExit::Report).expect("attach");
-    assert_eq!(spec, r#"{"stage":"a"}"#);
-    assert_eq!(worker.generation(), Generation(7));
-    (agent, worker)
+/// Returns an arena of `bytes` bytes, and both sides of a channel that uses it.
+fn pair(bytes: usize, ring_slots: u32) -> (Arena, AgentChannel, WorkerChannel) {
+    let arena = arena(bytes, bytes);
+    let (agent, worker) = connect(&arena, &ChannelConfig { ring_slots });
+    (arena, agent, worker)
 }
 
 fn wait_readable(fd: BorrowedFd<'_>) {
@@ -84,17 +75,21 @@ fn send(
     payloads: &[Bytes],
     response_bytes: usize,
 ) -> Result<(), SubmitError> {
-    let items: Vec<_> = payloads
-        .iter()
-        .map(|bytes| RequestItem {
-            flags: 3,
-            deadline_micros: 99,
-            request_id: 5,
-            headers: b"",
-            payload: ItemPayload::Bytes(bytes),
-        })
-        .collect();
+    let items: Vec<_> = payloads.iter().map(item).collect();
     agent.submit(batch, agent.prepare(&items, response_bytes)?)
+}
+
+/// Like [`send`] without memory for responses, for a batch that must be accepted.
+fn submit(agent: &AgentChannel, batch: u64, payloads: &[Bytes]) {
+    send(agent, batch, payloads, 0).expect("memory and a free slot");
+}
+
+fn slice_item(slice: &Slice) -> RequestItem<'_> {
+    static EMPTY: Bytes = Bytes::new();
+    RequestItem {
+        payload: ItemPayload::Slice(slice),
+        ..item(&EMPTY)
+    }
 }
 
 /// Like [`send`], but tries again until the arena has grown.
@@ -102,15 +97,6 @@ fn send_after_growth(agent: &AgentChannel, batch: u64, payload: &Bytes) {
     while let Err(error) = send(agent, batch, std::slice::from_ref(payload), 0) {
         assert!(matches!(error, SubmitError::ArenaFull(_)), "{error}");
         thread::sleep(Duration::from_millis(1));
-    }
-}
-
-fn response(item: u32, payload: &[u8]) -> Response<'_> {
-    Response {
-        item,
-        code: 0,
-        last: true,
-        payload: Payload::Bytes(payload),
     }
 }
 
@@ -138,7 +124,7 @@ fn run_worker(worker: &WorkerChannel, forward: impl Fn(&[u8]) -> Vec<u8>) {
 
 /// Runs `test` with a worker that processes batches with `forward`.
 fn with_worker(arena: &Arena, forward: impl Fn(&[u8]) -> Vec<u8> + Send, test: impl FnOnce(&AgentChannel)) {
-    let (agent, worker) = pair(arena, 64);
+    let (agent, worker) = connect(arena, &ChannelConfig { ring_slots: 64 });
     thread::scope(|scope| {
         let thread = scope.spawn(move || run_worker(&worker, forward));
         test(&agent);
@@ -156,41 +142,36 @@ fn payload(batch: u64, item: usize) -> Bytes {
 #[test]
 fn responses_of_ten_thousand_batches_arrive_complete_and_in_order() {
     let arena = arena(1 << 20, 1 << 20);
-    with_worker(
-        &arena,
-        |bytes| bytes.to_vec(),
-        |agent| {
-            let (mut sent, mut done) = (0_u64, 0_u64);
-            while done < 10_000 {
-                // Up to eight batches are in flight, with one to nine items each.
-                while sent < 10_000 && sent - done < 8 {
-                    let items: Vec<_> = (0..1 + sent as usize % 9)
-                        .map(|item| payload(sent, item))
-                        .collect();
-                    send(agent, sent, &items, 64 * (sent as usize % 5)).expect("memory and a free slot");
-                    sent += 1;
-                }
-                for response in next_responses(agent) {
-                    assert!(response.done && response.worker_nanos == 5);
-                    assert_eq!(response.batch, done, "responses have the order of the batches");
-                    assert_eq!(response.items.len(), 1 + done as usize % 9);
-                    for (index, item) in response.items.iter().enumerate() {
-                        assert_eq!((item.item as usize, item.code, item.last), (index, 0, true));
-                        assert_eq!(item.payload.to_bytes(), payload(done, index));
-                    }
-                    done += 1;
-                }
+    with_worker(&arena, <[u8]>::to_vec, |agent| {
+        let (mut sent, mut done) = (0_u64, 0_u64);
+        while done < 10_000 {
+            // Up to eight batches are in flight, with one to nine items each.
+            while sent < 10_000 && sent - done < 8 {
+                let items: Vec<_> = (0..1 + sent as usize % 9)
+                    .map(|item| payload(sent, item))
+                    .collect();
+                send(agent, sent, &items, 64 * (sent as usize % 5)).expect("memory and a free slot");
+                sent += 1;
             }
-        },
-    );
+            for response in next_responses(agent) {
+                assert!(response.done && response.worker_nanos == 5);
+                assert_eq!(response.batch, done, "responses have the order of the batches");
+                assert_eq!(response.items.len(), 1 + done as usize % 9);
+                for (index, item) in response.items.iter().enumerate() {
+                    assert_eq!((item.item as usize, item.code, item.last), (index, 0, true));
+                    assert_eq!(item.payload.to_bytes(), payload(done, index));
+                }
+                done += 1;
+            }
+        }
+    });
     assert_eq!(arena.stats().used_bytes, 0);
     assert_eq!(arena.stats().segments, 1);
 }
 
 #[test]
 fn workers_receive_the_fields_of_each_item() {
-    let arena = arena(1 << 20, 1 << 20);
-    let (agent, worker) = pair(&arena, 64);
+    let (_arena, agent, worker) = pair(1 << 20, 64);
     let empty = Bytes::new();
     let items = [
         RequestItem {
@@ -210,7 +191,7 @@ fn workers_receive_the_fields_of_each_item() {
     ];
     let prepared = agent.prepare(&items, 0).expect("memory");
     agent.submit(1, prepared).expect("a free slot");
-    let batch = worker.try_next().expect("a valid ring").expect("a batch");
+    let batch = next_batch(&worker);
     let seen: Vec<_> = batch
         .items
         .iter()
@@ -244,20 +225,17 @@ fn the_arena_grows_for_large_payloads_while_a_worker_runs() {
 #[test]
 fn workers_get_more_memory_for_large_responses() {
     let arena = arena(8 << 20, 8 << 20);
-    with_worker(
-        &arena,
-        |bytes| bytes.repeat(1000),
-        |agent| {
-            for batch in 0..50 {
-                let items: Vec<_> = (0..3).map(|item| payload(batch, item)).collect();
-                send(agent, batch, &items, 10).expect("memory and a free slot");
-                let back = all_responses(agent, batch);
-                for (item, sent) in back.iter().zip(&items) {
-                    assert!(item.payload.to_bytes() == sent.repeat(1000));
-                }
+    let forward = |bytes: &[u8]| bytes.repeat(1000);
+    with_worker(&arena, forward, |agent| {
+        for batch in 0..50 {
+            let items: Vec<_> = (0..3).map(|item| payload(batch, item)).collect();
+            send(agent, batch, &items, 10).expect("memory and a free slot");
+            let back = all_responses(agent, batch);
+            for (item, sent) in back.iter().zip(&items) {
+                assert!(item.payload.to_bytes() == sent.repeat(1000));
             }
-        },
-    );
+        }
+    });
     assert_eq!(arena.stats().used_bytes, 0);
 }
 
@@ -265,42 +243,36 @@ fn workers_get_more_memory_for_large_responses() {
 fn only_items_fail_whose_responses_do_not_fit() {
     let arena = arena(256 << 10, 256 << 10);
     // Each payload is one byte, which is the size of the response in KiB.
-    with_worker(
-        &arena,
-        |bytes| vec![bytes[0]; usize::from(bytes[0]) << 10],
-        |agent| {
-            let items: Vec<_> = [1_u8, 250, 3, 2]
-                .iter()
-                .map(|&kib| Bytes::copy_from_slice(&[kib]))
-                .collect();
-            send(agent, 1, &items, 0).expect("memory and a free slot");
-            let seen: Vec<_> = all_responses(agent, 1)
-                .iter()
-                .map(|i| (i.code, i.payload.len()))
-                .collect();
-            let full = ErrorCode::ArenaFull.to_wire();
-            assert_eq!(seen, [(0, 1 << 10), (full, 0), (0, 3 << 10), (0, 2 << 10)]);
-        },
-    );
+    let forward = |bytes: &[u8]| vec![bytes[0]; usize::from(bytes[0]) << 10];
+    with_worker(&arena, forward, |agent| {
+        let items: Vec<_> = [1_u8, 250, 3, 2]
+            .iter()
+            .map(|&kib| Bytes::copy_from_slice(&[kib]))
+            .collect();
+        submit(agent, 1, &items);
+        let seen: Vec<_> = all_responses(agent, 1)
+            .iter()
+            .map(|i| (i.code, i.payload.len()))
+            .collect();
+        let full = ErrorCode::ArenaFull.to_wire();
+        assert_eq!(seen, [(0, 1 << 10), (full, 0), (0, 3 << 10), (0, 2 << 10)]);
+    });
     assert!(arena.stats().failed_allocations >= 1);
     assert_eq!(arena.stats().used_bytes, 0);
 }
 
 #[test]
 fn items_fail_without_memory_for_a_response_table() {
-    let arena = arena(8 << 10, 8 << 10);
-    let (agent, worker) = pair(&arena, 4);
-    send(&agent, 1, &[Bytes::from_static(b"a")], 0).expect("memory and a free slot");
-    let batch = worker.try_next().expect("a valid ring").expect("a batch");
+    let (arena, agent, worker) = pair(8 << 10, 4);
+    submit(&agent, 1, &[Bytes::from_static(b"a")]);
+    let batch = next_batch(&worker);
     let _rest_of_arena: Vec<_> = std::iter::from_fn(|| arena.alloc(1024).ok()).collect();
     thread::scope(|scope| {
         let working = scope.spawn(|| {
             // 100 events of one item need a table of 1600 bytes, but the batch only has 1 KiB for responses.
             let event = |number| Response {
-                item: 0,
-                code: 0,
                 last: number == 99,
-                payload: Payload::Bytes(b""),
+                ..response(0, b"")
             };
             worker.respond(batch.id, &(0..100).map(event).collect::<Vec<_>>(), 0)
         });
@@ -318,19 +290,13 @@ fn items_fail_without_memory_for_a_response_table() {
 /// failed, so sending these results must succeed.
 #[test]
 fn last_responses_are_accepted_after_an_event_did_not_fit() {
-    let arena = arena(64 << 10, 64 << 10);
-    let (agent, worker) = pair(&arena, 64);
+    let (arena, agent, worker) = pair(64 << 10, 64);
     let full = ErrorCode::ArenaFull.to_wire();
     for other_items in [0_u32, 1] {
         let id = u64::from(other_items);
-        send(
-            &agent,
-            id,
-            &vec![Bytes::from_static(b"a"); 1 + other_items as usize],
-            0,
-        )
-        .expect("memory and a free slot");
-        worker.try_next().expect("a valid ring").expect("a batch");
+        let payloads = vec![Bytes::from_static(b"a"); 1 + other_items as usize];
+        submit(&agent, id, &payloads);
+        next_batch(&worker);
         thread::scope(|scope| {
             let working = scope.spawn(|| {
                 let huge = vec![7; 1 << 20];
@@ -363,40 +329,30 @@ fn last_responses_are_accepted_after_an_event_did_not_fit() {
 #[test]
 fn batches_that_do_not_fit_into_the_arena_are_rejected() {
     let arena = arena(64 << 10, 64 << 10);
-    with_worker(
-        &arena,
-        |bytes| bytes.to_vec(),
-        |agent| {
-            let error = send(agent, 1, &[Bytes::from(vec![0; 100_000])], 0).expect_err("too large");
-            assert!(matches!(error, SubmitError::ArenaFull(_)), "{error}");
-            let error =
-                send(agent, 1, &[Bytes::from_static(b"x")], usize::MAX).expect_err("too large a response");
-            assert!(matches!(error, SubmitError::ArenaFull(_)), "{error}");
-            assert_eq!(arena.stats().used_bytes, 0);
-            send(agent, 1, &[Bytes::from_static(b"fits")], 0).expect("memory and a free slot");
-            assert_eq!(all_responses(agent, 1)[0].payload.to_bytes(), "fits");
-        },
-    );
+    with_worker(&arena, <[u8]>::to_vec, |agent| {
+        let error = send(agent, 1, &[Bytes::from(vec![0; 100_000])], 0).expect_err("too large");
+        assert!(matches!(error, SubmitError::ArenaFull(_)), "{error}");
+        let error =
+            send(agent, 1, &[Bytes::from_static(b"x")], usize::MAX).expect_err("too large a response");
+        assert!(matches!(error, SubmitError::ArenaFull(_)), "{error}");
+        assert_eq!(arena.stats().used_bytes, 0);
+        submit(agent, 1, &[Bytes::from_static(b"fits")]);
+        assert_eq!(all_responses(agent, 1)[0].payload.to_bytes(), "fits");
+    });
 }
 
 #[test]
 fn responses_become_inputs_of_other_workers_without_a_copy() {
     let arena = arena(1 << 20, 1 << 20);
-    let (first, first_worker) = pair(&arena, 64);
-    let (second, second_worker) = pair(&arena, 64);
+    let (first, first_worker) = connect(&arena, &ChannelConfig { ring_slots: 64 });
+    let (second, second_worker) = connect(&arena, &ChannelConfig { ring_slots: 64 });
     thread::scope(|scope| {
         scope.spawn(move || run_worker(&first_worker, |bytes| bytes.to_ascii_uppercase()));
         scope.spawn(move || run_worker(&second_worker, |bytes| bytes.iter().rev().copied().collect()));
         send(&first, 1, &[Bytes::from(vec![b'a'; 5000])], 5000).expect("memory and a free slot");
         let intermediate = all_responses(&first, 1).remove(0).payload;
         let used_bytes = arena.stats().used_bytes;
-        let item = RequestItem {
-            flags: 0,
-            deadline_micros: 0,
-            request_id: 5,
-            headers: b"",
-            payload: ItemPayload::Slice(&intermediate),
-        };
+        let item = slice_item(&intermediate);
         let prepared = second.prepare(&[item], 5000).expect("memory");
         second.submit(9, prepared).expect("a free slot");
         drop(intermediate);
@@ -422,33 +378,22 @@ fn payloads_of_another_arena_are_copied() {
     let mut extent = other.alloc(10).expect("memory");
     extent.write(0, b"elsewhere!").expect("inside");
     let slice = extent.into_slice(0, 10).expect("inside");
-    with_worker(
-        &ours,
-        |bytes| bytes.to_vec(),
-        |agent| {
-            let item = RequestItem {
-                flags: 0,
-                deadline_micros: 0,
-                request_id: 5,
-                headers: b"",
-                payload: ItemPayload::Slice(&slice),
-            };
-            let prepared = agent.prepare(&[item], 10).expect("memory");
-            agent.submit(1, prepared).expect("a free slot");
-            assert_eq!(all_responses(agent, 1)[0].payload.to_bytes(), "elsewhere!");
-        },
-    );
+    with_worker(&ours, <[u8]>::to_vec, |agent| {
+        let item = slice_item(&slice);
+        let prepared = agent.prepare(&[item], 10).expect("memory");
+        agent.submit(1, prepared).expect("a free slot");
+        assert_eq!(all_responses(agent, 1)[0].payload.to_bytes(), "elsewhere!");
+    });
 }
 
 #[test]
 fn a_stream_waits_if_the_agent_is_slow() {
-    let arena = arena(4 << 20, 4 << 20);
-    let (agent, worker) = pair(&arena, 4);
-    send(&agent, 1, &[Bytes::from_static(b"go")], 0).expect("memory and a free slot");
-    send(&agent, 2, &[Bytes::from_static(b"prefetched")], 0).expect("memory and a free slot");
+    let (arena, agent, worker) = pair(4 << 20, 4);
+    submit(&agent, 1, &[Bytes::from_static(b"go")]);
+    submit(&agent, 2, &[Bytes::from_static(b"prefetched")]);
     thread::scope(|scope| {
         scope.spawn(|| {
-            let batch = worker.try_next().expect("a valid ring").expect("a batch");
+            let batch = next_batch(&worker);
             for event in 0..500_u32 {
                 let bytes = event.to_le_bytes().repeat(50);
                 let events = [Response {
@@ -457,10 +402,7 @@ fn a_stream_waits_if_the_agent_is_slow() {
                 }];
                 worker.respond(batch.id, &events, 0).expect("a free slot");
             }
-            let batch = worker
-                .try_next()
-                .expect("a valid ring")
-                .expect("the second batch");
+            let batch = next_batch(&worker);
             assert_eq!(batch.items[0].to_vec(), b"prefetched");
             worker
                 .respond(batch.id, &[response(0, b"end")], 0)
@@ -496,20 +438,19 @@ fn a_stream_waits_if_the_agent_is_slow() {
 
 #[test]
 fn a_full_ring_rejects_batches_but_workers_still_get_memory() {
-    let arena = arena(1 << 20, 1 << 20);
-    let (agent, worker) = pair(&arena, 4);
+    let (arena, agent, worker) = pair(1 << 20, 4);
     let item = [Bytes::from_static(b"x")];
     for batch in [0, 1] {
-        send(&agent, batch, &item, 0).expect("memory and a free slot");
+        submit(&agent, batch, &item);
     }
     assert!(matches!(
         send(&agent, 1, &item, 0),
         Err(SubmitError::Duplicate(1))
     ));
-    send(&agent, 2, &item, 0).expect("memory and a free slot");
+    submit(&agent, 2, &item);
     assert!(matches!(send(&agent, 3, &item, 0), Err(SubmitError::RingFull)));
     assert!(matches!(send(&agent, 4, &[], 0), Err(SubmitError::Empty)));
-    let batch = worker.try_next().expect("a valid ring").expect("a batch");
+    let batch = next_batch(&worker);
     assert_eq!(batch.id, 0);
     send(&agent, 3, &item, 0).expect("a free slot");
     thread::scope(|scope| {
@@ -527,46 +468,30 @@ fn a_full_ring_rejects_batches_but_workers_still_get_memory() {
 
 #[test]
 fn only_open_items_accept_responses() {
-    let arena = arena(1 << 20, 1 << 20);
-    let (agent, worker) = pair(&arena, 64);
-    send(&agent, 1, &[Bytes::new(), Bytes::new()], 0).expect("memory and a free slot");
-    worker.try_next().expect("a valid ring").expect("a batch");
+    let (_arena, agent, worker) = pair(1 << 20, 64);
+    submit(&agent, 1, &[Bytes::new(), Bytes::new()]);
+    next_batch(&worker);
+    let respond = |batch, responses: &[Response<'_>]| worker.respond(batch, responses, 0);
+    assert!(respond(2, &[response(0, b"")]).is_err(), "no such batch");
+    assert!(respond(1, &[response(2, b"")]).is_err(), "no such item");
+    assert!(respond(1, &[]).is_err(), "no responses");
+    respond(1, &[response(1, b"b")]).expect("the second item");
+    assert!(respond(1, &[response(1, b"b")]).is_err(), "the item is finished");
     assert!(
-        worker.respond(2, &[response(0, b"")], 0).is_err(),
-        "no such batch"
-    );
-    assert!(worker.respond(1, &[response(2, b"")], 0).is_err(), "no such item");
-    assert!(worker.respond(1, &[], 0).is_err(), "no responses");
-    worker
-        .respond(1, &[response(1, b"b")], 0)
-        .expect("the second item");
-    assert!(
-        worker.respond(1, &[response(1, b"b")], 0).is_err(),
-        "the item is finished"
-    );
-    assert!(
-        worker
-            .respond(1, &[response(0, b"a"), response(0, b"a")], 0)
-            .is_err(),
+        respond(1, &[response(0, b"a"), response(0, b"a")]).is_err(),
         "two last responses to one item"
     );
-    worker
-        .respond(1, &[response(0, b"a")], 0)
-        .expect("the first item");
-    assert!(
-        worker.respond(1, &[response(0, b"a")], 0).is_err(),
-        "the batch is finished"
-    );
+    respond(1, &[response(0, b"a")]).expect("the first item");
+    assert!(respond(1, &[response(0, b"a")]).is_err(), "the batch is finished");
     let items = all_responses(&agent, 1);
     assert_eq!(items.iter().map(|i| i.item).collect::<Vec<_>>(), [1, 0]);
 }
 
 #[test]
 fn an_item_fails_if_its_payload_cannot_be_copied() {
-    let arena = arena(1 << 20, 1 << 20);
-    let (agent, worker) = pair(&arena, 64);
-    send(&agent, 1, &[Bytes::new(), Bytes::new()], 0).expect("memory and a free slot");
-    worker.try_next().expect("a valid ring").expect("a batch");
+    let (_arena, agent, worker) = pair(1 << 20, 64);
+    submit(&agent, 1, &[Bytes::new(), Bytes::new()]);
+    next_batch(&worker);
     let good = |target: &mut [u8]| {
         target.fill(7);
         true
@@ -591,8 +516,7 @@ fn an_item_fails_if_its_payload_cannot_be_copied() {
 
 #[test]
 fn the_agent_receives_the_events_of_a_worker() {
-    let arena = arena(1 << 20, 1 << 20);
-    let (agent, worker) = pair(&arena, 64);
+    let (_arena, agent, worker) = pair(1 << 20, 64);
     assert_eq!(agent.poll_event().expect("open"), None);
     worker.report_ready().expect("open");
     worker
@@ -613,10 +537,9 @@ fn the_agent_receives_the_events_of_a_worker() {
 
 #[test]
 fn a_worker_receives_all_batches_before_it_stops() {
-    let arena = arena(1 << 20, 1 << 20);
-    let (agent, worker) = pair(&arena, 64);
+    let (_arena, agent, worker) = pair(1 << 20, 64);
     for batch in 0..3 {
-        send(&agent, batch, &[Bytes::new()], 0).expect("memory and a free slot");
+        submit(&agent, batch, &[Bytes::new()]);
     }
     agent.stop().expect("open");
     for batch in 0..3 {
@@ -629,15 +552,14 @@ fn a_worker_receives_all_batches_before_it_stops() {
 
 #[test]
 fn waiting_ends_with_the_timeout_or_the_next_batch() {
-    let arena = arena(1 << 20, 1 << 20);
-    let (agent, worker) = pair(&arena, 64);
+    let (_arena, agent, worker) = pair(1 << 20, 64);
     assert!(matches!(
         worker.next(Some(Duration::from_millis(1))),
         Ok(Next::Timeout)
     ));
     thread::scope(|scope| {
         let waiting = scope.spawn(|| worker.next(None));
-        send(&agent, 1, &[Bytes::new()], 0).expect("memory and a free slot");
+        submit(&agent, 1, &[Bytes::new()]);
         assert!(matches!(waiting.join().expect("no panic"), Ok(Next::Batch(_))));
     });
     agent.reclaim();
@@ -645,10 +567,9 @@ fn waiting_ends_with_the_timeout_or_the_next_batch() {
 
 #[test]
 fn workers_stop_when_the_agent_has_ended() {
-    let arena = arena(1 << 20, 1 << 20);
-    let (agent, worker) = pair(&arena, 64);
-    send(&agent, 1, &[Bytes::new()], 0).expect("memory and a free slot");
-    worker.try_next().expect("a valid ring").expect("a batch");
+    let (_arena, agent, worker) = pair(1 << 20, 64);
+    submit(&agent, 1, &[Bytes::new()]);
+    next_batch(&worker);
     thread::scope(|scope| {
         let waiting = scope.spawn(|| worker.next(None));
         agent.reclaim();
@@ -660,9 +581,8 @@ fn workers_stop_when_the_agent_has_ended() {
 
 #[test]
 fn memory_is_not_reused_if_the_worker_may_still_run() {
-    let arena = arena(1 << 20, 1 << 20);
-    let (agent, worker) = pair(&arena, 64);
-    send(&agent, 1, &[Bytes::new()], 0).expect("memory and a free slot");
+    let (arena, agent, worker) = pair(1 << 20, 64);
+    submit(&agent, 1, &[Bytes::new()]);
     drop(agent); // without `reclaim`, so the worker may still be running
     assert_ne!(arena.stats().used_bytes, 0);
     drop(worker);

@@ -2,17 +2,15 @@
 //! file in one process, so this file must contain no other test.
 #![cfg(not(loom))]
 
+pub mod support;
+
 use std::os::fd::AsRawFd;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use mosec_shm_ring::{
-    AgentChannel, Arena, ArenaConfig, ChannelConfig, ItemPayload, OnAgentExit, Payload, PendingResponses,
-    Progress, RequestItem, Response, ShmBackend, ShmConfig, WorkerChannel,
-};
-use mosec_types::Generation;
+use mosec_shm_ring::{ChannelConfig, PendingResponses, Progress, ShmBackend};
 
-const PREFIX: &str = "mosec-files-test";
+use crate::support::{PREFIX, arena_of, connect, item, next_batch, response};
 
 fn open_files() -> usize {
     std::fs::read_dir("/proc/self/fd").expect("proc").count()
@@ -40,44 +38,21 @@ fn wait_until(expected: &str, mut condition: impl FnMut() -> bool) {
 fn all_files_are_closed_and_have_no_name() {
     let before = open_files();
     {
-        let shm = ShmConfig {
-            backend: ShmBackend::Posix,
-            prefix: PREFIX.to_owned(),
-        };
-        let arena = Arena::new(ArenaConfig {
-            initial_bytes: 64 << 10,
-            max_bytes: 4 << 20,
-            shm,
-        })
-        .expect("memory");
-        let (agent, fd) =
-            AgentChannel::create(&arena, Generation(1), &ChannelConfig::default()).expect("a channel");
-        agent.send_hello("{}").expect("hello");
-        let (worker, _) = WorkerChannel::attach(fd, OnAgentExit::Report).expect("attach");
+        let arena = arena_of(ShmBackend::Posix, 64 << 10, 4 << 20);
+        let (agent, worker) = connect(&arena, &ChannelConfig::default());
 
         // The payload and the response need further segments.
         let payload = Bytes::from(vec![1; 100_000]);
-        let item = RequestItem {
-            flags: 0,
-            deadline_micros: 0,
-            request_id: 5,
-            headers: b"",
-            payload: ItemPayload::Bytes(&payload),
-        };
+        let item = item(&payload);
         let mut prepared = None;
         wait_until("the arena has grown", || {
             prepared = agent.prepare(&[item], 0).ok();
             prepared.is_some()
         });
         agent.submit(1, prepared.expect("memory")).expect("a free slot");
-        let batch = worker.try_next().expect("a valid ring").expect("a batch");
+        let batch = next_batch(&worker);
         let result = batch.items[0].to_vec().repeat(9);
-        let responses = [Response {
-            item: 0,
-            code: 0,
-            last: true,
-            payload: Payload::Bytes(&result),
-        }];
+        let responses = [response(0, &result)];
         let mut pending = PendingResponses::new(1, &responses, 0);
         let mut received = Vec::new();
         while worker.try_send(&mut pending).expect("a valid response") == Progress::Wait {

@@ -1,14 +1,12 @@
 //! Tests of views: payloads that a worker uses in shared memory.
 #![cfg(not(loom))]
 
-mod support;
+pub mod support;
 
 use bytes::Bytes;
-use mosec_shm_ring::{
-    AgentChannel, Batch, ItemPayload, Next, Payload, RequestItem, Response, View, WorkerChannel,
-};
+use mosec_shm_ring::{AgentChannel, Batch, Next, View, WorkerChannel};
 
-use crate::support::pair;
+use crate::support::{item, next_batch, pair, response};
 
 const PAYLOAD_BYTES: usize = 1 << 20;
 
@@ -19,31 +17,15 @@ fn send_batch(agent: &AgentChannel, worker: &WorkerChannel, batch: u64, fills: &
         .iter()
         .map(|&fill| Bytes::from(vec![fill; PAYLOAD_BYTES]))
         .collect();
-    let items: Vec<_> = payloads
-        .iter()
-        .map(|payload| RequestItem {
-            flags: 3,
-            deadline_micros: 0,
-            request_id: 5,
-            headers: b"",
-            payload: ItemPayload::Bytes(payload),
-        })
-        .collect();
+    let items: Vec<_> = payloads.iter().map(item).collect();
     let prepared = agent.prepare(&items, 0).expect("memory");
     agent.submit(batch, prepared).expect("a free slot");
-    worker.try_next().expect("an agent").expect("a batch")
+    next_batch(worker)
 }
 
 /// Sends the last responses of a batch. The agent reads them before this returns.
 fn finish_batch(agent: &AgentChannel, worker: &WorkerChannel, batch: u64, items: u32) {
-    let responses: Vec<_> = (0..items)
-        .map(|item| Response {
-            item,
-            code: 0,
-            last: true,
-            payload: Payload::Bytes(b"done"),
-        })
-        .collect();
+    let responses: Vec<_> = (0..items).map(|item| response(item, b"done")).collect();
     worker.respond(batch, &responses, 0).expect("an agent");
     let mut responses = Vec::new();
     agent.poll_responses(&mut responses).expect("a worker");

@@ -1,27 +1,23 @@
 //! Tests of the state of items that workers read: cancellations, deadlines and headers.
 #![cfg(not(loom))]
 
-mod support;
+pub mod support;
 
 use std::thread;
 
 use bytes::Bytes;
 use mosec_shm_ring::{
-    AgentChannel, ItemPayload, Payload, PendingResponses, Progress, RequestItem, Response, SkippedItems,
-    now_micros,
+    AgentChannel, PendingResponses, Progress, RequestItem, Response, SkippedItems, now_micros,
 };
 use mosec_types::ErrorCode;
 
-use crate::support::pair;
+use crate::support::{item, next_batch, pair, response};
 
 fn send(agent: &AgentChannel, batch: u64, items: usize) {
     let payload = Bytes::from_static(b"payload");
     let item = RequestItem {
-        flags: 3,
         deadline_micros: 1000,
-        request_id: 5,
-        headers: b"",
-        payload: ItemPayload::Bytes(&payload),
+        ..item(&payload)
     };
     let prepared = agent
         .prepare(&vec![item; items], 0)
@@ -29,21 +25,12 @@ fn send(agent: &AgentChannel, batch: u64, items: usize) {
     agent.submit(batch, prepared).expect("memory and a free slot");
 }
 
-fn response(item: u32, last: bool, payload: &[u8]) -> Response<'_> {
-    Response {
-        item,
-        code: 0,
-        last,
-        payload: Payload::Bytes(payload),
-    }
-}
-
 #[test]
 fn workers_read_the_current_state_of_each_item() {
     let (_arena, agent, worker) = pair(1 << 18);
     send(&agent, 1, 3);
     agent.cancel([(1, 2)]);
-    let batch = worker.try_next().unwrap().unwrap();
+    let batch = next_batch(&worker);
     let cancelled = || [0, 1, 2, 3].map(|item| batch.is_cancelled(item));
     assert_eq!(cancelled(), [false, false, true, false]);
     let watches = [0, 1, 2].map(|item| worker.watch(1, item).unwrap());
@@ -73,9 +60,9 @@ fn the_state_of_a_finished_batch_is_not_read_from_reused_memory() {
     // The arena is only large enough for one batch, so the next one uses the same memory.
     let (arena, agent, worker) = pair(4 << 10);
     send(&agent, 1, 2);
-    worker.try_next().unwrap().unwrap();
+    next_batch(&worker);
     let watch = worker.watch(1, 1).unwrap();
-    worker.respond(1, &[response(1, true, b"")], 0).unwrap();
+    worker.respond(1, &[response(1, b"")], 0).unwrap();
     assert_eq!(
         (watch.is_cancelled(), watch.deadline_micros()),
         (false, Some(1000))
@@ -84,7 +71,7 @@ fn the_state_of_a_finished_batch_is_not_read_from_reused_memory() {
         worker.watch(1, 1).is_none() && worker.is_finished_or_cancelled(1, 1),
         "the item has its last response"
     );
-    worker.respond(1, &[response(0, true, b"")], 0).unwrap();
+    worker.respond(1, &[response(0, b"")], 0).unwrap();
     assert_eq!((watch.is_cancelled(), watch.deadline_micros()), (true, None));
     let mut responses = Vec::new();
     agent.poll_responses(&mut responses).unwrap();
@@ -93,7 +80,7 @@ fn the_state_of_a_finished_batch_is_not_read_from_reused_memory() {
     agent.cancel([(1, 0)]);
     send(&agent, 2, 2);
     assert_eq!((watch.is_cancelled(), watch.deadline_micros()), (true, None));
-    assert!(!worker.try_next().unwrap().unwrap().is_cancelled(0));
+    assert!(!next_batch(&worker).is_cancelled(0));
     agent.reclaim();
 }
 
@@ -102,11 +89,11 @@ fn other_threads_can_read_the_state_while_the_batch_is_finished() {
     let (_arena, agent, worker) = pair(1 << 18);
     for batch in 0..200 {
         send(&agent, batch, 1);
-        worker.try_next().unwrap().unwrap();
+        next_batch(&worker);
         let watch = worker.watch(batch, 0).unwrap();
         thread::scope(|scope| {
             let reader = scope.spawn(move || while !watch.is_cancelled() {});
-            worker.respond(batch, &[response(0, true, b"")], 0).unwrap();
+            worker.respond(batch, &[response(0, b"")], 0).unwrap();
             reader.join().unwrap();
         });
         agent.poll_responses(&mut Vec::new()).unwrap();
@@ -117,13 +104,7 @@ fn other_threads_can_read_the_state_while_the_batch_is_finished() {
 fn a_prepared_batch_that_is_not_submitted_frees_its_memory() {
     let (arena, agent, _worker) = pair(1 << 18);
     let payload = Bytes::from_static(b"payload");
-    let item = RequestItem {
-        flags: 0,
-        deadline_micros: 0,
-        request_id: 0,
-        headers: b"",
-        payload: ItemPayload::Bytes(&payload),
-    };
+    let item = item(&payload);
     let prepared = agent.prepare(&[item], 0).unwrap();
     agent.reclaim();
     assert!(agent.submit(1, prepared).is_err());
@@ -134,12 +115,15 @@ fn a_prepared_batch_that_is_not_submitted_frees_its_memory() {
 fn streams_request_memory_for_several_events_if_the_arena_has_enough() {
     let (arena, agent, worker) = pair(16 << 10);
     send(&agent, 1, 1);
-    worker.try_next().unwrap().unwrap();
+    next_batch(&worker);
     let other_use = arena.alloc(8 << 10).unwrap();
     let mut waits = 0;
     for event in 0..40 {
         let bytes = [b'e'; 200];
-        let events = [response(0, false, &bytes)];
+        let events = [Response {
+            last: false,
+            ..response(0, &bytes)
+        }];
         let mut pending = PendingResponses::new(1, &events, 0);
         while worker.try_send(&mut pending).unwrap() == Progress::Wait {
             waits += 1;
@@ -165,15 +149,12 @@ fn skipped_items_are_the_expired_and_cancelled_ones() {
     let payload = Bytes::from_static(b"payload");
     // Zero means that there is no deadline. The time is 100, and item 4 is cancelled.
     let items = [0, 50, 101, 100, 0, 101].map(|deadline_micros| RequestItem {
-        flags: 0,
         deadline_micros,
-        request_id: 0,
-        headers: b"",
-        payload: ItemPayload::Bytes(&payload),
+        ..item(&payload)
     });
     agent.submit(7, agent.prepare(&items, 0).unwrap()).unwrap();
     agent.cancel([(7, 4)]);
-    let batch = worker.try_next().unwrap().unwrap();
+    let batch = next_batch(&worker);
     let skipped = SkippedItems::find(&batch, 100);
     assert!(!skipped.is_empty() && !skipped.includes_all(&batch));
     assert_eq!(
@@ -213,17 +194,14 @@ fn each_item_has_the_headers_of_its_request() {
     let payload = Bytes::from_static(b"payload");
     let headers: [&[u8]; 3] = [b"x-user:a\n", b"", b"x-user:bc\nx-user:d\n"];
     let items = headers.map(|headers| RequestItem {
-        flags: 0,
-        deadline_micros: 0,
-        request_id: 0,
         headers,
-        payload: ItemPayload::Bytes(&payload),
+        ..item(&payload)
     });
     agent.submit(1, agent.prepare(&items, 0).unwrap()).unwrap();
-    let batch = worker.try_next().unwrap().unwrap();
+    let batch = next_batch(&worker);
     let watches = [0, 1, 2].map(|item| worker.watch(1, item).unwrap());
     assert!(batch.items.iter().all(|item| item.to_vec() == b"payload"));
-    let responses = [0, 1, 2].map(|item| response(item, true, b""));
+    let responses = [0, 1, 2].map(|item| response(item, b""));
     worker.respond(1, &responses, 0).unwrap();
     // The headers can be read after the batch is finished.
     assert_eq!(watches.each_ref().map(|watch| watch.headers()), headers);

@@ -78,6 +78,22 @@ impl FaultyWorker {
             .store(tail, crate::ring::sync::Ordering::Release);
     }
 
+    /// Publishes `count` copies of a descriptor. Returns the violation that the agent reports.
+    fn violate(&self, generation: u32, batch: u64, body: Body, count: u32) -> ProtocolViolation {
+        let descriptor = Descriptor {
+            generation,
+            batch,
+            body,
+        };
+        self.publish(&vec![descriptor.encode(); count as usize], count);
+        let result = self.agent.poll_responses(&mut Vec::new());
+        self.agent.reclaim();
+        match result {
+            Err(ChannelError::Violation(violation)) => violation,
+            other => panic!("expected a violation, found {other:?}"),
+        }
+    }
+
     /// Checks all responses that the agent accepts, and that all memory can be freed.
     fn check_agent(self) -> Result<(), TestCaseError> {
         let mut out = Vec::new();
@@ -181,72 +197,25 @@ proptest! {
 
 #[test]
 fn descriptors_of_another_generation_are_rejected() {
-    let worker = FaultyWorker::new();
-    let descriptor = Descriptor {
-        generation: 6,
-        batch: 1,
-        body: Body::Fail {
-            item: 0,
-            code: 4,
-            nanos: 0,
-        },
+    let body = Body::Fail {
+        item: 0,
+        code: 4,
+        nanos: 0,
     };
-    worker.publish(&[descriptor.encode()], 1);
-    let error = worker
-        .agent
-        .poll_responses(&mut Vec::new())
-        .expect_err("an old generation");
-    assert!(
-        matches!(
-            error,
-            ChannelError::Violation(ProtocolViolation::WrongGeneration(6))
-        ),
-        "{error}"
-    );
-    worker.agent.reclaim();
+    let found = FaultyWorker::new().violate(6, 1, body, 1);
+    assert!(matches!(found, ProtocolViolation::WrongGeneration(6)), "{found}");
 }
 
 #[test]
 fn repeated_requests_for_memory_are_rejected() {
     let worker = FaultyWorker::new();
-    let alloc = Descriptor {
-        generation: 7,
-        batch: 1,
-        body: Body::Alloc { bytes: 2000 },
-    }
-    .encode();
-    worker.publish(&[alloc; SLOTS as usize], SLOTS);
-    let error = worker
-        .agent
-        .poll_responses(&mut Vec::new())
-        .expect_err("a repeated request");
-    assert!(
-        matches!(error, ChannelError::Violation(ProtocolViolation::RepeatedAlloc)),
-        "{error}"
-    );
-    worker.agent.reclaim();
+    let found = worker.violate(7, 1, Body::Alloc { bytes: 2000 }, SLOTS);
+    assert!(matches!(found, ProtocolViolation::RepeatedAlloc), "{found}");
     assert_eq!(worker.arena.stats().used_bytes, 0);
 }
 
 #[test]
 fn releasing_an_unknown_batch_is_rejected() {
-    let worker = FaultyWorker::new();
-    let release = Descriptor {
-        generation: 7,
-        batch: 9,
-        body: Body::Release,
-    };
-    worker.publish(&[release.encode()], 1);
-    let error = worker
-        .agent
-        .poll_responses(&mut Vec::new())
-        .expect_err("an unknown batch");
-    assert!(
-        matches!(
-            error,
-            ChannelError::Violation(ProtocolViolation::NothingToRelease(9))
-        ),
-        "{error}"
-    );
-    worker.agent.reclaim();
+    let found = FaultyWorker::new().violate(7, 9, Body::Release, 1);
+    assert!(matches!(found, ProtocolViolation::NothingToRelease(9)), "{found}");
 }
