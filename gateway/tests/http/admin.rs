@@ -2,7 +2,7 @@
 
 use mosec_types::ErrorCode;
 
-use crate::client::{Client, Version, body};
+use crate::client::{Client, Version};
 use crate::harness::{TestGateway, eventually, respond, spec, wait_until_stopped, within};
 
 const FLAGS: &[&str] = &["--admin=127.0.0.1:0"];
@@ -20,16 +20,8 @@ async fn each_page_is_on_exactly_one_port() {
         ("/openapi/metadata.json", 200, 404),
         ("/inference", 405, 404),
     ] {
-        assert_eq!(
-            public.request("GET", path, body("")).await.status,
-            on_public,
-            "{path}"
-        );
-        assert_eq!(
-            admin.request("GET", path, body("")).await.status,
-            on_admin,
-            "{path}"
-        );
+        assert_eq!(public.get(path).await.status, on_public, "{path}");
+        assert_eq!(admin.get(path).await.status, on_admin, "{path}");
     }
 }
 
@@ -42,7 +34,7 @@ async fn the_admin_port_reports_a_drain_and_closes_with_the_gateway() {
     gateway.stop.cancel();
     eventually("the health check fails", async || {
         let mut admin = Client::connect(address, Version::Http1).await;
-        admin.request("GET", "/healthz", body("")).await.status == 503
+        admin.get("/healthz").await.status == 503
     })
     .await;
     let mut idle = Client::connect(address, Version::Http1).await;

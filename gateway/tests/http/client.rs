@@ -34,6 +34,8 @@ pub(crate) struct Response {
     pub(crate) status: StatusCode,
     pub(crate) headers: HeaderMap,
     pub(crate) body: Bytes,
+    /// Describes the request for panic messages.
+    request: String,
 }
 
 impl Response {
@@ -43,6 +45,17 @@ impl Response {
 
     pub(crate) fn text(&self) -> &str {
         str::from_utf8(&self.body).unwrap()
+    }
+
+    #[track_caller]
+    pub(crate) fn assert_text(&self, status: u16, text: &str) {
+        let found = (self.status.as_u16(), self.text());
+        assert_eq!(found, (status, text), "{}", self.request);
+    }
+
+    #[track_caller]
+    pub(crate) fn assert_header(&self, name: &str, value: Option<&str>) {
+        assert_eq!(self.header(name), value, "{name} of {}", self.request);
     }
 }
 
@@ -73,17 +86,13 @@ impl Client {
             Version::Http1 => {
                 let (sender, connection) = http1::handshake(stream).await.unwrap();
                 // If the connection fails, its requests fail, too, so its own result is ignored.
-                (
-                    Sender::Http1(sender),
-                    tokio::spawn(async { drop(connection.await) }),
-                )
+                let task = tokio::spawn(async { drop(connection.await) });
+                (Sender::Http1(sender), task)
             }
             Version::Http2 => {
                 let (sender, connection) = http2::handshake(TokioExecutor::new(), stream).await.unwrap();
-                (
-                    Sender::Http2(sender),
-                    tokio::spawn(async { drop(connection.await) }),
-                )
+                let task = tokio::spawn(async { drop(connection.await) });
+                (Sender::Http2(sender), task)
             }
         };
         Self {
@@ -93,11 +102,23 @@ impl Client {
         }
     }
 
-    pub(crate) async fn request(&mut self, method: &str, path: &str, body: Body) -> Response {
-        self.request_with_headers(method, path, &[], body).await
+    pub(crate) async fn get(&mut self, path: &str) -> Response {
+        self.get_with(path, &[]).await
     }
 
-    pub(crate) async fn request_with_headers(
+    pub(crate) async fn get_with(&mut self, path: &str, headers: &[(&str, &str)]) -> Response {
+        self.request_with("GET", path, headers, body("")).await
+    }
+
+    pub(crate) async fn post(&mut self, path: &str, bytes: impl Into<Bytes>) -> Response {
+        self.request("POST", path, body(bytes)).await
+    }
+
+    pub(crate) async fn request(&mut self, method: &str, path: &str, body: Body) -> Response {
+        self.request_with(method, path, &[], body).await
+    }
+
+    pub(crate) async fn request_with(
         &mut self,
         method: &str,
         path: &str,
@@ -129,6 +150,7 @@ impl Client {
                 status: parts.status,
                 headers: parts.headers,
                 body: body.collect().await.unwrap().to_bytes(),
+                request: format!("{method} {path} over {:?}", parts.version),
             }
         };
         within("response", response).await

@@ -15,8 +15,8 @@ use tokio::io::AsyncWriteExt as _;
 use tokio::net::{TcpSocket, TcpStream};
 use tokio::task::JoinSet;
 
-use crate::harness::{ONE_REPLICA, TestGateway, eventually, key, respond, serving, spec, within};
-use crate::raw_client::{read_to_end, read_until};
+use crate::harness::{ONE_REPLICA, TestGateway, eventually, key, respond, serving, spec, spec_with, within};
+use crate::raw_client::{assert_contains, assert_starts_with, read_to_end, read_until};
 
 const GET: &str = "GET / HTTP/1.1\r\nhost: x\r\n\r\n";
 const REJECTED_CONNECTIONS: &str = "mosec_gateway_client_connections_rejected_total";
@@ -67,10 +67,8 @@ async fn by_default_one_address_cannot_use_all_connections() {
     assert_eq!(statuses, [&[405; 28][..], &[429], &[405; 4], &[503]].concat());
     // The admin port still works.
     assert_eq!(gateway.metric(REJECTED_CONNECTIONS).await, 1.0);
-    assert_eq!(
-        gateway.metric("mosec_gateway_connections_rejected_total").await,
-        1.0
-    );
+    let name = "mosec_gateway_connections_rejected_total";
+    assert_eq!(gateway.metric(name).await, 1.0);
 }
 
 #[tokio::test]
@@ -79,13 +77,10 @@ async fn an_address_at_its_limit_can_connect_again_after_it_has_closed_a_connect
     let mut first = send_from(&gateway, 2, GET).await;
     assert_eq!(status(&mut first).await, 200);
     let rejected = read_to_end(&mut send_from(&gateway, 2, GET).await).await;
-    assert!(
-        rejected.starts_with("HTTP/1.1 429 Too Many Requests\r\n"),
-        "{rejected}"
-    );
-    assert!(
-        rejected.contains("\r\n\r\ntoo many connections from this address: the limit is "),
-        "{rejected}"
+    assert_starts_with(&rejected, "HTTP/1.1 429 Too Many Requests\r\n");
+    assert_contains(
+        &rejected,
+        "\r\n\r\ntoo many connections from this address: the limit is ",
     );
     assert_eq!(status(&mut send_from(&gateway, 3, GET).await).await, 200);
     drop(first);
@@ -97,8 +92,7 @@ async fn an_address_at_its_limit_can_connect_again_after_it_has_closed_a_connect
 
 #[tokio::test]
 async fn behind_a_trusted_proxy_a_stream_counts_as_a_connection_until_it_ends() {
-    let mut spec = spec();
-    spec.stages[0].streaming = true;
+    let spec = spec_with(|spec| spec.stages[0].streaming = true);
     let flags = ["--max-client-connections=1", "--trusted-proxies=127.0.0.1"];
     let gateway = TestGateway::with_flags(&flags, spec).await;
     let mut stream = send_from(&gateway, 1, &post("2001:db8::1", "{}")).await;
@@ -184,8 +178,7 @@ async fn by_default_the_uploads_of_one_address_cannot_use_all_memory() {
         body_memory_wait: Duration::from_millis(10),
         ..Default::default()
     };
-    let mut spec = spec();
-    spec.max_request_bytes = (2 * KIB).into();
+    let spec = spec_with(|spec| spec.max_request_bytes = (2 * KIB).into());
     let gateway = TestGateway::with_config(config, serving(spec)).await;
     gateway.set_window(key(1, 0), ONE_REPLICA);
     // Each body reserves one KiB. The first 16 do not count against the 96 KiB.
@@ -193,9 +186,7 @@ async fn by_default_the_uploads_of_one_address_cannot_use_all_memory() {
     for _ in 0..16 + 96 {
         uploads.push(send_from(&gateway, 2, &post("-", "{")).await);
     }
-    gateway
-        .wait_for_metric("mosec_gateway_body_bytes", f64::from(112 * KIB))
-        .await;
+    gateway.wait_for_body_bytes(f64::from(112 * KIB)).await;
     let mut rejected = send_from(&gateway, 2, &post("-", "{")).await;
     assert_eq!(status(&mut rejected).await, 503);
     // The exception for the first uploads of an address ends at one KiB.

@@ -3,17 +3,13 @@
 use std::io::{Read as _, Write as _};
 
 use bytes::Bytes;
-use mosec_gateway::Config;
 use mosec_types::ErrorCode;
 
 use crate::client::{HTTP_VERSIONS, Response, Version, body};
-use crate::harness::{ONE_REPLICA, TestGateway, key, respond, serving, spec};
+use crate::harness::{ONE_REPLICA, TestGateway, config_with, key, respond, serving, spec};
 
 async fn start_gateway(compression: bool) -> TestGateway {
-    let config = Config {
-        compression,
-        ..Default::default()
-    };
+    let config = config_with(|config| config.compression = compression);
     let mut spec = spec();
     spec.stages[1].streaming = true;
     spec.routes[1].stages.truncate(1);
@@ -62,7 +58,7 @@ async fn exchange(
     result: &str,
 ) -> (Vec<u8>, Response) {
     let mut client = gateway.client(version).await;
-    let request = client.request_with_headers("POST", path, headers, body(sent));
+    let request = client.request_with("POST", path, headers, body(sent));
     let (response, payload) = tokio::join!(request, async {
         let (mut request, _credit) = gateway.next_request().await;
         let payload = request.payload.to_bytes().to_vec();
@@ -87,15 +83,9 @@ async fn requests_are_decompressed_and_responses_compressed() {
         for (coding, compressed) in [("gzip", gzip(short.as_bytes())), ("zstd", zstd(short.as_bytes()))] {
             for result in [&short, &long] {
                 let headers = [("content-encoding", coding), ("accept-encoding", coding)];
-                let (payload, response) = exchange(
-                    &gateway,
-                    version,
-                    "/inference",
-                    &headers,
-                    compressed.clone(),
-                    result,
-                )
-                .await;
+                let sent = compressed.clone();
+                let (payload, response) =
+                    exchange(&gateway, version, "/inference", &headers, sent, result).await;
                 assert_eq!(payload, short.as_bytes(), "{version:?} {coding}");
                 assert_eq!(response.header("content-encoding"), Some(coding));
                 assert_eq!(response.header("vary"), Some("accept-encoding"));
@@ -115,10 +105,8 @@ async fn short_responses_streams_and_responses_without_accept_encoding_are_not_c
     };
 
     let (_, short) = post("/inference", "thirty-one bytes are unmodified").await;
-    assert_eq!(
-        (short.header("content-encoding"), short.header("vary")),
-        (None, None)
-    );
+    short.assert_header("content-encoding", None);
+    short.assert_header("vary", None);
     let (_, compressed) = post("/inference", "thirty-two bytes are compressed.").await;
     assert_eq!(compressed.header("content-encoding"), Some("zstd"));
     let (_, stream) = post(
@@ -126,16 +114,12 @@ async fn short_responses_streams_and_responses_without_accept_encoding_are_not_c
         "streams of events are not compressed, even if they are long",
     )
     .await;
-    assert_eq!(
-        (stream.header("content-encoding"), stream.header("vary")),
-        (None, None)
-    );
+    stream.assert_header("content-encoding", None);
+    stream.assert_header("vary", None);
     let text = "some text that repeats, ".repeat(40);
     let (_, plain) = exchange(&gateway, Version::Http1, "/inference", &[], "x", &text).await;
-    assert_eq!(
-        (plain.header("content-encoding"), plain.header("vary")),
-        (None, Some("accept-encoding"))
-    );
+    plain.assert_header("content-encoding", None);
+    plain.assert_header("vary", Some("accept-encoding"));
     assert_eq!(plain.text(), text);
 }
 
@@ -144,37 +128,22 @@ async fn invalid_unsupported_and_too_large_compressed_bodies_are_rejected() {
     let gateway = start_gateway(true).await;
     let mut client = gateway.client(Version::Http1).await;
     let allowed = gzip(&[b'x'; 1024]);
-    let (payload, _) = exchange(
-        &gateway,
-        Version::Http1,
-        "/inference",
-        &[("content-encoding", "gzip")],
-        allowed,
-        "",
-    )
-    .await;
+    let as_gzip = [("content-encoding", "gzip")];
+    let (payload, _) = exchange(&gateway, Version::Http1, "/inference", &as_gzip, allowed, "").await;
     assert_eq!(payload.len(), 1024);
+    let too_large = "request body is too large";
+    let unreadable = "request body could not be read";
     for (coding, sent, status, text) in [
         // The limit applies to the decompressed body.
-        ("gzip", gzip(&[b'x'; 1025]), 413, "request body is too large"),
-        (
-            "zstd",
-            zstd(&vec![b'x'; 1 << 20]),
-            413,
-            "request body is too large",
-        ),
-        ("gzip", b"no gzip".to_vec(), 400, "request body could not be read"),
-        (
-            "zstd",
-            zstd(b"cut off")[..9].to_vec(),
-            400,
-            "request body could not be read",
-        ),
+        ("gzip", gzip(&[b'x'; 1025]), 413, too_large),
+        ("zstd", zstd(&vec![b'x'; 1 << 20]), 413, too_large),
+        ("gzip", b"no gzip".to_vec(), 400, unreadable),
+        ("zstd", zstd(b"cut off")[..9].to_vec(), 400, unreadable),
         ("br", b"{}".to_vec(), 415, ""),
         ("gzip, zstd", b"{}".to_vec(), 415, ""),
     ] {
         let rejected = client
-            .request_with_headers("POST", "/inference", &[("content-encoding", coding)], body(sent))
+            .request_with("POST", "/inference", &[("content-encoding", coding)], body(sent))
             .await;
         assert_eq!(
             (rejected.status.as_u16(), rejected.text()),
@@ -187,12 +156,9 @@ async fn invalid_unsupported_and_too_large_compressed_bodies_are_rejected() {
     }
     let empty = gzip(b"");
     let response = client
-        .request_with_headers("POST", "/inference", &[("content-encoding", "gzip")], body(empty))
+        .request_with("POST", "/inference", &as_gzip, body(empty))
         .await;
-    assert_eq!(
-        (response.status.as_u16(), response.text()),
-        (200, "no data provided")
-    );
+    response.assert_text(200, "no data provided");
     assert!(!gateway.has_batch());
 }
 
@@ -202,20 +168,11 @@ async fn bodies_are_passed_on_unchanged_if_compression_is_disabled() {
     let compressed = gzip(b"{}");
     let headers = [("content-encoding", "gzip"), ("accept-encoding", "gzip")];
     let text = "some text that repeats, ".repeat(40);
-    let (payload, response) = exchange(
-        &gateway,
-        Version::Http1,
-        "/inference",
-        &headers,
-        compressed.clone(),
-        &text,
-    )
-    .await;
+    let sent = compressed.clone();
+    let (payload, response) = exchange(&gateway, Version::Http1, "/inference", &headers, sent, &text).await;
     assert_eq!(payload, compressed);
-    assert_eq!(
-        (response.header("content-encoding"), response.header("vary")),
-        (None, None)
-    );
+    response.assert_header("content-encoding", None);
+    response.assert_header("vary", None);
     assert_eq!(response.text(), text);
 }
 
@@ -224,14 +181,10 @@ async fn pages_of_the_gateway_are_compressed() {
     let gateway = start_gateway(true).await;
     let mut client = gateway.client(Version::Http1).await;
     let headers = [("accept-encoding", "gzip")];
-    let metrics = client
-        .request_with_headers("GET", "/metrics", &headers, body(""))
-        .await;
+    let metrics = client.get_with("/metrics", &headers).await;
     assert_eq!(metrics.header("content-encoding"), Some("gzip"));
     assert!(decompressed_text(&metrics).contains("mosec_service_remaining_task 0"));
-    let home = client.request_with_headers("GET", "/", &headers, body("")).await;
-    assert_eq!(
-        (home.header("content-encoding"), home.text()),
-        (None, "MOSEC service")
-    );
+    let home = client.get_with("/", &headers).await;
+    home.assert_header("content-encoding", None);
+    assert_eq!(home.text(), "MOSEC service");
 }

@@ -3,8 +3,8 @@
 use mosec_types::ErrorCode;
 
 use crate::client::{HTTP_VERSIONS, Version, body};
-use crate::harness::{TestGateway, respond, spec};
-use crate::raw_client::{connect_and_send, read_until};
+use crate::harness::{TestGateway, respond, spec, spec_with};
+use crate::raw_client::{assert_contains, connect_and_send, read_until};
 
 const FLAGS: &[&str] = &["--cors-origins=http://other,https://app"];
 const ALLOW_ORIGIN: &str = "access-control-allow-origin";
@@ -24,7 +24,7 @@ async fn the_gateway_responds_to_preflights() {
         let mut client = gateway.client(version).await;
         let mut send = async |headers: &[(&str, &str)]| {
             client
-                .request_with_headers("OPTIONS", "/inference", headers, body(""))
+                .request_with("OPTIONS", "/inference", headers, body(""))
                 .await
         };
         let allowed = send(&preflight("https://app")).await;
@@ -47,8 +47,7 @@ async fn the_gateway_responds_to_preflights() {
 
 #[tokio::test]
 async fn pages_can_read_results_errors_and_streams() {
-    let mut spec = spec();
-    spec.stages[2].streaming = true;
+    let spec = spec_with(|spec| spec.stages[2].streaming = true);
     let gateway = TestGateway::with_flags(FLAGS, spec).await;
     for (path, length, code, status) in [
         ("/inference", 2, Some(ErrorCode::Ok), 200),
@@ -67,14 +66,8 @@ async fn pages_can_read_results_errors_and_streams() {
         }
         let head = read_until(&mut client, "\r\n\r\n").await;
         assert!(head.starts_with(&format!("HTTP/1.1 {status} ")), "{head}");
-        assert!(
-            head.contains("access-control-allow-origin: https://app\r\n"),
-            "{head}"
-        );
-        assert!(
-            head.contains("access-control-expose-headers: x-request-id,"),
-            "{head}"
-        );
+        assert_contains(&head, "access-control-allow-origin: https://app\r\n");
+        assert_contains(&head, "access-control-expose-headers: x-request-id,");
     }
 }
 
@@ -84,11 +77,9 @@ async fn without_the_flag_nothing_is_added() {
     let mut client = gateway.client(Version::Http1).await;
     let headers = preflight("https://app");
     let response = client
-        .request_with_headers("OPTIONS", "/inference", &headers, body(""))
+        .request_with("OPTIONS", "/inference", &headers, body(""))
         .await;
     assert_eq!(response.status, 405);
-    assert_eq!(
-        (response.header(ALLOW_ORIGIN), response.header("vary")),
-        (None, None)
-    );
+    response.assert_header(ALLOW_ORIGIN, None);
+    response.assert_header("vary", None);
 }

@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use mosec_gateway::Config;
-use mosec_types::{ErrorCode, PipelineSpec};
+use mosec_types::ErrorCode;
 use tokio::net::TcpStream;
 
 use crate::client::{HTTP_VERSIONS, Version, body};
-use crate::harness::{TestGateway, key, respond, serving, spec, wait_until_stopped};
+use crate::harness::{TestGateway, config_with, key, respond, serving, spec, spec_with, wait_until_stopped};
 use crate::raw_client::{INCOMPLETE_POST, connect_and_send};
 
 #[tokio::test]
@@ -18,7 +18,7 @@ async fn a_draining_gateway_rejects_new_requests_and_finishes_those_in_flight() 
         let in_flight = gateway.post(version, "1");
         let (request, _credit) = gateway.next_request().await;
         let mut earlier_client = gateway.client(version).await;
-        assert_eq!(earlier_client.request("GET", "/", body("")).await.status, 200);
+        assert_eq!(earlier_client.get("/").await.status, 200);
 
         gateway.stop.cancel();
         gateway.wait_until_draining().await;
@@ -27,19 +27,14 @@ async fn a_draining_gateway_rejects_new_requests_and_finishes_those_in_flight() 
             let plain = Some("text/plain; charset=utf-8");
             for (method, path, mime) in [("GET", "/", plain), ("POST", "/inference", None)] {
                 let rejected = client.request(method, path, body("{}")).await;
-                assert_eq!(
-                    (rejected.status.as_u16(), rejected.text()),
-                    (503, "gracefully shutting down")
-                );
-                assert_eq!(
-                    (rejected.header("retry-after"), rejected.header("content-type")),
-                    (Some("1"), mime)
-                );
+                rejected.assert_text(503, "gracefully shutting down");
+                rejected.assert_header("retry-after", Some("1"));
+                rejected.assert_header("content-type", mime);
             }
             let head = client.request("HEAD", "/", body("")).await;
-            assert_eq!((head.status.as_u16(), head.text()), (503, ""));
-            assert_eq!(client.request("GET", "/metrics", body("")).await.status, 200);
-            assert_eq!(client.request("POST", "/unknown", body("")).await.status, 404);
+            head.assert_text(503, "");
+            assert_eq!(client.get("/metrics").await.status, 200);
+            assert_eq!(client.post("/unknown", "").await.status, 404);
         }
         assert!(!gateway.running.is_finished());
 
@@ -57,14 +52,8 @@ async fn a_draining_gateway_rejects_new_requests_and_finishes_those_in_flight() 
 
 /// Starts a gateway with a drain timeout of 50 ms and the given timeout for requests.
 async fn start_gateway(request_timeout: Duration) -> TestGateway {
-    let config = Config {
-        drain_timeout: Duration::from_millis(50),
-        ..Default::default()
-    };
-    let spec = PipelineSpec {
-        timeout: request_timeout,
-        ..spec()
-    };
+    let config = config_with(|config| config.drain_timeout = Duration::from_millis(50));
+    let spec = spec_with(|spec| spec.timeout = request_timeout);
     TestGateway::with_config(config, serving(spec)).await
 }
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 use http_body_util::BodyExt as _;
 use mosec_dispatch::Request;
 use mosec_gateway::Config;
-use mosec_types::spec::{EngineRules, EngineSpec};
+use mosec_types::spec::EngineSpec;
 use mosec_types::{PipelineSpec, RouteSpec, StageIndex, StageSpec};
 use tokio::io::{AsyncWriteExt as _, DuplexStream, duplex};
 use tokio::net::TcpStream;
@@ -13,9 +13,10 @@ use tokio::time::Instant;
 
 use crate::client::{Version, body, connect_with_window};
 use crate::harness::{
-    Credit, TestGateway, advance_clock, eventually, key, serving, spec, topology, wait_until_stopped, within,
+    Credit, TestGateway, advance_clock, config_with, eventually, key, serving, spec, topology,
+    wait_until_stopped, within,
 };
-use crate::raw_client::{connect_and_send, read_to_end, read_until};
+use crate::raw_client::{assert_starts_with, connect_and_send, get_root, read_to_end, read_until};
 
 const REQUEST: &[u8] = b"GET /v1 HTTP/1.1\r\nhost: x\r\nte: trailers\r\n\r\n";
 const HALF_UPLOAD: &[u8] = b"POST /v1 HTTP/1.1\r\nhost: x\r\ncontent-length: 2\r\n\r\na";
@@ -29,10 +30,7 @@ const LONG_PAUSE: Duration = Duration::from_secs(100);
 
 async fn start_gateway(config: Config) -> TestGateway {
     let mut engine = EngineSpec::new("serve {socket}");
-    engine.rules = EngineRules {
-        redirect_root: false,
-        ..engine.rules
-    };
+    engine.rules.redirect_root = false;
     let mut spec = PipelineSpec {
         stages: vec![StageSpec::with_engine("engine", engine)],
         routes: vec![RouteSpec {
@@ -108,6 +106,10 @@ async fn wait_until_counted(gateway: &TestGateway, status: u16) {
     gateway.wait_for_metric(&name, 1.0).await;
 }
 
+async fn assert_streams(gateway: &TestGateway, expected: &str) {
+    assert_eq!(gateway.stream_metrics("/v1").await, expected);
+}
+
 /// Returns the numbers of requests, errors and slow requests by which a rollout is evaluated.
 fn rollout_counts(gateway: &TestGateway) -> [u64; 3] {
     let (_, counts) = (gateway.request_counts)()[0];
@@ -120,25 +122,16 @@ async fn the_latency_of_a_stream_ends_with_its_first_part() {
     let (mut client, mut engine) = open_stream(&gateway, REQUEST, STREAM_HEAD).await;
     engine.send(&chunk(":\n\n")).await;
     read_until(&mut client, ":\n\n").await;
-    assert_eq!(
-        gateway.stream_metrics("/v1").await,
-        "1 open, 0 first parts, 0 parts, 0 ended"
-    );
+    assert_streams(&gateway, "1 open, 0 first parts, 0 parts, 0 ended").await;
     for event in ["data: a\n\n", "data: b\n\n"] {
         advance_clock(LONG_PAUSE).await;
         engine.send(&chunk(event)).await;
         read_until(&mut client, event).await;
     }
-    assert_eq!(
-        gateway.stream_metrics("/v1").await,
-        "1 open, 1 first parts, 2 parts, 0 ended"
-    );
+    assert_streams(&gateway, "1 open, 1 first parts, 2 parts, 0 ended").await;
     engine.send(LAST_CHUNK).await;
     wait_until_counted(&gateway, 200).await;
-    assert_eq!(
-        gateway.stream_metrics("/v1").await,
-        "0 open, 1 first parts, 2 parts, 1 ended"
-    );
+    assert_streams(&gateway, "0 open, 1 first parts, 2 parts, 1 ended").await;
     for (name, pauses) in [
         (format!("stream_first_part_seconds_sum{{{LABELS}}}"), 1.0),
         (r#"request_seconds_sum{pipeline="echo",revision="1"}"#.into(), 1.0),
@@ -164,10 +157,7 @@ async fn a_response_with_a_length_counts_by_its_status_and_is_no_stream() {
         let _ends = open_stream(&gateway, REQUEST, &response).await;
         wait_until_counted(&gateway, status).await;
         assert_eq!(rollout_counts(&gateway), expected, "{status}");
-        assert_eq!(
-            gateway.stream_metrics("/v1").await,
-            "0 open, 0 first parts, 0 parts, 0 ended"
-        );
+        assert_streams(&gateway, "0 open, 0 first parts, 0 parts, 0 ended").await;
     }
 }
 
@@ -193,10 +183,7 @@ async fn a_stream_ends_if_its_client_disconnects() {
     let (client, _engine) = open_stream(&gateway, REQUEST, STREAM_HEAD).await;
     drop(client);
     wait_until_counted(&gateway, 499).await;
-    assert_eq!(
-        gateway.stream_metrics("/v1").await,
-        "0 open, 0 first parts, 0 parts, 1 ended"
-    );
+    assert_streams(&gateway, "0 open, 0 first parts, 0 parts, 1 ended").await;
 }
 
 #[tokio::test]
@@ -206,11 +193,7 @@ async fn a_client_gets_everything_before_a_break() {
         let mut client = connect_and_send(&gateway, REQUEST).await;
         let mut engine = TestEngine::accept(&gateway).await;
         engine.break_after(&chunks).await;
-        assert!(
-            read_until(&mut client, "\r\n\r\n")
-                .await
-                .starts_with("HTTP/1.1 200")
-        );
+        assert_starts_with(&read_until(&mut client, "\r\n\r\n").await, "HTTP/1.1 200");
         assert_eq!(read_to_end(&mut client).await, chunks);
         wait_until_counted(&gateway, 503).await;
         assert_eq!(rollout_counts(&gateway), [1, 1, 0]);
@@ -242,34 +225,20 @@ async fn a_slow_http2_client_gets_everything_before_a_break() {
 async fn a_websocket_is_a_stream() {
     let gateway = start_gateway(Config::default()).await;
     let (client, _engine) = open_websocket(&gateway).await;
-    assert_eq!(
-        gateway.stream_metrics("/v1").await,
-        "1 open, 1 first parts, 2 parts, 0 ended"
-    );
+    assert_streams(&gateway, "1 open, 1 first parts, 2 parts, 0 ended").await;
     drop(client);
     wait_until_counted(&gateway, 101).await;
-    assert_eq!(
-        gateway.stream_metrics("/v1").await,
-        "0 open, 1 first parts, 2 parts, 1 ended"
-    );
+    assert_streams(&gateway, "0 open, 1 first parts, 2 parts, 1 ended").await;
 }
 
 #[tokio::test]
 async fn a_websocket_counts_against_the_limit_of_connections() {
-    let gateway = start_gateway(Config {
-        max_connections: 1,
-        ..Config::default()
-    })
-    .await;
-    let get_root = async || {
-        let request = b"GET / HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n";
-        read_to_end(&mut connect_and_send(&gateway, request).await).await
-    };
+    let gateway = start_gateway(config_with(|config| config.max_connections = 1)).await;
     let (client, _engine) = open_websocket(&gateway).await;
-    assert!(get_root().await.ends_with("too many connections"));
+    assert!(get_root(&gateway).await.ends_with("too many connections"));
     drop(client);
     eventually("a connection is accepted", async || {
-        get_root().await.starts_with("HTTP/1.1 200")
+        get_root(&gateway).await.starts_with("HTTP/1.1 200")
     })
     .await;
 }
@@ -289,7 +258,7 @@ async fn a_stalled_upload_ends_after_the_idle_timeout() {
         assert_eq!(gateway.requests_in_flight().await, 1.0);
         advance_clock(LONG_PAUSE).await;
         let head = read_until(&mut client, "\r\n\r\n").await;
-        assert!(head.starts_with("HTTP/1.1 400"), "{head}");
+        assert_starts_with(&head, "HTTP/1.1 400");
     }
 }
 
@@ -321,9 +290,7 @@ async fn data_that_arrives_with_the_head_counts_against_the_memory_for_uploads()
         gateway.metric(rejected).await == 1.0
     })
     .await;
-    gateway
-        .wait_for_metric("mosec_gateway_body_bytes", f64::from(3 * KIB))
-        .await;
+    gateway.wait_for_body_bytes(f64::from(3 * KIB)).await;
 }
 
 #[tokio::test]
@@ -342,10 +309,7 @@ async fn trailers_of_a_request_that_has_waited_reach_the_engine() {
     let head = "POST /v1 HTTP/1.1\r\nhost: x\r\ntransfer-encoding: chunked\r\ntrailer: x-sum\r\n\r\n";
     let body = "1\r\na\r\n0\r\nx-sum: 1\r\n\r\n";
     let _client = connect_and_send(&gateway, format!("{head}{body}").as_bytes()).await;
-    eventually("the body is read", async || {
-        gateway.metric("mosec_gateway_body_bytes").await > 0.0
-    })
-    .await;
+    eventually("the body is read", async || gateway.body_bytes().await > 0.0).await;
     let mut engine = TestEngine::accept(&gateway).await;
     assert_eq!(read_until(&mut engine.stream, "\r\n\r\n").await, body);
 }

@@ -20,10 +20,11 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
-use crate::client::{Client, Response, Version, body};
+use crate::client::{Client, Response, Version};
 
 /// Time limit for each step of a test. It is enough for a busy machine.
 const TIMEOUT: Duration = Duration::from_secs(20);
+const BODY_BYTES: &str = "mosec_gateway_body_bytes";
 const IN_FLIGHT: &str = "mosec_service_remaining_task";
 
 pub(crate) const ONE_REPLICA: Window = Window {
@@ -88,6 +89,20 @@ pub(crate) fn spec() -> PipelineSpec {
         max_request_bytes: 1024,
         ..PipelineSpec::new(PipelineName::new("echo").unwrap(), source, stages)
     }
+}
+
+/// Returns [`spec`] with the changes of `change`.
+pub(crate) fn spec_with(change: impl FnOnce(&mut PipelineSpec)) -> PipelineSpec {
+    let mut spec = spec();
+    change(&mut spec);
+    spec
+}
+
+/// Returns the default configuration with the changes of `change`.
+pub(crate) fn config_with(change: impl FnOnce(&mut Config)) -> Config {
+    let mut config = Config::default();
+    change(&mut config);
+    config
 }
 
 pub(crate) fn key(revision: u64, stage: u16) -> StageKey {
@@ -236,7 +251,7 @@ impl TestGateway {
 
     /// Requests a page on a new connection.
     pub(crate) async fn get(&self, version: Version, path: &str) -> Response {
-        self.client(version).await.request("GET", path, body("")).await
+        self.client(version).await.get(path).await
     }
 
     /// Sends a request on a new connection. The returned task ends with the response.
@@ -244,7 +259,7 @@ impl TestGateway {
         let address = self.address;
         tokio::spawn(async move {
             let mut client = Client::connect(address, version).await;
-            client.request("POST", "/inference", body(text)).await
+            client.post("/inference", text).await
         })
     }
 
@@ -259,6 +274,12 @@ impl TestGateway {
         single_request(self.next_batch().await)
     }
 
+    /// Responds to the only request of the next batch, and then returns its credit.
+    pub(crate) async fn respond_to_next(&self, code: ErrorCode, text: &str) {
+        let (request, _credit) = self.next_request().await;
+        respond(request, code, text);
+    }
+
     /// Returns whether the gateway has sent a batch that no test has received yet.
     pub(crate) fn has_batch(&self) -> bool {
         !self.batches.lock().is_empty()
@@ -267,7 +288,7 @@ impl TestGateway {
     /// Returns the text of the `/metrics` page.
     pub(crate) async fn metrics_page(&self) -> String {
         let mut client = Client::connect(self.admin.unwrap_or(self.address), Version::Http1).await;
-        let response = client.request("GET", "/metrics", body("")).await;
+        let response = client.get("/metrics").await;
         response.text().to_owned()
     }
 
@@ -300,6 +321,14 @@ impl TestGateway {
         )
     }
 
+    pub(crate) async fn body_bytes(&self) -> f64 {
+        self.metric(BODY_BYTES).await
+    }
+
+    pub(crate) async fn wait_for_body_bytes(&self, bytes: f64) {
+        self.wait_for_metric(BODY_BYTES, bytes).await;
+    }
+
     pub(crate) async fn requests_in_flight(&self) -> f64 {
         self.metric(IN_FLIGHT).await
     }
@@ -312,6 +341,11 @@ impl TestGateway {
 /// Waits until a gateway has stopped without an error.
 pub(crate) async fn wait_until_stopped(running: JoinHandle<anyhow::Result<()>>) {
     within("end of the gateway", running).await.unwrap().unwrap();
+}
+
+pub(crate) async fn wait_until_cancelled(request: &Request) {
+    let is_cancelled = async || !request.responder.is_wanted();
+    eventually("the request is cancelled", is_cancelled).await;
 }
 
 pub(crate) fn payload_text(request: &Request) -> String {

@@ -12,7 +12,7 @@ use tokio::time::Instant;
 
 use crate::client::{HTTP_VERSIONS, Response, Version, body};
 use crate::harness::{TestGateway, advance_clock, deployment, eventually, key, respond, spec, topology};
-use crate::raw_client::{connect_and_send, read_until};
+use crate::raw_client::{assert_starts_with, connect_and_send, read_until};
 
 const APP: &str = "secret-of-the-app";
 const OTHER: &str = "secret-of-another";
@@ -84,9 +84,7 @@ async fn start_with(keys: KeySet, deployments: Vec<Deployment>) -> TestGateway {
 async fn probe(gateway: &TestGateway, secret: &str) -> Response {
     let mut client = gateway.client(Version::Http1).await;
     let header = [("authorization", &*format!("bearer {secret}"))];
-    client
-        .request_with_headers("POST", "/inference", &header, body(""))
-        .await
+    client.request_with("POST", "/inference", &header, body("")).await
 }
 
 async fn counted(gateway: &TestGateway, result: &str) -> f64 {
@@ -117,9 +115,7 @@ async fn all_kinds_of_routes_reject_requests_without_a_valid_key() {
         for path in ["/inference", "/events", "/generator", "/v1", "/v1/chat"] {
             for (value, challenge, text) in &cases {
                 let headers: Vec<_> = value.iter().map(|value| ("authorization", &**value)).collect();
-                let response = client
-                    .request_with_headers("POST", path, &headers, body("{}"))
-                    .await;
+                let response = client.request_with("POST", path, &headers, body("{}")).await;
                 assert_eq!(response.status, 401, "{path} {value:?}");
                 assert_eq!(response.header("www-authenticate"), Some(*challenge));
                 let start = if path.starts_with("/v1") {
@@ -155,11 +151,7 @@ async fn a_rejected_client_is_not_asked_for_its_body() {
         let head =
             format!("POST {path} HTTP/1.1\r\nhost: x\r\ncontent-length: 9\r\nexpect: 100-continue\r\n\r\n");
         let mut client = connect_and_send(&gateway, head.as_bytes()).await;
-        assert!(
-            read_until(&mut client, END_OF_HEAD)
-                .await
-                .starts_with("HTTP/1.1 401")
-        );
+        assert_starts_with(&read_until(&mut client, END_OF_HEAD).await, "HTTP/1.1 401");
     }
 }
 
@@ -183,8 +175,8 @@ async fn other_pipelines_stay_open_but_an_open_revision_of_the_same_pipeline_doe
     ];
     let gateway = start_with(keys(""), deployments).await;
     let mut client = gateway.client(Version::Http1).await;
-    assert_eq!(client.request("POST", "/inference", body("")).await.status, 401);
-    assert_eq!(client.request("POST", "/text", body("")).await.status, 200);
+    assert_eq!(client.post("/inference", "").await.status, 401);
+    assert_eq!(client.post("/text", "").await.status, 200);
 }
 
 #[tokio::test]
@@ -205,11 +197,7 @@ async fn route_is_public_only_if_all_revisions_agree() {
     let gateway = start_with(keys(""), deployments).await;
     let mut client = gateway.client(Version::Http1).await;
     for (path, status) in [("/inference", 200), ("/events", 401), ("/generator", 401)] {
-        assert_eq!(
-            client.request("POST", path, body("")).await.status,
-            status,
-            "{path}"
-        );
+        assert_eq!(client.post(path, "").await.status, status, "{path}");
     }
 }
 
@@ -224,10 +212,7 @@ async fn the_rate_is_shared_by_gateways_and_survives_changes_of_other_keys() {
         assert_eq!(probe(&gateway, APP).await.status, 200);
     }
     let response = probe(&gateway, APP).await;
-    assert_eq!(
-        (response.status.as_u16(), response.text()),
-        (429, "the API key has exceeded its rate: the limit is 4/h")
-    );
+    response.assert_text(429, "the API key has exceeded its rate: the limit is 4/h");
     let retry_after: u64 = response.header("retry-after").unwrap().parse().unwrap();
     assert!((1700..=1800).contains(&retry_after), "{retry_after}");
     assert_eq!(probe(&gateway, OTHER).await.status, 200);
@@ -281,10 +266,8 @@ async fn requests_count_as_parallel_until_they_end_and_do_not_reveal_their_key()
         let rejected = probe(&gateway, APP).await;
         let expected = format!("{}: the limit is 1", ErrorCode::KeyParallelLimit.text());
         assert_eq!(rejected.text(), expected, "{target}");
-        assert_eq!(
-            (rejected.status.as_u16(), rejected.header("retry-after")),
-            (429, Some("1"))
-        );
+        assert_eq!(rejected.status, 429);
+        rejected.assert_header("retry-after", Some("1"));
         assert_eq!(probe(&gateway, OTHER).await.status, 200);
         let parallel = r#"mosec_gateway_key_parallel_requests{key="app"}"#;
         assert_eq!(gateway.metric(parallel).await, 1.0);
@@ -299,8 +282,7 @@ async fn requests_count_as_parallel_until_they_end_and_do_not_reveal_their_key()
 #[tokio::test]
 async fn the_openapi_document_is_open_and_describes_the_key() {
     let gateway = start(keys("")).await;
-    let mut client = gateway.client(Version::Http1).await;
-    let response = client.request("GET", "/openapi/metadata.json", body("")).await;
+    let response = gateway.get(Version::Http1, "/openapi/metadata.json").await;
     let document: serde_json::Value = serde_json::from_slice(&response.body).unwrap();
     assert_eq!(
         document["components"]["securitySchemes"]["apiKey"]["scheme"],

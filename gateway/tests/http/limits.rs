@@ -10,12 +10,15 @@ use mosec_types::{ErrorCode, PipelineSpec};
 use tokio::io::AsyncWriteExt as _;
 use tokio::net::TcpStream;
 
-use crate::client::{HTTP_VERSIONS, Version, body};
+use crate::client::{HTTP_VERSIONS, Version};
 use crate::harness::{
-    Credit, ONE_REPLICA, TestGateway, deployment, eventually, key, payload_text, respond, serving,
-    single_request, spec, topology, within,
+    Credit, ONE_REPLICA, TestGateway, config_with, deployment, eventually, key, payload_text, respond,
+    serving, single_request, spec, spec_with, topology, wait_until_cancelled, within,
 };
-use crate::raw_client::{INCOMPLETE_POST, connect_and_send, read_to_end, read_until};
+use crate::raw_client::{
+    INCOMPLETE_POST, assert_contains, assert_ends_with, assert_starts_with, connect_and_send, get_root,
+    read_to_end, read_until, start_post,
+};
 
 const SHORT: Duration = Duration::from_millis(50);
 
@@ -39,10 +42,7 @@ async fn fill_queue(gateway: &TestGateway) -> (mosec_dispatch::Request, Credit) 
 }
 
 fn spec_with_body_limit(max_request_bytes: u64) -> PipelineSpec {
-    PipelineSpec {
-        max_request_bytes,
-        ..spec()
-    }
+    spec_with(|spec| spec.max_request_bytes = max_request_bytes)
 }
 
 fn spec_with_capacity_of_one() -> PipelineSpec {
@@ -55,10 +55,7 @@ fn spec_with_capacity_of_one() -> PipelineSpec {
 
 #[tokio::test]
 async fn a_connection_without_a_complete_request_head_is_closed() {
-    let config = Config {
-        head_timeout: SHORT,
-        ..Default::default()
-    };
+    let config = config_with(|config| config.head_timeout = SHORT);
     let gateway = start_gateway(config, spec()).await;
     for sent in [
         "",
@@ -77,14 +74,11 @@ async fn a_connection_without_a_complete_request_head_is_closed() {
 
 #[tokio::test]
 async fn a_connection_is_closed_when_it_is_idle_but_not_during_a_request() {
-    let config = Config {
-        idle_timeout: SHORT * 4,
-        ..Default::default()
-    };
+    let config = config_with(|config| config.idle_timeout = SHORT * 4);
     let gateway = start_gateway(config, spec()).await;
     for version in HTTP_VERSIONS {
         let mut client = gateway.client(version).await;
-        let (result, ()) = tokio::join!(client.request("POST", "/inference", body("1")), async {
+        let (result, ()) = tokio::join!(client.post("/inference", "1"), async {
             let (request, _credit) = gateway.next_request().await;
             tokio::time::sleep(SHORT * 8).await;
             respond(request, ErrorCode::Ok, "late");
@@ -97,40 +91,26 @@ async fn a_connection_is_closed_when_it_is_idle_but_not_during_a_request() {
 
 #[tokio::test]
 async fn connections_beyond_the_limit_are_rejected_with_503() {
-    let config = Config {
-        max_connections: 2,
-        ..Default::default()
-    };
+    let config = config_with(|config| config.max_connections = 2);
     let gateway = start_gateway(config, spec()).await;
     let mut first = gateway.client(Version::Http1).await;
     let mut second = gateway.client(Version::Http2).await;
     for client in [&mut first, &mut second] {
-        assert_eq!(client.request("GET", "/", body("")).await.status, 200);
+        assert_eq!(client.get("/").await.status, 200);
     }
     let mut third = connect_and_send(&gateway, b"GET / HTTP/1.1\r\nhost: x\r\n\r\n").await;
     let rejected = read_to_end(&mut third).await;
-    assert!(
-        rejected.starts_with("HTTP/1.1 503 Service Unavailable\r\n"),
-        "{rejected}"
-    );
-    assert!(
-        rejected.contains("\r\nretry-after: 1\r\nconnection: close\r\n"),
-        "{rejected}"
-    );
-    assert!(rejected.ends_with("\r\n\r\ntoo many connections"), "{rejected}");
+    assert_starts_with(&rejected, "HTTP/1.1 503 Service Unavailable\r\n");
+    assert_contains(&rejected, "\r\nretry-after: 1\r\nconnection: close\r\n");
+    assert_ends_with(&rejected, "\r\n\r\ntoo many connections");
 
     drop(first);
     eventually("a new connection is accepted", async || {
-        let mut stream = connect_and_send(
-            &gateway,
-            b"GET / HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n",
-        )
-        .await;
-        read_to_end(&mut stream).await.starts_with("HTTP/1.1 200 OK\r\n")
+        get_root(&gateway).await.starts_with("HTTP/1.1 200 OK\r\n")
     })
     .await;
     // This uses the existing connection, because a new one would be counted, too.
-    let metrics = second.request("GET", "/metrics", body("")).await;
+    let metrics = second.get("/metrics").await;
     let metric = |name: &str| {
         let value = metrics
             .text()
@@ -148,7 +128,7 @@ async fn a_request_head_above_the_limit_is_rejected() {
     let head = format!("GET / HTTP/1.1\r\nhost: x\r\nx-long: {}", "x".repeat(65 * 1024));
     let mut stream = connect_and_send(&gateway, head.as_bytes()).await;
     let response = read_to_end(&mut stream).await;
-    assert!(response.starts_with("HTTP/1.1 431 "), "{response}");
+    assert_starts_with(&response, "HTTP/1.1 431 ");
 }
 
 #[tokio::test]
@@ -178,29 +158,18 @@ async fn a_request_for_a_full_queue_is_rejected_before_its_body_arrives() {
     let gateway = start_gateway(Config::default(), spec_with_capacity_of_one()).await;
     let _running = fill_queue(&gateway).await;
     // With this header, the client waits for a response before it sends the body.
-    let mut stream = connect_and_send(
-        &gateway,
-        b"POST /inference HTTP/1.1\r\nhost: x\r\nexpect: 100-continue\r\ncontent-length: 9000\r\n\r\n",
-    )
-    .await;
+    let mut stream = start_post(&gateway, "expect: 100-continue\r\ncontent-length: 9000\r\n\r\n").await;
     let rejected = read_until(&mut stream, "task queue is full").await;
-    assert!(
-        rejected.starts_with("HTTP/1.1 429 Too Many Requests\r\n"),
-        "{rejected}"
-    );
+    assert_starts_with(&rejected, "HTTP/1.1 429 Too Many Requests\r\n");
 
     // A client that has started to send the body can finish, and use the connection again.
-    let mut stream = connect_and_send(
-        &gateway,
-        b"POST /inference HTTP/1.1\r\nhost: x\r\ncontent-length: 9000\r\n\r\n123",
-    )
-    .await;
+    let mut stream = start_post(&gateway, "content-length: 9000\r\n\r\n123").await;
     let rejected_requests =
         "mosec_dispatch_rejected_total{pipeline=\"echo\",reason=\"queue_full\",stage=\"Echo_1\"}";
     gateway.wait_for_metric(rejected_requests, 2.0).await;
     stream.write_all(&[b'x'; 8997]).await.unwrap();
     let rejected = read_until(&mut stream, "task queue is full").await;
-    assert!(rejected.starts_with("HTTP/1.1 429 "), "{rejected}");
+    assert_starts_with(&rejected, "HTTP/1.1 429 ");
     stream
         .write_all(b"GET / HTTP/1.1\r\nhost: x\r\n\r\n")
         .await
@@ -220,17 +189,12 @@ async fn a_full_queue_does_not_affect_empty_and_too_large_bodies() {
             "request body is too large",
         ),
     ] {
-        let request = format!("POST /inference HTTP/1.1\r\nhost: x\r\n{head}");
-        let mut stream = connect_and_send(&gateway, request.as_bytes()).await;
+        let mut stream = start_post(&gateway, head).await;
         let response = read_until(&mut stream, expected).await;
         assert!(!response.contains("100 Continue"), "{response}");
     }
     // The end of this empty body arrives later than the head.
-    let mut stream = connect_and_send(
-        &gateway,
-        b"POST /inference HTTP/1.1\r\nhost: x\r\ntransfer-encoding: chunked\r\n\r\n",
-    )
-    .await;
+    let mut stream = start_post(&gateway, "transfer-encoding: chunked\r\n\r\n").await;
     gateway.wait_until_in_flight(3).await;
     stream.write_all(b"0\r\n\r\n").await.unwrap();
     read_until(&mut stream, "no data provided").await;
@@ -239,11 +203,7 @@ async fn a_full_queue_does_not_affect_empty_and_too_large_bodies() {
 #[tokio::test]
 async fn a_request_with_an_expect_header_gets_100_continue() {
     let gateway = start_gateway(Config::default(), spec()).await;
-    let mut stream = connect_and_send(
-        &gateway,
-        b"POST /inference HTTP/1.1\r\nhost: x\r\nexpect: 100-continue\r\ncontent-length: 3\r\n\r\n",
-    )
-    .await;
+    let mut stream = start_post(&gateway, "expect: 100-continue\r\ncontent-length: 3\r\n\r\n").await;
     read_until(&mut stream, "HTTP/1.1 100 Continue\r\n\r\n").await;
     stream.write_all(b"abc").await.unwrap();
     let (request, _credit) = gateway.next_request().await;
@@ -256,56 +216,40 @@ async fn a_request_with_an_expect_header_gets_100_continue() {
 async fn a_client_can_read_the_error_after_it_has_sent_a_too_large_body() {
     let gateway = start_gateway(Config::default(), spec()).await;
     for has_content_length in [true, false] {
-        let mut stream = TcpStream::connect(gateway.address).await.unwrap();
         let head = if has_content_length {
             format!("content-length: {}\r\n\r\n", 4 << 20)
         } else {
             format!("transfer-encoding: chunked\r\n\r\n{:x}\r\n", 4 << 20)
         };
-        let head = format!("POST /inference HTTP/1.1\r\nhost: x\r\n{head}");
-        stream.write_all(head.as_bytes()).await.unwrap();
+        let mut stream = start_post(&gateway, &head).await;
         // Like many clients, this one sends the complete body before it reads the response.
         stream.write_all(&vec![b'x'; 4 << 20]).await.unwrap();
         if !has_content_length {
             stream.write_all(b"\r\n0\r\n\r\n").await.unwrap();
         }
         let response = read_until(&mut stream, "request body is too large").await;
-        assert!(response.starts_with("HTTP/1.1 413 "), "{response}");
+        assert_starts_with(&response, "HTTP/1.1 413 ");
     }
 }
 
 #[tokio::test]
 async fn a_body_with_invalid_chunked_encoding_is_rejected_with_400() {
     let gateway = start_gateway(Config::default(), spec()).await;
-    let mut stream = connect_and_send(
-        &gateway,
-        b"POST /inference HTTP/1.1\r\nhost: x\r\ntransfer-encoding: chunked\r\n\r\n3\r\nabc\r\nZZ\r\n",
-    )
-    .await;
+    let mut stream = start_post(&gateway, "transfer-encoding: chunked\r\n\r\n3\r\nabc\r\nZZ\r\n").await;
     let response = read_to_end(&mut stream).await;
-    assert!(response.starts_with("HTTP/1.1 400 Bad Request\r\n"), "{response}");
-    assert!(
-        response.ends_with("\r\n\r\nrequest body could not be read"),
-        "{response}"
-    );
-    assert_eq!(
-        gateway
-            .metric("mosec_service_throughput_total{code=\"400\",endpoint=\"/inference\"}")
-            .await,
-        1.0
-    );
+    assert_starts_with(&response, "HTTP/1.1 400 Bad Request\r\n");
+    assert_ends_with(&response, "\r\n\r\nrequest body could not be read");
+    let name = "mosec_service_throughput_total{code=\"400\",endpoint=\"/inference\"}";
+    assert_eq!(gateway.metric(name).await, 1.0);
 }
 
 #[tokio::test]
 async fn a_body_that_stalls_is_rejected_with_400() {
-    let config = Config {
-        body_idle_timeout: SHORT,
-        ..Default::default()
-    };
+    let config = config_with(|config| config.body_idle_timeout = SHORT);
     let gateway = start_gateway(config, spec()).await;
     let mut stalled = connect_and_send(&gateway, INCOMPLETE_POST).await;
     let response = read_to_end(&mut stalled).await;
-    assert!(response.starts_with("HTTP/1.1 400 Bad Request\r\n"), "{response}");
+    assert_starts_with(&response, "HTTP/1.1 400 Bad Request\r\n");
 }
 
 #[tokio::test]
@@ -320,20 +264,17 @@ async fn bodies_are_rejected_if_there_is_not_enough_memory() {
         // This body is larger than the total memory, so it uses all of it until its request has a response.
         let mut client = gateway.client(version).await;
         let large = Bytes::from(vec![b'x'; 100_000]);
-        let (result, ()) = tokio::join!(client.request("POST", "/inference", body(large)), async {
+        let (result, ()) = tokio::join!(client.post("/inference", large), async {
             let (request, _credit) = gateway.next_request().await;
             assert_eq!(request.payload.len(), 100_000);
-            assert_eq!(gateway.metric("mosec_gateway_body_bytes").await, 4096.0);
+            assert_eq!(gateway.body_bytes().await, 4096.0);
             let rejected = gateway.post(version, "small").await.unwrap();
-            assert_eq!(
-                (rejected.status.as_u16(), rejected.text()),
-                (503, "too many request bodies in memory")
-            );
+            rejected.assert_text(503, "too many request bodies in memory");
             assert_eq!(rejected.header("retry-after"), Some("1"));
             respond(request, ErrorCode::Ok, "large");
         });
         assert_eq!(result.text(), "large");
-        gateway.wait_for_metric("mosec_gateway_body_bytes", 0.0).await;
+        gateway.wait_for_body_bytes(0.0).await;
     }
 }
 
@@ -344,27 +285,24 @@ async fn a_body_uses_memory_while_a_worker_has_it_even_if_its_client_disconnects
         let client = gateway.post(version, "1");
         let (request, _credit) = gateway.next_request().await;
         client.abort();
-        eventually("the request is cancelled", async || {
-            !request.responder.is_wanted()
-        })
-        .await;
-        assert!(gateway.metric("mosec_gateway_body_bytes").await > 0.0);
+        wait_until_cancelled(&request).await;
+        assert!(gateway.body_bytes().await > 0.0);
         respond(request, ErrorCode::Ok, "too late");
-        assert_eq!(gateway.metric("mosec_gateway_body_bytes").await, 0.0);
+        assert_eq!(gateway.body_bytes().await, 0.0);
     }
 }
 
 #[tokio::test]
 async fn a_complete_body_of_undeclared_length_keeps_only_the_memory_that_it_needs() {
     let gateway = start_gateway(Config::default(), spec_with_body_limit(1 << 20)).await;
-    let mut stream = connect_and_send(
+    let mut stream = start_post(
         &gateway,
-        b"POST /inference HTTP/1.1\r\nhost: x\r\ntransfer-encoding: chunked\r\n\r\n3\r\nabc\r\n0\r\n\r\n",
+        "transfer-encoding: chunked\r\n\r\n3\r\nabc\r\n0\r\n\r\n",
     )
     .await;
     let (request, _credit) = gateway.next_request().await;
     assert_eq!(payload_text(&request), "abc");
-    assert_eq!(gateway.metric("mosec_gateway_body_bytes").await, 1024.0);
+    assert_eq!(gateway.body_bytes().await, 1024.0);
     respond(request, ErrorCode::Ok, "done");
     read_until(&mut stream, "done").await;
 }
@@ -372,15 +310,8 @@ async fn a_complete_body_of_undeclared_length_keeps_only_the_memory_that_it_need
 #[tokio::test]
 async fn a_rejected_body_uses_no_memory_while_its_rest_is_discarded() {
     let gateway = start_gateway(Config::default(), spec_with_body_limit(1 << 20)).await;
-    let mut stream = connect_and_send(
-        &gateway,
-        b"POST /inference HTTP/1.1\r\nhost: x\r\ntransfer-encoding: chunked\r\n\r\n1\r\nx\r\n",
-    )
-    .await;
-    eventually("the body uses memory", async || {
-        gateway.metric("mosec_gateway_body_bytes").await > 0.0
-    })
-    .await;
+    let mut stream = start_post(&gateway, "transfer-encoding: chunked\r\n\r\n1\r\nx\r\n").await;
+    eventually("the body uses memory", async || gateway.body_bytes().await > 0.0).await;
     // With this chunk, the body is too large. The gateway waits for its end for a second before it responds.
     stream.write_all(b"100000\r\n").await.unwrap();
     stream.write_all(&vec![b'x'; 1 << 20]).await.unwrap();
@@ -389,44 +320,30 @@ async fn a_rejected_body_uses_no_memory_while_its_rest_is_discarded() {
         response = read_until(&mut stream, "request body is too large") => {
             panic!("the body used memory until the response: {response}")
         }
-        () = gateway.wait_for_metric("mosec_gateway_body_bytes", 0.0)=> {}
+        () = gateway.wait_for_body_bytes(0.0)=> {}
     }
 }
 
 #[tokio::test]
 async fn bodies_that_were_only_declared_reserve_at_most_half_of_the_memory() {
-    let config = Config {
-        max_body_bytes: 8 << 20,
-        ..Default::default()
-    };
+    let config = config_with(|config| config.max_body_bytes = 8 << 20);
     let gateway = start_gateway(config, spec_with_body_limit(4 << 20)).await;
     let mut clients = Vec::new();
     for reserved_kib in [3072_u32, 3072 + 256, 3072 + 512] {
-        let request = format!(
-            "POST /inference HTTP/1.1\r\nhost: x\r\ncontent-length: {}\r\n\r\nx",
-            3 << 20
-        );
-        clients.push(connect_and_send(&gateway, request.as_bytes()).await);
-        gateway
-            .wait_for_metric("mosec_gateway_body_bytes", f64::from(reserved_kib << 10))
-            .await;
+        let rest = format!("content-length: {}\r\n\r\nx", 3 << 20);
+        clients.push(start_post(&gateway, &rest).await);
+        gateway.wait_for_body_bytes(f64::from(reserved_kib << 10)).await;
     }
 }
 
 #[tokio::test]
 async fn the_connection_of_a_client_that_does_not_read_is_closed() {
-    let config = Config {
-        write_timeout: Duration::from_millis(500),
-        ..Default::default()
-    };
+    let config = config_with(|config| config.write_timeout = Duration::from_millis(500));
     let gateway = start_gateway(config, spec()).await;
-    let mut stream = connect_and_send(
-        &gateway,
-        b"POST /inference HTTP/1.1\r\nhost: x\r\ncontent-length: 1\r\n\r\n1",
-    )
-    .await;
-    let (request, _credit) = gateway.next_request().await;
-    respond(request, ErrorCode::Ok, &"x".repeat(32 << 20));
+    let mut stream = start_post(&gateway, "content-length: 1\r\n\r\n1").await;
+    gateway
+        .respond_to_next(ErrorCode::Ok, &"x".repeat(32 << 20))
+        .await;
     eventually("only the connection that reads this metric is open", async || {
         gateway.metric("mosec_gateway_connections").await == 1.0
     })
@@ -436,11 +353,7 @@ async fn the_connection_of_a_client_that_does_not_read_is_closed() {
 
 /// Sends one half of a request's body, then replaces the topology with one that only has `deployment`.
 async fn replace_topology_during_body(gateway: &TestGateway, deployment: Deployment) -> TcpStream {
-    let stream = connect_and_send(
-        gateway,
-        b"POST /inference HTTP/1.1\r\nhost: x\r\ncontent-length: 6\r\n\r\n123",
-    )
-    .await;
+    let stream = start_post(gateway, "content-length: 6\r\n\r\n123").await;
     gateway.wait_until_in_flight(1).await;
     gateway.set_topology(topology(2, vec![deployment]));
     eventually("the dispatcher of revision 1 was removed", async || {
@@ -473,7 +386,7 @@ async fn a_request_counts_as_rejected_if_its_revision_retires_without_a_successo
     let mut stream = replace_topology_during_body(&gateway, retiring).await;
     stream.write_all(b"456").await.unwrap();
     let response = read_until(&mut stream, "\r\n\r\n").await;
-    assert!(response.starts_with("HTTP/1.1 404 "), "{response}");
+    assert_starts_with(&response, "HTTP/1.1 404 ");
     let labels = "pipeline=\"echo\",reason=\"unknown_route\"";
     let rejected = format!("mosec_gateway_rejected_total{{{labels}}}");
     assert_eq!(gateway.metric(&rejected).await, 1.0);
@@ -482,8 +395,7 @@ async fn a_request_counts_as_rejected_if_its_revision_retires_without_a_successo
 #[tokio::test]
 async fn a_request_does_not_move_to_a_revision_that_does_not_accept_its_method() {
     let gateway = start_gateway(Config::default(), spec()).await;
-    let mut only_get = spec();
-    only_get.routes[0].methods = vec!["GET".into()];
+    let only_get = spec_with(|spec| spec.routes[0].methods = vec!["GET".into()]);
     let successor = deployment(2, only_get, Phase::Serving);
     let mut stream = replace_topology_during_body(&gateway, successor).await;
     gateway.set_window(key(2, 0), ONE_REPLICA);

@@ -1,10 +1,12 @@
 //! The gateway's own metrics, and how long they exist.
 
 use mosec_types::topology::Phase;
-use mosec_types::{ErrorCode, PipelineSpec, Span, SpanKind, StageIndex};
+use mosec_types::{ErrorCode, Span, SpanKind, StageIndex};
 
-use crate::client::{HTTP_VERSIONS, Version, body};
-use crate::harness::{ONE_REPLICA, TestGateway, deployment, eventually, key, respond, spec, topology};
+use crate::client::{HTTP_VERSIONS, Version};
+use crate::harness::{
+    ONE_REPLICA, TestGateway, deployment, eventually, key, respond, spec, spec_with, topology,
+};
 
 /// Checks the format of a metrics page: each metric is declared once, and its values follow the declaration.
 fn check_format(page: &str) {
@@ -30,11 +32,7 @@ fn check_format(page: &str) {
 
 #[tokio::test]
 async fn requests_are_counted_with_their_labels_and_spans() {
-    let gateway = TestGateway::start(PipelineSpec {
-        capacity: 1,
-        ..spec()
-    })
-    .await;
+    let gateway = TestGateway::start(spec_with(|spec| spec.capacity = 1)).await;
     for code in [ErrorCode::Ok, ErrorCode::Ok, ErrorCode::Inference] {
         let client = gateway.post(Version::Http1, "{}");
         let (mut request, _credit) = gateway.next_request().await;
@@ -50,7 +48,7 @@ async fn requests_are_counted_with_their_labels_and_spans() {
         client.await.unwrap();
     }
     let mut client = gateway.client(Version::Http1).await;
-    client.request("POST", "/inference", body(vec![0; 2048])).await;
+    client.post("/inference", vec![0; 2048]).await;
     let _running = gateway.post(Version::Http1, "{}");
     let (_request, _credit) = gateway.next_request().await;
     let _waiting = gateway.post(Version::Http1, "{}");
@@ -162,7 +160,7 @@ async fn metrics_of_a_removed_revision_disappear_and_do_not_return_with_a_late_r
     respond(gateway.next_request().await.0, ErrorCode::Ok, "early");
     assert_eq!(early.await.unwrap().text(), "early");
     let mut client = gateway.client(Version::Http1).await;
-    client.request("POST", "/inference", body(vec![0; 2048])).await;
+    client.post("/inference", vec![0; 2048]).await;
     let late = gateway.post(Version::Http1, "{}");
     let (request, credit) = gateway.next_request().await;
     gateway.set_window(key(2, 0), ONE_REPLICA);

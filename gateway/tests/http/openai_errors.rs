@@ -5,7 +5,7 @@ use mosec_types::spec::Delivery;
 use serde_json::{Value, json};
 
 use crate::client::{HTTP_VERSIONS, Response, Version, body};
-use crate::harness::{TestGateway, respond, spec};
+use crate::harness::{TestGateway, spec};
 
 const OPENAI: &[(&str, &str)] = &[("user-agent", "OpenAI/Python 2.0.0")];
 
@@ -17,15 +17,9 @@ fn error_of(response: &Response) -> Value {
 /// Returns the response to a request that its stage ends with `code`.
 async fn fail(gateway: &TestGateway, path: &str, code: ErrorCode) -> Response {
     let mut client = gateway.client(Version::Http1).await;
-    let stage = async {
-        let (request, _credit) = gateway.next_request().await;
-        respond(request, code, "a \"text\"");
-    };
-    tokio::join!(
-        client.request_with_headers("POST", path, OPENAI, body("{}")),
-        stage
-    )
-    .0
+    let stage = gateway.respond_to_next(code, "a \"text\"");
+    let response = client.request_with("POST", path, OPENAI, body("{}"));
+    tokio::join!(response, stage).0
 }
 
 #[tokio::test]
@@ -64,16 +58,14 @@ async fn errors_of_the_gateway_have_a_message_in_both_http_versions() {
             ),
         ] {
             let response = client
-                .request_with_headers(method, path, OPENAI, body(vec![b'x'; bytes]))
+                .request_with(method, path, OPENAI, body(vec![b'x'; bytes]))
                 .await;
             let expected =
                 json!({"message": message, "type": "invalid_request_error", "param": null, "code": code});
             assert_eq!(error_of(&response), expected);
         }
-        let head = client
-            .request_with_headers("HEAD", "/text", OPENAI, body(""))
-            .await;
-        assert_eq!((head.status.as_u16(), head.text()), (405, ""));
+        let head = client.request_with("HEAD", "/text", OPENAI, body("")).await;
+        head.assert_text(405, "");
     }
 }
 

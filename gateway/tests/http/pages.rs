@@ -4,11 +4,11 @@ use std::io::Read as _;
 use std::sync::Arc;
 
 use mosec_gateway::Config;
-use mosec_types::{ErrorCode, PipelineSpec};
+use mosec_types::ErrorCode;
 use mosec_wire::Window;
 
 use crate::client::{HTTP_VERSIONS, Version, body};
-use crate::harness::{TestGateway, eventually, key, respond, serving, spec};
+use crate::harness::{TestGateway, eventually, key, serving, spec, spec_with};
 
 const DOCUMENT: &str = "/openapi/metadata.json";
 const SWAGGER: &str = "/openapi/swagger/";
@@ -16,38 +16,23 @@ const SWAGGER: &str = "/openapi/swagger/";
 #[tokio::test]
 async fn the_openapi_document_of_a_pipeline_is_served_unchanged_with_an_etag() {
     let text = "{\"openapi\":  \"3.2.0\"}";
-    let gateway = TestGateway::start(PipelineSpec {
-        openapi: Some(text.into()),
-        ..spec()
-    })
-    .await;
+    let gateway = TestGateway::start(spec_with(|spec| spec.openapi = Some(text.into()))).await;
     for version in HTTP_VERSIONS {
         let mut client = gateway.client(version).await;
-        let document = client.request("GET", DOCUMENT, body("")).await;
-        assert_eq!(
-            (document.status.as_u16(), document.text()),
-            (200, text),
-            "{version:?}"
-        );
-        assert_eq!(
-            (document.header("content-type"), document.header("server")),
-            (Some("application/json"), None)
-        );
+        let document = client.get(DOCUMENT).await;
+        document.assert_text(200, text);
+        document.assert_header("content-type", Some("application/json"));
+        document.assert_header("server", None);
         let tag = document.header("etag").unwrap();
-        let unchanged = client
-            .request_with_headers("GET", DOCUMENT, &[("if-none-match", tag)], body(""))
-            .await;
-        assert_eq!((unchanged.status.as_u16(), unchanged.text()), (304, ""));
+        let unchanged = client.get_with(DOCUMENT, &[("if-none-match", tag)]).await;
+        unchanged.assert_text(304, "");
         assert_eq!(unchanged.header("etag"), Some(tag));
-        let changed = client
-            .request_with_headers("GET", DOCUMENT, &[("if-none-match", "\"other\"")], body(""))
-            .await;
+        let changed = client.get_with(DOCUMENT, &[("if-none-match", "\"other\"")]).await;
         assert_eq!(changed.text(), text);
         let head = client.request("HEAD", DOCUMENT, body("")).await;
-        assert_eq!(
-            (head.status.as_u16(), head.text(), head.header("etag")),
-            (200, "", Some(tag))
-        );
+        assert_eq!(head.status, 200);
+        assert_eq!(head.text(), "");
+        head.assert_header("etag", Some(tag));
     }
 }
 
@@ -65,27 +50,18 @@ async fn the_routes_of_a_pipeline_without_an_openapi_document_are_described() {
 async fn the_swagger_page_does_not_refer_to_other_files() {
     let gateway = TestGateway::start(spec()).await;
     let mut client = gateway.client(Version::Http1).await;
-    let redirect = client.request("GET", "/openapi/swagger", body("")).await;
-    assert_eq!(
-        (
-            redirect.status.as_u16(),
-            redirect.header("location"),
-            redirect.text()
-        ),
-        (307, Some(SWAGGER), "")
-    );
-    let plain = client.request("GET", SWAGGER, body("")).await;
-    assert_eq!(
-        (plain.status.as_u16(), plain.header("content-type")),
-        (200, Some("text/html"))
-    );
+    let redirect = client.get("/openapi/swagger").await;
+    assert_eq!(redirect.status, 307);
+    redirect.assert_header("location", Some(SWAGGER));
+    assert_eq!(redirect.text(), "");
+    let plain = client.get(SWAGGER).await;
+    assert_eq!(plain.status, 200);
+    plain.assert_header("content-type", Some("text/html"));
     assert!(plain.text().starts_with("<!DOCTYPE html>"));
     for reference in ["<script src=", "<link rel=\"stylesheet\"", "@import "] {
         assert!(!plain.text().contains(reference), "{reference}");
     }
-    let compressed = client
-        .request_with_headers("GET", SWAGGER, &[("accept-encoding", "br, gzip")], body(""))
-        .await;
+    let compressed = client.get_with(SWAGGER, &[("accept-encoding", "br, gzip")]).await;
     assert_eq!(compressed.header("content-encoding"), Some("gzip"));
     let mut decompressed = String::new();
     flate2::read::GzDecoder::new(&compressed.body[..])
@@ -94,12 +70,7 @@ async fn the_swagger_page_does_not_refer_to_other_files() {
     assert_eq!(decompressed, plain.text());
     let tag = compressed.header("etag").unwrap();
     let unchanged = client
-        .request_with_headers(
-            "GET",
-            SWAGGER,
-            &[("accept-encoding", "gzip"), ("if-none-match", tag)],
-            body(""),
-        )
+        .get_with(SWAGGER, &[("accept-encoding", "gzip"), ("if-none-match", tag)])
         .await;
     assert_eq!(unchanged.status, 304);
 }
@@ -110,16 +81,12 @@ async fn a_gateway_is_healthy_after_its_first_topology_until_it_drains() {
     for version in HTTP_VERSIONS {
         let unhealthy = gateway.get(version, "/healthz").await;
         let reason = "the gateway has not received the pipelines from the control plane yet\n";
-        assert_eq!(
-            (unhealthy.status.as_u16(), unhealthy.text()),
-            (503, reason),
-            "{version:?}"
-        );
+        unhealthy.assert_text(503, reason);
         let mut client = gateway.client(version).await;
         // MOSEC's clients check this page, which does not depend on the topology.
-        assert_eq!(client.request("GET", "/", body("")).await.status, 200);
+        assert_eq!(client.get("/").await.status, 200);
         let head = client.request("HEAD", "/healthz", body("")).await;
-        assert_eq!((head.status.as_u16(), head.text()), (503, ""));
+        head.assert_text(503, "");
     }
     // The topology of a new cluster equals the placeholder, but now it was received.
     gateway.set_topology(Arc::default());
@@ -146,25 +113,20 @@ async fn a_gateway_that_starts_with_a_saved_topology_is_healthy() {
     assert_eq!(gateway.get(Version::Http1, "/healthz").await.status, 200);
     // The page only supports GET and HEAD.
     let mut client = gateway.client(Version::Http1).await;
-    let rejected = client.request("POST", "/healthz", body("x")).await;
-    assert_eq!(
-        (rejected.status.as_u16(), rejected.header("allow")),
-        (405, Some("GET,HEAD"))
-    );
+    let rejected = client.post("/healthz", "x").await;
+    assert_eq!(rejected.status, 405);
+    rejected.assert_header("allow", Some("GET,HEAD"));
 }
 
 #[tokio::test]
 async fn a_pipeline_can_use_the_path_of_the_health_page() {
-    let mut spec = spec();
-    spec.routes[0].path = "/healthz".into();
+    let spec = spec_with(|spec| spec.routes[0].path = "/healthz".into());
     let gateway = TestGateway::start(spec).await;
     for version in HTTP_VERSIONS {
         assert_eq!(gateway.get(version, "/healthz").await.text(), "ok\n");
         let mut client = gateway.client(version).await;
-        let (result, ()) = tokio::join!(client.request("POST", "/healthz", body("{}")), async {
-            let (request, _credit) = gateway.next_request().await;
-            respond(request, ErrorCode::Ok, "result");
-        });
+        let worker = gateway.respond_to_next(ErrorCode::Ok, "result");
+        let (result, ()) = tokio::join!(client.post("/healthz", "{}"), worker);
         assert_eq!(result.text(), "result", "{version:?}");
     }
 }
@@ -173,8 +135,7 @@ async fn a_pipeline_can_use_the_path_of_the_health_page() {
 async fn the_health_page_lists_routes_without_workers_although_the_gateway_is_healthy() {
     let gateway = TestGateway::start(spec()).await;
     let get = async |path: &str| {
-        let mut client = gateway.client(Version::Http1).await;
-        let response = client.request("GET", path, body("")).await;
+        let response = gateway.get(Version::Http1, path).await;
         (response.status.as_u16(), response.text().to_owned())
     };
     let (inference, text) = ("/healthz?route=%2Finference", "/healthz?x=1&route=/text");
@@ -206,13 +167,11 @@ async fn openapi_pages_only_support_get_and_head() {
     let gateway = TestGateway::start(spec()).await;
     let mut client = gateway.client(Version::Http1).await;
     for path in [DOCUMENT, "/openapi/swagger", SWAGGER] {
-        let rejected = client.request("POST", path, body("x")).await;
-        assert_eq!(
-            (rejected.status.as_u16(), rejected.header("allow")),
-            (405, Some("GET,HEAD"))
-        );
+        let rejected = client.post(path, "x").await;
+        assert_eq!(rejected.status, 405);
+        rejected.assert_header("allow", Some("GET,HEAD"));
     }
     for path in ["/openapi", "/openapi/", "/openapi/swagger/x"] {
-        assert_eq!(client.request("GET", path, body("")).await.status, 404, "{path}");
+        assert_eq!(client.get(path).await.status, 404, "{path}");
     }
 }

@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use mosec_dispatch::Window;
 use mosec_dispatch::retry::FailureCause;
-use mosec_gateway::Config;
 use mosec_types::spec::Delivery;
 use mosec_types::topology::Phase;
 use mosec_types::{ErrorCode, PipelineSpec, Revision, Topology};
@@ -13,18 +12,14 @@ use tokio::io::AsyncWriteExt as _;
 
 use crate::client::{HTTP_VERSIONS, Version};
 use crate::harness::{
-    ONE_REPLICA, TestGateway, deployment, eventually, key, payload_text, respond, serving, single_request,
-    spec, topology,
+    ONE_REPLICA, TestGateway, config_with, deployment, eventually, key, payload_text, respond, serving,
+    single_request, spec, spec_with, topology, wait_until_cancelled,
 };
 use crate::raw_client::{connect_and_send, read_until};
 
 #[tokio::test]
 async fn a_full_queue_rejects_new_requests_and_processes_the_others() {
-    let gateway = TestGateway::start(PipelineSpec {
-        capacity: 2,
-        ..spec()
-    })
-    .await;
+    let gateway = TestGateway::start(spec_with(|spec| spec.capacity = 2)).await;
     let running = gateway.post(Version::Http1, "1");
     let (first, credit) = gateway.next_request().await;
     let waiting = [
@@ -34,14 +29,9 @@ async fn a_full_queue_rejects_new_requests_and_processes_the_others() {
     gateway.wait_until_queued(2).await;
     for version in HTTP_VERSIONS {
         let rejected = gateway.post(version, "3").await.unwrap();
-        assert_eq!(
-            (rejected.status.as_u16(), rejected.text()),
-            (429, "too many request: task queue is full")
-        );
-        assert_eq!(
-            (rejected.header("content-type"), rejected.header("retry-after")),
-            (None, None)
-        );
+        rejected.assert_text(429, "too many request: task queue is full");
+        rejected.assert_header("content-type", None);
+        rejected.assert_header("retry-after", None);
     }
     // Requests rejected because of overload do not count for the rollout of the revision.
     let counted_requests = || (gateway.request_counts)()[0].1.requests;
@@ -60,59 +50,39 @@ async fn a_full_queue_rejects_new_requests_and_processes_the_others() {
 
 #[tokio::test]
 async fn requests_without_a_ready_replica_are_rejected_with_a_retry_time() {
-    let config = Config {
-        replica_grace: Duration::from_millis(50),
-        ..Default::default()
-    };
+    let config = config_with(|config| config.replica_grace = Duration::from_millis(50));
     let gateway = TestGateway::with_config(config, serving(spec())).await;
     for version in HTTP_VERSIONS {
         let response = gateway.post(version, "{}").await.unwrap();
-        assert_eq!(
-            (response.status.as_u16(), response.text()),
-            (503, "no ready replica")
-        );
-        assert_eq!(
-            (response.header("retry-after"), response.header("content-type")),
-            (Some("1"), Some("text/plain; charset=utf-8"))
-        );
+        response.assert_text(503, "no ready replica");
+        response.assert_header("retry-after", Some("1"));
+        response.assert_header("content-type", Some("text/plain; charset=utf-8"));
     }
 }
 
 #[tokio::test]
 async fn a_request_waits_if_a_replica_was_ready_until_recently() {
-    let config = Config {
-        replica_grace: Duration::from_secs(15),
-        ..Default::default()
-    };
+    let config = config_with(|config| config.replica_grace = Duration::from_secs(15));
     let gateway = TestGateway::with_config(config, serving(spec())).await;
     gateway.add_replica(key(1, 0)).await;
     gateway.set_window(key(1, 0), Window::default());
     let waiting = gateway.post(Version::Http1, "{}");
     gateway.wait_until_queued(1).await;
     gateway.set_window(key(1, 0), ONE_REPLICA);
-    let (request, _credit) = gateway.next_request().await;
-    respond(request, ErrorCode::Ok, "1");
+    gateway.respond_to_next(ErrorCode::Ok, "1").await;
     assert_eq!(waiting.await.unwrap().text(), "1");
 }
 
 #[tokio::test]
 async fn requests_fail_at_their_deadline_in_the_queue_and_at_the_worker() {
-    let gateway = TestGateway::start(PipelineSpec {
-        timeout: Duration::from_millis(200),
-        ..spec()
-    })
-    .await;
+    let gateway = TestGateway::start(spec_with(|spec| spec.timeout = Duration::from_millis(200))).await;
     for version in HTTP_VERSIONS {
         let running = gateway.post(version, "1");
         let (request, credit) = gateway.next_request().await;
         let waiting = gateway.post(version, "2");
         for client in [running, waiting] {
             let response = client.await.unwrap();
-            assert_eq!(
-                (response.status.as_u16(), response.text()),
-                (408, "inference timeout"),
-                "{version:?}"
-            );
+            response.assert_text(408, "inference timeout");
             assert_eq!(response.header("content-type"), None);
         }
         assert!(!request.is_live(tokio::time::Instant::now()));
@@ -137,10 +107,7 @@ async fn requests_of_disconnected_clients_leave_the_queue() {
         gateway.wait_until_in_flight(2).await;
 
         running.abort();
-        eventually("the running request is cancelled", async || {
-            !first.responder.is_wanted()
-        })
-        .await;
+        wait_until_cancelled(&first).await;
         drop(first);
         drop(credit);
         let (next, _credit) = gateway.next_request().await;
@@ -177,10 +144,7 @@ async fn queued_requests_of_a_replaced_revision_move_to_its_successor() {
 
         // The successor accepts all of them, although its queue has a capacity of 1.
         gateway.set_window(key(2, 0), ONE_REPLICA);
-        let successor = PipelineSpec {
-            capacity: 1,
-            ..spec()
-        };
+        let successor = spec_with(|spec| spec.capacity = 1);
         gateway.set_topology(with_successor(successor));
         for client in waiting {
             let batch = gateway.next_batch().await;
@@ -223,8 +187,7 @@ async fn queued_requests_stay_with_their_revision_if_its_successor_does_not_have
     .await;
     respond(first, ErrorCode::Ok, "1");
     drop(credit);
-    let (second, _credit) = gateway.next_request().await;
-    respond(second, ErrorCode::Ok, "2");
+    gateway.respond_to_next(ErrorCode::Ok, "2").await;
     for (client, text) in [(running, "1"), (waiting, "2")] {
         assert_eq!(client.await.unwrap().text(), text);
     }
@@ -237,8 +200,7 @@ async fn a_request_moves_to_the_successor_if_its_replica_fails_and_retries_are_a
         let running = gateway.post(Version::Http1, "1");
         let batch = gateway.next_batch().await;
         gateway.set_window(key(2, 0), ONE_REPLICA);
-        let mut successor = spec();
-        successor.stages[0].delivery = delivery;
+        let successor = spec_with(|spec| spec.stages[0].delivery = delivery);
         gateway.set_topology(with_successor(successor));
         wait_until_replaced(&gateway).await;
         gateway.set_window(key(1, 0), Window::default());

@@ -15,6 +15,18 @@ pub(crate) async fn connect_and_send(gateway: &TestGateway, bytes: &[u8]) -> Tcp
     stream
 }
 
+/// Opens a connection and starts a request to `/inference`. `rest` follows its `host` header.
+pub(crate) async fn start_post(gateway: &TestGateway, rest: &str) -> TcpStream {
+    let request = format!("POST /inference HTTP/1.1\r\nhost: x\r\n{rest}");
+    connect_and_send(gateway, request.as_bytes()).await
+}
+
+/// Returns all that a new connection receives for a request of the home page.
+pub(crate) async fn get_root(gateway: &TestGateway) -> String {
+    let request = b"GET / HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n";
+    read_to_end(&mut connect_and_send(gateway, request).await).await
+}
+
 /// Reads until the gateway closes or resets the connection.
 pub(crate) async fn read_to_end(stream: &mut TcpStream) -> String {
     let mut received = Vec::new();
@@ -38,4 +50,19 @@ pub(crate) async fn read_until(stream: &mut (impl AsyncRead + Unpin), end: &str)
     })
     .await;
     String::from_utf8(received).unwrap()
+}
+
+#[track_caller]
+pub(crate) fn assert_starts_with(text: &str, start: &str) {
+    assert!(text.starts_with(start), "expected {start:?}: {text}");
+}
+
+#[track_caller]
+pub(crate) fn assert_ends_with(text: &str, end: &str) {
+    assert!(text.ends_with(end), "expected {end:?}: {text}");
+}
+
+#[track_caller]
+pub(crate) fn assert_contains(text: &str, part: &str) {
+    assert!(text.contains(part), "expected {part:?}: {text}");
 }

@@ -2,20 +2,16 @@
 
 use mosec_dispatch::Window;
 use mosec_types::traffic::Counts;
-use mosec_types::{ErrorCode, PipelineSpec, Revision};
+use mosec_types::{ErrorCode, Revision};
 use tokio::io::AsyncWriteExt as _;
 
-use crate::client::{Version, body};
-use crate::harness::{TestGateway, eventually, key, respond, spec};
-use crate::raw_client::{connect_and_send, read_until};
+use crate::client::Version;
+use crate::harness::{TestGateway, eventually, key, respond, spec, spec_with};
+use crate::raw_client::{assert_starts_with, read_until, start_post};
 
 #[tokio::test]
 async fn mosecs_metric_counts_requests_by_status() {
-    let gateway = TestGateway::start(PipelineSpec {
-        capacity: 1,
-        ..spec()
-    })
-    .await;
+    let gateway = TestGateway::start(spec_with(|spec| spec.capacity = 1)).await;
     for code in [
         ErrorCode::Ok,
         ErrorCode::Ok,
@@ -29,16 +25,10 @@ async fn mosecs_metric_counts_requests_by_status() {
         client.await.unwrap();
     }
     let mut client = gateway.client(Version::Http1).await;
-    client.request("POST", "/inference", body("")).await;
-    client.request("POST", "/unknown", body("{}")).await;
-    client.request("GET", "/inference", body("")).await;
-    assert_eq!(
-        client
-            .request("POST", "/inference", body(vec![0; 2048]))
-            .await
-            .status,
-        413
-    );
+    client.post("/inference", "").await;
+    client.post("/unknown", "{}").await;
+    client.get("/inference").await;
+    assert_eq!(client.post("/inference", vec![0; 2048]).await.status, 413);
 
     let running = gateway.post(Version::Http1, "{}");
     let (request, _credit) = gateway.next_request().await;
@@ -72,12 +62,8 @@ async fn mosecs_metric_counts_requests_by_status() {
         2.0,
         "only results of workers have a duration"
     );
-    assert_eq!(
-        gateway
-            .metric("mosec_dispatch_rejected_total{pipeline=\"echo\",reason=\"queue_full\",stage=\"Echo_1\"}")
-            .await,
-        1.0
-    );
+    let name = "mosec_dispatch_rejected_total{pipeline=\"echo\",reason=\"queue_full\",stage=\"Echo_1\"}";
+    assert_eq!(gateway.metric(name).await, 1.0);
     let queued = "mosec_dispatch_queue_requests{pipeline=\"echo\",stage=\"Echo_1\"}";
     gateway.wait_for_metric(queued, 0.0).await;
 }
@@ -96,8 +82,7 @@ async fn requests_without_a_replica_count_as_errors_whether_their_body_has_arriv
         (2, "content-length: 3\r\n\r\n"),
         (3, "expect: 100-continue\r\ncontent-length: 3\r\n\r\n"),
     ] {
-        let request = format!("POST /inference HTTP/1.1\r\nhost: x\r\n{headers_and_body}");
-        let mut stream = connect_and_send(&gateway, request.as_bytes()).await;
+        let mut stream = start_post(&gateway, headers_and_body).await;
         if request_count == 2 {
             eventually("the request is counted before its body arrives", async || {
                 (gateway.request_counts)()[0].1.requests == request_count
@@ -106,7 +91,7 @@ async fn requests_without_a_replica_count_as_errors_whether_their_body_has_arriv
             stream.write_all(b"abc").await.unwrap();
         }
         let response = read_until(&mut stream, "no ready replica").await;
-        assert!(response.starts_with("HTTP/1.1 503 "), "{response}");
+        assert_starts_with(&response, "HTTP/1.1 503 ");
         let counts = Counts {
             requests: request_count,
             errors: request_count,

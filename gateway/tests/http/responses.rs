@@ -3,24 +3,23 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use mosec_gateway::Config;
 use mosec_types::ErrorCode;
 use mosec_types::topology::Phase;
 use tokio::io::AsyncReadExt as _;
 
 use crate::client::{HTTP_VERSIONS, Response, body, chunked_body};
 use crate::harness::{
-    TestGateway, deployment, eventually, key, payload_text, respond, serving, single_request, spec, topology,
-    within,
+    TestGateway, config_with, deployment, eventually, key, payload_text, respond, serving, single_request,
+    spec, topology, within,
 };
-use crate::raw_client::{INCOMPLETE_POST, connect_and_send};
+use crate::raw_client::{INCOMPLETE_POST, assert_ends_with, assert_starts_with, connect_and_send};
 
 const SERVER: &str = concat!("mosec/", env!("CARGO_PKG_VERSION"));
 
 /// Checks an error that has a text. Such responses have a `server` header, and a content type
 /// only if MOSEC does not have the error.
 fn assert_error(response: &Response, status: u16, text: &str) {
-    assert_eq!((response.status.as_u16(), response.text()), (status, text));
+    response.assert_text(status, text);
     let is_own = status == 503 && text != "gracefully shutting down" || text.contains("process died");
     assert_eq!(response.header("content-type").is_some(), is_own, "{text}");
     assert_eq!(response.header("server"), Some(SERVER), "{text}");
@@ -40,18 +39,14 @@ async fn a_result_has_the_content_type_of_the_last_stage() {
             ("/text?ignored=1", 1, "text/plain"),
         ] {
             let mut client = gateway.client(version).await;
-            let (result, ()) = tokio::join!(client.request("POST", path, body("question")), async {
+            let (result, ()) = tokio::join!(client.post(path, "question"), async {
                 let batch = gateway.next_batch().await;
                 assert_eq!(batch.stage, key(1, stage));
                 let (request, _credit) = single_request(batch);
                 assert_eq!(payload_text(&request), "question");
                 respond(request, ErrorCode::Ok, "result");
             });
-            assert_eq!(
-                (result.status.as_u16(), result.text()),
-                (200, "result"),
-                "{version:?}"
-            );
+            result.assert_text(200, "result");
             assert_eq!(result.header("content-type"), Some(mime));
             assert_eq!(result.header("server"), Some(SERVER));
             assert_eq!(result.header("retry-after"), None);
@@ -85,10 +80,8 @@ async fn errors_of_workers_have_the_status_of_their_code_and_their_own_text() {
                 "the replica was lost before it answered",
             ),
         ] {
-            let (result, ()) = tokio::join!(client.request("POST", "/inference", body("{}")), async {
-                let (request, _credit) = gateway.next_request().await;
-                respond(request, code, text);
-            });
+            let worker = gateway.respond_to_next(code, text);
+            let (result, ()) = tokio::join!(client.post("/inference", "{}"), worker);
             assert_error(&result, status, text);
         }
     }
@@ -100,7 +93,7 @@ async fn responses_have_the_id_of_their_request() {
     for version in HTTP_VERSIONS {
         let mut client = gateway.client(version).await;
         for code in [ErrorCode::Ok, ErrorCode::BadRequest, ErrorCode::Inference] {
-            let (result, id) = tokio::join!(client.request("POST", "/inference", body("{}")), async {
+            let (result, id) = tokio::join!(client.post("/inference", "{}"), async {
                 let (request, _credit) = gateway.next_request().await;
                 let id = request.id.to_hex();
                 respond(request, code, "text");
@@ -132,7 +125,7 @@ async fn the_home_and_metrics_pages_support_get_and_head() {
             ("/", Some("text/plain; charset=utf-8")),
             ("/metrics", Some("text/plain; version=0.0.4; charset=utf-8")),
         ] {
-            let page = client.request("GET", path, body("")).await;
+            let page = client.get(path).await;
             assert_eq!(
                 (page.status.as_u16(), page.header("content-type")),
                 (200, mime),
@@ -147,24 +140,16 @@ async fn the_home_and_metrics_pages_support_get_and_head() {
             );
 
             let head = client.request("HEAD", path, body("")).await;
-            assert_eq!(
-                (head.status.as_u16(), head.text()),
-                (200, ""),
-                "{version:?} HEAD {path}"
-            );
+            head.assert_text(200, "");
             let length = head.header("content-length").unwrap().parse::<usize>().unwrap();
             assert!(path == "/metrics" || length == page.body.len());
-            assert_eq!(
-                (head.header("server"), head.header("content-type")),
-                (Some(SERVER), mime)
-            );
+            head.assert_header("server", Some(SERVER));
+            head.assert_header("content-type", mime);
 
-            let post = client.request("POST", path, body("x")).await;
-            assert_eq!((post.status.as_u16(), post.text()), (405, ""));
-            assert_eq!(
-                (post.header("allow"), post.header("server")),
-                (Some("GET,HEAD"), None)
-            );
+            let post = client.post(path, "x").await;
+            post.assert_text(405, "");
+            post.assert_header("allow", Some("GET,HEAD"));
+            post.assert_header("server", None);
         }
     }
 }
@@ -176,15 +161,9 @@ async fn responses_to_unknown_methods_and_paths_have_no_text_and_no_server_heade
         let mut client = gateway.client(version).await;
         for method in ["GET", "HEAD", "PUT", "DELETE"] {
             let wrong = client.request(method, "/inference", body("")).await;
-            assert_eq!(
-                (wrong.status.as_u16(), wrong.text()),
-                (405, ""),
-                "{version:?} {method}"
-            );
-            assert_eq!(
-                (wrong.header("allow"), wrong.header("server")),
-                (Some("POST"), None)
-            );
+            wrong.assert_text(405, "");
+            wrong.assert_header("allow", Some("POST"));
+            wrong.assert_header("server", None);
         }
         for path in [
             "/inference/",
@@ -194,16 +173,10 @@ async fn responses_to_unknown_methods_and_paths_have_no_text_and_no_server_heade
             "/metrics/",
             "/favicon.ico",
         ] {
-            let unknown = client.request("POST", path, body("{}")).await;
-            assert_eq!(
-                (unknown.status.as_u16(), unknown.text()),
-                (404, ""),
-                "{version:?} {path}"
-            );
-            assert_eq!(
-                (unknown.header("server"), unknown.header("content-type")),
-                (None, None)
-            );
+            let unknown = client.post(path, "{}").await;
+            unknown.assert_text(404, "");
+            unknown.assert_header("server", None);
+            unknown.assert_header("content-type", None);
         }
     }
     assert!(!gateway.has_batch());
@@ -216,15 +189,9 @@ async fn requests_with_an_empty_body_do_not_reach_a_worker() {
         let mut client = gateway.client(version).await;
         for empty in [body(""), chunked_body([])] {
             let response = client.request("POST", "/inference", empty).await;
-            assert_eq!(
-                (response.status.as_u16(), response.text()),
-                (200, "no data provided"),
-                "{version:?}"
-            );
-            assert_eq!(
-                (response.header("content-type"), response.header("server")),
-                (None, Some(SERVER))
-            );
+            response.assert_text(200, "no data provided");
+            response.assert_header("content-type", None);
+            response.assert_header("server", Some(SERVER));
         }
     }
     assert!(!gateway.has_batch());
@@ -242,7 +209,7 @@ async fn a_body_above_the_limit_is_rejected() {
                 assert_eq!(request.payload.len(), 1024);
                 respond(request, ErrorCode::Ok, "");
             });
-            assert_eq!((result.status.as_u16(), result.text()), (200, ""), "{version:?}");
+            result.assert_text(200, "");
         }
         let one_byte = Bytes::from_static(b"x");
         for too_large in [
@@ -260,21 +227,15 @@ async fn a_body_above_the_limit_is_rejected() {
 
 #[tokio::test]
 async fn a_body_that_does_not_arrive_in_time_is_an_error() {
-    let config = Config {
-        body_timeout: Duration::from_millis(50),
-        ..Default::default()
-    };
+    let config = config_with(|config| config.body_timeout = Duration::from_millis(50));
     let gateway = TestGateway::with_config(config, serving(spec())).await;
     let mut stalled = connect_and_send(&gateway, INCOMPLETE_POST).await;
     let mut response = String::new();
     within("end of the connection", stalled.read_to_string(&mut response))
         .await
         .unwrap();
-    assert!(response.starts_with("HTTP/1.1 400 Bad Request\r\n"), "{response}");
-    assert!(
-        response.ends_with("\r\n\r\nrequest body could not be read"),
-        "{response}"
-    );
+    assert_starts_with(&response, "HTTP/1.1 400 Bad Request\r\n");
+    assert_ends_with(&response, "\r\n\r\nrequest body could not be read");
 }
 
 #[tokio::test]
@@ -289,21 +250,16 @@ async fn a_request_is_not_in_flight_after_its_client_disconnects_during_the_body
 
 #[tokio::test]
 async fn routes_change_with_the_topology() {
-    let config = Config {
-        replica_grace: Duration::from_millis(50),
-        ..Default::default()
-    };
+    let config = config_with(|config| config.replica_grace = Duration::from_millis(50));
     let starting = topology(1, vec![deployment(1, spec(), Phase::Starting)]);
     let gateway = TestGateway::with_config(config, starting).await;
     let mut client = gateway.client(HTTP_VERSIONS[0]).await;
-    assert_eq!(client.request("POST", "/inference", body("{}")).await.status, 404);
+    assert_eq!(client.post("/inference", "{}").await.status, 404);
 
     gateway.set_topology(topology(2, vec![deployment(1, spec(), Phase::Serving)]));
     gateway.add_replica(key(1, 0)).await;
-    let (result, ()) = tokio::join!(client.request("POST", "/inference", body("{}")), async {
-        let (request, _credit) = gateway.next_request().await;
-        respond(request, ErrorCode::Ok, "1");
-    });
+    let worker = gateway.respond_to_next(ErrorCode::Ok, "1");
+    let (result, ()) = tokio::join!(client.post("/inference", "{}"), worker);
     assert_eq!(result.text(), "1");
 
     let in_flight = gateway.post(HTTP_VERSIONS[0], "{}");

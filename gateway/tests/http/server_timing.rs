@@ -5,7 +5,8 @@ use std::time::Duration;
 use mosec_types::{ErrorCode, Span, SpanKind, StageIndex};
 
 use crate::client::{HTTP_VERSIONS, Version, body};
-use crate::harness::{TestGateway, respond, spec};
+use crate::harness::{TestGateway, respond, spec, spec_with};
+use crate::raw_client::assert_contains;
 
 /// Parses a header such as `name;desc="...";dur=1.234, ...`. Returns the name and the milliseconds of each entry.
 fn parse_durations(header: &str) -> Vec<(String, f64)> {
@@ -22,7 +23,7 @@ async fn the_durations_add_up_to_the_total() {
     let gateway = TestGateway::start(spec()).await;
     for version in HTTP_VERSIONS {
         let mut client = gateway.client(version).await;
-        let request = client.request_with_headers("POST", "/text", &[("mosec-trace", "1")], body("{}"));
+        let request = client.request_with("POST", "/text", &[("mosec-trace", "1")], body("{}"));
         let (result, ()) = tokio::join!(request, async {
             let (mut request, _credit) = gateway.next_request().await;
             assert!(request.traced);
@@ -39,9 +40,9 @@ async fn the_durations_add_up_to_the_total() {
             respond(request, ErrorCode::Ok, "result");
         });
         let header = result.header("server-timing").unwrap();
-        assert!(
-            header.contains("worker-2;desc=\"Decode_2\";dur=3.000, worker-3;desc=\"Write_3\""),
-            "{header}"
+        assert_contains(
+            header,
+            "worker-2;desc=\"Decode_2\";dur=3.000, worker-3;desc=\"Write_3\"",
         );
         let durations = parse_durations(header);
         let names: Vec<_> = durations.iter().map(|(name, _)| name.as_str()).collect();
@@ -57,26 +58,22 @@ async fn the_durations_add_up_to_the_total() {
 async fn responses_have_no_server_timing_unless_the_client_requests_it() {
     let gateway = TestGateway::start(spec()).await;
     let client = gateway.post(Version::Http1, "{}");
-    let (request, _credit) = gateway.next_request().await;
-    respond(request, ErrorCode::Ok, "");
+    gateway.respond_to_next(ErrorCode::Ok, "").await;
     assert_eq!(client.await.unwrap().header("server-timing"), None);
 }
 
 #[tokio::test]
 async fn streams_have_no_server_timing() {
-    let mut streaming = spec();
-    streaming.stages[0].streaming = true;
+    let streaming = spec_with(|spec| spec.stages[0].streaming = true);
     let gateway = TestGateway::start(streaming).await;
     let mut client = gateway.client(Version::Http1).await;
-    let request = client.request_with_headers("POST", "/inference", &[("mosec-trace", "1")], body("{}"));
+    let request = client.request_with("POST", "/inference", &[("mosec-trace", "1")], body("{}"));
     let (result, ()) = tokio::join!(request, async {
         let (request, _credit) = gateway.next_request().await;
         assert!(!request.traced);
         assert!(request.spans.is_empty());
         respond(request, ErrorCode::Ok, "");
     });
-    assert_eq!(
-        (result.status.as_u16(), result.header("server-timing")),
-        (200, None)
-    );
+    assert_eq!(result.status, 200);
+    result.assert_header("server-timing", None);
 }

@@ -13,8 +13,8 @@ use tokio::time::Instant;
 
 use crate::client::{HTTP_VERSIONS, Version, body, connect_with_window};
 use crate::harness::{
-    ONE_REPLICA, TestGateway, advance_clock, deployment, eventually, key, payload_text, respond, serving,
-    spec, topology, wait_until_stopped, within,
+    ONE_REPLICA, TestGateway, advance_clock, config_with, deployment, eventually, key, payload_text, respond,
+    serving, spec, topology, wait_until_cancelled, wait_until_stopped, within,
 };
 use crate::raw_client::{connect_and_send, read_to_end, read_until};
 
@@ -88,7 +88,7 @@ async fn a_client_receives_the_head_and_each_event_immediately() {
     let counted = "mosec_service_throughput_total{code=\"200\",endpoint=\"/inference\"}";
     gateway.wait_for_metric(counted, 1.0).await;
     assert_eq!(gateway.requests_in_flight().await, 0.0);
-    assert_eq!(gateway.metric("mosec_gateway_body_bytes").await, 0.0);
+    assert_eq!(gateway.body_bytes().await, 0.0);
     assert_eq!(
         gateway.stream_metrics("/inference").await,
         "0 open, 1 first parts, 2 parts, 1 ended"
@@ -100,7 +100,7 @@ async fn an_error_during_a_stream_is_sent_as_an_event() {
     let gateway = TestGateway::start(streaming_spec()).await;
     for version in HTTP_VERSIONS {
         let mut client = gateway.client(version).await;
-        let (result, ()) = tokio::join!(client.request("POST", "/inference", body("{}")), async {
+        let (result, ()) = tokio::join!(client.post("/inference", "{}"), async {
             let (mut request, _credit) = gateway.next_request().await;
             send_event(&mut request, "a");
             respond(
@@ -109,14 +109,9 @@ async fn an_error_during_a_stream_is_sent_as_an_event() {
                 "request validation error: late - line",
             );
         });
-        assert_eq!(
-            (
-                result.status.as_u16(),
-                result.header("content-type"),
-                result.header("server")
-            ),
-            (200, Some("text/event-stream"), None)
-        );
+        assert_eq!(result.status, 200);
+        result.assert_header("content-type", Some("text/event-stream"));
+        result.assert_header("server", None);
         assert_eq!(
             result.text(),
             "data: a\n\nevent: error\ndata: SSE inference error: 422: Unprocessable Content: request validation \
@@ -202,18 +197,13 @@ async fn responses_without_a_stream_have_the_headers_of_mosec() {
     let mut client = gateway.client(Version::Http1).await;
     let bytes = Some("application/octet-stream");
 
-    let empty = client.request("POST", "/inference", body("")).await;
-    assert_eq!((empty.status.as_u16(), empty.text()), (200, "no data provided"));
-    assert_eq!(
-        (empty.header("content-type"), empty.header("server")),
-        (bytes, None)
-    );
+    let empty = client.post("/inference", "").await;
+    empty.assert_text(200, "no data provided");
+    empty.assert_header("content-type", bytes);
+    empty.assert_header("server", None);
 
-    let large = client.request("POST", "/inference", body(vec![b'x'; 2000])).await;
-    assert_eq!(
-        (large.status.as_u16(), large.text()),
-        (413, "request body is too large")
-    );
+    let large = client.post("/inference", vec![b'x'; 2000]).await;
+    large.assert_text(413, "request body is too large");
     assert_eq!(large.header("content-type"), None);
     assert!(large.header("server").is_some());
 
@@ -221,22 +211,17 @@ async fn responses_without_a_stream_have_the_headers_of_mosec() {
     let _batch = gateway.next_batch().await;
     let _waiting = gateway.post(Version::Http1, "2");
     gateway.wait_until_queued(1).await;
-    let full = client.request("POST", "/inference", body("{}")).await;
-    assert_eq!(
-        (full.status.as_u16(), full.text()),
-        (429, "too many request: task queue is full")
-    );
-    assert_eq!(
-        (full.header("content-type"), full.header("server")),
-        (bytes, None)
-    );
+    let full = client.post("/inference", "{}").await;
+    full.assert_text(429, "too many request: task queue is full");
+    full.assert_header("content-type", bytes);
+    full.assert_header("server", None);
 
     gateway.stop.cancel();
     eventually("the gateway drains", async || {
         let draining = gateway
             .client(Version::Http1)
             .await
-            .request("POST", "/inference", body("{}"))
+            .post("/inference", "{}")
             .await;
         draining.status == 503
             && draining.text() == "gracefully shutting down"
@@ -254,10 +239,7 @@ async fn a_request_is_cancelled_and_counted_if_its_client_disconnects_during_the
         let (mut request, _credit) = gateway.next_request().await;
         assert!(send_event(&mut request, "a"));
         client.abort();
-        eventually("the request is cancelled", async || {
-            !request.responder.is_wanted()
-        })
-        .await;
+        wait_until_cancelled(&request).await;
         assert!(!send_event(&mut request, "b"), "{version:?}");
         gateway.wait_until_in_flight(0).await;
         eventually("the request is counted", async || {
@@ -342,10 +324,7 @@ async fn a_draining_gateway_waits_for_streams() {
 
 #[tokio::test]
 async fn an_unread_http2_stream_is_reset_without_closing_the_connection() {
-    let config = Config {
-        write_timeout: Duration::from_millis(300),
-        ..Default::default()
-    };
+    let config = config_with(|config| config.write_timeout = Duration::from_millis(300));
     let mut spec = streaming_spec();
     spec.capacity = 2;
     let gateway = TestGateway::with_config(config, serving(spec)).await;
@@ -383,10 +362,7 @@ async fn an_unread_http2_stream_is_reset_without_closing_the_connection() {
 
 #[tokio::test]
 async fn an_unread_http2_response_is_reset_but_not_one_that_is_read_slowly() {
-    let config = Config {
-        write_timeout: Duration::from_secs(1),
-        ..Default::default()
-    };
+    let config = config_with(|config| config.write_timeout = Duration::from_secs(1));
     let gateway = TestGateway::with_config(config, serving(spec())).await;
     gateway.set_window(key(1, 0), TWO_CREDITS);
     let window: u32 = 100 << 10;
@@ -400,10 +376,8 @@ async fn an_unread_http2_response_is_reset_but_not_one_that_is_read_slowly() {
     for bytes in [window as usize + 1, slow_response_bytes] {
         let post = hyper::Request::post("http://x/inference");
         let response = sender.send_request(post.body(body("{}")).unwrap());
-        let (response, ()) = tokio::join!(response, async {
-            let (request, _credit) = gateway.next_request().await;
-            respond(request, ErrorCode::Ok, &"x".repeat(bytes));
-        });
+        let text = "x".repeat(bytes);
+        let (response, ()) = tokio::join!(response, gateway.respond_to_next(ErrorCode::Ok, &text));
         responses.push(response.unwrap().into_body());
     }
     let mut slow_response = responses.pop().unwrap();

@@ -12,9 +12,9 @@ use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
-use crate::client::{Client, Version, body};
+use crate::client::{Client, Version};
 use crate::harness::{TestGateway, advance_clock, eventually, respond, spec, wait_until_stopped, within};
-use crate::raw_client::{connect_and_send, read_to_end, read_until};
+use crate::raw_client::{assert_ends_with, assert_starts_with, connect_and_send, read_to_end, read_until};
 
 const HANDSHAKE_FAILURES: &str = "mosec_gateway_tls_handshake_failures_total";
 
@@ -70,7 +70,7 @@ async fn clients_negotiate_http1_or_http2() {
         );
         let mut client = Client::with_stream(stream, gateway.address, version).await;
         let worker = async { respond(gateway.next_request().await.0, ErrorCode::Ok, &large) };
-        let (response, ()) = tokio::join!(client.request("POST", "/inference", body("1")), worker);
+        let (response, ()) = tokio::join!(client.post("/inference", "1"), worker);
         assert!(response.text() == large, "{version:?}");
     }
 }
@@ -80,11 +80,8 @@ async fn a_client_without_tls_is_told_to_use_it() {
     let (gateway, _dir) = start_gateway(&create_pair(), None).await;
     drop(connect_and_send(&gateway, b"").await);
     let response = read_to_end(&mut connect_and_send(&gateway, b"GET / HTTP/1.1\r\n\r\n").await).await;
-    assert!(response.starts_with("HTTP/1.1 426 "), "{response}");
-    assert!(
-        response.ends_with("use https:// instead of http://"),
-        "{response}"
-    );
+    assert_starts_with(&response, "HTTP/1.1 426 ");
+    assert_ends_with(&response, "use https:// instead of http://");
     gateway.wait_for_metric("mosec_gateway_connections", 0.0).await;
     assert_eq!(
         gateway.metric(HANDSHAKE_FAILURES).await,
@@ -116,11 +113,7 @@ async fn a_rejected_client_gets_its_error_over_tls() {
     let mut second = connect(&gateway, &pair, &["h2", "http/1.1"]).await.unwrap();
     assert_eq!(second.get_ref().1.alpn_protocol(), Some(&b"http/1.1"[..]));
     second.write_all(b"GET / HTTP/1.1\r\n\r\n").await.unwrap();
-    assert!(
-        read_until(&mut second, "address")
-            .await
-            .starts_with("HTTP/1.1 429 ")
-    );
+    assert_starts_with(&read_until(&mut second, "address").await, "HTTP/1.1 429 ");
 }
 
 #[tokio::test]
@@ -129,7 +122,7 @@ async fn a_new_certificate_is_used_when_its_key_is_there() {
     let (gateway, dir) = start_gateway(&old, None).await;
     let stream = connect(&gateway, &old, &[]).await.unwrap();
     let mut earlier = Client::with_stream(stream, gateway.address, Version::Http1).await;
-    assert_eq!(earlier.request("GET", "/inference", body("")).await.status, 405);
+    assert_eq!(earlier.get("/inference").await.status, 405);
 
     std::fs::write(dir.path().join("cert"), new.cert.pem()).unwrap();
     gateway
@@ -143,5 +136,5 @@ async fn a_new_certificate_is_used_when_its_key_is_there() {
     })
     .await;
     connect(&gateway, &old, &[]).await.unwrap_err();
-    assert_eq!(earlier.request("GET", "/inference", body("")).await.status, 405);
+    assert_eq!(earlier.get("/inference").await.status, 405);
 }

@@ -3,7 +3,7 @@
 use mosec_types::{ErrorCode, Revision};
 
 use crate::client::{HTTP_VERSIONS, Version, body};
-use crate::harness::{TestGateway, payload_text, respond, spec};
+use crate::harness::{TestGateway, payload_text, respond, spec, spec_with};
 
 #[tokio::test]
 async fn the_gateway_decides_how_the_response_of_a_worker_is_sent() {
@@ -14,7 +14,7 @@ async fn the_gateway_decides_how_the_response_of_a_worker_is_sent() {
         let payload = "201\nx-a:b\ncontent-length:1\ntransfer-encoding:chunked\nconnection:close\n\nbody";
         respond(request, ErrorCode::Response, payload);
         let response = client.await.unwrap();
-        assert_eq!((response.status.as_u16(), response.text()), (201, "body"));
+        response.assert_text(201, "body");
         let headers = ["x-a", "content-length", "transfer-encoding", "connection"];
         let headers = headers.map(|name| response.header(name));
         assert_eq!(headers, [Some("b"), Some("4"), None, None], "{version:?}");
@@ -33,8 +33,7 @@ async fn rollouts_count_responses_of_workers_by_their_status() {
         ("no head", 500, 5, 3),
     ] {
         let client = gateway.post(Version::Http1, "{}");
-        let (request, _credit) = gateway.next_request().await;
-        respond(request, ErrorCode::Response, payload);
+        gateway.respond_to_next(ErrorCode::Response, payload).await;
         assert_eq!(client.await.unwrap().status, status, "{payload:?}");
         let (revision, counts) = (gateway.request_counts)().remove(0);
         assert_eq!(
@@ -47,8 +46,7 @@ async fn rollouts_count_responses_of_workers_by_their_status() {
 
 #[tokio::test]
 async fn get_and_head_reach_the_worker_without_a_body() {
-    let mut spec = spec();
-    spec.routes[0].methods = vec!["GET".into()];
+    let spec = spec_with(|spec| spec.routes[0].methods = vec!["GET".into()]);
     let gateway = TestGateway::start(spec).await;
     for version in HTTP_VERSIONS {
         let mut client = gateway.client(version).await;
@@ -62,7 +60,7 @@ async fn get_and_head_reach_the_worker_without_a_body() {
             assert_eq!(response.text(), expected, "{version:?}");
             assert_eq!(response.header("content-length"), Some("4"), "{version:?}");
         }
-        let response = client.request("POST", "/inference", body("")).await;
+        let response = client.post("/inference", "").await;
         assert_eq!(response.status, 405);
         assert_eq!(response.header("allow"), Some("GET,HEAD"));
     }

@@ -492,8 +492,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn the_end_is_reported_after_the_client_has_read_everything() {
-        let (sink, stream) = text_channel();
-        let (mut stream, mut end) = with_end_receiver(stream);
+        let (sink, mut stream, mut end) = channel_with_end();
         Box::new(sink).respond(outcome(ErrorCode::Validation, "x"));
         next(&mut stream).await.unwrap();
         assert!(end.try_recv().is_err());
@@ -501,17 +500,17 @@ mod tests {
         assert_eq!(end.try_recv().unwrap().code, ErrorCode::Validation);
     }
 
-    fn with_end_receiver(stream: EventStream) -> (EventStream, tokio::sync::oneshot::Receiver<StreamEnd>) {
+    fn channel_with_end() -> (EventSink, EventStream, tokio::sync::oneshot::Receiver<StreamEnd>) {
+        let (sink, stream) = text_channel();
         let (sender, receiver) = tokio::sync::oneshot::channel();
-        (stream.on_end(|end| sender.send(end).unwrap()), receiver)
+        (sink, stream.on_end(|end| sender.send(end).unwrap()), receiver)
     }
 
     #[tokio::test(start_paused = true)]
     async fn the_end_contains_the_time_of_the_first_event() {
         for has_events in [true, false] {
             let first_event = Instant::now() + Duration::from_secs(1);
-            let (sink, stream) = text_channel();
-            let (mut stream, mut end) = with_end_receiver(stream);
+            let (sink, mut stream, mut end) = channel_with_end();
             tokio::time::advance(Duration::from_secs(1)).await;
             if has_events {
                 sink.events(vec![event("a")]);
@@ -534,23 +533,15 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn the_end_has_the_code_of_the_response_even_if_the_client_disconnects() {
+        let crashed = Some(ErrorCode::WorkerCrashed);
         for (disconnects, response, expected) in [
-            (
-                false,
-                Some(ErrorCode::WorkerCrashed),
-                Some(ErrorCode::WorkerCrashed),
-            ),
-            (
-                true,
-                Some(ErrorCode::WorkerCrashed),
-                Some(ErrorCode::WorkerCrashed),
-            ),
+            (false, crashed, crashed),
+            (true, crashed, crashed),
             (true, Some(ErrorCode::Ok), Some(ErrorCode::Ok)),
             (false, None, Some(ErrorCode::DeadlineExceeded)), // the idle timeout expires
             (true, None, None),
         ] {
-            let (sink, stream) = text_channel();
-            let (mut stream, mut end) = with_end_receiver(stream);
+            let (sink, mut stream, mut end) = channel_with_end();
             sink.events(vec![event("a")]);
             next(&mut stream).await.unwrap();
             // Without a response, the sink lives until the end of the test, because the request is still in progress.
@@ -570,8 +561,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_stream_that_ends_because_of_a_slow_client_counts_as_cancelled() {
-        let (sink, stream) = text_channel();
-        let (stream, mut end) = with_end_receiver(stream);
+        let (sink, stream, mut end) = channel_with_end();
         for _ in 0..2 {
             sink.events(vec![event(&"x".repeat(MAX_BURST_BYTES))]);
         }
