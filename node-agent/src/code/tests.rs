@@ -19,6 +19,11 @@ async fn prepare(
     super::prepare(store, &spec, python).await
 }
 
+async fn prepare_error(store: &CodeStore, source: &PythonSource, python: &str) -> String {
+    let result = prepare(Some(store), source, python).await;
+    result.unwrap_err().to_string()
+}
+
 /// Packs a service with one file, `src/text`.
 fn pack(text: &str) -> mosec_bundle::Packed {
     let root = tempfile::tempdir().unwrap();
@@ -110,10 +115,7 @@ async fn errors_state_why_a_bundle_cannot_be_fetched_or_unpacked() {
     let source = source_with_bundle(pack("expected").id);
     let error_with = async |fetch| {
         let store = open(dir.path(), fetch);
-        prepare(Some(&store), &source, "python3")
-            .await
-            .unwrap_err()
-            .to_string()
+        prepare_error(&store, &source, "python3").await
     };
     let error = error_with(failing_fetch()).await;
     assert!(
@@ -261,10 +263,7 @@ async fn errors_contain_the_output_of_the_installer_or_interpreter() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path(), failing_fetch());
     let source = source_with_requirements(&["--no-index", "no-such-thing-anywhere==9.9"]);
-    let error = prepare(Some(&store), &source, "python3")
-        .await
-        .unwrap_err()
-        .to_string();
+    let error = prepare_error(&store, &source, "python3").await;
     assert!(
         error.starts_with("cannot install the requirements with ")
             && error.contains("no-such-thing-anywhere==9.9"),
@@ -273,10 +272,7 @@ async fn errors_contain_the_output_of_the_installer_or_interpreter() {
     let broken = dir.path().join("broken");
     fs::write(&broken, "#!/bin/sh\necho no python >&2\nexit 1\n").unwrap();
     fs::set_permissions(&broken, fs::Permissions::from_mode(0o755)).unwrap();
-    let error = prepare(Some(&store), &source, &broken.to_string_lossy())
-        .await
-        .unwrap_err()
-        .to_string();
+    let error = prepare_error(&store, &source, &broken.to_string_lossy()).await;
     assert!(
         error.starts_with("cannot use the Python interpreter ") && error.contains(": no python"),
         "{error}"

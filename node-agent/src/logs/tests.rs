@@ -1,17 +1,13 @@
 use std::process::Stdio;
 
 use futures_util::StreamExt as _;
-use mosec_types::{ReplicaId, Revision, StageIndex, StageKey};
+use mosec_types::ReplicaId;
 use tokio::process::Command;
 
 use super::*;
 
 fn replica() -> ReplicaKey {
-    let key = StageKey {
-        revision: Revision(1),
-        stage: StageIndex(0),
-    };
-    (key, ReplicaId(1))
+    (crate::tests::key(1, 0), ReplicaId(1))
 }
 
 fn open_log(logs: &WorkerLogs) -> WorkerLog {

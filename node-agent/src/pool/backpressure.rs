@@ -37,26 +37,12 @@ fn leads_to(spec: &PipelineSpec, from: StageIndex, to: StageIndex) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
-
-    use mosec_types::RouteSpec;
     use proptest::prelude::*;
 
     use super::*;
+    use crate::tests::spec_with_routes;
 
     const STAGES: u16 = 6;
-
-    fn spec(routes: &[Vec<u16>]) -> PipelineSpec {
-        let spec = crate::tests::topology(1, 1).deployments.remove(0).spec;
-        let mut spec = Arc::unwrap_or_clone(spec);
-        let routes = routes.iter().map(|stages| RouteSpec {
-            path: "/x".into(),
-            stages: stages.iter().copied().map(StageIndex).collect(),
-            ..RouteSpec::default()
-        });
-        spec.routes = routes.collect();
-        spec
-    }
 
     #[test]
     fn stages_wait_for_the_next_stage_except_for_one_step_of_each_cycle() {
@@ -74,7 +60,7 @@ mod tests {
         ] {
             let expected: BTreeSet<_> = expected.into_iter().map(StageIndex).collect();
             assert_eq!(
-                awaited_stages(&spec(&routes), StageIndex(stage)),
+                awaited_stages(&spec_with_routes(&routes), StageIndex(stage)),
                 expected,
                 "{routes:?} {stage}"
             );
@@ -96,7 +82,7 @@ mod tests {
     proptest! {
         #[test]
         fn no_stage_waits_for_itself_and_all_steps_outside_cycles_wait(routes in routes()) {
-            let spec = spec(&routes);
+            let spec = spec_with_routes(&routes);
             let all = || (0..STAGES).map(StageIndex);
             let next = |stage| spec.routes.iter().filter_map(move |route| route.next(stage));
             // A stage is free if it only waits for free stages. In the end, all stages must be free.

@@ -173,24 +173,14 @@ impl Drop for UpstreamWindows {
 #[cfg(test)]
 mod tests {
     use futures_util::FutureExt as _;
-    use mosec_types::RouteSpec;
 
     use super::*;
-    use crate::tests::{key, topology};
+    use crate::tests::{key, spec_with_routes, topology};
 
     /// Sets the window of a stage. `positions`: its position in each route.
     fn set(windows: &Windows, stage: u16, positions: &[usize], limit: u32) {
-        let mut spec = Arc::unwrap_or_clone(topology(1, 1).deployments.remove(0).spec);
-        let route = |&position: &usize| {
-            let mut stages = vec![StageIndex(9); position];
-            stages.push(StageIndex(stage));
-            RouteSpec {
-                path: "/x".into(),
-                stages,
-                ..RouteSpec::default()
-            }
-        };
-        spec.routes = positions.iter().map(route).collect();
+        let route = |&position: &usize| [vec![9; position], vec![stage]].concat();
+        let spec = spec_with_routes(&positions.iter().map(route).collect::<Vec<_>>());
         windows.set(key(1, stage), &spec, window(limit));
     }
 
@@ -215,25 +205,10 @@ mod tests {
         let mut spec = Arc::unwrap_or_clone(topology(1, 1).deployments.remove(0).spec);
         spec.stages[0].max_concurrency = Some(8);
         let windows = Windows::default();
-        windows.set(
-            key(1, 0),
-            &spec,
-            Window {
-                replicas: 8,
-                limit: 8,
-            },
-        );
+        let window = |replicas| Window { replicas, limit: 8 };
+        windows.set(key(1, 0), &spec, window(8));
         let [mut gateway, _other] = [Upstream::Gateway; 2].map(|upstream| windows.subscribe(upstream));
-        assert_eq!(
-            changes(&mut gateway),
-            [(
-                0,
-                Some(Window {
-                    replicas: 4,
-                    limit: 8
-                })
-            )]
-        );
+        assert_eq!(changes(&mut gateway), [(0, Some(window(4)))]);
     }
 
     #[test]

@@ -108,23 +108,15 @@ pub(crate) fn later_nodes(topology: &Topology, node: &NodeId, running: &BTreeSet
 mod tests {
     use std::sync::Arc;
 
-    use mosec_types::topology::{NodeHealth, Phase, Placement};
-    use mosec_types::{Incarnation, RouteSpec};
-
     use mosec_types::StageIndex;
+    use mosec_types::topology::{Phase, Placement};
 
     use super::*;
     use crate::pool::credit_windows::Upstream;
+    use crate::tests::{key, node_entry, spec_with_routes};
 
     fn node(name: &str) -> NodeId {
         NodeId::new(name).unwrap()
-    }
-
-    fn key(revision: u64, stage: u16) -> StageKey {
-        StageKey {
-            revision: Revision(revision),
-            stage: StageIndex(stage),
-        }
     }
 
     fn slot(revision: u64, stage: u16, replica: u32) -> ReplicaKey {
@@ -138,13 +130,7 @@ mod tests {
         routes: &[&[u16]],
         placements: &[(u16, u32, &str)],
     ) -> Deployment {
-        let mut spec = crate::tests::topology(revision, 1).deployments.remove(0).spec;
-        let routes = routes.iter().map(|stages| RouteSpec {
-            path: "/x".into(),
-            stages: stages.iter().copied().map(StageIndex).collect(),
-            ..RouteSpec::default()
-        });
-        Arc::make_mut(&mut spec).routes = routes.collect();
+        let spec = Arc::new(spec_with_routes(routes));
         let placements = placements.iter().map(|(stage, replica, name)| Placement {
             stage: StageIndex(*stage),
             replica: ReplicaId(*replica),
@@ -154,23 +140,18 @@ mod tests {
         Deployment::new(Revision(revision), spec, phase, placements.collect())
     }
 
+    fn failure() -> Phase {
+        Phase::Failed {
+            reason: "no model".into(),
+        }
+    }
+
     fn topology(deployments: Vec<Deployment>) -> Topology {
-        let nodes = ["a", "b", "c"].map(|name| Node {
-            id: node(name),
-            incarnation: Incarnation(1),
-            address: format!("{name}:1"),
-            health: NodeHealth::Up,
-            labels: Default::default(),
-            draining: false,
-            capacity: Default::default(),
-            build: None,
-        });
         Topology {
             version: 1,
-            history: None,
-            keys: Default::default(),
-            nodes: nodes.into(),
+            nodes: ["a", "b", "c"].map(node_entry).into(),
             deployments,
+            ..Topology::default()
         }
     }
 
@@ -179,14 +160,7 @@ mod tests {
         let placed: &[(u16, u32, &str)] = &[(0, 1, "a"), (0, 2, "b"), (1, 1, "a")];
         let serving = |revision| deployment(revision, Phase::Serving, &[&[0, 1]], placed);
         let starting = deployment(2, Phase::Starting, &[&[0, 1]], &[(0, 1, "a")]);
-        let failed = deployment(
-            3,
-            Phase::Failed {
-                reason: "no model".into(),
-            },
-            &[&[0, 1]],
-            placed,
-        );
+        let failed = deployment(3, failure(), &[&[0, 1]], placed);
         type Case = (
             &'static str,
             Vec<Deployment>,
@@ -265,14 +239,7 @@ mod tests {
         let deployments = vec![
             deployment(1, Phase::Serving, routes, &[]),
             deployment(2, Phase::Starting, &[&[0, 1]], &[]),
-            deployment(
-                3,
-                Phase::Failed {
-                    reason: String::new(),
-                },
-                &[&[0, 1]],
-                &[],
-            ),
+            deployment(3, failure(), &[&[0, 1]], &[]),
             deployment(4, Phase::Serving, &[&[0], &[]], &[]),
         ];
         let senders = (0..4).map(|stage| {

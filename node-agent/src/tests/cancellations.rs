@@ -6,7 +6,7 @@ use bytes::Bytes;
 use mosec_shm_ring::{Watch, now_micros};
 use mosec_types::ErrorCode;
 
-use super::harness::{TestNode, TestWorker, request, try_response};
+use super::harness::{TestWorker, assert_response, request, try_response};
 use super::pool::pool_with_worker;
 use crate::pool::worker::batch::{BatchPlace, QueuedRequest};
 
@@ -17,12 +17,8 @@ fn watches<const N: usize>(worker: &TestWorker) -> [Watch; N] {
 
 #[tokio::test(start_paused = true)]
 async fn cancelled_and_expired_requests_are_reported_to_the_worker() {
-    let node = TestNode::new();
-    let (pool, worker, upstream) = pool_with_worker(&node);
-    let watcher = tokio::spawn({
-        let (worker, pool) = (worker.worker.clone(), pool.clone());
-        async move { worker.watch_batches(&pool).await }
-    });
+    let (_node, pool, worker, upstream) = pool_with_worker();
+    let watcher = worker.spawn_watcher();
     let (mut requests, mut outcomes): (Vec<_>, Vec<_>) = (0..3).map(|_| request(0, Bytes::new())).unzip();
     requests[2].deadline = tokio::time::Instant::now() + Duration::from_secs(1);
     upstream.send_requests(&pool, requests);
@@ -41,8 +37,7 @@ async fn cancelled_and_expired_requests_are_reported_to_the_worker() {
 
 #[tokio::test(start_paused = true)]
 async fn a_result_after_the_deadline_is_a_timeout() {
-    let node = TestNode::new();
-    let (pool, worker, upstream) = pool_with_worker(&node);
+    let (_node, pool, worker, upstream) = pool_with_worker();
     let (mut request, mut outcome) = request(0, Bytes::new());
     request.deadline = tokio::time::Instant::now() + Duration::from_secs(1);
     upstream.send_requests(&pool, vec![request]);
@@ -51,20 +46,13 @@ async fn a_result_after_the_deadline_is_a_timeout() {
     // `forward` ended early, because it saw the deadline.
     worker.respond(&batch, &[(0, ErrorCode::Ok, "partial")]);
     let timeout = ErrorCode::DeadlineExceeded;
-    assert_eq!(
-        try_response(&mut outcome),
-        Some((timeout, timeout.text().to_owned()))
-    );
+    assert_response(&mut outcome, timeout, timeout.text());
 }
 
 #[tokio::test(start_paused = true)]
 async fn an_idle_worker_is_not_checked_until_it_has_a_batch() {
-    let node = TestNode::new();
-    let (pool, worker, upstream) = pool_with_worker(&node);
-    let watcher = tokio::spawn({
-        let (worker, pool) = (worker.worker.clone(), pool.clone());
-        async move { worker.watch_batches(&pool).await }
-    });
+    let (_node, pool, worker, upstream) = pool_with_worker();
+    let watcher = worker.spawn_watcher();
     for _ in 0..3 {
         let outcomes = upstream.send(&pool, 0, &["a"]);
         let batch = worker.next_batch().unwrap();
@@ -82,8 +70,7 @@ async fn an_idle_worker_is_not_checked_until_it_has_a_batch() {
 
 #[tokio::test]
 async fn events_extend_the_deadline_that_the_worker_reads() {
-    let node = TestNode::new();
-    let (pool, worker, upstream) = pool_with_worker(&node);
+    let (_node, pool, worker, upstream) = pool_with_worker();
     let before = now_micros();
     let _outcomes = upstream.send(&pool, 0, &["a"]);
     let batch = worker.next_batch().unwrap();
@@ -98,8 +85,7 @@ async fn events_extend_the_deadline_that_the_worker_reads() {
 
 #[tokio::test]
 async fn a_worker_that_ends_while_a_batch_is_copied_returns_the_requests() {
-    let node = TestNode::new();
-    let (pool, worker, upstream) = pool_with_worker(&node);
+    let (_node, pool, worker, upstream) = pool_with_worker();
     let (request, mut outcome) = request(0, Bytes::from_static(b"a"));
     let requests = vec![QueuedRequest {
         request,

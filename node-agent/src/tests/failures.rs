@@ -18,7 +18,10 @@ use rustix::net::{
     SendAncillaryMessage, SendFlags, SocketFlags, SocketType,
 };
 
-use super::harness::{TestNode, TestUpstream, TestWorker, request, request_with_sink, try_response, within};
+use super::harness::{
+    TestNode, TestUpstream, TestWorker, assert_response, request, request_with_sink, response_code,
+    try_response, within,
+};
 use super::pool::{DEPTH, OK, pool_with_worker};
 use crate::pool::worker::ring_reader::read_ring;
 
@@ -29,14 +32,12 @@ fn stuck_time() -> u64 {
 
 #[tokio::test]
 async fn requests_of_a_killed_worker_run_again_one_at_a_time() {
-    let node = TestNode::new();
-    let (pool, killed, upstream) = pool_with_worker(&node);
+    let (node, pool, killed, upstream) = pool_with_worker();
     let mut outcomes = upstream.send(&pool, 0, &["a", "b", "c"]);
-    let batch = killed.next_batch().unwrap();
-    killed.respond(&batch, &[(1, OK, "B")]);
+    killed.respond_to_next(&[(1, OK, "B")]);
     let other = node.add_worker(&pool);
     killed.kill();
-    assert_eq!(try_response(&mut outcomes[1]), Some((OK, "B".into())));
+    assert_response(&mut outcomes[1], OK, "B");
     let in_flight = || node.gauge("mosec_agent_in_flight_batches", "A");
     assert_eq!(in_flight(), 2.0, "only those of the other worker");
     for (index, text) in [(0, "a"), (2, "c")] {
@@ -44,7 +45,7 @@ async fn requests_of_a_killed_worker_run_again_one_at_a_time() {
         let batch = other.next_batch().unwrap();
         assert_eq!((batch.items.len(), batch.items[0].to_vec()), (1, text.into()));
         other.respond(&batch, &[(0, OK, text)]);
-        assert_eq!(try_response(&mut outcomes[index]), Some((OK, text.into())));
+        assert_response(&mut outcomes[index], OK, text);
     }
     assert_eq!((upstream.used_credits(), upstream.returned()), (0, vec![]));
     assert_eq!((killed.worker.used_places(), in_flight()), (0, 0.0));
@@ -53,8 +54,7 @@ async fn requests_of_a_killed_worker_run_again_one_at_a_time() {
 
 #[tokio::test(start_paused = true)]
 async fn the_spans_of_a_retried_request_add_up() {
-    let node = TestNode::new();
-    let (pool, killed, upstream) = pool_with_worker(&node);
+    let (node, pool, killed, upstream) = pool_with_worker();
     let (mut request, mut outcome) = request(0, Bytes::from_static(b"a"));
     request.traced = true;
     tokio::time::advance(Duration::from_secs(1)).await;
@@ -62,8 +62,7 @@ async fn the_spans_of_a_retried_request_add_up() {
     let other = node.add_worker(&pool);
     tokio::time::advance(Duration::from_secs(2)).await;
     killed.kill();
-    let batch = other.next_batch().unwrap();
-    other.respond(&batch, &[(0, OK, "A")]);
+    other.respond_to_next(&[(0, OK, "A")]);
     let spans = outcome.try_recv().unwrap().spans.into_iter();
     let of_agent: Vec<_> = spans
         .filter(|span| span.kind == SpanKind::Agent)
@@ -74,8 +73,7 @@ async fn the_spans_of_a_retried_request_add_up() {
 
 #[tokio::test]
 async fn requests_that_had_not_started_are_not_counted_as_retries() {
-    let node = TestNode::new();
-    let (pool, killed, upstream) = pool_with_worker(&node);
+    let (node, pool, killed, upstream) = pool_with_worker();
     let _outcomes = [["a", "b"], ["c", "d"]].map(|texts| upstream.send(&pool, 0, &texts));
     let other = node.add_worker(&pool);
     killed.kill();
@@ -84,16 +82,14 @@ async fn requests_that_had_not_started_are_not_counted_as_retries() {
         let found: Vec<_> = batch.items.iter().map(|item| item.to_vec()).collect();
         let expected: Vec<_> = texts.iter().map(|text| text.as_bytes()).collect();
         assert_eq!(found, expected);
-        let responses: Vec<_> = (0..texts.len() as u32).map(|item| (item, OK, "")).collect();
-        other.respond(&batch, &responses);
+        other.respond_to_all(&batch, "");
     }
     assert_eq!(pool.metrics.retries.get(), 2);
 }
 
 #[tokio::test]
 async fn only_requests_that_a_broken_worker_has_started_lose_an_attempt() {
-    let node = TestNode::new();
-    let (pool, broken, upstream) = pool_with_worker(&node);
+    let (_node, pool, broken, upstream) = pool_with_worker();
     let (mut requests, _outcomes): (Vec<_>, Vec<_>) = ["a", "b", "c"]
         .into_iter()
         .map(|text| request(0, text.into()))
@@ -109,8 +105,7 @@ async fn only_requests_that_a_broken_worker_has_started_lose_an_attempt() {
 
 #[tokio::test]
 async fn retried_requests_run_before_those_that_wait() {
-    let node = TestNode::new();
-    let (pool, killed, upstream) = pool_with_worker(&node);
+    let (node, pool, killed, upstream) = pool_with_worker();
     let other = node.add_worker(&pool);
     let texts = ["killed", "other", "killed too", "other too", "waiting"];
     let _outcomes = texts.map(|text| upstream.send(&pool, 0, &[text]));
@@ -127,8 +122,7 @@ async fn retried_requests_run_before_those_that_wait() {
 
 #[tokio::test]
 async fn attempts_limit_the_retries_of_a_request_whose_workers_are_killed() {
-    let node = TestNode::new();
-    let (pool, mut killed, upstream) = pool_with_worker(&node);
+    let (node, pool, mut killed, upstream) = pool_with_worker();
     let mut outcomes = upstream.send(&pool, 0, &["a"]);
     // The stage has two attempts.
     for _ in 0..2 {
@@ -138,23 +132,19 @@ async fn attempts_limit_the_retries_of_a_request_whose_workers_are_killed() {
         killed.kill();
         killed = other;
     }
-    assert_eq!(
-        try_response(&mut outcomes[0]).unwrap().0,
-        ErrorCode::WorkerCrashed
-    );
+    assert_eq!(response_code(&mut outcomes[0]), ErrorCode::WorkerCrashed);
     assert!(killed.next_batch().is_none());
     assert_eq!((upstream.used_credits(), upstream.returned()), (0, vec![]));
 }
 
 #[tokio::test]
 async fn a_request_that_crashes_its_worker_alone_fails_and_is_not_retried() {
-    let node = TestNode::new();
-    let (pool, crashed, upstream) = pool_with_worker(&node);
+    let (node, pool, crashed, upstream) = pool_with_worker();
     let mut culprit = upstream.send(&pool, 0, &["exit"]);
     let mut next = upstream.send(&pool, 0, &["next"]);
     let other = node.add_worker(&pool);
     crashed.end(WorkerEnd::Crashed);
-    assert_eq!(try_response(&mut culprit[0]).unwrap().0, ErrorCode::WorkerCrashed);
+    assert_eq!(response_code(&mut culprit[0]), ErrorCode::WorkerCrashed);
     assert_eq!(other.next_texts(), Some(vec!["next".into()]));
     assert!(other.next_batch().is_none());
     assert_eq!((try_response(&mut next[0]), upstream.returned()), (None, vec![]));
@@ -162,8 +152,7 @@ async fn a_request_that_crashes_its_worker_alone_fails_and_is_not_retried() {
 
 #[tokio::test]
 async fn a_request_that_uses_all_memory_is_retried_once() {
-    let node = TestNode::new();
-    let (pool, first, upstream) = pool_with_worker(&node);
+    let (node, pool, first, upstream) = pool_with_worker();
     let mut outcomes = upstream.send(&pool, 0, &["large"]);
     let second = node.add_worker(&pool);
     first.end(WorkerEnd::OutOfMemory);
@@ -178,8 +167,7 @@ async fn a_request_that_uses_all_memory_is_retried_once() {
 
 #[tokio::test]
 async fn requests_behind_a_stuck_batch_move_to_another_worker() {
-    let node = TestNode::new();
-    let (pool, stuck, upstream) = pool_with_worker(&node);
+    let (node, pool, stuck, upstream) = pool_with_worker();
     let _replica = pool.register_replica(ReplicaId(1));
     let mut outcomes = ["stuck", "next"].map(|text| upstream.send(&pool, 0, &[text]).remove(0));
     let running = stuck.next_batch().unwrap();
@@ -192,10 +180,10 @@ async fn requests_behind_a_stuck_batch_move_to_another_worker() {
     let moved = other.next_batch().unwrap();
     assert_eq!(moved.items[0].to_vec(), b"next");
     other.respond(&moved, &[(0, OK, "NEXT")]);
-    assert_eq!(try_response(&mut outcomes[1]), Some((OK, "NEXT".into())));
+    assert_response(&mut outcomes[1], OK, "NEXT");
     // The first worker finishes its batch later, and skips the request that has moved.
     stuck.respond(&running, &[(0, OK, "STUCK")]);
-    assert_eq!(try_response(&mut outcomes[0]), Some((OK, "STUCK".into())));
+    assert_response(&mut outcomes[0], OK, "STUCK");
     let skipped = stuck.next_batch().unwrap();
     assert!(stuck.channel.watch(skipped.id, 0).unwrap().is_cancelled());
     stuck.respond(&skipped, &[(0, ErrorCode::Cancelled, "")]);
@@ -205,21 +193,17 @@ async fn requests_behind_a_stuck_batch_move_to_another_worker() {
 
 #[tokio::test]
 async fn requests_behind_a_stuck_batch_return_if_another_node_has_replicas() {
-    let node = TestNode::new();
-    let (pool, stuck, upstream) = pool_with_worker(&node);
+    let (_node, pool, stuck, upstream) = pool_with_worker();
     let _outcomes = ["stuck", "next"].map(|text| upstream.send(&pool, 0, &[text]).remove(0));
     stuck.next_batch().unwrap();
     pool.move_waiting(&stuck.worker, stuck_time());
-    assert_eq!(
-        (upstream.returned(), upstream.used_credits()),
-        (vec![(FailureCause::Rejected, 1)], 0)
-    );
+    assert_eq!(upstream.returned(), vec![(FailureCause::Rejected, 1)]);
+    assert_eq!(upstream.used_credits(), 0);
 }
 
 #[tokio::test]
 async fn queued_requests_return_if_all_workers_are_stuck_and_another_node_has_replicas() {
-    let node = TestNode::new();
-    let (pool, stuck, upstream) = pool_with_worker(&node);
+    let (node, pool, stuck, upstream) = pool_with_worker();
     let credits = || node.gauge("mosec_agent_credits", "A");
     let mut outcomes = ["stuck", "next", "queued"].map(|text| upstream.send(&pool, 0, &[text]).remove(0));
     let running = stuck.next_batch().unwrap();
@@ -227,14 +211,13 @@ async fn queued_requests_return_if_all_workers_are_stuck_and_another_node_has_re
     assert_eq!(upstream.returned(), [(FailureCause::Rejected, 1); 2]);
     assert_eq!(credits(), 0.0, "upstreams use other nodes");
     stuck.respond(&running, &[(0, OK, "STUCK")]);
-    assert_eq!(try_response(&mut outcomes[0]), Some((OK, "STUCK".into())));
+    assert_response(&mut outcomes[0], OK, "STUCK");
     assert!(credits() > 0.0);
 }
 
 #[tokio::test]
 async fn a_worker_whose_batches_usually_take_long_is_not_stuck() {
-    let node = TestNode::new();
-    let (pool, worker, upstream) = pool_with_worker(&node);
+    let (_node, pool, worker, upstream) = pool_with_worker();
     let _outcomes = ["slow", "next", "queued"].map(|text| upstream.send(&pool, 0, &[text]).remove(0));
     let batch = worker.next_batch().unwrap();
     worker.respond_after(&batch, &[(0, OK, "")], 1_000_000_000);
@@ -244,8 +227,7 @@ async fn a_worker_whose_batches_usually_take_long_is_not_stuck() {
 
 #[tokio::test]
 async fn requests_behind_stuck_batches_of_all_workers_wait_for_the_first_free_one() {
-    let node = TestNode::new();
-    let (pool, first, upstream) = pool_with_worker(&node);
+    let (node, pool, first, upstream) = pool_with_worker();
     let workers = [&first, &node.add_worker(&pool)];
     let _replicas = [1, 2].map(|replica| pool.register_replica(ReplicaId(replica)));
     let mut outcomes: Vec<_> = (0..2 * DEPTH)
@@ -275,7 +257,7 @@ async fn requests_behind_stuck_batches_of_all_workers_wait_for_the_first_free_on
         worker.respond_after(&batch, &responses, 2_000_000_000);
     }
     for outcome in &mut outcomes {
-        assert_eq!(try_response(outcome), Some((OK, "A".into())));
+        assert_response(outcome, OK, "A");
     }
     let used_places = workers.map(|worker| worker.worker.used_places());
     assert_eq!((used_places, upstream.used_credits()), ([0, 0], 0));
@@ -295,8 +277,7 @@ fn take_only(workers: &[TestWorker]) -> (usize, Batch) {
 
 #[tokio::test]
 async fn suspects_run_one_at_a_time_and_never_on_the_last_worker() {
-    let node = TestNode::new();
-    let (pool, first, upstream) = pool_with_worker(&node);
+    let (node, pool, first, upstream) = pool_with_worker();
     let _replicas = [1, 2, 3].map(|replica| pool.register_replica(ReplicaId(replica)));
     // The second request crashes its worker.
     let mut outcomes = upstream.send(&pool, 0, &["a", "exit", "b"]);
@@ -306,15 +287,12 @@ async fn suspects_run_one_at_a_time_and_never_on_the_last_worker() {
     let (index, batch) = take_only(&workers);
     assert_eq!(batch.items[0].to_vec(), b"a");
     workers[index].respond(&batch, &[(0, OK, "A")]);
-    assert_eq!(try_response(&mut outcomes[0]), Some((OK, "A".into())));
+    assert_response(&mut outcomes[0], OK, "A");
 
     let (index, batch) = take_only(&workers);
     assert_eq!(batch.items[0].to_vec(), b"exit");
     workers[index].end(WorkerEnd::Crashed);
-    assert_eq!(
-        try_response(&mut outcomes[1]).unwrap().0,
-        ErrorCode::WorkerCrashed
-    );
+    assert_eq!(response_code(&mut outcomes[1]), ErrorCode::WorkerCrashed);
 
     let last = &workers[1 - index];
     assert!(last.next_batch().is_none(), "the other two workers restart");
@@ -327,8 +305,7 @@ async fn suspects_run_one_at_a_time_and_never_on_the_last_worker() {
 
 #[tokio::test]
 async fn suspects_do_not_wait_for_replicas_that_cannot_start() {
-    let node = TestNode::new();
-    let (pool, crashed, upstream) = pool_with_worker(&node);
+    let (node, pool, crashed, upstream) = pool_with_worker();
     let replicas = [1, 2].map(|replica| pool.register_replica(ReplicaId(replica)));
     let _outcomes = upstream.send(&pool, 0, &["a", "b"]);
     let last = node.add_worker(&pool);
@@ -347,8 +324,7 @@ async fn suspects_do_not_wait_for_replicas_that_cannot_start() {
 
 #[tokio::test]
 async fn suspects_wait_for_the_restart_of_the_only_worker() {
-    let node = TestNode::new();
-    let (pool, crashed, upstream) = pool_with_worker(&node);
+    let (node, pool, crashed, upstream) = pool_with_worker();
     let replica = pool.register_replica(ReplicaId(1));
     let mut outcomes = upstream.send(&pool, 0, &["a", "b", "c"]);
     crashed.end(WorkerEnd::Crashed);
@@ -357,10 +333,10 @@ async fn suspects_wait_for_the_restart_of_the_only_worker() {
     let batch = restarted.next_batch().unwrap();
     assert!(restarted.next_batch().is_none(), "one suspect runs at a time");
     restarted.respond(&batch, &[(0, OK, "A")]);
-    assert_eq!(try_response(&mut outcomes[0]), Some((OK, "A".into())));
+    assert_response(&mut outcomes[0], OK, "A");
     restarted.end(WorkerEnd::Killed);
     assert_eq!(
-        try_response(&mut outcomes[1]).unwrap().0,
+        response_code(&mut outcomes[1]),
         ErrorCode::WorkerCrashed,
         "there are two attempts"
     );
@@ -374,8 +350,7 @@ async fn suspects_wait_for_the_restart_of_the_only_worker() {
 #[tokio::test]
 async fn requests_return_to_their_upstream_when_the_last_worker_is_killed() {
     use FailureCause::{Rejected, Worker};
-    let node = TestNode::new();
-    let (pool, worker, upstream) = pool_with_worker(&node);
+    let (_node, pool, worker, upstream) = pool_with_worker();
     let _outcomes = [["1", "2"], ["3", "4"], ["5", "6"]].map(|texts| upstream.send(&pool, 0, &texts));
     worker.kill();
     // The queue returns first, and then the batches of the worker. Only the oldest of them can have started.
@@ -385,8 +360,7 @@ async fn requests_return_to_their_upstream_when_the_last_worker_is_killed() {
 
 #[tokio::test]
 async fn cancelled_requests_are_not_retried() {
-    let node = TestNode::new();
-    let (pool, killed, upstream) = pool_with_worker(&node);
+    let (node, pool, killed, upstream) = pool_with_worker();
     let outcomes = upstream.send(&pool, 0, &["a"]);
     assert!(killed.next_batch().is_some());
     let other = node.add_worker(&pool);
@@ -399,8 +373,7 @@ async fn cancelled_requests_are_not_retried() {
 #[tokio::test]
 async fn a_worker_whose_supervisor_fails_gets_no_further_requests() {
     use FailureCause::{Rejected, Worker};
-    let node = TestNode::new();
-    let (pool, worker, upstream) = pool_with_worker(&node);
+    let (_node, pool, worker, upstream) = pool_with_worker();
     let _outcomes = [["1", "2"], ["3", "4"]].map(|texts| upstream.send(&pool, 0, &texts));
     let guard = worker.guard();
     let supervisor = tokio::spawn(async move {
@@ -432,8 +405,7 @@ impl ResponseSink for Panicking {
 
 #[tokio::test]
 async fn a_worker_is_ended_if_reading_its_ring_fails() {
-    let node = TestNode::new();
-    let (pool, worker, upstream) = pool_with_worker(&node);
+    let (_node, pool, worker, upstream) = pool_with_worker();
     upstream.send_requests(&pool, vec![request_with_sink(0, Bytes::new(), Panicking)]);
     let batch = worker.next_batch().unwrap();
     worker.write_responses(&batch, &[(0, OK, "")]);
@@ -499,7 +471,7 @@ async fn responses_before_an_invalid_one_are_valid() {
     let reader = tokio::spawn(read_ring(worker.worker.clone(), pool.clone()));
     within("end", worker.worker.ring_failed.cancelled()).await;
     reader.await.unwrap();
-    assert_eq!(try_response(&mut outcomes[0]), Some((OK, "A".into())));
+    assert_response(&mut outcomes[0], OK, "A");
     assert_eq!(try_response(&mut outcomes[1]), None);
     worker.kill();
     assert_eq!(upstream.returned(), [(FailureCause::Worker, 1)]);

@@ -16,13 +16,14 @@ use mosec_shm_ring::{
     ShmBackend, ShmConfig, WorkerChannel,
 };
 use mosec_types::spec::PythonSource;
-use mosec_types::topology::{Deployment, Phase};
+use mosec_types::topology::{Deployment, Node, NodeHealth, Phase};
 use mosec_types::{
-    ErrorCode, Generation, NodeId, PipelineName, PipelineSpec, ReplicaId, RequestId, Revision, RouteIndex,
-    RouteSpec, StageIndex, StageKey, StageSpec, Topology,
+    ErrorCode, Generation, Incarnation, NodeId, PipelineName, PipelineSpec, ReplicaId, RequestId, Revision,
+    RouteIndex, RouteSpec, StageIndex, StageKey, StageSpec, Topology,
 };
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
+use tokio::task::AbortHandle;
 use tokio::time::Instant;
 
 use crate::agent::Agent;
@@ -61,11 +62,6 @@ pub(crate) fn topology(revision: u64, capacity: u32) -> Topology {
         mime: "x".into(),
         ..StageSpec::new(name, "workers", name)
     };
-    let route = |path: &str, stages: &[u16]| RouteSpec {
-        path: path.into(),
-        stages: stages.iter().copied().map(StageIndex).collect(),
-        ..RouteSpec::default()
-    };
     let source = PythonSource {
         dir: "/srv".into(),
         ..Default::default()
@@ -84,10 +80,37 @@ pub(crate) fn topology(revision: u64, capacity: u32) -> Topology {
     let deployment = Deployment::new(Revision(revision), Arc::new(spec), Phase::Serving, Vec::new());
     Topology {
         version: 1,
-        history: None,
-        keys: Default::default(),
-        nodes: Vec::new(),
         deployments: vec![deployment],
+        ..Topology::default()
+    }
+}
+
+/// Returns the pipeline of [`topology`] with other routes. Each of them is a list of stages.
+pub(crate) fn spec_with_routes(routes: &[impl AsRef<[u16]>]) -> PipelineSpec {
+    let mut spec = Arc::unwrap_or_clone(topology(1, 1).deployments.remove(0).spec);
+    spec.routes = routes.iter().map(|stages| route("/x", stages.as_ref())).collect();
+    spec
+}
+
+fn route(path: &str, stages: &[u16]) -> RouteSpec {
+    RouteSpec {
+        path: path.into(),
+        stages: stages.iter().copied().map(StageIndex).collect(),
+        ..RouteSpec::default()
+    }
+}
+
+/// Returns the entry of a healthy node in a topology.
+pub(crate) fn node_entry(name: &str) -> Node {
+    Node {
+        id: NodeId::new(name).unwrap(),
+        incarnation: Incarnation(1),
+        address: format!("{name}:1"),
+        health: NodeHealth::Up,
+        labels: Default::default(),
+        draining: false,
+        capacity: Default::default(),
+        build: None,
     }
 }
 
@@ -197,20 +220,26 @@ impl TestWorker {
 
     /// Returns the payloads of the next batch in the ring, if there is one.
     pub(super) fn next_texts(&self) -> Option<Vec<String>> {
-        let texts = |batch: Batch| {
-            batch
-                .items
-                .iter()
-                .map(|item| String::from_utf8(item.to_vec()).unwrap())
-                .collect()
-        };
-        self.next_batch().map(texts)
+        let batch = self.next_batch()?;
+        let texts = batch.items.iter().map(|item| String::from_utf8(item.to_vec()));
+        Some(texts.map(Result::unwrap).collect())
     }
 
     /// Responds to some requests of a batch, after a run of one millisecond. The agent has read the responses when this
     /// returns.
     pub(super) fn respond(&self, batch: &Batch, items: &[(u32, ErrorCode, &str)]) {
         self.respond_after(batch, items, 1_000_000);
+    }
+
+    /// Responds to each request of a batch with the result `text`.
+    pub(super) fn respond_to_all(&self, batch: &Batch, text: &str) {
+        let items = (0..batch.items.len() as u32).map(|item| (item, ErrorCode::Ok, text));
+        self.respond(batch, &items.collect::<Vec<_>>());
+    }
+
+    /// Like [`TestWorker::respond`], for the next batch in the ring.
+    pub(super) fn respond_to_next(&self, items: &[(u32, ErrorCode, &str)]) {
+        self.respond(&self.next_batch().unwrap(), items);
     }
 
     /// Like [`TestWorker::respond`], but the run of the batch has taken `nanos`.
@@ -253,6 +282,12 @@ impl TestWorker {
     /// Passes the responses in the ring to the agent.
     fn read_ring(&self) {
         handle_responses(&self.worker, &self.pool).unwrap();
+    }
+
+    /// Starts the task that checks the worker's batches.
+    pub(super) fn spawn_watcher(&self) -> AbortHandle {
+        let (worker, pool) = (self.worker.clone(), self.pool.clone());
+        tokio::spawn(async move { worker.watch_batches(&pool).await }).abort_handle()
     }
 
     /// Returns the guard that the supervisor of a worker holds.
@@ -332,11 +367,8 @@ impl TestUpstream {
         route: u16,
         texts: &[&str],
     ) -> Vec<oneshot::Receiver<Outcome>> {
-        let bodies: Vec<_> = texts
-            .iter()
-            .map(|text| Bytes::copy_from_slice(text.as_bytes()))
-            .collect();
-        self.send_bytes(pool, route, bodies)
+        let bodies = texts.iter().map(|text| Bytes::from(text.to_string()));
+        self.send_bytes(pool, route, bodies.collect())
     }
 
     /// Like [`TestUpstream::send`], for payloads that are not text.
@@ -412,8 +444,16 @@ pub(super) fn request_with_sink(route: u16, body: Bytes, sink: impl ResponseSink
 /// Returns the code and the text of the response, if there is one.
 pub(super) fn try_response(outcome: &mut oneshot::Receiver<Outcome>) -> Option<(ErrorCode, String)> {
     let outcome = outcome.try_recv().ok()?;
-    Some((
-        outcome.code,
-        String::from_utf8(outcome.payload.to_bytes().to_vec()).unwrap(),
-    ))
+    let text = String::from_utf8(outcome.payload.to_bytes().to_vec()).unwrap();
+    Some((outcome.code, text))
+}
+
+#[track_caller]
+pub(super) fn assert_response(outcome: &mut oneshot::Receiver<Outcome>, code: ErrorCode, text: &str) {
+    assert_eq!(try_response(outcome), Some((code, text.to_owned())));
+}
+
+#[track_caller]
+pub(super) fn response_code(outcome: &mut oneshot::Receiver<Outcome>) -> ErrorCode {
+    try_response(outcome).expect("a response").0
 }

@@ -8,7 +8,9 @@ use mosec_dispatch::{DispatchedBatch, StageConfig, Target, TargetId, Window};
 use mosec_types::{ErrorCode, StageIndex};
 use parking_lot::Mutex;
 
-use super::harness::{TIMEOUT, TestNode, TestWorker, key, request, topology, try_response};
+use super::harness::{
+    TIMEOUT, TestNode, TestWorker, assert_response, key, request, response_code, topology, try_response,
+};
 use super::pool::{DEPTH, OK, pool_with_worker};
 use crate::pool::queue::PoolTarget;
 
@@ -25,12 +27,8 @@ impl Target for RecordingTarget {
 /// Adds a target to a stage. `depth`: credits for each of its replicas.
 fn add_target(node: &TestNode, stage: u16, target: Arc<dyn Target>, replicas: u32, depth: usize) {
     let limit = replicas * depth as u32;
-    node.registry.set_window(
-        key(1, stage),
-        TargetId::new(),
-        &target,
-        Window { replicas, limit },
-    );
+    let (stage, window) = (key(1, stage), Window { replicas, limit });
+    node.registry.set_window(stage, TargetId::new(), &target, window);
 }
 
 /// Adds stage `B` to the agent's dispatchers. Returns its only target.
@@ -45,44 +43,30 @@ pub(super) fn add_next_stage(node: &TestNode, capacity: u32, replicas: u32) -> A
 
 #[tokio::test]
 async fn results_go_to_the_next_stage_and_errors_to_the_client() {
-    let node = TestNode::new();
-    let (pool, worker, upstream) = pool_with_worker(&node);
+    let (node, pool, worker, upstream) = pool_with_worker();
     let next = add_next_stage(&node, 16, 4);
     let mut outcomes = upstream.send(&pool, 1, &["a", "b"]);
-    let batch = worker.next_batch().unwrap();
-    worker.respond(
-        &batch,
-        &[(0, OK, "A"), (1, ErrorCode::BadRequest, "bad request: b")],
-    );
-    assert_eq!(
-        try_response(&mut outcomes[1]),
-        Some((ErrorCode::BadRequest, "bad request: b".into()))
-    );
-    assert_eq!(
-        (try_response(&mut outcomes[0]), upstream.used_credits()),
-        (None, 0)
-    );
+    worker.respond_to_next(&[(0, OK, "A"), (1, ErrorCode::BadRequest, "bad request: b")]);
+    assert_response(&mut outcomes[1], ErrorCode::BadRequest, "bad request: b");
+    assert_eq!(try_response(&mut outcomes[0]), None);
+    assert_eq!(upstream.used_credits(), 0);
     let mut sent = next.0.lock().pop().unwrap();
     let request = sent.requests.remove(0);
-    assert_eq!(
-        (request.payload.to_bytes(), request.losses),
-        (Bytes::from_static(b"A"), 0)
-    );
+    assert_eq!(request.payload.to_bytes(), Bytes::from_static(b"A"));
+    assert_eq!(request.losses, 0);
     request.respond(OK, mosec_dispatch::Payload::Bytes(Bytes::from_static(b"done")));
-    assert_eq!(try_response(&mut outcomes[0]), Some((OK, "done".into())));
+    assert_response(&mut outcomes[0], OK, "done");
 }
 
 #[tokio::test]
 async fn a_full_next_stage_keeps_the_place_and_the_credit_of_the_batch() {
-    let node = TestNode::new();
-    let (pool, worker, upstream) = pool_with_worker(&node);
+    let (node, pool, worker, upstream) = pool_with_worker();
     let next = add_next_stage(&node, 1, 1);
     let mut outcomes = Vec::new();
     // At the next stage, one request runs, one waits within the capacity, and one is beyond it.
     for (text, credits) in [("1", 0), ("2", 0), ("3", 1)] {
         outcomes.extend(upstream.send(&pool, 1, &[text]));
-        let batch = worker.next_batch().unwrap();
-        worker.respond(&batch, &[(0, OK, text)]);
+        worker.respond_to_next(&[(0, OK, text)]);
         assert_eq!(upstream.used_credits(), credits, "after {text}");
     }
     assert_eq!(worker.worker.used_places(), 1);
@@ -102,20 +86,17 @@ async fn a_full_next_stage_keeps_the_place_and_the_credit_of_the_batch() {
 
 #[tokio::test]
 async fn a_finished_batch_reaches_the_next_stage_as_one_batch() {
-    let node = TestNode::new();
-    let (pool, worker, upstream) = pool_with_worker(&node);
+    let (node, pool, worker, upstream) = pool_with_worker();
     let next = add_next_stage(&node, 16, 4);
     let _outcomes = upstream.send(&pool, 1, &["a", "b", "c"]);
-    let batch = worker.next_batch().unwrap();
-    worker.respond(&batch, &[(0, OK, "A"), (1, OK, "B"), (2, OK, "C")]);
+    worker.respond_to_next(&[(0, OK, "A"), (1, OK, "B"), (2, OK, "C")]);
     let sizes: Vec<_> = next.0.lock().iter().map(|batch| batch.requests.len()).collect();
     assert_eq!(sizes, [3]);
 }
 
 #[tokio::test]
 async fn results_go_to_an_idle_worker_of_this_node_before_other_nodes() {
-    let node = TestNode::new();
-    let (pool, worker, upstream) = pool_with_worker(&node);
+    let (node, pool, worker, upstream) = pool_with_worker();
     let other_node = add_next_stage(&node, 16, 1);
     let next_pool = node.pool(1, 1);
     let next_worker = node.add_worker(&next_pool);
@@ -123,8 +104,7 @@ async fn results_go_to_an_idle_worker_of_this_node_before_other_nodes() {
     let mut outcomes = Vec::new();
     for text in ["1", "2"] {
         outcomes.extend(upstream.send(&pool, 1, &[text]));
-        let batch = worker.next_batch().unwrap();
-        worker.respond(&batch, &[(0, OK, text)]);
+        worker.respond_to_next(&[(0, OK, text)]);
     }
     assert_eq!(next_worker.next_texts(), Some(vec!["1".into()]));
     assert_eq!(other_node.0.lock().len(), 1, "the local worker is busy");
@@ -135,10 +115,7 @@ fn respond_to_all(workers: &[TestWorker]) -> bool {
     let mut worked = false;
     for worker in workers {
         while let Some(batch) = worker.next_batch() {
-            let items: Vec<_> = (0..batch.items.len() as u32)
-                .map(|item| (item, OK, "x"))
-                .collect();
-            worker.respond(&batch, &items);
+            worker.respond_to_all(&batch, "x");
             worked = true;
         }
     }
@@ -188,11 +165,9 @@ async fn stages_of_crossing_routes_do_not_block_each_other() {
 
 #[tokio::test]
 async fn an_unknown_next_stage_is_an_error() {
-    let node = TestNode::new();
-    let (pool, worker, upstream) = pool_with_worker(&node);
+    let (_node, pool, worker, upstream) = pool_with_worker();
     let mut outcomes = upstream.send(&pool, 1, &["a"]);
-    let batch = worker.next_batch().unwrap();
-    worker.respond(&batch, &[(0, OK, "A")]);
-    assert_eq!(try_response(&mut outcomes[0]).unwrap().0, ErrorCode::UnknownStage);
+    worker.respond_to_next(&[(0, OK, "A")]);
+    assert_eq!(response_code(&mut outcomes[0]), ErrorCode::UnknownStage);
     assert_eq!(upstream.used_credits(), 0);
 }

@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use mosec_shm_ring::Batch;
 use mosec_telemetry::render;
 use mosec_types::{ErrorCode, PipelineName, ReplicaId};
 
@@ -22,8 +21,7 @@ fn samples(node: &TestNode, labels: &str) -> Vec<String> {
 
 fn serve(worker: &TestWorker, upstream: &Arc<TestUpstream>, pool: &Arc<crate::pool::Pool>) {
     let _outcome = upstream.send(pool, 0, &["x"]);
-    let batch: Batch = worker.next_batch().unwrap();
-    worker.respond(&batch, &[(0, ErrorCode::Ok, "y")]);
+    worker.respond_to_next(&[(0, ErrorCode::Ok, "y")]);
 }
 
 #[tokio::test]

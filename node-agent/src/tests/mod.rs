@@ -10,4 +10,4 @@ mod server;
 mod stream;
 mod upstream;
 
-pub(crate) use harness::{TestNode, key, topology, within};
+pub(crate) use harness::{TestNode, key, node_entry, spec_with_routes, topology, within};

@@ -4,14 +4,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use mosec_dispatch::Window;
 use mosec_dispatch::retry::FailureCause;
-use mosec_dispatch::{Request, Window};
 use mosec_shm_ring::{ITEM_EGRESS, ITEM_INGRESS, now_micros};
 use mosec_types::ErrorCode;
 use tokio::time::Instant;
 
-use super::harness::{TestNode, TestUpstream, TestWorker, key, request, try_response};
+use super::harness::{
+    TestNode, TestUpstream, TestWorker, assert_response, key, request, response_code, try_response,
+};
 use crate::pool::Pool;
+use crate::pool::credit_windows::Upstream;
 use crate::pool::queue::MAX_QUEUED_BATCHES;
 
 pub(super) const OK: ErrorCode = ErrorCode::Ok;
@@ -22,11 +25,12 @@ pub(super) const DEPTH: usize = 2;
 /// `max_batch_size` of the stages.
 const MAX_BATCH_SIZE: usize = 8;
 
-/// Creates a pool with one worker, and an upstream.
-pub(super) fn pool_with_worker(node: &TestNode) -> (Arc<Pool>, TestWorker, Arc<TestUpstream>) {
+/// Creates a node that has a pool with one worker, and an upstream.
+pub(super) fn pool_with_worker() -> (TestNode, Arc<Pool>, TestWorker, Arc<TestUpstream>) {
+    let node = TestNode::new();
     let pool = node.pool(1, 0);
     let worker = node.add_worker(&pool);
-    (pool, worker, Arc::default())
+    (node, pool, worker, Arc::default())
 }
 
 /// Fills all places of a worker with batches of one request.
@@ -48,40 +52,30 @@ fn finish_running(worker: &TestWorker) {
 
 #[tokio::test]
 async fn responses_reach_their_requests_and_the_last_one_returns_the_credit() {
-    let node = TestNode::new();
-    let (pool, worker, upstream) = pool_with_worker(&node);
+    let (_node, pool, worker, upstream) = pool_with_worker();
     let mut outcomes = upstream.send(&pool, 0, &["a", "b", "c"]);
     let batch = worker.next_batch().unwrap();
     worker.respond(&batch, &[(2, OK, "C"), (0, ErrorCode::Validation, "no a")]);
-    assert_eq!(try_response(&mut outcomes[2]), Some((OK, "C".into())));
-    assert_eq!(
-        try_response(&mut outcomes[0]),
-        Some((ErrorCode::Validation, "no a".into()))
-    );
-    assert_eq!(
-        (try_response(&mut outcomes[1]), upstream.used_credits()),
-        (None, 1)
-    );
+    assert_response(&mut outcomes[2], OK, "C");
+    assert_response(&mut outcomes[0], ErrorCode::Validation, "no a");
+    assert_eq!(try_response(&mut outcomes[1]), None);
+    assert_eq!(upstream.used_credits(), 1);
     worker.respond(&batch, &[(1, OK, "B")]);
-    assert_eq!(
-        (try_response(&mut outcomes[1]), upstream.used_credits()),
-        (Some((OK, "B".into())), 0)
-    );
+    assert_response(&mut outcomes[1], OK, "B");
+    assert_eq!(upstream.used_credits(), 0);
     assert_eq!((worker.worker.used_places(), upstream.returned()), (0, vec![]));
 }
 
 #[tokio::test]
 async fn batches_are_counted_by_stage_and_worker() {
-    let node = TestNode::new();
-    let (pool, worker, upstream) = pool_with_worker(&node);
+    let (node, pool, worker, upstream) = pool_with_worker();
     for responses in [
         [(0, OK, "a"), (1, ErrorCode::Validation, "no b")],
         // The duration of a batch without a successful response is not recorded.
         [(0, ErrorCode::Inference, "no"), (1, ErrorCode::Inference, "no")],
     ] {
         let _outcomes = upstream.send(&pool, 0, &["a", "b"]);
-        let batch = worker.next_batch().unwrap();
-        worker.respond(&batch, &responses);
+        worker.respond_to_next(&responses);
     }
     let text = mosec_telemetry::render(&[&node.metrics]);
     for (name, expected) in [
@@ -120,8 +114,7 @@ async fn codecs_apply_at_the_first_and_the_last_stage_of_a_route() {
 
 #[tokio::test]
 async fn the_worker_with_the_fewest_batches_gets_the_next_one() {
-    let node = TestNode::new();
-    let (pool, first, upstream) = pool_with_worker(&node);
+    let (node, pool, first, upstream) = pool_with_worker();
     let second = node.add_worker(&pool);
     let _outcomes: Vec<_> = ["1", "2", "3"]
         .iter()
@@ -141,11 +134,7 @@ async fn the_worker_with_the_fewest_batches_gets_the_next_one() {
 async fn the_worker_that_has_been_idle_for_the_longest_time_gets_the_next_batch() {
     let node = TestNode::new();
     let pool = node.pool(1, 0);
-    let workers = [
-        node.add_worker(&pool),
-        node.add_worker(&pool),
-        node.add_worker(&pool),
-    ];
+    let workers = [(); 3].map(|()| node.add_worker(&pool));
     let upstream = Arc::<TestUpstream>::default();
     let mut order = Vec::new();
     for _ in 0..6 {
@@ -160,8 +149,7 @@ async fn the_worker_that_has_been_idle_for_the_longest_time_gets_the_next_batch(
 
 #[tokio::test]
 async fn a_batch_that_finds_an_idle_worker_starts_at_once_and_is_not_merged() {
-    let node = TestNode::new();
-    let (pool, first, upstream) = pool_with_worker(&node);
+    let (node, pool, first, upstream) = pool_with_worker();
     let second = node.add_worker(&pool);
     let other = Arc::<TestUpstream>::default();
     let _outcomes = [upstream.send(&pool, 0, &["a", "b"]), other.send(&pool, 0, &["c"])];
@@ -171,8 +159,7 @@ async fn a_batch_that_finds_an_idle_worker_starts_at_once_and_is_not_merged() {
 
 #[tokio::test]
 async fn batches_of_several_upstreams_merge_while_all_workers_are_busy() {
-    let node = TestNode::new();
-    let (pool, worker, upstream) = pool_with_worker(&node);
+    let (node, pool, worker, upstream) = pool_with_worker();
     let queued = || node.gauge("mosec_agent_queue_requests", "A");
     fill_worker(&upstream, &pool);
     assert_eq!(queued(), 0.0);
@@ -195,30 +182,27 @@ async fn batches_of_several_upstreams_merge_while_all_workers_are_busy() {
     worker.respond(&merged, &[(3, OK, "D")]);
     assert_eq!(credits(), [0; 3]);
     for (outcome, expected) in outcomes.iter_mut().zip(["A", "B", "C", "D"]) {
-        assert_eq!(try_response(outcome), Some((OK, expected.into())));
+        assert_response(outcome, OK, expected);
     }
     assert!(pool.idle_for().is_some_and(|time| time < Duration::MAX));
 }
 
 #[tokio::test]
 async fn merged_batches_have_at_most_the_maximum_size() {
-    let node = TestNode::new();
-    let (pool, worker, upstream) = pool_with_worker(&node);
+    let (_node, pool, worker, upstream) = pool_with_worker();
     fill_worker(&upstream, &pool);
     let _outcomes = [(); MAX_BATCH_SIZE + 1].map(|()| upstream.send(&pool, 0, &["x"]));
     finish_running(&worker);
     for expected in [MAX_BATCH_SIZE, 1] {
         let batch = worker.next_batch().unwrap();
         assert_eq!(batch.items.len(), expected);
-        let responses: Vec<_> = (0..expected as u32).map(|item| (item, OK, "")).collect();
-        worker.respond(&batch, &responses);
+        worker.respond_to_all(&batch, "");
     }
 }
 
 #[tokio::test]
 async fn a_request_that_an_upstream_retries_alone_is_not_merged() {
-    let node = TestNode::new();
-    let (pool, worker, upstream) = pool_with_worker(&node);
+    let (_node, pool, worker, upstream) = pool_with_worker();
     fill_worker(&upstream, &pool);
     let _first = upstream.send(&pool, 0, &["first"]);
     let (mut retried, _outcome) = request(0, Bytes::from_static(b"retried"));
@@ -236,8 +220,7 @@ async fn a_request_that_an_upstream_retries_alone_is_not_merged() {
 
 #[tokio::test]
 async fn requests_wait_for_the_worker_that_is_free_first_if_all_run_slow_batches() {
-    let node = TestNode::new();
-    let (pool, first, upstream) = pool_with_worker(&node);
+    let (node, pool, first, upstream) = pool_with_worker();
     let second = node.add_worker(&pool);
     // After these batches, short durations are expected.
     let mut outcomes = Vec::new();
@@ -245,8 +228,7 @@ async fn requests_wait_for_the_worker_that_is_free_first_if_all_run_slow_batches
         outcomes.extend(upstream.send(&pool, 0, &[text]));
     }
     for worker in [&first, &second] {
-        let batch = worker.next_batch().unwrap();
-        worker.respond(&batch, &[(0, OK, "")]);
+        worker.respond_to_next(&[(0, OK, "")]);
     }
     for text in ["slow", "slow too"] {
         outcomes.extend(upstream.send(&pool, 0, &[text]));
@@ -264,18 +246,16 @@ async fn requests_wait_for_the_worker_that_is_free_first_if_all_run_slow_batches
     let used_places = || (first.worker.used_places(), second.worker.used_places());
     assert_eq!(used_places(), (1, 1), "no request waits behind the slow batches");
     second.respond(&batches[1], &[(0, OK, "")]);
-    let batch = second.next_batch().unwrap();
-    second.respond(&batch, &[(0, OK, "3"), (1, OK, "4")]);
+    second.respond_to_next(&[(0, OK, "3"), (1, OK, "4")]);
     for (outcome, expected) in outcomes[4..].iter_mut().zip(["3", "4"]) {
-        assert_eq!(try_response(outcome), Some((OK, expected.into())));
+        assert_response(outcome, OK, expected);
     }
     assert_eq!(used_places(), (1, 0));
 }
 
 #[tokio::test]
 async fn a_late_worker_gets_no_further_batches_and_returns_its_credits() {
-    let node = TestNode::new();
-    let (pool, late, upstream) = pool_with_worker(&node);
+    let (node, pool, late, upstream) = pool_with_worker();
     let other = node.add_worker(&pool);
     let mut outcomes = upstream.send(&pool, 0, &["slow"]);
     let _next = upstream.send(&pool, 0, &["next"]);
@@ -288,12 +268,10 @@ async fn a_late_worker_gets_no_further_batches_and_returns_its_credits() {
         "only the other worker's batch uses a credit"
     );
     let _outcomes = ["third", "fourth"].map(|text| upstream.send(&pool, 0, &[text]));
-    assert_eq!(
-        (late.next_texts(), other.next_texts()),
-        (None, Some(vec!["next".into()]))
-    );
+    assert_eq!(late.next_texts(), None);
+    assert_eq!(other.next_texts(), Some(vec!["next".into()]));
     late.respond(&slow, &[(0, OK, "done")]);
-    assert_eq!(try_response(&mut outcomes[0]), Some((OK, "done".into())));
+    assert_response(&mut outcomes[0], OK, "done");
     assert_eq!((late.worker.used_places(), upstream.used_credits()), (0, 3));
 }
 
@@ -303,16 +281,13 @@ async fn without_a_worker_requests_return_to_their_upstream() {
     let pool = node.pool(1, 0);
     let upstream = Arc::<TestUpstream>::default();
     let _outcomes = upstream.send(&pool, 0, &["a", "b"]);
-    assert_eq!(
-        (upstream.returned(), upstream.used_credits()),
-        (vec![(FailureCause::Rejected, 2)], 0)
-    );
+    assert_eq!(upstream.returned(), vec![(FailureCause::Rejected, 2)]);
+    assert_eq!(upstream.used_credits(), 0);
 }
 
 #[tokio::test]
 async fn a_full_queue_returns_further_requests() {
-    let node = TestNode::new();
-    let (pool, _worker, upstream) = pool_with_worker(&node);
+    let (_node, pool, _worker, upstream) = pool_with_worker();
     fill_worker(&upstream, &pool);
     let batch = || vec![Bytes::new(); MAX_BATCH_SIZE];
     for _ in 0..MAX_QUEUED_BATCHES {
@@ -325,8 +300,7 @@ async fn a_full_queue_returns_further_requests() {
 
 #[tokio::test]
 async fn queued_requests_return_when_the_last_worker_leaves() {
-    let node = TestNode::new();
-    let (pool, first, upstream) = pool_with_worker(&node);
+    let (node, pool, first, upstream) = pool_with_worker();
     let second = node.add_worker(&pool);
     let _outcomes: Vec<_> = (0..2 * DEPTH + 2)
         .map(|_| upstream.send(&pool, 0, &["x"]))
@@ -341,36 +315,27 @@ async fn queued_requests_return_when_the_last_worker_leaves() {
         "the workers finish the batches that they have"
     );
     assert_eq!(node.gauge("mosec_agent_queue_requests", "A"), 0.0);
-    let batch = first.next_batch().unwrap();
-    first.respond(&batch, &[(0, OK, "")]);
+    first.respond_to_next(&[(0, OK, "")]);
     assert_eq!(upstream.used_credits() as usize, 2 * DEPTH - 1);
 }
 
 #[tokio::test]
 async fn expired_and_cancelled_requests_never_start() {
-    let node = TestNode::new();
-    let (pool, worker, upstream) = pool_with_worker(&node);
-    let (expired, mut expired_outcome) = request(0, Bytes::from_static(b"expired"));
+    let (_node, pool, worker, upstream) = pool_with_worker();
+    let (mut expired, mut expired_outcome) = request(0, Bytes::from_static(b"expired"));
     let (cancelled, cancelled_outcome) = request(0, Bytes::from_static(b"cancelled"));
     let (live, _outcome) = request(0, Bytes::from_static(b"live"));
     drop(cancelled_outcome);
-    let expired = Request {
-        deadline: Instant::now(),
-        ..expired
-    };
+    expired.deadline = Instant::now();
     upstream.send_requests(&pool, vec![expired, cancelled, live]);
     assert_eq!(worker.next_texts(), Some(vec!["live".into()]));
-    assert_eq!(
-        try_response(&mut expired_outcome).map(|(code, _)| code),
-        Some(ErrorCode::DeadlineExceeded)
-    );
+    assert_eq!(response_code(&mut expired_outcome), ErrorCode::DeadlineExceeded);
     assert_eq!(upstream.used_credits(), 1);
 }
 
 #[tokio::test]
 async fn requests_that_were_cancelled_in_the_queue_use_no_place() {
-    let node = TestNode::new();
-    let (pool, worker, upstream) = pool_with_worker(&node);
+    let (_node, pool, worker, upstream) = pool_with_worker();
     fill_worker(&upstream, &pool);
     drop(upstream.send(&pool, 0, &["cancelled"]));
     let _waiting = upstream.send(&pool, 0, &["waiting"]);
@@ -382,8 +347,7 @@ async fn requests_that_were_cancelled_in_the_queue_use_no_place() {
 
 #[tokio::test]
 async fn cancelled_requests_are_removed_while_all_workers_are_busy() {
-    let node = TestNode::new();
-    let (pool, _worker, upstream) = pool_with_worker(&node);
+    let (node, pool, _worker, upstream) = pool_with_worker();
     fill_worker(&upstream, &pool);
     drop(upstream.send(&pool, 0, &["cancelled"]));
     let _waiting = upstream.send(&pool, 0, &["waiting"]);
@@ -394,14 +358,11 @@ async fn cancelled_requests_are_removed_while_all_workers_are_busy() {
 
 #[tokio::test]
 async fn a_batch_that_does_not_fit_into_shared_memory_returns_to_its_upstream() {
-    let node = TestNode::new();
-    let (pool, worker, upstream) = pool_with_worker(&node);
+    let (_node, pool, worker, upstream) = pool_with_worker();
     let huge = Bytes::from(vec![0; 1 << 20]);
     let _outcomes = upstream.send_bytes(&pool, 0, vec![huge]);
-    assert_eq!(
-        (upstream.returned(), upstream.used_credits()),
-        (vec![(FailureCause::Rejected, 1)], 0)
-    );
+    assert_eq!(upstream.returned(), vec![(FailureCause::Rejected, 1)]);
+    assert_eq!(upstream.used_credits(), 0);
     assert_eq!(worker.worker.used_places(), 0);
     let _outcome = upstream.send(&pool, 0, &["small"]);
     assert_eq!(worker.next_texts(), Some(vec!["small".into()]));
@@ -409,8 +370,7 @@ async fn a_batch_that_does_not_fit_into_shared_memory_returns_to_its_upstream() 
 
 #[tokio::test(start_paused = true)]
 async fn requests_wait_while_shared_memory_is_full() {
-    let node = TestNode::new();
-    let (pool, worker, upstream) = pool_with_worker(&node);
+    let (node, pool, worker, upstream) = pool_with_worker();
     fill_worker(&upstream, &pool);
     let batch = || vec![Bytes::from(vec![0; 1 << 10]); MAX_BATCH_SIZE];
     let _outcomes = [(); 4].map(|()| upstream.send_bytes(&pool, 0, batch()));
@@ -435,8 +395,7 @@ async fn requests_wait_while_shared_memory_is_full() {
 #[tokio::test]
 async fn a_long_queue_continues_after_batches_that_do_not_fit() {
     const HUGE: usize = 125 * MAX_BATCH_SIZE;
-    let node = TestNode::new();
-    let (pool, worker, upstream) = pool_with_worker(&node);
+    let (_node, pool, worker, upstream) = pool_with_worker();
     fill_worker(&upstream, &pool);
     let huge = Bytes::from(vec![0; 1 << 20]);
     let _waiting: Vec<_> = (0..HUGE)
@@ -464,19 +423,13 @@ async fn ready_workers_are_counted_across_revisions() {
 
 #[tokio::test]
 async fn a_worker_that_reports_twice_that_it_is_ready_is_counted_once() {
-    let node = TestNode::new();
-    let (pool, worker, _) = pool_with_worker(&node);
+    let (node, pool, worker, _) = pool_with_worker();
     pool.add_worker(worker.worker.clone());
     let window = Window {
         replicas: 1,
         limit: DEPTH as u32,
     };
-    let windows = node
-        .agent
-        .windows
-        .subscribe(crate::pool::credit_windows::Upstream::Local)
-        .next()
-        .await;
+    let windows = node.agent.windows.subscribe(Upstream::Local).next().await;
     assert_eq!(windows, [(key(1, 0), Some(window))]);
     assert_eq!(node.gauge("mosec_agent_ready_workers", "A"), 1.0);
     worker.kill();

@@ -16,7 +16,7 @@ use tokio::task::JoinHandle;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use super::harness::{TIMEOUT, TestNode, key, topology, wait_for, wait_for_batch, within};
+use super::harness::{TIMEOUT, TestNode, TestWorker, key, topology, wait_for, wait_for_batch, within};
 use super::later_stages::add_next_stage;
 use crate::pool::credit_windows::Upstream;
 use crate::supervisor::{Replica, Shared};
@@ -140,15 +140,21 @@ impl TestLink {
     }
 }
 
+/// Creates a node that has a pool with one worker, and the link of a gateway to it.
+pub(super) fn link_to_worker() -> (TestNode, TestWorker, TestLink) {
+    let node = TestNode::new();
+    let worker = node.add_worker(&node.pool(1, 0));
+    let link = TestLink::new(&node, Upstream::Gateway);
+    (node, worker, link)
+}
+
 pub(super) fn text(response: &ItemResponse) -> String {
     String::from_utf8(response.payload.to_vec()).unwrap()
 }
 
 #[tokio::test(start_paused = true)]
 async fn each_request_has_its_own_response_and_does_not_wait_for_its_neighbors() {
-    let node = TestNode::new();
-    let worker = node.add_worker(&node.pool(1, 0));
-    let mut link = TestLink::new(&node, Upstream::Gateway);
+    let (_node, worker, mut link) = link_to_worker();
     let number = link.send(key(1, 0), 0, &["a", "b"]);
     let batch = wait_for_batch(&worker).await;
     for (item, code, body) in [(1, ErrorCode::Validation, "no"), (0, ErrorCode::Ok, "A")] {
@@ -181,9 +187,7 @@ async fn a_large_payload_is_in_the_arena_only_once() {
 
 #[tokio::test(start_paused = true)]
 async fn responses_to_traced_requests_have_spans() {
-    let node = TestNode::new();
-    let worker = node.add_worker(&node.pool(1, 0));
-    let mut link = TestLink::new(&node, Upstream::Gateway);
+    let (_node, worker, mut link) = link_to_worker();
     let number = link.send(key(1, 0), 0, &["a"]);
     let batch = wait_for_batch(&worker).await;
     worker.respond(&batch, &[(0, ErrorCode::Ok, "A")]);
@@ -369,9 +373,7 @@ async fn an_idle_link_is_drained_at_once() {
 
 #[tokio::test(start_paused = true)]
 async fn a_drain_finishes_all_batches_including_those_that_arrive_after_its_frame() {
-    let node = TestNode::new();
-    let worker = node.add_worker(&node.pool(1, 0));
-    let mut link = TestLink::new(&node, Upstream::Gateway);
+    let (_node, worker, mut link) = link_to_worker();
     let before = link.send(key(1, 0), 0, &["before"]);
     let first = wait_for_batch(&worker).await;
     link.drain().await;
@@ -407,10 +409,8 @@ async fn a_drain_finishes_large_batches_that_are_still_arriving() {
 
 #[tokio::test(start_paused = true)]
 async fn a_drain_waits_until_the_upstream_has_received_the_last_response() {
-    let node = TestNode::new();
-    let worker = node.add_worker(&node.pool(1, 0));
+    let (node, worker, mut link) = link_to_worker();
     let next = add_next_stage(&node, 16, 1);
-    let mut link = TestLink::new(&node, Upstream::Gateway);
     let number = link.send(key(1, 0), 1, &["a"]);
     let batch = wait_for_batch(&worker).await;
     worker.respond(&batch, &[(0, ErrorCode::Ok, "A")]);
@@ -467,10 +467,8 @@ async fn a_link_that_ends_cancels_its_requests() {
 
 #[tokio::test(start_paused = true)]
 async fn the_credit_of_a_batch_returns_before_the_responses_of_later_stages() {
-    let node = TestNode::new();
-    let worker = node.add_worker(&node.pool(1, 0));
+    let (node, worker, mut link) = link_to_worker();
     let next = add_next_stage(&node, 16, 1);
-    let mut link = TestLink::new(&node, Upstream::Gateway);
     let number = link.send(key(1, 0), 1, &["a"]);
     let batch = wait_for_batch(&worker).await;
     worker.respond(&batch, &[(0, ErrorCode::Ok, "A")]);
@@ -483,9 +481,7 @@ async fn the_credit_of_a_batch_returns_before_the_responses_of_later_stages() {
 
 #[tokio::test(start_paused = true)]
 async fn a_batch_whose_responses_were_all_sent_has_no_credit_frame() {
-    let node = TestNode::new();
-    let worker = node.add_worker(&node.pool(1, 0));
-    let mut link = TestLink::new(&node, Upstream::Gateway);
+    let (_node, worker, mut link) = link_to_worker();
     let number = link.send(key(1, 0), 0, &["a"]);
     let batch = wait_for_batch(&worker).await;
     worker.respond(&batch, &[(0, ErrorCode::Ok, "A")]);

@@ -3,19 +3,24 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use mosec_dispatch::{Outcome, Payload, ResponseSink};
+use mosec_dispatch::{Outcome, Payload, Request, ResponseSink};
 use mosec_types::ErrorCode;
 use mosec_wire::link::frame::Frame;
 use parking_lot::Mutex;
 
-use super::harness::{TestNode, key, request_with_sink, wait_for_batch};
+use super::harness::{key, request_with_sink, wait_for_batch};
 use super::pool::pool_with_worker;
-use super::server::{TestLink, text};
-use crate::pool::credit_windows::Upstream;
+use super::server::{link_to_worker, text};
 
 /// Records the events of a request and the code of its response, in order.
 #[derive(Clone, Default)]
 struct Client(Arc<Mutex<Vec<Result<String, ErrorCode>>>>);
+
+impl Client {
+    fn request(&self) -> Request {
+        request_with_sink(0, Bytes::new(), self.clone())
+    }
+}
 
 impl ResponseSink for Client {
     fn respond(self: Box<Self>, outcome: Outcome) {
@@ -40,13 +45,9 @@ fn event(text: &str) -> Result<String, ErrorCode> {
 
 #[tokio::test]
 async fn events_reach_the_client_in_order_and_before_the_response() {
-    let node = TestNode::new();
-    let (pool, worker, upstream) = pool_with_worker(&node);
+    let (_node, pool, worker, upstream) = pool_with_worker();
     let clients = [Client::default(), Client::default()];
-    let requests = clients
-        .iter()
-        .map(|client| request_with_sink(0, Bytes::new(), client.clone()));
-    upstream.send_requests(&pool, requests.collect());
+    upstream.send_requests(&pool, clients.iter().map(Client::request).collect());
     let batch = worker.next_batch().unwrap();
     for text in ["1", "", "3"] {
         worker.send_event(&batch, 1, text);
@@ -66,8 +67,7 @@ async fn events_reach_the_client_in_order_and_before_the_response() {
 
 #[tokio::test]
 async fn events_of_earlier_stages_are_dropped() {
-    let node = TestNode::new();
-    let (pool, worker, upstream) = pool_with_worker(&node);
+    let (node, pool, worker, upstream) = pool_with_worker();
     let client = Client::default();
     upstream.send_requests(&pool, vec![request_with_sink(1, Bytes::new(), client.clone())]);
     let batch = worker.next_batch().unwrap();
@@ -84,29 +84,22 @@ async fn events_of_earlier_stages_are_dropped() {
 
 #[tokio::test]
 async fn after_a_worker_failure_only_streams_that_have_started_fail() {
-    let node = TestNode::new();
-    let (pool, worker, upstream) = pool_with_worker(&node);
+    let (node, pool, worker, upstream) = pool_with_worker();
     let clients = [Client::default(), Client::default()];
-    let requests = clients
-        .iter()
-        .map(|client| request_with_sink(0, Bytes::new(), client.clone()));
-    upstream.send_requests(&pool, requests.collect());
+    upstream.send_requests(&pool, clients.iter().map(Client::request).collect());
     let batch = worker.next_batch().unwrap();
     worker.send_event(&batch, 0, "1");
     let next = node.add_worker(&pool);
     worker.kill();
     assert_eq!(*clients[0].0.lock(), [event("1"), Err(ErrorCode::WorkerCrashed)]);
-    let batch = next.next_batch().unwrap();
-    next.respond(&batch, &[(0, ErrorCode::Ok, "")]);
+    next.respond_to_next(&[(0, ErrorCode::Ok, "")]);
     assert_eq!(*clients[1].0.lock(), [Err(ErrorCode::Ok)]);
     assert!(next.next_batch().is_none());
 }
 
 #[tokio::test(start_paused = true)]
 async fn events_that_wait_in_the_ring_share_a_frame() {
-    let node = TestNode::new();
-    let worker = node.add_worker(&node.pool(1, 0));
-    let mut link = TestLink::new(&node, Upstream::Gateway);
+    let (_node, worker, mut link) = link_to_worker();
     link.send(key(1, 0), 0, &["a"]);
     let batch = wait_for_batch(&worker).await;
     worker.send_events(&batch, 0, &["1", "2", "3"]);
@@ -119,9 +112,7 @@ async fn events_that_wait_in_the_ring_share_a_frame() {
 
 #[tokio::test(start_paused = true)]
 async fn events_are_sent_over_a_link_in_order_and_before_the_last_response() {
-    let node = TestNode::new();
-    let worker = node.add_worker(&node.pool(1, 0));
-    let mut link = TestLink::new(&node, Upstream::Gateway);
+    let (_node, worker, mut link) = link_to_worker();
     let number = link.send(key(1, 0), 0, &["a", "b"]);
     let batch = wait_for_batch(&worker).await;
     worker.send_event(&batch, 1, "1");

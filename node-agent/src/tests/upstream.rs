@@ -5,14 +5,14 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use mosec_dispatch::{Connect, DispatchMetrics, Links, Registry, StageConfig};
-use mosec_types::topology::{Node, NodeHealth};
-use mosec_types::{Capacity, ErrorCode, Incarnation, NodeId};
+use mosec_types::topology::Node;
+use mosec_types::{ErrorCode, NodeId};
 use mosec_wire::LinkError;
 use mosec_wire::link::BoxFuture;
 use mosec_wire::link::transport::{Connection, in_memory};
 use tokio_util::sync::CancellationToken;
 
-use super::harness::{TIMEOUT, TestNode, key, request, topology, wait_for_batch, within};
+use super::harness::{TIMEOUT, TestNode, key, node_entry, request, topology, wait_for_batch, within};
 use crate::agent::Agent;
 use crate::pool::credit_windows::Upstream;
 use crate::upstream::server::serve_link;
@@ -34,26 +34,13 @@ impl Connect for Agents {
     }
 }
 
-fn node(name: &str) -> Node {
-    Node {
-        id: NodeId::new(name).unwrap(),
-        incarnation: Incarnation(1),
-        address: name.into(),
-        health: NodeHealth::Up,
-        labels: Default::default(),
-        draining: false,
-        capacity: Capacity::default(),
-        build: None,
-    }
-}
-
 #[tokio::test(start_paused = true)]
 async fn attempts_limit_the_retries_on_all_nodes_together() {
     let mut topology = topology(1, 16);
     Arc::make_mut(&mut topology.deployments[0].spec).stages[0].attempts = 3;
     let (first_node, second_node) = (TestNode::new(), TestNode::new());
     let pools = [&first_node, &second_node].map(|node| node.pool_of(&topology, key(1, 0)));
-    let nodes = ["first", "second"].map(node);
+    let nodes = ["first", "second"].map(node_entry);
     let agents = [&first_node, &second_node].map(|node| node.agent.clone());
     let agents = nodes.iter().map(|node| node.id.clone()).zip(agents).collect();
     let metrics = DispatchMetrics::new(&mosec_telemetry::MetricsRegistry::default()).unwrap();

@@ -1,4 +1,3 @@
-use mosec_types::{Revision, StageIndex};
 use mosec_wire::control::proto::OutputStream;
 use proptest::prelude::*;
 
@@ -7,11 +6,7 @@ use super::*;
 const NOW: u64 = 1_000_000;
 
 fn replica(revision: u64, id: u32) -> ReplicaKey {
-    let key = StageKey {
-        revision: Revision(revision),
-        stage: StageIndex(0),
-    };
-    (key, ReplicaId(id))
+    (crate::tests::key(revision, 0), ReplicaId(id))
 }
 
 fn line(text: &str, at_unix_ms: u64) -> LogLine {
