@@ -130,6 +130,11 @@ class Service(Program):
             return list(threads.map(send, bodies))
 
 
+def run_python(*arguments: str | Path, **settings: Any) -> "subprocess.CompletedProcess[str]":
+    """Runs the interpreter to its end, and captures its output. `settings`: as for `subprocess.run`."""
+    return subprocess.run([sys.executable, *arguments], capture_output=True, text=True, timeout=TIMEOUT, **settings)
+
+
 def write_script(directory: Path, text: str) -> Path:
     path = directory / "server.py"
     path.write_text(text)

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 import msgpack
 import msgspec
 import pytest
+from processes import run_python
 
 import mosec
 from mosec import ClientError, DecodingError, EncodingError, ServerError, ValidationError, Worker, log
@@ -80,11 +81,13 @@ def test_worker_without_forward_cannot_be_created() -> None:
 
 
 def test_import_ignores_arguments_and_environment() -> None:
-    done = subprocess.run(
-        [sys.executable, "-c", "import mosec; print('imported')", "--help", "--port", "abc"],
+    done = run_python(
+        "-c",
+        "import mosec; print('imported')",
+        "--help",
+        "--port",
+        "abc",
         env={"PYTHONPATH": mosec.__path__[0].removesuffix("/mosec"), "MOSEC_LOG_LEVEL": "foo"},
-        capture_output=True,
-        text=True,
     )
     assert (done.returncode, done.stdout, done.stderr) == (0, "imported\n", "")
 
@@ -156,7 +159,7 @@ work()
 def test_log_lines_are_json(tmp_path: Any, python_path: str) -> None:
     script = tmp_path / "script.py"
     script.write_text(LOGGING)
-    done = subprocess.run([sys.executable, script], env={"PYTHONPATH": python_path}, capture_output=True, text=True)
+    done = run_python(script, env={"PYTHONPATH": python_path})
     first, second, third = map(json.loads, done.stderr.splitlines())
     assert first.pop("timestamp").endswith("Z")
     assert first == {"level": "INFO", "fields": {"message": "hello you"}, "target": "user::script.py:work"}
@@ -188,10 +191,5 @@ def test_log_lines_on_a_terminal_are_text(tmp_path: Any, python_path: str) -> No
 def test_log_lines_at_level_debug_are_text(tmp_path: Any, python_path: str) -> None:
     script = tmp_path / "script.py"
     script.write_text(LOGGING)
-    done = subprocess.run(
-        [sys.executable, script, "--log-level", "debug"],
-        env={"PYTHONPATH": python_path},
-        capture_output=True,
-        text=True,
-    )
+    done = run_python(script, "--log-level", "debug", env={"PYTHONPATH": python_path})
     assert "DEBUG" in done.stderr and "details" in done.stderr and "Traceback" in done.stderr

@@ -51,10 +51,12 @@ def append_engine(command: str, **arguments: object) -> str:
     return f"server.append_engine({command!r}{values})"
 
 
-def start(directory: Path, command: str = ON_SOCKET, **arguments: object) -> Service:
-    """Starts a server with only this stage."""
-    script = script_with(append_engine(command, **arguments))
-    return Service(directory, script)
+@contextlib.contextmanager
+def start(directory: Path, command: str = ON_SOCKET, **arguments: object) -> Iterator[Service]:
+    """Runs a server with only this stage. Checks at the end that it stops without an error."""
+    with Service(directory, script_with(append_engine(command, **arguments))) as service:
+        yield service
+        assert service.stop() == 0
 
 
 @pytest.fixture(scope="module")
@@ -79,8 +81,10 @@ def get_json(service: Service, path: str) -> Any:
 
 
 @contextlib.contextmanager
-def connect(service: Service) -> Iterator[socket.socket]:
+def send(service: Service, data: bytes) -> Iterator[socket.socket]:
+    """Opens a connection that begins with `data`."""
     with socket.create_connection(("127.0.0.1", service.port), TIMEOUT) as connection:
+        connection.sendall(data)
         yield connection
 
 
@@ -93,8 +97,7 @@ def receive_response(connection: socket.socket, method: str = "GET") -> HTTPResp
 
 def open_response(service: Service, path: str) -> HTTPResponse:
     """Sends a request, and receives the head of the response. Closing the response closes the connection."""
-    with connect(service) as connection:
-        connection.sendall(f"GET {path} HTTP/1.1\r\nHost: localhost\r\n\r\n".encode())
+    with send(service, f"GET {path} HTTP/1.1\r\nHost: localhost\r\n\r\n".encode()) as connection:
         return receive_response(connection)
 
 
@@ -171,12 +174,12 @@ def test_responses_without_a_body_are_complete(service: Service, method: str, st
 
 
 def test_headers_of_a_connection_are_removed_and_those_of_a_proxy_are_added(service: Service) -> None:
-    with connect(service) as connection:
-        connection.sendall(
-            b"GET /v1/echo HTTP/1.1\r\nHost: api.example:81\r\nConnection: close, X-Hop\r\nX-Hop: 1\r\nTE: trailers\r\n"
-            b"Keep-Alive: timeout=5\r\nProxy-Authorization: secret\r\nAuthorization: Bearer key\r\nX-Twice: a\r\n"
-            b"X-Twice: b\r\nX-Forwarded-For: 10.1.2.3\r\nCookie: a=b\r\nX-Latin: \xe9\r\n\r\n"
-        )
+    sent = (
+        b"GET /v1/echo HTTP/1.1\r\nHost: api.example:81\r\nConnection: close, X-Hop\r\nX-Hop: 1\r\nTE: trailers\r\n"
+        b"Keep-Alive: timeout=5\r\nProxy-Authorization: secret\r\nAuthorization: Bearer key\r\nX-Twice: a\r\n"
+        b"X-Twice: b\r\nX-Forwarded-For: 10.1.2.3\r\nCookie: a=b\r\nX-Latin: \xe9\r\n\r\n"
+    )
+    with send(service, sent) as connection:
         headers = json.loads(receive_response(connection).read())["headers"]
     (request_id,) = [value for name, value in headers if name.lower() == "x-request-id"]
     assert len(request_id) == 16
@@ -196,22 +199,19 @@ def test_headers_of_a_connection_are_removed_and_those_of_a_proxy_are_added(serv
 
 
 def test_engine_can_trust_the_forwarded_headers_of_any_client(service: Service) -> None:
-    with connect(service) as connection:
-        connection.sendall(b"GET /app/v2/echo HTTP/1.1\r\nHost: x\r\nX-Forwarded-For: 10.1.2.3\r\n\r\n")
+    with send(service, b"GET /app/v2/echo HTTP/1.1\r\nHost: x\r\nX-Forwarded-For: 10.1.2.3\r\n\r\n") as connection:
         headers = json.loads(receive_response(connection).read())["headers"]
     assert [value for name, value in headers if name == "x-forwarded-for"] == ["10.1.2.3", "127.0.0.1"]
 
 
 @pytest.mark.parametrize("header", [b"Host: y", b"Transfer-Encoding: gzip, chunked"])
 def test_ambiguous_request_does_not_reach_the_engine(service: Service, header: bytes) -> None:
-    with connect(service) as connection:
-        connection.sendall(b"POST /v1/echo HTTP/1.1\r\nHost: x\r\n%s\r\n\r\n" % header)
+    with send(service, b"POST /v1/echo HTTP/1.1\r\nHost: x\r\n%s\r\n\r\n" % header) as connection:
         assert receive_response(connection).status == 400
 
 
 def test_engine_always_gets_a_host(service: Service) -> None:
-    with connect(service) as connection:
-        connection.sendall(b"GET /v1/echo HTTP/1.0\r\n\r\n")
+    with send(service, b"GET /v1/echo HTTP/1.0\r\n\r\n") as connection:
         assert ["host", "localhost"] in json.loads(receive_response(connection).read())["headers"]
 
 
@@ -226,8 +226,7 @@ def test_upload_without_a_length_reaches_the_engine(service: Service, method: st
 
 
 def test_upload_is_passed_on_while_it_arrives(service: Service) -> None:
-    with connect(service) as connection:
-        connection.sendall(b"POST /v1/duplex HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\n")
+    with send(service, b"POST /v1/duplex HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\n") as connection:
         response = receive_response(connection)
         for number in range(5):
             connection.sendall(b"5\r\npart%d\r\n" % number)
@@ -237,8 +236,8 @@ def test_upload_is_passed_on_while_it_arrives(service: Service) -> None:
 
 
 def test_client_that_expects_an_invitation_gets_it_from_the_gateway(service: Service) -> None:
-    with connect(service) as connection:
-        connection.sendall(b"POST /v1/echo HTTP/1.1\r\nHost: x\r\nExpect: 100-continue\r\nContent-Length: 3\r\n\r\n")
+    sent = b"POST /v1/echo HTTP/1.1\r\nHost: x\r\nExpect: 100-continue\r\nContent-Length: 3\r\n\r\n"
+    with send(service, sent) as connection:
         assert connection.recv(1000) == b"HTTP/1.1 100 Continue\r\n\r\n"
         connection.sendall(b"abc")
         head = json.loads(receive_response(connection).read())
@@ -251,8 +250,7 @@ def test_large_bodies_need_little_memory(service: Service) -> None:
     for _ in range(size // len(block)):
         digest.update(block)
     before = max_memory(service.process.pid)
-    with connect(service) as connection:
-        connection.sendall(b"POST /v1/echo HTTP/1.1\r\nHost: x\r\nContent-Length: %d\r\n\r\n" % size)
+    with send(service, b"POST /v1/echo HTTP/1.1\r\nHost: x\r\nContent-Length: %d\r\n\r\n" % size) as connection:
         for _ in range(size // len(block)):
             connection.sendall(block)
         head = json.loads(receive_response(connection).read())
@@ -269,19 +267,13 @@ def test_large_bodies_need_little_memory(service: Service) -> None:
 
 @pytest.mark.parametrize("then", ["read", "close"])
 def test_response_can_come_before_the_end_of_the_upload(service: Service, then: str) -> None:
-    size = 30 << 20
-    with connect(service) as connection:
-        connection.sendall(
-            b"POST /v1/early/%s HTTP/1.1\r\nHost: x\r\nContent-Length: %d\r\n\r\n" % (then.encode(), size)
-        )
+    head = b"POST /v1/early/%s HTTP/1.1\r\nHost: x\r\nContent-Length: %d\r\n\r\n" % (then.encode(), 30 << 20)
+    with send(service, head) as connection:
         connection.sendall(b"x" * 1000)
         response = receive_response(connection)
         assert (response.status, response.read()) == (413, b"too large")
     # Many clients only read the response after the upload.
-    with connect(service) as connection:
-        connection.sendall(
-            b"POST /v1/early/%s HTTP/1.1\r\nHost: x\r\nContent-Length: %d\r\n\r\n" % (then.encode(), size)
-        )
+    with send(service, head) as connection:
         with contextlib.suppress(ConnectionError):
             for _ in range(30):
                 connection.sendall(b"x" * (1 << 20))
@@ -300,8 +292,7 @@ def test_stream_arrives_before_the_engine_has_finished(service: Service, prefix:
 @pytest.mark.parametrize("kind", ["hold", "silent"])
 def test_engine_learns_within_a_second_that_a_client_has_left(service: Service, kind: str) -> None:
     name = f"left-{kind}"
-    with connect(service) as connection:
-        connection.sendall(f"GET /v1/{kind}/{name} HTTP/1.1\r\nHost: x\r\n\r\n".encode())
+    with send(service, f"GET /v1/{kind}/{name} HTTP/1.1\r\nHost: x\r\n\r\n".encode()):
         assert get_json(service, f"/v1/wait/{name}-started")
     left_at = time.monotonic()
     assert get_json(service, f"/v1/wait/{name}-closed")
@@ -309,8 +300,7 @@ def test_engine_learns_within_a_second_that_a_client_has_left(service: Service, 
 
 
 def test_trace_shows_the_time_until_the_head(service: Service) -> None:
-    with connect(service) as connection:
-        connection.sendall(b"GET /v1/hold/traced HTTP/1.1\r\nHost: x\r\nmosec-trace: 1\r\n\r\n")
+    with send(service, b"GET /v1/hold/traced HTTP/1.1\r\nHost: x\r\nmosec-trace: 1\r\n\r\n") as connection:
         timing = receive_response(connection).headers["server-timing"]
     assert re.findall(r"(?:^|, )([\w-]+)", timing) == ["total", "gateway", "queue-2", "worker-2"]
 
@@ -327,11 +317,11 @@ def test_parallel_streams_are_complete(service: Service) -> None:
 
 
 def test_protocol_of_a_connection_can_change(service: Service) -> None:
-    with connect(service) as connection:
-        connection.sendall(
-            b"GET /v1/upgrade HTTP/1.1\r\nHost: x\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n"
-            b"Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\n\r\n"
-        )
+    sent = (
+        b"GET /v1/upgrade HTTP/1.1\r\nHost: x\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n"
+        b"Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\n\r\n"
+    )
+    with send(service, sent) as connection:
         head = b""
         while not head.endswith(b"\r\n\r\n"):
             head += connection.recv(1)
@@ -345,11 +335,11 @@ def test_protocol_of_a_connection_can_change(service: Service) -> None:
 
 def test_trailers_pass_in_both_directions(service: Service) -> None:
     body = b"1\r\na\r\n0\r\nx-sum: 7\r\n\r\n"
-    with connect(service) as connection:
-        connection.sendall(
-            b"POST /v1/trailers HTTP/1.1\r\nHost: x\r\nConnection: close\r\nTE: trailers\r\nTrailer: x-sum\r\n"
-            b"Transfer-Encoding: chunked\r\n\r\n" + body
-        )
+    sent = (
+        b"POST /v1/trailers HTTP/1.1\r\nHost: x\r\nConnection: close\r\nTE: trailers\r\nTrailer: x-sum\r\n"
+        b"Transfer-Encoding: chunked\r\n\r\n" + body
+    )
+    with send(service, sent) as connection:
         assert connection.makefile("rb").read().partition(b"\r\n\r\n")[2] == body
 
 
@@ -360,8 +350,7 @@ def post_with_http2(service: Service, path: str, body: bytes) -> tuple[bytes, bo
     client.send_headers(1, [(":method", "POST"), (":scheme", "http"), (":authority", "x"), (":path", path)])
     client.send_data(1, body, end_stream=True)
     received = b""
-    with connect(service) as connection:
-        connection.sendall(client.data_to_send())
+    with send(service, client.data_to_send()) as connection:
         while data := connection.recv(65536):
             for event in client.receive_data(data):
                 if isinstance(event, h2.events.DataReceived):
@@ -377,7 +366,6 @@ def test_http2_stream_is_complete_or_reset(tmp_path: Path) -> None:
         assert (json.loads(body)["size"], is_reset) == (3, False)
         _, is_reset = post_with_http2(service, "/v1/die/later", bytes(tmp_path / "died"))
         assert is_reset
-        assert service.stop() == 0
 
 
 def test_command_can_contain_json_and_both_placeholders(tmp_path: Path) -> None:
@@ -385,7 +373,6 @@ def test_command_can_contain_json_and_both_placeholders(tmp_path: Path) -> None:
     with start(tmp_path, f"{ON_SOCKET} --port {{port}} --config '{config}'") as service:
         *_, port, _, received = get_json(service, "/v1/arguments")
         assert received == config and int(port) > 0
-        assert service.stop() == 0
 
 
 @pytest.mark.parametrize(
@@ -403,7 +390,6 @@ def test_unhealthy_engine_is_restarted_without_its_children(tmp_path: Path, sett
         assert ended["error"] == f"restarting the engine: /health {reason}"
         service.wait_for_log("worker is ready", 2)
         assert get_json(service, "/v1/echo")["pid"] != pid and not is_running(child)
-        assert service.stop() == 0
 
 
 def test_engine_that_refuses_a_connection_is_restarted(tmp_path: Path) -> None:
@@ -412,20 +398,18 @@ def test_engine_that_refuses_a_connection_is_restarted(tmp_path: Path) -> None:
         path = Path(get_json(service, "/v1/arguments")[-1])
         # The socket returns before health checks would restart the engine.
         hidden = path.rename(path.with_name("hidden"))
-        with connect(service) as connection:
-            connection.sendall(b"GET /v1/echo HTTP/1.1\r\nHost: x\r\n\r\n")
+        with send(service, b"GET /v1/echo HTTP/1.1\r\nHost: x\r\n\r\n"):
             service.wait_for_log("cannot connect to a replica", 1)
         hidden.rename(path)
         (ended,) = service.wait_for_log("worker ended", 1)
         assert ended["error"] == "stopped by its agent: the process refused a connection"
         service.wait_for_log("worker is ready", 2)
         assert get_json(service, "/v1/echo")["pid"] != pid
-        assert service.stop() == 0
 
 
 @long_test
 def test_engine_with_a_slow_health_check_becomes_ready(tmp_path: Path) -> None:
-    with start(tmp_path, env=[{"HEALTH_SECONDS": "6"}]) as service:
+    with Service(tmp_path, script_with(append_engine(ON_SOCKET, env=[{"HEALTH_SECONDS": "6"}]))) as service:
         assert service.stop() == 0
 
 
@@ -440,7 +424,6 @@ def test_requests_beyond_the_limit_wait(tmp_path: Path) -> None:
         for future in waiting:
             future.result(TIMEOUT)
         held[1].close()
-        assert service.stop() == 0
 
 
 def test_requests_use_all_engines(tmp_path: Path) -> None:
@@ -449,7 +432,6 @@ def test_requests_use_all_engines(tmp_path: Path) -> None:
         assert [response.read1(100) for response in held] == [b"first"] * 2
         for response in held:
             response.close()
-        assert service.stop() == 0
 
 
 @pytest.mark.parametrize("affinity", ["prompt", "header:X-User", "cookie:user"])
@@ -468,7 +450,6 @@ def test_turns_of_a_conversation_reach_the_same_engine(tmp_path: Path, affinity:
         assert [len(pids) for pids in engines] == [1] * 16
         assert len(set.union(*engines)) == 2
         get_json(service, "/v1/echo")
-        assert service.stop() == 0
 
 
 def test_request_is_retried_if_its_engine_dies_before_the_response(tmp_path: Path) -> None:
@@ -480,13 +461,11 @@ def test_request_is_retried_if_its_engine_dies_before_the_response(tmp_path: Pat
         pid, received = json.loads(body)
         assert pid != before and received == path
         assert "the engine was killed by signal 9" in service.output
-        assert service.stop() == 0
 
 
 def test_request_is_not_retried_if_its_engine_dies_at_the_first_byte(tmp_path: Path) -> None:
     with start(tmp_path) as service:
         assert service.post("/v1/die/head", bytes(tmp_path / "died"))[0] == 503
-        assert service.stop() == 0
 
 
 def test_stream_is_broken_if_its_engine_dies(tmp_path: Path) -> None:
@@ -496,7 +475,6 @@ def test_stream_is_broken_if_its_engine_dies(tmp_path: Path) -> None:
         assert error.value.partial == b"first"
         service.wait_for_log("worker is ready", 2)
         get_json(service, "/v1/echo")
-        assert service.stop() == 0
 
 
 @pytest.mark.parametrize(
@@ -537,7 +515,7 @@ def test_nothing_is_left_if_the_server_stops_while_an_engine_starts(tmp_path: Pa
 
 
 def test_engine_ends_if_its_server_is_killed(tmp_path: Path) -> None:
-    with start(tmp_path) as service:
+    with Service(tmp_path, script_with(append_engine(ON_SOCKET))) as service:
         engine = get_json(service, "/v1/echo")
         child, _ = get_json(service, "/v1/child/stubborn")
         service.process.kill()
@@ -546,7 +524,7 @@ def test_engine_ends_if_its_server_is_killed(tmp_path: Path) -> None:
 
 
 def test_open_streams_finish_before_the_server_stops(tmp_path: Path) -> None:
-    with start(tmp_path) as service:
+    with Service(tmp_path, script_with(append_engine(ON_SOCKET))) as service:
         engine = get_json(service, "/v1/echo")["pid"]
         with open_response(service, "/v1/hold/signal") as response:
             assert response.read1(100) == b"first"

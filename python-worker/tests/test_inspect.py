@@ -1,12 +1,12 @@
 """Tests `mosec.inspect`: reading a script's specification and checking the classes of a manifest."""
 
 import json
-import subprocess
 import sys
 from pathlib import Path
 from typing import Any
 
 import pytest
+from processes import run_python
 
 SERVICE = """
 import argparse, os, sys, threading
@@ -38,13 +38,8 @@ if __name__ == "__main__":
 
 
 def inspect(directory: Path, python_path: str, *argv: str) -> tuple[int, Any, str]:
-    done = subprocess.run(
-        [sys.executable, "-m", "mosec.inspect", *argv],
-        cwd=directory,
-        env={"PYTHONPATH": python_path, "PATH": "/usr/bin:/bin"},
-        capture_output=True,
-        text=True,
-        timeout=60,
+    done = run_python(
+        "-m", "mosec.inspect", *argv, cwd=directory, env={"PYTHONPATH": python_path, "PATH": "/usr/bin:/bin"}
     )
     (line,) = done.stdout.splitlines()
     return done.returncode, json.loads(line), done.stderr
@@ -82,13 +77,7 @@ def test_workers_of_a_module_run_with_dash_m_belong_to_the_main_module(tmp_path:
         "    server.intercept = lambda spec: print(json.dumps(spec))\n"
         "    s = Server()\n    s.append_worker(Echo)\n    s.run()\n"
     )
-    done = subprocess.run(
-        [sys.executable, "-m", "pkg.serve"],
-        cwd=tmp_path,
-        env={"PYTHONPATH": python_path},
-        capture_output=True,
-        text=True,
-    )
+    done = run_python("-m", "pkg.serve", cwd=tmp_path, env={"PYTHONPATH": python_path})
     spec = json.loads(done.stdout)
     assert spec["source"]["main"] is None
     assert (spec["stages"][0]["module"], spec["stages"][0]["class"]) == ("__main__", "Echo")

@@ -6,13 +6,12 @@ import os
 import signal
 import socket
 import subprocess
-import sys
 from pathlib import Path
 from typing import Any
 
 import numpy
 import pytest
-from processes import TIMEOUT, Service, wait_until
+from processes import TIMEOUT, Service, run_python, wait_until
 
 from mosec import Worker
 from mosec.errors import DecodingError, EncodingError, ServerError
@@ -171,13 +170,7 @@ def test_workers_use_the_plasma_path_set_by_the_script(tmp_path: Path) -> None:
 )
 def test_missing_package_error_names_the_package(python_path: str, name: str, module: str, requirement: str) -> None:
     code = f"import sys\nsys.modules[{module!r}] = None\nfrom mosec.mixin import {name}\nclass W({name}): pass\n"
-    done = subprocess.run(
-        [sys.executable, "-c", code],
-        env=os.environ | {"PYTHONPATH": python_path},
-        capture_output=True,
-        text=True,
-        timeout=TIMEOUT,
-    )
+    done = run_python("-c", code, env=os.environ | {"PYTHONPATH": python_path})
     last = done.stderr.splitlines()[-1]
     assert done.returncode == 1
     assert last.startswith(f"ImportError: {name} needs the ") and last.removesuffix("'").endswith(requirement), last

@@ -15,7 +15,7 @@ from typing import Any
 import msgpack
 import pytest
 from openapi_spec_validator import OpenAPIV31SpecValidator
-from processes import INVALID_JSON_ERROR, TIMEOUT, Service, is_running, wait_until
+from processes import INVALID_JSON_ERROR, TIMEOUT, Service, is_running, run_python, wait_until
 
 import mosec
 from mosec import _native as native
@@ -68,9 +68,7 @@ def test_stubs_match_the_module() -> None:
 
 def test_worker_must_be_started_by_an_agent() -> None:
     code = "from mosec import _native\n_native.Channel.attach()"
-    done = subprocess.run(
-        [sys.executable, "-c", code], stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=TIMEOUT
-    )
+    done = run_python("-c", code, stdin=subprocess.DEVNULL)
     assert done.returncode == 1
     assert "workers must be started by a node agent" in done.stderr.splitlines()[-1], done.stderr
     with pytest.raises(TypeError):
@@ -84,7 +82,7 @@ def test_unknown_program_is_rejected() -> None:
 
 def test_invalid_configuration_returns_an_exit_status() -> None:
     code = "import sys\nfrom mosec import _native\nsys.exit(_native.serve('{}', _native.StopHandle()))"
-    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=TIMEOUT)
+    done = run_python("-c", code)
     assert done.returncode == 1
     assert "Traceback" not in done.stderr and "panicked" not in done.stderr, done.stderr
     assert "server failed" in done.stderr and "missing field `spec`" in done.stderr, done.stderr

@@ -3,11 +3,11 @@
 import json
 import os
 import signal
-import subprocess
 import sys
 from pathlib import Path
 
 import pytest
+from processes import run_python
 
 from mosec import _native, commands
 
@@ -41,13 +41,8 @@ def test_worker_does_not_search_its_start_directory(tmp_path: Path, python_path:
     }
     sitecustomize = SITECUSTOMIZE.format(tests=str(Path(__file__).parent), spec=json.dumps(spec))
     (site / "sitecustomize.py").write_text(sitecustomize)
-    done = subprocess.run(
-        [sys.executable, *flags, "-m", "mosec.runner"],
-        cwd=start,
-        env=os.environ | {"PYTHONPATH": f"{site}{os.pathsep}{python_path}"},
-        capture_output=True,
-        text=True,
-        timeout=60,
+    done = run_python(
+        *flags, "-m", "mosec.runner", cwd=start, env=os.environ | {"PYTHONPATH": f"{site}{os.pathsep}{python_path}"}
     )
     assert done.returncode == 0, done.stderr
     calls, (payload,) = json.loads(done.stdout)

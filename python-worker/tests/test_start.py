@@ -2,12 +2,11 @@
 
 import json
 import os
-import subprocess
-import sys
 from pathlib import Path
 from typing import Any
 
 import pytest
+from processes import run_python
 
 from mosec._batching.forward import Forward
 from mosec._process import lifecycle
@@ -91,13 +90,7 @@ def make_spec(directory: Path, **changes: Any) -> dict[str, Any]:
 def run_worker(spec: dict[str, Any], python_path: str) -> tuple[dict[str, Any], str]:
     """Runs a worker process with one request. Returns its status, calls and responses, and its log."""
     harness = HARNESS.format(tests=str(Path(__file__).parent), spec=json.dumps(spec))
-    done = subprocess.run(
-        [sys.executable, "-c", harness],
-        env=os.environ | {"PYTHONPATH": python_path},
-        capture_output=True,
-        text=True,
-        timeout=60,
-    )
+    done = run_python("-c", harness, env=os.environ | {"PYTHONPATH": python_path})
     assert done.returncode == 0, done.stderr
     return json.loads(done.stdout.splitlines()[-1]), done.stderr
 

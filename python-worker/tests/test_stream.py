@@ -6,6 +6,7 @@ import signal
 import socket
 import time
 from collections.abc import Iterator
+from contextlib import chdir
 from http.client import HTTPConnection, HTTPResponse
 from pathlib import Path
 
@@ -92,14 +93,9 @@ REQUEST_TIMEOUT = 3.0
 @pytest.fixture(scope="module")
 def service(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Service]:
     directory = tmp_path_factory.mktemp("stream")
-    previous_directory = Path.cwd()
-    os.chdir(directory)
-    try:
-        with Service(directory, SCRIPT, "--timeout", str(int(REQUEST_TIMEOUT * 1000))) as service:
-            service.wait_for_log("worker is ready", 5)
-            yield service
-    finally:
-        os.chdir(previous_directory)
+    with chdir(directory), Service(directory, SCRIPT, "--timeout", str(int(REQUEST_TIMEOUT * 1000))) as service:
+        service.wait_for_log("worker is ready", 5)
+        yield service
 
 
 @pytest.fixture(autouse=True)
