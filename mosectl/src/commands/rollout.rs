@@ -155,12 +155,11 @@ async fn abort(args: Abort) -> Result {
     Ok(terminal::print(&text)?)
 }
 
-/// Returns the serving revision, or `None` if there is none or the status is unavailable.
+/// Returns the serving revision, or `None` if there is none, it must start again, or the status is unavailable.
 async fn serving_revision(cluster: &Cluster, pipeline: &PipelineName) -> Option<u64> {
     let report = fetch_report(cluster).await.ok()?;
-    report
-        .serving(pipeline.as_str())
-        .map(|revision| revision.revision)
+    let serving = report.serving(pipeline.as_str())?;
+    serving.is_serving().then_some(serving.revision)
 }
 
 fn revision_in_rollout(report: &Report, pipeline: &PipelineName) -> Option<Revision> {

@@ -31,7 +31,7 @@ _NO_RESPONSE = "did not respond"
 _MAX_ERRORS = 3
 # Time in which the main process of the engine can stop the others. The node agent kills this process after 5 s.
 _STOP_TIMEOUT = 3.0
-# The node agent creates this file while the engine sends data to clients (node-agent/src/pool/worker/engine_activity.rs).
+# The node agent creates this file while the engine sends data to clients (see its `engine_activity.rs`).
 _ACTIVITY_FILE = ".active"
 
 
