@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use mosec_tests::{Client, Cluster, Options, eventually};
+use mosec_tests::{Client, Cluster, Options, TIMEOUT, assert_contains, eventually};
 
 const SERVICE: &str = r#"
 from pathlib import Path
@@ -39,7 +39,7 @@ async fn get_text(client: &Client, name: &str) -> Option<String> {
 }
 
 async fn wait_for_text(client: &Client, name: &str, text: &str) -> anyhow::Result<()> {
-    eventually(text, Duration::from_secs(30), || async {
+    eventually(text, TIMEOUT, || async {
         (get_text(client, name).await? == text).then_some(())
     })
     .await
@@ -69,8 +69,9 @@ fn error_of(output: &Output) -> String {
 async fn control_plane_that_lost_all_disks_is_restored_under_load() -> anyhow::Result<()> {
     let mut cluster = Cluster::start(Options::default()).await?;
     for (name, text) in [("unchanged", "one"), ("updated", "one")] {
-        cluster.deploy(&write_service(&cluster, name, text)?).await?;
-        cluster.wait_for_route(0, &format!("/{name}")).await?;
+        cluster
+            .serve(&write_service(&cluster, name, text)?, &format!("/{name}"))
+            .await?;
     }
     let client = cluster.client(0);
     let file = cluster.dir().join("the.backup");
@@ -80,27 +81,24 @@ async fn control_plane_that_lost_all_disks_is_restored_under_load() -> anyhow::R
     let checked = cluster.mosectl(&["backup", "--check", &path])?;
     assert_eq!(created.stdout, checked.stdout);
     let text = String::from_utf8_lossy(&created.stdout).into_owned();
-    for expected in [
-        "cluster test  taken ",
-        "all checked",
-        "unchanged",
-        "updated",
-        "nodes 2",
-        "bundles 1",
-    ] {
-        assert!(text.contains(expected), "{expected:?} is missing in {text}");
-    }
+    assert_contains(
+        &text,
+        &[
+            "cluster test  taken ",
+            "all checked",
+            "unchanged",
+            "updated",
+            "nodes 2",
+            "bundles 1",
+        ],
+    );
     let error = error_of(&cluster.mosectl(&["backup", &path])?);
     assert!(error.contains("already exists"), "{error}");
 
     // Make changes that are not in the backup.
-    cluster
-        .deploy(&write_service(&cluster, "updated", "two")?)
-        .await?;
+    cluster.deploy(&write_service(&cluster, "updated", "two")?)?;
     wait_for_text(&client, "updated", "two").await?;
-    cluster
-        .deploy(&write_service(&cluster, "added", "added")?)
-        .await?;
+    cluster.deploy(&write_service(&cluster, "added", "added")?)?;
     wait_for_text(&client, "added", "added").await?;
     let added_revision = cluster.newest_revision("added")?;
 
@@ -128,26 +126,12 @@ async fn control_plane_that_lost_all_disks_is_restored_under_load() -> anyhow::R
         assert!(restored.status.success(), "{}", error_of(&restored));
         cluster.start_member(member)?;
     }
-    cluster
-        .wait_for_status("the agents are up again", Duration::from_secs(30), |status| {
-            status.nodes_up() == 2
-        })
-        .await?;
+    cluster.wait_for_nodes(2, TIMEOUT).await?;
     wait_for_text(&client, "updated", "one").await?;
-    eventually(
-        "the pipeline that is not in the backup is removed",
-        Duration::from_secs(30),
-        || async {
-            let response = client.post("/added", "{}").await.ok()?;
-            (response.status == 404).then_some(())
-        },
-    )
-    .await?;
+    client.post_until(404, "/added", "{}", TIMEOUT).await?;
     // The pipeline can be deployed again. New revision numbers are far above those in the backup, so that no number is
     // used twice.
-    cluster
-        .deploy(&write_service(&cluster, "added", "added again")?)
-        .await?;
+    cluster.deploy(&write_service(&cluster, "added", "added again")?)?;
     wait_for_text(&client, "added", "added again").await?;
     assert!(cluster.newest_revision("added")? > added_revision + 1_000_000);
     stop.store(true, Ordering::Relaxed);
@@ -160,7 +144,7 @@ async fn control_plane_that_lost_all_disks_is_restored_under_load() -> anyhow::R
     // After the restore, a member that loses its disk can copy its data from the others.
     cluster.kill_member_and_delete_data(2)?;
     cluster.start_member(2)?;
-    eventually("the member has the bundles", Duration::from_secs(30), || async {
+    eventually("the member has the bundles", TIMEOUT, || async {
         let bundles = fs::read_dir(cluster.dir().join("data-2/bundles")).ok()?;
         (bundles.count() >= 2).then_some(())
     })
@@ -189,10 +173,7 @@ fn check_that_invalid_backups_are_rejected(cluster: &Cluster, valid_backup: &Pat
     let bad = cluster.dir().join("bad.backup");
     fs::write(&bad, &valid[..valid.len() - 20])?;
     let error = restore_error(&bad, "test")?;
-    assert!(
-        error.contains("bad.backup is truncated in the final checksum"),
-        "{error}"
-    );
+    assert_contains(&error, &["bad.backup is truncated in the final checksum"]);
     let mut flipped = valid;
     let middle = flipped.len() / 2;
     flipped[middle] ^= 1;
@@ -213,25 +194,17 @@ async fn backup_fails_only_if_the_bundle_of_a_running_revision_is_missing() -> a
     let mut cluster = Cluster::start(Options::minimal()).await?;
     let client = cluster.client(0);
     let bundles = cluster.dir().join("data-1/bundles");
-    cluster
-        .deploy(&write_service(&cluster, "updated", "one")?)
-        .await?;
+    cluster.deploy(&write_service(&cluster, "updated", "one")?)?;
     let first = cluster.newest_revision("updated")?;
     let first_bundle: Vec<_> = fs::read_dir(&bundles)?.collect::<Result<_, _>>()?;
-    cluster
-        .deploy(&write_service(&cluster, "updated", "two")?)
-        .await?;
+    cluster.deploy(&write_service(&cluster, "updated", "two")?)?;
     wait_for_text(&client, "updated", "two").await?;
     let second = cluster.newest_revision("updated")?;
-    eventually(
-        "the first revision is retired",
-        Duration::from_secs(30),
-        || async {
-            let status = cluster.run_mosectl(&["status", "--output", "json"]).ok()?;
-            let status: serde_json::Value = serde_json::from_str(&status).ok()?;
-            (!status.to_string().contains(&format!("\"revision\":{first},"))).then_some(())
-        },
-    )
+    eventually("the first revision is retired", TIMEOUT, || async {
+        let status = cluster.run_mosectl(&["status", "--output", "json"]).ok()?;
+        let status: serde_json::Value = serde_json::from_str(&status).ok()?;
+        (!status.to_string().contains(&format!("\"revision\":{first},"))).then_some(())
+    })
     .await?;
     for file in first_bundle {
         fs::remove_file(file.path())?;
@@ -252,13 +225,14 @@ async fn backup_fails_only_if_the_bundle_of_a_running_revision_is_missing() -> a
     let rejected = cluster.mosectl(&["backup", &incomplete])?;
     let error = error_of(&rejected);
     assert_eq!(rejected.status.code(), Some(1), "{error}");
-    for expected in [
-        &*format!("the code of updated {second} is missing (needed to run updated {second})"),
-        "the backup lacks 1 of the code bundles that revisions need",
-        "--allow-missing",
-    ] {
-        assert!(error.contains(expected), "{expected:?} is missing in {error}");
-    }
+    assert_contains(
+        &error,
+        &[
+            &*format!("the code of updated {second} is missing (needed to run updated {second})"),
+            "the backup lacks 1 of the code bundles that revisions need",
+            "--allow-missing",
+        ],
+    );
     assert!(!Path::new(&incomplete).exists());
     let created = cluster.mosectl(&["backup", "--allow-missing", &incomplete])?;
     assert!(created.status.success(), "{}", error_of(&created));

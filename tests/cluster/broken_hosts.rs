@@ -2,23 +2,19 @@
 
 use std::time::{Duration, Instant};
 
-use mosec_tests::{Cluster, Load, Options, eventually, kill, services};
+use mosec_tests::{Cluster, Options, kill, service_manifest, wait_until};
 
 /// Ten times the usual duration of three failed starts and a successful one.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 fn manifest(max_wait: &str) -> String {
-    format!(
-        "pipeline: moved
-source: {}
-timeout: 20s
+    let settings = format!(
+        "timeout: 20s
 stages:
   - {{name: only, worker: \"pair:First\", replicas: 2, max_wait: {max_wait}, timeout: 20s}}
-routes:
-  - {{path: /moved, stages: [only]}}
-",
-        services().display()
-    )
+"
+    );
+    service_manifest("moved", &settings)
 }
 
 /// Waits until both replicas are ready on these nodes.
@@ -39,19 +35,10 @@ async fn wait_for_replicas_on(cluster: &Cluster, nodes: [&str; 2]) -> anyhow::Re
 
 #[tokio::test(flavor = "multi_thread")]
 async fn replicas_move_away_from_a_host_on_which_they_cannot_start() -> anyhow::Result<()> {
-    let mut cluster = Cluster::start(Options {
-        members: 1,
-        ..Options::default()
-    })
-    .await?;
-    cluster.deploy(&manifest("1ms")).await?;
-    cluster.wait_for_route(0, "/moved").await?;
+    let mut cluster = Cluster::start(Options::one_member()).await?;
+    cluster.serve(&manifest("1ms"), "/moved").await?;
     wait_for_replicas_on(&cluster, ["a", "b"]).await?;
-    let load = Load {
-        concurrency: 4,
-        ..Load::new(cluster.client(0), "/moved")
-    }
-    .start();
+    let load = cluster.client(0).start_load("/moved", 4);
 
     // If a replica crashes and cannot restart, it moves to another node.
     cluster.break_python("a")?;
@@ -73,15 +60,13 @@ async fn replicas_move_away_from_a_host_on_which_they_cannot_start() -> anyhow::
     let (failed_starts, registrations) = (count_failed_starts(&log), count_registrations(&log));
     cluster.start_agent("a")?;
     // Until then, the leader still knows the failed starts, and the status shows the killed agent as up.
-    eventually("the agent has registered again", TIMEOUT, || async {
-        (count_registrations(&cluster.agents["a"].log()) > registrations).then_some(())
+    wait_until("the agent has registered again", TIMEOUT, || {
+        count_registrations(&cluster.agents["a"].log()) > registrations
     })
     .await?;
-    cluster
-        .wait_for_status("both agents are up", TIMEOUT, |status| status.nodes_up() == 2)
-        .await?;
+    cluster.wait_for_nodes(2, TIMEOUT).await?;
     let started = Instant::now();
-    cluster.deploy(&manifest("2ms")).await?;
+    cluster.deploy(&manifest("2ms"))?;
     assert!(started.elapsed() < TIMEOUT, "it took {:?}", started.elapsed());
     wait_for_replicas_on(&cluster, ["b", "b"]).await?;
     let log = cluster.agents["a"].log();

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use mosec_tests::{Client, Cluster, Options, eventually, python};
+use mosec_tests::{Client, Cluster, Options, TIMEOUT, assert_contains, eventually, python, wait_until};
 
 /// A worker that returns the text of a file in its source directory, and a value from the package `required_thing` if it
 /// is installed.
@@ -50,7 +50,7 @@ fn manifest(dir: &Path, replicas: u32, settings: &str) -> String {
 }
 
 async fn wait_for_text(client: &Client, text: &str) -> anyhow::Result<serde_json::Value> {
-    eventually(text, Duration::from_secs(30), || async {
+    eventually(text, TIMEOUT, || async {
         let response = client.post("/text", "{}").await.ok()?.json().ok()?;
         (response["text"] == text).then_some(response)
     })
@@ -63,7 +63,7 @@ async fn restart_workers(cluster: &Cluster) -> anyhow::Result<()> {
         mosec_tests::kill(worker.pid.unwrap_or_default())?;
     }
     cluster
-        .wait_for_status("all workers have restarted", Duration::from_secs(30), |status| {
+        .wait_for_status("all workers have restarted", TIMEOUT, |status| {
             let workers = status.workers("text", "only");
             !workers.is_empty()
                 && workers
@@ -89,8 +89,7 @@ async fn deployed_service_does_not_need_its_source_directory() -> anyhow::Result
     .await?;
     let dir = cluster.dir().join("service");
     write_service(&dir, "one")?;
-    cluster.deploy(&manifest(&dir, 2, "")).await?;
-    cluster.wait_for_route(0, "/text").await?;
+    cluster.serve(&manifest(&dir, 2, ""), "/text").await?;
     let client = cluster.client(0);
     wait_for_text(&client, "ONE").await?;
 
@@ -98,15 +97,13 @@ async fn deployed_service_does_not_need_its_source_directory() -> anyhow::Result
     let leader = cluster.leader()?;
     let stopped_member = if leader == 1 { 2 } else { 1 };
     // Wait until this member has the first bundle, because a deployment does not wait for slow members.
-    eventually(
-        "the member has the first bundle",
-        Duration::from_secs(30),
-        || async { (bundle_count(&cluster, stopped_member) == 1).then_some(()) },
-    )
+    wait_until("the member has the first bundle", TIMEOUT, || {
+        bundle_count(&cluster, stopped_member) == 1
+    })
     .await?;
     cluster.kill_member(stopped_member)?;
     fs::write(dir.join("text.txt"), "two")?;
-    cluster.deploy(&manifest(&dir, 2, "")).await?;
+    cluster.deploy(&manifest(&dir, 2, ""))?;
     wait_for_text(&client, "TWO").await?;
     assert_eq!(
         (
@@ -116,11 +113,9 @@ async fn deployed_service_does_not_need_its_source_directory() -> anyhow::Result
         (2, 1)
     );
     cluster.start_member(stopped_member)?;
-    eventually(
-        "the restarted member has the bundle",
-        Duration::from_secs(30),
-        || async { (bundle_count(&cluster, stopped_member) == 2).then_some(()) },
-    )
+    wait_until("the restarted member has the bundle", TIMEOUT, || {
+        bundle_count(&cluster, stopped_member) == 2
+    })
     .await?;
 
     fs::remove_dir_all(&dir)?;
@@ -129,11 +124,7 @@ async fn deployed_service_does_not_need_its_source_directory() -> anyhow::Result
 
     // Roll back to the first bundle, which the new node b has never stored.
     cluster.join_agent("b")?;
-    cluster
-        .wait_for_status("both agents are up", Duration::from_secs(30), |status| {
-            status.nodes_up() == 2
-        })
-        .await?;
+    cluster.wait_for_nodes(2, TIMEOUT).await?;
     cluster.run_mosectl(&["rollback", "text"])?;
     wait_for_text(&client, "ONE").await?;
     let mut nodes: Vec<_> = cluster
@@ -192,8 +183,7 @@ async fn requirements_are_installed_or_the_revision_fails() -> anyhow::Result<()
     let cluster = Cluster::start(Options::minimal()).await?;
     let dir = cluster.dir().join("service");
     write_service(&dir, "one")?;
-    cluster.deploy(&manifest(&dir, 2, "")).await?;
-    cluster.wait_for_route(0, "/text").await?;
+    cluster.serve(&manifest(&dir, 2, ""), "/text").await?;
     let client = cluster.client(0);
     assert_eq!(
         wait_for_text(&client, "ONE").await?["value"],
@@ -206,13 +196,14 @@ async fn requirements_are_installed_or_the_revision_fails() -> anyhow::Result<()
     let started = Instant::now();
     let error = error_of(&cluster.mosectl(&["deploy", "--timeout", "60s", &file])?);
     assert!(started.elapsed() < Duration::from_secs(60));
-    for expected in [
-        "cannot install the requirements",
-        "no-such-thing==9.9",
-        "keeps serving",
-    ] {
-        assert!(error.contains(expected), "{expected:?} is missing in {error}");
-    }
+    assert_contains(
+        &error,
+        &[
+            "cannot install the requirements",
+            "no-such-thing==9.9",
+            "keeps serving",
+        ],
+    );
     wait_for_text(&client, "ONE").await?;
 
     create_wheel(cluster.dir())?;
@@ -221,9 +212,7 @@ async fn requirements_are_installed_or_the_revision_fails() -> anyhow::Result<()
         cluster.dir().display()
     );
     fs::write(dir.join("requirements.txt"), requirements)?;
-    cluster
-        .deploy(&manifest(&dir, 2, "requirements: requirements.txt\n"))
-        .await?;
+    cluster.deploy(&manifest(&dir, 2, "requirements: requirements.txt\n"))?;
     assert_eq!(wait_for_text(&client, "TWO").await?["value"], 42);
     restart_workers(&cluster).await?;
     assert_eq!(wait_for_text(&client, "TWO").await?["value"], 42);
@@ -241,14 +230,15 @@ async fn requirements_are_installed_or_the_revision_fails() -> anyhow::Result<()
     let file = cluster.write_manifest(&manifest(&dir, 1, ""))?;
     let deploy = ["deploy", "--max-bundle-size", "100KiB", &file];
     let error = error_of(&cluster.mosectl(&deploy)?);
-    for expected in [
-        "weights.bin (781.2 KiB)",
-        "100.0 KiB",
-        ".mosecignore",
-        "--max-bundle-size",
-    ] {
-        assert!(error.contains(expected), "{expected:?} is missing in {error}");
-    }
+    assert_contains(
+        &error,
+        &[
+            "weights.bin (781.2 KiB)",
+            "100.0 KiB",
+            ".mosecignore",
+            "--max-bundle-size",
+        ],
+    );
     fs::write(dir.join(".mosecignore"), "*.bin\n")?;
     cluster.run_mosectl(&deploy)?;
 

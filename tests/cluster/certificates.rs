@@ -4,7 +4,9 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use mosec_tests::{Cluster, Daemon, Load, Options, Port, descendants, eventually, open_ports, services};
+use mosec_tests::{
+    Cluster, Daemon, Options, Port, TIMEOUT, assert_contains, descendants, eventually, open_ports, wait_until,
+};
 use mosec_wire::control::endpoint::joining_channel;
 use mosec_wire::control::proto::StatusRequest;
 use mosec_wire::control::proto::control_plane_client::ControlPlaneClient;
@@ -15,20 +17,7 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tonic::Code;
 
-fn manifest() -> String {
-    format!(
-        "pipeline: pair
-source: {}
-timeout: 20s
-stages:
-  - {{name: first, worker: \"pair:First\", replicas: 2, timeout: 20s, node_selector: {{zone: a}}}}
-  - {{name: second, worker: \"pair:Second\", replicas: 2, max_batch_size: 8, max_wait: 2ms, node_selector: {{zone: b}}}}
-routes:
-  - {{path: /pair, stages: [first, second]}}
-",
-        services().display()
-    )
-}
+use crate::fixtures::pair_on_two_nodes;
 
 /// Counts the certificate renewals in a daemon's log.
 fn renewal_count(daemon: &Daemon) -> usize {
@@ -46,23 +35,11 @@ async fn certificates_are_renewed_under_load_without_failed_requests() -> anyhow
         ..Options::default()
     };
     let mut cluster = Cluster::start(options).await?;
-    cluster.deploy(&manifest()).await?;
-    cluster.wait_for_route(0, "/pair").await?;
-    let load = Load {
-        concurrency: 8,
-        ..Load::new(cluster.client(0), "/pair")
-    }
-    .start();
+    cluster.serve(&pair_on_two_nodes(), "/pair").await?;
+    let load = cluster.client(0).start_load("/pair", 8);
     // After the second renewal, the first certificate has expired.
-    eventually(
-        "all certificates have been renewed twice",
-        Duration::from_secs(60),
-        || async {
-            let renewed_twice = cluster.daemons().all(|daemon| renewal_count(daemon) >= 2);
-            renewed_twice.then_some(())
-        },
-    )
-    .await?;
+    let renewed_twice = || cluster.daemons().all(|daemon| renewal_count(daemon) >= 2);
+    wait_until("two renewals of each certificate", 2 * TIMEOUT, renewed_twice).await?;
     let report = load.stop_and_expect_success().await;
     eprintln!("{report}");
 
@@ -78,29 +55,21 @@ async fn certificates_are_renewed_under_load_without_failed_requests() -> anyhow
     cluster.kill_agent("b")?;
     cluster.start_agent("b")?;
     let client = cluster.client(0);
-    eventually("the agent serves again", Duration::from_secs(30), || async {
-        let response = client.post("/pair", "{\"id\": 0}").await.ok()?;
-        (response.status == 200).then_some(())
-    })
-    .await?;
+    client.post_until(200, "/pair", "{\"id\": 0}", TIMEOUT).await?;
 
     // A replaced member joins with a token. As soon as it can vote, the control plane tolerates the failure of another
     // member.
     cluster.replace_member(3)?;
-    eventually("the new member can vote", Duration::from_secs(30), || async {
+    eventually("the new member can vote", TIMEOUT, || async {
         let log = cluster.members[&3].log();
         (log.contains("joined the cluster") && log.contains("in sync; this member may vote")).then_some(())
     })
     .await?;
     cluster.kill_member(1)?;
-    eventually(
-        "the control plane accepts changes again",
-        Duration::from_secs(30),
-        || async {
-            let created = cluster.run_mosectl(&["token", "create", "--role", "viewer", "--name", "vera"]);
-            created.ok().map(drop)
-        },
-    )
+    eventually("the control plane accepts changes again", TIMEOUT, || async {
+        let created = cluster.run_mosectl(&["token", "create", "--role", "viewer", "--name", "vera"]);
+        created.ok().map(drop)
+    })
     .await?;
 
     let tokens = cluster.run_mosectl(&["token", "list", "--output", "json"])?;
@@ -140,7 +109,7 @@ async fn only_the_http_port_responds_without_a_certificate() -> anyhow::Result<(
     const HTTP: &[u8] = b"GET /metrics HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n";
     const HTTP2: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
     let cluster = Cluster::start(Options::default()).await?;
-    cluster.deploy(&manifest()).await?;
+    cluster.deploy(&pair_on_two_nodes())?;
     let ca_pem = std::fs::read_to_string(cluster.dir().join("ca/ca.pem"))?;
     let fingerprint = Fingerprint::of_pem(&ca_pem)?;
     // A client that trusts the cluster's CA, but has a certificate of another CA.
@@ -242,10 +211,7 @@ async fn permission_error_contains_the_rejected_command() -> anyhow::Result<()> 
         let args: Vec<_> = args.chain([identity.as_str()]).collect();
         let output = cluster.mosectl(&args)?;
         let text = String::from_utf8_lossy(&output.stderr);
-        assert!(
-            text.contains("agent/a may not run ") && text.contains(&format!("`mosectl {command}`")),
-            "{command}: {text}"
-        );
+        assert_contains(&text, &["agent/a may not run ", &format!("`mosectl {command}`")]);
     }
     cluster.clean_up();
     Ok(())

@@ -4,33 +4,24 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use hyper::Method;
-use mosec_tests::{Cluster, Options, eventually, services};
+use mosec_tests::{Cluster, Options, eventually, service_manifest};
 use serde_json::json;
 
 fn manifest() -> String {
-    format!(
-        "pipeline: disconnects
-source: {}
-timeout: 60s
+    service_manifest(
+        "disconnects",
+        "timeout: 60s
 stages:
-  - {{name: prepare, worker: \"disconnects:Prepare\", node_selector: {{zone: a}}}}
-  - {{name: run, worker: \"disconnects:Run\", node_selector: {{zone: b}}, max_batch_size: 2, max_wait: 60s, timeout: 60s}}
-routes:
-  - {{path: /disconnects, stages: [prepare, run]}}
+  - {name: prepare, worker: \"disconnects:Prepare\", node_selector: {zone: a}}
+  - {name: run, worker: \"disconnects:Run\", node_selector: {zone: b}, max_batch_size: 2, max_wait: 60s, timeout: 60s}
 ",
-        services().display()
     )
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn worker_detects_which_client_of_a_batch_has_disconnected() -> anyhow::Result<()> {
-    let cluster = Cluster::start(Options {
-        members: 1,
-        ..Options::default()
-    })
-    .await?;
-    cluster.deploy(&manifest()).await?;
-    cluster.wait_for_route(0, "/disconnects").await?;
+    let cluster = Cluster::start(Options::one_member()).await?;
+    cluster.serve(&manifest(), "/disconnects").await?;
     let log = cluster.dir().join("log");
     let body = Bytes::from(json!({"log": log}).to_string());
     let send = |name: &'static str| {

@@ -3,34 +3,16 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use mosec_tests::{Cluster, Load, Options, descendants, eventually, kill, services};
+use mosec_tests::{Cluster, Load, Options, TIMEOUT, descendants, eventually, kill};
 
-fn manifest() -> String {
-    format!(
-        "pipeline: pair
-source: {}
-timeout: 20s
-stages:
-  - {{name: first, worker: \"pair:First\", replicas: 2, timeout: 20s, node_selector: {{zone: a}}}}
-  - {{name: second, worker: \"pair:Second\", replicas: 2, max_batch_size: 8, max_wait: 2ms, node_selector: {{zone: b}}}}
-routes:
-  - {{path: /pair, stages: [first, second]}}
-",
-        services().display()
-    )
-}
+use crate::fixtures::pair_on_two_nodes;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn requests_and_restarts_work_without_the_control_plane() -> anyhow::Result<()> {
     let mut cluster = Cluster::start(Options::default()).await?;
-    cluster.deploy(&manifest()).await?;
-    cluster.wait_for_route(0, "/pair").await?;
+    cluster.serve(&pair_on_two_nodes(), "/pair").await?;
     let workers = cluster.status()?.workers("pair", "first");
-    let load = Load {
-        concurrency: 16,
-        ..Load::new(cluster.client(0), "/pair")
-    }
-    .start();
+    let load = cluster.client(0).start_load("/pair", 16);
     let wait_for_requests = || load.wait_for_requests(500, Duration::from_secs(20));
     wait_for_requests().await?;
     for member in cluster.members.values_mut() {
@@ -62,16 +44,12 @@ async fn requests_and_restarts_work_without_the_control_plane() -> anyhow::Resul
         cluster.start_member(member)?;
     }
     cluster
-        .wait_for_status(
-            "the control plane knows all processes",
-            Duration::from_secs(30),
-            |status| {
-                let workers = [status.workers("pair", "first"), status.workers("pair", "second")].concat();
-                status.nodes_up() == 2
-                    && workers.len() == 4
-                    && workers.iter().all(|worker| worker.state == "ready")
-            },
-        )
+        .wait_for_status("the control plane knows all processes", TIMEOUT, |status| {
+            let workers = [status.workers("pair", "first"), status.workers("pair", "second")].concat();
+            status.nodes_up() == 2
+                && workers.len() == 4
+                && workers.iter().all(|worker| worker.state == "ready")
+        })
         .await?;
     check_responses(&cluster).await?;
     cluster.clean_up();
@@ -81,11 +59,9 @@ async fn requests_and_restarts_work_without_the_control_plane() -> anyhow::Resul
 /// Waits for a successful response, and checks that all further requests succeed.
 async fn check_responses(cluster: &Cluster) -> anyhow::Result<()> {
     let client = cluster.client(0);
-    eventually("a successful response", Duration::from_secs(20), || async {
-        let response = client.post("/pair", "{\"id\": 0}").await.ok()?;
-        (response.status == 200).then_some(())
-    })
-    .await?;
+    client
+        .post_until(200, "/pair", "{\"id\": 0}", Duration::from_secs(20))
+        .await?;
     let report = Load {
         concurrency: 16,
         max_requests: 300,

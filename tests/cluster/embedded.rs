@@ -1,32 +1,17 @@
 //! Tests services that are started with `python server.py`, without a cluster.
 
-use std::time::Duration;
-
 use mosec_tests::{
-    Client, Daemon, Load, descendants, eventually, process_exists, python, services, shared_memory_files,
+    Daemon, Load, TIMEOUT, assert_contains, descendants, eventually, process_exists, python, services,
+    shared_memory_files, wait_until,
 };
 use rustix::process::Signal;
 
-const TIMEOUT: Duration = Duration::from_secs(30);
-
-async fn start_server(dir: &std::path::Path) -> anyhow::Result<(Daemon, Client)> {
-    let script = services().join("pair.py").to_string_lossy().into_owned();
-    let args = [
-        script,
-        "--address=127.0.0.1".into(),
-        "--port=0".into(),
-        "--timeout=10000".into(),
-    ];
-    let daemon = Daemon::start("server", dir, &python(), &args)?;
-    let address = daemon.wait_for_log("http service is running", "addr").await?;
-    let client = Client::new(&address);
-    Ok((daemon, client))
-}
+use crate::fixtures::start_server;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn server_finishes_requests_and_stops_its_workers_after_sigterm() -> anyhow::Result<()> {
     let dir = tempfile::tempdir()?;
-    let (mut server, client) = start_server(dir.path()).await?;
+    let (mut server, client) = start_server(dir.path(), "pair.py", "--timeout=10000").await?;
     let load = Load {
         concurrency: 32,
         max_requests: 1000,
@@ -42,12 +27,13 @@ async fn server_finishes_requests_and_stops_its_workers_after_sigterm() -> anyho
     );
 
     let metrics = client.get("/metrics").await?.text();
-    for line in [
-        "mosec_service_throughput_total{code=\"200\",endpoint=\"/inference\"} 1000\n",
-        "mosec_service_process_duration_second_count{connection=\"total\",stage=\"total\"} 1000\n",
-    ] {
-        assert!(metrics.contains(line), "{line} is missing in {metrics}");
-    }
+    assert_contains(
+        &metrics,
+        &[
+            "mosec_service_throughput_total{code=\"200\",endpoint=\"/inference\"} 1000\n",
+            "mosec_service_process_duration_second_count{connection=\"total\",stage=\"total\"} 1000\n",
+        ],
+    );
     assert!(metrics.ends_with("# EOF\n"), "{metrics}");
 
     // The service is running as soon as each stage has one ready worker.
@@ -78,12 +64,8 @@ async fn server_finishes_requests_and_stops_its_workers_after_sigterm() -> anyho
 #[tokio::test(flavor = "multi_thread")]
 async fn killed_workers_are_replaced_and_a_killed_server_leaves_nothing_behind() -> anyhow::Result<()> {
     let dir = tempfile::tempdir()?;
-    let (mut server, client) = start_server(dir.path()).await?;
-    let load = Load {
-        concurrency: 16,
-        ..Load::new(client, "/inference")
-    }
-    .start();
+    let (mut server, client) = start_server(dir.path(), "pair.py", "--timeout=10000").await?;
+    let load = client.start_load("/inference", 16);
     for _ in 0..4 {
         let sent = load.sent();
         let killed_worker = descendants(server.pid())
@@ -105,8 +87,8 @@ async fn killed_workers_are_replaced_and_a_killed_server_leaves_nothing_behind()
 
     let (pid, workers) = (server.pid(), descendants(server.pid()));
     server.kill()?;
-    eventually("the workers of the server exit", TIMEOUT, || async {
-        (!workers.iter().any(|&worker| process_exists(worker))).then_some(())
+    wait_until("the workers of the server exit", TIMEOUT, || {
+        !workers.iter().any(|&worker| process_exists(worker))
     })
     .await?;
     assert_eq!(

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use mosec_tests::{Client, Cluster, Options, eventually, services};
+use mosec_tests::{Client, Cluster, Options, services, wait_until};
 use tokio::task::JoinSet;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -38,9 +38,8 @@ if __name__ == '__main__':
 
 async fn start_cluster() -> anyhow::Result<Cluster> {
     let cluster = Cluster::start(Options {
-        members: 1,
         gateways: 2,
-        ..Options::default()
+        ..Options::one_member()
     })
     .await?;
     deploy(&cluster, 0)?;
@@ -89,8 +88,8 @@ impl Streams {
     /// Waits until as many streams are complete as are open at the same time.
     async fn wait_for_next(&self) -> anyhow::Result<()> {
         let before = self.complete.load(Ordering::Relaxed);
-        eventually("streams are complete", TIMEOUT, || async {
-            (self.complete.load(Ordering::Relaxed) >= before + STREAMS as u64).then_some(())
+        wait_until("streams are complete", TIMEOUT, || {
+            self.complete.load(Ordering::Relaxed) >= before + STREAMS as u64
         })
         .await
     }
@@ -115,8 +114,8 @@ async fn streams_are_complete_or_visibly_broken() -> anyhow::Result<()> {
     for _ in 0..2 {
         let before = streams.interrupted();
         cluster.kill_worker("engines", "python_1")?;
-        eventually("streams are interrupted", TIMEOUT, || async {
-            (streams.interrupted() > before).then_some(())
+        wait_until("streams are interrupted", TIMEOUT, || {
+            streams.interrupted() > before
         })
         .await?;
         streams.wait_for_next().await?;

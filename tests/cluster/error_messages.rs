@@ -3,53 +3,39 @@
 use std::time::{Duration, Instant};
 
 use hyper::Method;
-use mosec_tests::{Cluster, Options, eventually, services};
+use mosec_tests::{Cluster, Options, assert_contains, service_manifest, services};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn rejected_requests_get_the_documented_errors() -> anyhow::Result<()> {
     let mut cluster = Cluster::start(Options::minimal()).await?;
-    let manifest = format!(
-        "pipeline: slow
-source: {}
-timeout: 10s
+    let manifest = service_manifest(
+        "slow",
+        "timeout: 10s
 capacity: 4
 max_request_size: 1KiB
 stages:
-  - {{name: first, worker: \"pair:First\", timeout: 10s}}
-routes:
-  - {{path: /slow, stages: [first]}}
+  - {name: first, worker: \"pair:First\", timeout: 10s}
 ",
-        services().display()
     );
-    cluster.deploy(&manifest).await?;
-    cluster.wait_for_route(0, "/slow").await?;
+    cluster.serve(&manifest, "/slow").await?;
     let client = cluster.client(0);
 
     let response = client.post("/nowhere", "{}").await?;
-    assert_eq!((response.status, response.text().as_str()), (404, ""));
+    response.assert_is(404, "");
     let response = client.get("/slow").await?;
     assert_eq!(
         (response.status, response.headers["allow"].to_str()?),
         (405, "POST")
     );
     let response = client.post("/slow", "{\"id\": ").await?;
-    assert_eq!(
-        (response.status, response.text().as_str()),
-        (400, "decoding error: Expecting value: line 1 column 8 (char 7)")
-    );
+    response.assert_is(400, "decoding error: Expecting value: line 1 column 8 (char 7)");
     let response = client.post("/slow", "[1]").await?;
-    assert_eq!(
-        (response.status, response.text().as_str()),
-        (
-            422,
-            "request validation error: expected an object with the key 'id'"
-        )
+    response.assert_is(
+        422,
+        "request validation error: expected an object with the key 'id'",
     );
     let response = client.post("/slow", vec![b' '; 2000]).await?;
-    assert_eq!(
-        (response.status, response.text().as_str()),
-        (413, "request body is too large")
-    );
+    response.assert_is(413, "request body is too large");
 
     // The worker accepts two batches of one request, and the queue four more requests. Most of these 40 simultaneous
     // requests are rejected.
@@ -80,20 +66,12 @@ routes:
     );
 
     cluster.kill_agent("a")?;
-    let response = eventually("requests are rejected", Duration::from_secs(20), || async {
-        client
-            .post("/slow", "{\"id\": 1}")
-            .await
-            .ok()
-            .filter(|response| response.status == 503)
-    })
-    .await?;
+    let response = client
+        .post_until(503, "/slow", "{\"id\": 1}", Duration::from_secs(20))
+        .await?;
     assert!(response.headers.contains_key("retry-after"), "{response:?}");
     let response = client.send(Method::GET, "/", &[], Default::default()).await?;
-    assert_eq!(
-        (response.status, response.text().as_str()),
-        (200, "MOSEC service")
-    );
+    response.assert_is(200, "MOSEC service");
     cluster.clean_up();
     Ok(())
 }
@@ -134,10 +112,7 @@ async fn errors_of_deployments_name_the_problem() -> anyhow::Result<()> {
     let output = cluster.mosectl(&["deploy", "--timeout", "60s", &file])?;
     assert!(!output.status.success() && started.elapsed() < Duration::from_secs(60));
     let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
-    assert!(
-        stderr.contains("RuntimeError: no model here") && stderr.contains("invalid_workers.py"),
-        "{stderr}"
-    );
+    assert_contains(&stderr, &["RuntimeError: no model here", "invalid_workers.py"]);
     let status = cluster.run_mosectl(&["status"])?;
     assert!(status.contains("RuntimeError: no model here"), "{status}");
     cluster.clean_up();

@@ -1,11 +1,8 @@
 //! Tests that two processes cannot use the same port or data directory.
 
 use std::net::{TcpListener, UdpSocket};
-use std::time::Duration;
 
-use mosec_tests::{Cluster, Daemon, Options, binary, python};
-
-const TIMEOUT: Duration = Duration::from_secs(30);
+use mosec_tests::{Cluster, Daemon, Options, TIMEOUT, assert_contains, binary, python};
 
 async fn start_cluster() -> anyhow::Result<Cluster> {
     let options = Options {
@@ -99,10 +96,7 @@ async fn join_token_stays_valid_if_the_port_is_in_use() -> anyhow::Result<()> {
         ]);
         let args = [common_args.clone(), conflicting_args].concat();
         let log = run_failing(&cluster, name, program, &args).await?;
-        assert!(
-            log.contains(&expected) && log.contains("Address already in use"),
-            "{log}"
-        );
+        assert_contains(&log, &[&expected, "Address already in use"]);
         let args = [common_args, free_args].concat();
         let daemon = Daemon::start(name, cluster.dir(), &binary(program), &args)?;
         let joined = daemon.wait_for_log("joined the cluster", "identity").await?;

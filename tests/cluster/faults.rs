@@ -2,38 +2,26 @@
 
 use std::time::{Duration, Instant};
 
-use mosec_tests::{
-    Client, Cluster, Daemon, Load, Options, RunningLoad, Worker, eventually, python, services,
-};
+use mosec_tests::{Cluster, Options, Worker, eventually, service_manifest};
 use rustix::process::Signal;
+
+use crate::fixtures::start_server;
 
 /// Long enough for busy machines.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 fn manifest(replicas: u32, load_seconds: u32) -> String {
-    format!(
-        "pipeline: faults
-source: {}
-timeout: 20s
+    let settings = format!(
+"timeout: 20s
 stages:
   - {{name: only, worker: \"faults:Faulty\", replicas: {replicas}, timeout: 20s, env: {{LOAD_SECONDS: {load_seconds}}}}}
-routes:
-  - {{path: /faults, stages: [only]}}
-",
-        services().display()
-    )
-}
-
-fn start_load(client: Client, path: &str) -> RunningLoad {
-    let load = Load {
-        concurrency: 8,
-        ..Load::new(client, path)
-    };
-    load.start()
+"
+);
+    service_manifest("faults", &settings)
 }
 
 /// Waits until all workers are ready after this total number of restarts.
-async fn wait_until_ready(cluster: &Cluster, restarts: u64) -> anyhow::Result<()> {
+pub(crate) async fn wait_until_ready(cluster: &Cluster, restarts: u64) -> anyhow::Result<()> {
     let are_ready = |workers: &[Worker]| {
         workers.iter().map(|worker| worker.restarts).sum::<u64>() == restarts
             && workers.iter().all(|worker| worker.state == "ready")
@@ -50,10 +38,10 @@ async fn crashing_request_affects_only_its_worker() -> anyhow::Result<()> {
     let cluster = Cluster::start(Options::minimal()).await?;
     // Workers need 6 s to start. If the crashing request were retried, it would crash all three workers, and the
     // pipeline would be down for that time.
-    cluster.deploy(&manifest(3, 6)).await?;
+    cluster.deploy(&manifest(3, 6))?;
     wait_until_ready(&cluster, 0).await?;
     cluster.wait_for_route(0, "/faults").await?;
-    let load = start_load(cluster.client(0), "/faults");
+    let load = cluster.client(0).start_load("/faults", 8);
     for (restarts, fault) in [(1, "exit"), (2, "segfault")] {
         load.wait_for_requests(100, TIMEOUT).await?;
         let body = format!("{{\"fault\": \"{fault}\"}}");
@@ -76,24 +64,11 @@ async fn crashing_request_affects_only_its_worker() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Starts a service with one worker, without a cluster.
-async fn start_server(dir: &std::path::Path) -> anyhow::Result<(Daemon, Client)> {
-    let args = [
-        services().join("faults.py").to_string_lossy().into_owned(),
-        "--address=127.0.0.1".into(),
-        "--port=0".into(),
-        "--timeout=1000".into(),
-        "--forward-grace=3s".into(),
-    ];
-    let server = Daemon::start("server", dir, &python(), &args)?;
-    let address = server.wait_for_log("http service is running", "addr").await?;
-    Ok((server, Client::new(&address)))
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn hanging_worker_is_replaced_and_does_not_delay_shutdown() -> anyhow::Result<()> {
     let dir = tempfile::tempdir()?;
-    let (mut server, client) = start_server(dir.path()).await?;
+    let flags = "--timeout=1000 --forward-grace=3s";
+    let (mut server, client) = start_server(dir.path(), "faults.py", flags).await?;
     let is_serving = || async {
         let response = client.post("/inference", "{\"id\": 1}").await.ok()?;
         (response.status == 200).then_some(())
@@ -149,9 +124,8 @@ async fn no_request_fails_while_many_workers_start() -> anyhow::Result<()> {
     // A small machine needs minutes to start 300 workers.
     let workers = std::env::var("MOSEC_TEST_STARTS").map_or(Ok(40), |text| text.parse::<u32>())?;
     let cluster = Cluster::start(Options::minimal()).await?;
-    cluster.deploy(&manifest(1, 0)).await?;
-    cluster.wait_for_route(0, "/faults").await?;
-    let load = start_load(cluster.client(0), "/faults");
+    cluster.serve(&manifest(1, 0), "/faults").await?;
+    let load = cluster.client(0).start_load("/faults", 8);
     load.wait_for_requests(100, TIMEOUT).await?;
     cluster.run_mosectl(&["scale", "faults", &format!("only={workers}"), "--no-wait"])?;
     let started = Instant::now();

@@ -2,17 +2,21 @@
 
 use std::time::Duration;
 
-use mosec_tests::{Cluster, Options, eventually, services};
+use mosec_tests::{Cluster, Options, Status, eventually, services};
 use rustix::process::Signal;
 
 /// Maximum time until `mosectl status` shows the current health of a gateway. Long enough for busy machines.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(30);
 
-fn expected_health(gateways: &[(&str, &str)]) -> Vec<(String, String)> {
-    gateways
-        .iter()
-        .map(|(name, health)| ((*name).into(), (*health).into()))
-        .collect()
+/// Waits until the status lists exactly the first gateways, with this health.
+async fn wait_for_health(cluster: &Cluster, health: &[&str]) -> anyhow::Result<Status> {
+    let row = |(index, &health): (usize, &&str)| (format!("gateway-{index}"), health.to_owned());
+    let expected: Vec<_> = health.iter().enumerate().map(row).collect();
+    let description = format!("the gateways are {expected:?}");
+    let matches = |status: &Status| status.gateways() == expected;
+    cluster
+        .wait_for_status(&description, STATUS_TIMEOUT, matches)
+        .await
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -24,41 +28,18 @@ async fn status_distinguishes_unreachable_and_stopped_gateways() -> anyhow::Resu
     })
     .await?;
     // Gateways report their health even if nothing is deployed.
-    let all_up = expected_health(&[("gateway-0", "up"), ("gateway-1", "up"), ("gateway-2", "up")]);
-    cluster
-        .wait_for_status("three gateways are up", STATUS_TIMEOUT, |status| {
-            status.gateways() == all_up
-        })
-        .await?;
+    wait_for_health(&cluster, &["up", "up", "up"]).await?;
     cluster.gateways[1].kill()?;
-    let unreachable = expected_health(&[
-        ("gateway-0", "up"),
-        ("gateway-1", "unreachable"),
-        ("gateway-2", "up"),
-    ]);
-    cluster
-        .wait_for_status("one gateway is unreachable", STATUS_TIMEOUT, |status| {
-            status.gateways() == unreachable
-        })
-        .await?;
+    wait_for_health(&cluster, &["up", "unreachable", "up"]).await?;
     cluster.gateways[2].signal(Signal::TERM)?;
     assert_eq!(
         cluster.gateways[2].wait_for_exit(Duration::from_secs(20)).await?,
         Some(0)
     );
-    let stopped = expected_health(&[("gateway-0", "up"), ("gateway-1", "unreachable")]);
-    cluster
-        .wait_for_status("the stopped gateway is not listed", STATUS_TIMEOUT, |status| {
-            status.gateways() == stopped
-        })
-        .await?;
+    // The stopped gateway is not listed.
+    wait_for_health(&cluster, &["up", "unreachable"]).await?;
     cluster.restart_gateway(1).await?;
-    let recovered = expected_health(&[("gateway-0", "up"), ("gateway-1", "up")]);
-    cluster
-        .wait_for_status("the restarted gateway is up", STATUS_TIMEOUT, |status| {
-            status.gateways() == recovered
-        })
-        .await?;
+    let recovered = wait_for_health(&cluster, &["up", "up"]).await?.gateways();
     // The gateways must also report to a new leader.
     let leader = cluster.leader()?;
     cluster.kill_member(leader)?;
@@ -83,8 +64,7 @@ async fn gateway_stays_healthy_if_one_pipeline_is_broken() -> anyhow::Result<()>
             services().display(),
             failure_flag.with_extension(name).display(),
         );
-        cluster.deploy(&manifest).await?;
-        cluster.wait_for_route(0, &format!("/{name}")).await?;
+        cluster.serve(&manifest, &format!("/{name}")).await?;
     }
     let client = cluster.client(0);
     let get = async |path: &str| -> anyhow::Result<(u16, String)> {

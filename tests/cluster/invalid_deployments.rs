@@ -3,7 +3,7 @@
 
 use std::time::{Duration, Instant};
 
-use mosec_tests::{Cluster, Load, Options, services};
+use mosec_tests::{Cluster, Options, services};
 
 /// Maximum number of lines of an error, so that it fits into a terminal.
 const MAX_ERROR_LINES: usize = 40;
@@ -30,13 +30,8 @@ stages:
 #[tokio::test(flavor = "multi_thread")]
 async fn failed_deployments_report_the_cause_within_their_timeout() -> anyhow::Result<()> {
     let cluster = Cluster::start(Options::minimal()).await?;
-    cluster.deploy(&manifest("Echo", "")).await?;
-    cluster.wait_for_route(0, "/inference").await?;
-    let load = Load {
-        concurrency: 2,
-        ..Load::new(cluster.client(0), "/inference")
-    }
-    .start();
+    cluster.serve(&manifest("Echo", ""), "/inference").await?;
+    let load = cluster.client(0).start_load("/inference", 2);
     let file = cluster.path("bad.yaml");
     for (worker, stage_settings, timeout, cause) in [
         ("KilledAtStart", "", TIMEOUT_FOR_STARTS, "killed by signal 9"),

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
 use hyper::Method;
-use mosec_tests::{Client, Cluster, Options, Response, eventually, services};
+use mosec_tests::{Client, Cluster, Options, Response, assert_contains, eventually, services, wait_until};
 use tokio::task::JoinSet;
 
 /// Rate of the overloaded key, per second.
@@ -108,7 +108,7 @@ async fn an_overloaded_key_keeps_its_rate_with_and_without_the_control_plane() -
         "pipeline: echo\nsource: {}\nkeys: required\ntimeout: 20s\nstages:\n  - {{name: echo, worker: \"echo:Echo\"}}\n",
         services().display()
     );
-    cluster.deploy(&manifest).await?;
+    cluster.deploy(&manifest)?;
     let greedy = create_key(&cluster, &format!("--name greedy --rate {RATE}/s"))?;
     let good = create_key(
         &cluster,
@@ -140,10 +140,7 @@ async fn an_overloaded_key_keeps_its_rate_with_and_without_the_control_plane() -
     // Each phase lasts until the key has been accepted for three seconds of its rate. The tolerance must hold at its end.
     let run_phase = async |name: &str| {
         let before = greedy_counts.get().0;
-        eventually(name, TIMEOUT, || async {
-            (greedy_counts.get().0 >= before + 3 * RATE).then_some(())
-        })
-        .await?;
+        wait_until(name, TIMEOUT, || greedy_counts.get().0 >= before + 3 * RATE).await?;
         let ((accepted, limited), seconds) = (greedy_counts.get(), started.elapsed().as_secs_f64());
         eprintln!("{name}: {accepted} accepted and {limited} limited after {seconds:.2} s");
         assert!(f64::from(accepted) <= f64::from(RATE) * (seconds + 1.0), "{name}");
@@ -153,9 +150,7 @@ async fn an_overloaded_key_keeps_its_rate_with_and_without_the_control_plane() -
     cluster.kill_member(1)?;
     run_phase("without the control plane").await?;
     cluster.start_member(1)?;
-    cluster
-        .wait_for_status("there is a leader", TIMEOUT, |status| status.leader().is_some())
-        .await?;
+    cluster.wait_for_leader(TIMEOUT).await?;
     run_phase("with a new leader").await?;
     stop.store(true, Ordering::Relaxed);
     senders
@@ -217,9 +212,7 @@ async fn keys_protect_a_script_and_survive_a_restore() -> anyhow::Result<()> {
     cluster.kill_member_and_delete_data(1)?;
     assert!(cluster.restore(1, &backup, "test")?.status.success());
     cluster.start_member(1)?;
-    cluster
-        .wait_for_status("there is a leader", TIMEOUT, |status| status.leader().is_some())
-        .await?;
+    cluster.wait_for_leader(TIMEOUT).await?;
     let list: serde_json::Value =
         serde_json::from_str(&cluster.run_mosectl(&["key", "list", "--output", "json"])?)?;
     let listed =
@@ -236,9 +229,9 @@ async fn keys_protect_a_script_and_survive_a_restore() -> anyhow::Result<()> {
     );
     wait_for_status(&cluster, &key, 401, TIMEOUT).await?;
     let audit = cluster.run_mosectl(&["audit"])?;
-    assert!(
-        audit.contains("create key app (rate: 100/s, parallel: 20)") && audit.contains("delete key app"),
-        "{audit}"
+    assert_contains(
+        &audit,
+        &["create key app (rate: 100/s, parallel: 20)", "delete key app"],
     );
     cluster.run_mosectl(&["deploy", &script, "--keys", "none"])?;
     wait_for_status(&cluster, "unknown", 200, TIMEOUT).await?;

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use mosec_tests::{Cluster, Load, Options, Status, descendants, eventually, services};
+use mosec_tests::{Cluster, Load, Options, Status, TIMEOUT, descendants, services, wait_until};
 
 fn manifest() -> String {
     format!(
@@ -35,8 +35,7 @@ routes:
 async fn no_request_fails_if_the_leader_is_killed() -> anyhow::Result<()> {
     const REQUESTS: u64 = 2000;
     let mut cluster = Cluster::start(Options::default()).await?;
-    cluster.deploy(&manifest()).await?;
-    cluster.wait_for_route(0, "/pair").await?;
+    cluster.serve(&manifest(), "/pair").await?;
     let client = cluster.client(0);
 
     let trace = client
@@ -59,11 +58,9 @@ async fn no_request_fails_if_the_leader_is_killed() -> anyhow::Result<()> {
         ..Load::new(client.clone(), "/pair")
     }
     .start();
-    eventually(
-        "half of the requests are sent",
-        Duration::from_secs(60),
-        || async { (load.sent() >= REQUESTS / 2).then_some(()) },
-    )
+    wait_until("half of the requests are sent", Duration::from_secs(60), || {
+        load.sent() >= REQUESTS / 2
+    })
     .await?;
     let leader = cluster.leader()?;
     cluster.kill_member(leader)?;
@@ -84,14 +81,10 @@ async fn no_request_fails_if_the_leader_is_killed() -> anyhow::Result<()> {
             .collect::<BTreeSet<_>>()
     };
     let status = cluster
-        .wait_for_status(
-            "the new leader knows all workers",
-            Duration::from_secs(30),
-            |status| {
-                let knows_workers = pids(status, "first").len() == 2 && pids(status, "second").len() == 2;
-                knows_workers && status.leader().is_some_and(|new_leader| new_leader != leader)
-            },
-        )
+        .wait_for_status("the new leader knows all workers", TIMEOUT, |status| {
+            let knows_workers = pids(status, "first").len() == 2 && pids(status, "second").len() == 2;
+            knows_workers && status.leader().is_some_and(|new_leader| new_leader != leader)
+        })
         .await?;
     let workers_of = |agent| BTreeSet::from_iter(descendants(cluster.agents[agent].pid()));
     assert!(

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use mosec_tests::{Cluster, Daemon, Options, binary, eventually, services};
+use mosec_tests::{Cluster, Daemon, Options, assert_contains, binary, eventually, services, wait_until};
 use serde_json::{Value, json};
 
 const TIMEOUT: Duration = Duration::from_secs(20);
@@ -37,8 +37,9 @@ fn fetch_logs(cluster: &Cluster, args: &[&str]) -> anyhow::Result<(String, Strin
 #[tokio::test(flavor = "multi_thread")]
 async fn worker_logs_are_available_after_crashes_of_the_worker_and_the_leader() -> anyhow::Result<()> {
     let mut cluster = Cluster::start(Options::default()).await?;
-    cluster.deploy(&manifest("logging_worker:LoggingWorker")).await?;
-    cluster.wait_for_route(0, "/inference").await?;
+    cluster
+        .serve(&manifest("logging_worker:LoggingWorker"), "/inference")
+        .await?;
     assert!(print_text(&cluster, "one", false).await?);
     assert!(
         !print_text(&cluster, "two", true).await?,
@@ -70,9 +71,7 @@ async fn worker_logs_are_available_after_crashes_of_the_worker_and_the_leader() 
             offset.unwrap_or_else(|| panic!("{expected:?} is missing after byte {position}:\n{text}"));
     }
     // The position of these lines may vary, because they arrive through other pipes.
-    for expected in ["| simulated crash", "* ready after"] {
-        assert!(text.contains(expected), "{expected:?} is missing:\n{text}");
-    }
+    assert_contains(&text, &["| simulated crash", "* ready after"]);
     assert!(text.lines().all(|line| line.starts_with("only/1@a r")), "{text}");
     assert_eq!(stderr, "", "all nodes should respond");
     // The agent's own log also contains these lines.
@@ -132,8 +131,8 @@ async fn worker_logs_are_available_after_crashes_of_the_worker_and_the_leader() 
     for line in lines {
         assert!(print_text(&cluster, line, false).await?);
     }
-    eventually("the last of these lines appears", TIMEOUT, || async {
-        follow.log().contains("| received leaders\n").then_some(())
+    wait_until("the last of these lines appears", TIMEOUT, || {
+        follow.log().contains("| received leaders\n")
     })
     .await?;
     let log = follow.log();

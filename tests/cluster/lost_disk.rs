@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use mosec_tests::{Cluster, Load, Options, eventually, services};
+use mosec_tests::{Cluster, Options, TIMEOUT, eventually, service_manifest, wait_until};
 
 use crate::updates::wait_until_served_by;
 
@@ -19,10 +19,8 @@ fn outage_duration() -> Duration {
 }
 
 fn manifest(revision: u32) -> String {
-    format!(
-        "pipeline: revised
-source: {}
-timeout: 20s
+    let settings = format!(
+        "timeout: 20s
 stages:
   - name: slow
     worker: revised:Slow
@@ -30,11 +28,9 @@ stages:
     max_batch_size: 8
     max_wait: 5ms
     env: {{REVISION: r{revision}, SECONDS: '0.05'}}
-routes:
-  - {{path: /revised, stages: [slow]}}
-",
-        services().display()
-    )
+"
+    );
+    service_manifest("revised", &settings)
 }
 
 /// Returns the process ids of all ready workers.
@@ -47,41 +43,31 @@ fn ready_workers(cluster: &Cluster) -> anyhow::Result<BTreeSet<u32>> {
 #[tokio::test(flavor = "multi_thread")]
 async fn empty_control_plane_stops_no_worker_and_takes_over_after_cluster_accept() -> anyhow::Result<()> {
     let mut cluster = Cluster::start(Options {
-        members: 1,
         gateways: 2,
-        ..Options::default()
+        ..Options::one_member()
     })
     .await?;
-    cluster.deploy(&manifest(0)).await?;
-    cluster.wait_for_route(0, "/revised").await?;
+    cluster.serve(&manifest(0), "/revised").await?;
     cluster.wait_for_route(1, "/revised").await?;
     let client = cluster.client(0);
     let last_revision = cluster.newest_revision("revised")?;
     let workers = ready_workers(&cluster)?;
     assert_eq!(workers.len(), 2);
-    let load = Load {
-        concurrency: 8,
-        ..Load::new(client.clone(), "/revised")
-    }
-    .start();
-    load.wait_for_requests(48, Duration::from_secs(30)).await?;
+    let load = client.start_load("/revised", 8);
+    load.wait_for_requests(48, TIMEOUT).await?;
 
     cluster.kill_member_and_delete_data(1)?;
     cluster.start_member(1)?;
     let restarted = Instant::now();
-    let status = eventually(
-        "the status explains the problem",
-        Duration::from_secs(30),
-        || async {
-            let text = cluster.run_mosectl(&["status"]).ok()?;
-            let parts = [
-                "agent/a, agent/b, gateway/gateway-0, gateway/gateway-1",
-                "running pipelines: revised",
-                "`mosectl cluster accept`",
-            ];
-            parts.iter().all(|part| text.contains(part)).then_some(text)
-        },
-    )
+    let status = eventually("the status explains the problem", TIMEOUT, || async {
+        let text = cluster.run_mosectl(&["status"]).ok()?;
+        let parts = [
+            "agent/a, agent/b, gateway/gateway-0, gateway/gateway-1",
+            "running pipelines: revised",
+            "`mosectl cluster accept`",
+        ];
+        parts.iter().all(|part| text.contains(part)).then_some(text)
+    })
     .await?;
     eprintln!("{status}");
     let file = cluster.dir().join("pipeline.yaml");
@@ -91,38 +77,30 @@ async fn empty_control_plane_stops_no_worker_and_takes_over_after_cluster_accept
     // A restarted gateway uses the topology on its disk.
     cluster.restart_gateway(1).await?;
     wait_until_served_by(&cluster.client(1), "r0").await?;
-    eventually("the outage lasts long enough", outage_duration() * 2, || async {
-        (restarted.elapsed() > outage_duration()).then_some(())
+    wait_until("the outage lasts long enough", outage_duration() * 2, || {
+        restarted.elapsed() > outage_duration()
     })
     .await?;
 
     let accepted = cluster.run_mosectl(&["cluster", "accept"])?;
     assert!(accepted.contains("running pipelines: revised"), "{accepted}");
     cluster
-        .wait_for_status(
-            "the control plane has the running pipelines",
-            Duration::from_secs(30),
-            |status| {
-                let workers = status.workers("revised", "slow");
-                workers.len() == 2 && workers.iter().all(|worker| worker.state == "ready")
-            },
-        )
+        .wait_for_status("the control plane has the running pipelines", TIMEOUT, |status| {
+            let workers = status.workers("revised", "slow");
+            workers.len() == 2 && workers.iter().all(|worker| worker.state == "ready")
+        })
         .await?;
     assert_eq!(
         ready_workers(&cluster)?,
         workers,
         "the same worker processes should still be running"
     );
-    eventually(
-        "all processes follow the new history",
-        Duration::from_secs(30),
-        || async {
-            let accepted = cluster.run_mosectl(&["cluster", "accept"]).ok()?;
-            accepted.starts_with("nothing to accept").then_some(())
-        },
-    )
+    eventually("all processes follow the new history", TIMEOUT, || async {
+        let accepted = cluster.run_mosectl(&["cluster", "accept"]).ok()?;
+        accepted.starts_with("nothing to accept").then_some(())
+    })
     .await?;
-    load.wait_for_requests(48, Duration::from_secs(30)).await?;
+    load.wait_for_requests(48, TIMEOUT).await?;
     assert_eq!(
         ready_workers(&cluster)?,
         workers,
@@ -130,10 +108,10 @@ async fn empty_control_plane_stops_no_worker_and_takes_over_after_cluster_accept
     );
     assert!(cluster.run_mosectl(&["audit"])?.contains("replace history"));
 
-    cluster.deploy(&manifest(1)).await?;
+    cluster.deploy(&manifest(1))?;
     wait_until_served_by(&client, "r1").await?;
     assert!(cluster.newest_revision("revised")? > last_revision);
-    load.wait_for_requests(48, Duration::from_secs(30)).await?;
+    load.wait_for_requests(48, TIMEOUT).await?;
     let report = load.stop_and_expect_success().await;
     eprintln!("{report}");
     cluster.clean_up();

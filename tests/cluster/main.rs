@@ -12,6 +12,7 @@ mod error_messages;
 mod exclusive_resources;
 mod faults;
 mod file_permissions;
+mod fixtures;
 mod gateways;
 mod generators;
 mod invalid_deployments;

@@ -2,22 +2,18 @@
 
 use std::time::Duration;
 
-use mosec_tests::{Cluster, Load, Options, eventually, services};
+use mosec_tests::{Cluster, Options, assert_contains, eventually, service_manifest};
 use serde_json::Value;
 
 fn manifest(replicas: u32) -> String {
-    format!(
-        "pipeline: pair
-source: {}
-timeout: 20s
+    let settings = format!(
+        "timeout: 20s
 stages:
   - {{name: first, worker: \"pair:First\", replicas: {replicas}}}
   - {{name: second, worker: \"pair:Second\", max_batch_size: 8, max_wait: 2ms}}
-routes:
-  - {{path: /pair, stages: [first, second]}}
-",
-        services().display()
-    )
+"
+    );
+    service_manifest("pair", &settings)
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -27,13 +23,8 @@ async fn all_members_are_replaced_without_failed_requests() -> anyhow::Result<()
         ..Options::default()
     })
     .await?;
-    cluster.deploy(&manifest(1)).await?;
-    cluster.wait_for_route(0, "/pair").await?;
-    let load = Load {
-        concurrency: 8,
-        ..Load::new(cluster.client(0), "/pair")
-    }
-    .start();
+    cluster.serve(&manifest(1), "/pair").await?;
+    let load = cluster.client(0).start_load("/pair", 8);
     for (old, new) in [(1, 4), (2, 5), (3, 6)] {
         let member = cluster.join_member(new)?;
         let added = cluster.run_mosectl(&["cluster", "add", &member])?;
@@ -52,10 +43,7 @@ async fn all_members_are_replaced_without_failed_requests() -> anyhow::Result<()
             cluster.start_member(old)?;
         }
         let log = cluster.wait_for_member_removal(old).await?;
-        assert!(
-            log.contains(&format!("member {old} was removed from the cluster")),
-            "{log}"
-        );
+        assert_contains(&log, &[&format!("member {old} was removed from the cluster")]);
     }
     // The last removed member may have been the leader, so an election may be in progress.
     eventually(
@@ -75,7 +63,7 @@ async fn all_members_are_replaced_without_failed_requests() -> anyhow::Result<()
     .await?;
 
     // The flags of agents and gateways contain only removed members. They must have received the new addresses.
-    cluster.deploy(&manifest(2)).await?;
+    cluster.deploy(&manifest(2))?;
     load.wait_for_requests(200, Duration::from_secs(20)).await?;
     load.stop_and_expect_success().await;
     // Members that joined later can also restart.

@@ -3,7 +3,9 @@
 use std::process::Output;
 use std::time::Duration;
 
-use mosec_tests::{Cluster, Load, MemoryCgroup, Options, descendants, eventually, services};
+use mosec_tests::{
+    Cluster, MemoryCgroup, Options, TIMEOUT, assert_contains, descendants, eventually, service_manifest,
+};
 
 /// Enough memory for the agent and an idle worker, but not for a worker that allocates more.
 const LIMIT_BYTES: u64 = 256 << 20;
@@ -16,17 +18,13 @@ fn create_cgroup() -> Option<MemoryCgroup> {
 }
 
 fn manifest(name: &str, worker: &str) -> String {
-    format!(
-        "pipeline: {name}
-source: {}
-stages:
+    let settings = format!(
+        "stages:
   - name: only
     worker: failing_starts:{worker}
-routes:
-  - {{path: /{name}, stages: [only]}}
-",
-        services().display()
-    )
+"
+    );
+    service_manifest(name, &settings)
 }
 
 /// Runs `mosectl deploy`, which may fail, with a timeout of one minute.
@@ -42,8 +40,7 @@ async fn out_of_memory_kill_is_reported() -> anyhow::Result<()> {
         return Ok(());
     };
     let cluster = Cluster::start(Options::minimal()).await?;
-    cluster.deploy(&manifest("service", "Echo")).await?;
-    cluster.wait_for_route(0, "/service").await?;
+    cluster.serve(&manifest("service", "Echo"), "/service").await?;
     let agent = cluster.agents["a"].pid();
     cgroup.add(agent)?;
     let before = cluster.status()?.workers("service", "only");
@@ -51,13 +48,14 @@ async fn out_of_memory_kill_is_reported() -> anyhow::Result<()> {
     let output = deploy(&cluster, &manifest("service", "ExhaustsMemory"))?;
     let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
     assert_eq!(output.status.code(), Some(1), "{stderr}");
-    for expected in [
-        "killed by signal 9, out of memory: the kernel killed ",
-        "(limit: 256 MiB)",
-        "keeps serving",
-    ] {
-        assert!(stderr.contains(expected), "{expected:?} is missing in {stderr}");
-    }
+    assert_contains(
+        &stderr,
+        &[
+            "killed by signal 9, out of memory: the kernel killed ",
+            "(limit: 256 MiB)",
+            "keeps serving",
+        ],
+    );
 
     // The agent and the workers of the previous revision are still running.
     let response = cluster.client(0).post("/service", "1").await?;
@@ -77,8 +75,7 @@ async fn killed_worker_is_not_reported_as_out_of_memory() -> anyhow::Result<()> 
     };
     let cluster = Cluster::start(Options::minimal()).await?;
     cgroup.add(cluster.agents["a"].pid())?;
-    cluster.deploy(&manifest("first", "Echo")).await?;
-    cluster.wait_for_route(0, "/first").await?;
+    cluster.serve(&manifest("first", "Echo"), "/first").await?;
     let output = deploy(&cluster, &manifest("second", "ExhaustsMemory"))?;
     let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
     assert!(stderr.contains("out of memory: the kernel killed "), "{stderr}");
@@ -88,19 +85,12 @@ async fn killed_worker_is_not_reported_as_out_of_memory() -> anyhow::Result<()> 
         .pid
         .expect("the worker should be running");
     mosec_tests::kill(pid)?;
-    let logs = eventually(
-        "the logs contain the cause of the exit",
-        Duration::from_secs(30),
-        || async {
-            let logs = cluster.run_mosectl(&["logs", "first"]).ok()?;
-            logs.contains("killed by signal 9").then_some(logs)
-        },
-    )
+    let logs = eventually("the logs contain the cause of the exit", TIMEOUT, || async {
+        let logs = cluster.run_mosectl(&["logs", "first"]).ok()?;
+        logs.contains("killed by signal 9").then_some(logs)
+    })
     .await?;
-    assert!(
-        logs.contains("killed by signal 9, but not because memory ran out"),
-        "{logs}"
-    );
+    assert_contains(&logs, &["killed by signal 9, but not because memory ran out"]);
     cluster.clean_up();
     Ok(())
 }
@@ -112,46 +102,24 @@ async fn request_that_exhausts_memory_restarts_only_two_workers() -> anyhow::Res
     };
     let cluster = Cluster::start(Options::minimal()).await?;
     cgroup.add(cluster.agents["a"].pid())?;
-    let manifest = format!(
-        "pipeline: faults
-source: {}
-timeout: 30s
+    let manifest = service_manifest(
+        "faults",
+        "timeout: 30s
 stages:
-  - {{name: only, worker: \"faults:Faulty\", replicas: 3, timeout: 30s}}
-routes:
-  - {{path: /faults, stages: [only]}}
+  - {name: only, worker: \"faults:Faulty\", replicas: 3, timeout: 30s}
 ",
-        services().display()
     );
-    cluster.deploy(&manifest).await?;
-    cluster.wait_for_route(0, "/faults").await?;
-    let load = Load {
-        concurrency: 8,
-        ..Load::new(cluster.client(0), "/faults")
-    };
-    let load = load.start();
+    cluster.serve(&manifest, "/faults").await?;
+    let load = cluster.client(0).start_load("/faults", 8);
     let response = cluster
         .client(0)
         .post("/faults", "{\"fault\": \"memory\"}")
         .await?;
-    assert_eq!(
-        (response.status, response.text().as_str()),
-        (
-            500,
-            "the worker process ran out of memory while handling this request"
-        )
+    response.assert_is(
+        500,
+        "the worker process ran out of memory while handling this request",
     );
-    cluster
-        .wait_for_status(
-            "all workers are ready after two restarts",
-            Duration::from_secs(60),
-            |status| {
-                let workers = status.workers("faults", "only");
-                workers.iter().map(|worker| worker.restarts).sum::<u64>() == 2
-                    && workers.iter().all(|worker| worker.state == "ready")
-            },
-        )
-        .await?;
+    crate::faults::wait_until_ready(&cluster, 2).await?;
     load.stop_and_expect_success().await;
     cluster.clean_up();
     Ok(())
@@ -170,14 +138,15 @@ async fn worker_memory_is_limited_to_the_memory_of_its_stage() -> anyhow::Result
     let cluster = Cluster::start(options).await?;
     let manifest_with_limit =
         |name: &str, worker: &str| manifest(name, &format!("{worker}\n    memory: 192MiB"));
-    cluster.deploy(&manifest_with_limit("service", "Echo")).await?;
-    cluster.wait_for_route(0, "/service").await?;
+    cluster
+        .serve(&manifest_with_limit("service", "Echo"), "/service")
+        .await?;
     // The limit is the memory of the stage plus the shared memory for payloads.
     let output = deploy(&cluster, &manifest_with_limit("exceeds-limit", "ExhaustsMemory"))?;
     let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
-    assert!(
-        stderr.contains("out of memory: the kernel killed ") && stderr.contains("(limit: 256 MiB)"),
-        "{stderr}"
+    assert_contains(
+        &stderr,
+        &["out of memory: the kernel killed ", "(limit: 256 MiB)"],
     );
     let response = cluster.client(0).post("/service", "1").await?;
     assert_eq!(response.status, 200);

@@ -1,10 +1,8 @@
 //! Tests the metrics of an agent before and after a pipeline is deleted.
 
-use std::time::Duration;
+use mosec_tests::{Client, Cluster, Daemon, Options, TIMEOUT, binary, eventually, metrics_address, python};
 
-use mosec_tests::{Client, Cluster, Daemon, Options, binary, eventually, metrics_address, python, services};
-
-const TIMEOUT: Duration = Duration::from_secs(30);
+use crate::fixtures::small_pair;
 
 /// Metrics of the agent after one request.
 const EXPECTED_METRICS: [&str; 8] = [
@@ -18,27 +16,12 @@ const EXPECTED_METRICS: [&str; 8] = [
     "mosec_agent_lease_held 1\n",
 ];
 
-fn manifest() -> String {
-    format!(
-        "pipeline: pair
-source: {}
-stages:
-  - {{name: first, worker: \"pair:First\"}}
-  - {{name: second, worker: \"pair:Second\", max_batch_size: 8}}
-routes:
-  - {{path: /pair, stages: [first, second]}}
-",
-        services().display()
-    )
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn agent_reports_metrics_only_for_its_current_pipelines() -> anyhow::Result<()> {
     let options = Options {
-        members: 1,
         cert_ttl: Some("1h"),
         agents: Vec::new(),
-        ..Options::default()
+        ..Options::one_member()
     };
     let cluster = Cluster::start(options).await?;
     let token = cluster.run_mosectl(&["token", "create", "--role", "agent"])?;
@@ -58,22 +41,16 @@ async fn agent_reports_metrics_only_for_its_current_pipelines() -> anyhow::Resul
     })
     .await?;
     let agent_client = Client::new(&admin_address.to_string());
-    cluster
-        .wait_for_status("the agent is up", TIMEOUT, |status| status.nodes_up() == 1)
-        .await?;
+    cluster.wait_for_nodes(1, TIMEOUT).await?;
     eventually("the agent is healthy", TIMEOUT, || async {
         let response = agent_client.get("/healthz").await.ok()?;
         (response.status == 200).then_some(())
     })
     .await?;
 
-    cluster.deploy(&manifest()).await?;
+    cluster.deploy(&small_pair())?;
     let client = cluster.client(0);
-    eventually("a successful response", TIMEOUT, || async {
-        let response = client.post("/pair", "{\"id\": 1}").await.ok()?;
-        (response.status == 200).then_some(())
-    })
-    .await?;
+    client.post_until(200, "/pair", "{\"id\": 1}", TIMEOUT).await?;
     eventually(
         "the agent reports the metrics of the pipeline",
         TIMEOUT,

@@ -2,38 +2,33 @@
 
 use std::time::Duration;
 
-use mosec_tests::{Cluster, Load, Options, eventually, services};
+use mosec_tests::{Cluster, Load, Options, TIMEOUT, service_manifest, wait_until};
 
 const KILL_INTERVAL: Duration = Duration::from_secs(2);
 const KILLS: u32 = 6;
 
 fn manifest() -> String {
-    format!(
-        "pipeline: pair
-source: {}
-timeout: 20s
+    service_manifest(
+        "pair",
+        "timeout: 20s
 stages:
-  - {{name: first, worker: \"pair:First\", replicas: 4, timeout: 20s}}
-  - {{name: second, worker: \"pair:Second\", replicas: 4, max_batch_size: 8, max_wait: 2ms, timeout: 20s}}
-routes:
-  - {{path: /pair, stages: [first, second]}}
+  - {name: first, worker: \"pair:First\", replicas: 4, timeout: 20s}
+  - {name: second, worker: \"pair:Second\", replicas: 4, max_batch_size: 8, max_wait: 2ms, timeout: 20s}
 ",
-        services().display()
     )
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn no_request_fails_while_workers_and_an_agent_are_killed() -> anyhow::Result<()> {
     let mut cluster = Cluster::start(Options::default()).await?;
-    cluster.deploy(&manifest()).await?;
-    cluster.wait_for_route(0, "/pair").await?;
+    cluster.serve(&manifest(), "/pair").await?;
     let load = Load::new(cluster.client(0), "/pair").start();
 
     for round in 0..KILLS {
         tokio::time::sleep(KILL_INTERVAL).await;
         let stage = if round % 2 == 0 { "first" } else { "second" };
         cluster.kill_worker("pair", stage)?;
-        load.wait_for_requests(200, Duration::from_secs(30)).await?;
+        load.wait_for_requests(200, TIMEOUT).await?;
         if round == KILLS / 2 {
             cluster.restart_agent("b").await?;
         }
@@ -59,19 +54,14 @@ async fn no_request_fails_while_workers_and_an_agent_are_killed() -> anyhow::Res
 #[tokio::test(flavor = "multi_thread")]
 async fn request_that_crashes_its_worker_does_not_fail_the_rest_of_its_batch() -> anyhow::Result<()> {
     let cluster = Cluster::start(Options::minimal()).await?;
-    let manifest = format!(
-        "pipeline: poison
-source: {}
-timeout: 30s
+    let manifest = service_manifest(
+        "poison",
+        "timeout: 30s
 stages:
-  - {{name: only, worker: \"poison:Poison\", replicas: 2, max_batch_size: 8, max_wait: 100ms, timeout: 20s}}
-routes:
-  - {{path: /poison, stages: [only]}}
+  - {name: only, worker: \"poison:Poison\", replicas: 2, max_batch_size: 8, max_wait: 100ms, timeout: 20s}
 ",
-        services().display()
     );
-    cluster.deploy(&manifest).await?;
-    cluster.wait_for_route(0, "/poison").await?;
+    cluster.serve(&manifest, "/poison").await?;
     let client = cluster.client(0);
     let mut responses = tokio::task::JoinSet::new();
     for id in 0..8 {
@@ -92,25 +82,16 @@ routes:
 #[tokio::test(flavor = "multi_thread")]
 async fn at_most_once_stage_is_not_retried_if_the_agent_of_an_earlier_stage_is_killed() -> anyhow::Result<()>
 {
-    let mut cluster = Cluster::start(Options {
-        members: 1,
-        ..Options::default()
-    })
-    .await?;
-    let manifest = format!(
-        "pipeline: at-most-once
-source: {}
-timeout: 30s
+    let mut cluster = Cluster::start(Options::one_member()).await?;
+    let manifest = service_manifest(
+        "at-most-once",
+        "timeout: 30s
 stages:
-  - {{name: first, worker: \"at_most_once:First\", node_selector: {{zone: a}}}}
-  - {{name: second, worker: \"at_most_once:Second\", timeout: 30s, node_selector: {{zone: b}}, delivery: at_most_once}}
-routes:
-  - {{path: /at-most-once, stages: [first, second]}}
+  - {name: first, worker: \"at_most_once:First\", node_selector: {zone: a}}
+  - {name: second, worker: \"at_most_once:Second\", timeout: 30s, node_selector: {zone: b}, delivery: at_most_once}
 ",
-        services().display()
     );
-    cluster.deploy(&manifest).await?;
-    cluster.wait_for_route(0, "/at-most-once").await?;
+    cluster.serve(&manifest, "/at-most-once").await?;
     let log = cluster.dir().join("started-ids");
     let started_ids = || std::fs::read_to_string(&log).unwrap_or_default();
     let client = cluster.client(0);
@@ -119,28 +100,19 @@ routes:
         let client = client.clone();
         async move { client.post("/at-most-once", body).await }
     });
-    eventually(
-        "the second stage has started",
-        Duration::from_secs(20),
-        || async { (started_ids() == "7\n").then_some(()) },
-    )
+    wait_until("the second stage has started", Duration::from_secs(20), || {
+        started_ids() == "7\n"
+    })
     .await?;
     // After the restart of the agent, a retry would succeed. But the gateway must not retry the request, because it
     // cannot know whether the second stage has processed it.
     cluster.kill_agent("a")?;
     cluster.start_agent("a")?;
     let response = response.await??;
-    assert_eq!(
-        (response.status, response.text().as_str()),
-        (503, "the replica was lost before it answered")
-    );
+    response.assert_is(503, "the replica was lost before it answered");
     // Wait until another request succeeds. If the first one was retried, its retry has started by then.
     let body = format!("{{\"id\": 8, \"sleep\": 0, \"log\": \"{}\"}}", log.display());
-    eventually("the pipeline serves again", Duration::from_secs(30), || async {
-        let response = client.post("/at-most-once", body.clone()).await.ok()?;
-        (response.status == 200).then_some(())
-    })
-    .await?;
+    client.post_until(200, "/at-most-once", &body, TIMEOUT).await?;
     assert_eq!(started_ids().lines().filter(|id| *id == "7").count(), 1);
     cluster.clean_up();
     Ok(())

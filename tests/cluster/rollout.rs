@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
-use mosec_tests::{Client, Cluster, Load, Options, RunningLoad, eventually, services};
+use mosec_tests::{
+    Client, Cluster, Load, Options, RunningLoad, assert_contains, eventually, service_manifest,
+};
 use serde_json::Value;
 
 use crate::updates::check_revision;
@@ -28,10 +30,8 @@ impl Update<'_> {
             duration,
             rollout,
         } = self;
-        format!(
-            "pipeline: revised
-source: {}
-timeout: 20s
+        let settings = format!(
+            "timeout: 20s
 rollout: {rollout}
 stages:
   - name: slow
@@ -47,11 +47,9 @@ stages:
     max_batch_size: 8
     max_wait: 1ms
     env: {{REVISION: {revision}}}
-routes:
-  - {{path: /revised, stages: [slow, last]}}
-",
-            services().display()
-        )
+"
+        );
+        service_manifest("revised", &settings)
     }
 }
 
@@ -80,7 +78,7 @@ impl ClusterUnderLoad {
             ..Options::default()
         })
         .await?;
-        cluster.deploy(&fast_update("r0", "{}").manifest()).await?;
+        cluster.deploy(&fast_update("r0", "{}").manifest())?;
         for gateway in 0..2 {
             cluster.wait_for_route(gateway, "/revised").await?;
         }
@@ -277,17 +275,18 @@ async fn no_request_fails_during_pipeline_operations() -> anyhow::Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn deploy_command_does_not_wait_for_requests_to_a_canary() -> anyhow::Result<()> {
     let cluster = Cluster::start(Options::minimal()).await?;
-    cluster.deploy(&fast_update("r0", "{}").manifest()).await?;
-    cluster.wait_for_route(0, "/revised").await?;
+    cluster
+        .serve(&fast_update("r0", "{}").manifest(), "/revised")
+        .await?;
     let rollout = "{canary: {weight: 50%, auto_promote: true}, min_healthy_time: 1s, thresholds: {max_error_rate: 1%, min_requests: 20}}";
     let file = cluster.write_manifest(&fast_update("r1", rollout).manifest())?;
     let output = cluster.run_mosectl(&["deploy", &file])?;
-    assert!(
-        output.contains("is a healthy canary with 50% of the requests\n")
-            && output.contains(
-                "promoted automatically after 20 requests (0 so far), if at most 1% of them fail\n"
-            ),
-        "{output}"
+    assert_contains(
+        &output,
+        &[
+            "is a healthy canary with 50% of the requests\n",
+            "promoted automatically after 20 requests (0 so far), if at most 1% of them fail\n",
+        ],
     );
     let client = cluster.client(0);
     eventually(

@@ -4,12 +4,14 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use mosec_tests::{Cluster, Options, eventually, services};
+use mosec_tests::{Cluster, Options, service_manifest, services};
 use mosec_types::{ErrorCode, RequestId, Revision, RouteIndex, StageIndex, StageKey};
 use mosec_wire::link::frame::Frame;
 use mosec_wire::link::transport::{QuicConnector, Settings};
 use mosec_wire::tls::Identity;
 use mosec_wire::{Batch, Item, Payload};
+
+use crate::fixtures::small_pair;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn workers_get_only_the_documented_variables_of_their_agent() -> anyhow::Result<()> {
@@ -26,18 +28,13 @@ async fn workers_get_only_the_documented_variables_of_their_agent() -> anyhow::R
         ..Options::minimal()
     };
     let cluster = Cluster::start(options).await?;
-    let manifest = format!(
-        "pipeline: environment
-source: {}
-stages:
-  - {{name: only, worker: \"environment:Environment\", env: {{TORCH_HOME: /stage}}}}
-routes:
-  - {{path: /environment, stages: [only]}}
+    let manifest = service_manifest(
+        "environment",
+        "stages:
+  - {name: only, worker: \"environment:Environment\", env: {TORCH_HOME: /stage}}
 ",
-        services().display()
     );
-    cluster.deploy(&manifest).await?;
-    cluster.wait_for_route(0, "/environment").await?;
+    cluster.serve(&manifest, "/environment").await?;
     let response = cluster.client(0).post("/environment", "{}").await?;
     let variables: BTreeMap<String, String> = serde_json::from_slice(&response.body)?;
     for (name, value) in [
@@ -59,30 +56,16 @@ routes:
 #[tokio::test(flavor = "multi_thread")]
 async fn agents_reject_batches_that_the_role_of_the_sender_does_not_allow() -> anyhow::Result<()> {
     let cluster = Cluster::start(Options::minimal()).await?;
-    let manifest = format!(
-        "pipeline: pair
-source: {}
-stages:
-  - {{name: first, worker: \"pair:First\"}}
-  - {{name: second, worker: \"pair:Second\", max_batch_size: 8}}
-routes:
-  - {{path: /pair, stages: [first, second]}}
-",
-        services().display()
-    );
-    cluster.deploy(&manifest).await?;
-    cluster.wait_for_route(0, "/pair").await?;
+    cluster.serve(&small_pair(), "/pair").await?;
     let revision = Revision(cluster.newest_revision("pair")?);
     // If a worker unpickles this payload, it creates a file.
     let unpickled = cluster.dir().join("unpickled");
     let payload = format!("cos\nsystem\n(S'touch {}'\ntR.", unpickled.display());
     // Gateways may send only to the first stage of a route, and agents only to later ones.
     for (role, stage, payload) in [("gateway", 1, payload.as_str()), ("agent", 0, "{\"id\": 1}")] {
-        let (ca, out) = (cluster.path("ca"), cluster.path(&format!("stolen-{role}")));
-        cluster.run_mosectl(&[
-            "ca", "issue", "--dir", &ca, "--role", role, "--name", "stolen", "--out", &out,
-        ])?;
-        let identity = Identity::load(out.as_ref())?;
+        let dir = format!("stolen-{role}");
+        cluster.issue_certificate_to(role, "stolen", &dir)?;
+        let identity = Identity::load(&cluster.dir().join(dir))?;
         let connector = QuicConnector::new(&identity, Settings::default())?;
         let mut link = connector.connect(cluster.agent_address("a"), None).await?;
         let batch = Batch {
@@ -133,7 +116,7 @@ async fn new_certificate_authority_invalidates_stolen_certificates() -> anyhow::
         "pipeline: pair\nsource: {}\nstages:\n  - {{name: first, worker: \"pair:First\"}}\nroutes:\n  - {{path: /pair, stages: [first]}}\n",
         services().display()
     );
-    cluster.deploy(&manifest).await?;
+    cluster.deploy(&manifest)?;
     let path = |name: &str| cluster.dir().join(name);
     let (ca, stolen) = (path("ca"), path("stolen"));
     let identities = [
@@ -163,11 +146,9 @@ async fn new_certificate_authority_invalidates_stolen_certificates() -> anyhow::
     cluster.restart_gateway(0).await?;
     cluster.wait_for_route(0, "/pair").await?;
     let client = cluster.client(0);
-    eventually("the pipeline serves again", Duration::from_secs(60), || async {
-        let response = client.post("/pair", "{\"id\": 1}").await.ok()?;
-        (response.status == 200).then_some(())
-    })
-    .await?;
+    client
+        .post_until(200, "/pair", "{\"id\": 1}", Duration::from_secs(60))
+        .await?;
     let output = cluster.mosectl(&["status", &format!("--identity={}", stolen.display())])?;
     assert!(!output.status.success(), "{output:?}");
     cluster.clean_up();

@@ -47,15 +47,14 @@ async fn responses_are_correct_and_resources_are_released() -> anyhow::Result<()
     let seconds = number_from_env("MOSEC_SOAK_SECONDS", SECONDS)?;
     let seed = number_from_env("MOSEC_SOAK_SEED", rand::random())?;
     let mut cluster = Cluster::start(Options {
-        members: 1,
         gateways: 2,
         agent_env: vec![ALLOCATOR_SETTING, ("MOSEC_ADMIN", "127.0.0.1:0")],
         gateway_env: vec![ALLOCATOR_SETTING],
-        ..Options::default()
+        ..Options::one_member()
     })
     .await?;
     eprintln!("MOSEC_SOAK_SEED={seed}, logs: {}", cluster.dir().display());
-    deploy(&cluster, 0).await?;
+    deploy(&cluster, 0)?;
     for gateway in 0..2 {
         cluster.wait_for_route(gateway, "/echo").await?;
         cluster.wait_for_route(gateway, "/stream").await?;
@@ -94,7 +93,7 @@ fn number_from_env(name: &str, default: u64) -> anyhow::Result<u64> {
     }
 }
 
-async fn deploy(cluster: &Cluster, revision: u32) -> anyhow::Result<()> {
+fn deploy(cluster: &Cluster, revision: u32) -> anyhow::Result<()> {
     let source = services().display().to_string();
     let echo = format!(
         "pipeline: echo
@@ -118,8 +117,8 @@ routes:
   - {{path: /stream, stages: [count]}}
 "
     );
-    cluster.deploy(&echo).await?;
-    cluster.deploy(&stream).await
+    cluster.deploy(&echo)?;
+    cluster.deploy(&stream)
 }
 
 /// Repeats these steps until `end`: kills a worker, restarts an agent, and updates the pipelines. Returns the number of
@@ -143,7 +142,7 @@ async fn inject_faults(cluster: &mut Cluster, rng: &mut SmallRng, end: Instant) 
                 cluster.restart_agent("b").await?;
                 kills += 1;
             }
-            _ => deploy(cluster, step).await?,
+            _ => deploy(cluster, step)?,
         }
         wait_until_ready(cluster).await?;
     }

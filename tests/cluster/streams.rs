@@ -3,34 +3,25 @@
 use std::path::Path;
 use std::time::Duration;
 
-use mosec_tests::{Client, Cluster, EventReader, Options, eventually, services};
+use mosec_tests::{Client, Cluster, EventReader, Options, eventually, service_manifest};
 
 /// Timeout of the pipeline. It limits the time between two events, not the length of a stream.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
 fn manifest() -> String {
-    format!(
-        "pipeline: stream
-source: {}
-timeout: {TIMEOUT:?}
+    let settings = format!(
+        "timeout: {TIMEOUT:?}
 stages:
   - {{name: prepare, worker: \"stream:Prepare\", node_selector: {{zone: a}}}}
   - {{name: count, worker: \"stream:Count\", replicas: 2, node_selector: {{zone: b}}, timeout: 60s}}
-routes:
-  - {{path: /stream, stages: [prepare, count]}}
-",
-        services().display()
-    )
+"
+    );
+    service_manifest("stream", &settings)
 }
 
 async fn start_cluster() -> anyhow::Result<Cluster> {
-    let cluster = Cluster::start(Options {
-        members: 1,
-        ..Options::default()
-    })
-    .await?;
-    cluster.deploy(&manifest()).await?;
-    cluster.wait_for_route(0, "/stream").await?;
+    let cluster = Cluster::start(Options::one_member()).await?;
+    cluster.serve(&manifest(), "/stream").await?;
     Ok(cluster)
 }
 

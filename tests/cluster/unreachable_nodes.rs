@@ -1,11 +1,8 @@
 //! Tests agents that can reach the control plane, but cannot be reached by gateways or other agents.
 
 use std::net::UdpSocket;
-use std::time::Duration;
 
-use mosec_tests::{Client, Cluster, Load, Options, eventually, services};
-
-const TIMEOUT: Duration = Duration::from_secs(30);
+use mosec_tests::{Cluster, Load, Options, TIMEOUT, assert_contains, eventually, service_manifest};
 
 /// Returns a socket that receives packets but never responds.
 fn silent_socket() -> anyhow::Result<(UdpSocket, String)> {
@@ -15,17 +12,13 @@ fn silent_socket() -> anyhow::Result<(UdpSocket, String)> {
 }
 
 fn manifest(pipeline: &str, first: &str, second: &str) -> String {
-    format!(
-        "pipeline: {pipeline}
-source: {}
-stages:
+    let settings = format!(
+        "stages:
   - {{name: first, worker: \"pair:First\", {first}}}
   - {{name: second, worker: \"pair:Second\", max_batch_size: 8, max_wait: 2ms, {second}}}
-routes:
-  - {{path: /{pipeline}, stages: [first, second]}}
-",
-        services().display()
-    )
+"
+    );
+    service_manifest(pipeline, &settings)
 }
 
 /// Starts a cluster with two agents, `a` and `b`. Agent `b` advertises this address.
@@ -33,9 +26,7 @@ async fn start_cluster(address: &str) -> anyhow::Result<Cluster> {
     let mut cluster = Cluster::start(Options::minimal()).await?;
     cluster.set_advertised_address("b", Some(address));
     cluster.join_agent("b")?;
-    cluster
-        .wait_for_status("both agents are up", TIMEOUT, |status| status.nodes_up() == 2)
-        .await?;
+    cluster.wait_for_nodes(2, TIMEOUT).await?;
     Ok(cluster)
 }
 
@@ -43,10 +34,8 @@ async fn start_cluster(address: &str) -> anyhow::Result<Cluster> {
 async fn unreachable_node_gets_no_requests_and_is_reported() -> anyhow::Result<()> {
     let (_socket, address) = silent_socket()?;
     let mut cluster = start_cluster(&address).await?;
-    cluster
-        .deploy(&manifest("pair", "replicas: 2", "node_selector: {zone: a}"))
-        .await?;
-    cluster.wait_for_route(0, "/pair").await?;
+    let pair = manifest("pair", "replicas: 2", "node_selector: {zone: a}");
+    cluster.serve(&pair, "/pair").await?;
     let workers = cluster.status()?.workers("pair", "first");
     assert!(workers.iter().any(|worker| worker.node == "b"), "{workers:?}");
     let load = Load {
@@ -78,10 +67,7 @@ async fn unreachable_node_gets_no_requests_and_is_reported() -> anyhow::Result<(
     let log = cluster.gateways[0].log();
     assert!(log.contains("no response within 3s"), "{log}");
     let metrics = cluster.client(0).get("/metrics").await?.text();
-    assert!(
-        metrics.contains("mosec_dispatch_unreachable_nodes 1\n"),
-        "{metrics}"
-    );
+    assert_contains(&metrics, &["mosec_dispatch_unreachable_nodes 1\n"]);
 
     cluster.kill_agent("b")?;
     cluster.set_advertised_address("b", None);
@@ -119,15 +105,6 @@ async fn unreachable_node_gets_no_requests_and_is_reported() -> anyhow::Result<(
     Ok(())
 }
 
-/// Sends requests until the gateway rejects them with status 503.
-async fn wait_until_rejected(client: &Client, path: &str) -> anyhow::Result<()> {
-    eventually("requests are rejected", TIMEOUT, || async {
-        let response = client.post(path, "{\"id\": 1}").await.ok()?;
-        (response.status == 503).then_some(())
-    })
-    .await
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn requests_are_rejected_if_no_replica_is_reachable() -> anyhow::Result<()> {
     let (_socket, address) = silent_socket()?;
@@ -137,8 +114,9 @@ async fn requests_are_rejected_if_no_replica_is_reachable() -> anyhow::Result<()
         ("first-unreachable", on_b, on_a, "gateway/gateway-0"),
         ("second-unreachable", on_a, on_b, "agent/a"),
     ] {
-        cluster.deploy(&manifest(pipeline, first, second)).await?;
-        wait_until_rejected(&cluster.client(0), &format!("/{pipeline}")).await?;
+        cluster.deploy(&manifest(pipeline, first, second))?;
+        let (client, path) = (cluster.client(0), format!("/{pipeline}"));
+        client.post_until(503, &path, "{\"id\": 1}", TIMEOUT).await?;
         let expected = ("b".into(), reporter.into(), address.clone());
         cluster
             .wait_for_status("the status contains the unreachable node", TIMEOUT, |status| {

@@ -1,8 +1,6 @@
 //! Tests updates and rollbacks under load. No request may fail, and each request must be served by a single revision.
 
-use std::time::Duration;
-
-use mosec_tests::{Client, Cluster, Load, Options, RunningLoad, eventually, services};
+use mosec_tests::{Client, Cluster, Load, Options, RunningLoad, TIMEOUT, eventually, service_manifest};
 use serde_json::Value;
 
 /// `on_separate_agents`: whether each stage runs on its own agent. Otherwise, every agent runs both stages.
@@ -12,10 +10,8 @@ fn manifest(revision: u32, on_separate_agents: bool) -> String {
     } else {
         ["node_selector: {}"; 2]
     };
-    format!(
-        "pipeline: revised
-source: {}
-timeout: 20s
+    let settings = format!(
+        "timeout: 20s
 stages:
   - name: slow
     worker: revised:Slow
@@ -31,11 +27,9 @@ stages:
     max_wait: 1ms
     env: {{REVISION: r{revision}}}
     {last}
-routes:
-  - {{path: /revised, stages: [slow, last]}}
-",
-        services().display()
-    )
+"
+    );
+    service_manifest("revised", &settings)
 }
 
 pub(crate) fn check_revision(response: &Value) -> Result<(), String> {
@@ -47,7 +41,7 @@ pub(crate) fn check_revision(response: &Value) -> Result<(), String> {
 }
 
 pub(crate) async fn wait_until_served_by(client: &Client, revision: &str) -> anyhow::Result<()> {
-    eventually(revision, Duration::from_secs(30), || async {
+    eventually(revision, TIMEOUT, || async {
         let response = client.post("/revised", "{\"id\": 0}").await.ok()?.json().ok()?;
         (response["first"] == revision).then_some(())
     })
@@ -66,13 +60,14 @@ fn start_load(client: &Client) -> RunningLoad {
 async fn update_under_load(on_separate_agents: bool) -> anyhow::Result<()> {
     const UPDATES: u32 = 4;
     let cluster = Cluster::start(Options::default()).await?;
-    cluster.deploy(&manifest(0, on_separate_agents)).await?;
-    cluster.wait_for_route(0, "/revised").await?;
+    cluster
+        .serve(&manifest(0, on_separate_agents), "/revised")
+        .await?;
     let client = cluster.client(0);
     let load = start_load(&client);
     for revision in 1..=UPDATES {
-        load.wait_for_requests(48, Duration::from_secs(30)).await?;
-        cluster.deploy(&manifest(revision, on_separate_agents)).await?;
+        load.wait_for_requests(48, TIMEOUT).await?;
+        cluster.deploy(&manifest(revision, on_separate_agents))?;
     }
     wait_until_served_by(&client, &format!("r{UPDATES}")).await?;
     let report = load.stop_and_expect_success().await;
@@ -102,7 +97,7 @@ fn history_column(cluster: &Cluster, key: &str) -> anyhow::Result<Vec<Value>> {
 async fn no_request_fails_during_rollbacks() -> anyhow::Result<()> {
     let cluster = Cluster::start(Options::default()).await?;
     for revision in 0..3 {
-        cluster.deploy(&manifest(revision, true)).await?;
+        cluster.deploy(&manifest(revision, true))?;
     }
     cluster.wait_for_route(0, "/revised").await?;
     let client = cluster.client(0);
@@ -115,11 +110,11 @@ async fn no_request_fails_during_rollbacks() -> anyhow::Result<()> {
     assert_eq!(history_column(&cluster, "by")?, ["tests"; 3]);
 
     let load = start_load(&client);
-    load.wait_for_requests(48, Duration::from_secs(30)).await?;
+    load.wait_for_requests(48, TIMEOUT).await?;
     let output = cluster.run_mosectl(&["rollback", "revised"])?;
     assert!(output.contains(" is serving\n"), "{output}");
     wait_until_served_by(&client, "r1").await?;
-    load.wait_for_requests(48, Duration::from_secs(30)).await?;
+    load.wait_for_requests(48, TIMEOUT).await?;
     // Roll back to the first revision by its number.
     let first = revisions[0].to_string();
     cluster.run_mosectl(&["rollback", "revised", &first])?;

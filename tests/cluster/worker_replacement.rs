@@ -2,48 +2,36 @@
 
 use std::time::Duration;
 
-use mosec_tests::{Cluster, Load, Options, eventually, services};
+use mosec_tests::{Cluster, Options, TIMEOUT, eventually, service_manifest, wait_until};
 
 /// Deploys workers with the key `limit`, and sends requests until `replacements` workers have been replaced.
 async fn check_replacement(replicas: u32, limit: &str, replacements: usize) -> anyhow::Result<()> {
     let cluster = Cluster::start(Options::minimal()).await?;
-    let manifest = format!(
-        "pipeline: leaks
-source: {}
-timeout: 60s
+    let settings = format!(
+        "timeout: 60s
 stages:
   - {{name: only, worker: \"leaks:Leaks\", replicas: {replicas}, timeout: 60s, {limit}}}
-routes:
-  - {{path: /leaks, stages: [only]}}
-",
-        services().display()
+"
     );
+    let manifest = service_manifest("leaks", &settings);
     // A new cluster rejects these keys until its members have agreed on the newest state format.
-    eventually("the manifest is accepted", Duration::from_secs(30), || async {
-        cluster.deploy(&manifest).await.ok()
+    eventually("the manifest is accepted", TIMEOUT, || async {
+        cluster.deploy(&manifest).ok()
     })
     .await?;
     let client = cluster.client(0);
-    eventually("a successful response", Duration::from_secs(30), || async {
-        let response = client.post("/leaks", "{\"id\": 0}").await.ok()?;
-        (response.status == 200).then_some(())
-    })
-    .await?;
+    client.post_until(200, "/leaks", "{\"id\": 0}", TIMEOUT).await?;
     let before = cluster.status()?.workers("leaks", "only");
-    let load = Load {
-        concurrency: 4,
-        ..Load::new(client, "/leaks")
-    }
-    .start();
+    let load = client.start_load("/leaks", 4);
     let agent = &cluster.agents["a"];
     let replaced_workers = || agent.log().matches("worker is replaced").count();
-    eventually("workers are replaced", Duration::from_secs(120), || async {
-        (replaced_workers() >= replacements).then_some(())
+    wait_until("workers are replaced", Duration::from_secs(120), || {
+        replaced_workers() >= replacements
     })
     .await?;
     load.stop_and_expect_success().await;
     let after = cluster
-        .wait_for_status("all workers are ready again", Duration::from_secs(30), |status| {
+        .wait_for_status("all workers are ready again", TIMEOUT, |status| {
             let workers = status.workers("leaks", "only");
             workers.len() == before.len() && workers.iter().all(|worker| worker.state == "ready")
         })

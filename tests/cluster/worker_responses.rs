@@ -2,19 +2,14 @@
 
 use std::time::Duration;
 
-use mosec_tests::{Cluster, Options, eventually, services};
+use mosec_tests::{Cluster, Options, assert_contains, eventually, services};
 use serde_json::{Value, json};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 #[tokio::test(flavor = "multi_thread")]
 async fn responses_queries_and_request_ids_pass_through_links() -> anyhow::Result<()> {
-    let cluster = Cluster::start(Options {
-        members: 1,
-        gateways: 1,
-        ..Options::default()
-    })
-    .await?;
+    let cluster = Cluster::start(Options::one_member()).await?;
     let manifest = format!(
         "pipeline: web
 source: {}
@@ -29,8 +24,7 @@ routes:
 ",
         services().display()
     );
-    cluster.deploy(&manifest).await?;
-    cluster.wait_for_route(0, "/batch").await?;
+    cluster.serve(&manifest, "/batch").await?;
     let client = cluster.client(0);
     for path in ["/batch", "/async"] {
         let error = json!({"status": 401, "detail": "who?", "headers": {"x-a": "b"}});
@@ -79,10 +73,7 @@ routes:
     }
     let output = cluster.mosectl(&["logs", "--request", "0123456789abcdef"])?;
     let note = String::from_utf8(output.stderr)?;
-    assert!(
-        note.contains("no worker has logs of request 0123456789abcdef"),
-        "{note}"
-    );
+    assert_contains(&note, &["no worker has logs of request 0123456789abcdef"]);
     for path in ["/batch", "/async"] {
         let response = client.get(&format!("{path}?next&crash")).await?;
         assert_eq!(response.status, 500, "{path}");

@@ -12,6 +12,8 @@ use hyper_util::rt::TokioExecutor;
 use tokio::io::AsyncWriteExt as _;
 use tokio::net::TcpStream;
 
+use crate::{Load, RunningLoad, eventually};
+
 /// Maximum time for a response or an event. The timeouts of the test services are shorter.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -46,6 +48,30 @@ impl Client {
 
     pub async fn get(&self, path: &str) -> anyhow::Result<Response> {
         self.send(Method::GET, path, &[], Bytes::new()).await
+    }
+
+    /// Starts a [`Load`] that runs until the test stops it.
+    pub fn start_load(&self, path: &str, concurrency: usize) -> RunningLoad {
+        let load = Load {
+            concurrency,
+            ..Load::new(self.clone(), path)
+        };
+        load.start()
+    }
+
+    /// Posts `body` until the response has this status. Returns that response.
+    pub async fn post_until(
+        &self,
+        status: u16,
+        path: &str,
+        body: &str,
+        timeout: Duration,
+    ) -> anyhow::Result<Response> {
+        eventually(&format!("{path} responds with {status}"), timeout, || async {
+            let response = self.post(path, body.to_owned()).await.ok()?;
+            (response.status == status).then_some(response)
+        })
+        .await
     }
 
     /// Like [`post`](Self::post), but pauses after each part of the response that it reads.
@@ -175,6 +201,12 @@ impl Response {
     pub fn json(&self) -> anyhow::Result<serde_json::Value> {
         serde_json::from_slice(&self.body)
             .with_context(|| format!("status {}, body is not JSON: {:?}", self.status, self.body))
+    }
+
+    /// Checks the status and the body.
+    #[track_caller]
+    pub fn assert_is(&self, status: u16, text: &str) {
+        assert_eq!((self.status, self.text().as_str()), (status, text));
     }
 
     pub fn text(&self) -> String {

@@ -12,8 +12,8 @@ use tempfile::TempDir;
 
 use crate::loopback::unused_address;
 use crate::{
-    Client, Daemon, Status, binary, descendants, eventually, kill, process_exists, python,
-    shared_memory_files,
+    Client, Daemon, Status, TIMEOUT, binary, descendants, eventually, kill, process_exists, python,
+    shared_memory_files, wait_until,
 };
 
 /// Size and settings of a cluster.
@@ -46,12 +46,19 @@ impl Default for Options {
 }
 
 impl Options {
+    /// One member, one gateway and the agents `a` and `b`.
+    pub fn one_member() -> Self {
+        Self {
+            members: 1,
+            ..Self::default()
+        }
+    }
+
     /// One member, one gateway and the agent `a`.
     pub fn minimal() -> Self {
         Self {
-            members: 1,
             agents: vec!["a"],
-            ..Self::default()
+            ..Self::one_member()
         }
     }
 }
@@ -100,7 +107,8 @@ impl Cluster {
             dir,
         };
         cluster.run_mosectl(&["ca", "init", "--dir", &cluster.path("ca")])?;
-        cluster.issue_certificate("operator", "tests")?;
+        // The prefix avoids a conflict with a process of the same name.
+        cluster.issue_certificate_to("operator", "tests", "operator-tests")?;
         for id in 1..=options.members as u64 {
             if cluster.cert_ttl.is_none() {
                 cluster.issue_certificate("control-plane", &format!("control-{id}"))?;
@@ -109,11 +117,7 @@ impl Cluster {
         }
         if cluster.cert_ttl.is_some() {
             // `mosectl token create` waits only a few seconds for the first election.
-            cluster
-                .wait_for_status("there is a leader", Duration::from_secs(30), |status| {
-                    status.leader().is_some()
-                })
-                .await?;
+            cluster.wait_for_leader(TIMEOUT).await?;
         }
         for name in options.agents {
             cluster.create_credentials("agent", name)?;
@@ -123,11 +127,7 @@ impl Cluster {
             cluster.start_gateway(index).await?;
         }
         let agents = cluster.agents.len();
-        cluster
-            .wait_for_status("all agents are up", Duration::from_secs(30), |status| {
-                status.nodes_up() == agents
-            })
-            .await?;
+        cluster.wait_for_nodes(agents, TIMEOUT).await?;
         Ok(cluster)
     }
 
@@ -249,11 +249,8 @@ impl Cluster {
 
     /// Starts an agent that already has its token or certificate.
     pub fn start_agent(&mut self, name: &'static str) -> anyhow::Result<()> {
-        let address = match self.agent_addresses.get(name) {
-            Some(address) => address.clone(),
-            None => unused_address(),
-        };
-        self.agent_addresses.insert(name, address.clone());
+        let address = self.agent_addresses.entry(name).or_insert_with(unused_address);
+        let address = address.clone();
         let args = [
             format!("--listen={address}"),
             format!("--data-dir={}", self.path(&format!("state-{name}"))),
@@ -287,11 +284,9 @@ impl Cluster {
         let (pid, workers) = (agent.pid(), descendants(agent.pid()));
         anyhow::ensure!(!workers.is_empty(), "the agent should have workers");
         agent.kill()?;
-        eventually(
-            "the workers of the agent exit",
-            Duration::from_secs(30),
-            || async { (!workers.iter().any(|&worker| process_exists(worker))).then_some(()) },
-        )
+        wait_until("the workers of the agent exit", TIMEOUT, || {
+            !workers.iter().any(|&worker| process_exists(worker))
+        })
         .await?;
         let files = shared_memory_files(pid);
         anyhow::ensure!(files.is_empty(), "the agent left {files:?} in /dev/shm");
@@ -354,11 +349,9 @@ impl Cluster {
         self.gateways[index].kill()?;
         self.gateways[index] = self.spawn_gateway(index, &self.gateway_addresses[index])?;
         let client = self.client(index);
-        eventually(
-            "the gateway responds after its restart",
-            Duration::from_secs(30),
-            || async { client.get("/").await.ok().map(drop) },
-        )
+        eventually("the gateway responds after its restart", TIMEOUT, || async {
+            client.get("/").await.ok().map(drop)
+        })
         .await
     }
 
@@ -430,9 +423,15 @@ impl Cluster {
 
     /// Deploys a manifest and waits until the revision serves. Gateways may need slightly longer to add its routes:
     /// wait for them with [`wait_for_route`](Self::wait_for_route).
-    pub async fn deploy(&self, manifest: &str) -> anyhow::Result<()> {
+    pub fn deploy(&self, manifest: &str) -> anyhow::Result<()> {
         self.run_mosectl(&["deploy", &self.write_manifest(manifest)?])
             .map(drop)
+    }
+
+    /// Deploys a manifest and waits until the first gateway has the route `path`.
+    pub async fn serve(&self, manifest: &str, path: &str) -> anyhow::Result<()> {
+        self.deploy(manifest)?;
+        self.wait_for_route(0, path).await
     }
 
     /// Writes `pipeline.yaml` in the cluster's directory, and returns its path.
@@ -445,16 +444,8 @@ impl Cluster {
     /// Waits until a gateway has the route of a new deployment.
     pub async fn wait_for_route(&self, gateway: usize, path: &str) -> anyhow::Result<()> {
         let client = self.client(gateway);
-        eventually("the gateway has the route", Duration::from_secs(30), || async {
-            // If the route exists, the gateway itself responds to an empty body with status 200.
-            client
-                .post(path, "")
-                .await
-                .ok()
-                .filter(|response| response.status == 200)
-                .map(drop)
-        })
-        .await
+        // If the route exists, the gateway itself responds to an empty body with status 200.
+        client.post_until(200, path, "", TIMEOUT).await.map(drop)
     }
 
     pub fn status(&self) -> anyhow::Result<Status> {
@@ -475,6 +466,19 @@ impl Cluster {
             Ok(status) => Ok(status),
             Err(error) => Err(error.context(format!("status: {:?}", self.status()))),
         }
+    }
+
+    /// Waits until this number of agents is up.
+    pub async fn wait_for_nodes(&self, count: usize, timeout: Duration) -> anyhow::Result<Status> {
+        let description = format!("{count} agents are up");
+        let are_up = |status: &Status| status.nodes_up() == count;
+        self.wait_for_status(&description, timeout, are_up).await
+    }
+
+    pub async fn wait_for_leader(&self, timeout: Duration) -> anyhow::Result<Status> {
+        let has_leader = |status: &Status| status.leader().is_some();
+        self.wait_for_status("there is a leader", timeout, has_leader)
+            .await
     }
 
     /// Kills a ready worker of a stage. Returns its process id.
@@ -531,17 +535,16 @@ impl Cluster {
     }
 
     fn issue_certificate(&self, role: &str, name: &str) -> anyhow::Result<()> {
-        // The prefix avoids a conflict with a process of the same name.
-        let out = if role == "operator" {
-            format!("operator-{name}")
-        } else {
-            name.to_owned()
-        };
-        let (ca, out) = (self.path("ca"), self.path(&out));
-        self.run_mosectl(&[
+        self.issue_certificate_to(role, name, name)
+    }
+
+    /// Issues a certificate into the subdirectory `dir`.
+    pub fn issue_certificate_to(&self, role: &str, name: &str, dir: &str) -> anyhow::Result<()> {
+        let (ca, out) = (self.path("ca"), self.path(dir));
+        let args = [
             "ca", "issue", "--dir", &ca, "--role", role, "--name", name, "--out", &out,
-        ])
-        .map(drop)
+        ];
+        self.run_mosectl(&args).map(drop)
     }
 
     fn control_plane_addresses(&self) -> String {

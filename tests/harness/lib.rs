@@ -25,6 +25,9 @@ use std::future::Future;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
+/// Usual time limit for a step of a test. Long enough for busy machines.
+pub const TIMEOUT: Duration = Duration::from_secs(30);
+
 /// Polls `condition` until it returns a value. The error after a timeout contains `description`.
 pub async fn eventually<T, F: Future<Output = Option<T>>>(
     description: &str,
@@ -41,6 +44,23 @@ pub async fn eventually<T, F: Future<Output = Option<T>>>(
             "timed out after {timeout:?}, expected: {description}"
         );
         tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+}
+
+/// Like [`eventually`], for a condition without a value.
+pub async fn wait_until(
+    description: &str,
+    timeout: Duration,
+    condition: impl Fn() -> bool,
+) -> anyhow::Result<()> {
+    eventually(description, timeout, || async { condition().then_some(()) }).await
+}
+
+/// Checks that `text` contains each of the parts.
+#[track_caller]
+pub fn assert_contains(text: &str, parts: &[&str]) {
+    for part in parts {
+        assert!(text.contains(part), "{part:?} is missing in {text}");
     }
 }
 
@@ -76,4 +96,10 @@ pub fn python() -> PathBuf {
 /// Returns the directory of the test services.
 pub fn services() -> PathBuf {
     root().join("tests/services")
+}
+
+/// Returns the manifest of a test service whose route `/NAME` passes through all stages. `settings`: the other keys.
+pub fn service_manifest(name: &str, settings: &str) -> String {
+    let source = services().display().to_string();
+    format!("pipeline: {name}\nsource: {source}\n{settings}routes:\n  - path: /{name}\n")
 }
