@@ -2,15 +2,19 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Instant;
 
+use mosec_types::rollout::CanarySpec;
 use mosec_types::spec::PythonSource;
 use mosec_types::topology::{Deployment, Node, NodeHealth, Phase, Placement};
 use mosec_types::{
-    ApiKey, Incarnation, NodeId, PipelineName, PipelineSpec, ReplicaId, Revision, RouteSpec, StageIndex,
+    ApiKey, Gpu, Incarnation, NodeId, PipelineName, PipelineSpec, ReplicaId, Revision, RouteSpec, StageIndex,
     StageKey, StageSpec, WorkerState, WorkerStatus,
 };
 
-use crate::state::{Model, Rollout};
+use crate::raft::LogId;
+use crate::reports::lease::{LeaseTiming, Leases};
+use crate::state::{Command, Model, Origin, Rollout};
 
 pub(crate) fn node_id(name: &str) -> NodeId {
     NodeId::new(name).unwrap()
@@ -133,4 +137,83 @@ pub(crate) fn worker(revision: u64, stage: u16, replica: u32, state: WorkerState
         usage: None,
         start: None,
     }
+}
+
+pub(crate) fn node_with_gpus(name: &str, gpus: usize) -> Node {
+    let mut node = up_node(name);
+    node.capacity.gpus = vec![Gpu::default(); gpus];
+    node
+}
+
+/// Returns a stage whose replicas each need a whole GPU.
+pub(crate) fn gpu_stage(name: &str, replicas: u32) -> StageSpec {
+    let mut stage = stage(name, replicas);
+    stage.needs.gpus = 100;
+    stage
+}
+
+/// Adds a canary of one replica, which gets 10% of the requests until a user promotes it.
+pub(crate) fn with_canary(mut spec: PipelineSpec) -> PipelineSpec {
+    spec.rollout.canary = Some(CanarySpec {
+        replicas: 1,
+        weight: 10,
+        header: None,
+        auto_promote: false,
+    });
+    spec
+}
+
+pub(crate) fn failed(reason: &str) -> Phase {
+    let reason = reason.into();
+    Phase::Failed { reason }
+}
+
+/// Returns the leases of a leader that has taken over at `now`, and has no reports yet.
+pub(crate) fn new_leases(model: &Model, now: Instant) -> Leases {
+    Leases::take_over(LeaseTiming::default(), &model.nodes, now)
+}
+
+pub(crate) fn origin() -> Origin {
+    Origin {
+        by: "someone".into(),
+        at_unix_ms: 1,
+    }
+}
+
+pub(crate) fn deploy(spec: &PipelineSpec, healthy_deadline_ms: u64) -> Command {
+    Command::Deploy {
+        spec: Arc::new(spec.clone()),
+        healthy_deadline_ms,
+        origin: origin(),
+    }
+}
+
+pub(crate) fn set_phase(revision: u64, phase: Phase) -> Command {
+    let revision = Revision(revision);
+    Command::SetPhase { revision, phase }
+}
+
+/// Returns the command that promotes the canary of pipeline `p`.
+pub(crate) fn promote() -> Command {
+    Command::Promote {
+        pipeline: PipelineName::new("p").unwrap(),
+        revision: None,
+        origin: origin(),
+    }
+}
+
+pub(crate) fn register(node: Node) -> Command {
+    Command::RegisterNode {
+        id: node.id,
+        incarnation: node.incarnation,
+        address: node.address,
+        labels: node.labels,
+        capacity: node.capacity,
+        build: node.build,
+    }
+}
+
+/// Returns the id of an entry that member 1 has written in term 1.
+pub(crate) fn log_id(index: u64) -> LogId {
+    LogId::new(openraft::CommittedLeaderId::new(1, 1), index)
 }

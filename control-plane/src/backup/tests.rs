@@ -16,7 +16,7 @@ use crate::raft::store::log_store::{LogStore, Owner};
 use crate::raft::store::sled_kv::SledKv;
 use crate::raft::store::snapshot::SnapshotDir;
 use crate::raft::store::state_machine::{Snapshots, StateMachine};
-use crate::state::{Command, Model, apply};
+use crate::state::{Model, apply};
 
 /// Returns a code bundle and its id.
 fn bundle(number: u8) -> (BundleId, Bytes) {
@@ -27,12 +27,7 @@ fn bundle(number: u8) -> (BundleId, Bytes) {
 fn deploy(model: &mut Model, index: u64, name: &str, bundle: Option<BundleId>) {
     let mut spec: PipelineSpec = pipeline(name, vec![stage("A", 1)]);
     spec.source.bundle = bundle;
-    let deploy = Command::Deploy {
-        spec: spec.into(),
-        healthy_deadline_ms: 1,
-        origin: Default::default(),
-    };
-    apply(model, index, deploy.into());
+    apply(model, index, crate::fixtures::deploy(&spec, 1).into());
 }
 
 fn model() -> Model {
@@ -169,13 +164,8 @@ fn errors_name_the_damaged_or_truncated_section() {
 #[test]
 fn incomplete_backups_and_backups_of_later_builds_are_rejected() {
     let test = TestBackup::new();
-    let (full, later) = (
-        model(),
-        Model {
-            format: crate::state::Format(99),
-            ..model()
-        },
-    );
+    let (full, mut later) = (model(), model());
+    later.format = crate::state::Format(99);
     let mut incomplete = header(&full);
     incomplete.bundles.retain(|id| *id != bundle(2).0);
     fs::write(&test.backup, encode_backup(&incomplete, &full).0).unwrap();

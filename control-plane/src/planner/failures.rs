@@ -87,7 +87,9 @@ mod tests {
     use mosec_types::{Incarnation, WorkerState, WorkerStatus};
 
     use super::*;
-    use crate::fixtures::{model, node_id, nodes, pipeline, placement, rollout, stage, up_node, worker};
+    use crate::fixtures::{
+        model, new_leases, node_id, nodes, pipeline, placement, rollout, stage, up_node, worker,
+    };
     use crate::reconcile::placement::next_placement;
     use crate::reconcile::rollout::{RolloutTracker, next_steps};
     use crate::reports::lease::{LeaseTiming, Leases};
@@ -194,7 +196,7 @@ mod tests {
             let spec = pipeline("p", vec![stage("A", 2)]);
             let cluster = node_names.chars().map(|name| up_node(&name.to_string()));
             let mut state = model(1, cluster, vec![rollout(5, &spec, phase.clone(), vec![])]);
-            let mut leases = Leases::take_over(LeaseTiming::default(), &state.nodes, Instant::now());
+            let mut leases = new_leases(&state, Instant::now());
             let found = settle(&mut state, &mut leases, broken);
             assert_eq!(found, expected, "{phase:?}, broken: {broken}");
         }
@@ -204,12 +206,12 @@ mod tests {
             model(1, ["a", "b", "c"].map(up_node), vec![rollout])
         };
         let mut state = start();
-        let mut leases = Leases::take_over(LeaseTiming::default(), &state.nodes, Instant::now());
+        let mut leases = new_leases(&state, Instant::now());
         assert_eq!(settle(&mut state, &mut leases, "abc"), failed);
         // A serving revision does not fail, and its replicas do not move in circles.
         let mut state = start();
         state.rollouts.get_mut(&Revision(5)).unwrap().deployment.phase = Phase::Serving;
-        let mut leases = Leases::take_over(LeaseTiming::default(), &state.nodes, Instant::now());
+        let mut leases = new_leases(&state, Instant::now());
         assert_eq!(settle(&mut state, &mut leases, "abc"), "c");
     }
 

@@ -1,15 +1,33 @@
 //! Tests the planner with tables of cases, and checks properties of plans for random input.
 
-use std::sync::Arc;
-
 use mosec_types::topology::NodeHealth::{Down, Suspect, Up};
 use mosec_types::topology::Phase;
-use mosec_types::{Capacity, Gpu, ResourceRequirements, Revision};
+use mosec_types::{Gpu, ResourceRequirements};
 use proptest::collection::vec;
 use proptest::prelude::*;
 
 use super::*;
-use crate::fixtures::{node, nodes, pipeline, placement, stage, up_node};
+use crate::fixtures::{gpu_stage, node, node_with_gpus, nodes, pipeline, placement, rollout, stage, up_node};
+
+/// Plans a serving revision that has the placements `current`.
+fn plan_serving(
+    spec: &PipelineSpec,
+    nodes: &BTreeMap<NodeId, Node>,
+    current: &[Placement],
+    ready: &[Placement],
+    usage: &Usage,
+    avoid: &Avoid,
+) -> Plan {
+    let deployment = rollout(5, spec, Phase::Serving, current.to_vec()).deployment;
+    plan(Input {
+        deployment: &deployment,
+        goal: &deployment.replica_counts(),
+        nodes,
+        usage,
+        ready: &ready.iter().cloned().collect(),
+        avoid,
+    })
+}
 
 /// Plans a pipeline whose current replicas are ready. `load` is the number of replicas of other revisions on each node.
 fn plan_with_load(
@@ -24,17 +42,7 @@ fn plan_with_load(
             usage.add(&placement(0, 1, name), &ResourceRequirements::default());
         }
     }
-    let current = current.to_vec();
-    let ready = current.iter().cloned().collect();
-    let deployment = Deployment::new(Revision(5), Arc::new(spec.clone()), Phase::Serving, current);
-    plan(Input {
-        deployment: &deployment,
-        goal: &deployment.replica_counts(),
-        nodes: cluster,
-        usage: &usage,
-        ready: &ready,
-        avoid: &Avoid::default(),
-    })
+    plan_serving(spec, cluster, current, current, &usage, &Avoid::default())
 }
 
 /// Returns the placements as `stage/replica@node`.
@@ -212,20 +220,8 @@ fn drained(name: &str) -> Node {
 fn a_drained_node_keeps_a_replica_until_it_is_ready_elsewhere() {
     let spec = pipeline("p", vec![stage("A", 2)]);
     let plan_with_ready = |current: &[Placement], cluster: &[Node], ready: &[Placement]| {
-        let deployment = Deployment::new(
-            Revision(5),
-            Arc::new(spec.clone()),
-            Phase::Serving,
-            current.to_vec(),
-        );
-        let plan = plan(Input {
-            deployment: &deployment,
-            goal: &deployment.replica_counts(),
-            nodes: &nodes(cluster.to_vec()),
-            usage: &Usage::default(),
-            ready: &ready.iter().cloned().collect(),
-            avoid: &Avoid::default(),
-        });
+        let (cluster, usage) = (nodes(cluster.to_vec()), Usage::default());
+        let plan = plan_serving(&spec, &cluster, current, ready, &usage, &Avoid::default());
         (
             places(&plan),
             plan.unplaced.iter().map(ToString::to_string).collect::<Vec<_>>(),
@@ -279,21 +275,9 @@ fn a_drained_node_keeps_a_replica_until_it_is_ready_elsewhere() {
 
 #[test]
 fn replicas_are_placed_on_nodes_with_free_gpus() {
-    let host = |name: &str, gpus: usize| Node {
-        capacity: Capacity {
-            gpus: vec![Gpu::default(); gpus],
-            ..Default::default()
-        },
-        ..up_node(name)
-    };
+    let host = node_with_gpus;
     let cluster = nodes([host("a", 1), host("b", 2), up_node("c")]);
-    let whole = |replicas| StageSpec {
-        needs: ResourceRequirements {
-            gpus: 100,
-            ..Default::default()
-        },
-        ..stage("A", replicas)
-    };
+    let whole = |replicas| gpu_stage("A", replicas);
     let plan = plan_with_load(&pipeline("p", vec![whole(4)]), &cluster, &[], &[]);
     assert_eq!(places(&plan), ["0/1@a", "0/2@b", "0/3@b"]);
     let gpus: Vec<_> = plan.placements.iter().map(|place| place.gpus.clone()).collect();
@@ -330,21 +314,9 @@ fn plan_with_failures(
     current: &[Placement],
     avoid: &Avoid,
 ) -> Plan {
-    let deployment = Deployment::new(
-        Revision(5),
-        Arc::new(spec.clone()),
-        Phase::Serving,
-        current.to_vec(),
-    );
-    let ready = current.iter().filter(|at| !avoid.stuck.contains(at));
-    plan(Input {
-        deployment: &deployment,
-        goal: &deployment.replica_counts(),
-        nodes: cluster,
-        usage: &Usage::default(),
-        ready: &ready.cloned().collect(),
-        avoid,
-    })
+    let mut ready = current.to_vec();
+    ready.retain(|at| !avoid.stuck.contains(at));
+    plan_serving(spec, cluster, current, &ready, &Usage::default(), avoid)
 }
 
 #[test]
@@ -394,11 +366,8 @@ fn only_nodes_with_the_features_of_a_revision_get_its_replicas() {
 #[test]
 fn a_replica_that_cannot_start_moves_to_a_node_that_qualifies() {
     let gpu_host = |name: &str, gpus: usize| Node {
-        capacity: Capacity {
-            gpus: vec![Gpu::default(); gpus],
-            ..Default::default()
-        },
-        ..node(name, Up, &[("zone", "x")])
+        labels: [("zone".into(), "x".into())].into(),
+        ..node_with_gpus(name, gpus)
     };
     let mut on_gpu = stage_with_label("A", 2, "zone", "x");
     on_gpu.needs.gpus = 100;
@@ -414,10 +383,7 @@ fn a_replica_that_cannot_start_moves_to_a_node_that_qualifies() {
     };
     let mut drained = gpu_host("c", 1);
     drained.draining = true;
-    let elsewhere = Node {
-        labels: BTreeMap::new(),
-        ..gpu_host("c", 1)
-    };
+    let elsewhere = node_with_gpus("c", 1);
     for (what, other, expected) in [
         ("free", gpu_host("c", 1), ["0/1@c", "0/2@b"]),
         ("without a GPU", gpu_host("c", 0), ["0/1@a", "0/2@b"]),

@@ -322,6 +322,7 @@ pub async fn run(inbox: Inbox, member: MemberId, heartbeat: Duration, stop: Canc
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::fixtures::log_id;
 
     const HEARTBEAT: Duration = Duration::from_millis(100);
 
@@ -438,20 +439,14 @@ mod tests {
     #[tokio::test]
     async fn the_rejection_with_the_highest_priority_counts() {
         let leader_contact = LeaderContact::default();
-        let log = |index| {
-            Some(crate::raft::LogId::new(
-                openraft::CommittedLeaderId::new(1, 1),
-                index,
-            ))
-        };
         let request = VoteRequest {
             vote: Vote::new(3, 1),
-            last_log_id: log(5),
+            last_log_id: Some(log_id(5)),
         };
         let response = |vote, index| VoteResponse {
             vote,
             vote_granted: false,
-            last_log_id: log(index),
+            last_log_id: Some(log_id(index)),
         };
         leader_contact.record_vote_response(&request, &response(Vote::new(2, 2), 5));
         assert_eq!(

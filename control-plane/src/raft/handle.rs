@@ -255,18 +255,16 @@ mod tests {
     use mosec_types::Incarnation;
 
     use super::*;
-    use crate::fixtures::{model, node, up_node};
+    use crate::fixtures::{model, node, register, up_node};
 
     /// If repeated registrations were logged, retries from a thousand agents could keep the log busy forever.
     #[test]
     fn a_repeated_registration_is_not_logged_again() {
-        let registration = |incarnation, address: &str| Command::RegisterNode {
-            id: up_node("a").id,
-            incarnation: Incarnation(incarnation),
-            address: address.into(),
-            labels: Default::default(),
-            capacity: Default::default(),
-            build: None,
+        let registration = |incarnation, address: &str| {
+            let mut node = up_node("a");
+            node.incarnation = Incarnation(incarnation);
+            node.address = address.into();
+            register(node)
         };
         let known = model(7, [up_node("a")], vec![]);
         assert_eq!(registered_version(&known, &registration(1, "a:7443")), Some(7));

@@ -117,8 +117,7 @@ mod tests {
     use mosec_types::{Incarnation, RouteSpec, WorkerState};
 
     use super::*;
-    use crate::fixtures::{model, pipeline, placement, rollout, stage, up_node, worker};
-    use crate::reports::lease::LeaseTiming;
+    use crate::fixtures::{model, new_leases, pipeline, placement, rollout, stage, up_node, worker};
 
     /// Returns a state with these routes, given as stages. Revision 5 is retiring and has one replica of each
     /// placed stage on node a.
@@ -138,12 +137,17 @@ mod tests {
         model(7, [up_node("a")], vec![rollout(5, &spec, Phase::Retiring, at)])
     }
 
+    /// Like [`remaining_after`], at the start of the retirement.
+    fn remaining(model: &Model, busy: &[u16]) -> Option<Vec<u16>> {
+        remaining_after(model, busy, Duration::ZERO)
+    }
+
     /// Returns the stages that stay while workers of the `busy` stages are reported. Returns `None` if
     /// nothing changes.
-    fn remaining_stages(model: &Model, busy: &[u16], age: Duration) -> Option<Vec<u16>> {
+    fn remaining_after(model: &Model, busy: &[u16], age: Duration) -> Option<Vec<u16>> {
         let start = Instant::now();
         let now = start + age;
-        let mut leases = Leases::take_over(LeaseTiming::default(), &model.nodes, now);
+        let mut leases = new_leases(model, now);
         let workers = busy
             .iter()
             .map(|&stage| worker(5, stage, 1, WorkerState::Draining))
@@ -164,45 +168,35 @@ mod tests {
 
     #[test]
     fn stage_is_removed_after_all_earlier_stages() {
-        let immediately = Duration::ZERO;
         let chain = |placed: &[u16]| retiring_model(&[&[0, 1, 2]], placed);
+        assert_eq!(remaining(&chain(&[0, 1, 2]), &[0, 1, 2]), Some(vec![1, 2]));
         assert_eq!(
-            remaining_stages(&chain(&[0, 1, 2]), &[0, 1, 2], immediately),
-            Some(vec![1, 2])
-        );
-        assert_eq!(
-            remaining_stages(&chain(&[1, 2]), &[0, 1, 2], immediately),
+            remaining(&chain(&[1, 2]), &[0, 1, 2]),
             None,
             "the first stage still has workers"
         );
-        assert_eq!(
-            remaining_stages(&chain(&[1, 2]), &[1, 2], immediately),
-            Some(vec![2])
-        );
-        assert_eq!(remaining_stages(&chain(&[2]), &[1, 2], immediately), None);
-        assert_eq!(remaining_stages(&chain(&[2]), &[2], immediately), Some(vec![]));
+        assert_eq!(remaining(&chain(&[1, 2]), &[1, 2]), Some(vec![2]));
+        assert_eq!(remaining(&chain(&[2]), &[1, 2]), None);
+        assert_eq!(remaining(&chain(&[2]), &[2]), Some(vec![]));
         let fork = retiring_model(&[&[0, 2], &[1, 2], &[3]], &[0, 1, 2, 3]);
-        assert_eq!(remaining_stages(&fork, &[0, 1, 2, 3], immediately), Some(vec![2]));
+        assert_eq!(remaining(&fork, &[0, 1, 2, 3]), Some(vec![2]));
     }
 
     #[test]
     fn interdependent_stages_are_removed_together() {
         let cycle = retiring_model(&[&[0, 1, 2], &[0, 2, 1]], &[0, 1, 2]);
-        assert_eq!(
-            remaining_stages(&cycle, &[0, 1, 2], Duration::ZERO),
-            Some(vec![1, 2])
-        );
+        assert_eq!(remaining(&cycle, &[0, 1, 2]), Some(vec![1, 2]));
         let rest = retiring_model(&[&[0, 1, 2], &[0, 2, 1]], &[1, 2]);
-        assert_eq!(remaining_stages(&rest, &[0, 1, 2], Duration::ZERO), None);
-        assert_eq!(remaining_stages(&rest, &[1, 2], Duration::ZERO), Some(vec![]));
+        assert_eq!(remaining(&rest, &[0, 1, 2]), None);
+        assert_eq!(remaining(&rest, &[1, 2]), Some(vec![]));
     }
 
     #[test]
     fn all_replicas_are_removed_after_the_time_limit() {
         let chain = retiring_model(&[&[0, 1]], &[1]);
-        assert_eq!(remaining_stages(&chain, &[0, 1], Duration::from_secs(12)), None);
+        assert_eq!(remaining_after(&chain, &[0, 1], Duration::from_secs(12)), None);
         assert_eq!(
-            remaining_stages(&chain, &[0, 1], Duration::from_secs(14)),
+            remaining_after(&chain, &[0, 1], Duration::from_secs(14)),
             Some(vec![])
         );
     }

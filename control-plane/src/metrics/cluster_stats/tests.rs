@@ -4,8 +4,9 @@ use mosec_types::Incarnation;
 use mosec_types::WorkerState::{BackOff, Draining, Ready, Starting};
 
 use super::*;
-use crate::fixtures::{model, node, pipeline, placement, rollout, stage, up_node, worker};
-use crate::reports::lease::LeaseTiming;
+use crate::fixtures::{
+    deploy, model, new_leases, node, pipeline, placement, rollout, stage, up_node, worker,
+};
 use crate::state::{Command, Origin, Proposal, apply};
 
 /// Returns the states with at least one item.
@@ -42,7 +43,7 @@ fn nodes_replicas_and_rollouts_are_counted_by_state() {
         ],
     );
     let now = Instant::now();
-    let mut leases = Leases::take_over(LeaseTiming::default(), &model.nodes, now);
+    let mut leases = new_leases(&model, now);
     let mut report = |name: &str, workers| {
         let node = &model.nodes[&NodeId::new(name).unwrap()];
         leases.renew(Some(node), Incarnation(1), workers, now).unwrap();
@@ -86,11 +87,7 @@ impl TestLog {
     }
 
     fn deploy(&mut self) -> Revision {
-        self.apply(Command::Deploy {
-            spec: pipeline("p", vec![stage("A", 1)]).into(),
-            healthy_deadline_ms: 1000,
-            origin: Origin::default(),
-        })
+        self.apply(deploy(&pipeline("p", vec![stage("A", 1)]), 1000))
     }
 
     fn end(&mut self, revision: Revision, phase: Phase) {

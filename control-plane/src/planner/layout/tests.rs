@@ -1,14 +1,11 @@
 //! Tests `spread` and `anti_affinity` with tables of cases, and with random sequences of events.
 
-use std::sync::Arc;
-
-use mosec_types::Revision;
 use mosec_types::topology::{Deployment, NodeHealth, Phase};
 use proptest::collection::vec;
 use proptest::prelude::*;
 
 use super::*;
-use crate::fixtures::{node, nodes, pipeline, placement, stage, up_node};
+use crate::fixtures::{node, nodes, pipeline, placement, rollout, stage, up_node};
 use crate::planner::{Avoid, Input, Plan, Usage, plan};
 
 /// Plans a pipeline whose current replicas are ready, except those in `starting`.
@@ -34,12 +31,7 @@ fn plan_scaled_pipeline(
     plan(Input {
         deployment: &Deployment {
             replicas: goal.to_vec(),
-            ..Deployment::new(
-                Revision(5),
-                Arc::new(spec.clone()),
-                Phase::Serving,
-                current.to_vec(),
-            )
+            ..rollout(5, spec, Phase::Serving, current.to_vec()).deployment
         },
         goal,
         nodes: cluster,

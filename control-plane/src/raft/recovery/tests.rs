@@ -9,11 +9,7 @@ fn log(term: u64, index: u64) -> Option<LogId> {
 }
 
 fn empty_position() -> Position {
-    Position {
-        vote: Vote::default(),
-        last_log_id: None,
-        membership: StoredMembership::default(),
-    }
+    Position::default()
 }
 
 /// Returns the position of a member that follows the leader of `term`.

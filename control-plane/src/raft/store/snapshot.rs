@@ -122,11 +122,10 @@ impl SnapshotDir {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::raft::LogId;
-    use openraft::CommittedLeaderId;
+    use crate::fixtures::log_id;
 
     fn snapshot(index: u64) -> StoredSnapshot {
-        let last_log_id = Some(LogId::new(CommittedLeaderId::new(1, 1), index));
+        let last_log_id = Some(log_id(index));
         let meta = SnapshotMeta {
             last_log_id,
             snapshot_id: format!("1-{index}"),

@@ -152,13 +152,10 @@ fn is_consecutive(prev: Option<LogId>, entries: &[Entry<TypeConfig>]) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use openraft::{CommittedLeaderId, EntryPayload};
+    use openraft::EntryPayload;
 
     use super::*;
-
-    fn id(index: u64) -> LogId {
-        LogId::new(CommittedLeaderId::new(1, 1), index)
-    }
+    use crate::fixtures::log_id;
 
     #[test]
     fn entries_must_be_consecutive() {
@@ -173,12 +170,12 @@ mod tests {
             (Some(7), vec![8, 10], false),
         ] {
             let entry = |&index: &u64| Entry {
-                log_id: id(index),
+                log_id: log_id(index),
                 payload: EntryPayload::Blank,
             };
             let sent: Vec<_> = entries.iter().map(entry).collect();
             assert_eq!(
-                is_consecutive(prev.map(id), &sent),
+                is_consecutive(prev.map(log_id), &sent),
                 expected,
                 "{prev:?} {entries:?}"
             );

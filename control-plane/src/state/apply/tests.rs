@@ -2,18 +2,20 @@
 
 use std::sync::Arc;
 
-use mosec_types::rollout::CanarySpec;
 use mosec_types::topology::NodeHealth::{Down, Suspect, Up};
 use mosec_types::topology::{Phase, Placement};
 use mosec_types::{Incarnation, PipelineName, PipelineSpec};
 use proptest::prelude::*;
 
 use super::*;
-use crate::fixtures::{model, node, node_id, pipeline, placement, rollout, stage, up_node};
-use crate::state::Format;
+use crate::fixtures::{
+    deploy, failed, model, node, node_id, origin, pipeline, placement, register, rollout, set_phase, stage,
+    up_node, with_canary,
+};
+
 use crate::state::limits::{MAX_FAILED, MAX_NODES, MAX_RETIRING};
 use crate::state::model::revision_log::MAX_RECORDS;
-use crate::state::{Origin, Step};
+use crate::state::{Format, Rollout, Step};
 
 /// Applies `command` as entry 50, and compares the reply and the whole state, except the audit trail.
 fn check(name: &str, before: &Model, command: Command, reply: Reply, edit: impl FnOnce(&mut Model)) {
@@ -26,30 +28,52 @@ fn check(name: &str, before: &Model, command: Command, reply: Reply, edit: impl 
     assert_eq!(after, expected, "{name}");
 }
 
-fn done_reply() -> Reply {
-    Reply::Done { version: 50 }
+fn check_ignored(name: &str, before: &Model, command: Command) {
+    check(name, before, command, Reply::Unchanged, |_| {});
 }
 
-fn no_change(_: &mut Model) {}
+fn check_refused(name: &str, before: &Model, command: Command, refusal: Refusal) {
+    check(name, before, command, Reply::Refused(refusal), |_| {});
+}
 
-fn register(node: Node) -> Command {
-    let Node {
-        id,
-        incarnation,
-        address,
-        labels,
-        capacity,
-        build,
-        ..
-    } = node;
-    Command::RegisterNode {
-        id,
-        incarnation,
-        address,
-        labels,
-        capacity,
-        build,
-    }
+/// Checks that the command causes a new version with these changes.
+fn check_done(name: &str, before: &Model, command: Command, edit: impl FnOnce(&mut Model)) {
+    check(name, before, command, Reply::Done { version: 50 }, |m| {
+        m.version = 50;
+        edit(m);
+    });
+}
+
+fn check_registered(name: &str, before: &Model, node: Node) {
+    check_done(name, before, register(node.clone()), |m| put_node(m, node));
+}
+
+/// Checks that `spec` starts as revision 50 and is recorded. `edit` makes the other changes.
+fn check_deployed(name: &str, before: &Model, spec: &PipelineSpec, edit: impl FnOnce(&mut Model)) {
+    let revision = Revision(50);
+    let record = RevisionRecord {
+        revision,
+        spec: Arc::new(spec.clone()),
+        origin: origin(),
+        rollback_of: None,
+        outcome: Outcome::Starting,
+    };
+    let reply = Reply::Deployed { revision };
+    check(name, before, deploy(spec, 120_000), reply, |m| {
+        m.version = 50;
+        edit(m);
+        put_rollout(m, rollout(50, spec, Phase::Starting, vec![]));
+        let log = m.revision_logs.entry(spec.name.clone()).or_default();
+        log.add_revision(record);
+    });
+}
+
+fn put_node(model: &mut Model, node: Node) {
+    model.nodes.insert(node.id.clone(), node);
+}
+
+fn put_rollout(model: &mut Model, rollout: Rollout) {
+    model.rollouts.insert(rollout.deployment.revision, rollout);
 }
 
 fn name(text: &str) -> PipelineName {
@@ -60,39 +84,6 @@ fn delete(pipeline: &str) -> Command {
     Command::Delete {
         pipeline: name(pipeline),
         origin: origin(),
-    }
-}
-
-fn origin() -> Origin {
-    Origin {
-        by: "someone".into(),
-        at_unix_ms: 1,
-    }
-}
-
-/// Returns the history record of a newly deployed revision.
-fn record(revision: u64, spec: &PipelineSpec) -> RevisionRecord {
-    RevisionRecord {
-        revision: Revision(revision),
-        spec: Arc::new(spec.clone()),
-        origin: origin(),
-        rollback_of: None,
-        outcome: Outcome::Starting,
-    }
-}
-
-fn add_to_history(model: &mut Model, record: RevisionRecord) {
-    let pipeline = record.spec.name.clone();
-    model
-        .revision_logs
-        .entry(pipeline)
-        .or_default()
-        .add_revision(record);
-}
-
-fn failed(reason: &str) -> Phase {
-    Phase::Failed {
-        reason: reason.into(),
     }
 }
 
@@ -113,125 +104,53 @@ fn nodes_register_and_change_health() {
         health,
     };
 
-    let put = |node: Node| {
-        move |m: &mut Model| {
-            m.version = 50;
-            m.nodes.insert(node.id.clone(), node);
-        }
-    };
-    check(
-        "a new node",
-        &before,
-        register(up_node("c")),
-        done_reply(),
-        put(up_node("c")),
-    );
-    check(
-        "a restarted node",
-        &before,
-        register(newer.clone()),
-        done_reply(),
-        put(newer),
-    );
-    check(
-        "a suspect node registers again",
-        &before,
-        register(up_node("a")),
-        done_reply(),
-        put(up_node("a")),
-    );
+    check_registered("a new node", &before, up_node("c"));
+    check_registered("a restarted node", &before, newer);
+    check_registered("a suspect node registers again", &before, up_node("a"));
     check(
         "an up node registers again",
         &before,
         register(up_node("b")),
         Reply::Done { version: 7 },
-        no_change,
+        |_| {},
     );
     let refusal = Refusal::StaleIncarnation {
         node: node_id("b"),
         offered: Incarnation(0),
         current: Incarnation(1),
     };
-    check(
-        "an older incarnation",
-        &before,
-        register(older),
-        Reply::Refused(refusal),
-        no_change,
-    );
+    check_refused("an older incarnation", &before, register(older), refusal);
 
-    check(
-        "down",
-        &before,
-        mark("a", 1, Down),
-        done_reply(),
-        put(node("a", Down, &[])),
-    );
-    check(
-        "same health",
-        &before,
-        mark("b", 1, Up),
-        Reply::Unchanged,
-        no_change,
-    );
-    check(
-        "another incarnation",
-        &before,
-        mark("b", 2, Down),
-        Reply::Unchanged,
-        no_change,
-    );
-    check(
-        "unknown node",
-        &before,
-        mark("x", 1, Down),
-        Reply::Unchanged,
-        no_change,
-    );
+    check_done("down", &before, mark("a", 1, Down), |m| {
+        put_node(m, node("a", Down, &[]))
+    });
+    check_ignored("same health", &before, mark("b", 1, Up));
+    check_ignored("another incarnation", &before, mark("b", 2, Down));
+    check_ignored("unknown node", &before, mark("x", 1, Down));
 }
 
 #[test]
 fn number_of_nodes_is_limited() {
-    let full = model(
-        1,
-        (0..MAX_NODES).map(|index| up_node(&format!("n{index}"))),
-        vec![],
-    );
-    check(
+    let nodes = (0..MAX_NODES).map(|index| up_node(&format!("n{index}")));
+    let full = model(1, nodes, vec![]);
+    check_refused(
         "too many",
         &full,
         register(up_node("more")),
-        Reply::Refused(Refusal::TooManyNodes(MAX_NODES)),
-        no_change,
+        Refusal::TooManyNodes(MAX_NODES),
     );
     let known = Node {
         incarnation: Incarnation(2),
         ..up_node("n7")
     };
-    let put = |m: &mut Model| {
-        m.version = 50;
-        m.nodes.insert(
-            node_id("n7"),
-            Node {
-                incarnation: Incarnation(2),
-                ..up_node("n7")
-            },
-        );
-    };
-    check("a known node", &full, register(known), done_reply(), put);
+    check_registered("a known node", &full, known);
 }
 
 #[test]
 fn deployment_replaces_a_starting_revision() {
-    let (p, q) = (
-        pipeline("p", vec![stage("S", 2)]),
-        pipeline("q", vec![stage("S", 1)]),
-    );
-    let deploy = |spec: &PipelineSpec| Command::Deploy {
-        spec: Arc::new(spec.clone()),
-        healthy_deadline_ms: 120_000,
-        origin: origin(),
-    };
+    let p = pipeline("p", vec![stage("S", 2)]);
+    let q = pipeline("q", vec![stage("S", 1)]);
+
     let before = model(
         7,
         [up_node("a")],
@@ -241,17 +160,9 @@ fn deployment_replaces_a_starting_revision() {
             rollout(6, &q, Phase::Starting, vec![placement(0, 1, "a")]),
         ],
     );
-    let reply = Reply::Deployed {
-        revision: Revision(50),
-    };
-    check("the next revision", &before, deploy(&p), reply, |m| {
-        m.version = 50;
+    check_deployed("the next revision", &before, &p, |m| {
         let reason = "replaced by revision 50 before it was healthy";
-        m.rollouts
-            .insert(Revision(5), rollout(5, &p, failed(reason), vec![]));
-        m.rollouts
-            .insert(Revision(50), rollout(50, &p, Phase::Starting, vec![]));
-        add_to_history(m, record(50, &p));
+        put_rollout(m, rollout(5, &p, failed(reason), vec![]));
     });
 
     let mut conflicting = pipeline("r", vec![stage("S", 1)]);
@@ -260,61 +171,30 @@ fn deployment_replaces_a_starting_revision() {
         path: "/q".into(),
         pipeline: name("q"),
     };
-    check(
+    check_refused(
         "a path of another pipeline",
         &before,
-        deploy(&conflicting),
-        Reply::Refused(taken),
-        no_change,
+        deploy(&conflicting, 120_000),
+        taken,
     );
 
     let with_failed_q = model(7, [], vec![rollout(6, &q, failed("x"), vec![])]);
-    check(
+    check_deployed(
         "a path of a failed revision",
         &with_failed_q,
-        deploy(&conflicting),
-        Reply::Deployed {
-            revision: Revision(50),
-        },
-        |m| {
-            m.version = 50;
-            m.rollouts
-                .insert(Revision(50), rollout(50, &conflicting, Phase::Starting, vec![]));
-            add_to_history(m, record(50, &conflicting));
-        },
+        &conflicting,
+        |_| {},
     );
 }
 
 #[test]
 fn only_the_latest_failed_revisions_are_kept() {
     let p = pipeline("p", vec![stage("S", 1)]);
-    let before = model(
-        7,
-        [],
-        (1..=5)
-            .map(|revision| rollout(revision, &p, failed("x"), vec![]))
-            .collect(),
-    );
-    let deploy = Command::Deploy {
-        spec: Arc::new(p.clone()),
-        healthy_deadline_ms: 120_000,
-        origin: origin(),
-    };
-    check(
-        "deploy",
-        &before,
-        deploy,
-        Reply::Deployed {
-            revision: Revision(50),
-        },
-        |m| {
-            m.version = 50;
-            m.rollouts.retain(|revision, _| revision.0 > 2);
-            m.rollouts
-                .insert(Revision(50), rollout(50, &p, Phase::Starting, vec![]));
-            add_to_history(m, record(50, &p));
-        },
-    );
+    let rollouts = (1..=5).map(|revision| rollout(revision, &p, failed("x"), vec![]));
+    let before = model(7, [], rollouts.collect());
+    check_deployed("deploy", &before, &p, |m| {
+        m.rollouts.retain(|revision, _| revision.0 > 2);
+    });
 }
 
 #[test]
@@ -322,11 +202,7 @@ fn rollback_deploys_an_earlier_specification() {
     let [old, bad, new] = [1, 2, 3].map(|replicas| pipeline("p", vec![stage("S", replicas)]));
     let mut state = Model::default();
     let mut run = |index, command: Command| apply(&mut state, index, command.into());
-    let deploy = |spec: &PipelineSpec| Command::Deploy {
-        spec: Arc::new(spec.clone()),
-        healthy_deadline_ms: 1,
-        origin: origin(),
-    };
+
     let rollback = |to: Option<u64>| Command::Rollback {
         pipeline: name("p"),
         to: to.map(Revision),
@@ -334,19 +210,16 @@ fn rollback_deploys_an_earlier_specification() {
         origin: origin(),
         skip_canary: false,
     };
-    let set_phase = |revision, phase| Command::SetPhase {
-        revision: Revision(revision),
-        phase,
-    };
+
     let unknown = Refusal::UnknownPipeline(name("p"));
     assert_eq!(run(1, rollback(None)), Reply::Refused(unknown));
-    run(2, deploy(&old));
+    run(2, deploy(&old, 1));
     run(3, set_phase(2, Phase::Serving));
     let nothing = Refusal::NoPreviousRevision(name("p"));
     assert_eq!(run(4, rollback(None)), Reply::Refused(nothing));
-    run(5, deploy(&bad));
+    run(5, deploy(&bad, 1));
     run(6, set_phase(5, failed("x")));
-    run(7, deploy(&new));
+    run(7, deploy(&new, 1));
     run(8, set_phase(7, Phase::Serving));
     // The failed revision never served, so the rollback skips it.
     let revision = Revision(9);
@@ -425,42 +298,25 @@ fn placements_require_the_expected_version() {
         based_on,
     };
     let new = [placement(0, 2, "a"), placement(0, 1, "a")];
-    check("placed", &before, place(3, &new, 7), done_reply(), |m| {
-        m.version = 50;
+    check_done("placed", &before, place(3, &new, 7), |m| {
         let sorted = vec![placement(0, 1, "a"), placement(0, 2, "a")];
-        m.rollouts
-            .insert(Revision(3), rollout(3, &p, Phase::Starting, sorted));
+        put_rollout(m, rollout(3, &p, Phase::Starting, sorted));
     });
-    check(
-        "an old version",
-        &before,
-        place(3, &new, 6),
-        Reply::Unchanged,
-        no_change,
-    );
-    check(
-        "same placements",
-        &before,
-        place(3, &old, 7),
-        Reply::Unchanged,
-        no_change,
-    );
-    check("failed", &before, place(4, &new, 7), Reply::Unchanged, no_change);
-    check(
+    check_ignored("an old version", &before, place(3, &new, 6));
+    check_ignored("same placements", &before, place(3, &old, 7));
+    check_ignored("failed", &before, place(4, &new, 7));
+    check_refused(
         "an unknown revision",
         &before,
         place(9, &new, 7),
-        Reply::Refused(Refusal::UnknownRevision(Revision(9))),
-        no_change,
+        Refusal::UnknownRevision(Revision(9)),
     );
 }
 
 #[test]
 fn starting_revision_serves_or_fails() {
-    let (p, q) = (
-        pipeline("p", vec![stage("S", 1)]),
-        pipeline("q", vec![stage("S", 1)]),
-    );
+    let p = pipeline("p", vec![stage("S", 1)]);
+    let q = pipeline("q", vec![stage("S", 1)]);
     let at = vec![placement(0, 1, "a")];
     let before = model(
         7,
@@ -472,68 +328,39 @@ fn starting_revision_serves_or_fails() {
             rollout(5, &p, Phase::Starting, at.clone()),
         ],
     );
-    let set = |revision, phase| Command::SetPhase {
-        revision: Revision(revision),
-        phase,
-    };
-    check("serves", &before, set(5, Phase::Serving), done_reply(), |m| {
-        m.version = 50;
-        m.rollouts
-            .insert(Revision(3), rollout(3, &p, Phase::Retiring, at.clone()));
-        m.rollouts
-            .insert(Revision(5), rollout(5, &p, Phase::Serving, at.clone()));
+
+    check_done("serves", &before, set_phase(5, Phase::Serving), |m| {
+        put_rollout(m, rollout(3, &p, Phase::Retiring, at.clone()));
+        put_rollout(m, rollout(5, &p, Phase::Serving, at.clone()));
     });
-    check(
-        "failed",
-        &before,
-        set(5, failed("Traceback")),
-        done_reply(),
-        |m| {
-            m.version = 50;
-            m.rollouts
-                .insert(Revision(5), rollout(5, &p, failed("Traceback"), vec![]));
-        },
-    );
-    check(
+    check_done("failed", &before, set_phase(5, failed("Traceback")), |m| {
+        put_rollout(m, rollout(5, &p, failed("Traceback"), vec![]));
+    });
+    check_ignored(
         "not an end of the rollout",
         &before,
-        set(5, Phase::Starting),
-        Reply::Unchanged,
-        no_change,
+        set_phase(5, Phase::Starting),
     );
     let serving = Refusal::RevisionNotRollingOut {
         revision: Revision(3),
         phase: "serving".into(),
     };
-    check(
-        "serves already",
-        &before,
-        set(3, failed("x")),
-        Reply::Refused(serving),
-        no_change,
-    );
+    check_refused("serves already", &before, set_phase(3, failed("x")), serving);
     let has_failed = Refusal::RevisionNotRollingOut {
         revision: Revision(4),
         phase: "failed".into(),
     };
-    check(
-        "has failed",
-        &before,
-        set(4, Phase::Serving),
-        Reply::Refused(has_failed),
-        no_change,
-    );
+    check_refused("has failed", &before, set_phase(4, Phase::Serving), has_failed);
 
-    check("deleted", &before, delete("p"), done_reply(), |m| {
-        m.version = 50;
+    check_done("deleted", &before, delete("p"), |m| {
         m.rollouts.remove(&Revision(4));
         for revision in [3, 5] {
             let retiring = rollout(revision, &p, Phase::Retiring, at.clone());
             m.rollouts.insert(Revision(revision), retiring);
         }
     });
-    let unknown = Reply::Refused(Refusal::UnknownPipeline(name("x")));
-    check("unknown", &before, delete("x"), unknown, no_change);
+    let unknown = Refusal::UnknownPipeline(name("x"));
+    check_refused("unknown", &before, delete("x"), unknown);
 }
 
 #[test]
@@ -541,41 +368,26 @@ fn long_failure_reasons_lose_their_start() {
     let p = pipeline("p", vec![stage("S", 1)]);
     let mut state = model(7, [], vec![rollout(5, &p, Phase::Starting, vec![])]);
     let reason = format!("{}ValueError: the cause", "x".repeat(100_000));
-    apply(
-        &mut state,
-        50,
-        Command::SetPhase {
-            revision: Revision(5),
-            phase: Phase::Failed { reason },
-        }
-        .into(),
-    );
+    apply(&mut state, 50, set_phase(5, failed(&reason)).into());
     let Phase::Failed { reason } = &state.rollouts[&Revision(5)].deployment.phase else {
         panic!("not failed")
     };
     assert!(reason.len() < 17_000 && reason.ends_with("ValueError: the cause"));
 }
 
-fn proposal_with_seq(client: &str, seq: u64, command: Command) -> Proposal {
-    Proposal {
-        command,
-        dedup: Some(Dedup {
-            client: client.into(),
-            seq,
-        }),
-    }
+/// Applies a command as write number `seq` of a client.
+fn write(state: &mut Model, index: u64, client: &str, seq: u64, command: Command) -> Reply {
+    let client = client.into();
+    let dedup = Some(Dedup { client, seq });
+    apply(state, index, Proposal { command, dedup })
 }
 
 #[test]
 fn repeated_write_changes_nothing_and_gets_the_same_reply() {
-    let p = Arc::new(pipeline("p", vec![stage("S", 1)]));
-    let deploy = || Command::Deploy {
-        spec: p.clone(),
-        healthy_deadline_ms: 1,
-        origin: origin(),
-    };
+    let p = pipeline("p", vec![stage("S", 1)]);
+    let deploy = || deploy(&p, 1);
     let mut state = Model::default();
-    let first = apply(&mut state, 10, proposal_with_seq("c", 4, deploy()));
+    let first = write(&mut state, 10, "c", 4, deploy());
     assert_eq!(
         first,
         Reply::Deployed {
@@ -583,23 +395,20 @@ fn repeated_write_changes_nothing_and_gets_the_same_reply() {
         }
     );
     let once = state.clone();
-    assert_eq!(apply(&mut state, 11, proposal_with_seq("c", 4, deploy())), first);
+    assert_eq!(write(&mut state, 11, "c", 4, deploy()), first);
     assert_eq!(state, once);
     let stale = Refusal::StaleWrite { seq: 3, last: 4 };
-    assert_eq!(
-        apply(&mut state, 12, proposal_with_seq("c", 3, deploy())),
-        Reply::Refused(stale)
-    );
+    assert_eq!(write(&mut state, 12, "c", 3, deploy()), Reply::Refused(stale));
     assert_eq!(state, once);
     let delete = delete("x");
-    let refused = apply(&mut state, 13, proposal_with_seq("c", 5, delete.clone()));
+    let refused = write(&mut state, 13, "c", 5, delete.clone());
     assert_eq!(
-        apply(&mut state, 14, proposal_with_seq("c", 5, delete)),
+        write(&mut state, 14, "c", 5, delete),
         refused,
         "refusals are remembered, too"
     );
     assert_eq!(
-        apply(&mut state, 15, proposal_with_seq("d", 1, deploy())),
+        write(&mut state, 15, "d", 1, deploy()),
         Reply::Deployed {
             revision: Revision(15)
         }
@@ -612,35 +421,22 @@ fn clients_with_the_oldest_writes_are_removed() {
     for index in 0..MAX_CLIENTS as u64 + 10 {
         // Client 0 writes regularly, so it is kept.
         let client = if index % 100 == 0 { 0 } else { index };
-        apply(
+        write(
             &mut state,
             index,
-            proposal_with_seq(&client.to_string(), index + 1, register(up_node("a"))),
+            &client.to_string(),
+            index + 1,
+            register(up_node("a")),
         );
     }
     assert_eq!(state.clients.len(), MAX_CLIENTS);
-    apply(
-        &mut state,
-        5000,
-        proposal_with_seq("late", 1, register(up_node("a"))),
-    );
+    write(&mut state, 5000, "late", 1, register(up_node("a")));
     assert_eq!(state.clients.len(), MAX_CLIENTS);
     assert!(
         state.clients.contains_key("0")
             && state.clients.contains_key("late")
             && !state.clients.contains_key("1")
     );
-}
-
-fn with_canary(spec: PipelineSpec) -> PipelineSpec {
-    let mut spec = spec;
-    spec.rollout.canary = Some(CanarySpec {
-        replicas: 1,
-        weight: 10,
-        header: None,
-        auto_promote: false,
-    });
-    spec
 }
 
 fn any_step() -> impl Strategy<Value = Step> {
@@ -684,16 +480,8 @@ fn any_command() -> impl Strategy<Value = Command> {
                 skip_canary,
             }
         }),
-        "[pq]".prop_map(|name| Command::Deploy {
-            spec: Arc::new(pipeline(&name, vec![stage("S", 1)])),
-            healthy_deadline_ms: 1,
-            origin: origin(),
-        }),
-        "[pq]".prop_map(|name| Command::Deploy {
-            spec: Arc::new(with_canary(pipeline(&name, vec![stage("S", 3)]))),
-            healthy_deadline_ms: 1,
-            origin: origin(),
-        }),
+        "[pq]".prop_map(|name| deploy(&pipeline(&name, vec![stage("S", 1)]), 1)),
+        "[pq]".prop_map(|name| deploy(&with_canary(pipeline(&name, vec![stage("S", 3)])), 1)),
         ("[pq]", 0u32..5).prop_map(|(pipeline, wanted)| Command::Scale {
             pipeline: name(&pipeline),
             replicas: [("S".to_owned(), wanted)].into(),

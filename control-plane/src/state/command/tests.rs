@@ -3,11 +3,7 @@ use super::*;
 #[test]
 fn new_specification_fields_need_a_later_format() {
     use crate::fixtures::{pipeline, stage};
-    let deploy = |spec| Command::Deploy {
-        spec: std::sync::Arc::new(spec),
-        healthy_deadline_ms: 1,
-        origin: Default::default(),
-    };
+    let deploy = |spec| crate::fixtures::deploy(&spec, 1);
     let plain = pipeline("p", vec![stage("A", 1), stage("B", 1)]);
     assert_eq!(deploy(plain.clone()).format(), FIRST);
     let mut separated = plain.clone();

@@ -134,11 +134,7 @@ mod tests {
         assert!(!serde_json::to_string(&spec).unwrap().contains("keys"));
         assert!(!serde_json::to_string(&Model::default()).unwrap().contains("keys"));
         spec.keys = mosec_types::KeyPolicy::Required;
-        let deploy = Command::Deploy {
-            spec: Arc::new(spec),
-            healthy_deadline_ms: 1,
-            origin: Origin::default(),
-        };
+        let deploy = crate::fixtures::deploy(&spec, 1);
         let count = Command::CountGateways { count: 2 };
         for command in [create(api_key("app", 1)), delete("app"), count, deploy] {
             assert_eq!(command.adapted_to(Default::default()).format(), SECOND);

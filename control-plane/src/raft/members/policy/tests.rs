@@ -1,4 +1,5 @@
 use super::*;
+use crate::fixtures::log_id;
 use crate::raft::{StoredMembership, Vote};
 use crate::state::{Format, Formats};
 
@@ -11,10 +12,6 @@ fn membership(voters: &[&[MemberId]], learners: &[MemberId]) -> Membership<Membe
 
 fn address(member: MemberId) -> String {
     format!("host-{member}:7400")
-}
-
-fn log(index: u64) -> LogId {
-    LogId::new(openraft::CommittedLeaderId::new(1, 1), index)
 }
 
 fn new_member(member: MemberId) -> Description {
@@ -37,7 +34,7 @@ fn in_sync_member(member: MemberId) -> Description {
         is_in_sync: true,
         position: Position {
             vote: Vote::new_committed(1, 1),
-            last_log_id: Some(log(90)),
+            last_log_id: Some(log_id(90)),
             membership: StoredMembership::default(),
         },
         ..new_member(member)
@@ -225,7 +222,7 @@ fn a_member_can_be_removed_if_a_majority_of_the_others_is_in_sync() {
 
 fn position_with(voters: &[&[MemberId]], index: u64) -> Position {
     Position {
-        membership: StoredMembership::new(Some(log(index)), membership(voters, &[])),
+        membership: StoredMembership::new(Some(log_id(index)), membership(voters, &[])),
         ..Position::default()
     }
 }
@@ -233,7 +230,7 @@ fn position_with(voters: &[&[MemberId]], index: u64) -> Position {
 #[test]
 fn a_member_is_removed_if_a_majority_of_the_newest_voters_no_longer_lists_it() {
     let is_removed_at = |known, positions: &[(MemberId, Position)]| {
-        is_removed(3, Some(log(known)), &positions.iter().cloned().collect())
+        is_removed(3, Some(log_id(known)), &positions.iter().cloned().collect())
     };
     let without = || position_with(&[&[1, 2, 4]], 50);
     assert!(is_removed_at(7, &[(1, without()), (2, without())]));

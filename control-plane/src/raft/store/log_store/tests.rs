@@ -6,10 +6,11 @@ use std::time::Duration;
 use mosec_types::{Incarnation, NodeId};
 use openraft::storage::{RaftLogStorageExt, RaftStateMachine};
 use openraft::testing::{StoreBuilder, Suite};
-use openraft::{CommittedLeaderId, EntryPayload, RaftSnapshotBuilder};
+use openraft::{EntryPayload, RaftSnapshotBuilder};
 use tempfile::TempDir;
 
 use super::*;
+use crate::fixtures::log_id;
 use crate::raft::store::memory_kv::MemoryKv;
 use crate::raft::store::sled_kv::SledKv;
 use crate::raft::store::snapshot::SnapshotDir;
@@ -61,10 +62,6 @@ fn openrafts_suite_passes_on_disk() {
 #[test]
 fn openrafts_suite_passes_in_memory() {
     Suite::test_all(InMemory).unwrap();
-}
-
-fn log_id(index: u64) -> LogId {
-    LogId::new(CommittedLeaderId::new(1, 1), index)
 }
 
 /// Returns an entry that registers a node named after the entry's index.
@@ -288,8 +285,7 @@ fn a_gap_in_the_log_is_an_error_unless_it_is_purged() {
     let open = |indexes: &[u64], purged: Option<u64>| {
         let kv = Arc::new(MemoryKv::default());
         let entries = indexes.iter().map(|&index| Change::PutEntry(index, Vec::new()));
-        let purged =
-            purged.map(|index| codec::encode(&LogId::new(CommittedLeaderId::new(1, 1), index)).unwrap());
+        let purged = purged.map(|index| codec::encode(&log_id(index)).unwrap());
         let purged = purged.map(|record| Change::PutMeta(MetaKey::Purged, record));
         kv.write(entries.chain(purged).collect()).unwrap();
         LogStore::open(kv, &owner()).map(drop)

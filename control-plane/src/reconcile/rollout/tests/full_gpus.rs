@@ -10,18 +10,11 @@ fn one_gpu_spec(in_place: bool) -> PipelineSpec {
 
 /// Returns a cluster in which `spec` serves as revision 2.
 fn serving(spec: &PipelineSpec, gpus: usize) -> SimulatedCluster {
-    let mut cluster = SimulatedCluster::new([node_with_gpus("a", gpus)]);
-    cluster.deploy(spec);
-    cluster.settle();
-    cluster
+    SimulatedCluster::serving([node_with_gpus("a", gpus)], spec)
 }
 
 fn deploy_without_limit(cluster: &mut SimulatedCluster, spec: &PipelineSpec) -> u64 {
-    cluster.apply(Command::Deploy {
-        spec: spec.clone().into(),
-        healthy_deadline_ms: 0,
-        origin: Origin::default(),
-    })
+    cluster.apply(deploy(spec, 0))
 }
 
 /// Like `settle`, but permits an outage.
@@ -35,15 +28,6 @@ fn run(cluster: &mut SimulatedCluster) -> Vec<String> {
         }
     }
     panic!("the rollout never ends: {steps:#?}");
-}
-
-fn reason(cluster: &SimulatedCluster, revision: u64) -> String {
-    failure_reason(Some(
-        cluster.model.rollouts[&Revision(revision)]
-            .deployment
-            .phase
-            .clone(),
-    ))
 }
 
 #[test]
@@ -121,7 +105,7 @@ fn the_old_revision_gets_its_gpu_back_before_a_pipeline_that_waits() {
     assert_eq!(owners(&cluster), [new]);
     cluster.advance_time(MINUTE);
     run(&mut cluster);
-    assert!(reason(&cluster, new).starts_with("not healthy within 60s"));
+    assert!(cluster.failure(new).starts_with("not healthy within 60s"));
     assert_eq!(owners(&cluster), [old]);
 }
 
@@ -148,7 +132,7 @@ fn the_setting_is_proposed_at_once() {
         let mut cluster = serving(&one_gpu_spec(false), 1);
         let revision = deploy_without_limit(&mut cluster, &new);
         cluster.settle();
-        let reason = reason(&cluster, revision);
+        let reason = cluster.failure(revision);
         assert!(
             reason.starts_with("does not fit beside revision 2") && reason.contains(proposal),
             "{reason}"
@@ -178,7 +162,8 @@ fn without_a_limit_of_the_user_only_placed_replicas_get_their_start_timeout() {
         assert_eq!(run(&mut cluster), [""; 0]);
         cluster.advance_time(Duration::from_secs(1));
         run(&mut cluster);
-        assert!(reason(&cluster, revision).starts_with(&format!("not healthy within {}s", limit * 60)));
+        let expected = format!("not healthy within {}s", limit * 60);
+        assert!(cluster.failure(revision).starts_with(&expected));
     }
 }
 

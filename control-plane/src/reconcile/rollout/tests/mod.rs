@@ -5,21 +5,27 @@ mod full_gpus;
 use std::time::Duration;
 
 use mosec_types::WorkerState::{BackOff, Draining, Ready, Starting};
-use mosec_types::topology::Node;
 use mosec_types::topology::NodeHealth::{Down, Suspect};
+use mosec_types::topology::{Deployment, Node, Placement};
 use mosec_types::worker::MAX_ERROR_BYTES;
 use mosec_types::{Incarnation, NodeId, PipelineSpec, StageIndex, StageSpec, WorkerStatus};
 
 use super::*;
-use crate::fixtures::{model, node, node_id, pipeline, placement, rollout, stage, up_node, worker};
+use crate::fixtures::{
+    deploy, gpu_stage, model, new_leases, node, node_id, node_with_gpus, pipeline, placement, promote,
+    rollout, stage, up_node, with_canary, worker,
+};
 use crate::reconcile::placement::next_placement;
-use crate::reports::lease::LeaseTiming;
 use crate::state::Origin;
 
 const MINUTE: Duration = Duration::from_secs(60);
 
 fn spec() -> PipelineSpec {
     pipeline("p", vec![stage("A", 2), stage("B", 1)])
+}
+
+fn two_nodes() -> [Node; 2] {
+    [up_node("a"), up_node("b")]
 }
 
 /// Returns a state with revision 5 starting on nodes `a` and `b`.
@@ -35,7 +41,7 @@ fn starting_model() -> Model {
 /// Returns the phase decided at `age` of the rollout if the nodes have just reported these workers.
 fn decide(model: &Model, reported: &[(&str, Vec<WorkerStatus>)], age: Duration) -> Option<Phase> {
     let (start, now) = (Instant::now(), Instant::now() + age);
-    let mut leases = Leases::take_over(LeaseTiming::default(), &model.nodes, start);
+    let mut leases = new_leases(model, start);
     for (name, workers) in reported {
         let node = &model.nodes[&NodeId::new(*name).unwrap()];
         leases
@@ -43,11 +49,7 @@ fn decide(model: &Model, reported: &[(&str, Vec<WorkerStatus>)], age: Duration) 
             .unwrap();
     }
     let mut tracker = RolloutTracker::default();
-    tracker.observe(
-        model,
-        &Leases::take_over(LeaseTiming::default(), &model.nodes, start),
-        start,
-    );
+    tracker.observe(model, &new_leases(model, start), start);
     tracker.observe(model, &leases, now);
     match next_steps(model, &leases, &Traffic::default(), &tracker, now).as_slice() {
         [] => None,
@@ -64,7 +66,7 @@ fn decide(model: &Model, reported: &[(&str, Vec<WorkerStatus>)], age: Duration) 
 /// Returns the placement decided without any reports from nodes.
 fn decide_placement(model: &Model) -> Option<Command> {
     let now = Instant::now();
-    let leases = Leases::take_over(LeaseTiming::default(), &model.nodes, now);
+    let leases = new_leases(model, now);
     next_placement(model, &leases, now)
 }
 
@@ -80,13 +82,22 @@ fn anti_affinity_respects_the_current_scale() {
     let model = model(7, ["a", "b", "c", "d", "e"].map(up_node), vec![scaled]);
     let expected = [(0, 1, "a"), (1, 1, "e"), (1, 2, "b"), (1, 3, "c"), (1, 4, "d")];
     let places = expected.map(|(stage, replica, node)| placement(stage, replica, node));
-    let expected = Command::SetPlacement {
+    let expected = set_placement(places);
+    assert_eq!(decide_placement(&model), Some(expected));
+}
+
+/// Returns the command that gives revision 5 of [`starting_model`] these placements.
+fn set_placement(places: impl IntoIterator<Item = Placement>) -> Command {
+    Command::SetPlacement {
         revision: Revision(5),
         places: places.into_iter().collect(),
         instead_of: None,
         based_on: 7,
-    };
-    assert_eq!(decide_placement(&model), Some(expected));
+    }
+}
+
+fn revision_5(model: &mut Model) -> &mut Deployment {
+    &mut model.rollouts.get_mut(&Revision(5)).unwrap().deployment
 }
 
 fn failure_reason(phase: Option<Phase>) -> String {
@@ -121,13 +132,7 @@ fn revision_serves_when_all_replicas_are_ready() {
     assert_eq!(decide(&starting_model(), &other_revision, MINUTE), None);
 
     let mut partly = starting_model();
-    partly
-        .rollouts
-        .get_mut(&Revision(5))
-        .unwrap()
-        .deployment
-        .placements
-        .pop();
+    revision_5(&mut partly).placements.pop();
     assert_eq!(
         decide(&partly, &both(Ready, Ready), MINUTE),
         None,
@@ -135,7 +140,7 @@ fn revision_serves_when_all_replicas_are_ready() {
     );
 
     let mut serving = starting_model();
-    serving.rollouts.get_mut(&Revision(5)).unwrap().deployment.phase = Phase::Serving;
+    revision_5(&mut serving).phase = Phase::Serving;
     assert_eq!(
         decide(&serving, &both(Ready, Ready), MINUTE),
         None,
@@ -153,13 +158,7 @@ fn waiting_for_the_gpus_of_a_draining_replica_has_no_time_limit() {
         (vec![0], vec![], true),
     ] {
         let mut model = starting_model();
-        model
-            .rollouts
-            .get_mut(&Revision(5))
-            .unwrap()
-            .deployment
-            .placements[1]
-            .gpus = gpus;
+        revision_5(&mut model).placements[1].gpus = gpus;
         let phase = decide(&model, &[("b", workers)], 9 * MINUTE);
         assert_eq!(
             matches!(phase, Some(Phase::Failed { .. })),
@@ -221,7 +220,7 @@ fn stage_is_unready_if_its_nodes_report_it() {
             nodes,
             vec![rollout(1, &spec, Phase::Serving, placements.clone())],
         );
-        let mut leases = Leases::take_over(LeaseTiming::default(), &model.nodes, now);
+        let mut leases = new_leases(&model, now);
         for (name, workers) in reported {
             let node = model.nodes.get(&node_id(name));
             leases.renew(node, Incarnation(1), workers.clone(), now).unwrap();
@@ -276,30 +275,13 @@ fn missed_deadline_names_the_missing_replicas() {
         node_selector: [("gpu".to_owned(), "t4".to_owned())].into(),
         ..stage("A", 1)
     };
-    let without_suitable_node = model(
-        7,
-        [up_node("a")],
-        vec![rollout(
-            5,
-            &pipeline("p", vec![with_selector]),
-            Phase::Starting,
-            vec![],
-        )],
-    );
+    let unplaced = |stage| vec![rollout(5, &pipeline("p", vec![stage]), Phase::Starting, vec![])];
+    let without_suitable_node = model(7, [up_node("a")], unplaced(with_selector));
     assert_eq!(
         failure_reason(decide(&without_suitable_node, &[("a", vec![])], 2 * MINUTE)),
         "not healthy within 120s: stage A replica 1 cannot be placed: a has no label gpu=t4"
     );
-    let many_unplaced = model(
-        7,
-        [],
-        vec![rollout(
-            5,
-            &pipeline("p", vec![stage("A", 20)]),
-            Phase::Starting,
-            vec![],
-        )],
-    );
+    let many_unplaced = model(7, [], unplaced(stage("A", 20)));
     assert!(failure_reason(decide(&many_unplaced, &[], 2 * MINUTE)).ends_with("; and 12 more"));
 }
 
@@ -317,7 +299,7 @@ fn progress_deadline_restarts_with_each_ready_replica() {
             .map(|replica| worker(5, 0, replica, state(replica)))
             .collect();
         workers.push(worker(5, 1, 1, Starting));
-        let mut leases = Leases::take_over(LeaseTiming::default(), &model.nodes, now);
+        let mut leases = new_leases(&model, now);
         let node = &model.nodes[&NodeId::new("a").unwrap()];
         leases.renew(Some(node), Incarnation(1), workers, now).unwrap();
         tracker.observe(&model, &leases, now);
@@ -347,16 +329,7 @@ fn replicas_move_away_from_nodes_that_are_down() {
     assert_eq!(decide_placement(&lost), None, "a suspect node keeps its replicas");
     lost.nodes.insert(NodeId::new("b").unwrap(), node("b", Down, &[]));
     let moved = vec![placement(0, 1, "a"), placement(0, 2, "a"), placement(1, 1, "a")];
-    let places = moved.into_iter().collect();
-    assert_eq!(
-        decide_placement(&lost),
-        Some(Command::SetPlacement {
-            revision: Revision(5),
-            places,
-            instead_of: None,
-            based_on: 7
-        })
-    );
+    assert_eq!(decide_placement(&lost), Some(set_placement(moved)));
 
     let failed = rollout(6, &spec(), Phase::Failed { reason: "x".into() }, vec![]);
     assert_eq!(
@@ -371,13 +344,7 @@ fn revisions_are_spread_over_the_nodes() {
     let one = pipeline("q", vec![stage("A", 1)]);
     let first = rollout(3, &one, Phase::Serving, vec![placement(0, 1, "a")]);
     let second = rollout(5, &one, Phase::Starting, vec![]);
-    let places = vec![placement(0, 1, "b")].into_iter().collect();
-    let expected = Command::SetPlacement {
-        revision: Revision(5),
-        places,
-        instead_of: None,
-        based_on: 7,
-    };
+    let expected = set_placement([placement(0, 1, "b")]);
     assert_eq!(
         decide_placement(&model(7, [up_node("a"), up_node("b")], vec![first, second])),
         Some(expected)
@@ -407,6 +374,23 @@ impl SimulatedCluster {
         }
     }
 
+    /// Returns a cluster in which `spec` serves as revision 2.
+    fn serving(nodes: impl IntoIterator<Item = Node>, spec: &PipelineSpec) -> Self {
+        let mut cluster = Self::new(nodes);
+        cluster.deploy(spec);
+        cluster.settle();
+        cluster
+    }
+
+    fn deployment(&self, revision: u64) -> &Deployment {
+        &self.model.rollouts[&Revision(revision)].deployment
+    }
+
+    /// Returns the reason why this revision has failed.
+    fn failure(&self, revision: u64) -> String {
+        failure_reason(Some(self.deployment(revision).phase.clone()))
+    }
+
     fn apply(&mut self, command: Command) -> u64 {
         self.index += 1;
         let reply = crate::state::apply(&mut self.model, self.index, command.into());
@@ -415,16 +399,11 @@ impl SimulatedCluster {
     }
 
     fn deploy(&mut self, spec: &PipelineSpec) -> u64 {
-        let spec = std::sync::Arc::new(spec.clone());
-        self.apply(Command::Deploy {
-            spec,
-            healthy_deadline_ms: 60_000,
-            origin: Origin::default(),
-        })
+        self.apply(deploy(spec, 60_000))
     }
 
     fn leases(&self) -> Leases {
-        let mut leases = Leases::take_over(LeaseTiming::default(), &self.model.nodes, self.now);
+        let mut leases = new_leases(&self.model, self.now);
         for node in self.model.nodes.values() {
             let mut workers = Vec::new();
             for (revision, rollout) in &self.model.rollouts {
@@ -538,29 +517,9 @@ impl SimulatedCluster {
     }
 }
 
-fn node_with_gpus(name: &str, gpus: usize) -> Node {
-    Node {
-        capacity: mosec_types::Capacity {
-            gpus: vec![Default::default(); gpus],
-            ..Default::default()
-        },
-        ..up_node(name)
-    }
-}
-
-fn gpu_stage(name: &str, replicas: u32) -> StageSpec {
-    StageSpec {
-        needs: mosec_types::ResourceRequirements {
-            gpus: 100,
-            ..Default::default()
-        },
-        ..stage(name, replicas)
-    }
-}
-
 #[test]
 fn update_without_a_limit_takes_one_step() {
-    let mut cluster = SimulatedCluster::new([up_node("a"), up_node("b")]);
+    let mut cluster = SimulatedCluster::new(two_nodes());
     cluster.deploy(&spec());
     assert_eq!(cluster.settle(), ["2 serving 100% 2,1"]);
     cluster.deploy(&spec());
@@ -569,11 +528,9 @@ fn update_without_a_limit_takes_one_step() {
 
 #[test]
 fn rolling_update_respects_max_parallel() {
-    let mut cluster = SimulatedCluster::new([up_node("a"), up_node("b")]);
     let mut spec = pipeline("p", vec![stage("A", 4), stage("B", 2)]);
     spec.rollout.max_parallel = 1;
-    cluster.deploy(&spec);
-    cluster.settle();
+    let mut cluster = SimulatedCluster::serving(two_nodes(), &spec);
     cluster.deploy(&spec);
     assert_eq!(
         cluster.settle(),
@@ -587,39 +544,28 @@ fn rolling_update_respects_max_parallel() {
 }
 
 fn spec_with_canary(auto_promote: bool) -> PipelineSpec {
-    let mut spec = pipeline("p", vec![stage("A", 2)]);
-    spec.rollout = mosec_types::RolloutSpec {
-        max_parallel: 1,
-        min_healthy_time: Duration::from_secs(10),
-        canary: Some(mosec_types::rollout::CanarySpec {
-            replicas: 1,
-            weight: 10,
-            header: None,
-            auto_promote,
-        }),
-        thresholds: mosec_types::rollout::Thresholds {
-            max_errors: Some(100),
-            ..Default::default()
-        },
-        ..Default::default()
-    };
+    let mut spec = with_canary(pipeline("p", vec![stage("A", 2)]));
+    spec.rollout.canary.as_mut().unwrap().auto_promote = auto_promote;
+    spec.rollout.max_parallel = 1;
+    spec.rollout.min_healthy_time = Duration::from_secs(10);
+    spec.rollout.thresholds.max_errors = Some(100);
     spec
 }
 
-fn request_counts(requests: u64, errors: u64) -> BTreeMap<Revision, mosec_types::traffic::Counts> {
+/// Reports these numbers for all revisions.
+fn report_requests(cluster: &mut SimulatedCluster, requests: u64, errors: u64) {
     let counts = mosec_types::traffic::Counts {
         requests,
         errors,
         slow: 0,
     };
-    (0..100).map(|revision| (Revision(revision), counts)).collect()
+    let counts = (0..100).map(|revision| (Revision(revision), counts)).collect();
+    cluster.traffic.record_report("g", counts, cluster.now);
 }
 
 #[test]
 fn canary_waits_for_promotion() {
-    let mut cluster = SimulatedCluster::new([up_node("a"), up_node("b")]);
-    cluster.deploy(&spec_with_canary(false));
-    cluster.settle();
+    let mut cluster = SimulatedCluster::serving(two_nodes(), &spec_with_canary(false));
     let canary = cluster.deploy(&spec_with_canary(false));
     assert_eq!(cluster.settle(), [""; 0], "the canary must be healthy for longer");
     let wait_text = |cluster: &SimulatedCluster| cluster.wait_text(canary);
@@ -637,11 +583,7 @@ fn canary_waits_for_promotion() {
         wait_text(&cluster).unwrap(),
         "promotion: mosectl rollout promote p"
     );
-    cluster.apply(Command::Promote {
-        pipeline: spec().name,
-        revision: None,
-        origin: Origin::default(),
-    });
+    cluster.apply(promote());
     assert_eq!(cluster.settle(), ["2 serving 50% 1 | 5 rolling 50% 2"]);
     assert_eq!(wait_text(&cluster).unwrap(), "min_healthy_time: 0s of 10s");
     cluster.advance_time(Duration::from_secs(10));
@@ -650,18 +592,11 @@ fn canary_waits_for_promotion() {
 
 #[test]
 fn promoted_canary_replicas_skip_the_second_min_healthy_time() {
-    let promote = || Command::Promote {
-        pipeline: spec().name,
-        revision: None,
-        origin: Origin::default(),
-    };
     // Both canaries are promoted immediately. Only new replicas must be ready for `min_healthy_time`.
     for (replicas, steps) in [(1, 1), (2, 0)] {
-        let mut cluster = SimulatedCluster::new([up_node("a"), up_node("b")]);
         let mut spec = spec_with_canary(false);
         spec.rollout.canary.as_mut().unwrap().replicas = replicas;
-        cluster.deploy(&spec);
-        cluster.settle();
+        let mut cluster = SimulatedCluster::serving(two_nodes(), &spec);
         let canary = cluster.deploy(&spec);
         cluster.settle();
         cluster.advance_time(Duration::from_secs(10));
@@ -681,15 +616,11 @@ fn promoted_canary_replicas_skip_the_second_min_healthy_time() {
 
 #[test]
 fn canary_receives_requests_for_min_healthy_time_before_it_is_auto_promoted() {
-    let mut cluster = SimulatedCluster::new([up_node("a"), up_node("b")]);
-    cluster.deploy(&spec_with_canary(true));
-    cluster.settle();
+    let mut cluster = SimulatedCluster::serving(two_nodes(), &spec_with_canary(true));
     let canary = cluster.deploy(&spec_with_canary(true));
     cluster.settle();
     cluster.advance_time(Duration::from_secs(10));
-    cluster
-        .traffic
-        .record_report("g", request_counts(1000, 0), cluster.now);
+    report_requests(&mut cluster, 1000, 0);
     assert_eq!(cluster.settle(), ["2 serving 90% 2 | 5 canary 10% 1"]);
     // Time before the canary took requests does not count.
     cluster.advance_time(Duration::from_secs(9));
@@ -702,24 +633,18 @@ fn canary_receives_requests_for_min_healthy_time_before_it_is_auto_promoted() {
 
 #[test]
 fn canary_is_auto_promoted_within_its_thresholds() {
-    let mut cluster = SimulatedCluster::new([up_node("a"), up_node("b")]);
-    cluster.deploy(&spec_with_canary(true));
-    cluster.settle();
+    let mut cluster = SimulatedCluster::serving(two_nodes(), &spec_with_canary(true));
     let canary = cluster.deploy(&spec_with_canary(true));
     cluster.settle();
     cluster.advance_time(Duration::from_secs(10));
     cluster.settle();
     cluster.advance_time(Duration::from_secs(10));
-    cluster
-        .traffic
-        .record_report("g", request_counts(49, 0), cluster.now);
+    report_requests(&mut cluster, 49, 0);
     assert_eq!(cluster.settle(), [""; 0], "too few requests");
     let wait_reason = cluster.wait_reason(canary);
     let (found, wanted) = (49, 50);
     assert_eq!(wait_reason, Some(WaitReason::Requests { found, wanted }));
-    cluster
-        .traffic
-        .record_report("g", request_counts(50, 0), cluster.now);
+    report_requests(&mut cluster, 50, 0);
     let steps = cluster.settle();
     assert_eq!(
         steps,
@@ -732,7 +657,7 @@ fn canary_is_auto_promoted_within_its_thresholds() {
 
 /// Returns a cluster in which a revision with a canary phase has replaced an earlier one.
 fn cluster_with_previous_revision() -> (SimulatedCluster, PipelineSpec) {
-    let mut cluster = SimulatedCluster::new([up_node("a"), up_node("b")]);
+    let mut cluster = SimulatedCluster::new(two_nodes());
     let mut spec = spec_with_canary(false);
     spec.stages[0].replicas = 4;
     for _ in 0..2 {
@@ -740,11 +665,7 @@ fn cluster_with_previous_revision() -> (SimulatedCluster, PipelineSpec) {
         cluster.settle();
         // The first revision replaces no other, so it needs no promotion.
         if cluster.model.rolling_out(&spec.name).is_some() {
-            cluster.apply(Command::Promote {
-                pipeline: spec.name.clone(),
-                revision: None,
-                origin: Origin::default(),
-            });
+            cluster.apply(promote());
         }
         while cluster.model.rolling_out(&spec.name).is_some() {
             cluster.advance_time(Duration::from_secs(10));
@@ -816,13 +737,9 @@ fn rollback_replaces_a_canary() {
 
 #[test]
 fn exceeded_threshold_reverts_the_update() {
-    let mut cluster = SimulatedCluster::new([up_node("a"), up_node("b")]);
-    cluster.deploy(&spec_with_canary(false));
-    cluster.settle();
+    let mut cluster = SimulatedCluster::serving(two_nodes(), &spec_with_canary(false));
     let canary = cluster.deploy(&spec_with_canary(false));
-    cluster
-        .traffic
-        .record_report("g", request_counts(1000, 500), cluster.now);
+    report_requests(&mut cluster, 1000, 500);
     assert_eq!(
         cluster.settle(),
         [""; 0],
@@ -833,9 +750,7 @@ fn exceeded_threshold_reverts_the_update() {
         cluster.settle(),
         ["2 serving 90% 2 | 5 canary 10% 1", "2 serving 100% 2"]
     );
-    let Phase::Failed { reason } = &cluster.model.rollouts[&Revision(canary)].deployment.phase else {
-        panic!("not failed")
-    };
+    let reason = cluster.failure(canary);
     assert!(
         reason.starts_with("as canary, 500 of 1000 requests failed (50.00%)"),
         "{reason}"
@@ -844,11 +759,9 @@ fn exceeded_threshold_reverts_the_update() {
 
 #[test]
 fn unhealthy_step_reverts_the_update() {
-    let mut cluster = SimulatedCluster::new([up_node("a"), up_node("b")]);
     let mut spec = pipeline("p", vec![stage("A", 4)]);
     spec.rollout.max_parallel = 1;
-    cluster.deploy(&spec);
-    cluster.settle();
+    let mut cluster = SimulatedCluster::serving(two_nodes(), &spec);
     let next = cluster.deploy(&spec);
     cluster.broken.push(next);
     assert_eq!(cluster.settle(), [""; 0]);
@@ -862,11 +775,9 @@ fn replicas_are_replaced_in_place_without_spare_capacity() {
         (vec![node_with_gpus("a", 2), node_with_gpus("b", 2)], 1),
         (vec![node_with_gpus("a", 2), node_with_gpus("b", 2)], 0),
     ] {
-        let mut cluster = SimulatedCluster::new(nodes);
         let mut spec = pipeline("p", vec![gpu_stage("A", 2), gpu_stage("B", 2)]);
         spec.rollout.max_parallel = max_parallel;
-        cluster.deploy(&spec);
-        cluster.settle();
+        let mut cluster = SimulatedCluster::serving(nodes, &spec);
         let next = cluster.deploy(&spec);
         let steps = cluster.settle();
         assert_eq!(
@@ -884,9 +795,8 @@ fn replicas_are_replaced_in_place_without_spare_capacity() {
 #[test]
 fn unplaceable_replicas_do_not_displace_serving_ones() {
     for gpus in [0, 1] {
-        let mut cluster = SimulatedCluster::new([node_with_gpus("a", gpus), node_with_gpus("b", gpus)]);
-        cluster.deploy(&pipeline("p", vec![stage("A", 2)]));
-        cluster.settle();
+        let nodes = [node_with_gpus("a", gpus), node_with_gpus("b", gpus)];
+        let mut cluster = SimulatedCluster::serving(nodes, &pipeline("p", vec![stage("A", 2)]));
         let mut spec = pipeline("p", vec![gpu_stage("A", 2)]);
         spec.stages[0].needs.gpus = 200;
         let next = cluster.deploy(&spec);
@@ -895,10 +805,7 @@ fn unplaceable_replicas_do_not_displace_serving_ones() {
             cluster.summary(),
             format!("2 serving 100% 2 | {next} starting 0% 1")
         );
-        assert_eq!(
-            cluster.model.rollouts[&Revision(2)].deployment.placements.len(),
-            2
-        );
+        assert_eq!(cluster.deployment(2).placements.len(), 2);
         cluster.advance_time(MINUTE);
         assert_eq!(cluster.settle(), ["2 serving 100% 2"]);
     }
@@ -906,17 +813,13 @@ fn unplaceable_replicas_do_not_displace_serving_ones() {
 
 #[test]
 fn serving_revision_keeps_its_last_replica() {
-    let mut cluster = SimulatedCluster::new([node_with_gpus("a", 1)]);
     let spec = pipeline("p", vec![gpu_stage("A", 1)]);
-    cluster.deploy(&spec);
-    cluster.settle();
+    let mut cluster = SimulatedCluster::serving([node_with_gpus("a", 1)], &spec);
     let next = cluster.deploy(&spec);
     assert_eq!(cluster.settle(), [""; 0]);
     cluster.advance_time(MINUTE);
     assert_eq!(cluster.settle(), ["2 serving 100% 1"]);
-    let Phase::Failed { reason } = &cluster.model.rollouts[&Revision(next)].deployment.phase else {
-        panic!("not failed")
-    };
+    let reason = cluster.failure(next);
     assert!(
         reason.contains("stage A replica 1 cannot be placed: a has 0 of 1 GPUs free (needed: 1)"),
         "{reason}"
@@ -925,10 +828,8 @@ fn serving_revision_keeps_its_last_replica() {
 
 #[test]
 fn failed_in_place_update_restores_the_serving_replicas() {
-    let mut cluster = SimulatedCluster::new([node_with_gpus("a", 2)]);
     let spec = pipeline("p", vec![gpu_stage("A", 2)]);
-    cluster.deploy(&spec);
-    cluster.settle();
+    let mut cluster = SimulatedCluster::serving([node_with_gpus("a", 2)], &spec);
     let next = cluster.deploy(&spec);
     cluster.broken.push(next);
     cluster.settle();
@@ -939,10 +840,7 @@ fn failed_in_place_update_restores_the_serving_replicas() {
     cluster.advance_time(MINUTE);
     cluster.settle();
     assert_eq!(cluster.summary(), "2 serving 100% 2");
-    assert_eq!(
-        cluster.model.rollouts[&Revision(2)].deployment.placements.len(),
-        2
-    );
+    assert_eq!(cluster.deployment(2).placements.len(), 2);
 }
 
 proptest::proptest! {

@@ -1,12 +1,11 @@
 use std::sync::Arc;
 
-use mosec_types::rollout::CanarySpec;
 use mosec_types::topology::NodeHealth;
 use mosec_types::{PipelineSpec, Revision};
 use proptest::prelude::*;
 
 use super::*;
-use crate::fixtures::{model, node, pipeline, placement, rollout, stage, up_node};
+use crate::fixtures::{model, node, pipeline, placement, rollout, stage, up_node, with_canary};
 use crate::state::{Reply, apply};
 
 const DEADLINE_MS: u64 = 120_000;
@@ -59,10 +58,8 @@ fn accept_former(model: &mut Model, former: &Topology) -> Vec<Refusal> {
 
 #[test]
 fn running_revisions_are_adopted_unchanged() {
-    let (echo, ocr) = (
-        pipeline("echo", vec![stage("A", 2)]),
-        pipeline("ocr", vec![stage("B", 1)]),
-    );
+    let echo = pipeline("echo", vec![stage("A", 2)]);
+    let ocr = pipeline("ocr", vec![stage("B", 1)]);
     let mut scaled = serving_rollout(41, &echo);
     scaled.deployment.replicas = vec![3];
     let mut retiring = serving_rollout(40, &echo);
@@ -86,13 +83,7 @@ fn running_revisions_are_adopted_unchanged() {
 
 #[test]
 fn adopted_rollout_continues() {
-    let mut spec = pipeline("echo", vec![stage("A", 4)]);
-    spec.rollout.canary = Some(CanarySpec {
-        replicas: 1,
-        weight: 10,
-        header: None,
-        auto_promote: false,
-    });
+    let spec = with_canary(pipeline("echo", vec![stage("A", 4)]));
     let mut old = serving_rollout(41, &spec);
     (old.deployment.replicas, old.deployment.weight) = (vec![3], 90);
     let canary = rollout(42, &spec, Phase::Canary, vec![placement(0, 1, "b")]);
@@ -119,10 +110,8 @@ fn serving_pipeline_is_not_replaced() {
 /// Agents identify workers by revision number, so two revisions must not have the same one.
 #[test]
 fn conflicting_revision_number_is_rejected() {
-    let (echo, ocr) = (
-        pipeline("echo", vec![stage("A", 2)]),
-        pipeline("ocr", vec![stage("B", 1)]),
-    );
+    let echo = pipeline("echo", vec![stage("A", 2)]);
+    let ocr = pipeline("ocr", vec![stage("B", 1)]);
     let mut model = empty_model();
     model.rollouts.insert(Revision(7), serving_rollout(7, &ocr));
     let refused = accept_former(&mut model, &former_topology(vec![serving_rollout(7, &echo)]));

@@ -1,12 +1,9 @@
 //! Tests of rollouts in the replicated state.
 
-use std::sync::Arc;
-
 use mosec_types::StageSpec;
-use mosec_types::rollout::CanarySpec;
 
 use super::*;
-use crate::fixtures::{pipeline, stage};
+use crate::fixtures::{failed, origin, pipeline, promote, set_phase, stage, with_canary};
 use crate::state::format::{FIRST, SECOND};
 use crate::state::{Command, Outcome, Reply, apply};
 
@@ -14,32 +11,23 @@ fn name() -> PipelineName {
     PipelineName::new("p").unwrap()
 }
 
-fn origin() -> Origin {
-    Origin {
-        by: "someone".into(),
-        at_unix_ms: 1,
-    }
-}
-
 fn deploy(spec: &PipelineSpec) -> Command {
-    Command::Deploy {
-        spec: Arc::new(spec.clone()),
-        healthy_deadline_ms: 1,
-        origin: origin(),
-    }
+    crate::fixtures::deploy(spec, 1)
 }
 
 fn set_serving(revision: u64) -> Command {
-    Command::SetPhase {
-        revision: Revision(revision),
-        phase: Phase::Serving,
-    }
+    set_phase(revision, Phase::Serving)
 }
 
 fn scale(count: u32) -> Command {
+    scale_stages(&[("A", count)])
+}
+
+fn scale_stages(counts: &[(&str, u32)]) -> Command {
+    let replicas = counts.iter().map(|&(stage, count)| (stage.to_owned(), count));
     Command::Scale {
         pipeline: name(),
-        replicas: [("A".to_owned(), count)].into(),
+        replicas: replicas.collect(),
         origin: origin(),
     }
 }
@@ -54,17 +42,8 @@ fn rollback(skip_canary: bool) -> Command {
     }
 }
 
-fn with_canary(mut spec: PipelineSpec) -> PipelineSpec {
-    spec.rollout.canary = Some(CanarySpec {
-        replicas: 1,
-        weight: 10,
-        header: None,
-        auto_promote: false,
-    });
-    spec
-}
-
 /// The state after some commands, logged from index 1.
+#[derive(Clone, Default)]
 struct State {
     model: Model,
     index: u64,
@@ -72,10 +51,7 @@ struct State {
 
 impl State {
     fn with_commands(commands: impl IntoIterator<Item = Command>) -> Self {
-        let mut state = Self {
-            model: Model::default(),
-            index: 0,
-        };
+        let mut state = Self::default();
         for command in commands {
             let reply = state.apply_command(command);
             assert!(
@@ -161,11 +137,7 @@ fn steps_move_replicas_and_requests() {
     };
     state.apply_command(traffic(30));
     assert_eq!(state.rows(), [(1, "serving", 4, 70), (3, "canary", 1, 30)]);
-    state.apply_command(Command::Promote {
-        pipeline: name(),
-        revision: None,
-        origin: origin(),
-    });
+    state.apply_command(promote());
     assert!(state.model.rollouts[&Revision(3)].promoted);
     assert_eq!(
         state.refusal_of(traffic(5)),
@@ -198,10 +170,7 @@ fn unsuccessful_rollout_restores_the_serving_revision() {
         revision: None,
         origin: origin(),
     };
-    let fail = Command::SetPhase {
-        revision: Revision(3),
-        phase: Phase::Failed { reason: "x".into() },
-    };
+    let fail = set_phase(3, failed("x"));
     for (command, reason) in [
         (abort.clone(), "aborted by someone"),
         (fail, "x"),
@@ -211,10 +180,10 @@ fn unsuccessful_rollout_restores_the_serving_revision() {
         state.advance(3, Phase::Rolling, 50, [2, 2]);
         state.apply_command(command);
         assert_eq!(state.rows()[..2], [(1, "serving", 4, 100), (3, "failed", 2, 0)]);
-        let failed = Phase::Failed {
-            reason: reason.into(),
-        };
-        assert_eq!(state.model.rollouts[&Revision(3)].deployment.phase, failed);
+        assert_eq!(
+            state.model.rollouts[&Revision(3)].deployment.phase,
+            failed(reason)
+        );
     }
     let mut state = State::with_commands([deploy(&spec), set_serving(1)]);
     assert_eq!(state.refusal_of(abort), "pipeline p has no rollout in progress");
@@ -245,10 +214,7 @@ fn commands_for_an_earlier_revision_do_not_affect_the_current_rollout() {
     ];
     let mut state = State::with_commands([deploy(&spec), set_serving(1), deploy(&spec)]);
     state.advance(3, Phase::Canary, 10, [1, 4]);
-    let mut newer = State {
-        model: state.model.clone(),
-        index: state.index,
-    };
+    let mut newer = state.clone();
     newer.apply_command(deploy(&spec));
     newer.advance(5, Phase::Canary, 10, [1, 4]);
     for decision in decisions {
@@ -260,10 +226,7 @@ fn commands_for_an_earlier_revision_do_not_affect_the_current_rollout() {
             "revision 3 of pipeline p is not rolling out: revision 5 is"
         );
         assert_eq!(newer.rows(), before);
-        let mut current = State {
-            model: state.model.clone(),
-            index: state.index,
-        };
+        let mut current = state.clone();
         assert!(matches!(current.apply_command(decision), Reply::Done { .. }));
     }
 }
@@ -283,13 +246,8 @@ fn immediate_rollback_skips_the_canary() {
     state.apply_command(rollback(true));
     assert_eq!(state.rows(), [(3, "serving", 4, 100), (5, "starting", 2, 0)]);
     assert!(state.model.rollouts[&Revision(5)].promoted);
-    let promote = Command::Promote {
-        pipeline: name(),
-        revision: None,
-        origin: origin(),
-    };
     assert_eq!(
-        state.refusal_of(promote),
+        state.refusal_of(promote()),
         "cannot promote revision 5 of pipeline p: it is not a canary or is already promoted (phase: starting)"
     );
     assert_eq!(state.advance(5, Phase::Canary, 10, [2, 4]), Reply::Unchanged);
@@ -342,8 +300,7 @@ fn replaced_rollout_is_superseded() {
     };
     let mut state = state_with_format(SECOND);
     assert_eq!(outcome(&state, 3), Outcome::Superseded { by: Revision(5) });
-    let reason = "superseded by revision 5 before it served".into();
-    let failed = Phase::Failed { reason };
+    let failed = failed("superseded by revision 5 before it served");
     assert_eq!(state.model.rollouts[&Revision(3)].deployment.phase, failed);
     // A superseded revision never served, so a rollback only uses it if the user chooses its number.
     let refusal = state.refusal_of(rollback(true));
@@ -415,11 +372,7 @@ fn invalid_scale_is_rejected() {
         state.refusal_of(scale(3)),
         "stage A has 2 sets of environment variables, too few for 3 replicas: add sets to env"
     );
-    let unknown = Command::Scale {
-        pipeline: name(),
-        replicas: [("B".to_owned(), 2), ("C".to_owned(), 2)].into(),
-        origin: origin(),
-    };
+    let unknown = scale_stages(&[("B", 2), ("C", 2)]);
     let before = state.model.clone();
     assert_eq!(
         state.refusal_of(unknown),
@@ -429,11 +382,7 @@ fn invalid_scale_is_rejected() {
         state.model.rollouts, before.rollouts,
         "a rejected command changes no stage"
     );
-    let many = Command::Scale {
-        pipeline: name(),
-        replicas: [("B".to_owned(), 4096)].into(),
-        origin: origin(),
-    };
+    let many = scale_stages(&[("B", 4096)]);
     assert_eq!(
         state.refusal_of(many),
         "expected at most 4096 replicas in total, found 4098"

@@ -81,32 +81,18 @@ fn revoke(state: &mut Model) {
 #[test]
 fn token_allows_as_many_joins_as_uses() {
     let mut state = model_with_token(|token| token.uses = 2);
-    assert_eq!(
-        join_at(&mut state, usage("a", "k1"), MINUTE),
-        Ok("agent/a".into())
-    );
+    let mut join = |name: &str, key: &str| join_at(&mut state, usage(name, key), MINUTE);
+    assert_eq!(join("a", "k1"), Ok("agent/a".into()));
     // The response was lost, so the same key joins again.
-    assert_eq!(
-        join_at(&mut state, usage("a", "k1"), MINUTE),
-        Ok("agent/a".into())
-    );
-    assert_eq!(
-        join_at(&mut state, usage("b", "k2"), MINUTE),
-        Ok("agent/b".into())
-    );
+    assert_eq!(join("a", "k1"), Ok("agent/a".into()));
+    assert_eq!(join("b", "k2"), Ok("agent/b".into()));
     let used_up = TokenProblem::UsedUp {
         uses: 2,
         last: "agent/b".into(),
     };
-    assert_eq!(
-        join_at(&mut state, usage("c", "k3"), MINUTE),
-        Err(used_up.clone())
-    );
+    assert_eq!(join("c", "k3"), Err(used_up.clone()));
     assert_eq!(used_up.to_string(), "is used up (uses: 2, last used by: agent/b)");
-    assert_eq!(
-        join_at(&mut state, usage("b", "k2"), MINUTE),
-        Ok("agent/b".into())
-    );
+    assert_eq!(join("b", "k2"), Ok("agent/b".into()));
     assert_eq!(state.version, 1, "joins do not change the topology");
 }
 
@@ -139,42 +125,28 @@ fn each_problem_has_its_own_error() {
         name: node_id("b"),
         found: node_id("a"),
     };
+    let (open, a) = (|| model_with_token(|_| {}), || usage("a", "k"));
     let cases = [
-        (other_id, usage("a", "k"), 0, P::Unknown),
-        (model_with_token(|_| {}), other_secret, 0, P::WrongSecret),
-        (
-            revoked(model_with_token(|_| {})),
-            usage("a", "k"),
-            0,
-            P::Revoked { by: "ada".into() },
-        ),
-        (
-            model_with_token(|_| {}),
-            usage("a", "k"),
-            60 * MINUTE,
-            P::Expired { ago_s: 0 },
-        ),
-        (
-            model_with_token(|_| {}),
-            usage("a", "k"),
-            61 * MINUTE,
-            P::Expired { ago_s: 60 },
-        ),
-        (model_with_token(|_| {}), gateway, 0, wrong_role),
+        (other_id, a(), 0, P::Unknown),
+        (open(), other_secret, 0, P::WrongSecret),
+        (revoked(open()), a(), 0, P::Revoked { by: "ada".into() }),
+        (open(), a(), 60 * MINUTE, P::Expired { ago_s: 0 }),
+        (open(), a(), 61 * MINUTE, P::Expired { ago_s: 60 }),
+        (open(), gateway, 0, wrong_role),
         (
             model_with_token(|token| token.name = Some(node_id("b"))),
-            usage("a", "k"),
+            a(),
             0,
             wrong_name,
         ),
-        (model_with_token(|_| {}), nameless.clone(), 0, P::NoName),
+        (open(), nameless.clone(), 0, P::NoName),
         (
             taken(model_with_token(|token| token.uses = 2)),
-            usage("a", "k"),
+            a(),
             0,
             P::NameTaken("a".into()),
         ),
-        (registered, usage("a", "k"), 0, P::NameTaken("a".into())),
+        (registered, a(), 0, P::NameTaken("a".into())),
     ];
     for (mut state, usage, at, problem) in cases {
         let before = state.tokens.clone();
