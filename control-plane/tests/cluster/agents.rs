@@ -7,7 +7,7 @@ use std::time::Duration;
 use mosec_types::topology::NodeHealth::{Down, Suspect, Up};
 use mosec_types::topology::Phase;
 use mosec_types::{
-    Incarnation, NodeId, ReplicaId, Revision, StageIndex, StageKey, Topology, WorkerState, WorkerStatus,
+    Incarnation, NodeId, ReplicaId, Revision, StageIndex, StageKey, WorkerState, WorkerStatus,
 };
 use mosec_wire::control::{ControlClient, HeartbeatError, Heartbeats, LogRequest, Registration};
 use tokio::sync::{mpsc, watch};
@@ -90,7 +90,7 @@ impl Agent {
 async fn replicas_move_to_another_node_if_their_node_fails() {
     let cluster = Cluster::start(3).await;
     let client = cluster.client(&[1, 2, 3]);
-    let mut watch = Watch::start(&client, Topology::default());
+    let mut watch = Watch::new(&client);
     let (a, b) = (Agent::start(&client, "a", 1), Agent::start(&client, "b", 1));
     watch.wait_for_node("a", |node| node.health == Up).await;
     watch
@@ -117,9 +117,7 @@ async fn replicas_move_to_another_node_if_their_node_fails() {
     );
     b.workers
         .send_modify(|workers| workers[0].state = WorkerState::Ready);
-    watch
-        .wait_for_revision(revision, |deployment| deployment.phase == Phase::Serving)
-        .await;
+    watch.wait_until_serving(revision).await;
     let status = client.status().await.unwrap();
     assert!(
         status
@@ -157,13 +155,11 @@ async fn replicas_move_to_another_node_if_their_node_fails() {
 async fn a_revision_that_cannot_start_fails_and_the_previous_one_keeps_serving() {
     let cluster = Cluster::start(1).await;
     let client = cluster.client(&[1]);
-    let mut watch = Watch::start(&client, Topology::default());
+    let mut watch = Watch::new(&client);
     let agent = Agent::start(&client, "a", 1);
     let good = client.deploy(&pipeline("p", 1), None).await.unwrap();
     agent.report(good, 1, WorkerState::Ready, None);
-    watch
-        .wait_for_revision(good, |deployment| deployment.phase == Phase::Serving)
-        .await;
+    watch.wait_until_serving(good).await;
 
     let bad = client.deploy(&pipeline("p", 1), None).await.unwrap();
     let traceback = "Traceback (most recent call last):\nModuleNotFoundError: No module named 'torch'";
@@ -198,9 +194,7 @@ async fn a_revision_that_cannot_start_fails_and_the_previous_one_keeps_serving()
 
     let better = client.deploy(&pipeline("p", 1), None).await.unwrap();
     agent.report(better, 1, WorkerState::Ready, None);
-    watch
-        .wait_for_revision(better, |deployment| deployment.phase == Phase::Serving)
-        .await;
+    watch.wait_until_serving(better).await;
     agent.workers.send_replace(Vec::new());
     watch
         .wait_for_topology("the removal of the replaced revision", |topology| {
@@ -216,7 +210,7 @@ async fn a_node_keeps_its_lease_when_the_leader_changes() {
     let mut cluster = Cluster::start_with(3, None, |config| config.leases.takeover_grace = TIMEOUT).await;
     let client = cluster.client(&[1, 2, 3]);
     let agent = Agent::start(&client, "a", 1);
-    let mut watch = Watch::start(&client, Topology::default());
+    let mut watch = Watch::new(&client);
     let registered = watch.wait_for_node("a", |node| node.health == Up).await;
     let leader = cluster.leader().await;
     cluster.stop(leader).await;
@@ -240,7 +234,7 @@ async fn a_node_keeps_its_lease_when_the_leader_changes() {
 async fn an_agent_stops_if_another_one_registers_with_its_name() {
     let cluster = Cluster::start(1).await;
     let client = cluster.client(&[1]);
-    let mut watch = Watch::start(&client, Topology::default());
+    let mut watch = Watch::new(&client);
     let older = Agent::start(&client, "a", 1);
     watch
         .wait_for_node("a", |node| node.incarnation == Incarnation(1))

@@ -11,13 +11,13 @@ use mosec_wire::control::{ClientConfig, ControlClient, ControlError};
 use tokio_util::sync::CancellationToken;
 use tonic::Code;
 
-use crate::harness::{Cluster, TIMEOUT, Watch, deploy_request, pipeline, wait_for};
+use crate::harness::{Cluster, TIMEOUT, Watch, connect, pipeline, wait_for, wait_until};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn writes_survive_restarts_of_the_leader_and_of_all_members() {
     let mut cluster = Cluster::start(3).await;
     let followers = cluster.followers().await;
-    let mut watch = Watch::start(&cluster.client(&followers[1..]), Topology::default());
+    let mut watch = Watch::new(&cluster.client(&followers[1..]));
     let first = cluster
         .client(&followers[..1])
         .deploy(&pipeline("first", 1), None)
@@ -53,16 +53,10 @@ async fn writes_survive_restarts_of_the_leader_and_of_all_members() {
     assert_eq!(revisions, [first.0, second.0]);
     assert_eq!((status.members.len(), status.cluster_id.as_str()), (3, "test"));
     client.delete(&PipelineName::new("first").unwrap()).await.unwrap();
-    watch
-        .wait_for_topology("one pipeline", |topology| topology.deployments.len() == 1)
-        .await;
+    watch.wait_for_deployments(1).await;
     for member in cluster.members() {
-        let mut member_watch = Watch::start(&cluster.client(&[member]), Topology::default());
-        member_watch
-            .wait_for_topology("one pipeline on each member", |topology| {
-                topology.deployments.len() == 1
-            })
-            .await;
+        let mut member_watch = Watch::new(&cluster.client(&[member]));
+        member_watch.wait_for_deployments(1).await;
     }
 }
 
@@ -74,9 +68,7 @@ async fn errors_include_the_response_of_a_member_without_a_leader() {
         cluster.stop(member).await;
     }
     let endpoints = [1, 2, 3].map(|member| cluster.address(member).to_string());
-    let mut config = ClientConfig::new(endpoints.to_vec(), None);
-    config.call_timeout = Duration::from_millis(500);
-    let client = ControlClient::new(config).unwrap();
+    let client = connect(endpoints.to_vec(), None, Duration::from_millis(500));
     let wanted = format!("{} responded: no leader is known", endpoints[2]);
     let has_response_of_member = || async {
         match client.status().await {
@@ -98,11 +90,8 @@ async fn a_pipeline_with_a_too_large_request_limit_is_rejected() {
     let cluster = Cluster::start(1).await;
     let mut spec = pipeline("p", 1);
     spec.max_request_bytes = MAX_LINK_REQUEST_BYTES + 1;
-    let error = cluster
-        .service(cluster.leader().await, None)
-        .deploy(deploy_request(&spec, 1))
-        .await
-        .unwrap_err();
+    let leader = cluster.leader().await;
+    let error = cluster.deploy_once(leader, &spec, 1).await.unwrap_err();
     assert_eq!(error.code(), Code::InvalidArgument);
     assert!(
         error
@@ -118,12 +107,9 @@ async fn repeating_a_deploy_request_creates_one_revision() {
     let mut revisions = Vec::new();
     for member in [1, 2, 3, 1] {
         let deploy = || async {
-            let reply = cluster
-                .service(member, None)
-                .deploy(deploy_request(&pipeline("p", 1), 1))
-                .await;
+            let reply = cluster.deploy_once(member, &pipeline("p", 1), 1).await;
             match reply {
-                Ok(reply) => Some(reply.into_inner().revision),
+                Ok(revision) => Some(revision),
                 // A follower may not know the leader yet.
                 Err(status) if status.code() == Code::Unavailable => None,
                 Err(status) => panic!("{status}"),
@@ -134,15 +120,12 @@ async fn repeating_a_deploy_request_creates_one_revision() {
     revisions.dedup();
     assert_eq!(revisions.len(), 1);
     assert_eq!(cluster.client(&[2]).status().await.unwrap().deployments.len(), 1);
-    let next = cluster
-        .service(cluster.leader().await, None)
-        .deploy(deploy_request(&pipeline("p", 1), 2))
-        .await
-        .unwrap();
-    assert!(next.into_inner().revision > revisions[0]);
+    let leader = cluster.leader().await;
+    let next = cluster.deploy_once(leader, &pipeline("p", 1), 2).await.unwrap();
+    assert!(next > revisions[0]);
+    let leader = cluster.leader().await;
     let stale = cluster
-        .service(cluster.leader().await, None)
-        .deploy(deploy_request(&pipeline("p", 1), 1))
+        .deploy_once(leader, &pipeline("p", 1), 1)
         .await
         .unwrap_err();
     assert_eq!(stale.code(), Code::Aborted);
@@ -158,13 +141,12 @@ async fn writes_are_rejected_without_a_majority() {
     }
     let remaining = cluster.members()[0];
     let error = cluster
-        .service(remaining, None)
-        .deploy(deploy_request(&pipeline("q", 1), 1))
+        .deploy_once(remaining, &pipeline("q", 1), 1)
         .await
         .unwrap_err();
     assert_eq!(error.code(), Code::Unavailable, "{error}");
     // The remaining member still sends the topology that it knows.
-    let mut watch = Watch::start(&cluster.client(&[remaining]), Topology::default());
+    let mut watch = Watch::new(&cluster.client(&[remaining]));
     watch.wait_for_revision(revision, |_| true).await;
 }
 
@@ -196,13 +178,13 @@ async fn check_catch_up_after_disk_loss(snapshot_every: u64) {
     }
     cluster.restart(follower).await;
     let status = client.status().await.unwrap();
-    let mut watch = Watch::start(&cluster.client(&[follower]), Topology::default());
+    let mut watch = Watch::new(&cluster.client(&[follower]));
     let topology = watch
         .wait_for_topology("the current state", |topology| topology.version >= status.version)
         .await;
     assert_eq!(topology.deployments.len(), status.deployments.len());
-    wait_for("the vote of the member", || async {
-        cluster.health_problem(follower).is_none().then_some(())
+    wait_until("the vote of the member", || {
+        cluster.health_problem(follower).is_none()
     })
     .await;
     // The member counts towards a majority again.
@@ -236,17 +218,10 @@ async fn invalid_requests_are_rejected_with_a_reason() {
         Err(ControlError::Rejected { code, message }) => (code, message),
         other => panic!("{other:?}"),
     };
-    let no_stage = client
-        .deploy(
-            &mosec_types::PipelineSpec {
-                stages: vec![],
-                ..pipeline("p", 1)
-            },
-            None,
-        )
-        .await;
+    let mut no_stage = pipeline("p", 1);
+    no_stage.stages.clear();
     assert_eq!(
-        rejection(no_stage),
+        rejection(client.deploy(&no_stage, None).await),
         (
             Code::InvalidArgument,
             "stages: expected 1 to 256 stages, found 0".into()
@@ -309,14 +284,12 @@ async fn a_single_member_needs_no_data_directory_peers_or_fixed_port() {
         .unwrap();
     let address = node.local_addr().to_string();
     let running = tokio::spawn(node.run(stop.clone()));
-    let config = mosec_wire::control::ClientConfig::new(vec![address], None);
-    let client = mosec_wire::control::ControlClient::new(config).unwrap();
+    let config = ClientConfig::new(vec![address], None);
+    let client = ControlClient::new(config).unwrap();
     client.deploy(&pipeline("p", 1), None).await.unwrap();
     // An open stream does not delay the shutdown.
-    let mut watch = Watch::start(&client, Topology::default());
-    watch
-        .wait_for_topology("a pipeline", |topology| topology.deployments.len() == 1)
-        .await;
+    let mut watch = Watch::new(&client);
+    watch.wait_for_deployments(1).await;
     stop.cancel();
     tokio::time::timeout(TIMEOUT, running)
         .await

@@ -5,7 +5,6 @@ use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use mosec_control_plane::backup::{self, RestoreOptions};
-use mosec_types::PipelineSpec;
 use mosec_wire::control::ControlError;
 use tonic::Code;
 
@@ -15,7 +14,7 @@ use crate::harness::{Cluster, Watch, pipeline};
 const LARGE_BUNDLE_BYTES: usize = 8 << 20;
 
 /// Deploys a pipeline with a code bundle of `bytes` bytes.
-async fn deploy_with_bundle(cluster: &Cluster, name: &str, bytes: usize) -> PipelineSpec {
+async fn deploy_with_bundle(cluster: &Cluster, name: &str, bytes: usize) {
     let client = cluster.client(&cluster.members());
     let code: Vec<u8> = (0..bytes)
         .map(|n| (n * 31 % 251) as u8 ^ name.len() as u8)
@@ -23,11 +22,8 @@ async fn deploy_with_bundle(cluster: &Cluster, name: &str, bytes: usize) -> Pipe
     let code = Bytes::from(code);
     let id = mosec_bundle::id_of(&code);
     client.put_bundle(id, code).await.unwrap();
-    let mut spec = pipeline(name, 1);
-    spec.source.dir = "".into();
-    spec.source.bundle = Some(id);
+    let spec = crate::bundles::pipeline_with_bundle(name, id);
     client.deploy(&spec, None).await.unwrap();
-    spec
 }
 
 /// Requests a backup from a member and writes it to `path`.
@@ -61,7 +57,7 @@ async fn a_cluster_can_be_restored_from_a_backup_of_any_member() {
     let client = cluster.client(&[1, 2, 3]);
     let late = client.deploy(&pipeline("late", 1), None).await.unwrap();
     // The watcher has seen a version that the backup does not contain.
-    let mut watch = Watch::start(&client, Default::default());
+    let mut watch = Watch::new(&client);
     watch.wait_for_revision(late, |_| true).await;
     let seen = watch.topology.borrow().version;
 
@@ -106,10 +102,8 @@ async fn a_cluster_can_be_restored_from_a_backup_of_any_member() {
         "revision numbers are not reused"
     );
     // The restored cluster tolerates the loss of one disk.
-    cluster.stop(3).await;
-    cluster.delete_data(3);
-    cluster.restart(3).await;
-    let mut third = Watch::start(&cluster.client(&[3]), Default::default());
+    cluster.restart_without_data(3).await;
+    let mut third = Watch::new(&cluster.client(&[3]));
     third.wait_for_revision(next, |_| true).await;
 }
 
@@ -135,12 +129,7 @@ async fn an_interrupted_backup_ends_with_an_error() {
 async fn only_admins_can_create_backups() {
     let cluster = Cluster::start_secure(1).await;
     cluster.leader().await;
-    let deployer = cluster
-        .ca
-        .as_ref()
-        .unwrap()
-        .issue(mosec_wire::tls::Role::Deployer, "d")
-        .unwrap();
+    let deployer = cluster.issue(mosec_wire::tls::Role::Deployer, "d");
     let error = cluster
         .client_as(&[1], Some(deployer))
         .backup()

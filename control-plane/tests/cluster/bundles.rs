@@ -10,7 +10,7 @@ use mosec_wire::control::{ControlError, bundle_chunks, proto};
 use mosec_wire::tls::Role;
 use tonic::Code;
 
-use crate::harness::{Cluster, deploy_request, pipeline, wait_for};
+use crate::harness::{Cluster, connect, deploy_request, pipeline, wait_for, wait_until};
 
 /// Uses short intervals, so that tests can wait for repairs and removals.
 fn with_short_intervals(config: &mut Config) {
@@ -27,7 +27,7 @@ fn bundle(seed: u8) -> (BundleId, Bytes) {
     (mosec_bundle::id_of(&bytes), bytes)
 }
 
-fn pipeline_with_bundle(name: &str, id: BundleId) -> PipelineSpec {
+pub fn pipeline_with_bundle(name: &str, id: BundleId) -> PipelineSpec {
     let mut spec = pipeline(name, 1);
     spec.source.bundle = Some(id);
     spec.source.dir = String::new();
@@ -83,13 +83,8 @@ async fn invalid_bundle_calls_are_rejected() {
     let ca = mosec_wire::tls::ClusterCa::create().unwrap();
     let cluster = Cluster::start_with(1, Some(ca), with_limit).await;
     cluster.leader().await;
-    let ca = cluster.ca.as_ref().unwrap();
-    let identity = |role| ca.issue(role, "x").unwrap();
-    let (deployer, agent, gateway) = (
-        identity(Role::Deployer),
-        identity(Role::Agent),
-        identity(Role::Gateway),
-    );
+    let roles = [Role::Deployer, Role::Agent, Role::Gateway];
+    let [deployer, agent, gateway] = roles.map(|role| cluster.issue(role, "x"));
     let (id, bytes) = bundle(1);
     let put_error = |identity, id: BundleId, bytes: &Bytes| {
         let mut service = cluster.service(1, Some(identity));
@@ -136,8 +131,8 @@ async fn storing_a_bundle_requires_a_majority() {
 
     // The restarted member fetches the bundle by itself.
     cluster.restart(follower).await;
-    wait_for("the bundle on the restarted member", || {
-        std::future::ready(has_bundle(&cluster, follower, &id).then_some(()))
+    wait_until("the bundle on the restarted member", || {
+        has_bundle(&cluster, follower, &id)
     })
     .await;
 
@@ -173,17 +168,14 @@ async fn members_repair_lost_and_damaged_bundles() {
     .await;
     let file = cluster.bundle_dir(2).join(id.to_string());
     fs::write(&file, "damaged").unwrap();
-    let mut config = mosec_wire::control::ClientConfig::new(vec![cluster.address(2).to_string()], None);
-    config.call_timeout = Duration::from_secs(5);
-    let second = mosec_wire::control::ControlClient::new(config).unwrap();
+    let addresses = vec![cluster.address(2).to_string()];
+    let second = connect(addresses, None, Duration::from_secs(5));
     assert_eq!(second.get_bundle(&id, 1 << 20).await.unwrap(), bytes);
     assert_eq!(fs::read(&file).unwrap(), bytes);
 
-    cluster.stop(3).await;
-    cluster.delete_data(3);
-    cluster.restart(3).await;
-    wait_for("the bundle on the member that lost its disk", || {
-        std::future::ready(has_bundle(&cluster, 3, &id).then_some(()))
+    cluster.restart_without_data(3).await;
+    wait_until("the bundle on the member that lost its disk", || {
+        has_bundle(&cluster, 3, &id)
     })
     .await;
 }
@@ -203,29 +195,17 @@ async fn unreferenced_bundles_are_removed() {
     }
     let (extra, bytes) = bundle(9);
     client.put_bundle(extra, bytes).await.unwrap();
-    let all_members_have = |expected: bool, id: BundleId| {
-        let members = cluster.members();
-        let agree = members
-            .iter()
-            .all(|&member| has_bundle(&cluster, member, &id) == expected);
-        std::future::ready(agree.then_some(()))
+    let wait_for_all = async |description: &str, id: BundleId, expected: bool| {
+        let agrees = |member| has_bundle(&cluster, member, &id) == expected;
+        wait_until(description, || cluster.members().into_iter().all(agrees)).await;
     };
-    wait_for("the removal of the unreferenced bundle", || {
-        all_members_have(false, extra)
-    })
-    .await;
+    wait_for_all("the removal of the unreferenced bundle", extra, false).await;
     for (id, _) in &bundles {
-        wait_for("the bundles of revisions that can be rolled back to", || {
-            all_members_have(true, *id)
-        })
-        .await;
+        wait_for_all("the bundles of revisions that can be rolled back to", *id, true).await;
     }
     client.delete(&PipelineName::new("p").unwrap()).await.unwrap();
     for (id, _) in &bundles {
-        wait_for("the removal of the bundles of a deleted pipeline", || {
-            all_members_have(false, *id)
-        })
-        .await;
+        wait_for_all("the removal of the bundles of a deleted pipeline", *id, false).await;
     }
 }
 

@@ -8,7 +8,7 @@ use tonic::{Code, Status};
 
 use crate::harness::{Cluster, wait_for};
 
-async fn describe(
+pub async fn describe(
     cluster: &Cluster,
     member: u64,
     identity: Option<&Identity>,

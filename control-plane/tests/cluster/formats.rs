@@ -6,14 +6,11 @@ use mosec_control_plane::Config;
 use mosec_control_plane::state::{Format, Formats};
 use mosec_types::{Capacity, Incarnation, NodeId};
 use mosec_wire::control::Registration;
-use mosec_wire::control::endpoint;
-use mosec_wire::control::raft::DescribeRequest;
-use mosec_wire::control::raft::raft_client::RaftClient;
 use mosec_wire::tls::Role;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use crate::harness::{Cluster, Watch, pipeline, wait_for};
+use crate::harness::{Cluster, Watch, pipeline, wait_for, wait_until};
 
 /// The formats of the first builds.
 const FIRST_FORMATS: Formats = Formats {
@@ -41,9 +38,8 @@ async fn current_format(cluster: &Cluster, member: u64) -> u32 {
         .ca
         .as_ref()
         .map(|ca| ca.issue(Role::ControlPlane, "test").unwrap());
-    let channel = endpoint::channel(&cluster.address(member).to_string(), identity.as_ref()).unwrap();
-    let reply = RaftClient::new(channel).describe(DescribeRequest {}).await;
-    reply.unwrap().into_inner().format
+    let reply = crate::describe::describe(cluster, member, identity.as_ref()).await;
+    reply.unwrap().format
 }
 
 pub async fn wait_for_newest_format(cluster: &Cluster) {
@@ -104,10 +100,7 @@ async fn members_can_be_upgraded_one_by_one_during_writes() {
         cluster.leader().await;
         // Otherwise, the upgrade could end while the client pauses between two attempts.
         let before = *write_count.borrow();
-        wait_for("a write", || async {
-            (*write_count.borrow() > before).then_some(())
-        })
-        .await;
+        wait_until("a write", || *write_count.borrow() > before).await;
     }
     wait_for_format(&cluster, 3).await;
     stop.cancel();
@@ -115,7 +108,7 @@ async fn members_can_be_upgraded_one_by_one_during_writes() {
     assert!(written.len() >= 3, "{written:?}");
     client.register_node(&registration("late")).await.unwrap();
     for member in 1..=3 {
-        let mut watch = Watch::start(&cluster.client(&[member]), Default::default());
+        let mut watch = Watch::new(&cluster.client(&[member]));
         for (_, revision) in &written {
             watch.wait_for_revision(*revision, |_| true).await;
         }

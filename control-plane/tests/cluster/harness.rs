@@ -10,7 +10,7 @@ use std::time::Duration;
 use mosec_control_plane::{Config, ControlPlane, LeaseTiming, RaftTiming, RunError, Security};
 use mosec_telemetry::{MetricsRegistry, render};
 use mosec_types::spec::PythonSource;
-use mosec_types::topology::{Deployment, Node};
+use mosec_types::topology::{Deployment, Node, Phase};
 use mosec_types::{NodeId, PipelineName, PipelineSpec, Revision, RouteSpec, StageIndex, StageSpec, Topology};
 use mosec_wire::control::proto::control_plane_client::ControlPlaneClient;
 use mosec_wire::control::{ClientConfig, ControlClient, ControlError, endpoint, proto};
@@ -167,6 +167,12 @@ impl Cluster {
         self.run_member(member, listener).await;
     }
 
+    pub async fn restart_without_data(&mut self, member: u64) {
+        self.stop(member).await;
+        self.delete_data(member);
+        self.restart(member).await;
+    }
+
     /// Changes the configuration of a stopped member.
     pub fn configure(&mut self, member: u64, edit: impl FnOnce(&mut Config)) {
         edit(self.configs.get_mut(&member).unwrap());
@@ -190,6 +196,11 @@ impl Cluster {
     /// Returns the directory with a member's code bundles.
     pub fn bundle_dir(&self, member: u64) -> PathBuf {
         self.configs[&member].data_dir.as_ref().unwrap().join("bundles")
+    }
+
+    /// Issues a certificate of a secure cluster.
+    pub fn issue(&self, role: Role, name: &str) -> Identity {
+        self.ca.as_ref().unwrap().issue(role, name).unwrap()
     }
 
     pub fn members(&self) -> Vec<u64> {
@@ -256,11 +267,16 @@ impl Cluster {
             .iter()
             .map(|&member| self.address(member).to_string())
             .collect();
-        ControlClient::new(ClientConfig {
-            call_timeout: TIMEOUT,
-            ..ClientConfig::new(endpoints, identity)
-        })
-        .unwrap()
+        connect(endpoints, identity, TIMEOUT)
+    }
+
+    /// Sends one request to deploy `spec` to a member, without retries. See [`deploy_request`] for `seq`.
+    pub async fn deploy_once(&self, member: u64, spec: &PipelineSpec, seq: u64) -> tonic::Result<u64> {
+        let reply = self
+            .service(member, None)
+            .deploy(deploy_request(spec, seq))
+            .await?;
+        Ok(reply.into_inner().revision)
     }
 
     /// Returns a plain gRPC client of one member.
@@ -276,6 +292,10 @@ pub struct Watch {
 }
 
 impl Watch {
+    pub fn new(client: &ControlClient) -> Self {
+        Self::start(client, Topology::default())
+    }
+
     pub fn start(client: &ControlClient, initial: Topology) -> Self {
         let cancel = CancellationToken::new();
         let topology = client.watch_topology(initial, &TaskTracker::new(), cancel.clone());
@@ -317,6 +337,16 @@ impl Watch {
         topology.deployment(revision).unwrap().clone()
     }
 
+    pub async fn wait_until_serving(&mut self, revision: Revision) {
+        let is_serving = |deployment: &Deployment| deployment.phase == Phase::Serving;
+        self.wait_for_revision(revision, is_serving).await;
+    }
+
+    pub async fn wait_for_deployments(&mut self, count: usize) {
+        let matches = |topology: &Topology| topology.deployments.len() == count;
+        self.wait_for_topology("the number of deployments", matches).await;
+    }
+
     /// Waits until a node matches `condition`.
     pub async fn wait_for_node(&mut self, id: &str, condition: impl Fn(&Node) -> bool) -> Arc<Topology> {
         let id = NodeId::new(id).unwrap();
@@ -344,6 +374,18 @@ pub async fn wait_for<T, F: Future<Output = Option<T>>>(description: &str, poll:
     tokio::time::timeout(TIMEOUT, waiting)
         .await
         .unwrap_or_else(|_| panic!("timed out waiting for {description}"))
+}
+
+/// Like [`wait_for`], for a condition without a value.
+pub async fn wait_until(description: &str, condition: impl Fn() -> bool) {
+    wait_for(description, || async { condition().then_some(()) }).await;
+}
+
+/// Returns a client of the members at these addresses.
+pub fn connect(addresses: Vec<String>, identity: Option<Identity>, call_timeout: Duration) -> ControlClient {
+    let mut config = ClientConfig::new(addresses, identity);
+    config.call_timeout = call_timeout;
+    ControlClient::new(config).unwrap()
 }
 
 /// Returns a pipeline with one stage and the route `/NAME`.
@@ -391,6 +433,15 @@ pub fn deploy_request(spec: &PipelineSpec, seq: u64) -> proto::DeployRequest {
     proto::DeployRequest {
         spec: Some(spec.into()),
         dedup: Some(dedup),
+        ..Default::default()
+    }
+}
+
+pub fn register_request(node: &str) -> proto::RegisterNodeRequest {
+    proto::RegisterNodeRequest {
+        id: node.into(),
+        incarnation: 1,
+        address: "a:1".into(),
         ..Default::default()
     }
 }

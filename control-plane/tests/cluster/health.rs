@@ -1,16 +1,19 @@
 //! Tests of a member's health check.
 
-use crate::harness::{Cluster, wait_for};
+use crate::harness::{Cluster, wait_for, wait_until};
+
+/// Waits until the health check and the metrics of a member say that it has lost its leader.
+async fn wait_until_leaderless(cluster: &Cluster, member: u64) {
+    let reason = wait_for("an unhealthy member", || async { cluster.health_problem(member) }).await;
+    assert!(reason.starts_with("no leader for 1"), "{reason}");
+    let is_unknown = || cluster.gauge(member, "leader_known") == 0.0;
+    wait_until("the same state in its metrics", is_unknown).await;
+}
 
 async fn wait_until_all_healthy(cluster: &Cluster) {
-    wait_for("three healthy members", || async {
-        let unhealthy = cluster
-            .members()
-            .into_iter()
-            .find(|&member| cluster.health_problem(member).is_some());
-        unhealthy.is_none().then_some(())
-    })
-    .await;
+    let is_healthy = |member| cluster.health_problem(member).is_none();
+    let all_healthy = || cluster.members().into_iter().all(is_healthy);
+    wait_until("three healthy members", all_healthy).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -27,15 +30,7 @@ async fn a_member_is_unhealthy_without_a_majority() {
         (None, None)
     );
     cluster.stop(next).await;
-    let reason = wait_for("an unhealthy member", || async {
-        cluster.health_problem(remaining)
-    })
-    .await;
-    assert!(reason.starts_with("no leader for 1"), "{reason}");
-    wait_for("the same state in its metrics", || async {
-        (cluster.gauge(remaining, "leader_known") == 0.0).then_some(())
-    })
-    .await;
+    wait_until_leaderless(&cluster, remaining).await;
     cluster.restart(leader).await;
     cluster.restart(next).await;
     wait_until_all_healthy(&cluster).await;
@@ -52,15 +47,15 @@ async fn a_leader_that_loses_its_majority_removes_the_cluster_metrics() {
         let is_shown = |name| page.iter().any(|line: &String| line.starts_with(name));
         ["leader 1", "nodes{", "replication_lag_entries{"].map(is_shown)
     };
-    wait_for("the cluster metrics", || async {
-        (shown_leader_metrics(&cluster) == [true; 3]).then_some(())
+    wait_until("the cluster metrics", || {
+        shown_leader_metrics(&cluster) == [true; 3]
     })
     .await;
     for &follower in &followers {
         cluster.stop(follower).await;
     }
-    wait_for("the removal of the cluster metrics", || async {
-        (shown_leader_metrics(&cluster) == [false; 3]).then_some(())
+    wait_until("the removal of the cluster metrics", || {
+        shown_leader_metrics(&cluster) == [false; 3]
     })
     .await;
     assert_eq!(
@@ -68,12 +63,7 @@ async fn a_leader_that_loses_its_majority_removes_the_cluster_metrics() {
         1.0,
         "the former leader must still count as known for a while"
     );
-    let reason = wait_for("an unhealthy member", || async { cluster.health_problem(leader) }).await;
-    assert!(reason.starts_with("no leader for 1"), "{reason}");
-    wait_for("the same state in its metrics", || async {
-        (cluster.gauge(leader, "leader_known") == 0.0).then_some(())
-    })
-    .await;
+    wait_until_leaderless(&cluster, leader).await;
     for &follower in &followers {
         cluster.restart(follower).await;
     }

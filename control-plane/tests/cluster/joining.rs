@@ -12,7 +12,7 @@ use mosec_wire::tls::{
 };
 
 use crate::formats::wait_for_newest_format;
-use crate::harness::{Cluster, wait_for};
+use crate::harness::{Cluster, register_request, wait_for};
 
 /// Starts a cluster of three in which the `signers` have the key of the certificate authority.
 async fn start_cluster(signers: &[u64]) -> Cluster {
@@ -41,6 +41,16 @@ async fn create_token(cluster: &Cluster, client: &ControlClient, spec: TokenSpec
     token
 }
 
+fn agent_target<'a>(dir: &'a Path, control_plane: &'a [String], name: Option<&'a str>) -> JoinTarget<'a> {
+    JoinTarget {
+        dir,
+        control_plane,
+        roles: &[Role::Agent],
+        name,
+        fallback_name: None,
+    }
+}
+
 async fn join(
     cluster: &Cluster,
     members: &[u64],
@@ -52,14 +62,7 @@ async fn join(
         .iter()
         .map(|&member| cluster.address(member).to_string())
         .collect();
-    let target = JoinTarget {
-        dir,
-        control_plane: &addresses,
-        roles: &[Role::Agent],
-        name,
-        fallback_name: None,
-    };
-    load_or_join(&target, Some(&token.to_string())).await
+    load_or_join(&agent_target(dir, &addresses, name), Some(&token.to_string())).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -75,12 +78,7 @@ async fn token_can_be_used_at_any_member() {
             .unwrap();
         assert_eq!(identity.peer().to_string(), format!("agent/{name}"));
         // Any member accepts the certificate for an agent's calls.
-        let request = proto::RegisterNodeRequest {
-            id: name.clone(),
-            incarnation: 1,
-            address: "a:1".into(),
-            ..Default::default()
-        };
+        let request = register_request(&name);
         let mut service = cluster.service(member, Some(&identity));
         service.register_node(request).await.unwrap();
 
@@ -140,26 +138,15 @@ async fn only_one_of_several_concurrent_joins_can_use_a_token() {
     // A new leader knows which tokens are used.
     let token = create_token(&cluster, &client, token_spec(Role::Agent)).await;
     let leader = cluster.leader().await;
-    join(
-        &cluster,
-        &[leader],
-        &dir.path().join("first"),
-        &token,
-        Some("first"),
-    )
-    .await
-    .unwrap();
+    let [first, second] = ["first", "second"].map(|name| dir.path().join(name));
+    join(&cluster, &[leader], &first, &token, Some("first"))
+        .await
+        .unwrap();
     cluster.stop(leader).await;
     let remaining = cluster.members();
-    let error = join(
-        &cluster,
-        &remaining,
-        &dir.path().join("second"),
-        &token,
-        Some("second"),
-    )
-    .await
-    .unwrap_err();
+    let error = join(&cluster, &remaining, &second, &token, Some("second"))
+        .await
+        .unwrap_err();
     assert!(
         error
             .to_string()
@@ -240,13 +227,8 @@ async fn expired_identity_is_replaced_with_a_token() {
     let ca = cluster.ca.as_ref().unwrap();
     let expired = ca.issue_with_validity(Role::Agent, "a", past).unwrap();
     expired.save(dir.path()).unwrap();
-    let target = JoinTarget {
-        dir: dir.path(),
-        control_plane: &[cluster.address(1).to_string()],
-        roles: &[Role::Agent],
-        name: None,
-        fallback_name: None,
-    };
+    let addresses = [cluster.address(1).to_string()];
+    let target = agent_target(dir.path(), &addresses, None);
     let error = load_or_join(&target, None).await.unwrap_err().to_string();
     assert!(
         error.ends_with("has expired: pass a new join token to replace it"),
@@ -268,13 +250,8 @@ async fn a_joining_process_reports_why_no_certificate_is_issued() {
     let token = create_token(&cluster, &cluster.client(&[1, 2, 3]), token_spec(Role::Agent)).await;
     cluster.stop(1).await;
     let dir = tempfile::tempdir().unwrap();
-    let target = JoinTarget {
-        dir: dir.path(),
-        control_plane: &[cluster.address(1).to_string(), cluster.address(2).to_string()],
-        roles: &[Role::Agent],
-        name: Some("a"),
-        fallback_name: None,
-    };
+    let addresses = [cluster.address(1).to_string(), cluster.address(2).to_string()];
+    let target = agent_target(dir.path(), &addresses, Some("a"));
     let (sender, mut messages) = tokio::sync::mpsc::unbounded_channel();
     let mut log = |text: &str| sender.send(text.to_owned()).unwrap();
     let token = token.to_string();
@@ -322,7 +299,7 @@ async fn joining_requires_a_member_with_the_ca_key() {
 async fn renewal_keeps_the_name_and_changes_the_key() {
     let cluster = start_cluster(&[3]).await;
     let dir = tempfile::tempdir().unwrap();
-    let issued = cluster.ca.as_ref().unwrap().issue(Role::Viewer, "vera").unwrap();
+    let issued = cluster.issue(Role::Viewer, "vera");
     let live = LiveIdentity::from(issued.clone());
     for member in [1, 2, 3] {
         let mut config = mosec_wire::control::ClientConfig::live(

@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use futures_util::{StreamExt as _, stream};
-use mosec_types::Topology;
 use mosec_types::topology::NodeHealth::Up;
 use mosec_wire::control::proto::logs_reply::Part;
 use mosec_wire::control::{ControlClient, ControlError, LogRequest, proto};
@@ -81,7 +80,7 @@ fn line_text(part: Option<Part>) -> String {
 /// Starts an agent and deploys a pipeline on it.
 async fn deploy_on_one_agent(cluster: &Cluster) -> (ControlClient, Agent) {
     let client = cluster.client(&[1, 2, 3]);
-    let mut watch = Watch::start(&client, Topology::default());
+    let mut watch = Watch::new(&client);
     let agent = Agent::start(&client, "a", 1);
     watch.wait_for_node("a", |node| node.health == Up).await;
     client.deploy(&pipeline("p", 1), None).await.unwrap();

@@ -6,7 +6,6 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use mosec_control_plane::CertificateIssuer;
-use mosec_types::Topology;
 use mosec_wire::control::{ControlError, proto};
 use mosec_wire::tls::ClusterCa;
 use tonic::Code;
@@ -41,15 +40,13 @@ async fn all_members_can_be_replaced_during_writes() {
     let bytes = Bytes::from_static(b"code");
     let id = mosec_bundle::id_of(&bytes);
     admin.put_bundle(id, bytes.clone()).await.unwrap();
-    let mut bundled = pipeline("bundled", 1);
-    bundled.source.bundle = Some(id);
-    bundled.source.dir = String::new();
+    let bundled = crate::bundles::pipeline_with_bundle("bundled", id);
     admin.deploy(&bundled, None).await.unwrap();
 
     // The client only knows the addresses of the three initial members. It gets those of the new members through its
     // watch stream.
     let writer = cluster.client(&[1, 2, 3]);
-    let mut watch = Watch::start(&writer, Topology::default());
+    let mut watch = Watch::new(&writer);
     let done = Arc::new(AtomicBool::new(false));
     let stop = done.clone();
     let writes = tokio::spawn(async move {
@@ -228,7 +225,7 @@ async fn a_new_member_sends_no_topology_before_it_is_added() {
     }
     let admin = cluster.client(&[1]);
     let revision = admin.deploy(&pipeline("early", 1), None).await.unwrap();
-    let mut watch = Watch::start(&cluster.client(&[2]), Topology::default());
+    let mut watch = Watch::new(&cluster.client(&[2]));
     cluster.add_member(&admin, 2).await.unwrap();
     watch.wait_for_revision(revision, |_| true).await;
 }

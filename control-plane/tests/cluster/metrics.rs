@@ -2,20 +2,18 @@
 
 use std::time::Duration;
 
+use mosec_types::PipelineName;
 use mosec_types::WorkerState::{Ready, Starting};
-use mosec_types::topology::{NodeHealth, Phase};
-use mosec_types::{PipelineName, Topology};
+use mosec_types::topology::NodeHealth::Up;
+use mosec_types::topology::Phase;
 
 use crate::agents::Agent;
-use crate::harness::{Cluster, Watch, pipeline, wait_for};
+use crate::harness::{Cluster, Watch, pipeline, wait_for, wait_until};
 
 /// Waits until a member's metrics contain all these lines.
 async fn wait_for_metrics(cluster: &Cluster, member: u64, lines: &[String]) {
-    wait_for(&format!("{lines:?}"), || async {
-        let page = cluster.metrics(member);
-        lines.iter().all(|line| page.contains(line)).then_some(())
-    })
-    .await;
+    let has_all = |page: Vec<String>| lines.iter().all(|line| page.contains(line));
+    wait_until(&format!("{lines:?}"), || has_all(cluster.metrics(member))).await;
 }
 
 fn lines(lines: &[&str]) -> Vec<String> {
@@ -29,14 +27,10 @@ async fn only_the_leader_reports_the_state_of_the_cluster() {
     let heartbeat = Duration::from_millis(150);
     let mut cluster = Cluster::start_with(3, None, |config| config.raft.heartbeat = heartbeat).await;
     let client = cluster.client(&[1, 2, 3]);
-    let mut watch = Watch::start(&client, Topology::default());
+    let mut watch = Watch::new(&client);
     let (a, b) = (Agent::start(&client, "a", 1), Agent::start(&client, "b", 1));
-    watch
-        .wait_for_node("a", |node| node.health == NodeHealth::Up)
-        .await;
-    watch
-        .wait_for_node("b", |node| node.health == NodeHealth::Up)
-        .await;
+    watch.wait_for_node("a", |node| node.health == Up).await;
+    watch.wait_for_node("b", |node| node.health == Up).await;
     let first = client.deploy(&pipeline("p", 2), None).await.unwrap();
     let placed = watch.wait_for_revision(first, |deployment| deployment.placements.len() == 2);
     let placed = placed.await;

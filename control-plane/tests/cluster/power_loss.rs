@@ -6,9 +6,9 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-use mosec_wire::control::{ClientConfig, ControlClient};
+use mosec_wire::control::ControlClient;
 
-use crate::harness::{TIMEOUT, pipeline};
+use crate::harness::{TIMEOUT, connect, pipeline};
 use crate::loopback::unused_address;
 
 /// A process that is killed when this is dropped.
@@ -78,9 +78,7 @@ impl Synced {
 }
 
 fn client(address: &str) -> ControlClient {
-    let mut config = ClientConfig::new(vec![address.to_owned()], None);
-    config.call_timeout = TIMEOUT;
-    ControlClient::new(config).unwrap()
+    connect(vec![address.to_owned()], None, TIMEOUT)
 }
 
 #[tokio::test]

@@ -6,12 +6,12 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use mosec_types::Revision;
-use mosec_wire::control::{ClientConfig, ControlClient};
+use mosec_wire::control::ControlClient;
 use parking_lot::Mutex;
 use tempfile::TempDir;
 use tokio_util::sync::CancellationToken;
 
-use crate::harness::{TIMEOUT, pipeline};
+use crate::harness::{TIMEOUT, connect, pipeline};
 use crate::loopback::unused_address;
 
 /// Maximum time between two acknowledged writes if a leader is killed.
@@ -41,21 +41,10 @@ impl Members {
             .map(|(id, address)| format!("{id}={address}"))
             .collect();
         let child = Command::new(env!("CARGO_BIN_EXE_mosec-control-plane"))
-            .args([
-                "--cluster-id",
-                "test",
-                "--insecure",
-                "--log-level",
-                "off",
-                "--initial-members",
-                &peers.join(","),
-            ])
-            .args([
-                "--member-id",
-                &member.to_string(),
-                "--listen",
-                &self.addresses[&member],
-            ])
+            .args(["--cluster-id", "test", "--insecure", "--log-level", "off"])
+            .args(["--initial-members", &peers.join(",")])
+            .args(["--member-id", &member.to_string()])
+            .args(["--listen", &self.addresses[&member]])
             .arg("--data-dir")
             .arg(self.dir.path().join(member.to_string()))
             .spawn()
@@ -70,9 +59,7 @@ impl Members {
     }
 
     fn client(&self) -> ControlClient {
-        let mut config = ClientConfig::new(self.addresses.values().cloned().collect(), None);
-        config.call_timeout = TIMEOUT;
-        ControlClient::new(config).unwrap()
+        connect(self.addresses.values().cloned().collect(), None, TIMEOUT)
     }
 }
 

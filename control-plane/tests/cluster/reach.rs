@@ -4,7 +4,7 @@ use mosec_types::reach::MAX_UNREACHABLE;
 use mosec_wire::control::proto;
 use mosec_wire::tls::{Identity, Role};
 
-use crate::harness::{Cluster, wait_for};
+use crate::harness::{Cluster, register_request, wait_for};
 
 fn report(nodes: usize, address: &str) -> proto::TrafficReport {
     let found = proto::UnreachableNode {
@@ -43,14 +43,8 @@ async fn unreachable_reports_use_the_name_in_the_certificate() {
     let cluster = Cluster::start_secure(3).await;
     let leader = cluster.leader().await;
     let follower = cluster.followers().await[0];
-    let issue = |role, name| cluster.ca.as_ref().unwrap().issue(role, name).unwrap();
-    let (gateway, agent) = (issue(Role::Gateway, "g"), issue(Role::Agent, "a"));
-    let node = proto::RegisterNodeRequest {
-        id: "a".into(),
-        incarnation: 1,
-        address: "a:1".into(),
-        ..Default::default()
-    };
+    let (gateway, agent) = (cluster.issue(Role::Gateway, "g"), cluster.issue(Role::Agent, "a"));
+    let node = register_request("a");
     wait_for("the registration of the node", async || {
         let mut service = cluster.service(leader, Some(&agent));
         service.register_node(node.clone()).await.ok()
@@ -89,7 +83,7 @@ async fn gateways_are_listed_by_the_name_in_their_certificate() {
     let cluster = Cluster::start_secure(3).await;
     let leader = cluster.leader().await;
     let follower = cluster.followers().await[0];
-    let gateway = cluster.ca.as_ref().unwrap().issue(Role::Gateway, "g").unwrap();
+    let gateway = cluster.issue(Role::Gateway, "g");
     let check_status = async |member, report: proto::TrafficReport, expected: &[(&str, &str)]| {
         report_until(&cluster, [member, leader], &gateway, report, |status| {
             let gateways = status.gateways.iter();

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, SystemTime};
 
-use mosec_types::{PipelineName, Topology};
+use mosec_types::PipelineName;
 use mosec_wire::control::proto::control_plane_client::ControlPlaneClient;
 use mosec_wire::control::raft::raft_client::RaftClient;
 use mosec_wire::control::raft::{Addressing, RaftRequest};
@@ -10,21 +10,17 @@ use mosec_wire::control::{ControlError, endpoint, proto};
 use mosec_wire::tls::{ClusterCa, Fingerprint, Identity, Role, Validity};
 use tonic::Code;
 
-use crate::harness::{Cluster, Watch, deploy_request, pipeline, wait_for};
+use crate::harness::{Cluster, Watch, connect, deploy_request, pipeline, register_request, wait_for};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn gateways_and_agents_cannot_deploy_or_register_other_nodes() {
     let cluster = Cluster::start_secure(3).await;
     let admin = cluster.client(&cluster.followers().await);
     let revision = admin.deploy(&pipeline("p", 1), None).await.unwrap();
-    let issue = |role, name| cluster.ca.as_ref().unwrap().issue(role, name).unwrap();
-    let (gateway, agent) = (issue(Role::Gateway, "g"), issue(Role::Agent, "a"));
+    let (gateway, agent) = (cluster.issue(Role::Gateway, "g"), cluster.issue(Role::Agent, "a"));
     let member = cluster.leader().await;
     for identity in [&gateway, &agent] {
-        let mut watch = Watch::start(
-            &cluster.client_as(&[member], Some(identity.clone())),
-            Topology::default(),
-        );
+        let mut watch = Watch::new(&cluster.client_as(&[member], Some(identity.clone())));
         watch.wait_for_revision(revision, |_| true).await;
         let error = cluster
             .service(member, Some(identity))
@@ -34,12 +30,7 @@ async fn gateways_and_agents_cannot_deploy_or_register_other_nodes() {
         assert_eq!(error.code(), Code::PermissionDenied);
     }
     let register = |identity: &Identity, id: &str| {
-        let request = proto::RegisterNodeRequest {
-            id: id.into(),
-            incarnation: 1,
-            address: "a:1".into(),
-            ..Default::default()
-        };
+        let request = register_request(id);
         let mut service = cluster.service(member, Some(identity));
         async move { service.register_node(request).await }
     };
@@ -72,7 +63,7 @@ async fn callers_with_certificates_of_another_ca_are_rejected() {
 #[tokio::test(flavor = "multi_thread")]
 async fn raft_messages_for_another_member_or_cluster_are_rejected() {
     let cluster = Cluster::start_secure(1).await;
-    let issue = |role| cluster.ca.as_ref().unwrap().issue(role, "x").unwrap();
+    let issue = |role| cluster.issue(role, "x");
     let vote = |role, cluster_id: &str, to| {
         let channel = endpoint::channel(&cluster.address(1).to_string(), Some(&issue(role))).unwrap();
         let addressing = Addressing {
@@ -128,15 +119,10 @@ async fn users_can_only_do_what_their_role_allows() {
     // Use members that forward calls. They check the caller's role before they call the leader with their own
     // certificate.
     let members = cluster.followers().await;
-    let client = |role, name| {
-        let identity = cluster.ca.as_ref().unwrap().issue(role, name).unwrap();
-        cluster.client_as(&members, Some(identity))
-    };
-    let (viewer, deployer, admin) = (
-        client(Role::Viewer, "vera"),
-        client(Role::Deployer, "dora"),
-        client(Role::Admin, "ada"),
-    );
+    let client = |role, name| cluster.client_as(&members, Some(cluster.issue(role, name)));
+    let viewer = client(Role::Viewer, "vera");
+    let deployer = client(Role::Deployer, "dora");
+    let admin = client(Role::Admin, "ada");
     deployer.deploy(&pipeline("p", 1), None).await.unwrap();
     let name = PipelineName::new("p").unwrap();
     for user in [&viewer, &deployer, &admin] {
@@ -208,10 +194,8 @@ async fn expired_certificates_are_rejected() {
         not_after: now - Duration::from_secs(5),
     };
     let expired = ca.issue_with_validity(Role::Admin, "ada", past).unwrap();
-    let mut config =
-        mosec_wire::control::ClientConfig::new(vec![cluster.address(1).to_string()], Some(expired));
-    config.call_timeout = Duration::from_millis(500);
-    let client = mosec_wire::control::ControlClient::new(config).unwrap();
+    let addresses = vec![cluster.address(1).to_string()];
+    let client = connect(addresses, Some(expired), Duration::from_millis(500));
     let error = client.status().await.unwrap_err();
     assert!(matches!(error, ControlError::Unavailable { .. }), "{error}");
     assert!(error.to_string().contains("CertificateExpired"), "{error}");

@@ -124,6 +124,11 @@ impl Cluster {
             .expect("a registration should succeed")
     }
 
+    /// Registers a node, waits until all members have it, and returns the nodes that each of them knows.
+    async fn register_everywhere(&self, node: &str) -> Vec<Vec<String>> {
+        self.wait_for_nodes(self.register_node(node).await).await
+    }
+
     /// Waits until all members have applied `version`, and returns the nodes that each of them knows.
     pub async fn wait_for_nodes(&self, version: u64) -> Vec<Vec<String>> {
         let mut all = Vec::new();
@@ -153,12 +158,8 @@ fn leader_that_lost_log_entries_does_not_reuse_their_numbers() {
             *restarted.slow_disk.lock() = false;
             restarted.kill(true);
             restarted.start().await.unwrap();
-            let version = cluster.register_node("c").await;
-            assert_eq!(
-                cluster.wait_for_nodes(version).await,
-                vec![["a", "b", "c"]; 3],
-                "seed {seed}"
-            );
+            let nodes = cluster.register_everywhere("c").await;
+            assert_eq!(nodes, vec![["a", "b", "c"]; 3], "seed {seed}");
         });
     }
 }
@@ -191,8 +192,7 @@ fn next_leader_completes_an_interrupted_membership_change() {
     for seed in 0..10 {
         in_virtual_time(async {
             let mut cluster = Cluster::start(seed).await;
-            let version = cluster.register_node("a").await;
-            cluster.wait_for_nodes(version).await;
+            cluster.register_everywhere("a").await;
             let leader = cluster.leader().expect("there should be a leader");
             let (removed, remaining) = (leader % 3 + 1, (leader + 1) % 3 + 1);
             // Only responses to the leader are lost: the other member receives the first step of the membership change,
@@ -228,8 +228,7 @@ fn a_member_with_an_empty_disk_forms_no_majority_with_an_outdated_one() {
     for seed in 0..10 {
         in_virtual_time(async {
             let mut cluster = Cluster::start(seed).await;
-            let version = cluster.register_node("a").await;
-            cluster.wait_for_nodes(version).await;
+            cluster.register_everywhere("a").await;
             let leader = cluster.leader().expect("there should be a leader");
             let (outdated, empty) = (leader % 3 + 1, (leader + 1) % 3 + 1);
             cluster.member(outdated).kill(false);
@@ -267,8 +266,7 @@ async fn check_vote_after_disk_loss(seed: u64, size: u64) {
         ..Setup::default()
     };
     let mut cluster = Cluster::start_with_setup(seed, setup, |_| {}).await;
-    let version = cluster.register_node("a").await;
-    cluster.wait_for_nodes(version).await;
+    cluster.register_everywhere("a").await;
     assert_eq!(
         cluster.leader(),
         Some(1),
@@ -308,8 +306,7 @@ async fn check_vote_after_disk_loss(seed: u64, size: u64) {
         .is_ok();
     tokio::time::sleep(Duration::from_secs(1)).await;
     net.heal();
-    let version = cluster.register_node("c").await;
-    for nodes in cluster.wait_for_nodes(version).await {
+    for nodes in cluster.register_everywhere("c").await {
         assert!(
             !is_acknowledged || nodes.iter().any(|node| node == "b"),
             "seed {seed} of {size} members: an acknowledged write was lost"
@@ -332,8 +329,7 @@ fn crash_during_snapshot_installation_loses_nothing() {
     for seed in 0..30 {
         in_virtual_time(async {
             let mut cluster = Cluster::start(seed).await;
-            let version = cluster.register_node("first").await;
-            cluster.wait_for_nodes(version).await;
+            cluster.register_everywhere("first").await;
             let outdated = cluster.leader().expect("there should be a leader") % 3 + 1;
             cluster.member(outdated).kill(false);
             // Enough entries that the leader purges those that the member is missing.
@@ -345,8 +341,7 @@ fn crash_during_snapshot_installation_loses_nothing() {
             cluster.member(outdated).kill(seed % 2 == 0);
             let started = cluster.member(outdated).start().await;
             assert_eq!(started, Ok(()), "seed {seed}");
-            let version = cluster.register_node("last").await;
-            for nodes in cluster.wait_for_nodes(version).await {
+            for nodes in cluster.register_everywhere("last").await {
                 assert_eq!(nodes.len(), 42, "seed {seed}");
             }
         });
