@@ -321,6 +321,15 @@ mod tests {
         }
     }
 
+    fn target_at(control_plane: &[&str], identity: &str) -> Target {
+        Target {
+            control_plane: control_plane.iter().map(|&address| address.to_owned()).collect(),
+            identity: identity.into(),
+            gateway: None,
+            notice: None,
+        }
+    }
+
     fn context() -> Context {
         Context {
             control_plane: vec!["127.0.0.1:1".into()],
@@ -356,12 +365,7 @@ mod tests {
         let running = || Ok(ContextState::Running(context()));
         let never = || panic!("the login must not matter");
         let target = choose_target(&args(&["a:1", "b:2"], Some("/op")), running, never).unwrap();
-        let expected = Target {
-            control_plane: vec!["a:1".into(), "b:2".into()],
-            identity: "/op".into(),
-            gateway: None,
-            notice: None,
-        };
+        let expected = target_at(&["a:1", "b:2"], "/op");
         assert_eq!(target, expected);
         let target = choose_target(&args(&[], None), running, || Ok(None)).unwrap();
         assert_eq!(target.notice, None, "only one cluster is known");
@@ -371,12 +375,7 @@ mod tests {
 
     #[test]
     fn the_login_is_used_if_no_cluster_runs_here() {
-        let login = Target {
-            control_plane: vec!["a:1".into()],
-            identity: "/home/me/.config/mosec/identity".into(),
-            gateway: None,
-            notice: None,
-        };
+        let login = target_at(&["a:1"], "/home/me/.config/mosec/identity");
         for found in [ContextState::Missing, ContextState::Stale(context())] {
             let last_login = || Ok(Some(login.clone()));
             let target = choose_target(&args(&[], None), || Ok(found), last_login).unwrap();
@@ -386,14 +385,7 @@ mod tests {
 
     #[test]
     fn an_identity_without_an_address_uses_the_login() {
-        let last_login = || {
-            Ok(Some(Target {
-                control_plane: vec!["a:1".into()],
-                identity: "/identity".into(),
-                gateway: None,
-                notice: None,
-            }))
-        };
+        let last_login = || Ok(Some(target_at(&["a:1"], "/identity")));
         let args = args(&[], Some("/identity.admin-boss"));
         let target = choose_target(&args, || Ok(ContextState::Missing), last_login).unwrap();
         assert_eq!(target.control_plane, ["a:1"]);
@@ -410,12 +402,7 @@ mod tests {
 
     #[test]
     fn the_selected_cluster_is_printed_if_there_are_two() {
-        let login = Target {
-            control_plane: vec!["a:1".into(), "b:1".into()],
-            identity: "/identity".into(),
-            gateway: None,
-            notice: None,
-        };
+        let login = target_at(&["a:1", "b:1"], "/identity");
         let running = || Ok(ContextState::Running(context()));
         let target = choose_target(&args(&[], None), running, || Ok(Some(login))).unwrap();
         assert_eq!(

@@ -120,12 +120,10 @@ mod tests {
         let (ca_dir, dir) = (parent.path().join("ca"), parent.path().join("agent"));
         let ca = load_or_create_ca(&ca_dir).unwrap();
         assert_eq!(load_or_create_ca(&ca_dir).unwrap().key_pem(), ca.key_pem());
-        let first = load_or_issue_identity(&ca, &dir, Role::Agent, "node-1").unwrap();
-        assert_eq!(
-            load_or_issue_identity(&ca, &dir, Role::Agent, "node-1").unwrap(),
-            first
-        );
-        let renamed = load_or_issue_identity(&ca, &dir, Role::Agent, "node-2").unwrap();
+        let load = |ca: &ClusterCa, name: &str| load_or_issue_identity(ca, &dir, Role::Agent, name).unwrap();
+        let first = load(&ca, "node-1");
+        assert_eq!(load(&ca, "node-1"), first);
+        let renamed = load(&ca, "node-2");
         assert_eq!(renamed.name(), "node-2");
         let past = SystemTime::now() - RENEW_AFTER;
         fs::File::options()
@@ -134,17 +132,9 @@ mod tests {
             .unwrap()
             .set_modified(past)
             .unwrap();
-        assert_ne!(
-            load_or_issue_identity(&ca, &dir, Role::Agent, "node-2").unwrap(),
-            renamed
-        );
+        assert_ne!(load(&ca, "node-2"), renamed);
         let other = ClusterCa::create().unwrap();
-        assert_eq!(
-            load_or_issue_identity(&other, &dir, Role::Agent, "node-2")
-                .unwrap()
-                .ca_pem(),
-            other.ca_pem()
-        );
+        assert_eq!(load(&other, "node-2").ca_pem(), other.ca_pem());
     }
 
     #[test]

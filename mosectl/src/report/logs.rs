@@ -302,43 +302,43 @@ mod tests {
         }
     }
 
-    fn texts(entries: &[Entry]) -> Vec<(&str, u64)> {
-        entries
-            .iter()
-            .map(|entry| (entry.text.as_str(), entry.lost))
-            .collect()
+    /// Checks the text of each new line, and the number of lines lost before it.
+    #[track_caller]
+    fn assert_new(positions: &mut LogPositions, output: proto::NodeOutput, expected: &[(&str, u64)]) {
+        let entries = positions.new_entries(output);
+        let found = entries.iter().map(|entry| (entry.text.as_str(), entry.lost));
+        assert_eq!(found.collect::<Vec<_>>(), expected);
     }
 
     #[test]
     fn each_line_is_returned_once_and_lost_lines_are_counted() {
         let mut positions = LogPositions::default();
         assert!(positions.is_empty());
-        assert_eq!(
-            texts(&positions.new_entries(output(1, 0, 2, &["a", "b"]))),
-            [("a", 0), ("b", 0)]
+        assert_new(
+            &mut positions,
+            output(1, 0, 2, &["a", "b"]),
+            &[("a", 0), ("b", 0)],
         );
         assert_eq!(positions.to_proto()[0].next, 2);
         // A new leader requests the lines from the agent again.
-        assert_eq!(
-            texts(&positions.new_entries(output(1, 0, 3, &["a", "b", "c"]))),
-            [("c", 0)]
-        );
-        assert_eq!(texts(&positions.new_entries(output(1, 0, 2, &["b"]))), []);
+        assert_new(&mut positions, output(1, 0, 3, &["a", "b", "c"]), &[("c", 0)]);
+        assert_new(&mut positions, output(1, 0, 2, &["b"]), &[]);
         assert_eq!(positions.to_proto()[0].next, 3);
-        assert_eq!(
-            texts(&positions.new_entries(output(1, 4, 9, &["h", "i"]))),
-            [("h", 4), ("i", 0)]
+        assert_new(
+            &mut positions,
+            output(1, 4, 9, &["h", "i"]),
+            &[("h", 4), ("i", 0)],
         );
         // A restarted agent numbers its lines from the start.
-        assert_eq!(texts(&positions.new_entries(output(2, 0, 1, &["a"]))), [("a", 0)]);
+        assert_new(&mut positions, output(2, 0, 1, &["a"]), &[("a", 0)]);
     }
 
     #[test]
     fn lost_lines_are_reported_with_the_next_line() {
         let mut positions = LogPositions::default();
         positions.new_entries(output(1, 0, 1, &["a"]));
-        assert_eq!(texts(&positions.new_entries(output(1, 3, 4, &[]))), []);
-        assert_eq!(texts(&positions.new_entries(output(1, 0, 5, &["e"]))), [("e", 3)]);
+        assert_new(&mut positions, output(1, 3, 4, &[]), &[]);
+        assert_new(&mut positions, output(1, 0, 5, &["e"]), &[("e", 3)]);
     }
 
     #[test]
@@ -350,16 +350,10 @@ mod tests {
             output.workers[0].begin = 500;
             output
         };
-        assert_eq!(texts(&positions.new_entries(next_worker(3, 503, &[]))), []);
-        assert_eq!(
-            texts(&positions.new_entries(next_worker(0, 504, &["c"]))),
-            [("c", 3)]
-        );
-        assert_eq!(
-            texts(&positions.new_entries(next_worker(0, 505, &["c", "d"]))),
-            [("d", 0)],
-            "each line is returned once"
-        );
+        assert_new(&mut positions, next_worker(3, 503, &[]), &[]);
+        assert_new(&mut positions, next_worker(0, 504, &["c"]), &[("c", 3)]);
+        // Each line is returned once.
+        assert_new(&mut positions, next_worker(0, 505, &["c", "d"]), &[("d", 0)]);
     }
 
     #[test]

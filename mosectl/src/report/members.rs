@@ -224,11 +224,13 @@ mod tests {
 
     #[test]
     fn the_failure_tolerance_counts_only_members_in_sync() {
-        let voter = |id, level| member(id, true, level);
-        let all_in_sync = report(
-            Some(1),
-            vec![voter(1, Some(true)), voter(2, Some(true)), voter(3, Some(true))],
-        );
+        let voters = |levels: [Option<bool>; 3]| -> Vec<_> {
+            (1..)
+                .zip(levels)
+                .map(|(id, level)| member(id, true, level))
+                .collect()
+        };
+        let all_in_sync = report(Some(1), voters([Some(true); 3]));
         assert_eq!(
             (
                 all_in_sync.majority,
@@ -237,32 +239,20 @@ mod tests {
             ),
             (2, 1, 0)
         );
-        let one_unreachable = report(
-            Some(1),
-            vec![voter(1, Some(true)), voter(2, Some(true)), voter(3, None)],
-        );
+        let one_unreachable = report(Some(1), voters([Some(true), Some(true), None]));
         assert_eq!(
             (one_unreachable.majority, one_unreachable.failure_tolerance),
             (2, 0)
         );
-        let no_majority = report(
-            None,
-            vec![voter(1, Some(true)), voter(2, Some(false)), voter(3, None)],
-        );
+        let no_majority = report(None, voters([Some(true), Some(false), None]));
         assert!(
             no_majority.notes[0].starts_with("no majority: 1 of 3 members are in sync, 2 are needed"),
             "{:?}",
             no_majority.notes
         );
-        let with_learner = report(
-            Some(2),
-            vec![
-                voter(1, Some(true)),
-                voter(2, Some(true)),
-                voter(3, Some(true)),
-                member(4, false, Some(false)),
-            ],
-        );
+        let mut members = voters([Some(true); 3]);
+        members.push(member(4, false, Some(false)));
+        let with_learner = report(Some(2), members);
         assert_eq!(
             with_learner.notes,
             ["member 4 does not vote yet: continue with `mosectl cluster add 4=host-4:7400`"]

@@ -16,12 +16,7 @@ fn uploads_are_listed_without_a_cluster_and_summarized_with_one() {
         fs::write(user.path("service").join(name), text).unwrap();
     }
     let listed = user.run(&["deploy", "pipeline.yaml", "--list-files"]);
-    assert_eq!(
-        (listed.code, listed.out.as_str()),
-        (Some(0), ".env\n.gitignore\nm.py\n"),
-        "{}",
-        listed.err
-    );
+    listed.assert_output(".env\n.gitignore\nm.py\n");
     let warning = "warning: .env may contain secrets";
     for expected in ["left out model.onnx: ignored by /", warning] {
         assert!(listed.err.contains(expected), "{}", listed.err);

@@ -1,7 +1,7 @@
 //! Runs the `mosectl` command as a user with separate directories.
 
 use std::fs;
-use std::io::{BufRead as _, BufReader, Read as _, Write as _};
+use std::io::{BufRead as _, BufReader, Write as _};
 use std::net::TcpStream;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::PathBuf;
@@ -74,6 +74,17 @@ impl User {
         CommandResult::from(self.command(args).output().unwrap())
     }
 
+    /// Runs a command line whose arguments contain no spaces.
+    pub fn run_line(&self, line: &str) -> CommandResult {
+        self.run(&line.split(' ').collect::<Vec<_>>())
+    }
+
+    /// Writes [`MANIFEST`] with additional keys of its stage.
+    pub fn write_manifest(&self, name: &str, keys: &str) {
+        let manifest = MANIFEST.replace("m:C", &format!("m:C\n    {keys}"));
+        fs::write(self.path(name), manifest).unwrap();
+    }
+
     /// Returns the address of the running cluster's control plane.
     pub fn control_plane(&self) -> String {
         let context = fs::read(self.path("run/mosec/context.json")).unwrap();
@@ -84,19 +95,9 @@ impl User {
     /// Starts `mosectl up` and waits until it is ready.
     pub fn start_cluster(&self, args: &[&str]) -> RunningCluster {
         let mut command = self.command(&["up", "--port", "0"]);
-        let mut child = command
-            .args(args)
-            .stdout(Stdio::piped())
-            .stderr(Stdio::piped())
-            .spawn()
-            .unwrap();
-        let out = BufReader::new(child.stdout.take().unwrap());
-        let (sender, lines) = mpsc::channel();
-        std::thread::spawn(move || {
-            out.lines()
-                .map_while(Result::ok)
-                .try_for_each(|line| sender.send(line))
-        });
+        command.args(args).stdout(Stdio::piped()).stderr(Stdio::piped());
+        let mut process = Process(command.spawn().unwrap());
+        let lines = process.lines();
         let ready = lines
             .recv_timeout(STEP_TIMEOUT)
             .expect("`mosectl up` prints that it is ready");
@@ -105,7 +106,7 @@ impl User {
             .and_then(|rest| rest.split(' ').next());
         RunningCluster {
             gateway: gateway.unwrap_or_else(|| panic!("{ready}")).to_owned(),
-            child,
+            process,
         }
     }
 }
@@ -114,6 +115,24 @@ pub struct CommandResult {
     pub code: Option<i32>,
     pub out: String,
     pub err: String,
+}
+
+impl CommandResult {
+    /// Checks the exit code, and that standard error contains each of the parts.
+    #[track_caller]
+    pub fn assert_exit(&self, code: i32, parts: &[&str]) {
+        assert_eq!(self.code, Some(code), "{}", self.err);
+        for part in parts {
+            assert!(self.err.contains(part), "{part:?} is missing in {}", self.err);
+        }
+    }
+
+    /// Checks that the command has succeeded with this standard output.
+    #[track_caller]
+    pub fn assert_output(&self, text: &str) {
+        self.assert_exit(0, &[]);
+        assert_eq!(self.out, text, "{}", self.err);
+    }
 }
 
 impl From<Output> for CommandResult {
@@ -130,7 +149,7 @@ impl From<Output> for CommandResult {
 pub struct RunningCluster {
     /// Address of the gateway, as `host:port`.
     gateway: String,
-    child: Child,
+    process: Process,
 }
 
 impl RunningCluster {
@@ -148,30 +167,40 @@ impl RunningCluster {
             "GET {path} HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n"
         )
         .unwrap();
-        let mut response = String::new();
-        stream.read_to_string(&mut response).unwrap();
-        response
+        std::io::read_to_string(stream).unwrap()
     }
 
     /// Stops the cluster with a signal. Returns its exit code and standard error.
     pub fn stop(mut self, signal: Signal) -> (Option<i32>, String) {
-        let pid = Pid::from_raw(self.child.id().try_into().unwrap()).unwrap();
-        kill_process(pid, signal).unwrap();
-        let code = self.child.wait().unwrap().code();
-        let mut text = String::new();
-        self.child
-            .stderr
-            .take()
-            .unwrap()
-            .read_to_string(&mut text)
-            .unwrap();
-        (code, text)
+        self.process.signal(signal);
+        let code = self.process.0.wait().unwrap().code();
+        let stderr = self.process.0.stderr.take().unwrap();
+        (code, std::io::read_to_string(stderr).unwrap())
     }
 }
 
-impl Drop for RunningCluster {
+/// Process that is killed at the end of its test.
+pub struct Process(pub Child);
+
+impl Process {
+    /// Returns the lines of standard output, which must be a pipe.
+    pub fn lines(&mut self) -> mpsc::Receiver<String> {
+        let out = BufReader::new(self.0.stdout.take().unwrap());
+        let (sender, lines) = mpsc::channel();
+        let mut out = out.lines().map_while(Result::ok);
+        std::thread::spawn(move || out.try_for_each(|line| sender.send(line)));
+        lines
+    }
+
+    pub fn signal(&self, signal: Signal) {
+        let pid = Pid::from_raw(self.0.id().try_into().unwrap()).unwrap();
+        kill_process(pid, signal).unwrap();
+    }
+}
+
+impl Drop for Process {
     fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
+        let _ = self.0.kill();
+        let _ = self.0.wait();
     }
 }

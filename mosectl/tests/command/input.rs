@@ -24,7 +24,7 @@ fn manifests_tokens_and_certificates_from_windows_are_read() {
         save("token", &user.run(&["token", "create", "--role", "deployer"]).out);
         let connection = ["--control-plane", &url, "--identity", name];
         let login = user.run(&[&["login", "--token", "@token", "--name", name], &connection[..]].concat());
-        assert_eq!(login.code, Some(0), "{}", login.err);
+        login.assert_exit(0, &[]);
         for path in ["ca.pem", "cert.pem", "key.pem"].map(|file| format!("{name}/{file}")) {
             save(&path, &fs::read_to_string(user.path(&path)).unwrap());
         }
@@ -39,7 +39,7 @@ fn plan_and_deploy_have_the_same_limit() {
     let _up = user.start_cluster(&[]);
     let run = |command: &str, manifest: &str| {
         fs::write(user.path("p.yaml"), manifest).unwrap();
-        user.run(&command.split(' ').collect::<Vec<_>>())
+        user.run_line(command)
     };
     let with_env = |bytes| MANIFEST.replace("m:C", &format!("m:C\n    env: [{{A: {}}}]", "x".repeat(bytes)));
     let error = run("plan -f p.yaml", &with_env(100_000)).err;

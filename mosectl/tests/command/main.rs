@@ -17,7 +17,7 @@ use std::path::Path;
 
 use rustix::process::Signal;
 
-use crate::harness::{CommandResult, MANIFEST, User};
+use crate::harness::{CommandResult, User};
 
 fn entries(dir: &Path) -> Vec<String> {
     let names = fs::read_dir(dir)
@@ -41,21 +41,12 @@ fn a_temporary_cluster_serves_plans_and_removes_its_files() {
         assert_eq!(metrics.matches(once).count(), 1, "{once} in {metrics}");
     }
     let status = user.run(&["status", "--output", "json"]);
-    assert_eq!(status.code, Some(0), "{}", status.err);
+    status.assert_exit(0, &[]);
     let report: serde_json::Value = serde_json::from_str(&status.out).unwrap();
-    let health: Vec<_> = report["nodes"]
-        .as_array()
-        .unwrap()
-        .iter()
-        .map(|node| &node["health"])
-        .collect();
+    let nodes = report["nodes"].as_array().unwrap();
+    let health: Vec<_> = nodes.iter().map(|node| &node["health"]).collect();
     assert_eq!(health, ["up", "up"]);
-    let cpus: f64 = report["nodes"]
-        .as_array()
-        .unwrap()
-        .iter()
-        .map(|node| node["cpus"].as_f64().unwrap())
-        .sum();
+    let cpus: f64 = nodes.iter().map(|node| node["cpus"].as_f64().unwrap()).sum();
     let cpus_of_host = std::thread::available_parallelism().unwrap().get();
     assert!(
         (cpus - cpus_of_host as f64).abs() < 0.01,
@@ -66,8 +57,7 @@ fn a_temporary_cluster_serves_plans_and_removes_its_files() {
         ("cpus: 0.1\n    memory: 1000000GiB", 1, "memory free (needed:"),
         ("cpus: 100000", 1, "CPUs free (needed:"),
     ] {
-        let manifest = MANIFEST.replace("m:C", &format!("m:C\n    {needs}"));
-        fs::write(user.path("needs.yaml"), manifest).unwrap();
+        user.write_manifest("needs.yaml", needs);
         let planned = user.run(&["plan", "-f", "needs.yaml"]);
         let text = format!("{}{}", planned.out, planned.err);
         assert!(
@@ -89,7 +79,7 @@ fn a_failed_deployment_reports_its_cause_and_survives_a_restart() {
     let user = User::new();
     let up = user.start_cluster(&["--data-dir", "data"]);
     let deployed = user.run(&["deploy", "pipeline.yaml"]);
-    assert_eq!(deployed.code, Some(1), "{}", deployed.err);
+    deployed.assert_exit(1, &[]);
     let reason = "stage only replica 1 on node node-1 failed to start 3 times";
     assert!(deployed.err.contains(reason), "{}", deployed.err);
     assert!(
@@ -126,18 +116,10 @@ fn a_failed_deployment_reports_its_cause_and_survives_a_restart() {
     }
     for args in [&["describe", "none"][..], &["describe", "node", "none"]] {
         let described = user.run(args);
-        assert!(
-            described.code == Some(1) && described.err.contains("there is no "),
-            "{}",
-            described.err
-        );
+        described.assert_exit(1, &["there is no "]);
     }
     let second = user.run(&["up", "--port", "0", "--data-dir", "data"]);
-    assert!(
-        second.code == Some(1) && second.err.contains("is in use by another"),
-        "{}",
-        second.err
-    );
+    second.assert_exit(1, &["is in use by another"]);
     assert_eq!(up.stop(Signal::INT).0, Some(0));
 
     let ca = fs::read(user.path("data/ca/ca.pem")).unwrap();
@@ -146,18 +128,9 @@ fn a_failed_deployment_reports_its_cause_and_survives_a_restart() {
     let status = user.run(&["status"]);
     assert!(status.out.contains(reason), "{}", status.out);
     let deleted = user.run(&["delete", "demo"]);
-    assert_eq!(
-        (deleted.code, deleted.out.as_str()),
-        (Some(0), "deleted demo\n"),
-        "{}",
-        deleted.err
-    );
+    deleted.assert_output("deleted demo\n");
     let again = user.run(&["delete", "demo"]);
-    assert!(
-        again.code == Some(1) && again.err.contains("there is no pipeline demo"),
-        "{}",
-        again.err
-    );
+    again.assert_exit(1, &["there is no pipeline demo"]);
     assert_eq!(up.stop(Signal::TERM).0, Some(0));
 }
 
@@ -165,33 +138,19 @@ fn a_failed_deployment_reports_its_cause_and_survives_a_restart() {
 fn a_deployment_that_times_out_reports_the_reason() {
     let user = User::new();
     let _up = user.start_cluster(&[]);
-    fs::write(
-        user.path("label.yaml"),
-        MANIFEST.replace("m:C", "m:C\n    node_selector: {gpu: h100}"),
-    )
-    .unwrap();
+    user.write_manifest("label.yaml", "node_selector: {gpu: h100}");
     let deployed = user.run(&["deploy", "label.yaml", "--timeout", "100ms"]);
-    assert_eq!(deployed.code, Some(1), "{}", deployed.err);
-    assert!(
-        deployed.err.contains("node-1 has no label gpu=h100"),
-        "{}",
-        deployed.err
-    );
+    deployed.assert_exit(1, &["node-1 has no label gpu=h100"]);
 }
 
 #[test]
 fn failures_have_the_documented_exit_codes() {
     let user = User::new();
     fs::write(user.path("typo.yaml"), "pipelin: x\n").unwrap();
-    let unreachable = ["--control-plane", "127.0.0.1:9", "--identity", "operator"];
-    let made = user.run(&["ca", "init", "--dir", "ca"]);
-    assert_eq!(made.code, Some(0), "{}", made.err);
+    user.run(&["ca", "init", "--dir", "ca"]).assert_exit(0, &[]);
     assert_eq!(user.run(&["ca", "init", "--dir", "ca"]).code, Some(1));
-    let issue = [
-        "ca", "issue", "--dir", "ca", "--role", "operator", "--name", "me", "--out", "operator",
-    ];
-    let issued = user.run(&issue);
-    assert_eq!(issued.code, Some(0), "{}", issued.err);
+    let issue = "ca issue --dir ca --role operator --name me --out operator";
+    user.run_line(issue).assert_exit(0, &[]);
     assert_eq!(
         fs::metadata(user.path("operator/key.pem"))
             .unwrap()
@@ -201,77 +160,44 @@ fn failures_have_the_documented_exit_codes() {
         0o600
     );
 
-    let run_unreachable = |args: &[&'static str]| user.run(&[args, &unreachable].concat());
-    let cases = [
-        (user.run(&["--version"]), 0, ""),
-        (user.run(&["completions", "bash"]), 0, ""),
-        (user.run(&["frobnicate"]), 2, "frobnicate"),
-        (user.run(&["describe"]), 2, "<PIPELINE>"),
+    let unreachable = |line: &str| format!("{line} --control-plane 127.0.0.1:9 --identity operator");
+    for (line, code, words) in [
+        ("--version", 0, ""),
+        ("completions bash", 0, ""),
+        ("frobnicate", 2, "frobnicate"),
+        ("describe", 2, "<PIPELINE>"),
+        ("logs demo --tail few", 2, "expected a number of lines or \"all\""),
+        ("man --dir man", 0, ""),
+        ("status", 3, "no `mosectl up` is running"),
+        ("status --control-plane a:1", 2, "--identity"),
+        ("ca issue --dir none --role agent --name a --out x", 1, "ca init"),
         (
-            user.run(&["logs", "demo", "--tail", "few"]),
-            2,
-            "expected a number of lines or \"all\"",
-        ),
-        (user.run(&["man", "--dir", "man"]), 0, ""),
-        (user.run(&["status"]), 3, "no `mosectl up` is running"),
-        (user.run(&["status", "--control-plane", "a:1"]), 2, "--identity"),
-        (
-            user.run(&[
-                "ca", "issue", "--dir", "none", "--role", "agent", "--name", "a", "--out", "x",
-            ]),
-            1,
-            "ca init",
-        ),
-        (
-            run_unreachable(&["deploy", "typo.yaml"]),
+            &unreachable("deploy typo.yaml"),
             1,
             "typo.yaml:1:1: pipelin: unknown key, did you mean \"pipeline\"?",
         ),
         (
-            user.run(&["status", "--control-plane", "127.0.0.1", "--identity", "operator"]),
+            "status --control-plane 127.0.0.1 --identity operator",
             2,
             "invalid value '127.0.0.1' for '--control-plane <HOST:PORT,..>': expected host:port, such as 10.0.0.1:7400",
         ),
         (
-            user.run(&["login", "--token", "x", "--control-plane", "a:1,b"]),
+            "login --token x --control-plane a:1,b",
             2,
             "invalid value 'b' for '--control-plane",
         ),
         (
-            user.run(&[
-                "restore",
-                "x.backup",
-                "--data-dir",
-                "data",
-                "--cluster-id",
-                "c",
-                "--identity",
-                "operator",
-            ]),
+            "restore x.backup --data-dir data --cluster-id c --identity operator",
             2,
             "--member-id <N>",
         ),
-        (user.run(&["explain", "No-Replica"]), 0, ""),
-        (user.run(&["explain", "no_replca"]), 2, "did you mean no_replica?"),
-        (run_unreachable(&["deploy", "notes.txt"]), 2, "notes.txt"),
-        (
-            run_unreachable(&["deploy", "none.yaml"]),
-            1,
-            "cannot read none.yaml",
-        ),
-        (
-            run_unreachable(&["status"]),
-            3,
-            "the control plane is unavailable",
-        ),
-    ];
-    for (result, code, words) in cases {
-        assert!(
-            result.code == Some(code) && result.err.contains(words),
-            "{:?} {}",
-            result.code,
-            result.err
-        );
+        ("explain No-Replica", 0, ""),
+        ("explain no_replca", 2, "did you mean no_replica?"),
+        (&unreachable("deploy notes.txt"), 2, "notes.txt"),
+        (&unreachable("deploy none.yaml"), 1, "cannot read none.yaml"),
+        (&unreachable("status"), 3, "the control plane is unavailable"),
+    ] {
+        user.run_line(line).assert_exit(code, &[words]);
     }
 }
 
@@ -284,11 +210,8 @@ fn an_unusable_interpreter_is_reported_at_the_start() {
         ("/bin/false", "an empty program ended with exit status: 1"),
     ] {
         let result = user.run(&["up", "--port", "0", "--python", python]);
-        assert_eq!(result.code, Some(1), "{}", result.err);
         let what = format!("the Python interpreter \"{python}\" cannot be used");
-        for words in [&what, why, "hint: set --python to an interpreter"] {
-            assert!(result.err.contains(words), "{words}: {}", result.err);
-        }
+        result.assert_exit(1, &[&what, why, "hint: set --python to an interpreter"]);
         assert_eq!(entries(&user.path("tmp")), [""; 0]);
     }
 }
@@ -311,17 +234,8 @@ fn a_port_in_use_is_reported_with_a_hint() {
     let busy = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let port = busy.local_addr().unwrap().port().to_string();
     let result = user.run(&["up", "--port", &port]);
-    assert_eq!(result.code, Some(1), "{}", result.err);
-    assert!(
-        result.err.contains(&format!("cannot listen on 127.0.0.1:{port}")),
-        "{}",
-        result.err
-    );
-    assert!(
-        result.err.contains("hint: choose another --port"),
-        "{}",
-        result.err
-    );
+    let problem = format!("cannot listen on 127.0.0.1:{port}");
+    result.assert_exit(1, &[&problem, "hint: choose another --port"]);
     assert_eq!(entries(&user.path("tmp")), [""; 0]);
 }
 
@@ -339,46 +253,21 @@ fn backups_can_be_piped() {
     fs::write(user.path("whole"), &backup.stdout).unwrap();
     fs::write(user.path("half"), &backup.stdout[..backup.stdout.len() / 2]).unwrap();
     let checked = user.run(&["backup", "--check", "whole"]);
-    assert_eq!(
-        (checked.code, &checked.out),
-        (Some(0), &report),
-        "{}",
-        checked.err
-    );
+    checked.assert_output(&report);
 
-    let run_with_input = |args: &[&str], file: &str| {
+    let run_with_input = |line: &str, file: &str| {
+        let args: Vec<_> = line.split(' ').collect();
         let input = fs::File::open(user.path(file)).unwrap();
-        CommandResult::from(user.command(args).stdin(input).output().unwrap())
+        CommandResult::from(user.command(&args).stdin(input).output().unwrap())
     };
-    let checked = run_with_input(&["backup", "--check", "-"], "whole");
-    assert_eq!(
-        (checked.code, &checked.out),
-        (Some(0), &report),
-        "{}",
-        checked.err
-    );
-    let checked = run_with_input(&["backup", "--check", "-"], "half");
-    assert!(
-        checked.code == Some(1)
-            && checked.err.contains("standard-input-")
-            && checked.err.contains("is truncated"),
-        "{}",
-        checked.err
-    );
+    let checked = run_with_input("backup --check -", "whole");
+    checked.assert_output(&report);
+    let checked = run_with_input("backup --check -", "half");
+    checked.assert_exit(1, &["standard-input-", "is truncated"]);
     let cluster = report.split_whitespace().nth(1).unwrap();
-    let restore = [
-        "restore",
-        "-",
-        "--data-dir",
-        "data",
-        "--cluster-id",
-        cluster,
-        "--member-id",
-        "1",
-        "--insecure",
-    ];
+    let restore = format!("restore - --data-dir data --cluster-id {cluster} --member-id 1 --insecure");
     let restored = run_with_input(&restore, "whole");
-    assert_eq!(restored.code, Some(0), "{}", restored.err);
+    restored.assert_exit(0, &[]);
     assert!(user.path("data").is_dir() && !user.path("-").exists());
     assert_eq!(entries(&user.path("tmp")), [""; 0]);
 }
@@ -400,7 +289,7 @@ fn containers_get_new_tokens_if_their_previous_ones_are_invalid() {
         ));
         command.env("PATH", &path).env("TOKENS", user.path("tokens"));
         let result = CommandResult::from(command.output().unwrap());
-        assert_eq!(result.code, Some(0), "{}", result.err);
+        result.assert_exit(0, &[]);
         ["agent", "gateway"]
             .map(|role| fs::read_to_string(user.path("tokens").join(role).join("token")).unwrap())
     };
@@ -408,7 +297,7 @@ fn containers_get_new_tokens_if_their_previous_ones_are_invalid() {
     assert!(first.iter().all(|token| token.starts_with("mosec1_")));
     assert_eq!(run_script(), first, "both are still valid");
     let revoked = user.run(&["token", "revoke", first[0].trim()]);
-    assert_eq!(revoked.code, Some(0), "{}", revoked.err);
+    revoked.assert_exit(0, &[]);
     let later = run_script();
     assert!(later[0] != first[0] && later[1] == first[1]);
     assert_eq!(run_script(), later);

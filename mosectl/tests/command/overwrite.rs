@@ -7,7 +7,7 @@ use rustix::process::Signal;
 use crate::harness::User;
 
 fn run(user: &User, line: &str) -> (Option<i32>, String) {
-    let result = user.run(&line.split(' ').collect::<Vec<_>>());
+    let result = user.run_line(line);
     (result.code, result.err)
 }
 

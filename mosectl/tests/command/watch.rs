@@ -1,49 +1,26 @@
 //! Tests `--watch` with a pipe and with a terminal.
 
 use std::fs::File;
-use std::io::{BufRead as _, BufReader, Read as _};
-use std::process::{Child, Stdio};
+use std::io::Read as _;
+use std::process::Stdio;
 use std::sync::mpsc::{self, Receiver};
 use std::time::Instant;
 
 use rustix::fs::{Mode, OFlags, open};
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::Signal;
 use rustix::pty::{OpenptFlags, grantpt, openpt, ptsname, unlockpt};
 use rustix::termios::{Winsize, tcsetwinsize};
 use serde_json::Value;
 
-use crate::harness::{MANIFEST, STEP_TIMEOUT, User};
-
-/// Process that is killed at the end of its test.
-struct WatchProcess(Child);
-
-impl WatchProcess {
-    fn signal(&self, signal: Signal) {
-        let pid = Pid::from_raw(self.0.id().try_into().unwrap()).unwrap();
-        kill_process(pid, signal).unwrap();
-    }
-}
-
-impl Drop for WatchProcess {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
-}
+use crate::harness::{Process, STEP_TIMEOUT, User};
 
 #[test]
 fn each_change_is_a_json_object() {
     let user = User::new();
     let _up = user.start_cluster(&[]);
     let mut watch = user.command(&["node", "list", "--watch", "--output", "json"]);
-    let mut watch = WatchProcess(watch.stdout(Stdio::piped()).spawn().unwrap());
-    let out = BufReader::new(watch.0.stdout.take().unwrap());
-    let (sender, lines) = mpsc::channel();
-    std::thread::spawn(move || {
-        out.lines()
-            .map_while(Result::ok)
-            .try_for_each(|line| sender.send(line))
-    });
+    let mut watch = Process(watch.stdout(Stdio::piped()).spawn().unwrap());
+    let lines = watch.lines();
     let next = || -> Value { serde_json::from_str(&lines.recv_timeout(STEP_TIMEOUT).unwrap()).unwrap() };
     let first = next();
     assert_eq!(
@@ -95,11 +72,7 @@ fn window_size(lines: u16) -> Winsize {
 fn a_terminal_is_redrawn_and_restored() {
     let user = User::new();
     let _up = user.start_cluster(&[]);
-    std::fs::write(
-        user.path("label.yaml"),
-        MANIFEST.replace("m:C", "m:C\n    node_selector: {gpu: h100}"),
-    )
-    .unwrap();
+    user.write_manifest("label.yaml", "node_selector: {gpu: h100}");
     let terminal = openpt(OpenptFlags::RDWR | OpenptFlags::NOCTTY).unwrap();
     grantpt(&terminal).unwrap();
     unlockpt(&terminal).unwrap();
@@ -107,7 +80,7 @@ fn a_terminal_is_redrawn_and_restored() {
     let name = ptsname(&terminal, Vec::new()).unwrap();
     let child_side = open(name, OFlags::RDWR | OFlags::NOCTTY, Mode::empty()).unwrap();
     let mut watch = user.command(&["status", "--watch"]);
-    let mut watch = WatchProcess(
+    let mut watch = Process(
         watch
             .stdout(Stdio::from(child_side))
             .env("TERM", "xterm")

@@ -115,26 +115,27 @@ mod tests {
 
     use super::*;
 
+    async fn bind_admin() -> Admin {
+        let registry = mosec_telemetry::MetricsRegistry::default();
+        let address = "127.0.0.1:0".parse().unwrap();
+        Admin::bind(address, registry).await.unwrap()
+    }
+
+    async fn error_of(address: String, seconds: u64) -> String {
+        let timeout = Duration::from_secs(seconds);
+        run(Args { address, timeout }).await.unwrap_err().to_string()
+    }
+
     #[tokio::test]
     async fn a_process_that_responds_with_ok_is_healthy() {
-        let admin = Admin::bind(
-            "127.0.0.1:0".parse().unwrap(),
-            mosec_telemetry::MetricsRegistry::default(),
-        );
-        let admin = admin.await.unwrap();
+        let admin = bind_admin().await;
         let address = admin.local_addr().unwrap().to_string();
         let stop = CancellationToken::new();
         let running = tokio::spawn(admin.run(stop.clone()));
         assert_eq!(check(&address).await.unwrap(), "ok");
         stop.cancel();
         running.await.unwrap();
-        let error = run(Args {
-            address,
-            timeout: Duration::from_secs(2),
-        })
-        .await
-        .unwrap_err()
-        .to_string();
+        let error = error_of(address, 2).await;
         assert!(
             error.contains(" is not healthy") && error.contains("refused"),
             "{error}"
@@ -145,13 +146,7 @@ mod tests {
     async fn a_process_that_does_not_respond_is_not_healthy() {
         let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let address = silent.local_addr().unwrap().to_string();
-        let error = run(Args {
-            address,
-            timeout: Duration::from_secs(1),
-        })
-        .await
-        .unwrap_err()
-        .to_string();
+        let error = error_of(address, 1).await;
         assert!(error.contains("no response within 1s"), "{error}");
     }
 
@@ -181,21 +176,11 @@ mod tests {
 
     #[tokio::test]
     async fn the_error_for_an_unhealthy_process_contains_its_reason() {
-        let admin = Admin::bind(
-            "127.0.0.1:0".parse().unwrap(),
-            mosec_telemetry::MetricsRegistry::default(),
-        );
-        let admin = admin.await.unwrap().with_health(|| Err("it drains".into()));
+        let admin = bind_admin().await.with_health(|| Err("it drains".into()));
         let address = admin.local_addr().unwrap().to_string();
         let stop = CancellationToken::new();
         let running = tokio::spawn(admin.run(stop.clone()));
-        let error = run(Args {
-            address,
-            timeout: Duration::from_secs(2),
-        })
-        .await
-        .unwrap_err()
-        .to_string();
+        let error = error_of(address, 2).await;
         let reason = " is not healthy\n  because: it responded with 503 Service Unavailable: it drains";
         assert!(error.ends_with(reason), "{error}");
         stop.cancel();

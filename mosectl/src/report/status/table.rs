@@ -4,7 +4,7 @@ use std::fmt::Write as _;
 
 use comfy_table::Table;
 
-use super::{NodeReport, ReplicaReport, Report, RevisionReport};
+use super::{Report, RevisionReport};
 use crate::report::format::{dash, indent, new_table, summarize_error};
 use crate::report::former_history;
 use crate::report::node_list::{append_node_problems, describe_health};
@@ -16,12 +16,7 @@ pub(crate) fn render(report: &Report) -> String {
     let leader = report
         .leader
         .map_or_else(|| "none".to_owned(), |leader| leader.to_string());
-    let Report {
-        cluster,
-        version,
-        term,
-        ..
-    } = report;
+    let (cluster, version, term) = (&report.cluster, report.version, report.term);
     let _ = writeln!(
         text,
         "cluster {cluster}  version {version}  leader {leader}  term {term}"
@@ -135,22 +130,13 @@ pub(crate) fn replica_table(revisions: &[RevisionReport]) -> Table {
 fn node_table(report: &Report) -> Table {
     let mut table = new_table(&["NODE", "HEALTH", "ADDRESS", "LAST CONTACT", "LABELS"]);
     for node in &report.nodes {
-        let NodeReport {
-            name,
-            address,
-            labels,
-            last_contact_ms,
-            ..
-        } = node;
-        let labels: Vec<_> = labels
-            .iter()
-            .map(|(key, value)| format!("{key}={value}"))
-            .collect();
+        let labels = node.labels.iter();
+        let labels: Vec<_> = labels.map(|(key, value)| format!("{key}={value}")).collect();
         table.add_row([
-            name.clone(),
+            node.name.clone(),
             describe_health(node),
-            address.clone(),
-            format_last_contact(*last_contact_ms),
+            node.address.clone(),
+            format_last_contact(node.last_contact_ms),
             if labels.is_empty() {
                 dash()
             } else {
@@ -195,22 +181,13 @@ fn member_table(report: &Report) -> Table {
 
 /// Appends the complete texts that are too long for table cells.
 fn append_details(text: &mut String, revision: &RevisionReport) {
-    let RevisionReport {
-        name,
-        revision: number,
-        reason,
-        unplaced,
-        stages,
-        weight,
-        ..
-    } = revision;
+    let (name, number) = (&revision.name, revision.revision);
     let is_unreported = |stage: &str| {
         let mut replicas = revision.replicas.iter();
         replicas.any(|replica| replica.stage == stage && replica.is_unreported())
     };
-    for stage in stages
-        .iter()
-        .filter(|stage| *weight > 0 && stage.ready == 0 && !is_unreported(&stage.name))
+    let stages = revision.stages.iter();
+    for stage in stages.filter(|stage| revision.weight > 0 && stage.ready == 0 && !is_unreported(&stage.name))
     {
         let _ = writeln!(
             text,
@@ -218,10 +195,10 @@ fn append_details(text: &mut String, revision: &RevisionReport) {
             stage.name
         );
     }
-    if let Some(reason) = reason {
+    if let Some(reason) = &revision.reason {
         let _ = writeln!(text, "\n{name} revision {number} failed:\n{}", indent(reason));
     }
-    for line in unplaced {
+    for line in &revision.unplaced {
         let _ = writeln!(text, "\n{name} revision {number}: {}", sanitize(line));
     }
     append_failed_starts(text, revision);
@@ -229,26 +206,13 @@ fn append_details(text: &mut String, revision: &RevisionReport) {
 
 /// Appends the complete errors of replicas that cannot start.
 pub(crate) fn append_failed_starts(text: &mut String, revision: &RevisionReport) {
-    let RevisionReport {
-        name,
-        revision: number,
-        replicas,
-        ..
-    } = revision;
-    for ReplicaReport {
-        stage,
-        replica,
-        node,
-        failed_starts,
-        last_error,
-        ..
-    } in replicas
-    {
-        if let (1.., Some(error)) = (failed_starts, last_error) {
-            let times = if *failed_starts == 1 {
-                "once".to_owned()
-            } else {
-                format!("{failed_starts} times")
+    let (name, number) = (&revision.name, revision.revision);
+    for report in &revision.replicas {
+        let (stage, replica, node) = (&report.stage, report.replica, &report.node);
+        if let (count @ 1.., Some(error)) = (report.failed_starts, &report.last_error) {
+            let times = match count {
+                1 => "once".to_owned(),
+                _ => format!("{count} times"),
             };
             let _ = writeln!(
                 text,
