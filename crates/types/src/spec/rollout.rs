@@ -165,64 +165,40 @@ mod tests {
 
     #[test]
     fn errors_name_the_invalid_key() {
-        let canary = CanarySpec {
-            replicas: 1,
-            weight: 10,
-            header: None,
-            auto_promote: false,
-        };
-        let with_canary = |canary| RolloutSpec {
-            canary: Some(canary),
-            ..Default::default()
-        };
-        let header = |name: &str, value: &str| {
-            with_canary(CanarySpec {
-                header: Some(HeaderMatch {
-                    name: name.into(),
-                    value: value.into(),
-                }),
-                ..canary.clone()
-            })
-        };
-        let invalid_key = |spec: RolloutSpec| {
-            let mut problems = Problems::with_limit(1);
+        fn canary(spec: &mut RolloutSpec, weight: u32, header: Option<[&str; 2]>) {
+            let header = header.map(|[name, value]| HeaderMatch {
+                name: name.into(),
+                value: value.into(),
+            });
+            spec.canary = Some(CanarySpec {
+                replicas: 1,
+                weight,
+                header,
+                auto_promote: false,
+            });
+        }
+        type Edit = fn(&mut RolloutSpec);
+        let invalid_key = |edit: Edit| {
+            let (mut spec, mut problems) = (RolloutSpec::default(), Problems::with_limit(1));
+            edit(&mut spec);
             spec.validate(&mut problems);
             problems.into_result().map_err(|error| error.path)
         };
-        assert_eq!(invalid_key(header("x-canary", "1")), Ok(()));
-        let with_thresholds = |thresholds| RolloutSpec {
-            thresholds,
-            ..Default::default()
-        };
-        let too_much_weight = with_canary(CanarySpec {
-            weight: 101,
-            ..canary.clone()
-        });
-        let too_many_errors = Thresholds {
-            max_errors: Some(HUNDRED_PERCENT + 1),
-            ..Default::default()
-        };
-        let no_requests = Thresholds {
-            min_requests: 0,
-            ..Default::default()
-        };
-        let no_deadline = RolloutSpec {
-            progress_deadline: Some(Duration::ZERO),
-            ..Default::default()
-        };
-        let cases = [
-            (no_deadline, "rollout.progress_deadline"),
-            (too_much_weight, "rollout.canary.weight"),
-            (header("X-Canary", "1"), "rollout.canary.header"),
-            (header("x", "a\nb"), "rollout.canary.header"),
-            (
-                with_thresholds(too_many_errors),
-                "rollout.thresholds.max_error_rate",
-            ),
-            (with_thresholds(no_requests), "rollout.thresholds.min_requests"),
+        assert_eq!(invalid_key(|s| canary(s, 10, Some(["x-canary", "1"]))), Ok(()));
+        let cases: &[(&str, Edit)] = &[
+            ("progress_deadline", |s| {
+                s.progress_deadline = Some(Duration::ZERO)
+            }),
+            ("canary.weight", |s| canary(s, 101, None)),
+            ("canary.header", |s| canary(s, 10, Some(["X-Canary", "1"]))),
+            ("canary.header", |s| canary(s, 10, Some(["x", "a\nb"]))),
+            ("thresholds.max_error_rate", |s| {
+                s.thresholds.max_errors = Some(HUNDRED_PERCENT + 1)
+            }),
+            ("thresholds.min_requests", |s| s.thresholds.min_requests = 0),
         ];
-        for (spec, expected) in cases {
-            assert_eq!(invalid_key(spec), Err(expected.to_owned()));
+        for (key, edit) in cases {
+            assert_eq!(invalid_key(*edit), Err(format!("rollout.{key}")));
         }
     }
 

@@ -1,7 +1,8 @@
 use std::os::unix::fs::PermissionsExt;
 use std::sync::Arc;
 
-use rustls::{ClientConnection, ServerConnection};
+use rustls::pki_types::CertificateDer;
+use rustls::{ClientConfig, ClientConnection, ServerConnection};
 
 use super::*;
 
@@ -9,10 +10,20 @@ const ALPN: &[u8] = b"test/1";
 
 /// Runs a handshake in memory and returns the client's identity as seen by the server.
 fn handshake(client: &Identity, server: &Identity, allowed: &[Role]) -> Result<PeerIdentity, rustls::Error> {
+    let config = Arc::new(client_config(client, ALPN).unwrap());
+    let certificate = client_certificate(config, server, allowed)?;
+    Ok(PeerIdentity::from_certificate(&certificate).unwrap())
+}
+
+/// Runs a handshake in memory and returns the certificate that the client has presented.
+fn client_certificate(
+    client: Arc<ClientConfig>,
+    server: &Identity,
+    allowed: &[Role],
+) -> Result<CertificateDer<'static>, rustls::Error> {
     let server_config = server_config(server, allowed, ALPN).unwrap();
-    let client_config = client_config(client, ALPN).unwrap();
     let mut server = ServerConnection::new(Arc::new(server_config)).unwrap();
-    let mut client = ClientConnection::new(Arc::new(client_config), Role::Agent.server_name()).unwrap();
+    let mut client = ClientConnection::new(client, Role::Agent.server_name()).unwrap();
     while client.is_handshaking() || server.is_handshaking() {
         let mut wire = Vec::new();
         client.write_tls(&mut wire).unwrap();
@@ -30,8 +41,7 @@ fn handshake(client: &Identity, server: &Identity, allowed: &[Role]) -> Result<P
     assert_eq!(client.protocol_version(), Some(rustls::ProtocolVersion::TLSv1_3));
     let suite = client.negotiated_cipher_suite().unwrap().suite();
     assert_eq!(suite, rustls::CipherSuite::TLS13_AES_128_GCM_SHA256);
-    let certificates = server.peer_certificates().unwrap();
-    Ok(PeerIdentity::from_certificate(&certificates[0]).unwrap())
+    Ok(server.peer_certificates().unwrap()[0].clone())
 }
 
 #[test]
@@ -197,22 +207,7 @@ fn new_connections_use_the_current_certificate() {
     let agent = ca.issue(Role::Agent, "node-1").unwrap();
     let live = LiveIdentity::from(ca.issue(Role::Gateway, "edge").unwrap());
     let config = Arc::new(client_config(&live, ALPN).unwrap());
-    let presented_certificate = || {
-        let server = server_config(&agent, &[Role::Gateway], ALPN).unwrap();
-        let mut server = ServerConnection::new(Arc::new(server)).unwrap();
-        let mut client = ClientConnection::new(config.clone(), Role::Agent.server_name()).unwrap();
-        while client.is_handshaking() || server.is_handshaking() {
-            let mut wire = Vec::new();
-            client.write_tls(&mut wire).unwrap();
-            server.read_tls(&mut wire.as_slice()).unwrap();
-            server.process_new_packets().unwrap();
-            wire.clear();
-            server.write_tls(&mut wire).unwrap();
-            client.read_tls(&mut wire.as_slice()).unwrap();
-            client.process_new_packets().unwrap();
-        }
-        server.peer_certificates().unwrap()[0].clone()
-    };
+    let presented_certificate = || client_certificate(config.clone(), &agent, &[Role::Gateway]).unwrap();
     let first = presented_certificate();
     let next = ca.issue(Role::Gateway, "edge").unwrap();
     live.replace(next).unwrap();

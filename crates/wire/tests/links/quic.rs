@@ -23,10 +23,16 @@ pub(crate) fn agent_config(ca: &ClusterCa) -> ListenerConfig {
     ListenerConfig::new(ca.issue(Role::Agent, "node-1").unwrap(), INCARNATION)
 }
 
-/// Starts an agent that accepts links and does nothing else. Returns its address.
-fn listen(config: ListenerConfig) -> String {
-    let listener = QuicListener::bind(loopback(), config).unwrap();
+/// Returns the listener of an agent, and its address.
+fn bind(ca: &ClusterCa) -> (QuicListener, String) {
+    let listener = QuicListener::bind(loopback(), agent_config(ca)).unwrap();
     let address = listener.local_addr().unwrap().to_string();
+    (listener, address)
+}
+
+/// Starts an agent that accepts links and does nothing else. Returns its address.
+fn listen(ca: &ClusterCa) -> String {
+    let (listener, address) = bind(ca);
     tokio::spawn(async move {
         let mut connections = Vec::new();
         while let Some(connection) = listener.accept().await {
@@ -64,7 +70,7 @@ fn encode(frame: &Frame) -> Vec<u8> {
 #[tokio::test]
 async fn only_gateways_and_agents_of_the_cluster_may_connect() {
     let (ca, other) = (ClusterCa::create().unwrap(), ClusterCa::create().unwrap());
-    let address = listen(agent_config(&ca));
+    let address = listen(&ca);
     for role in [Role::Gateway, Role::Agent] {
         connect(&ca.issue(role, "peer").unwrap(), &address).await.unwrap();
     }
@@ -81,7 +87,7 @@ async fn only_gateways_and_agents_of_the_cluster_may_connect() {
 #[tokio::test]
 async fn clients_without_a_certificate_are_rejected() {
     let ca = ClusterCa::create().unwrap();
-    let address = listen(agent_config(&ca));
+    let address = listen(&ca);
     let mut roots = rustls::RootCertStore::empty();
     let pem = rustls_pki_types::pem::PemObject::from_pem_slice(ca.ca_pem().as_bytes());
     roots.add(pem.unwrap()).unwrap();
@@ -114,7 +120,7 @@ async fn both_ends_know_the_identity_of_the_other() {
 #[tokio::test]
 async fn a_node_with_an_unexpected_name_is_rejected() {
     let ca = ClusterCa::create().unwrap();
-    let address = listen(agent_config(&ca));
+    let address = listen(&ca);
     let gateway = ca.issue(Role::Gateway, "edge").unwrap();
     let connector = QuicConnector::new(gateway, Settings::default()).unwrap();
     let expected = NodeId::new("node-2").unwrap();
@@ -211,8 +217,7 @@ async fn an_agent_whose_first_frame_is_not_hello_is_rejected() {
 async fn malformed_frames_end_the_link() {
     let ca = ClusterCa::create().unwrap();
     let gateway = ca.issue(Role::Gateway, "edge").unwrap();
-    let listener = QuicListener::bind(loopback(), agent_config(&ca)).unwrap();
-    let address = listener.local_addr().unwrap().to_string();
+    let (listener, address) = bind(&ca);
     let valid = encode(&batch(1, [pattern(1, 3000)]));
     let http = b"GET / HTTP/1.1\r\nHost: node-1:7000\r\n\r\n";
     let too_large = FrameError::TooLarge {
@@ -291,8 +296,7 @@ async fn check_payloads_in_arena(mut pair: Pair) {
 async fn a_payload_that_does_not_arrive_completely_releases_its_memory() {
     bounded(async {
         let ca = ClusterCa::create().unwrap();
-        let listener = QuicListener::bind(loopback(), agent_config(&ca)).unwrap();
-        let address = listener.local_addr().unwrap().to_string();
+        let (listener, address) = bind(&ca);
         let tls = client_config(ca.issue(Role::Gateway, "edge").unwrap(), ALPN).unwrap();
         let (upstream, agent) = tokio::join!(raw_connect(tls, &address), listener.accept());
         let (upstream, mut agent) = (upstream.unwrap(), agent.unwrap());
@@ -454,8 +458,7 @@ async fn packets_on_loopback_are_large() {
 async fn shutdown_waits_for_the_last_frames_of_closed_links() {
     bounded(async {
         let ca = ClusterCa::create().unwrap();
-        let listener = QuicListener::bind(loopback(), agent_config(&ca)).unwrap();
-        let address = listener.local_addr().unwrap().to_string();
+        let (listener, address) = bind(&ca);
         let gateway = ca.issue(Role::Gateway, "edge").unwrap();
         let (upstream, agent) = tokio::join!(connect(&gateway, &address), listener.accept());
         let (mut upstream, agent) = (upstream.unwrap(), agent.unwrap());
@@ -481,8 +484,7 @@ async fn shutdown_ends_links_that_are_still_open() {
         let ca = ClusterCa::create().unwrap();
         // With a short `close_grace`, probes for the packet size could still fill the congestion window, and quinn would
         // not send the reason.
-        let listener = QuicListener::bind(loopback(), agent_config(&ca)).unwrap();
-        let address = listener.local_addr().unwrap().to_string();
+        let (listener, address) = bind(&ca);
         let gateway = ca.issue(Role::Gateway, "edge").unwrap();
         let (upstream, _agent) = tokio::join!(connect(&gateway, &address), listener.accept());
         listener.shutdown().await;

@@ -216,19 +216,8 @@ prop_compose! {
 
 /// Returns the specification that this revision has in all generated topologies.
 fn fixed_spec(revision: u64) -> PipelineSpec {
-    PipelineSpec {
-        name: PipelineName::new(format!("p{revision}")).unwrap(),
-        source: PythonSource::default(),
-        stages: Vec::new(),
-        routes: Vec::new(),
-        timeout: Duration::from_secs(1),
-        drain_timeout: None,
-        keys: KeyPolicy::None,
-        capacity: 1,
-        max_request_bytes: 1,
-        openapi: None,
-        rollout: Default::default(),
-    }
+    let name = PipelineName::new(format!("p{revision}")).unwrap();
+    PipelineSpec::new(name, PythonSource::default(), Vec::new())
 }
 
 /// Serializes and deserializes a message.
