@@ -8,8 +8,8 @@ use mosec_types::rollout::CanarySpec;
 use mosec_types::spec::PythonSource;
 use mosec_types::topology::{Deployment, Node, NodeHealth, Phase, Placement};
 use mosec_types::{
-    ApiKey, Gpu, Incarnation, NodeId, PipelineName, PipelineSpec, ReplicaId, Revision, RouteSpec, StageIndex,
-    StageKey, StageSpec, WorkerState, WorkerStatus,
+    ApiKey, Gpu, Incarnation, NodeId, PipelineName, PipelineSpec, ReplicaId, Revision, StageIndex, StageKey,
+    StageSpec, WorkerState, WorkerStatus,
 };
 
 use crate::raft::LogId;
@@ -59,15 +59,9 @@ pub(crate) fn pipeline(name: &str, stages: Vec<StageSpec>) -> PipelineSpec {
         dir: "/srv".into(),
         ..Default::default()
     };
-    let all = (0..stages.len()).map(|index| StageIndex(index as u16)).collect();
-    PipelineSpec {
-        routes: vec![RouteSpec {
-            path: format!("/{name}"),
-            stages: all,
-            ..RouteSpec::default()
-        }],
-        ..PipelineSpec::new(PipelineName::new(name).unwrap(), source, stages)
-    }
+    let mut spec = PipelineSpec::new(PipelineName::new(name).unwrap(), source, stages);
+    spec.routes[0].path = format!("/{name}");
+    spec
 }
 
 pub(crate) fn placement(stage: u16, replica: u32, node: &str) -> Placement {

@@ -20,8 +20,8 @@ use mosec_telemetry::{MetricsRegistry, create_runtime};
 use mosec_types::spec::PythonSource;
 use mosec_types::topology::{Deployment, Node, NodeHealth, Phase, Placement};
 use mosec_types::{
-    Incarnation, NodeId, PipelineName, PipelineSpec, ReplicaId, Revision, RouteSpec, StageIndex, StageSpec,
-    Topology, WorkerState,
+    Incarnation, NodeId, PipelineName, PipelineSpec, ReplicaId, Revision, StageIndex, StageSpec, Topology,
+    WorkerState,
 };
 use mosec_wire::link::transport::{ListenerConfig, QuicConnector, QuicListener, Settings};
 use mosec_wire::tls::{ClusterCa, Role};
@@ -141,11 +141,6 @@ async fn start_cluster(dir: &Path) -> SocketAddr {
         ..Default::default()
     };
     let spec = PipelineSpec {
-        routes: vec![RouteSpec {
-            path: "/inference".into(),
-            stages: vec![StageIndex(0)],
-            ..RouteSpec::default()
-        }],
         timeout: TIMEOUT,
         ..PipelineSpec::new(PipelineName::new("echo").unwrap(), source, vec![stage])
     };

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use mosec_tests::{Cluster, Load, Options, TIMEOUT, descendants, eventually, kill};
+use mosec_tests::{Cluster, Options, TIMEOUT, descendants, eventually, kill};
 
 use crate::fixtures::pair_on_two_nodes;
 
@@ -62,18 +62,6 @@ async fn check_responses(cluster: &Cluster) -> anyhow::Result<()> {
     client
         .post_until(200, "/pair", "{\"id\": 0}", Duration::from_secs(20))
         .await?;
-    let report = Load {
-        concurrency: 16,
-        max_requests: 300,
-        ..Load::new(client, "/pair")
-    }
-    .start()
-    .finish()
-    .await;
-    assert_eq!(
-        report.error_count, 0,
-        "{report}, first errors: {:#?}",
-        report.errors
-    );
+    client.expect_success("/pair", 16, 300).await;
     Ok(())
 }

@@ -1,7 +1,7 @@
 //! Tests services that are started with `python server.py`, without a cluster.
 
 use mosec_tests::{
-    Daemon, Load, TIMEOUT, assert_contains, descendants, eventually, process_exists, python, services,
+    Daemon, TIMEOUT, assert_contains, descendants, eventually, process_exists, python, services,
     shared_memory_files, wait_until,
 };
 use rustix::process::Signal;
@@ -12,19 +12,7 @@ use crate::fixtures::start_server;
 async fn server_finishes_requests_and_stops_its_workers_after_sigterm() -> anyhow::Result<()> {
     let dir = tempfile::tempdir()?;
     let (mut server, client) = start_server(dir.path(), "pair.py", "--timeout=10000").await?;
-    let load = Load {
-        concurrency: 32,
-        max_requests: 1000,
-        ..Load::new(client.clone(), "/inference")
-    }
-    .start();
-    let report = load.finish().await;
-    assert_eq!(
-        (report.succeeded, report.error_count),
-        (1000, 0),
-        "{:#?}",
-        report.errors
-    );
+    client.expect_success("/inference", 32, 1000).await;
 
     let metrics = client.get("/metrics").await?.text();
     assert_contains(

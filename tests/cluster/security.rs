@@ -117,29 +117,23 @@ async fn new_certificate_authority_invalidates_stolen_certificates() -> anyhow::
         services().display()
     );
     cluster.deploy(&manifest)?;
-    let path = |name: &str| cluster.dir().join(name);
-    let (ca, stolen) = (path("ca"), path("stolen"));
-    let identities = [
-        ("control-plane", "control-1", path("control-1")),
-        ("gateway", "gateway-0", path("gateway-0")),
-        ("agent", "a", path("a")),
-        ("admin", "tests", path("operator-tests")),
-    ];
+    let (ca, stolen) = (cluster.path("ca"), cluster.dir().join("stolen"));
     let daemons = cluster.members.values_mut().chain(&mut cluster.gateways);
     for daemon in daemons.chain(cluster.agents.values_mut()) {
         daemon.kill()?;
     }
-    let (_, _, admin_certificate) = &identities[3];
-    std::fs::rename(admin_certificate, &stolen)?;
+    std::fs::rename(cluster.path("operator-tests"), &stolen)?;
     std::fs::remove_dir_all(&ca)?;
-    let ca = ca.to_string_lossy();
+
     cluster.run_mosectl(&["ca", "init", "--dir", &ca])?;
-    for (role, name, dir) in &identities {
-        let _ = std::fs::remove_dir_all(dir);
-        let out = dir.to_string_lossy();
-        cluster.run_mosectl(&[
-            "ca", "issue", "--dir", &ca, "--role", role, "--name", name, "--out", &out,
-        ])?;
+    for (role, name, dir) in [
+        ("control-plane", "control-1", "control-1"),
+        ("gateway", "gateway-0", "gateway-0"),
+        ("agent", "a", "a"),
+        ("admin", "tests", "operator-tests"),
+    ] {
+        let _ = std::fs::remove_dir_all(cluster.path(dir));
+        cluster.issue_certificate_to(role, name, dir)?;
     }
     cluster.start_member(1)?;
     cluster.start_agent("a")?;

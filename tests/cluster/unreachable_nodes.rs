@@ -2,7 +2,7 @@
 
 use std::net::UdpSocket;
 
-use mosec_tests::{Cluster, Load, Options, TIMEOUT, assert_contains, eventually, service_manifest};
+use mosec_tests::{Cluster, Options, TIMEOUT, assert_contains, eventually, service_manifest};
 
 /// Returns a socket that receives packets but never responds.
 fn silent_socket() -> anyhow::Result<(UdpSocket, String)> {
@@ -38,13 +38,7 @@ async fn unreachable_node_gets_no_requests_and_is_reported() -> anyhow::Result<(
     cluster.serve(&pair, "/pair").await?;
     let workers = cluster.status()?.workers("pair", "first");
     assert!(workers.iter().any(|worker| worker.node == "b"), "{workers:?}");
-    let load = Load {
-        concurrency: 4,
-        max_requests: 400,
-        ..Load::new(cluster.client(0), "/pair")
-    };
-    let report = load.start().finish().await;
-    assert_eq!(report.error_count, 0, "{:#?}", report.errors);
+    cluster.client(0).expect_success("/pair", 4, 400).await;
 
     let expected = [("b".into(), "gateway/gateway-0".into(), address.clone())];
     cluster

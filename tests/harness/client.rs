@@ -59,6 +59,15 @@ impl Client {
         load.start()
     }
 
+    /// Runs a [`Load`] of `count` requests to its end, and checks that all of them succeed.
+    pub async fn expect_success(&self, path: &str, concurrency: usize, count: u64) {
+        let mut load = Load::new(self.clone(), path);
+        (load.concurrency, load.max_requests) = (concurrency, count);
+        let report = load.start().finish().await;
+        let counts = (report.succeeded, report.error_count);
+        assert_eq!(counts, (count, 0), "{report}, first errors: {:#?}", report.errors);
+    }
+
     /// Posts `body` until the response has this status. Returns that response.
     pub async fn post_until(
         &self,

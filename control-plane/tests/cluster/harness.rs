@@ -11,7 +11,7 @@ use mosec_control_plane::{Config, ControlPlane, LeaseTiming, RaftTiming, RunErro
 use mosec_telemetry::{MetricsRegistry, render};
 use mosec_types::spec::PythonSource;
 use mosec_types::topology::{Deployment, Node, Phase};
-use mosec_types::{NodeId, PipelineName, PipelineSpec, Revision, RouteSpec, StageIndex, StageSpec, Topology};
+use mosec_types::{NodeId, PipelineName, PipelineSpec, Revision, StageSpec, Topology};
 use mosec_wire::control::proto::control_plane_client::ControlPlaneClient;
 use mosec_wire::control::{ClientConfig, ControlClient, ControlError, endpoint, proto};
 use mosec_wire::tls::{ClusterCa, Identity, Role};
@@ -399,14 +399,9 @@ pub fn pipeline(name: &str, replicas: u32) -> PipelineSpec {
         replicas,
         ..StageSpec::new("Echo_1", "__main__", "Echo")
     };
-    PipelineSpec {
-        routes: vec![RouteSpec {
-            path: format!("/{name}"),
-            stages: vec![StageIndex(0)],
-            ..RouteSpec::default()
-        }],
-        ..PipelineSpec::new(PipelineName::new(name).unwrap(), source, vec![stage])
-    }
+    let mut spec = PipelineSpec::new(PipelineName::new(name).unwrap(), source, vec![stage]);
+    spec.routes[0].path = format!("/{name}");
+    spec
 }
 
 /// Repeats a membership change until it is complete.

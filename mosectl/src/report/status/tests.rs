@@ -1,4 +1,4 @@
-use mosec_types::spec::{PythonSource, RouteSpec};
+use mosec_types::spec::PythonSource;
 use mosec_types::{
     Incarnation, NodeId, PipelineName, PipelineSpec, ReplicaId, Revision, StageIndex, StageKey, StageSpec,
     WorkerUsage,
@@ -16,18 +16,10 @@ fn spec(name: &str) -> PipelineSpec {
         dir: "/srv".into(),
         ..Default::default()
     };
-    PipelineSpec {
-        routes: vec![RouteSpec {
-            path: format!("/{name}"),
-            stages: vec![StageIndex(0), StageIndex(1)],
-            ..RouteSpec::default()
-        }],
-        ..PipelineSpec::new(
-            PipelineName::new(name).unwrap(),
-            source,
-            vec![stage("decode", 1), stage("find", 2)],
-        )
-    }
+    let stages = vec![stage("decode", 1), stage("find", 2)];
+    let mut spec = PipelineSpec::new(PipelineName::new(name).unwrap(), source, stages);
+    spec.routes[0].path = format!("/{name}");
+    spec
 }
 
 fn placement(stage: u16, replica: u32, node: &str) -> Placement {
