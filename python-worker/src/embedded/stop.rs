@@ -1,4 +1,4 @@
-//! Tells the server when to stop: after a signal, or a request from Python.
+//! Stops the server after a signal, or a request from Python.
 
 use std::sync::OnceLock;
 use std::time::Duration;

@@ -59,7 +59,7 @@ pub struct WorkerUsage {
     pub cpu_percent: u32,
 }
 
-/// What a replica does until it is ready.
+/// Phase of a replica until it is ready.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum StartPhase {
     /// The node downloads the code.

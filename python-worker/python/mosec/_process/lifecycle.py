@@ -14,7 +14,7 @@ from mosec._responses.failure import FAILURES
 from mosec.log import internal_logger
 from mosec.worker import Worker, worker_label
 
-#: Tells the node agent that the warm-up begins. `runner` sets it if the agent knows this message.
+#: Reports the start of the warm-up to the node agent. `runner` sets it if the agent supports this message.
 report_warm_up: Callable[[], None] | None = None
 
 
