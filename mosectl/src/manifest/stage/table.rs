@@ -1,4 +1,4 @@
-//! The table of stage settings. The parser, the JSON Schema, `plan` and `describe` follow from it (ADR 42).
+//! The table of stage settings. The parser, the JSON Schema, `plan` and `describe` follow from it (ADR 41).
 //!
 //! A row names a key and its type, and stores its value. If [`StageSpec`] has a field with the key's name,
 //! `plan` and `describe` find the value there. Other rows need [`Setting::show`].
