@@ -11,6 +11,7 @@ import gc
 import itertools
 import json
 import os
+import signal
 import subprocess
 import time
 from http.client import HTTPConnection
@@ -206,6 +207,16 @@ class Sync(Worker):
 
     def status(self, ctx):
         yield {"pid": os.getpid()}
+
+    def hold_alarm(self, ctx):
+        signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGALRM])
+        try:
+            while signal.SIGALRM not in signal.sigpending():
+                time.sleep(0.01)
+            signal.sigwait([signal.SIGALRM])
+        finally:
+            signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGALRM])
+        yield {"alarm": True}
 
     def flood(self, ctx, name, blocks=10**9):
         try:

@@ -37,6 +37,10 @@ def test_timeout_limits_only_the_time_without_a_part(service: StreamService) -> 
     assert [stream.read().count(b"x\n\n") for stream in unread] == [400, 400]
 
 
+def test_no_other_thread_takes_the_alarm_of_a_timeout(service: StreamService) -> None:
+    assert events(service.open("Sync", case="hold_alarm")) == [{"alarm": True}]
+
+
 def test_blocking_call_beside_63_streams_is_named_and_fails_alone(service: StreamService) -> None:
     streams = [service.open("Async", case="count_until", name="unblocked") for _ in range(63)]
     assert service.call("Async", case="block", seconds=20) == (408, MESSAGE.encode())

@@ -4,7 +4,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use rustix::process::{Signal, getpid, kill_process};
+use nix::sys::pthread::{Pthread, pthread_kill, pthread_self};
+use nix::sys::signal::Signal;
 
 /// Value of `started` while no `forward` is running.
 const IDLE: u64 = 0;
@@ -19,17 +20,17 @@ pub(crate) struct Watchdog {
 impl Watchdog {
     /// Starts the watchdog in a thread that runs until the process exits.
     ///
-    /// Sends SIGALRM to the process once per overrun. The kernel delivers it to the main thread, where
-    /// `forward` runs.
+    /// Sends SIGALRM once per overrun to the calling thread, which must be the main thread. Another thread could take a
+    /// signal for the whole process, and a system call in `forward` would then continue.
     pub(crate) fn start(limit: Duration) -> std::io::Result<Self> {
         let watchdog = Self {
             epoch: Instant::now(),
             started: Arc::new(AtomicU64::new(IDLE)),
         };
-        let (epoch, started) = (watchdog.epoch, watchdog.started.clone());
+        let (epoch, started, main) = (watchdog.epoch, watchdog.started.clone(), pthread_self());
         std::thread::Builder::new()
             .name("mosec-watchdog".into())
-            .spawn(move || watch(epoch, &started, limit))?;
+            .spawn(move || watch(epoch, &started, limit, main))?;
         Ok(watchdog)
     }
 
@@ -44,7 +45,7 @@ impl Watchdog {
 }
 
 /// Sleeps until the earliest time at which an overrun is possible, then checks again.
-fn watch(epoch: Instant, started: &AtomicU64, limit: Duration) {
+fn watch(epoch: Instant, started: &AtomicU64, limit: Duration, main: Pthread) {
     // Start of the last `forward` that was interrupted.
     let mut interrupted = IDLE;
     loop {
@@ -57,7 +58,7 @@ fn watch(epoch: Instant, started: &AtomicU64, limit: Duration) {
         };
         if pause.is_zero() {
             interrupted = start;
-            if let Err(error) = kill_process(getpid(), Signal::ALARM) {
+            if let Err(error) = pthread_kill(main, Signal::SIGALRM) {
                 tracing::error!(%error, "failed to interrupt a forward that exceeded its time limit");
             }
         } else {
