@@ -53,7 +53,8 @@ pub const FIRST: Format = Format(1);
 /// - the ID of the log, and replacing the log of a lost control plane.
 pub const SECOND: Format = Format(2);
 /// The third format. It adds the `args` and `start_timeout` of stages, the `rules` of engines, the reasons why GPUs are
-/// unusable, and rollouts in place or without a time limit of their own.
+/// unusable, rollouts in place or without a time limit of their own, secrets, scopes, records of identities, revocations,
+/// and the replacement of the certificate authority.
 pub const THIRD: Format = Format(3);
 
 impl Default for Format {
@@ -148,6 +149,7 @@ pub fn feature_format(feature: Feature) -> Format {
     match feature {
         Feature::Args | Feature::MaxBatchCost | Feature::SplitRequest => THIRD,
         Feature::RequirementFiles | Feature::StartTimeout | Feature::InPlace => THIRD,
+        Feature::Secrets | Feature::KeyScopes | Feature::Revocation => THIRD,
     }
 }
 
@@ -209,6 +211,7 @@ fn stage_format(stage: &StageSpec) -> Format {
         max_memory,
         args,
         start_timeout,
+        secrets,
     } = stage;
     let has_rules = engine.as_ref().is_some_and(|engine| !engine.rules.are_off());
     let formats = [
@@ -218,6 +221,7 @@ fn stage_format(stage: &StageSpec) -> Format {
         format_if(has_rules, THIRD),
         format_if(args.is_some(), feature_format(Feature::Args)),
         format_if(start_timeout.is_some(), feature_format(Feature::StartTimeout)),
+        format_if(!secrets.is_empty(), feature_format(Feature::Secrets)),
     ];
     formats.into_iter().fold(FIRST, Format::max)
 }

@@ -23,6 +23,12 @@ pub enum Feature {
     StartTimeout,
     /// [`RolloutSpec::in_place`](crate::RolloutSpec::in_place).
     InPlace,
+    /// [`StageSpec::secrets`](crate::StageSpec::secrets).
+    Secrets,
+    /// API keys that are limited to some pipelines. No pipeline needs it.
+    KeyScopes,
+    /// Revoked identities and the replacement of the certificate authority. No pipeline needs it.
+    Revocation,
 }
 
 /// Variable of a stage with the features of its class, separated by commas. `class_check.py` sets it.
@@ -32,13 +38,16 @@ const CLASS_FEATURES: &str = "MOSEC_INTERNAL_FEATURES";
 pub type Features = BTreeSet<Feature>;
 
 impl Feature {
-    const ALL: [Self; 6] = [
+    const ALL: [Self; 9] = [
         Self::Args,
         Self::MaxBatchCost,
         Self::SplitRequest,
         Self::RequirementFiles,
         Self::StartTimeout,
         Self::InPlace,
+        Self::Secrets,
+        Self::KeyScopes,
+        Self::Revocation,
     ];
 
     /// Returns the name in messages between processes, which never changes.
@@ -50,12 +59,18 @@ impl Feature {
             Self::RequirementFiles => "requirements with files",
             Self::StartTimeout => "start_timeout",
             Self::InPlace => "in_place",
+            Self::Secrets => "secrets",
+            Self::KeyScopes => "limited keys",
+            Self::Revocation => "revoke",
         }
     }
 
     /// Returns whether the `mosec` package of workers must know the feature, too.
     pub fn concerns_workers(self) -> bool {
-        !matches!(self, Self::StartTimeout | Self::InPlace)
+        matches!(
+            self,
+            Self::Args | Self::MaxBatchCost | Self::SplitRequest | Self::RequirementFiles
+        )
     }
 
     /// Returns the names of all features of this build.
@@ -76,6 +91,8 @@ impl Feature {
             Self::RequirementFiles => spec.source.has_requirement_files(),
             Self::StartTimeout => spec.stages.iter().any(|stage| stage.start_timeout.is_some()),
             Self::InPlace => spec.rollout.in_place,
+            Self::Secrets => spec.stages.iter().any(|stage| !stage.secrets.is_empty()),
+            Self::KeyScopes | Self::Revocation => false,
             Self::MaxBatchCost | Self::SplitRequest => spec
                 .stages
                 .iter()

@@ -170,6 +170,11 @@ name!(
     "pipeline name"
 );
 name!(
+    /// Name of a secret, unique in its cluster.
+    SecretName,
+    "secret name"
+);
+name!(
     /// Name of an API key, unique in its cluster.
     KeyName,
     "key name"

@@ -9,6 +9,7 @@ pub mod id;
 pub mod key;
 mod reports;
 pub mod resources;
+pub mod scope;
 pub mod span;
 pub mod spec;
 pub mod text;
@@ -18,13 +19,14 @@ pub mod units;
 pub use error::ErrorCode;
 pub use id::{
     BundleId, Generation, Incarnation, KeyName, NodeId, PipelineName, ReplicaId, RequestId, Revision,
-    StageIndex, StageKey,
+    SecretName, StageIndex, StageKey,
 };
 pub use key::{ApiKey, KeyHash, KeyPolicy, KeySet, Rate};
 pub use reports::reach::Unreachable;
 pub use reports::worker::{StartPhase, StartProgress, WorkerState, WorkerStatus, WorkerUsage};
 pub use reports::{reach, traffic, worker};
 pub use resources::{Capacity, Gpu, ResourceRequirements};
+pub use scope::Scope;
 pub use span::{Span, SpanKind};
 pub use spec::rollout::RolloutSpec;
 pub use spec::{PipelineSpec, RouteIndex, RouteSpec, StageSpec, requirements, rollout};

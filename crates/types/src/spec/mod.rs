@@ -5,6 +5,7 @@ pub mod requirements;
 mod resources;
 pub mod rollout;
 mod route;
+mod secrets;
 mod source;
 mod spread;
 mod stage;
@@ -20,6 +21,7 @@ pub use self::engine::{
 };
 use self::rollout::{MIN_STEP_TIMEOUT, RolloutSpec, optional_millis};
 pub use self::route::{RESERVED_PATHS, RouteIndex, RouteSpec, contains_path};
+pub use self::secrets::SecretUse;
 pub use self::source::{MAX_REQUIREMENT_BYTES, MAX_REQUIREMENTS, PythonSource, check_requirement};
 pub use self::spread::{MAX_SPREADS, Spread};
 pub(crate) use self::stage::is_header_name;

@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use super::engine::{DEFAULT_ENGINE_CONCURRENCY, DEFAULT_ENGINE_TIMEOUT, ENGINE_MIME, EngineSpec};
 use super::rollout::optional_millis;
+use super::secrets::SecretUse;
 use super::spread::{self, Spread};
 use super::{Problems, millis};
 use crate::id::{ReplicaId, StageIndex};
@@ -72,6 +73,9 @@ pub struct StageSpec {
     /// Environment variables of each replica, in replica order. Empty if the stage sets none.
     #[serde(default)]
     pub env: Vec<BTreeMap<String, String>>,
+    /// Environment variables of all replicas that refer to secrets.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub secrets: BTreeMap<String, SecretUse>,
     /// Labels that a node must have to run replicas of this stage. The label `node` contains the node's name.
     #[serde(default, alias = "node_labels")]
     pub node_selector: BTreeMap<String, String>,
@@ -169,6 +173,7 @@ impl StageSpec {
             batching: Batching::default(),
             timeout: DEFAULT_TIMEOUT,
             env: Vec::new(),
+            secrets: BTreeMap::new(),
             node_selector: BTreeMap::new(),
             delivery: Delivery::default(),
             attempts: DEFAULT_ATTEMPTS,

@@ -56,6 +56,7 @@ fn defaults_are_those_of_mosec() {
         max_requests: None,
         max_memory: None,
         start_timeout: None,
+        secrets: Default::default(),
     };
     let expected = PipelineSpec {
         drain_timeout: None,

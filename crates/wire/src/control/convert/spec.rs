@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use mosec_types::spec::{Batching, Delivery, EngineRules, EngineSpec, PythonSource, Spread};
+use mosec_types::spec::{Batching, Delivery, EngineRules, EngineSpec, PythonSource, SecretUse, Spread};
 use mosec_types::units::to_millis;
 use mosec_types::{KeyPolicy, PipelineSpec, RouteSpec, StageSpec};
 
@@ -135,6 +135,7 @@ impl From<&StageSpec> for proto::StageSpec {
             max_requests,
             max_memory,
             start_timeout,
+            secrets,
         } = stage.clone();
         let delivery = match delivery {
             Delivery::Retry => proto::Delivery::Retry,
@@ -168,10 +169,25 @@ impl From<&StageSpec> for proto::StageSpec {
             max_requests,
             max_memory,
             start_timeout_ms: start_timeout.map(to_millis),
+            secrets: secrets.into_iter().map(secret_to_proto).collect(),
             engine: engine.as_ref().map(Into::into),
             max_concurrency,
         }
     }
+}
+
+fn secret_to_proto(
+    (variable, SecretUse { name, as_file }): (String, SecretUse),
+) -> (String, proto::SecretUse) {
+    let name = name.into();
+    (variable, proto::SecretUse { name, as_file })
+}
+
+fn secret_from_proto(
+    (variable, proto::SecretUse { name, as_file }): (String, proto::SecretUse),
+) -> Result<(String, SecretUse), ConvertError> {
+    let name = parse("secrets", name)?;
+    Ok((variable, SecretUse { name, as_file }))
 }
 
 impl TryFrom<proto::StageSpec> for StageSpec {
@@ -216,6 +232,7 @@ impl TryFrom<proto::StageSpec> for StageSpec {
             max_requests: message.max_requests,
             max_memory: message.max_memory,
             start_timeout: message.start_timeout_ms.map(Duration::from_millis),
+            secrets: Result::from_iter(message.secrets.into_iter().map(secret_from_proto))?,
             engine: message.engine.map(TryInto::try_into).transpose()?,
             max_concurrency: message.max_concurrency,
         })

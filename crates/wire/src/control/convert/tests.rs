@@ -60,7 +60,7 @@ prop_compose! {
         (name, module, class, mime) in ("[a-z]{1,6}", "[a-z]{1,6}", "[A-Z]{1,6}", "[a-z/]{1,9}"),
         (replicas, max_batch_size, attempts) in any::<(u32, u32, u32)>(),
         (max_wait, timeout) in (millis(), millis()),
-        (env, node_selector) in (vec(map(), 0..3), map()),
+        (env, node_selector, secrets) in (vec(map(), 0..3), map(), vec(("[A-Z]{1,4}", "[a-z]{1,4}", any::<bool>()), 0..3)),
         delivery in prop_oneof![Just(Delivery::Retry), Just(Delivery::AtMostOnce)],
         streaming in any::<bool>(),
         batching in prop_oneof![Just(Batching::Window), Just(Batching::Adaptive)],
@@ -71,7 +71,9 @@ prop_compose! {
         anti_affinity in vec(any::<u16>().prop_map(StageIndex), 0..3),
         (engine, max_concurrency, args) in (option::of(engine()), any::<Option<u32>>(), option::of(".{0,9}")),
     ) -> StageSpec {
-        StageSpec { name, module, class, replicas, max_batch_size, max_wait, timeout, env, node_selector, delivery, attempts, mime, streaming, batching, request_headers, needs: ResourceRequirements { gpus, gpu_memory, cpus, memory }, spread, anti_affinity, max_requests, max_memory, engine, max_concurrency, args, start_timeout }
+        let secret = |(variable, name, as_file): (_, String, _)| (variable, mosec_types::spec::SecretUse { name: name.parse().unwrap(), as_file });
+        let secrets = secrets.into_iter().map(secret).collect();
+        StageSpec { name, module, class, replicas, max_batch_size, max_wait, timeout, env, node_selector, delivery, attempts, mime, streaming, batching, request_headers, needs: ResourceRequirements { gpus, gpu_memory, cpus, memory }, spread, anti_affinity, max_requests, max_memory, engine, max_concurrency, args, start_timeout, secrets }
     }
 }
 
