@@ -19,6 +19,7 @@ use tokio_util::sync::CancellationToken;
 use crate::access::cert_issuer::CertificateIssuer;
 use crate::bundles::BundleLimits;
 use crate::config::{Config, DEFAULT_HEALTHY_DEADLINE, RaftTiming, Security};
+use crate::keyring::Keyring;
 use crate::old_names;
 use crate::reports::lease::LeaseTiming;
 use crate::server::ControlPlane;
@@ -72,6 +73,10 @@ struct Args {
     /// when a third of their lifetime is left.
     #[arg(long, env = "MOSEC_CERT_TTL", default_value = "90d", value_parser = parse_lifetime)]
     cert_ttl: Duration,
+    /// File with the key that encrypts secrets, from `mosectl secret keygen`. Use the same on all members, and keep it
+    /// outside --data-dir. If it has several keys, the first one encrypts.
+    #[arg(long, env = "MOSEC_SECRETS_KEY", value_name = "FILE")]
+    secrets_key: Option<PathBuf>,
     /// Disable encryption and authentication. Anyone who can reach the port controls the cluster.
     #[arg(long, env = "MOSEC_INSECURE", conflicts_with = "identity")]
     insecure: bool,
@@ -140,6 +145,27 @@ impl Args {
         Ok(Some(CertificateIssuer::new(ca, self.cert_ttl)))
     }
 
+    fn keyring(&self) -> anyhow::Result<Keyring> {
+        let Some(path) = &self.secrets_key else {
+            return Ok(Keyring::default());
+        };
+        // Errors show the path.
+        let is_key = |text: &str| text.len() == 64 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
+        anyhow::ensure!(
+            path.exists() || !path.to_string_lossy().split_whitespace().any(is_key),
+            "--secrets-key: expected the path of a file, found a key"
+        );
+        if let (Ok(file), Ok(dir)) = (path.canonicalize(), self.data_dir.canonicalize()) {
+            anyhow::ensure!(
+                !file.starts_with(dir),
+                "--secrets-key {} is in the data directory, so a copy of this directory would reveal all secrets: move \
+                 the file elsewhere",
+                path.display()
+            );
+        }
+        Ok(Keyring::load(path)?)
+    }
+
     /// Returns this member's identity. Loads it from `dir` if possible. Otherwise, requests it from the local
     /// certificate authority, or joins with the token.
     async fn identity(
@@ -181,6 +207,7 @@ impl Args {
                 "--initial-members: member {id} is listed twice"
             );
         }
+        let keyring = self.keyring()?;
         let cert_issuer = self.cert_issuer()?;
         let security = match &self.identity {
             Some(dir) => Security::Tls(Box::new(self.identity(dir, cert_issuer.as_ref()).await?)),
@@ -200,6 +227,7 @@ impl Args {
             security,
             cert_issuer,
             identity_dir: self.identity.clone(),
+            keyring,
             raft,
             leases: LeaseTiming {
                 down_after: self.node_grace,

@@ -9,6 +9,7 @@ use mosec_wire::tls::{Identity, Role};
 
 use crate::access::cert_issuer::CertificateIssuer;
 use crate::bundles::BundleLimits;
+use crate::keyring::Keyring;
 use crate::raft::MemberId;
 use crate::reports::lease::LeaseTiming;
 use crate::state::Formats;
@@ -40,6 +41,8 @@ pub struct Config {
     pub cert_issuer: Option<CertificateIssuer>,
     /// Directory with the member's identity, which is renewed there. If `None`, the identity is not renewed.
     pub identity_dir: Option<PathBuf>,
+    /// The keys that encrypt secrets.
+    pub keyring: Keyring,
     pub raft: RaftTiming,
     pub leases: LeaseTiming,
     pub bundles: BundleLimits,
@@ -131,6 +134,7 @@ impl Config {
             security: Security::Insecure,
             cert_issuer: None,
             identity_dir: None,
+            keyring: Keyring::default(),
             raft: RaftTiming::default(),
             leases: LeaseTiming::default(),
             bundles: BundleLimits::default(),

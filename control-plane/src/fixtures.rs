@@ -179,6 +179,7 @@ pub(crate) fn deploy(spec: &PipelineSpec, healthy_deadline_ms: u64) -> Command {
         spec: Arc::new(spec.clone()),
         healthy_deadline_ms,
         origin: origin(),
+        is_limited: false,
     }
 }
 

@@ -6,6 +6,7 @@
 //! | [`state`] | The replicated state, and the commands that change it. Pure. |
 //! | [`raft`] | Stores and replicates the commands. |
 //! | `bundles`, [`backup`] | The deployed code, and copies of it and the state in one file. |
+//! | `keyring` | The keys that encrypt the secrets in the state. |
 //! | [`planner`] | Decides where replicas run. Pure. |
 //! | [`reports`] | The reports of agents and gateways, in the leader's memory. |
 //! | [`reconcile`] | The leader's loop, which compares the state with the reports and proposes commands. |
@@ -21,6 +22,7 @@ pub mod cli;
 pub mod config;
 #[cfg(test)]
 mod fixtures;
+mod keyring;
 mod metrics;
 mod old_names;
 pub mod planner;
@@ -34,6 +36,7 @@ pub use access::cert_issuer::{CertificateIssuer, DEFAULT_CERT_TTL};
 pub use bundles::BundleLimits;
 pub use bundles::store::StoreError as BundleStoreError;
 pub use config::{Config, ConfigError, RaftTiming, Security};
+pub use keyring::{KeyFileError, Keyring};
 pub use metrics::describe_metrics;
 pub use reports::lease::LeaseTiming;
 pub use server::{BuildError, ControlPlane, RunError};

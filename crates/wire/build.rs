@@ -14,17 +14,21 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
                 let path = format!("/{}.{}/{}", file.package(), service.name(), method.name());
                 writeln!(method_paths, "    {path:?},")?;
                 if service.name() == "ControlPlane" && !method.client_streaming() {
-                    let mut messages = file.message_type.iter();
+                    let mut messages = files.file.iter().flat_map(|file| &file.message_type);
                     let request = messages.find(|message| message.name() == type_name(method.input_type()));
-                    let request = request.ok_or("a request is not in the file of its service")?;
-                    let has_user = request.field.iter().any(|field| field.name() == "by");
+                    let request = request.ok_or("a request is not defined")?;
+                    let accessors = request.field.iter().map(|field| match field.name() {
+                        "by" => ", user_mut = by",
+                        "by_scope" => ", scope_mut = by_scope",
+                        _ => "",
+                    });
+                    let accessors: String = accessors.collect();
                     let mut response = format!("proto::{}", type_name(method.output_type()));
                     if method.server_streaming() {
                         response = format!("tonic::Streaming<{response}>");
                     }
                     let (request, method) = (request.name(), snake_case(method.name()));
-                    let user = if has_user { ", by" } else { "" };
-                    writeln!(calls, "call!({request}, {method}, {response}{user});")?;
+                    writeln!(calls, "call!({request}, {method}, {response}{accessors});")?;
                 }
             }
         }
@@ -41,6 +45,11 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         // Avoids copies, because chunks are slices of one buffer and may be sent to several members.
         .bytes(".mosec.control.v1.BundleChunk")
         .bytes(".mosec.control.v1.BackupChunk")
+        // These messages contain values of secrets.
+        .skip_debug([
+            ".mosec.control.v1.SetSecretRequest",
+            ".mosec.control.v1.GetSecretsResponse",
+        ])
         .compile_fds(files)?;
     Ok(())
 }

@@ -52,6 +52,12 @@ const TABLE: &[(&str, &str, AllowedCallers, Commands)] = &[
     (CONTROL, "Rollback", Only(DEPLOYERS), &["rollback"]),
     (
         CONTROL,
+        "Restart",
+        Only(DEPLOYERS),
+        &["rollout restart", "secret set --rollout"],
+    ),
+    (
+        CONTROL,
         "History",
         Only(VIEWERS),
         &["history", "rollout history", "describe"],
@@ -99,6 +105,12 @@ const TABLE: &[(&str, &str, AllowedCallers, Commands)] = &[
     (CONTROL, "CreateKey", Only(ADMINS), &["key create"]),
     (CONTROL, "ListKeys", Only(VIEWERS), &["key list"]),
     (CONTROL, "DeleteKey", Only(ADMINS), &["key delete"]),
+    (CONTROL, "SetSecret", Only(DEPLOYERS), &["secret set"]),
+    (CONTROL, "ListSecrets", Only(VIEWERS), &["secret list"]),
+    (CONTROL, "DeleteSecret", Only(DEPLOYERS), &["secret delete"]),
+    (CONTROL, "RekeySecrets", Only(ADMINS), &["secret rekey"]),
+    // Members never forward this call.
+    (CONTROL, "GetSecrets", Only(&[Agent]), NO_COMMANDS),
     (CONTROL, "Join", Anyone, NO_COMMANDS),
     (CONTROL, "UseToken", Only(MEMBERS), NO_COMMANDS),
     (CONTROL, "ReserveName", Only(MEMBERS), NO_COMMANDS),
@@ -238,6 +250,7 @@ mod tests {
             "Audit",
             "Logs",
             "ListKeys",
+            "ListSecrets",
             "ListMembers",
         ];
         let deployer_calls = [
@@ -251,6 +264,9 @@ mod tests {
             "Plan",
             "PutBundle",
             "HasBundle",
+            "Restart",
+            "SetSecret",
+            "DeleteSecret",
         ];
         let agent_calls = ["RegisterNode", "Heartbeat", "GetBundle", "SendLogs"];
         let server_calls = ["WatchTopology", "ReportHistory"];
@@ -266,6 +282,7 @@ mod tests {
             for role in Role::ALL {
                 let expected = match role {
                     _ if ["Join", "Renew"].contains(&call) => true,
+                    _ if call == "GetSecrets" => role == Agent,
                     ControlPlane => true,
                     Gateway => call == "ReportTraffic" || server_calls.contains(&call),
                     Agent => server_calls.contains(&call) || agent_calls.contains(&call),

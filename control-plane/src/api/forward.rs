@@ -6,6 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use mosec_types::Scope;
 use mosec_wire::control::proto::{self, LeaderInfo};
 use mosec_wire::control::{Call, FORWARDED_KEY, LEADER_KEY, MAX_MESSAGE_BYTES, Service, with_cause};
 use tonic::{Request, Response, Status};
@@ -127,6 +128,12 @@ pub(super) fn set_user<Q: Call>(request: &mut Request<Q>) {
     if let Some(by) = request.get_mut().user_mut() {
         *by = user;
     }
+}
+
+/// Returns the scope in the field `by_scope`, or `None` if the user is not limited.
+pub(super) fn parse_scope(by_scope: &str) -> Result<Option<Scope>, Status> {
+    let scope = (!by_scope.is_empty()).then(|| by_scope.parse());
+    scope.transpose().map_err(|error| invalid("by_scope", error))
 }
 
 pub(super) fn parse_dedup(message: &Option<proto::Dedup>) -> Result<Option<Dedup>, Status> {

@@ -11,6 +11,7 @@ mod pipelines;
 mod read_timeout;
 mod refusal;
 mod reports;
+mod secrets;
 mod service;
 pub(crate) mod watch;
 
@@ -29,6 +30,7 @@ use self::logs::relay::Relay;
 use self::watch::cache::WatchCache;
 use crate::access::cert_issuer::CertificateIssuer;
 use crate::bundles::Bundles;
+use crate::keyring::Keyring;
 use crate::metrics::Metrics;
 use crate::raft::handle::RaftHandle;
 use crate::raft::members::MembershipChanger;
@@ -47,6 +49,7 @@ pub(crate) struct Api {
     pub(crate) healthy_deadline: Duration,
     /// Issues certificates. `None` on members without the key of the certificate authority.
     pub(crate) cert_issuer: Option<CertificateIssuer>,
+    pub(crate) keyring: Keyring,
     /// Limits concurrent joins.
     pub(crate) join_permits: Arc<Semaphore>,
     pub(crate) bundles: Bundles,

@@ -2,7 +2,7 @@
 
 use tonic::Status;
 
-use crate::state::{Refusal, TokenProblem};
+use crate::state::{Refusal, SecretProblem, TokenProblem};
 
 pub(super) fn rejection_status(refusal: &Refusal) -> Status {
     let text = refusal.to_string();
@@ -10,6 +10,7 @@ pub(super) fn rejection_status(refusal: &Refusal) -> Status {
         // Agents recognize by this code that they have been replaced.
         Refusal::StaleIncarnation { .. } | Refusal::StaleWrite { .. } => Status::aborted(text),
         Refusal::Token { problem, .. } => token_status(problem, text),
+        Refusal::Secret { problem, .. } => secret_status(problem, text),
         Refusal::KeyExists(_) => Status::already_exists(text),
         Refusal::TooManyNodes(_) | Refusal::TooManyKeys(_) | Refusal::TooManyReplicas { .. } => {
             Status::resource_exhausted(text)
@@ -24,6 +25,8 @@ pub(super) fn rejection_status(refusal: &Refusal) -> Status {
         | Refusal::RevisionNotRollingOut { .. }
         | Refusal::NoPreviousRevision(_)
         | Refusal::AlreadyActive { .. }
+        | Refusal::NotServing(_)
+        | Refusal::RolloutInProgress { .. }
         | Refusal::NoRollout(_)
         | Refusal::OtherRollout { .. }
         | Refusal::NoCanary { .. }
@@ -47,5 +50,19 @@ fn token_status(problem: &TokenProblem, text: String) -> Status {
         | TokenProblem::WrongName { .. }
         | TokenProblem::NoName
         | TokenProblem::NameTaken(_) => Status::permission_denied(text),
+    }
+}
+
+fn secret_status(problem: &SecretProblem, text: String) -> Status {
+    match problem {
+        SecretProblem::Unknown => Status::not_found(text),
+        SecretProblem::TooMany => Status::resource_exhausted(text),
+        SecretProblem::Missing | SecretProblem::InUse { .. } | SecretProblem::ScopeTooNarrow { .. } => {
+            Status::failed_precondition(text)
+        }
+        SecretProblem::ScopeTooWide { .. }
+        | SecretProblem::OutsideLimit { .. }
+        | SecretProblem::OtherPipelines { .. }
+        | SecretProblem::NoScope(_) => Status::permission_denied(text),
     }
 }

@@ -6,7 +6,7 @@ use mosec_wire::control::proto::*;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::forward::set_user;
-use super::{Api, ReplyStream, cluster, credentials, logs, pipelines, reports, watch};
+use super::{Api, ReplyStream, cluster, credentials, logs, pipelines, reports, secrets, watch};
 
 macro_rules! service {
     (
@@ -43,6 +43,7 @@ service! {
     on_leader {
         deploy(DeployRequest) = pipelines::revisions::deploy;
         rollback(RollbackRequest) = pipelines::revisions::rollback;
+        restart(RestartRequest) = pipelines::revisions::restart;
         delete(DeleteRequest) = pipelines::revisions::delete;
         history(HistoryRequest) = pipelines::revisions::list;
         plan(PlanRequest) = pipelines::plan::plan;
@@ -66,12 +67,18 @@ service! {
         create_key(CreateKeyRequest) = credentials::keys::create;
         list_keys(ListKeysRequest) = credentials::keys::list;
         delete_key(DeleteKeyRequest) = credentials::keys::delete;
+
+        set_secret(SetSecretRequest) = secrets::set;
+        list_secrets(ListSecretsRequest) = secrets::list;
+        delete_secret(DeleteSecretRequest) = secrets::delete;
+        rekey_secrets(RekeySecretsRequest) = secrets::keys::rekey;
     }
     // These handlers get the whole request, and decide themselves which member responds.
     on_any_member {
         put_bundle(Streaming<BundleChunk>) -> PutBundleResponse = pipelines::bundles::put;
         has_bundle(HasBundleRequest) -> HasBundleResponse = pipelines::bundles::has;
         get_bundle(GetBundleRequest) -> ReplyStream<BundleChunk> = pipelines::bundles::get;
+        get_secrets(GetSecretsRequest) -> GetSecretsResponse = secrets::values::get;
 
         register_node(RegisterNodeRequest) -> RegisterNodeResponse = cluster::nodes::register;
         list_members(ListMembersRequest) -> ListMembersResponse = cluster::members::list;

@@ -58,6 +58,8 @@ pub struct Description {
     pub is_in_sync: bool,
     /// Whether the member has the certificate authority's key.
     pub has_ca_key: bool,
+    /// IDs of the member's keys for secrets.
+    pub secrets_keys: Vec<String>,
     /// The leader that the member knows.
     pub leader: Option<MemberId>,
     pub last_applied: Option<LogId>,
@@ -83,6 +85,7 @@ impl From<proto::DescribeReply> for Description {
             format: to_format(reply.format),
             is_in_sync: reply.level,
             has_ca_key: reply.has_ca_key,
+            secrets_keys: reply.secrets_keys,
             leader: reply.leader,
             last_applied: reply.last_applied.as_ref().map(to_log_id),
             position: Position {
@@ -111,6 +114,7 @@ impl From<Description> for proto::DescribeReply {
             last_applied: described.last_applied.as_ref().map(from_log_id),
             level: described.is_in_sync,
             has_ca_key: described.has_ca_key,
+            secrets_keys: described.secrets_keys,
             leader: described.leader,
             membership: Some(from_membership(&position.membership)),
         }
@@ -207,6 +211,7 @@ mod tests {
             format: Format(2),
             is_in_sync: true,
             has_ca_key: true,
+            secrets_keys: vec!["0a".into()],
             leader: Some(2),
             last_applied: Some(id(7)),
             position: Position {

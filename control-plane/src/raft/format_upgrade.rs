@@ -131,6 +131,7 @@ mod tests {
             format: Format(1),
             is_in_sync: true,
             has_ca_key: false,
+            secrets_keys: Vec::new(),
             leader: None,
             last_applied: None,
             position: Default::default(),

@@ -227,6 +227,7 @@ impl ControlPlane {
             watch_cache: watch_cache.clone(),
             healthy_deadline: config.healthy_deadline,
             cert_issuer: config.cert_issuer.clone(),
+            keyring: config.keyring.clone(),
             join_permits: Arc::new(Semaphore::new(MAX_JOINS)),
             members: MembershipChanger {
                 cluster_id: config.cluster_id.clone(),
@@ -260,6 +261,7 @@ impl ControlPlane {
             member: config.member,
             model: model.clone(),
             has_ca_key: config.cert_issuer.is_some(),
+            secrets_keys: config.keyring.ids(),
         };
         Ok(Self {
             address,

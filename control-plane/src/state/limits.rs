@@ -17,3 +17,5 @@ pub const MAX_TOKENS: usize = 256;
 pub const MAX_USES: u32 = 256;
 /// Maximum number of reserved names. If all are taken, only tokens for a specific name work.
 pub const MAX_NAMES: usize = 16_384;
+/// Maximum number of secrets. With values of the maximum size, their newest values take 24 MiB of the state.
+pub const MAX_SECRETS: usize = 512;

@@ -1,10 +1,10 @@
 //! Replies to commands. The state stores them, so the meaning of a field must never change.
 
-use mosec_types::{Incarnation, KeyName, NodeId, PipelineName, Revision};
+use mosec_types::{Incarnation, KeyName, NodeId, PipelineName, Revision, Scope, SecretName};
 use mosec_wire::tls::{PeerIdentity, TlsError};
 use serde::{Deserialize, Serialize};
 
-use super::limits::{MAX_NAMES, MAX_TOKENS};
+use super::limits::{MAX_NAMES, MAX_SECRETS, MAX_TOKENS};
 
 /// The result of a command.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -122,6 +122,20 @@ pub enum Refusal {
     },
     #[error("write {seq} of this client is older than its last write {last}")]
     StaleWrite { seq: u64, last: u64 },
+    #[error("secret {name} {problem}")]
+    Secret {
+        name: SecretName,
+        problem: SecretProblem,
+    },
+    #[error("pipeline {0} has no serving revision to restart: deploy it")]
+    NotServing(PipelineName),
+    #[error(
+        "revision {revision} of pipeline {pipeline} is rolling out: wait until it serves, or run `mosectl rollout abort {pipeline}`"
+    )]
+    RolloutInProgress {
+        pipeline: PipelineName,
+        revision: Revision,
+    },
 }
 
 /// Reason for rejecting a token. In error messages, the text follows `token <ID>`.
@@ -159,6 +173,47 @@ pub enum TokenProblem {
     #[error("has the unknown role {0:?}")]
     #[serde(rename = "no_role")]
     UnknownRole(String),
+}
+
+/// Reason for rejecting a change or a use of a secret. In error messages, the text follows `secret <name>`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+#[serde(rename_all = "snake_case")]
+pub enum SecretProblem {
+    #[error("does not exist: `mosectl secret list` shows the names")]
+    Unknown,
+    #[error("does not exist: create it with `mosectl secret set`")]
+    Missing,
+    #[error("cannot be created: the cluster already has the maximum of {MAX_SECRETS} secrets")]
+    TooMany,
+    #[error(
+        "is used by {pipelines}: delete these pipelines or deploy them without it, and wait until their old workers have stopped"
+    )]
+    InUse { pipelines: String },
+    #[error("is used by {pipelines}: include them in --pipelines")]
+    ScopeTooNarrow { pipelines: String },
+    #[error("cannot be given to pipelines outside your scope {limit}: set --pipelines to a part of it")]
+    ScopeTooWide { limit: Scope },
+    #[error("belongs to pipelines outside your scope {limit}: choose another name, or ask an admin")]
+    OutsideLimit { limit: Scope },
+    #[error(
+        "is only for the pipelines {scope}, not for {pipeline}: its owner can add the pipeline with `mosectl secret set \
+         --keep-value --pipelines`"
+    )]
+    OtherPipelines { pipeline: PipelineName, scope: Scope },
+    #[error(
+        "names no pipelines, so a limited deployer may not use it: an admin can allow {0} with `mosectl secret set \
+         --keep-value --pipelines`"
+    )]
+    NoScope(PipelineName),
+}
+
+impl SecretProblem {
+    pub(super) fn of(self, name: &SecretName) -> Refusal {
+        Refusal::Secret {
+            name: name.clone(),
+            problem: self,
+        }
+    }
 }
 
 /// Role and name in a certificate, serialized as one string.

@@ -269,6 +269,7 @@ fn measure_planning() -> (Duration, usize) {
             spec: Arc::new(pipeline(number)),
             healthy_deadline_ms: 1000,
             origin: Default::default(),
+            is_limited: false,
         };
         apply_command(&mut model, deploy);
         while let Some(placement) = next_placement(&model, &leases, now) {

@@ -313,6 +313,7 @@ impl Client {
                     spec: Arc::new(spec),
                     healthy_deadline_ms: HOUR_MS,
                     origin: origin(*mark),
+                    is_limited: false,
                 }
             }
             Action::Rollback {
@@ -326,6 +327,7 @@ impl Client {
                 healthy_deadline_ms: HOUR_MS,
                 origin: origin(*mark),
                 skip_canary: *skip_canary,
+                is_limited: false,
             },
             Action::Delete { pipeline } => Command::Delete {
                 pipeline: name(pipeline),

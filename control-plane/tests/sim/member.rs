@@ -309,6 +309,7 @@ impl Process {
             format: self.model.borrow().format,
             is_in_sync: self.inbox.recovery.is_in_sync(),
             has_ca_key: false,
+            secrets_keys: Vec::new(),
             leader: metrics.current_leader,
             last_applied: metrics.last_applied,
             position,

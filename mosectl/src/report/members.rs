@@ -196,6 +196,7 @@ mod tests {
             build: "0.1.0".into(),
             level,
             has_ca_key: id < 3,
+            secrets_keys: Vec::new(),
             last_log: 9,
             last_applied: 8,
         });
@@ -212,6 +213,7 @@ mod tests {
 
     fn report(leader: Option<u64>, members: Vec<proto::MemberRecord>) -> MembersReport {
         MembersReport::from(proto::ListMembersResponse {
+            secrets_keys: Vec::new(),
             cluster_id: "prod".into(),
             answered_by: 1,
             leader,

@@ -10,12 +10,13 @@ use tokio::time::timeout;
 use tonic::{Request, Response, Status};
 
 use crate::api::forward::{Failure, check_reply, error_status};
-use crate::api::{Api, invalid, origin};
+use crate::api::{Api, invalid, origin, secrets};
 use crate::bundles::Bundles;
 use crate::raft::MemberId;
 use crate::raft::describe::{Description, describe_all};
 use crate::raft::handle::ProposeError;
 use crate::raft::members::{BundleStatus, ChangeError, Progress, next_number};
+use crate::state::model::secrets::keys_in_use;
 use crate::state::{Command, Model};
 
 /// Maximum length of a member's address.
@@ -61,6 +62,7 @@ async fn describe_members(api: &Api) -> proto::ListMembersResponse {
     let members = api.handle.peers.all();
     let mut descriptions = describe_all(&api.members.describer, &api.cluster_id, members.clone()).await;
     let membership = api.handle.peers.membership();
+    let model = api.model.borrow().clone();
     let metrics = api.handle.raft.metrics();
     let metrics = metrics.borrow();
     proto::ListMembersResponse {
@@ -68,7 +70,8 @@ async fn describe_members(api: &Api) -> proto::ListMembersResponse {
         answered_by: api.handle.member,
         leader: metrics.current_leader,
         term: metrics.current_term,
-        next: next_number(&membership, &api.model.borrow().retired_members),
+        next: next_number(&membership, &model.retired_members),
+        secrets_keys: keys_in_use(&model.secrets).into_iter().collect(),
         changing: membership.get_joint_config().len() > 1,
         members: members
             .into_iter()
@@ -99,6 +102,7 @@ fn member_record(
                 build: description.build,
                 level: description.is_in_sync,
                 has_ca_key: description.has_ca_key,
+                secrets_keys: description.secrets_keys,
             };
             (Some(report), String::new())
         }
@@ -128,6 +132,7 @@ pub(crate) async fn add(
         );
         return Err(Status::failed_precondition(problem).into());
     }
+    secrets::keys::check_new_member(api, member, address).await?;
     let command = Command::AddMember {
         member,
         address: address.clone(),

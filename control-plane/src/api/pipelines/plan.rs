@@ -10,13 +10,13 @@ use mosec_wire::control::proto;
 
 use super::features;
 use super::spec::parse_spec;
-use crate::api::Api;
 use crate::api::cluster::history::check_no_former_history;
 use crate::api::forward::Failure;
 use crate::api::refusal::rejection_status;
+use crate::api::{Api, secrets};
 use crate::planner::failures::StartFailures;
 use crate::reconcile::placement::{in_place, plan_with_failures};
-use crate::state::{Model, Rollout, check_routes};
+use crate::state::{Model, Rollout, check_routes, check_secrets};
 
 pub(crate) async fn plan(api: &Api, request: &proto::PlanRequest) -> Result<proto::PlanResponse, Failure> {
     let spec = parse_spec(request.spec.clone())?;
@@ -25,6 +25,9 @@ pub(crate) async fn plan(api: &Api, request: &proto::PlanRequest) -> Result<prot
     check_no_former_history(api)?;
     // A deployment would fail if another pipeline uses one of the routes, so the plan fails too.
     check_routes(&model, &spec).map_err(|refusal| rejection_status(&refusal))?;
+    let is_limited = !request.by_scope.is_empty();
+    check_secrets(&model, &spec, is_limited).map_err(|refusal| rejection_status(&refusal))?;
+    secrets::values::check(api, &spec, is_limited).await?;
     let failures = api
         .leadership
         .read(|leader_state| leader_state.leases.start_failures(Instant::now()));

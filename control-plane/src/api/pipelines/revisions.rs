@@ -11,9 +11,9 @@ use super::spec::parse_spec;
 use super::{bundles, features};
 use crate::api::cluster::history::check_no_former_history;
 use crate::api::forward::{Failure, parse_dedup, unexpected_reply};
-use crate::api::{Api, invalid, origin};
+use crate::api::{Api, invalid, origin, secrets};
 use crate::state::format::THIRD;
-use crate::state::{Command, Outcome, Reply, RevisionRecord, rollback_target};
+use crate::state::{Command, Outcome, Reply, RevisionRecord, restart_target, rollback_target};
 
 pub(crate) async fn deploy(
     api: &Api,
@@ -22,6 +22,8 @@ pub(crate) async fn deploy(
     let spec = parse_spec(request.spec.clone())?;
     let (origin, dedup) = (origin(&request.by), parse_dedup(&request.dedup)?);
     features::check(api, &spec).await?;
+    let is_limited = !request.by_scope.is_empty();
+    secrets::values::check(api, &spec, is_limited).await?;
     // Only the leader logs deployments with a bundle, because it checks first that a majority has the bundle.
     let leader = api.handle.leader();
     let leads = leader
@@ -38,6 +40,7 @@ pub(crate) async fn deploy(
         spec: Arc::new(spec),
         healthy_deadline_ms: healthy_deadline(api, request.healthy_deadline_ms, request.uses_start_timeout),
         origin,
+        is_limited,
     };
     deploy_response(api.write(command, dedup).await?)
 }
@@ -47,10 +50,12 @@ pub(crate) async fn rollback(
     request: &proto::RollbackRequest,
 ) -> Result<proto::DeployResponse, Failure> {
     let (pipeline, to) = (parse_pipeline(&request.pipeline)?, request.revision.map(Revision));
+    let is_limited = !request.by_scope.is_empty();
     // If there is no such revision, the command reports it.
     let target = rollback_target(&api.model.borrow(), &pipeline, to);
     if let Ok(target) = target {
         features::check(api, &target.spec).await?;
+        secrets::values::check(api, &target.spec, is_limited).await?;
     }
     let command = Command::Rollback {
         pipeline,
@@ -58,6 +63,27 @@ pub(crate) async fn rollback(
         healthy_deadline_ms: healthy_deadline(api, request.healthy_deadline_ms, request.uses_start_timeout),
         origin: origin(&request.by),
         skip_canary: true,
+        is_limited,
+    };
+    deploy_response(api.write(command, parse_dedup(&request.dedup)?).await?)
+}
+
+pub(crate) async fn restart(
+    api: &Api,
+    request: &proto::RestartRequest,
+) -> Result<proto::DeployResponse, Failure> {
+    let (pipeline, is_limited) = (parse_pipeline(&request.pipeline)?, !request.by_scope.is_empty());
+    // If there is nothing to restart, the command reports it.
+    if let Ok(spec) = restart_target(&*api.read().await?, &pipeline) {
+        features::check(api, &spec).await?;
+        secrets::values::check(api, &spec, is_limited).await?;
+    }
+    check_no_former_history(api)?;
+    let command = Command::Restart {
+        pipeline,
+        healthy_deadline_ms: request.healthy_deadline_ms,
+        origin: origin(&request.by),
+        is_limited,
     };
     deploy_response(api.write(command, parse_dedup(&request.dedup)?).await?)
 }

@@ -27,6 +27,8 @@ pub struct RaftService {
     pub model: watch::Receiver<Arc<Model>>,
     /// Whether this member has the certificate authority's key.
     pub has_ca_key: bool,
+    /// IDs of this member's keys for secrets.
+    pub secrets_keys: Vec<String>,
 }
 
 impl RaftService {
@@ -105,6 +107,7 @@ impl raft_server::Raft for RaftService {
             format: self.model.borrow().format,
             is_in_sync: self.inbox.recovery.is_in_sync(),
             has_ca_key: self.has_ca_key,
+            secrets_keys: self.secrets_keys.clone(),
             leader: metrics.current_leader,
             last_applied: metrics.last_applied,
             position,

@@ -4,10 +4,12 @@ pub(super) mod adopt;
 mod nodes;
 pub(super) mod revisions;
 mod rollouts;
+pub(super) mod secrets;
 
 use mosec_types::Revision;
 use mosec_types::topology::{Deployment, Node, NodeHealth};
 
+use self::revisions::Start;
 use super::command::{Command, Dedup, Proposal};
 use super::limits::MAX_CLIENTS;
 use super::model::revision_log::{Outcome, RevisionRecord};
@@ -61,6 +63,7 @@ fn apply_command(model: &mut Model, version: u64, command: Command) -> Reply {
         .audit_action()
         .map(|(origin, action)| (origin.clone(), action));
     let reply = execute(model, version, command);
+    secrets::remove_unused_values(model);
     if let Some((origin, action)) = audit_entry {
         model.audit.record(version, origin, action, &reply);
     }
@@ -100,9 +103,9 @@ fn execute(model: &mut Model, version: u64, command: Command) -> Reply {
             spec,
             healthy_deadline_ms,
             origin,
+            is_limited,
         } => revisions::deploy(
             model,
-            healthy_deadline_ms,
             RevisionRecord {
                 revision: Revision(version),
                 spec,
@@ -110,7 +113,12 @@ fn execute(model: &mut Model, version: u64, command: Command) -> Reply {
                 rollback_of: None,
                 outcome: Outcome::Starting,
             },
-            false,
+            Start {
+                healthy_deadline_ms,
+                is_limited,
+                skip_canary: false,
+                keeps_scale: false,
+            },
         ),
         Command::Rollback {
             pipeline,
@@ -118,6 +126,7 @@ fn execute(model: &mut Model, version: u64, command: Command) -> Reply {
             healthy_deadline_ms,
             origin,
             skip_canary,
+            is_limited,
         } => revisions::rollback_target(model, &pipeline, to).and_then(|target| {
             let record = RevisionRecord {
                 revision: Revision(version),
@@ -126,7 +135,34 @@ fn execute(model: &mut Model, version: u64, command: Command) -> Reply {
                 rollback_of: Some(target.revision),
                 outcome: Outcome::Starting,
             };
-            revisions::deploy(model, healthy_deadline_ms, record, skip_canary)
+            let start = Start {
+                healthy_deadline_ms,
+                is_limited,
+                skip_canary,
+                keeps_scale: true,
+            };
+            revisions::deploy(model, record, start)
+        }),
+        Command::Restart {
+            pipeline,
+            healthy_deadline_ms,
+            origin,
+            is_limited,
+        } => revisions::restart_target(model, &pipeline).and_then(|spec| {
+            let record = RevisionRecord {
+                revision: Revision(version),
+                spec,
+                origin,
+                rollback_of: None,
+                outcome: Outcome::Starting,
+            };
+            let start = Start {
+                healthy_deadline_ms,
+                is_limited,
+                skip_canary: false,
+                keeps_scale: true,
+            };
+            revisions::deploy(model, record, start)
         }),
         Command::SetPlacement {
             revision,
@@ -178,6 +214,9 @@ fn execute(model: &mut Model, version: u64, command: Command) -> Reply {
             .map(|()| Effect::ChangedOutsideTopology),
         Command::CreateKey { key, origin } => model.keys.create(*key, origin).map(|()| Effect::Changed),
         Command::DeleteKey { name, .. } => model.keys.delete(name).map(|()| Effect::Changed),
+        Command::SetSecret { change, origin } => secrets::set(model, version, *change, origin),
+        Command::DeleteSecret { name, limit, .. } => secrets::delete(model, &name, limit.as_ref()),
+        Command::RekeySecrets { values, .. } => Ok(secrets::rekey(model, values)),
         Command::CountGateways { count } if count == model.keys.gateways => Ok(Effect::AlreadyDone),
         Command::CountGateways { count } => {
             model.keys.gateways = count;

@@ -1,12 +1,14 @@
 //! Commands that deploy, place, roll back and delete revisions.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use mosec_types::topology::{Deployment, Phase};
 use mosec_types::{PipelineName, PipelineSpec, Revision};
 
 use super::Effect;
 use super::rollouts;
+use super::secrets::check_secrets;
 use crate::state::command::PlacementsByNode;
 use crate::state::format::SECOND;
 use crate::state::limits::{MAX_FAILED, MAX_RETIRING};
@@ -49,23 +51,48 @@ pub(crate) fn rollback_target(
     }
 }
 
-pub(super) fn deploy(
-    model: &mut Model,
-    healthy_deadline_ms: u64,
-    record: RevisionRecord,
-    skip_canary: bool,
-) -> Result<Effect, Refusal> {
+/// Returns the specification that a restart deploys again. A restart never ends another rollout.
+pub(crate) fn restart_target(model: &Model, pipeline: &PipelineName) -> Result<Arc<PipelineSpec>, Refusal> {
+    let name = pipeline.clone();
+    match (model.rolling_out(pipeline), model.serving(pipeline)) {
+        (Some(rollout), _) => Err(Refusal::RolloutInProgress {
+            pipeline: name,
+            revision: rollout.deployment.revision,
+        }),
+        (None, Some(serving)) => Ok(serving.deployment.spec.clone()),
+        (None, None) if model.revision_logs.contains_key(pipeline) => Err(Refusal::NotServing(name)),
+        (None, None) => Err(Refusal::UnknownPipeline(name)),
+    }
+}
+
+/// How the rollout of a new revision starts.
+pub(super) struct Start {
+    pub(super) healthy_deadline_ms: u64,
+    /// Whether the user is a limited deployer.
+    pub(super) is_limited: bool,
+    pub(super) skip_canary: bool,
+    /// Whether the stages keep the numbers of replicas that `scale` has set.
+    pub(super) keeps_scale: bool,
+}
+
+pub(super) fn deploy(model: &mut Model, record: RevisionRecord, start: Start) -> Result<Effect, Refusal> {
+    let Start {
+        healthy_deadline_ms,
+        is_limited,
+        skip_canary,
+        keeps_scale,
+    } = start;
     let (revision, spec) = (record.revision, record.spec.clone());
     check_routes(model, &spec)?;
+    check_secrets(model, &spec, is_limited)?;
     for older in model.revisions_of(&spec.name) {
         if model.rollouts[&older].deployment.phase.is_rollout() {
             supersede(model, older, revision);
         }
     }
     remove_old_revisions(model, &spec.name);
-    // A rollback keeps the current number of replicas.
-    let scale = match (record.rollback_of, model.serving(&spec.name)) {
-        (Some(_), Some(serving)) => rollouts::scale_for(serving, &spec),
+    let scale = match model.serving(&spec.name) {
+        Some(serving) if keeps_scale => rollouts::scale_for(serving, &spec),
         _ => BTreeMap::new(),
     };
     let is_update = model.serving(&spec.name).is_some();

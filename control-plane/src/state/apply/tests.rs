@@ -209,6 +209,7 @@ fn rollback_deploys_an_earlier_specification() {
         healthy_deadline_ms: 9,
         origin: origin(),
         skip_canary: false,
+        is_limited: false,
     };
 
     let unknown = Refusal::UnknownPipeline(name("p"));
@@ -478,6 +479,7 @@ fn any_command() -> impl Strategy<Value = Command> {
                 healthy_deadline_ms: 1,
                 origin: origin(),
                 skip_canary,
+                is_limited: false,
             }
         }),
         "[pq]".prop_map(|name| deploy(&pipeline(&name, vec![stage("S", 1)]), 1)),

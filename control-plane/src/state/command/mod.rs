@@ -2,18 +2,20 @@
 //! field must never change.
 
 mod placements;
+mod secrets;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use mosec_types::topology::{NodeHealth, Phase};
 use mosec_types::{
-    ApiKey, Capacity, HistoryId, Incarnation, KeyName, NodeId, PipelineName, PipelineSpec, Revision,
-    StageIndex,
+    ApiKey, Capacity, HistoryId, Incarnation, KeyName, NodeId, PipelineName, PipelineSpec, Revision, Scope,
+    SecretName, StageIndex,
 };
 use serde::{Deserialize, Serialize};
 
 pub use self::placements::PlacementsByNode;
+pub use self::secrets::{Rekeyed, ScopeChange, SecretChange};
 use super::format::{FIRST, Format, SECOND, THIRD, spec_format};
 use super::model::audit::Origin;
 use super::model::is_false;
@@ -72,6 +74,9 @@ pub enum Command {
         healthy_deadline_ms: u64,
         #[serde(default)]
         origin: Origin,
+        /// Whether the user is a limited deployer, who may only use secrets that have a scope.
+        #[serde(default, skip_serializing_if = "is_false")]
+        is_limited: bool,
     },
     /// Deploys the specification of revision `to` again. If `to` is `None`, uses the revision that served
     /// before the current one.
@@ -84,6 +89,15 @@ pub enum Command {
         /// rollout follows the specification, including its canary.
         #[serde(default, alias = "at_once", skip_serializing_if = "is_false")]
         skip_canary: bool,
+        #[serde(default, skip_serializing_if = "is_false")]
+        is_limited: bool,
+    },
+    /// Deploys the specification of the serving revision again, with its scale. Rejected during a rollout.
+    Restart {
+        pipeline: PipelineName,
+        healthy_deadline_ms: u64,
+        origin: Origin,
+        is_limited: bool,
     },
     /// Places a revision's replicas. Has no effect if anything changed since version `based_on`.
     SetPlacement {
@@ -164,6 +178,19 @@ pub enum Command {
     CreateKey { key: Box<ApiKey>, origin: Origin },
     /// Deletes an API key.
     DeleteKey { name: KeyName, origin: Origin },
+    /// Creates or changes a secret. The version of its value is the version that this command creates.
+    SetSecret {
+        change: Box<SecretChange>,
+        origin: Origin,
+    },
+    /// Deletes a secret that no revision uses. `limit` is the scope of a limited deployer.
+    DeleteSecret {
+        name: SecretName,
+        limit: Option<Scope>,
+        origin: Origin,
+    },
+    /// Replaces ciphertexts with those of another key.
+    RekeySecrets { values: Vec<Rekeyed>, origin: Origin },
     /// Sets the number of gateways that share the limits of API keys.
     CountGateways { count: u32 },
     /// Records a new member in the audit trail. Raft's own entries change the membership.
@@ -279,6 +306,16 @@ impl Command {
             Self::RevokeToken { id, origin } => Some((origin, format!("revoke token {id}"))),
             Self::CreateKey { key, origin } => Some((origin, format!("create {key}"))),
             Self::DeleteKey { name, origin } => Some((origin, format!("delete key {name}"))),
+            Self::Restart { pipeline, origin, .. } => Some((origin, format!("restart {pipeline}"))),
+            Self::SetSecret { change, origin } => Some((origin, change.to_string())),
+            Self::DeleteSecret { name, origin, .. } => Some((origin, format!("delete secret {name}"))),
+            Self::RekeySecrets { values, origin } => {
+                let key = values.first().map_or("", |first| &first.value.key);
+                Some((
+                    origin,
+                    format!("encrypt secrets with key {key} (values: {})", values.len()),
+                ))
+            }
             Self::AddMember {
                 member,
                 address,
@@ -292,6 +329,12 @@ impl Command {
     pub fn format(&self) -> Format {
         match self {
             Self::RegisterNode { capacity, .. } if !capacity.unusable_gpus.is_empty() => THIRD,
+            Self::Deploy { is_limited: true, .. }
+            | Self::Rollback { is_limited: true, .. }
+            | Self::Restart { .. }
+            | Self::SetSecret { .. }
+            | Self::DeleteSecret { .. }
+            | Self::RekeySecrets { .. } => THIRD,
             Self::RegisterNode { build: Some(_), .. }
             | Self::ForgetNode { .. }
             | Self::ReserveName { .. }
@@ -351,6 +394,12 @@ impl Command {
         {
             // The gaps remain, so the GPUs are still avoided.
             capacity.unusable_gpus.clear();
+        }
+        // The limit only concerns secrets, which earlier formats do not have.
+        match &mut self {
+            Self::Deploy { spec, is_limited, .. } if spec.secret_names().is_empty() => *is_limited = false,
+            Self::Rollback { is_limited, .. } if current < THIRD => *is_limited = false,
+            _ => {}
         }
         // Engines can be deployed during an upgrade. They then behave as in the earlier release.
         if current == SECOND

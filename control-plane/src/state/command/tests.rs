@@ -34,6 +34,7 @@ fn rollback_is_compatible_with_earlier_builds() {
         healthy_deadline_ms: 1,
         origin: Default::default(),
         skip_canary: true,
+        is_limited: false,
     };
     assert_eq!(rollback.format(), SECOND);
     assert_eq!(rollback.clone().adapted_to(SECOND), rollback);

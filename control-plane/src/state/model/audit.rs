@@ -105,6 +105,7 @@ mod tests {
             spec: Arc::new(pipeline("p", vec![stage("A", 2), stage("B", 1)])),
             healthy_deadline_ms: 1,
             origin: origin(5),
+            is_limited: false,
         };
         apply(&mut state, 7, deploy.into());
         let mark = Command::MarkNode {

@@ -3,6 +3,7 @@
 pub mod audit;
 pub mod keys;
 pub mod revision_log;
+pub mod secrets;
 pub mod tokens;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -11,13 +12,14 @@ use std::time::Duration;
 
 use mosec_types::topology::{Deployment, Node, Phase};
 use mosec_types::{
-    BundleId, ClusterHistory, NodeId, PipelineName, Revision, StageIndex, StageSpec, Topology,
+    BundleId, ClusterHistory, NodeId, PipelineName, Revision, SecretName, StageIndex, StageSpec, Topology,
 };
 use serde::{Deserialize, Serialize};
 
 use self::audit::{Audit, Origin};
 use self::keys::Keys;
 use self::revision_log::RevisionLog;
+use self::secrets::Secrets;
 use self::tokens::Tokens;
 use super::format::Format;
 use super::reply::Reply;
@@ -48,6 +50,8 @@ pub struct Model {
     /// API keys.
     #[serde(default, skip_serializing_if = "Keys::is_unused")]
     pub keys: Keys,
+    #[serde(default, skip_serializing_if = "Secrets::is_empty")]
+    pub secrets: Secrets,
     /// Numbers of removed members. New members never get these numbers, because other members may still
     /// have the addresses of the removed ones.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
@@ -180,6 +184,16 @@ impl Model {
     pub fn rolling_out(&self, pipeline: &PipelineName) -> Option<&Rollout> {
         self.rollouts_of(pipeline)
             .find(|rollout| rollout.deployment.phase.is_rollout())
+    }
+
+    /// Returns the revisions that use a secret and have or need replicas.
+    pub fn users_of_secret(&self, name: &SecretName) -> impl Iterator<Item = &Deployment> {
+        let deployments = self.rollouts.values().map(|rollout| &rollout.deployment);
+        deployments.filter(move |user| {
+            let mut uses = user.spec.stages.iter().flat_map(|stage| stage.secrets.values());
+            (user.phase.needs_replicas() || !user.placements.is_empty())
+                && uses.any(|used| used.name == *name)
+        })
     }
 
     /// Returns the bundles of all revisions that run or can be rolled back to.

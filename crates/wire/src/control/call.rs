@@ -22,10 +22,15 @@ pub trait Call: Clone + Send + Sync + 'static {
     fn user_mut(&mut self) -> Option<&mut String> {
         None
     }
+
+    /// Returns the field `by_scope` for the scope of the user, if the request has it.
+    fn scope_mut(&mut self) -> Option<&mut String> {
+        None
+    }
 }
 
 macro_rules! call {
-    ($request:ident, $method:ident, $response:ty $(, $user:ident)?) => {
+    ($request:ident, $method:ident, $response:ty $(, $accessor:ident = $field:ident)*) => {
         impl Call for proto::$request {
             type Response = $response;
 
@@ -33,9 +38,9 @@ macro_rules! call {
                 service.$method(request).await
             }
 
-            $(fn user_mut(&mut self) -> Option<&mut String> {
-                Some(&mut self.$user)
-            })?
+            $(fn $accessor(&mut self) -> Option<&mut String> {
+                Some(&mut self.$field)
+            })*
         }
     };
 }

@@ -20,6 +20,7 @@ pub use calls::bundles::{BUNDLE_CALL_TIMEOUT, BUNDLE_TIMEOUT, bundle_chunks, col
 pub use calls::credentials::TokenSpec;
 pub use calls::logs::{LogRequest, MAX_CHUNK_BYTES, MAX_POSITIONS};
 pub use calls::reports::GatewayReport;
+pub use calls::secrets::{MAX_SECRET_BYTES, SecretValue};
 pub use client::{ClientConfig, ControlClient, ControlError, with_cause};
 pub use convert::{ConvertError, has_lost_args};
 pub use endpoint::{EndpointError, parse_address, port_of};

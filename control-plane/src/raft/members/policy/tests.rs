@@ -23,6 +23,7 @@ fn new_member(member: MemberId) -> Description {
         format: Format(2),
         is_in_sync: false,
         has_ca_key: false,
+        secrets_keys: Vec::new(),
         leader: None,
         last_applied: None,
         position: Position::default(),

@@ -683,6 +683,7 @@ fn rollback() -> Command {
         healthy_deadline_ms: 60_000,
         origin: Origin::default(),
         skip_canary: true,
+        is_limited: false,
     }
 }
 

@@ -180,7 +180,7 @@ proptest! {
         for (index, (last_version, replaces)) in (10..).step_by(2).zip(last_versions.into_iter().zip(5..)) {
             let accept = Command::AcceptHistory { replaces: id(replaces), last_version, origin: Origin::default() };
             apply(&mut model, index, accept.into());
-            let deploy = Command::Deploy { spec: spec.clone(), healthy_deadline_ms: 1, origin: Origin::default() };
+            let deploy = Command::Deploy { spec: spec.clone(), healthy_deadline_ms: 1, origin: Origin::default(), is_limited: false };
             let Reply::Deployed { revision } = apply(&mut model, index + 1, deploy.into()) else { panic!() };
             prop_assert!(revision.0 > last_version && revision.0 > newest);
             prop_assert_eq!(revision.0, model.version);

@@ -39,6 +39,7 @@ fn rollback(skip_canary: bool) -> Command {
         healthy_deadline_ms: 1,
         origin: origin(),
         skip_canary,
+        is_limited: false,
     }
 }
 
@@ -314,6 +315,7 @@ fn replaced_rollout_is_superseded() {
         healthy_deadline_ms: 1,
         origin: origin(),
         skip_canary: true,
+        is_limited: false,
     };
     assert!(matches!(state.apply_command(named), Reply::Deployed { .. }));
 

@@ -7,3 +7,4 @@ pub(super) mod credentials;
 pub(super) mod logs;
 mod pipelines;
 pub(super) mod reports;
+pub(super) mod secrets;

@@ -26,6 +26,7 @@ impl ControlClient {
             healthy_deadline_ms: to_nonzero_millis(healthy_deadline.unwrap_or_else(|| spec.step_timeout())),
             uses_start_timeout: healthy_deadline.is_none(),
             by: String::new(),
+            by_scope: String::new(),
         };
         Ok(Revision(self.call(request).await?.revision))
     }
@@ -45,6 +46,22 @@ impl ControlClient {
             healthy_deadline_ms: to_nonzero_millis(healthy_deadline.unwrap_or(DEFAULT_START_TIMEOUT)),
             uses_start_timeout: healthy_deadline.is_none(),
             by: String::new(),
+            by_scope: String::new(),
+        };
+        Ok(Revision(self.call(request).await?.revision))
+    }
+
+    /// Deploys the specification of the serving revision again, with its scale and the newest values of its secrets.
+    pub async fn restart(
+        &self,
+        pipeline: &PipelineName,
+        healthy_deadline: Option<Duration>,
+    ) -> Result<Revision, ControlError> {
+        let request = proto::RestartRequest {
+            pipeline: pipeline.to_string(),
+            dedup: Some(self.next_dedup()),
+            healthy_deadline_ms: healthy_deadline.map_or(0, to_nonzero_millis),
+            ..Default::default()
         };
         Ok(Revision(self.call(request).await?.revision))
     }
@@ -128,6 +145,7 @@ impl ControlClient {
     pub async fn plan(&self, spec: &PipelineSpec) -> Result<proto::PlanResponse, ControlError> {
         let request = proto::PlanRequest {
             spec: Some(spec.into()),
+            by_scope: String::new(),
         };
         self.call(request).await
     }
