@@ -109,16 +109,29 @@ impl fmt::Display for Feature {
     }
 }
 
-/// Error for a pipeline with a feature that some processes do not have.
+/// Error for a pipeline or an API key with a feature that some processes do not have.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error(
-    "the pipeline uses {feature}, which the build of {} does not support: upgrade first, or deploy without {feature}",
-    list(processes)
-)]
 pub struct Unsupported {
     pub feature: Feature,
     /// Role and name of each process, such as `gateway edge-1`.
     pub processes: Vec<String>,
+}
+
+impl fmt::Display for Unsupported {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (feature, processes) = (self.feature, list(&self.processes));
+        match feature {
+            Feature::KeyScopes => write!(
+                f,
+                "the key is limited to some pipelines, which the build of {processes} does not support: upgrade first"
+            ),
+            _ => write!(
+                f,
+                "the pipeline uses {feature}, which the build of {processes} does not support: upgrade first, or \
+                 deploy without {feature}"
+            ),
+        }
+    }
 }
 
 fn list(processes: &[String]) -> String {

@@ -8,6 +8,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use crate::id::{KeyName, parse_digest};
+use crate::scope::Scope;
 use crate::units::{parse_choice, parse_duration, parse_number};
 
 /// Maximum number of keys. Limits the size of the topology and the number of time series of each gateway.
@@ -60,6 +61,9 @@ pub struct ApiKey {
     pub parallel: Option<NonZeroU32>,
     /// Milliseconds since 1970. If `None`, the key does not expire.
     pub expires_at_unix_ms: Option<u64>,
+    /// If `None`, the key is valid for all pipelines.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pipelines: Option<Scope>,
 }
 
 impl ApiKey {
@@ -71,6 +75,7 @@ impl ApiKey {
             rate: None,
             parallel: None,
             expires_at_unix_ms: None,
+            pipelines: None,
         }
     }
 
@@ -87,11 +92,15 @@ impl ApiKey {
 impl fmt::Display for ApiKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "key {}", self.name)?;
-        match (self.rate, self.parallel) {
-            (Some(rate), Some(parallel)) => write!(f, " (rate: {rate}, parallel: {parallel})"),
-            (Some(rate), None) => write!(f, " (rate: {rate})"),
-            (None, Some(parallel)) => write!(f, " (parallel: {parallel})"),
-            (None, None) => Ok(()),
+        let settings = [
+            self.rate.map(|rate| format!("rate: {rate}")),
+            self.parallel.map(|parallel| format!("parallel: {parallel}")),
+            self.pipelines.as_ref().map(|scope| format!("pipelines: {scope}")),
+        ];
+        let settings = Vec::from_iter(settings.into_iter().flatten());
+        match settings.is_empty() {
+            true => Ok(()),
+            false => write!(f, " ({})", settings.join(", ")),
         }
     }
 }
@@ -227,11 +236,13 @@ mod tests {
             rate in proptest::option::of("[1-9][0-9]{0,8}/(s|m|min|h)"),
             parallel in any::<u32>(),
             expires_at_unix_ms in any::<Option<u64>>(),
+            pipelines in proptest::option::of("[a-z]{1,3}\\*?(,[a-z]{1,3})?"),
         ) {
             let key = ApiKey {
                 rate: rate.map(|text| text.parse().unwrap()),
                 parallel: NonZeroU32::new(parallel),
                 expires_at_unix_ms,
+                pipelines: pipelines.map(|text| text.parse().unwrap()),
                 ..ApiKey::new(KeyName::new("app").unwrap(), KeyHash(hash))
             };
             let json = serde_json::to_string(&key).unwrap();

@@ -130,6 +130,7 @@ mod tests {
                 "key 2 in line 1: it has the same name or text as key 1",
             ),
             ("KEY name=a\nKEY2 name=a", "key 2 in line 2: it has the same name"),
+            ("KEY pipelines=a", "key 1 in line 1: expected only name=NAME"),
             ("KEY rate=10", "key 1 in line 1: expected a rate above zero"),
             ("KEY parallel=0", "key 1 in line 1: expected a number above zero"),
             ("sha256:KEY", "key 1 in line 1: expected a SHA-256 hash"),

@@ -12,7 +12,7 @@ use arc_swap::ArcSwap;
 use hyper::Request as HttpRequest;
 use hyper::header::{AUTHORIZATION, HeaderValue};
 use mosec_telemetry::{Counters, Gauges, MetricsRegistry, now_unix_ms};
-use mosec_types::{ApiKey, ErrorCode, KeyHash, KeySet, Rate};
+use mosec_types::{ApiKey, ErrorCode, KeyHash, KeySet, PipelineName, Rate};
 use mosec_wire::tls::hash_api_key;
 use parking_lot::Mutex;
 use prometheus::{IntCounter, IntGauge};
@@ -20,6 +20,10 @@ use tokio::time::Instant;
 
 use self::limit::{Exceeded, Share, Usage};
 pub use self::list::{KeyListError, parse_key_list};
+
+/// Name of the error for a key that is limited to other pipelines. It is not an [`ErrorCode`], because no process sends
+/// it to another.
+const KEY_SCOPE: &str = "key_scope";
 
 /// The keys that this gateway accepts, and their use.
 pub(crate) struct Keys {
@@ -49,6 +53,7 @@ struct KeyState {
     usage: Mutex<Usage>,
     accepted: IntCounter,
     expired: IntCounter,
+    outside_scope: IntCounter,
     over_rate: IntCounter,
     over_parallel: IntCounter,
     in_flight: IntGauge,
@@ -72,6 +77,8 @@ pub(crate) enum Rejection {
     Missing,
     Unknown,
     Expired,
+    /// The key is limited to other pipelines.
+    Scope,
     Rate {
         retry_after: Duration,
         limit: Option<Rate>,
@@ -88,7 +95,7 @@ impl Keys {
             started: Instant::now(),
             requests: registry.counters(
                 "mosec_gateway_key_requests_total",
-                "Requests by the name of their API key. `result` is accepted, expired, key_rate_limit or key_parallel_limit.",
+                "Requests by the name of their API key. `result` is accepted, expired, key_scope, key_rate_limit or key_parallel_limit.",
                 &["key", "result"],
             )?,
             in_flight: registry.gauges(
@@ -133,6 +140,7 @@ impl Keys {
             usage: Mutex::default(),
             accepted: counter("accepted"),
             expired: counter("expired"),
+            outside_scope: counter(KEY_SCOPE),
             over_rate: counter(ErrorCode::KeyRateLimit.name()),
             over_parallel: counter(ErrorCode::KeyParallelLimit.name()),
             in_flight: self.in_flight.owned_by(&weak, &[name]),
@@ -140,9 +148,13 @@ impl Keys {
         })
     }
 
-    /// Checks the key of a request, and removes it, so that workers and engines do not get it. Adds an
+    /// Checks the key of a request to `pipeline`, and removes it, so that workers and engines do not get it. Adds an
     /// `Arc<KeyPermit>` to the extensions of the request, from which its `RequestPermit` takes it.
-    pub(crate) fn admit<B>(&self, http: &mut HttpRequest<B>) -> Result<(), Rejection> {
+    pub(crate) fn admit<B>(
+        &self,
+        http: &mut HttpRequest<B>,
+        pipeline: &PipelineName,
+    ) -> Result<(), Rejection> {
         let header = http.headers_mut().remove(AUTHORIZATION);
         let secret = header.as_ref().and_then(bearer_token).ok_or(Rejection::Missing)?;
         let table = self.table.load();
@@ -151,6 +163,14 @@ impl Keys {
         if key.is_expired(now_unix_ms()) {
             state.expired.inc();
             return Err(Rejection::Expired);
+        }
+        if key
+            .pipelines
+            .as_ref()
+            .is_some_and(|scope| !scope.contains(pipeline))
+        {
+            state.outside_scope.inc();
+            return Err(Rejection::Scope);
         }
         let started = {
             // The clock is read after locking, so that the times of a key never decrease.
@@ -187,9 +207,18 @@ fn bearer_token(header: &HeaderValue) -> Option<&[u8]> {
 }
 
 impl Rejection {
+    /// Returns the name of the error in metrics and responses.
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Self::Scope => KEY_SCOPE,
+            _ => self.code().name(),
+        }
+    }
+
+    /// Returns the code of the error, or the most similar one.
     pub(crate) fn code(self) -> ErrorCode {
         match self {
-            Self::Missing | Self::Unknown | Self::Expired => ErrorCode::InvalidKey,
+            Self::Missing | Self::Unknown | Self::Expired | Self::Scope => ErrorCode::InvalidKey,
             Self::Rate { .. } => ErrorCode::KeyRateLimit,
             Self::Parallel { .. } => ErrorCode::KeyParallelLimit,
         }

@@ -236,7 +236,12 @@ impl RevisionMetrics {
 
     /// Counts a request that was rejected before it entered a queue.
     pub(crate) fn count_rejection(&self, code: ErrorCode) {
-        let labels = [self.pipeline.name.as_str(), code.name()];
+        self.count_rejection_named(code.name());
+    }
+
+    /// Like [`Self::count_rejection`], with the name of the error.
+    pub(crate) fn count_rejection_named(&self, reason: &str) {
+        let labels = [self.pipeline.name.as_str(), reason];
         let rejected = &self.families.rejected;
         rejected.owned_by(&self.pipeline_owner, &labels).inc();
     }

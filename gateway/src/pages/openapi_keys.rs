@@ -34,6 +34,9 @@ pub(super) fn describe_keys<'a>(text: String, pipelines: impl Iterator<Item = &'
                     .entry("401")
                     .or_insert(text_response("API key is missing or not valid"));
                 responses
+                    .entry("403")
+                    .or_insert(text_response("API key is limited to other pipelines"));
+                responses
                     .entry("429")
                     .or_insert(text_response("Too many requests"));
             }

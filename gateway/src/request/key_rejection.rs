@@ -1,30 +1,34 @@
 //! Responds to requests that are rejected because of their API key.
 
 use bytes::Bytes;
-use hyper::Request as HttpRequest;
 use hyper::body::Incoming;
 use hyper::header::{HeaderValue, RETRY_AFTER, WWW_AUTHENTICATE};
-use mosec_types::{ErrorCode, RequestId};
+use hyper::{Request as HttpRequest, StatusCode};
+use mosec_types::RequestId;
 
 use crate::http::errors::{self, ErrorFormat};
 use crate::http::request_body;
 use crate::http::response::HttpResponse;
 use crate::keys::Rejection;
 use crate::routing::route::Route;
-use crate::shared::Shared;
 
 /// Responds to a rejected request without storing its body.
 ///
 /// The request is not counted for its revision, because a single client could then cause alerts about the service.
 pub(super) async fn respond(
-    shared: &Shared,
     route: &Route,
     id: RequestId,
     rejection: Rejection,
     http: HttpRequest<Incoming>,
 ) -> HttpResponse {
-    shared.failure_log.write(id, route, rejection.code());
-    route.metrics.count_rejection(rejection.code());
+    let code = rejection.name();
+    tracing::debug!(
+        request_id = id.to_hex(),
+        path = route.path,
+        code,
+        "request rejected because of its API key"
+    );
+    route.metrics.count_rejection_named(code);
     let format = ErrorFormat::of(route, http.headers());
     request_body::discard_request(http).await;
     to_response(rejection, format)
@@ -38,6 +42,10 @@ fn to_response(rejection: Rejection, format: ErrorFormat) -> HttpResponse {
         }
         Rejection::Expired => Some("the API key has expired".into()),
         Rejection::Unknown => None,
+        // The client is not told the names of pipelines.
+        Rejection::Scope => {
+            Some("the API key is limited to other pipelines: use a key for this route".into())
+        }
         Rejection::Rate { limit, .. } => limit.map(|limit| format!("{text}: the limit is {limit}")),
         Rejection::Parallel { limit } => limit.map(|limit| format!("{text}: the limit is {limit}")),
     };
@@ -46,6 +54,10 @@ fn to_response(rejection: Rejection, format: ErrorFormat) -> HttpResponse {
         Rejection::Unknown | Rejection::Expired => (
             WWW_AUTHENTICATE,
             HeaderValue::from_static(r#"Bearer error="invalid_token""#),
+        ),
+        Rejection::Scope => (
+            WWW_AUTHENTICATE,
+            HeaderValue::from_static(r#"Bearer error="insufficient_scope""#),
         ),
         Rejection::Rate { retry_after, .. } => {
             let seconds = retry_after.as_secs() + u64::from(retry_after.subsec_nanos() > 0);
@@ -56,9 +68,12 @@ fn to_response(rejection: Rejection, format: ErrorFormat) -> HttpResponse {
     };
     let mut response = errors::text_response(code, detail.map(Bytes::from));
     response.headers_mut().insert(name, value);
-    match code {
+    if rejection == Rejection::Scope {
+        *response.status_mut() = StatusCode::FORBIDDEN;
+    }
+    match response.status() {
         // OpenAI's name for this error.
-        ErrorCode::InvalidKey => format.apply(response, "invalid_api_key"),
-        _ => format.apply(response, code.name()),
+        StatusCode::UNAUTHORIZED => format.apply(response, "invalid_api_key"),
+        _ => format.apply(response, rejection.name()),
     }
 }

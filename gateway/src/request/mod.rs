@@ -70,9 +70,9 @@ async fn route_request(
         shared.failure_log.write_denied_origin(origin);
     }
     let mut response = if route.requires_key
-        && let Err(rejection) = shared.keys.admit(&mut http)
+        && let Err(rejection) = shared.keys.admit(&mut http, &route.pipeline.name)
     {
-        Box::pin(key_rejection::respond(shared, &route, id, rejection, http)).await
+        Box::pin(key_rejection::respond(&route, id, rejection, http)).await
     } else if !route.accepts(http.method()) {
         errors::method_not_allowed(&http, &route.methods)
     } else if route.has_connections {

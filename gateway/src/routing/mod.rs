@@ -65,8 +65,10 @@ impl Router {
     ) -> Result<Arc<Route>, ErrorCode> {
         let successor = self.select_route(&replaced.path, headers);
         let successor = successor.ok_or(ErrorCode::UnknownRoute)?;
+        // A key was only checked for one pipeline.
+        let is_key_checked = replaced.requires_key && replaced.pipeline.name == successor.pipeline.name;
         // The request has not passed the checks of the successor, so the client has to send it again.
-        if (successor.requires_key && !replaced.requires_key) || !successor.accepts(method) {
+        if (successor.requires_key && !is_key_checked) || !successor.accepts(method) {
             return Err(ErrorCode::Draining);
         }
         Ok(successor)

@@ -310,3 +310,87 @@ async fn request_without_a_key_does_not_move_to_a_revision_that_requires_one() {
     stream.write_all(b"{}").await.unwrap();
     read_until(&mut stream, "HTTP/1.1 503").await;
 }
+
+/// Returns the keys of [`keys`], with `app` limited to these pipelines.
+fn limited_keys(limits: &str, pipelines: &str) -> KeySet {
+    let mut keys = keys(limits);
+    keys.keys[0].pipelines = Some(pipelines.parse().unwrap());
+    keys
+}
+
+#[tokio::test]
+async fn all_kinds_of_routes_reject_a_key_of_other_pipelines_without_using_its_limits() {
+    let mut own = protected();
+    own.name = "team-a-chat".parse().unwrap();
+    own.routes.truncate(1);
+    own.routes[0].path = "/chat".into();
+    let canary = Deployment {
+        weight: 50,
+        ..deployment(2, protected(), Phase::Canary)
+    };
+    let deployments = vec![
+        deployment(1, protected(), Phase::Serving),
+        canary,
+        deployment(3, own, Phase::Serving),
+    ];
+    let keys = limited_keys("rate=1/h parallel=1", "ech,echo2,team-a-*");
+    let gateway = start_with(keys, deployments).await;
+    let header = [("authorization", &*format!("Bearer {APP}"))];
+    let paths = ["/inference", "/events", "/generator", "/v1/chat", "/v1/../chat"];
+    for version in HTTP_VERSIONS {
+        let mut client = gateway.client(version).await;
+        for path in paths {
+            let response = client.request_with("POST", path, &header, body("{}")).await;
+            assert_eq!(response.status, 403, "{path}");
+            response.assert_header("www-authenticate", Some(r#"Bearer error="insufficient_scope""#));
+            let text = response.text();
+            assert!(
+                text.contains("the API key is limited to other pipelines"),
+                "{text}"
+            );
+            assert_eq!(
+                text.contains(r#""code":"key_scope""#),
+                path.starts_with("/v1"),
+                "{text}"
+            );
+        }
+    }
+    for (target, rest) in [
+        ("POST /inference", "content-length: 9\r\nexpect: 100-continue"),
+        ("GET /v1/socket", "connection: upgrade\r\nupgrade: websocket"),
+    ] {
+        let head = format!("{target} HTTP/1.1\r\nhost: x\r\nauthorization: Bearer {APP}\r\n{rest}\r\n\r\n");
+        let mut client = connect_and_send(&gateway, head.as_bytes()).await;
+        assert_starts_with(&read_until(&mut client, END_OF_HEAD).await, "HTTP/1.1 403");
+    }
+    assert!(!gateway.has_batch());
+    assert_eq!(counted(&gateway, "key_scope").await, 12.0);
+    let rejected = r#"mosec_gateway_rejected_total{pipeline="echo",reason="key_scope"}"#;
+    assert_eq!(gateway.metric(rejected).await, 12.0);
+
+    gateway.add_replica(key(3, 0)).await;
+    let mut client = gateway.client(Version::Http1).await;
+    for status in [200, 429] {
+        let response = client.request_with("POST", "/chat", &header, body("")).await;
+        assert_eq!(response.status, status);
+    }
+}
+
+#[tokio::test]
+async fn request_does_not_move_to_a_pipeline_for_which_its_key_was_not_checked() {
+    let gateway = start(limited_keys("", "echo")).await;
+    let head = format!(
+        "POST /inference HTTP/1.1\r\nhost: x\r\nauthorization: Bearer {APP}\r\nexpect: 100-continue\r\n\
+         content-length: 2\r\n\r\n"
+    );
+    let mut stream = connect_and_send(&gateway, head.as_bytes()).await;
+    read_until(&mut stream, "100 Continue\r\n\r\n").await;
+    let mut other = protected();
+    other.name = "other".parse().unwrap();
+    gateway.topology.send_modify(|topology| {
+        Arc::make_mut(topology).deployments = vec![deployment(2, other, Phase::Serving)];
+    });
+    gateway.add_replica(key(2, 0)).await;
+    stream.write_all(b"{}").await.unwrap();
+    read_until(&mut stream, "HTTP/1.1 503").await;
+}

@@ -6,10 +6,12 @@ use std::time::Duration;
 use anyhow::Context as _;
 use clap::Subcommand;
 use mosec_control_plane::cli::parse_lifetime;
-use mosec_types::{ApiKey, KeyName, Rate};
+use mosec_types::feature::Feature;
+use mosec_types::{ApiKey, KeyName, Rate, Scope};
 use mosec_wire::tls::{API_KEY_PREFIX, generate_api_key, hash_api_key};
 
 use crate::connect::{Connection, connect, connect_for_write};
+use crate::deploy::features;
 use crate::failure::{Failure, Result};
 use crate::options::Output;
 use crate::report::keys;
@@ -27,7 +29,8 @@ enum Action {
     #[command(after_long_help = "\
 Examples:
   mosectl key create --name app
-  mosectl key create --name app --rate 10/s --parallel 20 --expires 90d")]
+  mosectl key create --name app --rate 10/s --parallel 20 --expires 90d
+  mosectl key create --name app --pipelines 'chat,team-a-*'")]
     Create {
         /// Name of the key in lists, metrics and the audit log.
         #[arg(long)]
@@ -43,6 +46,10 @@ Examples:
         /// Lifetime of the key, such as 90d or 12h [default: no limit].
         #[arg(long, value_name = "TIME", value_parser = parse_lifetime)]
         expires: Option<Duration>,
+        /// Pipelines for which the key is valid: names, or their beginnings followed by `*`, separated by commas
+        /// [default: all].
+        #[arg(long, value_name = "NAMES")]
+        pipelines: Option<Scope>,
         #[command(flatten)]
         connection: Connection,
     },
@@ -78,14 +85,19 @@ pub(crate) async fn run(args: Args) -> Result {
             rate,
             parallel,
             expires,
+            pipelines,
             connection,
         } => {
             let cluster = connect_for_write(&connection)?;
+            if pipelines.is_some() {
+                features::require(&cluster, [Feature::KeyScopes].into()).await?;
+            }
             // The secret is generated here. The control plane only receives its hash.
             let secret = generate_api_key();
             let key = ApiKey {
                 rate,
                 parallel,
+                pipelines,
                 ..ApiKey::new(name, hash_api_key(secret.as_bytes()))
             };
             cluster.client.create_key(&key, expires).await?;

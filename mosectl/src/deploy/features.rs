@@ -3,15 +3,19 @@
 use anyhow::Context as _;
 use mosec_control_plane::state::format::BUILD;
 use mosec_types::PipelineSpec;
-use mosec_types::feature::{Feature, Unsupported};
+use mosec_types::feature::{Feature, Features, Unsupported};
 
 use crate::connect::Cluster;
 use crate::failure::Result;
 
 /// Returns an error with the names of the members that lack a feature of `spec`. The leader checks the other processes.
 pub(crate) async fn check(cluster: &Cluster, spec: &PipelineSpec) -> Result {
+    require(cluster, Feature::needed_by(spec)).await
+}
+
+/// Like [`check`], for any features.
+pub(crate) async fn require(cluster: &Cluster, needed: Features) -> Result {
     const CONTEXT: &str = "cannot get the features of the control plane";
-    let needed = Feature::needed_by(spec);
     if needed.is_empty() {
         return Ok(());
     }

@@ -5,7 +5,7 @@
 
 pub(crate) mod bundle;
 pub(crate) mod difference;
-mod features;
+pub(crate) mod features;
 pub(crate) mod follow;
 pub(crate) mod load;
 mod requirements;

@@ -14,6 +14,8 @@ pub(crate) struct KeyReport {
     state: &'static str,
     rate: Option<String>,
     parallel: Option<u32>,
+    /// Such as `["chat", "team-a-*"]`. Null if the key is valid for all pipelines.
+    pipelines: Option<Vec<String>>,
     /// Time in UTC, in RFC 3339 format.
     expires: Option<String>,
     created: String,
@@ -28,6 +30,9 @@ impl From<proto::KeyRecord> for KeyReport {
             state: if record.expired { "expired" } else { "valid" },
             rate: key.rate,
             parallel: Some(key.parallel).filter(|&limit| limit > 0),
+            pipelines: key
+                .pipelines
+                .map(|scope| scope.split(',').map(Into::into).collect()),
             expires: key.expires_at_unix_ms.map(format_time),
             created: format_time(record.created_at_unix_ms),
             created_by: Some(record.created_by).filter(|name| !name.is_empty()),
@@ -37,7 +42,16 @@ impl From<proto::KeyRecord> for KeyReport {
 
 /// Formats the keys as a table.
 pub(crate) fn render(keys: &[KeyReport]) -> String {
-    let mut table = new_table(&["KEY", "STATE", "RATE", "PARALLEL", "EXPIRES", "CREATED", "BY"]);
+    let mut table = new_table(&[
+        "KEY",
+        "STATE",
+        "RATE",
+        "PARALLEL",
+        "EXPIRES",
+        "CREATED",
+        "BY",
+        "PIPELINES",
+    ]);
     for key in keys {
         table.add_row([
             sanitize(&key.name),
@@ -47,6 +61,9 @@ pub(crate) fn render(keys: &[KeyReport]) -> String {
             key.expires.clone().unwrap_or_else(dash),
             key.created.clone(),
             key.created_by.as_deref().map_or_else(dash, sanitize),
+            key.pipelines
+                .as_ref()
+                .map_or_else(|| "all".into(), |names| sanitize(&names.join(","))),
         ]);
     }
     format!("{}\n", table.trim_fmt())

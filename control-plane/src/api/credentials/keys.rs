@@ -1,10 +1,12 @@
 //! API calls that create, list and delete API keys.
 
 use mosec_telemetry::now_unix_ms;
+use mosec_types::feature::Feature;
 use mosec_types::{ApiKey, KeyName};
 use mosec_wire::control::proto;
 
 use crate::api::forward::Failure;
+use crate::api::pipelines::features;
 use crate::api::{Api, invalid, origin};
 use crate::state::Command;
 use crate::state::model::keys::KeyRecord;
@@ -14,11 +16,23 @@ pub(crate) async fn create(
     request: &proto::CreateKeyRequest,
 ) -> Result<proto::ChangeResponse, Failure> {
     let origin = origin(&request.by);
-    let message = request.key.clone().ok_or_else(|| invalid("key", "is missing"))?;
+    let message = match (&request.key, &request.limited_key) {
+        (Some(key), None) if key.pipelines.is_none() => key.clone(),
+        (None, Some(key)) if key.pipelines.is_some() => key.clone(),
+        (None, None) => return Err(invalid("key", "is missing").into()),
+        _ => {
+            let expected =
+                "expected either a key without `pipelines` here, or one with them in `limited_key`";
+            return Err(invalid("key", expected).into());
+        }
+    };
     let key = Box::new(ApiKey {
         expires_at_unix_ms: request.ttl_ms.map(|ttl| origin.at_unix_ms.saturating_add(ttl)),
         ..ApiKey::try_from(message).map_err(|error| invalid("key", error))?
     });
+    if key.pipelines.is_some() {
+        features::require(api, [Feature::KeyScopes].into()).await?;
+    }
     let command = Command::CreateKey { key, origin };
     api.change(command, &request.dedup).await
 }

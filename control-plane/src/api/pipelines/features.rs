@@ -1,4 +1,4 @@
-//! Rejects pipelines with settings that a process of the cluster would ignore.
+//! Rejects pipelines and API keys with settings that a process of the cluster would ignore.
 
 use std::time::{Duration, Instant};
 
@@ -8,9 +8,9 @@ use mosec_types::topology::{Node, NodeHealth};
 use mosec_wire::control::has_lost_args;
 use tonic::Status;
 
-use crate::api::{Api, forward};
+use crate::api::Api;
+use crate::api::forward::Failure;
 use crate::raft::describe::describe_all;
-use crate::raft::handle::ProposeError;
 use crate::reconcile::LeaderState;
 use crate::state::format::feature_format;
 use crate::state::{Format, Model};
@@ -28,10 +28,18 @@ pub(crate) async fn check(api: &Api, spec: &PipelineSpec) -> Result<(), Status> 
     if needed.is_empty() {
         return Ok(());
     }
-    match api.handle.read_barrier().await {
-        Err(ProposeError::NotLeader { .. }) => return Ok(()),
-        result => result.map_err(forward::error_status)?,
+    match require(api, needed).await {
+        Ok(()) if is_incomplete => Err(Status::failed_precondition(
+            "a process of an earlier release has removed `args` from the pipeline: deploy it again with this release",
+        )),
+        Ok(()) | Err(Failure::NotLeader(_)) => Ok(()),
+        Err(Failure::Status(status)) => Err(status),
     }
+}
+
+/// Returns an error with the names of the processes that lack one of the `needed` features.
+pub(crate) async fn require(api: &Api, needed: Features) -> Result<(), Failure> {
+    api.handle.read_barrier().await?;
     let since = api.leadership.read(LeaderState::since);
     let no_leader = || Status::unavailable("the leader is changing: try again");
     tokio::time::sleep_until((since.ok_or_else(no_leader)? + REPORT_TIME).into()).await;
@@ -42,13 +50,8 @@ pub(crate) async fn check(api: &Api, spec: &PipelineSpec) -> Result<(), Status> 
         processes.extend(api.leadership.read(list).ok_or_else(no_leader)?);
         if !processes.is_empty() {
             let error = Unsupported { feature, processes };
-            return Err(Status::failed_precondition(error.to_string()));
+            return Err(Status::failed_precondition(error.to_string()).into());
         }
-    }
-    if is_incomplete {
-        return Err(Status::failed_precondition(
-            "a process of an earlier release has removed `args` from the pipeline: deploy it again with this release",
-        ));
     }
     Ok(())
 }

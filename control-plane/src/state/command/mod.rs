@@ -335,6 +335,7 @@ impl Command {
             | Self::SetSecret { .. }
             | Self::DeleteSecret { .. }
             | Self::RekeySecrets { .. } => THIRD,
+            Self::CreateKey { key, .. } if key.pipelines.is_some() => THIRD,
             Self::RegisterNode { build: Some(_), .. }
             | Self::ForgetNode { .. }
             | Self::ReserveName { .. }

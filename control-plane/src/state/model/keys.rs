@@ -77,7 +77,7 @@ impl Keys {
 mod tests {
     use super::*;
     use crate::fixtures::{api_key, pipeline, stage};
-    use crate::state::format::SECOND;
+    use crate::state::format::{SECOND, THIRD};
     use crate::state::{Command, Model, Reply, apply, commands_to_adopt};
 
     fn create(key: ApiKey) -> Command {
@@ -139,6 +139,17 @@ mod tests {
         for command in [create(api_key("app", 1)), delete("app"), count, deploy] {
             assert_eq!(command.adapted_to(Default::default()).format(), SECOND);
         }
+    }
+
+    #[test]
+    fn limited_keys_need_the_third_format() {
+        let mut key = api_key("app", 1);
+        assert!(!serde_json::to_string(&key).unwrap().contains("pipelines"));
+        key.pipelines = Some("team-a-*,chat".parse().unwrap());
+        let command = create(key).adapted_to(SECOND);
+        assert_eq!(command.format(), THIRD);
+        let action = "create key app (rate: 10/s, pipelines: chat,team-a-*)";
+        assert_eq!(command.audit_action().unwrap().1, action);
     }
 
     #[test]

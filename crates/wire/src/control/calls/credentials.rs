@@ -53,7 +53,8 @@ impl ControlClient {
     /// Registers a key that the caller has created. It expires after `ttl`, by the clock of the leader.
     pub async fn create_key(&self, key: &ApiKey, ttl: Option<Duration>) -> Result<(), ControlError> {
         let request = proto::CreateKeyRequest {
-            key: Some(key.into()),
+            key: key.pipelines.is_none().then(|| key.into()),
+            limited_key: key.pipelines.is_some().then(|| key.into()),
             ttl_ms: ttl.map(to_millis),
             dedup: Some(self.next_dedup()),
             by: String::new(),

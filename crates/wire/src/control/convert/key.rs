@@ -16,6 +16,7 @@ impl From<&ApiKey> for proto::ApiKey {
             rate: key.rate.map(Into::into),
             parallel: key.parallel.map_or(0, NonZeroU32::get),
             expires_at_unix_ms: key.expires_at_unix_ms,
+            pipelines: key.pipelines.as_ref().map(ToString::to_string),
         }
     }
 }
@@ -30,22 +31,56 @@ impl TryFrom<proto::ApiKey> for ApiKey {
             rate: message.rate.map(|rate| parse("rate", rate)).transpose()?,
             parallel: NonZeroU32::new(message.parallel),
             expires_at_unix_ms: message.expires_at_unix_ms,
+            pipelines: message
+                .pipelines
+                .map(|scope| parse("pipelines", scope))
+                .transpose()?,
         })
     }
 }
 
 impl From<&KeySet> for proto::KeySet {
     fn from(set: &KeySet) -> Self {
+        let messages = set.keys.iter().map(proto::ApiKey::from);
+        let (keys, limited_keys) = messages.partition(|key| key.pipelines.is_none());
         Self {
-            keys: set.keys.iter().map(Into::into).collect(),
+            keys,
+            limited_keys,
             gateways: set.gateways,
         }
     }
 }
 
 pub(super) fn keys_from_proto(message: proto::KeySet) -> Result<Arc<KeySet>, ConvertError> {
+    let mut keys: Vec<ApiKey> = convert_all("keys", message.keys)?;
+    let limited_keys: Vec<ApiKey> = convert_all("limited_keys", message.limited_keys)?;
+    keys.extend(limited_keys);
+    // Restores the order of the control plane.
+    keys.sort_by(|a, b| a.name.cmp(&b.name));
     Ok(Arc::new(KeySet {
-        keys: convert_all("keys", message.keys)?,
+        keys,
         gateways: message.gateways,
     }))
+}
+
+#[cfg(test)]
+mod tests {
+    use mosec_types::KeyHash;
+
+    use super::*;
+
+    #[test]
+    fn limited_keys_are_not_in_the_field_that_earlier_releases_read() {
+        let key = |name: &str, pipelines: Option<&str>| ApiKey {
+            pipelines: pipelines.map(|text| text.parse().unwrap()),
+            ..ApiKey::new(name.parse().unwrap(), KeyHash([0; 32]))
+        };
+        let set = KeySet {
+            keys: vec![key("a", Some("chat,team-*")), key("b", None)],
+            gateways: 1,
+        };
+        let message = proto::KeySet::from(&set);
+        assert_eq!(message.keys, [(&set.keys[1]).into()]);
+        assert_eq!(*keys_from_proto(message).unwrap(), set);
+    }
 }

@@ -158,9 +158,11 @@ prop_compose! {
         rate in option::of("[1-9][0-9]{0,8}/(s|min|h)"),
         parallel in 0u32..3,
         expires_at_unix_ms in any::<Option<u64>>(),
+        pipelines in option::of("[a-z]{1,3}\\*?"),
     ) -> ApiKey {
         let rate = rate.map(|text| text.parse().unwrap());
-        ApiKey { name: name.parse().unwrap(), hash: KeyHash(hash), rate, parallel: parallel.try_into().ok(), expires_at_unix_ms }
+        let pipelines = pipelines.map(|text| text.parse().unwrap());
+        ApiKey { name: name.parse().unwrap(), hash: KeyHash(hash), rate, parallel: parallel.try_into().ok(), expires_at_unix_ms, pipelines }
     }
 }
 
