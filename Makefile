@@ -79,13 +79,14 @@ endif
 test-examples: wheel-dev ## test the examples that download no model
 	$(BIN)/python -m pytest -q -rs -n 4 --dist loadfile examples $(MODEL_EXAMPLES:%=--ignore=%)
 
-test-hosts: wheel-dev $(if $(FULL),$(ENGINES),$(TOOLS))/.installed ## test GPUs, installers and units with stand-ins; FULL=1 runs real HTTP servers and systemd instead (needs root)
+test-hosts: wheel-dev $(if $(FULL),$(ENGINES),$(TOOLS))/.installed ## test GPUs, installers, isolation and units with stand-ins; FULL=1 runs real HTTP servers and systemd instead (needs root)
 ifdef FULL
 	$(UV_INSTALL) --python $(ENGINES) --reinstall target/wheel-dev/*.whl
 	$(ENGINES)/bin/python -m pytest -q -rs tests/hosts/engines
 	$(BIN)/python -m pytest -q -rs tests/hosts/systemd
 else
 	$(BIN)/python -m pytest -q -rs tests/hosts/gpus tests/hosts/packages
+	$(BIN)/python -m pytest -q -rs tests/hosts/isolation
 	$(BIN)/python -m pytest -q -rs tests/hosts/systemd -k "verification or twelve"
 endif
 

@@ -76,13 +76,13 @@ class Cluster:
             )
             self._control_plane = f"{address}:{self._port}"
             self.mosectl("ca", "init", "--dir", self._directory / "ca")
-            self._identity("admin")
+            self.identity("admin")
             self._start(
                 COMMANDS / "mosec-control-plane",
                 "--cluster-id=local",
                 f"--listen={self._control_plane}",
                 f"--data-dir={self._directory / 'data'}",
-                f"--identity={self._identity('control-plane')}",
+                f"--identity={self.identity('control-plane')}",
             )
             self._cleanup = self._cleanup.pop_all()
         return self
@@ -99,7 +99,7 @@ class Cluster:
             f"--listen={address}:0",
             f"--admin={address}:{self._port}",
             f"--control-plane={self._control_plane}",
-            f"--identity={self._identity('agent', number)}",
+            f"--identity={self.identity('agent', number)}",
             f"--python={sys.executable}",
             *flags,
         )
@@ -110,7 +110,7 @@ class Cluster:
             f"--address=127.0.0.{number}",
             f"--port={self._port}",
             f"--control-plane={self._control_plane}",
-            f"--identity={self._identity('gateway', number)}",
+            f"--identity={self.identity('gateway', number)}",
         )
 
     def agent_url(self, number: int) -> str:
@@ -142,7 +142,7 @@ class Cluster:
     def _address_of_agent(self, number: int) -> str:
         return str(ipaddress.ip_address(self._agent_address) + number - 1)
 
-    def _identity(self, role: str, number: int = 1) -> Path:
+    def identity(self, role: str, number: int = 1) -> Path:
         """Returns the directory with a certificate. The first call issues it."""
         name = f"{role}-{number}"
         out = self._directory / name

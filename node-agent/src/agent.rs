@@ -6,9 +6,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mosec_dispatch::Registry;
-use mosec_shm_ring::{Arena, SegmentError};
+use mosec_shm_ring::{Arena, ArenaStats, SegmentError};
 use mosec_telemetry::{MetricsRegistry, raise_open_file_limit};
 use mosec_types::{PipelineSpec, StageKey, WorkerStatus};
+use mosec_wire::link::transport::Arenas;
 use parking_lot::RwLock;
 use tokio::sync::watch;
 
@@ -26,7 +27,8 @@ use crate::status::StatusBoard;
 #[derive(Clone)]
 pub struct Agent {
     pub(crate) config: Arc<Config>,
-    pub(crate) arena: Arena,
+    /// The arena of all pipelines. `None` if they are isolated, because a worker can read and write its whole arena.
+    pub(crate) arena: Option<Arena>,
     /// Dispatchers of this process, including those of later stages.
     pub(crate) registry: Registry,
     pub(crate) windows: Windows,
@@ -66,7 +68,8 @@ impl Agent {
     ) -> Result<Self, BuildError> {
         // Workers and engines inherit the limit. Like the agent, they may have a connection for each request.
         raise_open_file_limit();
-        let arena = Arena::new(config.arena.clone())?;
+        let is_shared = config.isolation.is_none();
+        let arena = is_shared.then(|| Arena::new(config.arena.clone())).transpose()?;
         let metrics = AgentMetrics::new(metrics_registry, &config)?;
         let logs = config.log_limits.map(WorkerLogs::new);
         Ok(Self {
@@ -93,6 +96,41 @@ impl Agent {
 
     pub(crate) fn pool(&self, key: StageKey) -> Option<Arc<Pool>> {
         self.pools.read().get(&key).cloned()
+    }
+
+    /// Returns the arena for the workers of a pool. With isolation, the first pool of a pipeline creates it.
+    pub(crate) fn arena_of(&self, pool: &Pool) -> Result<Arena, SegmentError> {
+        let of_pipeline = || {
+            let pools = self.pools.read();
+            let mut pools = pools.values().filter(|other| other.spec.name == pool.spec.name);
+            pools.find_map(|other| other.arena.get().cloned())
+        };
+        let arena = match self.arena.clone().or_else(of_pipeline) {
+            Some(arena) => arena,
+            None => Arena::new(self.config.arena.clone())?,
+        };
+        Ok(pool.arena.get_or_init(|| arena).clone())
+    }
+
+    /// Returns the arenas in which a link receives large payloads.
+    pub(crate) fn arenas(&self) -> Arenas {
+        let pools = self.pools.clone();
+        let of_stage = move |stage| pools.read().get(&stage)?.arena.get().cloned();
+        self.arena
+            .clone()
+            .map_or_else(|| Arenas::ByStage(Arc::new(of_stage)), Arenas::Shared)
+    }
+
+    /// Returns the statistics of each arena.
+    pub(crate) fn arena_stats(&self) -> Vec<ArenaStats> {
+        if let Some(arena) = &self.arena {
+            return vec![arena.stats()];
+        }
+        let pools = self.pools.read();
+        let arenas = pools
+            .values()
+            .filter_map(|pool| Some((&pool.spec.name, pool.arena.get()?.stats())));
+        arenas.collect::<HashMap<_, _>>().into_values().collect()
     }
 
     /// Returns the time that the requests on this node get to finish if the agent stops now.

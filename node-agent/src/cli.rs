@@ -7,7 +7,9 @@ use std::num::NonZeroUsize;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use anyhow::Context as _;
 use clap::Parser;
+use mosec_shm_ring::ShmBackend;
 use mosec_telemetry::{Program, create_runtime, stop_on_signal};
 use mosec_types::units::{parse_duration, parse_mebibytes, parse_number};
 use mosec_types::{Gpu, NodeId};
@@ -19,8 +21,12 @@ use crate::config::Config;
 use crate::gpus::{self, parse_gpu};
 use crate::host::claim::HostResources;
 use crate::host::inherited_env::{InheritedEnv, parse_pattern};
+use crate::isolation::{self, Isolation, Mode};
 use crate::logs::LogLimits;
 use crate::{host, old_names};
+
+/// Label that shows whether a node isolates pipelines. Nodes with `--isolation off` do not get it.
+const ISOLATION_LABEL: &str = "isolation";
 
 /// Run a node agent, which starts Python workers on this host and sends them requests
 #[derive(Debug, Parser)]
@@ -61,6 +67,22 @@ struct Args {
     /// Can be repeated.
     #[arg(long = "worker-env", env = "MOSEC_WORKER_ENV", value_name = "NAME", value_delimiter = ',', value_parser = parse_pattern)]
     worker_env: Vec<String>,
+    /// Keep workers and installers away from the files, processes and shared memory of this agent and of other pipelines.
+    /// Needs --data-dir, and Linux 5.19 or later with Landlock.
+    #[arg(
+        long,
+        env = "MOSEC_ISOLATION",
+        value_name = "MODE",
+        default_value = "off",
+        ignore_case = true
+    )]
+    isolation: Mode,
+    /// Directory that all isolated pipelines may write to, such as a shared cache of models. Can be repeated.
+    #[arg(long, env = "MOSEC_WORKER_WRITE", value_name = "DIR", value_delimiter = ',')]
+    worker_write: Vec<PathBuf>,
+    /// File or directory that isolated pipelines must not read, in addition to those of this agent. Can be repeated.
+    #[arg(long, env = "MOSEC_WORKER_HIDE", value_name = "PATH", value_delimiter = ',')]
+    worker_hide: Vec<PathBuf>,
     /// Time that a `forward` call may exceed the timeout of its stage before its worker is replaced, such as
     /// 10s or 2m.
     #[arg(long, env = "MOSEC_FORWARD_GRACE", default_value = "10s", value_parser = parse_duration)]
@@ -68,7 +90,7 @@ struct Args {
     /// Maximum number of workers that start at the same time. Defaults to the number of processors.
     #[arg(long, env = "MOSEC_MAX_STARTS", value_name = "NUMBER", value_parser = parse_number::<NonZeroUsize>)]
     max_starts: Option<NonZeroUsize>,
-    /// Maximum shared memory for payloads, in MiB or with a unit.
+    /// Maximum shared memory for payloads, in MiB or with a unit. With isolation, each pipeline gets this much.
     #[arg(long = "arena-mib", env = "MOSEC_ARENA_MIB", value_name = "SIZE", default_value = "1024", value_parser = parse_mebibytes)]
     arena_bytes: u64,
     /// Directory for the last topology from the control plane, code and Python environments. With it, this
@@ -118,11 +140,44 @@ pub fn main(version: &'static str, args: Vec<OsString>) -> u8 {
     program.run_daemon(args, |args: &Args| &args.log_level, "node agent failed", run)
 }
 
+/// Returns the settings of the isolation, or `None` if it is off.
+fn isolation_settings(args: &Args) -> anyhow::Result<Option<isolation::Settings>> {
+    if args.isolation == Mode::Off {
+        if !args.worker_hide.is_empty() {
+            tracing::warn!("--worker-hide has no effect, because --isolation is off");
+        }
+        return Ok(None);
+    }
+    // The key may be a link to another directory.
+    let mut hidden = vec![args.identity.clone(), args.identity.join("key.pem")];
+    hidden.extend(args.worker_hide.iter().cloned());
+    if let Some(token) = args.join_token.as_deref().filter(|token| !token.is_empty()) {
+        match token.strip_prefix('@') {
+            Some(file) => hidden.push(file.into()),
+            None => anyhow::ensure!(
+                std::env::args_os().all(|argument| !argument.to_string_lossy().ends_with(token)),
+                "workers can read --join-token in the command line: with --isolation, use MOSEC_JOIN_TOKEN or @FILE"
+            ),
+        }
+    }
+    Ok(Some(isolation::Settings {
+        mode: args.isolation,
+        data_dir: args
+            .data_dir
+            .clone()
+            .context("--isolation needs a directory for the code of pipelines: set --data-dir")?,
+        hidden,
+        writable: args.worker_write.clone(),
+    }))
+}
+
 fn run(args: Args) -> anyhow::Result<()> {
+    let isolation = isolation_settings(&args)?;
     let runtime = create_runtime(args.threads)?;
     // This comes before joining the cluster. If a port is in use, the token is therefore not used up.
     let host_resources = HostResources::acquire(args.listen, args.advertise, args.admin, args.data_dir);
     let host_resources = runtime.block_on(host_resources)?;
+    let isolation = isolation.map(Isolation::open).transpose()?.flatten();
     let host = host_name();
     let target = JoinTarget {
         dir: &args.identity,
@@ -144,11 +199,24 @@ fn run(args: Args) -> anyhow::Result<()> {
     } else {
         gpus::declared_devices(args.gpus)
     };
+    let mut labels = BTreeMap::from_iter(args.labels);
+    if args.isolation != Mode::Off {
+        let state = if isolation.is_some() { "on" } else { "unavailable" };
+        labels.entry(ISOLATION_LABEL.into()).or_insert(state.into());
+    }
+    if isolation.is_some() {
+        // Any worker could open a segment in the moment in which it has a name in /dev/shm.
+        config.arena.shm.backend = ShmBackend::Memfd;
+        if !config.devices.is_empty() {
+            gpus::create_device_files();
+        }
+    }
+    config.isolation = isolation;
     let options = service::Options {
         config,
         host_resources,
         control_plane: args.control_plane,
-        labels: BTreeMap::from_iter(args.labels),
+        labels,
         capacity: host::capacity(),
         code_dir: None,
         identity: identity.into(),

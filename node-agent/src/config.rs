@@ -8,6 +8,7 @@ use mosec_types::NodeId;
 
 use crate::gpus::Device;
 use crate::host::inherited_env::InheritedEnv;
+use crate::isolation::Isolation;
 use crate::logs::LogLimits;
 
 /// Settings of a node agent.
@@ -18,11 +19,13 @@ pub struct Config {
     pub python: String,
     /// Environment variables that workers inherit from this process.
     pub inherited_env: InheritedEnv,
+    /// If `None`, workers can do everything that this process can do.
+    pub isolation: Option<Isolation>,
     /// Name prefix and buckets of MOSEC's metrics.
     pub service_metrics: ServiceMetricsConfig,
     /// GPUs of this node at its start. Placements refer to them by their position in this list.
     pub devices: Vec<Device>,
-    /// Shared memory for payloads.
+    /// Shared memory for payloads: of all pipelines, or of each one if they are isolated.
     pub arena: ArenaConfig,
     /// Time for which requests wait if their stage has no ready replica. After that, they are rejected.
     pub replica_grace: Duration,
@@ -49,6 +52,7 @@ impl Config {
             node,
             python: "python3".into(),
             inherited_env: InheritedEnv::Listed(Vec::new()),
+            isolation: None,
             service_metrics: ServiceMetricsConfig::default(),
             devices: Vec::new(),
             arena: ArenaConfig::default(),

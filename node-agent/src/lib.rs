@@ -6,6 +6,7 @@
 //!   one worker process at a time.
 //! - [`code`] provides the bundles and Python environments in which workers run.
 //! - [`gpus`] finds the GPUs that the node may use, and notices their loss.
+//! - [`isolation`] keeps workers and installers away from the files of the agent and of other pipelines.
 //! - [`logs`] stores the logs of workers, and sends them to the control plane on request.
 //! - [`host`] measures and limits what workers use of the machine.
 
@@ -16,6 +17,7 @@ mod code;
 mod config;
 pub mod gpus;
 pub mod host;
+mod isolation;
 mod logs;
 mod metrics;
 mod old_names;
@@ -35,6 +37,7 @@ pub use code::{RequirementInputs, Requirements};
 pub use config::Config;
 pub use host::claim::HostResources;
 pub use host::inherited_env::{InheritedEnv, KEYS_VARIABLE};
+pub use isolation::Isolation;
 pub use logs::LogLimits;
 pub use pool::credit_windows::Upstream;
 pub use upstream::server::serve_link;

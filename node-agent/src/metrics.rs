@@ -83,6 +83,11 @@ impl AgentMetrics {
         let gauge = |name: &str, help: &str| registry.gauge(&format!("mosec_agent_{name}"), help);
         let arena_limit = gauge("arena_limit_bytes", "Maximum shared memory for payloads.")?;
         arena_limit.set(saturating_i64(config.arena.max_bytes));
+        let isolation = gauge(
+            "isolation_enabled",
+            "Whether this agent isolates pipelines: 1 for yes, 0 if `--isolation` is off or the kernel lacks support.",
+        )?;
+        isolation.set(config.isolation.is_some().into());
         let output_limit = gauge(
             "output_limit_bytes",
             "Maximum size of the worker logs that this agent keeps, or 0 if it keeps none.",
@@ -97,10 +102,13 @@ impl AgentMetrics {
         Ok(Self {
             rejected_batches,
             stages: Arc::new(Stages::new(registry, &config.service_metrics)?),
-            arena_used_bytes: gauge("arena_used_bytes", "Shared memory used by payloads.")?,
+            arena_used_bytes: gauge(
+                "arena_used_bytes",
+                "Shared memory used by payloads. With isolation, that of the pipeline that uses the most.",
+            )?,
             arena_bytes: gauge(
                 "arena_bytes",
-                "Shared memory allocated for payloads. It never shrinks.",
+                "Shared memory allocated for payloads. It only shrinks if an isolated pipeline leaves the node.",
             )?,
             output_bytes: gauge("output_bytes", "Size of the worker logs that this agent keeps.")?,
             waiting_starts: gauge(

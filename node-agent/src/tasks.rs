@@ -156,8 +156,11 @@ impl Agent {
         if let Some(logs) = &self.logs {
             metrics.output_bytes.set(saturating_i64(logs.bytes()));
         }
-        let stats = self.arena.stats();
-        metrics.arena_used_bytes.set(saturating_i64(stats.used_bytes));
-        metrics.arena_bytes.set(saturating_i64(stats.bytes));
+        let arenas = self.arena_stats();
+        // The limit applies to each arena.
+        let used_bytes = arenas.iter().map(|arena| arena.used_bytes).max().unwrap_or(0);
+        let bytes: usize = arenas.iter().map(|arena| arena.bytes).sum();
+        metrics.arena_used_bytes.set(saturating_i64(used_bytes));
+        metrics.arena_bytes.set(saturating_i64(bytes));
     }
 }

@@ -23,6 +23,8 @@ mod channel;
 #[cfg(not(loom))]
 mod clock;
 #[cfg(not(loom))]
+mod confine;
+#[cfg(not(loom))]
 mod doorbell;
 #[cfg(not(loom))]
 mod family;
@@ -42,6 +44,7 @@ pub use self::{
     arena::{Arena, ArenaConfig, ArenaFull, ArenaStats, Extent, Slice},
     channel::{SOCKET_DIR_VARIABLE, control::ControlError, readable::Readable},
     clock::{now_micros, now_nanos},
+    confine::confine,
     doorbell::WaitResult,
     family::Family,
     segment::{OutOfBounds, SegmentError, ShmBackend, ShmConfig, remove_stale_segments},

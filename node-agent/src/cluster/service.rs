@@ -135,6 +135,7 @@ impl Service {
         let code = CodeStore::open(
             &code_dir,
             options.config.inherited_env.clone(),
+            options.config.isolation.clone(),
             fetch_bundles_from(control.clone()),
         );
         let code =

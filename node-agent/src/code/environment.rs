@@ -3,15 +3,18 @@
 //! Environments are created at their final path, because the programs in their `bin` contain it.
 
 use std::collections::BTreeMap;
+use std::fs::File;
+use std::io::{Read as _, Write as _};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use rustix::fs::{Mode, OFlags};
 use serde::Deserialize;
 
 use super::CodeError;
 use super::installer::{Requirements, Target, last_lines};
 use super::program::run_program;
-use crate::host::inherited_env::InheritedEnv;
+use crate::isolation::Launcher;
 
 /// Time limit for programs that only print information. Starting an interpreter from a slow disk can take seconds.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(30);
@@ -32,7 +35,7 @@ pub(crate) struct Interpreter {
 
 impl Interpreter {
     /// Runs an interpreter to inspect it. The result is not cached, because the interpreter may be upgraded at any time.
-    pub(crate) async fn inspect(env: &InheritedEnv, python: &str) -> Result<Self, CodeError> {
+    pub(crate) async fn inspect(env: &Launcher, python: &str) -> Result<Self, CodeError> {
         let error = |problem| CodeError::Interpreter {
             python: python.to_owned(),
             problem,
@@ -66,6 +69,8 @@ pub(super) struct Recipe {
     pub(super) requirements: Requirements,
     /// Variables of the service for builds.
     pub(super) variables: BTreeMap<String, String>,
+    /// Directory of the unpacked bundle.
+    pub(super) bundle_dir: Option<PathBuf>,
 }
 
 impl Recipe {
@@ -76,13 +81,22 @@ impl Recipe {
 
     /// Returns whether the environment in `path` depends on build variables that differ from these.
     pub(super) fn has_other_variables(&self, path: &Path) -> bool {
-        std::fs::read_to_string(path.join(VARIABLES_FILE)).is_ok_and(|id| id != self.variables_id())
+        // The pipeline can replace the file with a link or a pipe.
+        let flags = OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
+        let Ok(file) = rustix::fs::open(path.join(VARIABLES_FILE), flags, Mode::empty()) else {
+            return false;
+        };
+        let (expected, mut found) = (self.variables_id(), String::new());
+        let read = File::from(file)
+            .take(expected.len() as u64)
+            .read_to_string(&mut found);
+        read.is_ok() && found != expected
     }
 
     /// Creates the environment in `path`. Uses uv if it is on `PATH`, otherwise pip.
     pub(super) async fn create(
         &self,
-        env: &InheritedEnv,
+        env: &Launcher,
         path: &Path,
         cache: Option<&Path>,
     ) -> Result<(), CodeError> {
@@ -103,7 +117,9 @@ impl Recipe {
         let installed = installed.map_err(|problem| CodeError::Requirements { tool, problem })?;
         let io_error = |error| CodeError::io(path, &error);
         if installed.uses_variables {
-            std::fs::write(path.join(VARIABLES_FILE), self.variables_id()).map_err(io_error)?;
+            // Does not follow a link that a build has left.
+            let mut file = File::create_new(path.join(VARIABLES_FILE)).map_err(io_error)?;
+            file.write_all(self.variables_id().as_bytes()).map_err(io_error)?;
         }
         sync_file_system(path.to_owned()).await.map_err(io_error)?;
         tracing::info!(path = %path.display(), tool, "Python environment is ready");
@@ -113,10 +129,10 @@ impl Recipe {
 
 /// Makes an environment survive a power failure. Installers sync nothing, and write too many files to sync each.
 async fn sync_file_system(path: PathBuf) -> std::io::Result<()> {
-    tokio::task::spawn_blocking(move || Ok(rustix::fs::syncfs(std::fs::File::open(path)?)?)).await?
+    tokio::task::spawn_blocking(move || Ok(rustix::fs::syncfs(File::open(path)?)?)).await?
 }
 
-async fn has_uv(env: &InheritedEnv) -> bool {
+async fn has_uv(env: &Launcher) -> bool {
     let result = run_program(env.installer("uv").arg("--version"), QUERY_TIMEOUT).await;
     result.is_ok_and(|result| result.status.success())
 }

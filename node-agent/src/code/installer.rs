@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use super::program::run_program;
 use crate::host::inherited_env::InheritedEnv;
+use crate::isolation::{Launcher, explain_denial};
 
 macro_rules! modules {
     ($($name:literal),*) => {
@@ -95,6 +96,19 @@ impl Requirements {
     ///
     /// Returns a message if `python` does not run, or if a file is missing or invalid.
     pub async fn inspect(&self, env: &InheritedEnv, python: &str) -> Result<RequirementInputs, String> {
+        let launcher = Launcher {
+            env: env.clone(),
+            sandbox: None,
+        };
+        self.inspect_with(&launcher, python).await
+    }
+
+    /// Like [`Requirements::inspect`], but in the sandbox of `env` if it has one.
+    pub(super) async fn inspect_with(
+        &self,
+        env: &Launcher,
+        python: &str,
+    ) -> Result<RequirementInputs, String> {
         /// Enough to hash the wheels of the largest bundle on a slow disk.
         const TIMEOUT: Duration = Duration::from_secs(300);
         self.run(env, python, None, TIMEOUT).await
@@ -103,7 +117,7 @@ impl Requirements {
     /// Creates an environment, and installs the requirements.
     pub(super) async fn install(
         &self,
-        env: &InheritedEnv,
+        env: &Launcher,
         python: &str,
         target: &Target<'_>,
     ) -> Result<Installed, String> {
@@ -114,7 +128,7 @@ impl Requirements {
 
     async fn run<T: DeserializeOwned>(
         &self,
-        env: &InheritedEnv,
+        env: &Launcher,
         python: &str,
         target: Option<&Target<'_>>,
         timeout: Duration,
@@ -140,6 +154,7 @@ impl Requirements {
                     .map_err(|error| format!("{python} returned no result: {error}"))
             }
             problem if problem.is_empty() => Err(format!("{python} ended with {}", result.status)),
+            problem if env.sandbox.is_some() => Err(explain_denial(problem)),
             problem => Err(problem),
         }
     }

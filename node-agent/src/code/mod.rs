@@ -2,7 +2,7 @@
 //!
 //! Supervisors wait for this before each start of a worker. Bundles and environments are stored in a [`cache`], which all
 //! replicas of the node share. They survive restarts of workers and of the agent, so that a restart needs neither the
-//! control plane nor a package index.
+//! control plane nor a package index. If pipelines are isolated, each has its own copies, because its code can change them.
 
 mod build_variables;
 mod cache;
@@ -23,7 +23,7 @@ use futures_util::future::BoxFuture;
 use mosec_types::requirements::{REINSTALL_COMMENT, may_use_source};
 use mosec_types::spec::PythonSource;
 use mosec_types::text::with_causes;
-use mosec_types::{BundleId, PipelineSpec, StartPhase};
+use mosec_types::{BundleId, PipelineName, PipelineSpec, StartPhase};
 use tokio::sync::Semaphore;
 
 use self::build_variables::build_variables;
@@ -33,6 +33,7 @@ use self::eviction::CacheLimits;
 pub use self::installer::{RequirementInputs, Requirements};
 pub(crate) use self::sync::sync_with_topology;
 use crate::host::inherited_env::InheritedEnv;
+use crate::isolation::{Isolation, Launcher};
 
 /// Limits for unused bundles. Bundles of the topology are always kept.
 const BUNDLE_LIMITS: CacheLimits = CacheLimits {
@@ -78,6 +79,8 @@ pub(crate) enum CodeError {
     Requirements { tool: &'static str, problem: String },
     #[error("cannot read the requirements: {0}")]
     RequirementFiles(String),
+    #[error("cannot isolate the pipeline: {0}")]
+    Isolation(String),
 }
 
 impl CodeError {
@@ -102,16 +105,19 @@ pub(crate) struct PreparedCode {
     pub(crate) source: PythonSource,
     /// Directory with the programs of the environment, for the beginning of `PATH`.
     pub(crate) bin: Option<PathBuf>,
+    /// Directories of the bundle and of the environment.
+    pub(crate) dirs: Vec<PathBuf>,
     pins: Vec<CachePin>,
 }
 
-/// Bundles and environments on this node. Clones share them.
+/// Bundles and environments on this node. Clones share them. The name is set by [`CodeStore::of_pipeline`].
 #[derive(Clone)]
-pub(crate) struct CodeStore(Arc<Inner>);
+pub(crate) struct CodeStore(Arc<Inner>, Option<PipelineName>);
 
 struct Inner {
     /// Variables that installers inherit from this process.
     inherited_env: InheritedEnv,
+    isolation: Option<Isolation>,
     fetch: FetchBundle,
     bundles: Cache,
     environments: Cache,
@@ -122,18 +128,52 @@ struct Inner {
 
 impl CodeStore {
     /// Opens the store in `dir`. Creates the directory if it does not exist.
-    pub(crate) fn open(dir: &Path, inherited_env: InheritedEnv, fetch: FetchBundle) -> io::Result<Self> {
+    pub(crate) fn open(
+        dir: &Path,
+        inherited_env: InheritedEnv,
+        isolation: Option<Isolation>,
+        fetch: FetchBundle,
+    ) -> io::Result<Self> {
         // Workers have other working directories.
         let dir = std::path::absolute(dir)?;
-        Ok(Self(Arc::new(Inner {
+        let inner = Inner {
             inherited_env,
+            isolation,
             fetch,
             bundles: Cache::open(dir.join("bundles"), BUNDLE_LIMITS)?,
             environments: Cache::open(dir.join("environments"), ENVIRONMENT_LIMITS)?,
             package_caches: Cache::open(dir.join("package-caches"), PACKAGE_CACHE_LIMITS)?,
             downloads: Arc::new(Semaphore::new(MAX_DOWNLOADS)),
             installations: Arc::new(Semaphore::new(MAX_INSTALLATIONS)),
-        })))
+        };
+        Ok(Self(Arc::new(inner), None))
+    }
+
+    /// Returns the part of the store that a pipeline uses. Without isolation, this is the whole store.
+    pub(crate) fn of_pipeline(&self, name: &PipelineName) -> Self {
+        Self(self.0.clone(), self.0.isolation.as_ref().map(|_| name.clone()))
+    }
+
+    /// Returns the name of the directory for a hash.
+    fn entry(&self, hash: impl std::fmt::Display) -> String {
+        match &self.1 {
+            Some(pipeline) => format!("{pipeline}-{hash}"),
+            None => hash.to_string(),
+        }
+    }
+
+    /// Returns the launcher for programs of the pipeline that use the directories `own`.
+    async fn launcher(&self, own: Vec<PathBuf>) -> Result<Launcher, CodeError> {
+        let sandbox = match (&self.0.isolation, &self.1) {
+            (Some(isolation), Some(pipeline)) => {
+                let sandbox = isolation.sandbox(pipeline, own).await;
+                Some(sandbox.map_err(|error| CodeError::Isolation(error.to_string()))?)
+            }
+            (Some(_), None) => return Err(CodeError::Isolation("its name is unknown".into())),
+            (None, _) => None,
+        };
+        let env = self.0.inherited_env.clone();
+        Ok(Launcher { env, sandbox })
     }
 
     /// Replaces the bundle and the requirements of a source with local directories.
@@ -146,23 +186,28 @@ impl CodeStore {
         let bundle = source.bundle.take();
         if let Some(id) = bundle {
             code.pins.push(self.with_space(|_| self.ensure_bundle(id)).await?);
-            let dir = self.0.bundles.path(&id.to_string()).join(&source.dir);
-            source.dir = dir.to_string_lossy().into_owned();
+            let dir = self.0.bundles.path(&self.entry(id));
+            source.dir = dir.join(&source.dir).to_string_lossy().into_owned();
+            code.dirs.push(dir);
         }
         let lines = std::mem::take(&mut source.requirements);
         if let Some(python) = source.python.as_mut().filter(|_| !lines.is_empty()) {
+            let launcher = self.launcher(code.dirs.clone()).await?;
             let recipe = Recipe {
-                base: Interpreter::inspect(&self.0.inherited_env, python).await?,
+                base: Interpreter::inspect(&launcher, python).await?,
                 requirements: Requirements {
                     lines,
                     dir: source.dir.clone(),
                     is_bundle: bundle.is_some(),
                 },
                 variables,
+                bundle_dir: code.dirs.first().cloned(),
             };
-            let (name, pin) = self.find_environment(&recipe, python).await?;
+            let (name, pin) = self.find_environment(&launcher, &recipe, python).await?;
             code.pins.push(pin);
-            let bin = self.0.environments.path(&name).join("bin");
+            let dir = self.0.environments.path(&name);
+            let bin = dir.join("bin");
+            code.dirs.push(dir);
             *python = bin.join("python").to_string_lossy().into_owned();
             code.bin = Some(bin);
         }
@@ -172,19 +217,24 @@ impl CodeStore {
     /// Returns the name of the environment for a recipe, and creates it if necessary.
     ///
     /// The name includes only what has an effect, so that most updates of code or `env` install nothing.
-    async fn find_environment(&self, recipe: &Recipe, python: &str) -> Result<(String, CachePin), CodeError> {
+    async fn find_environment(
+        &self,
+        launcher: &Launcher,
+        recipe: &Recipe,
+        python: &str,
+    ) -> Result<(String, CachePin), CodeError> {
         let requirements = &recipe.requirements;
         let mut parts = requirements.lines.clone();
         if parts.iter().any(|line| may_use_source(line)) {
-            let inputs = requirements.inspect(&self.0.inherited_env, python).await;
+            let inputs = requirements.inspect_with(launcher, python).await;
             let inputs = inputs.map_err(CodeError::RequirementFiles)?;
             parts.extend(Some(inputs.digest).filter(|digest| !digest.is_empty()));
             // The path contains the hash of the bundle.
             parts.extend(inputs.has_directory.then(|| requirements.dir.clone()));
         }
-        let name = recipe.base.environment_name(&parts);
+        let name = self.entry(recipe.base.environment_name(&parts));
         parts.push(recipe.variables_id());
-        let name_with_variables = recipe.base.environment_name(&parts);
+        let name_with_variables = self.entry(recipe.base.environment_name(&parts));
         let environments = &self.0.environments;
         if !environments.is_complete(&name_with_variables) {
             let pin = self.ensure_environment(&name, recipe).await?;
@@ -214,16 +264,26 @@ impl CodeStore {
     async fn install(&self, recipe: &Recipe, path: &Path, uses_cache: bool) -> Result<(), CodeError> {
         // The semaphore is never closed.
         let _permit = self.0.installations.acquire().await;
+        // A sandbox can only allow a directory that exists.
+        std::fs::create_dir(path).map_err(|error| CodeError::io(path, &error))?;
+        let mut own: Vec<_> = recipe
+            .bundle_dir
+            .iter()
+            .cloned()
+            .chain([path.to_owned()])
+            .collect();
         if !uses_cache {
-            return recipe.create(&self.0.inherited_env, path, None).await;
+            return recipe.create(&self.launcher(own).await?, path, None).await;
         }
         let create_dir = |dir: PathBuf| {
             async move { std::fs::create_dir(&dir).map_err(|error| CodeError::io(&dir, &error)) }.boxed()
         };
-        let (caches, name) = (&self.0.package_caches, recipe.variables_id());
+        let (caches, name) = (&self.0.package_caches, self.entry(recipe.variables_id()));
         let _pin = caches.ensure(&name, create_dir).await?;
+        let cache = caches.path(&name);
+        own.push(cache.clone());
         recipe
-            .create(&self.0.inherited_env, path, Some(&caches.path(&name)))
+            .create(&self.launcher(own).await?, path, Some(&cache))
             .await
     }
 
@@ -271,7 +331,7 @@ impl CodeStore {
             }
             .boxed()
         };
-        self.0.bundles.ensure(&id.to_string(), create).await
+        self.0.bundles.ensure(&self.entry(id), create).await
     }
 
     /// Removes unused directories that exceed the limits, except for the bundles in `required`.
@@ -297,7 +357,7 @@ impl CodeStore {
 
 /// Returns what [`prepare`] does for `source` at the moment.
 pub(crate) fn preparation_phase(store: Option<&CodeStore>, source: &PythonSource) -> StartPhase {
-    let has_bundle = |(store, id): (&CodeStore, BundleId)| store.0.bundles.is_complete(&id.to_string());
+    let has_bundle = |(store, id): (&CodeStore, BundleId)| store.0.bundles.is_complete(&store.entry(id));
     if store.zip(source.bundle).is_none_or(has_bundle) && !source.requirements.is_empty() {
         StartPhase::Installing
     } else {
@@ -317,11 +377,17 @@ pub(crate) async fn prepare(
     let code = PreparedCode {
         source,
         bin: None,
+        dirs: Vec::new(),
         pins: Vec::new(),
     };
     match store {
         _ if is_ready => Ok(code),
-        Some(store) => store.prepare(code, build_variables(&spec.stages)).await,
+        Some(store) => {
+            store
+                .of_pipeline(&spec.name)
+                .prepare(code, build_variables(&spec.stages))
+                .await
+        }
         None => Err(CodeError::LocalOnly),
     }
 }

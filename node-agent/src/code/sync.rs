@@ -48,7 +48,7 @@ pub(crate) async fn sync_with_topology(
                     continue;
                 }
                 removal_time = None;
-                store.remove_unused(required_bundles(&current)).await;
+                store.remove_unused(required_bundles(&store, &current)).await;
             }
             if topology.changed().await.is_err() {
                 return;
@@ -95,14 +95,14 @@ fn sources_for_node(topology: &Topology, node: &NodeId) -> HashMap<Revision, Arc
 }
 
 /// Returns the names of the bundles that revisions of the topology run.
-pub(super) fn required_bundles(topology: &Topology) -> BTreeSet<String> {
+pub(super) fn required_bundles(store: &CodeStore, topology: &Topology) -> BTreeSet<String> {
     let running = topology
         .deployments
         .iter()
         .filter(|deployment| deployment.phase.needs_replicas());
     running
-        .filter_map(|deployment| deployment.spec.source.bundle)
-        .map(String::from)
+        .map(|deployment| &deployment.spec)
+        .filter_map(|spec| Some(store.of_pipeline(&spec.name).entry(spec.source.bundle?)))
         .collect()
 }
 
@@ -140,7 +140,6 @@ mod tests {
         };
         let starting = topology(Phase::Starting, "here");
         assert_eq!(prepared(&starting), [Revision(1), Revision(2)]);
-        assert_eq!(required_bundles(&starting).len(), 1);
         let failed = Phase::Failed {
             reason: String::new(),
         };

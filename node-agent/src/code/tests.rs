@@ -49,7 +49,7 @@ fn failing_fetch() -> FetchBundle {
 }
 
 fn open(dir: &Path, fetch: FetchBundle) -> CodeStore {
-    CodeStore::open(dir, InheritedEnv::Listed(Vec::new()), fetch).unwrap()
+    CodeStore::open(dir, InheritedEnv::Listed(Vec::new()), None, fetch).unwrap()
 }
 
 fn source_with_bundle(id: BundleId) -> PythonSource {
@@ -143,7 +143,9 @@ async fn unused_bundles_beyond_the_limit_are_removed() {
             .unwrap();
     }
     let store = open(dir.path(), failing_fetch());
-    store.remove_unused(sync::required_bundles(&topology)).await;
+    store
+        .remove_unused(sync::required_bundles(&store, &topology))
+        .await;
     let is_kept =
         |packed: &&mosec_bundle::Packed| dir.path().join("bundles").join(packed.id.to_string()).exists();
     assert_eq!(bundles.iter().filter(is_kept).count(), BUNDLE_LIMITS.count + 1);
@@ -151,7 +153,7 @@ async fn unused_bundles_beyond_the_limit_are_removed() {
     topology.deployments[0].phase = Phase::Failed {
         reason: String::new(),
     };
-    assert!(sync::required_bundles(&topology).is_empty());
+    assert!(sync::required_bundles(&store, &topology).is_empty());
 }
 
 #[tokio::test]

@@ -3,6 +3,7 @@
 //! [`driver`] asks NVIDIA's library, at the start and then in the thread of [`monitor`]. [`visible`], [`health`] and
 //! [`naming`] make the decisions, and are pure.
 
+mod device_files;
 mod driver;
 mod health;
 mod metrics;
@@ -17,6 +18,7 @@ use mosec_types::{Capacity, Gpu, units};
 use nvml_wrapper::Nvml;
 use nvml_wrapper::error::NvmlError;
 
+pub(crate) use self::device_files::create_device_files;
 use self::driver::Fault;
 pub(crate) use self::metrics::GpuMetrics;
 pub(crate) use self::monitor::start_monitor;

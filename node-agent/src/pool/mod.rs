@@ -13,12 +13,13 @@ mod suspects;
 pub(crate) mod worker;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use mosec_dispatch::batch::Limits;
 use mosec_dispatch::retry::RetryPolicy;
 use mosec_dispatch::{Registry, Window};
+use mosec_shm_ring::Arena;
 use mosec_types::spec::Delivery;
 use mosec_types::{PipelineSpec, ReplicaId, StageIndex, StageKey};
 use parking_lot::Mutex;
@@ -35,6 +36,8 @@ use crate::metrics::{AgentMetrics, PoolMetrics};
 pub(crate) struct Pool {
     pub(crate) stage: StageKey,
     pub(crate) spec: Arc<PipelineSpec>,
+    /// The shared memory of the workers. Set when the first one starts.
+    pub(crate) arena: OnceLock<Arena>,
     /// Dispatchers of this process, including those of later stages.
     registry: Registry,
     /// Next stages for which this stage waits if their queue is full.
@@ -83,6 +86,7 @@ impl Pool {
         Some(Arc::new(Self {
             stage: key,
             spec: spec.clone(),
+            arena: OnceLock::new(),
             registry: registry.clone(),
             awaited_stages: awaited_stages(spec, key.stage),
             metrics: metrics.pool(spec.name.as_str(), &stage.name, stage.max_batch_size > 1),

@@ -21,6 +21,7 @@ use super::worker_metrics::MetricsSocket;
 use crate::code::PreparedCode;
 use crate::host::memory_limit::{MemoryLimit, limit_memory};
 use crate::host::oom::{CHECK_INTERVAL, CgroupMonitor, KillReason};
+use crate::isolation::Sandbox;
 
 /// Variable with the name of the socket to which a worker sends its metrics.
 const METRICS_SOCKET: &str = "MOSEC_WORKER_METRICS_SOCKET";
@@ -104,6 +105,7 @@ impl Process {
     pub(crate) fn start(
         replica: &Replica,
         prepared: &PreparedCode,
+        sandbox: Option<&Sandbox>,
         control: OwnedFd,
     ) -> std::io::Result<Self> {
         let source = &prepared.source;
@@ -115,6 +117,9 @@ impl Process {
             .stdin(Stdio::from(control))
             .process_group(0)
             .kill_on_drop(true);
+        if let Some(sandbox) = sandbox {
+            sandbox.apply_to_worker(&mut command);
+        }
         if replica.log.is_some() {
             command.stdout(Stdio::piped()).stderr(Stdio::piped());
         }
@@ -125,9 +130,11 @@ impl Process {
         if let Some(env) = replica.stage.env_of(replica.id) {
             command.envs(env);
         }
-        let socket_dir = new_socket_dir(replica);
+        let own_temp_dir = sandbox.map(|sandbox| sandbox.temp_dir.as_path());
+        let socket_dir = own_temp_dir.map_or_else(|| socket_parent(replica), Path::to_owned);
+        let socket_dir = socket_dir.join(format!("mosec-{:016x}", rand::random::<u64>()));
         command.env(SOCKET_DIR_VARIABLE, &socket_dir);
-        let metrics_socket = open_metrics_socket(replica);
+        let metrics_socket = open_metrics_socket(replica, own_temp_dir);
         if let Some(socket) = &metrics_socket {
             command.env(METRICS_SOCKET, &socket.name);
         }
@@ -263,22 +270,21 @@ fn mark_family(pid: u32) -> Option<Family> {
     Some(family)
 }
 
-/// Returns an unused path in the replica's directory for temporary files, or in `/tmp` if that cannot contain sockets.
-fn new_socket_dir(replica: &Replica) -> PathBuf {
+/// Returns the replica's directory for temporary files, or `/tmp` if that cannot contain sockets.
+fn socket_parent(replica: &Replica) -> PathBuf {
     let configured = replica.stage.env_of(replica.id).and_then(|env| env.get("TMPDIR"));
     let parent = configured.map_or_else(std::env::temp_dir, PathBuf::from);
     let is_usable = parent.is_absolute() && parent.as_os_str().len() <= MAX_TEMP_DIR_BYTES && parent.is_dir();
-    let parent = if is_usable { parent } else { "/tmp".into() };
-    parent.join(format!("mosec-{:016x}", rand::random::<u64>()))
+    if is_usable { parent } else { "/tmp".into() }
 }
 
 /// Returns `None` for an engine, whose metrics are read over HTTP, and if the socket cannot be opened.
-fn open_metrics_socket(replica: &Replica) -> Option<MetricsSocket> {
+fn open_metrics_socket(replica: &Replica, dir: Option<&Path>) -> Option<MetricsSocket> {
     if replica.stage.engine.is_some() {
         return None;
     }
     let log_error = |error| tracing::warn!(%error, "cannot open the socket for the metrics of a worker");
-    let socket = replica.shared.metrics_receiver.listen(replica);
+    let socket = replica.shared.metrics_receiver.listen(replica, dir);
     socket.map_err(log_error).ok()
 }
 

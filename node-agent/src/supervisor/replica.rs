@@ -15,6 +15,7 @@ use super::run::{RunEnd, StartedProcess};
 use super::setup::Shared;
 use crate::agent::Agent;
 use crate::code::{self, CodeError, PreparedCode};
+use crate::isolation::{self, Sandbox};
 use crate::logs::WorkerLog;
 use crate::pool::Pool;
 use crate::pool::replicas::ReplacementPermit;
@@ -152,7 +153,13 @@ impl Replica {
         });
         let report = StartReport::begin(&self.agent.board, self.pool.stage, self.id);
         let prepare = async {
-            let (store, spec) = (self.agent.code.as_ref(), &self.pool.spec);
+            let spec = &self.pool.spec;
+            let store = self
+                .agent
+                .code
+                .as_ref()
+                .map(|store| store.of_pipeline(&spec.name));
+            let store = store.as_ref();
             let prepared = code::prepare(store, spec, &self.agent.config.python);
             let prepared = report
                 .during(prepared, || code::preparation_phase(store, &spec.source))
@@ -166,27 +173,52 @@ impl Replica {
             Some(Err(error)) => return RunEnd::not_ready(error),
             None => return RunEnd::not_ready("stopped as requested"),
         };
-        match self.start_process(generation, &prepared) {
+        let sandbox = match self.create_sandbox(&prepared).await {
+            Ok(sandbox) => sandbox,
+            Err(error) => return RunEnd::not_ready(CodeError::Isolation(error.to_string())),
+        };
+        let mut end = match self.start_process(generation, &prepared, sandbox.as_ref()) {
             Ok(started) => {
                 let limits = RecycleLimits::of(&self.stage, self.id, generation);
                 self.supervise_process(started, report, start_permit, replacement, limits, shutdown)
                     .await
             }
             Err(error) => RunEnd::not_ready(format!("{error:#}")),
+        };
+        if sandbox.is_some() {
+            end.error = isolation::explain_denial(end.error);
         }
+        end
+    }
+
+    /// Returns the sandbox for the next process. `None` if the agent does not isolate pipelines.
+    async fn create_sandbox(&self, prepared: &PreparedCode) -> std::io::Result<Option<Sandbox>> {
+        let Some(isolation) = &self.agent.config.isolation else {
+            return Ok(None);
+        };
+        // For errors that the agent does not see, such as those of `forward` or of an engine.
+        self.add_message(isolation::HINT);
+        isolation
+            .sandbox(&self.pool.spec.name, prepared.dirs.clone())
+            .await
+            .map(Some)
     }
 
     fn start_process(
         &self,
         generation: Generation,
         prepared: &PreparedCode,
+        sandbox: Option<&Sandbox>,
     ) -> anyhow::Result<StartedProcess> {
         use anyhow::Context as _;
-        let (channel, control) =
-            AgentChannel::create(&self.agent.arena, generation, &ChannelConfig::default())
-                .context("cannot create the worker's shared memory")?;
+        let arena = self
+            .agent
+            .arena_of(&self.pool)
+            .context("cannot create the pipeline's shared memory")?;
+        let (channel, control) = AgentChannel::create(&arena, generation, &ChannelConfig::default())
+            .context("cannot create the worker's shared memory")?;
         let source = &prepared.source;
-        let mut process = Process::start(self, prepared, control).with_context(|| {
+        let mut process = Process::start(self, prepared, sandbox, control).with_context(|| {
             let python = source.python.as_deref().unwrap_or(&self.agent.config.python);
             format!("cannot start {python} in {}", source.dir)
         })?;

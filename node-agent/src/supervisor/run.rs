@@ -21,7 +21,7 @@ use crate::logs::LogCapture;
 use crate::pool::replicas::ReplacementPermit;
 use crate::pool::retries::WorkerGuard;
 use crate::pool::worker::Worker;
-use crate::pool::worker::engine::Engine;
+use crate::pool::worker::engine::{Address, Engine};
 use crate::pool::worker::engine_activity::Activity;
 use crate::pool::worker::ring_reader::{drain_ring, read_ring};
 
@@ -132,8 +132,16 @@ impl Replica {
                 event = next_event(&worker.channel, &control) => match event {
                     Ok(event @ (WorkerEvent::Ready | WorkerEvent::EngineReady { .. })) => {
                         if let WorkerEvent::EngineReady { address } = event {
+                            let own_dir = self.agent.config.isolation.as_ref().map(|_| process.socket_dir());
+                            let address = match Address::new(address, own_dir) {
+                                Ok(address) => address,
+                                Err(error) => {
+                                    let text = format!("cannot use the socket of the replica: {error}");
+                                    break Exit { text, ..process.kill_and_wait().await };
+                                }
+                            };
                             let mut engine = Engine {
-                                address: address.into(),
+                                address: Arc::new(address),
                                 max_concurrency: self.stage.max_concurrency.unwrap_or(1),
                                 activity: None,
                             };

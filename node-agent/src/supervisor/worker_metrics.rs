@@ -1,9 +1,11 @@
 //! Receives the `prometheus_client` metrics of workers, and adds them to those of this process (ADR 32).
 //!
 //! Each process gets an abstract Unix socket, which needs no writable directory. It opens one connection for each page.
+//! An isolated process cannot reach abstract sockets, so its socket is in the temporary directory of its pipeline.
 
 use std::collections::HashMap;
 use std::io;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -34,16 +36,28 @@ pub(crate) struct MetricsReceiver(Mutex<HashMap<(StageKey, ReplicaId), SharedPub
 
 /// The socket of one process. Must be dropped when the process has ended.
 pub(super) struct MetricsSocket {
-    /// Without the null byte at its start.
+    /// An absolute path, or an abstract name without the null byte at its start.
     pub(super) name: String,
     _has_ended: DropGuard,
 }
 
+impl Drop for MetricsSocket {
+    fn drop(&mut self) {
+        if self.name.starts_with('/') {
+            // The worker may have removed it.
+            let _ = std::fs::remove_file(&self.name);
+        }
+    }
+}
+
 impl MetricsReceiver {
-    /// Opens the socket for the next process of a replica.
-    pub(super) fn listen(&self, replica: &Replica) -> io::Result<MetricsSocket> {
+    /// Opens the socket for the next process of a replica. Without `dir`, it is abstract.
+    pub(super) fn listen(&self, replica: &Replica, dir: Option<&Path>) -> io::Result<MetricsSocket> {
         let name = format!("mosec-metrics-{:016x}", rand::random::<u64>());
-        let listener = UnixListener::bind(format!("\0{name}"))?;
+        let (listener, name) = match dir.map(|dir| dir.join(&name)) {
+            Some(path) => (UnixListener::bind(&path)?, path.to_string_lossy().into_owned()),
+            None => (UnixListener::bind(format!("\0{name}"))?, name),
+        };
         let new_publisher = || {
             Arc::new(AsyncMutex::new(Publisher {
                 labels: labels_of(replica),

@@ -122,6 +122,10 @@ pub(crate) struct TestNode {
 }
 
 impl TestNode {
+    pub(super) fn arena(&self) -> &mosec_shm_ring::Arena {
+        self.agent.arena.as_ref().unwrap()
+    }
+
     pub(crate) fn new() -> Self {
         Self::with_config(|_| {})
     }
@@ -175,7 +179,7 @@ impl TestNode {
         replace_socket: impl FnOnce(OwnedFd) -> OwnedFd,
     ) -> TestWorker {
         let (agent_channel, socket) =
-            AgentChannel::create(&self.agent.arena, Generation(1), &ChannelConfig::default()).unwrap();
+            AgentChannel::create(self.arena(), Generation(1), &ChannelConfig::default()).unwrap();
         agent_channel.send_hello("{}").unwrap();
         let (channel, _) = WorkerChannel::attach(replace_socket(socket), OnAgentExit::Report).unwrap();
         let worker = Arc::new(Worker::new(

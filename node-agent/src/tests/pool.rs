@@ -374,7 +374,7 @@ async fn requests_wait_while_shared_memory_is_full() {
     fill_worker(&upstream, &pool);
     let batch = || vec![Bytes::from(vec![0; 1 << 10]); MAX_BATCH_SIZE];
     let _outcomes = [(); 4].map(|()| upstream.send_bytes(&pool, 0, batch()));
-    let used: Vec<_> = std::iter::from_fn(|| node.agent.arena.alloc(1).ok()).collect();
+    let used: Vec<_> = std::iter::from_fn(|| node.arena().alloc(1).ok()).collect();
     finish_running(&worker);
     let one = (FailureCause::Rejected, MAX_BATCH_SIZE);
     assert_eq!(upstream.returned(), [one; DEPTH], "one for each attempt");

@@ -178,11 +178,11 @@ async fn a_large_payload_is_in_the_arena_only_once() {
     let batch = wait_for_batch(&worker).await;
     assert!(batch.items[0].to_vec() == text.as_bytes(), "the payload differs");
     let payload_block_bytes = 2 * MAX_INLINE_BYTES;
-    let used_bytes = node.agent.arena.stats().used_bytes;
+    let used_bytes = node.arena().stats().used_bytes;
     assert!((payload_block_bytes..2 * payload_block_bytes).contains(&used_bytes));
     worker.respond(&batch, &[(0, ErrorCode::Ok, "A")]);
     assert_eq!(link.response(number).await, (ErrorCode::Ok, "A".into()));
-    assert_eq!(node.agent.arena.stats().used_bytes, 0);
+    assert_eq!(node.arena().stats().used_bytes, 0);
 }
 
 #[tokio::test(start_paused = true)]

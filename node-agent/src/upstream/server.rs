@@ -43,7 +43,7 @@ pub async fn serve_link(
         mut receiver,
         ..
     } = connection;
-    receiver.use_arena(agent.arena.clone());
+    receiver.use_arena(agent.arenas());
     let mut windows = agent.windows.subscribe(upstream);
     let batches = Arc::<IncomingBatches>::default();
     let mut has_warned = false;

@@ -4,8 +4,8 @@
 //! process that uses it has ended, even if that process was killed. All pages are allocated at the start, so a full
 //! `/dev/shm` causes an error at that point and not a SIGBUS later.
 //!
-//! A worker could still cause a SIGBUS in the agent by truncating a segment from `/dev/shm`. The agent trusts its
-//! workers not to do this, because they run on the same node as the same user.
+//! A worker could still cause a SIGBUS in the agent by truncating a segment from `/dev/shm`. An agent that isolates its
+//! workers therefore uses anonymous memory, whose size is sealed.
 
 mod names;
 

@@ -37,7 +37,7 @@ impl Worker {
                 // Other errors, such as too many open files, say nothing about the process.
                 let is_refused = matches!(error.kind(), ErrorKind::ConnectionRefused | ErrorKind::NotFound);
                 if is_refused && !self.refused.is_cancelled() {
-                    tracing::warn!(stage = %pool.stage, replica = %self.replica, address = %engine.address, %error, "cannot connect to a replica");
+                    tracing::warn!(stage = %pool.stage, replica = %self.replica, address = %engine.address.text, %error, "cannot connect to a replica");
                     pool.remove_worker(&self);
                     self.refused.cancel();
                 } else {

@@ -1,6 +1,8 @@
 //! Connects requests with an engine, which is an HTTP server of this node.
 
 use std::io;
+use std::os::fd::{AsRawFd as _, OwnedFd};
+use std::path::Path;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
@@ -8,6 +10,7 @@ use std::time::Duration;
 
 use bytes::Buf as _;
 use mosec_dispatch::{Payload, Tunnel};
+use rustix::fs::{CWD, Mode, OFlags, ResolveFlags};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _, ReadBuf};
 use tokio::net::{TcpStream, UnixStream};
 use tokio::sync::oneshot;
@@ -21,12 +24,42 @@ const RETRY_PAUSE: Duration = Duration::from_millis(5);
 /// An engine that accepts connections.
 #[derive(Debug, Clone)]
 pub(crate) struct Engine {
-    /// Path of a Unix socket, or `host:port`.
-    pub(crate) address: Arc<str>,
+    pub(crate) address: Arc<Address>,
     /// Maximum number of requests at the same time.
     pub(crate) max_concurrency: u32,
     /// `None` if no health check depends on the connections.
     pub(crate) activity: Option<Activity>,
+}
+
+/// The address on which an engine listens.
+#[derive(Debug)]
+pub(crate) struct Address {
+    /// Path of a Unix socket, or `host:port`.
+    pub(crate) text: String,
+    /// The file to which `text` refers, if the engine is isolated.
+    _socket: Option<OwnedFd>,
+}
+
+impl Address {
+    /// Checks an address that a process has reported. `own_dir`: directory of the process, if it is isolated.
+    ///
+    /// With a path or a link, an isolated process could make the agent send its pickles to a worker of another pipeline.
+    /// Its socket must therefore be in `own_dir`, and is opened only once.
+    pub(crate) fn new(text: String, own_dir: Option<&Path>) -> io::Result<Self> {
+        let Some(dir) = own_dir.filter(|_| text.starts_with('/')) else {
+            return Ok(Self { text, _socket: None });
+        };
+        let path = Path::new(&text);
+        if path.parent() != Some(dir) || path.file_name().is_none() {
+            return Err(io::Error::other(format!("{text} is not in {}", dir.display())));
+        }
+        let flags = OFlags::PATH | OFlags::CLOEXEC;
+        let socket = rustix::fs::openat2(CWD, path, flags, Mode::empty(), ResolveFlags::NO_SYMLINKS)?;
+        Ok(Self {
+            text: format!("/proc/self/fd/{}", socket.as_raw_fd()),
+            _socket: Some(socket),
+        })
+    }
 }
 
 /// The data of a request for a Python worker. Only the agent may send it, because workers unpickle the results of earlier
@@ -75,11 +108,11 @@ impl Engine {
     }
 
     async fn try_connect(&self) -> io::Result<Tunnel> {
-        if self.address.starts_with('/') {
-            let stream = UnixStream::connect(&*self.address).await?;
+        if self.address.text.starts_with('/') {
+            let stream = UnixStream::connect(&self.address.text).await?;
             return Ok(Box::new(stream));
         }
-        let stream = TcpStream::connect(&*self.address).await?;
+        let stream = TcpStream::connect(&self.address.text).await?;
         stream.set_nodelay(true)?;
         Ok(Box::new(stream))
     }
@@ -140,5 +173,38 @@ impl AsyncWrite for EngineConnection {
 
     fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         Pin::new(&mut self.stream).poll_shutdown(context)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::symlink;
+    use std::os::unix::net::{UnixListener, UnixStream};
+
+    use super::*;
+
+    #[test]
+    fn an_isolated_engine_cannot_lead_the_agent_to_another_socket() {
+        let root = tempfile::tempdir().unwrap();
+        let path = |name: &str| root.path().canonicalize().unwrap().join(name);
+        let address =
+            |name: &str, dir: &str| Address::new(path(name).display().to_string(), Some(&path(dir)));
+        std::fs::create_dir(path("own")).unwrap();
+        let [own, _other] = ["own/s", "s"].map(|name| UnixListener::bind(path(name)).unwrap());
+        symlink(path("s"), path("own/link")).unwrap();
+        symlink(path(""), path("linked")).unwrap();
+        for (name, dir) in [
+            ("s", "own"),
+            ("own/../s", "own"),
+            ("own/link", "own"),
+            ("linked/s", "linked"),
+        ] {
+            assert!(address(name, dir).is_err(), "{name}");
+        }
+        let checked = address("own/s", "own").unwrap();
+        std::fs::rename(path("own/link"), path("own/s")).unwrap();
+        let _client = UnixStream::connect(&checked.text).unwrap();
+        own.set_nonblocking(true).unwrap();
+        own.accept().unwrap();
     }
 }

@@ -2,10 +2,13 @@
 //!
 //! A server that handles one request at a time does not respond to health checks while it streams.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
+
+use rustix::fs::{Mode, OFlags};
+use rustix::io::Errno;
 
 /// File in the directory of an engine. `engine_process.py` deletes it when it has seen it.
 const FILE_NAME: &str = ".active";
@@ -26,11 +29,44 @@ impl Activity {
             // This is shorter than the pause between two health checks.
             tokio::time::sleep(MAX_INTERVAL.min(timeout / 4)).await;
             if self.0.swap(false, Ordering::Relaxed) {
-                let path = dir.join(FILE_NAME);
-                if let Ok(Err(error)) = tokio::task::spawn_blocking(|| std::fs::File::create(path)).await {
+                let dir = dir.clone();
+                if let Ok(Err(error)) = tokio::task::spawn_blocking(move || create_file(&dir)).await {
                     tracing::debug!(%error, "cannot report the activity of an engine");
                 }
             }
         }
+    }
+}
+
+/// Creates the file unless it exists. Follows no link that the engine has put in its place or in that of `dir`.
+fn create_file(dir: &Path) -> Result<(), Errno> {
+    let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+    let dir = rustix::fs::open(dir, flags, Mode::empty())?;
+    let flags = OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
+    match rustix::fs::openat(dir, FILE_NAME, flags, Mode::RUSR) {
+        Ok(_) | Err(Errno::EXIST) => Ok(()),
+        Err(error) => Err(error),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::symlink;
+
+    use super::*;
+
+    #[test]
+    fn links_of_an_engine_are_not_followed() {
+        let root = tempfile::tempdir().unwrap();
+        let path = |name: &str| root.path().join(name);
+        std::fs::create_dir(path("engine")).unwrap();
+        std::fs::write(path("key"), "key").unwrap();
+        symlink(path("key"), path("engine/.active")).unwrap();
+        symlink(root.path(), path("link")).unwrap();
+        create_file(&path("engine")).unwrap();
+        assert_eq!(std::fs::read(path("key")).unwrap(), b"key");
+        assert!(create_file(&path("link")).is_err() && !path(FILE_NAME).exists());
+        create_file(root.path()).unwrap();
+        assert!(path(FILE_NAME).exists());
     }
 }

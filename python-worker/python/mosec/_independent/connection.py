@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import os
+import socket
 import struct
 import threading
 from collections.abc import Awaitable, Callable, Sequence
@@ -21,6 +22,8 @@ from mosec.worker import INGRESS, Worker, decode_without_body, header_names, wor
 
 # Start of a connection: the flags and the length of the payload that follows.
 _INPUT_HEADER = struct.Struct("<IQ")
+# The process id, the user and the group of the other end of a socket.
+_CREDENTIALS = struct.Struct("iII")
 # Maximum size of the head of a request. Gateways accept 64 KiB from clients, and add some headers.
 _MAX_HEAD_BYTES = 128 * 1024
 # Maximum number of unread bytes before a worker waits for the client.
@@ -164,12 +167,17 @@ async def serve_requests(channel: Any, worker: Worker, handle: Callable[[Exchang
     loop = asyncio.get_running_loop()
     stopped = asyncio.Event()
     exchanges: dict[Any, Exchange] = {}  # by task
+    agent = int(os.environ.get("MOSEC_WORKER_AGENT_PID", 0))  # set if the agent isolates pipelines
 
     def wait_for_stop() -> None:
         channel.next_batch()  # the worker gets no batches, so this only returns when it has to stop
         loop.call_soon_threadsafe(stopped.set)
 
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        # Payloads may be pickles, and before Linux 7.1, other pipelines can connect to the socket.
+        if agent and _peer_process(writer) != agent:
+            writer.close()
+            return
         try:
             exchange = await _read_request(reader, writer, worker)
         except (asyncio.IncompleteReadError, ConnectionError):
@@ -195,6 +203,11 @@ async def serve_requests(channel: Any, worker: Worker, handle: Callable[[Exchang
         exchange.close()
     if exchanges:
         await asyncio.wait(list(exchanges), timeout=CLEAN_UP_SECONDS)
+
+
+def _peer_process(writer: asyncio.StreamWriter) -> int:
+    credentials = writer.get_extra_info("socket").getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
+    return int(_CREDENTIALS.unpack(credentials)[0])
 
 
 async def _close_after_disconnect(reader: asyncio.StreamReader, exchange: Exchange) -> None:

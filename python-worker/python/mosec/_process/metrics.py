@@ -44,7 +44,7 @@ class _Exporter:
     """Sends pages from a thread of its own, because the main thread may wait for requests or run a long one."""
 
     def __init__(self, socket_name: str) -> None:
-        self._address = f"\0{socket_name}"
+        self._address = socket_name if socket_name.startswith("/") else f"\0{socket_name}"
         self._pid = os.getpid()
         self._thread = threading.Thread(target=self._run, name="mosec-metrics", daemon=True)
         self._is_ending = threading.Event()

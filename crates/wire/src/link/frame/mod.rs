@@ -316,7 +316,7 @@ pub struct Header {
     pub body_bytes: usize,
     items: usize,
     batch: u64,
-    stage: StageKey,
+    pub(crate) stage: StageKey,
 }
 
 impl Header {

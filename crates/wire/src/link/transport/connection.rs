@@ -11,7 +11,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt as _, StreamExt as _};
-use mosec_shm_ring::Arena;
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _, DuplexStream, duplex};
 use tokio::sync::Notify;
@@ -21,7 +20,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::close_code::{CloseCode, close, link_error};
 use super::config::{MAX_INLINE_BYTES, WRITE_TIMEOUT};
-use super::large_frame::read_only_frame;
+use super::large_frame::{Arenas, read_only_frame};
 use super::reader::{FrameReader, ReadError};
 use super::tcp::{LinkTcp, MAX_QUIC_BODY_BYTES, TcpConnection, TcpReceiver};
 use super::tunnel::{self, TunnelListener};
@@ -253,7 +252,7 @@ pub struct FrameReceiver {
     tcp: TcpReceiver,
     max_body_bytes: usize,
     quic: Option<quinn::Connection>,
-    arena: Option<Arena>,
+    arena: Option<Arenas>,
 }
 
 impl FrameReceiver {
@@ -262,8 +261,8 @@ impl FrameReceiver {
     ///
     /// A payload uses memory before it has arrived, and the peer may never send the rest. The arena is therefore only used
     /// while half of it stays free. Otherwise, payloads are in private memory.
-    pub fn use_arena(&mut self, arena: Arena) {
-        self.arena = Some(arena);
+    pub fn use_arena(&mut self, arena: impl Into<Arenas>) {
+        self.arena = Some(arena.into());
     }
 
     /// Returns the next frame, or `None` if the peer has closed the link and all its frames have been received.

@@ -4,14 +4,40 @@
 //! them, and everything else into private memory.
 
 use std::io;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use mosec_shm_ring::{Arena, Extent, Slice};
+use mosec_types::StageKey;
 use quinn::RecvStream;
 
 use super::config::MAX_INLINE_BYTES;
 use super::reader::{ReadError, max_growth};
 use crate::link::frame::{Frame, FrameError, HEADER_BYTES, Header, Kind};
+
+/// The shared memory in which the large payloads of batches are received.
+#[derive(Clone)]
+pub enum Arenas {
+    /// All stages use this arena.
+    Shared(Arena),
+    /// The function returns the arena of a stage, if it has one. Workers of other stages may have no access to it.
+    ByStage(Arc<dyn Fn(StageKey) -> Option<Arena> + Send + Sync>),
+}
+
+impl Arenas {
+    fn select(self, stage: StageKey) -> Option<Arena> {
+        match self {
+            Self::Shared(arena) => Some(arena),
+            Self::ByStage(find) => find(stage),
+        }
+    }
+}
+
+impl From<Arena> for Arenas {
+    fn from(arena: Arena) -> Self {
+        Self::Shared(arena)
+    }
+}
 
 /// A stream from which large frames are read.
 pub(super) trait Source: Send {
@@ -37,7 +63,7 @@ impl Source for RecvStream {
 pub(super) async fn read_only_frame(
     mut stream: RecvStream,
     max_body_bytes: usize,
-    arena: Option<Arena>,
+    arena: Option<Arenas>,
 ) -> Result<Frame, ReadError> {
     let frame = read_frame(&mut stream, max_body_bytes, arena).await?;
     match Source::read(&mut stream, usize::MAX, |_| ()).await? {
@@ -50,15 +76,16 @@ pub(super) async fn read_only_frame(
 pub(super) async fn read_frame(
     stream: &mut impl Source,
     max_body_bytes: usize,
-    arena: Option<Arena>,
+    arena: Option<Arenas>,
 ) -> Result<Frame, ReadError> {
     let mut header = Vec::new();
     read_until(stream, &mut header, HEADER_BYTES).await?;
     let header = header.first_chunk().ok_or(FrameError::Truncated)?;
     let header = Header::decode(header, max_body_bytes)?;
-    match arena {
-        Some(arena) if header.kind == Kind::Batch => read_batch(stream, &header, &arena).await,
-        _ => {
+    let arena = arena.filter(|_| header.kind == Kind::Batch);
+    match arena.and_then(|arenas| arenas.select(header.stage)) {
+        Some(arena) => read_batch(stream, &header, &arena).await,
+        None => {
             let mut body = Vec::new();
             read_until(stream, &mut body, header.body_bytes).await?;
             Ok(header.decode_body(&Bytes::from(body))?)

@@ -26,6 +26,7 @@ pub use close_code::CloseCode;
 pub use config::{ALPN, ListenerConfig, MAX_INLINE_BYTES, ResetSecret, Settings};
 pub use connection::{Connection, FrameReceiver, FrameSender, OnWritten, in_memory};
 pub use connector::QuicConnector;
+pub use large_frame::Arenas;
 pub use listener::QuicListener;
 pub use socket::LinkSocket;
 pub use tunnel::{IncomingTunnel, TunnelListener, TunnelStream};

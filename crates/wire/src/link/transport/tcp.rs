@@ -18,7 +18,6 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::Bytes;
-use mosec_shm_ring::Arena;
 use parking_lot::Mutex;
 use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{AsyncBufRead as _, AsyncReadExt as _, AsyncWrite as _, AsyncWriteExt as _};
@@ -29,7 +28,7 @@ use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
 use tracing::debug;
 
 use super::config::{HANDSHAKE_TIMEOUT, WRITE_TIMEOUT};
-use super::large_frame::{Source, read_frame};
+use super::large_frame::{Arenas, Source, read_frame};
 use super::reader::ReadError;
 use crate::link::BoxFuture;
 use crate::link::frame::{Frame, FrameBuffer};
@@ -175,7 +174,7 @@ impl TcpConnection {
         mut self: Arc<Self>,
         has_data: io::Result<bool>,
         max_body_bytes: usize,
-        arena: Option<Arena>,
+        arena: Option<Arenas>,
     ) -> Result<Option<Frame>, ReadError> {
         let frame = match has_data {
             Ok(true) => read_frame(&mut self, max_body_bytes, arena).await.map(Some),
@@ -240,7 +239,7 @@ impl TcpReceiver {
     pub(super) async fn next(
         &mut self,
         max_body_bytes: usize,
-        arena: Option<&Arena>,
+        arena: Option<&Arenas>,
     ) -> Option<Result<Frame, ReadError>> {
         loop {
             if let Some(frame) = &mut self.frame {
@@ -265,7 +264,7 @@ impl TcpReceiver {
     pub(super) async fn next_of_closed_link(
         &mut self,
         max_body_bytes: usize,
-        arena: Option<&Arena>,
+        arena: Option<&Arenas>,
     ) -> Option<Result<Frame, ReadError>> {
         self.tcp.connection.get()?;
         self.next(max_body_bytes, arena).await

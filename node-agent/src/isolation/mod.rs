@@ -1,0 +1,219 @@
+//! Keeps the code of a pipeline away from the files of the agent and of other pipelines (ADR 47, docs/security.md).
+//!
+//! Each worker, engine and installer starts in a [`Sandbox`]. It may read everything except the hidden paths, and write
+//! only to directories of its pipeline. [`rules`] selects the paths, and [`kernel`] turns them into a Landlock ruleset.
+//! [`home`] and [`temp`] create the directories of a pipeline.
+//!
+//! The agent must not follow a link in a directory that a pipeline can write to.
+
+mod home;
+mod kernel;
+mod rules;
+mod temp;
+
+use std::ffi::{OsStr, OsString};
+use std::io;
+use std::os::fd::OwnedFd;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use anyhow::Context as _;
+use mosec_types::PipelineName;
+use tokio::process::Command;
+
+use self::home::Homes;
+use self::rules::{Paths, resolve};
+use self::temp::TempDirs;
+use crate::host::inherited_env::InheritedEnv;
+
+/// Directory in the agent's home that has the home of each pipeline.
+const HOMES: &str = "mosec-pipelines";
+/// Directories in which distributions store core dumps, which contain the memory of the agent or of workers.
+const CORE_DUMPS: [&str; 3] = ["/var/crash", "/var/lib/apport", "/var/lib/systemd/coredump"];
+/// Entries of the agent's home that stay readable if it is also the data directory, as in the images.
+const HOME_ENTRIES: [&str; 5] = [".cache", ".config", ".local", ".netrc", ".pip"];
+/// Variable with the id of the only process from which a worker accepts connections.
+const AGENT_VARIABLE: &str = "MOSEC_WORKER_AGENT_PID";
+/// Explains the limits of an isolated process.
+pub(crate) const HINT: &str = "this node isolates pipelines: write to $HOME, $TMPDIR or the uploaded directory, or \
+                               allow another directory with --worker-write of the agent";
+
+/// Whether an agent isolates pipelines.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
+pub(crate) enum Mode {
+    /// Workers can do everything that the agent can do
+    Off,
+    /// Isolate if the kernel supports it, otherwise log a warning
+    Auto,
+    /// Isolate, or refuse to start
+    Required,
+}
+
+/// Settings of the isolation. Paths may be relative.
+pub(crate) struct Settings {
+    pub(crate) mode: Mode,
+    pub(crate) data_dir: PathBuf,
+    /// Paths that pipelines must not read, in addition to the data directory.
+    pub(crate) hidden: Vec<PathBuf>,
+    /// Directories that all pipelines may write to.
+    pub(crate) writable: Vec<PathBuf>,
+}
+
+/// Creates the sandboxes of a node. Clones share its directories.
+#[derive(Debug, Clone)]
+pub struct Isolation(Arc<Inner>);
+
+#[derive(Debug)]
+struct Inner {
+    paths: Paths,
+    agent_home: PathBuf,
+    secrets_dir: PathBuf,
+    homes: Homes,
+    temp_dirs: TempDirs,
+}
+
+impl Isolation {
+    /// Checks the kernel and the settings, and logs the result. Returns `None` if pipelines are not isolated.
+    pub(crate) fn open(settings: Settings) -> anyhow::Result<Option<Self>> {
+        match (settings.mode, kernel::is_supported()) {
+            (Mode::Off, _) => return Ok(None),
+            (Mode::Auto, false) => {
+                tracing::warn!(
+                    "pipelines are not isolated, so workers can read the key of this agent: {}",
+                    kernel::NEEDS
+                );
+                return Ok(None);
+            }
+            (Mode::Required, false) => anyhow::bail!("cannot isolate pipelines: {}", kernel::NEEDS),
+            (_, true) => {}
+        }
+        let data_dir = resolve(&settings.data_dir)?;
+        let agent_home = std::env::var_os("HOME").filter(|home| !home.is_empty());
+        let agent_home = agent_home.map_or(Ok(data_dir.clone()), |home| resolve(home.as_ref()))?;
+        let homes_dir = resolve(&agent_home.join(HOMES))?;
+        let homes = Homes::open(homes_dir.clone()).with_context(|| {
+            format!(
+                "cannot create {}: set HOME to a directory that the agent can write to",
+                homes_dir.display()
+            )
+        })?;
+        let temp_dirs =
+            TempDirs::open(&data_dir).context("cannot create a temporary directory for pipelines")?;
+        // systemd separates several directories with colons.
+        let runtime_dir =
+            std::env::var_os("RUNTIME_DIRECTORY").and_then(|dirs| std::env::split_paths(&dirs).next());
+        let secrets_dir = runtime_dir.unwrap_or_else(|| temp_dirs.root().to_owned());
+        let own = [&data_dir, &homes_dir, &secrets_dir, temp_dirs.root()].map(Path::to_owned);
+        let hidden = settings
+            .hidden
+            .into_iter()
+            .chain(own)
+            .chain(CORE_DUMPS.map(PathBuf::from));
+        let readable = HOME_ENTRIES.iter().filter(|_| agent_home == data_dir);
+        let readable = readable.map(|name| agent_home.join(name)).collect();
+        let paths = Paths::new(hidden, readable, &settings.writable)?;
+        tracing::info!(homes = %homes_dir.display(), "pipelines are isolated");
+        for gap in kernel::gaps() {
+            tracing::warn!("with this kernel, isolated workers can still {gap}");
+        }
+        if rustix::process::geteuid().is_root() {
+            tracing::warn!("isolation does not contain workers of root: run the agent as a user of its own");
+        }
+        Ok(Some(Self(Arc::new(Inner {
+            paths,
+            agent_home,
+            secrets_dir,
+            homes,
+            temp_dirs,
+        }))))
+    }
+
+    /// Returns the hidden directory for files with secrets. `/dev/shm` cannot be used, because all pipelines can read it.
+    /// To give a process its own subdirectory, pass that to [`Isolation::sandbox`].
+    pub fn secrets_dir(&self) -> &Path {
+        &self.0.secrets_dir
+    }
+
+    /// Returns a sandbox for processes of `pipeline`. `own`: existing directories that they may write to, in addition to
+    /// the home and the temporary directory of the pipeline.
+    pub(crate) async fn sandbox(
+        &self,
+        pipeline: &PipelineName,
+        mut own: Vec<PathBuf>,
+    ) -> io::Result<Sandbox> {
+        let (inner, pipeline) = (self.0.clone(), pipeline.clone());
+        let create = move || {
+            let home = inner.homes.ensure(&pipeline, &inner.agent_home, &inner.paths)?;
+            let temp_dir = inner.temp_dirs.ensure(&pipeline)?;
+            own.extend([home.clone(), temp_dir.clone()]);
+            Ok(Sandbox {
+                ruleset: Arc::new(kernel::create_ruleset(&inner.paths.rules(&own)?)?),
+                user_base: std::env::var_os("PYTHONUSERBASE")
+                    .unwrap_or_else(|| inner.agent_home.join(".local").into()),
+                home,
+                temp_dir,
+            })
+        };
+        tokio::task::spawn_blocking(create).await?
+    }
+}
+
+/// The limits of some processes of a pipeline.
+pub(crate) struct Sandbox {
+    ruleset: Arc<OwnedFd>,
+    home: PathBuf,
+    /// Directory of the pipeline for temporary files and sockets. The pipeline cannot replace it with a link.
+    pub(crate) temp_dir: PathBuf,
+    /// Directory of `pip install --user` for the agent's user, where `mosec` itself may be.
+    user_base: OsString,
+}
+
+impl Sandbox {
+    /// Confines a worker or an engine.
+    pub(crate) fn apply_to_worker(&self, command: &mut Command) {
+        self.apply(command)
+            .env("HOME", &self.home)
+            .env("PYTHONUSERBASE", &self.user_base)
+            .env(AGENT_VARIABLE, std::process::id().to_string());
+    }
+
+    /// Confines an installer. It keeps the agent's home, which has the settings of pip, uv and Git.
+    fn apply_to_installer(&self, command: &mut Command) {
+        self.apply(command)
+            .env("XDG_CACHE_HOME", self.home.join(".cache"))
+            // In a shared cache, one pipeline could replace the packages of another.
+            .env_remove("PIP_CACHE_DIR")
+            .env_remove("UV_CACHE_DIR");
+    }
+
+    fn apply<'a>(&self, command: &'a mut Command) -> &'a mut Command {
+        mosec_shm_ring::confine(command.as_std_mut(), self.ruleset.clone());
+        command.env("TMPDIR", &self.temp_dir)
+    }
+}
+
+/// Creates the commands that read or install the requirements of a pipeline.
+pub(crate) struct Launcher {
+    pub(crate) env: InheritedEnv,
+    /// `None` without isolation.
+    pub(crate) sandbox: Option<Sandbox>,
+}
+
+impl Launcher {
+    pub(crate) fn installer(&self, program: impl AsRef<OsStr>) -> Command {
+        let mut command = self.env.installer(program);
+        if let Some(sandbox) = &self.sandbox {
+            sandbox.apply_to_installer(&mut command);
+        }
+        command
+    }
+}
+
+/// Adds [`HINT`] to the error of an isolated process if it mentions a denied access.
+pub(crate) fn explain_denial(error: String) -> String {
+    if error.contains("Permission denied") || error.contains("PermissionError") {
+        format!("{} ({HINT})", error.trim_end())
+    } else {
+        error
+    }
+}
