@@ -21,6 +21,7 @@ use crate::logs::WorkerLogs;
 use crate::metrics::AgentMetrics;
 use crate::pool::Pool;
 use crate::pool::credit_windows::Windows;
+use crate::secrets::SecretStore;
 use crate::status::StatusBoard;
 
 /// A node agent. Clones share its state.
@@ -42,6 +43,8 @@ pub struct Agent {
     pub(crate) usage_metrics: Arc<UsageMetrics>,
     /// Prepares code bundles. If `None`, the agent only runs code from directories of this host.
     pub(crate) code: Option<CodeStore>,
+    /// If `None`, stages with secrets cannot start.
+    pub(crate) secrets: Option<SecretStore>,
     /// The worker logs. If `None`, workers write to the output of the agent.
     pub(crate) logs: Option<WorkerLogs>,
     pools: Arc<RwLock<HashMap<StageKey, Arc<Pool>>>>,
@@ -84,9 +87,22 @@ impl Agent {
             gpu_metrics: GpuMetrics::new(metrics_registry)?,
             usage_metrics: Arc::new(UsageMetrics::new(metrics_registry)?),
             code: None,
+            secrets: None,
             logs,
             pools: Arc::default(),
         })
+    }
+
+    /// Takes the secrets of a pipeline from the environment of this process.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error with the variables to set if a secret is missing.
+    pub fn read_secrets_from_environment(&mut self, spec: &PipelineSpec) -> anyhow::Result<()> {
+        if !spec.secret_names().is_empty() {
+            self.secrets = Some(SecretStore::from_environment(spec)?);
+        }
+        Ok(())
     }
 
     /// Returns the current status of each worker, and reports changes.

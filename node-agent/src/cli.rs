@@ -23,7 +23,7 @@ use crate::host::claim::HostResources;
 use crate::host::inherited_env::{InheritedEnv, parse_pattern};
 use crate::isolation::{self, Isolation, Mode};
 use crate::logs::LogLimits;
-use crate::{host, old_names};
+use crate::{host, old_names, secrets};
 
 /// Label that shows whether a node isolates pipelines. Nodes with `--isolation off` do not get it.
 const ISOLATION_LABEL: &str = "isolation";
@@ -150,7 +150,7 @@ fn isolation_settings(args: &Args) -> anyhow::Result<Option<isolation::Settings>
     }
     // The key may be a link to another directory.
     let mut hidden = vec![args.identity.clone(), args.identity.join("key.pem")];
-    hidden.extend(args.worker_hide.iter().cloned());
+    hidden.extend(args.worker_hide.iter().cloned().chain(secrets::runtime_dir()));
     if let Some(token) = args.join_token.as_deref().filter(|token| !token.is_empty()) {
         match token.strip_prefix('@') {
             Some(file) => hidden.push(file.into()),

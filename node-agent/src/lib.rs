@@ -7,6 +7,7 @@
 //! - [`code`] provides the bundles and Python environments in which workers run.
 //! - [`gpus`] finds the GPUs that the node may use, and notices their loss.
 //! - [`isolation`] keeps workers and installers away from the files of the agent and of other pipelines.
+//! - [`secrets`] gives workers and installers their secrets, and masks them in all output.
 //! - [`logs`] stores the logs of workers, and sends them to the control plane on request.
 //! - [`host`] measures and limits what workers use of the machine.
 
@@ -23,6 +24,7 @@ mod metrics;
 mod old_names;
 mod pool;
 mod reconcile;
+mod secrets;
 mod status;
 mod supervisor;
 mod tasks;
@@ -40,4 +42,5 @@ pub use host::inherited_env::{InheritedEnv, KEYS_VARIABLE};
 pub use isolation::Isolation;
 pub use logs::LogLimits;
 pub use pool::credit_windows::Upstream;
+pub use secrets::{Mask, mask_of_this_worker};
 pub use upstream::server::serve_link;

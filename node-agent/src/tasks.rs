@@ -19,6 +19,7 @@ use crate::host::usage::{MEASURE_INTERVAL, Meter};
 use crate::pool::credit_windows::Upstream;
 use crate::pool::queue::PoolTarget;
 use crate::reconcile;
+use crate::secrets::SecretStore;
 
 /// Interval of [`Agent::run_maintenance`].
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(1);
@@ -61,8 +62,11 @@ impl Agent {
                 stop.clone(),
             ))
         });
+        let sync_secrets =
+            |store: SecretStore| store.sync_with_topology(self.config.node.clone(), topology.clone());
+        let secrets_task = self.secrets.clone().map(sync_secrets).map(tokio::spawn);
         reconcile::follow_topology(self.clone(), topology, links, stop, evict).await;
-        for task in background_tasks {
+        for task in background_tasks.into_iter().chain(secrets_task) {
             task.abort();
         }
         if let Some(code_task) = code_task {

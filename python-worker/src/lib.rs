@@ -1,5 +1,5 @@
-//! The extension `mosec._native`: the `channel` of a worker, the `json` encoder, the `embedded` server, the
-//! `commands` and their grammars of `units`.
+//! The extension `mosec._native`: the `channel` of a worker, the mask for its `secrets`, the `json` encoder, the
+//! `embedded` server, the `commands` and their grammars of `units`.
 //!
 //! Contains only the Python bindings. The implementations are in `mosec-shm-ring`, the gateway, the agent and
 //! `mosectl`.
@@ -8,6 +8,7 @@ mod channel;
 mod commands;
 mod embedded;
 mod json;
+mod secrets;
 mod units;
 
 use pyo3::prelude::*;
@@ -30,6 +31,8 @@ mod _native {
     use super::json::encode_json;
     #[pymodule_export]
     use super::json::indent::indent_json;
+    #[pymodule_export]
+    use super::secrets::{mask_secrets, remember_secrets};
     #[pymodule_export]
     use super::units::{parse_bool, parse_choice, parse_number, parse_parts, parse_size, parse_time};
 

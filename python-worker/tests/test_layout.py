@@ -21,8 +21,8 @@ def test_only_these_modules_and_names_are_public() -> None:
         "testing upload worker"
     )
     assert " ".join(mosec.__all__) == (
-        "ClientError Context DecodingError Done EncodingError HTTPError Response Runtime SSEWorker Server ServerError "
-        "StepWorker Upload ValidationError Worker get_logger"
+        "ClientError Context DecodingError Done EncodingError HTTPError Response Runtime SSEWorker Secret Server "
+        "ServerError StepWorker Upload ValidationError Worker get_logger"
     )
 
 

@@ -40,7 +40,7 @@ KEYWORD_PARAMETERS = ["name=None", "args=None", "gpus=0", "gpu_memory=0", "cpus=
         Difference("api / all", ANY, lambda names: "Context" in names, ADDITIONAL),
         *(
             Difference(f"api / bases / {name}", ABSENT, ANY, ADDITIONAL)
-            for name in ("Context", "Done", "HTTPError", "Response", "StepWorker", "Upload")
+            for name in ("Context", "Done", "HTTPError", "Response", "Secret", "StepWorker", "Upload")
         ),
         *(
             Difference(f"api / parameters / {name}", ANY, lambda names, new=new: names[-len(new) :] == new, ADDITIONAL)

@@ -26,6 +26,8 @@ pub struct Options {
     pub cert_ttl: Option<&'static str>,
     /// Names of the agents. The label `zone` of each agent is its name.
     pub agents: Vec<&'static str>,
+    /// Additional environment variables of the members.
+    pub member_env: Vec<(&'static str, &'static str)>,
     /// Additional environment variables of the agents.
     pub agent_env: Vec<(&'static str, &'static str)>,
     /// Additional environment variables of the gateways.
@@ -39,6 +41,7 @@ impl Default for Options {
             gateways: 1,
             cert_ttl: None,
             agents: vec!["a", "b"],
+            member_env: Vec::new(),
             agent_env: Vec::new(),
             gateway_env: Vec::new(),
         }
@@ -79,6 +82,7 @@ pub struct Cluster {
     /// HTTP addresses of the gateways.
     gateway_addresses: Vec<String>,
     cert_ttl: Option<&'static str>,
+    member_env: Vec<(&'static str, &'static str)>,
     agent_env: Vec<(&'static str, &'static str)>,
     gateway_env: Vec<(&'static str, &'static str)>,
     dir: TempDir,
@@ -102,11 +106,13 @@ impl Cluster {
             advertised_addresses: BTreeMap::new(),
             gateway_addresses: Vec::new(),
             cert_ttl: options.cert_ttl,
+            member_env: options.member_env,
             agent_env: options.agent_env,
             gateway_env: options.gateway_env,
             dir,
         };
         cluster.run_mosectl(&["ca", "init", "--dir", &cluster.path("ca")])?;
+        std::fs::write(cluster.path("secrets.key"), "5e".repeat(32))?;
         // The prefix avoids a conflict with a process of the same name.
         cluster.issue_certificate_to("operator", "tests", "operator-tests")?;
         for id in 1..=options.members as u64 {
@@ -515,7 +521,9 @@ impl Cluster {
     }
 
     fn start_daemon(&self, name: &str, program: &str, args: &[String]) -> anyhow::Result<Daemon> {
-        Daemon::start(name, self.dir.path(), &binary(program), args)
+        let key = self.path("secrets.key");
+        let env = [&[("MOSEC_SECRETS_KEY", key.as_str())], &self.member_env[..]].concat();
+        Daemon::start_with_env(name, self.dir.path(), &binary(program), args, &env)
     }
 
     /// Creates the token or certificate that a process needs to connect to the cluster.

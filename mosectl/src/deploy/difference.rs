@@ -43,6 +43,9 @@ fn to_manifest_keys(spec: &PipelineSpec) -> serde_json::Result<Value> {
         }
         fields.insert("anti_affinity".into(), names(&stage.anti_affinity));
         fields.insert("args".into(), args_as_texts(stage));
+        let secrets = stage.secrets.iter();
+        let secrets = secrets.map(|(variable, used)| (variable, used.to_string()));
+        fields.insert("secrets".into(), secrets.collect());
         if stage.has_one_env() {
             fields.insert("env".into(), json!(stage.env.first().unwrap_or(&BTreeMap::new())));
         }
@@ -288,6 +291,19 @@ mod tests {
             compare_specs(&with("torch==2.7", "y"), &with("torch==2.8", "z")).unwrap(),
             expected
         );
+    }
+
+    #[test]
+    fn secrets_are_shown_by_their_names() {
+        let with = |env: &str| spec(&format!("  - {{name: a, worker: 'm:A', env: {env}}}\n"));
+        let before = with("{A: plain, B: {secret: old}}");
+        let after = with("{A: {secret: hf}, B: {secret_file: new}}");
+        let expected = [
+            "- stages.a.env.A: (hidden)",
+            "~ stages.a.secrets.B: secret:old -> secret_file:new",
+            "+ stages.a.secrets.A: secret:hf",
+        ];
+        assert_eq!(compare_specs(&before, &after).unwrap(), expected);
     }
 
     #[test]

@@ -8,6 +8,7 @@ pub(crate) mod difference;
 pub(crate) mod features;
 pub(crate) mod follow;
 pub(crate) mod load;
+mod plain_tokens;
 mod requirements;
 mod resets;
 mod rollout_deadline;
@@ -35,6 +36,7 @@ pub(crate) async fn prepare(
     options: &SpecOptions,
 ) -> Result<(PipelineSpec, Option<Packed>)> {
     let mut spec = load_spec(file, options)?;
+    print_to_stderr(&plain_tokens::warnings(&spec));
     keep_existing_name(cluster, file, options, &mut spec).await?;
     features::check(cluster, &spec).await?;
     let packed = options.pack(&mut spec)?;

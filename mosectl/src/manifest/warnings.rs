@@ -91,8 +91,8 @@ fn env_reference(node: &Node) -> Option<String> {
     let (name, _) = variables.find(|(_, value)| text(value).is_some_and(is_reference))?;
     let name = &name.text;
     Some(format!(
-        "variables in the value of {name} are not replaced, so workers get it with the `$`: write the value itself, or \
-         remove {name} here and start the agents with this variable and `--worker-env {name}`"
+        "variables in the value of {name} are not replaced, so workers get it with the `$`: write the value itself, \
+         use {{secret: NAME}}, or remove {name} here and start the agents with this variable and `--worker-env {name}`"
     ))
 }
 

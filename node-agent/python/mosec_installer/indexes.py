@@ -40,6 +40,11 @@ def without_credentials(url: str) -> str:
     return re.sub(r"//[^/]*@", "//", url).rstrip("/")
 
 
+def without_names(urls: str) -> str:
+    """Removes the names that may precede the URLs in a variable of uv."""
+    return re.sub(r"(^| )[\w.-]+=", r"\1", urls)
+
+
 def indexes_in(table: Mapping[str, Any]) -> list[dict[str, Any]]:
     """Returns the indexes in uv's settings, all in the form of `[[index]]`."""
     found = [dict(index) for index in table.get("index", [])]
@@ -114,8 +119,7 @@ class NodeIndexes:
             "find-links": " ".join([*own.get("UV_FIND_LINKS", "").split(","), *links]).strip(),
             "no-index": "1" if self._uv_file.get("no-index") or _is_true(own.get("UV_OFFLINE", "")) else "",
         }
-        # In variables, a name may precede the URL.
-        return {key: re.sub(r"(^| )[\w.-]+=", r"\1", value) for key, value in settings.items() if value}
+        return {key: without_names(value) for key, value in settings.items() if value}
 
 
 def _is_true(text: str) -> bool:

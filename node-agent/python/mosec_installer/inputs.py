@@ -18,6 +18,8 @@ from urllib.parse import unquote
 
 # Distributions with the package `mosec`. Workers always use the one of the node.
 RUNTIME_NAMES = ("mosec", "mosec-cluster")
+# A reference that pip and uv replace by the value of an environment variable.
+VARIABLE = re.compile(r"\$\{([A-Z0-9_]+)\}")
 
 _ARCHIVES = (".whl", ".zip", ".tar", ".tar.gz", ".tgz", ".tar.bz2", ".tar.xz")
 _NAMED_URL = re.compile(r"([\w.-]+)\s*(\[[^]]*\])?\s*@\s*(.+)")
@@ -62,7 +64,8 @@ class Inputs:
         self.unpinned: list[str] = []
         # Long names of the options in all files, such as `--index-url`.
         self.options: set[str] = set()
-        self.has_variables = False
+        # Names of the environment variables that lines refer to.
+        self.variables: set[str] = set()
         self.runtime_versions: dict[str, str] = {}
         self.missing_links: list[str] = []
         self._open_files: list[Path] = []
@@ -116,7 +119,7 @@ class Inputs:
         key = f"{len(self.texts)}/" + re.sub(r"[^\w.-]", "_", Path(label or "requirements").stem) + ".txt"
         result = self.texts[key] = []
         for number, line in _join_lines(lines):
-            self.has_variables |= "${" in line
+            self.variables.update(VARIABLE.findall(line))
             try:
                 if line.startswith("-") and not re.match("-e|--editable", line):
                     result += [self._add_option(name, value, directory) for name, value in _split_options(line)]

@@ -8,6 +8,7 @@ import sys
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
+from mosec_installer.credentials import Secrets
 from mosec_installer.environment import Environment
 from mosec_installer.indexes import NodeIndexes
 from mosec_installer.inputs import RUNTIME_NAMES, Inputs, InstallError, package_name
@@ -26,12 +27,22 @@ _FULL_DISK = re.compile("No space left on device|Disk quota exceeded")
 
 class Installer:
     def __init__(
-        self, tool: str, environment: Environment, work: Path, cache: Path | None, variables: Mapping[str, str]
+        self,
+        tool: str,
+        environment: Environment,
+        work: Path,
+        cache: Path | None,
+        variables: Mapping[str, str],
+        secrets: Secrets | None,
     ) -> None:
         """`work`: an empty directory for temporary files. `variables`: those of the service, for builds."""
         self.is_uv = tool == "uv"
         self.environment = environment
-        self.work = work
+        # The directory for requirements files, which may contain credentials.
+        self.work = secrets.work if secrets else work
+        self._secrets = None if self.is_uv else secrets
+        if secrets:
+            secrets.replace_node_indexes()
         self.indexes = NodeIndexes(os.environ)
         # Names of the packages that were built from source.
         self.built: set[str] = set()
@@ -41,6 +52,8 @@ class Installer:
         node = dict(os.environ) | ({} if self.is_uv else self.indexes.for_pip())
         # pip keeps all downloads in TMPDIR until it has installed them, and /tmp is often small.
         self._variables = defaults | node | dict(variables) | _FIXED_VARIABLES | {"TMPDIR": str(work / "tmp")}
+        if self._secrets:
+            self._variables |= self._secrets.for_pip(self._variables)
         # Builds without isolation find programs such as ninja there.
         self._variables["PATH"] = f"{environment.path}/bin:{os.environ.get('PATH', os.defpath)}"
         if cache is None:
@@ -62,7 +75,7 @@ class Installer:
             flags += [line.replace(" ", "=", 1) for line in lines if re.match("--trusted-host |--pre$", line)]
             (self.work / name).parent.mkdir()
             # Without the byte order mark, pip would use the encoding of the locale.
-            text = "\n".join(lines) + "\n"
+            text = self._to_text(lines)
             (self.work / name).write_text(text, "utf-8" if text.isascii() else "utf-8-sig")
         self.install([*dict.fromkeys(flags), "-r", self.work / next(iter(inputs.texts))], inputs.options, directory)
         if unhashable:
@@ -109,8 +122,13 @@ class Installer:
         """Writes a temporary requirements file."""
         self._files += 1
         path = self.work / f"requirements-{self._files}.txt"
-        path.write_text("\n".join(lines) + "\n", "utf-8")
+        path.write_text(self._to_text(lines), "utf-8")
         return path
+
+    def _to_text(self, lines: list[str]) -> str:
+        if secrets := self._secrets:
+            lines = [secrets.move_to_netrc(line) if _INDEX_OPTION.match(line) else line for line in lines]
+        return "\n".join(lines) + "\n"
 
     def run(
         self, command: Sequence[str | Path], directory: Path | None = None, variables: Mapping[str, str] | None = None

@@ -9,6 +9,7 @@ from importlib.metadata import Distribution
 from pathlib import Path
 from typing import Any
 
+from mosec_installer.credentials import Secrets
 from mosec_installer.environment import Environment
 from mosec_installer.inputs import Inputs, InstallError
 from mosec_installer.installer import Installer
@@ -17,6 +18,8 @@ from mosec_installer.uv_lock import LockedProject
 
 # Maximum number of unpinned requirements in a result, which has a limited size.
 _MAX_UNPINNED = 8
+# The same for variables.
+_MAX_VARIABLES = 100
 
 
 def main(text: str) -> None:
@@ -30,8 +33,12 @@ def main(text: str) -> None:
 
 def inspect(request: dict[str, Any]) -> dict[str, Any]:
     inputs, _ = _read(request, Path(request["dir"]))
-    unpinned = inputs.unpinned[:_MAX_UNPINNED]
-    return {"digest": inputs.digest(), "has_directory": inputs.has_directory, "unpinned": unpinned}
+    return {
+        "digest": inputs.digest(),
+        "has_directory": inputs.has_directory,
+        "unpinned": inputs.unpinned[:_MAX_UNPINNED],
+        "variables": sorted(inputs.variables)[:_MAX_VARIABLES],
+    }
 
 
 def install(request: dict[str, Any], target: dict[str, Any]) -> dict[str, Any]:
@@ -43,7 +50,8 @@ def install(request: dict[str, Any], target: dict[str, Any]) -> dict[str, Any]:
         inputs, project = _read(request, shutil.copytree(inputs.root, path / "source", symlinks=True))
     work = path / "work"
     work.mkdir(mode=0o700)
-    installer = Installer(target["tool"], environment, work, cache, target["variables"])
+    secrets = Secrets(*target["secrets"]) if target.get("secrets") else None
+    installer = Installer(target["tool"], environment, work, cache, target["variables"], secrets)
     if not installer.is_uv:
         environment.declare_runtime(inputs.runtime_versions)
     try:
@@ -58,7 +66,12 @@ def install(request: dict[str, Any], target: dict[str, Any]) -> dict[str, Any]:
     environment.add_base_programs()
     built = _remember_builds(installer.built, cache)
     has_build = any(name in built or _is_from_source(found) for name, found in environment.installed().items())
-    return {"uses_variables": inputs.has_variables or has_build}
+    if secrets:
+        # These files have the URL of a package after its variables are replaced.
+        for origin in environment.site.glob("*.dist-info/direct_url.json"):
+            if not json.loads(origin.read_bytes())["url"].startswith("file:"):
+                origin.unlink()
+    return {"uses_variables": bool(inputs.variables) or has_build}
 
 
 def _read(request: dict[str, Any], root: Path) -> tuple[Inputs, LockedProject | UnlockedProject | None]:

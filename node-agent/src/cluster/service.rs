@@ -12,7 +12,7 @@ use mosec_telemetry::{Admin, register_identity, register_process};
 use mosec_types::reach::MAX_UNREACHABLE;
 use mosec_types::{Capacity, Incarnation};
 use mosec_wire::control::{
-    ClientConfig, ControlClient, Heartbeats, Registration, TopologyCache, renew_periodically,
+    ClientConfig, ControlClient, ControlError, Heartbeats, Registration, TopologyCache, renew_periodically,
 };
 use mosec_wire::link::BoxFuture;
 use mosec_wire::link::transport::{ListenerConfig, QuicConnector, QuicListener, ResetSecret, Settings};
@@ -30,8 +30,10 @@ use crate::code::{CodeStore, FetchBundle};
 use crate::config::Config;
 use crate::host::claim::{DataDir, HostResources};
 use crate::host::memory_limit::prepare_memory_limits;
+use crate::isolation::Isolation;
 use crate::logs::publish_logs;
 use crate::pool::credit_windows::Upstream;
+use crate::secrets::{FetchSecrets, FilesRoot, NodeKey, SecretError, SecretStore};
 use crate::upstream::server::serve_link;
 
 /// Time between heartbeats. After three missed ones, the control plane marks the node as suspect.
@@ -124,6 +126,12 @@ impl Service {
             .as_ref()
             .map(|path| TopologyCache::open(path, &options.identity.current()))
             .transpose()?;
+        let secrets = SecretStore::open(
+            fetch_secrets_from(control.clone()),
+            NodeKey::load(options.identity_dir.as_deref(), &options.identity.current()),
+            data_path.as_deref(),
+            FilesRoot::choose(options.config.isolation.as_ref().map(Isolation::hidden_temp_dir)),
+        );
         let (code_dir, temp_code_dir) = match options.code_dir.or(data_path) {
             Some(dir) => (dir, None),
             None => {
@@ -142,6 +150,7 @@ impl Service {
             code.with_context(|| format!("cannot store code in the directory {}", code_dir.display()))?;
         let mut agent = Agent::build(options.config, registry, &metrics)?;
         agent.code = Some(code);
+        agent.secrets = Some(secrets);
         Ok(Self {
             agent,
             listener,
@@ -248,6 +257,24 @@ fn fetch_bundles_from(control: ControlClient) -> FetchBundle {
         async move {
             let bytes = control.get_bundle(&id, mosec_bundle::MAX_BYTES).await;
             bytes.map_err(|error| error.to_string())
+        }
+        .boxed()
+    })
+}
+
+/// Returns a function that gets the secrets of a stage from the control plane.
+fn fetch_secrets_from(control: ControlClient) -> FetchSecrets {
+    Arc::new(move |stage| {
+        let control = control.clone();
+        async move {
+            let values = control.get_secrets(stage).await.map_err(|error| match error {
+                ControlError::Unavailable { .. } => SecretError::Unavailable(error.to_string()),
+                _ => SecretError::Rejected(error.to_string()),
+            })?;
+            let values = values.into_iter();
+            Ok(values
+                .map(|(name, value)| (name, value.expose().to_vec()))
+                .collect())
         }
         .boxed()
     })

@@ -15,6 +15,7 @@ use super::CodeError;
 use super::installer::{Requirements, Target, last_lines};
 use super::program::run_program;
 use crate::isolation::Launcher;
+use crate::secrets::{ProcessSecrets, StageSecrets};
 
 /// Time limit for programs that only print information. Starting an interpreter from a slow disk can take seconds.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(30);
@@ -69,6 +70,8 @@ pub(super) struct Recipe {
     pub(super) requirements: Requirements,
     /// Variables of the service for builds.
     pub(super) variables: BTreeMap<String, String>,
+    /// The secrets that the installer needs.
+    pub(super) secrets: StageSecrets,
     /// Directory of the unpacked bundle.
     pub(super) bundle_dir: Option<PathBuf>,
 }
@@ -99,6 +102,7 @@ impl Recipe {
         env: &Launcher,
         path: &Path,
         cache: Option<&Path>,
+        secrets: &ProcessSecrets,
     ) -> Result<(), CodeError> {
         let tool = if has_uv(env).await { "uv" } else { "pip" };
         let requirements = self.requirements.lines.len();
@@ -109,6 +113,7 @@ impl Recipe {
             sites: &self.base.sites,
             cache,
             variables: &self.variables,
+            secrets,
         };
         let installed = self
             .requirements

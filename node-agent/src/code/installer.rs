@@ -9,11 +9,12 @@ use std::time::Duration;
 
 use mosec_types::requirements::hide_passwords;
 use serde::de::DeserializeOwned;
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Serialize, Serializer};
 
-use super::program::run_program;
+use super::program::run_with_mask;
 use crate::host::inherited_env::InheritedEnv;
 use crate::isolation::{Launcher, explain_denial};
+use crate::secrets::ProcessSecrets;
 
 macro_rules! modules {
     ($($name:literal),*) => {
@@ -22,9 +23,10 @@ macro_rules! modules {
 }
 
 /// Names and sources of the modules. Each imports only earlier ones. A variable holds at most 128 KiB.
-const MODULES: [(&str, &str); 7] = modules!(
+const MODULES: [(&str, &str); 8] = modules!(
     "inputs",
     "indexes",
+    "credentials",
     "environment",
     "installer",
     "project",
@@ -59,6 +61,8 @@ pub struct RequirementInputs {
     pub has_directory: bool,
     /// Some of the requirements that can change without a change of the bundle, such as URLs without a hash.
     pub unpinned: Vec<String>,
+    /// Names in references such as `${NAME}`.
+    pub variables: Vec<String>,
 }
 
 /// An environment to create.
@@ -73,6 +77,14 @@ pub(super) struct Target<'a> {
     pub(super) cache: Option<&'a Path>,
     /// Variables of the service for builds.
     pub(super) variables: &'a BTreeMap<String, String>,
+    #[serde(serialize_with = "names_and_dir")]
+    pub(super) secrets: &'a ProcessSecrets,
+}
+
+/// Writes the names of the variables with secrets, and their directory. The values are only in the environment.
+fn names_and_dir<S: Serializer>(secrets: &&ProcessSecrets, serializer: S) -> Result<S::Ok, S::Error> {
+    let names = Vec::from_iter(secrets.variables());
+    secrets.dir().map(|dir| (names, dir)).serialize(serializer)
 }
 
 /// Result of an installation.
@@ -146,7 +158,10 @@ impl Requirements {
             // The agent may have been started in an environment of its own, which must not affect the new one.
             .env_remove("VIRTUAL_ENV")
             .env_remove("PYTHONHOME");
-        let result = run_program(&mut command, timeout).await?;
+        let no_secrets = ProcessSecrets::default();
+        let secrets = target.map_or(&no_secrets, |target| target.secrets);
+        secrets.add_to(&mut command);
+        let result = run_with_mask(&mut command, timeout, &secrets.mask).await?;
         match last_lines(&result.stderr) {
             // Packages of the interpreter may print something when it starts.
             _ if result.status.success() => {

@@ -12,7 +12,7 @@ mod installer;
 mod program;
 mod sync;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -21,7 +21,7 @@ use bytes::Bytes;
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use mosec_types::requirements::{REINSTALL_COMMENT, may_use_source};
-use mosec_types::spec::PythonSource;
+use mosec_types::spec::{PythonSource, SecretUse};
 use mosec_types::text::with_causes;
 use mosec_types::{BundleId, PipelineName, PipelineSpec, StartPhase};
 use tokio::sync::Semaphore;
@@ -34,6 +34,7 @@ pub use self::installer::{RequirementInputs, Requirements};
 pub(crate) use self::sync::sync_with_topology;
 use crate::host::inherited_env::InheritedEnv;
 use crate::isolation::{Isolation, Launcher};
+use crate::secrets::StageSecrets;
 
 /// Limits for unused bundles. Bundles of the topology are always kept.
 const BUNDLE_LIMITS: CacheLimits = CacheLimits {
@@ -79,6 +80,10 @@ pub(crate) enum CodeError {
     Requirements { tool: &'static str, problem: String },
     #[error("cannot read the requirements: {0}")]
     RequirementFiles(String),
+    #[error(
+        "the requirements need the secret in {0}, which only other stages have: add it to the `env` of this stage"
+    )]
+    MissingSecret(String),
     #[error("cannot isolate the pipeline: {0}")]
     Isolation(String),
 }
@@ -180,7 +185,8 @@ impl CodeStore {
     async fn prepare(
         &self,
         mut code: PreparedCode,
-        variables: BTreeMap<String, String>,
+        spec: &PipelineSpec,
+        secrets: &StageSecrets,
     ) -> Result<PreparedCode, CodeError> {
         let source = &mut code.source;
         let bundle = source.bundle.take();
@@ -193,17 +199,30 @@ impl CodeStore {
         let lines = std::mem::take(&mut source.requirements);
         if let Some(python) = source.python.as_mut().filter(|_| !lines.is_empty()) {
             let launcher = self.launcher(code.dirs.clone()).await?;
+            let base = Interpreter::inspect(&launcher, python).await?;
+            let requirements = Requirements {
+                lines,
+                dir: source.dir.clone(),
+                is_bundle: bundle.is_some(),
+            };
+            let mut inputs = RequirementInputs::default();
+            if requirements
+                .lines
+                .iter()
+                .any(|line| may_use_source(line) || line.contains("${"))
+            {
+                let inspected = requirements.inspect_with(&launcher, python).await;
+                inputs = inspected.map_err(CodeError::RequirementFiles)?;
+            }
+            let secrets = installer_secrets(spec, &inputs, secrets)?;
             let recipe = Recipe {
-                base: Interpreter::inspect(&launcher, python).await?,
-                requirements: Requirements {
-                    lines,
-                    dir: source.dir.clone(),
-                    is_bundle: bundle.is_some(),
-                },
-                variables,
+                base,
+                requirements,
+                variables: build_variables(&spec.stages),
+                secrets,
                 bundle_dir: code.dirs.first().cloned(),
             };
-            let (name, pin) = self.find_environment(&launcher, &recipe, python).await?;
+            let (name, pin) = self.find_environment(&recipe, inputs).await?;
             code.pins.push(pin);
             let dir = self.0.environments.path(&name);
             let bin = dir.join("bin");
@@ -219,19 +238,16 @@ impl CodeStore {
     /// The name includes only what has an effect, so that most updates of code or `env` install nothing.
     async fn find_environment(
         &self,
-        launcher: &Launcher,
         recipe: &Recipe,
-        python: &str,
+        inputs: RequirementInputs,
     ) -> Result<(String, CachePin), CodeError> {
         let requirements = &recipe.requirements;
         let mut parts = requirements.lines.clone();
-        if parts.iter().any(|line| may_use_source(line)) {
-            let inputs = requirements.inspect_with(launcher, python).await;
-            let inputs = inputs.map_err(CodeError::RequirementFiles)?;
-            parts.extend(Some(inputs.digest).filter(|digest| !digest.is_empty()));
-            // The path contains the hash of the bundle.
-            parts.extend(inputs.has_directory.then(|| requirements.dir.clone()));
-        }
+        parts.extend(Some(inputs.digest).filter(|digest| !digest.is_empty()));
+        // The path contains the hash of the bundle.
+        parts.extend(inputs.has_directory.then(|| requirements.dir.clone()));
+        // Only a pipeline with the same credentials may get private packages.
+        parts.extend(recipe.secrets.fingerprint());
         let name = self.entry(recipe.base.environment_name(&parts));
         parts.push(recipe.variables_id());
         let name_with_variables = self.entry(recipe.base.environment_name(&parts));
@@ -272,8 +288,14 @@ impl CodeStore {
             .cloned()
             .chain([path.to_owned()])
             .collect();
-        if !uses_cache {
-            return recipe.create(&self.launcher(own).await?, path, None).await;
+        let secrets = recipe.secrets.for_process();
+        let secrets = secrets.map_err(|error| CodeError::io(path, &error))?;
+        own.extend(secrets.dir().map(Path::to_owned));
+        // A cache would keep credentials in URLs, and give private packages to other pipelines.
+        if !uses_cache || secrets.dir().is_some() {
+            return recipe
+                .create(&self.launcher(own).await?, path, None, &secrets)
+                .await;
         }
         let create_dir = |dir: PathBuf| {
             async move { std::fs::create_dir(&dir).map_err(|error| CodeError::io(&dir, &error)) }.boxed()
@@ -283,7 +305,7 @@ impl CodeStore {
         let cache = caches.path(&name);
         own.push(cache.clone());
         recipe
-            .create(&self.launcher(own).await?, path, Some(&cache))
+            .create(&self.launcher(own).await?, path, Some(&cache), &secrets)
             .await
     }
 
@@ -355,6 +377,24 @@ impl CodeStore {
     }
 }
 
+/// Returns the secrets that pip and uv need. They get no others, because builds run the code of other people.
+///
+/// # Errors
+///
+/// Returns an error if only other stages have one. Without it, a public package could replace a private one.
+fn installer_secrets(
+    spec: &PipelineSpec,
+    inputs: &RequirementInputs,
+    of_stage: &StageSecrets,
+) -> Result<StageSecrets, CodeError> {
+    let variables = spec.stages.iter().flat_map(|stage| stage.secrets.keys());
+    let needed =
+        variables.filter(|name| SecretUse::is_for_installers(name) || inputs.variables.contains(name));
+    of_stage
+        .select(needed)
+        .map_err(|variable| CodeError::MissingSecret(variable.clone()))
+}
+
 /// Returns what [`prepare`] does for `source` at the moment.
 pub(crate) fn preparation_phase(store: Option<&CodeStore>, source: &PythonSource) -> StartPhase {
     let has_bundle = |(store, id): (&CodeStore, BundleId)| store.0.bundles.is_complete(&store.entry(id));
@@ -370,6 +410,7 @@ pub(crate) async fn prepare(
     store: Option<&CodeStore>,
     spec: &PipelineSpec,
     default_python: &str,
+    secrets: &StageSecrets,
 ) -> Result<PreparedCode, CodeError> {
     let mut source = spec.source.clone();
     source.python.get_or_insert_with(|| default_python.to_owned());
@@ -382,12 +423,7 @@ pub(crate) async fn prepare(
     };
     match store {
         _ if is_ready => Ok(code),
-        Some(store) => {
-            store
-                .of_pipeline(&spec.name)
-                .prepare(code, build_variables(&spec.stages))
-                .await
-        }
+        Some(store) => store.of_pipeline(&spec.name).prepare(code, spec, secrets).await,
         None => Err(CodeError::LocalOnly),
     }
 }

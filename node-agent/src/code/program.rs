@@ -7,6 +7,8 @@ use rustix::process::{Pid, Signal, kill_process_group};
 use tokio::io::{AsyncRead, AsyncReadExt as _};
 use tokio::process::{Child, Command};
 
+use crate::secrets::Mask;
+
 /// Maximum size of the output that is kept. Only the end is kept, because it explains errors.
 const MAX_OUTPUT_BYTES: usize = 16 * 1024;
 
@@ -43,6 +45,15 @@ impl Drop for ProcessGroup {
 ///
 /// Returns a message if the program cannot be started or takes longer than `timeout`.
 pub(crate) async fn run_program(command: &mut Command, timeout: Duration) -> Result<ProgramResult, String> {
+    run_with_mask(command, timeout, &Mask::default()).await
+}
+
+/// Like [`run_program`], but masks the standard error before it is cut.
+pub(crate) async fn run_with_mask(
+    command: &mut Command,
+    timeout: Duration,
+    mask: &Mask,
+) -> Result<ProgramResult, String> {
     command
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
@@ -56,6 +67,7 @@ pub(crate) async fn run_program(command: &mut Command, timeout: Duration) -> Res
     let id = child.id();
     let mut group = ProcessGroup { child, id };
     let (stdout, stderr) = (group.child.stdout.take(), group.child.stderr.take());
+    let stderr = stderr.map(|pipe| mask.reader(pipe));
     let exited = async { tokio::join!(read_end(stdout), read_end(stderr), group.child.wait()) };
     match tokio::time::timeout(timeout, exited).await {
         Ok((stdout, stderr, Ok(status))) => {

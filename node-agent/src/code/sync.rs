@@ -12,6 +12,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::{CodeStore, prepare};
+use crate::secrets::StageSecrets;
 
 /// Pause between a change of the topology and the removal of unused code. Workers that the change stops still use their code
 /// for a moment.
@@ -65,7 +66,8 @@ pub(crate) async fn sync_with_topology(
 fn spawn_preparation(store: &CodeStore, spec: Arc<PipelineSpec>, python: &str) -> AbortOnDropHandle<()> {
     let (store, python) = (store.clone(), python.to_owned());
     AbortOnDropHandle::new(tokio::spawn(async move {
-        match prepare(Some(&store), &spec, &python).await {
+        // A node gets secrets only for its replicas, so requirements that need one are installed later.
+        match prepare(Some(&store), &spec, &python, &StageSecrets::default()).await {
             Ok(_code) => std::future::pending().await,
             // If a worker needs the code, it reports the same error.
             Err(error) => tracing::debug!(%error, "cannot prepare code in advance"),

@@ -16,7 +16,7 @@ async fn prepare(
 ) -> Result<PreparedCode, CodeError> {
     let mut spec = PipelineSpec::clone(&crate::tests::topology(1, 1).deployments[0].spec);
     spec.source = source.clone();
-    super::prepare(store, &spec, python).await
+    super::prepare(store, &spec, python, &StageSecrets::default()).await
 }
 
 async fn prepare_error(store: &CodeStore, source: &PythonSource, python: &str) -> String {

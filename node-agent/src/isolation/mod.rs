@@ -134,6 +134,11 @@ impl Isolation {
         &self.0.secrets_dir
     }
 
+    /// Returns a temporary directory of the agent. Pipelines can only use the subdirectories that their sandbox allows.
+    pub(crate) fn hidden_temp_dir(&self) -> &Path {
+        self.0.temp_dirs.root()
+    }
+
     /// Returns a sandbox for processes of `pipeline`. `own`: existing directories that they may write to, in addition to
     /// the home and the temporary directory of the pipeline.
     pub(crate) async fn sandbox(

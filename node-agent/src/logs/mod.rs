@@ -18,7 +18,6 @@ use mosec_types::PipelineName;
 use mosec_wire::control::proto::{self, OutputStream};
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
-use tokio::process::{ChildStderr, ChildStdout};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio_util::io::InspectReader;
@@ -35,6 +34,11 @@ const READ_BYTES: usize = 8 * 1024;
 /// Time to read the pipes of a process after it has ended. The rest of its output is available immediately, but a child
 /// process that still runs can keep the pipes open forever.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// An output stream of a process.
+pub(crate) trait Pipe: AsyncRead + Unpin + Send + 'static {}
+
+impl<T: AsyncRead + Unpin + Send + 'static> Pipe for T {}
 
 /// The logs of all workers on this node. Clones share them.
 #[derive(Clone)]
@@ -115,7 +119,7 @@ impl WorkerLog {
     }
 
     /// Starts to read the pipes of a new process.
-    pub(crate) fn capture(&self, stdout: Option<ChildStdout>, stderr: Option<ChildStderr>) -> LogCapture {
+    pub(crate) fn capture(&self, stdout: Option<impl Pipe>, stderr: Option<impl Pipe>) -> LogCapture {
         let (mut tasks, tail) = (JoinSet::new(), Tail::default());
         let keep_tail = || {
             let tail = tail.clone();
@@ -226,6 +230,15 @@ pub(crate) struct LogCapture {
 }
 
 impl LogCapture {
+    /// Copies the pipes of a process to the output of this one, and stores nothing. Prompts appear before their line ends.
+    pub(crate) fn pass_on(mut stdout: impl Pipe, mut stderr: impl Pipe) -> Self {
+        let (mut tasks, tail) = (JoinSet::new(), Tail::default());
+        // After an error, the worker gets the same error as if it wrote to a closed output itself.
+        tasks.spawn(async move { drop(tokio::io::copy(&mut stdout, &mut tokio::io::stdout()).await) });
+        tasks.spawn(async move { drop(tokio::io::copy(&mut stderr, &mut tokio::io::stderr()).await) });
+        Self { tasks, tail }
+    }
+
     pub(crate) fn last_line(&self) -> String {
         self.tail.last_line()
     }

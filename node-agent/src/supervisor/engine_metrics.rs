@@ -14,6 +14,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::replica::Replica;
 use crate::pool::worker::engine::Engine;
+use crate::secrets::Mask;
 
 const READ_INTERVAL: Duration = Duration::from_secs(5);
 const READ_TIMEOUT: Duration = Duration::from_secs(5);
@@ -32,11 +33,11 @@ pub(super) fn labels_of(replica: &Replica) -> Labels {
 }
 
 /// Keeps the current metrics of an engine in `registry` until the future is dropped. Returns if the engine has none.
-pub(super) async fn publish_metrics(engine: Engine, labels: Labels, registry: MetricsRegistry) {
+pub(super) async fn publish_metrics(engine: Engine, labels: Labels, registry: MetricsRegistry, mask: Mask) {
     let mut published = None;
     let mut has_warned = false;
     loop {
-        published = match read_metrics(&engine, labels.clone()).await {
+        published = match read_metrics(&engine, labels.clone(), mask.clone()).await {
             Ok(Some(metrics)) => Some(registry.include(metrics, published.as_ref())),
             // Further requests would only fill the engine's log.
             Ok(None) => return,
@@ -61,7 +62,7 @@ pub(super) async fn publish_metrics(engine: Engine, labels: Labels, registry: Me
 }
 
 /// Returns `None` if the engine provides no metrics.
-async fn read_metrics(engine: &Engine, labels: Labels) -> anyhow::Result<Option<ReplicaMetrics>> {
+async fn read_metrics(engine: &Engine, labels: Labels, mask: Mask) -> anyhow::Result<Option<ReplicaMetrics>> {
     let read = async {
         match get(engine, "/metrics").await? {
             // ASGI apps redirect to this path if they mount the app of the Prometheus client.
@@ -73,8 +74,13 @@ async fn read_metrics(engine: &Engine, labels: Labels) -> anyhow::Result<Option<
     let (status, page) = response.with_context(|| format!("/metrics took more than {READ_TIMEOUT:?}"))??;
     match status {
         StatusCode::OK => {
-            let parse =
-                move || ReplicaMetrics::parse(&String::from_utf8_lossy(&page), Source::Engine, &labels);
+            let parse = move || {
+                ReplicaMetrics::parse(
+                    &String::from_utf8_lossy(&mask.bytes(&page)),
+                    Source::Engine,
+                    &labels,
+                )
+            };
             Ok(Some(tokio::task::spawn_blocking(parse).await?))
         }
         // llama.cpp responds with 501 unless it was started with `--metrics`.

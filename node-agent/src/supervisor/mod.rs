@@ -9,6 +9,7 @@ mod progress;
 mod recycle;
 mod replica;
 mod run;
+mod secrets;
 mod setup;
 mod starts;
 mod stop;

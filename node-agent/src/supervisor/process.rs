@@ -1,6 +1,7 @@
 //! Starts one worker process, and explains how it ended.
 
 use std::ffi::OsString;
+use std::io::IsTerminal as _;
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
@@ -22,9 +23,12 @@ use crate::code::PreparedCode;
 use crate::host::memory_limit::{MemoryLimit, limit_memory};
 use crate::host::oom::{CHECK_INTERVAL, CgroupMonitor, KillReason};
 use crate::isolation::Sandbox;
+use crate::secrets::{Mask, ProcessSecrets};
 
 /// Variable with the name of the socket to which a worker sends its metrics.
 const METRICS_SOCKET: &str = "MOSEC_WORKER_METRICS_SOCKET";
+/// Variable that makes a worker log text instead of JSON, although its output is a pipe. Same as in `log.py`.
+const READABLE_LOGS: &str = "MOSEC_INTERNAL_READABLE_LOGS";
 
 /// Maximum length of the path in which directories for sockets are created. The path of a Unix socket has at most 107 bytes.
 /// The directory adds 23, and vLLM adds 37 for a name that is a UUID.
@@ -87,6 +91,8 @@ pub(crate) struct Process {
     socket_dir: PathBuf,
     _metrics_socket: Option<MetricsSocket>,
     is_killed_by_agent: bool,
+    /// Hides its secrets.
+    pub(super) mask: Mask,
 }
 
 /// How a process ended.
@@ -105,6 +111,7 @@ impl Process {
     pub(crate) fn start(
         replica: &Replica,
         prepared: &PreparedCode,
+        secrets: &ProcessSecrets,
         sandbox: Option<&Sandbox>,
         control: OwnedFd,
     ) -> std::io::Result<Self> {
@@ -120,8 +127,11 @@ impl Process {
         if let Some(sandbox) = sandbox {
             sandbox.apply_to_worker(&mut command);
         }
-        if replica.log.is_some() {
+        if replica.log.is_some() || !replica.stage.secrets.is_empty() {
             command.stdout(Stdio::piped()).stderr(Stdio::piped());
+            if replica.log.is_none() && std::io::stderr().is_terminal() {
+                command.env(READABLE_LOGS, "1");
+            }
         }
         if let Some(bin) = &prepared.bin {
             command.env("PATH", path_starting_with(bin));
@@ -130,11 +140,12 @@ impl Process {
         if let Some(env) = replica.stage.env_of(replica.id) {
             command.envs(env);
         }
+        secrets.add_to(&mut command);
         let own_temp_dir = sandbox.map(|sandbox| sandbox.temp_dir.as_path());
         let socket_dir = own_temp_dir.map_or_else(|| socket_parent(replica), Path::to_owned);
         let socket_dir = socket_dir.join(format!("mosec-{:016x}", rand::random::<u64>()));
         command.env(SOCKET_DIR_VARIABLE, &socket_dir);
-        let metrics_socket = open_metrics_socket(replica, own_temp_dir);
+        let metrics_socket = open_metrics_socket(replica, own_temp_dir, &secrets.mask);
         if let Some(socket) = &metrics_socket {
             command.env(METRICS_SOCKET, &socket.name);
         }
@@ -157,6 +168,7 @@ impl Process {
             socket_dir,
             _metrics_socket: metrics_socket,
             is_killed_by_agent: false,
+            mask: secrets.mask.clone(),
         })
     }
 
@@ -279,12 +291,12 @@ fn socket_parent(replica: &Replica) -> PathBuf {
 }
 
 /// Returns `None` for an engine, whose metrics are read over HTTP, and if the socket cannot be opened.
-fn open_metrics_socket(replica: &Replica, dir: Option<&Path>) -> Option<MetricsSocket> {
+fn open_metrics_socket(replica: &Replica, dir: Option<&Path>, mask: &Mask) -> Option<MetricsSocket> {
     if replica.stage.engine.is_some() {
         return None;
     }
     let log_error = |error| tracing::warn!(%error, "cannot open the socket for the metrics of a worker");
-    let socket = replica.shared.metrics_receiver.listen(replica, dir);
+    let socket = replica.shared.metrics_receiver.listen(replica, dir, mask.clone());
     socket.map_err(log_error).ok()
 }
 

@@ -39,11 +39,21 @@ impl<'a> StartReport<'a> {
 
     /// Publishes `phase` until `work` is done.
     pub(super) async fn during<T>(&self, work: impl Future<Output = T>, phase: impl Fn() -> StartPhase) -> T {
+        self.during_with_line(work, phase, "").await
+    }
+
+    /// The same with a `line` that explains the phase.
+    pub(super) async fn during_with_line<T>(
+        &self,
+        work: impl Future<Output = T>,
+        phase: impl Fn() -> StartPhase,
+        line: &str,
+    ) -> T {
         let mut work = std::pin::pin!(work);
         loop {
             match tokio::time::timeout(INTERVAL, &mut work).await {
                 Ok(result) => return result,
-                Err(_) => self.publish(phase(), String::new()),
+                Err(_) => self.publish(phase(), line.into()),
             }
         }
     }

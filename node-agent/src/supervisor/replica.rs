@@ -16,10 +16,11 @@ use super::setup::Shared;
 use crate::agent::Agent;
 use crate::code::{self, CodeError, PreparedCode};
 use crate::isolation::{self, Sandbox};
-use crate::logs::WorkerLog;
+use crate::logs::{LogCapture, WorkerLog};
 use crate::pool::Pool;
 use crate::pool::replicas::ReplacementPermit;
 use crate::pool::worker::Worker;
+use crate::secrets::ProcessSecrets;
 
 /// Configuration of one replica.
 pub(crate) struct Replica {
@@ -160,24 +161,26 @@ impl Replica {
                 .as_ref()
                 .map(|store| store.of_pipeline(&spec.name));
             let store = store.as_ref();
-            let prepared = code::prepare(store, spec, &self.agent.config.python);
+            let secrets = self.wait_for_secrets(&report).await?;
+            let prepared = code::prepare(store, spec, &self.agent.config.python, &secrets);
             let prepared = report
                 .during(prepared, || code::preparation_phase(store, &spec.source))
                 .await?;
             let permit = self.shared.start_limiter.acquire(&self.pool);
-            Ok::<_, CodeError>((prepared, report.during(permit, || StartPhase::Waiting).await))
+            let permit = report.during(permit, || StartPhase::Waiting).await;
+            anyhow::Ok((prepared, secrets.for_process()?, permit))
         };
-        // `prepared` keeps the directories of the code until the process has ended.
-        let (prepared, start_permit) = match shutdown.stop.run_until_cancelled(prepare).await {
+        // `prepared` and `secrets` keep their directories until the process has ended.
+        let (prepared, secrets, start_permit) = match shutdown.stop.run_until_cancelled(prepare).await {
             Some(Ok(prepared)) => prepared,
             Some(Err(error)) => return RunEnd::not_ready(error),
             None => return RunEnd::not_ready("stopped as requested"),
         };
-        let sandbox = match self.create_sandbox(&prepared).await {
+        let sandbox = match self.create_sandbox(&prepared, &secrets).await {
             Ok(sandbox) => sandbox,
             Err(error) => return RunEnd::not_ready(CodeError::Isolation(error.to_string())),
         };
-        let mut end = match self.start_process(generation, &prepared, sandbox.as_ref()) {
+        let mut end = match self.start_process(generation, &prepared, &secrets, sandbox.as_ref()) {
             Ok(started) => {
                 let limits = RecycleLimits::of(&self.stage, self.id, generation);
                 self.supervise_process(started, report, start_permit, replacement, limits, shutdown)
@@ -185,6 +188,7 @@ impl Replica {
             }
             Err(error) => RunEnd::not_ready(format!("{error:#}")),
         };
+        end.error = secrets.mask.text(end.error);
         if sandbox.is_some() {
             end.error = isolation::explain_denial(end.error);
         }
@@ -192,14 +196,19 @@ impl Replica {
     }
 
     /// Returns the sandbox for the next process. `None` if the agent does not isolate pipelines.
-    async fn create_sandbox(&self, prepared: &PreparedCode) -> std::io::Result<Option<Sandbox>> {
+    async fn create_sandbox(
+        &self,
+        prepared: &PreparedCode,
+        secrets: &ProcessSecrets,
+    ) -> std::io::Result<Option<Sandbox>> {
         let Some(isolation) = &self.agent.config.isolation else {
             return Ok(None);
         };
         // For errors that the agent does not see, such as those of `forward` or of an engine.
         self.add_message(isolation::HINT);
+        let own = prepared.dirs.iter().cloned().chain(secrets.dir().map(Into::into));
         isolation
-            .sandbox(&self.pool.spec.name, prepared.dirs.clone())
+            .sandbox(&self.pool.spec.name, own.collect())
             .await
             .map(Some)
     }
@@ -208,6 +217,7 @@ impl Replica {
         &self,
         generation: Generation,
         prepared: &PreparedCode,
+        secrets: &ProcessSecrets,
         sandbox: Option<&Sandbox>,
     ) -> anyhow::Result<StartedProcess> {
         use anyhow::Context as _;
@@ -218,7 +228,7 @@ impl Replica {
         let (channel, control) = AgentChannel::create(&arena, generation, &ChannelConfig::default())
             .context("cannot create the worker's shared memory")?;
         let source = &prepared.source;
-        let mut process = Process::start(self, prepared, sandbox, control).with_context(|| {
+        let mut process = Process::start(self, prepared, secrets, sandbox, control).with_context(|| {
             let python = source.python.as_deref().unwrap_or(&self.agent.config.python);
             format!("cannot start {python} in {}", source.dir)
         })?;
@@ -227,7 +237,14 @@ impl Replica {
             "started as process {}",
             process.pid().unwrap_or_default()
         ));
-        let capture = self.log.as_ref().map(|log| log.capture(stdout, stderr));
+        let stdout = stdout.map(|pipe| secrets.mask.reader(pipe));
+        let stderr = stderr.map(|pipe| secrets.mask.reader(pipe));
+        let capture = match &self.log {
+            Some(log) => Some(log.capture(stdout, stderr)),
+            None => stdout
+                .zip(stderr)
+                .map(|(stdout, stderr)| LogCapture::pass_on(stdout, stderr)),
+        };
         let control = Readable::new(channel.control_fd()).context("cannot watch the worker's socket")?;
         match channel.send_hello(&worker_spec(source, self)?) {
             // The process has already ended. `supervise_process` finds the reason, which is more useful than this error.

@@ -300,6 +300,7 @@ impl Replica {
             engine.clone(),
             labels_of(self),
             self.agent.metrics_registry.clone(),
+            process.mask.clone(),
         );
         // Only responses to clients count as activity, and not those with metrics.
         let activity = engine.activity.insert(Activity::default()).clone();

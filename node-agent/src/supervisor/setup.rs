@@ -68,12 +68,20 @@ impl Replica {
         })
     }
 
+    pub(super) fn topology(&self) -> Arc<Topology> {
+        self.shared.topology.borrow().clone()
+    }
+
     /// Returns the number of threads for a worker that starts now.
     pub(super) fn thread_count(&self) -> Option<u32> {
         // This respects the affinity of the process and the quota of its cgroup.
         let processors = std::thread::available_parallelism().ok()?.get().try_into().ok()?;
-        let topology = self.shared.topology.borrow().clone();
-        thread_count(&topology, self.pool.stage, &self.agent.config.node, processors)
+        thread_count(
+            &self.topology(),
+            self.pool.stage,
+            &self.agent.config.node,
+            processors,
+        )
     }
 
     /// Returns the variables that select the GPUs for a process that starts now.

@@ -19,6 +19,7 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::engine_metrics::{Labels, MAX_PAGE_BYTES, labels_of};
 use super::replica::Replica;
+use crate::secrets::Mask;
 
 /// A process that is killed may leave a page without this line.
 const END_OF_PAGE: &str = "# EOF\n";
@@ -52,7 +53,12 @@ impl Drop for MetricsSocket {
 
 impl MetricsReceiver {
     /// Opens the socket for the next process of a replica. Without `dir`, it is abstract.
-    pub(super) fn listen(&self, replica: &Replica, dir: Option<&Path>) -> io::Result<MetricsSocket> {
+    pub(super) fn listen(
+        &self,
+        replica: &Replica,
+        dir: Option<&Path>,
+        mask: Mask,
+    ) -> io::Result<MetricsSocket> {
         let name = format!("mosec-metrics-{:016x}", rand::random::<u64>());
         let (listener, name) = match dir.map(|dir| dir.join(&name)) {
             Some(path) => (UnixListener::bind(&path)?, path.to_string_lossy().into_owned()),
@@ -64,6 +70,7 @@ impl MetricsReceiver {
                 registry: replica.agent.metrics_registry.clone(),
                 totals: ReplicaTotals::default(),
                 published: None,
+                mask: Mask::default(),
             }))
         };
         let key = (replica.pool.stage, replica.id);
@@ -71,7 +78,7 @@ impl MetricsReceiver {
         let has_ended = CancellationToken::new();
         let guard = has_ended.clone().drop_guard();
         // The task outlives the guard only for the last page.
-        tokio::spawn(async move { publisher.lock().await.receive(listener, has_ended).await });
+        tokio::spawn(async move { publisher.lock().await.receive(listener, has_ended, mask).await });
         Ok(MetricsSocket {
             name,
             _has_ended: guard,
@@ -90,11 +97,14 @@ struct Publisher {
     registry: MetricsRegistry,
     totals: ReplicaTotals,
     published: Option<Arc<ReplicaMetrics>>,
+    /// Hides the secrets of the current process.
+    mask: Mask,
 }
 
 impl Publisher {
     /// Reads all pages of one process, and then keeps its counts for the next one.
-    async fn receive(&mut self, listener: UnixListener, has_ended: CancellationToken) {
+    async fn receive(&mut self, listener: UnixListener, has_ended: CancellationToken, mask: Mask) {
+        self.mask = mask;
         while let Some(accepted) = has_ended.run_until_cancelled(listener.accept()).await {
             match accepted {
                 Ok((stream, _)) => self.read_page(stream).await,
@@ -126,8 +136,8 @@ impl Publisher {
         let (mut stream, mut page) = (stream.take(MAX_PAGE_BYTES as u64), String::new());
         let read = tokio::time::timeout(READ_TIMEOUT, stream.read_to_string(&mut page)).await;
         if matches!(read, Ok(Ok(_))) && page.ends_with(END_OF_PAGE) {
-            let labels = self.labels.clone();
-            let parse = move || ReplicaMetrics::parse(&page, Source::Worker, &labels);
+            let (labels, mask) = (self.labels.clone(), self.mask.clone());
+            let parse = move || ReplicaMetrics::parse(&mask.text(page), Source::Worker, &labels);
             if let Ok(page) = tokio::task::spawn_blocking(parse).await {
                 self.totals.update(page);
                 self.publish();

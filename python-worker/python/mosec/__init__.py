@@ -18,6 +18,7 @@ if sys.version_info < (3, 11):  # the stable ABI supports the buffer protocol si
     raise ImportError("mosec-cluster needs Python 3.11 or later")
 
 from mosec import _old_names
+from mosec._options.secret import Secret
 from mosec.context import Context
 from mosec.errors import ClientError, DecodingError, EncodingError, HTTPError, ServerError, ValidationError
 from mosec.log import get_logger
@@ -37,6 +38,7 @@ __all__ = [
     "Response",
     "Runtime",
     "SSEWorker",
+    "Secret",
     "Server",
     "ServerError",
     "StepWorker",

@@ -143,6 +143,12 @@ def encode_json(value: Any, on_non_finite: Callable[[Any], None] | None = None, 
 def indent_json(compact: bytes) -> bytes:
     """Indents JSON that has no blanks. Returns it unchanged if the result would exceed 64 MiB."""
 
+def remember_secrets(uses: str) -> None:
+    """Reads the values of this worker's secrets. `uses`: the key `secrets` of its stage as JSON."""
+
+def mask_secrets(data: bytes) -> bytes:
+    """Replaces these values by `***`."""
+
 def parse_time(text: str, whole: bool = True) -> float:
     """Parses a time with a unit, and returns seconds. `whole`: whether it must be whole milliseconds.
 

@@ -44,6 +44,8 @@ def main() -> int:
         from mosec._engines import engine_process
 
         return engine_process.run(channel, spec)
+    if "secrets" in stage:
+        _native.remember_secrets(json.dumps(stage["secrets"]))
     allocator.keep_freed_memory()
     add_request_ids_to_other_loggers()
     export_metrics()

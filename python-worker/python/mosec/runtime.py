@@ -111,7 +111,7 @@ def stage_spec(stage: Runtime, options: Options) -> dict[str, Any]:
         "batching": stage.batching,
         # In whole milliseconds, and at least 1, because a specification with a timeout of zero is invalid.
         "timeout": max(1, _timeout_ms(stage)) if stage.timeout else options.timeout,
-        "env": stage.env or [],
+        **checks.env_spec(stage.env),
         "node_selector": {},
         "delivery": "retry",
         "attempts": ATTEMPTS,

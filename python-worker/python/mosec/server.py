@@ -96,7 +96,7 @@ class Server:
         `name`: name of the stage in logs, metrics and commands. `args`: keyword arguments for `__init__` of the worker,
         as JSON values. `gpus`, `gpu_memory`, `cpus`, `memory`: resources of each process. A cluster reserves them, and
         `python server.py` also runs without them. If you pass `gpus=0`, the processes see no GPU.
-        `start_timeout`: time in s after which a process that is not ready is killed.
+        `start_timeout`: time in s after which a process that is not ready is killed. Values in `env` may be `Secret`s.
         """
         paths = to_paths(route)
         max_wait_time, timeout = _at_least_zero(max_wait_time), _at_least_zero(timeout)

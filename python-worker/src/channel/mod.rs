@@ -25,6 +25,7 @@ use pyo3::types::{PyByteArray, PyBytes, PyList, PyMemoryView};
 use crate::channel::request_state::RequestState;
 use crate::channel::view::View;
 use crate::channel::watchdog::Watchdog;
+use crate::secrets::mask_text;
 
 /// A worker's connection to the node agent.
 #[pyclass(frozen, module = "mosec._native")]
@@ -102,12 +103,16 @@ impl Channel {
 
     /// Reports that the worker could not start, with the traceback of the error.
     fn report_failed_start(&self, traceback: &str) -> PyResult<()> {
-        self.inner.report_failed_start(traceback).map_err(runtime_error)
+        self.inner
+            .report_failed_start(&mask_text(traceback))
+            .map_err(runtime_error)
     }
 
     /// Asks the node agent to replace this process. `started`: ids of the unfinished requests for which user code has run.
     fn report_broken(&self, reason: &str, started: Vec<u64>) -> PyResult<()> {
-        self.inner.report_broken(reason, started).map_err(runtime_error)
+        self.inner
+            .report_broken(&mask_text(reason), started)
+            .map_err(runtime_error)
     }
 
     /// Waits for the next batch. Returns `None` if the worker must stop.

@@ -70,7 +70,8 @@ impl LocalNode {
             .arena
             .max_bytes
             .max(mosec_node_agent::host::memory_bytes() / 4);
-        let agent = Agent::build(config, registry.clone(), &metrics)?;
+        let mut agent = Agent::build(config, registry.clone(), &metrics)?;
+        agent.read_secrets_from_environment(&spec)?;
         let replicas = spec.stages.iter().map(|stage| stage.replicas as usize).collect();
         let topology = watch::Sender::new(Arc::new(static_topology(spec, node)));
         let (stop, evict) = (CancellationToken::new(), CancellationToken::new());

@@ -304,6 +304,7 @@ impl PipelineSpec {
 
     fn collect_cluster_problems(&self, problems: &mut Problems) {
         self.collect_problems(problems);
+        self.validate_installer_secrets(problems);
         let bytes = self.max_request_bytes;
         problems.check(bytes <= MAX_LINK_REQUEST_BYTES, "max_request_bytes", || {
             let limit = MAX_LINK_REQUEST_BYTES >> 20;

@@ -327,6 +327,7 @@ impl StageSpec {
             &format!("{at}.start_timeout"),
             || "expected a time above zero, found 0".into(),
         );
+        self.validate_secrets(at, problems);
         self.needs.validate(at, problems);
         spread::validate(&self.spread, &format!("{at}.spread"), problems);
         self.validate_headers(&format!("{at}.request_headers"), problems);

@@ -22,7 +22,7 @@ pub use calls::logs::{LogRequest, MAX_CHUNK_BYTES, MAX_POSITIONS};
 pub use calls::reports::GatewayReport;
 pub use calls::secrets::{MAX_SECRET_BYTES, SecretValue};
 pub use client::{ClientConfig, ControlClient, ControlError, with_cause};
-pub use convert::{ConvertError, has_lost_args};
+pub use convert::{ConvertError, has_lost_args, has_lost_secrets};
 pub use endpoint::{EndpointError, parse_address, port_of};
 pub use heartbeat::{HeartbeatError, Heartbeats, Registration};
 pub use join::{

@@ -1,6 +1,7 @@
 //! Reads the keys of a stage. [`table`] lists them.
 
 mod args;
+mod env;
 pub(crate) mod setting;
 pub(crate) mod table;
 
@@ -11,6 +12,7 @@ use mosec_types::spec::{EngineSpec, MAX_REPLICAS, Spread};
 use mosec_types::{StageIndex, StageSpec};
 use serde_json::json;
 
+use self::env::PlainEnv;
 use self::setting::Setting;
 use super::read::{Fields, FromNode, Reader, placeholder};
 use super::schema;
@@ -21,7 +23,7 @@ pub(super) struct StageDraft {
     spec: StageSpec,
     pub(super) name: Option<String>,
     pub(super) anti_affinity: Vec<String>,
-    env: Option<Env>,
+    env: Option<PlainEnv>,
     /// Whether the stage has `gpus: 0`. Without the key, it sees all GPUs of its node.
     hides_gpus: bool,
 }
@@ -32,12 +34,6 @@ struct Spreads(Vec<Spread>);
 struct WorkerClass {
     module: String,
     class: String,
-}
-
-enum Env {
-    /// The same variables for all replicas.
-    Shared(BTreeMap<String, String>),
-    PerReplica(Vec<BTreeMap<String, String>>),
 }
 
 impl FromNode for StageDraft {
@@ -99,7 +95,7 @@ impl StageDraft {
 
     /// Returns the size of the variables after [`Self::into_spec`] has copied them for each replica.
     pub(super) fn shared_env_bytes(&self) -> usize {
-        let Some(Env::Shared(map)) = &self.env else {
+        let Some(PlainEnv::Shared(map)) = &self.env else {
             return 0;
         };
         let each: usize = map.iter().map(|(name, value)| name.len() + value.len()).sum();
@@ -113,8 +109,8 @@ impl StageDraft {
         let mut env = match self.env {
             None if self.hides_gpus => for_each_replica(BTreeMap::new()),
             None => Vec::new(),
-            Some(Env::Shared(map)) => for_each_replica(map),
-            Some(Env::PerReplica(maps)) => maps,
+            Some(PlainEnv::Shared(map)) => for_each_replica(map),
+            Some(PlainEnv::PerReplica(maps)) => maps,
         };
         for variables in env.iter_mut().filter(|_| self.hides_gpus) {
             variables.entry(VISIBLE_DEVICES.into()).or_default();
@@ -160,21 +156,6 @@ impl FromNode for WorkerClass {
                     node.position,
                     format!("expected module:Class, such as server:Preprocess, found {found}"),
                 );
-                None
-            }
-        }
-    }
-}
-
-impl FromNode for Env {
-    fn read(reader: &mut Reader, path: &str, node: &Node) -> Option<Self> {
-        match &node.value {
-            Value::Map(_) => BTreeMap::read(reader, path, node).map(Self::Shared),
-            Value::List(_) => Vec::read(reader, path, node).map(Self::PerReplica),
-            other => {
-                let found = other.describe();
-                let expected = "expected a map of variables, or a list with one map for each replica";
-                reader.record(path, node.position, format!("{expected}, found {found}"));
                 None
             }
         }

@@ -15,6 +15,7 @@ use serde_json::json;
 
 use super::Spreads;
 use super::args::Args;
+use super::env::{self, Env};
 use super::setting::{Setting, Shown};
 use crate::manifest::read::{Names, Parts, Size};
 use crate::manifest::schema::Key;
@@ -80,10 +81,12 @@ fn basics() -> Vec<Setting> {
             .read(|stage, time| stage.timeout = time),
         Key::new(
             "env",
-            json!({"oneOf": [texts, {"type": "array", "items": texts}]}),
+            json!({"oneOf": [env::schema(), {"type": "array", "items": env::schema()}]}),
         )
         .help("Environment variables: one map for all replicas, or one map for each.")
-        .read_into_draft(|draft, env| draft.env = Some(env)),
+        .read_into_draft(|draft, Env { plain, secrets }| {
+            (draft.env, draft.spec.secrets) = (Some(plain), secrets)
+        }),
         Key::new("node_selector", texts)
             .help("Labels that a node must have to run this stage.")
             .read(|stage, labels| stage.node_selector = labels),

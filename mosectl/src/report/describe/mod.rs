@@ -74,6 +74,15 @@ mod tests {
         spec.stages[1].env = vec![proto::Environment {
             variables: BTreeMap::from([("API_KEY".into(), "s3cret".into())]),
         }];
+        let (secret, as_file) = ("hf".into(), false);
+        spec.stages[1].secrets = [(
+            "TOKEN".into(),
+            proto::SecretUse {
+                name: secret,
+                as_file,
+            },
+        )]
+        .into();
         spec.stages[1].max_batch_size = 8;
         spec.stages[1].max_wait_ms = 10;
         spec.stages[1].spread = vec![spread("rack", None), spread("node", Some(1))];
@@ -93,7 +102,7 @@ mod tests {
             "server:Stage",
             "6 (deployed with 2)",
             "8 in 10ms",
-            "API_KEY",
+            "API_KEY TOKEN=secret:hf",
             "back-off",
             "ValueError: no model",
             "revision 9: stage find replica 3 cannot be placed: b is suspect\n",

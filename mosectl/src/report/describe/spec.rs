@@ -238,13 +238,14 @@ fn format_needs(spec: &PipelineSpec, stage: &StageSpec) -> String {
     }
 }
 
-/// Lists the names of the environment variables of all replicas.
+/// Lists the names of the environment variables of all replicas, and of their secrets.
 fn variable_names(stage: &StageSpec) -> String {
     let names: BTreeSet<_> = stage.env.iter().flat_map(|env| env.keys()).collect();
     let names: Vec<_> = names
         .into_iter()
-        .map(String::as_str)
         .filter(|name| is_user_variable(name))
+        .cloned()
+        .chain(stage.secrets.iter().map(|(name, used)| format!("{name}={used}")))
         .collect();
     if names.is_empty() {
         dash()

@@ -106,7 +106,7 @@ class Engine:
             "max_concurrency": self.max_concurrency,
             "max_wait": 0,
             "timeout": max(1, round(float(self.timeout) * 1000)),
-            "env": self.env or [],
+            **checks.env_spec(self.env),
             "needs": self.needs,
             "attempts": ATTEMPTS,
             "mime": "application/octet-stream",

@@ -6,6 +6,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from mosec import _native
+from mosec._options.secret import Secret
 
 # Maximum attempts for a request at one stage. Same as `DEFAULT_ATTEMPTS` in crates/types/src/spec/stage.rs.
 ATTEMPTS = 3
@@ -17,7 +18,8 @@ _MAX_GPUS = 32
 _MAX_NAME_BYTES = 200
 
 #: Environment variables of a stage: one dictionary for all processes, or one for each.
-Env = Mapping[str, str] | Sequence[dict[str, str]]
+Env = Mapping[str, str | Secret] | Sequence[Mapping[str, str | Secret]]
+_Variables = dict[str, str | Secret]
 
 
 class _Default(int):
@@ -75,11 +77,11 @@ def resources(gpus: float | str, gpu_memory: int | str, cpus: float | str, memor
     return needs
 
 
-def env_for_gpus(env: list[dict[str, str]] | None, num: int, gpus: float | str) -> list[dict[str, str]] | None:
+def env_for_gpus(env: list[_Variables] | None, num: int, gpus: float | str) -> list[_Variables] | None:
     """Returns the variables of `num` processes. They hide all GPUs if the user has set `gpus` to 0."""
     if gpus is GPUS_NOT_SET or _parts("gpus", gpus, _WHOLE_GPU) > 0:
         return env
-    return [{"CUDA_VISIBLE_DEVICES": ""} | variables for variables in env or [{}] * num]
+    return [{"CUDA_VISIBLE_DEVICES": "", **variables} for variables in env or [{}] * num]
 
 
 def _parts(name: str, value: float | str, whole: int) -> int:
@@ -104,13 +106,13 @@ def require_number(name: str, value: Any, minimum: int) -> None:
     require(value >= minimum, f"{name} must be no less than {minimum}")
 
 
-def env_of_each(env: Any, num: int) -> list[dict[str, str]] | None:
+def env_of_each(env: Any, num: int) -> list[_Variables] | None:
     """Returns the environment variables of each of `num` processes, after checking them."""
     if env is None:
         return None
     if isinstance(env, Mapping):
         for name, value in env.items():
-            is_text = isinstance(name, str) and isinstance(value, str)
+            is_text = isinstance(name, str) and isinstance(value, str | Secret)
             require(is_text, f"env must contain only strings but you give {type(value)} for {name!r}")
         return [dict(env) for _ in range(num)]
     message = "env must be a list of string dictionary"
@@ -118,5 +120,19 @@ def env_of_each(env: Any, num: int) -> list[dict[str, str]] | None:
     require(len(env) == num, "len(env) must equal to num")
     for variables in env:
         require(isinstance(variables, dict), message)
-        require(all(isinstance(text, str) for pair in variables.items() for text in pair), message)
+        require(all(isinstance(name, str) for name in variables), message)
+        require(all(isinstance(value, str | Secret) for value in variables.values()), message)
+        require(_secrets_in(variables) == _secrets_in(env[0]), "each dictionary in env must have the same secrets")
     return list(env)
+
+
+def env_spec(env: Any) -> dict[str, Any]:
+    """Returns `env` and `secrets` of a `StageSpec`, for a result of `env_of_each`."""
+    plain = [{name: value for name, value in each.items() if not isinstance(value, Secret)} for each in env or []]
+    secrets = _secrets_in(env[0]) if env else {}
+    # `mosectl` of earlier releases rejects the key, so it is left out unless it is needed.
+    return {"env": plain} | ({"secrets": secrets} if secrets else {})
+
+
+def _secrets_in(variables: _Variables) -> dict[str, dict[str, Any]]:
+    return {name: dataclasses.asdict(value) for name, value in variables.items() if isinstance(value, Secret)}

@@ -3,7 +3,7 @@
 import asyncio
 import logging
 
-from mosec import errors
+from mosec import _native, errors
 from mosec._responses.complete import pack_error
 from mosec.errors import HTTPError, MosecError, MosecTimeoutError
 from mosec.log import internal_logger
@@ -38,4 +38,4 @@ def report(error: BaseException, label: str, request_ids: str) -> tuple[int, byt
         exc_info=error if is_server_error else None,
         extra={"request_id": request_ids},
     )
-    return code, payload
+    return code, _native.mask_secrets(payload)

@@ -51,15 +51,15 @@ class VariableTracker:
 
     def warnings(self, spec: dict[str, Any]) -> list[str]:
         """Returns a warning if a process on a cluster would lack one of the variables."""
-        processes = [env for stage in spec["stages"] for env in stage["env"] or [{}]]
+        processes = [env | stage.get("secrets", {}) for stage in spec["stages"] for env in stage["env"] or [{}]]
         names = [name for name in sorted(self._names) if name in os.environ and not name.startswith("MOSEC_")]
         lost = [name for name in names if any(name not in env for env in processes)]
         if not lost:
             return []
         return [
             f"the main block sets {', '.join(lost)} in os.environ, but workers on a cluster do not run it: pass "
-            "settings with `append_worker(..., args={...})` or `env={...}`. For a secret, start the agents with the "
-            "variable and `--worker-env NAME`"
+            "settings with `append_worker(..., args={...})` or `env={...}`. For a secret, use "
+            '`env={"NAME": mosec.Secret("name")}`'
         ]
 
     def _on_event(self, event: str, arguments: tuple[Any, ...]) -> None:

@@ -15,7 +15,7 @@ mod worker;
 use std::fmt;
 
 pub(super) use self::delta::delta_from_proto;
-pub use self::spec::has_lost_args;
+pub use self::spec::{has_lost_args, has_lost_secrets};
 
 /// Error for a protobuf message with an invalid field.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

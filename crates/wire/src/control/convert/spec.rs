@@ -13,6 +13,24 @@ use crate::control::proto;
 /// text. It then fails to load the class, instead of running it with other arguments.
 const ARGS_REMARK: &str = " (has `args`, which a process of an earlier release has dropped)";
 
+/// The same for secrets. It precedes the class, or the command of an engine, whose program then does not exist.
+const SECRETS_REMARK: &str = "'(has secrets, which a process of an earlier release has dropped)' ";
+
+/// Returns whether a process of an earlier release has passed on this stage without its secrets.
+pub fn has_lost_secrets(stage: &StageSpec) -> bool {
+    let program = stage
+        .engine
+        .as_ref()
+        .map_or(&stage.class, |engine| &engine.command);
+    program.starts_with(SECRETS_REMARK)
+}
+
+/// Returns the text of a stage that [`SECRETS_REMARK`] precedes, or `None` if the stage has no secrets.
+fn program_with_secrets(stage: &mut proto::StageSpec) -> Option<&mut String> {
+    let command = stage.engine.as_mut().map(|engine| &mut engine.command);
+    (!stage.secrets.is_empty()).then_some(command.unwrap_or(&mut stage.class))
+}
+
 /// Returns whether a process of an earlier release has passed on this stage without its `args`.
 pub fn has_lost_args(stage: &StageSpec) -> bool {
     stage.class.ends_with(ARGS_REMARK)
@@ -146,7 +164,7 @@ impl From<&StageSpec> for proto::StageSpec {
             Batching::Adaptive => proto::Batching::Adaptive,
         };
         let to_env = |variables| proto::Environment { variables };
-        Self {
+        let mut message = Self {
             name,
             module,
             class: class + args.as_ref().map_or("", |_| ARGS_REMARK),
@@ -172,7 +190,11 @@ impl From<&StageSpec> for proto::StageSpec {
             secrets: secrets.into_iter().map(secret_to_proto).collect(),
             engine: engine.as_ref().map(Into::into),
             max_concurrency,
+        };
+        if let Some(program) = program_with_secrets(&mut message) {
+            program.insert_str(0, SECRETS_REMARK);
         }
+        message
     }
 }
 
@@ -193,7 +215,12 @@ fn secret_from_proto(
 impl TryFrom<proto::StageSpec> for StageSpec {
     type Error = ConvertError;
 
-    fn try_from(message: proto::StageSpec) -> Result<Self, ConvertError> {
+    fn try_from(mut message: proto::StageSpec) -> Result<Self, ConvertError> {
+        if let Some(program) = program_with_secrets(&mut message)
+            && program.starts_with(SECRETS_REMARK)
+        {
+            program.drain(..SECRETS_REMARK.len());
+        }
         let delivery = match proto::Delivery::try_from(message.delivery) {
             Ok(proto::Delivery::Retry) => Delivery::Retry,
             Ok(proto::Delivery::AtMostOnce) => Delivery::AtMostOnce,
@@ -317,5 +344,25 @@ impl TryFrom<proto::RouteSpec> for RouteSpec {
             methods: message.methods,
             public: message.public,
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_stage_that_has_lost_its_secrets_cannot_run() {
+        let engine = StageSpec::with_engine("a", EngineSpec::new("serve {port}"));
+        for mut stage in [StageSpec::new("a", "m", "A"), engine] {
+            let (name, as_file) = ("hf".parse().unwrap(), false);
+            stage.secrets.insert("TOKEN".into(), SecretUse { name, as_file });
+            let mut message = proto::StageSpec::from(&stage);
+            assert_eq!(StageSpec::try_from(message.clone()).unwrap(), stage);
+            message.secrets.clear();
+            let passed_on = StageSpec::try_from(message).unwrap();
+            assert!(has_lost_secrets(&passed_on) && !has_lost_secrets(&stage));
+            assert_ne!((passed_on.class, passed_on.engine), (stage.class, stage.engine));
+        }
     }
 }
