@@ -19,6 +19,7 @@ use std::sync::Arc;
 
 use anyhow::Context as _;
 use mosec_types::PipelineName;
+use rustix::process::{DumpableBehavior, set_dumpable_behavior};
 use tokio::process::Command;
 
 use self::home::Homes;
@@ -28,7 +29,7 @@ use crate::host::inherited_env::InheritedEnv;
 
 /// Directory in the agent's home that has the home of each pipeline.
 const HOMES: &str = "mosec-pipelines";
-/// Directories in which distributions store core dumps, which contain the memory of the agent or of workers.
+/// Directories in which distributions store core dumps, which contain the memory of workers.
 const CORE_DUMPS: [&str; 3] = ["/var/crash", "/var/lib/apport", "/var/lib/systemd/coredump"];
 /// Entries of the agent's home that stay readable if it is also the data directory, as in the images.
 const HOME_ENTRIES: [&str; 5] = [".cache", ".config", ".local", ".netrc", ".pip"];
@@ -112,6 +113,8 @@ impl Isolation {
         let readable = HOME_ENTRIES.iter().filter(|_| agent_home == data_dir);
         let readable = readable.map(|name| agent_home.join(name)).collect();
         let paths = Paths::new(hidden, readable, &settings.writable)?;
+        // A worker can change the resource limits of the agent, and so cause a core dump with its key.
+        set_dumpable_behavior(DumpableBehavior::NotDumpable).context("cannot disable core dumps")?;
         tracing::info!(homes = %homes_dir.display(), "pipelines are isolated");
         for gap in kernel::gaps() {
             tracing::warn!("with this kernel, isolated workers can still {gap}");

@@ -3,6 +3,7 @@
 import collections
 import contextlib
 import json
+import os
 import subprocess
 import sys
 import threading
@@ -35,7 +36,8 @@ def library_dir(tmp_path_factory):
 
 
 @pytest.fixture
-def host(library_dir, tmp_path, monkeypatch):
+def host(library_dir, tmp_path, tmp_path_factory, monkeypatch):
+    monkeypatch.setenv("HOME", str(tmp_path_factory.mktemp("home")))
     monkeypatch.setenv("LD_LIBRARY_PATH", str(library_dir))
     monkeypatch.setenv("STAND_IN_GPUS", str(tmp_path / "gpus"))
     for name in ("CUDA_VISIBLE_DEVICES", "CUDA_DEVICE_ORDER", "NVIDIA_VISIBLE_DEVICES"):
@@ -56,7 +58,8 @@ class Host:
         (self.directory / "next").replace(self.directory / "gpus")
 
     def start(self):
-        self.cluster.start_agent(1)
+        isolation = ["--isolation=auto", f"--data-dir={Path.home()}/data", f"--worker-write={self.directory}"]
+        self.cluster.start_agent(1, *isolation)
         self.cluster.start_gateway(1)
         return wait_until(lambda: self.cluster.status()["nodes"], "a node")[0]
 
@@ -207,3 +210,12 @@ def test_a_script_hides_the_gpus_only_with_an_explicit_zero():
     assert mosec.Runtime(Model).env is None
     assert mosec.Runtime(Model, num=2, gpus=0).env == [{"CUDA_VISIBLE_DEVICES": ""}] * 2
     assert mosec.Runtime(Model, gpus="0", env={"CUDA_VISIBLE_DEVICES": "1"}).env == [{"CUDA_VISIBLE_DEVICES": "1"}]
+
+
+def test_isolating_agent_creates_missing_device_files(host, tmp_path, monkeypatch):
+    (tmp_path / "nvidia-modprobe").write_text(f'#!/bin/sh\necho "$@" >{tmp_path}/modprobe\n')
+    (tmp_path / "nvidia-modprobe").chmod(0o755)
+    monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
+    host.set_gpus("ok")
+    is_needed = host.start()["labels"]["isolation"] == "on" and not Path("/dev/nvidia-uvm").exists()
+    assert (tmp_path / "modprobe").exists() == is_needed

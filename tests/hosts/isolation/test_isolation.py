@@ -195,6 +195,7 @@ def test_worker_keeps_what_services_need(node):
         thread_name="Path('/proc/thread-self/comm').write_text('cuda') and None",
         cached_model="read(Path.home() / '.cache/huggingface/hub/weights')",
         cached_reference="open_for_writing(Path.home() / '.cache/huggingface/hub/ref')",
+        descriptor="next((p.name for p in Path('/proc/self/fd').iterdir() if p.resolve().name == 'lock'), None)",
         token="os.environ.get('MOSEC_JOIN_TOKEN')",
         metric="__import__('prometheus_client').Gauge('probe', '').set(7)",
     )
