@@ -58,6 +58,14 @@ x-gateway: &gateway
   stop_grace_period: 70s
   mem_limit: 2g
 
+x-agent-env: &agent-env
+  <<: *join-env
+  MOSEC_ADMIN: 0.0.0.0:9443
+  # Keeps workers away from the agent's key and from other pipelines. With `required`, an agent needs Landlock to start.
+  MOSEC_ISOLATION: ${MOSEC_ISOLATION:-auto}
+  # Also covers a new token while it is being written.
+  MOSEC_WORKER_HIDE: /run/mosec
+
 x-agent: &agent
   <<: *image
   image: mosec/agent:${MOSEC_VERSION:-0.2.0}
@@ -143,17 +151,15 @@ services:
     <<: *agent
     hostname: agent-1
     environment:
-      <<: *join-env
+      <<: *agent-env
       MOSEC_ADVERTISE: agent-1:7443
-      MOSEC_ADMIN: 0.0.0.0:9443
     volumes: ["agent-1-etc:/etc/mosec", "agent-1-data:/var/lib/mosec", "agent-token:/run/mosec:ro"]
   agent-2:
     <<: *agent
     hostname: agent-2
     environment:
-      <<: *join-env
+      <<: *agent-env
       MOSEC_ADVERTISE: agent-2:7443
-      MOSEC_ADMIN: 0.0.0.0:9443
     volumes: ["agent-2-etc:/etc/mosec", "agent-2-data:/var/lib/mosec", "agent-token:/run/mosec:ro"]
 
   # For commands such as `docker-compose run --rm mosectl status`. Uses the agent's image, because `deploy` needs Python.

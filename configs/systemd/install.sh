@@ -73,6 +73,8 @@ if [ -f /etc/mosec/control-plane.env ] && [ -d /etc/mosec/ca ]; then
     chown -R mosec-control-plane: /etc/mosec/ca
 fi
 if [ -f /etc/mosec/node-agent.env ]; then
+    # The file may contain a join token, and workers have the agent's group. Only systemd needs to read it.
+    chmod 600 /etc/mosec/node-agent.env
     # Some distributions allow only these groups to use GPUs.
     for group in video render; do
         if getent group "$group" >/dev/null; then usermod --append --groups "$group" mosec-node-agent; fi

@@ -7,11 +7,14 @@ import json
 import shutil
 import subprocess
 import sys
+from contextlib import suppress
 from datetime import UTC, datetime
 from pathlib import Path
 from time import monotonic
 from typing import Any
+from urllib.error import HTTPError
 from urllib.parse import urlencode
+from urllib.request import urlopen
 
 import pytest
 from harness import (
@@ -99,6 +102,25 @@ def test_deployed_services_work_at_both_gateways(host: Host, clients: LoadClient
     eventually("both gateways respond correctly", clients.all_respond_correctly)
     # With two replicas of each stage, requests continue when a node is down.
     host.mosectl("scale", "ocr", *(f"{stage}=2" for stage in STAGES))
+
+
+def test_worker_cannot_read_the_key_or_the_token_of_its_agent(host: Host, tmp_path: Path) -> None:
+    stages, routes = [{"name": "s", "worker": "probe:Probe"}], [{"path": "/probe", "stages": ["s"]}]
+    manifest = {"pipeline": "probe", "source": str(ROOT / "tests/hosts/isolation/service")}
+    (tmp_path / "pipeline.yaml").write_text(json.dumps(manifest | {"stages": stages, "routes": routes}))
+    host.mosectl("deploy", str(tmp_path))
+    denied = ["/etc/mosec/identity/key.pem", "/run/mosec/token", "/var/lib/mosec/lock", "/proc/1/environ"]
+    body = json.dumps({path: f"read({path!r})" for path in denied} | {"home": "create_in(Path.home())"}).encode()
+    expected = dict.fromkeys(denied, "EACCES") | {"home": None}
+
+    def is_confined() -> bool:
+        # The gateway may not know the route yet.
+        with suppress(HTTPError), urlopen(f"{GATEWAYS[0]}/probe", body, HEALTHY_TIMEOUT) as response:
+            return bool(json.load(response) == expected)
+        return False
+
+    eventually("the worker can use only its own files", is_confined)
+    host.mosectl("delete", "probe")
 
 
 def are_up(status: dict[str, Any]) -> bool:

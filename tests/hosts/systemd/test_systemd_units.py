@@ -113,6 +113,20 @@ def test_workers_cannot_read_the_keys_of_other_daemons(hosts, user):
     assert host.run("find /root -name '*.pem'") == ""
 
 
+def test_worker_cannot_read_the_key_or_the_settings_of_its_agent(user):
+    shutil.copytree(ROOT / "tests/hosts/isolation/service", user.home / "probe")
+    routes = [{"path": "/probe", "stages": ["s"]}]
+    manifest = {"pipeline": "probe", "stages": [{"name": "s", "worker": "probe:Probe"}], "routes": routes}
+    (user.home / "probe/pipeline.yaml").write_text(json.dumps(manifest))
+    user.run(f"{MOSECTL} deploy probe")
+    denied = ["/etc/mosec/agent/key.pem", "/etc/mosec/node-agent.env", "/var/lib/mosec-agent/lock"]
+    attempts = {path: f"read({path!r})" for path in denied} | {"agent": "read(f'/proc/{os.getppid()}/environ')"}
+    body = shlex.quote(json.dumps(attempts | {"home": "create_in(Path.home())"}))
+    request = f"curl -fs 10.0.0.1:8000/probe --json {body}"
+    wait_until("the route is known", lambda: user.try_run(request)[0] == 0)
+    assert json.loads(user.run(request)) == dict.fromkeys(attempts, "EACCES") | {"home": None}
+
+
 def test_daemons_survive_a_hangup_and_return_after_a_crash(hosts, user):
     host = hosts["10.0.0.2"]
     for unit in UNITS:
