@@ -13,7 +13,7 @@ use mosec_types::NodeId;
 use mosec_types::units::{parse_duration, parse_mebibytes, parse_millis, parse_seconds};
 use mosec_wire::control::{JoinTarget, load_or_join, parse_address};
 use mosec_wire::port::Port;
-use mosec_wire::tls::{ClusterCa, Identity, PeerIdentity, Role};
+use mosec_wire::tls::{Identity, PeerIdentity, Role};
 use tokio_util::sync::CancellationToken;
 
 use crate::access::cert_issuer::CertificateIssuer;
@@ -140,9 +140,8 @@ impl Args {
         let Some(dir) = &self.ca_dir else {
             return Ok(None);
         };
-        let ca = ClusterCa::load(dir);
-        let ca = ca.with_context(|| format!("cannot load the certificate authority in {}", dir.display()))?;
-        Ok(Some(CertificateIssuer::new(ca, self.cert_ttl)))
+        let issuer = CertificateIssuer::load(dir, self.cert_ttl).map(Some);
+        issuer.with_context(|| format!("cannot load the certificate authority in {}", dir.display()))
     }
 
     fn keyring(&self) -> anyhow::Result<Keyring> {
@@ -408,7 +407,7 @@ mod tests {
             format!("{error:#}").contains("cannot load the certificate authority"),
             "{error:#}"
         );
-        ClusterCa::create().unwrap().save(&ca).unwrap();
+        mosec_wire::tls::ClusterCa::create().unwrap().save(&ca).unwrap();
         let first = parse(&line).unwrap().config().await.unwrap();
         let identity = first.security.identity().unwrap().clone();
         assert_eq!(identity.peer().to_string(), "control-plane/control-1");

@@ -45,8 +45,9 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         // Avoids copies, because chunks are slices of one buffer and may be sent to several members.
         .bytes(".mosec.control.v1.BundleChunk")
         .bytes(".mosec.control.v1.BackupChunk")
-        // These messages contain values of secrets.
+        // These messages contain values of secrets, or a private key.
         .skip_debug([
+            ".mosec.control.v1.AuthorityKey",
             ".mosec.control.v1.SetSecretRequest",
             ".mosec.control.v1.GetSecretsResponse",
         ])

@@ -61,7 +61,7 @@ impl Service {
         let connector = QuicConnector::new(&identity, Settings::default()).context("cannot set up QUIC")?;
         let links = Links::new(Arc::new(connector), registry.clone());
         let data_dir = config.data_dir.as_deref();
-        let topology_cache = data_dir.map(|dir| TopologyCache::open(dir, &identity.current()));
+        let topology_cache = data_dir.map(|dir| TopologyCache::open(dir, &identity));
         let topology_cache = topology_cache.transpose()?;
         let gateway = Gateway::new(ports, config, registry, metrics.clone())?;
         Ok(Self {

@@ -6,8 +6,8 @@ use clap::{ColorChoice, Parser, Subcommand};
 use mosec_telemetry::Program;
 
 use crate::commands::{
-    audit, backup, ca, cluster, completions, delete, deploy, describe, explain, health, history, key, login,
-    logs, man, node, plan, restore, rollback, rollout, scale, schema, status, token, up,
+    audit, backup, ca, cluster, completions, delete, deploy, describe, explain, health, history, identity,
+    key, login, logs, man, node, plan, restore, rollback, rollout, scale, schema, status, token, up,
 };
 use crate::connect::GlobalConnection;
 use crate::failure::Result;
@@ -71,9 +71,15 @@ Examples:
     Restore(restore::Args),
     /// Log in to a cluster with a token.
     Login(login::Args),
+    /// Show your identity, and check that the cluster accepts it.
+    Whoami(identity::whoami::Args),
+    /// List the identities of users and processes.
+    Identity(identity::Args),
+    /// Lock out a user, agent or gateway, with all copies of its identity.
+    Revoke(identity::revoke::Args),
     /// Bootstrap a cluster and manage its control-plane members.
     Cluster(cluster::Args),
-    /// Create a certificate authority and issue certificates.
+    /// Create or replace a certificate authority, and issue certificates.
     Ca(ca::Args),
     /// Explain a request error and how to fix it.
     Explain(explain::Args),
@@ -137,7 +143,10 @@ fn run(command: Command) -> Result {
         Command::Restore(args) => block_on(restore::run(args)),
         Command::Login(args) => block_on(login::run(args)),
         Command::Cluster(args) => block_on(cluster::run(args)),
-        Command::Ca(args) => ca::run(args),
+        Command::Whoami(args) => block_on(identity::whoami::run(args)),
+        Command::Identity(args) => block_on(identity::run(args)),
+        Command::Revoke(args) => block_on(identity::revoke::run(args)),
+        Command::Ca(args) => block_on(ca::run(args)),
         Command::Explain(args) => explain::run(args),
         Command::Health(args) => block_on(health::run(args)),
         Command::Schema => schema::run(),

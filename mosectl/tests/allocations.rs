@@ -154,6 +154,7 @@ async fn start_cluster(dir: &Path) -> SocketAddr {
         version: 1,
         history: None,
         keys: Default::default(),
+        trust: Default::default(),
         nodes: vec![Node {
             id: node.clone(),
             incarnation: Incarnation(1),

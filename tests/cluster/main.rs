@@ -3,9 +3,11 @@
 mod backup;
 mod broken_hosts;
 mod bundles;
+mod ca_rotation;
 mod certificates;
 mod client_disconnects;
 mod control_plane_outage;
+mod copied_identity;
 mod embedded;
 mod engines;
 mod error_messages;
@@ -24,6 +26,7 @@ mod member_replacement;
 mod memory;
 mod metrics;
 mod retries;
+mod revocation;
 mod rollout;
 mod security;
 #[path = "../skips/skip.rs"]

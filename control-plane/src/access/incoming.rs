@@ -8,12 +8,14 @@ use std::time::Duration;
 
 use futures_util::{Stream, stream};
 use mosec_wire::control::ALPN;
-use mosec_wire::tls::{LiveIdentity, TlsError, server_config_with_optional_client_auth};
+use mosec_wire::tls::{
+    Certificate, LimitedStream, LiveIdentity, TlsError, server_config_with_optional_client_auth,
+};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::sync::{Semaphore, mpsc};
 use tokio::task::JoinSet;
-use tokio::time::{Sleep, sleep, timeout};
+use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 use tonic::transport::server::Connected;
@@ -38,28 +40,28 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 pub(crate) struct Connection {
     stream: Transport,
     caller: Caller,
-    /// `None` if the peer has a certificate or the connection uses plain text.
-    limit: Option<AnonymousLimit>,
 }
 
 enum Transport {
     Plain(TcpStream),
-    Tls(Box<TlsStream<TcpStream>>),
+    Tls(Box<LimitedStream<TlsStream<TcpStream>>>),
 }
 
-/// Time limit of a connection without a client certificate, and its permit from
-/// [`ConnectionAcceptor::anonymous_permits`].
-struct AnonymousLimit {
-    expires: Pin<Box<Sleep>>,
-    _permit: OwnedSemaphorePermit,
+/// What all TLS handshakes need.
+#[derive(Clone)]
+struct Tls {
+    acceptor: TlsAcceptor,
+    identity: LiveIdentity,
+    /// Permits for connections without a client certificate.
+    anonymous_permits: Arc<Semaphore>,
+    /// Receives the trusted certificates of clients.
+    connected: mpsc::Sender<Certificate>,
 }
 
 /// Accepts connections. Uses plain text if `tls` is `None`.
 struct ConnectionAcceptor {
     listener: TcpListener,
-    tls: Option<TlsAcceptor>,
-    /// Permits for connections without a client certificate.
-    anonymous_permits: Arc<Semaphore>,
+    tls: Option<Tls>,
     handshakes: JoinSet<Option<Connection>>,
 }
 
@@ -67,14 +69,19 @@ struct ConnectionAcceptor {
 pub(crate) fn connections(
     listener: TcpListener,
     identity: Option<LiveIdentity>,
+    connected: mpsc::Sender<Certificate>,
 ) -> Result<impl Stream<Item = io::Result<Connection>> + Send, TlsError> {
-    let tls = identity
-        .map(|identity| server_config_with_optional_client_auth(identity, ALPN))
-        .transpose()?;
+    let tls = identity.map(|identity| {
+        Ok::<_, TlsError>(Tls {
+            acceptor: Arc::new(server_config_with_optional_client_auth(&identity, ALPN)?).into(),
+            identity,
+            anonymous_permits: Arc::new(Semaphore::new(MAX_ANONYMOUS)),
+            connected,
+        })
+    });
     let acceptor = ConnectionAcceptor {
         listener,
-        tls: tls.map(|config| TlsAcceptor::from(Arc::new(config))),
-        anonymous_permits: Arc::new(Semaphore::new(MAX_ANONYMOUS)),
+        tls: tls.transpose()?,
         handshakes: JoinSet::new(),
     };
     Ok(stream::unfold(acceptor, |mut acceptor| async {
@@ -102,9 +109,8 @@ impl ConnectionAcceptor {
                             tracing::debug!(%address, "connection closed: too many handshakes in progress");
                             continue;
                         }
-                        let anonymous_permits = self.anonymous_permits.clone();
                         self.handshakes.spawn(async move {
-                            let result = timeout(HANDSHAKE_TIMEOUT, handshake(&tls, stream, anonymous_permits)).await;
+                            let result = timeout(HANDSHAKE_TIMEOUT, handshake(tls, stream)).await;
                             let result = result.unwrap_or_else(|_| Err("timed out".into()));
                             result.inspect_err(|error| tracing::debug!(%address, %error, "handshake failed")).ok()
                         });
@@ -120,26 +126,40 @@ impl ConnectionAcceptor {
 }
 
 async fn handshake(
-    tls: &TlsAcceptor,
+    tls: Tls,
     stream: TcpStream,
-    anonymous_permits: Arc<Semaphore>,
 ) -> Result<Connection, Box<dyn std::error::Error + Send + Sync>> {
-    let stream = tls.accept(stream).await?;
-    let caller = Caller::from_certificates(stream.get_ref().1.peer_certificates())?;
-    let limit = match caller {
-        Caller::Anonymous => Some(AnonymousLimit {
-            _permit: anonymous_permits
-                .try_acquire_owned()
-                .map_err(|_| "too many connections without a certificate")?,
-            expires: Box::pin(sleep(ANONYMOUS_TIMEOUT)),
-        }),
-        Caller::Unchecked | Caller::Peer(_) => None,
+    let stream = tls.acceptor.accept(stream).await?;
+    let chain = stream.get_ref().1.peer_certificates();
+    let certificate = chain.map(|chain| tls.identity.inspect(chain)).transpose()?;
+    let stream = match &certificate {
+        Some(certificate) if tls.identity.check(certificate).is_ok() => {
+            // If the queue is full, a later connection records the certificate.
+            let _ = tls.connected.try_send(certificate.clone());
+            LimitedStream::while_trusted(stream, tls.identity, certificate.clone())
+        }
+        // The client gets the reason when its calls are rejected.
+        Some(_) => LimitedStream::new(stream, time_out(())),
+        None => {
+            let permit = tls.anonymous_permits.try_acquire_owned();
+            LimitedStream::new(
+                stream,
+                time_out(permit.map_err(|_| "too many connections without a certificate")?),
+            )
+        }
     };
     Ok(Connection {
         stream: Transport::Tls(Box::new(stream)),
-        caller,
-        limit,
+        caller: certificate.map_or(Caller::Anonymous, |certificate| {
+            Caller::Peer(Arc::new(certificate))
+        }),
     })
+}
+
+/// Ends a connection without a valid certificate. Holds its `permit` until then.
+async fn time_out(_permit: impl Send) -> io::Error {
+    sleep(ANONYMOUS_TIMEOUT).await;
+    io::ErrorKind::TimedOut.into()
 }
 
 impl Connection {
@@ -147,7 +167,6 @@ impl Connection {
         Self {
             stream: Transport::Plain(stream),
             caller: Caller::Unchecked,
-            limit: None,
         }
     }
 }
@@ -166,11 +185,6 @@ impl AsyncRead for Connection {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        if let Some(limit) = &mut self.limit
-            && limit.expires.as_mut().poll(context).is_ready()
-        {
-            return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
-        }
         match &mut self.stream {
             Transport::Plain(stream) => Pin::new(stream).poll_read(context, buffer),
             Transport::Tls(stream) => Pin::new(stream).poll_read(context, buffer),

@@ -1,4 +1,4 @@
-//! Checks each request against the access table before reading its body.
+//! Checks each request against the revocations and the access table before reading its body.
 
 use std::future::{Ready, ready};
 use std::task::{Context, Poll};
@@ -6,10 +6,12 @@ use std::time::SystemTime;
 
 use futures_util::future::Either;
 use http_body_util::Limited;
+use mosec_wire::control::is_revoked;
 use tonic::body::Body;
 use tonic::codegen::http::{Request, Response};
 use tower::{Layer, Service};
 
+use super::revocation::Revocations;
 use super::{Caller, table};
 
 /// Maximum size of a message from a caller without a certificate. Such a caller can only send a join request,
@@ -17,21 +19,23 @@ use super::{Caller, table};
 const MAX_ANONYMOUS_MESSAGE_BYTES: usize = 8 * 1024;
 
 /// Adds [`AccessService`] to all services of a port.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct AccessLayer;
+#[derive(Clone)]
+pub(crate) struct AccessLayer(pub(crate) Revocations);
 
 impl<S> Layer<S> for AccessLayer {
     type Service = AccessService<S>;
 
     fn layer(&self, inner: S) -> AccessService<S> {
-        AccessService { inner }
+        let revocations = self.0.clone();
+        AccessService { inner, revocations }
     }
 }
 
 /// Rejects requests that the access table does not allow, and passes the others to `inner`.
-#[derive(Debug, Clone)]
+#[derive(Clone)]
 pub(crate) struct AccessService<S> {
     inner: S,
+    revocations: Revocations,
 }
 
 impl<S> Service<Request<Body>> for AccessService<S>
@@ -50,15 +54,16 @@ where
         let caller = request.extensions().get::<Caller>().unwrap_or(&Caller::Anonymous);
         let is_anonymous = *caller == Caller::Anonymous;
         let call = request.uri().path();
-        match table::check(caller, call, SystemTime::now()) {
+        let trusted = self.revocations.check(caller, request.headers());
+        match trusted.and_then(|()| table::check(caller, call, SystemTime::now())) {
             Ok(()) if is_anonymous => {
                 let bounded = request.map(|body| Body::new(Limited::new(body, MAX_ANONYMOUS_MESSAGE_BYTES)));
                 Either::Left(self.inner.call(bounded))
             }
             Ok(()) => Either::Left(self.inner.call(request)),
             Err(status) => {
-                // Logged at the debug level for callers without a certificate, because they could flood the log.
-                if is_anonymous {
+                // Logged at the debug level for callers without a valid certificate, because they could flood the log.
+                if is_anonymous || is_revoked(&status) {
                     tracing::debug!(%caller, call, "call rejected");
                 } else {
                     tracing::info!(%caller, call, "call rejected");

@@ -6,13 +6,15 @@
 pub(crate) mod cert_issuer;
 pub(crate) mod incoming;
 pub(crate) mod layer;
+pub(crate) mod revocation;
 pub(crate) mod table;
 
 use std::fmt;
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use mosec_types::NodeId;
-use mosec_wire::tls::{PeerIdentity, Role, TlsError, Validity};
+use mosec_types::{NodeId, Scope};
+use mosec_wire::tls::{Certificate, PeerIdentity, Role};
 use tonic::{Request, Status};
 
 /// The identity of a connection's peer. The server adds it to each request.
@@ -23,35 +25,42 @@ pub(crate) enum Caller {
     /// The connection uses TLS without a client certificate. Only joining is allowed.
     Anonymous,
     /// The TLS handshake has verified the peer's certificate.
-    Peer(Box<AuthenticatedPeer>),
-}
-
-/// A peer with a verified certificate, and the time at which the certificate expires.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct AuthenticatedPeer {
-    pub(crate) peer: PeerIdentity,
-    pub(crate) not_after: SystemTime,
+    Peer(Arc<Certificate>),
 }
 
 impl Caller {
-    /// Returns the caller for the certificates verified by a handshake.
-    pub(crate) fn from_certificates(
-        chain: Option<&[rustls_pki_types::CertificateDer<'_>]>,
-    ) -> Result<Self, TlsError> {
-        let Some(leaf) = chain.and_then(<[_]>::first) else {
-            return Ok(Self::Anonymous);
-        };
-        Ok(Self::Peer(Box::new(AuthenticatedPeer {
-            peer: PeerIdentity::from_certificate(leaf)?,
-            not_after: Validity::from_certificate(leaf)?.not_after,
-        })))
+    pub(crate) fn certificate(&self) -> Option<&Certificate> {
+        match self {
+            Self::Peer(certificate) => Some(certificate),
+            Self::Unchecked | Self::Anonymous => None,
+        }
     }
 
     pub(crate) fn peer(&self) -> Option<&PeerIdentity> {
-        match self {
-            Self::Peer(authenticated) => Some(&authenticated.peer),
-            Self::Unchecked | Self::Anonymous => None,
-        }
+        self.certificate().map(Certificate::peer)
+    }
+
+    /// Returns the pipelines to which the caller is limited.
+    pub(crate) fn scope(&self) -> Option<&Scope> {
+        self.certificate()?.claims.scope.as_ref()
+    }
+
+    /// Returns a caller with the name `x`, whose certificate expires 100 s after 1970 began.
+    #[cfg(test)]
+    pub(crate) fn for_test(role: Role, scope: Option<&str>) -> Self {
+        let (name, not_before) = (crate::fixtures::node_id("x"), SystemTime::UNIX_EPOCH);
+        let mut claims = mosec_wire::tls::Claims::new(PeerIdentity { role, name }, not_before);
+        claims.scope = scope.map(|text| text.parse().unwrap());
+        let not_after = not_before + Duration::from_secs(100);
+        Self::Peer(Arc::new(Certificate {
+            claims,
+            validity: mosec_wire::tls::Validity {
+                not_before,
+                not_after,
+            },
+            key: String::new(),
+            issuer: None,
+        }))
     }
 }
 
@@ -60,7 +69,7 @@ impl fmt::Display for Caller {
         match self {
             Self::Unchecked => f.write_str("unchecked"),
             Self::Anonymous => f.write_str("without a certificate"),
-            Self::Peer(authenticated) => authenticated.peer.fmt(f),
+            Self::Peer(certificate) => certificate.peer().fmt(f),
         }
     }
 }
@@ -78,10 +87,10 @@ pub(crate) fn caller<T>(request: &Request<T>) -> Caller {
 pub(crate) async fn until_certificate_expires(caller: Caller) {
     /// Maximum sleep between checks. It is short, because the clock may change or the host may be suspended.
     const MAX_SLEEP: Duration = Duration::from_secs(60);
-    let Caller::Peer(authenticated) = caller else {
+    let Caller::Peer(certificate) = caller else {
         return std::future::pending().await;
     };
-    while let Ok(left) = authenticated.not_after.duration_since(SystemTime::now())
+    while let Ok(left) = certificate.validity.not_after.duration_since(SystemTime::now())
         && !left.is_zero()
     {
         tokio::time::sleep(left.min(MAX_SLEEP)).await;
@@ -95,6 +104,16 @@ pub(crate) fn requesting_user<T>(request: &Request<T>, forwarded_for: &str) -> S
         Some(peer) if peer.role == Role::ControlPlane => forwarded_for.to_owned(),
         Some(peer) => peer.name.to_string(),
         None => String::new(),
+    }
+}
+
+/// Returns the scope of the user who sent a request, or an empty text. If another member forwarded it, this is
+/// `forwarded_for`.
+pub(crate) fn requesting_scope<T>(request: &Request<T>, forwarded_for: String) -> String {
+    let caller = caller(request);
+    match caller.peer() {
+        Some(peer) if peer.role == Role::ControlPlane => forwarded_for,
+        _ => caller.scope().map(ToString::to_string).unwrap_or_default(),
     }
 }
 

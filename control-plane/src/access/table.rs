@@ -115,6 +115,18 @@ const TABLE: &[(&str, &str, AllowedCallers, Commands)] = &[
     (CONTROL, "UseToken", Only(MEMBERS), NO_COMMANDS),
     (CONTROL, "ReserveName", Only(MEMBERS), NO_COMMANDS),
     (CONTROL, "Renew", Only(ALL), &["login --renew"]),
+    (CONTROL, "RecordCertificate", Only(MEMBERS), NO_COMMANDS),
+    (CONTROL, "Revoke", Only(ADMINS), &["revoke"]),
+    (
+        CONTROL,
+        "ListIdentities",
+        Only(ADMINS),
+        &["identity list", "revoke"],
+    ),
+    (CONTROL, "WhoAmI", Only(ALL), &["whoami"]),
+    (CONTROL, "RotateAuthority", Only(ADMINS), &["ca rotate"]),
+    (CONTROL, "InstallAuthority", Only(MEMBERS), NO_COMMANDS),
+    (CONTROL, "ReportAuthorities", Only(SERVERS), NO_COMMANDS),
     (
         CONTROL,
         "ListMembers",
@@ -151,22 +163,21 @@ pub(crate) fn check(caller: &Caller, path: &str, now: SystemTime) -> Result<(), 
             call_name(path, commands)
         ))),
         // A connection can stay open after its certificate has expired. The client must reconnect with a new one.
-        (_, Some(authenticated)) if now >= authenticated.not_after => Err(Status::unauthenticated(format!(
-            "the certificate of {} has expired",
-            authenticated.peer
-        ))),
-        (Some(Only(roles)), Some(authenticated)) if roles.contains(&authenticated.peer.role) => Ok(()),
+        (_, Some(authenticated)) if now >= authenticated.validity.not_after => Err(Status::unauthenticated(
+            format!("the certificate of {} has expired", authenticated.peer()),
+        )),
+        (Some(Only(roles)), Some(authenticated)) if roles.contains(&authenticated.peer().role) => Ok(()),
         (Some(Only(roles)), Some(authenticated)) => Err(Status::permission_denied(format!(
             "{} may not {} {}: its role is {}, expected {}",
-            authenticated.peer,
+            authenticated.peer(),
             if commands.is_empty() { "call" } else { "run" },
             call_name(path, commands),
-            authenticated.peer.role,
+            authenticated.peer().role,
             role_names(roles)
         ))),
         (None, Some(authenticated)) => Err(Status::permission_denied(format!(
             "{} may not call {path}: this member does not know the call",
-            authenticated.peer
+            authenticated.peer()
         ))),
     }
 }
@@ -206,21 +217,12 @@ mod tests {
     use std::time::Duration;
 
     use mosec_wire::control::METHOD_PATHS;
-    use mosec_wire::tls::PeerIdentity;
     use tonic::Code;
 
     use super::*;
-    use crate::access::AuthenticatedPeer;
-    use crate::fixtures::node_id;
 
     fn peer(role: Role) -> Caller {
-        Caller::Peer(Box::new(AuthenticatedPeer {
-            peer: PeerIdentity {
-                role,
-                name: node_id("x"),
-            },
-            not_after: SystemTime::UNIX_EPOCH + Duration::from_secs(100),
-        }))
+        Caller::for_test(role, None)
     }
 
     fn unix_time(seconds: u64) -> SystemTime {
@@ -269,19 +271,21 @@ mod tests {
             "DeleteSecret",
         ];
         let agent_calls = ["RegisterNode", "Heartbeat", "GetBundle", "SendLogs"];
-        let server_calls = ["WatchTopology", "ReportHistory"];
+        let server_calls = ["WatchTopology", "ReportHistory", "ReportAuthorities"];
         let member_calls = [
             "AppendEntries",
             "Vote",
             "InstallSnapshot",
             "UseToken",
             "ReserveName",
+            "RecordCertificate",
+            "InstallAuthority",
         ];
         for path in METHOD_PATHS {
             let call = path.rsplit('/').next().unwrap();
             for role in Role::ALL {
                 let expected = match role {
-                    _ if ["Join", "Renew"].contains(&call) => true,
+                    _ if ["Join", "Renew", "WhoAmI"].contains(&call) => true,
                     _ if call == "GetSecrets" => role == Agent,
                     ControlPlane => true,
                     Gateway => call == "ReportTraffic" || server_calls.contains(&call),
@@ -289,7 +293,7 @@ mod tests {
                     Viewer => viewer_calls.contains(&call),
                     Deployer => viewer_calls.contains(&call) || deployer_calls.contains(&call),
                     Admin => {
-                        let report_calls = ["ReportTraffic", "ReportHistory"];
+                        let report_calls = ["ReportTraffic", "ReportHistory", "ReportAuthorities"];
                         ![&agent_calls[..], &member_calls, &report_calls]
                             .concat()
                             .contains(&call)

@@ -96,7 +96,9 @@ impl Api {
         let client = Service::new(channel)
             .max_decoding_message_size(MAX_MESSAGE_BYTES)
             .max_encoding_message_size(MAX_MESSAGE_BYTES);
-        let request = self.forwarded(request.into_inner());
+        let caller = access::caller(&request);
+        let mut request = self.forwarded(request.into_inner());
+        access::revocation::name_caller(&caller, request.metadata_mut());
         let timeout = self.handle.quorum_timeout + CONNECT_TIMEOUT;
         match tokio::time::timeout(timeout, Q::send(client, request)).await {
             Ok(response) => response.map_err(with_cause),
@@ -121,12 +123,17 @@ pub(super) fn is_forwarded<Q>(request: &Request<Q>) -> bool {
     request.metadata().contains_key(FORWARDED_KEY)
 }
 
-/// Puts the caller's name into the field `by`, if the request has it. Only members may name another user.
+/// Puts the caller's name and scope into `by` and `by_scope`, if the request has them. Only members may name another user.
 pub(super) fn set_user<Q: Call>(request: &mut Request<Q>) {
     let named = request.get_mut().user_mut().map(std::mem::take);
     let user = access::requesting_user(request, &named.unwrap_or_default());
     if let Some(by) = request.get_mut().user_mut() {
         *by = user;
+    }
+    let named = request.get_mut().scope_mut().map(std::mem::take);
+    let scope = access::requesting_scope(request, named.unwrap_or_default());
+    if let Some(by_scope) = request.get_mut().scope_mut() {
+        *by_scope = scope;
     }
 }
 

@@ -29,6 +29,7 @@ use self::cluster::members::MissingBundles;
 use self::logs::relay::Relay;
 use self::watch::cache::WatchCache;
 use crate::access::cert_issuer::CertificateIssuer;
+use crate::access::revocation::Revocations;
 use crate::bundles::Bundles;
 use crate::keyring::Keyring;
 use crate::metrics::Metrics;
@@ -49,6 +50,7 @@ pub(crate) struct Api {
     pub(crate) healthy_deadline: Duration,
     /// Issues certificates. `None` on members without the key of the certificate authority.
     pub(crate) cert_issuer: Option<CertificateIssuer>,
+    pub(crate) revocations: Revocations,
     pub(crate) keyring: Keyring,
     /// Limits concurrent joins.
     pub(crate) join_permits: Arc<Semaphore>,

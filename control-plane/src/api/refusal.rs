@@ -2,6 +2,7 @@
 
 use tonic::Status;
 
+use crate::access::revocation::revoked;
 use crate::state::{Refusal, SecretProblem, TokenProblem};
 
 pub(super) fn rejection_status(refusal: &Refusal) -> Status {
@@ -11,6 +12,10 @@ pub(super) fn rejection_status(refusal: &Refusal) -> Status {
         Refusal::StaleIncarnation { .. } | Refusal::StaleWrite { .. } => Status::aborted(text),
         Refusal::Token { problem, .. } => token_status(problem, text),
         Refusal::Secret { problem, .. } => secret_status(problem, text),
+        Refusal::Revoked(peer) => revoked(&peer.0.account()),
+        Refusal::KeyReplaced(_) => Status::permission_denied(text),
+        Refusal::MemberIdentity { .. } => Status::failed_precondition(text),
+        Refusal::TooManyRevocations(_) => Status::resource_exhausted(text),
         Refusal::KeyExists(_) => Status::already_exists(text),
         Refusal::TooManyNodes(_) | Refusal::TooManyKeys(_) | Refusal::TooManyReplicas { .. } => {
             Status::resource_exhausted(text)

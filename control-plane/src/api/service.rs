@@ -63,7 +63,11 @@ service! {
         list_tokens(ListTokensRequest) = credentials::tokens::list;
         revoke_token(RevokeTokenRequest) = credentials::tokens::revoke;
         use_token(UseTokenRequest) = credentials::join::use_token;
-        reserve_name(ReserveNameRequest) = credentials::join::reserve_name;
+        reserve_name(ReserveNameRequest) = credentials::renew::reserve_name;
+        record_certificate(RecordCertificateRequest) = credentials::renew::record;
+        revoke(RevokeRequest) = credentials::identities::revoke;
+        list_identities(ListIdentitiesRequest) = credentials::identities::list;
+        rotate_authority(RotateAuthorityRequest) = credentials::rotation::rotate;
         create_key(CreateKeyRequest) = credentials::keys::create;
         list_keys(ListKeysRequest) = credentials::keys::list;
         delete_key(DeleteKeyRequest) = credentials::keys::delete;
@@ -87,7 +91,10 @@ service! {
         accept_history(AcceptHistoryRequest) -> AcceptHistoryResponse = cluster::history::accept;
 
         join(JoinRequest) -> Certified = credentials::join::join;
-        renew(RenewRequest) -> Certified = credentials::join::renew;
+        renew(RenewRequest) -> Certified = credentials::renew::renew;
+        who_am_i(WhoAmIRequest) -> WhoAmIResponse = credentials::identities::who_am_i;
+        install_authority(AuthorityKey) -> InstallAuthorityResponse = credentials::rotation::install;
+        report_authorities(AuthorityReport) -> AuthorityAck = credentials::rotation::report;
 
         heartbeat(Streaming<HeartbeatRequest>) -> ReplyStream<HeartbeatReply> = reports::heartbeat::respond;
         report_traffic(TrafficReport) -> TrafficAck = reports::traffic::report;

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::OnceLock;
+use std::sync::atomic::AtomicBool;
 use std::time::Instant;
 
 use mosec_wire::control::EndpointError;
@@ -26,6 +27,8 @@ pub struct Peers {
     raft: OnceLock<Receiver<RaftMetrics<MemberId, BasicNode>>>,
     channels: Mutex<Channels>,
     contacts: Mutex<BTreeMap<MemberId, Contact>>,
+    /// Whether another member has responded that the identity of this one is revoked, which follows its removal.
+    pub(super) is_revoked: AtomicBool,
 }
 
 /// Result of the latest messages to a member.
@@ -44,6 +47,7 @@ impl Peers {
             raft: OnceLock::new(),
             channels: Mutex::new(Channels::new(identity)),
             contacts: Mutex::default(),
+            is_revoked: AtomicBool::new(false),
         }
     }
 

@@ -18,6 +18,7 @@ use std::time::Instant;
 use mosec_types::feature::{Feature, Features};
 use mosec_types::traffic::Counts;
 use mosec_types::{HistoryId, Incarnation, NodeId, Revision, Unreachable, WorkerStatus};
+use mosec_wire::control::proto::AuthorityReport;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
@@ -43,6 +44,8 @@ pub struct LeaderState {
     pub unreachable: UnreachableReports,
     pub rollouts: RolloutTracker,
     pub former_histories: FormerHistories,
+    /// The last report of each process during a replacement of the certificate authority, by role and name.
+    pub authorities: BTreeMap<String, AuthorityReport>,
     /// The history id that this leader assigns to a log without one.
     new_history: HistoryId,
     /// Whether revisions of a former history are being adopted. Planning stops until it is complete, because
@@ -66,6 +69,7 @@ impl LeaderState {
             unreachable: UnreachableReports::default(),
             rollouts: RolloutTracker::default(),
             former_histories: FormerHistories::default(),
+            authorities: BTreeMap::new(),
             new_history: rand::random::<NonZeroU64>().into(),
             adopting: false,
             retiring: RetirementTracker::default(),

@@ -17,7 +17,7 @@ use mosec_wire::control::proto::control_plane_server::ControlPlaneServer;
 use mosec_wire::control::raft::raft_server::RaftServer;
 use mosec_wire::control::{ClientConfig, ControlClient, EndpointError, MAX_MESSAGE_BYTES};
 use mosec_wire::link::BoxFuture;
-use mosec_wire::tls::{Identity, LiveIdentity};
+use mosec_wire::tls::LiveIdentity;
 use openraft::{BasicNode, SnapshotPolicy};
 use tokio::net::TcpListener;
 use tokio::sync::{Semaphore, watch};
@@ -27,8 +27,8 @@ use tonic::transport::server::Router;
 use tower::layer::util::{Identity as NoLayer, Stack};
 
 pub use self::run::{RunError, bootstrap};
-use crate::access::cert_issuer::CertificateIssuer;
 use crate::access::layer::AccessLayer;
+use crate::access::revocation::Revocations;
 use crate::api::Api;
 use crate::api::cluster::members::MissingBundles;
 use crate::api::credentials::join::MAX_JOINS;
@@ -117,7 +117,7 @@ pub struct ControlPlane {
     address: SocketAddr,
     listener: TcpListener,
     router: Router<Stack<AccessLayer, NoLayer>>,
-    identity: Option<LiveIdentity>,
+    api: Api,
     /// Client and directory for renewing the identity.
     renewal: Option<(ControlClient, PathBuf)>,
     reconciler: Reconciler,
@@ -167,9 +167,12 @@ impl ControlPlane {
         if config.initial_members.is_empty() && config.seeds.is_empty() {
             config.initial_members.insert(config.member, address.to_string());
         }
-        let identity_ca = config.security.identity().map(Identity::ca_pem);
-        let signing_ca = config.cert_issuer.as_ref().map(CertificateIssuer::ca_pem);
-        if signing_ca.is_some() && signing_ca != identity_ca {
+        if let Some(issuer) = &config.cert_issuer
+            && !config
+                .security
+                .identity()
+                .is_some_and(|identity| issuer.has_one_of(identity.authorities()))
+        {
             return Err(BuildError::WrongCa);
         }
         register_process(registry, "control-plane")?;
@@ -227,6 +230,10 @@ impl ControlPlane {
             watch_cache: watch_cache.clone(),
             healthy_deadline: config.healthy_deadline,
             cert_issuer: config.cert_issuer.clone(),
+            revocations: Revocations {
+                identity: identity.clone(),
+                model: model.clone(),
+            },
             keyring: config.keyring.clone(),
             join_permits: Arc::new(Semaphore::new(MAX_JOINS)),
             members: MembershipChanger {
@@ -266,8 +273,8 @@ impl ControlPlane {
         Ok(Self {
             address,
             listener,
-            router: router(api, raft_service),
-            identity,
+            router: router(api.clone(), raft_service),
+            api,
             renewal,
             bootstrap_members: bootstrap_members(&config),
             others: OtherMembers {
@@ -396,7 +403,7 @@ pub fn raft_config(config: &Config) -> Result<openraft::Config, BuildError> {
 
 fn router(api: Api, raft: RaftService) -> Router<Stack<AccessLayer, NoLayer>> {
     let mut server = Server::builder()
-        .layer(AccessLayer)
+        .layer(AccessLayer(api.revocations.clone()))
         .http2_keepalive_interval(Some(PING_INTERVAL))
         .http2_keepalive_timeout(Some(PING_TIMEOUT))
         .max_concurrent_streams(MAX_STREAMS);

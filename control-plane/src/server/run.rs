@@ -12,6 +12,7 @@ use mosec_wire::link::BoxFuture;
 use mosec_wire::tls::TlsError;
 use openraft::BasicNode;
 use openraft::error::{InitializeError, RaftError};
+use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
@@ -19,13 +20,15 @@ use tonic::transport;
 
 use super::ControlPlane;
 use crate::access::incoming::connections;
+use crate::api::credentials::keeper;
 use crate::raft::members::{finish_changes, wait_until_removed};
 use crate::raft::{MemberId, Raft, election, format_upgrade, recovery};
 use crate::state::FormatError;
 
-/// Interval for updating the member addresses used to renew this member's certificate. A minute is short
-/// enough, because renewals are weeks apart.
-const ADDRESS_UPDATE_INTERVAL: Duration = Duration::from_secs(60);
+/// Interval for updating the member addresses used to renew this member's certificate.
+const ADDRESS_UPDATE_INTERVAL: Duration = Duration::from_secs(2);
+/// Maximum number of certificates of new connections that wait to be recorded.
+const MAX_NEW_CERTIFICATES: usize = 4096;
 /// Time limit for open calls to finish at shutdown.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -57,13 +60,16 @@ impl ControlPlane {
         let (handle, log) = (self.monitor.handle.clone(), self.monitor.log.clone());
         let (raft, peers, member) = (handle.raft.clone(), handle.peers.clone(), handle.member);
         let shutdown = self.shutdown;
-        let incoming = connections(self.listener, self.identity.clone())?;
+        let identity = self.api.revocations.identity().cloned();
+        let (connected, certificates) = mpsc::channel(MAX_NEW_CERTIFICATES);
+        let incoming = connections(self.listener, identity.clone(), connected)?;
         let shutdown_requested = shutdown.clone().cancelled_owned();
         let serving = self
             .router
             .serve_with_incoming_shutdown(incoming, shutdown_requested);
         let mut tasks = JoinSet::new();
         tasks.spawn(async move { serving.await.map_err(RunError::from) });
+        tasks.spawn(keeper::run(self.api, certificates).map(Ok));
         let (reconciler, token) = (self.reconciler, shutdown.clone());
         tasks.spawn(async move {
             reconciler.run(token.clone()).await;
@@ -100,7 +106,7 @@ impl ControlPlane {
             token.cancelled().await;
             Ok(())
         });
-        if let (Some(identity), Some((client, dir))) = (self.identity, self.renewal) {
+        if let (Some(identity), Some((client, dir))) = (identity, self.renewal) {
             let renewal_client = client.clone();
             let token = shutdown.clone();
             tasks.spawn(async move {

@@ -19,3 +19,7 @@ pub const MAX_USES: u32 = 256;
 pub const MAX_NAMES: usize = 16_384;
 /// Maximum number of secrets. With values of the maximum size, their newest values take 24 MiB of the state.
 pub const MAX_SECRETS: usize = 512;
+/// Maximum number of identities with a record: the reserved names, and as many from `mosectl ca issue`.
+pub const MAX_IDENTITIES: usize = 2 * MAX_NAMES;
+/// Maximum number of revoked accounts. The topology contains them.
+pub const MAX_REVOCATIONS: usize = MAX_NAMES;

@@ -17,11 +17,13 @@ mod stored_fields;
 
 pub use apply::adopt::commands_to_adopt;
 pub use apply::apply;
+pub(crate) use apply::identities::member_account;
 pub(crate) use apply::revisions::{check_routes, restart_target, rollback_target};
 pub(crate) use apply::secrets::check_secrets;
 pub use command::{Command, Dedup, PlacementsByNode, Proposal, Rekeyed, ScopeChange, SecretChange, Step};
 pub use format::{Format, FormatError, Formats};
 pub use model::audit::{AuditEntry, Origin};
+pub use model::identities::CertificateRecord;
 pub use model::revision_log::{Outcome, RevisionLog, RevisionRecord};
 pub use model::tokens::{NewToken, TokenUse};
 pub use model::{Model, Rollout};

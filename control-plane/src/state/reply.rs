@@ -120,6 +120,22 @@ pub enum Refusal {
         revision: Revision,
         pipeline: PipelineName,
     },
+    #[error("this identity of {} was revoked", .0.0.account())]
+    Revoked(Peer),
+    #[error(
+        "a newer key of {} exists, and only the newest one can renew: if it is not yours, run `mosectl revoke {}`; in \
+         both cases, join again with a token",
+        .0.0, .0.0.account()
+    )]
+    KeyReplaced(Peer),
+    #[error(
+        "member {member} uses the identity {account}: run `mosectl cluster remove {member}`, which also revokes it"
+    )]
+    MemberIdentity { account: String, member: u64 },
+    #[error(
+        "the cluster already has the maximum of {0} revoked names: `mosectl ca rotate` clears those older than a day"
+    )]
+    TooManyRevocations(usize),
     #[error("write {seq} of this client is older than its last write {last}")]
     StaleWrite { seq: u64, last: u64 },
     #[error("secret {name} {problem}")]

@@ -23,6 +23,7 @@ async fn a_new_history_is_accepted_even_if_the_client_disconnects() {
         version: 500,
         history: Some(ClusterHistory::new(former)),
         keys: Default::default(),
+        trust: Default::default(),
         nodes: Vec::new(),
         deployments: running.collect(),
     };

@@ -27,6 +27,7 @@ async fn start_cluster(signers: &[u64]) -> Cluster {
 
 fn token_spec(role: Role) -> TokenSpec {
     TokenSpec {
+        pipelines: None,
         role,
         name: None,
         ttl: Duration::from_secs(60),
@@ -328,6 +329,7 @@ async fn a_certificate_is_only_renewed_if_a_majority_records_the_renewal() {
     let identity = join(&cluster, &[3], dir.path(), &token, Some("a")).await.unwrap();
     let renew = async |cluster: &Cluster| {
         let request = proto::RenewRequest {
+            certificate: None,
             signing_request: PendingKey::generate().unwrap().request().unwrap(),
             peer: String::new(),
         };

@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 use std::fmt;
 
 use crate::spec::PipelineSpec;
+use crate::text::list_some;
 
 /// A setting that a process must know to run a pipeline that uses it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -119,8 +120,12 @@ pub struct Unsupported {
 
 impl fmt::Display for Unsupported {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (feature, processes) = (self.feature, list(&self.processes));
+        let (feature, processes) = (self.feature, list_some(&self.processes));
         match feature {
+            Feature::Revocation => write!(
+                f,
+                "the build of {processes} is too old for this command: upgrade first"
+            ),
             Feature::KeyScopes => write!(
                 f,
                 "the key is limited to some pipelines, which the build of {processes} does not support: upgrade first"
@@ -131,14 +136,6 @@ impl fmt::Display for Unsupported {
                  deploy without {feature}"
             ),
         }
-    }
-}
-
-fn list(processes: &[String]) -> String {
-    const MAX_LISTED: usize = 8;
-    match processes.split_at_checked(MAX_LISTED) {
-        Some((listed, rest @ [_, ..])) => format!("{} and {} more", listed.join(", "), rest.len()),
-        _ => processes.join(", "),
     }
 }
 

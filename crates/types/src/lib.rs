@@ -33,3 +33,4 @@ pub use spec::{PipelineSpec, RouteIndex, RouteSpec, StageSpec, requirements, rol
 pub use topology::Topology;
 pub use topology::delta::{self, Delta};
 pub use topology::history::{ClusterHistory, HistoryId};
+pub use topology::trust::{RotationStep, Trust};

@@ -27,3 +27,12 @@ pub fn with_causes(error: &dyn Error) -> String {
     let causes = iter::successors(error.source(), |&cause| cause.source());
     causes.fold(error.to_string(), |text, cause| format!("{text}: {cause}"))
 }
+
+/// Joins the first eight names, and counts the others.
+pub fn list_some(names: &[String]) -> String {
+    const MAX_LISTED: usize = 8;
+    match names.split_at_checked(MAX_LISTED) {
+        Some((listed, rest @ [_, ..])) => format!("{} and {} more", listed.join(", "), rest.len()),
+        _ => names.join(", "),
+    }
+}

@@ -11,6 +11,7 @@ pub(crate) mod describe;
 pub(crate) mod explain;
 pub(crate) mod health;
 pub(crate) mod history;
+pub(crate) mod identity;
 pub(crate) mod key;
 pub(crate) mod login;
 pub(crate) mod logs;

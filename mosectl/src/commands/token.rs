@@ -27,7 +27,8 @@ enum Action {
     #[command(after_long_help = "\
 Examples:
   mosectl token create --role agent --uses 8 --ttl 2h
-  mosectl token create --role viewer --name ann")]
+  mosectl token create --role viewer --name ann
+  mosectl token create --role deployer --name ci --pipelines 'team-a-*'")]
     Create {
         /// Role that the token grants: gateway, agent, control-plane, admin, deployer or viewer.
         #[arg(long, value_parser = super::ca::parse_role)]
@@ -35,6 +36,8 @@ Examples:
         /// Name for which the token is valid, even if it is already taken [default: any free name].
         #[arg(long, value_parser = |text: &str| NodeId::new(text))]
         name: Option<NodeId>,
+        #[command(flatten)]
+        limit: super::ca::Limit,
         /// Lifetime of the token, such as 7d, 12h, 30m or 60s. The maximum is 30 days.
         #[arg(long, default_value = "1h", value_parser = parse_lifetime)]
         ttl: Duration,
@@ -51,7 +54,7 @@ Examples:
         #[command(flatten)]
         connection: Connection,
     },
-    /// Revoke a token. Processes and people that joined with it are not affected.
+    /// Revoke a token. Processes and people that joined with it keep their access: see `mosectl revoke`.
     Revoke {
         /// Token or its id.
         token: String,
@@ -65,18 +68,21 @@ pub(crate) async fn run(args: Args) -> Result {
         Action::Create {
             role,
             name,
+            limit,
             ttl,
             uses,
             connection,
         } => {
+            let pipelines = limit.for_role(role)?;
             let cluster = connect_for_write(&connection)?;
             // The secret is generated here. The control plane only receives its hash.
-            let token = JoinToken::generate(Fingerprint::of_pem(&cluster.ca_pem)?);
+            let token = JoinToken::generate(Fingerprint::of_pem(cluster.identity.current().ca_pem())?);
             let spec = TokenSpec {
                 role,
                 name: name.map(|name| name.to_string()),
                 ttl,
                 uses,
+                pipelines,
             };
             let valid_until = cluster.client.create_token(&token, &spec).await?;
             let (valid_until, id) = (format_time(valid_until), token.id());

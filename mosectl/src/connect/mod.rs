@@ -1,7 +1,9 @@
 //! Finds the control plane from flags, environment variables, a running `mosectl up` or the login, in this order.
 
 pub(crate) mod context;
+mod identity;
 pub(crate) mod login;
+pub(crate) mod steps;
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -10,9 +12,9 @@ use anyhow::{Context as _, anyhow};
 use clap::parser::ValueSource;
 use clap::{Arg, ArgMatches, FromArgMatches};
 use mosec_wire::control::{ClientConfig, ControlClient, parse_address};
-use mosec_wire::tls::Identity;
 
 use crate::connect::context::{Context, ContextDir, ContextState};
+use crate::connect::identity::StoredIdentity;
 use crate::connect::login::LoginDir;
 use crate::failure::{Exit, Failure, Result, VERSION_MISMATCH};
 use crate::report::status::Report;
@@ -145,8 +147,7 @@ struct Target {
 /// Client of a control plane, and details of its cluster.
 pub(crate) struct Cluster {
     pub(crate) client: ControlClient,
-    /// Certificate of the cluster's certificate authority.
-    pub(crate) ca_pem: String,
+    pub(crate) identity: StoredIdentity,
     /// URL of the gateway, such as `http://127.0.0.1:8000`, if known. The control plane does not know its gateways.
     pub(crate) gateway: Option<String>,
     notice: Option<String>,
@@ -172,15 +173,13 @@ pub(crate) fn connect_for_write(args: &Connection) -> Result<Cluster> {
 /// Creates a client. It connects on the first call.
 pub(crate) fn connect(args: &Connection) -> Result<Cluster> {
     let target = choose_target(args, || Ok(ContextDir::for_current_user().find()?), last_login)?;
-    let identity = Identity::load(&target.identity)
-        .with_context(|| format!("cannot load the identity in {}", target.identity.display()))?;
-    let ca_pem = identity.ca_pem().to_owned();
-    let mut config = ClientConfig::new(target.control_plane, Some(identity));
+    let identity = StoredIdentity::load(target.identity)?;
+    let mut config = ClientConfig::live(target.control_plane, Some(identity.live().clone()));
     config.call_timeout = CALL_TIMEOUT;
     let client = ControlClient::new(config).map_err(|error| Failure::new(Exit::Usage, error))?;
     Ok(Cluster {
         client,
-        ca_pem,
+        identity,
         gateway: target.gateway,
         notice: target.notice,
     })

@@ -72,9 +72,9 @@ pub(crate) fn check_replaceable(dir: &Path, new: &Identity) -> Result<(), Failur
 /// Saves `new` in `dir`. An identity of another cluster moves to a subdirectory, because the user may still need it.
 pub(crate) fn save_identity(dir: &Path, new: &Identity) -> Result<(), Failure> {
     if let Ok(old) = Identity::load(dir)
-        && let cluster = Fingerprint::of_pem(old.ca_pem())?
-        && cluster != Fingerprint::of_pem(new.ca_pem())?
+        && !old.is_of_same_cluster(new)
     {
+        let cluster = Fingerprint::of_pem(old.ca_pem())?;
         let kept = dir.join(format!("cluster-{:.8}", cluster.to_string()));
         old.save(&kept)?;
         print_to_stderr(&format!(

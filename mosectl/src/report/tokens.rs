@@ -16,6 +16,8 @@ pub(crate) struct TokenReport {
     /// Name for which the token is valid; null for any name.
     pub(crate) name: Option<String>,
     pub(crate) uses: u32,
+    /// Pipelines to which its deployers are limited; null for all.
+    pub(crate) pipelines: Option<String>,
     /// Names that have joined with the token.
     pub(crate) used_by: Vec<String>,
     /// Time in UTC, in RFC 3339 format.
@@ -33,6 +35,7 @@ impl From<proto::TokenRecord> for TokenReport {
             role: record.role,
             name: non_empty(record.name),
             uses: record.uses,
+            pipelines: non_empty(record.pipelines),
             used_by: record.used_by,
             expires: format_time(record.expires_at_unix_ms),
             created: format_time(record.created_at_unix_ms),
@@ -55,7 +58,10 @@ pub(crate) fn render(tokens: &[TokenReport]) -> String {
         table.add_row([
             sanitize(&token.id),
             sanitize(&token.state),
-            sanitize(&token.role),
+            sanitize(&match &token.pipelines {
+                Some(pipelines) => format!("{} of {pipelines}", token.role),
+                None => token.role.clone(),
+            }),
             token.name.as_deref().map_or_else(dash, sanitize),
             format!("{}/{}", token.used_by.len(), token.uses),
             token.expires.clone(),

@@ -124,7 +124,7 @@ impl Service {
         let data_path = data_dir.as_ref().map(|dir| dir.path.clone());
         let topology_cache = data_path
             .as_ref()
-            .map(|path| TopologyCache::open(path, &options.identity.current()))
+            .map(|path| TopologyCache::open(path, &options.identity))
             .transpose()?;
         let secrets = SecretStore::open(
             fetch_secrets_from(control.clone()),

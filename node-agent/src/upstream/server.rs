@@ -15,6 +15,7 @@ use tokio_util::sync::CancellationToken;
 use super::batches::{IncomingBatches, RemoteOwner};
 use super::responder::LinkResponder;
 use crate::agent::Agent;
+use crate::pool::Pool;
 use crate::pool::credit_windows::Upstream;
 use crate::pool::queue::PoolTarget;
 
@@ -27,6 +28,9 @@ const ARRIVAL_CHECK_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Maximum time between the last frame of the agent and the end of the link, which the upstream closes.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Time for which a link of a replaced certificate authority may still send batches.
+const REPLACEMENT_TIME: Duration = Duration::from_secs(2);
 
 /// Serves one upstream until its link ends, or until `stop`.
 ///
@@ -41,8 +45,12 @@ pub async fn serve_link(
         peer,
         sender,
         mut receiver,
+        outdated,
         ..
     } = connection;
+    let stop = stop.child_token();
+    let _end_timer = stop.clone().drop_guard();
+    tokio::spawn(drain_when_outdated(outdated.clone(), stop.clone()));
     receiver.use_arena(agent.arenas());
     let mut windows = agent.windows.subscribe(upstream);
     let batches = Arc::<IncomingBatches>::default();
@@ -98,7 +106,10 @@ pub async fn serve_link(
                         );
                     }
                 }
-                handle_batch(&agent, batch, is_allowed, &batches, &sender);
+                let pool = agent
+                    .pool(batch.stage)
+                    .filter(|_| !(is_draining && outdated.is_cancelled()));
+                handle_batch(pool, batch, is_allowed, &batches, &sender);
             }
             Ok(Some(Frame::Cancel { batch, items })) => batches.cancel(batch, &items),
             Ok(Some(other)) => {
@@ -132,6 +143,16 @@ pub async fn serve_link(
     error
 }
 
+/// Cancels `stop` when the upstream has had time to replace an outdated link.
+async fn drain_when_outdated(outdated: CancellationToken, stop: CancellationToken) {
+    let replaced = async {
+        outdated.cancelled().await;
+        tokio::time::sleep(REPLACEMENT_TIME).await;
+    };
+    stop.run_until_cancelled(replaced).await;
+    stop.cancel();
+}
+
 /// Returns whether this upstream may send this batch. Workers unpickle the payloads of later stages, and unpickling can
 /// run any code. These payloads are therefore accepted only from agents, whose workers have created them.
 fn may_send(agent: &Agent, batch: &Batch, upstream: Upstream) -> bool {
@@ -145,7 +166,7 @@ fn may_send(agent: &Agent, batch: &Batch, upstream: Upstream) -> bool {
 
 /// Passes a batch to the workers of its stage, or rejects it.
 fn handle_batch(
-    agent: &Agent,
+    pool: Option<Arc<Pool>>,
     batch: Batch,
     is_allowed: bool,
     batches: &Arc<IncomingBatches>,
@@ -154,7 +175,6 @@ fn handle_batch(
     let Batch { number, stage, items } = batch;
     let now = Instant::now();
     let incoming = batches.add(number, stage, items.len(), sender.clone());
-    let pool = agent.pool(stage);
     let event_timeout = pool.as_ref().map_or(Duration::ZERO, |pool| pool.spec.timeout);
     let requests = (0..).zip(items).map(|(position, item)| Request {
         id: item.id,
@@ -185,7 +205,7 @@ fn handle_batch(
             // Upstreams do not report how long they have waited for further requests.
             collected: None,
         }),
-        // The upstream has an older or newer topology than this agent.
+        // The upstream has an older or newer topology than this agent, or the link is outdated.
         None => requests
             .into_iter()
             .for_each(|request| request.return_to_sender(FailureCause::Rejected, ErrorCode::UnknownStage)),

@@ -172,6 +172,7 @@ fn static_topology(spec: PipelineSpec, node: NodeId) -> Topology {
         version: 1,
         history: None,
         keys: Default::default(),
+        trust: Default::default(),
         nodes: vec![local_node],
         deployments: vec![deployment],
     }

@@ -1,5 +1,10 @@
-//! API calls for credentials: join tokens, certificates and API keys.
+//! API calls for identities and API keys: how they are created, renewed and taken away.
 
+pub(super) mod identities;
 pub(crate) mod join;
-pub(crate) mod keys;
-pub(crate) mod tokens;
+pub(crate) mod keeper;
+pub(super) mod keys;
+pub(super) mod renew;
+pub(super) mod rotation;
+mod signing;
+pub(super) mod tokens;

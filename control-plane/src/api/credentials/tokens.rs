@@ -2,7 +2,7 @@
 
 use mosec_telemetry::now_unix_ms;
 use mosec_types::NodeId;
-use mosec_wire::control::proto;
+use mosec_wire::control::{LIMITED_ROLE_REMARK, proto};
 use mosec_wire::tls::Role;
 use tonic::Status;
 
@@ -52,7 +52,24 @@ pub(crate) async fn revoke(
 }
 
 fn new_token(message: &proto::CreateTokenRequest, now_unix_ms: u64) -> Result<NewToken, Status> {
-    let role: Role = message.role.parse().map_err(|error| invalid("role", error))?;
+    let pipelines = (!message.pipelines.is_empty()).then(|| message.pipelines.parse());
+    let pipelines = pipelines
+        .transpose()
+        .map_err(|error| invalid("pipelines", error))?;
+    let role = message
+        .role
+        .strip_suffix(LIMITED_ROLE_REMARK)
+        .filter(|_| pipelines.is_some());
+    let role: Role = role
+        .unwrap_or(&message.role)
+        .parse()
+        .map_err(|error| invalid("role", error))?;
+    if pipelines.is_some() && role != Role::Deployer {
+        return Err(invalid(
+            "pipelines",
+            format!("only deployers can be limited, found the role {role}"),
+        ));
+    }
     if !(1..=MAX_TTL_MS).contains(&message.ttl_ms) {
         let problem = format!("expected up to 30 days, found {} s", message.ttl_ms / 1000);
         return Err(invalid("ttl", problem));
@@ -68,6 +85,7 @@ fn new_token(message: &proto::CreateTokenRequest, now_unix_ms: u64) -> Result<Ne
         name: optional_name(&message.name)?,
         expires_at_unix_ms: now_unix_ms.saturating_add(message.ttl_ms),
         uses: message.uses,
+        pipelines,
     })
 }
 
@@ -101,6 +119,7 @@ fn to_message(token: &Token, now_unix_ms: u64) -> proto::TokenRecord {
             .collect(),
         created_by: token.created.by.clone(),
         created_at_unix_ms: token.created.at_unix_ms,
+        pipelines: new.pipelines.clone().map(String::from).unwrap_or_default(),
         state: token.state(now_unix_ms).name().into(),
     }
 }

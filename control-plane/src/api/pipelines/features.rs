@@ -16,7 +16,7 @@ use crate::state::format::feature_format;
 use crate::state::{Format, Model};
 
 /// Time after which a new leader knows the running gateways and agents. They report every second.
-const REPORT_TIME: Duration = Duration::from_secs(2);
+pub(crate) const REPORT_TIME: Duration = Duration::from_secs(2);
 
 /// Returns an error with the names of the processes that lack a feature of `spec`.
 ///
@@ -54,6 +54,16 @@ pub(crate) async fn require(api: &Api, needed: Features) -> Result<(), Failure> 
         }
     }
     Ok(())
+}
+
+/// Returns an error with the names of the members that lack a feature.
+pub(crate) async fn require_of_members(api: &Api, feature: Feature) -> Result<(), Status> {
+    match old_members(api, feature_format(feature)).await {
+        processes if processes.is_empty() => Ok(()),
+        processes => Err(Status::failed_precondition(
+            Unsupported { feature, processes }.to_string(),
+        )),
+    }
 }
 
 /// Returns the members that cannot read the format `needed`.

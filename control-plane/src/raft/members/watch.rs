@@ -1,6 +1,7 @@
 //! Background tasks that complete interrupted membership changes and detect that this member was removed.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use openraft::ChangeMembers;
@@ -70,7 +71,7 @@ pub async fn wait_until_removed<A: DescribeMember>(
             .filter_map(|(member, description)| Some((member, description.ok()?.position)))
             .collect();
         let known = *handle.raft.metrics().borrow().membership_config.log_id();
-        if is_removed(handle.member, known, &positions) {
+        if is_removed(handle.member, known, &positions) || handle.peers.is_revoked.load(Ordering::Relaxed) {
             return;
         }
     }

@@ -1,7 +1,9 @@
 //! Sends Raft messages to other members over gRPC.
 
+use mosec_wire::control::is_revoked;
 use std::future::Future;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use mosec_wire::control::raft::raft_client::RaftClient;
@@ -77,7 +79,12 @@ impl DescribeMember for Network {
             Ok(Err(status)) if status.code() == Code::Unimplemented => {
                 Err("its build is too old to report its state".to_owned())
             }
-            Ok(Err(status)) => Err(with_cause(status).message().to_owned()),
+            Ok(Err(status)) => {
+                self.peers
+                    .is_revoked
+                    .fetch_or(is_revoked(&status), Ordering::Relaxed);
+                Err(with_cause(status).message().to_owned())
+            }
             Err(_) => Err(format!("no response within {DESCRIBE_TIMEOUT:?}")),
         }
     }

@@ -1,6 +1,7 @@
 //! Applies commands to the state.
 
 pub(super) mod adopt;
+pub(super) mod identities;
 mod nodes;
 pub(super) mod revisions;
 mod rollouts;
@@ -13,7 +14,7 @@ use self::revisions::Start;
 use super::command::{Command, Dedup, Proposal};
 use super::limits::MAX_CLIENTS;
 use super::model::revision_log::{Outcome, RevisionRecord};
-use super::model::{LastWrite, Model, Rollout, tokens};
+use super::model::{LastWrite, Model, Rollout};
 use super::reply::{Peer, Refusal, Reply};
 
 /// Applies the proposal logged at `index`. If a client repeats its last write, returns the first reply and
@@ -201,9 +202,27 @@ fn execute(model: &mut Model, version: u64, command: Command) -> Reply {
             .tokens
             .create(*token, origin)
             .map(|()| Effect::ChangedOutsideTopology),
-        Command::UseToken { usage, origin } => {
-            tokens::join(model, &usage, origin.at_unix_ms).map(Effect::Joined)
-        }
+        Command::UseToken { usage, origin } => identities::join(model, *usage, origin.at_unix_ms),
+        Command::RecordCertificate {
+            certificate,
+            renews,
+            member,
+            at_unix_ms,
+        } => match renews {
+            Some(old) => identities::renew(model, version, (&old, *certificate), at_unix_ms),
+            None => identities::note(model, *certificate, member, at_unix_ms),
+        },
+        Command::Revoke {
+            account,
+            until_unix_ms,
+            origin,
+        } => identities::revoke(model, account, until_unix_ms, &origin),
+        Command::RevokeMember { member, origin } => identities::revoke_member(model, member, &origin),
+        Command::SetAuthorities {
+            authorities,
+            step,
+            origin,
+        } => identities::set_authorities(model, authorities, step, origin.at_unix_ms),
         Command::ReserveName { peer, until_unix_ms } => {
             model.tokens.reserve_name(&peer, until_unix_ms);
             Ok(Effect::ChangedOutsideTopology)
@@ -225,6 +244,7 @@ fn execute(model: &mut Model, version: u64, command: Command) -> Reply {
         Command::AddMember { .. } => Ok(Effect::ChangedOutsideTopology),
         Command::RemoveMember { member, .. } => {
             model.retired_members.insert(member);
+            identities::retire_member(model, member);
             Ok(Effect::ChangedOutsideTopology)
         }
         Command::RaiseFormat { to } if to > model.format => {

@@ -9,15 +9,17 @@ use std::sync::Arc;
 
 use mosec_types::topology::{NodeHealth, Phase};
 use mosec_types::{
-    ApiKey, Capacity, HistoryId, Incarnation, KeyName, NodeId, PipelineName, PipelineSpec, Revision, Scope,
-    SecretName, StageIndex,
+    ApiKey, Capacity, HistoryId, Incarnation, KeyName, NodeId, PipelineName, PipelineSpec, Revision,
+    RotationStep, Scope, SecretName, StageIndex,
 };
+use mosec_wire::tls::Fingerprint;
 use serde::{Deserialize, Serialize};
 
 pub use self::placements::PlacementsByNode;
 pub use self::secrets::{Rekeyed, ScopeChange, SecretChange};
 use super::format::{FIRST, Format, SECOND, THIRD, spec_format};
 use super::model::audit::Origin;
+use super::model::identities::CertificateRecord;
 use super::model::is_false;
 use super::model::tokens::{NewToken, TokenUse};
 use super::reply::Peer;
@@ -172,6 +174,28 @@ pub enum Command {
     UseToken { usage: Box<TokenUse>, origin: Origin },
     /// Extends the reservation of a name, because its certificate was renewed.
     ReserveName { peer: Peer, until_unix_ms: u64 },
+    /// Records a certificate. With `renews`, it is about to be issued, and rejected unless that one may renew. Without,
+    /// it is in use, possibly by a `member`.
+    RecordCertificate {
+        certificate: Box<CertificateRecord>,
+        renews: Option<Box<CertificateRecord>>,
+        member: Option<u64>,
+        at_unix_ms: u64,
+    },
+    /// Revokes all identities of an account, or those that were created until a time that a former history has set.
+    Revoke {
+        account: String,
+        until_unix_ms: Option<u64>,
+        origin: Origin,
+    },
+    /// Revokes the identity of a removed member.
+    RevokeMember { member: u64, origin: Origin },
+    /// Takes a step in the replacement of the certificate authority.
+    SetAuthorities {
+        authorities: Vec<String>,
+        step: RotationStep,
+        origin: Origin,
+    },
     /// Revokes a join token.
     RevokeToken { id: String, origin: Origin },
     /// Creates an API key.
@@ -242,6 +266,7 @@ impl Command {
             | Self::MarkNode { .. }
             | Self::ForgetNode { .. }
             | Self::ReserveName { .. }
+            | Self::RecordCertificate { .. }
             | Self::CountGateways { .. }
             | Self::SetPlacement { .. }
             | Self::Advance { .. }
@@ -303,6 +328,25 @@ impl Command {
             Self::Delete { pipeline, origin } => Some((origin, format!("delete {pipeline}"))),
             Self::CreateToken { token, origin } => Some((origin, format!("create {token}"))),
             Self::UseToken { usage, origin } => Some((origin, format!("join with token {}", usage.id))),
+            Self::Revoke { account, origin, .. } => Some((origin, format!("revoke {account}"))),
+            Self::RevokeMember { member, origin } => {
+                Some((origin, format!("revoke the identity of member {member}")))
+            }
+            Self::SetAuthorities {
+                authorities,
+                step,
+                origin,
+            } => {
+                let what = match (authorities.len(), step) {
+                    (1, _) => "trust only",
+                    (_, RotationStep::Trust) => "also trust",
+                    (_, RotationStep::Renew) => "sign with",
+                    (_, RotationStep::RenewMembers) => "renew the members with",
+                };
+                let new = authorities.last().and_then(|pem| Fingerprint::of_pem(pem).ok());
+                let new = new.map(|new| new.to_string()).unwrap_or_default();
+                Some((origin, format!("{what} the CA {new:.16}")))
+            }
             Self::RevokeToken { id, origin } => Some((origin, format!("revoke token {id}"))),
             Self::CreateKey { key, origin } => Some((origin, format!("create {key}"))),
             Self::DeleteKey { name, origin } => Some((origin, format!("delete key {name}"))),
@@ -334,7 +378,13 @@ impl Command {
             | Self::Restart { .. }
             | Self::SetSecret { .. }
             | Self::DeleteSecret { .. }
-            | Self::RekeySecrets { .. } => THIRD,
+            | Self::RekeySecrets { .. }
+            | Self::RecordCertificate { .. }
+            | Self::Revoke { .. }
+            | Self::RevokeMember { .. }
+            | Self::SetAuthorities { .. } => THIRD,
+            Self::CreateToken { token, .. } if token.pipelines.is_some() => THIRD,
+            Self::UseToken { usage, .. } if usage.issuer.is_some() => THIRD,
             Self::CreateKey { key, .. } if key.pipelines.is_some() => THIRD,
             Self::RegisterNode { build: Some(_), .. }
             | Self::ForgetNode { .. }
@@ -400,6 +450,8 @@ impl Command {
         match &mut self {
             Self::Deploy { spec, is_limited, .. } if spec.secret_names().is_empty() => *is_limited = false,
             Self::Rollback { is_limited, .. } if current < THIRD => *is_limited = false,
+            // The certificate is recorded when it is first used in a later format.
+            Self::UseToken { usage, .. } if current < THIRD => usage.issuer = None,
             _ => {}
         }
         // Engines can be deployed during an upgrade. They then behave as in the earlier release.

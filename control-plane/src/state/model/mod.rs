@@ -1,6 +1,7 @@
 //! The replicated state.
 
 pub mod audit;
+pub mod identities;
 pub mod keys;
 pub mod revision_log;
 pub mod secrets;
@@ -13,10 +14,12 @@ use std::time::Duration;
 use mosec_types::topology::{Deployment, Node, Phase};
 use mosec_types::{
     BundleId, ClusterHistory, NodeId, PipelineName, Revision, SecretName, StageIndex, StageSpec, Topology,
+    Trust,
 };
 use serde::{Deserialize, Serialize};
 
 use self::audit::{Audit, Origin};
+use self::identities::Identities;
 use self::keys::Keys;
 use self::revision_log::RevisionLog;
 use self::secrets::Secrets;
@@ -52,6 +55,11 @@ pub struct Model {
     pub keys: Keys,
     #[serde(default, skip_serializing_if = "Secrets::is_empty")]
     pub secrets: Secrets,
+    #[serde(default, skip_serializing_if = "Identities::is_unused")]
+    pub identities: Identities,
+    /// Revocations and certificate authorities.
+    #[serde(default, skip_serializing_if = "Trust::is_unused")]
+    pub trust: Arc<Trust>,
     /// Numbers of removed members. New members never get these numbers, because other members may still
     /// have the addresses of the removed ones.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
@@ -140,6 +148,8 @@ impl Model {
         if let Some(history) = &mut self.history {
             history.restore(index);
         }
+        // The authority may have been replaced since. Each process knows the current one from its identity.
+        Arc::make_mut(&mut self.trust).authorities.clear();
         self.tokens.extend_expiries(taken_at_unix_ms);
         let origin = Origin {
             by: String::new(),
@@ -158,6 +168,7 @@ impl Model {
         Topology {
             version: self.version,
             history: self.history.clone(),
+            trust: self.trust.clone(),
             nodes: self.nodes.values().cloned().collect(),
             deployments: self
                 .rollouts

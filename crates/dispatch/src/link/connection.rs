@@ -22,6 +22,8 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// A link that is no longer needed closes at the latest after the maximum duration of a request plus this time.
 const CLOSE_MARGIN: Duration = Duration::from_secs(5);
 const IDLE_CHECK_INTERVAL: Duration = Duration::from_millis(50);
+/// Time for which an outdated link still gets batches, so that its successor can connect.
+const HANDOVER_TIME: Duration = Duration::from_millis(500);
 
 /// Requests to end a link.
 #[derive(Clone)]
@@ -52,7 +54,7 @@ pub(super) async fn run(connection: Connection, registry: &Registry, node: &Node
     metrics.opened(node, &link);
     let mut has_drained = false;
     let error = tokio::select! {
-        error = receive(&link, connection.receiver, registry, node, id, &mut has_drained) => error,
+        error = receive(&link, connection.receiver, &connection.outdated, registry, id, &mut has_drained) => error,
         () = accept_tunnels(&link, connection.tunnels) => LinkError::Closed,
         () = stop.now.cancelled() => LinkError::Closed,
         () = wait_until_idle(stop, registry, id, &link) => LinkError::Closed,
@@ -77,8 +79,8 @@ async fn accept_tunnels(link: &Link, tunnels: TunnelListener) {
 async fn receive(
     link: &Arc<Link>,
     mut frames: FrameReceiver,
+    outdated: &CancellationToken,
     registry: &Registry,
-    node: &NodeId,
     id: TargetId,
     has_drained: &mut bool,
 ) -> LinkError {
@@ -89,11 +91,19 @@ async fn receive(
     check.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut silence = Duration::ZERO;
     let mut progress = 0;
+    let mut outdated_since = None;
     loop {
         let frame = tokio::select! {
             frame = frames.next() => frame,
             now = check.tick() => {
                 link.cancel_expired(now);
+                if outdated.is_cancelled() && now >= *outdated_since.get_or_insert(now) + HANDOVER_TIME {
+                    if !std::mem::replace(has_drained, true) {
+                        registry.close_windows(id);
+                    } else if link.in_flight() == 0 {
+                        return LinkError::Closed;
+                    }
+                }
                 // A large frame may take longer than the limit to arrive.
                 let previous = std::mem::replace(&mut progress, frames.progress());
                 if progress > previous {
@@ -118,7 +128,7 @@ async fn receive(
                 registry.set_window(stage, id, &target, window);
             }
             Ok(Some(Frame::Drain)) => {
-                tracing::info!(%node, "node is draining");
+                tracing::info!(node = %link.node, "node is draining");
                 *has_drained = true;
                 registry.close_windows(id);
             }

@@ -120,6 +120,18 @@ fn is_same_process(a: &Node, b: &Node) -> bool {
     a.address == b.address && a.incarnation == b.incarnation
 }
 
+/// Uses a link until it ends. Returns `None` if it is outdated: it then finishes its requests beside its successor.
+async fn use_link(connection: Connection, registry: &Registry, node: &Node, stop: &Stop) -> Option<LinkEnd> {
+    let outdated = connection.outdated.clone();
+    let (registry, node, stop) = (registry.clone(), node.id.clone(), stop.clone());
+    let running = tokio::spawn(async move { run(connection, &registry, &node, &stop).await });
+    let ended = outdated.run_until_cancelled(running).await?;
+    Some(ended.unwrap_or_else(|error| LinkEnd {
+        error: LinkError::Lost(error.to_string()),
+        has_drained: false,
+    }))
+}
+
 /// Connects to a node, and reconnects after each failure, until `stop`.
 async fn keep_link(connect: Arc<dyn Connect>, registry: Registry, node: Node, stop: Stop) {
     let outages = &registry.metrics().outages;
@@ -134,7 +146,13 @@ async fn keep_link(connect: Arc<dyn Connect>, registry: Registry, node: Node, st
             Ok(connection) => {
                 outage.end(Instant::now());
                 tracing::info!(node = %node.id, address = node.address, "link is up");
-                let LinkEnd { error, has_drained } = run(connection, &registry, &node.id, &stop).await;
+                let Some(LinkEnd { error, has_drained }) =
+                    use_link(connection, &registry, &node, &stop).await
+                else {
+                    tracing::info!(node = %node.id, "replacing a link from before the new certificate authority");
+                    outage = Outage::begin(outages, &node, Instant::now());
+                    continue;
+                };
                 if stop.idle.is_cancelled() {
                     return;
                 }

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::history::ClusterHistory;
+use super::trust::Trust;
 use super::{Deployment, Node, Phase, Placement, Topology};
 use crate::id::{NodeId, Revision};
 use crate::key::KeySet;
@@ -27,6 +28,8 @@ pub struct Delta {
     pub removed_deployments: Vec<Revision>,
     /// All API keys, or `None` if they have not changed.
     pub keys: Option<Arc<KeySet>>,
+    /// `None` if it has not changed.
+    pub trust: Option<Arc<Trust>>,
 }
 
 /// The current state of a new or changed deployment.
@@ -81,6 +84,7 @@ impl Topology {
                 .map(|deployment| deployment.revision)
                 .collect(),
             keys: (self.keys != older.keys).then(|| self.keys.clone()),
+            trust: (self.trust != older.trust).then(|| self.trust.clone()),
         }
     }
 
@@ -121,6 +125,9 @@ impl Topology {
         self.deployments = deployments.into_values().collect();
         if let Some(keys) = delta.keys {
             self.keys = keys;
+        }
+        if let Some(trust) = delta.trust {
+            self.trust = trust;
         }
         self.version = delta.version;
         self.history = delta.history;

@@ -4,6 +4,7 @@
 
 pub mod delta;
 pub(crate) mod history;
+pub(crate) mod trust;
 mod unreserved_gpus;
 
 use std::collections::BTreeMap;
@@ -12,6 +13,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use self::history::ClusterHistory;
+use self::trust::Trust;
 pub use self::unreserved_gpus::{UnreservedGpuUser, unreserved_gpu_users};
 use crate::id::{Incarnation, NodeId, ReplicaId, Revision, StageIndex, StageKey};
 use crate::key::KeySet;
@@ -32,6 +34,8 @@ pub struct Topology {
     /// API keys for the pipelines that require one.
     #[serde(default)]
     pub keys: Arc<KeySet>,
+    #[serde(default)]
+    pub trust: Arc<Trust>,
 }
 
 /// A host that runs workers.

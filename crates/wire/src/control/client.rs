@@ -14,7 +14,7 @@ use tonic::{Code, Request, Response, Status};
 
 use super::call::{Call, Service};
 use super::endpoint::{Channels, EndpointError};
-use super::{LEADER_KEY, MAX_MESSAGE_BYTES, proto};
+use super::{LEADER_KEY, MAX_MESSAGE_BYTES, REVOKED_KEY, proto};
 use crate::tls::{Identity, LiveIdentity};
 
 /// Addresses of the control plane, and time limits for calls.
@@ -112,6 +112,10 @@ impl ControlClient {
     /// Returns the random name of this client. It is different in each run of the process.
     pub(super) fn name(&self) -> &str {
         &self.shared.name
+    }
+
+    pub(super) fn identity(&self) -> Option<&LiveIdentity> {
+        self.shared.config.identity.as_ref()
     }
 
     pub(super) fn next_dedup(&self) -> proto::Dedup {
@@ -353,6 +357,11 @@ pub(super) fn leader_hint(status: &Status) -> Option<String> {
         .to_str()
         .ok()
         .map(str::to_owned)
+}
+
+/// Returns whether a member has rejected a call because the identity of the caller is revoked.
+pub fn is_revoked(status: &Status) -> bool {
+    status.metadata().contains_key(REVOKED_KEY)
 }
 
 /// Adds the cause of a connection failure, such as an expired certificate, to the message. In errors of tonic, only

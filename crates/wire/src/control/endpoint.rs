@@ -13,7 +13,7 @@ use tonic::transport::{Channel, Endpoint, Uri};
 use tower::{Service, ServiceExt as _, service_fn};
 
 use super::ALPN;
-use crate::tls::{self, Fingerprint, Identity, LiveIdentity, Role, TlsError};
+use crate::tls::{self, Fingerprint, Identity, LimitedStream, LiveIdentity, Role, TlsError};
 
 /// Time limit for the TCP and TLS handshake. It is short, because another member usually responds if this one does not.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -81,7 +81,7 @@ pub fn renewable_channel(address: &str, identity: Option<&LiveIdentity>) -> Resu
     match identity {
         Some(identity) => {
             let config = tls::client_config(identity, ALPN);
-            tls_channel(&endpoint, address, config)
+            tls_channel(&endpoint, address, config, Some(identity.clone()))
         }
         None => Ok(endpoint.connect_lazy()),
     }
@@ -93,6 +93,7 @@ pub fn joining_channel(address: &str, fingerprint: Fingerprint) -> Result<Channe
         &endpoint(address)?,
         address,
         tls::joining_config(fingerprint, ALPN),
+        None,
     )
 }
 
@@ -158,10 +159,12 @@ fn endpoint(address: &str) -> Result<Endpoint, EndpointError> {
         .tcp_nodelay(true))
 }
 
+/// With an `identity`, each connection ends when it no longer trusts the member.
 fn tls_channel(
     endpoint: &Endpoint,
     address: &str,
     config: Result<rustls::ClientConfig, TlsError>,
+    identity: Option<LiveIdentity>,
 ) -> Result<Channel, EndpointError> {
     let config = config.map_err(|source| EndpointError::Tls {
         address: address.to_owned(),
@@ -171,7 +174,7 @@ fn tls_channel(
     let mut tcp = HttpConnector::new();
     tcp.set_nodelay(true);
     let connect = service_fn(move |uri: Uri| {
-        let (connector, mut tcp) = (connector.clone(), tcp.clone());
+        let (connector, mut tcp, identity) = (connector.clone(), tcp.clone(), identity.clone());
         async move {
             let stream = tcp.ready().await.map_err(io::Error::other)?.call(uri).await;
             let stream = stream.map_err(io::Error::other)?.into_inner();
@@ -180,6 +183,14 @@ fn tls_channel(
             // Waits for the server's first bytes. If the server rejects the certificate, this returns the
             // reason, while HTTP would only report "connection closed".
             stream.fill_buf().await?;
+            let stream = match identity {
+                Some(identity) => {
+                    let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
+                    let member = identity.inspect(chain).map_err(io::Error::other)?;
+                    LimitedStream::while_trusted(stream, identity, member)
+                }
+                None => LimitedStream::new(stream, std::future::pending()),
+            };
             Ok::<_, io::Error>(TokioIo::new(stream))
         }
     });

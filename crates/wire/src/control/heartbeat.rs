@@ -13,7 +13,7 @@ use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 use tonic::{Code, Status, Streaming};
 
-use super::client::{ControlClient, ControlError, leader_hint};
+use super::client::{ControlClient, ControlError, is_revoked, leader_hint};
 use super::proto;
 use super::proto::heartbeat_reply::Reply;
 use crate::control::calls::logs::LogRequest;
@@ -132,6 +132,8 @@ impl ControlClient {
                 }
                 Err(StreamEnd::Failed(status)) => status,
             };
+            // The registration then fails with the reason.
+            registered &= !is_revoked(&status);
             // A stream that lasted longer is not a repeated failure, so the next pause is short.
             if started.elapsed() > timeout {
                 members.record_success();

@@ -12,7 +12,7 @@ use super::client::with_cause;
 use super::endpoint::{EndpointError, joining_channel};
 use super::proto;
 use super::proto::control_plane_client::ControlPlaneClient;
-use crate::tls::{Fingerprint, Identity, JoinToken, PendingKey, Role, TlsError};
+use crate::tls::{Authorities, Identity, JoinToken, PendingKey, Role, TlsError};
 
 /// Time limit for one attempt at one member. The member may first have to record the use of the token in the Raft log
 /// and to find another member that has the CA key.
@@ -103,7 +103,7 @@ pub async fn load_or_join_with_progress(
     let token = &JoinToken::from_argument(token)?;
     let key = PendingKey::load_or_create(dir)?;
     let issued = join(target, token, &key, report_progress).await?;
-    if Fingerprint::of_pem(&issued.ca_pem)? != token.fingerprint() {
+    if !Authorities::from_pem(&issued.ca_pem)?.contains(Some(token.fingerprint())) {
         return Err(JoinError::CaMismatch);
     }
     let identity = key.into_identity(&issued.ca_pem, &issued.cert_pem)?;

@@ -17,11 +17,11 @@ mod watch;
 pub use call::{Call, Service};
 pub use calls::backup::BackupStream;
 pub use calls::bundles::{BUNDLE_CALL_TIMEOUT, BUNDLE_TIMEOUT, bundle_chunks, collect_bundle};
-pub use calls::credentials::TokenSpec;
+pub use calls::credentials::{LIMITED_ROLE_REMARK, TokenSpec};
 pub use calls::logs::{LogRequest, MAX_CHUNK_BYTES, MAX_POSITIONS};
 pub use calls::reports::GatewayReport;
 pub use calls::secrets::{MAX_SECRET_BYTES, SecretValue};
-pub use client::{ClientConfig, ControlClient, ControlError, with_cause};
+pub use client::{ClientConfig, ControlClient, ControlError, is_revoked, with_cause};
 pub use convert::{ConvertError, has_lost_args, has_lost_secrets};
 pub use endpoint::{EndpointError, parse_address, port_of};
 pub use heartbeat::{HeartbeatError, Heartbeats, Registration};
@@ -60,6 +60,8 @@ pub const LEADER_KEY: &str = "mosec-leader";
 /// Metadata key in forwarded calls. The value is the number of the member that forwarded the call. Calls are forwarded
 /// only once, to prevent loops.
 pub const FORWARDED_KEY: &str = "mosec-forwarded-by";
+/// Metadata key in the errors for callers whose identity is revoked.
+pub const REVOKED_KEY: &str = "mosec-revoked";
 /// Maximum size of a message. Enough for a topology with ten thousand replicas, or the tracebacks of a
 /// thousand workers.
 pub const MAX_MESSAGE_BYTES: usize = 16 * 1024 * 1024;

@@ -16,7 +16,7 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use super::proto;
-use crate::tls::{Fingerprint, Identity, TlsError};
+use crate::tls::LiveIdentity;
 
 const MAGIC: [u8; 8] = *b"msectop1";
 const HEADER_BYTES: usize = MAGIC.len() + 4;
@@ -30,8 +30,7 @@ const SAVE_DELAY: Duration = Duration::from_millis(500);
 #[derive(Debug, Clone)]
 pub struct TopologyCache {
     dir: PathBuf,
-    /// Contains the fingerprint of the CA, because a host may keep its directory when it joins another cluster.
-    file_name: String,
+    identity: LiveIdentity,
 }
 
 /// Error when opening or reading a saved topology.
@@ -40,8 +39,6 @@ pub struct TopologyCache {
 pub enum TopologyCacheError {
     #[error("cannot use the data directory {}", dir.display())]
     Dir { dir: PathBuf, source: io::Error },
-    #[error(transparent)]
-    Ca(#[from] TlsError),
     #[error("cannot read the file")]
     Io(#[from] io::Error),
     #[error("the file is damaged: {0}")]
@@ -53,11 +50,10 @@ pub enum TopologyCacheError {
 impl TopologyCache {
     /// Uses `dir` for the topology of the cluster that `identity` belongs to. Creates the directory if it
     /// does not exist.
-    pub fn open(dir: &Path, identity: &Identity) -> Result<Self, TopologyCacheError> {
-        let ca = Fingerprint::of_pem(identity.ca_pem())?;
+    pub fn open(dir: &Path, identity: impl Into<LiveIdentity>) -> Result<Self, TopologyCacheError> {
         let cache = Self {
             dir: dir.to_owned(),
-            file_name: format!("topology-{ca}"),
+            identity: identity.into(),
         };
         let prepared = durable::create_dir(dir).and_then(|()| cache.rename_old_file());
         prepared.map_err(|source| TopologyCacheError::Dir {
@@ -145,8 +141,21 @@ impl TopologyCache {
         false
     }
 
+    /// Returns a file for each trusted CA. Their names contain the fingerprint, because a host may keep its directory
+    /// when it joins another cluster.
+    fn paths(&self) -> Vec<PathBuf> {
+        let identity = self.identity.current();
+        let fingerprints = identity.authorities().fingerprints().iter();
+        fingerprints
+            .map(|ca| self.dir.join(format!("topology-{ca}")))
+            .collect()
+    }
+
+    /// Returns the file to read. While the CA is replaced, that of the new one may not exist yet.
     fn path(&self) -> PathBuf {
-        self.dir.join(&self.file_name)
+        let mut paths = self.paths();
+        let position = paths.iter().rposition(|path| path.exists());
+        paths.swap_remove(position.unwrap_or(0))
     }
 
     fn read(&self) -> Result<Option<Topology>, TopologyCacheError> {
@@ -159,7 +168,10 @@ impl TopologyCache {
     }
 
     fn write(&self, topology: &Topology) -> io::Result<()> {
-        durable::write(&self.path(), &encode(topology))
+        let bytes = encode(topology);
+        self.paths()
+            .iter()
+            .try_for_each(|path| durable::write(path, &bytes))
     }
 }
 
@@ -192,6 +204,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+    use crate::tls::Identity;
     use crate::tls::{ClusterCa, Role};
 
     fn identity() -> Identity {
@@ -209,7 +222,7 @@ mod tests {
     #[tokio::test]
     async fn the_last_topology_is_saved() {
         let dir = tempfile::tempdir().unwrap();
-        let cache = TopologyCache::open(&dir.path().join("state"), &identity()).unwrap();
+        let cache = TopologyCache::open(&dir.path().join("state"), identity()).unwrap();
         assert_eq!(cache.load(), Topology::default());
         let (sender, receiver) = watch::channel(Arc::new(topology(3)));
         let stop = CancellationToken::new();
@@ -224,9 +237,9 @@ mod tests {
     #[test]
     fn each_cluster_has_its_own_topology() {
         let dir = tempfile::tempdir().unwrap();
-        let first = TopologyCache::open(dir.path(), &identity()).unwrap();
+        let first = TopologyCache::open(dir.path(), identity()).unwrap();
         first.write(&topology(7)).unwrap();
-        let second = TopologyCache::open(dir.path(), &identity()).unwrap();
+        let second = TopologyCache::open(dir.path(), identity()).unwrap();
         assert_eq!(second.load(), Topology::default());
         second.write(&topology(3)).unwrap();
         assert_eq!((first.load(), second.load()), (topology(7), topology(3)));
@@ -237,7 +250,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         for (saved, loaded) in [(7, 7), (3, 0)] {
             fs::write(dir.path().join("topology"), encode(&topology(saved))).unwrap();
-            let cache = TopologyCache::open(dir.path(), &identity()).unwrap();
+            let cache = TopologyCache::open(dir.path(), identity()).unwrap();
             assert_eq!(cache.load(), topology(loaded));
         }
     }
@@ -245,7 +258,7 @@ mod tests {
     #[test]
     fn damaged_files_are_ignored() {
         let dir = tempfile::tempdir().unwrap();
-        let cache = TopologyCache::open(dir.path(), &identity()).unwrap();
+        let cache = TopologyCache::open(dir.path(), identity()).unwrap();
         cache.write(&topology(7)).unwrap();
         let valid = fs::read(cache.path()).unwrap();
         for at in 0..valid.len() {

@@ -14,7 +14,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tonic::{Code, Status};
 
-use super::client::{ControlClient, leader_hint};
+use super::client::{ControlClient, is_revoked, leader_hint};
 use super::convert;
 use super::proto;
 use super::proto::topology_update::Change;
@@ -74,12 +74,15 @@ impl ControlClient {
     /// Its first value is `initial`: the topology that an earlier run of the process saved, or an empty one. A task on
     /// `tasks` updates it until `cancel` is cancelled or all receivers are dropped. While the control plane is
     /// unavailable, the value does not change.
+    ///
+    /// The identity of this client follows the trust in the topology, and so do all connections that use it.
     pub fn watch_topology(
         &self,
         initial: Topology,
         tasks: &TaskTracker,
         cancel: CancellationToken,
     ) -> watch::Receiver<Arc<Topology>> {
+        self.follow_trust(&initial);
         let (sender, receiver) = watch::channel(Arc::new(initial));
         let client = self.clone();
         tasks.spawn(async move {
@@ -92,10 +95,16 @@ impl ControlClient {
         receiver
     }
 
+    fn follow_trust(&self, topology: &Topology) {
+        if let Some(identity) = self.identity() {
+            identity.set_trust(&topology.trust);
+        }
+    }
+
     /// Watches the topology at one member until the stream ends, then continues at the next member. Never returns.
     async fn watch_members(&self, published: &watch::Sender<Arc<Topology>>) {
         let mut members = self.member_selector();
-        let mut can_use_delta = true;
+        let (mut can_use_delta, mut has_reported_revocation) = (true, false);
         let mut watched = WatchedTopology {
             published,
             offered: published.borrow().clone(),
@@ -115,6 +124,9 @@ impl ControlClient {
             // If a change could not be applied, the next stream must start with the whole topology.
             can_use_delta = status.code() != Code::DataLoss;
             tracing::debug!(%target, %status, "the topology stream ended");
+            if is_revoked(&status) && !std::mem::replace(&mut has_reported_revocation, true) {
+                tracing::error!("{}", status.message());
+            }
             let leader = leader_hint(&status).filter(|address| self.is_valid_address(address));
             tokio::time::sleep(members.record_failure(leader)).await;
         }
@@ -181,6 +193,7 @@ impl ControlClient {
                 }
             };
             watched.update(topology);
+            self.follow_trust(&watched.published.borrow());
         }
     }
 

@@ -1,7 +1,7 @@
 //! The cluster's certificate authority.
 
 use std::fmt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use mosec_types::NodeId;
@@ -9,11 +9,11 @@ use rcgen::{
     BasicConstraints, CertificateParams, CertificateSigningRequestParams, DnType, ExtendedKeyUsagePurpose,
     IsCa, Issuer, KeyPair, KeyUsagePurpose, PublicKey, PublicKeyData, SanType,
 };
-use ring::digest;
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, CertificateSigningRequestDer};
 
-use super::{Identity, PeerIdentity, Role, TlsError, Validity, files};
+use super::certificate::hash_key;
+use super::{Claims, Fingerprint, Identity, PeerIdentity, Role, TlsError, Validity, files};
 
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 /// Validity of the CA certificate. Long enough that a cluster usually never has to replace it.
@@ -23,6 +23,8 @@ pub const LEAF_LIFETIME: Duration = Duration::from_secs(365 * DAY.as_secs());
 
 const CERT_FILE: &str = "ca.pem";
 pub(super) const KEY_FILE: &str = "ca-key.pem";
+/// Subdirectory for the authority that replaces the one in a directory.
+const NEXT_DIR: &str = "next";
 
 /// The certificate authority (CA) of a cluster: signs the certificates of its processes and users.
 ///
@@ -30,6 +32,8 @@ pub(super) const KEY_FILE: &str = "ca-key.pem";
 /// operator.
 pub struct ClusterCa {
     certificate_pem: String,
+    fingerprint: Fingerprint,
+    validity: Validity,
     issuer: Issuer<'static, KeyPair>,
 }
 
@@ -38,10 +42,7 @@ impl ClusterCa {
     pub fn create() -> Result<Self, TlsError> {
         let key = KeyPair::generate()?;
         let certificate_pem = ca_params().self_signed(&key)?.pem();
-        Ok(Self {
-            certificate_pem,
-            issuer: Issuer::new(ca_params(), key),
-        })
+        Self::from_pem(&certificate_pem, &key.serialize_pem())
     }
 
     /// Creates a certificate authority from its certificate and key.
@@ -53,16 +54,51 @@ impl ClusterCa {
         // The parameters must be the same as in `create`, because issued certificates contain the issuer's name.
         Ok(Self {
             certificate_pem: certificate_pem.to_owned(),
+            fingerprint: Fingerprint::of_certificate(&der),
+            validity: Validity::from_certificate(&der)?,
             issuer: Issuer::new(ca_params(), key),
         })
     }
 
     /// Reads the certificate authority that [`ClusterCa::save`] wrote to `dir`.
     pub fn load(dir: &Path) -> Result<Self, TlsError> {
-        Self::from_pem(
-            &files::read(&dir.join(CERT_FILE))?,
-            &files::read(&dir.join(KEY_FILE))?,
-        )
+        let (certificate, key) = (
+            files::read(&dir.join(CERT_FILE))?,
+            files::read(&dir.join(KEY_FILE))?,
+        );
+        Self::from_pem(&certificate, &key).or_else(|error| {
+            // `promote` may have been interrupted after it had replaced the key.
+            let next = files::read(&Self::next_dir(dir).join(CERT_FILE));
+            next.and_then(|next| Self::from_pem(&next, &key))
+                .map_err(|_| error)
+        })
+    }
+
+    /// Returns the directory for the authority that replaces the one in `dir`.
+    pub fn next_dir(dir: &Path) -> PathBuf {
+        dir.join(NEXT_DIR)
+    }
+
+    /// Stores this authority in [`ClusterCa::next_dir`]. Replaces one that is already there.
+    pub fn save_as_next(&self, dir: &Path) -> Result<(), TlsError> {
+        self.write_to(&Self::next_dir(dir))
+    }
+
+    /// Replaces the authority in `dir` with this one, which is in [`ClusterCa::next_dir`]. The old key is then gone.
+    pub fn promote(&self, dir: &Path) -> Result<(), TlsError> {
+        self.write_to(dir)?;
+        let next = Self::next_dir(dir);
+        files::remove(&next.join(KEY_FILE))?;
+        files::remove(&next.join(CERT_FILE))?;
+        // Fails if the directory has other files, which then stay.
+        std::fs::remove_dir(next).ok();
+        Ok(())
+    }
+
+    fn write_to(&self, dir: &Path) -> Result<(), TlsError> {
+        files::create_dir(dir)?;
+        files::write(&dir.join(KEY_FILE), &self.key_pem())?;
+        files::write(&dir.join(CERT_FILE), &self.certificate_pem)
     }
 
     /// Writes the certificate and the key to `dir`. Only their owner can read the files.
@@ -72,7 +108,6 @@ impl ClusterCa {
     /// Returns an error if `dir` contains the certificate or the key of another certificate authority. Replacing
     /// them would invalidate all its certificates.
     pub fn save(&self, dir: &Path) -> Result<(), TlsError> {
-        files::create_dir(dir)?;
         let key_pem = self.key_pem();
         let contents = [
             (dir.join(KEY_FILE), &key_pem),
@@ -83,9 +118,7 @@ impl ClusterCa {
                 return Err(TlsError::OtherCa(path.clone()));
             }
         }
-        contents
-            .iter()
-            .try_for_each(|(path, text)| files::write(path, text))
+        self.write_to(dir)
     }
 
     /// Creates a key and issues a certificate for it, valid for [`LEAF_LIFETIME`]. Clients and servers can use it.
@@ -106,20 +139,33 @@ impl ClusterCa {
             role,
             name: NodeId::new(name)?,
         };
+        self.issue_with_claims(&Claims::new(peer, SystemTime::now()), validity)
+    }
+
+    /// Creates a key and issues a certificate with these claims for it.
+    pub fn issue_with_claims(&self, claims: &Claims, validity: Validity) -> Result<Identity, TlsError> {
         let key = KeyPair::generate()?;
-        let certificate = leaf_params(&peer, validity)?.signed_by(&key, &self.issuer)?;
+        let certificate = leaf_params(claims, validity)?.signed_by(&key, &self.issuer)?;
         Identity::from_pem(&self.certificate_pem, &certificate.pem(), &key.serialize_pem())
     }
 
-    /// Issues a certificate to `peer` for the key in a signing request. Returns it as PEM.
+    /// Issues a certificate for the key in a signing request. Returns it as PEM.
     pub fn sign(
         &self,
         request: &SigningRequest,
-        peer: &PeerIdentity,
+        claims: &Claims,
         validity: Validity,
     ) -> Result<String, TlsError> {
-        let certificate = leaf_params(peer, validity)?.signed_by(&request.key, &self.issuer)?;
+        let certificate = leaf_params(claims, validity)?.signed_by(&request.key, &self.issuer)?;
         Ok(certificate.pem())
+    }
+
+    pub fn fingerprint(&self) -> Fingerprint {
+        self.fingerprint
+    }
+
+    pub fn validity(&self) -> Validity {
+        self.validity
     }
 
     /// Returns the CA certificate, which all processes of the cluster trust.
@@ -157,7 +203,7 @@ impl SigningRequest {
 
     /// Returns the SHA-256 hash of the public key.
     pub fn key_hash(&self) -> String {
-        hex::encode(digest::digest(&digest::SHA256, &self.key.subject_public_key_info()).as_ref())
+        hash_key(&self.key.subject_public_key_info())
     }
 }
 
@@ -173,7 +219,8 @@ fn ca_params() -> CertificateParams {
     params
 }
 
-fn leaf_params(peer: &PeerIdentity, validity: Validity) -> Result<CertificateParams, TlsError> {
+fn leaf_params(claims: &Claims, validity: Validity) -> Result<CertificateParams, TlsError> {
+    let (peer, [owner, lineage]) = (&claims.peer, claims.uris());
     let mut params = CertificateParams::default();
     params.distinguished_name = rcgen::DistinguishedName::new();
     params
@@ -181,7 +228,8 @@ fn leaf_params(peer: &PeerIdentity, validity: Validity) -> Result<CertificatePar
         .push(DnType::CommonName, peer.to_string());
     params.subject_alt_names = vec![
         SanType::DnsName(peer.role.dns_name().try_into()?),
-        SanType::URI(peer.uri().try_into()?),
+        SanType::URI(owner.try_into()?),
+        SanType::URI(lineage.try_into()?),
     ];
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
     params.extended_key_usages = vec![

@@ -6,20 +6,15 @@
 use std::sync::Arc;
 
 use rustls::client::Resumption;
-use rustls::client::danger::HandshakeSignatureValid;
 use rustls::crypto::CryptoProvider;
-use rustls::server::WebPkiClientVerifier;
-use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
+use rustls::server::ResolvesServerCert;
 use rustls::version::TLS13;
-use rustls::{
-    CertificateError, CipherSuite, ClientConfig, DigitallySignedStruct, DistinguishedName, Error,
-    ServerConfig, SignatureScheme,
-};
-use rustls_pki_types::{CertificateDer, UnixTime};
+use rustls::{CipherSuite, ClientConfig, ServerConfig};
 
 use super::fingerprint::FingerprintVerifier;
 use super::live::WithCaCertificate;
-use super::{Fingerprint, LiveIdentity, PeerIdentity, Role, TlsError};
+use super::verify::{ClientVerifier, ServerVerifier};
+use super::{Fingerprint, LiveIdentity, Role, TlsError};
 
 /// Returns a configuration for servers. Clients need a certificate of the same CA with one of the roles in `allowed`.
 pub fn server_config(
@@ -28,49 +23,46 @@ pub fn server_config(
     alpn: &[u8],
 ) -> Result<ServerConfig, TlsError> {
     let identity = identity.into();
-    let roots = Arc::new(identity.current().roots()?);
-    let verifier = WebPkiClientVerifier::builder_with_provider(roots, provider())
-        .build()
-        .map_err(|error| TlsError::invalid("CA certificate", error))?;
-    let verifier = Arc::new(RoleVerifier {
-        inner: verifier,
-        allowed: allowed.to_vec(),
-    });
-    let mut config = ServerConfig::builder_with_provider(provider())
-        .with_protocol_versions(&[&TLS13])?
-        .with_client_cert_verifier(verifier)
-        .with_cert_resolver(Arc::new(identity));
-    set_common_options(&mut config, alpn);
-    Ok(config)
+    server_config_for(identity.clone(), Some(allowed.to_vec()), Arc::new(identity), alpn)
 }
 
 /// Returns a configuration for the control plane, which also accepts clients without a certificate so that
 /// they can join.
 ///
-/// The caller must restrict the calls of clients without a certificate. Certificates of another CA are still rejected.
+/// The caller must restrict the calls of clients that are revoked or have no certificate. Those of another CA are rejected.
 /// The server also presents the CA certificate, for clients that only know its fingerprint.
 pub fn server_config_with_optional_client_auth(
     identity: impl Into<LiveIdentity>,
     alpn: &[u8],
 ) -> Result<ServerConfig, TlsError> {
     let identity = identity.into();
-    let roots = Arc::new(identity.current().roots()?);
-    let verifier = WebPkiClientVerifier::builder_with_provider(roots, provider())
-        .allow_unauthenticated()
-        .build()
-        .map_err(|error| TlsError::invalid("CA certificate", error))?;
-    let mut config = ServerConfig::builder_with_provider(provider())
-        .with_protocol_versions(&[&TLS13])?
-        .with_client_cert_verifier(verifier)
-        .with_cert_resolver(Arc::new(WithCaCertificate(identity)));
-    set_common_options(&mut config, alpn);
-    Ok(config)
+    server_config_for(
+        identity.clone(),
+        None,
+        Arc::new(WithCaCertificate(identity)),
+        alpn,
+    )
 }
 
-fn set_common_options(config: &mut ServerConfig, alpn: &[u8]) {
+fn server_config_for(
+    identity: LiveIdentity,
+    allowed: Option<Vec<Role>>,
+    certificate: Arc<dyn ResolvesServerCert>,
+    alpn: &[u8],
+) -> Result<ServerConfig, TlsError> {
+    let verifier = ClientVerifier {
+        identity,
+        provider: provider(),
+        allowed,
+    };
+    let mut config = ServerConfig::builder_with_provider(provider())
+        .with_protocol_versions(&[&TLS13])?
+        .with_client_cert_verifier(Arc::new(verifier))
+        .with_cert_resolver(certificate);
     config.alpn_protocols = vec![alpn.to_vec()];
     config.send_tls13_tickets = 0;
     config.max_early_data_size = 0;
+    Ok(config)
 }
 
 /// Returns a configuration for clients. Servers need a certificate of the same CA.
@@ -78,10 +70,14 @@ fn set_common_options(config: &mut ServerConfig, alpn: &[u8]) {
 /// To require a role, pass its [`Role::dns_name`] as the server name of a connection.
 pub fn client_config(identity: impl Into<LiveIdentity>, alpn: &[u8]) -> Result<ClientConfig, TlsError> {
     let identity = identity.into();
-    let roots = identity.current().roots()?;
+    let verifier = ServerVerifier {
+        identity: identity.clone(),
+        provider: provider(),
+    };
     let mut config = ClientConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&TLS13])?
-        .with_root_certificates(roots)
+        .dangerous() // safe: `ServerVerifier` uses the verifier of rustls, with the current CA certificates
+        .with_custom_certificate_verifier(Arc::new(verifier))
         .with_client_cert_resolver(Arc::new(identity));
     config.alpn_protocols = vec![alpn.to_vec()];
     config.resumption = Resumption::disabled();
@@ -116,52 +112,4 @@ pub(super) fn provider() -> Arc<CryptoProvider> {
         .cipher_suites
         .sort_by_key(|suite| suite.suite() != CipherSuite::TLS13_AES_128_GCM_SHA256);
     Arc::new(provider)
-}
-
-/// Rejects clients during the handshake if their role is not allowed.
-#[derive(Debug)]
-struct RoleVerifier {
-    inner: Arc<dyn ClientCertVerifier>,
-    allowed: Vec<Role>,
-}
-
-impl ClientCertVerifier for RoleVerifier {
-    fn root_hint_subjects(&self) -> &[DistinguishedName] {
-        self.inner.root_hint_subjects()
-    }
-
-    fn verify_client_cert(
-        &self,
-        end_entity: &CertificateDer<'_>,
-        intermediates: &[CertificateDer<'_>],
-        now: UnixTime,
-    ) -> Result<ClientCertVerified, Error> {
-        let verified = self.inner.verify_client_cert(end_entity, intermediates, now)?;
-        match PeerIdentity::from_certificate(end_entity) {
-            Ok(peer) if self.allowed.contains(&peer.role) => Ok(verified),
-            _ => Err(CertificateError::ApplicationVerificationFailure.into()),
-        }
-    }
-
-    fn verify_tls12_signature(
-        &self,
-        message: &[u8],
-        cert: &CertificateDer<'_>,
-        dss: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        self.inner.verify_tls12_signature(message, cert, dss)
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        cert: &CertificateDer<'_>,
-        dss: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        self.inner.verify_tls13_signature(message, cert, dss)
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.inner.supported_verify_schemes()
-    }
 }

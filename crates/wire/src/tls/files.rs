@@ -46,6 +46,14 @@ pub(super) fn rename(from: &Path, to: &Path) -> Result<(), TlsError> {
     durable::rename(from, to).map_err(file_error(to))
 }
 
+/// Deletes a file if it exists.
+pub(super) fn remove(path: &Path) -> Result<(), TlsError> {
+    match std::fs::remove_file(path) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(file_error(path)(error)),
+        _ => Ok(()),
+    }
+}
+
 fn file_error(path: &Path) -> impl FnOnce(io::Error) -> TlsError {
     move |source| TlsError::File {
         path: path.to_owned(),

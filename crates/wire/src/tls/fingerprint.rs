@@ -14,20 +14,21 @@ use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 
 use super::TlsError;
 use super::identity::parse_certificates;
+use super::verify::verify_signatures;
 
 /// SHA-256 hash of a CA certificate.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct Fingerprint([u8; 32]);
 
 impl Fingerprint {
-    /// Returns the fingerprint of the CA certificate `ca_pem`.
+    /// Returns the fingerprint of the first CA certificate in `ca_pem`.
     pub fn of_pem(ca_pem: &str) -> Result<Self, TlsError> {
         Ok(Self::of_certificate(
             &parse_certificates(ca_pem, "CA certificate")?[0],
         ))
     }
 
-    fn of_certificate(certificate: &CertificateDer<'_>) -> Self {
+    pub(super) fn of_certificate(certificate: &CertificateDer<'_>) -> Self {
         let digest = digest::digest(&digest::SHA256, certificate);
         Self(digest.as_ref().try_into().expect("SHA-256 has 32 bytes"))
     }
@@ -86,28 +87,5 @@ impl ServerCertVerifier for FingerprintVerifier {
         verifier.verify_server_cert(end_entity, &[], server_name, ocsp_response, now)
     }
 
-    fn verify_tls12_signature(
-        &self,
-        _: &[u8],
-        _: &CertificateDer<'_>,
-        _: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        Err(Error::General("only TLS 1.3 is supported".into()))
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        cert: &CertificateDer<'_>,
-        dss: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        let algorithms = &self.provider.signature_verification_algorithms;
-        rustls::crypto::verify_tls13_signature(message, cert, dss, algorithms)
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.provider
-            .signature_verification_algorithms
-            .supported_schemes()
-    }
+    verify_signatures!();
 }

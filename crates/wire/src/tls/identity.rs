@@ -9,20 +9,21 @@ use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 
 use super::validity::Validity;
-use super::{PeerIdentity, Role, TlsError, ca, config, files};
+use super::{Authorities, Certificate, PeerIdentity, Role, TlsError, ca, config, files};
 
 const CA_FILE: &str = "ca.pem";
 const CERT_FILE: &str = "cert.pem";
 pub(super) const KEY_FILE: &str = "key.pem";
 /// Contains the new certificate while [`Identity::save`] replaces the key. The file only exists during that time.
 const NEXT_CERT_FILE: &str = "cert-next.pem";
+/// Contains the key for which a renewal was requested, until its certificate is saved.
+pub(super) const NEXT_KEY_FILE: &str = "key-next.pem";
 
 /// A certificate with its key, and the CA certificate to verify others.
 #[derive(Clone)]
 pub struct Identity {
-    peer: PeerIdentity,
-    validity: Validity,
-    ca_pem: String,
+    certificate: Certificate,
+    authorities: Authorities,
     cert_pem: String,
     key_pem: String,
     /// The certificate chain and the key, for rustls.
@@ -35,22 +36,47 @@ impl Identity {
     /// Creates an identity from PEM texts: the trusted CA certificate, and the owner's certificate and private key.
     pub fn from_pem(ca_pem: &str, cert_pem: &str, key_pem: &str) -> Result<Self, TlsError> {
         let chain = parse_certificates(cert_pem, "certificate")?;
-        let peer = PeerIdentity::from_certificate(&chain[0])?;
-        let validity = Validity::from_certificate(&chain[0])?;
-        let ca_chain = parse_certificates(ca_pem, "CA certificate")?;
+        let authorities = Authorities::from_pem(ca_pem)?;
+        let certificate = authorities.inspect(&chain)?;
         let provider = config::provider();
         let certified = CertifiedKey::from_der(chain, parse_private_key(key_pem)?, &provider)
             .map_err(|error| TlsError::invalid("private key", error))?;
-        let chain_with_ca = [&certified.cert[..], &ca_chain].concat();
         Ok(Self {
-            peer,
-            validity,
-            ca_pem: ca_pem.to_owned(),
+            certified_with_ca: append_authorities(&certified, &authorities),
+            certified: Arc::new(certified),
+            certificate,
+            authorities,
             cert_pem: cert_pem.to_owned(),
             key_pem: key_pem.to_owned(),
-            certified_with_ca: Arc::new(CertifiedKey::new(chain_with_ca, Arc::clone(&certified.key))),
-            certified: Arc::new(certified),
         })
+    }
+
+    /// Returns this identity with other trusted authorities, which must include its issuer.
+    pub(super) fn with_authorities(&self, authorities: Authorities) -> Self {
+        Self {
+            certified_with_ca: append_authorities(&self.certified, &authorities),
+            authorities,
+            ..self.clone()
+        }
+    }
+
+    /// Returns an error unless `next` has the same owner, and trusts one of the authorities of this identity.
+    pub fn check_successor(&self, next: &Self) -> Result<(), TlsError> {
+        if self.peer() == next.peer() && self.is_of_same_cluster(next) {
+            return Ok(());
+        }
+        let reason = format!(
+            "it belongs to {}, expected {} with the same certificate authority",
+            next.peer(),
+            self.peer()
+        );
+        Err(TlsError::invalid("new certificate", reason))
+    }
+
+    /// Returns whether both identities trust a common authority.
+    pub fn is_of_same_cluster(&self, other: &Self) -> bool {
+        let mut fingerprints = other.authorities.fingerprints().iter();
+        fingerprints.any(|fingerprint| self.authorities.contains(Some(*fingerprint)))
     }
 
     /// Reads the identity that [`Identity::save`] wrote to `dir`.
@@ -99,31 +125,50 @@ impl Identity {
     ///
     /// Returns an error if `dir` is the directory of another certificate authority, whose certificate would be lost.
     pub fn save(&self, dir: &Path) -> Result<(), TlsError> {
-        if dir.join(ca::KEY_FILE).exists() && files::differs(&dir.join(CA_FILE), &self.ca_pem)? {
-            return Err(TlsError::OtherCa(dir.join(CA_FILE)));
-        }
         files::create_dir(dir)?;
-        files::write(&dir.join(CA_FILE), &self.ca_pem)?;
+        self.save_authorities(dir)?;
         files::write(&dir.join(NEXT_CERT_FILE), &self.cert_pem)?;
         files::write(&dir.join(KEY_FILE), &self.key_pem)?;
-        files::rename(&dir.join(NEXT_CERT_FILE), &dir.join(CERT_FILE))
+        files::rename(&dir.join(NEXT_CERT_FILE), &dir.join(CERT_FILE))?;
+        // Another identity must not continue an interrupted renewal of the previous one.
+        files::remove(&dir.join(NEXT_KEY_FILE))
+    }
+
+    /// Writes `ca.pem` in `dir`, unless it is up to date. Fails in the same case as [`Identity::save`].
+    pub fn save_authorities(&self, dir: &Path) -> Result<(), TlsError> {
+        let path = dir.join(CA_FILE);
+        if path.exists() && !files::differs(&path, self.ca_pem())? {
+            return Ok(());
+        }
+        if path.exists() && dir.join(ca::KEY_FILE).exists() {
+            return Err(TlsError::OtherCa(path));
+        }
+        files::write(&path, self.ca_pem())
+    }
+
+    pub fn certificate(&self) -> &Certificate {
+        &self.certificate
+    }
+
+    pub fn authorities(&self) -> &Authorities {
+        &self.authorities
     }
 
     pub fn peer(&self) -> &PeerIdentity {
-        &self.peer
+        self.certificate.peer()
     }
 
     pub fn role(&self) -> Role {
-        self.peer.role
+        self.peer().role
     }
 
     pub fn name(&self) -> &str {
-        self.peer.name.as_str()
+        self.peer().name.as_str()
     }
 
-    /// Returns the CA certificate.
+    /// Returns the trusted CA certificates.
     pub fn ca_pem(&self) -> &str {
-        &self.ca_pem
+        self.authorities.pem()
     }
 
     /// Returns the certificate, followed by its chain, if any.
@@ -138,7 +183,7 @@ impl Identity {
 
     /// Returns the validity period of the certificate.
     pub fn validity(&self) -> Validity {
-        self.validity
+        self.certificate.validity
     }
 
     pub(super) fn certified(&self) -> &Arc<CertifiedKey> {
@@ -148,19 +193,16 @@ impl Identity {
     pub(super) fn certified_with_ca(&self) -> &Arc<CertifiedKey> {
         &self.certified_with_ca
     }
+}
 
-    pub(super) fn roots(&self) -> Result<rustls::RootCertStore, TlsError> {
-        let mut roots = rustls::RootCertStore::empty();
-        for certificate in parse_certificates(&self.ca_pem, "CA certificate")? {
-            roots.add(certificate)?;
-        }
-        Ok(roots)
-    }
+fn append_authorities(certified: &CertifiedKey, authorities: &Authorities) -> Arc<CertifiedKey> {
+    let chain = [&certified.cert[..], authorities.certificates()].concat();
+    Arc::new(CertifiedKey::new(chain, Arc::clone(&certified.key)))
 }
 
 impl PartialEq for Identity {
     fn eq(&self, other: &Self) -> bool {
-        (&self.ca_pem, &self.cert_pem, &self.key_pem) == (&other.ca_pem, &other.cert_pem, &other.key_pem)
+        (self.ca_pem(), &self.cert_pem, &self.key_pem) == (other.ca_pem(), &other.cert_pem, &other.key_pem)
     }
 }
 
@@ -168,7 +210,7 @@ impl Eq for Identity {}
 
 impl fmt::Debug for Identity {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("Identity").field(&self.peer).finish() // keeps the key out of logs
+        f.debug_tuple("Identity").field(self.peer()).finish() // keeps the key out of logs
     }
 }
 

@@ -6,21 +6,25 @@
 //! - The URI `mosec://<role>/<name>`. Both sides read it as [`PeerIdentity`].
 //!
 //! Processes get their first certificate with a [`JoinToken`]. Certificates are short-lived and renewed while
-//! they are in use ([`LiveIdentity`]).
+//! they are in use. [`LiveIdentity`] also applies revocations and a new CA to the connections of a process.
 //!
 //! The crypto provider is always passed explicitly, so this module neither needs nor sets a default for the process.
 
 mod api_key;
+mod authorities;
 mod ca;
+mod certificate;
 mod config;
 mod files;
 mod fingerprint;
 mod identity;
+mod limited_stream;
 mod live;
 mod peer;
 mod pending_key;
 mod token;
 mod validity;
+mod verify;
 
 use std::io;
 use std::path::PathBuf;
@@ -28,16 +32,19 @@ use std::path::PathBuf;
 use mosec_types::id::InvalidName;
 
 pub use api_key::{API_KEY_PREFIX, generate_api_key, hash_api_key};
+pub use authorities::Authorities;
 pub use ca::{ClusterCa, LEAF_LIFETIME, SigningRequest};
+pub use certificate::{Certificate, Claims, Lineage};
 pub use config::{client_config, joining_config, server_config, server_config_with_optional_client_auth};
 pub use files::load_or_create_secret;
 pub use fingerprint::Fingerprint;
 pub use identity::Identity;
-pub use live::LiveIdentity;
+pub use limited_stream::LimitedStream;
+pub use live::{Distrust, IdentityChanges, LiveIdentity};
 pub use peer::{PeerIdentity, Role, UnknownRole};
 pub use pending_key::PendingKey;
 pub use token::{JoinToken, hash_secret};
-pub use validity::{Renewal, Validity};
+pub use validity::{Renewal, Validity, to_unix_ms};
 
 /// Error when creating, reading or writing certificates and keys.
 #[derive(Debug, thiserror::Error)]

@@ -3,7 +3,7 @@
 use std::fmt;
 use std::str::FromStr;
 
-use mosec_types::NodeId;
+use mosec_types::{NodeId, Scope};
 use rustls_pki_types::{CertificateDer, ServerName};
 
 use super::TlsError;
@@ -107,22 +107,15 @@ impl PeerIdentity {
     pub fn from_certificate(certificate: &CertificateDer<'_>) -> Result<Self, TlsError> {
         let parsed = webpki::EndEntityCert::try_from(certificate)
             .map_err(|error| TlsError::invalid("certificate", error))?;
-        // A certificate with two such URIs would be ambiguous.
-        let mut names = parsed.valid_uri_names().filter(|uri| uri.starts_with(SCHEME));
-        match (names.next(), names.next()) {
-            (Some(uri), None) => Self::from_uri(uri),
-            (None, _) => Err(TlsError::UnknownOwner(format!(
-                "it contains no URI {SCHEME}<role>/<name>"
-            ))),
-            (Some(_), Some(_)) => Err(TlsError::UnknownOwner(format!(
-                "it contains several {SCHEME} URIs"
-            ))),
-        }
+        Ok(read_owner(&parsed)?.0)
     }
 
-    /// Returns the URI that identifies this owner in its certificate.
-    pub fn uri(&self) -> String {
-        format!("{SCHEME}{}/{}", self.role, self.name)
+    /// Returns the name under which this owner is revoked: `<role>/<name>`, or `user/<name>` for all roles of users.
+    pub fn account(&self) -> String {
+        match self.role.is_user() {
+            true => format!("user/{}", self.name),
+            false => self.to_string(),
+        }
     }
 
     fn from_uri(uri: &str) -> Result<Self, TlsError> {
@@ -140,7 +133,34 @@ impl PeerIdentity {
     }
 }
 
-const SCHEME: &str = "mosec://";
+pub(super) const SCHEME: &str = "mosec://";
+/// Precedes the scope in the URI of an owner.
+pub(super) const SCOPE_PREFIX: &str = "?pipelines=";
+
+/// Returns the owner of a certificate and its scope.
+pub(super) fn read_owner(
+    certificate: &webpki::EndEntityCert<'_>,
+) -> Result<(PeerIdentity, Option<Scope>), TlsError> {
+    // A certificate with two such URIs would be ambiguous.
+    let mut names = certificate
+        .valid_uri_names()
+        .filter(|uri| uri.starts_with(SCHEME));
+    match (names.next(), names.next()) {
+        (Some(uri), None) => match uri.split_once(SCOPE_PREFIX) {
+            Some((uri, scope)) => {
+                let scope = scope.parse().map_err(TlsError::UnknownOwner)?;
+                Ok((PeerIdentity::from_uri(uri)?, Some(scope)))
+            }
+            None => Ok((PeerIdentity::from_uri(uri)?, None)),
+        },
+        (None, _) => Err(TlsError::UnknownOwner(format!(
+            "it contains no URI {SCHEME}<role>/<name>"
+        ))),
+        (Some(_), Some(_)) => Err(TlsError::UnknownOwner(format!(
+            "it contains several {SCHEME} URIs"
+        ))),
+    }
+}
 
 /// Parses `<role>/<name>`, the format of [`fmt::Display`].
 impl FromStr for PeerIdentity {

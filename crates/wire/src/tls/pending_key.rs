@@ -4,7 +4,7 @@ use std::path::Path;
 
 use rcgen::{CertificateParams, KeyPair};
 
-use super::identity::KEY_FILE;
+use super::identity::{KEY_FILE, NEXT_KEY_FILE};
 use super::{Identity, TlsError, files};
 
 /// A private key that has no certificate yet. It is never sent to other processes.
@@ -24,6 +24,21 @@ impl PendingKey {
         let path = dir.join(KEY_FILE);
         if path.exists() {
             return Self::from_pem(&files::read(&path)?);
+        }
+        let key = Self::generate()?;
+        files::create_dir(dir)?;
+        files::write(&path, &key.pem())?;
+        Ok(key)
+    }
+
+    /// Returns the key for the next certificate of `current`, whose directory is `dir`. It stays the same until that
+    /// certificate is saved.
+    pub fn for_renewal(dir: &Path, current: &Identity) -> Result<Self, TlsError> {
+        let path = dir.join(NEXT_KEY_FILE);
+        // An interrupted `Identity::save` leaves the key that is now in use.
+        let stored = files::read(&path).ok().filter(|pem| pem != current.key_pem());
+        if let Some(key) = stored.and_then(|pem| Self::from_pem(&pem).ok()) {
+            return Ok(key);
         }
         let key = Self::generate()?;
         files::create_dir(dir)?;

@@ -1,6 +1,7 @@
 use std::os::unix::fs::PermissionsExt;
 use std::sync::Arc;
 
+use mosec_types::{RotationStep, Trust};
 use rustls::pki_types::CertificateDer;
 use rustls::{ClientConfig, ClientConnection, ServerConnection};
 
@@ -166,7 +167,13 @@ fn a_signing_request_gets_a_certificate_for_its_key() {
     assert_eq!(SigningRequest::from_der(&again).unwrap().key_hash(), hash);
     let peer = ca.issue(Role::Gateway, "edge").unwrap().peer().clone();
     let validity = Validity::issued_at(std::time::SystemTime::now(), std::time::Duration::from_secs(60));
-    let certificate = ca.sign(&request, &peer, validity).unwrap();
+    let certificate = ca
+        .sign(
+            &request,
+            &Claims::new(peer.clone(), std::time::SystemTime::now()),
+            validity,
+        )
+        .unwrap();
     let gateway = key.into_identity(ca.ca_pem(), &certificate).unwrap();
     assert_eq!(handshake(&gateway, &agent, &[Role::Gateway]).unwrap(), peer);
     assert_eq!(gateway.validity().lifetime(), std::time::Duration::from_secs(66));
@@ -218,4 +225,102 @@ fn new_connections_use_the_current_certificate() {
     let other_ca = ClusterCa::create().unwrap();
     live.replace(other_ca.issue(Role::Gateway, "edge").unwrap())
         .unwrap_err();
+}
+
+fn trust(authorities: &[&ClusterCa], step: RotationStep) -> Arc<Trust> {
+    Arc::new(Trust {
+        authorities: authorities.iter().map(|ca| ca.ca_pem().to_owned()).collect(),
+        step,
+        ..Trust::default()
+    })
+}
+
+#[test]
+fn a_certificate_keeps_its_scope_and_lineage() {
+    let ca = ClusterCa::create().unwrap();
+    let claims = Claims {
+        peer: "deployer/ci".parse().unwrap(),
+        scope: Some("chat,team-a-*".parse().unwrap()),
+        lineage: Lineage {
+            created_unix_ms: 17,
+            renewals: 3,
+        },
+    };
+    let identity = ca.issue_with_claims(&claims, ca.validity()).unwrap();
+    assert_eq!(identity.certificate().claims, claims);
+    assert_eq!(identity.certificate().issuer, Some(ca.fingerprint()));
+    // Earlier releases read the owner in this way.
+    assert!(claims.to_string().parse::<PeerIdentity>().is_err());
+}
+
+#[test]
+fn a_revoked_server_is_rejected_by_an_existing_configuration() {
+    let ca = ClusterCa::create().unwrap();
+    let agent = ca.issue(Role::Agent, "node-1").unwrap();
+    let gateway = LiveIdentity::from(ca.issue(Role::Gateway, "edge").unwrap());
+    let config = Arc::new(client_config(&gateway, ALPN).unwrap());
+    let created = agent.certificate().claims.lineage.created_unix_ms;
+    for (until, is_accepted) in [(created - 1, true), (created, false)] {
+        gateway.set_trust(&Arc::new(Trust {
+            revoked: [("agent/node-1".into(), until)].into(),
+            ..Trust::default()
+        }));
+        let result = client_certificate(config.clone(), &agent, &[Role::Gateway]);
+        assert_eq!(result.is_ok(), is_accepted, "{result:?}");
+    }
+}
+
+#[test]
+fn an_identity_follows_only_authorities_that_continue_its_own() {
+    let [old, new, other] = [(); 3].map(|()| ClusterCa::create().unwrap());
+    let live = LiveIdentity::from(old.issue(Role::Agent, "a").unwrap());
+    let former = live.current().certificate().clone();
+    let trusted = || live.current().authorities().fingerprints().to_vec();
+    for foreign in [&[&other][..], &[&other, &old]] {
+        live.set_trust(&trust(foreign, RotationStep::Renew));
+        assert_eq!((trusted(), live.rotation()), (vec![old.fingerprint()], None));
+    }
+    live.set_trust(&trust(&[&old, &new], RotationStep::Trust));
+    assert_eq!(trusted(), [old.fingerprint(), new.fingerprint()]);
+    assert!(!live.needs_new_authority());
+    live.set_trust(&trust(&[&old, &new], RotationStep::Renew));
+    assert!(live.needs_new_authority());
+    let renewed = new.issue(Role::Agent, "a").unwrap();
+    let renewed = Identity::from_pem(live.current().ca_pem(), renewed.cert_pem(), renewed.key_pem());
+    live.replace(renewed.unwrap()).unwrap();
+    assert!(!live.needs_new_authority() && live.check(&former).is_ok());
+    // The second one is an earlier state, as a member sees it while it reads its log again.
+    for authorities in [&[&new][..], &[&old, &new]] {
+        live.set_trust(&trust(authorities, RotationStep::Trust));
+        assert_eq!(
+            live.check(&former),
+            Err(Distrust::FormerAuthority(former.peer().clone()))
+        );
+    }
+}
+
+#[test]
+fn a_renewal_asks_for_the_same_key_until_it_is_saved() {
+    let (ca, dir) = (ClusterCa::create().unwrap(), tempfile::tempdir().unwrap());
+    let identity = ca.issue(Role::Agent, "a").unwrap();
+    let next_key = || PendingKey::for_renewal(dir.path(), &identity).unwrap().pem();
+    let first = next_key();
+    assert_eq!(next_key(), first);
+    identity.save(dir.path()).unwrap();
+    assert_ne!(next_key(), first);
+}
+
+#[test]
+fn an_interrupted_promotion_leaves_a_usable_authority() {
+    let [old, new] = [(); 2].map(|()| ClusterCa::create().unwrap());
+    let dir = tempfile::tempdir().unwrap();
+    let loaded = || ClusterCa::load(dir.path()).unwrap().fingerprint();
+    old.save(dir.path()).unwrap();
+    new.save_as_next(dir.path()).unwrap();
+    assert_eq!(loaded(), old.fingerprint());
+    std::fs::write(dir.path().join("ca-key.pem"), new.key_pem()).unwrap();
+    assert_eq!(loaded(), new.fingerprint());
+    new.promote(dir.path()).unwrap();
+    assert_eq!(loaded(), new.fingerprint());
+    assert!(!ClusterCa::next_dir(dir.path()).exists());
 }

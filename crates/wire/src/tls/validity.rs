@@ -37,6 +37,11 @@ pub enum Renewal {
     Expired,
 }
 
+/// Returns the milliseconds since 1970, or zero for an earlier time.
+pub fn to_unix_ms(time: SystemTime) -> u64 {
+    mosec_types::units::to_millis(time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default())
+}
+
 impl Validity {
     /// Returns the validity period of a certificate that is issued `now` for `lifetime`.
     pub fn issued_at(now: SystemTime, lifetime: Duration) -> Self {

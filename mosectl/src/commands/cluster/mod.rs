@@ -11,19 +11,16 @@ use std::time::Duration;
 use anyhow::anyhow;
 use mosec_control_plane::cli::parse_initial_member;
 use mosec_types::HistoryId;
-use mosec_wire::control::{ControlError, proto};
-use tokio::time::{Instant, sleep};
+use mosec_wire::control::proto;
 
+use crate::connect::steps::repeat_until_done;
 use crate::connect::{Connection, connect, connect_for_write};
 use crate::failure::{Failure, Result};
 use crate::options::watch::{self, Watch};
 use crate::options::{Output, parse_timeout};
 use crate::report::former_history::{self, FormerHistoryReport};
 use crate::report::members::{self, MembersReport};
-use crate::terminal::{self, Progress};
-
-/// Interval between the steps of a membership change.
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
+use crate::terminal;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
@@ -146,7 +143,7 @@ async fn status(args: Status) -> Result {
 async fn add(args: Add) -> Result {
     let cluster = connect_for_write(&args.connection)?;
     let MemberAddress { id, address } = &args.member;
-    let step = || cluster.client.add_member(*id, address);
+    let step = async || cluster.client.add_member(*id, address).await.map(waits_for);
     let hint = async || {
         let mut hint = format!("`mosectl cluster add {}` continues where it stopped", args.member);
         let list = cluster.client.members().await;
@@ -155,7 +152,7 @@ async fn add(args: Add) -> Result {
         }
         hint
     };
-    wait_until_done(step, args.timeout, hint).await?;
+    repeat_until_done(step, args.timeout, hint).await?;
     Ok(terminal::print(&format!(
         "member {id} at {address} is a voting member\n"
     ))?)
@@ -169,9 +166,20 @@ async fn remove(args: Remove) -> Result {
         let error = anyhow!("there is no member {id}");
         return Err(Failure::from(error).hint("`mosectl cluster status` lists the members"));
     }
-    let step = || cluster.client.remove_member(id);
+    let step = async || cluster.client.remove_member(id).await.map(waits_for);
     let hint = async || "`mosectl cluster status` shows the members".to_owned();
-    wait_until_done(step, args.timeout, hint).await?;
+    repeat_until_done(step, args.timeout, hint).await?;
+    let mut reports = before
+        .members
+        .iter()
+        .filter(|member| member.id == id)
+        .map(|member| &member.report);
+    if reports.all(|report| report.as_ref().is_none_or(|report| report.has_ca_key)) {
+        terminal::print_to_stderr(
+            "its identity is revoked, but a CA key on its host could create another: if you no longer control that host, \
+             run `mosectl ca rotate`\n",
+        );
+    }
     Ok(terminal::print(&format!(
         "member {id} is removed; if its process is still running, it exits on its own\n"
     ))?)
@@ -196,36 +204,9 @@ async fn accept(args: Accept) -> Result {
     Ok(terminal::print(&lines.collect::<String>())?)
 }
 
-/// Repeats `step` until the change is complete. After the timeout, `hint` suggests what to do.
-async fn wait_until_done<F>(
-    step: impl Fn() -> F,
-    timeout: Duration,
-    hint: impl AsyncFnOnce() -> String,
-) -> Result
-where
-    F: Future<Output = Result<proto::MemberChange, ControlError>>,
-{
-    let mut progress = Progress::new();
-    let deadline = Instant::now() + timeout;
-    loop {
-        let waits_for = match step().await {
-            Ok(change) if change.done => {
-                progress.clear();
-                return Ok(());
-            }
-            Ok(change) => change.waits_for,
-            // The members are electing a new leader, for example because the removed member was the leader.
-            Err(ControlError::Unavailable { reason, .. }) if Instant::now() < deadline => reason,
-            Err(error) => return Err(error.into()),
-        };
-        progress.show(&waits_for);
-        if Instant::now() >= deadline {
-            progress.clear();
-            let error = anyhow!("not complete after {timeout:?}: {waits_for}");
-            return Err(Failure::from(error).hint(hint().await));
-        }
-        sleep(POLL_INTERVAL).await;
-    }
+/// Returns what a change waits for, or `None` if it is complete.
+fn waits_for(change: proto::MemberChange) -> Option<String> {
+    (!change.done).then_some(change.waits_for)
 }
 
 /// Formats a member's settings as `NAME=value` lines, which service managers, Docker and shells read alike.

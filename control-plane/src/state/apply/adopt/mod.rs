@@ -99,7 +99,7 @@ pub(super) fn adopt(model: &mut Model, mut rollout: Rollout, origin: Origin) -> 
     Ok(Effect::Changed)
 }
 
-/// Returns the commands that add the API keys, nodes and running revisions of a former history to `model`, in order.
+/// Returns the commands that add the revocations, API keys, nodes and running revisions of a former history to `model`.
 ///
 /// Skips pipelines that already serve in `model`, because their new revisions replace the former ones.
 pub fn commands_to_adopt(
@@ -115,8 +115,22 @@ pub fn commands_to_adopt(
         nodes,
         deployments,
         keys,
+        // Each process knows the authorities from its identity.
+        trust,
     } = former;
-    let mut commands = commands_for_keys(&model.keys, keys, origin);
+    let revoked = trust
+        .revoked
+        .iter()
+        .filter(|(account, until)| !model.trust.is_revoked(account, **until));
+    let revocations = revoked.map(|(account, &until)| Command::Revoke {
+        account: account.clone(),
+        // A time in the future would lock the account out for good.
+        until_unix_ms: Some(until.min(origin.at_unix_ms)),
+        origin: origin.clone(),
+    });
+    let mut commands: Vec<_> = revocations
+        .chain(commands_for_keys(&model.keys, keys, origin))
+        .collect();
     for node in nodes {
         let Node {
             id,

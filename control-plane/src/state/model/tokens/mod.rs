@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
 
-use mosec_types::NodeId;
+use mosec_types::{NodeId, Scope};
 use mosec_wire::tls::{PeerIdentity, Role};
 use serde::{Deserialize, Serialize};
 
@@ -25,6 +25,8 @@ const MIN_RESERVATION_MS: u64 = 400 * 24 * 60 * 60 * 1000;
 /// How long a name stays reserved after its last certificate has expired. A host with a slow clock still
 /// accepts the expired certificate, and must not see two processes with one name.
 const NAME_MARGIN_MS: u64 = 24 * 60 * 60 * 1000;
+/// Beginning of the reserved names of users.
+const USER_PREFIX: &str = "person/";
 
 /// A new token.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -37,6 +39,9 @@ pub struct NewToken {
     pub name: Option<NodeId>,
     pub expires_at_unix_ms: u64,
     pub uses: u32,
+    /// The pipelines to which deployers are limited.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pipelines: Option<Scope>,
 }
 
 /// An attempt to join with a token.
@@ -56,6 +61,9 @@ pub struct TokenUse {
     /// Lifetime of the certificate to issue.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cert_ttl_ms: Option<u64>,
+    /// Fingerprint of the authority that will sign the certificate. If set, the certificate is recorded.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub issuer: Option<String>,
 }
 
 /// A token and its uses.
@@ -176,6 +184,21 @@ impl Tokens {
         tokens
     }
 
+    pub(crate) fn get(&self, id: &str) -> Option<&Token> {
+        self.by_id.get(id).map(|token| &**token)
+    }
+
+    /// Returns the accounts with reserved names, and the expiry of their last certificates.
+    pub(crate) fn accounts(&self) -> impl Iterator<Item = (String, Option<u64>)> {
+        let account = |name: &String| {
+            name.strip_prefix(USER_PREFIX)
+                .map_or(name.clone(), |name| format!("user/{name}"))
+        };
+        self.taken
+            .iter()
+            .map(move |name| (account(name), self.expiries.get(name).copied()))
+    }
+
     pub(crate) fn create(&mut self, token: NewToken, origin: Origin) -> Result<(), Refusal> {
         let refused = |problem| refusal(&token.id, problem);
         let now = origin.at_unix_ms;
@@ -211,15 +234,26 @@ impl Tokens {
         Ok(())
     }
 
+    /// Revokes the open tokens that are for an account or that it has created, and keeps it from repeating its joins.
+    pub(crate) fn revoke_account(&mut self, account: &str, origin: &Origin) {
+        for token in self.by_id.values_mut().map(Arc::make_mut) {
+            let owner = token.new.role.parse().ok().zip(token.new.name.clone());
+            let is_for = owner.is_some_and(|(role, name)| PeerIdentity { role, name }.account() == account);
+            let is_from = account.strip_prefix("user/") == Some(&token.created.by);
+            if (is_for || is_from) && token.state(origin.at_unix_ms) == TokenState::Open {
+                token.revoked = Some(origin.clone());
+            }
+            let uses = token
+                .used_by
+                .iter_mut()
+                .filter(|(peer, _)| peer.0.account() == account);
+            uses.for_each(|(_, key)| key.clear());
+        }
+    }
+
     /// Returns whether a process or user with this name has joined with a token.
     pub(crate) fn has_joined(&self, peer: &PeerIdentity) -> bool {
         self.taken.contains(&name_key(peer))
-    }
-
-    /// Returns whether a certificate with this name is known to be valid at the given time.
-    pub(crate) fn is_valid_at(&self, peer: &PeerIdentity, unix_ms: u64) -> bool {
-        let until = self.expiries.get(&name_key(peer));
-        until.is_some_and(|until| *until > unix_ms)
     }
 
     /// Keeps a name reserved until its new certificate expires. Does nothing if the name is not reserved.
@@ -329,7 +363,7 @@ pub(crate) fn join(model: &mut Model, usage: &TokenUse, now_unix_ms: u64) -> Res
 /// Returns the key under which a name is reserved.
 fn name_key(peer: &PeerIdentity) -> String {
     if peer.role.is_user() {
-        format!("person/{}", peer.name)
+        format!("{USER_PREFIX}{}", peer.name)
     } else {
         peer.to_string()
     }
@@ -346,6 +380,9 @@ impl fmt::Display for NewToken {
         write!(f, "token {id} (role: {role}, ")?;
         if let Some(name) = &self.name {
             write!(f, "name: {name}, ")?;
+        }
+        if let Some(pipelines) = &self.pipelines {
+            write!(f, "pipelines: {pipelines}, ")?;
         }
         write!(f, "uses: {uses})")
     }

@@ -21,6 +21,7 @@ fn token(edit: impl FnOnce(&mut NewToken)) -> NewToken {
         name: None,
         expires_at_unix_ms: 60 * MINUTE,
         uses: 1,
+        pipelines: None,
     };
     edit(&mut token);
     token
@@ -35,6 +36,7 @@ fn usage(name: &str, key: &str) -> TokenUse {
         fallback: None,
         key: key.into(),
         cert_ttl_ms: None,
+        issuer: None,
     }
 }
 
@@ -254,7 +256,7 @@ fn name_is_free_after_its_certificates_expire() {
         );
     }
     let b = "agent/b".parse().unwrap();
-    let is_valid = |at| state.tokens.is_valid_at(&b, at);
+    let is_valid = |at| state.tokens.expiries[&name_key(&b)] > at;
     assert!(is_valid(91 * DAY - 1) && !is_valid(91 * DAY));
     let json = serde_json::to_string(&state).unwrap();
     assert_eq!(serde_json::from_str::<Model>(&json).unwrap(), state);

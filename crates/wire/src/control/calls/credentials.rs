@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use mosec_types::units::to_millis;
-use mosec_types::{ApiKey, KeyName};
+use mosec_types::{ApiKey, KeyName, Scope};
 
 use crate::control::client::{ControlClient, ControlError};
 use crate::control::proto;
@@ -18,7 +18,13 @@ pub struct TokenSpec {
     pub name: Option<String>,
     pub ttl: Duration,
     pub uses: u32,
+    /// The pipelines to which deployers are limited.
+    pub pipelines: Option<Scope>,
 }
+
+/// Follows the role of a token with a scope. A member of an earlier release rejects this role, instead of creating a token
+/// without limits.
+pub const LIMITED_ROLE_REMARK: &str = " with --pipelines, which needs an upgrade of all members";
 
 impl ControlClient {
     /// Registers a token that the caller has created. Returns its expiry time in milliseconds since 1970. The call can
@@ -27,7 +33,8 @@ impl ControlClient {
         let request = proto::CreateTokenRequest {
             id: token.id().to_owned(),
             secret_hash: token.secret_hash(),
-            role: spec.role.name().to_owned(),
+            role: spec.role.name().to_owned() + spec.pipelines.as_ref().map_or("", |_| LIMITED_ROLE_REMARK),
+            pipelines: spec.pipelines.clone().map(String::from).unwrap_or_default(),
             name: spec.name.clone().unwrap_or_default(),
             ttl_ms: to_millis(spec.ttl),
             uses: spec.uses,

@@ -4,6 +4,7 @@ pub(super) mod backup;
 pub(super) mod bundles;
 mod cluster;
 pub(super) mod credentials;
+mod identities;
 pub(super) mod logs;
 mod pipelines;
 pub(super) mod reports;

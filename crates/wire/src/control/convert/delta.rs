@@ -7,6 +7,7 @@ use mosec_types::{Delta, PipelineSpec, Revision};
 
 use super::key::keys_from_proto;
 use super::topology::{phase_from_proto, phase_to_proto};
+use super::trust::trust_from_proto;
 use super::{ConvertError, convert_all, parse};
 use crate::control::proto;
 
@@ -24,6 +25,7 @@ impl From<&Delta> for proto::TopologyDelta {
                 .collect(),
             history: delta.history.as_ref().map(Into::into),
             keys: delta.keys.as_deref().map(Into::into),
+            trust: delta.trust.as_deref().map(Into::into),
         }
     }
 }
@@ -41,6 +43,7 @@ pub(crate) fn delta_from_proto(version: u64, message: proto::TopologyDelta) -> R
         deployments: convert_all("deployments", message.deployments)?,
         removed_deployments: message.gone_deployments.into_iter().map(Revision).collect(),
         keys: message.keys.map(keys_from_proto).transpose()?,
+        trust: message.trust.map(trust_from_proto).transpose()?,
     })
 }
 

@@ -10,6 +10,7 @@ mod resources;
 mod rollout;
 mod spec;
 mod topology;
+mod trust;
 mod worker;
 
 use std::fmt;

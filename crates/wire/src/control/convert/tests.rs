@@ -14,6 +14,7 @@ use mosec_types::{
     StageIndex, StageKey, StageSpec, StartPhase, StartProgress, Topology, WorkerState, WorkerStatus,
     WorkerUsage,
 };
+use mosec_types::{RotationStep, Trust};
 use proptest::collection::{btree_map, vec};
 use proptest::option;
 use proptest::prelude::*;
@@ -173,8 +174,12 @@ prop_compose! {
         nodes in vec(node(), 0..3),
         deployments in vec(deployment(), 0..3),
         (keys, gateways) in (vec(api_key(), 0..2), 0u32..2),
+        revoked in prop::collection::btree_map("user/[a-z]{1,4}", any::<u64>(), 0..2),
+        rotation in option::of(prop::sample::select(&[RotationStep::Trust, RotationStep::Renew, RotationStep::RenewMembers][..])),
     ) -> Topology {
-        Topology { version, history, nodes, deployments, keys: Arc::new(KeySet { keys, gateways }) }
+        let authorities = rotation.map_or(Vec::new(), |_| vec!["old".into(), "new".into()]);
+        let trust = Arc::new(Trust { revoked, authorities, step: rotation.unwrap_or_default() });
+        Topology { version, history, nodes, deployments, keys: Arc::new(KeySet { keys, gateways }), trust }
     }
 }
 
@@ -214,6 +219,7 @@ prop_compose! {
             nodes: nodes.into_values().collect(),
             deployments: deployments.into_values().collect(),
             keys: topology.keys,
+            trust: topology.trust,
         }
     }
 }
@@ -295,6 +301,7 @@ fn valid_topology() -> proto::Topology {
         deployments: vec![deployment],
         history: None,
         keys: None,
+        trust: None,
     }
 }
 

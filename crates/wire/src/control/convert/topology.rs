@@ -8,6 +8,7 @@ use mosec_types::{
 };
 
 use super::key::keys_from_proto;
+use super::trust::trust_from_proto;
 use super::{ConvertError, convert_all, parse, to_stage_index};
 use crate::control::proto;
 
@@ -19,6 +20,7 @@ impl From<&Topology> for proto::Topology {
             deployments: topology.deployments.iter().map(Into::into).collect(),
             history: topology.history.as_ref().map(Into::into),
             keys: (*topology.keys != KeySet::default()).then(|| topology.keys.as_ref().into()),
+            trust: (!topology.trust.is_unused()).then(|| topology.trust.as_ref().into()),
         }
     }
 }
@@ -33,6 +35,7 @@ impl TryFrom<proto::Topology> for Topology {
             nodes: convert_all("nodes", message.nodes)?,
             deployments: convert_all("deployments", message.deployments)?,
             keys: keys_from_proto(message.keys.unwrap_or_default())?,
+            trust: trust_from_proto(message.trust.unwrap_or_default())?,
         })
     }
 }

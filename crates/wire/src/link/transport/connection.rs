@@ -40,6 +40,9 @@ pub struct Connection {
     pub receiver: FrameReceiver,
     /// Only agents open tunnels, so their own end never accepts one.
     pub tunnels: TunnelListener,
+    /// Cancelled when the certificate authority of either end has been replaced. The link should then finish its
+    /// requests, and get no new ones.
+    pub outdated: CancellationToken,
 }
 
 /// Sends frames. Clones share the connection. Dropping the last clone closes the link.
@@ -425,6 +428,7 @@ where
             sender,
             receiver,
             tunnels,
+            outdated: CancellationToken::new(),
         };
         (connection, writer.run())
     }

@@ -6,7 +6,6 @@ use std::sync::Arc;
 
 use mosec_types::NodeId;
 use quinn::{ConnectionError, Endpoint, EndpointConfig, TokioRuntime};
-use rustls_pki_types::CertificateDer;
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 
@@ -14,6 +13,7 @@ use super::close_code::{CloseCode, close_with_reason, link_error};
 use super::config::{ALPN, PeerConfigs, Settings, client_configs, is_loopback, set_max_packet_size};
 use super::connection::ConnectionParts;
 use super::reader::{FrameReader, ReadError};
+use super::trust::LinkTrust;
 use super::{Connection, SetupError, socket, tcp};
 use crate::link::LinkError;
 use crate::link::frame::{Frame, FrameError, Kind, VERSION};
@@ -23,6 +23,7 @@ use crate::tls::{self, LiveIdentity, PeerIdentity, Role};
 #[derive(Clone)]
 pub struct QuicConnector {
     endpoint: Endpoint,
+    identity: LiveIdentity,
     configs: PeerConfigs<quinn::ClientConfig>,
     tcp_connector: TlsConnector,
     settings: Settings,
@@ -45,7 +46,8 @@ impl QuicConnector {
         let tls = tls::client_config(&identity, ALPN)?;
         Ok(Self {
             endpoint,
-            configs: client_configs(identity, receive_buffer_bytes)?,
+            configs: client_configs(identity.clone(), receive_buffer_bytes)?,
+            identity,
             tcp_connector: TlsConnector::from(Arc::new(tls)),
             settings,
             receive_buffer_bytes,
@@ -105,12 +107,17 @@ impl QuicConnector {
         expected: Option<&NodeId>,
     ) -> Result<Connection, ConnectError> {
         let config = self.configs.for_peer(address).clone();
+        let own = self.identity.current().certificate().clone();
         let connecting = self
             .endpoint
             .connect_with(config, address, Role::Agent.dns_name())
             .map_err(|error| ConnectError::Other(error.to_string()))?;
         let quic = connecting.await.map_err(|error| self.connect_error(&error))?;
-        let parts = self.receive_hello(&quic, expected).await;
+        let trust = LinkTrust::new(&quic, &self.identity, own)
+            .ok_or_else(|| ConnectError::Other("its certificate has no valid name and role".into()))?;
+        let parts = self
+            .receive_hello(&quic, trust.peer.peer().clone(), expected)
+            .await;
         if let Err(ConnectError::Protocol(error)) = &parts {
             close_with_reason(&quic, CloseCode::Protocol, &reason_for_peer(error));
         }
@@ -120,7 +127,7 @@ impl QuicConnector {
             tokio::spawn(tcp::connect(address, connector, quic, agent, parts.tcp.clone()));
         }
         let (connection, writer) = parts.into_connection();
-        tokio::spawn(writer);
+        tokio::spawn(trust.watch(connection.outdated.clone(), writer));
         Ok(connection)
     }
 
@@ -128,10 +135,9 @@ impl QuicConnector {
     async fn receive_hello(
         &self,
         quic: &quinn::Connection,
+        peer: PeerIdentity,
         expected: Option<&NodeId>,
     ) -> Result<ConnectionParts<quinn::RecvStream, quinn::SendStream>, ConnectError> {
-        let peer = peer_of(quic)
-            .ok_or_else(|| ConnectError::Other("its certificate has no valid name and role".into()))?;
         let expected = expected.unwrap_or(&peer.name);
         check_name(expected, &peer.name)?;
         // If the agent rejects the certificate of this process, the handshake succeeds, but this call fails.
@@ -216,13 +222,4 @@ fn check_name(expected: &NodeId, found: &NodeId) -> Result<(), ConnectError> {
         found: found.to_string(),
     }
     .into())
-}
-
-/// Returns the role and the name in the peer's certificate.
-pub(super) fn peer_of(quic: &quinn::Connection) -> Option<PeerIdentity> {
-    let certificates = quic
-        .peer_identity()?
-        .downcast::<Vec<CertificateDer<'static>>>()
-        .ok()?;
-    PeerIdentity::from_certificate(certificates.first()?).ok()
 }

@@ -17,10 +17,10 @@ use tracing::{debug, warn};
 use super::close_code::{CloseCode, close};
 use super::config::{ALPN, HANDSHAKE_TIMEOUT, ListenerConfig, PeerConfigs, server_configs};
 use super::connection::ConnectionParts;
-use super::connector::peer_of;
 use super::reader::FrameReader;
 use super::socket::receive_buffer_bytes;
 use super::tcp::LinksWithoutTcp;
+use super::trust::LinkTrust;
 use super::{Connection, LinkSocket, SetupError};
 use crate::link::BoxFuture;
 use crate::link::frame::{Frame, FrameError};
@@ -143,9 +143,9 @@ impl QuicListener {
             )
             .await
             {
-                Ok(Ok(parts)) => {
+                Ok(Ok((parts, trust))) => {
                     let (connection, writer) = parts.into_connection();
-                    writers.spawn(writer);
+                    writers.spawn(trust.watch(connection.outdated.clone(), writer));
                     let hello = Frame::Hello {
                         node: config.identity.current().peer().name.clone(),
                         incarnation: config.incarnation,
@@ -203,13 +203,15 @@ async fn accept_connection(
     quinn_config: Arc<quinn::ServerConfig>,
     config: &ListenerConfig,
     links_without_tcp: &LinksWithoutTcp,
-) -> Result<ConnectionParts<quinn::RecvStream, quinn::SendStream>, quinn::ConnectionError> {
+) -> Result<(ConnectionParts<quinn::RecvStream, quinn::SendStream>, LinkTrust), quinn::ConnectionError> {
+    let own = config.identity.current().certificate().clone();
     let quic = incoming.accept_with(quinn_config)?.await?;
     // TLS has already checked the names in the certificate.
-    let Some(peer) = peer_of(&quic) else {
+    let Some(trust) = LinkTrust::new(&quic, &config.identity, own) else {
         close(&quic, CloseCode::Protocol);
         return Err(quinn::ConnectionError::LocallyClosed);
     };
+    let peer = trust.peer.peer().clone();
     // The handshake contains the limit for streams. Upstreams with version 2 permit none of this kind.
     let Some(opened) = quic.open_bi().now_or_never() else {
         let cause = FrameError::Version(2);
@@ -221,7 +223,7 @@ async fn accept_connection(
     let settings = &config.settings;
     let tcp = Arc::default();
     links_without_tcp.add(&quic, peer.clone(), &tcp);
-    Ok(ConnectionParts {
+    let parts = ConnectionParts {
         peer,
         reader: FrameReader::new(reader, settings.max_body_bytes),
         writer,
@@ -230,5 +232,6 @@ async fn accept_connection(
         heartbeat: Some(settings.heartbeat),
         // This is twice the time of the upstream, so that the upstream closes the connection first.
         close_grace: settings.close_grace * 2,
-    })
+    };
+    Ok((parts, trust))
 }

@@ -20,6 +20,7 @@ mod loopback;
 mod reader;
 mod socket;
 mod tcp;
+mod trust;
 mod tunnel;
 
 pub use close_code::CloseCode;

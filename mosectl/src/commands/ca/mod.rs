@@ -1,10 +1,14 @@
-//! `mosectl ca`: creates the cluster's certificate authority and issues identities.
+//! `mosectl ca`: creates and replaces the cluster's certificate authority, and issues identities.
+
+mod rotate;
 
 use std::path::PathBuf;
+use std::time::SystemTime;
 
 use clap::Subcommand;
 use mosec_types::units::parse_choice;
-use mosec_wire::tls::{ClusterCa, Role, UnknownRole};
+use mosec_types::{NodeId, Scope};
+use mosec_wire::tls::{Claims, ClusterCa, LEAF_LIFETIME, PeerIdentity, Role, UnknownRole, Validity};
 
 use crate::failure::{Failure, Result};
 use crate::local::pki;
@@ -41,6 +45,8 @@ Examples:
         /// Name of the owner, unique within its role. For an agent, use the name of its node.
         #[arg(long)]
         name: String,
+        #[command(flatten)]
+        limit: Limit,
         /// Directory to write to.
         #[arg(long)]
         out: PathBuf,
@@ -48,14 +54,36 @@ Examples:
         #[arg(long)]
         replace: bool,
     },
+    /// Replace the certificate authority of a running cluster, without an outage.
+    Rotate(rotate::Args),
+}
+
+/// The option that limits a deployer.
+#[derive(Debug, clap::Args)]
+pub(super) struct Limit {
+    /// Limit a deployer to these pipelines, such as chat,team-a-*.
+    #[arg(long, value_name = "NAME,..")]
+    pipelines: Option<Scope>,
+}
+
+impl Limit {
+    pub(super) fn for_role(self, role: Role) -> Result<Option<Scope>> {
+        match self.pipelines {
+            Some(_) if role != Role::Deployer => Err(Failure::usage(format!(
+                "--pipelines is only for the role deployer, found {role}"
+            ))),
+            scope => Ok(scope),
+        }
+    }
 }
 
 pub(super) fn parse_role(text: &str) -> Result<Role, UnknownRole> {
     parse_choice(text, &Role::ALL.map(|role| (role.name(), role))).or_else(|_| text.parse())
 }
 
-pub(crate) fn run(args: Args) -> Result {
+pub(crate) async fn run(args: Args) -> Result {
     match args.action {
+        Action::Rotate(args) => rotate::run(args).await?,
         Action::Init { dir } => {
             if ClusterCa::load(&dir).is_ok() {
                 let message = anyhow::anyhow!("{} already contains a certificate authority", dir.display());
@@ -69,13 +97,19 @@ pub(crate) fn run(args: Args) -> Result {
             dir,
             role,
             name,
+            limit,
             out,
             replace,
         } => {
             let ca = ClusterCa::load(&dir).map_err(|error| {
                 Failure::from(error).hint("create a certificate authority with `mosectl ca init`")
             })?;
-            let identity = ca.issue(role, &name)?;
+            let (name, now) = (NodeId::new(name)?, SystemTime::now());
+            let claims = Claims {
+                scope: limit.for_role(role)?,
+                ..Claims::new(PeerIdentity { role, name }, now)
+            };
+            let identity = ca.issue_with_claims(&claims, Validity::issued_at(now, LEAF_LIFETIME))?;
             if !replace {
                 pki::check_replaceable(&out, &identity)
                     .map_err(|error| error.hint("choose another directory with --out, or use --replace"))?;

@@ -1,0 +1,177 @@
+//! API calls that list and revoke identities.
+
+use std::collections::BTreeSet;
+
+use mosec_telemetry::now_unix_ms;
+use mosec_types::NodeId;
+use mosec_types::feature::Feature;
+use mosec_wire::control::proto;
+use mosec_wire::tls::{Fingerprint, LiveIdentity, TlsError};
+use tonic::{Request, Response, Status};
+
+use crate::access;
+use crate::api::forward::Failure;
+use crate::api::pipelines::features;
+use crate::api::{Api, invalid, origin};
+use crate::state::model::identities::IdentityRecord;
+use crate::state::{CertificateRecord, Command, Model, Peer};
+
+/// Maximum length of a hash in a message.
+const MAX_HASH_BYTES: usize = 64;
+/// State of an identity that must renew before the old certificate authority is dropped.
+pub(super) const OLD_AUTHORITY: &str = "old CA";
+
+pub(crate) async fn revoke(
+    api: &Api,
+    request: &proto::RevokeRequest,
+) -> Result<proto::ChangeResponse, Failure> {
+    let parts = request.account.split_once('/');
+    let name = parts.filter(|(kind, _)| ["user", "agent", "gateway", "control-plane"].contains(kind));
+    let problem = "expected user/, agent/, gateway/ or control-plane/, and a name";
+    NodeId::new(name.ok_or_else(|| invalid("account", problem))?.1)
+        .map_err(|error| invalid("account", error))?;
+    features::require_of_members(api, Feature::Revocation).await?;
+    let command = Command::Revoke {
+        account: request.account.clone(),
+        until_unix_ms: None,
+        origin: origin(&request.by),
+    };
+    api.change(command, &request.dedup).await
+}
+
+pub(crate) async fn list(
+    api: &Api,
+    _: &proto::ListIdentitiesRequest,
+) -> Result<proto::ListIdentitiesResponse, Failure> {
+    let model = api.read().await?;
+    let signing = api
+        .revocations
+        .identity()
+        .and_then(LiveIdentity::signing_authority);
+    let identities = known_identities(&model, signing, now_unix_ms());
+    Ok(proto::ListIdentitiesResponse { identities })
+}
+
+/// Returns all identities that the state knows. `signing` is the authority that signs new certificates.
+pub(super) fn known_identities(
+    model: &Model,
+    signing: Option<Fingerprint>,
+    now_unix_ms: u64,
+) -> Vec<proto::IdentityRecord> {
+    let signing = signing.map(|authority| authority.to_string());
+    let recorded = model.identities.records().map(|record| {
+        let IdentityRecord {
+            certificate,
+            invited_by,
+            is_copied,
+        } = record;
+        let state = match () {
+            () if certificate.is_revoked(&model.trust) => "revoked",
+            () if certificate.expires_at_unix_ms <= now_unix_ms => "expired",
+            () if signing
+                .as_ref()
+                .is_some_and(|signing| *signing != certificate.issuer) =>
+            {
+                OLD_AUTHORITY
+            }
+            () if *is_copied => "copied",
+            () => "valid",
+        };
+        proto::IdentityRecord {
+            account: certificate.peer.0.account(),
+            role: certificate.peer.0.role.name().to_owned(),
+            state: state.to_owned(),
+            expires_at_unix_ms: Some(certificate.expires_at_unix_ms),
+            pipelines: certificate
+                .pipelines
+                .clone()
+                .map(String::from)
+                .unwrap_or_default(),
+            invited_by: invited_by.clone().unwrap_or_default(),
+        }
+    });
+    let mut identities: Vec<_> = recorded.collect();
+    // Of those that joined before the third format or have never connected, the state has only the name.
+    let mut listed: BTreeSet<_> = identities
+        .iter()
+        .map(|identity| identity.account.clone())
+        .collect();
+    let revoked = model.trust.revoked.keys().map(|account| (account.clone(), None));
+    for (account, expires_at_unix_ms) in model.tokens.accounts().chain(revoked) {
+        let state = match () {
+            () if model.trust.is_revoked(&account, 0) => "revoked",
+            () if expires_at_unix_ms.is_some_and(|expiry| expiry <= now_unix_ms) => "expired",
+            () if !model.trust.authorities.is_empty() => OLD_AUTHORITY,
+            () => "valid",
+        };
+        if listed.insert(account.clone()) {
+            identities.push(proto::IdentityRecord {
+                account,
+                state: state.to_owned(),
+                expires_at_unix_ms,
+                ..Default::default()
+            });
+        }
+    }
+    identities.sort_by(|a, b| a.account.cmp(&b.account));
+    identities
+}
+
+/// Responds from the state of this member, so that it works without a leader.
+pub(crate) async fn who_am_i(
+    api: &Api,
+    request: Request<proto::WhoAmIRequest>,
+) -> Result<Response<proto::WhoAmIResponse>, Status> {
+    let certificate = access::caller(&request)
+        .certificate()
+        .map(CertificateRecord::from);
+    let signing = api
+        .revocations
+        .identity()
+        .and_then(LiveIdentity::signing_authority);
+    Ok(Response::new(proto::WhoAmIResponse {
+        cluster_id: api.cluster_id.clone(),
+        is_newest: certificate
+            .is_none_or(|certificate| api.model.borrow().identities.is_newest(&certificate)),
+        signing_authority: signing.map(|authority| authority.to_string()).unwrap_or_default(),
+    }))
+}
+
+impl From<&CertificateRecord> for proto::CertificateRecord {
+    fn from(record: &CertificateRecord) -> Self {
+        Self {
+            peer: record.peer.0.to_string(),
+            created_unix_ms: record.created_unix_ms,
+            renewals: record.renewals,
+            key: record.key.clone(),
+            expires_at_unix_ms: record.expires_at_unix_ms,
+            issuer: record.issuer.clone(),
+            pipelines: record.pipelines.clone().map(String::from).unwrap_or_default(),
+        }
+    }
+}
+
+pub(super) fn parse_certificate(message: proto::CertificateRecord) -> Result<CertificateRecord, Status> {
+    if message.key.len().max(message.issuer.len()) > MAX_HASH_BYTES {
+        return Err(invalid(
+            "certificate",
+            format!("a hash is longer than {MAX_HASH_BYTES} bytes"),
+        ));
+    }
+    let peer = message
+        .peer
+        .parse()
+        .map_err(|error: TlsError| invalid("peer", error))?;
+    let pipelines = (!message.pipelines.is_empty()).then(|| message.pipelines.parse());
+    Ok(CertificateRecord {
+        peer: Peer(peer),
+        created_unix_ms: message.created_unix_ms,
+        renewals: message.renewals,
+        key: message.key,
+        expires_at_unix_ms: message.expires_at_unix_ms,
+        issuer: message.issuer,
+        pipelines: pipelines
+            .transpose()
+            .map_err(|error| invalid("pipelines", error))?,
+    })
+}

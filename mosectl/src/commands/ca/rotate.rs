@@ -1,0 +1,116 @@
+//! `mosectl ca rotate`: replaces the certificate authority of a running cluster.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::Context as _;
+use mosec_types::text::list_some;
+use mosec_wire::tls::ClusterCa;
+
+use crate::connect::steps::repeat_until_done;
+use crate::connect::{Cluster, Connection, connect_for_write};
+use crate::failure::{Failure, Result};
+use crate::options::parse_timeout;
+use crate::terminal::{self, sanitize};
+
+#[derive(Debug, clap::Args)]
+#[command(after_long_help = "\
+Examples:
+  mosectl ca rotate --dir new-ca      the new CA signs, and both are trusted
+  mosectl ca rotate --finish          after the users have run `mosectl login --renew`")]
+pub(crate) struct Args {
+    /// Directory of the new certificate authority. If it has none, one is created.
+    #[arg(long, required_unless_present = "finish")]
+    dir: Option<PathBuf>,
+    /// Stop trusting the old certificate authority.
+    #[arg(long, conflicts_with = "dir")]
+    finish: bool,
+    /// Finish even if this locks out users and processes that have not renewed their certificates.
+    #[arg(long, conflicts_with = "dir")]
+    force: bool,
+    /// Time limit. The command continues where it stopped if you run it again.
+    #[arg(long, default_value = "2m", value_parser = parse_timeout)]
+    timeout: Duration,
+    #[command(flatten)]
+    connection: Connection,
+}
+
+pub(super) async fn run(args: Args) -> Result {
+    let cluster = connect_for_write(&args.connection)?;
+    match &args.dir {
+        Some(dir) => start(&cluster, dir, args.timeout).await,
+        None => finish(&cluster, args.force, args.timeout).await,
+    }
+}
+
+async fn start(cluster: &Cluster, dir: &Path, timeout: Duration) -> Result {
+    if !dir.join("ca.pem").exists() {
+        ClusterCa::create()?.save(dir)?;
+        terminal::print(&format!(
+            "created a certificate authority in {}: keep an offline copy\n",
+            dir.display()
+        ))?;
+    }
+    let new = ClusterCa::load(dir)
+        .with_context(|| format!("cannot load the certificate authority in {}", dir.display()))?;
+    let step = async || {
+        cluster
+            .client
+            .start_rotation(&new)
+            .await
+            .map(|step| (!step.done).then_some(step.waits_for))
+    };
+    repeat_until_done(step, timeout, async || continue_hint()).await?;
+    renew_own_identity(cluster).await?;
+    let identities = cluster.client.identities().await?.into_iter();
+    let behind =
+        identities.filter(|known| known.state == "old CA" && !known.account.starts_with("control-plane/"));
+    let behind: Vec<_> = behind.map(|known| sanitize(&known.account)).collect();
+    let mut text =
+        "the new CA signs, and the running gateways and agents have renewed their certificates\n".to_owned();
+    if !behind.is_empty() {
+        text += &format!("not renewed yet: {}\n", list_some(&behind));
+        text += "users run `mosectl login --renew`, and processes renew when they start\n";
+    }
+    Ok(terminal::print(
+        &(text + "the old CA is trusted until you run `mosectl ca rotate --finish`\n"),
+    )?)
+}
+
+async fn finish(cluster: &Cluster, force: bool, timeout: Duration) -> Result {
+    renew_own_identity(cluster).await?;
+    let step = async || {
+        cluster
+            .client
+            .finish_rotation(force)
+            .await
+            .map(|step| (!step.done).then_some(step.waits_for))
+    };
+    repeat_until_done(step, timeout, async || continue_hint()).await?;
+    let authority = cluster.client.who_am_i().await?.signing_authority;
+    Ok(terminal::print(&format!(
+        "the cluster trusts only the CA {:.16}; join tokens of earlier ones no longer work\n",
+        sanitize(&authority)
+    ))?)
+}
+
+fn continue_hint() -> String {
+    "run the command again to continue; the log of a process shows why it cannot follow".to_owned()
+}
+
+/// The caller must know the new authority before the members get its certificates.
+async fn renew_own_identity(cluster: &Cluster) -> Result {
+    let signing = cluster.client.who_am_i().await?.signing_authority;
+    let (identity, dir) = (cluster.identity.current(), cluster.identity.dir());
+    if identity
+        .certificate()
+        .issuer
+        .is_some_and(|issuer| issuer.to_string() != signing)
+    {
+        let renewed = cluster.client.renew_now(cluster.identity.live(), dir).await;
+        let renewed = renewed.with_context(|| format!("cannot renew your own identity in {}", dir.display()));
+        let hint = "fix this and run the command again, or get an identity from the new CA with a token";
+        renewed.map_err(|error| Failure::from(error).hint(hint))?;
+    }
+    Ok(())
+}

@@ -1,0 +1,34 @@
+//! `mosectl identity`, `revoke` and `whoami`: show identities, and take them away.
+
+pub(crate) mod revoke;
+pub(crate) mod whoami;
+
+use clap::Subcommand;
+
+use crate::connect::{Connection, connect};
+use crate::failure::Result;
+use crate::options::Output;
+use crate::report::identities;
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Args {
+    #[command(subcommand)]
+    action: Action,
+}
+
+#[derive(Debug, Subcommand)]
+enum Action {
+    /// List all users and processes that have joined or connected, and when their certificates expire.
+    List {
+        #[arg(long, value_enum, default_value_t)]
+        output: Output,
+        #[command(flatten)]
+        connection: Connection,
+    },
+}
+
+pub(crate) async fn run(args: Args) -> Result {
+    let Action::List { output, connection } = args.action;
+    let found = connect(&connection)?.client.identities().await?;
+    output.print_list(found, identities::render)
+}

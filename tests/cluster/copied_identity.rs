@@ -1,0 +1,106 @@
+//! Uses the identity of a user or process from a copy of its directory.
+
+use std::path::{Path, PathBuf};
+
+use anyhow::Context as _;
+use mosec_tests::{Cluster, TIMEOUT};
+use mosec_wire::control::proto::{TopologyUpdate, WatchTopologyRequest};
+use mosec_wire::control::{ClientConfig, ControlClient, Service, endpoint};
+use mosec_wire::link::transport::{Connection, QuicConnector, Settings};
+use mosec_wire::tls::{Identity, LiveIdentity};
+use tokio::time::timeout;
+use tonic::{Status, Streaming};
+
+pub(crate) struct CopiedIdentity {
+    pub(crate) dir: PathBuf,
+    pub(crate) identity: LiveIdentity,
+}
+
+impl CopiedIdentity {
+    /// Copies the identity in a subdirectory of the cluster.
+    pub(crate) fn of(cluster: &Cluster, name: &str) -> anyhow::Result<Self> {
+        let identity = Identity::load(&cluster.dir().join(name))?;
+        let dir = tempfile::tempdir_in(cluster.dir())?.keep();
+        identity.save(&dir)?;
+        let identity = identity.into();
+        Ok(Self { dir, identity })
+    }
+
+    /// Opens the stream of the topology at a member, and reads its first message.
+    pub(crate) async fn watch(&self, member: &str) -> Result<Streaming<TopologyUpdate>, Status> {
+        let channel = endpoint::renewable_channel(member, Some(&self.identity));
+        let mut service = Service::new(channel.map_err(|error| Status::internal(error.to_string()))?);
+        let mut stream = service
+            .watch_topology(WatchTopologyRequest::default())
+            .await?
+            .into_inner();
+        stream.message().await?;
+        Ok(stream)
+    }
+
+    pub(crate) async fn link(&self, agent: &str) -> anyhow::Result<Connection> {
+        let connector = QuicConnector::new(&self.identity, Settings::default())?;
+        Ok(connector.connect(agent, None).await?)
+    }
+
+    pub(crate) async fn renew(&self, member: &str) -> anyhow::Result<()> {
+        let config = ClientConfig::live(vec![member.to_owned()], Some(self.identity.clone()));
+        Ok(ControlClient::new(config)?
+            .renew_now(&self.identity, &self.dir)
+            .await?)
+    }
+}
+
+/// Waits until the other end has closed a link.
+pub(crate) async fn end_of_link(mut link: Connection) -> anyhow::Result<()> {
+    let end = async { while let Ok(Some(_)) = link.receiver.next().await {} };
+    timeout(TIMEOUT, end).await.context("the link stays open")
+}
+
+pub(crate) async fn end_of_stream(mut stream: Streaming<TopologyUpdate>) -> anyhow::Result<()> {
+    let end = async { while let Ok(Some(_)) = stream.message().await {} };
+    timeout(TIMEOUT, end).await.context("the stream stays open")
+}
+
+pub(crate) fn member_address(cluster: &Cluster, member: u64) -> String {
+    let [flag, _] = cluster.connection_flags(member);
+    flag.trim_start_matches("--control-plane=").to_owned()
+}
+
+/// Runs `mosectl` with the identity in `dir`. Returns its output, or its error message.
+pub(crate) fn mosectl_as(
+    cluster: &Cluster,
+    member: u64,
+    dir: &Path,
+    args: &[&str],
+) -> Result<String, String> {
+    let output = std::process::Command::new(mosec_tests::binary("mosectl"))
+        .args(args)
+        .arg(format!("--control-plane={}", member_address(cluster, member)))
+        .arg(format!("--identity={}", dir.display()))
+        .output()
+        .map_err(|error| error.to_string())?;
+    let text = |bytes| String::from_utf8_lossy(bytes).into_owned();
+    match output.status.success() {
+        true => Ok(text(&output.stdout)),
+        false => Err(text(&output.stderr)),
+    }
+}
+
+/// Logs a user in with a new token. The identity is in the cluster's subdirectory with the name of the user.
+pub(crate) fn log_in(cluster: &Cluster, member: u64, role: &str, name: &str) -> anyhow::Result<PathBuf> {
+    let token = cluster.run_mosectl(&["token", "create", "--role", role, "--name", name])?;
+    let dir = cluster.dir().join(name);
+    mosectl_as(cluster, member, &dir, &["login", "--token", token.trim()]).map_err(anyhow::Error::msg)?;
+    Ok(dir)
+}
+
+/// Returns the state of an identity in `mosectl identity list`.
+pub(crate) fn state_of(cluster: &Cluster, name: &str) -> Option<String> {
+    let list = cluster
+        .run_mosectl(&["identity", "list", "--output", "json"])
+        .ok()?;
+    let list: Vec<serde_json::Value> = serde_json::from_str(&list).ok()?;
+    let found = list.iter().find(|identity| identity["name"] == name)?;
+    Some(found["state"].as_str()?.to_owned())
+}
