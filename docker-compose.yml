@@ -90,7 +90,7 @@ x-agent: &agent
   tmpfs: ["/tmp:exec,size=1g,mode=1777"]
 
 services:
-  # Creates the certificate authority and the files for each member's first start. Does nothing if they already exist.
+  # Creates the certificate authority, the secrets key and the files for each member's first start. Keeps those that exist.
   init:
     <<: *one-off
     image: mosec/mosectl:${MOSEC_VERSION:-0.2.0}

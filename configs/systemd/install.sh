@@ -18,7 +18,7 @@ fail() {
 [ $# = 0 ] || [ -f "$1" ] || fail "there is no file $1"
 [ $# = 1 ] || [ -x /opt/mosec/bin/mosectl ] || fail "/opt/mosec has no installation: pass the wheel of mosec-cluster"
 
-files="identity ca agent gateway control-plane.env node-agent.env gateway.env"
+files="identity ca secrets.key agent gateway control-plane.env node-agent.env gateway.env"
 if [ "$here" -ef /etc/mosec ]; then files=; fi
 for name in $files; do
     if [ -e "$here/$name" ] && [ -e "/etc/mosec/$name" ]; then
@@ -71,6 +71,10 @@ if [ -z "$units" ]; then
 fi
 if [ -f /etc/mosec/control-plane.env ] && [ -d /etc/mosec/ca ]; then
     chown -R mosec-control-plane: /etc/mosec/ca
+fi
+if [ -f /etc/mosec/control-plane.env ] && [ -f /etc/mosec/secrets.key ]; then
+    chown mosec-control-plane: /etc/mosec/secrets.key
+    chmod 600 /etc/mosec/secrets.key
 fi
 if [ -f /etc/mosec/node-agent.env ]; then
     # The file may contain a join token, and workers have the agent's group. Only systemd needs to read it.

@@ -144,27 +144,6 @@ impl Args {
         issuer.with_context(|| format!("cannot load the certificate authority in {}", dir.display()))
     }
 
-    fn keyring(&self) -> anyhow::Result<Keyring> {
-        let Some(path) = &self.secrets_key else {
-            return Ok(Keyring::default());
-        };
-        // Errors show the path.
-        let is_key = |text: &str| text.len() == 64 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
-        anyhow::ensure!(
-            path.exists() || !path.to_string_lossy().split_whitespace().any(is_key),
-            "--secrets-key: expected the path of a file, found a key"
-        );
-        if let (Ok(file), Ok(dir)) = (path.canonicalize(), self.data_dir.canonicalize()) {
-            anyhow::ensure!(
-                !file.starts_with(dir),
-                "--secrets-key {} is in the data directory, so a copy of this directory would reveal all secrets: move \
-                 the file elsewhere",
-                path.display()
-            );
-        }
-        Ok(Keyring::load(path)?)
-    }
-
     /// Returns this member's identity. Loads it from `dir` if possible. Otherwise, requests it from the local
     /// certificate authority, or joins with the token.
     async fn identity(
@@ -206,7 +185,10 @@ impl Args {
                 "--initial-members: member {id} is listed twice"
             );
         }
-        let keyring = self.keyring()?;
+        let keyring = match &self.secrets_key {
+            Some(file) => Keyring::load_for_member(file, Some(&self.data_dir))?,
+            None => Keyring::default(),
+        };
         let cert_issuer = self.cert_issuer()?;
         let security = match &self.identity {
             Some(dir) => Security::Tls(Box::new(self.identity(dir, cert_issuer.as_ref()).await?)),

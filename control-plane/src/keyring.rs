@@ -46,6 +46,14 @@ pub enum KeyFileError {
     Line { path: PathBuf, line: usize },
     #[error("expected 1 to {MAX_KEYS} secrets keys in {}, found {found}", path.display())]
     Count { path: PathBuf, found: usize },
+    #[error("--secrets-key: expected the path of a file, found a key")]
+    NotAPath,
+    #[error(
+        "--secrets-key {} is in the data directory, so a copy of this directory would reveal all secrets: move the file \
+         elsewhere",
+        .0.display()
+    )]
+    InDataDir(PathBuf),
 }
 
 impl Keyring {
@@ -71,6 +79,22 @@ impl Keyring {
                 path: path.into(),
                 found,
             }),
+        }
+    }
+
+    /// Reads the file of `--secrets-key`, which must be outside the data directory.
+    pub fn load_for_member(path: &Path, data_dir: Option<&Path>) -> Result<Self, KeyFileError> {
+        let is_key = |word: &str| <[u8; KEY_BYTES]>::from_hex(word).is_ok();
+        match (
+            path.canonicalize(),
+            data_dir.and_then(|dir| dir.canonicalize().ok()),
+        ) {
+            // The other errors would show the key.
+            (Err(_), _) if path.to_string_lossy().split_whitespace().any(is_key) => {
+                Err(KeyFileError::NotAPath)
+            }
+            (Ok(file), Some(dir)) if file.starts_with(&dir) => Err(KeyFileError::InDataDir(path.into())),
+            _ => Self::load(path),
         }
     }
 
@@ -104,6 +128,11 @@ impl Keyring {
             }
             result => result,
         }
+    }
+
+    /// Creates a key that only this process has.
+    pub fn temporary() -> io::Result<Self> {
+        Ok(Self(Arc::new([Key::new(random()?)])))
     }
 
     /// Returns the IDs of the keys, starting with the one that encrypts.
@@ -162,4 +191,76 @@ fn random<const N: usize>() -> io::Result<[u8; N]> {
     let filled = SystemRandom::new().fill(&mut bytes);
     filled.map_err(|_| io::Error::other("the system provides no random bytes"))?;
     Ok(bytes)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::PermissionsExt as _;
+
+    use proptest::prelude::*;
+    use proptest::test_runner::RngSeed;
+
+    use super::*;
+
+    proptest! {
+        #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
+
+        #[test]
+        fn a_value_only_opens_unchanged_with_its_key_and_name(bytes: Vec<u8>, position: prop::sample::Index) {
+            let (name, value) = ("hf".parse().unwrap(), SecretValue::new(bytes));
+            let keyring = Keyring::temporary().unwrap();
+            let sealed = keyring.seal(&name, &value).unwrap();
+            prop_assert_ne!(&keyring.seal(&name, &value).unwrap(), &sealed);
+            prop_assert_eq!(keyring.open(&name, &sealed), Some(value));
+            prop_assert_eq!(keyring.open(&"other".parse().unwrap(), &sealed), None);
+            prop_assert_eq!(Keyring::temporary().unwrap().open(&name, &sealed), None);
+            let mut data = hex::decode(&sealed.data).unwrap();
+            let position = position.index(data.len());
+            data[position] ^= 1;
+            for data in [&data[..], &data[..position]] {
+                prop_assert_eq!(keyring.open(&name, &Sealed { data: hex::encode(data), ..sealed.clone() }), None);
+            }
+        }
+    }
+
+    /// Stored values must open in all later releases. OpenSSL has encrypted this one.
+    #[test]
+    fn the_stored_form_is_standard_aes_gcm() {
+        let sealed = Sealed {
+            key: "6cfb7f6fe1f3".into(),
+            data: "02020202020202020202020271b7a53c2f9d7a3cd7bf0fa6bc82eaf6ed5e9f71e3".into(),
+        };
+        let value = Keyring(Arc::new([Key::new([1; KEY_BYTES])])).open(&"hf".parse().unwrap(), &sealed);
+        assert_eq!(value, Some(SecretValue::new("value")));
+    }
+
+    #[test]
+    fn files_are_private_and_errors_do_not_quote_them() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("new/secrets.key");
+        let ids = Keyring::load_or_create(&path).unwrap().ids();
+        assert_eq!(path.metadata().unwrap().permissions().mode() & 0o777, 0o600);
+        assert!(Keyring::create(&path).is_err());
+        let inside = Keyring::load_for_member(&path, Some(&dir.path().join("new/..")));
+        assert!(matches!(inside, Err(KeyFileError::InDataDir(_))));
+        let misplaced = Keyring::load_for_member(Path::new(&"ab".repeat(32)), None);
+        assert!(matches!(misplaced, Err(KeyFileError::NotAPath)));
+        let line = std::fs::read_to_string(&path).unwrap();
+        let load = |text: &str| {
+            std::fs::write(&path, text).unwrap();
+            Keyring::load_or_create(&path).map(|keyring| keyring.ids())
+        };
+        let edited = format!(
+            "\u{feff}# keys\r\n {}\r\n\r\n{}",
+            line.trim().to_uppercase(),
+            "ab".repeat(32)
+        );
+        assert_eq!(load(&edited).unwrap()[..1], ids);
+        let error = load(&format!("\n{}", &line[1..])).unwrap_err().to_string();
+        assert!(
+            error.starts_with("line 2 of ") && !error.contains(&line[1..20]),
+            "{error}"
+        );
+        assert!(matches!(load(""), Err(KeyFileError::Count { found: 0, .. })));
+    }
 }

@@ -7,7 +7,7 @@ use mosec_telemetry::Program;
 
 use crate::commands::{
     audit, backup, ca, cluster, completions, delete, deploy, describe, explain, health, history, identity,
-    key, login, logs, man, node, plan, restore, rollback, rollout, scale, schema, status, token, up,
+    key, login, logs, man, node, plan, restore, rollback, rollout, scale, schema, secret, status, token, up,
 };
 use crate::connect::GlobalConnection;
 use crate::failure::Result;
@@ -38,7 +38,7 @@ enum Command {
     Deploy(deploy::Args),
     /// Show what a deployment would change, without deploying.
     Plan(plan::Args),
-    /// Show, promote or abort the rollout of a pipeline.
+    /// Show, promote or abort the rollout of a pipeline, or restart its workers.
     Rollout(rollout::Args),
     /// Change the number of replicas of a pipeline's stages.
     Scale(scale::Args),
@@ -65,6 +65,8 @@ Examples:
     Token(token::Args),
     /// Create, list and delete API keys for clients.
     Key(key::Args),
+    /// Set, list and delete secrets for pipelines.
+    Secret(secret::Args),
     /// Save the control plane's state and code to a file, or check a backup.
     Backup(backup::Args),
     /// Restore a member's data directory from a backup, while the control plane is stopped.
@@ -139,6 +141,7 @@ fn run(command: Command) -> Result {
         Command::Audit(args) => block_on(audit::run(args)),
         Command::Token(args) => block_on(token::run(args)),
         Command::Key(args) => block_on(key::run(args)),
+        Command::Secret(args) => block_on(secret::run(args)),
         Command::Backup(args) => block_on(backup::run(args)),
         Command::Restore(args) => block_on(restore::run(args)),
         Command::Login(args) => block_on(login::run(args)),

@@ -142,6 +142,19 @@ pub(crate) fn call_failure(error: ControlError, codes: &[Code], hint: &str) -> F
     if has_code { failure.hint(hint) } else { failure }
 }
 
+/// Converts the error of a call that members of earlier releases do not know.
+pub(crate) fn new_call_failure(error: ControlError) -> Failure {
+    let is_unknown =
+        |code, message: &str| code == Code::Unimplemented || message.ends_with("does not know the call");
+    match error {
+        ControlError::Rejected { code, message } if is_unknown(code, &message) => Failure::from(
+            anyhow::anyhow!("a member of the control plane is too old for this command"),
+        )
+        .hint("upgrade all members"),
+        error => error.into(),
+    }
+}
+
 /// Converts the error of a call about a pipeline. Adds `hint` if the operation is not possible now, or another hint if
 /// the pipeline, stage or revision does not exist.
 pub(crate) fn pipeline_call_failure(error: ControlError, hint: &str) -> Failure {

@@ -27,7 +27,7 @@ async fn deploy_with_bundle(cluster: &Cluster, name: &str, bytes: usize) {
 }
 
 /// Requests a backup from a member and writes it to `path`.
-async fn save_backup(cluster: &Cluster, member: u64, path: &Path) {
+pub(crate) async fn save_backup(cluster: &Cluster, member: u64, path: &Path) {
     // If the member is not the leader, it returns the leader's address, and the client connects to the leader.
     let mut stream = cluster.client(&[member]).backup().await.unwrap();
     let mut bytes = Vec::new();

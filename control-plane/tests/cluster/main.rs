@@ -24,6 +24,7 @@ mod metrics;
 mod power_loss;
 mod processes;
 mod reach;
+mod secrets;
 mod security;
 #[path = "../../../tests/skips/skip.rs"]
 mod skip;

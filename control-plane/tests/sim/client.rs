@@ -5,9 +5,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mosec_control_plane::state::model::revision_log::RevisionRecord;
-use mosec_control_plane::state::{Command, Dedup, Model, Origin, Proposal, Refusal, Reply, Step};
+use mosec_control_plane::state::model::secrets::Sealed;
+use mosec_control_plane::state::{
+    Command, Dedup, Model, Origin, Proposal, Refusal, Reply, ScopeChange, SecretChange, SecretProblem, Step,
+};
+use mosec_types::spec::SecretUse;
 use mosec_types::topology::Phase;
-use mosec_types::{Incarnation, NodeId, PipelineName, PipelineSpec, Revision};
+use mosec_types::{Incarnation, NodeId, PipelineName, PipelineSpec, Revision, SecretName};
 use parking_lot::Mutex;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
@@ -15,11 +19,10 @@ use tokio::time::Instant;
 
 use crate::checker::Call;
 use crate::net::Net;
-use crate::spec::{Action, CANARY_WEIGHT, History, Op, Outcome, Rejection, View};
+use crate::spec::{Action, CANARY_WEIGHT, History, Op, Outcome, Rejection, SECRET_USER, View};
 
 /// Timeout of one attempt at one member, as in the real client.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(3);
-const PIPELINES: [&str; 2] = ["left", "right"];
 const NODES: [&str; 2] = ["a", "b"];
 
 /// The shared record of all clients in a run.
@@ -112,6 +115,8 @@ pub struct Client {
     seen: BTreeMap<String, Vec<u64>>,
     /// Whether the current format supports rollbacks without a canary phase.
     pub skip_canary: bool,
+    /// Whether the current format supports secrets and restarts.
+    pub uses_secret: bool,
     incarnations: Arc<Mutex<u64>>,
 }
 
@@ -133,6 +138,7 @@ impl Client {
             seq: 0,
             seen: BTreeMap::new(),
             skip_canary: false,
+            uses_secret: false,
             incarnations: Arc::default(),
         }
     }
@@ -164,7 +170,7 @@ impl Client {
     /// Returns the next step of a rollout. The simulation has no control loop, so the clients perform its
     /// steps.
     fn next_step(&mut self, view: &View) -> Option<Action> {
-        let pipeline = PIPELINES[self.rng.random_range(0..PIPELINES.len())].to_owned();
+        let pipeline = self.choose_pipeline();
         let &(revision, mark) = view.pipelines.get(&pipeline)?.last()?;
         let shares = view.shares.get(&pipeline)?;
         let choice = self.rng.random_range(0..100);
@@ -190,10 +196,23 @@ impl Client {
         Action::SetTraffic { pipeline, weight }
     }
 
+    fn choose_pipeline(&mut self) -> String {
+        let pipelines = ["left", if self.uses_secret { SECRET_USER } else { "right" }];
+        pipelines[self.rng.random_range(0..pipelines.len())].to_owned()
+    }
+
     fn choose_action(&mut self) -> Action {
-        let pipeline = PIPELINES[self.rng.random_range(0..PIPELINES.len())].to_owned();
+        let pipeline = self.choose_pipeline();
         match self.rng.random_range(0..100) {
             0..40 => Action::Read,
+            40..44 if self.uses_secret => Action::Restart {
+                pipeline,
+                mark: self.recorder.next_mark(),
+            },
+            80..89 if self.uses_secret => Action::SetSecret {
+                mark: self.recorder.next_mark(),
+            },
+            89..92 if self.uses_secret => Action::DeleteSecret,
             40..58 => Action::Deploy {
                 pipeline,
                 mark: self.recorder.next_mark(),
@@ -309,6 +328,13 @@ impl Client {
                 let mut spec = PipelineSpec::clone(&self.template);
                 spec.name = name(pipeline);
                 spec.routes[0].path = format!("/{pipeline}");
+                if pipeline == SECRET_USER {
+                    let used = SecretUse {
+                        name: secret_name(),
+                        as_file: false,
+                    };
+                    spec.stages[0].secrets.insert("TOKEN".into(), used);
+                }
                 Command::Deploy {
                     spec: Arc::new(spec),
                     healthy_deadline_ms: HOUR_MS,
@@ -328,6 +354,33 @@ impl Client {
                 origin: origin(*mark),
                 skip_canary: *skip_canary,
                 is_limited: false,
+            },
+            Action::Restart { pipeline, mark } => Command::Restart {
+                pipeline: name(pipeline),
+                healthy_deadline_ms: HOUR_MS,
+                origin: origin(*mark),
+                is_limited: false,
+            },
+            Action::SetSecret { mark } => {
+                let value = Some(Sealed {
+                    key: "key".into(),
+                    data: mark.to_string(),
+                });
+                let change = Box::new(SecretChange {
+                    name: secret_name(),
+                    value,
+                    scope: ScopeChange::Keep,
+                    limit: None,
+                });
+                Command::SetSecret {
+                    change,
+                    origin: origin(0),
+                }
+            }
+            Action::DeleteSecret => Command::DeleteSecret {
+                name: secret_name(),
+                limit: None,
+                origin: origin(0),
             },
             Action::Delete { pipeline } => Command::Delete {
                 pipeline: name(pipeline),
@@ -396,6 +449,10 @@ impl Client {
     }
 }
 
+fn secret_name() -> SecretName {
+    "token".parse().expect("the name should be valid")
+}
+
 fn outcome_of(reply: &Reply) -> Outcome {
     match reply {
         Reply::Deployed { revision } => Outcome::Deployed(revision.0),
@@ -413,6 +470,12 @@ fn outcome_of(reply: &Reply) -> Outcome {
             Refusal::NoRollout(_) => Rejection::NoRollout,
             Refusal::NoCanary { .. } => Rejection::NotCanary,
             Refusal::StaleIncarnation { .. } => Rejection::StaleIncarnation,
+            Refusal::RolloutInProgress { .. } => Rejection::RolloutInProgress,
+            Refusal::Secret { problem, .. } => match problem {
+                SecretProblem::Missing | SecretProblem::Unknown => Rejection::NoSecret,
+                SecretProblem::InUse { .. } => Rejection::SecretInUse,
+                _ => Rejection::Other,
+            },
             _ => Rejection::Other,
         }),
     }
@@ -438,6 +501,16 @@ pub fn view_of(model: &Model) -> View {
             Some((mark(record), deployment.weight))
         });
         view.shares.insert(name.to_string(), shares.collect());
+    }
+    if let Some(secret) = model.secrets.get(&secret_name()) {
+        let value_mark = |found: Option<(_, &Sealed)>| found?.1.data.parse().ok();
+        view.secret.newest = value_mark(secret.newest());
+        let name = secret_name();
+        let users = model.users_of_secret(&name).filter_map(|user| {
+            let record = model.revision_logs.get(&user.spec.name)?.find(user.revision)?;
+            Some((mark(record), value_mark(secret.value_for(user.revision))?))
+        });
+        view.secret.in_use = users.collect();
     }
     let nodes = model.nodes.iter();
     view.nodes = nodes

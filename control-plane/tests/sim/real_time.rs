@@ -307,7 +307,10 @@ impl Client {
                 let reply = service.register_node(request).await;
                 reply.map(|reply| Outcome::Done(Some(reply.into_inner().version)))
             }
-            Action::Rollback { .. } => unreachable!("the status does not show the mark of a rollback"),
+            Action::Rollback { .. }
+            | Action::Restart { .. }
+            | Action::SetSecret { .. }
+            | Action::DeleteSecret => unreachable!("the status does not show the marks of these calls"),
             Action::Canary { .. } | Action::Serve { .. } => {
                 unreachable!("the control loop performs these steps")
             }
@@ -363,6 +366,7 @@ impl Client {
             pipelines,
             shares,
             nodes: nodes.map(|node| (node.id, node.incarnation)).collect(),
+            ..View::default()
         }
     }
 }

@@ -126,8 +126,8 @@ async fn simulate(seed: u64, setup: Setup) -> RunResult {
         setup.change_members,
     );
     let mut started = injector.start_all().await;
-    // In most runs, clients start after the upgrade to the newest format and use rollbacks without a canary phase. In
-    // the others, they start before the upgrade, and only use features of the first format.
+    // In most runs, clients start after the upgrade to the newest format and use secrets, restarts and rollbacks without a
+    // canary phase. In the others, they start before the upgrade, and only use features of the first format.
     let skip_canary = rng.random_bool(0.75);
     if skip_canary && started.is_ok() {
         started = wait_for_newest_format(&net, &injector.members()).await;
@@ -140,6 +140,7 @@ async fn simulate(seed: u64, setup: Setup) -> RunResult {
             let mut client = Client::new(id, rng.random(), net, recorder, setup.client_errors);
             client.share_incarnations(&incarnations);
             client.skip_canary = skip_canary;
+            client.uses_secret = skip_canary;
             tokio::spawn(client.make_calls(end))
         })
         .collect();

@@ -10,6 +10,7 @@ use mosec_wire::tls::Identity;
 
 use crate::failure::{Failure, Result};
 use crate::options::stdio::Input;
+use crate::report::backup::secrets_line;
 use crate::report::format::format_time;
 use crate::terminal;
 
@@ -99,7 +100,7 @@ pub(crate) async fn run(args: Args) -> Result {
         dir.display(),
         last_log_id.index
     );
-    Ok(terminal::print(&text)?)
+    Ok(terminal::print(&(text + &secrets_line(&(&contents).into())))?)
 }
 
 async fn run_blocking<T: Send + 'static>(

@@ -1,4 +1,4 @@
-//! `mosectl rollout`: shows, promotes or aborts a rollout.
+//! `mosectl rollout`: shows, promotes or aborts a rollout, or starts one that only replaces the workers.
 
 use std::time::Duration;
 
@@ -7,7 +7,7 @@ use mosec_types::{PipelineName, Revision};
 use super::{history, set_weight};
 use crate::connect::{Cluster, Connection, connect, connect_for_write, fetch_report};
 use crate::deploy::follow;
-use crate::failure::{Failure, Result, pipeline_call_failure};
+use crate::failure::{Failure, Result, new_call_failure, pipeline_call_failure};
 use crate::options::watch::{self, Watch};
 use crate::options::{Output, parse_timeout};
 use crate::report::rollout;
@@ -30,6 +30,8 @@ enum Command {
     SetWeight(set_weight::Args),
     /// Abort the rollout. The serving revision receives all requests again.
     Abort(Abort),
+    /// Replace all workers through a normal rollout, so that they get the newest values of their secrets.
+    Restart(Restart),
     /// List the deployments of a pipeline, who made them, and their results.
     #[command(after_long_help = "\
 Examples:
@@ -84,6 +86,20 @@ struct Abort {
     connection: Connection,
 }
 
+#[derive(Debug, clap::Args)]
+#[command(after_long_help = "\
+Examples:
+  mosectl rollout restart ocr")]
+struct Restart {
+    /// Name of the pipeline.
+    pipeline: PipelineName,
+    /// Maximum time for workers to become ready in each step of the rollout [default: `start_timeout` of the stages, 30m].
+    #[arg(long, value_parser = parse_timeout)]
+    timeout: Option<Duration>,
+    #[command(flatten)]
+    connection: Connection,
+}
+
 /// Revision to which a decision about a rollout applies.
 #[derive(Debug, clap::Args)]
 pub(crate) struct RevisionOption {
@@ -113,6 +129,14 @@ pub(crate) async fn run(args: Args) -> Result {
         Command::SetWeight(args) => set_weight::run(args).await,
         Command::Promote(args) => promote(args).await,
         Command::Abort(args) => abort(args).await,
+        Command::Restart(args) => {
+            restart_and_wait(
+                &connect_for_write(&args.connection)?,
+                &args.pipeline,
+                args.timeout,
+            )
+            .await
+        }
         Command::History(args) => history::run(args).await,
     }
 }
@@ -153,6 +177,19 @@ async fn abort(args: Abort) -> Result {
         None => format!("{}: revision {revision} is aborted\n", args.pipeline),
     };
     Ok(terminal::print(&text)?)
+}
+
+pub(super) async fn restart_and_wait(
+    cluster: &Cluster,
+    pipeline: &PipelineName,
+    timeout: Option<Duration>,
+) -> Result {
+    let revision = cluster
+        .client
+        .restart(pipeline, timeout)
+        .await
+        .map_err(new_call_failure)?;
+    follow::wait_until_serving(cluster, pipeline, revision, timeout).await
 }
 
 /// Returns the serving revision, or `None` if there is none, it must start again, or the status is unavailable.

@@ -1,9 +1,10 @@
 //! `mosectl up`: runs a whole cluster in this process.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::Context as _;
+use mosec_control_plane::Keyring;
 use mosec_telemetry::{LogFormat, init_logging, stop_on_signal};
 use mosec_types::topology::NodeHealth;
 use mosec_types::units::parse_number;
@@ -11,6 +12,7 @@ use mosec_wire::control::{ClientConfig, ControlClient};
 use tokio::time::{Instant, sleep};
 
 use crate::connect::context::{Context, ContextDir, PublishedContext};
+use crate::connect::login::LoginDir;
 use crate::deploy::script;
 use crate::failure::{Failure, Result};
 use crate::local::{LocalCluster, Options};
@@ -43,6 +45,10 @@ pub(crate) struct Args {
     /// Directory for the cluster's state and certificates [default: a temporary directory, removed on exit].
     #[arg(long)]
     data_dir: Option<PathBuf>,
+    /// File with the key that encrypts secrets, outside --data-dir [default: ~/.config/mosec/up-secrets.key with --data-dir,
+    /// otherwise a key in memory].
+    #[arg(long, env = "MOSEC_SECRETS_KEY", value_name = "FILE")]
+    secrets_key: Option<PathBuf>,
     /// Python interpreter of the workers.
     #[arg(long, env = "MOSEC_PYTHON", default_value = "python3")]
     python: String,
@@ -67,10 +73,12 @@ pub(crate) fn run(args: Args) -> Result {
         python,
         data_dir,
         http,
+        secrets_key,
         ..
     } = args;
     let python = script::working_interpreter(&python)?;
     warn_of_ignored_keys();
+    let keyring = load_keyring(secrets_key.as_deref(), data_dir.as_deref())?;
     let (data_dir, temp_dir) = match data_dir {
         Some(dir) => (dir, None),
         None => {
@@ -88,6 +96,7 @@ pub(crate) fn run(args: Args) -> Result {
         agents,
         python,
         data_dir,
+        keyring,
     };
     let runtime = tokio::runtime::Runtime::new()?;
     let result = runtime.block_on(serve(&options, temp_dir.is_some()));
@@ -96,6 +105,22 @@ pub(crate) fn run(args: Args) -> Result {
         dir.close().context("cannot remove the temporary directory")?;
     }
     result
+}
+
+fn load_keyring(file: Option<&Path>, data_dir: Option<&Path>) -> anyhow::Result<Keyring> {
+    match (file, data_dir) {
+        (Some(file), _) => Ok(Keyring::load_for_member(file, data_dir)?),
+        (None, None) => Ok(Keyring::temporary()?),
+        (None, Some(_)) => {
+            let dir = LoginDir::for_current_user().context("the user has no home directory");
+            let keyring = dir.and_then(|dir| Ok(Keyring::load_or_create(&dir.secrets_key())?));
+            // A cluster without secrets also runs where the home directory is read-only.
+            Ok(keyring.unwrap_or_else(|error| {
+                print_to_stderr(&format!("warning: secrets need --secrets-key: {error:#}\n"));
+                Keyring::default()
+            }))
+        }
+    }
 }
 
 /// Warns of the variables that protect `python server.py`, because users may expect them to protect a cluster, too.

@@ -42,6 +42,11 @@ impl LoginDir {
         self.0.join(IDENTITY)
     }
 
+    /// Returns the file with the secrets key of `mosectl up --data-dir`.
+    pub(crate) fn secrets_key(&self) -> PathBuf {
+        self.0.join("up-secrets.key")
+    }
+
     pub(crate) fn load(&self) -> Result<Option<Login>> {
         let path = self.0.join(FILE);
         match text::read(&path) {

@@ -15,7 +15,8 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use mosec_control_plane::{
-    CertificateIssuer, Config as ControlPlaneConfig, ControlPlane, DEFAULT_CERT_TTL, RaftTiming, Security,
+    CertificateIssuer, Config as ControlPlaneConfig, ControlPlane, DEFAULT_CERT_TTL, Keyring, RaftTiming,
+    Security,
 };
 use mosec_files::durable;
 use mosec_node_agent::{HostResources, host};
@@ -35,7 +36,6 @@ const RAFT: RaftTiming = RaftTiming {
 };
 
 /// Options for a cluster.
-#[derive(Debug, Clone)]
 pub(crate) struct Options {
     /// Address on which the gateway listens.
     pub(crate) address: String,
@@ -47,6 +47,7 @@ pub(crate) struct Options {
     pub(crate) python: String,
     /// Directory for the log, snapshots and certificates. It is created if necessary.
     pub(crate) data_dir: PathBuf,
+    pub(crate) keyring: Keyring,
 }
 
 /// Cluster that has bound its ports but is not running yet.
@@ -133,6 +134,7 @@ impl LocalCluster {
             data_dir: Some(data_dir.join("state")),
             security: Security::Tls(Box::new(identity(Role::ControlPlane, "control-plane")?)),
             cert_issuer: Some(CertificateIssuer::new(ca, DEFAULT_CERT_TTL)),
+            keyring: options.keyring.clone(),
             raft: RAFT,
             ..ControlPlaneConfig::single(CLUSTER)
         };

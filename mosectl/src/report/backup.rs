@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::fmt::Write as _;
 
 use mosec_control_plane::backup::{Contents, MissingBundle};
+use mosec_control_plane::state::model::secrets::keys_in_use;
 use mosec_types::{PipelineName, Revision};
 use serde::Serialize;
 
@@ -35,6 +36,9 @@ pub(crate) struct BackupReport {
     pub(crate) nodes: usize,
     /// Number of join tokens. The backup has only their hashes.
     pub(crate) tokens: usize,
+    pub(crate) secrets: usize,
+    /// IDs of the keys that have encrypted the secrets. The backup does not contain the keys.
+    pub(crate) secrets_keys: BTreeSet<String>,
     pub(crate) pipelines: Vec<PipelineInBackup>,
     /// Code bundles that no member could provide when the backup was made.
     pub(crate) missing: Vec<MissingInBackup>,
@@ -113,6 +117,8 @@ impl From<&Contents> for BackupReport {
             bundles: header.bundles.len() - missing.len(),
             nodes: model.nodes.len(),
             tokens: model.tokens.list().len(),
+            secrets: model.secrets.len(),
+            secrets_keys: keys_in_use(&model.secrets),
             pipelines: model.revision_logs.iter().map(pipeline).collect(),
             missing: missing.iter().map(MissingInBackup::from).collect(),
         }
@@ -133,6 +139,8 @@ pub(crate) fn render(report: &BackupReport) -> String {
         bundles,
         nodes,
         tokens,
+        secrets: _,
+        secrets_keys: _,
         pipelines,
         missing,
     } = report;
@@ -155,6 +163,7 @@ pub(crate) fn render(report: &BackupReport) -> String {
         .map(|MemberInBackup { member, address }| sanitize(&format!("{member}={address}")))
         .collect();
     let _ = writeln!(text, "members {}", members.join(","));
+    text += &secrets_line(report);
     if !pipelines.is_empty() {
         let mut table = new_table(&["PIPELINE", "SERVING", "REVISIONS"]);
         for pipeline in pipelines {
@@ -170,4 +179,13 @@ pub(crate) fn render(report: &BackupReport) -> String {
         let _ = writeln!(text, "\n{}", table.trim_fmt());
     }
     text
+}
+
+/// Returns a line with the keys that restored members need, or nothing if the backup has no secrets.
+pub(crate) fn secrets_line(report: &BackupReport) -> String {
+    let keys = Vec::from_iter(report.secrets_keys.iter().map(|key| sanitize(key))).join(" and ");
+    match report.secrets {
+        0 => String::new(),
+        count => format!("secrets {count}, which need the secrets key {keys}\n"),
+    }
 }

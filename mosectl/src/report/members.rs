@@ -42,6 +42,8 @@ struct MemberReport {
     problem: Option<String>,
     /// Whether it has the CA key.
     has_ca_key: Option<bool>,
+    /// IDs of its keys for secrets. The first one encrypts.
+    secrets_keys: Option<Vec<String>>,
     build: Option<String>,
     last_log: Option<u64>,
     last_applied: Option<u64>,
@@ -73,6 +75,9 @@ impl From<proto::ListMembersResponse> for MembersReport {
             notes: Vec::new(),
         };
         report.notes = report.create_notes(voter_count, in_sync);
+        report
+            .notes
+            .extend(secrets_key_notes(&report.members, response.secrets_keys));
         report
     }
 }
@@ -124,6 +129,24 @@ impl MembersReport {
     }
 }
 
+/// Returns a note for each member that lacks a key with which values are encrypted, or with which a member would encrypt.
+fn secrets_key_notes(members: &[MemberReport], in_use: Vec<String>) -> Vec<String> {
+    let keyrings = members
+        .iter()
+        .filter_map(|member| Some((member.id, member.secrets_keys.as_ref()?)));
+    let first_keys = keyrings.clone().filter_map(|(_, keys)| keys.first().cloned());
+    let needed: BTreeSet<_> = first_keys.chain(in_use).collect();
+    let notes = keyrings.flat_map(|(member, keys)| {
+        needed.iter().filter(|key| !keys.contains(key)).map(move |key| {
+            format!(
+                "member {member} lacks the secrets key {}: add it to the file of --secrets-key",
+                sanitize(key)
+            )
+        })
+    });
+    notes.collect()
+}
+
 impl MemberReport {
     fn new(member: proto::MemberRecord, leader: Option<u64>) -> Self {
         let report = member.report;
@@ -144,6 +167,7 @@ impl MemberReport {
             last_log: report.as_ref().map(|report| report.last_log),
             last_applied: report.as_ref().map(|report| report.last_applied),
             has_ca_key: report.as_ref().map(|report| report.has_ca_key),
+            secrets_keys: report.as_ref().map(|report| report.secrets_keys.clone()),
             build: report.map(|report| report.build),
         }
     }

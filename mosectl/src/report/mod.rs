@@ -12,6 +12,7 @@ pub(crate) mod logs;
 pub(crate) mod members;
 pub(crate) mod node_list;
 pub(crate) mod rollout;
+pub(crate) mod secrets;
 pub(crate) mod status;
 pub(crate) mod tokens;
 

@@ -66,6 +66,7 @@ impl User {
         command.env("MOSEC_PYTHON", self.path("python"));
         command
             .env("XDG_RUNTIME_DIR", self.path("run"))
+            .env("XDG_CONFIG_HOME", self.path("config"))
             .env("TMPDIR", self.path("tmp"));
         command
     }

@@ -9,6 +9,7 @@ mod files;
 mod harness;
 mod input;
 mod overwrite;
+mod secrets;
 mod watch;
 
 use std::fs;

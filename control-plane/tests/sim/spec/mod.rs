@@ -4,8 +4,11 @@
 //! instead of the real code. Each write that creates a revision contains a unique mark, which reads return with the
 //! revision. If the response to a write was lost, a later read can thus show which revision the write created.
 
+mod secrets;
+
 use std::collections::BTreeMap;
 
+pub use self::secrets::{SECRET_USER, Secret};
 use crate::checker::{Call, Sequential, Verdict, check};
 
 /// Number of revisions that are kept for each pipeline.
@@ -30,6 +33,15 @@ pub enum Action {
         /// Whether to skip the canary phase.
         skip_canary: bool,
     },
+    /// Deploy the serving revision again.
+    Restart {
+        pipeline: String,
+        mark: u64,
+    },
+    SetSecret {
+        mark: u64,
+    },
+    DeleteSecret,
     Delete {
         pipeline: String,
     },
@@ -61,6 +73,9 @@ impl Action {
         match self {
             Self::Deploy { .. } => "deploy",
             Self::Rollback { .. } => "rollback",
+            Self::Restart { .. } => "restart",
+            Self::SetSecret { .. } => "set secret",
+            Self::DeleteSecret => "delete secret",
             Self::Delete { .. } => "delete",
             Self::Canary { .. } => "canary",
             Self::Serve { .. } => "serve",
@@ -107,6 +122,9 @@ pub enum Rejection {
     /// The revision of the rollout is not a canary.
     NotCanary,
     StaleIncarnation,
+    RolloutInProgress,
+    NoSecret,
+    SecretInUse,
     /// An error that the model never returns.
     Other,
 }
@@ -120,6 +138,7 @@ pub struct View {
     /// Percentage of the requests for the serving revision and the canary of each pipeline, by mark.
     pub shares: BTreeMap<String, BTreeMap<u64, u32>>,
     pub nodes: BTreeMap<String, u64>,
+    pub secret: Secret,
 }
 
 /// A request and its outcome.
@@ -141,6 +160,7 @@ pub struct State {
     version: u64,
     pipelines: BTreeMap<String, Pipeline>,
     nodes: BTreeMap<String, u64>,
+    secret: Secret,
 }
 
 /// State of a pipeline. The newest revision serves or is being rolled out.
@@ -262,7 +282,10 @@ fn revisions_by_mark(history: &History) -> Result<BTreeMap<u64, u64>, String> {
     };
     for Call { op, .. } in history {
         match (&op.action, &op.outcome) {
-            (Action::Deploy { mark, .. } | Action::Rollback { mark, .. }, Outcome::Deployed(revision)) => {
+            (
+                Action::Deploy { mark, .. } | Action::Rollback { mark, .. } | Action::Restart { mark, .. },
+                Outcome::Deployed(revision),
+            ) => {
                 record(*mark, *revision)?;
             }
             (_, Outcome::View(view)) => {
@@ -385,6 +408,7 @@ impl Model {
             })
         };
         view.nodes == state.nodes
+            && view.secret == state.secret
             && view.pipelines.len() == state.pipelines.len()
             && state.pipelines.iter().all(is_same)
     }
@@ -441,10 +465,15 @@ impl Sequential for Model {
         match (&op.action, &op.outcome) {
             (Action::Register { .. } | Action::SetTraffic { .. }, _) => None,
             (_, Outcome::View(view)) => Some(view.version * 2 + 1),
-            (_, Outcome::Deployed(version) | Outcome::Done(Some(version))) => Some(version * 2),
-            (Action::Deploy { mark, .. } | Action::Rollback { mark, .. }, Outcome::Unknown) => {
-                self.revisions.get(mark).map(|revision| revision * 2)
+            // Like reads, these calls return the current version.
+            (Action::SetSecret { .. } | Action::DeleteSecret, Outcome::Done(Some(version))) => {
+                Some(version * 2 + 1)
             }
+            (_, Outcome::Deployed(version) | Outcome::Done(Some(version))) => Some(version * 2),
+            (
+                Action::Deploy { mark, .. } | Action::Rollback { mark, .. } | Action::Restart { mark, .. },
+                Outcome::Unknown,
+            ) => self.revisions.get(mark).map(|revision| revision * 2),
             _ => None,
         }
     }
@@ -461,24 +490,40 @@ impl Sequential for Model {
     }
 
     fn step(&self, state: &State, op: &Op) -> Option<State> {
-        match &op.action {
-            Action::Deploy { pipeline, mark } => match op.outcome {
-                Outcome::Deployed(_) | Outcome::Unknown => self.add_revision(state, pipeline, *mark, false),
-                _ => None,
-            },
+        let start = |check: Result<(), Rejection>, pipeline: &str, mark, skip_canary| match (
+            check.and(state.check_secret(pipeline)),
+            &op.outcome,
+        ) {
+            (Ok(()), Outcome::Deployed(_) | Outcome::Unknown) => {
+                self.add_revision(state, pipeline, mark, skip_canary)
+            }
+            (Err(expected), Outcome::Rejected(found)) if expected == *found => Some(state.clone()),
+            (Err(_), Outcome::Unknown) => Some(state.clone()),
+            _ => None,
+        };
+        let mut after = match &op.action {
+            Action::Deploy { pipeline, mark } => start(Ok(()), pipeline, *mark, false),
             Action::Rollback {
                 pipeline,
                 to,
                 mark,
                 skip_canary,
-            } => match (self.check_rollback(state, pipeline, *to), &op.outcome) {
-                (Ok(()), Outcome::Deployed(_) | Outcome::Unknown) => {
-                    self.add_revision(state, pipeline, *mark, *skip_canary)
-                }
-                (Err(expected), Outcome::Rejected(found)) if expected == *found => Some(state.clone()),
-                (Err(_), Outcome::Unknown) => Some(state.clone()),
-                _ => None,
-            },
+            } => start(
+                self.check_rollback(state, pipeline, *to),
+                pipeline,
+                *mark,
+                *skip_canary,
+            ),
+            Action::Restart { pipeline, mark } => {
+                let check = match state.pipelines.get(pipeline) {
+                    None => Err(Rejection::UnknownPipeline),
+                    Some(found) if found.is_rolling_out() => Err(Rejection::RolloutInProgress),
+                    Some(_) => Ok(()),
+                };
+                start(check, pipeline, *mark, false)
+            }
+            Action::SetSecret { mark } => state.change_secret(Some(*mark), &op.outcome),
+            Action::DeleteSecret => state.change_secret(None, &op.outcome),
             Action::Delete { pipeline } => {
                 let mut after = state.clone();
                 let removed = after.pipelines.remove(pipeline).ok_or(Rejection::UnknownPipeline);
@@ -547,7 +592,9 @@ impl Sequential for Model {
                 }
                 _ => None,
             },
-        }
+        }?;
+        after.update_secret_users();
+        Some(after)
     }
 }
 

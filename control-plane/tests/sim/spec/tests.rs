@@ -52,6 +52,7 @@ fn read_outcome(version: u64, weight: u32) -> Outcome {
         pipelines: BTreeMap::from([(PIPELINE.into(), vec![SERVING, CANARY])]),
         shares: BTreeMap::from([(PIPELINE.into(), shares)]),
         nodes: BTreeMap::new(),
+        ..View::default()
     })
 }
 
@@ -248,6 +249,7 @@ fn verify_with_control_loop(
         pipelines: BTreeMap::from([(PIPELINE.into(), marks.to_vec())]),
         shares: BTreeMap::from([(PIPELINE.into(), shares.iter().copied().collect())]),
         nodes: BTreeMap::new(),
+        ..View::default()
     };
     add_call(&mut history, Action::Read, Outcome::View(read));
     verify(&history, Rollouts::ByControlLoop)
@@ -299,4 +301,46 @@ fn impossible_steps_of_the_control_loop_are_detected() {
     // The newest revision is missing, or is not the last one.
     assert_invalid(&[], &[SERVING], &[(SERVING.1, 100)]);
     assert_invalid(&[], &[CANARY, SERVING], &[(SERVING.1, 100)]);
+}
+
+#[test]
+fn a_revision_that_changes_its_secret_is_detected() {
+    let check = |value_in_use, deletion| {
+        let mut history = History::new();
+        let pipeline = SECRET_USER.to_owned();
+        add_call(
+            &mut history,
+            Action::SetSecret { mark: 1 },
+            Outcome::Done(Some(0)),
+        );
+        add_call(
+            &mut history,
+            Action::Deploy {
+                pipeline: pipeline.clone(),
+                mark: 2,
+            },
+            Outcome::Deployed(5),
+        );
+        add_call(
+            &mut history,
+            Action::SetSecret { mark: 3 },
+            Outcome::Done(Some(5)),
+        );
+        let read = View {
+            version: 5,
+            pipelines: [(pipeline.clone(), vec![(5, 2)])].into(),
+            shares: [(pipeline, BTreeMap::new())].into(),
+            secret: Secret {
+                newest: Some(3),
+                in_use: [(2, value_in_use)].into(),
+            },
+            ..View::default()
+        };
+        add_call(&mut history, Action::Read, Outcome::View(read));
+        add_call(&mut history, Action::DeleteSecret, deletion);
+        verify(&history, Rollouts::ByClients)
+    };
+    let in_use = Outcome::Rejected(Rejection::SecretInUse);
+    check(1, in_use.clone()).unwrap();
+    assert!(check(3, in_use).is_err() && check(1, Outcome::Done(Some(5))).is_err());
 }

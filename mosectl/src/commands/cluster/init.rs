@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
+use mosec_control_plane::Keyring;
 use mosec_files::{durable, text};
 use mosec_types::NodeId;
 use mosec_wire::control::{ClientConfig, ControlClient, JoinTarget, host_name, parse_address, port_of};
@@ -17,6 +18,8 @@ use crate::{old_names, terminal};
 
 /// File name of a member's settings.
 const SETTINGS_FILE: &str = "control-plane.env";
+/// File name of the key that encrypts secrets.
+const SECRETS_KEY_FILE: &str = "secrets.key";
 /// Number of members that get the CA key. With two, the cluster can still issue certificates after one of them fails.
 /// Other members do not get the key, because each additional copy can be stolen.
 const MEMBERS_WITH_CA_KEY: usize = 2;
@@ -121,6 +124,8 @@ pub(super) fn init(args: &Init) -> Result {
         .collect();
     // Check everything before writing the first file, so that the command can be repeated with the same directory.
     let (data_dir, install_dir) = (absolute(&args.options.data_dir)?, absolute(&args.install_dir)?);
+    // Members reject a key in their data directory.
+    let has_secrets_key = !install_dir.starts_with(&data_dir);
     let mut texts = Vec::new();
     for (index, port) in ports.into_iter().enumerate() {
         let mut lines = vec![
@@ -134,6 +139,12 @@ pub(super) fn init(args: &Init) -> Result {
         if index < MEMBERS_WITH_CA_KEY {
             lines.push(("MOSEC_CA_DIR", path_to_string(&install_dir.join("ca"))?));
         }
+        if has_secrets_key {
+            lines.push((
+                "MOSEC_SECRETS_KEY",
+                path_to_string(&install_dir.join(SECRETS_KEY_FILE))?,
+            ));
+        }
         if args.systemd {
             lines.push(("MOSEC_ADMIN", args.options.listen_on(systemd::MEMBER_ADMIN_PORT)));
         }
@@ -145,6 +156,16 @@ pub(super) fn init(args: &Init) -> Result {
     };
     let ca = ClusterCa::create()?;
     ca.save(&args.dir.join("ca"))?;
+    let key_file = args.dir.join(SECRETS_KEY_FILE);
+    Keyring::create(&key_file)?;
+    let key = text::read(&key_file).with_context(|| format!("cannot read {}", key_file.display()))?;
+    if !has_secrets_key {
+        terminal::print_to_stderr(&format!(
+            "warning: --install-dir is inside --data-dir, so the members get no secrets key: to use secrets, copy {} to \
+             another directory of each host, and set MOSEC_SECRETS_KEY\n",
+            key_file.display()
+        ));
+    }
     ca.issue(Role::Admin, args.admin.as_str())?
         .save(&args.dir.join("admin"))?;
     for (index, text) in texts.iter().enumerate() {
@@ -154,6 +175,9 @@ pub(super) fn init(args: &Init) -> Result {
             .save(&dir.join("identity"))?;
         if index < MEMBERS_WITH_CA_KEY {
             ca.save(&dir.join("ca"))?;
+        }
+        if has_secrets_key {
+            write(&dir.join(SECRETS_KEY_FILE), &key)?;
         }
         write(&dir.join(SETTINGS_FILE), text)?;
         if let Some(host) = hosts.get(index) {
@@ -183,6 +207,7 @@ fn next_steps(args: &Init, hosts: &[Host]) -> String {
     }
     text += &format!(
         "{dir}/ca contains the key of the certificate authority: keep an offline copy\n\
+         {dir}/{SECRETS_KEY_FILE} decrypts the secrets, also in backups: keep an offline copy\n\
          then run here:\n  \
          export MOSEC_CONTROL_PLANE={} MOSEC_IDENTITY={dir}/admin\n  \
          mosectl cluster status\n",
@@ -227,15 +252,25 @@ pub(super) async fn join(args: Join) -> Result {
         .map(|member| member.address.clone())
         .collect();
     let port = port_of(&args.address).map_err(Failure::usage)?;
-    let text = format_settings(&[
+    let mut lines = vec![
         ("MOSEC_CLUSTER_ID", cluster.cluster_id.clone()),
         ("MOSEC_MEMBER_ID", id.to_string()),
         ("MOSEC_LISTEN", args.options.listen_on(port)),
         ("MOSEC_SEEDS", seeds.join(",")),
         ("MOSEC_DATA_DIR", path_to_string(&data_dir)?),
         ("MOSEC_IDENTITY", path_to_string(&identity_dir)?),
-    ])?;
-    write(&path, &text)?;
+    ];
+    let key_file = dir.join(SECRETS_KEY_FILE);
+    let mut reports = cluster.members.iter().filter_map(|member| member.report.as_ref());
+    if key_file.exists() {
+        lines.push(("MOSEC_SECRETS_KEY", path_to_string(&key_file)?));
+    } else if reports.any(|report| !report.secrets_keys.is_empty()) {
+        terminal::print_to_stderr(&format!(
+            "warning: the other members have a secrets key: copy their file to {0}, and add MOSEC_SECRETS_KEY={0} to the settings\n",
+            key_file.display()
+        ));
+    }
+    write(&path, &format_settings(&lines)?)?;
     let member = MemberAddress {
         id,
         address: args.address,

@@ -147,3 +147,6 @@ fn list_users(
         count => Some(format!("{list} and {} more", count - MAX_LISTED)),
     }
 }
+
+#[cfg(test)]
+mod tests;
