@@ -12,7 +12,7 @@ use tonic::codegen::http::{Request, Response};
 use tower::{Layer, Service};
 
 use super::revocation::Revocations;
-use super::{Caller, table};
+use super::{Caller, scopes, table};
 
 /// Maximum size of a message from a caller without a certificate. Such a caller can only send a join request,
 /// which contains a certificate signing request, a token and the caller's name.
@@ -55,7 +55,8 @@ where
         let is_anonymous = *caller == Caller::Anonymous;
         let call = request.uri().path();
         let trusted = self.revocations.check(caller, request.headers());
-        match trusted.and_then(|()| table::check(caller, call, SystemTime::now())) {
+        let allowed = trusted.and_then(|()| table::check(caller, call, SystemTime::now()));
+        match allowed.and_then(|()| scopes::check_call(caller, call)) {
             Ok(()) if is_anonymous => {
                 let bounded = request.map(|body| Body::new(Limited::new(body, MAX_ANONYMOUS_MESSAGE_BYTES)));
                 Either::Left(self.inner.call(bounded))

@@ -1,12 +1,13 @@
 //! Access control for API calls.
 //!
 //! [`table`] defines which roles may make each call. [`layer`] rejects all other calls before decoding
-//! their messages. The calls themselves only check that an agent acts for its own node.
+//! their messages. The calls themselves only check that an agent acts for its own node, and apply the [`scopes`] of deployers.
 
 pub(crate) mod cert_issuer;
 pub(crate) mod incoming;
 pub(crate) mod layer;
 pub(crate) mod revocation;
+pub(crate) mod scopes;
 pub(crate) mod table;
 
 use std::fmt;

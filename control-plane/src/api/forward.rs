@@ -50,6 +50,25 @@ impl Api {
         Ok(self.model.borrow().clone())
     }
 
+    /// Like [`Api::read`], but a follower waits until it has the leader's version. Changes that are not part of the
+    /// topology may be missing.
+    pub(super) async fn read_on_any_member(&self) -> Result<Arc<Model>, Status> {
+        let leader = match self.read().await {
+            Ok(model) => return Ok(model),
+            Err(Failure::Status(status)) => return Err(status),
+            Err(Failure::NotLeader(leader)) => leader,
+        };
+        let status = self
+            .forward(leader, Request::new(proto::StatusRequest {}))
+            .await?;
+        let (version, mut model) = (status.into_inner().version, self.model.clone());
+        let current = model.wait_for(|model| model.version >= version);
+        match tokio::time::timeout(self.handle.quorum_timeout, current).await {
+            Ok(Ok(current)) => Ok(current.clone()),
+            _ => Err(Status::unavailable("this member is behind the leader")),
+        }
+    }
+
     /// Commits and applies a command. A rejection is an error.
     pub(super) async fn write(&self, command: Command, dedup: Option<Dedup>) -> Result<Reply, Failure> {
         Ok(check_reply(

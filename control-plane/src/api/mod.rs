@@ -6,6 +6,7 @@
 pub(crate) mod cluster;
 pub(crate) mod credentials;
 mod forward;
+mod limited;
 pub(crate) mod logs;
 mod pipelines;
 mod read_timeout;

@@ -6,11 +6,12 @@ use mosec_wire::control::proto::*;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::forward::set_user;
-use super::{Api, ReplyStream, cluster, credentials, logs, pipelines, reports, secrets, watch};
+use super::{Api, ReplyStream, cluster, credentials, limited, logs, pipelines, reports, secrets, watch};
 
 macro_rules! service {
     (
         on_leader { $($call:ident($message:ty) = $on_leader:path;)* }
+        on_leader_in_scope { $($scoped:ident($scoped_message:ty) = $in_scope:path;)* }
         on_any_member { $($other:ident($request:ty) -> $response:ty = $on_any_member:path;)* }
     ) => {
         #[tonic::async_trait]
@@ -30,6 +31,18 @@ macro_rules! service {
                 self.respond_or_forward(result, request).await
             })*
 
+            $(async fn $scoped(
+                &self,
+                mut request: Request<$scoped_message>,
+            ) -> Result<Response<<$scoped_message as Call>::Response>, Status> {
+                set_user(&mut request);
+                let hide_other_pipelines = limited::admit(self, &mut request).await?;
+                let result = $in_scope(self, request.get_ref()).await;
+                let mut response = self.respond_or_forward(result, request).await?;
+                hide_other_pipelines(response.get_mut());
+                Ok(response)
+            })*
+
             $(async fn $other(&self, request: Request<$request>) -> Result<Response<$response>, Status> {
                 $on_any_member(self, request).await
             })*
@@ -41,19 +54,6 @@ service! {
     // These handlers are written for the leader. They get the message, with the caller's name in `by`. If one fails
     // because this member is not the leader, the call is forwarded.
     on_leader {
-        deploy(DeployRequest) = pipelines::revisions::deploy;
-        rollback(RollbackRequest) = pipelines::revisions::rollback;
-        restart(RestartRequest) = pipelines::revisions::restart;
-        delete(DeleteRequest) = pipelines::revisions::delete;
-        history(HistoryRequest) = pipelines::revisions::list;
-        plan(PlanRequest) = pipelines::plan::plan;
-        promote(PromoteRequest) = pipelines::rollouts::promote;
-        abort(AbortRequest) = pipelines::rollouts::abort;
-        scale(ScaleRequest) = pipelines::rollouts::scale;
-        set_traffic(SetTrafficRequest) = pipelines::rollouts::set_traffic;
-
-        status(StatusRequest) = cluster::status;
-        audit(AuditRequest) = cluster::audit::list;
         drain_node(DrainNodeRequest) = cluster::nodes::drain;
         remove_node(RemoveNodeRequest) = cluster::nodes::remove;
         add_member(AddMemberRequest) = cluster::members::add;
@@ -69,13 +69,29 @@ service! {
         list_identities(ListIdentitiesRequest) = credentials::identities::list;
         rotate_authority(RotateAuthorityRequest) = credentials::rotation::rotate;
         create_key(CreateKeyRequest) = credentials::keys::create;
-        list_keys(ListKeysRequest) = credentials::keys::list;
         delete_key(DeleteKeyRequest) = credentials::keys::delete;
 
         set_secret(SetSecretRequest) = secrets::set;
         list_secrets(ListSecretsRequest) = secrets::list;
         delete_secret(DeleteSecretRequest) = secrets::delete;
         rekey_secrets(RekeySecretsRequest) = secrets::keys::rekey;
+    }
+    // As above, but `limited.rs` first checks the request of a limited deployer, and then filters its response.
+    on_leader_in_scope {
+        deploy(DeployRequest) = pipelines::revisions::deploy;
+        rollback(RollbackRequest) = pipelines::revisions::rollback;
+        restart(RestartRequest) = pipelines::revisions::restart;
+        delete(DeleteRequest) = pipelines::revisions::delete;
+        history(HistoryRequest) = pipelines::revisions::list;
+        plan(PlanRequest) = pipelines::plan::plan;
+        promote(PromoteRequest) = pipelines::rollouts::promote;
+        abort(AbortRequest) = pipelines::rollouts::abort;
+        scale(ScaleRequest) = pipelines::rollouts::scale;
+        set_traffic(SetTrafficRequest) = pipelines::rollouts::set_traffic;
+
+        status(StatusRequest) = cluster::status;
+        audit(AuditRequest) = cluster::audit::list;
+        list_keys(ListKeysRequest) = credentials::keys::list;
     }
     // These handlers get the whole request, and decide themselves which member responds.
     on_any_member {

@@ -11,6 +11,7 @@ pub(crate) mod memory;
 mod plan;
 pub(crate) mod reconciler;
 pub(crate) mod store;
+mod uploads;
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
@@ -23,6 +24,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tonic::Status;
 
 use self::store::{BundleStore, StoreError};
+use self::uploads::Uploads;
 use crate::raft::MemberId;
 use crate::raft::peers::Peers;
 
@@ -68,6 +70,7 @@ struct Inner {
     /// Bundles that are being sent. If many agents request the same bundle, it is in memory only once.
     loaded: Mutex<BTreeMap<BundleId, Weak<Bytes>>>,
     transfers: Arc<Semaphore>,
+    uploads: Uploads,
 }
 
 impl Bundles {
@@ -84,11 +87,16 @@ impl Bundles {
             peers,
             loaded: Mutex::default(),
             transfers: Arc::new(Semaphore::new(MAX_TRANSFERS)),
+            uploads: Uploads::default(),
         }))
     }
 
     pub(crate) fn limits(&self) -> BundleLimits {
         self.0.limits
+    }
+
+    pub(crate) fn uploads(&self) -> &Uploads {
+        &self.0.uploads
     }
 
     /// Waits until fewer than [`MAX_TRANSFERS`] transfers are in progress. The caller keeps the permit during its

@@ -5,7 +5,7 @@ use std::time::Duration;
 use mosec_types::{PipelineName, Revision};
 
 use super::{history, set_weight};
-use crate::connect::{Cluster, Connection, connect, connect_for_write, fetch_report};
+use crate::connect::{Cluster, Connection, check_scope, connect, connect_for_write, fetch_report};
 use crate::deploy::follow;
 use crate::failure::{Failure, Result, new_call_failure, pipeline_call_failure};
 use crate::options::watch::{self, Watch};
@@ -116,6 +116,9 @@ impl RevisionOption {
             return Ok(Revision(revision));
         }
         let report = fetch_report(cluster).await?;
+        if report.revisions_of(pipeline).is_empty() {
+            check_scope(cluster, pipeline).await?;
+        }
         revision_in_rollout(&report, pipeline).ok_or_else(|| {
             let error = anyhow::anyhow!("no revision of pipeline {pipeline} is rolling out");
             Failure::from(error).hint(status_hint(pipeline))
@@ -147,6 +150,7 @@ async fn status(args: Status) -> Result {
         let report = fetch_report(&cluster).await?;
         let revisions: Vec<_> = report.revisions_of(&args.pipeline).into_iter().cloned().collect();
         if revisions.is_empty() {
+            check_scope(&cluster, &args.pipeline).await?;
             let error = anyhow::anyhow!("there is no pipeline {}", args.pipeline);
             return Err(Failure::from(error).hint("`mosectl status` lists the pipelines"));
         }

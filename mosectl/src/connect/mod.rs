@@ -11,7 +11,9 @@ use std::time::Duration;
 use anyhow::{Context as _, anyhow};
 use clap::parser::ValueSource;
 use clap::{Arg, ArgMatches, FromArgMatches};
-use mosec_wire::control::{ClientConfig, ControlClient, parse_address};
+use mosec_types::PipelineName;
+use mosec_wire::control::{ClientConfig, ControlClient, ControlError, parse_address};
+use tonic::Code;
 
 use crate::connect::context::{Context, ContextDir, ContextState};
 use crate::connect::identity::StoredIdentity;
@@ -151,6 +153,19 @@ pub(crate) struct Cluster {
     /// URL of the gateway, such as `http://127.0.0.1:8000`, if known. The control plane does not know its gateways.
     pub(crate) gateway: Option<String>,
     notice: Option<String>,
+}
+
+/// Returns an error if the user is limited to other pipelines. The status omits them, as if they did not exist.
+pub(crate) async fn check_scope(cluster: &Cluster, pipeline: &PipelineName) -> Result {
+    match cluster.client.history(pipeline).await {
+        Err(
+            error @ ControlError::Rejected {
+                code: Code::PermissionDenied,
+                ..
+            },
+        ) => Err(error.into()),
+        _ => Ok(()),
+    }
 }
 
 /// Requests the state of the cluster from its leader.

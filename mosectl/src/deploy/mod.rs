@@ -24,7 +24,7 @@ use mosec_types::{PipelineName, PipelineSpec};
 
 use self::load::{SpecOptions, extension_of, load_spec, resolve_file};
 use self::routes::PathChanges;
-use crate::connect::Cluster;
+use crate::connect::{Cluster, check_scope};
 use crate::failure::{Failure, Result};
 use crate::terminal::print_to_stderr;
 
@@ -43,6 +43,9 @@ pub(crate) async fn prepare(
     let is_script = extension_of(&resolve_file(file)?) == "py";
     let (current, goals): (Vec<_>, Vec<_>) =
         current_revisions(cluster, &spec.name).await?.into_iter().unzip();
+    if current.is_empty() {
+        check_scope(cluster, &spec.name).await?;
+    }
     if is_script && options.keys.is_none() && spec.keys.is_none() {
         check_is_open(&spec.name, &current)?;
     }

@@ -3,7 +3,7 @@
 use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
 
-use futures_util::{Stream, StreamExt as _, stream};
+use futures_util::{Stream, StreamExt as _, TryStreamExt as _, future, stream};
 use mosec_telemetry::GaugeGuard;
 use mosec_types::topology::NodeHealth;
 use mosec_types::{NodeId, PipelineName};
@@ -13,6 +13,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 use tonic::{Request, Response, Status};
 
 use crate::access;
+use crate::access::scopes::{self, hide};
 use crate::api::logs::relay::{LogRequest, LogSubscriber, Part};
 use crate::api::refusal::rejection_status;
 use crate::api::{Api, ReplyStream, forward, invalid};
@@ -29,8 +30,29 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// slowly.
 const MAX_FAILED_CHECKS: u32 = 2;
 
-/// Relays worker logs from the agents, or forwards the request to the leader.
+/// Streams the worker logs that the caller may read.
 pub(in crate::api) async fn stream_to_client(
+    api: &Api,
+    request: Request<proto::LogsRequest>,
+) -> Result<Response<ReplyStream<proto::LogsReply>>, Status> {
+    let caller = access::caller(&request);
+    let Some(scope) = caller.scope().cloned() else {
+        return relay_or_forward(api, request).await;
+    };
+    let query = request.get_ref().query.as_ref();
+    if let Some(query) = query.filter(|query| !query.pipeline.is_empty()) {
+        let checked = scopes::check_pipeline(&scope, &query.pipeline);
+        checked.inspect_err(|status| scopes::log_rejection(&caller, status))?;
+        return relay_or_forward(api, request).await;
+    }
+    // A search for a request ID covers all pipelines.
+    let replies = relay_or_forward(api, request).await?.into_inner();
+    let own = replies.try_filter_map(move |reply| future::ok(hide::in_logs(&scope, reply)));
+    Ok(Response::new(Box::pin(own)))
+}
+
+/// Relays worker logs from the agents, or forwards the request to the leader.
+async fn relay_or_forward(
     api: &Api,
     request: Request<proto::LogsRequest>,
 ) -> Result<Response<ReplyStream<proto::LogsReply>>, Status> {

@@ -7,6 +7,7 @@ use mosec_wire::control::{BUNDLE_TIMEOUT, bundle_chunks, collect_bundle, proto};
 use tokio::time::timeout;
 use tonic::{Request, Response, Status, Streaming};
 
+use crate::access;
 use crate::api::forward::is_forwarded;
 use crate::api::read_timeout::with_read_timeout;
 use crate::api::{Api, ReplyStream, invalid};
@@ -15,7 +16,9 @@ pub(crate) async fn put(
     api: &Api,
     request: Request<Streaming<proto::BundleChunk>>,
 ) -> Result<Response<proto::PutBundleResponse>, Status> {
-    let is_from_member = is_forwarded(&request);
+    let caller = access::caller(&request);
+    let is_limited = caller.scope().is_some();
+    let is_from_member = is_forwarded(&request) && !is_limited;
     // A member that sends a bundle already holds a permit for the transfer. If this member waited for one, too,
     // the two could deadlock.
     let _permit = match is_from_member {
@@ -27,6 +30,9 @@ pub(crate) async fn put(
     let (id, bytes) = timeout(BUNDLE_TIMEOUT, receive(api, request.into_inner()))
         .await
         .map_err(timed_out)??;
+    if is_limited {
+        api.bundles.uploads().record(caller.to_string(), id);
+    }
     let this_member = api.handle.member;
     let members = if is_from_member {
         vec![this_member]
@@ -59,7 +65,10 @@ pub(crate) async fn has(
     request: Request<proto::HasBundleRequest>,
 ) -> Result<Response<proto::HasBundleResponse>, Status> {
     let id = parse_bundle_id(&request.get_ref().id)?;
-    let response = if is_forwarded(&request) {
+    let response = if access::caller(&request).scope().is_some() {
+        // A limited deployer always uploads its code, and does not learn which bundles others have stored.
+        proto::HasBundleResponse::default()
+    } else if is_forwarded(&request) {
         let members = api.bundles.touch(id).await?.then_some(api.handle.member);
         proto::HasBundleResponse {
             members: members.into_iter().collect(),

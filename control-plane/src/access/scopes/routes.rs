@@ -1,0 +1,70 @@
+//! Keeps a limited deployer from receiving the requests of other pipelines.
+//!
+//! The state only rejects equal paths. Gateways also prefer a path to an engine above it, and an encoded path to its
+//! decoded form. Either would give the deployer the requests of others, with their API keys.
+
+use mosec_types::spec::{RESERVED_PATHS, contains_path};
+use mosec_types::{PipelineSpec, RouteSpec, Scope};
+use percent_encoding::percent_decode_str;
+use tonic::Status;
+
+use crate::state::Model;
+
+/// The paths that a route gets.
+struct Paths {
+    decoded: String,
+    /// Whether the route also gets the paths below its own.
+    is_engine: bool,
+}
+
+impl Paths {
+    fn of(spec: &PipelineSpec, route: &RouteSpec) -> Self {
+        let mut stages = route.stages.iter().filter_map(|&stage| spec.stage(stage));
+        Self {
+            decoded: percent_decode_str(&route.path).decode_utf8_lossy().into_owned(),
+            is_engine: stages.any(|stage| stage.engine.is_some()),
+        }
+    }
+
+    fn contain(&self, path: &str) -> bool {
+        self.decoded == path || (self.is_engine && contains_path(&self.decoded, path))
+    }
+
+    fn overlap(&self, other: &Self) -> bool {
+        self.contain(&other.decoded) || other.contain(&self.decoded)
+    }
+}
+
+/// Returns an error if a new route of `spec` shares paths with the gateway's pages or a pipeline outside `scope`.
+///
+/// The pipeline may keep its current routes, because a user without the limit may have chosen them.
+pub(crate) fn check(scope: &Scope, model: &Model, spec: &PipelineSpec) -> Result<(), Status> {
+    let deployments = model.rollouts.values().map(|rollout| &rollout.deployment);
+    let (mut current, mut foreign) = (Vec::new(), Vec::new());
+    for other in deployments.filter(|other| other.phase.needs_replicas()) {
+        let routes = other.spec.routes.iter();
+        let routes = routes.map(|route| (&route.path, Paths::of(&other.spec, route)));
+        if other.spec.name == spec.name {
+            current.extend(routes);
+        } else if !scope.contains(&other.spec.name) {
+            foreign.extend(routes);
+        }
+    }
+    for route in &spec.routes {
+        let (path, paths) = (&route.path, Paths::of(spec, route));
+        let is_kept = |(known, old): &(&String, Paths)| *known == path && (old.is_engine || !paths.is_engine);
+        if current.iter().any(is_kept) {
+            continue;
+        }
+        let taken = foreign.iter().find(|(_, other)| paths.overlap(other));
+        let page = || RESERVED_PATHS.iter().copied().find(|page| paths.contain(page));
+        if let Some(other) = taken.map(|(other, _)| other.as_str()).or_else(page) {
+            // `mosectl` recognizes the start of this text, and proposes another path.
+            return Err(Status::permission_denied(format!(
+                "path {path:?} is already used outside your pipelines ({scope}), by the route {other:?}: choose \
+                 another path, or ask an admin to deploy it"
+            )));
+        }
+    }
+    Ok(())
+}
