@@ -1,13 +1,15 @@
-"""No process of the release 1f2839e9 drops the `args` of a stage, or new settings of its class, silently."""
+"""No process of the release 1f2839e9 silently drops the `args` of a stage, new settings of its class, or a scope."""
 
 import json
 from pathlib import Path
 
 import builder
+import openai
+import pytest
 import scenario
 from cluster import Cluster
 from release import releases
-from sandbox import CURRENT, Sandbox
+from sandbox import CURRENT, Sandbox, fetch
 
 SERVICE = """
 from mosec import Server, Worker
@@ -25,6 +27,7 @@ if __name__ == "__main__":
     server.run()
 """
 DEPLOY = ("deploy", "chosen/server.py")
+LIMITED_KEY = ("key", "create", "--name=limited", "--pipelines=other")
 
 
 class MixedCluster(Cluster):
@@ -77,7 +80,14 @@ def test_an_old_member_is_named(sandbox: Sandbox):
     for name in cluster.members:
         for command in [DEPLOY, ("plan", "-f", DEPLOY[1])]:
             assert "uses `args`, which the build of member 3 (0.1.0) does" in cluster.refusal(*command, through=name)
-    assert cluster.json("status")["pipelines"] == []
+        assert "some pipelines, which the build of member 3 (0.1.0) does" in cluster.refusal(*LIMITED_KEY, through=name)
+    assert cluster.json("status")["pipelines"] == cluster.json("key", "list") == []
+
+    # The old member would not enforce the scope of a deployer, so it must not accept its certificate.
+    cluster.ctl("ca", "issue", "--dir=ca", "--role=deployer", "--name=ann", "--pipelines=other", "--out=ann")
+    for name, error in [("member-1", "is outside your pipelines"), ("member-3", "is unavailable")]:
+        flags = ["--identity=ann", f"--control-plane={cluster.addresses[name]}"]
+        assert error in sandbox.attempt(CURRENT, "mosectl", "delete", "chosen", *flags).stderr
 
     cluster.start("member-3", CURRENT)
     cluster.wait_for_members()
@@ -96,6 +106,7 @@ def test_old_agents_and_gateways_are_named_and_get_no_replicas(sandbox: Sandbox)
         cluster.start(name, cluster.old)
     cluster.wait_for_outdated("node-1", "gateway-1")
     assert "the build of agent node-1 (0.1.0), gateway gateway-1 (0.1.0) does not" in cluster.refusal(*DEPLOY)
+    assert "the build of agent node-1 (0.1.0), gateway gateway-1 (0.1.0) does not" in cluster.refusal(*LIMITED_KEY)
     assert "warning: gateway gateway-1 runs a build without `args`" in cluster.ctl("status")
     for name, value in [("max_batch_cost", "8"), ("split_request", "join_results = list")]:
         source = SERVICE.replace(', args={"model": "chosen"}', "").replace(
@@ -168,3 +179,33 @@ def test_an_old_package_cannot_run_a_replica_without_its_arguments(sandbox: Sand
     del sandbox.variables["MOSEC_PYTHON"]
     cluster.wait_for_node("node-1")
     assert "there is no Model (needs a newer `mosec` package" in cluster.refusal(*DEPLOY)
+
+
+def test_an_old_gateway_does_not_accept_a_limited_key(sandbox: Sandbox):
+    cluster = MixedCluster(sandbox, members=1)
+    for name in ["member-1", "node-1", "gateway-1"]:
+        cluster.start(name, CURRENT)
+    cluster.wait_for_members()
+    cluster.wait_for_format(3)
+    limited, unlimited = cluster.ctl(*LIMITED_KEY), cluster.ctl("key", "create", "--name=unlimited")
+    (sandbox.directory / DEPLOY[1]).write_text(SERVICE.replace(', args={"model": "chosen"}', ""))
+    cluster.ctl(*DEPLOY, "--keys=required")
+    address = cluster.addresses["gateway-1"]
+
+    def status(key: str) -> int:
+        return fetch(address, "/inference", b"{}", {"authorization": f"Bearer {key}"})[0]
+
+    # The old gateway starts with the topology that this build has saved, and this build with that of the old one.
+    for programs, expected in [(cluster.old, 401), (CURRENT, 403)]:
+        sandbox.wait("the route", lambda: status(unlimited) == 200)
+        cluster.start("gateway-1", programs)
+        sandbox.wait("the route", lambda: status(unlimited) == 200)
+        assert status(limited) in [401, expected]
+        sandbox.wait(f"status {expected}", lambda expected=expected: status(limited) == expected)
+
+    with (
+        openai.OpenAI(base_url=f"http://{address}", api_key=limited) as client,
+        pytest.raises(openai.PermissionDeniedError, match="limited to other pipelines") as error,
+    ):
+        client.post("/inference", body={}, cast_to=object)
+    assert error.value.code == "key_scope"
