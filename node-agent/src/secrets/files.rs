@@ -3,7 +3,7 @@
 //! An agent has one directory, which exists while it has a subdirectory for a process. Each subdirectory holds a shared
 //! lock on it. So a directory without a lock is left from a crash, and the next agent of this user removes it.
 
-use std::fs::{self, DirBuilder, File};
+use std::fs::{self, DirBuilder, File, TryLockError};
 use std::io::{self, Write as _};
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
@@ -81,8 +81,10 @@ impl FilesRoot {
     fn try_create_dir(&self) -> io::Result<FilesDir> {
         DirBuilder::new().mode(0o700).recursive(true).create(&self.0)?;
         let root_lock = open_own_dir(&self.0)?;
-        root_lock.lock_shared()?;
-        if root_lock.metadata()?.nlink() == 0 {
+        // Only an agent that removes the directory has an exclusive lock.
+        if matches!(root_lock.try_lock_shared(), Err(TryLockError::WouldBlock))
+            || root_lock.metadata()?.nlink() == 0
+        {
             return Err(io::ErrorKind::NotFound.into());
         }
         let path = self.0.join(format!("{:016x}", rand::random::<u64>()));
