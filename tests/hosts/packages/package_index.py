@@ -6,8 +6,11 @@ import http.server
 import threading
 import zipfile
 from pathlib import Path
+from urllib.parse import quote
 
 PASSWORD = "made-up-password"
+# The password of the index `team`, which no node has.
+TEAM_PASSWORD = "made-up@team-password"
 
 # A build backend without dependencies. The package `built` reports the variable FLAVOUR of its build.
 BACKEND = """
@@ -47,26 +50,29 @@ def sha256(path):
 
 
 class Indexes(http.server.ThreadingHTTPServer):
-    """Serves each subdirectory of `directory` as an index. The index `private` needs a password."""
+    """Serves each subdirectory of `directory` as an index. The indexes `private` and `team` need a password."""
 
     def __init__(self, directory: Path):
         super().__init__(("127.0.0.1", 0), _Handler)
         self.directory = directory
         self.requests = []
+        self.on_request = lambda: None
         threading.Thread(target=self.serve_forever, daemon=True).start()
 
     def url(self, name, password=None):
-        credentials = f"ci:{password}@" if password else ""
+        credentials = f"ci:{quote(password)}@" if password else ""
         return f"http://{credentials}127.0.0.1:{self.server_port}/{name}"
 
 
 class _Handler(http.server.BaseHTTPRequestHandler):
     def do_GET(self):
         self.server.requests.append(self.path)
-        index, *_, name = self.path.strip("/").split("/")
+        index, *_, name = self.path.partition("?")[0].strip("/").split("/")
         directory = self.server.directory / index
-        authorization = "Basic " + base64.b64encode(f"ci:{PASSWORD}".encode()).decode()
-        if index == "private" and self.headers["authorization"] != authorization:
+        self.server.on_request()
+        password = {"private": PASSWORD, "team": TEAM_PASSWORD}.get(index)
+        authorization = "Basic " + base64.b64encode(f"ci:{password}".encode()).decode()
+        if password and self.headers["authorization"] != authorization:
             return self._reply(401)
         if (directory / name).is_file():
             return self._reply(200, (directory / name).read_bytes(), "application/octet-stream")

@@ -3,6 +3,7 @@
 Needs uv on the PATH or in target/tools-venv.
 """
 
+import contextlib
 import json
 import os
 import re
@@ -15,7 +16,7 @@ import urllib.request
 from pathlib import Path
 
 import pytest
-from package_index import BACKEND, BUILD_SYSTEM, PASSWORD, Indexes, sha256, write_wheel
+from package_index import BACKEND, BUILD_SYSTEM, PASSWORD, TEAM_PASSWORD, Indexes, sha256, write_wheel
 
 MOSECTL = Path(sys.executable).with_name("mosectl")
 TOOLS = Path(__file__).parents[3] / "target/tools-venv/bin"
@@ -74,6 +75,8 @@ def indexes(tmp_path_factory):
     for name in ("helper", "leaf", "special"):
         write_wheel(directory / "public", name, "9")
     write_wheel(private, "special", "9")
+    for name in ("leaf", "tool"):
+        write_wheel(directory / "team", name, "7")
     with Indexes(directory) as server:
         yield server
         server.shutdown()
@@ -110,6 +113,9 @@ class Node:
         assert done.returncode == status, done.stderr
         assert PASSWORD not in done.stdout + done.stderr
         return done.stdout + done.stderr
+
+    def set_secret(self, name, value):
+        subprocess.run([MOSECTL, "secret", "set", name], env=self.variables, input=value, text=True, check=True)
 
     def deploy(self, project, *flags, file="server.py"):
         """Returns the values of the installed modules, and the path of the environment."""
@@ -262,3 +268,47 @@ def test_files_that_nodes_would_not_get_or_install_are_reported(node, tmp_path):
     write_wheel(tmp_path / "app/vendor", "local")
     error = node.mosectl("deploy", tmp_path / "app/server.py", flag, "--name=ignored", "--route=/ignored", status=1)
     assert "add `!/vendor/local-1-py3-none-any.whl` to .mosecignore" in error
+
+
+def descendants(pid):
+    children = [file.read_text().split() for file in Path(f"/proc/{pid}/task").glob("*/children")]
+    return [pid, *(found for group in children for child in group for found in descendants(child))]
+
+
+def test_secrets_reach_the_installer_and_stay_out_of_arguments_and_files(node, indexes, tmp_path, monkeypatch):
+    commands = []
+
+    def record_commands():
+        with contextlib.suppress(OSError):  # a process has ended
+            commands.extend(Path(f"/proc/{pid}/cmdline").read_bytes() for pid in descendants(os.getpid()))
+
+    monkeypatch.setattr(indexes, "on_request", record_commands)
+    node.set_secret("index", indexes.url("team", TEAM_PASSWORD))
+    node.set_secret("query", "team-password-in-a-query")
+    node.set_secret("flavour", "only-for-workers")
+    # The build has a requirement, for which pip starts itself again.
+    files = {"pyproject.toml": BUILD_SYSTEM.replace("[]", '["tool"]'), "backend.py": BACKEND}
+    write(tmp_path / "built", files)
+    wheel = write_wheel(indexes.directory / "open", "remote", "7").name
+    lines = ["leaf", "./built", f"remote @ {indexes.url('open')}/{wheel}?token=${{QUERY}}"]
+    env = {"PIP_INDEX_URL": {"secret": "index"}, "QUERY": {"secret": "query"}, "FLAVOUR": {"secret": "flavour"}}
+    values, _ = node.deploy_manifest(tmp_path, lines, env=env)
+    assert values == {"leaf": "7", "built": "plain", "remote": "7"}
+    assert f"/open/{wheel}?token=team-password-in-a-query" in indexes.requests
+    assert any(b"install" in command for command in commands)
+    assert not [command for command in commands if b"team-password" in command]
+    files = [path for path in Path(node.variables["HOME"]).rglob("*") if path.is_file() and not path.is_symlink()]
+    assert not [path for path in files if b"team-password" in path.read_bytes()]
+
+
+def test_only_the_right_secret_gives_private_packages(node, indexes, tmp_path):
+    node.set_secret("index", indexes.url("team"))
+    node.set_secret("netrc", f"machine 127.0.0.1 login ci password {TEAM_PASSWORD}\n")
+    env = {"PIP_INDEX_URL": {"secret": "index"}, "NETRC": {"secret_file": "netrc"}}
+    assert node.deploy_manifest(tmp_path, ["leaf"], env=env)[0] == {"leaf": "7"}
+    if node.tool == "pip":
+        return  # The rest does not depend on the installer, and pip is slow.
+
+    node.set_secret("netrc", "machine 127.0.0.1 login ci password another-password\n")
+    assert "cannot install the requirements" in node.mosectl("deploy", tmp_path / "pipeline.yaml", status=1)
+    assert node.deploy_manifest(tmp_path, ["leaf"])[0] == {"leaf": "2"}
