@@ -28,6 +28,16 @@ MANIFEST = {
     "routes": [{"path": load.PATH}],
 }
 
+READER = """
+import os
+
+from mosec import Worker
+
+class Reader(Worker):
+    def forward(self, data):
+        return os.environ["TOKEN"]
+"""
+
 
 class Upgrade:
     def __init__(self, cluster: Cluster) -> None:
@@ -106,6 +116,28 @@ class Upgrade:
             self.wait_for_gateway(name)
         self.finish_step(f"{name} runs this build")
 
+    def add_secrets_key(self) -> None:
+        """Follows the steps for an existing cluster in docs/secrets.md."""
+        self.cluster.ctl("secret", "keygen", "secrets.key")
+        self.sandbox.variables["MOSEC_SECRETS_KEY"] = "secrets.key"
+        for name in self.cluster.members:
+            self.sandbox.stop(name)
+            self.cluster.start_member(name)
+            self.cluster.wait_for_members()
+        del self.sandbox.variables["MOSEC_SECRETS_KEY"]
+
+    def use_secret(self) -> None:
+        source = self.sandbox.directory / "reader"
+        source.mkdir()
+        (source / "reader.py").write_text(READER)
+        stage = {"name": "reader", "worker": "reader:Reader", "env": {"TOKEN": {"secret": "token"}}}
+        (source / "pipeline.yaml").write_text(json.dumps({"pipeline": "reader", "stages": [stage]}))
+        (self.sandbox.directory / "token").write_text("a value\n")
+        self.cluster.ctl("secret", "set", "token", "--from-file=token")
+        self.cluster.ctl("deploy", "reader/pipeline.yaml")
+        request = {"path": "/inference", "headers": {}, "status": 200, "response": "a value"}
+        scenario.wait_until_served(self.cluster, GATEWAYS[0], [request])
+
     def builds(self) -> list[str]:
         status = self.cluster.json("status")
         processes = self.cluster.json("cluster", "status")["members"] + status["nodes"] + status["gateways"]
@@ -159,3 +191,6 @@ def test_no_request_fails_during_a_rolling_upgrade(sandbox: Sandbox):
 
     assert not upgrade.load.failures
     print(f"{upgrade.load.responses.total()} requests, and none failed")
+
+    upgrade.add_secrets_key()
+    upgrade.use_secret()
