@@ -8,7 +8,8 @@ use base64::Engine as _;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE};
 use futures_util::FutureExt as _;
 use mosec_types::spec::SecretUse;
-use mosec_types::{ClusterHistory, HistoryId, StageIndex, StageKey, Topology};
+use mosec_types::topology::Placement;
+use mosec_types::{ClusterHistory, HistoryId, ReplicaId, StageIndex, StageKey, Topology};
 use proptest::prelude::*;
 use tokio::io::{AsyncRead, AsyncReadExt as _};
 use tokio::sync::watch;
@@ -162,9 +163,15 @@ fn a_saved_file_is_only_valid_with_its_key_name_and_content() {
     }
 }
 
-/// Returns a topology of this history whose only stage has a secret.
+/// Returns a topology of this history whose first stage has a secret and a replica.
 fn topology(history: u64) -> Topology {
     let mut topology = crate::tests::topology(1, 1);
+    topology.deployments[0].placements = vec![Placement {
+        stage: StageIndex(0),
+        replica: ReplicaId(1),
+        node: "here".parse().unwrap(),
+        gpus: Vec::new(),
+    }];
     topology.history = HistoryId::new(history).map(ClusterHistory::new);
     Arc::make_mut(&mut topology.deployments[0].spec).stages[0].secrets = uses(false);
     topology
