@@ -169,7 +169,8 @@ services:
     profiles: [tools]
     entrypoint: [mosectl]
     environment: *admin-env
-    volumes: ["admin:/etc/mosec/identity:ro", "./examples:/examples:ro"]
+    # The identity is writable, so that `mosectl login --renew` works.
+    volumes: ["admin:/etc/mosec/identity", "./examples:/examples:ro"]
     working_dir: /examples
 
   prometheus:

@@ -7,7 +7,7 @@ use std::time::Duration;
 use mosec_control_plane::state::model::revision_log::RevisionRecord;
 use mosec_control_plane::state::model::secrets::Sealed;
 use mosec_control_plane::state::{
-    Command, Dedup, Model, Origin, Proposal, Refusal, Reply, ScopeChange, SecretChange, SecretProblem, Step,
+    CertificateRecord, Command, Dedup, Model, Origin, Peer, Proposal, Refusal, Reply, ScopeChange, SecretChange, SecretProblem, Step,
 };
 use mosec_types::spec::SecretUse;
 use mosec_types::topology::Phase;
@@ -19,10 +19,12 @@ use tokio::time::Instant;
 
 use crate::checker::Call;
 use crate::net::Net;
-use crate::spec::{Action, CANARY_WEIGHT, History, Op, Outcome, Rejection, SECRET_USER, View};
+use crate::spec::{Action, CANARY_WEIGHT, Certificate, History, Identity, Op, Outcome, Rejection, SECRET_USER, View};
 
 /// Timeout of one attempt at one member, as in the real client.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(3);
+/// The owner of the certificates that clients renew and revoke.
+const AGENT: &str = "agent/a";
 const NODES: [&str; 2] = ["a", "b"];
 
 /// The shared record of all clients in a run.
@@ -115,8 +117,10 @@ pub struct Client {
     seen: BTreeMap<String, Vec<u64>>,
     /// Whether the current format supports rollbacks without a canary phase.
     pub skip_canary: bool,
-    /// Whether the current format supports secrets and restarts.
+    /// Whether the current format supports secrets, restarts and revocations.
     pub uses_secret: bool,
+    /// The newest certificate that the client has seen, unless it was revoked.
+    certificate: Option<Certificate>,
     incarnations: Arc<Mutex<u64>>,
 }
 
@@ -139,6 +143,7 @@ impl Client {
             seen: BTreeMap::new(),
             skip_canary: false,
             uses_secret: false,
+            certificate: None,
             incarnations: Arc::default(),
         }
     }
@@ -204,6 +209,14 @@ impl Client {
     fn choose_action(&mut self) -> Action {
         let pipeline = self.choose_pipeline();
         match self.rng.random_range(0..100) {
+            0..6 if self.uses_secret => {
+                let key = self.recorder.next_mark();
+                let issued = Certificate { created: key, renewals: 0, key: self.recorder.next_mark() };
+                let from = self.certificate.unwrap_or(issued);
+                Action::Renew { from, key }
+            }
+            6 if self.uses_secret => Action::Revoke { now: self.recorder.next_mark() },
+            7 if self.uses_secret => Action::SetAuthority { mark: self.recorder.next_mark() },
             0..40 => Action::Read,
             40..44 if self.uses_secret => Action::Restart {
                 pipeline,
@@ -382,6 +395,22 @@ impl Client {
                 limit: None,
                 origin: origin(0),
             },
+            Action::Renew { from, key } => Command::RecordCertificate {
+                certificate: record_of(from.renewed(*key)),
+                renews: Some(record_of(*from)),
+                member: None,
+                at_unix_ms: 0,
+            },
+            Action::Revoke { now } => Command::Revoke {
+                account: AGENT.into(),
+                until_unix_ms: None,
+                origin: Origin { at_unix_ms: *now, ..origin(0) },
+            },
+            Action::SetAuthority { mark } => Command::SetAuthorities {
+                authorities: vec![mark.to_string()],
+                step: Default::default(),
+                origin: origin(0),
+            },
             Action::Delete { pipeline } => Command::Delete {
                 pipeline: name(pipeline),
                 origin: origin(0),
@@ -439,6 +468,8 @@ impl Client {
                 self.seen.entry(pipeline.clone()).or_default().push(*revision);
             }
             (_, Outcome::View(view)) => {
+                let Identity { newest, revoked_until, .. } = view.identity;
+                self.certificate = newest.filter(|newest| revoked_until < Some(newest.created));
                 for (pipeline, revisions) in &view.pipelines {
                     let revisions = revisions.iter().map(|&(revision, _)| revision).collect();
                     self.seen.insert(pipeline.clone(), revisions);
@@ -451,6 +482,18 @@ impl Client {
 
 fn secret_name() -> SecretName {
     "token".parse().expect("the name should be valid")
+}
+
+fn record_of(certificate: Certificate) -> Box<CertificateRecord> {
+    Box::new(CertificateRecord {
+        peer: Peer(AGENT.parse().expect("the name should be valid")),
+        created_unix_ms: certificate.created,
+        renewals: certificate.renewals,
+        key: certificate.key.to_string(),
+        expires_at_unix_ms: 1,
+        issuer: String::new(),
+        pipelines: None,
+    })
 }
 
 fn outcome_of(reply: &Reply) -> Outcome {
@@ -471,6 +514,8 @@ fn outcome_of(reply: &Reply) -> Outcome {
             Refusal::NoCanary { .. } => Rejection::NotCanary,
             Refusal::StaleIncarnation { .. } => Rejection::StaleIncarnation,
             Refusal::RolloutInProgress { .. } => Rejection::RolloutInProgress,
+            Refusal::Revoked(_) => Rejection::Revoked,
+            Refusal::KeyReplaced(_) => Rejection::KeyReplaced,
             Refusal::Secret { problem, .. } => match problem {
                 SecretProblem::Missing | SecretProblem::Unknown => Rejection::NoSecret,
                 SecretProblem::InUse { .. } => Rejection::SecretInUse,
@@ -512,6 +557,15 @@ pub fn view_of(model: &Model) -> View {
         });
         view.secret.in_use = users.collect();
     }
+    view.identity = Identity {
+        newest: model.identities.records().next().map(|record| Certificate {
+            created: record.certificate.created_unix_ms,
+            renewals: record.certificate.renewals,
+            key: record.certificate.key.parse().unwrap_or(0),
+        }),
+        revoked_until: model.trust.revoked.get(AGENT).copied(),
+        authority: model.trust.authorities.last().and_then(|mark| mark.parse().ok()),
+    };
     let nodes = model.nodes.iter();
     view.nodes = nodes
         .map(|(id, node)| (id.to_string(), node.incarnation.0))

@@ -310,6 +310,9 @@ impl Client {
             Action::Rollback { .. }
             | Action::Restart { .. }
             | Action::SetSecret { .. }
+            | Action::Renew { .. }
+            | Action::Revoke { .. }
+            | Action::SetAuthority { .. }
             | Action::DeleteSecret => unreachable!("the status does not show the marks of these calls"),
             Action::Canary { .. } | Action::Serve { .. } => {
                 unreachable!("the control loop performs these steps")

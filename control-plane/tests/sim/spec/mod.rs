@@ -4,10 +4,12 @@
 //! instead of the real code. Each write that creates a revision contains a unique mark, which reads return with the
 //! revision. If the response to a write was lost, a later read can thus show which revision the write created.
 
+mod identity;
 mod secrets;
 
 use std::collections::BTreeMap;
 
+pub use self::identity::{Certificate, Identity};
 pub use self::secrets::{SECRET_USER, Secret};
 use crate::checker::{Call, Sequential, Verdict, check};
 
@@ -42,6 +44,10 @@ pub enum Action {
         mark: u64,
     },
     DeleteSecret,
+    /// Replace a certificate with one for a new key.
+    Renew { from: Certificate, key: u64 },
+    Revoke { now: u64 },
+    SetAuthority { mark: u64 },
     Delete {
         pipeline: String,
     },
@@ -76,6 +82,9 @@ impl Action {
             Self::Restart { .. } => "restart",
             Self::SetSecret { .. } => "set secret",
             Self::DeleteSecret => "delete secret",
+            Self::Renew { .. } => "renew",
+            Self::Revoke { .. } => "revoke",
+            Self::SetAuthority { .. } => "set authority",
             Self::Delete { .. } => "delete",
             Self::Canary { .. } => "canary",
             Self::Serve { .. } => "serve",
@@ -125,6 +134,8 @@ pub enum Rejection {
     RolloutInProgress,
     NoSecret,
     SecretInUse,
+    Revoked,
+    KeyReplaced,
     /// An error that the model never returns.
     Other,
 }
@@ -139,6 +150,7 @@ pub struct View {
     pub shares: BTreeMap<String, BTreeMap<u64, u32>>,
     pub nodes: BTreeMap<String, u64>,
     pub secret: Secret,
+    pub identity: Identity,
 }
 
 /// A request and its outcome.
@@ -161,6 +173,7 @@ pub struct State {
     pipelines: BTreeMap<String, Pipeline>,
     nodes: BTreeMap<String, u64>,
     secret: Secret,
+    identity: Identity,
 }
 
 /// State of a pipeline. The newest revision serves or is being rolled out.
@@ -409,6 +422,7 @@ impl Model {
         };
         view.nodes == state.nodes
             && view.secret == state.secret
+            && view.identity == state.identity
             && view.pipelines.len() == state.pipelines.len()
             && state.pipelines.iter().all(is_same)
     }
@@ -466,7 +480,7 @@ impl Sequential for Model {
             (Action::Register { .. } | Action::SetTraffic { .. }, _) => None,
             (_, Outcome::View(view)) => Some(view.version * 2 + 1),
             // Like reads, these calls return the current version.
-            (Action::SetSecret { .. } | Action::DeleteSecret, Outcome::Done(Some(version))) => {
+            (Action::SetSecret { .. } | Action::DeleteSecret | Action::Renew { .. }, Outcome::Done(Some(version))) => {
                 Some(version * 2 + 1)
             }
             (_, Outcome::Deployed(version) | Outcome::Done(Some(version))) => Some(version * 2),
@@ -524,6 +538,9 @@ impl Sequential for Model {
             }
             Action::SetSecret { mark } => state.change_secret(Some(*mark), &op.outcome),
             Action::DeleteSecret => state.change_secret(None, &op.outcome),
+            Action::Renew { from, key } => state.renew(*from, *key, &op.outcome),
+            Action::Revoke { now } => state.revoke(*now, &op.outcome),
+            Action::SetAuthority { mark } => state.set_authority(*mark, &op.outcome),
             Action::Delete { pipeline } => {
                 let mut after = state.clone();
                 let removed = after.pipelines.remove(pipeline).ok_or(Rejection::UnknownPipeline);
