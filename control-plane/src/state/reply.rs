@@ -133,7 +133,7 @@ pub enum Refusal {
     )]
     MemberIdentity { account: String, member: u64 },
     #[error(
-        "the cluster already has the maximum of {0} revoked names: `mosectl ca rotate` clears those older than a day"
+        "the cluster already has the maximum of {0} revoked names: lock others out with `mosectl ca rotate`"
     )]
     TooManyRevocations(usize),
     #[error("write {seq} of this client is older than its last write {last}")]

@@ -7,7 +7,8 @@ use std::time::Duration;
 use mosec_control_plane::state::model::revision_log::RevisionRecord;
 use mosec_control_plane::state::model::secrets::Sealed;
 use mosec_control_plane::state::{
-    CertificateRecord, Command, Dedup, Model, Origin, Peer, Proposal, Refusal, Reply, ScopeChange, SecretChange, SecretProblem, Step,
+    CertificateRecord, Command, Dedup, Model, Origin, Peer, Proposal, Refusal, Reply, ScopeChange,
+    SecretChange, SecretProblem, Step,
 };
 use mosec_types::spec::SecretUse;
 use mosec_types::topology::Phase;
@@ -19,7 +20,9 @@ use tokio::time::Instant;
 
 use crate::checker::Call;
 use crate::net::Net;
-use crate::spec::{Action, CANARY_WEIGHT, Certificate, History, Identity, Op, Outcome, Rejection, SECRET_USER, View};
+use crate::spec::{
+    Action, CANARY_WEIGHT, Certificate, History, Identity, Op, Outcome, Rejection, SECRET_USER, View,
+};
 
 /// Timeout of one attempt at one member, as in the real client.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(3);
@@ -211,12 +214,20 @@ impl Client {
         match self.rng.random_range(0..100) {
             0..6 if self.uses_secret => {
                 let key = self.recorder.next_mark();
-                let issued = Certificate { created: key, renewals: 0, key: self.recorder.next_mark() };
+                let issued = Certificate {
+                    created: key,
+                    renewals: 0,
+                    key: self.recorder.next_mark(),
+                };
                 let from = self.certificate.unwrap_or(issued);
                 Action::Renew { from, key }
             }
-            6 if self.uses_secret => Action::Revoke { now: self.recorder.next_mark() },
-            7 if self.uses_secret => Action::SetAuthority { mark: self.recorder.next_mark() },
+            6 if self.uses_secret => Action::Revoke {
+                now: self.recorder.next_mark(),
+            },
+            7 if self.uses_secret => Action::SetAuthority {
+                mark: self.recorder.next_mark(),
+            },
             0..40 => Action::Read,
             40..44 if self.uses_secret => Action::Restart {
                 pipeline,
@@ -404,7 +415,10 @@ impl Client {
             Action::Revoke { now } => Command::Revoke {
                 account: AGENT.into(),
                 until_unix_ms: None,
-                origin: Origin { at_unix_ms: *now, ..origin(0) },
+                origin: Origin {
+                    at_unix_ms: *now,
+                    ..origin(0)
+                },
             },
             Action::SetAuthority { mark } => Command::SetAuthorities {
                 authorities: vec![mark.to_string()],
@@ -468,7 +482,11 @@ impl Client {
                 self.seen.entry(pipeline.clone()).or_default().push(*revision);
             }
             (_, Outcome::View(view)) => {
-                let Identity { newest, revoked_until, .. } = view.identity;
+                let Identity {
+                    newest,
+                    revoked_until,
+                    ..
+                } = view.identity;
                 self.certificate = newest.filter(|newest| revoked_until < Some(newest.created));
                 for (pipeline, revisions) in &view.pipelines {
                     let revisions = revisions.iter().map(|&(revision, _)| revision).collect();

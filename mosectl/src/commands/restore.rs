@@ -100,7 +100,9 @@ pub(crate) async fn run(args: Args) -> Result {
         dir.display(),
         last_log_id.index
     );
-    terminal::print_to_stderr("identities, tokens and API keys that were revoked after the backup are valid again: revoke them again\n");
+    terminal::print_to_stderr(
+        "identities, tokens and API keys that were revoked after the backup are valid again: revoke them again\n",
+    );
     Ok(terminal::print(&(text + &secrets_line(&(&contents).into())))?)
 }
 

@@ -6,7 +6,7 @@ use clap::Subcommand;
 use mosec_control_plane::cli::parse_lifetime;
 use mosec_types::NodeId;
 use mosec_wire::control::TokenSpec;
-use mosec_wire::tls::{Fingerprint, JoinToken, Role};
+use mosec_wire::tls::{JoinToken, Role};
 
 use crate::connect::{Connection, connect, connect_for_write};
 use crate::failure::Result;
@@ -76,7 +76,7 @@ pub(crate) async fn run(args: Args) -> Result {
             let pipelines = limit.for_role(role)?;
             let cluster = connect_for_write(&connection)?;
             // The secret is generated here. The control plane only receives its hash.
-            let token = JoinToken::generate(Fingerprint::of_pem(cluster.identity.current().ca_pem())?);
+            let token = JoinToken::generate(cluster.authority_of_members().await?);
             let spec = TokenSpec {
                 role,
                 name: name.map(|name| name.to_string()),

@@ -13,6 +13,7 @@ use clap::parser::ValueSource;
 use clap::{Arg, ArgMatches, FromArgMatches};
 use mosec_types::PipelineName;
 use mosec_wire::control::{ClientConfig, ControlClient, ControlError, parse_address};
+use mosec_wire::tls::Fingerprint;
 use tonic::Code;
 
 use crate::connect::context::{Context, ContextDir, ContextState};
@@ -165,6 +166,19 @@ pub(crate) async fn check_scope(cluster: &Cluster, pipeline: &PipelineName) -> R
             },
         ) => Err(error.into()),
         _ => Ok(()),
+    }
+}
+
+impl Cluster {
+    /// Returns the authority that has signed the certificates of the members.
+    pub(crate) async fn authority_of_members(&self) -> Result<Fingerprint> {
+        let live = self.identity.live();
+        if live.current().authorities().successor().is_some() {
+            // The handshake shows whether the old one has been replaced.
+            self.client.who_am_i().await?;
+        }
+        let identity = live.without_former_authority().map_or(live.current(), Into::into);
+        Ok(identity.authorities().fingerprints()[0])
     }
 }
 

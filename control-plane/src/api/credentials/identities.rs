@@ -20,6 +20,8 @@ use crate::state::{CertificateRecord, Command, Model, Peer};
 const MAX_HASH_BYTES: usize = 64;
 /// State of an identity that must renew before the old certificate authority is dropped.
 pub(super) const OLD_AUTHORITY: &str = "old CA";
+/// State of an identity of which a replaced key has tried to renew.
+pub(super) const COPIED: &str = "copied";
 
 pub(crate) async fn revoke(
     api: &Api,
@@ -74,7 +76,7 @@ pub(super) fn known_identities(
             {
                 OLD_AUTHORITY
             }
-            () if *is_copied => "copied",
+            () if *is_copied => COPIED,
             () => "valid",
         };
         proto::IdentityRecord {

@@ -106,12 +106,24 @@ pub(crate) async fn record(
     message: &proto::RecordCertificateRequest,
 ) -> Result<proto::RecordCertificateResponse, Failure> {
     let renews = message.renews.clone().map(parse_certificate).transpose()?;
+    let certificate = parse_certificate(message.certificate.clone().unwrap_or_default())?;
+    // A holder of a replaced key retries for as long as it runs, which must not fill the log.
+    if let Some(old) = &renews {
+        let model = api.read().await?;
+        let allowed = model.identities.check_renewal(&model.trust, old, &certificate);
+        if let Err(refusal) = allowed
+            && !model.identities.reveals_copy(old)
+        {
+            return Err(rejection_status(&refusal).into());
+        }
+    }
+    let membership = api.handle.peers.membership();
     let command = Command::RecordCertificate {
-        certificate: Box::new(parse_certificate(
-            message.certificate.clone().unwrap_or_default(),
-        )?),
+        certificate: Box::new(certificate),
         renews: renews.map(Box::new),
-        member: message.member,
+        member: message
+            .member
+            .filter(|member| membership.get_node(member).is_some()),
         at_unix_ms: now_unix_ms(),
     };
     api.write(command, None).await?;

@@ -219,10 +219,8 @@ fn execute(model: &mut Model, version: u64, command: Command) -> Reply {
         } => identities::revoke(model, account, until_unix_ms, &origin),
         Command::RevokeMember { member, origin } => identities::revoke_member(model, member, &origin),
         Command::SetAuthorities {
-            authorities,
-            step,
-            origin,
-        } => identities::set_authorities(model, authorities, step, origin.at_unix_ms),
+            authorities, step, ..
+        } => Ok(identities::set_authorities(model, authorities, step)),
         Command::ReserveName { peer, until_unix_ms } => {
             model.tokens.reserve_name(&peer, until_unix_ms);
             Ok(Effect::ChangedOutsideTopology)

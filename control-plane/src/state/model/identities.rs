@@ -44,10 +44,16 @@ impl CertificateRecord {
         trust.is_revoked(&self.peer.0.account(), self.created_unix_ms)
     }
 
+    /// Returns whether both are the same step of a lineage. A repeated request gets such a certificate.
+    fn is_same_as(&self, other: &Self) -> bool {
+        (self.created_unix_ms, self.renewals, &self.key)
+            == (other.created_unix_ms, other.renewals, &other.key)
+    }
+
     /// The expiry orders the certificates of earlier releases, which have no lineage.
     fn is_newer_than(&self, other: &Self) -> bool {
         let order = |record: &Self| (record.created_unix_ms, record.renewals, record.expires_at_unix_ms);
-        self.key != other.key && order(self) > order(other)
+        !self.is_same_as(other) && order(self) > order(other)
     }
 }
 
@@ -86,8 +92,6 @@ pub struct Identities {
     by_owner: Arc<BTreeMap<String, Arc<IdentityRecord>>>,
     /// The name in the certificate of each member. Removed members stay until they are revoked.
     pub members: BTreeMap<u64, NodeId>,
-    /// Time at which the last replacement of the certificate authority began.
-    pub rotation_began_unix_ms: u64,
 }
 
 impl Identities {
@@ -124,7 +128,7 @@ impl Identities {
     /// Returns whether no newer key of the owner is known.
     pub fn is_newest(&self, certificate: &CertificateRecord) -> bool {
         let known = self.get(&certificate.peer.0);
-        known.is_some_and(|known| known.certificate.key == certificate.key) || self.is_news(certificate)
+        known.is_some_and(|known| known.certificate.is_same_as(certificate)) || self.is_news(certificate)
     }
 
     /// Checks whether the owner of `old` may get the certificate `new`.
@@ -142,7 +146,7 @@ impl Identities {
         }
         // The owner asks for the same key again if it has lost the response.
         let known = self.get(&old.peer.0).map(|known| &known.certificate);
-        let is_repeat = known.is_some_and(|known| known.key == new.key && known.claims() == new.claims());
+        let is_repeat = known.is_some_and(|known| known.is_same_as(new) && new.key != old.key);
         match is_repeat || self.is_newest(old) {
             true => Ok(()),
             false => Err(Refusal::KeyReplaced(old.peer.clone())),
@@ -186,17 +190,17 @@ impl Identities {
         }
     }
 
-    /// Records that `old` has tried to renew after it was replaced. Returns whether this is the first sign of a copy.
-    ///
-    /// An earlier identity with the same name is no copy.
-    pub(crate) fn mark_copied(&mut self, old: &CertificateRecord) -> bool {
-        let is_first = |known: &IdentityRecord| {
-            !known.is_copied && known.certificate.created_unix_ms == old.created_unix_ms
-        };
-        if !self.get(&old.peer.0).is_some_and(is_first) {
-            return false;
+    /// Returns whether it is the first sign of a copy if the replaced certificate `old` tries to renew. An earlier identity
+    /// with the same name is no copy.
+    pub fn reveals_copy(&self, old: &CertificateRecord) -> bool {
+        let known = self.get(&old.peer.0);
+        known
+            .is_some_and(|known| !known.is_copied && known.certificate.created_unix_ms == old.created_unix_ms)
+    }
+
+    pub(crate) fn mark_copied(&mut self, peer: &PeerIdentity) {
+        if let Some(known) = Arc::make_mut(&mut self.by_owner).get_mut(&peer.to_string()) {
+            Arc::make_mut(known).is_copied = true;
         }
-        let known = Arc::make_mut(&mut self.by_owner).get_mut(&old.peer.0.to_string());
-        known.map(|known| Arc::make_mut(known).is_copied = true).is_some()
     }
 }

@@ -150,6 +150,8 @@ impl Model {
         }
         // The authority may have been replaced since. Each process knows the current one from its identity.
         Arc::make_mut(&mut self.trust).authorities.clear();
+        // The members may be others. Each records its name again.
+        self.identities.members.clear();
         self.tokens.extend_expiries(taken_at_unix_ms);
         let origin = Origin {
             by: String::new(),

@@ -12,7 +12,11 @@ pub struct Certificate {
 impl Certificate {
     pub fn renewed(self, key: u64) -> Self {
         let renewals = self.renewals + 1;
-        Self { renewals, key, ..self }
+        Self {
+            renewals,
+            key,
+            ..self
+        }
     }
 }
 
@@ -27,8 +31,9 @@ pub struct Identity {
 impl State {
     /// Returns the state after a renewal, or `None` if the call cannot have this outcome.
     pub(super) fn renew(&self, from: Certificate, key: u64, outcome: &Outcome) -> Option<Self> {
-        let is_replaced =
-            |newest: Certificate| newest != from && (newest.created, newest.renewals) >= (from.created, from.renewals);
+        let is_replaced = |newest: Certificate| {
+            newest != from && (newest.created, newest.renewals) >= (from.created, from.renewals)
+        };
         if self.identity.revoked_until >= Some(from.created) {
             return state_after(self, Err(Rejection::Revoked), outcome);
         }

@@ -45,9 +45,16 @@ pub enum Action {
     },
     DeleteSecret,
     /// Replace a certificate with one for a new key.
-    Renew { from: Certificate, key: u64 },
-    Revoke { now: u64 },
-    SetAuthority { mark: u64 },
+    Renew {
+        from: Certificate,
+        key: u64,
+    },
+    Revoke {
+        now: u64,
+    },
+    SetAuthority {
+        mark: u64,
+    },
     Delete {
         pipeline: String,
     },
@@ -480,9 +487,10 @@ impl Sequential for Model {
             (Action::Register { .. } | Action::SetTraffic { .. }, _) => None,
             (_, Outcome::View(view)) => Some(view.version * 2 + 1),
             // Like reads, these calls return the current version.
-            (Action::SetSecret { .. } | Action::DeleteSecret | Action::Renew { .. }, Outcome::Done(Some(version))) => {
-                Some(version * 2 + 1)
-            }
+            (
+                Action::SetSecret { .. } | Action::DeleteSecret | Action::Renew { .. },
+                Outcome::Done(Some(version)),
+            ) => Some(version * 2 + 1),
             (_, Outcome::Deployed(version) | Outcome::Done(Some(version))) => Some(version * 2),
             (
                 Action::Deploy { mark, .. } | Action::Rollback { mark, .. } | Action::Restart { mark, .. },

@@ -344,3 +344,25 @@ fn a_revision_that_changes_its_secret_is_detected() {
     check(1, in_use.clone()).unwrap();
     assert!(check(3, in_use).is_err() && check(1, Outcome::Done(Some(5))).is_err());
 }
+
+#[test]
+fn a_renewal_of_a_replaced_or_revoked_certificate_is_detected() {
+    let from = Certificate {
+        created: 1,
+        renewals: 0,
+        key: 1,
+    };
+    let check = |between: Action, from, outcome| {
+        let mut history = History::new();
+        add_call(&mut history, between, Outcome::Done(Some(2)));
+        add_call(&mut history, Action::Renew { from, key: 9 }, outcome);
+        verify(&history, Rollouts::ByClients)
+    };
+    for (between, rejection) in [
+        (Action::Renew { from, key: 2 }, Rejection::KeyReplaced),
+        (Action::Revoke { now: 2 }, Rejection::Revoked),
+    ] {
+        check(between.clone(), from, Outcome::Rejected(rejection)).unwrap();
+        assert!(check(between, from, Outcome::Done(Some(2))).is_err());
+    }
+}

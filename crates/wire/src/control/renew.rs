@@ -76,7 +76,7 @@ pub async fn renew_periodically(
     cancel.run_until_cancelled(renewer.run()).await;
 }
 
-/// The only writer of the directory of an identity.
+/// Keeps an identity and its directory up to date.
 struct Renewer {
     client: ControlClient,
     identity: LiveIdentity,
@@ -147,6 +147,13 @@ impl Renewer {
 }
 
 async fn try_renew(client: &ControlClient, identity: &LiveIdentity, dir: &Path) -> Result<(), RenewError> {
+    // Processes that share the directory also share its renewals.
+    let (current, shared_dir) = (identity.current(), dir.to_owned());
+    if let Ok(stored) = tokio::task::spawn_blocking(move || Identity::load(&shared_dir)).await?
+        && stored.certificate().claims.lineage > current.certificate().claims.lineage
+    {
+        return Ok(identity.replace(stored)?);
+    }
     // Only the newest key may renew. If the response is lost, the next attempt must therefore ask for the same key.
     let (current, key_dir) = (identity.current(), dir.to_owned());
     let key = tokio::task::spawn_blocking(move || PendingKey::for_renewal(&key_dir, &current)).await??;

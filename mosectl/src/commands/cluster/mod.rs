@@ -176,7 +176,7 @@ async fn remove(args: Remove) -> Result {
         .map(|member| &member.report);
     if reports.all(|report| report.as_ref().is_none_or(|report| report.has_ca_key)) {
         terminal::print_to_stderr(
-            "its identity is revoked, but a CA key on its host could create another: if you no longer control that host, \
+            "a CA key on its host can create new identities: if you no longer control that host, \
              run `mosectl ca rotate`\n",
         );
     }

@@ -17,7 +17,7 @@ use mosec_wire::tls::{Authorities, ClusterCa, Fingerprint, Identity, Role};
 use tonic::{Request, Response, Status};
 
 use self::policy::{Goal, Next, Process};
-use super::identities::{OLD_AUTHORITY, known_identities};
+use super::identities::{COPIED, OLD_AUTHORITY, known_identities};
 use crate::access;
 use crate::api::forward::Failure;
 use crate::api::pipelines::features;
@@ -57,7 +57,11 @@ pub(crate) async fn rotate(
     let step = match (step, &new) {
         (Some(step), None) => step,
         (Some(step), Some(new)) if successor == Some(new.fingerprint()) => step,
-        (None, None) => return Ok(done()),
+        (None, None) if identity.authorities().successor().is_none() => return Ok(done()),
+        (None, None) => {
+            let problem = "a restore has interrupted the replacement: run `mosectl ca rotate --dir DIR` with the new CA again";
+            return Err(Status::failed_precondition(problem).into());
+        }
         (None | Some(RotationStep::Trust), Some(new)) => {
             let old = authority_to_replace(&identity, new)?;
             features::require(api, [Feature::Revocation].into()).await?;
@@ -83,24 +87,28 @@ pub(crate) async fn rotate(
     let Some(processes) = api.leadership.read(observe).flatten() else {
         return Ok(waiting("a new leader is collecting the reports of the processes"));
     };
+    // Of an identity with copies, only one has renewed.
     let identities = known_identities(&model, successor, now_unix_ms()).into_iter();
-    let not_renewed = identities
-        .filter(|known| known.state == OLD_AUTHORITY && !known.account.starts_with("control-plane/"));
+    let not_renewed = identities.filter(|known| {
+        [OLD_AUTHORITY, COPIED].contains(&known.state.as_str())
+            && !known.account.starts_with("control-plane/")
+    });
     let not_renewed: Vec<_> = not_renewed.map(|known| known.account).collect();
     let goal = match new {
         Some(_) => Goal::Renewed,
         None => Goal::Finished { force: request.force },
     };
     let both = model.trust.authorities.clone();
-    match policy::next(step, goal, &processes, &not_renewed) {
+    let next = policy::next(step, goal, &processes, &not_renewed);
+    // Members may have been added, or have got another key from a call that failed.
+    if let (Some(new), Next::Done | Next::Enter(_)) = (&new, &next) {
+        install_everywhere(api, new).await?;
+    }
+    match next {
         Next::Done => Ok(done()),
         Next::Wait(reason) => Ok(waiting(&reason)),
         Next::Reject(problem) => Err(Status::failed_precondition(problem).into()),
         Next::Enter(step) => {
-            // Members may have been added, or have got another key from a call that failed.
-            if let Some(new) = &new {
-                install_everywhere(api, new).await?;
-            }
             set(both, step).await?;
             Ok(waiting("the processes are renewing their certificates"))
         }

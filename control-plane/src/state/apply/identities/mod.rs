@@ -5,6 +5,7 @@ use std::sync::Arc;
 use mosec_types::{NodeId, RotationStep};
 
 use super::Effect;
+use crate::state::format::THIRD;
 use crate::state::limits::MAX_REVOCATIONS;
 use crate::state::model::Model;
 use crate::state::model::audit::Origin;
@@ -60,7 +61,8 @@ pub(super) fn renew(
     at_unix_ms: u64,
 ) -> Result<Effect, Refusal> {
     if let Err(refusal) = model.identities.check_renewal(&model.trust, old, &new) {
-        if matches!(refusal, Refusal::KeyReplaced(_)) && model.identities.mark_copied(old) {
+        if matches!(refusal, Refusal::KeyReplaced(_)) && model.identities.reveals_copy(old) {
+            model.identities.mark_copied(&old.peer.0);
             let (by, action) = (old.peer.0.to_string(), format!("renew {}", old.peer.0));
             let reply = Reply::Refused(refusal.clone());
             model
@@ -85,8 +87,13 @@ pub(super) fn revoke(
     let mut members = model.identities.members.iter();
     let user = members
         .find(|(member, name)| member_account(name) == account && !model.retired_members.contains(member));
-    if let (Some((&member, _)), None) = (user, until_unix_ms) {
-        return Err(Refusal::MemberIdentity { account, member });
+    match (user, until_unix_ms) {
+        (Some((&member, _)), None) => return Err(Refusal::MemberIdentity { account, member }),
+        // A gateway or agent has reported the former history. It must not make the members reject each other.
+        (Some(_), until) if until >= model.identities.last_created(&account) => {
+            return Ok(Effect::AlreadyDone);
+        }
+        _ => {}
     }
     if model.trust.revoked.len() >= MAX_REVOCATIONS && !model.trust.revoked.contains_key(&account) {
         return Err(Refusal::TooManyRevocations(MAX_REVOCATIONS));
@@ -107,8 +114,8 @@ pub(super) fn revoke(
 
 /// Prepares the revocation of a member that is about to be removed.
 pub(super) fn retire_member(model: &mut Model, member: u64) {
-    // A member that has never recorded its name, because it failed before an upgrade, probably has the default one.
-    if !model.identities.members.is_empty()
+    // A member that has never recorded its name, because it has not run since a restore, probably has the default one.
+    if model.format >= THIRD
         && let Ok(name) = NodeId::new(format!("control-{member}"))
     {
         model.identities.members.entry(member).or_insert(name);
@@ -131,28 +138,11 @@ pub(crate) fn member_account(name: &NodeId) -> String {
 }
 
 /// Takes a step in the replacement of the certificate authority. The last one leaves only one authority.
-pub(super) fn set_authorities(
-    model: &mut Model,
-    authorities: Vec<String>,
-    step: RotationStep,
-    now_unix_ms: u64,
-) -> Result<Effect, Refusal> {
+pub(super) fn set_authorities(model: &mut Model, authorities: Vec<String>, step: RotationStep) -> Effect {
     let trust = Arc::make_mut(&mut model.trust);
     (trust.authorities, trust.step) = (authorities, step);
-    let began = &mut model.identities.rotation_began_unix_ms;
-    match trust.rotation() {
-        Some(RotationStep::Trust) => *began = now_unix_ms,
-        Some(RotationStep::Renew | RotationStep::RenewMembers) => {}
-        // What was revoked before the replacement began has no certificate of the new authority.
-        None => trust
-            .revoked
-            .retain(|_, until| until.saturating_add(CLOCK_MARGIN_MS) >= *began),
-    }
-    Ok(Effect::Changed)
+    Effect::Changed
 }
-
-/// Maximum difference between the clocks of two leaders. Beyond one day, they reject each other's new certificates.
-const CLOCK_MARGIN_MS: u64 = 24 * 60 * 60 * 1000;
 
 #[cfg(test)]
 mod tests;

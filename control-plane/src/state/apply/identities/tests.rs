@@ -30,7 +30,10 @@ struct State(Model);
 
 impl State {
     fn new() -> Self {
-        Self(model(1, [], vec![]))
+        Self(Model {
+            format: THIRD,
+            ..model(1, [], vec![])
+        })
     }
 
     fn apply(&mut self, command: Command) -> Result<Reply, Refusal> {
@@ -211,29 +214,25 @@ fn a_removed_member_is_revoked_unless_another_one_has_its_name() {
 }
 
 #[test]
-fn a_new_authority_clears_only_the_revocations_from_before_it() {
+fn a_copy_that_keeps_its_key_is_noticed() {
     let mut state = State::new();
-    let set = |state: &mut State, names: &[&str], step, at| {
-        let authorities = names.iter().map(ToString::to_string).collect();
-        let origin = origin("admin", at);
-        state
-            .apply(Command::SetAuthorities {
-                authorities,
-                step,
-                origin,
-            })
-            .unwrap();
-    };
-    state.revoke("user/before", DAY).unwrap();
-    set(&mut state, &["old", "new"], RotationStep::Trust, 3 * DAY);
-    set(&mut state, &["old", "new"], RotationStep::Renew, 3 * DAY);
-    state.revoke("user/during", 4 * DAY).unwrap();
-    set(&mut state, &["old", "new"], RotationStep::RenewMembers, 9 * DAY);
-    assert_eq!(state.revoked().len(), 2);
-    set(&mut state, &["new"], RotationStep::Trust, 9 * DAY);
-    assert_eq!(state.revoked(), ["user/during"]);
+    let owner = certificate("agent/a", "k0");
+    state.renew(&owner, "k0").unwrap();
+    assert!(state.renew(&owner, "k1").is_err());
+}
+
+#[test]
+fn a_restore_keeps_the_revocations_and_forgets_authorities_and_members() {
+    let mut state = State::new();
+    state.revoke("user/ann", 5).unwrap();
+    state
+        .log(&certificate("control-plane/lost", "k"), None, Some(3))
+        .unwrap();
+    set_authorities(&mut state.0, vec!["old".into()], RotationStep::Trust);
     state.0.prepare_restored(100, 0);
-    assert_eq!((state.revoked().len(), state.0.trust.authorities.len()), (1, 0));
+    state.revoke("control-plane/lost", 9).unwrap();
+    assert_eq!(state.revoked(), ["control-plane/lost", "user/ann"]);
+    assert!(state.0.trust.authorities.is_empty());
 }
 
 #[test]
@@ -241,7 +240,11 @@ fn the_revocations_of_a_former_history_are_adopted() {
     let mut former = State::new();
     former.revoke("user/ann", 10).unwrap();
     former.revoke("user/bob", u64::MAX).unwrap();
+    former.revoke("control-plane/running", 10).unwrap();
     let mut state = State::new();
+    state
+        .log(&certificate("control-plane/running", "k"), None, Some(1))
+        .unwrap();
     for command in commands_to_adopt(&state.0, &former.0.topology(), 0, &origin("admin", 50)) {
         state.apply(command).unwrap();
     }
