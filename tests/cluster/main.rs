@@ -28,6 +28,7 @@ mod metrics;
 mod retries;
 mod revocation;
 mod rollout;
+mod scopes;
 mod secrets;
 mod security;
 #[path = "../skips/skip.rs"]

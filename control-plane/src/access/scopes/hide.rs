@@ -77,3 +77,104 @@ fn audited_pipeline(action: &str) -> Option<&str> {
         _ => None,
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use mosec_types::PipelineName;
+
+    use super::*;
+    use crate::fixtures::{api_key, deploy, node_id, pipeline, stage};
+    use crate::state::{Command, Origin};
+
+    fn record(command: &Command) -> proto::AuditRecord {
+        proto::AuditRecord {
+            action: command.audit_action().unwrap().1,
+            ..Default::default()
+        }
+    }
+
+    fn changes_of(name: &str) -> Vec<Command> {
+        let spec = pipeline(name, vec![stage("A", 1)]);
+        let (pipeline, origin) = (|| PipelineName::new(name).unwrap(), Origin::default);
+        vec![
+            deploy(&spec, 1),
+            Command::Rollback {
+                pipeline: pipeline(),
+                to: None,
+                healthy_deadline_ms: 1,
+                origin: origin(),
+                skip_canary: true,
+                is_limited: false,
+            },
+            Command::Restart {
+                pipeline: pipeline(),
+                healthy_deadline_ms: 1,
+                origin: origin(),
+                is_limited: false,
+            },
+            Command::Promote {
+                pipeline: pipeline(),
+                revision: None,
+                origin: origin(),
+            },
+            Command::Abort {
+                pipeline: pipeline(),
+                revision: None,
+                origin: origin(),
+            },
+            Command::Scale {
+                pipeline: pipeline(),
+                replicas: [("key".into(), 2)].into(),
+                origin: origin(),
+            },
+            Command::SetTraffic {
+                pipeline: pipeline(),
+                revision: None,
+                weight: 5,
+                origin: origin(),
+            },
+            Command::Delete {
+                pipeline: pipeline(),
+                origin: origin(),
+            },
+        ]
+    }
+
+    #[test]
+    fn the_audit_trail_keeps_the_changes_of_own_pipelines() {
+        // These names are also words of other records.
+        let scope = "key,the,node".parse().unwrap();
+        let others = [
+            Command::DeleteKey {
+                name: "key".parse().unwrap(),
+                origin: Origin::default(),
+            },
+            Command::RemoveNode {
+                node: node_id("key"),
+                origin: Origin::default(),
+            },
+        ];
+        let own: Vec<_> = changes_of("key").iter().map(record).collect();
+        let mut all = own.clone();
+        all.extend(changes_of("other").iter().chain(&others).map(record));
+        for (limit, expected) in [(0, &own[..]), (2, &own[own.len() - 2..]), (99, &own[..])] {
+            let mut records = all.clone();
+            in_audit(&scope, limit, &mut records);
+            assert_eq!(records, expected);
+        }
+    }
+
+    #[test]
+    fn keys_that_open_other_pipelines_are_hidden() {
+        let record = |pipelines: Option<&str>| proto::KeyRecord {
+            key: Some(proto::ApiKey {
+                pipelines: pipelines.map(Into::into),
+                ..(&api_key("app", 1)).into()
+            }),
+            ..Default::default()
+        };
+        let mut records = Vec::from([None, Some("t*"), Some("team-a,other"), Some("team-a")].map(record));
+        in_keys(&"team-*".parse().unwrap(), &mut records);
+        assert_eq!(records, [record(Some("team-a"))]);
+    }
+}

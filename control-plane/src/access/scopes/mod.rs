@@ -94,3 +94,59 @@ fn find_rule(call: &str) -> Option<Rule> {
     let row = CALLS.iter().find(|(name, _)| *name == call);
     row.map(|(_, rule)| *rule)
 }
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+    use std::time::SystemTime;
+
+    use mosec_wire::control::METHOD_PATHS;
+    use mosec_wire::tls::Role;
+
+    use super::*;
+    use crate::access::table;
+
+    fn deployer(scope: Option<&str>) -> Caller {
+        Caller::for_test(Role::Deployer, scope)
+    }
+
+    #[test]
+    fn each_call_of_deployers_has_one_rule() {
+        let is_allowed = |path: &&&str| table::check(&deployer(None), path, SystemTime::UNIX_EPOCH).is_ok();
+        let allowed = METHOD_PATHS.iter().filter(is_allowed);
+        let allowed: BTreeSet<_> = allowed.map(|path| call_name(path)).collect();
+        let listed: BTreeSet<_> = CALLS.iter().map(|(call, _)| *call).collect();
+        assert_eq!(
+            listed, allowed,
+            "decide what a limited deployer may do with each call"
+        );
+        assert_eq!(listed.len(), CALLS.len(), "a call has two rows");
+    }
+
+    #[test]
+    fn calls_without_a_rule_are_rejected() {
+        for path in ["/s/WatchTopology", "/s/Later"] {
+            assert!(check_call(&deployer(None), path).is_ok());
+            let error = check_call(&deployer(Some("chat")), path).unwrap_err();
+            assert_eq!(error.code(), Code::PermissionDenied);
+        }
+        assert!(check_call(&deployer(Some("chat")), "/s/Deploy").is_ok());
+    }
+
+    #[test]
+    fn only_names_in_the_scope_are_accepted() {
+        let scope = "chat,team-*".parse().unwrap();
+        for (name, expected) in [
+            ("chat", None),
+            ("team-a", None),
+            ("chat2", Some(Code::PermissionDenied)),
+            ("", Some(Code::InvalidArgument)),
+            ("*", Some(Code::InvalidArgument)),
+            ("team-*", Some(Code::InvalidArgument)),
+            ("team-a,other", Some(Code::InvalidArgument)),
+        ] {
+            let found = check_pipeline(&scope, name).err().map(|error| error.code());
+            assert_eq!(found, expected, "{name}");
+        }
+    }
+}

@@ -68,3 +68,70 @@ pub(crate) fn check(scope: &Scope, model: &Model, spec: &PipelineSpec) -> Result
     }
     Ok(())
 }
+
+#[cfg(test)]
+mod tests {
+    use mosec_types::StageSpec;
+    use mosec_types::spec::EngineSpec;
+    use mosec_types::topology::Phase;
+
+    use super::*;
+    use crate::fixtures::{model, pipeline, rollout, stage};
+
+    /// Returns a pipeline with one route. A `+` at its end stands for an engine.
+    fn spec(name: &str, route: &str) -> PipelineSpec {
+        let stage = match route.ends_with('+') {
+            true => StageSpec::with_engine("A", EngineSpec::new("serve {socket}")),
+            false => stage("A", 1),
+        };
+        let mut spec = pipeline(name, vec![stage]);
+        spec.routes[0].path = route.trim_end_matches('+').into();
+        spec
+    }
+
+    fn is_allowed(running: &[(&str, &str)], phase: &Phase, route: &str) -> bool {
+        let rollouts = (1..).zip(running);
+        let rollouts = rollouts
+            .map(|(number, (name, route))| rollout(number, &spec(name, route), phase.clone(), vec![]));
+        let model = model(9, [], rollouts.collect());
+        check(&"own*".parse().unwrap(), &model, &spec("own", route)).is_ok()
+    }
+
+    #[test]
+    fn routes_may_not_share_paths_with_other_pipelines() {
+        for (other, own, expected) in [
+            ("/v1", "/v1", false),
+            ("/v1+", "/v1/chat", false),
+            ("/v1+", "/v1/", false),
+            ("/v1/+", "/v1", false),
+            ("/v1+", "/v1/chat+", false),
+            ("/v1+", "/%761/chat", false),
+            ("/v1/embed", "/v1+", false),
+            ("/café", "/caf%C3%A9", false),
+            ("/caf%c3%a9", "/café", false),
+            ("/v1", "/metrics/+", false),
+            ("/v1", "/openapi/+", false),
+            ("/v1", "/v1/chat", true),
+            ("/v1+", "/v10", true),
+            ("/v1/chat+", "/v1", true),
+            ("/a/v1+", "/b/v1+", true),
+        ] {
+            for phase in [Phase::Starting, Phase::Canary, Phase::Serving] {
+                assert_eq!(
+                    is_allowed(&[("other", other)], &phase, own),
+                    expected,
+                    "{other} {own}"
+                );
+            }
+        }
+    }
+
+    #[test]
+    fn own_pipelines_and_current_routes_are_no_obstacle() {
+        assert!(is_allowed(&[("own2", "/v1+")], &Phase::Serving, "/v1/embed"));
+        let running = [("other", "/v1+"), ("own", "/v1/embed")];
+        for (route, expected) in [("/v1/embed", true), ("/v1/embed+", false), ("/v1/chat", false)] {
+            assert_eq!(is_allowed(&running, &Phase::Serving, route), expected, "{route}");
+        }
+    }
+}
