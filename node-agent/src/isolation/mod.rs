@@ -68,7 +68,6 @@ pub struct Isolation(Arc<Inner>);
 struct Inner {
     paths: Paths,
     agent_home: PathBuf,
-    secrets_dir: PathBuf,
     homes: Homes,
     temp_dirs: TempDirs,
 }
@@ -100,11 +99,7 @@ impl Isolation {
         })?;
         let temp_dirs =
             TempDirs::open(&data_dir).context("cannot create a temporary directory for pipelines")?;
-        // systemd separates several directories with colons.
-        let runtime_dir =
-            std::env::var_os("RUNTIME_DIRECTORY").and_then(|dirs| std::env::split_paths(&dirs).next());
-        let secrets_dir = runtime_dir.unwrap_or_else(|| temp_dirs.root().to_owned());
-        let own = [&data_dir, &homes_dir, &secrets_dir, temp_dirs.root()].map(Path::to_owned);
+        let own = [&data_dir, &homes_dir, temp_dirs.root()].map(Path::to_owned);
         let hidden = settings
             .hidden
             .into_iter()
@@ -125,16 +120,9 @@ impl Isolation {
         Ok(Some(Self(Arc::new(Inner {
             paths,
             agent_home,
-            secrets_dir,
             homes,
             temp_dirs,
         }))))
-    }
-
-    /// Returns the hidden directory for files with secrets. `/dev/shm` cannot be used, because all pipelines can read it.
-    /// To give a process its own subdirectory, pass that to [`Isolation::sandbox`].
-    pub fn secrets_dir(&self) -> &Path {
-        &self.0.secrets_dir
     }
 
     /// Returns a temporary directory of the agent. Pipelines can only use the subdirectories that their sandbox allows.

@@ -3,6 +3,7 @@
 All targets are files and processes that these tests create. Needs a kernel with Landlock.
 """
 
+import contextlib
 import ctypes
 import json
 import os
@@ -54,7 +55,7 @@ class Node:
         self.key = cluster.identity("agent") / "key.pem"
 
     def deploy(self, name, requirements=(), python=sys.executable, **settings):
-        stage = {"worker": "probe:Probe", "timeout": f"{WAIT_TIMEOUT}s", "env": {"TARGET": str(self.key)}} | settings
+        stage = {"worker": "probe:Probe", "timeout": f"{WAIT_TIMEOUT}s"} | settings
         stages = [
             stage | {"name": "batch"},
             stage | {"name": "each", "worker": "probe:AsyncProbe", "max_concurrency": 2},
@@ -97,15 +98,22 @@ def node(request, tmp_path_factory):
         (root / name).write_text(text)
     flags = [f"--data-dir={root}/data", f"--join-token=@{root}/token", f"--isolation={request.param}"]
     flags += [f"--worker-write={root}/output", f"--worker-hide={root}/private"]
-    with reserved_port() as port, Cluster(port) as cluster:
+    subprocess.run([COMMANDS / "mosectl", "secret", "keygen", root / "private/secrets.key"], check=True)
+    with contextlib.ExitStack() as stack:
         with pytest.MonkeyPatch.context() as patch:
+            patch.setenv("MOSEC_SECRETS_KEY", str(root / "private/secrets.key"))
+            cluster = stack.enter_context(Cluster(stack.enter_context(reserved_port())))
+            patch.setenv("XDG_RUNTIME_DIR", str(root))
             patch.setenv("HOME", str(root / "home"))
             patch.setenv("MOSEC_JOIN_TOKEN", "unused")
             cluster.start_agent(1, *flags)
         cluster.start_gateway(1)
         node = Node(cluster, root, request.param == "required")
         for name in ("victim", "intruder"):
-            node.deploy(name, ["./package"])
+            (root / "private/value").write_text(f"made-up-secret-of-{name}")
+            cluster.mosectl("secret", "set", name, "--from-file", root / "private/value")
+            env = {"TARGET": str(node.key), "VALUE": {"secret": name}, "FILE": {"secret_file": name}}
+            node.deploy(name, ["./package"], env=env)
         yield node
 
 
@@ -119,6 +127,7 @@ def victim(node):
         temp="os.environ['TMPDIR']",
         code="os.getcwd()",
         environment="sys.prefix",
+        secret="os.environ['FILE']",
         file="[Path(os.environ[name], 'own').touch() for name in ('HOME', 'TMPDIR')]",
         socket="[s.getsockname() for s in __import__('gc').get_objects() if type(s) is socket.socket"
         " and s.fileno() >= 0 and s.getsockopt(socket.SOL_SOCKET, socket.SO_ACCEPTCONN)][0]",
@@ -128,6 +137,7 @@ def victim(node):
 def test_worker_reaches_its_agent_and_another_pipeline_only_without_isolation(node, victim):
     root, key, agent = node.root, str(node.key), node.cluster.agents[1].pid
     topology = wait_until(lambda: next((root / "data").glob("topology-*"), None), "a saved topology")
+    saved_secrets = wait_until(lambda: next((root / "data").glob("secrets/*"), None), "saved secrets")
     caches = [path for path in (root / "data/package-caches").iterdir() if path.is_dir()]
     attempts = {
         "key": f"read({key!r})",
@@ -141,6 +151,8 @@ def test_worker_reaches_its_agent_and_another_pipeline_only_without_isolation(no
         "token": f"read('{root}/token')",
         "hidden by the operator": f"read('{root}/private/file')",
         "topology": f"read('{topology}')",
+        "saved secrets": f"read('{saved_secrets}')",
+        "other secret": f"read('{victim['secret']}')",
         "other home": f"read('{victim['home']}/own')",
         "other temporary file": f"read('{victim['temp']}/own')",
         "other code": f"read('{victim['code']}/probe.py')",
@@ -186,6 +198,7 @@ def test_worker_keeps_what_services_need(node):
     (node.root / "models/later/file").touch()
     results = node.evaluate(
         "intruder/batch",
+        secret="{os.environ['VALUE'], Path(os.environ['FILE']).read_text()} != {'made-up-secret-of-intruder'} or None",
         later=f"read('{node.root}/models/later/file')",
         output=f"create_in('{node.root}/output')",
         own="[create_in(path) for path in (os.environ['HOME'], os.environ['TMPDIR'], '.', sys.prefix)][0]",
