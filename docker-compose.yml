@@ -65,6 +65,9 @@ x-agent-env: &agent-env
   MOSEC_ISOLATION: ${MOSEC_ISOLATION:-auto}
   # Also covers a new token while it is being written.
   MOSEC_WORKER_HIDE: /run/mosec
+  # All pipelines share /tmp, for code that names it. Their own temporary directories are in /scratch.
+  MOSEC_WORKER_WRITE: /tmp
+  TMPDIR: /scratch
 
 x-agent: &agent
   <<: *image
@@ -86,8 +89,8 @@ x-agent: &agent
   shm_size: 1280m
   # Limits the memory of the agent, its workers and /dev/shm together.
   mem_limit: ${MOSEC_AGENT_MEMORY:-8g}
-  # Installers do not use /tmp: their downloads go to the data volume.
-  tmpfs: ["/tmp:exec,size=1g,mode=1777"]
+  # Installers use neither: their downloads go to the data volume.
+  tmpfs: ["/tmp:exec,size=1g,mode=1777", "/scratch:exec,size=1g,mode=1777"]
 
 services:
   # Creates the certificate authority, the secrets key and the files for each member's first start. Keeps those that exist.

@@ -57,7 +57,9 @@ add_service() {
     install -d -m 700 "$identity"
     chown -R "$user:" "$identity"
     chown "root:$user" "/etc/mosec/$1.env"
-    chmod 640 "/etc/mosec/$1.env"
+    # An agent's file may contain a join token, and workers have its group. Only systemd needs to read it.
+    if [ "$1" = node-agent ]; then mode=600; else mode=640; fi
+    chmod "$mode" "/etc/mosec/$1.env"
     install -m 644 "$here/$user.service" /etc/systemd/system/
     units="$units $user.service"
 }
@@ -77,8 +79,6 @@ if [ -f /etc/mosec/control-plane.env ] && [ -f /etc/mosec/secrets.key ]; then
     chmod 600 /etc/mosec/secrets.key
 fi
 if [ -f /etc/mosec/node-agent.env ]; then
-    # The file may contain a join token, and workers have the agent's group. Only systemd needs to read it.
-    chmod 600 /etc/mosec/node-agent.env
     # Some distributions allow only these groups to use GPUs.
     for group in video render; do
         if getent group "$group" >/dev/null; then usermod --append --groups "$group" mosec-node-agent; fi

@@ -116,6 +116,9 @@ impl Agent {
 
     /// Returns the arena for the workers of a pool. With isolation, the first pool of a pipeline creates it.
     pub(crate) fn arena_of(&self, pool: &Pool) -> Result<Arena, SegmentError> {
+        // Otherwise, two pools that start together could each create one.
+        static CREATING: parking_lot::Mutex<()> = parking_lot::Mutex::new(());
+        let _creating = CREATING.lock();
         let of_pipeline = || {
             let pools = self.pools.read();
             let mut pools = pools.values().filter(|other| other.spec.name == pool.spec.name);

@@ -110,8 +110,9 @@ def test_worker_cannot_read_the_key_or_the_token_of_its_agent(host: Host, tmp_pa
     (tmp_path / "pipeline.yaml").write_text(json.dumps(manifest | {"stages": stages, "routes": routes}))
     host.mosectl("deploy", str(tmp_path))
     denied = ["/etc/mosec/identity/key.pem", "/run/mosec/token", "/var/lib/mosec/lock", "/proc/1/environ"]
-    body = json.dumps({path: f"read({path!r})" for path in denied} | {"home": "create_in(Path.home())"}).encode()
-    expected = dict.fromkeys(denied, "EACCES") | {"home": None}
+    allowed = {"home": "create_in(Path.home())", "tmp": "create_in(Path('/tmp'))"}
+    body = json.dumps({path: f"read({path!r})" for path in denied} | allowed).encode()
+    expected = dict.fromkeys(denied, "EACCES") | dict.fromkeys(allowed)
 
     def is_confined() -> bool:
         # The gateway may not know the route yet.

@@ -327,10 +327,12 @@ async fn a_certificate_is_only_renewed_if_a_majority_records_the_renewal() {
     let token = create_token(&cluster, &cluster.client(&[1, 2, 3]), token_spec(Role::Agent)).await;
     let dir = tempfile::tempdir().unwrap();
     let identity = join(&cluster, &[3], dir.path(), &token, Some("a")).await.unwrap();
+    // Only the request for the same key may be repeated.
+    let key = PendingKey::generate().unwrap();
     let renew = async |cluster: &Cluster| {
         let request = proto::RenewRequest {
             certificate: None,
-            signing_request: PendingKey::generate().unwrap().request().unwrap(),
+            signing_request: key.request().unwrap(),
             peer: String::new(),
         };
         cluster.service(3, Some(&identity)).renew(request).await

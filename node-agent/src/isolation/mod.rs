@@ -32,7 +32,7 @@ const HOMES: &str = "mosec-pipelines";
 /// Directories in which distributions store core dumps, which contain the memory of workers.
 const CORE_DUMPS: [&str; 3] = ["/var/crash", "/var/lib/apport", "/var/lib/systemd/coredump"];
 /// Entries of the agent's home that stay readable if it is also the data directory, as in the images.
-const HOME_ENTRIES: [&str; 5] = [".cache", ".config", ".local", ".netrc", ".pip"];
+const HOME_ENTRIES: [&str; 6] = [".cache", ".config", ".gitconfig", ".local", ".netrc", ".pip"];
 /// Variable with the id of the only process from which a worker accepts connections.
 const AGENT_VARIABLE: &str = "MOSEC_WORKER_AGENT_PID";
 /// Explains the limits of an isolated process.

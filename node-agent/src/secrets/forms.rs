@@ -10,6 +10,8 @@ use serde_json::Value;
 
 /// Shorter texts are not masked. Lines such as `{` would make logs unreadable, and their masks would reveal them.
 pub(super) const MIN_BYTES: usize = 6;
+/// Longer texts are masked in fewer forms, because the mask needs memory for each byte of each form.
+const MAX_BYTES_FOR_ALL_FORMS: usize = 2048;
 /// Minimum length of a user name in a URL that counts as a token, although the URL has a password too.
 const MIN_TOKEN_BYTES: usize = 16;
 /// Length of the lines that the program `base64` and `base64.encodebytes` write.
@@ -38,7 +40,8 @@ pub(super) fn forms_of(value: &[u8]) -> BTreeSet<Vec<u8>> {
 
 /// Adds a value, its lines and the credentials in them, because programs print these separately.
 fn add_parts(value: &[u8], parts: &mut BTreeSet<Vec<u8>>) {
-    let lines = value.split(|byte| matches!(byte, b'\n' | b'\r'));
+    let is_large_binary = value.len() > MAX_BYTES_FOR_ALL_FORMS && str::from_utf8(value).is_err();
+    let lines = value.split(|byte| !is_large_binary && matches!(byte, b'\n' | b'\r'));
     parts.extend(lines.chain([value]).map(|part| part.trim_ascii().to_vec()));
     let text = String::from_utf8_lossy(value);
     for credential in url_credentials(&text).chain(text.lines().flat_map(labelled_words)) {
@@ -89,6 +92,11 @@ fn is_label(word: &str) -> bool {
 }
 
 fn encodings(part: Vec<u8>) -> Vec<Vec<u8>> {
+    if part.len() > MAX_BYTES_FOR_ALL_FORMS {
+        let in_json = str::from_utf8(&part).map(json_forms).into_iter().flatten();
+        let texts: Vec<_> = base64_forms(&part).into_iter().chain(in_json).collect();
+        return texts.into_iter().map(String::into_bytes).chain([part]).collect();
+    }
     let in_url = percent_encode(&part, RESERVED).to_string();
     let mut texts = vec![
         in_url.replace("%20", "+"),

@@ -40,7 +40,7 @@ struct Inner {
 /// The secrets that one stage uses. Their values never change during the life of its revision.
 #[derive(Clone)]
 struct Need {
-    /// Includes the history of the cluster, because another one may use the same revision number.
+    /// Stays the same after a restore or a new history, whose members may lack the values. Both keep revision numbers unique.
     id: String,
     stage: StageKey,
     uses: BTreeMap<String, SecretUse>,
@@ -48,10 +48,9 @@ struct Need {
 
 impl Need {
     /// Returns `None` if the stage has no secrets.
-    fn of(topology: &Topology, spec: &PipelineSpec, stage: StageKey) -> Option<Self> {
+    fn of(spec: &PipelineSpec, stage: StageKey) -> Option<Self> {
         let uses = Some(&spec.stage(stage.stage)?.secrets).filter(|uses| !uses.is_empty())?;
-        let history = topology.history.as_ref().map(|history| history.id);
-        let text = serde_json::json!([history, spec.name, stage.revision, stage.stage, uses]).to_string();
+        let text = serde_json::json!([spec.name, stage.revision, stage.stage, uses]).to_string();
         Some(Self {
             id: mosec_bundle::id_of(text.as_bytes()).to_string(),
             stage,
@@ -65,7 +64,7 @@ impl Need {
         for deployment in &topology.deployments {
             let here = deployment.placements.iter().filter(|place| place.node == *node);
             let (stages, revision) = (here.map(|place| place.stage), deployment.revision);
-            let need = |stage| Self::of(topology, &deployment.spec, StageKey { revision, stage });
+            let need = |stage| Self::of(&deployment.spec, StageKey { revision, stage });
             needs.extend(BTreeSet::from_iter(stages).into_iter().filter_map(need));
         }
         needs
@@ -87,11 +86,10 @@ impl SecretStore {
     /// Returns the secrets of a stage from memory, from disk, or else from their source.
     pub(crate) async fn get(
         &self,
-        topology: &Topology,
         spec: &PipelineSpec,
         stage: StageKey,
     ) -> Result<StageSecrets, SecretError> {
-        match Need::of(topology, spec, stage) {
+        match Need::of(spec, stage) {
             Some(need) => self.load(need).await,
             None => Ok(StageSecrets::default()),
         }

@@ -185,7 +185,7 @@ fn open_store(dir: &Path, value: Option<&'static str>) -> SecretStore {
 }
 
 #[tokio::test]
-async fn values_survive_a_restart_within_their_history_and_until_they_are_unused() {
+async fn values_survive_a_restart_and_a_new_history_until_they_are_unused() {
     let dir = tempfile::tempdir().unwrap();
     let node = topology(1).deployments[0].placements[0].node.clone();
     // Without a sender, the task ends after this topology.
@@ -197,18 +197,14 @@ async fn values_survive_a_restart_within_their_history_and_until_they_are_unused
         let deployment = &topology.deployments[0];
         let (revision, stage) = (deployment.revision, StageIndex(0));
         let store = open_store(dir.path(), None);
-        let secrets = store
-            .get(&topology, &deployment.spec, StageKey { revision, stage })
-            .await;
+        let secrets = store.get(&deployment.spec, StageKey { revision, stage }).await;
         secrets.ok().map(|secrets| secrets.values())
     };
     sync(Some(VALUE), topology(1)).await;
     sync(None, Topology::default()).await;
     assert_eq!(get_offline(topology(1)).await, Some(values(VALUE)));
-    assert_eq!(get_offline(topology(2)).await, None);
-    sync(Some("restored"), topology(2)).await;
-    assert_eq!(get_offline(topology(2)).await, Some(values("restored")));
-    assert_eq!(get_offline(topology(1)).await, None);
+    sync(None, topology(2)).await;
+    assert_eq!(get_offline(topology(2)).await, Some(values(VALUE)));
     let mut moved = topology(2);
     moved.deployments[0].placements[0].node = "other".parse().unwrap();
     sync(Some(VALUE), moved).await;

@@ -28,9 +28,7 @@ impl Replica {
         loop {
             let attempt = async {
                 tokio::time::sleep(pause).await;
-                store
-                    .get(&self.topology(), &self.pool.spec, self.pool.stage)
-                    .await
+                store.get(&self.pool.spec, self.pool.stage).await
             };
             let reason = match report
                 .during_with_line(attempt, || StartPhase::Waiting, &line)

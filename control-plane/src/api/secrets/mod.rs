@@ -89,9 +89,7 @@ fn to_record(api: &Api, model: &Model, name: &SecretName, secret: &Secret) -> Op
         set_by: secret.origin.by.clone(),
         set_at_unix_ms: secret.origin.at_unix_ms,
         used_by: pipelines(&|_| true),
-        outdated: pipelines(&|user| {
-            user.phase.needs_replicas() && secret.value_for(user.revision) != secret.newest()
-        }),
+        outdated: pipelines(&|user| user.phase.needs_replicas() && user.revision.0 < version),
         key: newest.key.clone(),
         is_readable: api.keyring.open(name, newest).is_some(),
     })

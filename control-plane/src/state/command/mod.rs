@@ -448,8 +448,9 @@ impl Command {
         }
         // The limit only concerns secrets, which earlier formats do not have.
         match &mut self {
-            Self::Deploy { spec, is_limited, .. } if spec.secret_names().is_empty() => *is_limited = false,
-            Self::Rollback { is_limited, .. } if current < THIRD => *is_limited = false,
+            Self::Deploy { is_limited, .. } | Self::Rollback { is_limited, .. } if current < THIRD => {
+                *is_limited = false
+            }
             // The certificate is recorded when it is first used in a later format.
             Self::UseToken { usage, .. } if current < THIRD => usage.issuer = None,
             _ => {}

@@ -93,7 +93,20 @@ pub(crate) fn check_secrets(model: &Model, spec: &PipelineSpec, is_limited: bool
         };
         return Err(problem.of(name));
     }
-    Ok(())
+    // Revisions of one pipeline share their files on nodes, so a new one can reach the secrets of those that run.
+    let running = model
+        .rollouts_of(&spec.name)
+        .filter(|rollout| is_limited && rollout.deployment.phase.needs_replicas());
+    let mut names = running.flat_map(|rollout| rollout.deployment.spec.secret_names());
+    match names.find(|name| {
+        model
+            .secrets
+            .get(name)
+            .is_some_and(|secret| secret.scope.is_none())
+    }) {
+        Some(name) => Err(SecretProblem::NoScope(spec.name.clone()).of(name)),
+        None => Ok(()),
+    }
 }
 
 /// Removes the older values that no revision uses.

@@ -198,6 +198,10 @@ fn a_limited_deployer_only_reaches_the_secrets_of_its_pipelines() {
     log.accept(set_value("open"));
     log.serve(deploy(&user("p"), 1));
     log.refuse(restart(true), SecretProblem::NoScope("p".parse().unwrap()));
+    // A revision without the secret could leave code for the one that has it.
+    let without_secret = pipeline("p", vec![stage("A", 1)]);
+    assert!(check_secrets(&log.model, &without_secret, true).is_err());
+    assert!(check_secrets(&log.model, &without_secret, false).is_ok());
     for wider in [ScopeChange::Remove, ScopeChange::Set(scope("p,q"))] {
         log.accept(set_with(change("shared", wider.clone(), None)));
         for command in [limited(ScopeChange::Set(scope("p"))), delete_as(Some("p*"))] {
