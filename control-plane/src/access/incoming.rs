@@ -47,7 +47,7 @@ enum Transport {
     Tls(Box<LimitedStream<TlsStream<TcpStream>>>),
 }
 
-/// What all TLS handshakes need.
+/// The settings and limits that all TLS handshakes share.
 #[derive(Clone)]
 struct Tls {
     acceptor: TlsAcceptor,

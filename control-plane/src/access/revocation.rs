@@ -16,7 +16,7 @@ use crate::state::Model;
 /// created. The member that forwards a call may not know the latest revocations.
 const CALLER_KEY: &str = "mosec-caller";
 
-/// What a member knows about the certificates that its cluster accepts.
+/// A member's view of the certificates that its cluster accepts.
 #[derive(Clone)]
 pub(crate) struct Revocations {
     /// `None` if connections use plain text.

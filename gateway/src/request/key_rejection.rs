@@ -42,7 +42,7 @@ fn to_response(rejection: Rejection, format: ErrorFormat) -> HttpResponse {
         }
         Rejection::Expired => Some("the API key has expired".into()),
         Rejection::Unknown => None,
-        // The client is not told the names of pipelines.
+        // The response does not reveal the names of pipelines.
         Rejection::Scope => {
             Some("the API key is limited to other pipelines: use a key for this route".into())
         }

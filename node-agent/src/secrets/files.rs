@@ -45,7 +45,7 @@ fn is_writable(dir: &Path) -> bool {
 impl FilesRoot {
     /// Chooses a place, if possible in memory.
     ///
-    /// `hidden`: a directory that isolated workers cannot read. It replaces `/dev/shm`, where they can read everything.
+    /// `hidden`: a directory that isolated workers cannot read. It replaces `/dev/shm`, which all of them can read.
     pub(crate) fn choose(hidden: Option<&Path>) -> Self {
         let shared = || Some(PathBuf::from(SHARED_MEMORY)).filter(|dir| is_writable(dir));
         let parent = runtime_dir().or(hidden.map(Path::to_owned)).or_else(shared);

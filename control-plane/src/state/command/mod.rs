@@ -76,7 +76,7 @@ pub enum Command {
         healthy_deadline_ms: u64,
         #[serde(default)]
         origin: Origin,
-        /// Whether the user is a limited deployer, who may only use secrets that have a scope.
+        /// Whether the user is a limited deployer. Such users may only use secrets that have a scope.
         #[serde(default, skip_serializing_if = "is_false")]
         is_limited: bool,
     },

@@ -20,7 +20,7 @@ impl Certificate {
     }
 }
 
-/// What the cluster knows about the agent, in the model or in a read.
+/// The record of the agent, in the model or in a read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
 pub struct Identity {
     pub newest: Option<Certificate>,

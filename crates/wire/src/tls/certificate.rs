@@ -39,7 +39,7 @@ impl Lineage {
     }
 }
 
-/// What a certificate authority states about the owner of a certificate.
+/// The statements of a certificate authority about the owner of a certificate.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Claims {
     pub peer: PeerIdentity,

@@ -28,7 +28,7 @@ pub(crate) struct Args {
     /// Finish even if this locks out users and processes that have not renewed their certificates.
     #[arg(long, conflicts_with = "dir")]
     force: bool,
-    /// Time limit. The command continues where it stopped if you run it again.
+    /// Time limit. To continue afterwards, run the command again.
     #[arg(long, default_value = "2m", value_parser = parse_timeout)]
     timeout: Duration,
     #[command(flatten)]

@@ -8,7 +8,7 @@ use mosec_types::text::list_some;
 pub(super) enum Goal {
     /// All running gateways and agents have certificates of the new authority.
     Renewed,
-    /// The old authority is dropped. With `force`, this locks out those who have not renewed.
+    /// The old authority is dropped. With `force`, this locks out identities that have not renewed.
     Finished { force: bool },
 }
 
@@ -52,7 +52,7 @@ pub(super) fn next(step: RotationStep, goal: Goal, processes: &[Process], not_re
             [] => Next::Enter(RotationStep::RenewMembers),
             names => Next::Reject(format!(
                 "{} would be locked out: users run `mosectl login --renew`, and processes renew when they start. Revoke \
-                 those that are gone, or add --force",
+                 those that will not return, or add --force",
                 list_some(names)
             )),
         }),

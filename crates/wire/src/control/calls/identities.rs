@@ -48,7 +48,7 @@ impl ControlClient {
         self.call(request).await
     }
 
-    /// Tells the leader which authorities this process trusts, and which one has signed its certificate.
+    /// Reports which authorities this process trusts, and which one has signed its certificate.
     pub(crate) async fn report_authorities(&self, identity: &Identity) -> Result<(), ControlError> {
         let trusted = identity.authorities().fingerprints().iter();
         let issuer = identity.certificate().issuer;
