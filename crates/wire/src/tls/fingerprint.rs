@@ -1,20 +1,14 @@
-//! Verifies a server by the fingerprint of its CA. New clients use this, because they have no CA certificate yet.
+//! The fingerprint of a certificate authority.
 
 use std::fmt;
 use std::str::FromStr;
-use std::sync::Arc;
 
 use hex::FromHex as _;
 use ring::digest;
-use rustls::client::WebPkiServerVerifier;
-use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::crypto::CryptoProvider;
-use rustls::{DigitallySignedStruct, Error, RootCertStore, SignatureScheme};
-use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
+use rustls_pki_types::CertificateDer;
 
 use super::TlsError;
 use super::identity::parse_certificates;
-use super::verify::verify_signatures;
 
 /// SHA-256 hash of a CA certificate.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -55,37 +49,4 @@ impl FromStr for Fingerprint {
             .map(Self)
             .ok_or_else(|| TlsError::invalid("fingerprint", "expected 64 hexadecimal digits"))
     }
-}
-
-/// Accepts servers that present a CA certificate with this fingerprint and a certificate issued by that CA.
-#[derive(Debug)]
-pub(super) struct FingerprintVerifier {
-    pub(super) fingerprint: Fingerprint,
-    pub(super) provider: Arc<CryptoProvider>,
-}
-
-impl ServerCertVerifier for FingerprintVerifier {
-    fn verify_server_cert(
-        &self,
-        end_entity: &CertificateDer<'_>,
-        intermediates: &[CertificateDer<'_>],
-        server_name: &ServerName<'_>,
-        ocsp_response: &[u8],
-        now: UnixTime,
-    ) -> Result<ServerCertVerified, Error> {
-        let ca = intermediates
-            .iter()
-            .find(|certificate| Fingerprint::of_certificate(certificate) == self.fingerprint)
-            .ok_or_else(|| {
-                Error::General("the server's certificate authority does not match the token".into())
-            })?;
-        let mut roots = RootCertStore::empty();
-        roots.add(ca.clone().into_owned())?;
-        let verifier = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), self.provider.clone())
-            .build()
-            .map_err(|error| Error::General(error.to_string()))?;
-        verifier.verify_server_cert(end_entity, &[], server_name, ocsp_response, now)
-    }
-
-    verify_signatures!();
 }

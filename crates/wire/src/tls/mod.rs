@@ -11,20 +11,13 @@
 //! The crypto provider is always passed explicitly, so this module neither needs nor sets a default for the process.
 
 mod api_key;
-mod authorities;
 mod ca;
 mod certificate;
-mod config;
 mod files;
 mod fingerprint;
+mod handshake;
 mod identity;
-mod limited_stream;
-mod live;
-mod peer;
-mod pending_key;
 mod token;
-mod validity;
-mod verify;
 
 use std::io;
 use std::path::PathBuf;
@@ -32,19 +25,19 @@ use std::path::PathBuf;
 use mosec_types::id::InvalidName;
 
 pub use api_key::{API_KEY_PREFIX, generate_api_key, hash_api_key};
-pub use authorities::Authorities;
 pub use ca::{ClusterCa, LEAF_LIFETIME, SigningRequest};
+pub use certificate::peer::{PeerIdentity, Role, UnknownRole};
+pub use certificate::validity::{Renewal, Validity, to_unix_ms};
 pub use certificate::{Certificate, Claims, Lineage};
-pub use config::{client_config, joining_config, server_config, server_config_with_optional_client_auth};
 pub use files::load_or_create_secret;
 pub use fingerprint::Fingerprint;
+pub use handshake::limited_stream::LimitedStream;
+pub use handshake::{client_config, joining_config, server_config, server_config_with_optional_client_auth};
 pub use identity::Identity;
-pub use limited_stream::LimitedStream;
-pub use live::{Distrust, IdentityChanges, LiveIdentity};
-pub use peer::{PeerIdentity, Role, UnknownRole};
-pub use pending_key::PendingKey;
+pub use identity::authorities::Authorities;
+pub use identity::live::{Distrust, IdentityChanges, LiveIdentity};
+pub use identity::pending_key::PendingKey;
 pub use token::{JoinToken, hash_secret};
-pub use validity::{Renewal, Validity, to_unix_ms};
 
 /// Error when creating, reading or writing certificates and keys.
 #[derive(Debug, thiserror::Error)]

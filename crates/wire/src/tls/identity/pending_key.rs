@@ -4,8 +4,8 @@ use std::path::Path;
 
 use rcgen::{CertificateParams, KeyPair};
 
-use super::identity::{KEY_FILE, NEXT_KEY_FILE};
-use super::{Identity, TlsError, files};
+use crate::tls::identity::{KEY_FILE, NEXT_KEY_FILE};
+use crate::tls::{Identity, TlsError, files};
 
 /// A private key that has no certificate yet. It is never sent to other processes.
 pub struct PendingKey(KeyPair);

@@ -5,7 +5,7 @@ use std::time::{Duration, SystemTime};
 use rustls_pki_types::CertificateDer;
 use x509_parser::prelude::{FromDer as _, X509Certificate};
 
-use super::TlsError;
+use crate::tls::TlsError;
 
 /// Certificates become valid some time before they are issued, so that hosts whose clocks are behind accept them. That
 /// time is the certificate's lifetime divided by this number.

@@ -6,7 +6,7 @@ use std::str::FromStr;
 use mosec_types::{NodeId, Scope};
 use rustls_pki_types::{CertificateDer, ServerName};
 
-use super::TlsError;
+use crate::tls::TlsError;
 
 /// Role of a process or user. It determines their permissions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -133,12 +133,12 @@ impl PeerIdentity {
     }
 }
 
-pub(super) const SCHEME: &str = "mosec://";
+pub(in crate::tls) const SCHEME: &str = "mosec://";
 /// Precedes the scope in the URI of an owner.
-pub(super) const SCOPE_PREFIX: &str = "?pipelines=";
+pub(in crate::tls) const SCOPE_PREFIX: &str = "?pipelines=";
 
 /// Returns the owner of a certificate and its scope.
-pub(super) fn read_owner(
+pub(in crate::tls) fn read_owner(
     certificate: &webpki::EndEntityCert<'_>,
 ) -> Result<(PeerIdentity, Option<Scope>), TlsError> {
     // A certificate with two such URIs would be ambiguous.

@@ -7,8 +7,8 @@ use rustls::RootCertStore;
 use rustls_pki_types::{CertificateDer, UnixTime};
 use webpki::{EndEntityCert, KeyUsage};
 
-use super::identity::parse_certificates;
-use super::{Certificate, Fingerprint, TlsError, Validity, config};
+use crate::tls::identity::parse_certificates;
+use crate::tls::{Certificate, Fingerprint, TlsError, Validity, handshake};
 
 /// First line of a `ca.pem` with an old and a new authority. Parsers of PEM ignore it.
 const ROTATION_REMARK: &str = "# The second certificate authority replaces the first one.\n";
@@ -84,7 +84,7 @@ impl Authorities {
         let validity = Validity::from_certificate(der)?;
         let time = SystemTime::now().min(validity.not_after).max(validity.not_before);
         let time = UnixTime::since_unix_epoch(time.duration_since(UNIX_EPOCH).unwrap_or_default());
-        let algorithms = config::provider().signature_verification_algorithms.all;
+        let algorithms = handshake::provider().signature_verification_algorithms.all;
         // The identifier of the issuer in a certificate proves nothing, so the signature decides.
         let has_signed = |root| {
             let (roots, usage) = (std::slice::from_ref(root), KeyUsage::client_auth());
@@ -95,11 +95,11 @@ impl Authorities {
         Certificate::parse(der, position.map(|position| self.fingerprints[position]))
     }
 
-    pub(super) fn certificates(&self) -> &[CertificateDer<'static>] {
+    pub(in crate::tls) fn certificates(&self) -> &[CertificateDer<'static>] {
         &self.certificates
     }
 
-    pub(super) fn roots(&self) -> Arc<RootCertStore> {
+    pub(in crate::tls) fn roots(&self) -> Arc<RootCertStore> {
         self.roots.clone()
     }
 }

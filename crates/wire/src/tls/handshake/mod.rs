@@ -3,6 +3,9 @@
 //! Resumption would skip the verification of certificates. It would also save little time, because
 //! connections are long-lived.
 
+pub(super) mod limited_stream;
+mod verify;
+
 use std::sync::Arc;
 
 use rustls::client::Resumption;
@@ -11,10 +14,9 @@ use rustls::server::ResolvesServerCert;
 use rustls::version::TLS13;
 use rustls::{CipherSuite, ClientConfig, ServerConfig};
 
-use super::fingerprint::FingerprintVerifier;
-use super::live::WithCaCertificate;
-use super::verify::{ClientVerifier, ServerVerifier};
-use super::{Fingerprint, LiveIdentity, Role, TlsError};
+use self::verify::{ClientVerifier, FingerprintVerifier, ServerVerifier};
+use crate::tls::identity::live::WithCaCertificate;
+use crate::tls::{Fingerprint, LiveIdentity, Role, TlsError};
 
 /// Returns a configuration for servers. Clients need a certificate of the same CA with one of the roles in `allowed`.
 pub fn server_config(
@@ -104,7 +106,7 @@ pub fn joining_config(fingerprint: Fingerprint, alpn: &[u8]) -> Result<ClientCon
     deprecated,
     reason = "ring has no post-quantum key exchange, but only needs a C compiler to build"
 )]
-pub(super) fn provider() -> Arc<CryptoProvider> {
+pub(in crate::tls) fn provider() -> Arc<CryptoProvider> {
     let mut provider = rustls::crypto::ring::default_provider();
     // Encryption is the largest cost of a link, and AES-128 needs 10 rounds instead of 14. The keys of the handshake have
     // no more than 128 bits of strength either. Servers follow the order of the client.

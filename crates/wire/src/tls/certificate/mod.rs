@@ -1,4 +1,7 @@
-//! The content of a certificate.
+//! The content of a certificate: its owner, lineage and validity.
+
+pub(super) mod peer;
+pub(super) mod validity;
 
 use std::fmt;
 
@@ -6,7 +9,7 @@ use mosec_types::Scope;
 use ring::digest;
 use rustls_pki_types::CertificateDer;
 
-use super::{Fingerprint, PeerIdentity, TlsError, Validity, peer};
+use crate::tls::{Fingerprint, PeerIdentity, TlsError, Validity};
 
 /// Beginning of the URI with the lineage. Earlier releases ignore this URI.
 const LINEAGE_SCHEME: &str = "mosec-lineage:";
@@ -54,12 +57,12 @@ impl Claims {
         Self {
             peer,
             scope: None,
-            lineage: Lineage::created_at(super::validity::to_unix_ms(now)),
+            lineage: Lineage::created_at(crate::tls::certificate::validity::to_unix_ms(now)),
         }
     }
 
     /// Returns the URIs that contain the claims.
-    pub(super) fn uris(&self) -> [String; 2] {
+    pub(in crate::tls) fn uris(&self) -> [String; 2] {
         let Lineage {
             created_unix_ms,
             renewals,
@@ -104,7 +107,10 @@ pub struct Certificate {
 }
 
 impl Certificate {
-    pub(super) fn parse(der: &CertificateDer<'_>, issuer: Option<Fingerprint>) -> Result<Self, TlsError> {
+    pub(in crate::tls) fn parse(
+        der: &CertificateDer<'_>,
+        issuer: Option<Fingerprint>,
+    ) -> Result<Self, TlsError> {
         let parsed =
             webpki::EndEntityCert::try_from(der).map_err(|error| TlsError::invalid("certificate", error))?;
         Ok(Self {
@@ -121,6 +127,6 @@ impl Certificate {
 }
 
 /// Returns the hash of a public key, which is given as SubjectPublicKeyInfo.
-pub(super) fn hash_key(der: &[u8]) -> String {
+pub(in crate::tls) fn hash_key(der: &[u8]) -> String {
     hex::encode(digest::digest(&digest::SHA256, der))
 }

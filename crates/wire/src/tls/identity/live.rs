@@ -12,7 +12,7 @@ use rustls::sign::CertifiedKey;
 use rustls_pki_types::CertificateDer;
 use tokio::sync::watch;
 
-use super::{Authorities, Certificate, Fingerprint, Identity, PeerIdentity, Role, TlsError};
+use crate::tls::{Authorities, Certificate, Fingerprint, Identity, PeerIdentity, Role, TlsError};
 
 /// The reason why a certificate that was valid is no longer accepted.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -173,7 +173,7 @@ impl LiveIdentity {
     }
 
     /// Records the verified certificate of a server.
-    pub(super) fn observe_server(&self, certificate: &Certificate) {
+    pub(in crate::tls) fn observe_server(&self, certificate: &Certificate) {
         let successor = self.current().authorities().successor();
         if certificate.peer().role == Role::ControlPlane
             && successor.is_some()
@@ -246,7 +246,7 @@ impl ResolvesServerCert for LiveIdentity {
 
 /// Also presents the CA certificate, for clients that only know its fingerprint.
 #[derive(Debug)]
-pub(super) struct WithCaCertificate(pub(super) LiveIdentity);
+pub(in crate::tls) struct WithCaCertificate(pub(in crate::tls) LiveIdentity);
 
 impl ResolvesServerCert for WithCaCertificate {
     fn resolve(&self, _: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {

@@ -1,5 +1,9 @@
 //! The identity of a process or user: its certificate, its key and the CA certificate that it trusts.
 
+pub(super) mod authorities;
+pub(super) mod live;
+pub(super) mod pending_key;
+
 use std::fmt;
 use std::path::Path;
 use std::sync::Arc;
@@ -8,16 +12,16 @@ use rustls::sign::CertifiedKey;
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 
-use super::validity::Validity;
-use super::{Authorities, Certificate, PeerIdentity, Role, TlsError, ca, config, files};
+use crate::tls::certificate::validity::Validity;
+use crate::tls::{Authorities, Certificate, PeerIdentity, Role, TlsError, ca, files, handshake};
 
 const CA_FILE: &str = "ca.pem";
 const CERT_FILE: &str = "cert.pem";
-pub(super) const KEY_FILE: &str = "key.pem";
+pub(in crate::tls) const KEY_FILE: &str = "key.pem";
 /// Contains the new certificate while [`Identity::save`] replaces the key. The file only exists during that time.
 const NEXT_CERT_FILE: &str = "cert-next.pem";
 /// Contains the key for which a renewal was requested, until its certificate is saved.
-pub(super) const NEXT_KEY_FILE: &str = "key-next.pem";
+pub(in crate::tls) const NEXT_KEY_FILE: &str = "key-next.pem";
 
 /// A certificate with its key, and the CA certificate to verify others.
 #[derive(Clone)]
@@ -38,7 +42,7 @@ impl Identity {
         let chain = parse_certificates(cert_pem, "certificate")?;
         let authorities = Authorities::from_pem(ca_pem)?;
         let certificate = authorities.inspect(&chain)?;
-        let provider = config::provider();
+        let provider = handshake::provider();
         let certified = CertifiedKey::from_der(chain, parse_private_key(key_pem)?, &provider)
             .map_err(|error| TlsError::invalid("private key", error))?;
         Ok(Self {
@@ -52,7 +56,7 @@ impl Identity {
     }
 
     /// Returns this identity with other trusted authorities, which must include its issuer.
-    pub(super) fn with_authorities(&self, authorities: Authorities) -> Self {
+    pub(in crate::tls) fn with_authorities(&self, authorities: Authorities) -> Self {
         Self {
             certified_with_ca: append_authorities(&self.certified, &authorities),
             authorities,
@@ -186,11 +190,11 @@ impl Identity {
         self.certificate.validity
     }
 
-    pub(super) fn certified(&self) -> &Arc<CertifiedKey> {
+    pub(in crate::tls) fn certified(&self) -> &Arc<CertifiedKey> {
         &self.certified
     }
 
-    pub(super) fn certified_with_ca(&self) -> &Arc<CertifiedKey> {
+    pub(in crate::tls) fn certified_with_ca(&self) -> &Arc<CertifiedKey> {
         &self.certified_with_ca
     }
 }
@@ -215,7 +219,7 @@ impl fmt::Debug for Identity {
 }
 
 /// Returns the certificates in `pem`, or an error if it contains none.
-pub(super) fn parse_certificates(
+pub(in crate::tls) fn parse_certificates(
     pem: &str,
     what: &'static str,
 ) -> Result<Vec<CertificateDer<'static>>, TlsError> {

@@ -8,7 +8,7 @@ use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-use super::{Certificate, LiveIdentity};
+use crate::tls::{Certificate, LiveIdentity};
 
 /// A stream whose reads fail after a future has completed. HTTP/2 always reads, so this ends all its calls.
 pub struct LimitedStream<S> {

@@ -7,10 +7,12 @@ use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, Server
 use rustls::crypto::CryptoProvider;
 use rustls::server::WebPkiClientVerifier;
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
-use rustls::{CertificateError, DigitallySignedStruct, DistinguishedName, Error, SignatureScheme};
+use rustls::{
+    CertificateError, DigitallySignedStruct, DistinguishedName, Error, RootCertStore, SignatureScheme,
+};
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 
-use super::{Certificate, LiveIdentity, Role};
+use crate::tls::{Certificate, Fingerprint, LiveIdentity, Role};
 
 /// Implements the methods of a verifier that concern the signatures of the handshake.
 macro_rules! verify_signatures {
@@ -41,7 +43,6 @@ macro_rules! verify_signatures {
         }
     };
 }
-pub(super) use verify_signatures;
 
 /// Accepts servers with a certificate of a trusted authority that is not revoked.
 #[derive(Debug)]
@@ -67,6 +68,40 @@ impl ServerCertVerifier for ServerVerifier {
         let certificate = check(&self.identity, end_entity, intermediates)?;
         self.identity.observe_server(&certificate);
         Ok(verified)
+    }
+
+    verify_signatures!();
+}
+
+/// Accepts servers that present a CA certificate with this fingerprint and a certificate issued by that CA. New
+/// clients use this, because they have no CA certificate yet.
+#[derive(Debug)]
+pub(super) struct FingerprintVerifier {
+    pub(super) fingerprint: Fingerprint,
+    pub(super) provider: Arc<CryptoProvider>,
+}
+
+impl ServerCertVerifier for FingerprintVerifier {
+    fn verify_server_cert(
+        &self,
+        end_entity: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        server_name: &ServerName<'_>,
+        ocsp_response: &[u8],
+        now: UnixTime,
+    ) -> Result<ServerCertVerified, Error> {
+        let ca = intermediates
+            .iter()
+            .find(|certificate| Fingerprint::of_certificate(certificate) == self.fingerprint)
+            .ok_or_else(|| {
+                Error::General("the server's certificate authority does not match the token".into())
+            })?;
+        let mut roots = RootCertStore::empty();
+        roots.add(ca.clone().into_owned())?;
+        let verifier = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), self.provider.clone())
+            .build()
+            .map_err(|error| Error::General(error.to_string()))?;
+        verifier.verify_server_cert(end_entity, &[], server_name, ocsp_response, now)
     }
 
     verify_signatures!();
