@@ -4,12 +4,12 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
 use mosec_tests::{Cluster, TIMEOUT};
-use mosec_wire::control::proto::{TopologyUpdate, WatchTopologyRequest};
-use mosec_wire::control::{ClientConfig, ControlClient, Service, endpoint};
+use mosec_wire::control::proto::{StatusRequest, TopologyUpdate, WatchTopologyRequest};
+use mosec_wire::control::{ClientConfig, ControlClient, FORWARDED_KEY, Service, endpoint};
 use mosec_wire::link::transport::{Connection, QuicConnector, Settings};
 use mosec_wire::tls::{Identity, LiveIdentity};
 use tokio::time::timeout;
-use tonic::{Status, Streaming};
+use tonic::{Request, Status, Streaming};
 
 pub(crate) struct CopiedIdentity {
     pub(crate) dir: PathBuf,
@@ -28,14 +28,27 @@ impl CopiedIdentity {
 
     /// Opens the stream of the topology at a member, and reads its first message.
     pub(crate) async fn watch(&self, member: &str) -> Result<Streaming<TopologyUpdate>, Status> {
-        let channel = endpoint::renewable_channel(member, Some(&self.identity));
-        let mut service = Service::new(channel.map_err(|error| Status::internal(error.to_string()))?);
-        let mut stream = service
+        let mut stream = self
+            .service(member)?
             .watch_topology(WatchTopologyRequest::default())
             .await?
             .into_inner();
         stream.message().await?;
         Ok(stream)
+    }
+
+    /// Makes a call as a member that forwards it.
+    pub(crate) async fn forward_call(&self, member: &str) -> Result<(), Status> {
+        let mut request = Request::new(StatusRequest {});
+        request.metadata_mut().insert(FORWARDED_KEY, 1.into());
+        self.service(member)?.status(request).await.map(drop)
+    }
+
+    fn service(&self, member: &str) -> Result<Service, Status> {
+        let channel = endpoint::renewable_channel(member, Some(&self.identity));
+        Ok(Service::new(
+            channel.map_err(|error| Status::internal(error.to_string()))?,
+        ))
     }
 
     pub(crate) async fn link(&self, agent: &str) -> anyhow::Result<Connection> {

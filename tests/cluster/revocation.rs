@@ -88,6 +88,12 @@ async fn a_revocation_ends_the_calls_links_and_renewals_of_each_role() -> anyhow
         copies.push(copy);
     }
     load.stop_and_expect_success().await;
+    // Those who call the removed member must not take its revocation for their own.
+    let status = copies[5].forward_call(&address).await.unwrap_err();
+    assert_eq!(
+        (status.code(), is_revoked(&status)),
+        (tonic::Code::Unavailable, false)
+    );
 
     // The owners are locked out, too, and say why.
     let error = mosectl_as(&cluster, leader, &cluster.dir().join("ada"), &["status"]).unwrap_err();
@@ -190,6 +196,9 @@ async fn gateways_leave_a_revoked_agent_even_if_they_were_offline() -> anyhow::R
 #[tokio::test(flavor = "multi_thread")]
 async fn the_owner_and_a_copy_cannot_both_renew() -> anyhow::Result<()> {
     let cluster = Cluster::start(with_tokens(Options::minimal())).await?;
+    // A new cluster records renewals from the moment at which it has raised its format.
+    let records_identities = || state_of(&cluster, "control-plane/control-1").is_some();
+    wait_until("the member is listed", TIMEOUT, records_identities).await?;
     let dir = log_in(&cluster, 1, "deployer", "dan")?;
     let copy = CopiedIdentity::of(&cluster, "dan")?;
     let run = |dir, args| mosectl_as(&cluster, 1, dir, args);
@@ -202,13 +211,8 @@ async fn the_owner_and_a_copy_cannot_both_renew() -> anyhow::Result<()> {
     assert_eq!(state_of(&cluster, "user/dan").as_deref(), Some("copied"));
     assert_contains(&cluster.run_mosectl(&["audit"])?, &["renew deployer/dan"]);
 
-    // Identities from `mosectl ca issue` and those of members are listed when they have connected.
-    for name in [
-        "user/tests",
-        "control-plane/control-1",
-        "agent/a",
-        "gateway/gateway-0",
-    ] {
+    // Identities from `mosectl ca issue` are listed when they have connected.
+    for name in ["user/tests", "agent/a", "gateway/gateway-0"] {
         let is_listed = || state_of(&cluster, name).as_deref() == Some("valid");
         wait_until("the identity is listed", TIMEOUT, is_listed).await?;
     }

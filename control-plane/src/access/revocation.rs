@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use mosec_wire::control::REVOKED_KEY;
+use mosec_wire::control::{FORWARDED_KEY, REVOKED_KEY};
 use mosec_wire::tls::{Distrust, LiveIdentity, Role};
 use tokio::sync::watch;
 use tonic::Status;
@@ -39,6 +39,12 @@ impl Revocations {
             return Ok(());
         };
         identity.check(certificate).map_err(|reason| match reason {
+            // A removed member has forwarded the call. Its caller is not revoked, and must try another member.
+            Distrust::Revoked(peer)
+                if peer.role == Role::ControlPlane && headers.contains_key(FORWARDED_KEY) =>
+            {
+                Status::unavailable(format!("{peer} has been removed from the cluster"))
+            }
             Distrust::Revoked(peer) => revoked(&peer.account()),
             // The client retries, and may have a newer certificate for its next connection.
             Distrust::FormerAuthority(_) => Status::unavailable(reason.to_string()),
