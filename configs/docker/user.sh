@@ -6,3 +6,5 @@ useradd --system --uid 10001 --home-dir /var/lib/mosec --shell /usr/sbin/nologin
 mkdir -p /etc/mosec /var/lib/mosec
 chown mosec: /etc/mosec /var/lib/mosec
 chmod 700 /etc/mosec /var/lib/mosec
+# When a container restarts, a tmpfs gets the mode of the directory that it covers.
+mkdir -p -m 1777 /scratch
