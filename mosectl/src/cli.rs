@@ -194,11 +194,13 @@ mod tests {
         found
     }
 
-    /// Returns the arguments in an example line, without pipes, redirections and the explanation after two spaces.
+    /// Returns the arguments in an example line, without quotes, pipes, redirections and the explanation after two spaces.
     fn example_args(line: &str) -> Vec<OsString> {
         let end = ["  ", " | ", " > "].iter().filter_map(|end| line.find(end)).min();
         let line = &line[..end.unwrap_or(line.len())];
-        line.split(' ').map(OsString::from).collect()
+        line.split(' ')
+            .map(|word| word.trim_matches('\'').into())
+            .collect()
     }
 
     #[test]

@@ -82,6 +82,7 @@ def test_an_old_member_is_named(sandbox: Sandbox):
             assert "uses `args`, which the build of member 3 (0.1.0) does" in cluster.refusal(*command, through=name)
         assert "some pipelines, which the build of member 3 (0.1.0) does" in cluster.refusal(*LIMITED_KEY, through=name)
     assert cluster.json("status")["pipelines"] == cluster.json("key", "list") == []
+    assert "member 3 (0.1.0) is too old" in cluster.refusal("revoke", "user/ann", "--force", through="member-1")
 
     # The old member would not enforce the scope of a deployer, so it must not accept its certificate.
     cluster.ctl("ca", "issue", "--dir=ca", "--role=deployer", "--name=ann", "--pipelines=other", "--out=ann")
@@ -108,6 +109,12 @@ def test_old_agents_and_gateways_are_named_and_get_no_replicas(sandbox: Sandbox)
     assert "the build of agent node-1 (0.1.0), gateway gateway-1 (0.1.0) does not" in cluster.refusal(*DEPLOY)
     assert "the build of agent node-1 (0.1.0), gateway gateway-1 (0.1.0) does not" in cluster.refusal(*LIMITED_KEY)
     assert "warning: gateway gateway-1 runs a build without `args`" in cluster.ctl("status")
+    cluster.ctl("ca", "issue", "--dir=ca", "--role=viewer", "--name=vera", "--out=vera")
+    revoked = sandbox.attempt(CURRENT, "mosectl", "revoke", "user/vera", "--force", **cluster.connection)
+    assert revoked.returncode == 0 and "too old to obey" in revoked.stderr, revoked.stderr
+    assert "node-1" in revoked.stderr and "gateway-1" in revoked.stderr
+    assert "was revoked" in cluster.refusal("status", "--identity=vera")
+    assert "gateway gateway-1 (0.1.0) is too old" in cluster.refusal("ca", "rotate", "--dir=next-ca")
     for name, value in [("max_batch_cost", "8"), ("split_request", "join_results = list")]:
         source = SERVICE.replace(', args={"model": "chosen"}', "").replace(
             "(Worker):", f"(Worker):\n    {name} = {value}"

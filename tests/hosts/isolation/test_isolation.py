@@ -251,8 +251,9 @@ def test_interpreter_is_confined_and_errors_have_a_hint(node, capfd):
     read_key = f'[ "$PPID" != {node.cluster.agents[1].pid} ] || head -c 0 {node.key} || exit'
     python.write_text(f'#!/bin/sh\n{read_key}\nexec {sys.executable} "$@"\n')
     python.chmod(0o755)
+    with_package = {"requirements": ["./package"], "env": {"TARGET": str(node.key)}}
     for name, settings, message in [
-        ("interpreter", {"python": python, "requirements": ["./package"]}, "cannot use the Python interpreter"),
+        ("interpreter", {"python": python, **with_package}, "cannot use the Python interpreter"),
         ("start", {"args": {"at_start": f"create_in('{node.root}/models')"}}, "--worker-write"),
     ]:
         if not node.is_isolated:

@@ -9,7 +9,7 @@ use crate::manifest::Manifest;
 
 #[test]
 fn each_field_of_a_stage_has_a_setting() {
-    let from_other_keys = ["module", "class", "needs"];
+    let from_other_keys = ["module", "class", "needs", "secrets"];
     let from_the_class = ["mime", "streaming", "request_headers"];
     let text = format!("{:#?}", StageSpec::new("a", "m", "A"));
     let fields = text

@@ -78,7 +78,7 @@ fn ambiguous_forms_are_errors_that_show_the_right_one() {
         ),
         ("    cpus: 0,5", "p.yaml:5:11: stages[0].cpus: expected no comma"),
         (
-            "    env: [A=secret]",
+            "    env: [A=hidden]",
             "p.yaml:5:11: stages[0].env[0]: expected a map such as {NAME: value}, found NAME=value",
         ),
         (
@@ -102,7 +102,7 @@ fn ambiguous_forms_are_errors_that_show_the_right_one() {
 fn likely_mistakes_keep_their_meaning_and_cause_a_warning() {
     for (text, place, fix) in [
         (
-            "    env: [{name: A, value: secret}]",
+            "    env: [{name: A, value: hidden}]",
             "5:10: stages[0].env",
             "write {A: VALUE} instead",
         ),
@@ -112,7 +112,7 @@ fn likely_mistakes_keep_their_meaning_and_cause_a_warning() {
             "`--worker-env HF_TOKEN`",
         ),
         (
-            "    env: [{CACHE: $HOME/secret}]",
+            "    env: [{CACHE: $HOME/hidden}]",
             "5:10: stages[0].env",
             "`--worker-env CACHE`",
         ),
@@ -140,7 +140,7 @@ fn likely_mistakes_keep_their_meaning_and_cause_a_warning() {
             warning.starts_with(&format!("p.yaml:{place}: ")) && warning.ends_with(fix),
             "{warning}"
         );
-        assert!(!warning.contains("secret"), "{warning}");
+        assert!(!warning.contains("hidden"), "{warning}");
     }
     assert_eq!(parse("    memory: 512").unwrap().spec.stages[0].needs.memory, 512);
     assert_eq!(
