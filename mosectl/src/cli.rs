@@ -206,7 +206,13 @@ mod tests {
     #[test]
     fn each_command_has_help_and_valid_examples() {
         // These need no examples, because they take at most one obvious argument.
-        let without_examples = ["mosectl schema", "mosectl token list", "mosectl token revoke"];
+        let without_examples = [
+            "mosectl schema",
+            "mosectl token list",
+            "mosectl token revoke",
+            "mosectl whoami",
+            "mosectl identity list",
+        ];
         for (path, command) in all_commands() {
             assert!(command.get_about().is_some(), "{path}");
             // The possible values of `--output` describe it.

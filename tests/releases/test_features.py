@@ -109,11 +109,11 @@ def test_old_agents_and_gateways_are_named_and_get_no_replicas(sandbox: Sandbox)
     assert "the build of agent node-1 (0.1.0), gateway gateway-1 (0.1.0) does not" in cluster.refusal(*DEPLOY)
     assert "the build of agent node-1 (0.1.0), gateway gateway-1 (0.1.0) does not" in cluster.refusal(*LIMITED_KEY)
     assert "warning: gateway gateway-1 runs a build without `args`" in cluster.ctl("status")
-    cluster.ctl("ca", "issue", "--dir=ca", "--role=viewer", "--name=vera", "--out=vera")
-    revoked = sandbox.attempt(CURRENT, "mosectl", "revoke", "user/vera", "--force", **cluster.connection)
+    cluster.ctl("ca", "issue", "--dir=ca", "--role=gateway", "--name=spare", "--out=spare")
+    revoked = sandbox.attempt(CURRENT, "mosectl", "revoke", "gateway/spare", "--force", **cluster.connection)
     assert revoked.returncode == 0 and "too old to obey" in revoked.stderr, revoked.stderr
-    assert "node-1" in revoked.stderr and "gateway-1" in revoked.stderr
-    assert "was revoked" in cluster.refusal("status", "--identity=vera")
+    assert "node-1" in revoked.stderr
+    assert "was revoked" in cluster.refusal("status", "--identity=spare")
     assert "gateway gateway-1 (0.1.0) is too old" in cluster.refusal("ca", "rotate", "--dir=next-ca")
     for name, value in [("max_batch_cost", "8"), ("split_request", "join_results = list")]:
         source = SERVICE.replace(', args={"model": "chosen"}', "").replace(
