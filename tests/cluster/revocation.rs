@@ -211,8 +211,13 @@ async fn the_owner_and_a_copy_cannot_both_renew() -> anyhow::Result<()> {
     assert_eq!(state_of(&cluster, "user/dan").as_deref(), Some("copied"));
     assert_contains(&cluster.run_mosectl(&["audit"])?, &["renew deployer/dan"]);
 
-    // Identities from `mosectl ca issue` are listed when they have connected.
-    for name in ["user/tests", "agent/a", "gateway/gateway-0"] {
+    // Identities from `mosectl ca issue` and those of members are listed when they have connected.
+    for name in [
+        "user/tests",
+        "control-plane/control-1",
+        "agent/a",
+        "gateway/gateway-0",
+    ] {
         let is_listed = || state_of(&cluster, name).as_deref() == Some("valid");
         wait_until("the identity is listed", TIMEOUT, is_listed).await?;
     }
