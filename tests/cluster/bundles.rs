@@ -5,7 +5,9 @@ use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use mosec_tests::{Client, Cluster, Options, TIMEOUT, assert_contains, eventually, python, wait_until};
+use mosec_tests::{
+    Client, Cluster, Options, RequestThreadTrace, TIMEOUT, assert_contains, eventually, python, wait_until,
+};
 
 /// A worker that returns the text of a file in its source directory, and a value from the package `required_thing` if it
 /// is installed.
@@ -248,6 +250,31 @@ async fn requirements_are_installed_or_the_revision_fails() -> anyhow::Result<()
     wait_for_text(&client, "HERE").await?;
     fs::write(dir.join("text.txt"), "there")?;
     wait_for_text(&client, "THERE").await?;
+    cluster.clean_up();
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn requests_do_not_wait_for_the_disk_during_a_deployment() -> anyhow::Result<()> {
+    let cluster = Cluster::start(Options::minimal()).await?;
+    cluster.wait_for_nodes(1, TIMEOUT).await?;
+    let mut traces = Vec::new();
+    for process in [&cluster.agents["a"], &cluster.gateways[0]] {
+        match RequestThreadTrace::attach(process, cluster.dir()).await {
+            Ok(trace) => traces.push(trace),
+            Err(error) => crate::skip::skip(&format!("{error:#}")),
+        }
+    }
+    let dir = cluster.dir().join("service");
+    write_service(&dir, "one")?;
+    create_wheel(&dir)?;
+    let requirements = "requirements: [--no-index, ./required_thing-1.0-py3-none-any.whl]\n";
+    cluster.deploy(&manifest(&dir, 1, requirements))?;
+    restart_workers(&cluster).await?;
+    assert_eq!(wait_for_text(&cluster.client(0), "ONE").await?["value"], 42);
+    for trace in traces {
+        assert_eq!(trace.changes_below(cluster.dir()), [""; 0]);
+    }
     cluster.clean_up();
     Ok(())
 }

@@ -10,6 +10,7 @@ mod loopback;
 mod ports;
 mod process;
 mod status;
+mod trace;
 
 pub use cgroup::MemoryCgroup;
 pub use client::{Client, EventReader, Response};
@@ -20,6 +21,7 @@ pub use process::{
     Daemon, descendants, kill, open_files, private_memory, process_exists, shared_memory_files,
 };
 pub use status::{Status, Worker};
+pub use trace::RequestThreadTrace;
 
 use std::future::Future;
 use std::path::PathBuf;

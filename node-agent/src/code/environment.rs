@@ -11,9 +11,9 @@ use std::time::Duration;
 use rustix::fs::{Mode, OFlags};
 use serde::Deserialize;
 
-use super::CodeError;
 use super::installer::{Requirements, Target, last_lines};
 use super::program::run_program;
+use super::{CodeError, disk};
 use crate::isolation::Launcher;
 use crate::secrets::{ProcessSecrets, StageSecrets};
 
@@ -120,21 +120,21 @@ impl Recipe {
             .install(env, &self.base.executable, &target)
             .await;
         let installed = installed.map_err(|problem| CodeError::Requirements { tool, problem })?;
-        let io_error = |error| CodeError::io(path, &error);
-        if installed.uses_variables {
-            // Does not follow a link that a build has left.
-            let mut file = File::create_new(path.join(VARIABLES_FILE)).map_err(io_error)?;
-            file.write_all(self.variables_id().as_bytes()).map_err(io_error)?;
-        }
-        sync_file_system(path.to_owned()).await.map_err(io_error)?;
+        let variables_id = installed.uses_variables.then(|| self.variables_id());
+        disk::run(path, move |path| finish(path, variables_id)).await?;
         tracing::info!(path = %path.display(), tool, "Python environment is ready");
         Ok(())
     }
 }
 
-/// Makes an environment survive a power failure. Installers sync nothing, and write too many files to sync each.
-async fn sync_file_system(path: PathBuf) -> std::io::Result<()> {
-    tokio::task::spawn_blocking(move || Ok(rustix::fs::syncfs(File::open(path)?)?)).await?
+/// Records the build variables of an environment, and makes it survive a power failure.
+fn finish(path: &Path, variables_id: Option<String>) -> std::io::Result<()> {
+    if let Some(id) = variables_id {
+        // Does not follow a link that a build has left.
+        File::create_new(path.join(VARIABLES_FILE))?.write_all(id.as_bytes())?;
+    }
+    // Installers sync nothing, and write too many files to sync each.
+    Ok(rustix::fs::syncfs(File::open(path)?)?)
 }
 
 async fn has_uv(env: &Launcher) -> bool {

@@ -6,6 +6,7 @@
 
 mod build_variables;
 mod cache;
+mod disk;
 mod environment;
 mod eviction;
 mod installer;
@@ -281,7 +282,7 @@ impl CodeStore {
         // The semaphore is never closed.
         let _permit = self.0.installations.acquire().await;
         // A sandbox can only allow a directory that exists.
-        std::fs::create_dir(path).map_err(|error| CodeError::io(path, &error))?;
+        disk::create_dir(path).await?;
         let mut own: Vec<_> = recipe
             .bundle_dir
             .iter()
@@ -297,9 +298,7 @@ impl CodeStore {
                 .create(&self.launcher(own).await?, path, None, &secrets)
                 .await;
         }
-        let create_dir = |dir: PathBuf| {
-            async move { std::fs::create_dir(&dir).map_err(|error| CodeError::io(&dir, &error)) }.boxed()
-        };
+        let create_dir = |dir: PathBuf| async move { disk::create_dir(&dir).await }.boxed();
         let (caches, name) = (&self.0.package_caches, self.entry(recipe.variables_id()));
         let _pin = caches.ensure(&name, create_dir).await?;
         let cache = caches.path(&name);

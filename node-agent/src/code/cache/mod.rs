@@ -15,8 +15,8 @@ use futures_util::future::{BoxFuture, WeakShared};
 use mosec_files::durable;
 use parking_lot::Mutex;
 
-use super::CodeError;
 use super::eviction::{CacheLimits, UnusedDir, select_evicted};
+use super::{CodeError, disk};
 
 /// Suffix of the files that mark complete directories.
 const COMPLETE_SUFFIX: &str = ".complete";
@@ -40,6 +40,7 @@ pub(crate) struct Cache {
     creations: Mutex<HashMap<String, Creation>>,
     /// Locked during a removal, so that the space is free when a concurrent removal returns.
     removal: Mutex<()>,
+    disk: disk::Queue,
 }
 
 impl Cache {
@@ -52,6 +53,7 @@ impl Cache {
             pins: Mutex::default(),
             creations: Mutex::default(),
             removal: Mutex::default(),
+            disk: disk::Queue::default(),
         };
         let complete: BTreeSet<_> = this.complete_dirs()?.into_iter().collect();
         for name in this.file_names()? {
@@ -78,7 +80,7 @@ impl Cache {
     ) -> Result<CachePin, CodeError> {
         let pin = self.pin(name);
         if self.is_complete(name) {
-            self.record_use(name);
+            self.record_use(name).await;
             return Ok(pin);
         }
         let creation = {
@@ -105,16 +107,19 @@ impl Cache {
     ) -> BoxFuture<'static, Result<(), CodeError>> {
         let path = self.path(name);
         let marker = self.marker(name);
-        let creation = create(path.clone());
+        let (disk, creation) = (self.disk.clone(), create(path.clone()));
         async move {
-            // An earlier attempt may have been interrupted.
-            remove(&path).map_err(|source| CodeError::io(&path, &source))?;
+            // An earlier attempt may have been interrupted, even while it wrote the marker.
+            if disk.run(&marker, Path::try_exists).await? && path.is_dir() {
+                return Ok(());
+            }
+            disk.run(&path, remove).await?;
             if let Err(error) = creation.await {
                 // The incomplete directory is useless, and may be large.
-                let _ = remove(&path);
+                let _ = disk.run(&path, remove).await;
                 return Err(error);
             }
-            durable::write(&marker, b"").map_err(|source| CodeError::io(&marker, &source))
+            disk.run(&marker, |marker| durable::write(marker, b"")).await
         }
         .boxed()
     }
@@ -179,10 +184,15 @@ impl Cache {
         self.marker(name).exists() && self.path(name).is_dir()
     }
 
-    fn record_use(&self, name: &str) {
-        let marker = File::options().append(true).open(self.marker(name));
+    async fn record_use(&self, name: &str) {
+        let touch = |marker: &Path| {
+            File::options()
+                .append(true)
+                .open(marker)?
+                .set_modified(SystemTime::now())
+        };
         // If this fails, the directory may be removed earlier. That is no reason to fail the start of a worker.
-        let _ = marker.and_then(|file| file.set_modified(SystemTime::now()));
+        let _ = disk::run(&self.marker(name), touch).await;
     }
 
     fn marker(&self, name: &str) -> PathBuf {
