@@ -15,23 +15,23 @@ use std::num::NonZeroU64;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
-use mosec_types::feature::{Feature, Features};
+use mosec_types::feature::Features;
 use mosec_types::traffic::Counts;
 use mosec_types::{HistoryId, Incarnation, NodeId, Revision, Unreachable, WorkerStatus};
 use mosec_wire::control::proto::AuthorityReport;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
+use self::placement::PlacementTracker;
 use self::retire::RetirementTracker;
 use self::rollout::RolloutTracker;
 pub use self::rollout::step::WaitReason;
-use crate::planner::failures::StartFailures;
 use crate::reports::former::FormerHistories;
 use crate::reports::gateways::Gateways;
 use crate::reports::lease::{LeaseError, LeaseTiming, Leases};
 use crate::reports::reach::UnreachableReports;
 use crate::reports::traffic::Traffic;
-use crate::state::{Command, Format, Model, Rollout};
+use crate::state::{Command, Model, Rollout};
 
 /// Information that the leader keeps in memory, in addition to the replicated state.
 pub struct LeaderState {
@@ -52,9 +52,7 @@ pub struct LeaderState {
     /// GPUs that look free may be in use.
     adopting: bool,
     retiring: RetirementTracker,
-    /// State version, format and start failures of the last plan that changed no placement. The leader plans
-    /// again when one of them changes, or while a replica moves.
-    last_plan_inputs: Option<(u64, Format, StartFailures)>,
+    placements: PlacementTracker,
 }
 
 impl LeaderState {
@@ -73,7 +71,7 @@ impl LeaderState {
             new_history: rand::random::<NonZeroU64>().into(),
             adopting: false,
             retiring: RetirementTracker::default(),
-            last_plan_inputs: None,
+            placements: PlacementTracker::default(),
         }
     }
 
@@ -101,19 +99,8 @@ impl LeaderState {
         if let Some(count) = key_shares::next_count(&model.keys, &self.gateways, self.since, now) {
             return vec![count];
         }
-        let mut failures = self.leases.start_failures(now);
-        let mut specs = model.rollouts.values().map(|rollout| &rollout.deployment.spec);
-        if specs.all(|spec| Feature::needed_by(spec).is_empty()) {
-            // Otherwise, the first heartbeat of each node would cause another plan.
-            failures.unreported.clear();
-            failures.outdated.clear();
-        }
-        let plan_inputs = Some((model.version, model.format, failures));
-        if self.last_plan_inputs != plan_inputs || placement::has_moving_replica(model) {
-            if let Some(placement) = placement::next_placement(model, &self.leases, now) {
-                return vec![placement];
-            }
-            self.last_plan_inputs = plan_inputs;
+        if let Some(placement) = self.placements.next_placement(model, &self.leases, now) {
+            return vec![placement];
         }
         if let Some(removal) = self.retiring.next_removal(model, &self.leases, now) {
             return vec![removal];
