@@ -33,7 +33,7 @@ QUICK := not binary(/^(cluster|sim)$$/) $(foreach name,$(QUICK_CLUSTER_TESTS),or
 TYPED := node-agent/python/mosec_installer tests/skips/skip_guard.py $(filter-out tests/releases/test_% %/conftest.py,$(wildcard tests/releases/*.py))
 
 .DEFAULT_GOAL := help
-.PHONY: help demo environments test test-slow test-rust test-examples test-hosts test-releases test-install programs sdist test-loom test-python test-models test-compat test-cluster test-generation test-gpu image-files test-compose test-observability dashboards check lock update wheel wheel-dev bench bench-model clean
+.PHONY: help demo environments test test-slow test-systems test-builds test-rust test-examples test-hosts test-releases test-install programs sdist test-loom test-python test-models test-compat test-cluster test-generation test-gpu image-files test-compose test-observability dashboards check lock update wheel wheel-dev bench bench-model clean
 
 help: ## list the targets
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 22
@@ -47,7 +47,11 @@ demo: ## build, start a cluster in one process and run the OCR pipeline on an im
 
 test: test-python test-rust ## run the main tests (about five minutes after the first build)
 
-test-slow: test-cluster test-loom test-examples test-compat test-generation test-hosts test-releases test-install test-models test-observability ## run the other tests of CI, except those that need Docker
+test-slow: test-systems test-builds ## run the other tests of CI, except those that need Docker
+
+# CI runs these two at the same time.
+test-systems: test-cluster test-examples test-compat test-generation test-hosts test-releases test-models
+test-builds: test-loom test-install test-observability
 
 test-rust: wheel-dev programs ## run unit, property and conformance tests, and some with real clusters
 ifeq ($(NEXTEST),yes)
@@ -64,7 +68,7 @@ programs:
 	$(CARGO) build --workspace --bins --test architecture
 
 test-loom: ## model-check the shared-memory ring; FULL=1 tries all thread interleavings (takes minutes)
-	RUSTFLAGS="--cfg loom" $(CARGO) test -p mosec-shm-ring --lib --release --target-dir target/loom -- $(if $(FULL),--include-ignored) loom
+	RUSTFLAGS="--cfg loom" nice -n 19 $(CARGO) test -p mosec-shm-ring --lib --release --target-dir target/loom -- $(if $(FULL),--include-ignored) loom
 
 test-python: wheel-dev $(if $(FULL),$(PLASMA)/.installed) ## check and test the Python package; FULL=1 adds slow streams and Plasma
 	$(BIN)/ruff check . && $(BIN)/ruff format --check .
@@ -141,7 +145,7 @@ test-compose: image-files ## test the cluster of docker-compose.yml (needs Docke
 	$(BIN)/python -m pytest -q -rs tests/compose
 
 test-observability: $(VENV)/.test ## test alerts, rules and dashboards
-	$(BIN)/python -m pytest -q -rs tests/observability
+	nice -n 19 $(BIN)/python -m pytest -q -rs tests/observability
 
 dashboards: $(VENV)/.test ## generate configs/grafana/dashboards
 	$(BIN)/python configs/grafana/generate

@@ -1,5 +1,6 @@
 """Starts one cluster for all tests, and prints their measurements at the end."""
 
+import os
 import sys
 from collections.abc import Iterator
 from pathlib import Path
@@ -35,6 +36,8 @@ def started(measurements: list[str]) -> Iterator[float]:
     compose("down", "--volumes", "--remove-orphans")
     start_time = monotonic()
     compose("build")
+    # Otherwise, the first syncs of the members wait until gigabytes of images are on the disk.
+    os.sync()
     measurements.append(f"images built in {monotonic() - start_time:.0f} s")
     start_time = monotonic()
     try:

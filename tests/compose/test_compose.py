@@ -96,8 +96,9 @@ def test_all_services_are_healthy_within_a_minute(started: float, measurements: 
 
 
 def test_deployed_services_work_at_both_gateways(host: Host, clients: LoadClients) -> None:
-    # Deploy once from the mosectl container and once from the host.
-    assert " is serving\n" in compose("run", "--rm", "-T", "mosectl", "deploy", "echo")
+    # Deploy once from the mosectl container and once from the host. Both get 30 s for a request, because twelve
+    # OCR workers share the machine during an update.
+    assert " is serving\n" in compose("run", "--rm", "-T", "mosectl", "deploy", "echo", "--", "--timeout", "30000")
     assert " is serving\n" in host.mosectl("deploy", "examples/ocr")
     eventually("both gateways respond correctly", clients.all_respond_correctly)
     # With two replicas of each stage, requests continue when a node is down.

@@ -20,7 +20,11 @@ import pytest
 
 ROOT = Path(__file__).resolve().parents[2]
 PROGRAMS = ["mosectl", "mosec-gateway", "mosec-node-agent", "mosec-control-plane"]
-BUILD_OPTIONS = {"MATURIN_PEP517_ARGS": "--profile dev", "CARGO_TARGET_DIR": str(ROOT / "target/install")}
+BUILD_OPTIONS = {
+    "MATURIN_PEP517_ARGS": "--profile dev",
+    "CARGO_PROFILE_DEV_DEBUG": "false",
+    "CARGO_TARGET_DIR": str(ROOT / "target/install"),
+}
 
 
 def run(*command, **options):
@@ -76,18 +80,19 @@ def test_pip_installs_the_package_and_all_commands(tmp_path, source):
     # Cargo compares only the times of files, so it would take our crates from the other source as current.
     for fingerprint in (ROOT / "target/install/debug/.fingerprint").glob("mosec*"):
         shutil.rmtree(fingerprint)
-    run(venv / "bin/pip", "install", source(clone), cwd=tmp_path, env=os.environ | BUILD_OPTIONS)
+    # Other tests may run meanwhile.
+    run("nice", "-n", "19", venv / "bin/pip", "install", source(clone), cwd=tmp_path, env=os.environ | BUILD_OPTIONS)
 
     env = {"PATH": f"{venv / 'bin'}:/usr/bin:/bin", "HOME": str(tmp_path), "XDG_RUNTIME_DIR": str(tmp_path)}
     commit = run("git", "rev-parse", "--short=8", "HEAD", cwd=clone)
     for program in PROGRAMS:
         assert re.fullmatch(rf"{program} \d+\.\d+\.\d+ \({commit}\)", run(program, "--version", env=env))
     script = clone / "examples/echo/server.py"
-    standalone = ["python", script, "--address", "127.0.0.1", "--port", "0"]
+    standalone = ["python", script, "--address", "127.0.0.1", "--port", "0", "--timeout", "30000"]
     with serving(standalone, tmp_path, env, r'127\.0\.0\.1:(\d+)".*http service is running') as port:
         assert echo(port) == b'"hello"'
     with serving(["mosectl", "up", "--port", "0"], tmp_path, env, r"ready on \S+:(\d+)") as port:
-        run("mosectl", "deploy", script, env=env)
+        run("mosectl", "deploy", script, "--", "--timeout", "30000", env=env)
         assert echo(port) == b'"hello"'
 
 

@@ -1,6 +1,7 @@
 """Tests the alerts and recording rules, and checks that alerts are documented."""
 
 import re
+from functools import cache
 from pathlib import Path
 
 import pytest
@@ -14,6 +15,7 @@ DOCUMENT = ROOT / "docs/monitor.md"
 LABEL = re.compile(r"\$labels\.([a-z_]+)")
 
 
+@cache
 def cases() -> list[dict]:
     """Returns all cases of the rule tests, each with an expression and the expected samples."""
     tests = [test for path in TESTS for test in yaml.safe_load(path.read_text())["tests"]]
