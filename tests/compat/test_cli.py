@@ -46,7 +46,13 @@ KEYWORD_PARAMETERS = ["name=None", "args=None", "gpus=0", "gpu_memory=0", "cpus=
             Difference(f"api / parameters / {name}", ANY, lambda names, new=new: names[-len(new) :] == new, ADDITIONAL)
             for name, new in {
                 "Runtime.__init__": [*ADDITIONAL_PARAMETERS, *KEYWORD_PARAMETERS],
-                "Server.append_worker": [*ADDITIONAL_PARAMETERS, "methods=None", "public=False", *KEYWORD_PARAMETERS],
+                "Server.append_worker": [
+                    *ADDITIONAL_PARAMETERS,
+                    "methods=None",
+                    "public=False",
+                    "models=()",
+                    *KEYWORD_PARAMETERS,
+                ],
                 "Server.register_runtime": ["methods=None", "public=()"],
             }.items()
         ),

@@ -188,6 +188,33 @@ def test_an_old_package_cannot_run_a_replica_without_its_arguments(sandbox: Sand
     assert "there is no Model (needs a newer `mosec` package" in cluster.refusal(*DEPLOY)
 
 
+def test_an_old_gateway_never_responds_with_another_model(sandbox: Sandbox):
+    cluster = MixedCluster(sandbox, members=1)
+    for name in ["member-1", "node-1"]:
+        cluster.start(name, CURRENT)
+    cluster.wait_for_members()
+    cluster.wait_for_format(3)
+    cluster.start("gateway-1", cluster.old)
+    cluster.wait_for_outdated("gateway-1")
+    source = SERVICE.replace('args={"model": "chosen"}', 'route="/v1/embeddings", models=["small"], timeout=60')
+    (sandbox.directory / DEPLOY[1]).write_text(source)
+    assert "uses `models`, which the build of gateway gateway-1 (0.1.0) does not" in cluster.refusal(*DEPLOY)
+    cluster.start("gateway-1", CURRENT)
+    cluster.wait_for_outdated()
+    cluster.ctl(*DEPLOY)
+    address = cluster.addresses["gateway-1"]
+
+    def status(model: str) -> int:
+        return fetch(address, "/v1/embeddings", json.dumps({"model": model}).encode())[0]
+
+    sandbox.wait("the model", lambda: status("small") == 200)
+    cluster.start("gateway-1", cluster.old)
+    sandbox.wait("a topology", lambda: fetch(address, "/healthz")[0] == 200)
+    assert status("small") == status("large") == 404
+    cluster.start("gateway-1", CURRENT)
+    sandbox.wait("the model", lambda: status("small") == 200)
+
+
 def test_an_old_gateway_does_not_accept_a_limited_key(sandbox: Sandbox):
     cluster = MixedCluster(sandbox, members=1)
     for name in ["member-1", "node-1", "gateway-1"]:

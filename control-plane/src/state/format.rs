@@ -54,7 +54,7 @@ pub const FIRST: Format = Format(1);
 pub const SECOND: Format = Format(2);
 /// The third format. It adds the `args` and `start_timeout` of stages, the `rules` of engines, the reasons why GPUs are
 /// unusable, rollouts in place or without a time limit of their own, secrets, scopes, records of identities, revocations,
-/// and the replacement of the certificate authority.
+/// the replacement of the certificate authority, and the `models` of routes.
 pub const THIRD: Format = Format(3);
 
 impl Default for Format {
@@ -149,7 +149,7 @@ pub fn feature_format(feature: Feature) -> Format {
     match feature {
         Feature::Args | Feature::MaxBatchCost | Feature::SplitRequest => THIRD,
         Feature::RequirementFiles | Feature::StartTimeout | Feature::InPlace => THIRD,
-        Feature::Secrets | Feature::KeyScopes | Feature::Revocation => THIRD,
+        Feature::Secrets | Feature::KeyScopes | Feature::Revocation | Feature::Models => THIRD,
     }
 }
 
@@ -233,8 +233,10 @@ fn route_format(route: &RouteSpec) -> Format {
         strip,
         methods,
         public,
+        models,
     } = route;
     format_if(*public || !methods.is_empty() || !strip.is_empty(), SECOND)
+        .max(format_if(!models.is_empty(), feature_format(Feature::Models)))
 }
 
 fn format_if(is_used: bool, format: Format) -> Format {

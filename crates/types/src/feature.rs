@@ -30,6 +30,8 @@ pub enum Feature {
     KeyScopes,
     /// Revoked identities and the replacement of the certificate authority. No pipeline needs it.
     Revocation,
+    /// [`RouteSpec::models`](crate::RouteSpec::models).
+    Models,
 }
 
 /// Variable of a stage with the features of its class, separated by commas. `class_check.py` sets it.
@@ -39,7 +41,7 @@ const CLASS_FEATURES: &str = "MOSEC_INTERNAL_FEATURES";
 pub type Features = BTreeSet<Feature>;
 
 impl Feature {
-    const ALL: [Self; 9] = [
+    const ALL: [Self; 10] = [
         Self::Args,
         Self::MaxBatchCost,
         Self::SplitRequest,
@@ -49,6 +51,7 @@ impl Feature {
         Self::Secrets,
         Self::KeyScopes,
         Self::Revocation,
+        Self::Models,
     ];
 
     /// Returns the name in messages between processes, which never changes.
@@ -63,6 +66,7 @@ impl Feature {
             Self::Secrets => "secrets",
             Self::KeyScopes => "limited keys",
             Self::Revocation => "revoke",
+            Self::Models => "models",
         }
     }
 
@@ -93,6 +97,7 @@ impl Feature {
             Self::StartTimeout => spec.stages.iter().any(|stage| stage.start_timeout.is_some()),
             Self::InPlace => spec.rollout.in_place,
             Self::Secrets => spec.stages.iter().any(|stage| !stage.secrets.is_empty()),
+            Self::Models => spec.routes.iter().any(|route| !route.models.is_empty()),
             Self::KeyScopes | Self::Revocation => false,
             Self::MaxBatchCost | Self::SplitRequest => spec
                 .stages

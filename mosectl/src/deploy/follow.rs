@@ -335,6 +335,9 @@ fn serving_message(pipeline: &PipelineName, revision: &RevisionReport, gateway: 
     for path in &revision.routes {
         text.push_str(&format!("  {}{path}\n", gateway.unwrap_or_default()));
     }
+    if !revision.models.is_empty() {
+        text.push_str(&format!("  models: {}\n", revision.models.join(", ")));
+    }
     for found in &revision.unreachable {
         text.push_str(&format!("but {}\n", found.to_line()));
     }

@@ -44,6 +44,7 @@ struct Route {
     strip: Option<String>,
     methods: Option<Vec<String>>,
     public: Option<bool>,
+    models: Option<Vec<String>>,
 }
 
 impl FromNode for Draft {
@@ -115,12 +116,14 @@ impl FromNode for Route {
             .optional(&fields, "methods")
             .map(|Names(names)| to_methods(&names));
         let public = reader.optional(&fields, "public");
+        let models = reader.optional(&fields, "models").map(|Names(names)| names);
         Some(Self {
             path: route,
             stages,
             strip,
             methods,
             public,
+            models,
         })
     }
 }
@@ -179,6 +182,7 @@ impl Draft {
                     strip: route.strip.clone().unwrap_or_default(),
                     methods: route.methods.clone().unwrap_or_default(),
                     public: route.public.unwrap_or_default(),
+                    models: route.models.clone().unwrap_or_default(),
                     path: route
                         .path
                         .clone()

@@ -74,6 +74,7 @@ class Server:
         methods: Sequence[str] | None = None,
         public: bool = False,
         *,
+        models: str | Sequence[str] = (),
         name: str | None = None,
         args: Mapping[str, Any] | None = None,
         gpus: float | str = GPUS_NOT_SET,
@@ -97,10 +98,13 @@ class Server:
         as JSON values. `gpus`, `gpu_memory`, `cpus`, `memory`: resources of each process. A cluster reserves them, and
         `python server.py` also runs without them. If you pass `gpus=0`, the processes see no GPU.
         `start_timeout`: time in s after which a process that is not ready is killed. Values in `env` may be `Secret`s.
+
+        `models`: values of a request's field `model` that select the route, which must be "/v1" or below it. Stages
+        with the same path and the same models form one route.
         """
         paths = to_paths(route)
         max_wait_time, timeout = _at_least_zero(max_wait_time), _at_least_zero(timeout)
-        self._routes.append_worker(Runtime(**select(Runtime, locals())), paths, methods, public)
+        self._routes.append_worker(Runtime(**select(Runtime, locals())), paths, models, methods, public)
 
     def append_engine(
         self,
@@ -116,6 +120,7 @@ class Server:
         affinity: str | None = None,
         public: bool = False,
         *,
+        models: str | Sequence[str] = (),
         name: str | None = None,
         gpus: float | str = GPUS_NOT_SET,
         gpu_memory: int | str = 0,
@@ -141,7 +146,7 @@ class Server:
         describes the rest.
         """
         paths = engine_paths(route)
-        self._routes.append_engine(Engine(**select(Engine, locals())), paths, public)
+        self._routes.append_engine(Engine(**select(Engine, locals())), paths, models, public)
 
     def register_runtime(
         self,

@@ -137,18 +137,26 @@ fn supersede(model: &mut Model, older: Revision, by: Revision) {
     }
 }
 
-/// Checks that no other pipeline uses the paths of `spec`.
+/// Checks that no other pipeline uses the models of `spec`, or its paths unless both routes have models.
 pub(crate) fn check_routes(model: &Model, spec: &PipelineSpec) -> Result<(), Refusal> {
+    let models = spec.models();
     let others = model.rollouts.values().map(|rollout| &rollout.deployment);
     for other in others.filter(|other| other.phase.needs_replicas() && other.spec.name != spec.name) {
         if let Some(route) = other
             .spec
             .routes
             .iter()
-            .find(|taken| spec.routes.iter().any(|r| r.path == taken.path))
+            .find(|taken| spec.routes.iter().any(|r| r.conflicts_with(taken)))
         {
             return Err(Refusal::RouteTaken {
                 path: route.path.clone(),
+                pipeline: other.spec.name.clone(),
+            });
+        }
+        let mut taken = other.spec.routes.iter().flat_map(|route| &route.models);
+        if let Some(name) = taken.find(|name| models.contains(name.as_str())) {
+            return Err(Refusal::ModelTaken {
+                model: name.clone(),
                 pipeline: other.spec.name.clone(),
             });
         }

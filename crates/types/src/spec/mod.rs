@@ -1,6 +1,7 @@
 //! Specification of a pipeline: its stages, their workers, and its routes.
 
 mod engine;
+mod models;
 pub mod requirements;
 mod resources;
 pub mod rollout;
@@ -19,6 +20,7 @@ pub use self::engine::{
     Affinity, DEFAULT_ENGINE_CONCURRENCY, DEFAULT_ENGINE_ROUTE, DEFAULT_ENGINE_TIMEOUT, DEFAULT_HEALTH_PATH,
     DEFAULT_START_TIMEOUT, EngineRules, EngineSpec,
 };
+pub use self::models::{MAX_MODEL_BYTES, MAX_MODELS, MODELS_PATH};
 use self::rollout::{MIN_STEP_TIMEOUT, RolloutSpec, optional_millis};
 pub use self::route::{RESERVED_PATHS, RouteIndex, RouteSpec, contains_path};
 pub use self::secrets::SecretUse;
@@ -235,7 +237,6 @@ impl PipelineSpec {
             );
             self.validate_anti_affinity(index, stage, problems);
         }
-        let mut paths = BTreeSet::new();
         for (index, route) in self.routes.iter().enumerate() {
             route.validate(&format!("routes[{index}]"), self.stages.len(), problems);
             let has_engine =
@@ -268,17 +269,8 @@ impl PipelineSpec {
                 &format!("routes[{index}].methods"),
                 || "does not apply to an engine, which gets all methods: remove it".into(),
             );
-            problems.check(
-                paths.insert(&route.path),
-                &format!("routes[{index}].path"),
-                || {
-                    format!(
-                        "the path {:?} is already used by another route: choose a different one",
-                        route.path
-                    )
-                },
-            );
         }
+        self.validate_shared_paths(problems);
     }
 
     fn validate_anti_affinity(&self, stage_index: usize, stage: &StageSpec, problems: &mut Problems) {

@@ -79,13 +79,17 @@ pub(super) fn format_settings(spec: &PipelineSpec) -> String {
             [] => String::new(),
             methods => format!("  methods {}", methods.join(", ")),
         };
+        let models = match route.models.as_slice() {
+            [] => String::new(),
+            models => format!("  models {}", models.join(", ")),
+        };
         let public = if route.public { "  public" } else { "" };
         let _ = writeln!(
             text,
             "route     {}: {}{}",
             sanitize(&route.path),
             stages.join(" -> "),
-            sanitize(&(strip + &methods + public))
+            sanitize(&(strip + &methods + &models + public))
         );
     }
     for stage in &spec.stages {

@@ -130,6 +130,8 @@ pub(crate) struct RevisionReport {
     /// Reason for the failure.
     pub(crate) reason: Option<String>,
     pub(crate) routes: Vec<String>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(crate) models: Vec<String>,
     pub(crate) stages: Vec<StageReport>,
     pub(crate) replicas: Vec<ReplicaReport>,
     /// Replicas that cannot be placed, with the reasons.
@@ -557,6 +559,7 @@ fn revision_report(
     };
     let used_nodes = nodes.iter().filter(has_replicas);
     let unreachable = used_nodes.flat_map(|node| node.report.unreachable.iter().cloned());
+    let (paths, mut seen) = (spec.routes.iter().map(|route| &route.path), BTreeSet::new());
     RevisionReport {
         unreachable: unreachable.collect(),
         name: spec.name.to_string(),
@@ -566,7 +569,8 @@ fn revision_report(
             Phase::Failed { reason } => Some(reason.clone()),
             _ => None,
         },
-        routes: spec.routes.iter().map(|route| route.path.clone()).collect(),
+        routes: paths.filter(|&path| seen.insert(path)).cloned().collect(),
+        models: spec.models().into_iter().map(Into::into).collect(),
         stages: deployment.stages().map(stage).collect(),
         weight: deployment.weight,
         unplaced: status.unplaced,

@@ -3,6 +3,7 @@
 use std::fmt::Write as _;
 
 use comfy_table::Table;
+use mosec_types::text::list_some;
 
 use super::{Report, RevisionReport};
 use crate::report::format::{dash, indent, new_table, summarize_error};
@@ -77,13 +78,17 @@ fn pipeline_table(report: &Report) -> Table {
         "PIPELINE", "REVISION", "PHASE", "WEIGHT", "READY", "ROUTES", "REASON",
     ]);
     for revision in &report.pipelines {
+        let models = match revision.models.as_slice() {
+            [] => String::new(),
+            models => format!(" (models {})", list_some(models)),
+        };
         table.add_row([
             revision.name.clone(),
             revision.revision.to_string(),
             revision.phase.to_owned(),
             format!("{}%", revision.weight),
             revision.progress(),
-            revision.routes.join(" "),
+            revision.routes.join(" ") + &models,
             revision.reason.as_deref().map_or_else(dash, summarize_error),
         ]);
     }

@@ -16,6 +16,10 @@ const ARGS_REMARK: &str = " (has `args`, which a process of an earlier release h
 /// The same for secrets. It precedes the class, or the command of an engine, whose program then does not exist.
 const SECRETS_REMARK: &str = "'(has secrets, which a process of an earlier release has dropped)' ";
 
+/// Follows the path of a route with `models`. A gateway of an earlier release then responds with 404, instead of sending the
+/// requests for all models to one of them. Members reject a path that still has this text.
+const MODELS_REMARK: &str = "#(has `models`, which a process of an earlier release has dropped)";
+
 /// Returns whether a process of an earlier release has passed on this stage without its secrets.
 pub fn has_lost_secrets(stage: &StageSpec) -> bool {
     let program = stage
@@ -318,12 +322,18 @@ impl From<proto::Spread> for Spread {
 
 impl From<&RouteSpec> for proto::RouteSpec {
     fn from(route: &RouteSpec) -> Self {
+        let remark = if route.models.is_empty() {
+            ""
+        } else {
+            MODELS_REMARK
+        };
         Self {
-            path: route.path.clone(),
+            path: route.path.clone() + remark,
             stages: route.stages.iter().map(|stage| stage.0.into()).collect(),
             strip: route.strip.clone(),
             methods: route.methods.clone(),
             public: route.public,
+            models: route.models.clone(),
         }
     }
 }
@@ -337,12 +347,17 @@ impl TryFrom<proto::RouteSpec> for RouteSpec {
             .into_iter()
             .map(|number| to_stage_index("stages", number))
             .collect::<Result<_, _>>()?;
+        let path = match message.path.strip_suffix(MODELS_REMARK) {
+            Some(path) if !message.models.is_empty() => path.to_owned(),
+            _ => message.path,
+        };
         Ok(Self {
-            path: message.path,
+            path,
             stages,
             strip: message.strip,
             methods: message.methods,
             public: message.public,
+            models: message.models,
         })
     }
 }

@@ -109,7 +109,7 @@ prop_compose! {
         drain_timeout in option::of(millis()),
         keys in prop_oneof![Just(KeyPolicy::None), Just(KeyPolicy::Required)],
     ) -> PipelineSpec {
-        let routes = routes.into_iter().map(|(path, stages, strip, methods)| RouteSpec { public: stages.len() % 2 == 0, path, stages, strip, methods }).collect();
+        let routes = routes.into_iter().map(|(path, stages, strip, methods)| RouteSpec { public: stages.len() % 2 == 0, models: vec![path.clone(); stages.len() % 3], path, stages, strip, methods }).collect();
         PipelineSpec { name: PipelineName::new(name).unwrap(), source, stages, routes, timeout, capacity, max_request_bytes, openapi, rollout, drain_timeout, keys }
     }
 }
