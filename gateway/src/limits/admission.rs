@@ -31,6 +31,12 @@ pub(crate) struct RequestPermit {
     _key: Option<Arc<KeyPermit>>,
 }
 
+/// Extension of a request that has arrived before the gateway drained. The gateway waits for it, and still admits it.
+#[derive(Clone)]
+pub(crate) struct Reservation {
+    _token: TaskTrackerToken,
+}
+
 impl Admission {
     pub(crate) fn new(gauge: IntGauge) -> Self {
         Self {
@@ -49,7 +55,15 @@ impl Admission {
             _token: self.requests.token(),
             _key: extensions.get().cloned(),
         };
-        (!self.is_draining()).then_some(permit)
+        (!self.is_draining() || extensions.get::<Reservation>().is_some()).then_some(permit)
+    }
+
+    /// Reserves the admission of a request that has no route yet. Returns `None` if the gateway is draining.
+    pub(crate) fn reserve(&self) -> Option<Reservation> {
+        let reservation = Reservation {
+            _token: self.requests.token(),
+        };
+        (!self.is_draining()).then_some(reservation)
     }
 
     pub(crate) fn is_draining(&self) -> bool {

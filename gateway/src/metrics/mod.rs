@@ -2,6 +2,7 @@
 
 pub(crate) mod revision;
 pub(crate) mod stream;
+pub(crate) mod tokens;
 pub(crate) mod traffic;
 
 use std::sync::Arc;
@@ -12,6 +13,7 @@ use mosec_telemetry::{MetricDescription, MetricsRegistry, ServiceMetricsConfig};
 use prometheus::{Histogram, IntCounter, IntGauge};
 
 use self::revision::Families;
+use self::tokens::TokenFamilies;
 use crate::keys::Keys;
 
 pub(crate) struct Metrics {
@@ -29,6 +31,7 @@ pub(crate) struct Metrics {
     pub(crate) failed_handshakes: IntCounter,
     pub(crate) failed_reloads: IntCounter,
     pub(crate) of_revisions: Arc<Families>,
+    pub(crate) tokens: TokenFamilies,
 }
 
 impl Metrics {
@@ -70,6 +73,7 @@ impl Metrics {
                 "Changes of the files of `--tls-cert` and `--tls-key` that were ignored because the files were invalid.",
             )?,
             of_revisions: Arc::new(Families::new(&registry, throughput)?),
+            tokens: TokenFamilies::new(&registry)?,
             registry,
         })
     }

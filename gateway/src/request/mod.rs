@@ -1,5 +1,6 @@
 //! Hot path. The steps of a request: [`handle`] finds its route and checks its key, and [`infer`] receives its body,
 //! queues it and creates its response. Requests that get a connection to a replica continue in [`engine`] instead.
+//! If routes share the path, [`models`] selects one first.
 
 mod complete_response;
 mod count;
@@ -7,6 +8,7 @@ mod engine;
 mod enqueue;
 mod headers;
 mod key_rejection;
+mod models;
 mod receive;
 mod stream;
 
@@ -57,8 +59,12 @@ async fn route_request(
     mut http: HttpRequest<Incoming>,
 ) -> HttpResponse {
     let select_route = || shared.router.select_route(http.uri().path(), http.headers());
-    let Some(route) = (!pages::is_health_check(&http)).then(select_route).flatten() else {
-        return Box::pin(pages::serve(shared, &http)).await;
+    let (route, meter) = match (!pages::is_health_check(&http)).then(select_route).flatten() {
+        Some(route) => (route, None),
+        None => match Box::pin(models::select(shared, client, &mut http)).await {
+            Ok(selection) => selection,
+            Err(response) => return response,
+        },
     };
     let id = shared.new_request_id();
     let (is_engine, is_head) = (route.is_engine, http.method() == Method::HEAD);
@@ -74,7 +80,7 @@ async fn route_request(
     {
         Box::pin(key_rejection::respond(&route, id, rejection, http)).await
     } else if !route.accepts(http.method()) {
-        errors::method_not_allowed(&http, &route.methods)
+        errors::method_not_allowed(&http, &route.methods, ErrorFormat::of(&route, http.headers()))
     } else if route.has_connections {
         Box::pin(engine::handle(shared, route, id, client, http)).await
     } else {
@@ -88,7 +94,10 @@ async fn route_request(
     if is_head && !matches!(response.body(), ResponseBody::Engine(_)) {
         return response::without_body(response);
     }
-    response
+    match meter {
+        Some(meter) => meter.watch(response),
+        None => response,
+    }
 }
 
 /// Handles an inference request, and counts it by its result.

@@ -11,7 +11,7 @@ use hyper::http::request::Parts;
 use mosec_types::ErrorCode;
 
 use crate::http::compression::ContentCoding;
-use crate::http::request_body::BodyReader;
+use crate::http::request_body::{BodyReader, ReadBody};
 use crate::limits::admission::RequestPermit;
 use crate::limits::body_memory::MemoryPermit;
 use crate::routing::route::Route;
@@ -66,7 +66,11 @@ pub(super) async fn receive_body(
         })
     };
     let admit_upload = || shared.clients.admit_upload(client, &parts.headers);
-    let mut body = reader.read(check_admission, admit_upload).await?;
+    let mut body = if let Some(ReadBody(body)) = parts.extensions.get() {
+        body.clone()
+    } else {
+        reader.read(check_admission, admit_upload).await?
+    };
     // An empty body is not compressed, whatever its header says.
     if let Some((compressor, coding)) = compression.filter(|_| !body.is_empty()) {
         let memory = &shared.body_memory;
