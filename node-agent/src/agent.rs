@@ -19,6 +19,7 @@ use crate::gpus::{Device, GpuMetrics};
 use crate::host::usage::UsageMetrics;
 use crate::logs::WorkerLogs;
 use crate::metrics::AgentMetrics;
+use crate::model_files::ModelStore;
 use crate::pool::Pool;
 use crate::pool::credit_windows::Windows;
 use crate::secrets::SecretStore;
@@ -43,6 +44,8 @@ pub struct Agent {
     pub(crate) usage_metrics: Arc<UsageMetrics>,
     /// Prepares code bundles. If `None`, the agent only runs code from directories of this host.
     pub(crate) code: Option<CodeStore>,
+    /// If `None`, workers download their models themselves.
+    pub(crate) models: Option<Arc<ModelStore>>,
     /// If `None`, stages with secrets cannot start.
     pub(crate) secrets: Option<SecretStore>,
     /// The worker logs. If `None`, workers write to the output of the agent.
@@ -87,6 +90,7 @@ impl Agent {
             gpu_metrics: GpuMetrics::new(metrics_registry)?,
             usage_metrics: Arc::new(UsageMetrics::new(metrics_registry)?),
             code: None,
+            models: None,
             secrets: None,
             logs,
             pools: Arc::default(),

@@ -96,7 +96,7 @@ def test_resources_and_variables_are_part_of_the_specification(server: Server) -
 
 # Values other than the defaults, for each setting that has an effect on the specification.
 SHARED = {"num": 2, "env": {"A": "b"}, "timeout": 7, "max_concurrency": 2, "name": "b", "gpus": 2, "gpu_memory": 1}
-SHARED |= {"cpus": 1, "memory": 1}
+SHARED |= {"cpus": 1, "memory": 1, "model_files": "a/b"}
 OF_WORKERS = {"worker": Parts, "max_batch_size": 2, "max_wait_time": 7, "batching": "adaptive", "max_requests": 1}
 OF_WORKERS |= {"max_memory": 1, "start_timeout": "1h", "args": {"model": 2}}
 OF_ENGINES = {"command": "b {port}", "strip": "/v1", "health": "/b", "start_timeout": 7, "affinity": "prompt"}

@@ -14,6 +14,7 @@ ADDITIONAL = "announced: additional names after those of MOSEC"
 REASON = "announced: the error contains the reason"
 ADDITIONAL_PARAMETERS = ["batching='window'", "max_requests=0", "max_memory=0", "max_concurrency=1"]
 KEYWORD_PARAMETERS = ["name=None", "args=None", "gpus=0", "gpu_memory=0", "cpus=0", "memory=0", "start_timeout=None"]
+KEYWORD_PARAMETERS += ["model_files=None"]
 
 
 @case(

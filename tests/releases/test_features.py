@@ -124,6 +124,10 @@ def test_old_agents_and_gateways_are_named_and_get_no_replicas(sandbox: Sandbox)
         (sandbox.directory / f"chosen/{name}.yaml").write_text(json.dumps(manifest))
         for path in [f"chosen/{name}.py", f"chosen/{name}.yaml"]:
             assert f"uses `{name}`, which the build of agent node-1 (0.1.0)" in cluster.refusal("deploy", path)
+    files = {"repo": "team/model", "revision": "a" * 40}
+    stage = {"name": "model", "engine": "serve {port}", "model_files": files}
+    (sandbox.directory / "chosen/files.yaml").write_text(json.dumps({"pipeline": "chosen", "stages": [stage]}))
+    assert "uses `model_files`, which the build of agent node-1" in cluster.refusal("deploy", "chosen/files.yaml")
 
     cluster.start("node-1", CURRENT)
     cluster.wait_for_outdated("gateway-1")

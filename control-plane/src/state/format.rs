@@ -54,7 +54,7 @@ pub const FIRST: Format = Format(1);
 pub const SECOND: Format = Format(2);
 /// The third format. It adds the `args` and `start_timeout` of stages, the `rules` of engines, the reasons why GPUs are
 /// unusable, rollouts in place or without a time limit of their own, secrets, scopes, records of identities, revocations,
-/// the replacement of the certificate authority, and the `models` of routes.
+/// the replacement of the certificate authority, the `models` of routes, and `model_files`.
 pub const THIRD: Format = Format(3);
 
 impl Default for Format {
@@ -148,7 +148,7 @@ pub enum FormatError {
 pub fn feature_format(feature: Feature) -> Format {
     match feature {
         Feature::Args | Feature::MaxBatchCost | Feature::SplitRequest => THIRD,
-        Feature::RequirementFiles | Feature::StartTimeout | Feature::InPlace => THIRD,
+        Feature::RequirementFiles | Feature::StartTimeout | Feature::InPlace | Feature::ModelFiles => THIRD,
         Feature::Secrets | Feature::KeyScopes | Feature::Revocation | Feature::Models => THIRD,
     }
 }
@@ -212,6 +212,7 @@ fn stage_format(stage: &StageSpec) -> Format {
         args,
         start_timeout,
         secrets,
+        model_files,
     } = stage;
     let has_rules = engine.as_ref().is_some_and(|engine| !engine.rules.are_off());
     let formats = [
@@ -222,6 +223,7 @@ fn stage_format(stage: &StageSpec) -> Format {
         format_if(args.is_some(), feature_format(Feature::Args)),
         format_if(start_timeout.is_some(), feature_format(Feature::StartTimeout)),
         format_if(!secrets.is_empty(), feature_format(Feature::Secrets)),
+        format_if(!model_files.is_empty(), feature_format(Feature::ModelFiles)),
     ];
     formats.into_iter().fold(FIRST, Format::max)
 }

@@ -32,6 +32,8 @@ pub enum Feature {
     Revocation,
     /// [`RouteSpec::models`](crate::RouteSpec::models).
     Models,
+    /// [`StageSpec::model_files`](crate::StageSpec::model_files).
+    ModelFiles,
 }
 
 /// Variable of a stage with the features of its class, separated by commas. `class_check.py` sets it.
@@ -41,7 +43,7 @@ const CLASS_FEATURES: &str = "MOSEC_INTERNAL_FEATURES";
 pub type Features = BTreeSet<Feature>;
 
 impl Feature {
-    const ALL: [Self; 10] = [
+    const ALL: [Self; 11] = [
         Self::Args,
         Self::MaxBatchCost,
         Self::SplitRequest,
@@ -52,6 +54,7 @@ impl Feature {
         Self::KeyScopes,
         Self::Revocation,
         Self::Models,
+        Self::ModelFiles,
     ];
 
     /// Returns the name in messages between processes, which never changes.
@@ -67,6 +70,7 @@ impl Feature {
             Self::KeyScopes => "limited keys",
             Self::Revocation => "revoke",
             Self::Models => "models",
+            Self::ModelFiles => "model_files",
         }
     }
 
@@ -98,6 +102,7 @@ impl Feature {
             Self::InPlace => spec.rollout.in_place,
             Self::Secrets => spec.stages.iter().any(|stage| !stage.secrets.is_empty()),
             Self::Models => spec.routes.iter().any(|route| !route.models.is_empty()),
+            Self::ModelFiles => spec.stages.iter().any(|stage| !stage.model_files.is_empty()),
             Self::KeyScopes | Self::Revocation => false,
             Self::MaxBatchCost | Self::SplitRequest => spec
                 .stages

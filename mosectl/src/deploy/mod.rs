@@ -8,6 +8,7 @@ pub(crate) mod difference;
 pub(crate) mod features;
 pub(crate) mod follow;
 pub(crate) mod load;
+mod model_files;
 mod plain_tokens;
 mod requirements;
 mod resets;
@@ -39,6 +40,8 @@ pub(crate) async fn prepare(
     print_to_stderr(&plain_tokens::warnings(&spec));
     keep_existing_name(cluster, file, options, &mut spec).await?;
     features::check(cluster, &spec).await?;
+    let python = options.local_python(&spec);
+    model_files::pin(&mut spec, &python).await?;
     let packed = options.pack(&mut spec)?;
     let is_script = extension_of(&resolve_file(file)?) == "py";
     let (current, goals): (Vec<_>, Vec<_>) =

@@ -33,6 +33,16 @@ pub(crate) fn select_evicted(mut unused: Vec<UnusedDir>, limits: CacheLimits) ->
         .collect()
 }
 
+/// Returns the names of the least recently used directories that have `needed` bytes, or none if all have fewer.
+pub(crate) fn select_for_space(unused: Vec<UnusedDir>, needed: u64) -> Vec<String> {
+    let total = unused.iter().map(|dir| dir.bytes).fold(0, u64::saturating_add);
+    let count = unused.len();
+    match total.checked_sub(needed) {
+        Some(bytes) => select_evicted(unused, CacheLimits { count, bytes }),
+        None => Vec::new(),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -54,5 +64,8 @@ mod tests {
         let large = [unused("old", 9, 10), unused("new", 1, 95)];
         assert_eq!(evicted(&large), ["old"]);
         assert_eq!(evicted(&[unused("huge", 0, 101)]), ["huge"]);
+        for (needed, expected) in [(10, &["a"][..]), (11, &["c", "a"]), (31, &[])] {
+            assert_eq!(select_for_space(few.to_vec(), needed), expected);
+        }
     }
 }

@@ -1,6 +1,7 @@
 //! Specification of a pipeline: its stages, their workers, and its routes.
 
 mod engine;
+mod model_files;
 mod models;
 pub mod requirements;
 mod resources;
@@ -20,6 +21,7 @@ pub use self::engine::{
     Affinity, DEFAULT_ENGINE_CONCURRENCY, DEFAULT_ENGINE_ROUTE, DEFAULT_ENGINE_TIMEOUT, DEFAULT_HEALTH_PATH,
     DEFAULT_START_TIMEOUT, EngineRules, EngineSpec,
 };
+pub use self::model_files::{MAX_FILE_PATTERNS, MAX_MODEL_REPOS, ModelFiles};
 pub use self::models::{MAX_MODEL_BYTES, MAX_MODELS, MODELS_PATH};
 use self::rollout::{MIN_STEP_TIMEOUT, RolloutSpec, optional_millis};
 pub use self::route::{RESERVED_PATHS, RouteIndex, RouteSpec, contains_path};

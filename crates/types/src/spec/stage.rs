@@ -8,6 +8,7 @@ use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 
 use super::engine::{DEFAULT_ENGINE_CONCURRENCY, DEFAULT_ENGINE_TIMEOUT, ENGINE_MIME, EngineSpec};
+use super::model_files::{self, ModelFiles};
 use super::rollout::optional_millis;
 use super::secrets::SecretUse;
 use super::spread::{self, Spread};
@@ -111,6 +112,9 @@ pub struct StageSpec {
     /// Time after which a worker process that is not ready is killed. An engine has its own setting.
     #[serde(default, with = "optional_millis", skip_serializing_if = "Option::is_none")]
     pub start_timeout: Option<Duration>,
+    /// Files that a node downloads before it starts a replica.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub model_files: Vec<ModelFiles>,
 }
 
 /// Rule for sending a batch that is not full.
@@ -186,6 +190,7 @@ impl StageSpec {
             max_requests: None,
             max_memory: None,
             start_timeout: None,
+            model_files: Vec::new(),
         }
     }
 
@@ -328,6 +333,14 @@ impl StageSpec {
             || "expected a time above zero, found 0".into(),
         );
         self.validate_secrets(at, problems);
+        let sets =
+            |name: &str| self.secrets.contains_key(name) || self.env.iter().any(|env| env.contains_key(name));
+        model_files::validate(
+            &self.model_files,
+            sets("HF_ENDPOINT"),
+            &format!("{at}.model_files"),
+            problems,
+        );
         self.needs.validate(at, problems);
         spread::validate(&self.spread, &format!("{at}.spread"), problems);
         self.validate_headers(&format!("{at}.request_headers"), problems);

@@ -24,7 +24,7 @@ pub use calls::reports::GatewayReport;
 pub use calls::secrets::{MAX_SECRET_BYTES, SecretValue};
 pub use checksum::{RunningChecksum, topology_checksum};
 pub use client::{ClientConfig, ControlClient, ControlError, is_revoked, with_cause};
-pub use convert::{ConvertError, has_lost_args, has_lost_secrets};
+pub use convert::{ConvertError, has_lost_args, lost_setting};
 pub use endpoint::{EndpointError, parse_address, port_of};
 pub use heartbeat::{HeartbeatError, Heartbeats, Registration};
 pub use join::{

@@ -2,6 +2,7 @@
 
 mod args;
 mod env;
+mod model_files;
 pub(crate) mod setting;
 pub(crate) mod table;
 

@@ -16,6 +16,7 @@ use serde_json::json;
 use super::Spreads;
 use super::args::Args;
 use super::env::{self, Env};
+use super::model_files::{self, Repos};
 use super::setting::{Setting, Shown};
 use crate::manifest::read::{Names, Parts, Size};
 use crate::manifest::schema::Key;
@@ -87,6 +88,9 @@ fn basics() -> Vec<Setting> {
         .read_into_draft(|draft, Env { plain, secrets }| {
             (draft.env, draft.spec.secrets) = (Some(plain), secrets)
         }),
+        Key::new("model_files", model_files::schema())
+            .help("Repositories on the Hugging Face Hub that a node downloads before a replica starts.")
+            .read(|stage, Repos(repos)| stage.model_files = repos),
         Key::new("node_selector", texts)
             .help("Labels that a node must have to run this stage.")
             .read(|stage, labels| stage.node_selector = labels),

@@ -57,6 +57,7 @@ fn defaults_are_those_of_mosec() {
         max_memory: None,
         start_timeout: None,
         secrets: Default::default(),
+        model_files: Vec::new(),
     };
     let expected = PipelineSpec {
         drain_timeout: None,

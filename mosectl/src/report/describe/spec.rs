@@ -93,6 +93,10 @@ pub(super) fn format_settings(spec: &PipelineSpec) -> String {
         );
     }
     for stage in &spec.stages {
+        for model in &stage.model_files {
+            let line = format!("{}: {}  commit {}", stage.name, model.repo, model.commit);
+            let _ = writeln!(text, "files     {}", sanitize(&line));
+        }
         if let Some(args) = &stage.args {
             let _ = writeln!(text, "args      {}", sanitize(&format!("{}: {args}", stage.name)));
         }

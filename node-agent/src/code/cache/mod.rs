@@ -15,7 +15,7 @@ use futures_util::future::{BoxFuture, WeakShared};
 use mosec_files::durable;
 use parking_lot::Mutex;
 
-use super::eviction::{CacheLimits, UnusedDir, select_evicted};
+use super::eviction::{CacheLimits, UnusedDir, select_evicted, select_for_space};
 use super::{CodeError, disk};
 
 /// Suffix of the files that mark complete directories.
@@ -80,7 +80,7 @@ impl Cache {
     ) -> Result<CachePin, CodeError> {
         let pin = self.pin(name);
         if self.is_complete(name) {
-            self.record_use(name).await;
+            self.record_use(name);
             return Ok(pin);
         }
         let creation = {
@@ -97,6 +97,12 @@ impl Cache {
         };
         creation.await?;
         Ok(pin)
+    }
+
+    /// Like [`Cache::ensure`], for a directory that begins empty.
+    pub(crate) async fn ensure_dir(&self, name: &str) -> Result<CachePin, CodeError> {
+        let create = |dir: PathBuf| async move { disk::create_dir(&dir).await }.boxed();
+        self.ensure(name, create).await
     }
 
     /// Runs `create`, and marks the directory as complete if this succeeds.
@@ -145,7 +151,22 @@ impl Cache {
         self.remove_beyond(CacheLimits { count: 0, bytes: 0 }, &BTreeSet::new())
     }
 
+    /// Removes directories that are not pinned, if they have `bytes` together. Returns whether they had. Blocks.
+    pub(crate) fn free(&self, bytes: u64) -> io::Result<bool> {
+        self.remove_selected(&BTreeSet::new(), |unused| select_for_space(unused, bytes))
+    }
+
     fn remove_beyond(&self, limits: CacheLimits, required: &BTreeSet<String>) -> io::Result<()> {
+        self.remove_selected(required, |unused| select_evicted(unused, limits))
+            .map(drop)
+    }
+
+    /// Returns whether `select` has returned a name.
+    fn remove_selected(
+        &self,
+        required: &BTreeSet<String>,
+        select: impl FnOnce(Vec<UnusedDir>) -> Vec<String>,
+    ) -> io::Result<bool> {
         let _removal = self.removal.lock();
         let mut unused = Vec::new();
         for name in self.complete_dirs()? {
@@ -159,13 +180,14 @@ impl Cache {
                 name,
             });
         }
-        for name in select_evicted(unused, limits) {
-            if let Some(removed) = self.take_unused(&name)? {
+        let selected = select(unused);
+        for name in &selected {
+            if let Some(removed) = self.take_unused(name)? {
                 fs::remove_dir_all(removed)?;
-                tracing::info!(path = %self.path(&name).display(), "removed unused code");
+                tracing::info!(path = %self.path(name).display(), "removed unused files");
             }
         }
-        Ok(())
+        Ok(!selected.is_empty())
     }
 
     /// Renames a directory so that it can be removed without a lock. Returns its new path, or `None` if it is used again.
@@ -184,15 +206,18 @@ impl Cache {
         self.marker(name).exists() && self.path(name).is_dir()
     }
 
-    async fn record_use(&self, name: &str) {
-        let touch = |marker: &Path| {
+    /// Sets the time of the last use in another thread. If this fails, the directory may only be removed earlier.
+    pub(crate) fn record_use(&self, name: &str) {
+        let marker = self.marker(name);
+        let touch = move || {
             File::options()
                 .append(true)
                 .open(marker)?
                 .set_modified(SystemTime::now())
         };
-        // If this fails, the directory may be removed earlier. That is no reason to fail the start of a worker.
-        let _ = disk::run(&self.marker(name), touch).await;
+        if let Ok(runtime) = tokio::runtime::Handle::try_current() {
+            runtime.spawn_blocking(touch);
+        }
     }
 
     fn marker(&self, name: &str) -> PathBuf {

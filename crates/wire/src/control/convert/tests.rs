@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use mosec_types::resources::UnusableGpu;
 use mosec_types::rollout::{CanarySpec, HeaderMatch, Thresholds};
-use mosec_types::spec::{Batching, Delivery, EngineRules, EngineSpec, PythonSource, Spread};
+use mosec_types::spec::{Batching, Delivery, EngineRules, EngineSpec, ModelFiles, PythonSource, Spread};
 use mosec_types::topology::{Deployment, Node, NodeHealth, Phase, Placement};
 use mosec_types::{
     ApiKey, BundleId, Capacity, ClusterHistory, Gpu, HistoryId, Incarnation, KeyHash, KeyPolicy, KeySet,
@@ -57,13 +57,22 @@ prop_compose! {
 }
 
 prop_compose! {
+    fn model_files()(
+        (repo, revision, commit) in (".{0,5}", option::of(".{0,5}"), ".{0,5}"),
+        (include, exclude) in (vec(".{0,5}", 0..3), vec(".{0,5}", 0..3)),
+    ) -> ModelFiles {
+        ModelFiles { repo, revision, commit, include, exclude }
+    }
+}
+
+prop_compose! {
     fn stage()(
         (name, module, class, mime) in ("[a-z]{1,6}", "[a-z]{1,6}", "[A-Z]{1,6}", "[a-z/]{1,9}"),
         (replicas, max_batch_size, attempts) in any::<(u32, u32, u32)>(),
         (max_wait, timeout) in (millis(), millis()),
         (env, node_selector, secrets) in (vec(map(), 0..3), map(), vec(("[A-Z]{1,4}", "[a-z]{1,4}", any::<bool>()), 0..3)),
         delivery in prop_oneof![Just(Delivery::Retry), Just(Delivery::AtMostOnce)],
-        streaming in any::<bool>(),
+        (streaming, model_files) in (any::<bool>(), vec(model_files(), 0..3)),
         batching in prop_oneof![Just(Batching::Window), Just(Batching::Adaptive)],
         request_headers in vec("[a-z-]{1,8}", 0..3),
         (gpus, gpu_memory, cpus, memory) in any::<(u32, u64, u32, u64)>(),
@@ -74,7 +83,7 @@ prop_compose! {
     ) -> StageSpec {
         let secret = |(variable, name, as_file): (_, String, _)| (variable, mosec_types::spec::SecretUse { name: name.parse().unwrap(), as_file });
         let secrets = secrets.into_iter().map(secret).collect();
-        StageSpec { name, module, class, replicas, max_batch_size, max_wait, timeout, env, node_selector, delivery, attempts, mime, streaming, batching, request_headers, needs: ResourceRequirements { gpus, gpu_memory, cpus, memory }, spread, anti_affinity, max_requests, max_memory, engine, max_concurrency, args, start_timeout, secrets }
+        StageSpec { name, module, class, replicas, max_batch_size, max_wait, timeout, env, node_selector, delivery, attempts, mime, streaming, batching, request_headers, needs: ResourceRequirements { gpus, gpu_memory, cpus, memory }, spread, anti_affinity, max_requests, max_memory, engine, max_concurrency, args, start_timeout, secrets, model_files }
     }
 }
 
