@@ -33,7 +33,7 @@ QUICK := not binary(/^(cluster|sim)$$/) $(foreach name,$(QUICK_CLUSTER_TESTS),or
 TYPED := node-agent/python/mosec_installer tests/skips/skip_guard.py $(filter-out tests/releases/test_% %/conftest.py,$(wildcard tests/releases/*.py))
 
 .DEFAULT_GOAL := help
-.PHONY: help demo environments test test-slow test-systems test-builds test-rust test-examples test-hosts test-releases test-install programs sdist test-loom test-python test-models test-compat test-cluster test-generation test-gpu image-files test-compose test-observability dashboards check lock update wheel wheel-dev bench bench-model clean
+.PHONY: help demo environments test test-slow test-systems test-builds test-rust test-examples test-hosts test-releases test-install programs sdist test-loom test-python test-models test-compat test-cluster test-generation test-gpu image-files test-compose test-observability dashboards check lock update wheel wheel-dev scale bench bench-model clean
 
 help: ## list the targets
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 22
@@ -183,6 +183,9 @@ wheel-dev: $(VENV)/.test ## build the wheel without optimizations and install it
 bench: wheel $(VENV)/.test $(REFERENCE)/.installed ## compare performance with MOSEC and FastAPI from PyPI (needs wrk)
 	$(BIN)/pip install --quiet --force-reinstall --no-deps dist/*.whl
 	$(BIN)/python bench/run.py $(BENCH_ARGS)
+
+scale: ## measure one leader with 1000 simulated agents and 1000 autoscaled pipelines
+	$(CARGO) test --release -p mosec-control-plane --test scale -- --ignored --nocapture
 
 bench-model: wheel $(MODELS)/.installed $(REFERENCE)/.installed ## compare a real model alone, behind this project, MOSEC and LitServe
 	$(UV_INSTALL) --python $(MODELS) --reinstall dist/*.whl

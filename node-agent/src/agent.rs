@@ -8,6 +8,7 @@ use std::time::Duration;
 use mosec_dispatch::Registry;
 use mosec_shm_ring::{Arena, ArenaStats, SegmentError};
 use mosec_telemetry::{MetricsRegistry, raise_open_file_limit};
+use mosec_types::load::LoadReport;
 use mosec_types::{PipelineSpec, StageKey, WorkerStatus};
 use mosec_wire::link::transport::Arenas;
 use parking_lot::RwLock;
@@ -161,6 +162,14 @@ impl Agent {
         let pools = self.pools.read();
         let longest_requests = pools.values().map(|pool| pool.spec.longest_request());
         longest_requests.fold(self.config.drain_timeout, Duration::max)
+    }
+
+    pub(crate) fn sample_load(&self) -> LoadReport {
+        LoadReport {
+            queues: self.registry.sample_loads(),
+            pools: self.pools().iter().filter_map(|pool| pool.load()).collect(),
+            ..LoadReport::default()
+        }
     }
 
     pub(crate) fn pools(&self) -> Vec<Arc<Pool>> {

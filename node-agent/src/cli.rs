@@ -198,11 +198,7 @@ fn run(args: Args) -> anyhow::Result<()> {
     config.arena.max_bytes = args.arena_bytes.try_into()?;
     config.model_cache_bytes = args.model_cache_bytes;
     config.log_limits = log_limits(args.log_buffer_bytes.try_into()?);
-    config.devices = if args.gpus.is_empty() {
-        gpus::detect_devices()
-    } else {
-        gpus::declared_devices(args.gpus)
-    };
+    config.devices = gpus::declared_or_detected(args.gpus);
     let mut labels = BTreeMap::from_iter(args.labels);
     if args.isolation != Mode::Off {
         let state = if isolation.is_some() { "on" } else { "unavailable" };

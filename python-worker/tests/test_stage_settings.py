@@ -129,7 +129,7 @@ def test_scripts_have_the_settings_of_manifests() -> None:
     keys = set(schema["properties"]["stages"]["items"]["properties"])
     fields = {field.name for settings in (Runtime, Engine) for field in dataclasses.fields(settings)}
     with_other_names = {"replicas", "max_wait", "engine"}
-    only_in_manifests = {"node_selector", "attempts", "spread", "anti_affinity"}
+    only_in_manifests = {"node_selector", "attempts", "spread", "anti_affinity", "max_replicas", "target_load"}
     assert keys - fields == with_other_names | only_in_manifests
 
 

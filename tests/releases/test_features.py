@@ -192,6 +192,35 @@ def test_an_old_package_cannot_run_a_replica_without_its_arguments(sandbox: Sand
     assert "there is no Model (needs a newer `mosec` package" in cluster.refusal(*DEPLOY)
 
 
+def test_a_pipeline_scales_only_after_all_processes_are_upgraded(sandbox: Sandbox):
+    cluster = MixedCluster(sandbox, members=1)
+    cluster.start("member-1", cluster.old)
+    cluster.wait_for_members()
+    stage = {"name": "s", "worker": "server:Model", "timeout": "60s"}
+
+    def deploy(**keys):
+        (sandbox.directory / "chosen/pipeline.yaml").write_text(json.dumps({"pipeline": "p", "stages": [stage]} | keys))
+        return "deploy", "chosen/pipeline.yaml"
+
+    assert "uses `priority`, which the build of member 1" in cluster.refusal(*deploy(priority=1))
+    cluster.start("member-1", CURRENT)
+    cluster.wait_for_members()
+    cluster.wait_for_format(3)
+    for name, key, keys in [
+        ("node-1", "max_replicas", {"stages": [stage | {"max_replicas": 2}]}),
+        ("gateway-1", "idle_timeout", {"idle_timeout": "1s"}),
+    ]:
+        cluster.start(name, cluster.old)
+        cluster.wait_for_outdated(name)
+        refusal = cluster.refusal(*deploy(**keys))
+        assert f"uses `{key}`" in refusal and f"{name} (0.1.0)" in refusal
+        cluster.start(name, CURRENT)
+        cluster.wait_for_outdated()
+    cluster.ctl(*deploy(idle_timeout="1s"))
+    sandbox.wait("the stop", lambda: cluster.json("status")["pipelines"][0]["activity"] == "stopped")
+    cluster.wait_for_model("default")
+
+
 def test_an_old_gateway_never_responds_with_another_model(sandbox: Sandbox):
     cluster = MixedCluster(sandbox, members=1)
     for name in ["member-1", "node-1"]:

@@ -8,6 +8,7 @@ pub mod placement;
 pub(crate) mod reconciler;
 pub mod retire;
 pub mod rollout;
+pub(crate) mod scaling;
 pub mod view;
 
 use std::collections::BTreeMap;
@@ -16,6 +17,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
 use mosec_types::feature::Features;
+use mosec_types::load::LoadReport;
 use mosec_types::traffic::Counts;
 use mosec_types::{HistoryId, Incarnation, NodeId, Revision, Unreachable, WorkerStatus};
 use mosec_wire::control::proto::AuthorityReport;
@@ -26,9 +28,11 @@ use self::placement::PlacementTracker;
 use self::retire::RetirementTracker;
 use self::rollout::RolloutTracker;
 pub use self::rollout::step::WaitReason;
+use self::scaling::{Cluster, Scaler};
 use crate::reports::former::FormerHistories;
 use crate::reports::gateways::Gateways;
 use crate::reports::lease::{LeaseError, LeaseTiming, Leases};
+use crate::reports::load::Loads;
 use crate::reports::reach::UnreachableReports;
 use crate::reports::traffic::Traffic;
 use crate::state::{Command, Model, Rollout};
@@ -40,6 +44,8 @@ pub struct LeaderState {
     since: Instant,
     pub leases: Leases,
     pub traffic: Traffic,
+    pub loads: Loads,
+    pub(crate) scaler: Scaler,
     pub gateways: Gateways,
     pub unreachable: UnreachableReports,
     pub rollouts: RolloutTracker,
@@ -63,6 +69,8 @@ impl LeaderState {
             since: now,
             leases,
             traffic: Traffic::default(),
+            loads: Loads::default(),
+            scaler: Scaler::new(now),
             gateways: Gateways::default(),
             unreachable: UnreachableReports::default(),
             rollouts: RolloutTracker::default(),
@@ -88,6 +96,7 @@ impl LeaderState {
         self.leases.observe(&model.nodes, now);
         self.rollouts.observe(model, &self.leases, now);
         self.retiring.observe(model, now);
+        self.scaler.observe(model, &mut self.loads, now);
         let health_changes = self.leases.health_changes(&model.nodes, now);
         if !health_changes.is_empty() {
             return health_changes;
@@ -105,7 +114,19 @@ impl LeaderState {
         if let Some(removal) = self.retiring.next_removal(model, &self.leases, now) {
             return vec![removal];
         }
-        rollout::next_steps(model, &self.leases, &self.traffic, &self.rollouts, now)
+        let cluster = Cluster::new(model, &self.leases, &self.loads, &self.placements, now);
+        let decision = self.scaler.next_decision(&cluster);
+        self.rollouts
+            .suspend(|revision| self.scaler.awaited_room(revision).is_some());
+        let steps = rollout::next_steps(model, &self.leases, &self.traffic, &self.rollouts, now);
+        // Rollouts come first, because they end. In a large cluster, scaling may never pause.
+        match decision.filter(|_| steps.is_empty()) {
+            Some(decision) => vec![Command::Autoscale {
+                decision,
+                based_on: model.version,
+            }],
+            None => steps,
+        }
     }
 
     /// Returns when this member became the leader.
@@ -115,6 +136,10 @@ impl LeaderState {
 
     /// Returns the reason why a rollout waits, or `None` if the revision is not rolling out or can continue.
     pub fn wait_reason(&self, model: &Model, rollout: &Rollout, now: Instant) -> Option<WaitReason> {
+        let room = self.scaler.awaited_room(rollout.deployment.revision);
+        if let Some(reason) = room.filter(|_| rollout.deployment.phase.is_rollout()) {
+            return Some(WaitReason::Room(reason.to_owned()));
+        }
         rollout::wait_reason(model, &self.leases, &self.traffic, &self.rollouts, rollout, now)
     }
 }
@@ -135,6 +160,8 @@ pub struct GatewayReport {
     pub counts: BTreeMap<Revision, Counts>,
     /// All nodes that the gateway currently cannot reach.
     pub unreachable: Vec<Unreachable>,
+    /// `None` for gateways of earlier releases.
+    pub load: Option<LoadReport>,
 }
 
 /// The leader's memory, shared between the control loop and the API.
@@ -191,6 +218,11 @@ impl SharedLeaderState {
                 .record_report(&name, &run, build, report.missing_features, now);
         }
         leader_state.traffic.record_report(&run, report.counts, now);
+        let load = report.load.filter(|_| !report.is_shutting_down);
+        leader_state.loads.record_gateway(&run, load, now);
+        if leader_state.scaler.is_used() {
+            self.wake.notify_one();
+        }
         let reporter = format!("gateway/{name}");
         leader_state
             .unreachable
@@ -239,3 +271,6 @@ impl Drop for AdoptionGuard<'_> {
         self.0.wake.notify_one();
     }
 }
+
+#[cfg(test)]
+mod tests;

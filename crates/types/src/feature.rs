@@ -32,6 +32,12 @@ pub enum Feature {
     Revocation,
     /// [`RouteSpec::models`](crate::RouteSpec::models).
     Models,
+    /// [`StageSpec::max_replicas`](crate::StageSpec::max_replicas).
+    MaxReplicas,
+    /// [`PipelineSpec::idle_timeout`].
+    IdleTimeout,
+    /// [`PipelineSpec::priority`].
+    Priority,
     /// [`StageSpec::model_files`](crate::StageSpec::model_files).
     ModelFiles,
 }
@@ -43,7 +49,7 @@ const CLASS_FEATURES: &str = "MOSEC_INTERNAL_FEATURES";
 pub type Features = BTreeSet<Feature>;
 
 impl Feature {
-    const ALL: [Self; 11] = [
+    const ALL: [Self; 14] = [
         Self::Args,
         Self::MaxBatchCost,
         Self::SplitRequest,
@@ -54,6 +60,9 @@ impl Feature {
         Self::KeyScopes,
         Self::Revocation,
         Self::Models,
+        Self::MaxReplicas,
+        Self::IdleTimeout,
+        Self::Priority,
         Self::ModelFiles,
     ];
 
@@ -70,6 +79,9 @@ impl Feature {
             Self::KeyScopes => "limited keys",
             Self::Revocation => "revoke",
             Self::Models => "models",
+            Self::MaxReplicas => "max_replicas",
+            Self::IdleTimeout => "idle_timeout",
+            Self::Priority => "priority",
             Self::ModelFiles => "model_files",
         }
     }
@@ -100,6 +112,9 @@ impl Feature {
             Self::RequirementFiles => spec.source.has_requirement_files(),
             Self::StartTimeout => spec.stages.iter().any(|stage| stage.start_timeout.is_some()),
             Self::InPlace => spec.rollout.in_place,
+            Self::MaxReplicas => spec.stages.iter().any(|stage| stage.max_replicas.is_some()),
+            Self::IdleTimeout => spec.idle_timeout.is_some(),
+            Self::Priority => spec.priority > 0,
             Self::Secrets => spec.stages.iter().any(|stage| !stage.secrets.is_empty()),
             Self::Models => spec.routes.iter().any(|route| !route.models.is_empty()),
             Self::ModelFiles => spec.stages.iter().any(|stage| !stage.model_files.is_empty()),

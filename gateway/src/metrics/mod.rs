@@ -15,6 +15,7 @@ use prometheus::{Histogram, IntCounter, IntGauge};
 use self::revision::Families;
 use self::tokens::TokenFamilies;
 use crate::keys::Keys;
+use crate::on_demand::Gates;
 
 pub(crate) struct Metrics {
     /// Separate from the registry of the process. In an embedded server, both have a metric with the same
@@ -90,6 +91,7 @@ pub fn describe_metrics() -> prometheus::Result<Vec<MetricDescription>> {
     let process_metrics = MetricsRegistry::default();
     DispatchMetrics::new(&process_metrics)?;
     Keys::new(&process_metrics)?;
+    Gates::new(&process_metrics)?;
     let metrics = Metrics::new(&ServiceMetricsConfig::default(), || 0)?;
     let mut described = metrics.registry.described();
     described.extend(process_metrics.described());

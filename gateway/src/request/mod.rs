@@ -7,6 +7,7 @@ mod count;
 mod engine;
 mod enqueue;
 mod headers;
+mod hold;
 mod key_rejection;
 mod models;
 mod receive;
@@ -26,10 +27,10 @@ use self::count::CountGuard;
 use self::enqueue::{PendingResponse, ReceivedRequest, enqueue};
 use self::receive::receive_body;
 use crate::http::compression::ContentCoding;
-use crate::http::cors;
 use crate::http::errors::{self, ErrorFormat, RequestError};
 use crate::http::response::{self, HttpResponse};
 use crate::http::response_body::ResponseBody;
+use crate::http::{cors, server_timing};
 use crate::limits::body_memory::MemoryPermit;
 use crate::pages;
 use crate::routing::route::Route;
@@ -81,6 +82,8 @@ async fn route_request(
         Box::pin(key_rejection::respond(&route, id, rejection, http)).await
     } else if !route.accepts(http.method()) {
         errors::method_not_allowed(&http, &route.methods, ErrorFormat::of(&route, http.headers()))
+    } else if route.pipeline.idle_timeout.is_some() {
+        Box::pin(handle_on_demand(shared, route, id, client, http)).await
     } else if route.has_connections {
         Box::pin(engine::handle(shared, route, id, client, http)).await
     } else {
@@ -98,6 +101,30 @@ async fn route_request(
         Some(meter) => meter.watch(response),
         None => response,
     }
+}
+
+/// Handles a request to a pipeline that may have to start first. The wait counts neither for `timeout` nor as latency.
+async fn handle_on_demand(
+    shared: &Arc<Shared>,
+    route: Arc<Route>,
+    id: RequestId,
+    client: IpAddr,
+    mut http: HttpRequest<Incoming>,
+) -> HttpResponse {
+    let (route, waited) = match hold::until_active(shared, route, id, client, &mut http).await {
+        Ok(released) => released,
+        Err(response) => return response,
+    };
+    let timing = waited.and_then(|time| server_timing::of_start(http.headers(), time));
+    let mut response = if route.has_connections {
+        engine::handle(shared, route, id, client, http).await
+    } else {
+        handle_inference(shared, route, id, client, http).await
+    };
+    if let Some((name, value)) = timing {
+        response.headers_mut().append(name, value);
+    }
+    response
 }
 
 /// Handles an inference request, and counts it by its result.

@@ -22,6 +22,7 @@ use self::route::{Route, stage_name};
 use self::table::RouteTable;
 use self::weighted::PathRoutes;
 use crate::metrics::revision::Families;
+use crate::on_demand::Gates;
 
 /// The current routes and their dispatchers. [`topology`] updates them.
 pub(crate) struct Router {
@@ -30,6 +31,7 @@ pub(crate) struct Router {
     /// have no pipelines.
     pub(crate) has_topology: AtomicBool,
     pub(crate) dispatchers: Registry,
+    pub(crate) gates: Gates,
     pub(crate) unready_stages: UnreadyStages,
     /// Numbers the requests, so that each revision gets its share.
     request_counter: AtomicU64,
@@ -38,11 +40,17 @@ pub(crate) struct Router {
 }
 
 impl Router {
-    pub(crate) fn new(dispatchers: Registry, families: Arc<Families>, replica_grace: Duration) -> Self {
+    pub(crate) fn new(
+        dispatchers: Registry,
+        gates: Gates,
+        families: Arc<Families>,
+        replica_grace: Duration,
+    ) -> Self {
         Self {
             routes: ArcSwap::default(),
             has_topology: AtomicBool::new(false),
             dispatchers,
+            gates,
             unready_stages: UnreadyStages::default(),
             request_counter: AtomicU64::new(0),
             families,

@@ -297,7 +297,15 @@ pub(crate) async fn wait_until_scaled(
                 let is_done = |stage: &StageReport| {
                     let wanted = replicas.get(&stage.name);
                     // A different goal means that another command has scaled the stage since.
-                    wanted.is_none_or(|&wanted| stage.goal != wanted || stage.ready == wanted)
+                    wanted.is_none_or(|&wanted| {
+                        stage.goal != wanted
+                            || stage.ready
+                                == if serving.awaits_start() || stage.size_reason.is_some() {
+                                    stage.replicas
+                                } else {
+                                    wanted
+                                }
+                    })
                 };
                 // Do not wait during a rollout, because the number of replicas then depends on the new revision.
                 let is_rolling_out = revisions

@@ -53,6 +53,15 @@ pub(super) fn pipeline() -> Vec<Key> {
         Key::time("drain_timeout")
             .with("default", "10m")
             .help("Time for which open requests of an engine continue when its replica stops."),
+        Key::time("idle_timeout")
+            .help("Time without requests after which the pipeline stops. The next one starts it."),
+        Key::time("max_start_wait")
+            .with("default", "5m")
+            .help("Maximum time that a request waits for the start of a stopped pipeline."),
+        Key::count("priority")
+            .with("minimum", 0)
+            .with("default", 0)
+            .help("If resources are short, pipelines with a higher number get them first."),
         Key::choice("keys", &["required", "none"])
             .with("default", "none")
             .help("Whether requests need an API key."),

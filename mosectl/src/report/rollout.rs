@@ -54,8 +54,9 @@ impl RevisionReport {
                 ready,
                 replicas,
                 goal,
+                size_reason,
             } = stage;
-            if replicas == goal {
+            if replicas == goal || (size_reason.is_some() && replicas > goal) {
                 format!("{name} {ready}/{replicas}")
             } else {
                 format!("{name} {ready}/{replicas} (of {goal})")

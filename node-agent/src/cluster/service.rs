@@ -224,11 +224,13 @@ impl Service {
         ));
         let outages = self.links.outages();
         let heartbeat_task = {
+            let measured = agent.clone();
             let heartbeats = Heartbeats {
                 node: self.node,
                 workers: agent.workers(),
                 interval: HEARTBEAT_INTERVAL,
                 unreachable: Arc::new(move || outages.list(MAX_UNREACHABLE)),
+                load: Arc::new(move || measured.sample_load()),
                 log_requests,
                 acknowledged,
             };

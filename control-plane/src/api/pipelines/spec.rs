@@ -70,7 +70,11 @@ fn check_size(spec: &PipelineSpec) -> Result<(), Status> {
 pub(crate) fn validate(spec: &PipelineSpec) -> Result<(), Status> {
     spec.validate_for_cluster()
         .map_err(|error| Status::invalid_argument(error.to_string()))?;
-    let replicas: u64 = spec.stages.iter().map(|stage| u64::from(stage.replicas)).sum();
+    let replicas: u64 = spec
+        .stages
+        .iter()
+        .map(|stage| u64::from(stage.max_replicas.unwrap_or(stage.replicas)))
+        .sum();
     if replicas > MAX_PIPELINE_REPLICAS {
         let problem = format!("expected at most {MAX_PIPELINE_REPLICAS} replicas in total, found {replicas}");
         return Err(invalid("stages", problem));

@@ -51,7 +51,7 @@ pub fn plan_with_failures(
 }
 
 /// Plans the replicas of one revision. `usage` contains the resources that all other revisions use.
-fn plan_with_usage(
+pub(super) fn plan_with_usage(
     model: &Model,
     rollout: &Rollout,
     ready: &BTreeSet<Placement>,

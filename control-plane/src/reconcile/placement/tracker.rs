@@ -53,6 +53,20 @@ impl PlacementTracker {
         })
     }
 
+    /// Returns the resources that all revisions used at the last call of [`Self::next_placement`].
+    pub(crate) fn usage(&self) -> &Usage {
+        &self.usage
+    }
+
+    pub(crate) fn failures(&self) -> &StartFailures {
+        &self.failures
+    }
+
+    /// Returns whether the last plan of a revision has left a replica without a suitable place.
+    pub(crate) fn is_waiting(&self, revision: Revision) -> bool {
+        self.waiting.contains(&revision)
+    }
+
     fn observe_state(&mut self, model: &Model) {
         let state = (model.version, model.format);
         if self.state == Some(state) {
@@ -112,6 +126,7 @@ impl PlacementTracker {
         let command = placement_command(model, deployment, &plan.placements);
         if command.is_none() && !has_moving_replica(deployment) {
             self.due.remove(&deployment.revision);
+            self.waiting.remove(&deployment.revision);
             let needs_later_format = plan.placements != deployment.placements;
             if needs_later_format || !plan.unplaced.is_empty() || !avoid.stuck.is_empty() {
                 self.waiting.insert(deployment.revision);

@@ -112,6 +112,11 @@ impl Progress {
 pub struct RolloutTracker(BTreeMap<Revision, Progress>);
 
 impl RolloutTracker {
+    /// Suspends some rollouts until the next [`observe`](Self::observe), at which their time limits start again.
+    pub(super) fn suspend(&mut self, is_selected: impl Fn(Revision) -> bool) {
+        self.0.retain(|revision, _| !is_selected(*revision));
+    }
+
     pub fn observe(&mut self, model: &Model, leases: &Leases, now: Instant) {
         let unfinished = model
             .rollouts

@@ -26,6 +26,10 @@ pub enum WaitReason {
     Replicas(Vec<String>),
     /// Stopping replicas still use GPUs that new ones need.
     Gpus,
+    /// Other pipelines make room.
+    Room(String),
+    /// A canary needs the serving revision of this pipeline, which is stopped.
+    Serving(PipelineName),
     /// The serving revision uses resources that the new one needs. Contains the proposal for the user.
     Resources(String),
     /// All replicas are ready, but not for long enough yet.
@@ -44,6 +48,11 @@ impl fmt::Display for WaitReason {
         match self {
             Self::Replicas(missing) => write!(f, "ready replicas: {}", missing.join(", ")),
             Self::Gpus => f.write_str("GPUs: stopping replicas are finishing their requests"),
+            Self::Room(reason) => f.write_str(reason),
+            Self::Serving(pipeline) => write!(
+                f,
+                "the start of the serving revision; to skip the canary: mosectl rollout promote {pipeline}"
+            ),
             Self::Resources(proposal) => write!(f, "free resources; {proposal}"),
             Self::Health {
                 healthy_for,
@@ -134,7 +143,12 @@ impl Update<'_> {
         let Some(serving) = self.serving else {
             return Some(self.set_phase(Phase::Serving));
         };
-        if self.view.stopped_predecessor().is_some() && self.deployment().weight < 100 {
+        if self.awaits_serving_revision() {
+            return None;
+        }
+        let is_stopped =
+            self.view.stopped_predecessor().is_some() || !serving.deployment.activity.is_active();
+        if is_stopped && self.deployment().weight < 100 {
             // No other revision can serve. The thresholds still apply during `min_healthy_time`.
             return Some(self.advance(Step {
                 phase: Phase::Rolling,
@@ -167,6 +181,11 @@ impl Update<'_> {
             replicas,
             predecessor: self.remaining_replicas(serving, ready),
         }))
+    }
+
+    /// Returns whether this is a canary, and the revision for the other requests has yet to start.
+    fn awaits_serving_revision(&self) -> bool {
+        !self.rollout.promoted && self.serving.is_some_and(|it| !it.deployment.activity.is_active())
     }
 
     /// Starts the canary phase, or promotes the canary if `auto_promote` is set and the canary has stayed
@@ -239,6 +258,9 @@ impl Update<'_> {
             return (!missing.is_empty()).then_some(WaitReason::Replicas(missing));
         };
         self.serving?;
+        if self.awaits_serving_revision() {
+            return Some(WaitReason::Serving(self.spec().name.clone()));
+        }
         let is_canary = self.deployment().phase == Phase::Canary;
         let canary = spec
             .canary

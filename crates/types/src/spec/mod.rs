@@ -7,6 +7,7 @@ pub mod requirements;
 mod resources;
 pub mod rollout;
 mod route;
+mod scaling;
 mod secrets;
 mod source;
 mod spread;
@@ -25,6 +26,7 @@ pub use self::model_files::{MAX_FILE_PATTERNS, MAX_MODEL_REPOS, ModelFiles};
 pub use self::models::{MAX_MODEL_BYTES, MAX_MODELS, MODELS_PATH};
 use self::rollout::{MIN_STEP_TIMEOUT, RolloutSpec, optional_millis};
 pub use self::route::{RESERVED_PATHS, RouteIndex, RouteSpec, contains_path};
+pub use self::scaling::{DEFAULT_MAX_START_WAIT, DEFAULT_TARGET_LOAD};
 pub use self::secrets::SecretUse;
 pub use self::source::{MAX_REQUIREMENT_BYTES, MAX_REQUIREMENTS, PythonSource, check_requirement};
 pub use self::spread::{MAX_SPREADS, Spread};
@@ -89,6 +91,15 @@ pub struct PipelineSpec {
     /// How this revision replaces the previous one.
     #[serde(default)]
     pub rollout: RolloutSpec,
+    /// Time without requests after which the pipeline stops. It may also stop to make room. `None`: it always runs.
+    #[serde(default, skip_serializing_if = "Option::is_none", with = "optional_millis")]
+    pub idle_timeout: Option<Duration>,
+    /// Maximum time that a request waits for a start. `None`: [`DEFAULT_MAX_START_WAIT`].
+    #[serde(default, skip_serializing_if = "Option::is_none", with = "optional_millis")]
+    pub max_start_wait: Option<Duration>,
+    /// If resources are short, pipelines with a higher number get them first.
+    #[serde(default, skip_serializing_if = "scaling::is_zero")]
+    pub priority: u32,
 }
 
 /// A validation error in a specification.
@@ -120,6 +131,9 @@ impl PipelineSpec {
             drain_timeout: None,
             keys: KeyPolicy::None,
             rollout: RolloutSpec::default(),
+            idle_timeout: None,
+            max_start_wait: None,
+            priority: 0,
         }
     }
 
@@ -224,6 +238,7 @@ impl PipelineSpec {
             format!("expected at most {MAX_OPENAPI_BYTES} bytes, found {openapi_bytes}")
         });
         self.rollout.validate(problems);
+        self.validate_scaling(problems);
         let mut names = BTreeSet::new();
         for (index, stage) in self.stages.iter().enumerate() {
             stage.validate(&format!("stages[{index}]"), problems);

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use super::history::ClusterHistory;
 use super::trust::Trust;
-use super::{Deployment, Node, Phase, Placement, Topology};
+use super::{Activity, Deployment, Node, Phase, Placement, Topology};
 use crate::id::{NodeId, Revision};
 use crate::key::KeySet;
 use crate::spec::PipelineSpec;
@@ -42,6 +42,7 @@ pub struct DeploymentChange {
     pub phase: Phase,
     pub replicas: Vec<u32>,
     pub weight: u32,
+    pub activity: Activity,
     pub placements: Vec<Placement>,
 }
 
@@ -161,6 +162,7 @@ impl DeploymentChange {
             phase,
             replicas,
             weight,
+            activity,
             placements,
         } = deployment.clone();
         Self {
@@ -169,6 +171,7 @@ impl DeploymentChange {
             phase,
             replicas,
             weight,
+            activity,
             placements,
         }
     }
@@ -180,6 +183,7 @@ impl DeploymentChange {
             phase: self.phase,
             replicas: self.replicas,
             weight: self.weight,
+            activity: self.activity,
             placements: self.placements,
         }
     }

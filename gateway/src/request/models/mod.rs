@@ -15,17 +15,17 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use hyper::body::Incoming;
-use hyper::header::{ACCEPT_ENCODING, AUTHORIZATION, CONTENT_TYPE, EXPECT};
-use hyper::{Method, Request as HttpRequest, Version};
+use hyper::header::{ACCEPT_ENCODING, AUTHORIZATION, CONTENT_TYPE};
+use hyper::{Method, Request as HttpRequest};
 use mosec_types::ErrorCode;
 
 pub(super) use self::meter::TokenMeter;
 use self::refusal::Refusal;
+use super::receive::read_early;
 use crate::http::cors;
-use crate::http::request_body::{BodyReader, ReadBody, discard_request};
+use crate::http::request_body::{ReadBody, discard_request};
 use crate::http::response::{self, HttpResponse};
 use crate::keys::{KnownKey, Rejection};
-use crate::limits::body_memory::MemoryPermit;
 use crate::pages;
 use crate::routing::models::Candidates;
 use crate::routing::route::Route;
@@ -94,7 +94,18 @@ async fn select_among(
         discard_request(http).await;
     }
     http.extensions_mut().insert(admitted?);
-    let body = read_body(shared, client, http, candidates.max_request_bytes()).await?;
+    let max_bytes = candidates.max_request_bytes();
+    let body = read_early(
+        shared,
+        client,
+        http,
+        usize::try_from(max_bytes).unwrap_or(usize::MAX),
+    )
+    .await;
+    let body = body.map_err(|code| match code {
+        ErrorCode::BodyTooLarge => Refusal::TooLarge(max_bytes),
+        code => Refusal::Gateway(code),
+    })?;
     let name = find_name(http, body.clone()).await;
     // The topology may have changed during the upload, so the route is looked up again.
     let route = shared
@@ -138,36 +149,6 @@ fn rejects_scope(route: &Route, key: Option<&KnownKey>) -> bool {
     };
     route.metrics.count_rejection_named(rejection.name());
     true
-}
-
-/// Reads the whole body. Its memory stays reserved as long as the result exists.
-async fn read_body(
-    shared: &Shared,
-    client: IpAddr,
-    http: &mut HttpRequest<Incoming>,
-    max_bytes: u64,
-) -> Result<Bytes, Refusal> {
-    // A request cannot lend its headers and its body at the same time.
-    let mut headers = std::mem::take(http.headers_mut());
-    let mut permit = MemoryPermit::default();
-    let reader = BodyReader {
-        expects_continue: headers.remove(EXPECT).is_some(),
-        blocks_next_request: http.version() <= Version::HTTP_11,
-        body: http.body_mut(),
-        memory: &shared.body_memory,
-        permit: &mut permit,
-        max_bytes: usize::try_from(max_bytes).unwrap_or(usize::MAX),
-        config: &shared.config,
-    };
-    let result = reader
-        .read(|| Ok(()), || shared.clients.admit_upload(client, &headers))
-        .await;
-    *http.headers_mut() = headers;
-    match result {
-        Ok(body) => Ok(permit.attach_to(body)),
-        Err(ErrorCode::BodyTooLarge) => Err(Refusal::TooLarge(max_bytes)),
-        Err(code) => Err(Refusal::Gateway(code)),
-    }
 }
 
 async fn find_name(http: &HttpRequest<Incoming>, body: Bytes) -> Result<String, Refusal> {

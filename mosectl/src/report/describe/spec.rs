@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::fmt::Write as _;
 use std::time::Duration;
 
+use mosec_types::spec::DEFAULT_MAX_START_WAIT;
 use mosec_types::spec::{Batching, Delivery, Spread};
 use mosec_types::{PipelineSpec, StageSpec};
 use serde_json::Value;
@@ -113,6 +114,13 @@ pub(super) fn format_settings(spec: &PipelineSpec) -> String {
         text,
         "requests  timeout {timeout}  capacity {capacity}  max size {body}{drain}"
     );
+    if let Some(idle) = spec.idle_timeout.map(format_duration) {
+        let wait = format_duration(spec.max_start_wait.unwrap_or(DEFAULT_MAX_START_WAIT));
+        let _ = writeln!(text, "stops     idle timeout {idle}  max start wait {wait}");
+    }
+    if spec.priority > 0 {
+        let _ = writeln!(text, "priority  {}", spec.priority);
+    }
     if spec.keys.is_required() {
         text.push_str("keys      required\n");
     }

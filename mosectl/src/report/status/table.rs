@@ -4,8 +4,9 @@ use std::fmt::Write as _;
 
 use comfy_table::Table;
 use mosec_types::text::list_some;
+use mosec_types::topology::Activity;
 
-use super::{Report, RevisionReport};
+use super::{Report, RevisionReport, scaling};
 use crate::report::format::{dash, indent, new_table, summarize_error};
 use crate::report::former_history;
 use crate::report::node_list::{append_node_problems, describe_health};
@@ -24,6 +25,7 @@ pub(crate) fn render(report: &Report) -> String {
     );
     former_history::append_explanation(&mut text, report);
     append_section(&mut text, pipeline_table(report), "no pipelines");
+    append_section(&mut text, scaling::status_table(&report.pipelines), "");
     append_section(&mut text, replica_table(&report.pipelines), "");
     append_section(&mut text, node_table(report), "no nodes");
     append_node_problems(&mut text, &report.nodes);
@@ -191,7 +193,14 @@ fn append_details(text: &mut String, revision: &RevisionReport) {
         let mut replicas = revision.replicas.iter();
         replicas.any(|replica| replica.stage == stage && replica.is_unreported())
     };
-    let stages = revision.stages.iter();
+    if let (Some(Activity::Failed), Some(reason)) = (revision.activity, &revision.activity_reason) {
+        let _ = writeln!(
+            text,
+            "\n{name} revision {number} failed to start, so its requests fail with 503:\n{}",
+            indent(reason)
+        );
+    }
+    let stages = revision.stages.iter().filter(|_| !revision.awaits_start());
     for stage in stages.filter(|stage| revision.weight > 0 && stage.ready == 0 && !is_unreported(&stage.name))
     {
         let _ = writeln!(

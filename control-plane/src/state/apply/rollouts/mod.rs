@@ -273,7 +273,9 @@ fn scaled_rollout(rollout: &Rollout, replicas: &BTreeMap<String, u32>) -> Result
             scaled.scale.insert(index, wanted);
         }
     }
-    let found: u64 = scaled.goal().iter().map(|&count| u64::from(count)).sum();
+    let stages = scaled.deployment.stages();
+    let most = stages.map(|(index, stage)| scaled.minimum_of(index).max(stage.max_replicas.unwrap_or(0)));
+    let found: u64 = most.map(u64::from).sum();
     if found > MAX_PIPELINE_REPLICAS {
         return Err(Refusal::TooManyReplicas {
             found,

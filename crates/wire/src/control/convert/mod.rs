@@ -5,6 +5,7 @@
 
 mod delta;
 mod key;
+mod load;
 mod reach;
 mod resources;
 mod rollout;

@@ -68,6 +68,9 @@ impl From<&PipelineSpec> for proto::PipelineSpec {
             openapi: spec.openapi.clone(),
             rollout: Some((&spec.rollout).into()),
             drain_timeout_ms: spec.drain_timeout.map(to_millis),
+            idle_timeout_ms: spec.idle_timeout.map(to_millis),
+            max_start_wait_ms: spec.max_start_wait.map(to_millis),
+            priority: spec.priority,
             requires_key: spec.keys.is_required(),
         }
     }
@@ -92,6 +95,9 @@ impl TryFrom<proto::PipelineSpec> for PipelineSpec {
             openapi: message.openapi,
             rollout: message.rollout.map(Into::into).unwrap_or_default(),
             drain_timeout: message.drain_timeout_ms.map(Duration::from_millis),
+            idle_timeout: message.idle_timeout_ms.map(Duration::from_millis),
+            max_start_wait: message.max_start_wait_ms.map(Duration::from_millis),
+            priority: message.priority,
             keys: if message.requires_key {
                 KeyPolicy::Required
             } else {
@@ -172,6 +178,8 @@ impl From<&StageSpec> for proto::StageSpec {
             max_requests,
             max_memory,
             start_timeout,
+            max_replicas,
+            target_load,
             secrets,
             model_files,
         } = stage.clone();
@@ -207,6 +215,8 @@ impl From<&StageSpec> for proto::StageSpec {
             max_requests,
             max_memory,
             start_timeout_ms: start_timeout.map(to_millis),
+            max_replicas,
+            target_load,
             model_files: model_files.into_iter().map(Into::into).collect(),
             secrets: secrets.into_iter().map(secret_to_proto).collect(),
             engine: engine.as_ref().map(Into::into),
@@ -278,6 +288,8 @@ impl TryFrom<proto::StageSpec> for StageSpec {
             max_requests: message.max_requests,
             max_memory: message.max_memory,
             start_timeout: message.start_timeout_ms.map(Duration::from_millis),
+            max_replicas: message.max_replicas,
+            target_load: message.target_load,
             model_files: message.model_files.into_iter().map(Into::into).collect(),
             secrets: Result::from_iter(message.secrets.into_iter().map(secret_from_proto))?,
             engine: message.engine.map(TryInto::try_into).transpose()?,
