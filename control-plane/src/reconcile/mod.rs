@@ -116,8 +116,8 @@ impl LeaderState {
         }
         let cluster = Cluster::new(model, &self.leases, &self.loads, &self.placements, now);
         let decision = self.scaler.next_decision(&cluster);
-        self.rollouts
-            .suspend(|revision| self.scaler.awaited_room(revision).is_some());
+        let awaits_room = |revision| self.scaler.makes_room_for(model, revision);
+        self.rollouts.await_room(awaits_room, now);
         let steps = rollout::next_steps(model, &self.leases, &self.traffic, &self.rollouts, now);
         // Rollouts come first, because they end. In a large cluster, scaling may never pause.
         match decision.filter(|_| steps.is_empty()) {
@@ -219,8 +219,12 @@ impl SharedLeaderState {
         }
         leader_state.traffic.record_report(&run, report.counts, now);
         let load = report.load.filter(|_| !report.is_shutting_down);
+        let holds_requests = load
+            .iter()
+            .flat_map(|load| load.pipelines.values())
+            .any(|used| used.held > 0);
         leader_state.loads.record_gateway(&run, load, now);
-        if leader_state.scaler.is_used() {
+        if holds_requests || leader_state.scaler.awaits_gateways() {
             self.wake.notify_one();
         }
         let reporter = format!("gateway/{name}");

@@ -40,7 +40,7 @@ pub fn plan_if_needed(failures: &StartFailures, model: &Model, rollout: &Rollout
         return None;
     }
     future.rollouts.remove(&serving);
-    Some(plan(&future, rollout.goal())).filter(|plan| plan.unplaced.is_empty())
+    Some(plan(&future, rollout.minimum())).filter(|plan| plan.unplaced.is_empty())
 }
 
 /// Returns whether `rollout` may stop the `serving` revision. A rollback may undo an update in place in the same way.

@@ -5,7 +5,7 @@ use std::fmt;
 use std::time::{Duration, Instant};
 
 use mosec_types::rollout::MIN_STEP_TIMEOUT;
-use mosec_types::topology::{Deployment, Phase};
+use mosec_types::topology::{Activity, Deployment, Phase};
 use mosec_types::traffic::ThresholdResult;
 use mosec_types::{PipelineName, PipelineSpec, StageIndex, StageSpec};
 
@@ -18,6 +18,8 @@ use crate::state::{Command, Origin, Rollout, Step};
 
 /// User name in the audit trail for canaries that were promoted automatically.
 const AUTO_PROMOTE: &str = "auto_promote";
+/// Time in which a new leader hears from all nodes. A stopped revision that has no room after that gets none.
+const ROOM_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The condition that a rollout waits for. Its text is shown to users.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -94,6 +96,7 @@ impl Update<'_> {
         }
         match self.progress.state {
             StepHealth::Healthy(since) => self.after_healthy_step(self.time_since(since)),
+            StepHealth::Unhealthy(_) if self.progress.awaits_room => None,
             StepHealth::Unhealthy(since) => self
                 .free_capacity()
                 .or_else(|| self.fail_if_late(self.time_since(since))),
@@ -144,7 +147,17 @@ impl Update<'_> {
             return Some(self.set_phase(Phase::Serving));
         };
         if self.awaits_serving_revision() {
-            return None;
+            let problem = match serving.deployment.activity {
+                Activity::Failed => "fails to start",
+                Activity::Stopped if !self.progress.awaits_room && healthy_for >= ROOM_TIMEOUT => {
+                    "does not fit beside it"
+                }
+                _ => return None,
+            };
+            let old = serving.deployment.revision;
+            let reason =
+                format!("a canary needs revision {old}, which {problem}: deploy without `rollout.canary`");
+            return Some(self.set_phase(Phase::Failed { reason }));
         }
         let is_stopped =
             self.view.stopped_predecessor().is_some() || !serving.deployment.activity.is_active();

@@ -6,6 +6,7 @@ use std::time::Duration;
 use mosec_types::topology::Activity;
 
 use super::cluster::{Cluster, change_activity};
+use super::evict::IDLE_AFTER;
 use super::observed::Observed;
 use crate::reconcile::placement::plan_rollout;
 use crate::reconcile::retire::REMOVAL_MARGIN;
@@ -57,6 +58,17 @@ pub(super) fn stop(
         Activity::Active if observed.idle_for(now) >= timeout && may_stop() => {
             (Activity::Stopping, format!("no request for {timeout:?}"))
         }
+        // Otherwise, it would stay on a drained or lost node.
+        Activity::Active
+            if cluster.placements.is_waiting(rollout.deployment.revision)
+                && observed.idle_for(now) >= IDLE_AFTER
+                && may_stop() =>
+        {
+            (
+                Activity::Stopping,
+                "it is idle, and a replica has no suitable node".into(),
+            )
+        }
         Activity::Stopping if observed.has_requests() && !must_stop() => (
             Activity::Active,
             "it has requests, and no pipeline waits for its resources".into(),
@@ -71,10 +83,15 @@ pub(super) fn stop(
                 last.map(|it| it.reason.clone()).unwrap_or_default(),
             )
         }
-        Activity::Stopping if observed.age(now) >= spec.longest_request() + REMOVAL_MARGIN => (
-            Activity::Stopped,
-            "the time for its last requests has expired".into(),
-        ),
+        Activity::Stopping
+            if observed.age(now) >= spec.longest_request() + REMOVAL_MARGIN
+                && !cluster.loads.has_silent_gateway(now) =>
+        {
+            (
+                Activity::Stopped,
+                "the time for its last requests has expired".into(),
+            )
+        }
         _ => return None,
     };
     Some(change_activity(rollout, activity, &reason))

@@ -17,7 +17,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use mosec_types::Revision;
-use mosec_types::topology::Phase;
+use mosec_types::topology::{Activity, Phase};
 
 pub(super) use self::cluster::Cluster;
 pub(crate) use self::evict::without_evictable;
@@ -57,8 +57,9 @@ impl Scaler {
         }
     }
 
-    pub(super) fn is_used(&self) -> bool {
-        self.is_used
+    /// Returns whether the report of a gateway may end a stop.
+    pub(super) fn awaits_gateways(&self) -> bool {
+        self.observed.values().any(|it| it.activity == Activity::Stopping)
     }
 
     pub(super) fn observe(&mut self, model: &Model, loads: &mut Loads, now: Instant) {
@@ -126,10 +127,22 @@ impl Scaler {
         if is_same && self.round_made.is_some_and(is_recent) {
             return None;
         }
-        let (round, decision) = Round::run(cluster, &self.observed, &queue);
+        let (round, decision) = self.round.next(cluster, &self.observed, &queue);
         self.round = round;
         self.round_made = decision.is_none().then_some((cluster.model.version, cluster.now));
         decision
+    }
+
+    /// Returns whether other pipelines will make room for a revision, or for the stopped one that it replaces.
+    pub(super) fn makes_room_for(&self, model: &Model, revision: Revision) -> bool {
+        let stopped = || {
+            let serving = &model
+                .serving(&model.rollouts.get(&revision)?.deployment.spec.name)?
+                .deployment;
+            self.awaited_room(serving.revision)
+                .filter(|_| serving.activity == Activity::Stopped)
+        };
+        !self.round.waiting.is_empty() && self.awaited_room(revision).or_else(stopped).is_some()
     }
 
     /// Returns what a revision waits for, if other pipelines will make room for it.

@@ -13,7 +13,7 @@ use crate::reports::load::{Requests, StageLoad};
 const RESIZE_INTERVAL: Duration = Duration::from_secs(5);
 
 pub(super) struct Observed {
-    activity: Activity,
+    pub(super) activity: Activity,
     /// Time and version of the state at which this leader first saw the activity.
     pub(super) since: Instant,
     pub(super) version: u64,

@@ -5,7 +5,7 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use mosec_types::text::list_some;
 use mosec_types::topology::{Activity, Deployment, Placement};
@@ -18,8 +18,10 @@ use crate::planner::Usage;
 use crate::reconcile::retire::busy_stages;
 use crate::state::{Rollout, ScalingDecision};
 
-/// Maximum number of revisions for which room is made at the same time. Limits the plans of one round.
+/// Maximum number of revisions for which room is made at the same time.
 const MAX_RESERVATIONS: usize = 16;
+/// Time between plans for the revisions further back in the queue. With the limit above, it keeps a long queue cheap.
+const LATE_PLAN_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The result of one pass through the waiting revisions.
 #[derive(Default)]
@@ -30,8 +32,10 @@ pub(super) struct Round {
     evicted: Vec<(Revision, Vec<Placement>)>,
 }
 
+#[derive(Clone)]
 pub(super) struct Wait {
     since: Instant,
+    next_plan: Instant,
     /// Completes "waits for".
     pub(super) reason: String,
     /// Whether the revision gets its resources without an action of the user.
@@ -52,10 +56,10 @@ impl Round {
                 deployment.spec.idle_timeout.is_some() && it.idle_for(cluster.now) >= IDLE_AFTER
             };
             let waits = match deployment.activity {
-                // An update takes over the held requests, unless it is a canary.
+                // An update takes over the held requests, unless it is a canary. If it fails, its open ones come back.
                 Activity::Stopped => cluster
                     .update_of(rollout)
-                    .map_or(held_since.is_some(), |it| !it.promoted),
+                    .map_or(observed.is_some_and(Observed::has_requests), |it| !it.promoted),
                 Activity::Active | Activity::Starting => {
                     cluster.placements.is_waiting(*revision) && !observed.is_some_and(is_idle)
                 }
@@ -70,23 +74,39 @@ impl Round {
         queue
     }
 
-    /// Passes through the queue, and returns the first decision.
-    pub(super) fn run(
+    /// Passes through the queue. Returns the next round, and its first decision.
+    pub(super) fn next(
+        &self,
         cluster: &Cluster<'_>,
         observed: &BTreeMap<Revision, Observed>,
         queue: &[(&Rollout, Instant)],
     ) -> (Self, Option<ScalingDecision>) {
         let (mut round, mut decision) = (Self::default(), None);
-        for &(rollout, since) in queue {
+        for (position, &(rollout, since)) in queue.iter().enumerate() {
+            let (revision, now) = (rollout.deployment.revision, cluster.now);
+            let reason = "pipelines that are earlier in the queue".into();
             let mut wait = Wait {
                 since,
-                reason: "pipelines that are earlier in the queue".into(),
+                next_plan: now,
+                reason,
                 is_temporary: true,
             };
-            if decision.is_none() {
-                decision = round.serve(cluster, observed, rollout, &mut wait);
+            match self.waiting.get(&revision) {
+                Some(known)
+                    if decision.is_some() || (position >= MAX_RESERVATIONS && now < known.next_plan) =>
+                {
+                    wait = known.clone()
+                }
+                None if decision.is_some() => {}
+                _ => {
+                    let reservations = round.reserved.len();
+                    decision = round.serve(cluster, observed, rollout, &mut wait);
+                    if round.reserved.len() == reservations {
+                        wait.next_plan += LATE_PLAN_INTERVAL;
+                    }
+                }
             }
-            round.waiting.insert(rollout.deployment.revision, wait);
+            round.waiting.insert(revision, wait);
         }
         (round, decision)
     }
@@ -104,6 +124,8 @@ impl Round {
             .iter()
             .any(|(revision, _)| *revision == deployment.revision)
         {
+            // Another revision waits for this one, so they would wait for each other.
+            wait.is_temporary = false;
             return None;
         }
         let (sizes, mut usage) = (

@@ -16,6 +16,9 @@ pub(super) fn next_size(
     round: &Round,
 ) -> Option<ScalingDecision> {
     let deployment = &rollout.deployment;
+    if let Some(decision) = drop_unplaced(cluster, rollout) {
+        return Some(decision);
+    }
     let wanted = || {
         let stages = deployment.stages().zip(&observed.stages);
         stages.map(|((index, stage), size)| {
@@ -68,4 +71,22 @@ pub(super) fn next_size(
         let _ = write!(reason, "{} {} -> {}: {load}; ", stage.name, current[at], next[at]);
     }
     Some(change_size(rollout, next, reason.trim_end_matches("; ")))
+}
+
+/// Gives up replicas above the minimum that fit nowhere, such as those that a larger model has taken over.
+fn drop_unplaced(cluster: &Cluster<'_>, rollout: &Rollout) -> Option<ScalingDecision> {
+    let deployment = &rollout.deployment;
+    if !cluster.placements.is_waiting(deployment.revision)
+        || !deployment.activity.is_active()
+        || cluster.update_of(rollout).is_some()
+    {
+        return None;
+    }
+    let mut placed = rollout.minimum();
+    for at in &deployment.placements {
+        let count = placed.get_mut(usize::from(at.stage.0))?;
+        *count = at.replica.0.max(*count);
+    }
+    (placed != deployment.replica_counts())
+        .then(|| change_size(rollout, placed, "further replicas fit nowhere"))
 }

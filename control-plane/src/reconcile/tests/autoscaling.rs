@@ -142,3 +142,30 @@ fn updates_and_new_control_planes_keep_the_size() {
         (vec![1], vec![3])
     );
 }
+
+#[test]
+fn a_stage_that_begins_to_scale_keeps_its_replicas() {
+    let mut sim = Simulation::new(8, &[pipeline("p", vec![gpu_stage("s", 3)])]);
+    sim.apply(deploy(&autoscaled(4), 0));
+    sim.load("p", 18.0, 300);
+    assert_eq!(
+        (sim.serving("p").minimum(), size(&sim), sim.decisions.len()),
+        (vec![1], 3, 0)
+    );
+}
+
+#[test]
+fn an_update_needs_room_only_for_its_minimum() {
+    for (gpus, expected) in [(2, 2), (4, 1)] {
+        let mut sim = Simulation::new(4, &[autoscaled(4)]);
+        sim.load("p", 100.0, 60);
+        let mut larger = autoscaled(4);
+        (larger.stages[0].needs.gpus, larger.rollout.in_place) = (gpus * 100, true);
+        sim.apply(deploy(&larger, 0));
+        sim.run(200);
+        assert_eq!(
+            (&*sim.serving("p").deployment.spec, size(&sim)),
+            (&larger, expected)
+        );
+    }
+}

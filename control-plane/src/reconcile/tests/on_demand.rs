@@ -7,7 +7,7 @@ use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 
 use super::simulation::{START_TIME, Simulation, on_demand};
-use crate::fixtures::{deploy, origin, with_canary};
+use crate::fixtures::{deploy, node_id, origin, with_canary};
 use crate::state::{Command, commands_to_adopt};
 
 fn explanation(sim: &Simulation, name: &str) -> String {
@@ -229,4 +229,42 @@ fn a_stopped_pipeline_stays_stopped_until_a_request_arrives() {
         origin: origin(),
     });
     assert!(sim.model.scaling_logs.is_empty());
+}
+
+#[test]
+fn a_broken_deployment_fails_although_another_pipeline_waits_for_it() {
+    let mut sim = Simulation::new(1, &[on_demand("p", 1)]);
+    sim.apply(deploy(&on_demand("broken", 1), 0));
+    sim.load("p", 1.0, 3);
+    sim.starts_fail = true;
+    sim.run(1);
+    assert_eq!(sim.model.rolling_out(&"broken".parse().unwrap()), None);
+}
+
+#[test]
+fn a_canary_fails_if_it_has_taken_the_gpu_of_the_stopped_revision() {
+    let mut sim = Simulation::new(1, &[on_demand("p", 1)]);
+    sim.apply(deploy(&with_canary(on_demand("p", 1)), 0));
+    sim.load("p", 1.0, 35);
+    let phase = &sim.model.rollouts.values().last().unwrap().deployment.phase;
+    assert!(
+        matches!(phase, Phase::Failed { reason } if reason.contains("does not fit beside it")),
+        "{phase:?}"
+    );
+    assert_eq!(sim.activity("p"), Active);
+}
+
+#[test]
+fn an_idle_pipeline_does_not_block_a_drain() {
+    let mut sim = Simulation::new(1, &[on_demand("p", 1)]);
+    sim.load("p", 1.0, 12);
+    sim.apply(Command::DrainNode {
+        node: node_id("a"),
+        draining: true,
+        origin: origin(),
+    });
+    sim.run(20);
+    assert_eq!(sim.activity("p"), Active);
+    sim.load("p", 0.0, 7);
+    assert_eq!(sim.activity("p"), Stopped);
 }

@@ -162,10 +162,12 @@ impl Rollout {
 
     /// Returns [`Self::auto`] for the successor, which takes over the load. Stages are matched by name.
     pub(crate) fn auto_for(&self, successor: &PipelineSpec) -> BTreeMap<StageIndex, u32> {
+        let goal = self.goal();
         let inherited = |(index, stage): (StageIndex, &StageSpec)| {
             let max = stage.max_replicas?;
             let (own, _) = self.deployment.stages().find(|(_, own)| own.name == stage.name)?;
-            Some((index, max.min(*self.auto.get(&own)?)))
+            let count = max.min(goal[usize::from(own.0)]);
+            (count > stage.replicas).then_some((index, count))
         };
         (0u16..)
             .map(StageIndex)

@@ -237,6 +237,10 @@ pub(super) fn scale(
     for mut rollout in scaled {
         // During a rollout, the next step takes the new scale into account.
         if is_only_revision {
+            if rollout.deployment.phase == Phase::Serving {
+                // A lower minimum does not take away replicas that the load needs.
+                rollout.keep_extra_replicas();
+            }
             rollout.deployment.replicas = rollout.goal();
         }
         let revision = rollout.deployment.revision;
