@@ -294,7 +294,7 @@ fn apply_worker(stage: &mut StageSpec, worker: InspectedWorker) -> Result<(), (&
 
 /// Returns `MOSEC_PYTHON`, or `python3` if it is not set. The launcher in the Python wheel sets it to the interpreter
 /// of the installation.
-fn default_python() -> String {
+pub(super) fn default_python() -> String {
     std::env::var("MOSEC_PYTHON").unwrap_or_else(|_| "python3".into())
 }
 

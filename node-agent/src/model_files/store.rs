@@ -3,7 +3,7 @@
 use std::collections::{BTreeSet, HashMap};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::{fs, io};
 
 use futures_util::FutureExt as _;
@@ -32,9 +32,11 @@ pub(crate) struct ModelStore {
     views: Arc<Cache>,
     blobs: PathBuf,
     downloader: Downloader,
-    /// By the name of the view.
+    /// By the name of the view and the revisions, each of which needs a reference in it.
     preparations: Mutex<HashMap<String, (WeakShared<Preparation>, Progress)>>,
     bytes: IntGauge,
+    /// Set by [`Self::sync_with_topology`].
+    topology: OnceLock<watch::Receiver<Arc<Topology>>>,
 }
 
 impl ModelStore {
@@ -57,6 +59,7 @@ impl ModelStore {
             },
             preparations: Mutex::default(),
             bytes,
+            topology: OnceLock::new(),
         }))
     }
 
@@ -70,18 +73,21 @@ impl ModelStore {
         token: Token,
     ) -> (Shared<Preparation>, Progress) {
         let name = View::name_for(pipeline, models);
+        let key = models
+            .iter()
+            .fold(name.clone(), |key, model| format!("{key} {model}"));
         let mut preparations = self.preparations.lock();
         // The sender is dropped when the work has finished or was cancelled.
         preparations.retain(|_, (_, progress)| progress.has_changed().is_ok());
-        if let Some((work, progress)) = preparations.get(&name)
+        if let Some((work, progress)) = preparations.get(&key)
             && let Some(work) = work.upgrade()
         {
             return (work, progress.clone());
         }
         let (sender, progress) = watch::channel(String::new());
-        let work = self.clone().fill(name.clone(), models.to_vec(), token, sender);
+        let work = self.clone().fill(name, models.to_vec(), token, sender);
         let work = work.boxed().shared();
-        preparations.extend(work.downgrade().map(|work| (name, (work, progress.clone()))));
+        preparations.extend(work.downgrade().map(|work| (key, (work, progress.clone()))));
         (work, progress)
     }
 
@@ -128,6 +134,7 @@ impl ModelStore {
 
     /// Removes unused files after changes of the topology.
     pub(crate) async fn sync_with_topology(self: Arc<Self>, mut topology: watch::Receiver<Arc<Topology>>) {
+        self.topology.get_or_init(|| topology.clone());
         topology.mark_changed();
         while topology.changed().await.is_ok() {
             tokio::time::sleep(REMOVAL_DELAY).await;
@@ -142,7 +149,10 @@ impl ModelStore {
 
     /// Returns whether it has removed views to gain this much space.
     async fn free(self: &Arc<Self>, bytes: u64) -> bool {
-        self.remove(move |views| views.free(bytes)).await == Some(true)
+        let Some(required) = self.topology.get().map(|it| required_views(&it.borrow())) else {
+            return false;
+        };
+        self.remove(move |views| views.free(bytes, &required)).await == Some(true)
     }
 
     /// Runs a removal of views in another thread, and then removes their blobs. Logs errors.

@@ -31,14 +31,7 @@ impl View {
     /// Returns the name of the directory. It includes the pipeline, because each one must prove its own access.
     pub(super) fn name_for(pipeline: &PipelineName, models: &[ModelFiles]) -> String {
         let fields = |model: &ModelFiles| {
-            serde_json::json!([
-                model.repo,
-                model.revision,
-                model.commit,
-                model.include,
-                model.exclude
-            ])
-            .to_string()
+            serde_json::json!([model.repo, model.commit, model.include, model.exclude]).to_string()
         };
         let text: String = models.iter().map(fields).collect();
         format!(

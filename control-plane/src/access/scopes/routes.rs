@@ -3,7 +3,7 @@
 //! The state only rejects equal paths. Gateways also prefer a path to an engine above it, and an encoded path to its
 //! decoded form. Either would give the deployer the requests of others, with their API keys.
 
-use mosec_types::spec::{RESERVED_PATHS, contains_path};
+use mosec_types::spec::{MODELS_PATH, RESERVED_PATHS, contains_path};
 use mosec_types::{PipelineSpec, RouteSpec, Scope};
 use percent_encoding::percent_decode_str;
 use tonic::Status;
@@ -74,7 +74,8 @@ pub(crate) fn check(scope: &Scope, model: &Model, spec: &PipelineSpec) -> Result
         }
         let taken = foreign.iter().find(|(_, other)| paths.overlap(other));
         let page = || RESERVED_PATHS.iter().copied().find(|page| paths.contain(page));
-        if let Some(other) = taken.map(|(other, _)| other.as_str()).or_else(page) {
+        let list = contains_path(MODELS_PATH, &paths.decoded).then_some(MODELS_PATH);
+        if let Some(other) = taken.map(|(other, _)| other.as_str()).or_else(page).or(list) {
             // `mosectl` recognizes the start of this text, and proposes another path.
             return Err(Status::permission_denied(format!(
                 "path {path:?} is already used outside your pipelines ({scope}), by the route {other:?}: choose \
@@ -134,6 +135,7 @@ mod tests {
             ("/v1+", "/v10", true),
             ("/v1/chat+", "/v1", true),
             ("/a/v1+", "/b/v1+", true),
+            ("/v1/chat a", "/v1/models+", false),
             ("/v1+ a", "/v1+ b", true),
             ("/v1+ a", "/v1/chat b", true),
             ("/v1+ a", "/v1/chat a", false),

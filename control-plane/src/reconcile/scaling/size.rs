@@ -77,10 +77,12 @@ impl StageSize {
             (None, Some(cost)) => {
                 let load = arrivals * cost;
                 let digits = (1.0 - cost.log10().floor()).clamp(0.0, 6.0) as usize;
-                let remark = match () {
-                    () if open < load => format!(", but only {open:.1} open"),
-                    () if queued > 0.0 => format!(", and {queued} queued"),
-                    () => String::new(),
+                let remark = if f64::from(self.need()) < load / target(stage) {
+                    format!(", but only {open:.1} open")
+                } else if queued > 0.0 {
+                    format!(", and {queued} queued")
+                } else {
+                    String::new()
                 };
                 format!("{arrivals:.1} requests/s × {cost:.digits$} s = load {load:.1}{remark}")
             }

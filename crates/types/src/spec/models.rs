@@ -21,6 +21,37 @@ impl PipelineSpec {
         names.map(String::as_str).collect()
     }
 
+    /// Checks that a public route cannot reach a protected model. In a malformed body, a stage may find another name than
+    /// the gateway.
+    pub(super) fn validate_public_models(&self, problems: &mut Problems) {
+        let mut protected = BTreeMap::<_, BTreeSet<_>>::new();
+        for route in self
+            .routes
+            .iter()
+            .filter(|route| self.keys.is_required() && !route.public)
+        {
+            protected.entry(route.last()).or_default().extend(&route.models);
+        }
+        for (index, route) in self
+            .routes
+            .iter()
+            .enumerate()
+            .filter(|(_, route)| route.public && !route.models.is_empty())
+        {
+            let own: BTreeSet<_> = route.models.iter().collect();
+            if let Some(name) = protected
+                .get(&route.last())
+                .and_then(|names| names.difference(&own).next())
+            {
+                problems.check(false, &format!("routes[{index}].public"), || {
+                    format!(
+                        "its stage also serves the model {name:?}, which needs a key: give each its own stage"
+                    )
+                });
+            }
+        }
+    }
+
     /// Checks that a path and a model select at most one route.
     pub(super) fn validate_shared_paths(&self, problems: &mut Problems) {
         let (mut paths, mut models) = (BTreeMap::new(), BTreeSet::new());
@@ -100,9 +131,11 @@ mod tests {
         let route = |&(path, models): &(&str, &[&str])| RouteSpec {
             path: path.into(),
             models: models.iter().map(ToString::to_string).collect(),
+            public: path.ends_with("public"),
             stages: vec![StageIndex(0)],
             ..RouteSpec::default()
         };
+        spec.keys = crate::KeyPolicy::Required;
         spec.routes = routes.iter().map(route).collect();
         spec.validate()
             .err()
@@ -122,6 +155,15 @@ mod tests {
         );
         assert!(problem(&[("/v1", &["a"]), ("/v1", &[])]).contains("set `models` for both"));
         assert!(problem(&[("/v1", &[]), ("/v1", &["a"])]).contains("set `models` for both"));
+    }
+
+    #[test]
+    fn a_public_route_cannot_share_its_stage_with_another_protected_model() {
+        assert_eq!(problem(&[("/v1", &["a"]), ("/v1/public", &["a"])]), "");
+        assert!(
+            problem(&[("/v1", &["a"]), ("/v1/public", &["b"])])
+                .starts_with("routes[1].public: its stage also serves the model \"a\"")
+        );
     }
 
     #[test]

@@ -3,9 +3,10 @@
 //! A directory `name` is complete if the file `name.complete` is next to it. The modification time of this file is the time
 //! of the last use. Incomplete directories are removed when the cache is opened, or before the next attempt to create them.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::fs::{self, File};
 use std::io;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
 use std::time::SystemTime;
@@ -151,9 +152,24 @@ impl Cache {
         self.remove_beyond(CacheLimits { count: 0, bytes: 0 }, &BTreeSet::new())
     }
 
-    /// Removes directories that are not pinned, if they have `bytes` together. Returns whether they had. Blocks.
-    pub(crate) fn free(&self, bytes: u64) -> io::Result<bool> {
-        self.remove_selected(&BTreeSet::new(), |unused| select_for_space(unused, bytes))
+    /// Removes directories that are neither pinned nor `required`, if that frees `bytes`. Returns whether it does. Blocks.
+    pub(crate) fn free(&self, bytes: u64, required: &BTreeSet<String>) -> io::Result<bool> {
+        let all = self.complete_dirs()?;
+        self.remove_selected(required, |mut unused| {
+            // A file with several links counts for the directory that is removed last.
+            let mut seen = HashSet::new();
+            for kept in all
+                .iter()
+                .filter(|name| unused.iter().all(|dir| dir.name != **name))
+            {
+                size_of_dir(&self.path(kept), &mut seen);
+            }
+            unused.sort_by_key(|dir| dir.unused_for);
+            for dir in &mut unused {
+                dir.bytes = size_of_dir(&self.path(&dir.name), &mut seen);
+            }
+            select_for_space(unused, bytes)
+        })
     }
 
     fn remove_beyond(&self, limits: CacheLimits, required: &BTreeSet<String>) -> io::Result<()> {
@@ -176,7 +192,7 @@ impl Cache {
             let last_use = fs::metadata(self.marker(&name)).and_then(|metadata| metadata.modified())?;
             unused.push(UnusedDir {
                 unused_for: SystemTime::now().duration_since(last_use).unwrap_or_default(),
-                bytes: size_of_dir(&self.path(&name)),
+                bytes: size_of_dir(&self.path(&name), &mut HashSet::new()),
                 name,
             });
         }
@@ -252,16 +268,16 @@ fn remove(path: &Path) -> io::Result<()> {
     }
 }
 
-/// Returns the total size of the files in a directory. Ignores unreadable files.
-fn size_of_dir(dir: &Path) -> u64 {
+/// Returns the total size of the files in a directory. Ignores unreadable files, and the inodes in `seen`.
+fn size_of_dir(dir: &Path, seen: &mut HashSet<u64>) -> u64 {
     let mut bytes = 0;
     let mut remaining = vec![dir.to_owned()];
     while let Some(dir) = remaining.pop() {
         for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
             match entry.metadata() {
                 Ok(metadata) if metadata.is_dir() => remaining.push(entry.path()),
-                Ok(metadata) => bytes += metadata.len(),
-                Err(_) => {}
+                Ok(metadata) if seen.insert(metadata.ino()) => bytes += metadata.len(),
+                _ => {}
             }
         }
     }
