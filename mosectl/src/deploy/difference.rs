@@ -46,6 +46,8 @@ fn to_manifest_keys(spec: &PipelineSpec) -> serde_json::Result<Value> {
         let secrets = stage.secrets.iter();
         let secrets = secrets.map(|(variable, used)| (variable, used.to_string()));
         fields.insert("secrets".into(), secrets.collect());
+        let models = stage.model_files.iter().map(|model| (&model.repo, json!(model)));
+        fields.insert("model_files".into(), models.collect());
         if stage.has_one_env() {
             fields.insert("env".into(), json!(stage.env.first().unwrap_or(&BTreeMap::new())));
         }

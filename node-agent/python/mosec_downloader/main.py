@@ -39,7 +39,7 @@ def _run(request: dict[str, Any]) -> str:
     snapshot = Snapshot(hub, model, directory, blobs)
     result = ThreadPoolExecutor().submit(snapshot.ensure)
     while wait([result], _INTERVAL).not_done:
-        _send(progress=f"{model.repo}: {snapshot.progress()}")
+        _send(progress=snapshot.progress())
     if getattr(result.exception(), "errno", None) in (errno.ENOSPC, errno.EDQUOT):
         raise DiskFullError(blobs.parent, RESERVED_BYTES)
     result.result()

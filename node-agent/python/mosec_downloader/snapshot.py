@@ -61,9 +61,11 @@ class Snapshot:
         files = self._files
         done, total = sum(map(self._size, files)), sum(file.size for file in files)
         if done < total:
-            text = f"{format_size(done)} of {format_size(total)} ({done * 100 // total}%)"
+            text = f"{done * 100 // total}% of {format_size(total)}"
         else:
             text = f"verifying {format_size(total)}" if files else "listing the files"
+        # The name comes last, because a narrow terminal cuts the line.
+        text += f" from {self._model.repo}"
         return f"{text}; retrying, because {delay}" if (delay := self._hub.delay) else text
 
     def _size(self, file: File) -> int:

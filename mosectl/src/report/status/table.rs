@@ -1,8 +1,10 @@
 //! Formats a [`Report`] as plain tables, which `grep` and `awk` can read, followed by complete tracebacks.
 
+use std::collections::BTreeSet;
 use std::fmt::Write as _;
 
 use comfy_table::Table;
+use mosec_types::StartPhase;
 use mosec_types::text::list_some;
 use mosec_types::topology::Activity;
 
@@ -220,7 +222,27 @@ fn append_details(text: &mut String, revision: &RevisionReport) {
     for line in &revision.unplaced {
         let _ = writeln!(text, "\n{name} revision {number}: {}", sanitize(line));
     }
+    append_downloads(text, revision);
     append_failed_starts(text, revision);
+}
+
+/// Appends the progress of model files, once for the replicas of a stage on a node.
+fn append_downloads(text: &mut String, revision: &RevisionReport) {
+    let (name, number) = (&revision.name, revision.revision);
+    let mut shown = BTreeSet::new();
+    for replica in &revision.replicas {
+        let (stage, node) = (&replica.stage, &replica.node);
+        if let Some(start) = &replica.start
+            && start.phase == StartPhase::Downloading.name()
+            && !start.last_line.is_empty()
+            && shown.insert((stage, node))
+        {
+            let _ = writeln!(
+                text,
+                "\n{name} revision {number}: stage {stage} on node {node} is {start}"
+            );
+        }
+    }
 }
 
 /// Appends the complete errors of replicas that cannot start.
