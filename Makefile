@@ -30,7 +30,7 @@ NEXTEST := $(shell $(CARGO) nextest --version >/dev/null 2>&1 && echo yes)
 QUICK_CLUSTER_TESTS := retries:: updates:: leader_crash:: power_loss::
 QUICK := not binary(/^(cluster|sim)$$/) $(foreach name,$(QUICK_CLUSTER_TESTS),or test(/^$(name)/))
 # Python code that CI checks with mypy, besides the package.
-TYPED := node-agent/python/mosec_installer tests/skips/skip_guard.py $(filter-out tests/releases/test_% %/conftest.py,$(wildcard tests/releases/*.py))
+TYPED := node-agent/python/mosec_installer node-agent/python/mosec_downloader tests/skips/skip_guard.py $(filter-out tests/releases/test_% %/conftest.py,$(wildcard tests/releases/*.py))
 
 .DEFAULT_GOAL := help
 .PHONY: help demo environments test test-slow test-systems test-builds test-rust test-examples test-hosts test-releases test-install programs sdist test-loom test-python test-models test-compat test-cluster test-generation test-gpu image-files test-compose test-observability dashboards check lock update wheel wheel-dev scale bench bench-model clean
@@ -83,7 +83,7 @@ endif
 test-examples: wheel-dev ## test the examples that download no model
 	$(BIN)/python -m pytest -q -rs -n 4 --dist loadfile examples $(MODEL_EXAMPLES:%=--ignore=%)
 
-test-hosts: wheel-dev $(if $(FULL),$(ENGINES),$(TOOLS))/.installed ## test GPUs, installers, isolation and units with stand-ins; FULL=1 runs real HTTP servers and systemd instead (needs root)
+test-hosts: wheel-dev $(if $(FULL),$(ENGINES),$(TOOLS))/.installed ## test GPUs, installers, isolation, model files and units with stand-ins; FULL=1 runs real HTTP servers and systemd instead (needs root)
 ifdef FULL
 	$(UV_INSTALL) --python $(ENGINES) --reinstall target/wheel-dev/*.whl
 	$(ENGINES)/bin/python -m pytest -q -rs tests/hosts/engines
@@ -91,6 +91,7 @@ ifdef FULL
 else
 	$(BIN)/python -m pytest -q -rs tests/hosts/gpus tests/hosts/packages
 	$(BIN)/python -m pytest -q -rs tests/hosts/isolation
+	$(BIN)/python -m pytest -q -rs tests/hosts/model_files
 	$(BIN)/python -m pytest -q -rs tests/hosts/systemd -k "verification or twelve"
 endif
 

@@ -98,7 +98,8 @@ class Hub:
                         raise DownloadError(f"{url} has more than {_MAX_JSON_BYTES} bytes: check HF_ENDPOINT")
             link = re.search(r'<([^<>]+)>; *rel="next"', response.headers.get("Link", ""))
             try:
-                return json.loads(body), urljoin(url, link[1]) if link else ""
+                # The links of some mirrors lead to the hub itself.
+                return json.loads(body), urljoin(url, f"?{urlsplit(link[1]).query}") if link else ""
             except ValueError:
                 raise DownloadError(f"the response of {url} is not JSON: check HF_ENDPOINT and proxies") from None
 

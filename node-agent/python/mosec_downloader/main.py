@@ -10,7 +10,8 @@ from typing import Any
 
 from mosec_downloader.hub import DownloadError, Hub
 from mosec_downloader.listing import Model, find_commit
-from mosec_downloader.snapshot import RESERVED_BYTES, DiskFullError, Snapshot
+from mosec_downloader.snapshot import DiskFullError, Snapshot
+from mosec_downloader.transfer import RESERVED_BYTES
 
 # Seconds between reports. If the agent has ended, the next one fails and ends this process.
 _INTERVAL = 0.25

@@ -16,12 +16,10 @@ from pathlib import Path
 
 from mosec_downloader.hub import DownloadError, Hub
 from mosec_downloader.listing import File, Model, list_files
-from mosec_downloader.transfer import complete, is_verified
+from mosec_downloader.transfer import RESERVED_BYTES, complete, is_verified
 
 # As many as `huggingface_hub` uses.
 _CONNECTIONS = 8
-# Space that remains for the other files of the agent, such as its topology.
-RESERVED_BYTES = 64 << 20
 
 
 class DiskFullError(DownloadError):

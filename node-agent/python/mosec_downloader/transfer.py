@@ -1,8 +1,10 @@
 """Downloads and verifies one file. Other processes may want the same file, under other names."""
 
+import errno
 import fcntl
 import hashlib
 import os
+import shutil
 import stat
 from pathlib import Path
 
@@ -15,6 +17,8 @@ _VERIFIED_TIME = 1_000_000_000
 _MAX_RANGE = 4 << 30
 # The first attempt may continue a damaged file, and the second may be damaged on its way.
 _ATTEMPTS = 3
+# Space that remains for the other files of the agent, such as its topology.
+RESERVED_BYTES = 64 << 20
 
 
 def is_verified(path: Path, file: File) -> bool:
@@ -60,6 +64,9 @@ def _receive(hub: Hub, url: str, path: Path, file: File) -> int:
             size += len(chunk)
             if size > file.size:
                 raise DownloadError(f"{file.path!r} has more than its {file.size} bytes: check mirrors and proxies")
+            # Other downloads may have taken the space since the start.
+            if shutil.disk_usage(path).free < RESERVED_BYTES:
+                raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
             output.write(chunk)
             output.flush()
     if size < end:

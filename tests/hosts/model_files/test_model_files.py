@@ -175,11 +175,15 @@ def test_updates_download_only_changes_and_restarts_and_rollbacks_need_no_hub(no
     assert repo.sent["model.bin"] == len(WEIGHTS)
 
     repo.is_down, repo.requests = True, 0
+    weights = node.expect("updated", repo, changed) / "model.bin"
+    verified_at = weights.stat().st_ctime_ns
     node.restart()
     node.expect("updated", repo, changed)
+    assert weights.stat().st_ctime_ns == verified_at, "a start must not hash the file again"
     node.cluster.mosectl("rollback", "updated")
     node.expect("updated", repo, FILES)
-    node.cluster.mosectl("plan", "-f", node.manifest("updated", model | {"revision": new}))
+    node.deploy("updated", model | {"revision": new})
+    node.expect("updated", repo, changed)
     assert repo.requests == 0
 
 
@@ -293,8 +297,7 @@ def test_a_full_disk_is_reported_unless_unused_files_make_room(node, repo, error
     deployment = node.deploy_in_background("first", repo.name)
     node.wait_for_half()
     filler = Path(f"/proc/{node.cluster.agents[1].pid}/root{store}/filler")
-    with pytest.raises(OSError, match="No space left"):
-        filler.write_bytes(bytes(67 * MIB))
+    filler.write_bytes(bytes(3 * MIB))
     repo.release.set()
     assert f"the disk of {store} lacks at least" in error_of(deployment.result)
     filler.unlink()
