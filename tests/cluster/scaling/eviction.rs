@@ -83,3 +83,22 @@ async fn a_stream_ends_before_its_pipeline_gives_way() -> anyhow::Result<()> {
     cluster.clean_up();
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn requests_wait_while_a_model_is_updated_on_its_only_gpu() -> anyhow::Result<()> {
+    let cluster = Cluster::start(with_gpus(1, Options::minimal())).await?;
+    let working = manifest(&cluster, "p", "Model", "idle_timeout: 1h", "gpus: 1");
+    cluster.serve(&working, "/p").await?;
+    let load = cluster.client(0).start_load("/p", 4);
+    cluster.deploy(&working)?;
+    load.wait_for_requests(20, TIMEOUT).await?;
+    // This worker cannot create the file of its GPU.
+    let error = cluster
+        .deploy(&working.replace("directory: ", "directory: /missing"))
+        .unwrap_err();
+    assert_contains(&error.to_string(), &["FileNotFoundError"]);
+    load.wait_for_requests(20, TIMEOUT).await?;
+    load.stop_and_expect_success().await;
+    cluster.clean_up();
+    Ok(())
+}

@@ -68,11 +68,15 @@ fn plan_response(model: &Model, failures: &StartFailures, spec: PipelineSpec) ->
         let needs_in_place = in_place::plan_if_needed(failures, &future, &rollout).is_some();
         future.rollouts.remove(&serving.deployment.revision);
         let alone = plan_with_failures(failures, &future, &rollout, &BTreeSet::new());
-        if needs_in_place && !in_place::is_allowed(&rollout, serving) {
+        let holds_requests = in_place::holds_requests(&rollout, serving);
+        if needs_in_place && !holds_requests && !in_place::is_allowed(&rollout, serving) {
             proposal = Some(in_place::proposal(&rollout));
         } else if alone.unplaced.is_empty() {
             plan = alone;
             notes.push(match needs_in_place {
+                true if holds_requests => {
+                    "the serving revision would stop first: requests wait for the new one".into()
+                }
                 true => "the serving revision would stop first: requests get 503 until the new one is ready"
                     .into(),
                 false => {

@@ -49,6 +49,11 @@ pub fn is_allowed(rollout: &Rollout, serving: &Rollout) -> bool {
     rollout.promoted && (has_setting(rollout) || (rollout.skip_canary && has_setting(serving)))
 }
 
+/// Returns whether the `serving` revision can stop for `rollout` without an outage, because gateways hold its requests.
+pub fn holds_requests(rollout: &Rollout, serving: &Rollout) -> bool {
+    rollout.promoted && serving.deployment.spec.idle_timeout.is_some()
+}
+
 /// Returns the pipelines in which resources may pass from the serving revision to a newer one, or back after its failure.
 pub(super) fn pipelines_in_transition(model: &Model) -> BTreeSet<&PipelineName> {
     let is_in_transition = |name: &&PipelineName| {

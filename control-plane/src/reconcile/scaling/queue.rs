@@ -8,13 +8,14 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use mosec_types::text::list_some;
-use mosec_types::topology::{Activity, Deployment, Placement};
+use mosec_types::topology::{Activity, Deployment, Phase, Placement};
 use mosec_types::{PipelineSpec, Revision};
 
 use super::cluster::{Cluster, change_activity};
 use super::evict::{self, Candidate, IDLE_AFTER};
 use super::observed::Observed;
-use crate::planner::Usage;
+use crate::planner::{Plan, Usage};
+use crate::reconcile::placement::in_place;
 use crate::reconcile::retire::busy_stages;
 use crate::state::{Rollout, ScalingDecision};
 
@@ -177,8 +178,18 @@ impl Round {
                 Err(plan) => wait.reason = format!("free resources: {}", plan.unplaced[0]),
             }
         }
-        wait.is_temporary = false;
-        None
+        let Some((serving, plan)) = plan_in_place(cluster, rollout, &sizes[0], usage) else {
+            wait.is_temporary = false;
+            return None;
+        };
+        wait.reason = "the serving revision to stop".into();
+        self.reserve(deployment, plan.placements);
+        let reason = format!("makes room for revision {}", deployment.revision);
+        serving
+            .deployment
+            .activity
+            .is_active()
+            .then(|| change_activity(serving, Activity::Stopping, &reason))
     }
 
     /// Returns whether the revision could get its resources if no others waited.
@@ -247,6 +258,28 @@ fn needed_sizes(cluster: &Cluster<'_>, rollout: &Rollout) -> Vec<Vec<u32>> {
         sizes.push(vec![1; minimum.len()]);
     }
     sizes
+}
+
+/// Returns the serving revision and the plan without it, if it may stop and `update` has no other way.
+fn plan_in_place<'a>(
+    cluster: &Cluster<'a>,
+    update: &Rollout,
+    size: &[u32],
+    mut usage: Usage,
+) -> Option<(&'a Rollout, Plan)> {
+    if update.deployment.phase != Phase::Starting {
+        return None;
+    }
+    let serving = cluster.model.serving(&update.deployment.spec.name)?;
+    let old = &serving.deployment;
+    if !in_place::holds_requests(update, serving)
+        || !matches!(old.activity, Activity::Active | Activity::Starting)
+    {
+        return None;
+    }
+    in_place::plan_if_needed(cluster.placements.failures(), cluster.model, update)?;
+    usage.remove_all(&old.spec, &old.placements);
+    Some((serving, cluster.plan(update, size, &usage))).filter(|(_, plan)| plan.unplaced.is_empty())
 }
 
 fn describe(selected: &[&Candidate<'_>]) -> String {

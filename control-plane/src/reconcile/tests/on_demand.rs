@@ -268,3 +268,20 @@ fn an_idle_pipeline_does_not_block_a_drain() {
     sim.load("p", 0.0, 7);
     assert_eq!(sim.activity("p"), Stopped);
 }
+
+#[test]
+fn a_busy_revision_stops_for_its_update_only_if_steps_are_impossible() {
+    for (replicas, expected) in [(1, &[Stopping, Stopped][..]), (2, &[])] {
+        let mut sim = Simulation::new(replicas as usize, &[on_demand("p", replicas)]);
+        sim.load("p", 1.0, 20);
+        let old = sim.serving("p").deployment.revision;
+        sim.decisions.clear();
+        sim.apply(deploy(&on_demand("p", replicas), 0));
+        sim.run(100);
+        assert!(sim.serving("p").deployment.revision > old);
+        assert_eq!(
+            Vec::from_iter(sim.decisions.iter().map(|it| it.activity)),
+            expected
+        );
+    }
+}

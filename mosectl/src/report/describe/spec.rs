@@ -226,6 +226,7 @@ fn format_needs(spec: &PipelineSpec, stage: &StageSpec) -> String {
     let format = |(key, shown)| match shown {
         Shown::Size(bytes) => format!("{key}={}", format_size(bytes)),
         Shown::Time(time) => format!("{key}={}", format_duration(time)),
+        Shown::Plain(serde_json::Value::String(text)) => format!("{key}={}", sanitize(&text)),
         Shown::Plain(value) => format!("{key}={value}"),
     };
     // Every engine has a `start_timeout`, which is usually the default.

@@ -82,7 +82,6 @@ fn pipeline_table(report: &Report) -> Table {
         "PIPELINE", "REVISION", "PHASE", "WEIGHT", "READY", "ROUTES", "REASON",
     ]);
     for revision in &report.pipelines {
-        let inactive = revision.activity.filter(|it| !it.is_active()).map(Activity::name);
         let models = match revision.models.as_slice() {
             [] => String::new(),
             models => format!(" (models {})", list_some(models)),
@@ -94,11 +93,7 @@ fn pipeline_table(report: &Report) -> Table {
             format!("{}%", revision.weight),
             revision.progress(),
             revision.routes.join(" ") + &models,
-            revision
-                .reason
-                .as_deref()
-                .or(inactive)
-                .map_or_else(dash, summarize_error),
+            revision.reason_cell(),
         ]);
     }
     table
