@@ -253,5 +253,31 @@ $(TOOLS)/.installed: requirements/tools.txt
 	$(call install,$(TOOLS),tools)
 	@touch $@
 
+# Virtual environment with Ray Serve.
+AUTOSCALING := target/autoscaling-venv
+# Conda environment with llama.cpp. It is created only if llama-server is not on the PATH.
+LLAMA := target/llama-env
+.PHONY: demo-models bench-autoscaling
+
+demo-models: $(if $(shell command -v llama-server),,$(LLAMA)/bin/llama-server) wheel $(MODELS)/.installed ## serve five real models on two declared GPUs, and check them for ten minutes
+	@$(UV_INSTALL) --python $(MODELS) --reinstall dist/*.whl
+	@cd examples && PATH="$$PATH:$(CURDIR)/$(LLAMA)/bin" PYTHONDONTWRITEBYTECODE= \
+	  exec ../$(MODELS)/bin/python -m many_models.demo --data-dir ../target/many-models $(DEMO_ARGS)
+
+bench-autoscaling: wheel $(AUTOSCALING)/.installed ## compare autoscaling with Ray Serve after a fivefold step of load (needs unshare and ip)
+	$(UV_INSTALL) --python $(AUTOSCALING) --reinstall dist/*.whl
+	PYTHONDONTWRITEBYTECODE= $(AUTOSCALING)/bin/python bench/autoscaling.py
+
+$(LLAMA)/bin/llama-server:
+	@command -v micromamba >/dev/null || { echo "llama-server is not on the PATH: install llama.cpp or micromamba" >&2; exit 1; }
+	@echo "== installing llama.cpp in $(LLAMA)"
+	@micromamba create --quiet --yes --prefix "$(CURDIR)/$(LLAMA)" --override-channels --channel conda-forge 'llama.cpp=9222=cpu*'
+
+$(AUTOSCALING)/.installed: requirements/autoscaling.txt $(TOOLS)/.installed
+	@echo "== installing Ray Serve in $(AUTOSCALING)"
+	@$(PYTHON) -m venv --clear $(AUTOSCALING)
+	@$(UV_INSTALL) --python $(AUTOSCALING) --require-hashes -r requirements/autoscaling.txt
+	@touch $@
+
 clean: ## remove all build output
 	rm -rf target dist $(VENV)
