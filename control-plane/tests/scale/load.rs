@@ -54,7 +54,7 @@ pub(crate) async fn report_as_gateway(
         let (current, busy) = (topology.borrow().clone(), *busy.borrow());
         let deployments = current.deployments.iter().enumerate();
         let queues =
-            deployments.map(|(number, it)| queue(it.revision, 0, if number < busy { 50.0 } else { 20.0 }));
+            deployments.map(|(number, it)| queue(it.revision, 0, if number < busy { 60.0 } else { 20.0 }));
         let load = LoadReport {
             queues: queues.collect(),
             topology_version: current.version,

@@ -11,6 +11,8 @@ use crate::reports::load::StageLoad;
 
 /// Seconds in which additional replicas should empty the queue.
 const QUEUE_SECONDS: f64 = 10.0;
+/// Time for which a load above the target must last if the replicas still keep up. Random bursts are shorter.
+const GROW_DELAY: Duration = Duration::from_secs(15);
 /// A replica stays for this multiple of its start time after it was needed, so that starts take at most 5 % of the time.
 const STAY_FACTOR: u32 = 20;
 const MIN_STAY: Duration = Duration::from_secs(60);
@@ -21,6 +23,9 @@ pub(super) struct StageSize {
     load: StageLoad,
     /// Needs that no later one has reached, with their times. The first is the highest, and the last is the newest.
     peaks: VecDeque<(Instant, u32)>,
+    /// The last time at which the replicas met the target.
+    sufficed_at: Instant,
+    must_grow: bool,
 }
 
 impl StageSize {
@@ -29,12 +34,19 @@ impl StageSize {
         Self {
             load: StageLoad::default(),
             peaks: [(now, current)].into(),
+            sufficed_at: now,
+            must_grow: false,
         }
     }
 
     pub(super) fn observe(&mut self, stage: &StageSpec, load: StageLoad, current: u32, now: Instant) {
         self.load = load;
-        let need = need(stage, &load).unwrap_or(current);
+        let exact = need(stage, &load).unwrap_or(current.into());
+        let need = exact.ceil() as u32;
+        if need <= current {
+            self.sufficed_at = now;
+        }
+        self.must_grow = exact * target(stage) > f64::from(current) || now >= self.sufficed_at + GROW_DELAY;
         let stay = self.stay();
         self.peaks.retain(|&(at, peak)| peak > need && now < at + stay);
         self.peaks.push_back((now, need));
@@ -51,7 +63,8 @@ impl StageSize {
             return current;
         };
         let highest = self.peaks.front().map_or(0, |&(_, need)| need);
-        current.min(highest).max(self.need()).min(max).max(minimum)
+        let grown = if self.must_grow { self.need() } else { 0 };
+        current.min(highest).max(grown).min(max).max(minimum)
     }
 
     /// Returns the time for which replicas stay after they were needed.
@@ -96,7 +109,7 @@ fn target(stage: &StageSpec) -> f64 {
 }
 
 /// Returns `None` if the stage has requests, but their cost is not known.
-fn need(stage: &StageSpec, load: &StageLoad) -> Option<u32> {
+fn need(stage: &StageSpec, load: &StageLoad) -> Option<f64> {
     let for_open = load.open / target(stage);
     let replicas = match stage.max_concurrency {
         Some(max) => for_open / f64::from(max),
@@ -104,5 +117,5 @@ fn need(stage: &StageSpec, load: &StageLoad) -> Option<u32> {
         // One slow request looks like a high load when it arrives, but can use only one replica.
         None => for_open.min(load.cost()? * (load.arrivals / target(stage) + load.queued / QUEUE_SECONDS)),
     };
-    Some(replicas.ceil() as u32)
+    Some(replicas)
 }

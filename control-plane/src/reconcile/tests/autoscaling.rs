@@ -27,7 +27,7 @@ fn a_fivefold_step_and_its_end_change_the_direction_once() {
     sim.load("p", 5.0, 100);
     assert_eq!(sim.decisions, []);
     sim.load("p", 25.0, 10);
-    assert!(size(&sim) >= 4);
+    assert!(size(&sim) >= 3, "the replicas must keep up");
     sim.run(600);
     assert_eq!(
         explanation(&sim),
@@ -62,6 +62,20 @@ fn bursts_and_noise_do_not_cause_oscillation() {
             );
         }
         assert_eq!(size(&sim), 4);
+    }
+}
+
+#[test]
+fn random_arrivals_near_a_limit_rarely_change_the_size() {
+    let mut rng = StdRng::seed_from_u64(1);
+    // One replica meets the target up to 7 requests per second.
+    for mean in [4.0, 5.0, 5.5, 6.0, 7.0, 12.0] {
+        let mut sim = Simulation::new(8, &[autoscaled(8)]);
+        for _ in 0..1800 {
+            let arrivals = (0..100).filter(|_| rng.random_bool(mean / 100.0)).count();
+            sim.load("p", arrivals as f64, 1);
+        }
+        assert!(sim.decisions.len() <= 3, "{mean}: {:?}", sim.take_sizes());
     }
 }
 
