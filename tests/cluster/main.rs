@@ -28,7 +28,6 @@ mod metrics;
 mod retries;
 mod revocation;
 mod rollout;
-mod scaling;
 mod scopes;
 mod secrets;
 mod security;

@@ -36,18 +36,16 @@ pub async fn eventually<T, F: Future<Output = Option<T>>>(
     timeout: Duration,
     mut condition: impl FnMut() -> F,
 ) -> anyhow::Result<T> {
-    let began = Instant::now();
+    let deadline = Instant::now() + timeout;
     loop {
         if let Some(value) = condition().await {
             return Ok(value);
         }
         anyhow::ensure!(
-            began.elapsed() < timeout,
+            Instant::now() < deadline,
             "timed out after {timeout:?}, expected: {description}"
         );
-        // Many conditions start a process, which would keep a core busy during a long wait.
-        let pause = (began.elapsed() / 20).clamp(Duration::from_millis(20), Duration::from_millis(500));
-        tokio::time::sleep(pause).await;
+        tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }
 

@@ -3,6 +3,5 @@
 pub mod former;
 pub mod gateways;
 pub mod lease;
-pub mod load;
 pub mod reach;
 pub mod traffic;

@@ -6,7 +6,6 @@
 mod backpressure;
 pub(crate) mod credit_windows;
 mod deliver;
-mod load;
 pub(crate) mod queue;
 pub(crate) mod replicas;
 pub(crate) mod retries;
@@ -50,8 +49,6 @@ pub(crate) struct Pool {
     /// Duration of the longest warm-up batch of the latest process. The first successful batch ends the warm-up. `None` if it
     /// is not known.
     pub(crate) warm_up: Mutex<Option<Duration>>,
-    /// `None` if the pipeline does not scale.
-    measurements: Option<Mutex<load::Measurements>>,
     state: Mutex<State>,
 }
 
@@ -97,7 +94,6 @@ impl Pool {
             retry_policy: RetryPolicy::of(spec, key.stage)?,
             windows: windows.clone(),
             warm_up: Mutex::default(),
-            measurements: spec.scales().then(Mutex::default),
             state: Mutex::default(),
         }))
     }

@@ -4,7 +4,6 @@
 
 mod backoff;
 mod engine_metrics;
-mod model_files;
 mod process;
 mod progress;
 mod recycle;

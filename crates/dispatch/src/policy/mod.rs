@@ -3,6 +3,5 @@
 pub mod affinity;
 pub mod batch;
 pub mod credit;
-pub(crate) mod load;
 pub mod retry;
 pub(crate) mod targets;
