@@ -15,6 +15,10 @@ MODELS := target/models-venv
 ENGINES := target/engines-venv
 # Virtual environment with the wheel that `make test-gpu` tests, and the packages of $(PYTHON).
 GPU := target/gpu-venv
+# Virtual environment with Ray Serve.
+AUTOSCALING := target/autoscaling-venv
+# Conda environment with llama.cpp. It is created only if llama-server is not on the PATH.
+LLAMA := target/llama-env
 # Examples that download their models.
 MODEL_EXAMPLES := $(addprefix examples/,chat chat_engine embedding image_classification rerank speech steps)
 UV_INSTALL := $(TOOLS)/bin/uv pip install --quiet --no-deps
@@ -30,10 +34,12 @@ NEXTEST := $(shell $(CARGO) nextest --version >/dev/null 2>&1 && echo yes)
 QUICK_CLUSTER_TESTS := retries:: updates:: leader_crash:: power_loss::
 QUICK := not binary(/^(cluster|sim)$$/) $(foreach name,$(QUICK_CLUSTER_TESTS),or test(/^$(name)/))
 # Python code that CI checks with mypy, besides the package.
-TYPED := node-agent/python/mosec_installer tests/skips/skip_guard.py $(filter-out tests/releases/test_% %/conftest.py,$(wildcard tests/releases/*.py))
+TYPED := node-agent/python/mosec_installer node-agent/python/mosec_downloader tests/skips/skip_guard.py $(filter-out tests/releases/test_% %/conftest.py,$(wildcard tests/releases/*.py))
+# For code whose packages are in other environments.
+MYPY_ALONE := $(BIN)/mypy --strict --follow-imports=silent --ignore-missing-imports
 
 .DEFAULT_GOAL := help
-.PHONY: help demo environments test test-slow test-systems test-builds test-rust test-examples test-hosts test-releases test-install programs sdist test-loom test-python test-models test-compat test-cluster test-generation test-gpu image-files test-compose test-observability dashboards check lock update wheel wheel-dev bench bench-model clean
+.PHONY: help demo demo-models environments test test-slow test-systems test-builds test-rust test-examples test-hosts test-releases test-install programs sdist test-loom test-python test-models test-compat test-cluster test-generation test-gpu image-files test-compose test-observability dashboards check lock update wheel wheel-dev scale bench bench-autoscaling bench-model clean
 
 help: ## list the targets
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 22
@@ -44,6 +50,11 @@ demo: ## build, start a cluster in one process and run the OCR pipeline on an im
 	@echo "== installing the wheel"
 	@$(BIN)/pip install --quiet --force-reinstall --no-deps dist/*.whl
 	@exec $(BIN)/python examples/ocr/demo.py $(DEMO_ARGS)
+
+demo-models: $(if $(shell command -v llama-server),,$(LLAMA)/bin/llama-server) wheel $(MODELS)/.installed ## serve five real models on two declared GPUs, and check them for ten minutes
+	@$(UV_INSTALL) --python $(MODELS) --reinstall dist/*.whl
+	@cd examples && PATH="$$PATH:$(CURDIR)/$(LLAMA)/bin" PYTHONDONTWRITEBYTECODE= \
+	  exec ../$(MODELS)/bin/python -m many_models.demo --data-dir ../target/many-models $(DEMO_ARGS)
 
 test: test-python test-rust ## run the main tests (about five minutes after the first build)
 
@@ -74,6 +85,7 @@ test-python: wheel-dev $(if $(FULL),$(PLASMA)/.installed) ## check and test the 
 	$(BIN)/ruff check . && $(BIN)/ruff format --check .
 	$(BIN)/mypy --config-file python-worker/pyproject.toml && $(BIN)/stubtest mosec._native
 	$(BIN)/mypy --strict $(TYPED)
+	$(MYPY_ALONE) bench/autoscaling*.py && MYPYPATH=examples $(MYPY_ALONE) --explicit-package-bases examples/many_models
 	$(if $(FULL),MOSEC_TEST_LONG=1 )$(BIN)/python -m pytest -q -rs -n 4 --dist loadfile python-worker/tests tests/skips
 ifdef FULL
 	$(PLASMA)/bin/pip install --quiet --force-reinstall --no-deps target/wheel-dev/*.whl
@@ -83,7 +95,7 @@ endif
 test-examples: wheel-dev ## test the examples that download no model
 	$(BIN)/python -m pytest -q -rs -n 4 --dist loadfile examples $(MODEL_EXAMPLES:%=--ignore=%)
 
-test-hosts: wheel-dev $(if $(FULL),$(ENGINES),$(TOOLS))/.installed ## test GPUs, installers, isolation and units with stand-ins; FULL=1 runs real HTTP servers and systemd instead (needs root)
+test-hosts: wheel-dev $(if $(FULL),$(ENGINES),$(TOOLS))/.installed ## test GPUs, installers, isolation, model files and units with stand-ins; FULL=1 runs real HTTP servers and systemd instead (needs root)
 ifdef FULL
 	$(UV_INSTALL) --python $(ENGINES) --reinstall target/wheel-dev/*.whl
 	$(ENGINES)/bin/python -m pytest -q -rs tests/hosts/engines
@@ -91,6 +103,7 @@ ifdef FULL
 else
 	$(BIN)/python -m pytest -q -rs tests/hosts/gpus tests/hosts/packages
 	$(BIN)/python -m pytest -q -rs tests/hosts/isolation
+	$(BIN)/python -m pytest -q -rs tests/hosts/model_files
 	$(BIN)/python -m pytest -q -rs tests/hosts/systemd -k "verification or twelve"
 endif
 
@@ -184,6 +197,13 @@ bench: wheel $(VENV)/.test $(REFERENCE)/.installed ## compare performance with M
 	$(BIN)/pip install --quiet --force-reinstall --no-deps dist/*.whl
 	$(BIN)/python bench/run.py $(BENCH_ARGS)
 
+bench-autoscaling: wheel $(AUTOSCALING)/.installed ## compare autoscaling with Ray Serve after a fivefold step of load (needs unshare and ip)
+	$(UV_INSTALL) --python $(AUTOSCALING) --reinstall dist/*.whl
+	PYTHONDONTWRITEBYTECODE= $(AUTOSCALING)/bin/python bench/autoscaling.py
+
+scale: ## measure one leader with 1000 simulated agents and 1000 autoscaled pipelines
+	$(CARGO) test --release -p mosec-control-plane --test scale -- --ignored --nocapture
+
 bench-model: wheel $(MODELS)/.installed $(REFERENCE)/.installed ## compare a real model alone, behind this project, MOSEC and LitServe
 	$(UV_INSTALL) --python $(MODELS) --reinstall dist/*.whl
 	PYTHONDONTWRITEBYTECODE= $(MODELS)/bin/python bench/embeddings.py single --litserve $(MODELS)/bin/python --mosec $(REFERENCE)/bin/python
@@ -247,6 +267,17 @@ $(TOOLS)/.installed: requirements/tools.txt
 	@echo "== installing cargo-deny and uv in $(TOOLS)"
 	@$(PYTHON) -m venv $(TOOLS)
 	$(call install,$(TOOLS),tools)
+	@touch $@
+
+$(LLAMA)/bin/llama-server:
+	@command -v micromamba >/dev/null || { echo "llama-server is not on the PATH: install llama.cpp or micromamba" >&2; exit 1; }
+	@echo "== installing llama.cpp in $(LLAMA)"
+	@micromamba create --quiet --yes --prefix "$(CURDIR)/$(LLAMA)" --override-channels --channel conda-forge 'llama.cpp=9222=cpu*'
+
+$(AUTOSCALING)/.installed: requirements/autoscaling.txt $(TOOLS)/.installed
+	@echo "== installing Ray Serve in $(AUTOSCALING)"
+	@$(PYTHON) -m venv --clear $(AUTOSCALING)
+	@$(UV_INSTALL) --python $(AUTOSCALING) --require-hashes -r requirements/autoscaling.txt
 	@touch $@
 
 clean: ## remove all build output

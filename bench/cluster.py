@@ -17,7 +17,7 @@ import sys
 import sysconfig
 import tempfile
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -90,11 +90,12 @@ class Cluster:
     def __exit__(self, *_error: object) -> None:
         self._cleanup.close()
 
-    def start_agent(self, number: int, *flags: str) -> None:
-        """Starts the agent of the node `agent-NUMBER`."""
+    def start_agent(self, number: int, *flags: str, launcher: Sequence[object] = ()) -> None:
+        """Starts the agent of the node `agent-NUMBER`. `launcher`: a command that runs it."""
         address = self._address_of_agent(number)
         self.agents[number] = self._start(
             *self._enter_namespace,
+            *launcher,
             COMMANDS / "mosec-node-agent",
             f"--listen={address}:0",
             f"--admin={address}:{self._port}",

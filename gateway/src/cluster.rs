@@ -8,6 +8,7 @@ use std::time::Duration;
 use anyhow::Context as _;
 use mosec_dispatch::{DispatchMetrics, Links, Outages, Registry};
 use mosec_telemetry::{MetricsRegistry, register_identity, register_process};
+use mosec_types::load::LoadReport;
 use mosec_types::reach::MAX_UNREACHABLE;
 use mosec_types::traffic::Counts;
 use mosec_types::{Revision, StageKey};
@@ -22,10 +23,13 @@ use tokio_util::task::TaskTracker;
 use crate::config::Config;
 use crate::listen::port::Ports;
 use crate::server::Gateway;
+use crate::shared::Shared;
 
 /// Time between reports to the control plane, which uses them to evaluate rollouts and to show the state of
 /// gateways and nodes.
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
+/// Delay of a report that starts or stops a pipeline. Limits how many reports clients can cause.
+const REPORT_DELAY: Duration = Duration::from_millis(20);
 /// Maximum time by which the last report delays the shutdown.
 const LAST_REPORT_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -106,6 +110,7 @@ impl Service {
         }
         tasks.spawn(report_periodically(
             self.control.clone(),
+            self.gateway.shared.clone(),
             self.gateway.request_counts(),
             self.links.outages(),
             self.gateway.unready_stages_setter(),
@@ -127,28 +132,37 @@ impl Service {
     }
 }
 
-/// Reports the request counts of revisions and the unreachable nodes to the control plane, until `stop` is
+/// Reports the request counts of revisions, the load and the unreachable nodes to the control plane, until `stop` is
 /// cancelled. The reports also show that this gateway is running.
 ///
 /// The control plane responds with the stages that have no ready worker. Lost reports are not repeated,
 /// because each report contains all counts since the start.
 async fn report_periodically(
     control: ControlClient,
+    shared: Arc<Shared>,
     request_counts: impl Fn() -> Vec<(Revision, Counts)> + Send + 'static,
     outages: Outages,
     set_unready_stages: impl Fn(Vec<StageKey>) + Send + 'static,
     stop: CancellationToken,
 ) {
     let run = format!("{:032x}", rand::random::<u128>());
+    let (gates, dispatchers) = (&shared.router.gates, &shared.router.dispatchers);
     let send_report = async |is_last| {
         let report = GatewayReport {
             run: &run,
             counts: &request_counts(),
             unreachable: &outages.list(MAX_UNREACHABLE),
             ends: is_last,
+            load: &LoadReport {
+                queues: dispatchers.sample_loads(),
+                ..gates.report()
+            },
         };
         match control.report_traffic(&report).await {
-            Ok(unready) => set_unready_stages(unready),
+            Ok(unready) => {
+                gates.record_leader_contact();
+                set_unready_stages(unready);
+            }
             Err(error) => {
                 tracing::debug!(%error, "cannot report request counts to the control plane");
                 // The stages of the last response may be ready by now.
@@ -161,6 +175,7 @@ async fn report_periodically(
     loop {
         tokio::select! {
             _ = interval.tick() => {}
+            () = gates.report_due.notified() => tokio::time::sleep(REPORT_DELAY).await,
             () = stop.cancelled() => break,
         }
         tokio::select! {

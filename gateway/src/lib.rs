@@ -17,6 +17,7 @@ mod limits;
 mod listen;
 mod metrics;
 mod old_names;
+mod on_demand;
 mod options;
 mod pages;
 mod request;

@@ -34,7 +34,7 @@ pub struct Gateway {
     listener: TcpListener,
     admin: Option<TcpListener>,
     tls: Option<Arc<Tls>>,
-    shared: Arc<Shared>,
+    pub(crate) shared: Arc<Shared>,
 }
 
 impl Gateway {
@@ -140,7 +140,7 @@ impl Gateway {
             // of replaced revisions.
             let longest_request = self.shared.router.dispatchers.longest_request();
             let drain_timeout = self.shared.config.drain_timeout;
-            let timeout = drain_timeout.max(longest_request);
+            let timeout = drain_timeout.max(longest_request) + self.shared.router.gates.remaining_wait();
             if tokio::time::timeout(timeout, self.shared.admission.drain())
                 .await
                 .is_err()

@@ -15,6 +15,7 @@ use crate::limits::admission::Admission;
 use crate::limits::body_memory::BodyMemory;
 use crate::limits::clients::Clients;
 use crate::metrics::Metrics;
+use crate::on_demand::Gates;
 use crate::routing::Router;
 use crate::routing::route::Route;
 
@@ -29,6 +30,8 @@ pub(crate) struct Shared {
     next_request_id: AtomicU64,
     pub(crate) failure_log: FailureLog,
     pub(crate) body_memory: BodyMemory,
+    /// The part of `body_memory` for requests that wait for a start, so that running pipelines keep most of it.
+    pub(crate) held_memory: BodyMemory,
     /// `None` if compression is disabled, and bodies are passed on unchanged.
     pub(crate) compressor: Option<Compressor>,
     pub(crate) config: Config,
@@ -47,12 +50,18 @@ impl Shared {
             admission: Admission::new(metrics.requests_in_flight.clone()),
             clients: Clients::new(&config, &metrics),
             keys: Keys::new(&metrics.registry)?,
-            router: Router::new(dispatchers, metrics.of_revisions.clone(), config.replica_grace),
+            router: Router::new(
+                dispatchers,
+                Gates::new(&metrics.registry)?,
+                metrics.of_revisions.clone(),
+                config.replica_grace,
+            ),
             metrics,
             process_metrics,
             next_request_id: AtomicU64::new(rand::random::<u64>() << 32),
             failure_log: FailureLog::new(),
             body_memory,
+            held_memory: BodyMemory::new(config.max_body_bytes / 4, Duration::ZERO),
             compressor: config.compression.then(Compressor::new),
             config,
         })

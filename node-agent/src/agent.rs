@@ -8,6 +8,7 @@ use std::time::Duration;
 use mosec_dispatch::Registry;
 use mosec_shm_ring::{Arena, ArenaStats, SegmentError};
 use mosec_telemetry::{MetricsRegistry, raise_open_file_limit};
+use mosec_types::load::LoadReport;
 use mosec_types::{PipelineSpec, StageKey, WorkerStatus};
 use mosec_wire::link::transport::Arenas;
 use parking_lot::RwLock;
@@ -19,6 +20,7 @@ use crate::gpus::{Device, GpuMetrics};
 use crate::host::usage::UsageMetrics;
 use crate::logs::WorkerLogs;
 use crate::metrics::AgentMetrics;
+use crate::model_files::ModelStore;
 use crate::pool::Pool;
 use crate::pool::credit_windows::Windows;
 use crate::secrets::SecretStore;
@@ -43,6 +45,8 @@ pub struct Agent {
     pub(crate) usage_metrics: Arc<UsageMetrics>,
     /// Prepares code bundles. If `None`, the agent only runs code from directories of this host.
     pub(crate) code: Option<CodeStore>,
+    /// If `None`, workers download their models themselves.
+    pub(crate) models: Option<Arc<ModelStore>>,
     /// If `None`, stages with secrets cannot start.
     pub(crate) secrets: Option<SecretStore>,
     /// The worker logs. If `None`, workers write to the output of the agent.
@@ -87,6 +91,7 @@ impl Agent {
             gpu_metrics: GpuMetrics::new(metrics_registry)?,
             usage_metrics: Arc::new(UsageMetrics::new(metrics_registry)?),
             code: None,
+            models: None,
             secrets: None,
             logs,
             pools: Arc::default(),
@@ -157,6 +162,14 @@ impl Agent {
         let pools = self.pools.read();
         let longest_requests = pools.values().map(|pool| pool.spec.longest_request());
         longest_requests.fold(self.config.drain_timeout, Duration::max)
+    }
+
+    pub(crate) fn sample_load(&self) -> LoadReport {
+        LoadReport {
+            queues: self.registry.sample_loads(),
+            pools: self.pools().iter().filter_map(|pool| pool.load()).collect(),
+            ..LoadReport::default()
+        }
     }
 
     pub(crate) fn pools(&self) -> Vec<Arc<Pool>> {

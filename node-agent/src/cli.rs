@@ -93,10 +93,13 @@ struct Args {
     /// Maximum shared memory for payloads, in MiB or with a unit. With isolation, each pipeline gets this much.
     #[arg(long = "arena-mib", env = "MOSEC_ARENA_MIB", value_name = "SIZE", default_value = "1024", value_parser = parse_mebibytes)]
     arena_bytes: u64,
-    /// Directory for the last topology from the control plane, code and Python environments. With it, this
+    /// Directory for the last topology from the control plane, code, Python environments and model files. With it, this
     /// agent can start while the control plane is down. Without it, code is in a temporary directory.
     #[arg(long, env = "MOSEC_DATA_DIR")]
     data_dir: Option<PathBuf>,
+    /// Maximum size of the unused model files that are kept for rollbacks, in MiB or with a unit.
+    #[arg(long = "model-cache-mib", env = "MOSEC_MODEL_CACHE_MIB", value_name = "SIZE", default_value = "200GiB", value_parser = parse_mebibytes)]
+    model_cache_bytes: u64,
     /// Maximum size of the worker logs that are kept for `mosectl logs`, in MiB or with a unit. With 0, none are
     /// kept, and workers write to the output of this process.
     #[arg(long = "log-buffer-mib", env = "MOSEC_LOG_BUFFER_MIB", value_name = "SIZE", default_value = "16", value_parser = parse_mebibytes)]
@@ -193,12 +196,9 @@ fn run(args: Args) -> anyhow::Result<()> {
     config.forward_grace = args.forward_grace;
     config.max_starts = args.max_starts.map_or(config.max_starts, NonZeroUsize::get);
     config.arena.max_bytes = args.arena_bytes.try_into()?;
+    config.model_cache_bytes = args.model_cache_bytes;
     config.log_limits = log_limits(args.log_buffer_bytes.try_into()?);
-    config.devices = if args.gpus.is_empty() {
-        gpus::detect_devices()
-    } else {
-        gpus::declared_devices(args.gpus)
-    };
+    config.devices = gpus::declared_or_detected(args.gpus);
     let mut labels = BTreeMap::from_iter(args.labels);
     if args.isolation != Mode::Off {
         let state = if isolation.is_some() { "on" } else { "unavailable" };

@@ -41,6 +41,8 @@ pub struct Config {
     pub quiet_period: Duration,
     /// Limits for the worker logs that are kept. If `None`, workers write directly to the output of this process.
     pub log_limits: Option<LogLimits>,
+    /// Maximum size of the model files that no revision uses.
+    pub model_cache_bytes: u64,
 }
 
 /// Default of [`Config::forward_grace`]. Most calls of native code take less time.
@@ -63,6 +65,8 @@ impl Config {
             forward_grace: FORWARD_GRACE,
             quiet_period: Duration::from_millis(500),
             log_limits: None,
+            // The previous revision of a model with 70 billion parameters fits.
+            model_cache_bytes: 200 << 30,
         }
     }
 }

@@ -5,6 +5,7 @@
 //! - [`reconcile`] starts and stops replicas according to the topology. Each replica has a [`supervisor`] task, which runs
 //!   one worker process at a time.
 //! - [`code`] provides the bundles and Python environments in which workers run.
+//! - [`model_files`] downloads and verifies the models that stages list.
 //! - [`gpus`] finds the GPUs that the node may use, and notices their loss.
 //! - [`isolation`] keeps workers and installers away from the files of the agent and of other pipelines.
 //! - [`secrets`] gives workers and installers their secrets, and masks them in all output.
@@ -21,6 +22,7 @@ pub mod host;
 mod isolation;
 mod logs;
 mod metrics;
+mod model_files;
 mod old_names;
 mod pool;
 mod reconcile;
@@ -41,6 +43,7 @@ pub use host::claim::HostResources;
 pub use host::inherited_env::{InheritedEnv, KEYS_VARIABLE};
 pub use isolation::Isolation;
 pub use logs::LogLimits;
+pub use model_files::find_commit;
 pub use pool::credit_windows::Upstream;
 pub use secrets::{Mask, mask_of_this_worker};
 pub use upstream::server::serve_link;

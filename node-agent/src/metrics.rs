@@ -27,6 +27,7 @@ pub(crate) struct AgentMetrics {
     pub(crate) arena_used_bytes: IntGauge,
     pub(crate) arena_bytes: IntGauge,
     pub(crate) output_bytes: IntGauge,
+    pub(crate) model_cache_bytes: IntGauge,
     pub(crate) waiting_starts: IntGauge,
     pub(crate) rejected_batches: IntCounter,
 }
@@ -111,6 +112,10 @@ impl AgentMetrics {
                 "Shared memory allocated for payloads. It only shrinks if an isolated pipeline leaves the node.",
             )?,
             output_bytes: gauge("output_bytes", "Size of the worker logs that this agent keeps.")?,
+            model_cache_bytes: gauge(
+                "model_cache_bytes",
+                "Size of the model files on this node, used or not.",
+            )?,
             waiting_starts: gauge(
                 "waiting_starts",
                 "Workers that wait to start because others are starting.",

@@ -65,8 +65,16 @@ impl Agent {
         let sync_secrets =
             |store: SecretStore| store.sync_with_topology(self.config.node.clone(), topology.clone());
         let secrets_task = self.secrets.clone().map(sync_secrets).map(tokio::spawn);
+        let models_task = self
+            .models
+            .clone()
+            .map(|store| tokio::spawn(store.sync_with_topology(topology.clone())));
         reconcile::follow_topology(self.clone(), topology, links, stop, evict).await;
-        for task in background_tasks.into_iter().chain(secrets_task) {
+        for task in background_tasks
+            .into_iter()
+            .chain(secrets_task)
+            .chain(models_task)
+        {
             task.abort();
         }
         if let Some(code_task) = code_task {

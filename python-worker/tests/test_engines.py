@@ -579,7 +579,7 @@ def test_engine_that_does_not_start_is_reported(tmp_path: Path, arguments: dict[
 def test_health_check_is_strict_if_its_path_is_set(arguments: dict[str, Any], is_strict: bool) -> None:
     server = Server()
     server.append_engine("serve {socket}", **arguments)
-    assert server._routes.engines["/v1"].spec()["engine"]["rules"]["strict_health"] == is_strict
+    assert server._spec()["stages"][0]["engine"]["rules"]["strict_health"] == is_strict
 
 
 def test_dry_run_starts_the_engines(tmp_path: Path) -> None:

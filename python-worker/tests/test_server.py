@@ -300,3 +300,19 @@ def test_worker_process_does_not_start_a_server(monkeypatch: pytest.MonkeyPatch)
     service.append_worker(First)
     monkeypatch.setattr(service, "_spec", lambda: pytest.fail("the worker would start a server"))
     service.run()
+
+
+def test_stages_with_the_same_models_form_one_route() -> None:
+    service = Server()
+    service.append_worker(First, route="/v1/x", models=["a", "b"])
+    service.append_worker(First, route="/v1/x", models="other", public=True)
+    service.append_worker(Last, route="/v1/x", models=("b", "a"))
+    for models in [[], ["a"], ["b", "c"]]:
+        with pytest.raises(ValueError, match="pass the same `models` for each stage"):
+            service.append_worker(Last, route="/v1/x", models=models)
+    with pytest.raises(TypeError, match=r"as models, found \[7\]"):
+        service.append_worker(Last, route="/v1/x", models=[7])
+    assert service._spec()["routes"] == [
+        {"path": "/v1/x", "models": ["a", "b"], "stages": [0, 1]},
+        {"path": "/v1/x", "models": ["other"], "stages": [2], "public": True},
+    ]

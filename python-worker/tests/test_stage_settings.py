@@ -96,7 +96,7 @@ def test_resources_and_variables_are_part_of_the_specification(server: Server) -
 
 # Values other than the defaults, for each setting that has an effect on the specification.
 SHARED = {"num": 2, "env": {"A": "b"}, "timeout": 7, "max_concurrency": 2, "name": "b", "gpus": 2, "gpu_memory": 1}
-SHARED |= {"cpus": 1, "memory": 1}
+SHARED |= {"cpus": 1, "memory": 1, "model_files": "a/b"}
 OF_WORKERS = {"worker": Parts, "max_batch_size": 2, "max_wait_time": 7, "batching": "adaptive", "max_requests": 1}
 OF_WORKERS |= {"max_memory": 1, "start_timeout": "1h", "args": {"model": 2}}
 OF_ENGINES = {"command": "b {port}", "strip": "/v1", "health": "/b", "start_timeout": 7, "affinity": "prompt"}
@@ -118,7 +118,7 @@ def test_every_setting_reaches_the_specification(settings: Any, append: Any, bas
 
     parameters = inspect.signature(append).parameters
     defaults = {field.name: field.default for field in dataclasses.fields(settings)}
-    assert set(parameters) - {"self", "route", "methods", "public"} == set(defaults)
+    assert set(parameters) - {"self", "route", "methods", "public", "models"} == set(defaults)
     assert [name for name, value in defaults.items() if value not in (parameters[name].default, MISSING)] == []
     assert set(defaults) - {"start_method"} == set(values), "each setting needs a value in this file"
     assert [name for name, value in values.items() if spec(**{name: value}) == spec()] == []
@@ -129,7 +129,7 @@ def test_scripts_have_the_settings_of_manifests() -> None:
     keys = set(schema["properties"]["stages"]["items"]["properties"])
     fields = {field.name for settings in (Runtime, Engine) for field in dataclasses.fields(settings)}
     with_other_names = {"replicas", "max_wait", "engine"}
-    only_in_manifests = {"node_selector", "attempts", "spread", "anti_affinity"}
+    only_in_manifests = {"node_selector", "attempts", "spread", "anti_affinity", "max_replicas", "target_load"}
     assert keys - fields == with_other_names | only_in_manifests
 
 

@@ -28,6 +28,7 @@ mod metrics;
 mod retries;
 mod revocation;
 mod rollout;
+mod scaling;
 mod scopes;
 mod secrets;
 mod security;

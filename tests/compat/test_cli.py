@@ -14,6 +14,7 @@ ADDITIONAL = "announced: additional names after those of MOSEC"
 REASON = "announced: the error contains the reason"
 ADDITIONAL_PARAMETERS = ["batching='window'", "max_requests=0", "max_memory=0", "max_concurrency=1"]
 KEYWORD_PARAMETERS = ["name=None", "args=None", "gpus=0", "gpu_memory=0", "cpus=0", "memory=0", "start_timeout=None"]
+KEYWORD_PARAMETERS += ["model_files=None"]
 
 
 @case(
@@ -46,7 +47,13 @@ KEYWORD_PARAMETERS = ["name=None", "args=None", "gpus=0", "gpu_memory=0", "cpus=
             Difference(f"api / parameters / {name}", ANY, lambda names, new=new: names[-len(new) :] == new, ADDITIONAL)
             for name, new in {
                 "Runtime.__init__": [*ADDITIONAL_PARAMETERS, *KEYWORD_PARAMETERS],
-                "Server.append_worker": [*ADDITIONAL_PARAMETERS, "methods=None", "public=False", *KEYWORD_PARAMETERS],
+                "Server.append_worker": [
+                    *ADDITIONAL_PARAMETERS,
+                    "methods=None",
+                    "public=False",
+                    "models=()",
+                    *KEYWORD_PARAMETERS,
+                ],
                 "Server.register_runtime": ["methods=None", "public=()"],
             }.items()
         ),

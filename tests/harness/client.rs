@@ -15,7 +15,7 @@ use tokio::net::TcpStream;
 use crate::{Load, RunningLoad, eventually};
 
 /// Maximum time for a response or an event. The timeouts of the test services are shorter.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Sends requests to one gateway. Clones share the connections.
 #[derive(Clone)]

@@ -30,6 +30,7 @@ pub struct Options {
     pub member_env: Vec<(&'static str, &'static str)>,
     /// Additional environment variables of the agents.
     pub agent_env: Vec<(&'static str, &'static str)>,
+    pub agent_flags: Vec<&'static str>,
     /// Additional environment variables of the gateways.
     pub gateway_env: Vec<(&'static str, &'static str)>,
 }
@@ -43,6 +44,7 @@ impl Default for Options {
             agents: vec!["a", "b"],
             member_env: Vec::new(),
             agent_env: Vec::new(),
+            agent_flags: Vec::new(),
             gateway_env: Vec::new(),
         }
     }
@@ -84,6 +86,7 @@ pub struct Cluster {
     cert_ttl: Option<&'static str>,
     member_env: Vec<(&'static str, &'static str)>,
     agent_env: Vec<(&'static str, &'static str)>,
+    agent_flags: Vec<&'static str>,
     gateway_env: Vec<(&'static str, &'static str)>,
     dir: TempDir,
 }
@@ -107,6 +110,7 @@ impl Cluster {
             gateway_addresses: Vec::new(),
             cert_ttl: options.cert_ttl,
             member_env: options.member_env,
+            agent_flags: options.agent_flags,
             agent_env: options.agent_env,
             gateway_env: options.gateway_env,
             dir,
@@ -271,6 +275,7 @@ impl Cluster {
             .into_iter()
             .chain(self.join_token_flag(name))
             .chain(advertise_flag)
+            .chain(self.agent_flags.iter().map(ToString::to_string))
             .collect();
         let program = binary("mosec-node-agent");
         let agent = Daemon::start_with_env(name, self.dir.path(), &program, &args, &self.agent_env)?;

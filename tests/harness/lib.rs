@@ -36,16 +36,18 @@ pub async fn eventually<T, F: Future<Output = Option<T>>>(
     timeout: Duration,
     mut condition: impl FnMut() -> F,
 ) -> anyhow::Result<T> {
-    let deadline = Instant::now() + timeout;
+    let began = Instant::now();
     loop {
         if let Some(value) = condition().await {
             return Ok(value);
         }
         anyhow::ensure!(
-            Instant::now() < deadline,
+            began.elapsed() < timeout,
             "timed out after {timeout:?}, expected: {description}"
         );
-        tokio::time::sleep(Duration::from_millis(20)).await;
+        // Many conditions start a process, which would keep a core busy during a long wait.
+        let pause = (began.elapsed() / 20).clamp(Duration::from_millis(20), Duration::from_millis(500));
+        tokio::time::sleep(pause).await;
     }
 }
 

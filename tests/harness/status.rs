@@ -23,6 +23,21 @@ impl Status {
         Ok(Self(serde_json::from_str(json)?))
     }
 
+    /// Returns the serving revision of a pipeline, or null.
+    pub fn serving(&self, pipeline: &str) -> &Value {
+        let mut revisions = self.0["pipelines"].as_array().into_iter().flatten();
+        revisions
+            .find(|it| it["name"] == pipeline && it["phase"] == "serving")
+            .unwrap_or(&Value::Null)
+    }
+
+    /// Returns the activity of a pipeline with its reason, such as `active: idle for 0s of 1s`.
+    pub fn activity(&self, pipeline: &str) -> String {
+        ["activity", "activity_reason"]
+            .map(|key| self.serving(pipeline)[key].as_str().unwrap_or_default())
+            .join(": ")
+    }
+
     pub fn leader(&self) -> Option<u64> {
         self.0["leader"].as_u64()
     }

@@ -124,6 +124,10 @@ def test_old_agents_and_gateways_are_named_and_get_no_replicas(sandbox: Sandbox)
         (sandbox.directory / f"chosen/{name}.yaml").write_text(json.dumps(manifest))
         for path in [f"chosen/{name}.py", f"chosen/{name}.yaml"]:
             assert f"uses `{name}`, which the build of agent node-1 (0.1.0)" in cluster.refusal("deploy", path)
+    files = {"repo": "team/model", "revision": "a" * 40}
+    stage = {"name": "model", "engine": "serve {port}", "model_files": files}
+    (sandbox.directory / "chosen/files.yaml").write_text(json.dumps({"pipeline": "chosen", "stages": [stage]}))
+    assert "uses `model_files`, which the build of agent node-1" in cluster.refusal("deploy", "chosen/files.yaml")
 
     cluster.start("node-1", CURRENT)
     cluster.wait_for_outdated("gateway-1")
@@ -186,6 +190,62 @@ def test_an_old_package_cannot_run_a_replica_without_its_arguments(sandbox: Sand
     del sandbox.variables["MOSEC_PYTHON"]
     cluster.wait_for_node("node-1")
     assert "there is no Model (needs a newer `mosec` package" in cluster.refusal(*DEPLOY)
+
+
+def test_a_pipeline_scales_only_after_all_processes_are_upgraded(sandbox: Sandbox):
+    cluster = MixedCluster(sandbox, members=1)
+    cluster.start("member-1", cluster.old)
+    cluster.wait_for_members()
+    stage = {"name": "s", "worker": "server:Model", "timeout": "60s"}
+
+    def deploy(**keys):
+        (sandbox.directory / "chosen/pipeline.yaml").write_text(json.dumps({"pipeline": "p", "stages": [stage]} | keys))
+        return "deploy", "chosen/pipeline.yaml"
+
+    assert "uses `priority`, which the build of member 1" in cluster.refusal(*deploy(priority=1))
+    cluster.start("member-1", CURRENT)
+    cluster.wait_for_members()
+    cluster.wait_for_format(3)
+    for name, key, keys in [
+        ("node-1", "max_replicas", {"stages": [stage | {"max_replicas": 2}]}),
+        ("gateway-1", "idle_timeout", {"idle_timeout": "1s"}),
+    ]:
+        cluster.start(name, cluster.old)
+        cluster.wait_for_outdated(name)
+        refusal = cluster.refusal(*deploy(**keys))
+        assert f"uses `{key}`" in refusal and f"{name} (0.1.0)" in refusal
+        cluster.start(name, CURRENT)
+        cluster.wait_for_outdated()
+    cluster.ctl(*deploy(idle_timeout="1s"))
+    sandbox.wait("the stop", lambda: cluster.json("status")["pipelines"][0]["activity"] == "stopped")
+    cluster.wait_for_model("default")
+
+
+def test_an_old_gateway_never_responds_with_another_model(sandbox: Sandbox):
+    cluster = MixedCluster(sandbox, members=1)
+    for name in ["member-1", "node-1"]:
+        cluster.start(name, CURRENT)
+    cluster.wait_for_members()
+    cluster.wait_for_format(3)
+    cluster.start("gateway-1", cluster.old)
+    cluster.wait_for_outdated("gateway-1")
+    source = SERVICE.replace('args={"model": "chosen"}', 'route="/v1/embeddings", models=["small"], timeout=60')
+    (sandbox.directory / DEPLOY[1]).write_text(source)
+    assert "uses `models`, which the build of gateway gateway-1 (0.1.0) does not" in cluster.refusal(*DEPLOY)
+    cluster.start("gateway-1", CURRENT)
+    cluster.wait_for_outdated()
+    cluster.ctl(*DEPLOY)
+    address = cluster.addresses["gateway-1"]
+
+    def status(model: str) -> int:
+        return fetch(address, "/v1/embeddings", json.dumps({"model": model}).encode())[0]
+
+    sandbox.wait("the model", lambda: status("small") == 200)
+    cluster.start("gateway-1", cluster.old)
+    sandbox.wait("a topology", lambda: fetch(address, "/healthz")[0] == 200)
+    assert status("small") == status("large") == 404
+    cluster.start("gateway-1", CURRENT)
+    sandbox.wait("the model", lambda: status("small") == 200)
 
 
 def test_an_old_gateway_does_not_accept_a_limited_key(sandbox: Sandbox):

@@ -45,7 +45,7 @@ def dashboard():
         "mosec / Overview",
         "Is the cluster healthy? If not, which pipeline, node or process has a problem?",
         [variable("pipeline", "label_values(mosec_gateway_requests_total, pipeline)", "Pipeline")],
-        {"State": STATE, "Traffic": TRAFFIC, "Capacity": CAPACITY, "Processes": PROCESSES},
+        {"State": STATE, "Traffic": TRAFFIC, "Capacity": CAPACITY, "Tokens": TOKENS, "Processes": PROCESSES},
     )
 
 
@@ -179,6 +179,27 @@ CAPACITY = [
         Query(rate("mosec_gateway_rejected_total", "pipeline, reason", PIPELINE), "{{pipeline}} {{reason}}"),
         stacked=True,
         links=[LINK_TO_PIPELINE],
+    ),
+]
+
+TOKENS = [
+    graph(
+        "Tokens by model",
+        "Input and output tokens per second on the routes with models of all pipelines.",
+        "ops",
+        Query(rate("mosec_gateway_tokens_total", "model, kind", ""), "{{model}} {{kind}}"),
+    ),
+    graph(
+        "Tokens by key",
+        "Input and output tokens per second of each API key. Lines without a name are for requests without a key.",
+        "ops",
+        Query(rate("mosec_gateway_tokens_total", "key, kind", ""), "{{key}} {{kind}}"),
+    ),
+    graph(
+        "Responses without usage",
+        "Responses per second whose tokens are not counted, such as streams without include_usage.",
+        "reqps",
+        Query(rate("mosec_gateway_usage_missing_total", "model", ""), "{{model}}"),
     ),
 ]
 

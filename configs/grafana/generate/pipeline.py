@@ -61,6 +61,7 @@ def dashboard():
             "Batches": BATCHES,
             "Queue": QUEUE,
             "Workers": WORKERS,
+            "Scaling": SCALING,
             "Revisions": REVISIONS,
         },
     )
@@ -354,6 +355,35 @@ WORKERS = [
 
 REVISION = "pipeline, revision"
 REVISION_NAME = "{{pipeline}} {{revision}}"
+SCALING = [
+    graph(
+        "Activity",
+        "State of each pipeline with idle_timeout. A stopped pipeline has no workers, and its next request starts it.",
+        "none",
+        Query(f"max by (pipeline, state) (mosec_control_plane_pipeline_activity{PIPELINE})", "{{pipeline}} {{state}}"),
+        stacked=True,
+    ),
+    graph(
+        "Needed replicas",
+        "Replicas that the load needs, and those that the stage gets within max_replicas and the free resources.",
+        "none",
+        Query(sum_by_stage("mosec_control_plane_stage_needed_replicas"), f"{STAGE_NAME} needs"),
+        Query(sum_by_stage("mosec_control_plane_stage_wanted_replicas"), f"{STAGE_NAME} gets"),
+    ),
+    graph(
+        "Held requests",
+        "Requests that wait for the start of their pipeline.",
+        "none",
+        Query(f"sum by (pipeline) (mosec_gateway_held_requests{PIPELINE})", "{{pipeline}}"),
+    ),
+    graph(
+        "Wait for a start",
+        "Time that held requests waited. The other latencies do not include it.",
+        "s",
+        *quantiles("mosec_gateway_start_wait_seconds", "pipeline", PIPELINE, "{{pipeline}}"),
+    ),
+]
+
 REVISIONS = [
     graph(
         "Requests by revision",

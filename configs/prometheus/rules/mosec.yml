@@ -239,6 +239,7 @@ groups:
         expr: |
           (sum by (pipeline, stage) (mosec_agent_ready_workers) == 0 and sum by (pipeline, stage) (mosec_agent_workers) > 0)
             and on (pipeline) sum by (pipeline) (rate(mosec_gateway_requests_total{code=~"5..|408|429|499"}[5m])) > 0
+            unless on (pipeline) mosec_control_plane_pipeline_activity{state!="active"}
         for: 1m
         labels: {severity: critical}
         annotations:
@@ -247,6 +248,16 @@ groups:
           action: >-
             Run `mosectl describe {{ $labels.pipeline }}` to see why the workers do not start. If this started with a deploy, run `mosectl
             rollback {{ $labels.pipeline }}`.
+      # A pipeline is in the state `failed` for only 30 s after each attempt.
+      - alert: MosecPipelineCannotStart
+        expr: |
+          max by (pipeline) (max_over_time(mosec_control_plane_pipeline_activity{state="failed"}[10m]))
+            and on (pipeline) mosec_control_plane_pipeline_activity{state!="active"}
+        labels: {severity: critical}
+        annotations:
+          summary: A stopped pipeline cannot start
+          description: The start of {{ $labels.pipeline }} has failed, so its requests fail with 503.
+          action: Run `mosectl history {{ $labels.pipeline }} --scaling` to see the error.
       - alert: MosecQueueNearLimit
         expr: mosec_dispatch_queue_used_requests{job="mosec-gateway"} / (mosec_dispatch_queue_limit_requests > 0) > 0.8
         for: 1m

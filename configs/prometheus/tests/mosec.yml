@@ -783,3 +783,32 @@ tests:
       - expr: ALERTS{alertname="MosecFirstPartSlow", alertstate="firing"}
         eval_time: 20m
         exp_samples: []
+  - name: a client leaves during the slow start of a stopped pipeline, which fails and later works
+    interval: 1m
+    input_series:
+      - series: mosec_control_plane_pipeline_activity{job="mosec-control-plane", instance="control-1", pipeline="ocr", state="starting"}
+        values: 1x9 stale
+      - series: mosec_control_plane_pipeline_activity{job="mosec-control-plane", instance="control-1", pipeline="ocr", state="failed"}
+        values: _x10 1 stale
+      - series: mosec_control_plane_pipeline_activity{job="mosec-control-plane", instance="control-1", pipeline="ocr", state="stopped"}
+        values: _x11 1x3 stale
+      - series: mosec_control_plane_pipeline_activity{job="mosec-control-plane", instance="control-1", pipeline="ocr", state="active"}
+        values: _x15 1x5
+      - series: mosec_agent_ready_workers{job="mosec-agent", instance="agent-1", pipeline="ocr", stage="find"}
+        values: 0x9
+      - series: mosec_agent_workers{job="mosec-agent", instance="agent-1", pipeline="ocr", stage="find", state="starting"}
+        values: 1x9
+      - series: mosec_gateway_requests_total{job="mosec-gateway", instance="gateway-1", pipeline="ocr", code="499"}
+        values: 0+1x9
+    promql_expr_test:
+      - expr: ALERTS{alertname="MosecStageWithoutWorkers", alertstate="firing"}
+        eval_time: 8m
+        exp_samples: []
+      - expr: ALERTS{alertname="MosecPipelineCannotStart", alertstate="firing"}
+        eval_time: 13m
+        exp_samples:
+          - labels: 'ALERTS{alertname="MosecPipelineCannotStart", alertstate="firing", severity="critical", pipeline="ocr"}'
+            value: 1
+      - expr: ALERTS{alertname="MosecPipelineCannotStart", alertstate="firing"}
+        eval_time: 17m
+        exp_samples: []

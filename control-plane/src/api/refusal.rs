@@ -27,6 +27,7 @@ pub(super) fn rejection_status(refusal: &Refusal) -> Status {
         | Refusal::UnknownKey(_)
         | Refusal::UnknownNode(_) => Status::not_found(text),
         Refusal::RouteTaken { .. }
+        | Refusal::ModelTaken { .. }
         | Refusal::RevisionNotRollingOut { .. }
         | Refusal::NoPreviousRevision(_)
         | Refusal::AlreadyActive { .. }

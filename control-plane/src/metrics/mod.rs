@@ -3,12 +3,16 @@
 pub(crate) mod cluster_stats;
 pub(crate) mod health;
 pub(crate) mod monitor;
+mod scaling;
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use mosec_telemetry::{Counters, Gauges, MetricDescription, MetricsRegistry};
+use parking_lot::Mutex;
 use prometheus::{IntCounter, IntGauge};
 
+use self::scaling::ScalingStats;
 use crate::metrics::cluster_stats::{ClusterStats, RolloutOutcome};
 
 const PREFIX: &str = "mosec_control_plane";
@@ -36,6 +40,7 @@ pub(crate) struct Metrics {
     replicas: Gauges,
     rollouts: Gauges,
     finished_rollouts: Counters,
+    scaling: Arc<Mutex<ScalingStats>>,
 }
 
 impl Metrics {
@@ -132,6 +137,7 @@ impl Metrics {
                 "state",
             )?,
             finished_rollouts,
+scaling: ScalingStats::register(registry)?,
         })
     }
 
@@ -139,6 +145,7 @@ impl Metrics {
     pub(crate) fn set_cluster_stats(&self, stats: Option<ClusterStats>) {
         let Some(stats) = stats else {
             self.pipelines.set(0);
+            *self.scaling.lock() = ScalingStats::default();
             for gauges in [&self.nodes, &self.replicas, &self.rollouts] {
                 gauges.clear();
             }

@@ -174,7 +174,7 @@ impl Unplaced {
 pub fn plan(input: Input<'_>) -> Plan {
     let mut planner = Planner {
         input,
-        usage: input.usage.clone(),
+        usage: Usage::default(),
         layout: Layout::new(&input.deployment.spec, input.goal),
         plan: Plan::default(),
     };
@@ -184,6 +184,13 @@ pub fn plan(input: Input<'_>) -> Plan {
     let missing: Vec<_> = stages
         .map(|(stage, spec)| (stage, spec, planner.keep_replicas(stage, spec)))
         .collect();
+    // The resources of other revisions matter only for new placements, and are costly to copy in a large cluster.
+    if missing.iter().any(|(_, _, replicas)| !replicas.is_empty()) || !input.avoid.stuck.is_empty() {
+        planner.usage = input.usage.clone();
+        planner
+            .usage
+            .add_all(&input.deployment.spec, &planner.plan.placements);
+    }
     for (stage, spec, replicas) in missing {
         planner.place_replicas(stage, spec, replicas);
     }
@@ -228,7 +235,7 @@ fn has_gpus(node: &Node, placement: &Placement, spec: &StageSpec) -> bool {
 
 struct Planner<'a> {
     input: Input<'a>,
-    /// Resources that the replicas of all revisions use.
+    /// Resources that the replicas of all revisions use. Complete only while new placements are made.
     usage: Usage,
     layout: Layout<'a>,
     plan: Plan,

@@ -5,7 +5,7 @@ use std::fmt;
 
 use mosec_types::resources::{WHOLE_CPU, WHOLE_GPU};
 use mosec_types::topology::{Node, Placement};
-use mosec_types::{Capacity, Gpu, NodeId, ResourceRequirements};
+use mosec_types::{Capacity, Gpu, NodeId, PipelineSpec, ResourceRequirements};
 
 /// Resources that replicas use on all nodes.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -88,6 +88,20 @@ impl Usage {
                 gpu.share = gpu.share.saturating_sub(needs.gpus.min(WHOLE_GPU));
                 gpu.memory = gpu.memory.saturating_sub(needs.gpu_memory);
             }
+        }
+    }
+
+    /// Adds the resources of replicas of one revision.
+    pub fn add_all(&mut self, spec: &PipelineSpec, placements: &[Placement]) {
+        for placement in placements {
+            self.add(placement, &needs_of(spec, placement));
+        }
+    }
+
+    /// Undoes [`add_all`](Self::add_all).
+    pub fn remove_all(&mut self, spec: &PipelineSpec, placements: &[Placement]) {
+        for placement in placements {
+            self.remove(placement, &needs_of(spec, placement));
         }
     }
 
@@ -200,6 +214,12 @@ impl NodeUsage {
             }),
         }
     }
+}
+
+fn needs_of(spec: &PipelineSpec, placement: &Placement) -> ResourceRequirements {
+    spec.stage(placement.stage)
+        .map(|stage| stage.needs)
+        .unwrap_or_default()
 }
 
 fn count(number: usize) -> u32 {

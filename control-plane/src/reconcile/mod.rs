@@ -8,6 +8,7 @@ pub mod placement;
 pub(crate) mod reconciler;
 pub mod retire;
 pub mod rollout;
+pub(crate) mod scaling;
 pub mod view;
 
 use std::collections::BTreeMap;
@@ -15,23 +16,26 @@ use std::num::NonZeroU64;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
-use mosec_types::feature::{Feature, Features};
+use mosec_types::feature::Features;
+use mosec_types::load::LoadReport;
 use mosec_types::traffic::Counts;
 use mosec_types::{HistoryId, Incarnation, NodeId, Revision, Unreachable, WorkerStatus};
 use mosec_wire::control::proto::AuthorityReport;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
+use self::placement::PlacementTracker;
 use self::retire::RetirementTracker;
 use self::rollout::RolloutTracker;
 pub use self::rollout::step::WaitReason;
-use crate::planner::failures::StartFailures;
+use self::scaling::{Cluster, Scaler};
 use crate::reports::former::FormerHistories;
 use crate::reports::gateways::Gateways;
 use crate::reports::lease::{LeaseError, LeaseTiming, Leases};
+use crate::reports::load::Loads;
 use crate::reports::reach::UnreachableReports;
 use crate::reports::traffic::Traffic;
-use crate::state::{Command, Format, Model, Rollout};
+use crate::state::{Command, Model, Rollout};
 
 /// Information that the leader keeps in memory, in addition to the replicated state.
 pub struct LeaderState {
@@ -40,6 +44,8 @@ pub struct LeaderState {
     since: Instant,
     pub leases: Leases,
     pub traffic: Traffic,
+    pub loads: Loads,
+    pub(crate) scaler: Scaler,
     pub gateways: Gateways,
     pub unreachable: UnreachableReports,
     pub rollouts: RolloutTracker,
@@ -52,9 +58,7 @@ pub struct LeaderState {
     /// GPUs that look free may be in use.
     adopting: bool,
     retiring: RetirementTracker,
-    /// State version, format and start failures of the last plan that changed no placement. The leader plans
-    /// again when one of them changes, or while a replica moves.
-    last_plan_inputs: Option<(u64, Format, StartFailures)>,
+    placements: PlacementTracker,
 }
 
 impl LeaderState {
@@ -65,6 +69,8 @@ impl LeaderState {
             since: now,
             leases,
             traffic: Traffic::default(),
+            loads: Loads::default(),
+            scaler: Scaler::new(now),
             gateways: Gateways::default(),
             unreachable: UnreachableReports::default(),
             rollouts: RolloutTracker::default(),
@@ -73,7 +79,7 @@ impl LeaderState {
             new_history: rand::random::<NonZeroU64>().into(),
             adopting: false,
             retiring: RetirementTracker::default(),
-            last_plan_inputs: None,
+            placements: PlacementTracker::default(),
         }
     }
 
@@ -90,6 +96,7 @@ impl LeaderState {
         self.leases.observe(&model.nodes, now);
         self.rollouts.observe(model, &self.leases, now);
         self.retiring.observe(model, now);
+        self.scaler.observe(model, &mut self.loads, now);
         let health_changes = self.leases.health_changes(&model.nodes, now);
         if !health_changes.is_empty() {
             return health_changes;
@@ -101,24 +108,25 @@ impl LeaderState {
         if let Some(count) = key_shares::next_count(&model.keys, &self.gateways, self.since, now) {
             return vec![count];
         }
-        let mut failures = self.leases.start_failures(now);
-        let mut specs = model.rollouts.values().map(|rollout| &rollout.deployment.spec);
-        if specs.all(|spec| Feature::needed_by(spec).is_empty()) {
-            // Otherwise, the first heartbeat of each node would cause another plan.
-            failures.unreported.clear();
-            failures.outdated.clear();
-        }
-        let plan_inputs = Some((model.version, model.format, failures));
-        if self.last_plan_inputs != plan_inputs || placement::has_moving_replica(model) {
-            if let Some(placement) = placement::next_placement(model, &self.leases, now) {
-                return vec![placement];
-            }
-            self.last_plan_inputs = plan_inputs;
+        if let Some(placement) = self.placements.next_placement(model, &self.leases, now) {
+            return vec![placement];
         }
         if let Some(removal) = self.retiring.next_removal(model, &self.leases, now) {
             return vec![removal];
         }
-        rollout::next_steps(model, &self.leases, &self.traffic, &self.rollouts, now)
+        let cluster = Cluster::new(model, &self.leases, &self.loads, &self.placements, now);
+        let decision = self.scaler.next_decision(&cluster);
+        let awaits_room = |revision| self.scaler.makes_room_for(model, revision);
+        self.rollouts.await_room(awaits_room, now);
+        let steps = rollout::next_steps(model, &self.leases, &self.traffic, &self.rollouts, now);
+        // Rollouts come first, because they end. In a large cluster, scaling may never pause.
+        match decision.filter(|_| steps.is_empty()) {
+            Some(decision) => vec![Command::Autoscale {
+                decision,
+                based_on: model.version,
+            }],
+            None => steps,
+        }
     }
 
     /// Returns when this member became the leader.
@@ -128,6 +136,10 @@ impl LeaderState {
 
     /// Returns the reason why a rollout waits, or `None` if the revision is not rolling out or can continue.
     pub fn wait_reason(&self, model: &Model, rollout: &Rollout, now: Instant) -> Option<WaitReason> {
+        let room = self.scaler.awaited_room(rollout.deployment.revision);
+        if let Some(reason) = room.filter(|_| rollout.deployment.phase.is_rollout()) {
+            return Some(WaitReason::Room(reason.to_owned()));
+        }
         rollout::wait_reason(model, &self.leases, &self.traffic, &self.rollouts, rollout, now)
     }
 }
@@ -148,6 +160,8 @@ pub struct GatewayReport {
     pub counts: BTreeMap<Revision, Counts>,
     /// All nodes that the gateway currently cannot reach.
     pub unreachable: Vec<Unreachable>,
+    /// `None` for gateways of earlier releases.
+    pub load: Option<LoadReport>,
 }
 
 /// The leader's memory, shared between the control loop and the API.
@@ -204,6 +218,15 @@ impl SharedLeaderState {
                 .record_report(&name, &run, build, report.missing_features, now);
         }
         leader_state.traffic.record_report(&run, report.counts, now);
+        let load = report.load.filter(|_| !report.is_shutting_down);
+        let holds_requests = load
+            .iter()
+            .flat_map(|load| load.pipelines.values())
+            .any(|used| used.held > 0);
+        leader_state.loads.record_gateway(&run, load, now);
+        if holds_requests || leader_state.scaler.awaits_gateways() {
+            self.wake.notify_one();
+        }
         let reporter = format!("gateway/{name}");
         leader_state
             .unreachable
@@ -252,3 +275,6 @@ impl Drop for AdoptionGuard<'_> {
         self.0.wake.notify_one();
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -88,7 +88,10 @@ impl Reconciler {
     }
 
     /// Proposes one command. Returns false if further proposals would fail.
-    async fn propose(&self, command: Command) -> bool {
+    async fn propose(&self, mut command: Command) -> bool {
+        if let Command::Autoscale { decision, .. } = &mut command {
+            decision.at_unix_ms = mosec_telemetry::now_unix_ms();
+        }
         log_command(&command);
         let is_lease_expiry = self.is_lease_expiry(&command);
         match self.handle.propose(command.into()).await {
@@ -143,6 +146,10 @@ fn log_command(command: &Command) {
         } => {
             // The agents log the tracebacks.
             tracing::warn!(%revision, reason = &*without_traceback(reason), "revision failed");
+        }
+        Command::Autoscale { decision, .. } => {
+            let (activity, reason) = (decision.activity.name(), without_traceback(&decision.reason));
+            tracing::info!(revision = %decision.revision, activity, replicas = ?decision.replicas, reason = &*reason, "scaling");
         }
         Command::Advance { revision, step, .. } => {
             let (phase, weight) = (step.phase.name(), step.weight);

@@ -18,7 +18,7 @@ use crate::state::{Command, Model};
 
 /// A revision loses all its replicas after the duration of its longest request and this additional time,
 /// which allows for responses and reports in transit.
-const REMOVAL_MARGIN: Duration = Duration::from_secs(10);
+pub(super) const REMOVAL_MARGIN: Duration = Duration::from_secs(10);
 
 /// When this leader first saw each retiring revision.
 #[derive(Debug, Default)]
@@ -73,7 +73,12 @@ fn has_leftover_replicas(deployment: &Deployment) -> bool {
 
 /// Returns the stages of a revision for which a node reports a worker. Nodes without a recent report do not
 /// count.
-fn busy_stages(model: &Model, leases: &Leases, revision: Revision, now: Instant) -> BTreeSet<StageIndex> {
+pub(super) fn busy_stages(
+    model: &Model,
+    leases: &Leases,
+    revision: Revision,
+    now: Instant,
+) -> BTreeSet<StageIndex> {
     let workers = model
         .nodes
         .values()

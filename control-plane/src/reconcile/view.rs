@@ -61,8 +61,18 @@ impl<'a> RevisionView<'a> {
 
     /// Returns the number of ready replicas of each stage, in stage order.
     pub(super) fn ready_counts(&self) -> Vec<u32> {
+        self.ready_among(&[])
+    }
+
+    /// Like [`Self::ready_counts`], but counts only the replicas that stages of these sizes would keep.
+    pub(super) fn ready_among(&self, sizes: &[u32]) -> Vec<u32> {
+        let is_kept = |at: &&Placement| {
+            sizes
+                .get(usize::from(at.stage.0))
+                .is_none_or(|&size| at.replica.0 <= size)
+        };
         let mut replicas: BTreeMap<StageIndex, BTreeSet<ReplicaId>> = BTreeMap::new();
-        for placement in self.ready_placements() {
+        for placement in self.ready_placements().filter(is_kept) {
             replicas
                 .entry(placement.stage)
                 .or_default()
@@ -81,7 +91,7 @@ impl<'a> RevisionView<'a> {
         self.deployment.placements.iter().filter(ready)
     }
 
-    /// Returns the serving revision if a rollout in place has stopped it, or has begun to do so.
+    /// Returns the serving revision if it is stopped, or a rollout in place has begun to stop it.
     pub(super) fn stopped_predecessor(&self) -> Option<&'a Deployment> {
         let serving = self.model.serving(&self.deployment.spec.name);
         serving

@@ -3,5 +3,6 @@
 pub mod former;
 pub mod gateways;
 pub mod lease;
+pub mod load;
 pub mod reach;
 pub mod traffic;

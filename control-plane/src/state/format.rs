@@ -54,7 +54,8 @@ pub const FIRST: Format = Format(1);
 pub const SECOND: Format = Format(2);
 /// The third format. It adds the `args` and `start_timeout` of stages, the `rules` of engines, the reasons why GPUs are
 /// unusable, rollouts in place or without a time limit of their own, secrets, scopes, records of identities, revocations,
-/// and the replacement of the certificate authority.
+/// the replacement of the certificate authority, the `models` of routes, and `model_files`.
+/// It also adds the settings and decisions of scaling.
 pub const THIRD: Format = Format(3);
 
 impl Default for Format {
@@ -147,9 +148,10 @@ pub enum FormatError {
 /// Returns the format that members with a feature support.
 pub fn feature_format(feature: Feature) -> Format {
     match feature {
+        Feature::MaxReplicas | Feature::IdleTimeout | Feature::Priority => THIRD,
         Feature::Args | Feature::MaxBatchCost | Feature::SplitRequest => THIRD,
-        Feature::RequirementFiles | Feature::StartTimeout | Feature::InPlace => THIRD,
-        Feature::Secrets | Feature::KeyScopes | Feature::Revocation => THIRD,
+        Feature::RequirementFiles | Feature::StartTimeout | Feature::InPlace | Feature::ModelFiles => THIRD,
+        Feature::Secrets | Feature::KeyScopes | Feature::Revocation | Feature::Models => THIRD,
     }
 }
 
@@ -169,11 +171,19 @@ pub(super) fn spec_format(spec: &PipelineSpec) -> Format {
         drain_timeout,
         keys,
         rollout,
+        idle_timeout,
+        max_start_wait,
+        priority,
     } = spec;
     let files = source.has_requirement_files();
     let own = [
         format_if(files, feature_format(Feature::RequirementFiles)),
         format_if(rollout.in_place, feature_format(Feature::InPlace)),
+        format_if(
+            idle_timeout.or(*max_start_wait).is_some(),
+            feature_format(Feature::IdleTimeout),
+        ),
+        format_if(*priority > 0, feature_format(Feature::Priority)),
         format_if(rollout.progress_deadline.is_some(), SECOND),
         format_if(drain_timeout.is_some() || keys.is_required(), SECOND),
     ];
@@ -212,6 +222,9 @@ fn stage_format(stage: &StageSpec) -> Format {
         args,
         start_timeout,
         secrets,
+        model_files,
+        max_replicas,
+        target_load,
     } = stage;
     let has_rules = engine.as_ref().is_some_and(|engine| !engine.rules.are_off());
     let formats = [
@@ -219,9 +232,14 @@ fn stage_format(stage: &StageSpec) -> Format {
         format_if(max_requests.is_some() || max_memory.is_some(), SECOND),
         format_if(max_concurrency.is_some() || engine.is_some(), SECOND),
         format_if(has_rules, THIRD),
+        format_if(
+            max_replicas.or(*target_load).is_some(),
+            feature_format(Feature::MaxReplicas),
+        ),
         format_if(args.is_some(), feature_format(Feature::Args)),
         format_if(start_timeout.is_some(), feature_format(Feature::StartTimeout)),
         format_if(!secrets.is_empty(), feature_format(Feature::Secrets)),
+        format_if(!model_files.is_empty(), feature_format(Feature::ModelFiles)),
     ];
     formats.into_iter().fold(FIRST, Format::max)
 }
@@ -233,8 +251,10 @@ fn route_format(route: &RouteSpec) -> Format {
         strip,
         methods,
         public,
+        models,
     } = route;
     format_if(*public || !methods.is_empty() || !strip.is_empty(), SECOND)
+        .max(format_if(!models.is_empty(), feature_format(Feature::Models)))
 }
 
 fn format_if(is_used: bool, format: Format) -> Format {

@@ -23,3 +23,5 @@ pub const MAX_SECRETS: usize = 512;
 pub const MAX_IDENTITIES: usize = 2 * MAX_NAMES;
 /// Maximum number of revoked accounts. The topology contains them.
 pub const MAX_REVOCATIONS: usize = MAX_NAMES;
+/// Maximum number of decisions about its size that the state keeps for each pipeline.
+pub const MAX_SCALING_DECISIONS: usize = 20;

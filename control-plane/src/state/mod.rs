@@ -25,6 +25,7 @@ pub use format::{Format, FormatError, Formats};
 pub use model::audit::{AuditEntry, Origin};
 pub use model::identities::CertificateRecord;
 pub use model::revision_log::{Outcome, RevisionLog, RevisionRecord};
+pub use model::scaling::ScalingDecision;
 pub use model::tokens::{NewToken, TokenUse};
 pub use model::{Model, Rollout};
 pub use reply::{Peer, Refusal, Reply, SecretProblem, TokenProblem};

@@ -43,6 +43,8 @@ pub enum Refusal {
     TooManyNodes(usize),
     #[error("path {path:?} is already used by pipeline {pipeline}")]
     RouteTaken { path: String, pipeline: PipelineName },
+    #[error("model {model:?} is already served by pipeline {pipeline}: choose another name in `models`")]
+    ModelTaken { model: String, pipeline: PipelineName },
     #[error("there is no pipeline {0}")]
     UnknownPipeline(PipelineName),
     #[error("there is no revision {0}")]

@@ -39,6 +39,7 @@ impl Agent {
         let (client, cancel) = (client.clone(), stop.clone());
         let (sender, log_requests) = mpsc::channel(4);
         let heartbeats = Heartbeats {
+            load: Arc::new(Default::default),
             node,
             workers: reported,
             interval: HEARTBEAT_INTERVAL,

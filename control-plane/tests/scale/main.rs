@@ -1,8 +1,7 @@
-//! Measures the load of one leader with 1000 agents and 10 000 replicas, and the time until it replaces the replicas of a
-//! lost node.
+//! Measures one leader with 1000 agents and 1000 autoscaled pipelines: deployments, scaling and the loss of a node.
 //!
-//! The leader is a real process. The agents are simulated: each has real connections for its lease and its watch, but no
-//! workers. `tests/RESULTS.md` has the command, which needs a release build, and the latest results.
+//! The leader is a real process. The agents and the gateway are simulated: they have real connections and reports, but no
+//! workers or clients. Run it with `make scale`. `tests/RESULTS.md` has the results.
 
 #![allow(clippy::unwrap_used)]
 
@@ -14,7 +13,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use mosec_control_plane::LeaseTiming;
-use mosec_control_plane::reconcile::placement::next_placement;
+use mosec_control_plane::reconcile::placement::PlacementTracker;
 use mosec_control_plane::reports::lease::Leases;
 use mosec_control_plane::state::{Command, Model, apply};
 use mosec_types::spec::PythonSource;
@@ -32,6 +31,7 @@ use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+mod load;
 #[path = "../../../tests/harness/loopback.rs"]
 mod loopback;
 #[path = "../sim/ready.rs"]
@@ -41,18 +41,21 @@ use loopback::unused_address;
 use ready::ready_workers;
 
 const AGENTS: usize = 1000;
-const PIPELINES: usize = 100;
+const PIPELINES: usize = 1000;
+/// Number of pipelines in each measurement.
+const SAMPLE: usize = 100;
 /// Replicas of each pipeline, in two stages.
-const REPLICAS_PER_PIPELINE: u32 = 100;
+const REPLICAS_PER_PIPELINE: u32 = 10;
 /// Duration of the measurement of the idle cluster.
 const IDLE_DURATION: Duration = Duration::from_secs(30);
-const TIMEOUT: Duration = Duration::from_secs(300);
+const TIMEOUT: Duration = Duration::from_secs(900);
 /// Number of the agent that is stopped.
 const LOST_AGENT: usize = 7;
 
 fn stage(name: &str, replicas: u32) -> StageSpec {
     StageSpec {
         replicas,
+        max_replicas: Some(2 * replicas),
         ..StageSpec::new(name, "m", "C")
     }
 }
@@ -162,6 +165,10 @@ fn start_agent(number: usize, address: &str, counts: Arc<UpdateCounts>, tasks: &
     tasks.spawn(async move {
         let heartbeats = Heartbeats {
             node: registration,
+            load: {
+                let workers = reported.clone();
+                Arc::new(move || load::of_agent(&workers.borrow()))
+            },
             workers: reported,
             interval: Duration::from_secs(1),
             unreachable: Arc::new(Vec::new),
@@ -262,7 +269,7 @@ fn measure_planning() -> (Duration, usize) {
         };
         apply_command(&mut model, node);
     }
-    let now = Instant::now();
+    let (mut tracker, now) = (PlacementTracker::default(), Instant::now());
     let leases = Leases::take_over(LeaseTiming::default(), &model.nodes, now);
     for number in 0..PIPELINES {
         let deploy = Command::Deploy {
@@ -272,7 +279,7 @@ fn measure_planning() -> (Duration, usize) {
             is_limited: false,
         };
         apply_command(&mut model, deploy);
-        while let Some(placement) = next_placement(&model, &leases, now) {
+        while let Some(placement) = tracker.next_placement(&model, &leases, now) {
             apply_command(&mut model, placement);
         }
     }
@@ -283,7 +290,7 @@ fn measure_planning() -> (Duration, usize) {
     };
     apply_command(&mut model, lost);
     let (started, mut decisions) = (Instant::now(), 0);
-    while let Some(placement) = next_placement(&model, &leases, now) {
+    while let Some(placement) = tracker.next_placement(&model, &leases, now) {
         decisions += 1;
         apply_command(&mut model, placement);
     }
@@ -310,25 +317,34 @@ async fn one_leader_manages_1000_agents_with_10_000_replicas() {
     .await;
     eprintln!("{AGENTS} agents are registered");
 
-    let started = Instant::now();
-    for number in 0..PIPELINES {
-        client.deploy(&pipeline(number), Some(TIMEOUT)).await.unwrap();
-    }
-    let all_serving = |topology: &Topology| {
-        let serving = topology
-            .deployments
-            .iter()
-            .filter(|deployment| deployment.phase == Phase::Serving);
-        serving.count() == PIPELINES
-    };
-    tokio::time::timeout(TIMEOUT, async {
-        while !all_serving(&topology.borrow_and_update().clone()) {
-            report_replicas_as_ready(&topology.borrow().clone(), &agents);
-            topology.changed().await.unwrap();
+    let agents = Arc::new(agents);
+    let (mut changes, reporters) = (topology.clone(), agents.clone());
+    tasks.spawn(async move {
+        while changes.changed().await.is_ok() {
+            let current = changes.borrow_and_update().clone();
+            report_replicas_as_ready(&current, &reporters);
         }
-    })
-    .await
-    .expect("all pipelines should serve");
+    });
+    let (busy_pipelines, busy) = watch::channel(0);
+    tasks.spawn(load::report_as_gateway(client.clone(), topology.clone(), busy));
+
+    let (started, mut costs) = (Instant::now(), Vec::new());
+    for first in (0..PIPELINES).step_by(SAMPLE) {
+        let cpu_time = member.cpu_time();
+        for number in first..first + SAMPLE {
+            client.deploy(&pipeline(number), Some(TIMEOUT)).await.unwrap();
+            let serves = |topology: &Topology| {
+                topology
+                    .deployments
+                    .get(number)
+                    .is_some_and(|it| it.phase == Phase::Serving)
+            };
+            wait_for_topology(&mut topology, "the pipeline serves", serves).await;
+        }
+        costs.push(member.cpu_time() - cpu_time);
+        eprintln!("CPU time for each {SAMPLE} deployments: {costs:.1?}");
+    }
+    let (first_cost, last_cost) = (costs[0], costs[costs.len() - 1]);
     let deploy_duration = started.elapsed();
     let replicas: usize = topology
         .borrow()
@@ -339,11 +355,28 @@ async fn one_leader_manages_1000_agents_with_10_000_replicas() {
     eprintln!("{replicas} replicas are ready");
     assert_eq!(replicas, PIPELINES * REPLICAS_PER_PIPELINE as usize);
 
-    // Measure the idle cluster, which only has heartbeats and open watches.
+    // Measure the cluster under a constant load, which causes only reports.
     tokio::time::sleep(Duration::from_secs(3)).await;
     let (cpu_time, started) = (member.cpu_time(), Instant::now());
     tokio::time::sleep(IDLE_DURATION).await;
     let cores = (member.cpu_time() - cpu_time).as_secs_f64() / started.elapsed().as_secs_f64();
+
+    // Each second, the load of two more pipelines rises.
+    let (cpu_time, started) = (member.cpu_time(), Instant::now());
+    let mut interval = tokio::time::interval(Duration::from_millis(500));
+    for count in 1..=SAMPLE {
+        interval.tick().await;
+        busy_pipelines.send_replace(count);
+    }
+    wait_for_topology(&mut topology, "the busy pipelines have grown", |topology| {
+        let grown = topology
+            .deployments
+            .iter()
+            .filter(|it| it.placements.len() > REPLICAS_PER_PIPELINE as usize);
+        grown.count() == SAMPLE
+    })
+    .await;
+    let scaling_cores = (member.cpu_time() - cpu_time).as_secs_f64() / started.elapsed().as_secs_f64();
     let memory_mib = member.resident_mib();
     let (bytes, full_updates, incremental_updates) =
         (&counts.bytes, &counts.full_updates, &counts.incremental_updates);
@@ -382,8 +415,16 @@ async fn one_leader_manages_1000_agents_with_10_000_replicas() {
         format!("{deploy_duration:.1?}"),
     );
     row(
-        "Leader: CPU cores while idle (1000 heartbeats per second with 10 workers each)",
+        "Leader: CPU cores under constant load (1000 heartbeats per second with 10 workers each)",
         format!("{cores:.3}"),
+    );
+    row(
+        "Leader: CPU cores while two pipelines grow each second",
+        format!("{scaling_cores:.3}"),
+    );
+    row(
+        "Leader: CPU time for the first and the last 100 deployments",
+        format!("{first_cost:.1?}, {last_cost:.1?}"),
     );
     row("Leader: memory", format!("{memory_mib} MiB"));
     row(
@@ -418,11 +459,14 @@ async fn one_leader_manages_1000_agents_with_10_000_replicas() {
     eprintln!("{text}");
 
     stop.cancel();
-    for agent in &agents {
+    drop(busy_pipelines);
+    for agent in agents.iter() {
         agent.stop.cancel();
     }
     tasks.close();
     tasks.wait().await;
+    assert!(last_cost <= 2 * first_cost, "{costs:?}");
+    let cores = cores.max(scaling_cores);
     assert!(cores < 0.5, "the leader uses {cores} CPU cores");
     assert!(
         planning_time < Duration::from_secs(1),

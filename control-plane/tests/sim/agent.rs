@@ -29,6 +29,7 @@ impl Agent {
         let mut topology = client.watch_topology(Topology::default(), &agent.tasks, agent.stop.clone());
         let (workers, reported) = watch::channel(Vec::new());
         let heartbeats = Heartbeats {
+            load: Arc::new(Default::default),
             node: Registration {
                 id: id.clone(),
                 incarnation: Incarnation(1),

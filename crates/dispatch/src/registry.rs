@@ -4,6 +4,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use mosec_types::load::QueueLoad;
 use mosec_types::{ErrorCode, StageKey};
 use mosec_wire::Window;
 use parking_lot::RwLock;
@@ -159,6 +160,16 @@ impl Registry {
             .values()
             .map(|dispatcher| dispatcher.config().longest);
         timeouts.max().unwrap_or_default()
+    }
+
+    /// Returns the load of the stages with `max_replicas`. Call this about once per second, because it takes the samples.
+    pub fn sample_loads(&self) -> Vec<QueueLoad> {
+        let (inner, now) = (self.inner.read(), Instant::now());
+        inner
+            .dispatchers
+            .values()
+            .filter_map(|dispatcher| dispatcher.sample_load(now))
+            .collect()
     }
 
     /// Returns whether the target has batches, or may receive requests that are already queued.

@@ -30,6 +30,16 @@ pub enum Feature {
     KeyScopes,
     /// Revoked identities and the replacement of the certificate authority. No pipeline needs it.
     Revocation,
+    /// [`RouteSpec::models`](crate::RouteSpec::models).
+    Models,
+    /// [`StageSpec::max_replicas`](crate::StageSpec::max_replicas).
+    MaxReplicas,
+    /// [`PipelineSpec::idle_timeout`].
+    IdleTimeout,
+    /// [`PipelineSpec::priority`].
+    Priority,
+    /// [`StageSpec::model_files`](crate::StageSpec::model_files).
+    ModelFiles,
 }
 
 /// Variable of a stage with the features of its class, separated by commas. `class_check.py` sets it.
@@ -39,7 +49,7 @@ const CLASS_FEATURES: &str = "MOSEC_INTERNAL_FEATURES";
 pub type Features = BTreeSet<Feature>;
 
 impl Feature {
-    const ALL: [Self; 9] = [
+    const ALL: [Self; 14] = [
         Self::Args,
         Self::MaxBatchCost,
         Self::SplitRequest,
@@ -49,6 +59,11 @@ impl Feature {
         Self::Secrets,
         Self::KeyScopes,
         Self::Revocation,
+        Self::Models,
+        Self::MaxReplicas,
+        Self::IdleTimeout,
+        Self::Priority,
+        Self::ModelFiles,
     ];
 
     /// Returns the name in messages between processes, which never changes.
@@ -63,6 +78,11 @@ impl Feature {
             Self::Secrets => "secrets",
             Self::KeyScopes => "limited keys",
             Self::Revocation => "revoke",
+            Self::Models => "models",
+            Self::MaxReplicas => "max_replicas",
+            Self::IdleTimeout => "idle_timeout",
+            Self::Priority => "priority",
+            Self::ModelFiles => "model_files",
         }
     }
 
@@ -92,7 +112,12 @@ impl Feature {
             Self::RequirementFiles => spec.source.has_requirement_files(),
             Self::StartTimeout => spec.stages.iter().any(|stage| stage.start_timeout.is_some()),
             Self::InPlace => spec.rollout.in_place,
+            Self::MaxReplicas => spec.stages.iter().any(|stage| stage.max_replicas.is_some()),
+            Self::IdleTimeout => spec.idle_timeout.is_some(),
+            Self::Priority => spec.priority > 0,
             Self::Secrets => spec.stages.iter().any(|stage| !stage.secrets.is_empty()),
+            Self::Models => spec.routes.iter().any(|route| !route.models.is_empty()),
+            Self::ModelFiles => spec.stages.iter().any(|stage| !stage.model_files.is_empty()),
             Self::KeyScopes | Self::Revocation => false,
             Self::MaxBatchCost | Self::SplitRequest => spec
                 .stages

@@ -33,7 +33,7 @@ pub(crate) enum ErrorFormat {
 impl ErrorFormat {
     /// Returns the format for a request to a route.
     pub(crate) fn of(route: &Route, headers: &HeaderMap) -> Self {
-        if route.is_engine {
+        if route.is_engine || route.model.is_some() {
             Self::OpenAi
         } else {
             Self::of_client(headers)
@@ -227,7 +227,11 @@ pub(crate) fn unknown_route<B>(http: &HttpRequest<B>) -> HttpResponse {
 
 /// Creates the response for a request with an unsupported method. `allowed` lists the supported methods.
 #[cold]
-pub(crate) fn method_not_allowed<B>(http: &HttpRequest<B>, allowed: &[Method]) -> HttpResponse {
+pub(crate) fn method_not_allowed<B>(
+    http: &HttpRequest<B>,
+    allowed: &[Method],
+    format: ErrorFormat,
+) -> HttpResponse {
     let names: Vec<_> = allowed.iter().map(Method::as_str).collect();
     let (path, method) = (http.uri().path(), http.method());
     let text = format!("{path} does not accept {method}: use {}", names.join(" or "));
@@ -238,7 +242,7 @@ pub(crate) fn method_not_allowed<B>(http: &HttpRequest<B>, allowed: &[Method]) -
     }
     // As in MOSEC, this header is always present, also over HTTP/2 and for HEAD.
     headers.insert(CONTENT_LENGTH, HeaderValue::from_static("0"));
-    ErrorFormat::of_client(http.headers()).explain(response, ErrorCode::MethodNotAllowed, text)
+    format.explain(response, ErrorCode::MethodNotAllowed, text)
 }
 
 #[cfg(test)]

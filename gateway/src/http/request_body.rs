@@ -31,6 +31,10 @@ const DECLARED_INITIAL_BYTES: usize = 4 << 20;
 const MAX_DISCARDED_BYTES: usize = 16 << 20;
 pub(crate) const DISCARD_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// Extension of a request whose body was read to find its model, or before a start. Its memory is reserved.
+#[derive(Clone)]
+pub(crate) struct ReadBody(pub(crate) Bytes);
+
 /// Reads one request body.
 pub(crate) struct BodyReader<'a> {
     pub(crate) body: &'a mut Incoming,
@@ -185,7 +189,7 @@ impl BodyReader<'_> {
 }
 
 /// Same as [`BodyReader::discard`], for a request whose body has not been read.
-pub(crate) async fn discard_request(mut http: Request<Incoming>) {
+pub(crate) async fn discard_request(http: &mut Request<Incoming>) {
     if http.version() <= Version::HTTP_11 && !http.headers().contains_key(EXPECT) {
         discard(http.body_mut()).await;
     }

@@ -3,7 +3,7 @@
 use std::fmt::Write as _;
 use std::time::Duration;
 
-use hyper::header::HeaderName;
+use hyper::header::{HeaderName, HeaderValue};
 use hyper::{HeaderMap, Response};
 use mosec_types::{PipelineSpec, Span, SpanKind, StageIndex};
 
@@ -26,6 +26,13 @@ pub(crate) fn add_server_timing<B>(
     {
         response.headers_mut().append(SERVER_TIMING, value);
     }
+}
+
+/// Returns a header with the time that a request has waited for the start of its pipeline, if it has asked for one.
+pub(crate) fn of_start(request_headers: &HeaderMap, waited: Duration) -> Option<(HeaderName, HeaderValue)> {
+    request_headers.get(TRACE_HEADER)?;
+    let value = format!("start;dur={:.3}", waited.as_secs_f64() * 1000.0);
+    Some((SERVER_TIMING, value.parse().ok()?))
 }
 
 /// Returns the value of the `server-timing` header. The time that the spans do not explain is that of the

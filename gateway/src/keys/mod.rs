@@ -1,16 +1,16 @@
-//! Checks the API keys of requests, and enforces their limits. Routes that require no key never call this module.
+//! Checks the API keys of requests, and enforces their limits. Routes without keys and models never call it.
 
 mod limit;
 mod list;
 
 use std::collections::HashMap;
 use std::num::NonZeroU32;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
-use hyper::Request as HttpRequest;
 use hyper::header::{AUTHORIZATION, HeaderValue};
+use hyper::{HeaderMap, Request as HttpRequest};
 use mosec_telemetry::{Counters, Gauges, MetricsRegistry, now_unix_ms};
 use mosec_types::{ApiKey, ErrorCode, KeyHash, KeySet, PipelineName, Rate};
 use mosec_wire::tls::hash_api_key;
@@ -39,13 +39,57 @@ pub(crate) struct Keys {
 struct Table {
     source: Arc<KeySet>,
     /// Lookups need not take constant time, because a hash does not reveal its key.
-    entries: HashMap<KeyHash, Entry>,
+    entries: HashMap<KeyHash, Arc<KnownKey>>,
 }
 
-struct Entry {
+impl Table {
+    /// Returns the valid key in a header `authorization`.
+    fn find(&self, header: Option<&HeaderValue>) -> Result<&Arc<KnownKey>, Rejection> {
+        let secret = header.and_then(bearer_token).ok_or(Rejection::Missing)?;
+        let known = self
+            .entries
+            .get(&hash_api_key(secret))
+            .ok_or(Rejection::Unknown)?;
+        if known.key.is_expired(now_unix_ms()) {
+            known.state.expired.inc();
+            return Err(Rejection::Expired);
+        }
+        Ok(known)
+    }
+}
+
+/// A key of the topology.
+pub(crate) struct KnownKey {
     key: ApiKey,
     share: Share,
     state: Arc<KeyState>,
+}
+
+impl KnownKey {
+    pub(crate) fn name(&self) -> &str {
+        self.key.name.as_str()
+    }
+
+    /// Returns the owner of the time series that are removed with this key.
+    pub(crate) fn metrics_owner(&self) -> Weak<()> {
+        Arc::downgrade(&self.state.owner)
+    }
+
+    pub(crate) fn may_use(&self, pipeline: &PipelineName) -> bool {
+        self.key
+            .pipelines
+            .as_ref()
+            .is_none_or(|scope| scope.contains(pipeline))
+    }
+
+    /// Same as [`Self::may_use`], but counts a rejection.
+    pub(crate) fn check_scope(&self, pipeline: &PipelineName) -> Result<(), Rejection> {
+        if !self.may_use(pipeline) {
+            self.state.outside_scope.inc();
+            return Err(Rejection::Scope);
+        }
+        Ok(())
+    }
 }
 
 /// State of a key that is kept when other keys or the number of gateways change.
@@ -58,7 +102,7 @@ struct KeyState {
     over_parallel: IntCounter,
     in_flight: IntGauge,
     /// Dropping this removes the metrics.
-    _owner: Arc<()>,
+    owner: Arc<()>,
 }
 
 /// Counts a request as in flight for its key until the permit is dropped.
@@ -118,7 +162,7 @@ impl Keys {
             let entry = |key: &ApiKey| {
                 let known = previous.entries.get(&key.hash);
                 let known = known.filter(|known| known.key.name == key.name);
-                Entry {
+                KnownKey {
                     key: key.clone(),
                     share: Share::new(key, gateways),
                     state: known.map_or_else(|| self.new_state(key), |known| known.state.clone()),
@@ -126,7 +170,11 @@ impl Keys {
             };
             self.table.store(Arc::new(Table {
                 source: keys.clone(),
-                entries: keys.keys.iter().map(|key| (key.hash, entry(key))).collect(),
+                entries: keys
+                    .keys
+                    .iter()
+                    .map(|key| (key.hash, Arc::new(entry(key))))
+                    .collect(),
             }));
         }
         self.gateways.set(gateways.get().into());
@@ -144,8 +192,13 @@ impl Keys {
             over_rate: counter(ErrorCode::KeyRateLimit.name()),
             over_parallel: counter(ErrorCode::KeyParallelLimit.name()),
             in_flight: self.in_flight.owned_by(&weak, &[name]),
-            _owner: owner,
+            owner,
         })
+    }
+
+    /// Returns the valid key of a request, without applying its limits.
+    pub(crate) fn identify(&self, headers: &HeaderMap) -> Result<Arc<KnownKey>, Rejection> {
+        self.table.load().find(headers.get(AUTHORIZATION)).cloned()
     }
 
     /// Checks the key of a request to `pipeline`, and removes it, so that workers and engines do not get it. Adds an
@@ -156,22 +209,10 @@ impl Keys {
         pipeline: &PipelineName,
     ) -> Result<(), Rejection> {
         let header = http.headers_mut().remove(AUTHORIZATION);
-        let secret = header.as_ref().and_then(bearer_token).ok_or(Rejection::Missing)?;
         let table = self.table.load();
-        let entry = table.entries.get(&hash_api_key(secret));
-        let Entry { key, share, state } = entry.ok_or(Rejection::Unknown)?;
-        if key.is_expired(now_unix_ms()) {
-            state.expired.inc();
-            return Err(Rejection::Expired);
-        }
-        if key
-            .pipelines
-            .as_ref()
-            .is_some_and(|scope| !scope.contains(pipeline))
-        {
-            state.outside_scope.inc();
-            return Err(Rejection::Scope);
-        }
+        let known = table.find(header.as_ref())?;
+        known.check_scope(pipeline)?;
+        let KnownKey { key, share, state } = &**known;
         let started = {
             // The clock is read after locking, so that the times of a key never decrease.
             let mut usage = state.usage.lock();

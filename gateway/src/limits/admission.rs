@@ -15,6 +15,7 @@ use tokio_util::task::TaskTracker;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 
 use crate::keys::KeyPermit;
+use crate::on_demand::gate::OpenRequest;
 
 /// Admits requests until the gateway drains.
 #[derive(Clone)]
@@ -29,6 +30,13 @@ pub(crate) struct RequestPermit {
     _gauge: GaugeGuard,
     _token: TaskTrackerToken,
     _key: Option<Arc<KeyPermit>>,
+    _open: Option<Arc<OpenRequest>>,
+}
+
+/// Extension of a request that has arrived before the gateway drained. The gateway waits for it, and still admits it.
+#[derive(Clone)]
+pub(crate) struct Reservation {
+    _token: TaskTrackerToken,
 }
 
 impl Admission {
@@ -41,15 +49,25 @@ impl Admission {
 
     /// Admits a request. Returns `None` if the gateway is draining.
     ///
-    /// If `extensions` of the request contain the permit of an API key, it lasts as long as the returned permit.
+    /// If `extensions` of the request contain the permit of an API key or an [`OpenRequest`], they last as long as the
+    /// returned permit.
     pub(crate) fn admit(&self, extensions: &Extensions) -> Option<RequestPermit> {
         // The request is counted before the check. If `drain` starts between the two, it waits for the request.
         let permit = RequestPermit {
             _gauge: GaugeGuard::new(&self.gauge),
             _token: self.requests.token(),
             _key: extensions.get().cloned(),
+            _open: extensions.get().cloned(),
         };
-        (!self.is_draining()).then_some(permit)
+        (!self.is_draining() || extensions.get::<Reservation>().is_some()).then_some(permit)
+    }
+
+    /// Reserves the admission of a request that cannot be queued yet. Returns `None` if the gateway is draining.
+    pub(crate) fn reserve(&self) -> Option<Reservation> {
+        let reservation = Reservation {
+            _token: self.requests.token(),
+        };
+        (!self.is_draining()).then_some(reservation)
     }
 
     pub(crate) fn is_draining(&self) -> bool {

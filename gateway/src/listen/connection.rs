@@ -121,10 +121,10 @@ fn reject_head() -> HttpResponse {
 }
 
 /// Rejects a request through a proxy, because its client has too many.
-async fn reject_request(shared: &Shared, http: hyper::Request<Incoming>) -> HttpResponse {
+async fn reject_request(shared: &Shared, mut http: hyper::Request<Incoming>) -> HttpResponse {
     let is_head = http.method() == Method::HEAD;
     let format = ErrorFormat::of_client(http.headers());
-    request_body::discard_request(http).await;
+    request_body::discard_request(&mut http).await;
     let text = with_client_limit(TOO_MANY_OF_CLIENT, shared.config.http.max_client_connections);
     let response = response::as_plain_text(response::text(StatusCode::TOO_MANY_REQUESTS, text));
     let mut response = format.apply(response, "connection_limit");

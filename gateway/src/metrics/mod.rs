@@ -2,6 +2,7 @@
 
 pub(crate) mod revision;
 pub(crate) mod stream;
+pub(crate) mod tokens;
 pub(crate) mod traffic;
 
 use std::sync::Arc;
@@ -12,7 +13,9 @@ use mosec_telemetry::{MetricDescription, MetricsRegistry, ServiceMetricsConfig};
 use prometheus::{Histogram, IntCounter, IntGauge};
 
 use self::revision::Families;
+use self::tokens::TokenFamilies;
 use crate::keys::Keys;
+use crate::on_demand::Gates;
 
 pub(crate) struct Metrics {
     /// Separate from the registry of the process. In an embedded server, both have a metric with the same
@@ -29,6 +32,7 @@ pub(crate) struct Metrics {
     pub(crate) failed_handshakes: IntCounter,
     pub(crate) failed_reloads: IntCounter,
     pub(crate) of_revisions: Arc<Families>,
+    pub(crate) tokens: TokenFamilies,
 }
 
 impl Metrics {
@@ -70,6 +74,7 @@ impl Metrics {
                 "Changes of the files of `--tls-cert` and `--tls-key` that were ignored because the files were invalid.",
             )?,
             of_revisions: Arc::new(Families::new(&registry, throughput)?),
+            tokens: TokenFamilies::new(&registry)?,
             registry,
         })
     }
@@ -86,6 +91,7 @@ pub fn describe_metrics() -> prometheus::Result<Vec<MetricDescription>> {
     let process_metrics = MetricsRegistry::default();
     DispatchMetrics::new(&process_metrics)?;
     Keys::new(&process_metrics)?;
+    Gates::new(&process_metrics)?;
     let metrics = Metrics::new(&ServiceMetricsConfig::default(), || 0)?;
     let mut described = metrics.registry.described();
     described.extend(process_metrics.described());

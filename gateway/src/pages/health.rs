@@ -7,7 +7,7 @@ use percent_encoding::percent_decode_str;
 
 use crate::http::response::{self, HttpResponse};
 use crate::routing::route::Route;
-use crate::routing::table::PathRoutes;
+use crate::routing::weighted::PathRoutes;
 use crate::shared::Shared;
 
 /// Maximum size of the list of broken routes. Some health checks read only the first few KiB.
@@ -46,7 +46,20 @@ fn route_parameter(query: Option<&str>) -> Option<String> {
 
 fn route_health(shared: &Shared, path: &str) -> (StatusCode, String) {
     let routes = shared.router.routes.load();
-    let Some(route) = routes.find(path).and_then(PathRoutes::main_route) else {
+    let route = routes
+        .find(path)
+        .and_then(PathRoutes::main_route)
+        .cloned()
+        .or_else(|| {
+            // One broken model must not take the others out of a load balancer.
+            let rank = |route: &Route| (shared.router.unready_stage(route).is_some(), route.first_stage);
+            routes
+                .candidates(path)?
+                .closest()
+                .min_by_key(|route| rank(route))
+                .cloned()
+        });
+    let Some(route) = &route else {
         let text = format!("no pipeline has the route {path:?}: `mosectl status` lists the routes\n");
         return (StatusCode::NOT_FOUND, text);
     };

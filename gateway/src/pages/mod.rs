@@ -15,7 +15,7 @@ use tokio::sync::OnceCell;
 
 use self::openapi_keys::describe_keys;
 use crate::http::compression::{self, ContentCoding};
-use crate::http::errors;
+use crate::http::errors::{self, ErrorFormat};
 use crate::http::response::{self, HttpResponse};
 use crate::shared::Shared;
 
@@ -73,7 +73,11 @@ async fn create_page(shared: &Shared, http: &HttpRequest<Incoming>) -> HttpRespo
         "/" | HEALTH | "/metrics" | "/openapi/metadata.json" | "/openapi/swagger" | "/openapi/swagger/"
             if !is_get_or_head(http) =>
         {
-            errors::method_not_allowed(http, &[Method::GET, Method::HEAD])
+            errors::method_not_allowed(
+                http,
+                &[Method::GET, Method::HEAD],
+                ErrorFormat::of_client(http.headers()),
+            )
         }
         "/" if shared.admission.is_draining() => {
             response::as_plain_text(errors::text_response(ErrorCode::Draining, None))

@@ -19,7 +19,7 @@ pub(super) async fn respond(
     route: &Route,
     id: RequestId,
     rejection: Rejection,
-    http: HttpRequest<Incoming>,
+    mut http: HttpRequest<Incoming>,
 ) -> HttpResponse {
     let code = rejection.name();
     tracing::debug!(
@@ -30,11 +30,11 @@ pub(super) async fn respond(
     );
     route.metrics.count_rejection_named(code);
     let format = ErrorFormat::of(route, http.headers());
-    request_body::discard_request(http).await;
+    request_body::discard_request(&mut http).await;
     to_response(rejection, format)
 }
 
-fn to_response(rejection: Rejection, format: ErrorFormat) -> HttpResponse {
+pub(super) fn to_response(rejection: Rejection, format: ErrorFormat) -> HttpResponse {
     let (code, text) = (rejection.code(), rejection.code().text());
     let detail = match rejection {
         Rejection::Missing => {

@@ -1,12 +1,15 @@
 //! Hot path. The steps of a request: [`handle`] finds its route and checks its key, and [`infer`] receives its body,
 //! queues it and creates its response. Requests that get a connection to a replica continue in [`engine`] instead.
+//! If routes share the path, [`models`] selects one first.
 
 mod complete_response;
 mod count;
 mod engine;
 mod enqueue;
 mod headers;
+mod hold;
 mod key_rejection;
+mod models;
 mod receive;
 mod stream;
 
@@ -24,10 +27,10 @@ use self::count::CountGuard;
 use self::enqueue::{PendingResponse, ReceivedRequest, enqueue};
 use self::receive::receive_body;
 use crate::http::compression::ContentCoding;
-use crate::http::cors;
 use crate::http::errors::{self, ErrorFormat, RequestError};
 use crate::http::response::{self, HttpResponse};
 use crate::http::response_body::ResponseBody;
+use crate::http::{cors, server_timing};
 use crate::limits::body_memory::MemoryPermit;
 use crate::pages;
 use crate::routing::route::Route;
@@ -57,8 +60,12 @@ async fn route_request(
     mut http: HttpRequest<Incoming>,
 ) -> HttpResponse {
     let select_route = || shared.router.select_route(http.uri().path(), http.headers());
-    let Some(route) = (!pages::is_health_check(&http)).then(select_route).flatten() else {
-        return Box::pin(pages::serve(shared, &http)).await;
+    let (route, meter) = match (!pages::is_health_check(&http)).then(select_route).flatten() {
+        Some(route) => (route, None),
+        None => match Box::pin(models::select(shared, client, &mut http)).await {
+            Ok(selection) => selection,
+            Err(response) => return response,
+        },
     };
     let id = shared.new_request_id();
     let (is_engine, is_head) = (route.is_engine, http.method() == Method::HEAD);
@@ -74,7 +81,9 @@ async fn route_request(
     {
         Box::pin(key_rejection::respond(&route, id, rejection, http)).await
     } else if !route.accepts(http.method()) {
-        errors::method_not_allowed(&http, &route.methods)
+        errors::method_not_allowed(&http, &route.methods, ErrorFormat::of(&route, http.headers()))
+    } else if route.pipeline.idle_timeout.is_some() {
+        Box::pin(handle_on_demand(shared, route, id, client, http)).await
     } else if route.has_connections {
         Box::pin(engine::handle(shared, route, id, client, http)).await
     } else {
@@ -87,6 +96,33 @@ async fn route_request(
     // A replica with a connection has received the method, so its response has no body.
     if is_head && !matches!(response.body(), ResponseBody::Engine(_)) {
         return response::without_body(response);
+    }
+    match meter {
+        Some(meter) => meter.watch(response),
+        None => response,
+    }
+}
+
+/// Handles a request to a pipeline that may have to start first. The wait counts neither for `timeout` nor as latency.
+async fn handle_on_demand(
+    shared: &Arc<Shared>,
+    route: Arc<Route>,
+    id: RequestId,
+    client: IpAddr,
+    mut http: HttpRequest<Incoming>,
+) -> HttpResponse {
+    let (route, waited) = match hold::until_active(shared, route, id, client, &mut http).await {
+        Ok(released) => released,
+        Err(response) => return response,
+    };
+    let timing = waited.and_then(|time| server_timing::of_start(http.headers(), time));
+    let mut response = if route.has_connections {
+        engine::handle(shared, route, id, client, http).await
+    } else {
+        handle_inference(shared, route, id, client, http).await
+    };
+    if let Some((name, value)) = timing {
+        response.headers_mut().append(name, value);
     }
     response
 }

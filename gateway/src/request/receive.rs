@@ -4,14 +4,14 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use bytes::Bytes;
-use hyper::Version;
 use hyper::body::Incoming;
 use hyper::header::EXPECT;
 use hyper::http::request::Parts;
+use hyper::{Request as HttpRequest, Version};
 use mosec_types::ErrorCode;
 
 use crate::http::compression::ContentCoding;
-use crate::http::request_body::BodyReader;
+use crate::http::request_body::{BodyReader, ReadBody};
 use crate::limits::admission::RequestPermit;
 use crate::limits::body_memory::MemoryPermit;
 use crate::routing::route::Route;
@@ -39,9 +39,7 @@ pub(super) async fn receive_body(
         permit: &mut *memory_permit,
         max_bytes: match compression {
             Ok(None) => max_bytes,
-            // The limit applies to the decompressed body. If a body cannot be compressed, its compressed form is
-            // slightly larger.
-            _ => max_bytes.saturating_add(max_bytes / 1024 + 1024),
+            _ => max_compressed_bytes(max_bytes),
         },
         config: &shared.config,
         expects_continue: parts.headers.contains_key(EXPECT),
@@ -66,7 +64,11 @@ pub(super) async fn receive_body(
         })
     };
     let admit_upload = || shared.clients.admit_upload(client, &parts.headers);
-    let mut body = reader.read(check_admission, admit_upload).await?;
+    let mut body = if let Some(ReadBody(body)) = parts.extensions.get() {
+        body.clone()
+    } else {
+        reader.read(check_admission, admit_upload).await?
+    };
     // An empty body is not compressed, whatever its header says.
     if let Some((compressor, coding)) = compression.filter(|_| !body.is_empty()) {
         let memory = &shared.body_memory;
@@ -75,4 +77,35 @@ pub(super) async fn receive_body(
             .await?;
     }
     Ok((request_permit, body))
+}
+
+/// The limit applies to the decompressed body. If a body cannot be compressed, its compressed form is slightly larger.
+pub(super) fn max_compressed_bytes(max_bytes: usize) -> usize {
+    max_bytes.saturating_add(max_bytes / 1024 + 1024)
+}
+
+/// Reads the whole body of a request that cannot be queued yet. Its memory stays reserved as long as the result exists.
+pub(super) async fn read_early(
+    shared: &Shared,
+    client: IpAddr,
+    http: &mut HttpRequest<Incoming>,
+    max_bytes: usize,
+) -> Result<Bytes, ErrorCode> {
+    // A request cannot lend its headers and its body at the same time.
+    let mut headers = std::mem::take(http.headers_mut());
+    let mut permit = MemoryPermit::default();
+    let reader = BodyReader {
+        expects_continue: headers.remove(EXPECT).is_some(),
+        blocks_next_request: http.version() <= Version::HTTP_11,
+        body: http.body_mut(),
+        memory: &shared.body_memory,
+        permit: &mut permit,
+        max_bytes,
+        config: &shared.config,
+    };
+    let result = reader
+        .read(|| Ok(()), || shared.clients.admit_upload(client, &headers))
+        .await;
+    *http.headers_mut() = headers;
+    Ok(permit.attach_to(result?))
 }

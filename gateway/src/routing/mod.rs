@@ -1,9 +1,11 @@
 //! Hot path. Finds the route of a request in the current topology, and the dispatcher of its first stage.
 
+pub(crate) mod models;
 mod readiness;
 pub(crate) mod route;
 pub(crate) mod table;
 pub(crate) mod topology;
+pub(crate) mod weighted;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -18,7 +20,9 @@ use tokio::time::Instant;
 use self::readiness::UnreadyStages;
 use self::route::{Route, stage_name};
 use self::table::RouteTable;
+use self::weighted::PathRoutes;
 use crate::metrics::revision::Families;
+use crate::on_demand::Gates;
 
 /// The current routes and their dispatchers. [`topology`] updates them.
 pub(crate) struct Router {
@@ -27,6 +31,7 @@ pub(crate) struct Router {
     /// have no pipelines.
     pub(crate) has_topology: AtomicBool,
     pub(crate) dispatchers: Registry,
+    pub(crate) gates: Gates,
     pub(crate) unready_stages: UnreadyStages,
     /// Numbers the requests, so that each revision gets its share.
     request_counter: AtomicU64,
@@ -35,11 +40,17 @@ pub(crate) struct Router {
 }
 
 impl Router {
-    pub(crate) fn new(dispatchers: Registry, families: Arc<Families>, replica_grace: Duration) -> Self {
+    pub(crate) fn new(
+        dispatchers: Registry,
+        gates: Gates,
+        families: Arc<Families>,
+        replica_grace: Duration,
+    ) -> Self {
         Self {
             routes: ArcSwap::default(),
             has_topology: AtomicBool::new(false),
             dispatchers,
+            gates,
             unready_stages: UnreadyStages::default(),
             request_counter: AtomicU64::new(0),
             families,
@@ -50,8 +61,20 @@ impl Router {
     /// Selects the route of a request. If several revisions serve the path, each call counts as one request when
     /// their shares are calculated.
     pub(crate) fn select_route(&self, path: &str, headers: &HeaderMap) -> Option<Arc<Route>> {
-        let routes = self.routes.load();
-        let path_routes = routes.find(path)?;
+        self.select_revision(self.routes.load().find(path)?, headers)
+    }
+
+    /// Same as [`Self::select_route`], but includes the routes of a model.
+    pub(crate) fn select_model(
+        &self,
+        path: &str,
+        model: Option<&str>,
+        headers: &HeaderMap,
+    ) -> Option<Arc<Route>> {
+        self.select_revision(&self.routes.load().find_model(path, model)?, headers)
+    }
+
+    fn select_revision(&self, path_routes: &PathRoutes, headers: &HeaderMap) -> Option<Arc<Route>> {
         let request_number = self.request_counter.fetch_add(1, Ordering::Relaxed);
         path_routes.select(headers, request_number).cloned()
     }
@@ -63,8 +86,15 @@ impl Router {
         method: &Method,
         headers: &HeaderMap,
     ) -> Result<Arc<Route>, ErrorCode> {
-        let successor = self.select_route(&replaced.path, headers);
-        let successor = successor.ok_or(ErrorCode::UnknownRoute)?;
+        let routes = self.routes.load();
+        let successor = routes
+            .successors(replaced)
+            .and_then(|found| self.select_revision(&found, headers));
+        let successor = successor.ok_or_else(|| match routes.candidates(&replaced.path) {
+            // The next attempt of the client finds its model, or gets the error for an unknown one.
+            Some(_) => ErrorCode::Draining,
+            None => ErrorCode::UnknownRoute,
+        })?;
         // A key was only checked for one pipeline.
         let is_key_checked = replaced.requires_key && replaced.pipeline.name == successor.pipeline.name;
         // The request has not passed the checks of the successor, so the client has to send it again.

@@ -17,8 +17,11 @@ use crate::metrics::stream::{StreamMeter, StreamMetrics};
 const MAX_WORKER_SILENCE: Duration = Duration::from_secs(24 * 3600);
 
 /// Route of one revision: a path and the stages that process its requests.
+#[derive(Clone)]
 pub(crate) struct Route {
     pub(crate) path: String,
+    /// The name that selects this route. Each name in `models` has its own `Route`.
+    pub(crate) model: Option<Arc<str>>,
     pub(crate) first_stage: StageKey,
     pub(crate) last_stage: StageIndex,
     pub(crate) index: RouteIndex,
@@ -110,7 +113,15 @@ pub(super) fn routes_of<'a>(
         .routes
         .iter()
         .enumerate()
-        .filter_map(move |(index, route)| {
+        .flat_map(|(index, route)| {
+            let models = route
+                .models
+                .iter()
+                .map(Some)
+                .chain(route.models.is_empty().then_some(None));
+            models.map(move |model| (index, route, model))
+        })
+        .filter_map(move |(index, route, model)| {
             let last_stage = pipeline.stage(route.last()?)?;
             let first_stage = StageKey {
                 revision: deployment.revision,
@@ -119,6 +130,7 @@ pub(super) fn routes_of<'a>(
             let has_streams = last_stage.streaming || last_stage.max_concurrency.is_some();
             Some(Route {
                 path: route.path.clone(),
+                model: model.map(|name| name.as_str().into()),
                 first_stage,
                 last_stage: route.last()?,
                 index: RouteIndex(u16::try_from(index).ok()?),
@@ -129,7 +141,7 @@ pub(super) fn routes_of<'a>(
                 is_engine: last_stage.engine.is_some(),
                 methods: methods_of(route),
                 skips_empty_posts: route.methods.is_empty(),
-                requires_key: requires_key(route, protected),
+                requires_key: requires_key(route, model, protected),
                 strip: route.strip.trim_end_matches('/').to_owned(),
                 timeout: match last_stage.engine {
                     Some(_) => last_stage.timeout,
@@ -152,10 +164,14 @@ pub(super) fn routes_of<'a>(
 /// Returns whether a route needs an API key. `protected`: the revisions of its pipeline that require keys.
 ///
 /// The strictest revision decides, because clients could otherwise retry until they get another one.
-fn requires_key(route: &RouteSpec, protected: &[&PipelineSpec]) -> bool {
+fn requires_key(route: &RouteSpec, model: Option<&String>, protected: &[&PipelineSpec]) -> bool {
+    let gets_same_requests = |other: &RouteSpec| {
+        other.path == route.path
+            && model.is_none_or(|name| other.models.is_empty() || other.models.contains(name))
+    };
     protected.iter().any(|spec| {
         let mut others = spec.routes.iter();
-        !route.public || others.any(|other| other.path == route.path && !other.public)
+        !route.public || others.any(|other| !other.public && gets_same_requests(other))
     })
 }
 

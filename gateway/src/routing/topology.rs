@@ -56,11 +56,10 @@ pub(crate) fn apply(router: &Router, keys: &Keys, topology: &Topology, links: Op
     let previous_routes = router.routes.load_full();
     let routes = Arc::new(RouteTable::new(topology, &previous_routes, &router.families));
     for (stage, route) in routes.first_stages() {
-        if let Some(config) = StageConfig::of(&route.pipeline, stage, router.replica_grace) {
-            router
-                .dispatchers
-                .ensure(config)
-                .set_stopped(topology.is_stopped(stage));
+        if let Some(config) = StageConfig::of(&route.pipeline, stage, router.replica_grace)
+            && let Some(deployment) = topology.deployment(stage.revision)
+        {
+            router.dispatchers.ensure(config).follow(deployment);
         }
     }
     if let Some(links) = links {
@@ -69,6 +68,7 @@ pub(crate) fn apply(router: &Router, keys: &Keys, topology: &Topology, links: Op
     tracing::debug!(version = topology.version, "topology applied");
     keys.apply(&topology.keys);
     router.routes.store(routes.clone());
+    router.gates.apply(topology);
     if topology.version > 0 {
         router.has_topology.store(true, Ordering::Relaxed);
     }

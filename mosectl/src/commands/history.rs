@@ -6,11 +6,15 @@ use crate::connect::{Connection, connect};
 use crate::failure::{Result, hint_if_no_pipeline};
 use crate::options::Output;
 use crate::report::history;
+use crate::report::status::scaling;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
     /// Name of the pipeline.
     pipeline: PipelineName,
+    /// List the recent starts, stops and changes of size instead of the deployments.
+    #[arg(long)]
+    scaling: bool,
     #[arg(long, value_enum, default_value_t)]
     output: Output,
     #[command(flatten)]
@@ -19,6 +23,12 @@ pub(crate) struct Args {
 
 pub(crate) async fn run(args: Args) -> Result {
     let cluster = connect(&args.connection)?;
+    if args.scaling {
+        let decisions = cluster.client.scaling_history(&args.pipeline).await;
+        return args
+            .output
+            .print_list(decisions.map_err(hint_if_no_pipeline)?, scaling::render_history);
+    }
     let records = cluster.client.history(&args.pipeline).await;
     let records = records.map_err(hint_if_no_pipeline)?;
     args.output.print_list(records, history::render)

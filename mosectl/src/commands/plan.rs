@@ -110,6 +110,10 @@ fn render(spec: &PipelineSpec, plan: proto::PlanResponse, placements: &[Placemen
         }
         _ => format!("{name}: a new pipeline\n"),
     };
+    let models = Vec::from_iter(spec.models());
+    if !models.is_empty() {
+        text += &format!("models: {}\n", models.join(", "));
+    }
     let mut table = new_table(&["STAGE", "REPLICA", "NODE", "GPUS"]);
     for placement in placements {
         let stage = spec

@@ -42,6 +42,9 @@ pub(crate) struct Args {
     /// Number of node agents.
     #[arg(long, default_value_t = 1, value_parser = parse_agents)]
     agents: u16,
+    /// GPU to divide among the agents, such as H100:80GiB. Can be repeated [default: those that the NVIDIA driver reports].
+    #[arg(long = "gpu", value_parser = mosec_node_agent::gpus::parse_gpu)]
+    gpus: Vec<mosec_types::Gpu>,
     /// Directory for the cluster's state and certificates [default: a temporary directory, removed on exit].
     #[arg(long)]
     data_dir: Option<PathBuf>,
@@ -70,6 +73,7 @@ pub(crate) fn run(args: Args) -> Result {
         address,
         port,
         agents,
+        gpus,
         python,
         data_dir,
         http,
@@ -94,6 +98,7 @@ pub(crate) fn run(args: Args) -> Result {
         port,
         http,
         agents,
+        gpus,
         python,
         data_dir,
         keyring,

@@ -46,6 +46,8 @@ fn to_manifest_keys(spec: &PipelineSpec) -> serde_json::Result<Value> {
         let secrets = stage.secrets.iter();
         let secrets = secrets.map(|(variable, used)| (variable, used.to_string()));
         fields.insert("secrets".into(), secrets.collect());
+        let models = stage.model_files.iter().map(|model| (&model.repo, json!(model)));
+        fields.insert("model_files".into(), models.collect());
         if stage.has_one_env() {
             fields.insert("env".into(), json!(stage.env.first().unwrap_or(&BTreeMap::new())));
         }
@@ -57,8 +59,12 @@ fn to_manifest_keys(spec: &PipelineSpec) -> serde_json::Result<Value> {
         fields.remove("max_request_bytes");
         fields.insert("max_request_size".into(), format_size(spec.max_request_bytes));
         fields.insert("timeout".into(), format_duration(spec.timeout));
-        if let Some(time) = spec.drain_timeout {
-            fields.insert("drain_timeout".into(), format_duration(time));
+        for (key, time) in [
+            ("drain_timeout", spec.drain_timeout),
+            ("idle_timeout", spec.idle_timeout),
+            ("max_start_wait", spec.max_start_wait),
+        ] {
+            fields.extend(time.map(|time| (key.to_owned(), format_duration(time))));
         }
         fields.insert("rollout".into(), rollout_to_manifest_keys(&spec.rollout));
     }

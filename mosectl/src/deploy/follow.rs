@@ -297,7 +297,15 @@ pub(crate) async fn wait_until_scaled(
                 let is_done = |stage: &StageReport| {
                     let wanted = replicas.get(&stage.name);
                     // A different goal means that another command has scaled the stage since.
-                    wanted.is_none_or(|&wanted| stage.goal != wanted || stage.ready == wanted)
+                    wanted.is_none_or(|&wanted| {
+                        stage.goal != wanted
+                            || stage.ready
+                                == if serving.awaits_start() || stage.size_reason.is_some() {
+                                    stage.replicas
+                                } else {
+                                    wanted
+                                }
+                    })
                 };
                 // Do not wait during a rollout, because the number of replicas then depends on the new revision.
                 let is_rolling_out = revisions
@@ -334,6 +342,9 @@ fn serving_message(pipeline: &PipelineName, revision: &RevisionReport, gateway: 
     let mut text = format!("{pipeline} revision {} is serving\n", revision.revision);
     for path in &revision.routes {
         text.push_str(&format!("  {}{path}\n", gateway.unwrap_or_default()));
+    }
+    if !revision.models.is_empty() {
+        text.push_str(&format!("  models: {}\n", revision.models.join(", ")));
     }
     for found in &revision.unreachable {
         text.push_str(&format!("but {}\n", found.to_line()));

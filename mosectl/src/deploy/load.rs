@@ -88,6 +88,12 @@ impl SpecOptions {
         )
     }
 
+    /// Returns the interpreter for this host.
+    pub(super) fn local_python(&self, spec: &PipelineSpec) -> String {
+        let chosen = self.python.as_ref().or(spec.source.python.as_ref());
+        chosen.cloned().unwrap_or_else(default_python)
+    }
+
     fn missing_packages(&self) -> MissingPackages {
         if self.check {
             MissingPackages::Fail
@@ -209,12 +215,7 @@ fn from_manifest(path: &Path, args: &SpecOptions) -> Result<PipelineSpec> {
     for warning in &manifest.warnings {
         print_to_stderr(&format!("warning: {}\n", sanitize(warning)));
     }
-    let manifest_python = manifest.spec.source.python.clone();
-    let python = args
-        .python
-        .clone()
-        .or(manifest_python)
-        .unwrap_or_else(default_python);
+    let python = args.local_python(&manifest.spec);
     let dir = Path::new(&manifest.spec.source.dir);
     let workers = script::inspect_workers(&python, dir, &manifest.worker_stages(), args.missing_packages())?;
     let mut spec = manifest.spec.clone();
@@ -293,7 +294,7 @@ fn apply_worker(stage: &mut StageSpec, worker: InspectedWorker) -> Result<(), (&
 
 /// Returns `MOSEC_PYTHON`, or `python3` if it is not set. The launcher in the Python wheel sets it to the interpreter
 /// of the installation.
-fn default_python() -> String {
+pub(super) fn default_python() -> String {
     std::env::var("MOSEC_PYTHON").unwrap_or_else(|_| "python3".into())
 }
 

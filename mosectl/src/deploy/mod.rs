@@ -8,6 +8,8 @@ pub(crate) mod difference;
 pub(crate) mod features;
 pub(crate) mod follow;
 pub(crate) mod load;
+mod model_files;
+mod nested_routes;
 mod plain_tokens;
 mod requirements;
 mod resets;
@@ -39,10 +41,22 @@ pub(crate) async fn prepare(
     print_to_stderr(&plain_tokens::warnings(&spec));
     keep_existing_name(cluster, file, options, &mut spec).await?;
     features::check(cluster, &spec).await?;
+    // The interpreter of a manifest may exist only on the nodes.
+    let python = Some(options.local_python(&spec))
+        .filter(|python| !python.starts_with('/') || Path::new(python).exists());
+    let python = python.unwrap_or_else(load::default_python);
+    model_files::pin(&mut spec, &python).await?;
     let packed = options.pack(&mut spec)?;
     let is_script = extension_of(&resolve_file(file)?) == "py";
-    let (current, goals): (Vec<_>, Vec<_>) =
-        current_revisions(cluster, &spec.name).await?.into_iter().unzip();
+    let running = running_revisions(cluster).await?;
+    print_to_stderr(&nested_routes::warnings(
+        &spec,
+        running.iter().map(|(revision, _)| &*revision.spec),
+    ));
+    let (current, goals): (Vec<_>, Vec<_>) = running
+        .into_iter()
+        .filter(|(revision, _)| revision.spec.name == spec.name)
+        .unzip();
     if current.is_empty() {
         check_scope(cluster, &spec.name).await?;
     }
@@ -65,9 +79,9 @@ pub(crate) async fn prepare(
     Ok((spec, packed))
 }
 
-/// Returns the revisions of a pipeline that serve or are being rolled out, each with the number of replicas that its
+/// Returns the revisions that serve or are being rolled out, each with the number of replicas that its
 /// stages should have.
-async fn current_revisions(cluster: &Cluster, name: &PipelineName) -> Result<Vec<(Deployment, Vec<u32>)>> {
+async fn running_revisions(cluster: &Cluster) -> Result<Vec<(Deployment, Vec<u32>)>> {
     let status = cluster
         .client
         .status()
@@ -76,7 +90,7 @@ async fn current_revisions(cluster: &Cluster, name: &PipelineName) -> Result<Vec
     let deployments = status.deployments.into_iter();
     Ok(deployments
         .filter_map(|status| Some((Deployment::try_from(status.deployment?).ok()?, status.goal)))
-        .filter(|(deployment, _)| &deployment.spec.name == name && deployment.phase.needs_replicas())
+        .filter(|(deployment, _)| deployment.phase.needs_replicas())
         .collect())
 }
 
@@ -105,7 +119,10 @@ async fn keep_existing_name(
         && extension_of(&file) == "py"
         && let Some(old) = script::derive_old_pipeline_name(&std::path::absolute(file)?)
         && old != spec.name
-        && !current_revisions(cluster, &old).await?.is_empty()
+        && running_revisions(cluster)
+            .await?
+            .iter()
+            .any(|(revision, _)| revision.spec.name == old)
     {
         spec.name = old;
     }

@@ -46,21 +46,27 @@ impl RouteChange {
             .unwrap_or_else(|| implied_path(spec))
             .to_owned();
         let new = &self.new;
-        let Some(index) = spec.routes.iter().position(|route| route.path == old) else {
+        if !spec.routes.iter().any(|route| route.path == old) {
             let paths: Vec<_> = spec.routes.iter().map(|route| route.path.as_str()).collect();
             let hint = format!("use --route OLD={new}, where OLD is one of {}", paths.join(", "));
             return Err(Failure::usage(format!("the pipeline has no route {old}")).hint(hint));
-        };
-        if let Some(end) = engine_path(spec, &spec.routes[index]) {
-            let start = new.strip_suffix(end).ok_or_else(|| {
-                Failure::usage(format!(
-                    "the engine of route {old} expects paths that start with {end}"
-                ))
-                .hint(format!("use --route {old}={new}{end}"))
-            })?;
-            spec.routes[index].strip = start.to_owned();
         }
-        spec.routes[index].path.clone_from(new);
+        // Routes with models may share the path.
+        for index in 0..spec.routes.len() {
+            if spec.routes[index].path != old {
+                continue;
+            }
+            if let Some(end) = engine_path(spec, &spec.routes[index]) {
+                let start = new.strip_suffix(end).ok_or_else(|| {
+                    Failure::usage(format!(
+                        "the engine of route {old} expects paths that start with {end}"
+                    ))
+                    .hint(format!("use --route {old}={new}{end}"))
+                })?;
+                spec.routes[index].strip = start.to_owned();
+            }
+            spec.routes[index].path.clone_from(new);
+        }
         if let Some(renamed) = spec
             .openapi
             .as_deref()
@@ -72,22 +78,26 @@ impl RouteChange {
     }
 }
 
-/// The paths that an update of a pipeline removes and adds.
+/// The paths that an update of a pipeline removes and adds, and the models that it removes.
 pub(crate) struct PathChanges<'a> {
     removed: Vec<&'a str>,
     added: Vec<&'a str>,
     has_one_route: bool,
+    removed_models: Vec<&'a str>,
 }
 
 impl<'a> PathChanges<'a> {
     pub(crate) fn new(serving: impl Iterator<Item = &'a PipelineSpec>, new: &'a PipelineSpec) -> Self {
         let paths = |spec: &'a PipelineSpec| spec.routes.iter().map(|route| route.path.as_str());
-        let before: BTreeSet<_> = serving.flat_map(paths).collect();
+        let serving: Vec<_> = serving.collect();
+        let models: BTreeSet<_> = serving.iter().flat_map(|spec| spec.models()).collect();
+        let before: BTreeSet<_> = serving.into_iter().flat_map(paths).collect();
         let after: BTreeSet<_> = paths(new).collect();
         Self {
             removed: before.difference(&after).copied().collect(),
             added: after.difference(&before).copied().collect(),
             has_one_route: after.len() == 1,
+            removed_models: models.difference(&new.models()).copied().collect(),
         }
     }
 
@@ -102,7 +112,7 @@ impl<'a> PathChanges<'a> {
         Err(Failure::usage(problem).hint(hint))
     }
 
-    /// Returns a line for each removed path.
+    /// Returns a line for each removed path and model.
     pub(crate) fn warnings(&self) -> String {
         let warning = |old: &&str| {
             let fix = match self.added[..] {
@@ -119,7 +129,12 @@ impl<'a> PathChanges<'a> {
             );
             sanitize(&text) + "\n"
         };
-        self.removed.iter().map(warning).collect()
+        let models = self.removed_models.iter().map(|name| {
+            format!(
+                "warning: the new revision does not list the model {name:?}: to keep it, add it to `models`\n"
+            )
+        });
+        self.removed.iter().map(warning).chain(models).collect()
     }
 }
 
@@ -130,6 +145,9 @@ pub(crate) fn failure(error: ControlError, context: &'static str, spec: &Pipelin
     let is_taken = |route: &&RouteSpec| text.starts_with(&format!("path {:?} is already used", route.path));
     let failure = Failure::from(anyhow::Error::from(error).context(context));
     match spec.routes.iter().find(is_taken) {
+        Some(route) if !route.models.is_empty() => {
+            failure.hint("to share the path, first deploy the other pipeline with `models` in its route")
+        }
         Some(route) => failure.hint(format!(
             "add `--route {}` to serve this pipeline at another path",
             propose(spec, route)

@@ -43,6 +43,8 @@ pub(crate) struct Options {
     pub(crate) http: mosec_gateway::HttpOptions,
     /// Number of node agents, named `node-1` and so on.
     pub(crate) agents: u16,
+    /// If empty, the GPUs are detected.
+    pub(crate) gpus: Vec<mosec_types::Gpu>,
     /// Python interpreter for pipelines that do not set one.
     pub(crate) python: String,
     /// Directory for the log, snapshots and certificates. It is created if necessary.
@@ -93,7 +95,7 @@ impl LocalCluster {
         let ports = mosec_gateway::Ports::bind(&config).await?;
         let gateway =
             mosec_gateway::Service::new(ports, config, control_plane_addresses.clone(), &gateway, None)?;
-        let devices = mosec_node_agent::gpus::detect_devices();
+        let devices = mosec_node_agent::gpus::declared_or_detected(options.gpus.clone());
         let host_capacity = host::capacity();
         let mut agents = Vec::new();
         for number in 1..=options.agents {

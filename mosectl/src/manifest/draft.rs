@@ -28,6 +28,9 @@ pub(super) struct Draft {
     capacity: Option<u32>,
     max_request_size: Option<Size>,
     drain_timeout: Option<Duration>,
+    idle_timeout: Option<Duration>,
+    max_start_wait: Option<Duration>,
+    priority: Option<u32>,
     keys: Option<KeyPolicy>,
     rollout: Option<RolloutSpec>,
 }
@@ -44,6 +47,7 @@ struct Route {
     strip: Option<String>,
     methods: Option<Vec<String>>,
     public: Option<bool>,
+    models: Option<Vec<String>>,
 }
 
 impl FromNode for Draft {
@@ -79,6 +83,9 @@ impl FromNode for Draft {
             capacity,
             max_request_size,
             drain_timeout,
+            idle_timeout: reader.optional(&fields, "idle_timeout"),
+            max_start_wait: reader.optional(&fields, "max_start_wait"),
+            priority: reader.optional(&fields, "priority"),
             keys,
             rollout,
         })
@@ -115,12 +122,14 @@ impl FromNode for Route {
             .optional(&fields, "methods")
             .map(|Names(names)| to_methods(&names));
         let public = reader.optional(&fields, "public");
+        let models = reader.optional(&fields, "models").map(|Names(names)| names);
         Some(Self {
             path: route,
             stages,
             strip,
             methods,
             public,
+            models,
         })
     }
 }
@@ -179,6 +188,7 @@ impl Draft {
                     strip: route.strip.clone().unwrap_or_default(),
                     methods: route.methods.clone().unwrap_or_default(),
                     public: route.public.unwrap_or_default(),
+                    models: route.models.clone().unwrap_or_default(),
                     path: route
                         .path
                         .clone()
@@ -230,6 +240,9 @@ impl Draft {
                 .map_or(DEFAULT_MAX_REQUEST_BYTES, |Size(bytes)| bytes),
             openapi: None,
             drain_timeout: self.drain_timeout,
+            idle_timeout: self.idle_timeout,
+            max_start_wait: self.max_start_wait,
+            priority: self.priority.unwrap_or_default(),
             keys: self.keys.unwrap_or_default(),
             rollout: self.rollout.unwrap_or_default(),
         })

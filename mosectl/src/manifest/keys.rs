@@ -2,7 +2,8 @@
 
 use mosec_types::rollout::DEFAULT_MIN_REQUESTS;
 use mosec_types::spec::{
-    DEFAULT_CAPACITY, MAX_REPLICAS, MAX_REQUIREMENT_BYTES, MAX_REQUIREMENTS, MAX_STAGES,
+    DEFAULT_CAPACITY, MAX_MODEL_BYTES, MAX_MODELS, MAX_REPLICAS, MAX_REQUIREMENT_BYTES, MAX_REQUIREMENTS,
+    MAX_STAGES,
 };
 use serde_json::{Value, json};
 
@@ -52,6 +53,15 @@ pub(super) fn pipeline() -> Vec<Key> {
         Key::time("drain_timeout")
             .with("default", "10m")
             .help("Time for which open requests of an engine continue when its replica stops."),
+        Key::time("idle_timeout")
+            .help("Time without requests after which the pipeline stops. The next one starts it."),
+        Key::time("max_start_wait")
+            .with("default", "5m")
+            .help("Maximum time that a request waits for the start of a stopped pipeline."),
+        Key::count("priority")
+            .with("minimum", 0)
+            .with("default", 0)
+            .help("If resources are short, pipelines with a higher number get them first."),
         Key::choice("keys", &["required", "none"])
             .with("default", "none")
             .help("Whether requests need an API key."),
@@ -61,10 +71,12 @@ pub(super) fn pipeline() -> Vec<Key> {
 
 pub(super) fn route() -> Vec<Key> {
     let path = |name| Key::text(name).with("pattern", "^/[^?#{}]*$");
+    let model = json!({"type": "string", "minLength": 1, "maxLength": MAX_MODEL_BYTES});
     let method = json!({"enum": ["GET", "POST", "PUT", "PATCH", "DELETE", "OPTIONS"]});
     vec![
         path("path").help(
-            "Path of the URL, unique in the cluster. A route with an engine includes all paths below it.",
+            "Path of the URL, unique in the cluster unless its routes have models. A route with an engine \
+             includes all paths below it.",
         ),
         Key::list("stages", json!({"type": "string"}))
             .with("minItems", 1)
@@ -77,6 +89,10 @@ pub(super) fn route() -> Vec<Key> {
         Key::flag("public")
             .with("default", false)
             .help("Whether the route needs no API key, even if the pipeline requires keys."),
+        Key::list("models", model)
+            .with("maxItems", MAX_MODELS)
+            .with("uniqueItems", true)
+            .help("Values of a request's field `model` that select this route, at or below /v1."),
     ]
 }
 

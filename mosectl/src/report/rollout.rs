@@ -19,7 +19,7 @@ pub(crate) fn render(revisions: &[RevisionReport]) -> String {
             traffic.requests.to_string(),
             traffic.errors.to_string(),
             traffic.slow.to_string(),
-            revision.reason.as_deref().map_or_else(dash, summarize_error),
+            revision.reason_cell(),
         ]);
     }
     let mut text = format!("{}\n", table.trim_fmt());
@@ -45,6 +45,15 @@ pub(crate) fn render(revisions: &[RevisionReport]) -> String {
 }
 
 impl RevisionReport {
+    /// Returns why it has failed, or its activity if that explains missing replicas.
+    pub(crate) fn reason_cell(&self) -> String {
+        let inactive = self.activity.filter(|it| !it.is_active()).map(|it| it.name());
+        self.reason
+            .as_deref()
+            .or(inactive)
+            .map_or_else(dash, summarize_error)
+    }
+
     /// Formats the number of ready replicas of each stage with the current and final number, such as
     /// `decode 1/2 (of 4)`.
     pub(crate) fn progress(&self) -> String {
@@ -54,8 +63,9 @@ impl RevisionReport {
                 ready,
                 replicas,
                 goal,
+                size_reason,
             } = stage;
-            if replicas == goal {
+            if replicas == goal || (size_reason.is_some() && replicas > goal) {
                 format!("{name} {ready}/{replicas}")
             } else {
                 format!("{name} {ready}/{replicas} (of {goal})")

@@ -32,6 +32,7 @@ use crate::host::claim::{DataDir, HostResources};
 use crate::host::memory_limit::prepare_memory_limits;
 use crate::isolation::Isolation;
 use crate::logs::publish_logs;
+use crate::model_files::ModelStore;
 use crate::pool::credit_windows::Upstream;
 use crate::secrets::{FetchSecrets, FilesRoot, NodeKey, SecretError, SecretStore};
 use crate::upstream::server::serve_link;
@@ -150,6 +151,13 @@ impl Service {
             code.with_context(|| format!("cannot store code in the directory {}", code_dir.display()))?;
         let mut agent = Agent::build(options.config, registry, &metrics)?;
         agent.code = Some(code);
+        let (models_dir, bytes) = (
+            code_dir.join("model-files"),
+            agent.metrics.model_cache_bytes.clone(),
+        );
+        let models = ModelStore::open(&models_dir, &agent.config, bytes);
+        agent.models =
+            Some(models.with_context(|| format!("cannot use the directory {}", models_dir.display()))?);
         agent.secrets = Some(secrets);
         Ok(Self {
             agent,
@@ -216,11 +224,13 @@ impl Service {
         ));
         let outages = self.links.outages();
         let heartbeat_task = {
+            let measured = agent.clone();
             let heartbeats = Heartbeats {
                 node: self.node,
                 workers: agent.workers(),
                 interval: HEARTBEAT_INTERVAL,
                 unreachable: Arc::new(move || outages.list(MAX_UNREACHABLE)),
+                load: Arc::new(move || measured.sample_load()),
                 log_requests,
                 acknowledged,
             };

@@ -21,7 +21,7 @@ pub(super) async fn run<T: Send + 'static>(
 }
 
 pub(super) async fn create_dir(path: &Path) -> Result<(), CodeError> {
-    run(path, |path| std::fs::create_dir(path)).await
+    run(path, |path| std::fs::create_dir_all(path)).await
 }
 
 /// Runs one call at a time, so that a cancelled caller cannot remove the files of the next one. Clones share the order.

@@ -23,6 +23,10 @@ pub(crate) fn select_evicted(mut unused: Vec<UnusedDir>, limits: CacheLimits) ->
     unused.sort_by(|a, b| a.unused_for.cmp(&b.unused_for).then_with(|| a.name.cmp(&b.name)));
     let mut total_bytes = 0u64;
     let exceeds_limits = |(index, dir): (usize, UnusedDir)| {
+        // A directory that can never stay does not displace the others.
+        if dir.bytes > limits.bytes {
+            return Some(dir.name);
+        }
         total_bytes = total_bytes.saturating_add(dir.bytes);
         (index >= limits.count || total_bytes > limits.bytes).then_some(dir.name)
     };
@@ -31,6 +35,20 @@ pub(crate) fn select_evicted(mut unused: Vec<UnusedDir>, limits: CacheLimits) ->
         .enumerate()
         .filter_map(exceeds_limits)
         .collect()
+}
+
+/// Returns the names of the least recently used directories that have `needed` bytes, or none if all have fewer.
+pub(crate) fn select_for_space(mut unused: Vec<UnusedDir>, mut needed: u64) -> Vec<String> {
+    unused.sort_by_key(|dir| dir.unused_for);
+    let mut selected = Vec::new();
+    while needed > 0 {
+        let Some(oldest) = unused.pop() else {
+            return Vec::new();
+        };
+        needed = needed.saturating_sub(oldest.bytes);
+        selected.push(oldest.name);
+    }
+    selected
 }
 
 #[cfg(test)]
@@ -53,6 +71,9 @@ mod tests {
         assert_eq!(evicted(&many), ["a"], "its last use was first");
         let large = [unused("old", 9, 10), unused("new", 1, 95)];
         assert_eq!(evicted(&large), ["old"]);
-        assert_eq!(evicted(&[unused("huge", 0, 101)]), ["huge"]);
+        assert_eq!(evicted(&[unused("huge", 0, 101), unused("old", 9, 10)]), ["huge"]);
+        for (needed, expected) in [(10, &["a"][..]), (11, &["a", "c"]), (31, &[])] {
+            assert_eq!(select_for_space(few.to_vec(), needed), expected);
+        }
     }
 }

@@ -1,7 +1,4 @@
 //! Runs the Python program in `node-agent/python/mosec_installer`, which reads requirements and calls pip or uv.
-//!
-//! The program is part of the executable, and its process gets it in a variable. So it does not depend on the release of
-//! the interpreter's `mosec`, and it starts even if the disk is full.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -11,34 +8,15 @@ use mosec_types::requirements::hide_passwords;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize, Serializer};
 
+use super::embedded::{add_program, modules};
 use super::program::run_with_mask;
 use crate::host::inherited_env::InheritedEnv;
 use crate::isolation::{Launcher, explain_denial};
 use crate::secrets::ProcessSecrets;
 
-macro_rules! modules {
-    ($($name:literal),*) => {
-        [$(($name, include_str!(concat!("../../python/mosec_installer/", $name, ".py")))),*]
-    };
-}
-
-/// Names and sources of the modules. Each imports only earlier ones. A variable holds at most 128 KiB.
 const MODULES: [(&str, &str); 8] = modules!(
-    "inputs",
-    "indexes",
-    "credentials",
-    "environment",
-    "installer",
-    "project",
-    "uv_lock",
-    "main"
+    "mosec_installer": "inputs", "indexes", "credentials", "environment", "installer", "project", "uv_lock", "main"
 );
-/// Python code that loads [`MODULES`], and passes the request to the last one.
-const LOADER: &str = "import json, os, sys, types
-for name, source in json.loads(os.environ.pop('MOSEC_INTERNAL_MODULES')):
-    module = sys.modules['mosec_installer.' + name] = types.ModuleType(name)
-    exec(compile(source, name + '.py', 'exec'), vars(module))
-module.main(os.environ.pop('MOSEC_INTERNAL_REQUEST'))";
 /// Maximum number of lines of a program's output that an error contains.
 const MAX_ERROR_LINES: usize = 12;
 
@@ -149,12 +127,9 @@ impl Requirements {
             requirements: self,
             target,
         };
-        let request = serde_json::to_string(&request).map_err(|error| error.to_string())?;
         let mut command = env.installer(python);
+        add_program(&mut command, &MODULES, &request)?;
         command
-            .args(["-P", "-c", LOADER])
-            .env("MOSEC_INTERNAL_MODULES", serde_json::json!(MODULES).to_string())
-            .env("MOSEC_INTERNAL_REQUEST", request)
             // The agent may have been started in an environment of its own, which must not affect the new one.
             .env_remove("VIRTUAL_ENV")
             .env_remove("PYTHONHOME");

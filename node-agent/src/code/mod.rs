@@ -5,12 +5,13 @@
 //! control plane nor a package index. If pipelines are isolated, each has its own copies, because its code can change them.
 
 mod build_variables;
-mod cache;
+pub(crate) mod cache;
 mod disk;
+pub(crate) mod embedded;
 mod environment;
 mod eviction;
 mod installer;
-mod program;
+pub(crate) mod program;
 mod sync;
 
 use std::collections::BTreeSet;
@@ -30,9 +31,9 @@ use tokio::sync::Semaphore;
 use self::build_variables::build_variables;
 use self::cache::{Cache, CachePin};
 use self::environment::{Interpreter, Recipe};
-use self::eviction::CacheLimits;
+pub(crate) use self::eviction::CacheLimits;
 pub use self::installer::{RequirementInputs, Requirements};
-pub(crate) use self::sync::sync_with_topology;
+pub(crate) use self::sync::{REMOVAL_DELAY, sync_with_topology};
 use crate::host::inherited_env::InheritedEnv;
 use crate::isolation::{Isolation, Launcher};
 use crate::secrets::StageSecrets;
@@ -98,7 +99,7 @@ impl CodeError {
     }
 
     /// Returns whether the cause is a full disk. Installers report this only as text.
-    fn is_disk_full(&self) -> bool {
+    pub(crate) fn is_disk_full(&self) -> bool {
         let text = self.to_string();
         text.contains("No space left on device") || text.contains("Disk quota exceeded")
     }
@@ -172,7 +173,7 @@ impl CodeStore {
     async fn launcher(&self, own: Vec<PathBuf>) -> Result<Launcher, CodeError> {
         let sandbox = match (&self.0.isolation, &self.1) {
             (Some(isolation), Some(pipeline)) => {
-                let sandbox = isolation.sandbox(pipeline, own).await;
+                let sandbox = isolation.sandbox(pipeline, own, None).await;
                 Some(sandbox.map_err(|error| CodeError::Isolation(error.to_string()))?)
             }
             (Some(_), None) => return Err(CodeError::Isolation("its name is unknown".into())),
@@ -298,9 +299,8 @@ impl CodeStore {
                 .create(&self.launcher(own).await?, path, None, &secrets)
                 .await;
         }
-        let create_dir = |dir: PathBuf| async move { disk::create_dir(&dir).await }.boxed();
         let (caches, name) = (&self.0.package_caches, self.entry(recipe.variables_id()));
-        let _pin = caches.ensure(&name, create_dir).await?;
+        let _pin = caches.ensure_dir(&name).await?;
         let cache = caches.path(&name);
         own.push(cache.clone());
         recipe

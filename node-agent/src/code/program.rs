@@ -54,6 +54,16 @@ pub(crate) async fn run_with_mask(
     timeout: Duration,
     mask: &Mask,
 ) -> Result<ProgramResult, String> {
+    run_and_observe(command, timeout, mask, |_| {}).await
+}
+
+/// Like [`run_with_mask`], but calls `observe` with the end of the standard output whenever it grows.
+pub(crate) async fn run_and_observe(
+    command: &mut Command,
+    timeout: Duration,
+    mask: &Mask,
+    observe: impl Fn(&[u8]),
+) -> Result<ProgramResult, String> {
     command
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
@@ -68,7 +78,13 @@ pub(crate) async fn run_with_mask(
     let mut group = ProcessGroup { child, id };
     let (stdout, stderr) = (group.child.stdout.take(), group.child.stderr.take());
     let stderr = stderr.map(|pipe| mask.reader(pipe));
-    let exited = async { tokio::join!(read_end(stdout), read_end(stderr), group.child.wait()) };
+    let exited = async {
+        tokio::join!(
+            read_end(stdout, observe),
+            read_end(stderr, |_| {}),
+            group.child.wait()
+        )
+    };
     match tokio::time::timeout(timeout, exited).await {
         Ok((stdout, stderr, Ok(status))) => {
             group.id = None;
@@ -84,13 +100,14 @@ pub(crate) async fn run_with_mask(
 }
 
 /// Reads all output, and returns the last [`MAX_OUTPUT_BYTES`] of it.
-async fn read_end(output: Option<impl AsyncRead + Unpin>) -> String {
+async fn read_end(output: Option<impl AsyncRead + Unpin>, observe: impl Fn(&[u8])) -> String {
     let mut end = Vec::new();
     let Some(mut output) = output else {
         return String::new();
     };
     // An error has the same effect as the end of the output.
     while output.read_buf(&mut end).await.is_ok_and(|count| count > 0) {
+        observe(&end);
         if end.len() > 2 * MAX_OUTPUT_BYTES {
             end.drain(..end.len() - MAX_OUTPUT_BYTES);
         }

@@ -16,7 +16,7 @@ use crate::secrets::StageSecrets;
 
 /// Pause between a change of the topology and the removal of unused code. Workers that the change stops still use their code
 /// for a moment.
-const REMOVAL_DELAY: Duration = Duration::from_secs(2);
+pub(crate) const REMOVAL_DELAY: Duration = Duration::from_secs(2);
 
 /// Adapts the stored code to each new topology, until `stop` or the end of `topology`.
 ///

@@ -105,7 +105,7 @@ pub fn listed_devices() -> Option<Vec<Device>> {
 }
 
 /// Parses a value of `--gpu`: `MODEL:MEMORY`, such as `H100:80GiB`.
-pub(crate) fn parse_gpu(text: &str) -> Result<Gpu, String> {
+pub fn parse_gpu(text: &str) -> Result<Gpu, String> {
     let expected = || format!("expected MODEL:MEMORY, such as H100:80GiB, found {text:?}");
     let (model, memory) = text.rsplit_once(':').ok_or_else(expected)?;
     if model.is_empty() {
@@ -151,6 +151,15 @@ pub(crate) fn with_gpus(host: &Capacity, devices: &[Device]) -> Capacity {
         gpus: devices.iter().take(end).map(gpu).collect(),
         unusable_gpus: unusable.collect(),
         ..*host
+    }
+}
+
+/// Returns the GPUs of `--gpu`, or those of the driver if there are none.
+pub fn declared_or_detected(declared: Vec<Gpu>) -> Vec<Device> {
+    if declared.is_empty() {
+        detect_devices()
+    } else {
+        declared_devices(declared)
     }
 }
 

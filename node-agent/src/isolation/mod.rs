@@ -23,7 +23,7 @@ use rustix::process::{DumpableBehavior, set_dumpable_behavior};
 use tokio::process::Command;
 
 use self::home::Homes;
-use self::rules::{Paths, resolve};
+use self::rules::{Access, Paths, resolve};
 use self::temp::TempDirs;
 use crate::host::inherited_env::InheritedEnv;
 
@@ -131,19 +131,24 @@ impl Isolation {
     }
 
     /// Returns a sandbox for processes of `pipeline`. `own`: existing directories that they may write to, in addition to
-    /// the home and the temporary directory of the pipeline.
+    /// the home and the temporary directory of the pipeline. `read_only`: a hidden directory that they may read.
     pub(crate) async fn sandbox(
         &self,
         pipeline: &PipelineName,
         mut own: Vec<PathBuf>,
+        read_only: Option<PathBuf>,
     ) -> io::Result<Sandbox> {
         let (inner, pipeline) = (self.0.clone(), pipeline.clone());
         let create = move || {
             let home = inner.homes.ensure(&pipeline, &inner.agent_home, &inner.paths)?;
             let temp_dir = inner.temp_dirs.ensure(&pipeline)?;
             own.extend([home.clone(), temp_dir.clone()]);
+            let mut rules = inner.paths.rules(&own)?;
+            if let Some(dir) = read_only {
+                rules.push((dir.canonicalize()?, Access::Read));
+            }
             Ok(Sandbox {
-                ruleset: Arc::new(kernel::create_ruleset(&inner.paths.rules(&own)?)?),
+                ruleset: Arc::new(kernel::create_ruleset(&rules)?),
                 user_base: std::env::var_os("PYTHONUSERBASE")
                     .unwrap_or_else(|| inner.agent_home.join(".local").into()),
                 home,

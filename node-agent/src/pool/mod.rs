@@ -6,6 +6,7 @@
 mod backpressure;
 pub(crate) mod credit_windows;
 mod deliver;
+mod load;
 pub(crate) mod queue;
 pub(crate) mod replicas;
 pub(crate) mod retries;
@@ -49,6 +50,8 @@ pub(crate) struct Pool {
     /// Duration of the longest warm-up batch of the latest process. The first successful batch ends the warm-up. `None` if it
     /// is not known.
     pub(crate) warm_up: Mutex<Option<Duration>>,
+    /// `None` if the pipeline does not scale.
+    measurements: Option<Mutex<load::Measurements>>,
     state: Mutex<State>,
 }
 
@@ -94,6 +97,7 @@ impl Pool {
             retry_policy: RetryPolicy::of(spec, key.stage)?,
             windows: windows.clone(),
             warm_up: Mutex::default(),
+            measurements: spec.scales().then(Mutex::default),
             state: Mutex::default(),
         }))
     }

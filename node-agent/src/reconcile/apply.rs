@@ -92,10 +92,7 @@ impl Replicas {
             if let Some(deployment) = topology.deployment(key.revision)
                 && let Some(stage) = StageConfig::of(&deployment.spec, key, self.agent.config.replica_grace)
             {
-                self.agent
-                    .registry
-                    .ensure(stage)
-                    .set_stopped(topology.is_stopped(key));
+                self.agent.registry.ensure(stage).follow(deployment);
             }
         }
         self.agent.registry.retire(|key| {

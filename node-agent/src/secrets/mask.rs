@@ -28,7 +28,7 @@ struct Forms {
 
 impl Mask {
     /// Takes time in proportion to the size of the values, so large ones need a thread that may block.
-    pub(super) fn new<'a>(values: impl IntoIterator<Item = &'a [u8]>) -> Self {
+    pub(crate) fn new<'a>(values: impl IntoIterator<Item = &'a [u8]>) -> Self {
         let sorted = Vec::from_iter(values.into_iter().flat_map(forms_of).collect::<BTreeSet<_>>());
         let Some(max_bytes) = sorted.iter().map(Vec::len).max() else {
             return Self(None);

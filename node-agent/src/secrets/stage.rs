@@ -87,6 +87,11 @@ impl StageSecrets {
         loaded.map(|loaded| loaded.values.clone()).unwrap_or_default()
     }
 
+    /// Returns the value of the secret that a variable refers to.
+    pub(crate) fn value(&self, variable: &str) -> Option<&[u8]> {
+        Some(self.loaded.as_ref()?.values.get(&self.uses.get(variable)?.name)?)
+    }
+
     /// Returns only these variables. `Err` contains one that the stage lacks.
     pub(crate) fn select<'a>(&self, variables: impl Iterator<Item = &'a String>) -> Result<Self, &'a String> {
         let find = |variable: &'a String| match self.uses.get(variable) {

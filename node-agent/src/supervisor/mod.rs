@@ -4,6 +4,7 @@
 
 mod backoff;
 mod engine_metrics;
+mod model_files;
 mod process;
 mod progress;
 mod recycle;

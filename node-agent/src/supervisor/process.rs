@@ -23,6 +23,7 @@ use crate::code::PreparedCode;
 use crate::host::memory_limit::{MemoryLimit, limit_memory};
 use crate::host::oom::{CHECK_INTERVAL, CgroupMonitor, KillReason};
 use crate::isolation::Sandbox;
+use crate::model_files::View;
 use crate::secrets::{Mask, ProcessSecrets};
 
 /// Variable with the name of the socket to which a worker sends its metrics.
@@ -111,6 +112,7 @@ impl Process {
     pub(crate) fn start(
         replica: &Replica,
         prepared: &PreparedCode,
+        models: Option<&View>,
         secrets: &ProcessSecrets,
         sandbox: Option<&Sandbox>,
         control: OwnedFd,
@@ -135,6 +137,9 @@ impl Process {
         }
         if let Some(bin) = &prepared.bin {
             command.env("PATH", path_starting_with(bin));
+        }
+        if let Some(models) = models {
+            models.add_to(&mut command);
         }
         command.envs(replica.gpu_variables());
         if let Some(env) = replica.stage.env_of(replica.id) {

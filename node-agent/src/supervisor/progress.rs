@@ -39,7 +39,7 @@ impl<'a> StartReport<'a> {
 
     /// Publishes `phase` until `work` is done.
     pub(super) async fn during<T>(&self, work: impl Future<Output = T>, phase: impl Fn() -> StartPhase) -> T {
-        self.during_with_line(work, phase, "").await
+        self.during_with_line(work, phase, String::new).await
     }
 
     /// The same with a `line` that explains the phase.
@@ -47,13 +47,13 @@ impl<'a> StartReport<'a> {
         &self,
         work: impl Future<Output = T>,
         phase: impl Fn() -> StartPhase,
-        line: &str,
+        line: impl Fn() -> String,
     ) -> T {
         let mut work = std::pin::pin!(work);
         loop {
             match tokio::time::timeout(INTERVAL, &mut work).await {
                 Ok(result) => return result,
-                Err(_) => self.publish(phase(), line.into()),
+                Err(_) => self.publish(phase(), line()),
             }
         }
     }

@@ -17,6 +17,7 @@ use crate::agent::Agent;
 use crate::code::{self, CodeError, PreparedCode};
 use crate::isolation::{self, Sandbox};
 use crate::logs::{LogCapture, WorkerLog};
+use crate::model_files::View;
 use crate::pool::Pool;
 use crate::pool::replicas::ReplacementPermit;
 use crate::pool::worker::Worker;
@@ -166,21 +167,24 @@ impl Replica {
             let prepared = report
                 .during(prepared, || code::preparation_phase(store, &spec.source))
                 .await?;
+            let models = self.wait_for_model_files(&report, &secrets).await?;
             let permit = self.shared.start_limiter.acquire(&self.pool);
             let permit = report.during(permit, || StartPhase::Waiting).await;
-            anyhow::Ok((prepared, secrets.for_process()?, permit))
+            anyhow::Ok((prepared, models, secrets.for_process()?, permit))
         };
-        // `prepared` and `secrets` keep their directories until the process has ended.
-        let (prepared, secrets, start_permit) = match shutdown.stop.run_until_cancelled(prepare).await {
+        // `prepared`, `models` and `secrets` keep their directories until the process has ended.
+        let (prepared, models, secrets, start_permit) = match shutdown.stop.run_until_cancelled(prepare).await
+        {
             Some(Ok(prepared)) => prepared,
             Some(Err(error)) => return RunEnd::not_ready(error),
             None => return RunEnd::not_ready("stopped as requested"),
         };
-        let sandbox = match self.create_sandbox(&prepared, &secrets).await {
+        let models = models.as_deref();
+        let sandbox = match self.create_sandbox(&prepared, models, &secrets).await {
             Ok(sandbox) => sandbox,
             Err(error) => return RunEnd::not_ready(CodeError::Isolation(error.to_string())),
         };
-        let mut end = match self.start_process(generation, &prepared, &secrets, sandbox.as_ref()) {
+        let mut end = match self.start_process(generation, &prepared, models, &secrets, sandbox.as_ref()) {
             Ok(started) => {
                 let limits = RecycleLimits::of(&self.stage, self.id, generation);
                 self.supervise_process(started, report, start_permit, replacement, limits, shutdown)
@@ -199,6 +203,7 @@ impl Replica {
     async fn create_sandbox(
         &self,
         prepared: &PreparedCode,
+        models: Option<&View>,
         secrets: &ProcessSecrets,
     ) -> std::io::Result<Option<Sandbox>> {
         let Some(isolation) = &self.agent.config.isolation else {
@@ -208,7 +213,7 @@ impl Replica {
         self.add_message(isolation::HINT);
         let own = prepared.dirs.iter().cloned().chain(secrets.dir().map(Into::into));
         isolation
-            .sandbox(&self.pool.spec.name, own.collect())
+            .sandbox(&self.pool.spec.name, own.collect(), models.map(View::dir))
             .await
             .map(Some)
     }
@@ -217,6 +222,7 @@ impl Replica {
         &self,
         generation: Generation,
         prepared: &PreparedCode,
+        models: Option<&View>,
         secrets: &ProcessSecrets,
         sandbox: Option<&Sandbox>,
     ) -> anyhow::Result<StartedProcess> {
@@ -228,10 +234,11 @@ impl Replica {
         let (channel, control) = AgentChannel::create(&arena, generation, &ChannelConfig::default())
             .context("cannot create the worker's shared memory")?;
         let source = &prepared.source;
-        let mut process = Process::start(self, prepared, secrets, sandbox, control).with_context(|| {
-            let python = source.python.as_deref().unwrap_or(&self.agent.config.python);
-            format!("cannot start {python} in {}", source.dir)
-        })?;
+        let mut process =
+            Process::start(self, prepared, models, secrets, sandbox, control).with_context(|| {
+                let python = source.python.as_deref().unwrap_or(&self.agent.config.python);
+                format!("cannot start {python} in {}", source.dir)
+            })?;
         let (stdout, stderr) = process.take_pipes();
         self.add_message(&format!(
             "started as process {}",

@@ -150,6 +150,7 @@ impl Replica {
                         }
                         ready_at = Some(Instant::now());
                         start_permit = None;
+                        self.pool.record_start(started_at.elapsed());
                         self.add_message(&format!("ready after {:.1}s", started_at.elapsed().as_secs_f64()));
                         self.pool.add_worker(worker.clone());
                         replacement = None;

@@ -31,7 +31,7 @@ impl Replica {
                 store.get(&self.pool.spec, self.pool.stage).await
             };
             let reason = match report
-                .during_with_line(attempt, || StartPhase::Waiting, &line)
+                .during_with_line(attempt, || StartPhase::Waiting, || line.clone())
                 .await
             {
                 Err(SecretError::Unavailable(reason)) => reason,

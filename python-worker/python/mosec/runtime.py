@@ -11,6 +11,7 @@ from typing import Any
 
 from mosec import _native
 from mosec._options import stage as checks
+from mosec._options.model_files import ModelFiles, to_repos
 from mosec._options.stage import ATTEMPTS, GPUS_NOT_SET, Env, from_text, require, require_number
 from mosec._responses.complete import mime_of
 from mosec._user_code import init_args, source
@@ -52,6 +53,7 @@ class Runtime:
     cpus: float | str = 0
     memory: int | str = 0
     start_timeout: float | str | None = None
+    model_files: ModelFiles | None = None
 
     def __post_init__(self) -> None:
         self.max_wait_time = from_text("maximum wait time", self.max_wait_time, duration)
@@ -75,6 +77,7 @@ class Runtime:
         require_concurrency(worker, self.max_batch_size, self.max_concurrency)
         if self.start_timeout is not None:
             self.start_timeout = checks.seconds("start_timeout", self.start_timeout)
+        self.model_files = to_repos(self.model_files)
         self.needs = checks.resources(self.gpus, self.gpu_memory, self.cpus, self.memory)
         self.env = checks.env_for_gpus(env, self.num, self.gpus)
         self.args = init_args.to_json(self.args)
@@ -98,6 +101,7 @@ def stage_spec(stage: Runtime, options: Options) -> dict[str, Any]:
     # `mosectl` of earlier releases rejects these keys, so they are left out unless they are set.
     new_keys = {
         "args": stage.args and json.dumps(stage.args),
+        "model_files": stage.model_files,
         "start_timeout": math.ceil(float(stage.start_timeout or 0) * 1000),
     }
     return {

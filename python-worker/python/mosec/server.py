@@ -12,6 +12,7 @@ from mosec._engines.engine import DEFAULT_HEALTH, Engine
 from mosec._modes import debug, dry_run, reload
 from mosec._options import http_flags
 from mosec._options.keys import parse_key_options
+from mosec._options.model_files import ModelFiles
 from mosec._options.stage import GPUS_NOT_SET, Env, select
 from mosec._service import set_up
 from mosec._service.daemons import Daemons, Process
@@ -74,6 +75,7 @@ class Server:
         methods: Sequence[str] | None = None,
         public: bool = False,
         *,
+        models: str | Sequence[str] = (),
         name: str | None = None,
         args: Mapping[str, Any] | None = None,
         gpus: float | str = GPUS_NOT_SET,
@@ -81,6 +83,7 @@ class Server:
         cpus: float | str = 0,
         memory: int | str = 0,
         start_timeout: float | str | None = None,
+        model_files: ModelFiles | None = None,
     ) -> None:
         """Appends a stage to each route.
 
@@ -97,10 +100,14 @@ class Server:
         as JSON values. `gpus`, `gpu_memory`, `cpus`, `memory`: resources of each process. A cluster reserves them, and
         `python server.py` also runs without them. If you pass `gpus=0`, the processes see no GPU.
         `start_timeout`: time in s after which a process that is not ready is killed. Values in `env` may be `Secret`s.
+        `model_files`: repositories on the Hugging Face Hub that a cluster pins and downloads, as in a manifest.
+
+        `models`: values of a request's field `model` that select the route, which must be "/v1" or below it. Stages
+        with the same path and the same models form one route.
         """
         paths = to_paths(route)
         max_wait_time, timeout = _at_least_zero(max_wait_time), _at_least_zero(timeout)
-        self._routes.append_worker(Runtime(**select(Runtime, locals())), paths, methods, public)
+        self._routes.append_worker(Runtime(**select(Runtime, locals())), paths, models, methods, public)
 
     def append_engine(
         self,
@@ -116,6 +123,7 @@ class Server:
         affinity: str | None = None,
         public: bool = False,
         *,
+        models: str | Sequence[str] = (),
         name: str | None = None,
         gpus: float | str = GPUS_NOT_SET,
         gpu_memory: int | str = 0,
@@ -125,6 +133,7 @@ class Server:
         strict_health: bool | None = None,
         trust_forwarded: bool = False,
         redirect_root: bool = True,
+        model_files: ModelFiles | None = None,
     ) -> None:
         """Serves each route, and all paths below it, with an HTTP server such as vLLM or an ASGI app.
 
@@ -141,7 +150,7 @@ class Server:
         describes the rest.
         """
         paths = engine_paths(route)
-        self._routes.append_engine(Engine(**select(Engine, locals())), paths, public)
+        self._routes.append_engine(Engine(**select(Engine, locals())), paths, models, public)
 
     def register_runtime(
         self,

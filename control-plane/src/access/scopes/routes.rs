@@ -3,7 +3,7 @@
 //! The state only rejects equal paths. Gateways also prefer a path to an engine above it, and an encoded path to its
 //! decoded form. Either would give the deployer the requests of others, with their API keys.
 
-use mosec_types::spec::{RESERVED_PATHS, contains_path};
+use mosec_types::spec::{MODELS_PATH, RESERVED_PATHS, contains_path};
 use mosec_types::{PipelineSpec, RouteSpec, Scope};
 use percent_encoding::percent_decode_str;
 use tonic::Status;
@@ -15,6 +15,8 @@ struct Paths {
     decoded: String,
     /// Whether the route also gets the paths below its own.
     is_engine: bool,
+    /// Whether the route gets only the requests for its models.
+    has_models: bool,
 }
 
 impl Paths {
@@ -23,6 +25,7 @@ impl Paths {
         Self {
             decoded: percent_decode_str(&route.path).decode_utf8_lossy().into_owned(),
             is_engine: stages.any(|stage| stage.engine.is_some()),
+            has_models: !route.models.is_empty(),
         }
     }
 
@@ -31,7 +34,13 @@ impl Paths {
     }
 
     fn overlap(&self, other: &Self) -> bool {
-        self.contain(&other.decoded) || other.contain(&self.decoded)
+        !(self.has_models && other.has_models)
+            && (self.contain(&other.decoded) || other.contain(&self.decoded))
+    }
+
+    /// Returns whether this route gets more kinds of requests than the `old` one of the same path.
+    fn exceed(&self, old: &Self) -> bool {
+        (self.is_engine && !old.is_engine) || (old.has_models && !self.has_models)
     }
 }
 
@@ -40,6 +49,7 @@ impl Paths {
 /// The pipeline may keep its current routes, because a user without the limit may have chosen them.
 pub(crate) fn check(scope: &Scope, model: &Model, spec: &PipelineSpec) -> Result<(), Status> {
     let deployments = model.rollouts.values().map(|rollout| &rollout.deployment);
+    let models = spec.models();
     let (mut current, mut foreign) = (Vec::new(), Vec::new());
     for other in deployments.filter(|other| other.phase.needs_replicas()) {
         let routes = other.spec.routes.iter();
@@ -48,17 +58,24 @@ pub(crate) fn check(scope: &Scope, model: &Model, spec: &PipelineSpec) -> Result
             current.extend(routes);
         } else if !scope.contains(&other.spec.name) {
             foreign.extend(routes);
+            // The error of the state would name the other pipeline.
+            if let Some(name) = other.spec.models().intersection(&models).next() {
+                return Err(Status::permission_denied(format!(
+                    "model {name:?} is already served outside your pipelines ({scope}): choose another name in `models`"
+                )));
+            }
         }
     }
     for route in &spec.routes {
         let (path, paths) = (&route.path, Paths::of(spec, route));
-        let is_kept = |(known, old): &(&String, Paths)| *known == path && (old.is_engine || !paths.is_engine);
+        let is_kept = |(known, old): &(&String, Paths)| *known == path && !paths.exceed(old);
         if current.iter().any(is_kept) {
             continue;
         }
         let taken = foreign.iter().find(|(_, other)| paths.overlap(other));
         let page = || RESERVED_PATHS.iter().copied().find(|page| paths.contain(page));
-        if let Some(other) = taken.map(|(other, _)| other.as_str()).or_else(page) {
+        let list = contains_path(MODELS_PATH, &paths.decoded).then_some(MODELS_PATH);
+        if let Some(other) = taken.map(|(other, _)| other.as_str()).or_else(page).or(list) {
             // `mosectl` recognizes the start of this text, and proposes another path.
             return Err(Status::permission_denied(format!(
                 "path {path:?} is already used outside your pipelines ({scope}), by the route {other:?}: choose \
@@ -78,14 +95,17 @@ mod tests {
     use super::*;
     use crate::fixtures::{model, pipeline, rollout, stage};
 
-    /// Returns a pipeline with one route. A `+` at its end stands for an engine.
+    /// Returns a pipeline with one route. A `+` at its end stands for an engine. Models follow after spaces.
     fn spec(name: &str, route: &str) -> PipelineSpec {
+        let mut words = route.split(' ');
+        let route = words.next().unwrap();
         let stage = match route.ends_with('+') {
             true => StageSpec::with_engine("A", EngineSpec::new("serve {socket}")),
             false => stage("A", 1),
         };
         let mut spec = pipeline(name, vec![stage]);
         spec.routes[0].path = route.trim_end_matches('+').into();
+        spec.routes[0].models = words.map(Into::into).collect();
         spec
     }
 
@@ -115,6 +135,12 @@ mod tests {
             ("/v1+", "/v10", true),
             ("/v1/chat+", "/v1", true),
             ("/a/v1+", "/b/v1+", true),
+            ("/v1/chat a", "/v1/models+", false),
+            ("/v1+ a", "/v1+ b", true),
+            ("/v1+ a", "/v1/chat b", true),
+            ("/v1+ a", "/v1/chat a", false),
+            ("/v1+ a", "/v1/chat", false),
+            ("/v1+", "/v1/chat b", false),
         ] {
             for phase in [Phase::Starting, Phase::Canary, Phase::Serving] {
                 assert_eq!(
@@ -124,6 +150,13 @@ mod tests {
                 );
             }
         }
+    }
+
+    #[test]
+    fn a_route_below_another_pipeline_must_keep_its_models() {
+        let running = [("other", "/v1+ a"), ("own", "/v1/chat b")];
+        assert!(is_allowed(&running, &Phase::Serving, "/v1/chat c"));
+        assert!(!is_allowed(&running, &Phase::Serving, "/v1/chat"));
     }
 
     #[test]

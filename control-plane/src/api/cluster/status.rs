@@ -163,10 +163,15 @@ fn deployment_status(
         let plan = plan_rollout(model, outdated.unwrap_or_default(), rollout, &BTreeSet::new());
         plan.unplaced.iter().map(ToString::to_string).collect()
     };
+    let scaler = leader_state.map(|leader_state| &leader_state.scaler);
     proto::DeploymentStatus {
         deployment: Some((&rollout.deployment).into()),
         unplaced,
-        goal: rollout.goal(),
+        goal: rollout.minimum(),
+        activity_reason: scaler.and_then(|scaler| scaler.explain_activity(model, rollout, Instant::now())),
+        size_reasons: scaler
+            .map(|scaler| scaler.explain_sizes(rollout))
+            .unwrap_or_default(),
         traffic: Some(proto::RevisionTraffic {
             revision: revision.0,
             requests: traffic.requests,
@@ -177,7 +182,7 @@ fn deployment_status(
             && !rollout.promoted
             && !is_promoted_automatically(rollout),
         waits_for_requests: matches!(wait_reason, Some(WaitReason::Requests { .. })),
-        waits_for_gpus: wait_reason == Some(WaitReason::Gpus),
+        waits_for_gpus: matches!(wait_reason, Some(WaitReason::Gpus | WaitReason::Room(_))),
         waits_for: wait_reason
             .map(|wait_reason| wait_reason.to_string())
             .unwrap_or_default(),

@@ -16,6 +16,7 @@ use crate::api::refusal::rejection_status;
 use crate::api::{Api, secrets};
 use crate::planner::failures::StartFailures;
 use crate::reconcile::placement::{in_place, plan_with_failures};
+use crate::reconcile::scaling::without_evictable;
 use crate::state::{Model, Rollout, check_routes, check_secrets};
 
 pub(crate) async fn plan(api: &Api, request: &proto::PlanRequest) -> Result<proto::PlanResponse, Failure> {
@@ -54,16 +55,28 @@ fn plan_response(model: &Model, failures: &StartFailures, spec: PipelineSpec) ->
         ..Rollout::new(deployment, 0)
     };
     let mut plan = plan_with_failures(failures, &future, &rollout, &BTreeSet::new());
+    if !plan.unplaced.is_empty() {
+        let with_room = without_evictable(&future, &rollout.deployment.spec);
+        let better = plan_with_failures(failures, &with_room, &rollout, &BTreeSet::new());
+        if better.unplaced.len() < plan.unplaced.len() {
+            (future, plan) = (with_room, better);
+            notes.push("other pipelines would stop or shrink to make room".into());
+        }
+    }
     let mut proposal = None;
     if let Some(serving) = serving.filter(|_| !plan.unplaced.is_empty()) {
         let needs_in_place = in_place::plan_if_needed(failures, &future, &rollout).is_some();
         future.rollouts.remove(&serving.deployment.revision);
         let alone = plan_with_failures(failures, &future, &rollout, &BTreeSet::new());
-        if needs_in_place && !in_place::is_allowed(&rollout, serving) {
+        let holds_requests = in_place::holds_requests(&rollout, serving);
+        if needs_in_place && !holds_requests && !in_place::is_allowed(&rollout, serving) {
             proposal = Some(in_place::proposal(&rollout));
         } else if alone.unplaced.is_empty() {
             plan = alone;
             notes.push(match needs_in_place {
+                true if holds_requests => {
+                    "the serving revision would stop first: requests wait for the new one".into()
+                }
                 true => "the serving revision would stop first: requests get 503 until the new one is ready"
                     .into(),
                 false => {
@@ -78,7 +91,7 @@ fn plan_response(model: &Model, failures: &StartFailures, spec: PipelineSpec) ->
         unplaced: plan.unplaced.iter().map(ToString::to_string).collect(),
         serving: serving.map(|it| it.deployment.revision.0),
         serving_spec: serving.map(|it| it.deployment.spec.as_ref().into()),
-        serving_replicas: serving.map(Rollout::goal).unwrap_or_default(),
+        serving_replicas: serving.map(Rollout::minimum).unwrap_or_default(),
         notes,
         proposal,
         max_bundle_bytes: None,

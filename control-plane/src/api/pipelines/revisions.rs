@@ -109,7 +109,22 @@ pub(crate) async fn list(
     let log = model.revision_logs.get(&pipeline);
     let log = log.ok_or_else(|| Status::not_found(format!("there is no pipeline {pipeline}")))?;
     let revisions = log.records().iter().map(to_message).collect();
-    Ok(proto::HistoryResponse { revisions })
+    let decisions = model
+        .scaling_logs
+        .get(&pipeline)
+        .into_iter()
+        .flat_map(|log| log.iter());
+    let scaling = decisions.map(|decision| proto::ScalingDecision {
+        revision: decision.revision.0,
+        activity: decision.activity.name().into(),
+        replicas: decision.replicas.clone(),
+        reason: decision.reason.clone(),
+        at_unix_ms: decision.at_unix_ms,
+    });
+    Ok(proto::HistoryResponse {
+        revisions,
+        scaling: scaling.collect(),
+    })
 }
 
 fn deploy_response(reply: Reply) -> Result<proto::DeployResponse, Failure> {

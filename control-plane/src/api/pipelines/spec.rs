@@ -2,7 +2,7 @@
 
 use mosec_types::PipelineSpec;
 use mosec_types::spec::MAX_SPEC_BYTES;
-use mosec_wire::control::{has_lost_secrets, proto};
+use mosec_wire::control::{lost_setting, proto};
 use tonic::Status;
 
 use crate::api::invalid;
@@ -12,12 +12,19 @@ use crate::state::limits::MAX_PIPELINE_REPLICAS;
 pub(crate) fn parse_spec(spec: Option<proto::PipelineSpec>) -> Result<PipelineSpec, Status> {
     let spec = spec.ok_or_else(|| invalid("spec", "is missing"))?;
     let spec = PipelineSpec::try_from(spec).map_err(|error| invalid("spec", error))?;
-    if spec.stages.iter().any(has_lost_secrets) {
-        return Err(Status::failed_precondition(
-            "a process of an earlier release has removed the secrets from the pipeline: upgrade all members and mosectl",
-        ));
+    if let Some(setting) = spec.stages.iter().find_map(lost_setting) {
+        return Err(Status::failed_precondition(format!(
+            "a process of an earlier release has removed the {setting} from the pipeline: upgrade all members and mosectl"
+        )));
     }
     validate(&spec)?;
+    let mut models = spec.stages.iter().flat_map(|stage| &stage.model_files);
+    if let Some(model) = models.find(|model| model.commit.is_empty()) {
+        return Err(invalid(
+            "model_files",
+            format!("{model} is not pinned: set its `commit`"),
+        ));
+    }
     check_size(&spec)?;
     Ok(spec)
 }
@@ -63,7 +70,11 @@ fn check_size(spec: &PipelineSpec) -> Result<(), Status> {
 pub(crate) fn validate(spec: &PipelineSpec) -> Result<(), Status> {
     spec.validate_for_cluster()
         .map_err(|error| Status::invalid_argument(error.to_string()))?;
-    let replicas: u64 = spec.stages.iter().map(|stage| u64::from(stage.replicas)).sum();
+    let replicas: u64 = spec
+        .stages
+        .iter()
+        .map(|stage| u64::from(stage.max_replicas.unwrap_or(stage.replicas)))
+        .sum();
     if replicas > MAX_PIPELINE_REPLICAS {
         let problem = format!("expected at most {MAX_PIPELINE_REPLICAS} replicas in total, found {replicas}");
         return Err(invalid("stages", problem));

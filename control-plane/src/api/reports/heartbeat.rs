@@ -1,6 +1,8 @@
 //! Heartbeat streams. Each heartbeat renews a lease in the leader's memory. Other members redirect the node
 //! to the leader.
 
+use std::time::Instant;
+
 use futures_util::{StreamExt as _, stream};
 use mosec_types::feature::Feature;
 use mosec_types::{Incarnation, NodeId, WorkerStatus};
@@ -110,6 +112,9 @@ impl Api {
             Some(Ok(())) => {
                 let from = format!("agent/{node}");
                 self.leadership.record_unreachable(&from, &from, unreachable);
+                let load = (&heartbeat.load.unwrap_or_default()).into();
+                self.leadership
+                    .modify(|state| state.loads.record_agent(node, load, Instant::now()));
                 Reply::Ack(proto::HeartbeatAck {
                     seq: heartbeat.seq,
                     logs: Vec::new(),

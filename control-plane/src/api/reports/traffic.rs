@@ -59,6 +59,7 @@ pub(crate) async fn report(
         is_shutting_down: message.ends,
         counts: parse_counts(&message.revisions),
         unreachable: parse_unreachable(&message.unreachable),
+        load: message.load.as_ref().map(Into::into),
     };
     let leads = api.handle.leading_term().is_some();
     if leads && api.leadership.record_gateway_report(report) {
@@ -80,7 +81,8 @@ fn unready_stages(api: &Api) -> Vec<proto::StageRef> {
             .into_keys()
             .collect();
         let accepting = model.rollouts.values().map(|rollout| &rollout.deployment);
-        let accepting = accepting.filter(|deployment| deployment.phase.accepts_requests());
+        let accepting = accepting
+            .filter(|deployment| deployment.phase.accepts_requests() && !deployment.activity.awaits_start());
         let of_deployment = |deployment| {
             let view = RevisionView {
                 model: &model,

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use mosec_types::Topology;
 use mosec_wire::control::proto::topology_update::Change;
-use mosec_wire::control::{proto, topology_checksum};
+use mosec_wire::control::{RunningChecksum, proto};
 use parking_lot::Mutex;
 use prost::Message as _;
 use tokio::sync::watch::Receiver;
@@ -26,6 +26,7 @@ pub(crate) struct WatchCache(Mutex<State>);
 struct State {
     newest: Arc<Topology>,
     newest_crc: u32,
+    checksum: RunningChecksum,
     /// Changes, oldest first. Each starts at the version where the previous one ends.
     changes: VecDeque<Arc<CachedChange>>,
     bytes: usize,
@@ -79,7 +80,7 @@ impl WatchCache {
         };
         state.bytes += change.bytes;
         state.changes.push_back(Arc::new(change));
-        state.newest_crc = topology_checksum(&topology);
+        state.newest_crc = state.checksum.update(&topology, &delta);
         state.newest = topology;
         while state.changes.len() > MAX_CHANGES || state.bytes > MAX_BYTES {
             let Some(oldest) = state.changes.pop_front() else {
@@ -104,14 +105,16 @@ impl WatchCache {
             if known.is_some_and(is_current) {
                 return Vec::new();
             }
-            let starts_at_known = |change: &&Arc<CachedChange>| match known {
+            let starts_at_known = |change: &Arc<CachedChange>| match known {
                 Some(WatcherVersion::Sent(version)) => change.from_version == version,
                 Some(WatcherVersion::Reported { version, crc }) => {
                     change.from_version == version && crc == Some(change.from_crc)
                 }
                 None => false,
             };
-            let changes = state.changes.iter().skip_while(|change| !starts_at_known(change));
+            // Most watchers lack only the last change.
+            let first = state.changes.iter().rposition(starts_at_known);
+            let changes = state.changes.range(first.unwrap_or(state.changes.len())..);
             (state.newest.clone(), changes.cloned().collect::<Vec<_>>())
         };
         if changes.is_empty() {
@@ -149,8 +152,11 @@ fn full_update(topology: &Topology) -> proto::TopologyUpdate {
 
 #[cfg(test)]
 mod tests {
+    use mosec_wire::control::topology_checksum;
+
     use super::*;
-    use crate::fixtures::{model, up_node};
+    use crate::fixtures::{RandomChanges, model, up_node};
+    use crate::reconcile::placement::next_placement;
 
     fn cache_with_versions(versions: impl IntoIterator<Item = u64>) -> WatchCache {
         let watch_cache = WatchCache::default();
@@ -217,6 +223,29 @@ mod tests {
             assert_eq!(summaries(&watch_cache.since(Some(known))), [(9, true)], "{crc:?}");
         }
         assert_eq!(summaries(&watch_cache.since(Some(WatcherVersion::Sent(9)))), []);
+    }
+
+    #[test]
+    fn changes_and_checksums_match_the_whole_topology() {
+        for seed in 0..10 {
+            let (mut cluster, watch_cache) = (RandomChanges::new(seed), WatchCache::default());
+            let mut followed = Topology::default();
+            for _ in 0..100 {
+                cluster.change();
+                if let Some(command) = next_placement(&cluster.model, &cluster.leases, cluster.now) {
+                    cluster.apply(command);
+                }
+                let expected = cluster.model.topology();
+                followed.apply(expected.since(&followed)).unwrap();
+                assert_eq!(followed, expected, "seed {seed}");
+                watch_cache.update(&cluster.model);
+                assert_eq!(
+                    watch_cache.0.lock().newest_crc,
+                    topology_checksum(&expected),
+                    "seed {seed}"
+                );
+            }
+        }
     }
 
     #[test]

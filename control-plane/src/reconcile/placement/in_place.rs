@@ -40,13 +40,18 @@ pub fn plan_if_needed(failures: &StartFailures, model: &Model, rollout: &Rollout
         return None;
     }
     future.rollouts.remove(&serving);
-    Some(plan(&future, rollout.goal())).filter(|plan| plan.unplaced.is_empty())
+    Some(plan(&future, rollout.minimum())).filter(|plan| plan.unplaced.is_empty())
 }
 
 /// Returns whether `rollout` may stop the `serving` revision. A rollback may undo an update in place in the same way.
 pub fn is_allowed(rollout: &Rollout, serving: &Rollout) -> bool {
     let has_setting = |rollout: &Rollout| rollout.deployment.spec.rollout.in_place;
     rollout.promoted && (has_setting(rollout) || (rollout.skip_canary && has_setting(serving)))
+}
+
+/// Returns whether the `serving` revision can stop for `rollout` without an outage, because gateways hold its requests.
+pub fn holds_requests(rollout: &Rollout, serving: &Rollout) -> bool {
+    rollout.promoted && serving.deployment.spec.idle_timeout.is_some()
 }
 
 /// Returns the pipelines in which resources may pass from the serving revision to a newer one, or back after its failure.

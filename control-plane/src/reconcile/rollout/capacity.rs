@@ -48,6 +48,18 @@ impl Update<'_> {
         let placed = placed_counts(deployment);
         let ready = self.view.ready_counts();
         let has_stopped = self.view.stopped_predecessor().is_some();
+        if has_stopped
+            && placed == ready
+            && ready
+                .iter()
+                .zip(self.rollout.minimum())
+                .all(|(&ready, minimum)| ready >= minimum)
+            && self.rollout.promoted
+            && !self.rollout.auto.is_empty()
+        {
+            // Only replicas that the load of the serving revision had needed are missing.
+            return Some(self.set_phase(Phase::Serving));
+        }
         if has_stopped || self.stops_first(serving) {
             // Stages that fit start first, so that their errors cause no outage.
             let may_stop = has_stopped || placed == ready;
@@ -149,13 +161,13 @@ impl Update<'_> {
         if !accepts_requests || ready.contains(&0) {
             return false;
         }
-        // All replicas of the new revision must fit once the serving one is removed.
+        // The minimum of the new revision must fit once the serving one is removed.
         let mut without_serving = self.view.model.clone();
         if let Some(serving) = self.serving {
             without_serving.rollouts.remove(&serving.deployment.revision);
         }
         let mut complete = self.rollout.clone();
-        complete.deployment.replicas = complete.goal();
+        complete.deployment.replicas = complete.minimum();
         plan_rollout(
             &without_serving,
             self.view.leases.outdated_nodes(),

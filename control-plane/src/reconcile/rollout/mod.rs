@@ -34,6 +34,8 @@ pub struct Progress {
     pub(super) state: StepHealth,
     /// The maximum number of replicas that were ready at once in this step, and when it was reached.
     max_ready: (u32, Instant),
+    /// Whether other pipelines make room for this revision, or for the serving one.
+    awaits_room: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -91,6 +93,7 @@ impl Progress {
             phase,
             state,
             max_ready,
+            awaits_room: false,
         }
     }
 
@@ -112,6 +115,16 @@ impl Progress {
 pub struct RolloutTracker(BTreeMap<Revision, Progress>);
 
 impl RolloutTracker {
+    /// Marks the rollouts for which other pipelines make room. Their time limits start after that.
+    pub(super) fn await_room(&mut self, is_selected: impl Fn(Revision) -> bool, now: Instant) {
+        for (_, progress) in self.0.iter_mut().filter(|(revision, _)| is_selected(**revision)) {
+            progress.awaits_room = true;
+            if let StepHealth::Unhealthy(since) = &mut progress.state {
+                *since = now;
+            }
+        }
+    }
+
     pub fn observe(&mut self, model: &Model, leases: &Leases, now: Instant) {
         let unfinished = model
             .rollouts

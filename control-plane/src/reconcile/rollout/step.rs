@@ -5,7 +5,7 @@ use std::fmt;
 use std::time::{Duration, Instant};
 
 use mosec_types::rollout::MIN_STEP_TIMEOUT;
-use mosec_types::topology::{Deployment, Phase};
+use mosec_types::topology::{Activity, Deployment, Phase};
 use mosec_types::traffic::ThresholdResult;
 use mosec_types::{PipelineName, PipelineSpec, StageIndex, StageSpec};
 
@@ -18,6 +18,8 @@ use crate::state::{Command, Origin, Rollout, Step};
 
 /// User name in the audit trail for canaries that were promoted automatically.
 const AUTO_PROMOTE: &str = "auto_promote";
+/// Time in which a new leader hears from all nodes. A stopped revision that has no room after that gets none.
+const ROOM_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The condition that a rollout waits for. Its text is shown to users.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -26,6 +28,10 @@ pub enum WaitReason {
     Replicas(Vec<String>),
     /// Stopping replicas still use GPUs that new ones need.
     Gpus,
+    /// Other pipelines make room.
+    Room(String),
+    /// A canary needs the serving revision of this pipeline, which is stopped.
+    Serving(PipelineName),
     /// The serving revision uses resources that the new one needs. Contains the proposal for the user.
     Resources(String),
     /// All replicas are ready, but not for long enough yet.
@@ -44,6 +50,11 @@ impl fmt::Display for WaitReason {
         match self {
             Self::Replicas(missing) => write!(f, "ready replicas: {}", missing.join(", ")),
             Self::Gpus => f.write_str("GPUs: stopping replicas are finishing their requests"),
+            Self::Room(reason) => f.write_str(reason),
+            Self::Serving(pipeline) => write!(
+                f,
+                "the start of the serving revision; to skip the canary: mosectl rollout promote {pipeline}"
+            ),
             Self::Resources(proposal) => write!(f, "free resources; {proposal}"),
             Self::Health {
                 healthy_for,
@@ -85,6 +96,7 @@ impl Update<'_> {
         }
         match self.progress.state {
             StepHealth::Healthy(since) => self.after_healthy_step(self.time_since(since)),
+            StepHealth::Unhealthy(_) if self.progress.awaits_room => None,
             StepHealth::Unhealthy(since) => self
                 .free_capacity()
                 .or_else(|| self.fail_if_late(self.time_since(since))),
@@ -134,7 +146,22 @@ impl Update<'_> {
         let Some(serving) = self.serving else {
             return Some(self.set_phase(Phase::Serving));
         };
-        if self.view.stopped_predecessor().is_some() && self.deployment().weight < 100 {
+        if self.awaits_serving_revision() {
+            let problem = match serving.deployment.activity {
+                Activity::Failed => "fails to start",
+                Activity::Stopped if !self.progress.awaits_room && healthy_for >= ROOM_TIMEOUT => {
+                    "does not fit beside it"
+                }
+                _ => return None,
+            };
+            let old = serving.deployment.revision;
+            let reason =
+                format!("a canary needs revision {old}, which {problem}: deploy without `rollout.canary`");
+            return Some(self.set_phase(Phase::Failed { reason }));
+        }
+        let is_stopped =
+            self.view.stopped_predecessor().is_some() || !serving.deployment.activity.is_active();
+        if is_stopped && self.deployment().weight < 100 {
             // No other revision can serve. The thresholds still apply during `min_healthy_time`.
             return Some(self.advance(Step {
                 phase: Phase::Rolling,
@@ -167,6 +194,11 @@ impl Update<'_> {
             replicas,
             predecessor: self.remaining_replicas(serving, ready),
         }))
+    }
+
+    /// Returns whether this is a canary, and the revision for the other requests has yet to start.
+    fn awaits_serving_revision(&self) -> bool {
+        !self.rollout.promoted && self.serving.is_some_and(|it| !it.deployment.activity.is_active())
     }
 
     /// Starts the canary phase, or promotes the canary if `auto_promote` is set and the canary has stayed
@@ -239,6 +271,9 @@ impl Update<'_> {
             return (!missing.is_empty()).then_some(WaitReason::Replicas(missing));
         };
         self.serving?;
+        if self.awaits_serving_revision() {
+            return Some(WaitReason::Serving(self.spec().name.clone()));
+        }
         let is_canary = self.deployment().phase == Phase::Canary;
         let canary = spec
             .canary

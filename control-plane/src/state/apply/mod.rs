@@ -5,6 +5,7 @@ pub(super) mod identities;
 mod nodes;
 pub(super) mod revisions;
 mod rollouts;
+mod scaling;
 pub(super) mod secrets;
 
 use mosec_types::Revision;
@@ -177,6 +178,7 @@ fn execute(model: &mut Model, version: u64, command: Command) -> Reply {
             step,
             based_on,
         } => rollouts::advance(model, revision, step, based_on),
+        Command::Autoscale { decision, based_on } => Ok(scaling::autoscale(model, decision, based_on)),
         Command::Promote {
             pipeline, revision, ..
         } => rollouts::promote(model, &pipeline, revision),
@@ -270,6 +272,7 @@ fn execute(model: &mut Model, version: u64, command: Command) -> Reply {
                 replicas,
                 weight,
                 placements,
+                activity: Default::default(),
             };
             let rollout = Rollout {
                 scale,

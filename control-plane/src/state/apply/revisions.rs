@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use mosec_types::topology::{Deployment, Phase};
+use mosec_types::topology::{Activity, Deployment, Phase};
 use mosec_types::{PipelineName, PipelineSpec, Revision};
 
 use super::Effect;
@@ -96,6 +96,7 @@ pub(super) fn deploy(model: &mut Model, record: RevisionRecord, start: Start) ->
         _ => BTreeMap::new(),
     };
     let is_update = model.serving(&spec.name).is_some();
+    let auto = model.serving(&spec.name).map(|serving| serving.auto_for(&spec));
     let pipeline = spec.name.clone();
     model
         .revision_logs
@@ -106,6 +107,7 @@ pub(super) fn deploy(model: &mut Model, record: RevisionRecord, start: Start) ->
     deployment.weight = 0;
     let mut rollout = Rollout {
         scale,
+        auto: auto.unwrap_or_default(),
         skip_canary,
         ..Rollout::new(deployment, healthy_deadline_ms)
     };
@@ -137,18 +139,26 @@ fn supersede(model: &mut Model, older: Revision, by: Revision) {
     }
 }
 
-/// Checks that no other pipeline uses the paths of `spec`.
+/// Checks that no other pipeline uses the models of `spec`, or its paths unless both routes have models.
 pub(crate) fn check_routes(model: &Model, spec: &PipelineSpec) -> Result<(), Refusal> {
+    let models = spec.models();
     let others = model.rollouts.values().map(|rollout| &rollout.deployment);
     for other in others.filter(|other| other.phase.needs_replicas() && other.spec.name != spec.name) {
         if let Some(route) = other
             .spec
             .routes
             .iter()
-            .find(|taken| spec.routes.iter().any(|r| r.path == taken.path))
+            .find(|taken| spec.routes.iter().any(|r| r.conflicts_with(taken)))
         {
             return Err(Refusal::RouteTaken {
                 path: route.path.clone(),
+                pipeline: other.spec.name.clone(),
+            });
+        }
+        let mut taken = other.spec.routes.iter().flat_map(|route| &route.models);
+        if let Some(name) = taken.find(|name| models.contains(name.as_str())) {
+            return Err(Refusal::ModelTaken {
+                model: name.clone(),
                 pipeline: other.spec.name.clone(),
             });
         }
@@ -250,6 +260,7 @@ pub(super) fn delete(model: &mut Model, pipeline: &PipelineName) -> Result<Effec
         return Err(Refusal::UnknownPipeline(pipeline.clone()));
     }
     model.revision_logs.remove(pipeline);
+    model.scaling_logs.remove(pipeline);
     retire(model, pipeline, is_not_retiring);
     remove_old_revisions(model, pipeline);
     Ok(Effect::Changed)
@@ -263,6 +274,7 @@ fn retire(model: &mut Model, pipeline: &PipelineName, is_selected: impl Fn(&Roll
             return true;
         }
         rollout.deployment.phase = Phase::Retiring;
+        rollout.deployment.activity = Activity::Active;
         rollout.deployment.weight = 0;
         !rollout.deployment.placements.is_empty()
     });

@@ -21,6 +21,7 @@ use super::format::{FIRST, Format, SECOND, THIRD, spec_format};
 use super::model::audit::Origin;
 use super::model::identities::CertificateRecord;
 use super::model::is_false;
+use super::model::scaling::ScalingDecision;
 use super::model::tokens::{NewToken, TokenUse};
 use super::reply::Peer;
 
@@ -116,6 +117,11 @@ pub enum Command {
     Advance {
         revision: Revision,
         step: Step,
+        based_on: u64,
+    },
+    /// Starts, stops or resizes a serving revision. Has no effect if anything changed since version `based_on`.
+    Autoscale {
+        decision: ScalingDecision,
         based_on: u64,
     },
     /// Ends a rollout: the revision either serves and replaces its predecessor, or has failed.
@@ -269,6 +275,7 @@ impl Command {
             | Self::RecordCertificate { .. }
             | Self::CountGateways { .. }
             | Self::SetPlacement { .. }
+            | Self::Autoscale { .. }
             | Self::Advance { .. }
             | Self::SetPhase { .. }
             | Self::RaiseFormat { .. }
@@ -375,6 +382,7 @@ impl Command {
             Self::RegisterNode { capacity, .. } if !capacity.unusable_gpus.is_empty() => THIRD,
             Self::Deploy { is_limited: true, .. }
             | Self::Rollback { is_limited: true, .. }
+            | Self::Autoscale { .. }
             | Self::Restart { .. }
             | Self::SetSecret { .. }
             | Self::DeleteSecret { .. }

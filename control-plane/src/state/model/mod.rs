@@ -4,6 +4,7 @@ pub mod audit;
 pub mod identities;
 pub mod keys;
 pub mod revision_log;
+pub mod scaling;
 pub mod secrets;
 pub mod tokens;
 
@@ -13,8 +14,8 @@ use std::time::Duration;
 
 use mosec_types::topology::{Deployment, Node, Phase};
 use mosec_types::{
-    BundleId, ClusterHistory, NodeId, PipelineName, Revision, SecretName, StageIndex, StageSpec, Topology,
-    Trust,
+    BundleId, ClusterHistory, NodeId, PipelineName, PipelineSpec, Revision, SecretName, StageIndex,
+    StageSpec, Topology, Trust,
 };
 use serde::{Deserialize, Serialize};
 
@@ -22,6 +23,7 @@ use self::audit::{Audit, Origin};
 use self::identities::Identities;
 use self::keys::Keys;
 use self::revision_log::RevisionLog;
+use self::scaling::ScalingDecision;
 use self::secrets::Secrets;
 use self::tokens::Tokens;
 use super::format::Format;
@@ -42,6 +44,9 @@ pub struct Model {
     /// Recent revisions of each existing pipeline.
     #[serde(default, rename = "histories")]
     pub revision_logs: BTreeMap<PipelineName, RevisionLog>,
+    /// Recent decisions about the size of each pipeline that scales, oldest first.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub scaling_logs: BTreeMap<PipelineName, Arc<Vec<ScalingDecision>>>,
     /// Last write of each client that numbers its writes.
     pub clients: BTreeMap<String, LastWrite>,
     /// Actions of users.
@@ -93,6 +98,9 @@ pub struct Rollout {
     /// Number of replicas of each scaled stage. It overrides the number in the specification.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub scale: BTreeMap<StageIndex, u32>,
+    /// Number of replicas of each stage that its load has raised above the minimum.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub auto: BTreeMap<StageIndex, u32>,
     /// Whether the canary was promoted. Also true if the rollout has no canary.
     #[serde(default)]
     pub promoted: bool,
@@ -108,6 +116,7 @@ impl Rollout {
             deployment,
             healthy_deadline_ms,
             scale: BTreeMap::new(),
+            auto: BTreeMap::new(),
             promoted: false,
             skip_canary: false,
         }
@@ -118,12 +127,53 @@ impl Rollout {
         (self.healthy_deadline_ms > 0).then(|| Duration::from_millis(self.healthy_deadline_ms))
     }
 
+    /// Returns the number of replicas that the user has set for a stage.
+    pub fn minimum_of(&self, stage: StageIndex) -> u32 {
+        let specified = self.deployment.spec.stage(stage).map_or(0, |spec| spec.replicas);
+        self.scale.get(&stage).copied().unwrap_or(specified)
+    }
+
+    pub fn minimum(&self) -> Vec<u32> {
+        self.deployment
+            .stages()
+            .map(|(index, _)| self.minimum_of(index))
+            .collect()
+    }
+
     /// Returns the number of replicas that each stage has after the rollout, in stage order.
     pub fn goal(&self) -> Vec<u32> {
-        let of_stage = |(index, spec): (StageIndex, &StageSpec)| {
-            self.scale.get(&index).copied().unwrap_or(spec.replicas)
+        let of_stage = |(index, _)| match self.deployment.activity.has_replicas() {
+            true => self
+                .minimum_of(index)
+                .max(self.auto.get(&index).copied().unwrap_or(0)),
+            false => 0,
         };
         self.deployment.stages().map(of_stage).collect()
+    }
+
+    /// Makes the current replicas of stages with `max_replicas` their goal.
+    pub(crate) fn keep_extra_replicas(&mut self) {
+        let extra = |(index, stage): (StageIndex, &StageSpec)| {
+            let count = self.deployment.replica_count(index).min(stage.max_replicas?);
+            (count > self.minimum_of(index)).then_some((index, count))
+        };
+        self.auto = self.deployment.stages().filter_map(extra).collect();
+    }
+
+    /// Returns [`Self::auto`] for the successor, which takes over the load. Stages are matched by name.
+    pub(crate) fn auto_for(&self, successor: &PipelineSpec) -> BTreeMap<StageIndex, u32> {
+        let goal = self.goal();
+        let inherited = |(index, stage): (StageIndex, &StageSpec)| {
+            let max = stage.max_replicas?;
+            let (own, _) = self.deployment.stages().find(|(_, own)| own.name == stage.name)?;
+            let count = max.min(goal[usize::from(own.0)]);
+            (count > stage.replicas).then_some((index, count))
+        };
+        (0u16..)
+            .map(StageIndex)
+            .zip(&successor.stages)
+            .filter_map(inherited)
+            .collect()
     }
 }
 
@@ -197,6 +247,12 @@ impl Model {
     pub fn rolling_out(&self, pipeline: &PipelineName) -> Option<&Rollout> {
         self.rollouts_of(pipeline)
             .find(|rollout| rollout.deployment.phase.is_rollout())
+    }
+
+    /// Returns the newest decision about the size of a revision.
+    pub fn last_scaling(&self, rollout: &Rollout) -> Option<&ScalingDecision> {
+        let last = self.scaling_logs.get(&rollout.deployment.spec.name)?.last();
+        last.filter(|decision| decision.revision == rollout.deployment.revision)
     }
 
     /// Returns the revisions that use a secret and have or need replicas.

@@ -23,6 +23,8 @@ pub struct StageConfig {
     pub grace: Duration,
     /// Maximum time from the arrival of a request to the end of its response, including all stages.
     pub longest: Duration,
+    /// Whether the control plane needs the load of the stage.
+    pub is_autoscaled: bool,
 }
 
 impl StageConfig {
@@ -38,6 +40,7 @@ impl StageConfig {
             retry_policy: RetryPolicy::of(spec, key.stage)?,
             grace,
             longest: spec.longest_request(),
+            is_autoscaled: stage.max_replicas.is_some(),
         })
     }
 }

@@ -6,6 +6,7 @@
 
 pub(crate) mod config;
 pub(crate) mod queue;
+mod scaling;
 mod sent_batch;
 mod state;
 
@@ -75,7 +76,10 @@ impl Dispatcher {
 
     /// Queues a new request. If it is rejected, it is returned with the reason.
     pub fn try_submit(&self, request: Request) -> Option<(Request, ErrorCode)> {
-        self.push_unless(request, |state, now| state.rejection(self.config.grace, now))
+        self.push_unless(request, |state, now| {
+            state.load.count_arrivals(1);
+            state.rejection(self.config.grace, now)
+        })
     }
 
     /// Queues a request that another dispatcher has accepted and returned. If this dispatcher is closed or replaced, the
@@ -92,7 +96,7 @@ impl Dispatcher {
     fn push_unless(
         &self,
         request: Request,
-        rejection: impl FnOnce(&State, Instant) -> Option<ErrorCode>,
+        rejection: impl FnOnce(&mut State, Instant) -> Option<ErrorCode>,
     ) -> Option<(Request, ErrorCode)> {
         let mut rejected = None;
         self.update(|state, _, now| match rejection(state, now) {
@@ -114,6 +118,7 @@ impl Dispatcher {
     /// twice the capacity are rejected.
     pub fn submit_processed(&self, requests: Vec<Request>, credit: Option<&UpstreamCredit>) {
         self.update(|state, actions, _| {
+            state.load.count_arrivals(requests.len());
             let sent_ahead = state.targets.total().sent_ahead;
             for request in requests {
                 let code = if state.is_closed {
@@ -135,9 +140,11 @@ impl Dispatcher {
     /// Returns the error that [`try_submit`](Self::try_submit) would return, so that callers can reject a request before they
     /// read its body.
     pub fn check_admission(&self) -> Option<ErrorCode> {
-        let code = self.state.lock().rejection(self.config.grace, Instant::now())?;
+        let mut state = self.state.lock();
+        let code = state.rejection(self.config.grace, Instant::now())?;
         // Draining is not counted yet, because another revision may accept the request when its body has arrived.
         if code != ErrorCode::Draining {
+            state.load.count_arrivals(1);
             self.metrics.count_rejection(code);
         }
         Some(code)
@@ -157,13 +164,6 @@ impl Dispatcher {
     /// Accepts requests again after [`migrate_queued`](Self::migrate_queued).
     pub(crate) fn reinstate(&self) {
         self.state.lock().is_replaced = false;
-    }
-
-    /// Sets whether the stage should have no replicas. If so, new requests fail at once, without the grace period.
-    pub fn set_stopped(&self, is_stopped: bool) {
-        let mut state = self.state.lock();
-        state.is_stopped = is_stopped;
-        state.last_ready.take_if(|_| is_stopped);
     }
 
     /// Adds a target or changes its window. A window without replicas does not affect the batches in flight.

@@ -8,6 +8,7 @@ use tokio::time::Instant;
 
 use crate::dispatcher::queue::{Queue, UpstreamCredit};
 use crate::policy::credit::BatchTime;
+use crate::policy::load::LoadMeter;
 use crate::policy::targets::Targets;
 use crate::request::{FailureCause, Request};
 use crate::target::{DispatchedBatch, Target};
@@ -29,6 +30,9 @@ pub(super) struct State {
     pub(super) is_replaced: bool,
     /// Whether the stage should have no replicas, so that new requests have nothing to wait for.
     pub(super) is_stopped: bool,
+    /// Whether the pipeline is stopped or starting. Gateways hold its requests, and the grace period begins afterwards.
+    pub(super) awaits_start: bool,
+    pub(super) load: LoadMeter,
 }
 
 /// Actions that follow from a change of the state.
@@ -93,7 +97,9 @@ impl State {
     }
 
     pub(super) fn has_replica(&self, grace: Duration, now: Instant) -> bool {
-        self.targets.total().replicas > 0 || self.last_ready.is_some_and(|at| now < at + grace)
+        self.targets.total().replicas > 0
+            || self.awaits_start
+            || self.last_ready.is_some_and(|at| now < at + grace)
     }
 
     /// Fails the waiting requests for which `condition` is true.

@@ -3,5 +3,6 @@
 pub mod affinity;
 pub mod batch;
 pub mod credit;
+pub(crate) mod load;
 pub mod retry;
 pub(crate) mod targets;

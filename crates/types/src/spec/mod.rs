@@ -1,10 +1,13 @@
 //! Specification of a pipeline: its stages, their workers, and its routes.
 
 mod engine;
+mod model_files;
+mod models;
 pub mod requirements;
 mod resources;
 pub mod rollout;
 mod route;
+mod scaling;
 mod secrets;
 mod source;
 mod spread;
@@ -19,8 +22,11 @@ pub use self::engine::{
     Affinity, DEFAULT_ENGINE_CONCURRENCY, DEFAULT_ENGINE_ROUTE, DEFAULT_ENGINE_TIMEOUT, DEFAULT_HEALTH_PATH,
     DEFAULT_START_TIMEOUT, EngineRules, EngineSpec,
 };
+pub use self::model_files::{MAX_FILE_PATTERNS, MAX_MODEL_REPOS, ModelFiles};
+pub use self::models::{MAX_MODEL_BYTES, MAX_MODELS, MODELS_PATH};
 use self::rollout::{MIN_STEP_TIMEOUT, RolloutSpec, optional_millis};
 pub use self::route::{RESERVED_PATHS, RouteIndex, RouteSpec, contains_path};
+pub use self::scaling::{DEFAULT_MAX_START_WAIT, DEFAULT_TARGET_LOAD};
 pub use self::secrets::SecretUse;
 pub use self::source::{MAX_REQUIREMENT_BYTES, MAX_REQUIREMENTS, PythonSource, check_requirement};
 pub use self::spread::{MAX_SPREADS, Spread};
@@ -85,6 +91,15 @@ pub struct PipelineSpec {
     /// How this revision replaces the previous one.
     #[serde(default)]
     pub rollout: RolloutSpec,
+    /// Time without requests after which the pipeline stops. It may also stop to make room. `None`: it always runs.
+    #[serde(default, skip_serializing_if = "Option::is_none", with = "optional_millis")]
+    pub idle_timeout: Option<Duration>,
+    /// Maximum time that a request waits for a start. `None`: [`DEFAULT_MAX_START_WAIT`].
+    #[serde(default, skip_serializing_if = "Option::is_none", with = "optional_millis")]
+    pub max_start_wait: Option<Duration>,
+    /// If resources are short, pipelines with a higher number get them first.
+    #[serde(default, skip_serializing_if = "scaling::is_zero")]
+    pub priority: u32,
 }
 
 /// A validation error in a specification.
@@ -116,6 +131,9 @@ impl PipelineSpec {
             drain_timeout: None,
             keys: KeyPolicy::None,
             rollout: RolloutSpec::default(),
+            idle_timeout: None,
+            max_start_wait: None,
+            priority: 0,
         }
     }
 
@@ -220,6 +238,7 @@ impl PipelineSpec {
             format!("expected at most {MAX_OPENAPI_BYTES} bytes, found {openapi_bytes}")
         });
         self.rollout.validate(problems);
+        self.validate_scaling(problems);
         let mut names = BTreeSet::new();
         for (index, stage) in self.stages.iter().enumerate() {
             stage.validate(&format!("stages[{index}]"), problems);
@@ -235,7 +254,6 @@ impl PipelineSpec {
             );
             self.validate_anti_affinity(index, stage, problems);
         }
-        let mut paths = BTreeSet::new();
         for (index, route) in self.routes.iter().enumerate() {
             route.validate(&format!("routes[{index}]"), self.stages.len(), problems);
             let has_engine =
@@ -268,17 +286,9 @@ impl PipelineSpec {
                 &format!("routes[{index}].methods"),
                 || "does not apply to an engine, which gets all methods: remove it".into(),
             );
-            problems.check(
-                paths.insert(&route.path),
-                &format!("routes[{index}].path"),
-                || {
-                    format!(
-                        "the path {:?} is already used by another route: choose a different one",
-                        route.path
-                    )
-                },
-            );
         }
+        self.validate_shared_paths(problems);
+        self.validate_public_models(problems);
     }
 
     fn validate_anti_affinity(&self, stage_index: usize, stage: &StageSpec, problems: &mut Problems) {

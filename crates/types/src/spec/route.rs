@@ -43,6 +43,9 @@ pub struct RouteSpec {
     /// Whether the route needs no API key, even if its pipeline requires keys.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub public: bool,
+    /// Values of a request's field `model` that select this route. If empty, the route gets all requests of its path.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub models: Vec<String>,
 }
 
 impl RouteSpec {
@@ -71,6 +74,7 @@ impl RouteSpec {
                 )
             },
         );
+        self.validate_models(at, problems);
         self.validate_methods(&format!("{at}.methods"), problems);
         let path = format!("{at}.stages");
         problems.check(!self.stages.is_empty(), &path, || {

@@ -8,6 +8,7 @@ use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 
 use super::engine::{DEFAULT_ENGINE_CONCURRENCY, DEFAULT_ENGINE_TIMEOUT, ENGINE_MIME, EngineSpec};
+use super::model_files::{self, ModelFiles};
 use super::rollout::optional_millis;
 use super::secrets::SecretUse;
 use super::spread::{self, Spread};
@@ -111,6 +112,15 @@ pub struct StageSpec {
     /// Time after which a worker process that is not ready is killed. An engine has its own setting.
     #[serde(default, with = "optional_millis", skip_serializing_if = "Option::is_none")]
     pub start_timeout: Option<Duration>,
+    /// If set, the number of replicas follows the load, between `replicas` and this.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub max_replicas: Option<u32>,
+    /// Share of a replica's capacity to use, in ten-thousandths. `None`: [`super::DEFAULT_TARGET_LOAD`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub target_load: Option<u32>,
+    /// Files that a node downloads before it starts a replica.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub model_files: Vec<ModelFiles>,
 }
 
 /// Rule for sending a batch that is not full.
@@ -186,6 +196,9 @@ impl StageSpec {
             max_requests: None,
             max_memory: None,
             start_timeout: None,
+            max_replicas: None,
+            target_load: None,
+            model_files: Vec::new(),
         }
     }
 
@@ -262,7 +275,12 @@ impl StageSpec {
         problems.check(
             (1..=MAX_REPLICAS).contains(&self.replicas),
             &format!("{at}.replicas"),
-            || format!("expected 1 to {MAX_REPLICAS}, found {}", self.replicas),
+            || match self.replicas {
+                0 => format!(
+                    "expected 1 to {MAX_REPLICAS}, found 0: to stop an unused pipeline, set `idle_timeout`"
+                ),
+                count => format!("expected 1 to {MAX_REPLICAS}, found {count}"),
+            },
         );
         problems.check(
             (1..=MAX_BATCH_SIZE).contains(&self.max_batch_size),
@@ -328,6 +346,15 @@ impl StageSpec {
             || "expected a time above zero, found 0".into(),
         );
         self.validate_secrets(at, problems);
+        self.validate_scaling(at, problems);
+        let sets =
+            |name: &str| self.secrets.contains_key(name) || self.env.iter().any(|env| env.contains_key(name));
+        model_files::validate(
+            &self.model_files,
+            sets("HF_ENDPOINT"),
+            &format!("{at}.model_files"),
+            problems,
+        );
         self.needs.validate(at, problems);
         spread::validate(&self.spread, &format!("{at}.spread"), problems);
         self.validate_headers(&format!("{at}.request_headers"), problems);

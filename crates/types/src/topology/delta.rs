@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use super::history::ClusterHistory;
 use super::trust::Trust;
-use super::{Deployment, Node, Phase, Placement, Topology};
+use super::{Activity, Deployment, Node, Phase, Placement, Topology};
 use crate::id::{NodeId, Revision};
 use crate::key::KeySet;
 use crate::spec::PipelineSpec;
@@ -42,6 +42,7 @@ pub struct DeploymentChange {
     pub phase: Phase,
     pub replicas: Vec<u32>,
     pub weight: u32,
+    pub activity: Activity,
     pub placements: Vec<Placement>,
 }
 
@@ -57,32 +58,17 @@ pub enum DeltaError {
 impl Topology {
     /// Returns the changes since `older`.
     pub fn since(&self, older: &Self) -> Delta {
-        let older_nodes: BTreeMap<_, _> = older.nodes.iter().map(|node| (&node.id, node)).collect();
-        let changed = |node: &&Node| older_nodes.get(&node.id) != Some(node);
-        let nodes = self.nodes.iter().filter(changed).cloned().collect();
-        let is_removed = |node: &&Node| self.node(&node.id).is_none();
-        let removed_nodes = older
-            .nodes
-            .iter()
-            .filter(is_removed)
-            .map(|node| node.id.clone())
-            .collect();
-        let change = |deployment: &Deployment| match older.deployment(deployment.revision) {
-            Some(before) if before == deployment => None,
-            before => Some(DeploymentChange::new(deployment, before.is_some())),
-        };
-        let is_removed = |deployment: &&Deployment| self.deployment(deployment.revision).is_none();
-        let removed_deployments = older.deployments.iter().filter(is_removed);
+        let nodes = Changes::between(&older.nodes, &self.nodes, |node| node.id.clone());
+        let deployments = Changes::between(&older.deployments, &self.deployments, |it| it.revision);
+        let change = |(deployment, is_known)| DeploymentChange::new(deployment, is_known);
         Delta {
             from: older.version,
             version: self.version,
             history: self.history.clone(),
-            nodes,
-            removed_nodes,
-            deployments: self.deployments.iter().filter_map(change).collect(),
-            removed_deployments: removed_deployments
-                .map(|deployment| deployment.revision)
-                .collect(),
+            nodes: nodes.changed.into_iter().map(|(node, _)| node.clone()).collect(),
+            removed_nodes: nodes.removed,
+            deployments: deployments.changed.into_iter().map(change).collect(),
+            removed_deployments: deployments.removed,
             keys: (self.keys != older.keys).then(|| self.keys.clone()),
             trust: (self.trust != older.trust).then(|| self.trust.clone()),
         }
@@ -135,6 +121,39 @@ impl Topology {
     }
 }
 
+/// The differences between two lists whose items have unique keys.
+struct Changes<'a, T, K> {
+    /// Each new or changed item, and whether the older list has its key.
+    changed: Vec<(&'a T, bool)>,
+    removed: Vec<K>,
+}
+
+impl<'a, T: PartialEq, K: Ord> Changes<'a, T, K> {
+    fn between(older: &[T], newer: &'a [T], key: impl Fn(&T) -> K) -> Self {
+        // Usually one item has changed, so the equal items at both ends are almost all.
+        let is_equal = |(old, new): &(&T, &T)| old == new;
+        let start = older.iter().zip(newer).take_while(is_equal).count();
+        let (older, newer) = (&older[start..], &newer[start..]);
+        let end = older
+            .iter()
+            .rev()
+            .zip(newer.iter().rev())
+            .take_while(is_equal)
+            .count();
+        let (older, newer) = (&older[..older.len() - end], &newer[..newer.len() - end]);
+
+        let mut unmatched: BTreeMap<_, _> = older.iter().map(|old| (key(old), old)).collect();
+        let change = |new: &'a T| {
+            let old = unmatched.remove(&key(new));
+            (old != Some(new)).then_some((new, old.is_some()))
+        };
+        Self {
+            changed: newer.iter().filter_map(change).collect(),
+            removed: unmatched.into_keys().collect(),
+        }
+    }
+}
+
 impl DeploymentChange {
     fn new(deployment: &Deployment, has_known_spec: bool) -> Self {
         let Deployment {
@@ -143,6 +162,7 @@ impl DeploymentChange {
             phase,
             replicas,
             weight,
+            activity,
             placements,
         } = deployment.clone();
         Self {
@@ -151,6 +171,7 @@ impl DeploymentChange {
             phase,
             replicas,
             weight,
+            activity,
             placements,
         }
     }
@@ -162,6 +183,7 @@ impl DeploymentChange {
             phase: self.phase,
             replicas: self.replicas,
             weight: self.weight,
+            activity: self.activity,
             placements: self.placements,
         }
     }

@@ -2,6 +2,7 @@
 //!
 //! Gateways and node agents receive it from the control plane, or start with a fixed one that never changes.
 
+mod activity;
 pub mod delta;
 pub(crate) mod history;
 pub(crate) mod trust;
@@ -12,10 +13,11 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
+pub use self::activity::Activity;
 use self::history::ClusterHistory;
 use self::trust::Trust;
 pub use self::unreserved_gpus::{UnreservedGpuUser, unreserved_gpu_users};
-use crate::id::{Incarnation, NodeId, ReplicaId, Revision, StageIndex, StageKey};
+use crate::id::{Incarnation, NodeId, ReplicaId, Revision, StageIndex};
 use crate::key::KeySet;
 use crate::resources::Capacity;
 use crate::spec::{PipelineSpec, StageSpec};
@@ -95,6 +97,9 @@ pub struct Deployment {
     pub weight: u32,
     /// Where the replicas run. A replica that moves has two placements until it is ready on the new node.
     pub placements: Vec<Placement>,
+    /// Always active, except for a serving revision with `idle_timeout`.
+    #[serde(default, skip_serializing_if = "Activity::is_active")]
+    pub activity: Activity,
 }
 
 /// Phase of a revision's life cycle.
@@ -160,12 +165,6 @@ impl Topology {
         self.nodes.iter().find(|node| &node.id == id)
     }
 
-    /// Returns whether a rollout in place has taken all replicas of a stage.
-    pub fn is_stopped(&self, key: StageKey) -> bool {
-        self.deployment(key.revision)
-            .is_some_and(|it| it.replica_count(key.stage) == 0)
-    }
-
     pub fn deployment(&self, revision: Revision) -> Option<&Deployment> {
         self.deployments
             .iter()
@@ -189,6 +188,7 @@ impl Deployment {
             spec,
             phase,
             placements,
+            activity: Activity::Active,
         }
     }
 

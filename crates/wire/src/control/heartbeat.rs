@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use futures_util::Stream;
 use mosec_types::feature::Feature;
+use mosec_types::load::LoadReport;
 use mosec_types::{Capacity, Incarnation, NodeId, Unreachable, WorkerStatus};
 use rand::Rng;
 use tokio::sync::{mpsc, watch};
@@ -60,6 +61,7 @@ pub struct Heartbeats {
     pub interval: Duration,
     /// Returns the nodes that this one cannot reach, up to [`MAX_UNREACHABLE`](mosec_types::reach::MAX_UNREACHABLE).
     pub unreachable: Arc<dyn Fn() -> Vec<Unreachable> + Send + Sync>,
+    pub load: Arc<dyn Fn() -> LoadReport + Send + Sync>,
     /// Receives requests for worker logs. Requests are dropped if the channel is full, because members repeat them.
     pub log_requests: mpsc::Sender<LogRequest>,
     /// Receives the time of the last acknowledged heartbeat. It is `None` until the first acknowledgement.
@@ -181,6 +183,7 @@ impl ControlClient {
             workers,
             interval,
             unreachable,
+            load,
             log_requests,
             acknowledged,
         } = heartbeats;
@@ -193,7 +196,7 @@ impl ControlClient {
         let mut seq = 0;
         let mut send = |workers: &mut watch::Receiver<Vec<WorkerStatus>>| {
             seq += 1;
-            let request = heartbeat_request(node, seq, &workers.borrow_and_update(), &unreachable());
+            let request = heartbeat_request(node, seq, &workers.borrow_and_update(), &unreachable(), &load());
             sender
                 .try_send(request)
                 .map_err(|_| StreamEnd::Failed(Status::unavailable("the member does not read heartbeats")))
@@ -282,6 +285,7 @@ fn heartbeat_request(
     seq: u64,
     workers: &[WorkerStatus],
     unreachable: &[Unreachable],
+    load: &LoadReport,
 ) -> proto::HeartbeatRequest {
     let mut remaining_bytes = MAX_ERRORS_BYTES;
     let convert = |worker: &WorkerStatus| {
@@ -301,6 +305,7 @@ fn heartbeat_request(
         workers,
         unreachable: unreachable.iter().map(Into::into).collect(),
         features: Feature::names_of_build(),
+        load: Some(load.into()),
     }
 }
 

@@ -5,6 +5,7 @@
 
 mod call;
 mod calls;
+mod checksum;
 mod client;
 mod convert;
 pub mod endpoint;
@@ -21,8 +22,9 @@ pub use calls::credentials::{LIMITED_ROLE_REMARK, TokenSpec};
 pub use calls::logs::{LogRequest, MAX_CHUNK_BYTES, MAX_POSITIONS};
 pub use calls::reports::GatewayReport;
 pub use calls::secrets::{MAX_SECRET_BYTES, SecretValue};
+pub use checksum::{RunningChecksum, topology_checksum};
 pub use client::{ClientConfig, ControlClient, ControlError, is_revoked, with_cause};
-pub use convert::{ConvertError, has_lost_args, has_lost_secrets};
+pub use convert::{ConvertError, has_lost_args, lost_setting};
 pub use endpoint::{EndpointError, parse_address, port_of};
 pub use heartbeat::{HeartbeatError, Heartbeats, Registration};
 pub use join::{
@@ -41,13 +43,6 @@ pub mod proto {
 #[allow(clippy::all, unreachable_pub)]
 pub mod raft {
     tonic::include_proto!("mosec.raft.v1");
-}
-
-/// Returns the checksum of a topology, to check whether two topologies of the same version are equal.
-pub fn topology_checksum(topology: &mosec_types::Topology) -> u32 {
-    use prost::Message as _;
-    // Maps are serialized in a deterministic order, so equal topologies have equal bytes.
-    crc32fast::hash(&proto::Topology::from(topology).encode_to_vec())
 }
 
 /// Paths of all methods of the services in [`proto`] and [`raft`], such as `/mosec.control.v1.ControlPlane/Deploy`.

@@ -42,6 +42,7 @@ use super::enqueue::ReceivedRequest;
 use super::receive::receive_body;
 use crate::http::connection_headers::remove_connection_headers;
 use crate::http::errors::{ErrorFormat, RequestError};
+use crate::http::request_body::ReadBody;
 use crate::http::response::{self, HttpResponse};
 use crate::http::response_body::ResponseBody;
 use crate::http::{server_timing, worker_response};
@@ -151,7 +152,11 @@ async fn forward(
     }
     let upgrade = head::is_upgrade(&http).then(|| hyper::upgrade::on(&mut http));
     let (mut parts, mut incoming) = http.into_parts();
-    let has_body = !incoming.is_end_stream();
+    let read_body = route.is_engine.then(|| parts.extensions.remove()).flatten();
+    let has_body = match &read_body {
+        Some(ReadBody(body)) => !body.is_empty(),
+        None => !incoming.is_end_stream(),
+    };
     let source = Source {
         peer: client,
         earlier: shared.clients.behind_proxy(client, &parts.headers),
@@ -164,7 +169,7 @@ async fn forward(
             .admission
             .admit(&parts.extensions)
             .ok_or(ErrorCode::Draining)?;
-        (permit, Some(incoming), Bytes::new())
+        (permit, read_body.is_none().then_some(incoming), Bytes::new())
     } else {
         let mut memory_permit = MemoryPermit::default();
         let received = receive_body(shared, route, client, &parts, &mut incoming, &mut memory_permit).await;
@@ -178,6 +183,7 @@ async fn forward(
     let memory = shared.body_memory.clone();
     let body = ClientBody::new(
         incoming,
+        read_body,
         activity.clone(),
         memory,
         max_kept_bytes,

@@ -16,7 +16,7 @@ use parking_lot::Mutex;
 use tokio::time::Sleep;
 
 use super::activity::Activity;
-use crate::http::request_body::DISCARD_TIMEOUT;
+use crate::http::request_body::{DISCARD_TIMEOUT, ReadBody};
 use crate::http::response_body::BodyError;
 use crate::limits::body_memory::{BodyMemory, MemoryPermit};
 use crate::limits::clients::UploadPermit;
@@ -27,7 +27,7 @@ use crate::limits::clients::UploadPermit;
 pub(super) struct ClientBody(Arc<Mutex<ClientBodyState>>);
 
 struct ClientBodyState {
-    /// The part that has not arrived yet. `None` if the replica gets the body from its agent.
+    /// The part that has not arrived yet. `None` if the body was read before, or the replica gets it from its agent.
     incoming: Option<Incoming>,
     /// Whether the gateway needs nothing more from the client.
     has_arrived: bool,
@@ -52,18 +52,20 @@ struct ClientBodyState {
 impl ClientBody {
     pub(super) fn new(
         incoming: Option<Incoming>,
+        read: Option<ReadBody>,
         activity: Arc<Activity>,
         memory: BodyMemory,
         max_kept_bytes: usize,
         idle_timeout: Duration,
     ) -> Self {
+        let read = read.map(|ReadBody(body)| body).filter(|body| !body.is_empty());
         Self(Arc::new(Mutex::new(ClientBodyState {
             has_arrived: incoming.as_ref().is_none_or(Body::is_end_stream),
             upload: None,
             incoming,
             activity,
-            kept_bytes: 0,
-            kept: Vec::new(),
+            kept_bytes: read.as_ref().map_or(0, Bytes::len),
+            kept: Vec::from_iter(read),
             max_kept_bytes,
             trailers: None,
             is_keeping: true,
@@ -260,7 +262,7 @@ impl Body for ClientBodyReader {
     fn size_hint(&self) -> SizeHint {
         let state = self.body.0.lock();
         match &state.incoming {
-            None => SizeHint::with_exact(0),
+            None => SizeHint::with_exact(state.kept.get(self.position).map_or(0, |body| body.len() as u64)),
             Some(incoming) if state.kept.is_empty() => incoming.size_hint(),
             Some(_) => SizeHint::default(),
         }

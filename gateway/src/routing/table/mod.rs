@@ -4,72 +4,26 @@
 mod tests;
 
 use std::borrow::Cow;
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
-use hyper::HeaderMap;
 use hyper::header::{HeaderName, HeaderValue};
 use mosec_types::spec::contains_path;
 use mosec_types::topology::{Deployment, Phase};
 use mosec_types::{PipelineSpec, StageKey, Topology};
 use percent_encoding::percent_decode_str;
 
+use super::models::{Candidates, ModelTable};
 use super::route::{Route, routes_of};
+use super::weighted::{PathRoutes, WeightedRoute};
 use crate::metrics::revision::{Families, MetricsByRevision, OwnedMetrics};
-
-/// Route of one revision, with the share of requests that it receives.
-struct WeightedRoute {
-    route: Arc<Route>,
-    /// Percentage of the requests.
-    weight: u32,
-    /// Requests with this header always use this route.
-    header: Option<(HeaderName, HeaderValue)>,
-}
-
-/// All routes of one path. There are several while one revision replaces another.
-#[derive(Default)]
-pub(crate) struct PathRoutes(Vec<WeightedRoute>);
-
-impl PathRoutes {
-    /// Selects the route of a request by its headers or by the weights.
-    ///
-    /// `request_number` must increase by one with each request. The shares are then exact for every 100 requests.
-    pub(crate) fn select(&self, headers: &HeaderMap, request_number: u64) -> Option<&Arc<Route>> {
-        let matches_header = |candidate: &&WeightedRoute| {
-            let header = candidate.header.as_ref();
-            header.is_some_and(|(name, value)| headers.get_all(name).iter().any(|found| found == value))
-        };
-        let candidates = &self.0;
-        if let [only] = candidates.as_slice() {
-            return Some(&only.route);
-        }
-        if let Some(candidate) = candidates.iter().find(matches_header) {
-            return Some(&candidate.route);
-        }
-        // 61 and 100 have no common divisor, so 100 requests get 100 different points. Successive points are far
-        // apart, so each revision receives its requests evenly over time.
-        const STRIDE: u64 = 61;
-        let point = (request_number % 100) * STRIDE % 100;
-        let mut total_weight = 0;
-        let selected = candidates.iter().find(|candidate| {
-            total_weight += u64::from(candidate.weight);
-            point < total_weight
-        });
-        // During a change, the weights may add up to less than 100. The oldest revision gets the remaining requests.
-        selected.or(candidates.first()).map(|candidate| &candidate.route)
-    }
-
-    /// Returns the route with the largest weight. If two have the same weight, returns the older one.
-    pub(crate) fn main_route(&self) -> Option<&Arc<Route>> {
-        let by_weight = self.0.iter().rev().max_by_key(|candidate| candidate.weight);
-        by_weight.map(|candidate| &candidate.route)
-    }
-}
 
 /// All routes of a topology.
 #[derive(Default)]
 pub(crate) struct RouteTable {
+    /// An entry is empty if its routes are in `models`.
     paths: HashMap<String, PathRoutes>,
+    pub(crate) models: ModelTable,
     /// Paths of engines, which also get the requests below them. Longest first.
     engine_paths: Vec<String>,
     /// Pipelines that accept requests, starting with the oldest.
@@ -87,6 +41,7 @@ impl RouteTable {
         let mut deployments: Vec<_> = topology.deployments.iter().filter(accepts_requests).collect();
         deployments.sort_by_key(|deployment| deployment.revision);
         let mut paths: HashMap<String, PathRoutes> = HashMap::new();
+        let mut with_models = Vec::new();
         for deployment in &deployments {
             let header = canary_header(deployment);
             let Some(revision) = revisions.get(&deployment.revision) else {
@@ -97,17 +52,18 @@ impl RouteTable {
                 specs.filter(|other| other.keys.is_required() && other.name == deployment.spec.name);
             let protected: Vec<_> = protected.collect();
             for route in routes_of(deployment, &revision.metrics, &protected) {
-                let routes = paths.entry(route.path.clone()).or_default();
-                let is_other_pipeline =
-                    |first: &WeightedRoute| first.route.pipeline.name != route.pipeline.name;
-                if routes.0.first().is_some_and(is_other_pipeline) {
-                    continue;
-                }
-                routes.0.push(WeightedRoute {
+                let weighted = WeightedRoute {
                     route: Arc::new(route),
                     weight: deployment.weight,
                     header: header.clone(),
-                });
+                };
+                match weighted.route.model {
+                    Some(_) => with_models.push(weighted),
+                    None => paths
+                        .entry(weighted.route.path.clone())
+                        .or_default()
+                        .add(weighted),
+                }
             }
         }
         // While one revision replaces another, the OpenAPI document is that of the older one.
@@ -117,12 +73,20 @@ impl RouteTable {
                 pipelines.push(deployment.spec.clone());
             }
         }
-        let is_engine = |routes: &PathRoutes| routes.0.iter().any(|candidate| candidate.route.is_engine);
-        let engines = paths.iter().filter(|(_, routes)| is_engine(routes));
-        let mut engine_paths: Vec<_> = engines.map(|(path, _)| path.clone()).collect();
+        let models = ModelTable::new(with_models, &mut paths);
+        let routes = paths
+            .values()
+            .chain(models.path_routes())
+            .flat_map(PathRoutes::routes);
+        let engines: HashSet<_> = routes
+            .filter(|route| route.is_engine)
+            .map(|route| &route.path)
+            .collect();
+        let mut engine_paths: Vec<_> = engines.into_iter().cloned().collect();
         engine_paths.sort_by_key(|path| std::cmp::Reverse(path.len()));
         Self {
             paths,
+            models,
             engine_paths,
             pipelines,
             revisions,
@@ -130,8 +94,9 @@ impl RouteTable {
     }
 
     /// Returns the routes of a path. If there are none, returns those of the engine whose path is the closest parent.
+    /// Returns `None` if these have models.
     pub(crate) fn find(&self, path: &str) -> Option<&PathRoutes> {
-        self.paths.get(path).or_else(|| {
+        let routes = self.paths.get(path).or_else(|| {
             let decoded = decode_path(path);
             // As in MOSEC, `/%69nference` is not `/inference`. Engines decode paths, so theirs match in any encoding.
             let exact = self.paths.get(&*decoded).filter(|_| needs_encoding(&decoded));
@@ -140,19 +105,52 @@ impl RouteTable {
                     |parent: &&String| contains_path(parent, path) || contains_path(parent, &decoded);
                 self.paths.get(self.engine_paths.iter().find(is_parent)?)
             })
-        })
+        });
+        routes.filter(|routes| !routes.is_empty())
     }
 
-    /// Returns the route with the largest weight of each path, sorted by path.
+    /// Returns the routes with models that may get a request for which [`Self::find`] has none.
+    pub(crate) fn candidates(&self, path: &str) -> Option<Candidates> {
+        self.models.candidates([path, &decode_path(path)])
+    }
+
+    /// Same as [`Self::find`], but includes the routes of a model.
+    pub(super) fn find_model(&self, path: &str, model: Option<&str>) -> Option<PathRoutes> {
+        let plain = self.find(path).cloned();
+        plain.or_else(|| self.candidates(path)?.find(model).cloned())
+    }
+
+    /// Returns the routes that take over the requests of a route.
+    pub(super) fn successors(&self, replaced: &Route) -> Option<PathRoutes> {
+        self.find_model(&replaced.path, replaced.model.as_deref())
+            .or_else(|| {
+                // If an update has added `models`, earlier requests have no name. With one route, they need none.
+                let pipeline = self
+                    .pipelines()
+                    .find(|spec| spec.name == replaced.pipeline.name)?;
+                let mut routes = pipeline.routes.iter().filter(|route| route.path == replaced.path);
+                match (&replaced.model, routes.next(), routes.next()) {
+                    (None, Some(only), None) => self.find_model(&only.path, Some(only.models.first()?)),
+                    _ => None,
+                }
+            })
+    }
+
+    /// Returns the route with the largest weight of each path and model, sorted by path. A route with several models
+    /// is listed once.
     pub(crate) fn main_routes(&self) -> Vec<&Arc<Route>> {
-        let mut routes: Vec<_> = self.paths.values().filter_map(PathRoutes::main_route).collect();
-        routes.sort_by(|a, b| a.path.cmp(&b.path));
+        let mut routes: Vec<_> = self.path_routes().filter_map(PathRoutes::main_route).collect();
+        routes.sort_by_key(|&route| (&route.path, route.first_stage, route.index));
+        routes.dedup_by_key(|route| (route.first_stage, route.index));
         routes
     }
 
     fn routes(&self) -> impl Iterator<Item = &Arc<Route>> {
-        let candidates = self.paths.values().flat_map(|routes| &routes.0);
-        candidates.map(|candidate| &candidate.route)
+        self.path_routes().flat_map(PathRoutes::routes)
+    }
+
+    fn path_routes(&self) -> impl Iterator<Item = &PathRoutes> {
+        self.paths.values().chain(self.models.path_routes())
     }
 
     /// Returns the first stages of all routes, each with one of its routes.
@@ -167,8 +165,10 @@ impl RouteTable {
     pub(crate) fn replaced_stages(&self, previous: &Self) -> Vec<StageKey> {
         let current = self.first_stages();
         let has_successor = |route: &Arc<Route>| {
-            let successor = self.find(&route.path).and_then(|routes| routes.0.first());
-            successor.is_some_and(|successor| successor.route.pipeline.name == route.pipeline.name)
+            let successors = self.successors(route).unwrap_or_default();
+            successors
+                .routes()
+                .any(|successor| successor.pipeline.name == route.pipeline.name)
         };
         let all_routes_have_successors = |stage: StageKey| {
             let mut routes = previous.routes().filter(|route| route.first_stage == stage);

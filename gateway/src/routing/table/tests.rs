@@ -1,3 +1,4 @@
+use hyper::HeaderMap;
 use mosec_telemetry::ServiceMetricsConfig;
 use mosec_types::spec::PythonSource;
 use mosec_types::{PipelineName, Revision, RouteIndex, RouteSpec, StageIndex, StageSpec};
@@ -276,4 +277,86 @@ fn each_segment_of_a_path_is_decoded_on_its_own() {
         decode_path("/caf%C3%A9/%61dmin/a%2Fb/%FF"),
         "/café/admin/a%2Fb/%FF"
     );
+}
+
+/// Returns a pipeline with an engine at `/v1` for each list of models.
+fn engines(models: &[&[&str]]) -> Arc<PipelineSpec> {
+    let mut spec = Arc::unwrap_or_clone(spec(&[], &[]));
+    for (index, names) in (0..).zip(models) {
+        let engine = mosec_types::spec::EngineSpec::new("serve {socket}");
+        spec.stages
+            .push(StageSpec::with_engine(format!("engine{index}"), engine));
+        spec.routes.push(RouteSpec {
+            path: "/v1".into(),
+            stages: vec![StageIndex(index)],
+            models: names.iter().map(ToString::to_string).collect(),
+            ..RouteSpec::default()
+        });
+    }
+    Arc::new(spec)
+}
+
+fn stages(routes: Option<PathRoutes>) -> Vec<StageKey> {
+    routes
+        .unwrap_or_default()
+        .routes()
+        .map(|route| route.first_stage)
+        .collect()
+}
+
+#[test]
+fn a_successor_has_the_same_model() {
+    let serving = |revision, models: &[&[&str]]| table(&[(revision, Phase::Serving, engines(models))]);
+    let successors = |old: &[&str], new: &[&[&str]]| {
+        let (before, after) = (serving(1, &[old]), serving(2, new));
+        let found = stages(after.successors(before.main_routes()[0]));
+        assert_eq!(after.replaced_stages(&before).len(), found.len());
+        found
+    };
+    assert_eq!(successors(&["a"], &[&["b"], &["c", "a"]]), [key(2, 1)]);
+    assert_eq!(successors(&["a"], &[&["b"]]), []);
+    assert_eq!(successors(&["a"], &[&[]]), [key(2, 0)]);
+    assert_eq!(successors(&[], &[&["a", "b"]]), [key(2, 0)]);
+    assert_eq!(successors(&[], &[&["a"], &["b"]]), []);
+}
+
+#[test]
+fn a_revision_without_models_accepts_any_name_during_a_rollout() {
+    let table = table(&[
+        (1, Phase::Serving, engines(&[&[]])),
+        (2, Phase::Canary, engines(&[&["a"], &["b"]])),
+    ]);
+    assert!(table.find("/v1/chat").is_none());
+    assert_eq!(
+        stages(table.find_model("/v1/chat", Some("b"))),
+        [key(1, 0), key(2, 1)]
+    );
+    assert_eq!(stages(table.find_model("/v1/chat", Some("c"))), [key(1, 0)]);
+    assert_eq!(stages(table.find_model("/v1/chat", None)), [key(1, 0)]);
+}
+
+#[test]
+fn the_closest_route_of_a_model_is_selected() {
+    let mut spec = Arc::unwrap_or_clone(engines(&[&["a", "b"], &["a", "c"], &[]]));
+    spec.stages[1] = StageSpec::new("worker", "workers", "Echo");
+    spec.routes[1].path = "/v1/embeddings".into();
+    spec.routes[2].path = "/v1/own".into();
+    let table = table(&[(1, Phase::Serving, spec.into())]);
+    for (path, model, stage) in [
+        ("/v1/embeddings", "a", Some(1)),
+        ("/v1/embeddings", "b", Some(0)),
+        ("/v1/embeddings/x", "a", Some(0)),
+        ("/%761/chat", "a", Some(0)),
+        ("/v1/own/x", "a", Some(2)),
+        ("/v1/chat", "c", None),
+        ("/v1/chat", "A", None),
+        ("/v10", "a", None),
+    ] {
+        let expected = Vec::from_iter(stage.map(|stage| key(1, stage)));
+        assert_eq!(
+            stages(table.find_model(path, Some(model))),
+            expected,
+            "{path} {model}"
+        );
+    }
 }

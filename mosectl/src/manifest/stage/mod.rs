@@ -2,6 +2,7 @@
 
 mod args;
 mod env;
+mod model_files;
 pub(crate) mod setting;
 pub(crate) mod table;
 
@@ -74,6 +75,10 @@ fn read_program(reader: &mut Reader, fields: &Fields<'_>) -> StageSpec {
         (false, true) => {
             let problem = "does not apply to engines, because they get single requests: remove it";
             reader.reject(fields, &only_for("worker"), problem);
+            if !fields.contains("max_concurrency") {
+                let problem = "needs the capacity of the engine: set `max_concurrency` to the requests that one replica serves well";
+                reader.reject(fields, &["max_replicas"], problem);
+            }
             return StageSpec::with_engine("", EngineSpec::new(command.unwrap_or_default()));
         }
         (false, false) => {}

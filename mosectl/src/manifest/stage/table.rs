@@ -16,8 +16,9 @@ use serde_json::json;
 use super::Spreads;
 use super::args::Args;
 use super::env::{self, Env};
+use super::model_files::{self, Repos};
 use super::setting::{Setting, Shown};
-use crate::manifest::read::{Names, Parts, Size};
+use crate::manifest::read::{Names, Parts, Share, Size};
 use crate::manifest::schema::Key;
 
 /// All settings, in the order in which they are read.
@@ -87,6 +88,9 @@ fn basics() -> Vec<Setting> {
         .read_into_draft(|draft, Env { plain, secrets }| {
             (draft.env, draft.spec.secrets) = (Some(plain), secrets)
         }),
+        Key::new("model_files", model_files::schema())
+            .help("Repositories on the Hugging Face Hub that a node downloads before a replica starts.")
+            .read(|stage, Repos(repos)| stage.model_files = repos),
         Key::new("node_selector", texts)
             .help("Labels that a node must have to run this stage.")
             .read(|stage, labels| stage.node_selector = labels),
@@ -168,9 +172,23 @@ pub(in crate::manifest) fn spread() -> Vec<Key> {
     ]
 }
 
-/// Limits of each replica. `describe` lists those that are set.
+/// Limits of the replicas. `describe` lists those that are set.
 pub(crate) fn limits() -> Vec<Setting> {
     vec![
+        Key::count("max_replicas")
+            .with("maximum", MAX_REPLICAS)
+            .help("If set, the number of replicas follows the load, between replicas and this.")
+            .read(|stage, count| stage.max_replicas = Some(count)),
+        Key::share("target_load")
+            .with("default", "70%")
+            .help("Share of its capacity that each replica of a stage with max_replicas should use.")
+            .read(|stage, Share(share)| stage.target_load = Some(share))
+            .show(|stage| {
+                Some(Shown::plain(format!(
+                    "{}%",
+                    f64::from(stage.target_load?) / 100.0
+                )))
+            }),
         Key::count("max_concurrency")
             .with("maximum", MAX_CONCURRENCY)
             .help(

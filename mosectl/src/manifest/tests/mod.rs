@@ -1,4 +1,5 @@
 mod input;
+mod scaling;
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -56,10 +57,16 @@ fn defaults_are_those_of_mosec() {
         max_requests: None,
         max_memory: None,
         start_timeout: None,
+        max_replicas: None,
+        target_load: None,
         secrets: Default::default(),
+        model_files: Vec::new(),
     };
     let expected = PipelineSpec {
         drain_timeout: None,
+        idle_timeout: None,
+        max_start_wait: None,
+        priority: 0,
         keys: mosec_types::KeyPolicy::None,
         name: PipelineName::new("echo").unwrap(),
         source: PythonSource {

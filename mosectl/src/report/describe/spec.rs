@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::fmt::Write as _;
 use std::time::Duration;
 
+use mosec_types::spec::DEFAULT_MAX_START_WAIT;
 use mosec_types::spec::{Batching, Delivery, Spread};
 use mosec_types::{PipelineSpec, StageSpec};
 use serde_json::Value;
@@ -79,16 +80,24 @@ pub(super) fn format_settings(spec: &PipelineSpec) -> String {
             [] => String::new(),
             methods => format!("  methods {}", methods.join(", ")),
         };
+        let models = match route.models.as_slice() {
+            [] => String::new(),
+            models => format!("  models {}", models.join(", ")),
+        };
         let public = if route.public { "  public" } else { "" };
         let _ = writeln!(
             text,
             "route     {}: {}{}",
             sanitize(&route.path),
             stages.join(" -> "),
-            sanitize(&(strip + &methods + public))
+            sanitize(&(strip + &methods + &models + public))
         );
     }
     for stage in &spec.stages {
+        for model in &stage.model_files {
+            let line = format!("{}: {}  commit {}", stage.name, model.repo, model.commit);
+            let _ = writeln!(text, "files     {}", sanitize(&line));
+        }
         if let Some(args) = &stage.args {
             let _ = writeln!(text, "args      {}", sanitize(&format!("{}: {args}", stage.name)));
         }
@@ -105,6 +114,13 @@ pub(super) fn format_settings(spec: &PipelineSpec) -> String {
         text,
         "requests  timeout {timeout}  capacity {capacity}  max size {body}{drain}"
     );
+    if let Some(idle) = spec.idle_timeout.map(format_duration) {
+        let wait = format_duration(spec.max_start_wait.unwrap_or(DEFAULT_MAX_START_WAIT));
+        let _ = writeln!(text, "stops     idle timeout {idle}  max start wait {wait}");
+    }
+    if spec.priority > 0 {
+        let _ = writeln!(text, "priority  {}", spec.priority);
+    }
     if spec.keys.is_required() {
         text.push_str("keys      required\n");
     }
@@ -210,6 +226,7 @@ fn format_needs(spec: &PipelineSpec, stage: &StageSpec) -> String {
     let format = |(key, shown)| match shown {
         Shown::Size(bytes) => format!("{key}={}", format_size(bytes)),
         Shown::Time(time) => format!("{key}={}", format_duration(time)),
+        Shown::Plain(serde_json::Value::String(text)) => format!("{key}={}", sanitize(&text)),
         Shown::Plain(value) => format!("{key}={value}"),
     };
     // Every engine has a `start_timeout`, which is usually the default.

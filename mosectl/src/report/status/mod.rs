@@ -2,6 +2,7 @@
 //!
 //! Scripts parse this as JSON, so do not remove or rename fields.
 
+pub(crate) mod scaling;
 mod start;
 pub(crate) mod table;
 
@@ -9,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use mosec_types::resources::{UnusableGpu, WHOLE_CPU};
-use mosec_types::topology::{Deployment, Node, NodeHealth, Phase, Placement, unreserved_gpu_users};
+use mosec_types::topology::{Activity, Deployment, Node, NodeHealth, Phase, Placement, unreserved_gpu_users};
 use mosec_types::{PipelineName, RolloutSpec, StageIndex, StageSpec, WorkerState, WorkerStatus};
 use mosec_wire::control::{ConvertError, proto};
 use serde::Serialize;
@@ -125,11 +126,18 @@ pub(crate) struct RevisionReport {
     pub(crate) revision: u64,
     /// `starting`, `canary`, `rolling`, `serving`, `retiring` or `failed`.
     pub(crate) phase: &'static str,
+    /// Only for a serving revision with `idle_timeout`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) activity: Option<Activity>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) activity_reason: Option<String>,
     /// Percentage of the pipeline's requests.
     pub(crate) weight: u32,
     /// Reason for the failure.
     pub(crate) reason: Option<String>,
     pub(crate) routes: Vec<String>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(crate) models: Vec<String>,
     pub(crate) stages: Vec<StageReport>,
     pub(crate) replicas: Vec<ReplicaReport>,
     /// Replicas that cannot be placed, with the reasons.
@@ -171,9 +179,12 @@ pub(crate) struct StageReport {
     pub(crate) name: String,
     /// Desired number of replicas now.
     pub(crate) replicas: u32,
-    /// Desired number of replicas after the rollout.
+    /// Desired number of replicas after the rollout. If the pipeline scales, the minimum while it runs.
     pub(crate) goal: u32,
     pub(crate) ready: u32,
+    /// Why a stage with `max_replicas` has its size.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) size_reason: Option<String>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
@@ -375,14 +386,19 @@ impl ReplicaReport {
 }
 
 impl RevisionReport {
-    /// Returns whether each stage has a ready replica.
+    /// Returns whether each stage has a ready replica, or gets one when a request needs it.
     pub(crate) fn is_serving(&self) -> bool {
-        self.stages.iter().all(|stage| stage.ready > 0)
+        self.awaits_start() || self.stages.iter().all(|stage| stage.ready > 0)
     }
 
     /// Returns whether a rollout in place has stopped it.
     pub(crate) fn is_stopped(&self) -> bool {
-        self.stages.iter().any(|stage| stage.replicas == 0)
+        !self.awaits_start() && self.stages.iter().any(|stage| stage.replicas == 0)
+    }
+
+    /// Returns whether it has stopped because of its `idle_timeout`, and is not active again yet.
+    pub(crate) fn awaits_start(&self) -> bool {
+        self.activity.is_some_and(Activity::awaits_start)
     }
 
     /// Formats the number of ready replicas of each stage, such as `decode 1/1  find 0/2`.
@@ -549,6 +565,11 @@ fn revision_report(
             .copied()
             .unwrap_or(stage.replicas),
         ready: ready(&stage.name),
+        size_reason: status
+            .size_reasons
+            .get(usize::from(index.0))
+            .filter(|text| !text.is_empty())
+            .cloned(),
     };
     let traffic = status.traffic.unwrap_or_default();
     let has_replicas = |node: &&ReportedNode| {
@@ -557,6 +578,7 @@ fn revision_report(
     };
     let used_nodes = nodes.iter().filter(has_replicas);
     let unreachable = used_nodes.flat_map(|node| node.report.unreachable.iter().cloned());
+    let (paths, mut seen) = (spec.routes.iter().map(|route| &route.path), BTreeSet::new());
     RevisionReport {
         unreachable: unreachable.collect(),
         name: spec.name.to_string(),
@@ -566,9 +588,13 @@ fn revision_report(
             Phase::Failed { reason } => Some(reason.clone()),
             _ => None,
         },
-        routes: spec.routes.iter().map(|route| route.path.clone()).collect(),
+        routes: paths.filter(|&path| seen.insert(path)).cloned().collect(),
+        models: spec.models().into_iter().map(Into::into).collect(),
         stages: deployment.stages().map(stage).collect(),
         weight: deployment.weight,
+        activity: (spec.idle_timeout.is_some() && deployment.phase == Phase::Serving)
+            .then_some(deployment.activity),
+        activity_reason: status.activity_reason,
         unplaced: status.unplaced,
         gpu_warnings: BTreeSet::new(),
         waits_for: Some(status.waits_for).filter(|text| !text.is_empty()),

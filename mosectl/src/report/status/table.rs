@@ -1,10 +1,14 @@
 //! Formats a [`Report`] as plain tables, which `grep` and `awk` can read, followed by complete tracebacks.
 
+use std::collections::BTreeSet;
 use std::fmt::Write as _;
 
 use comfy_table::Table;
+use mosec_types::StartPhase;
+use mosec_types::text::list_some;
+use mosec_types::topology::Activity;
 
-use super::{Report, RevisionReport};
+use super::{Report, RevisionReport, scaling};
 use crate::report::format::{dash, indent, new_table, summarize_error};
 use crate::report::former_history;
 use crate::report::node_list::{append_node_problems, describe_health};
@@ -23,6 +27,7 @@ pub(crate) fn render(report: &Report) -> String {
     );
     former_history::append_explanation(&mut text, report);
     append_section(&mut text, pipeline_table(report), "no pipelines");
+    append_section(&mut text, scaling::status_table(&report.pipelines), "");
     append_section(&mut text, replica_table(&report.pipelines), "");
     append_section(&mut text, node_table(report), "no nodes");
     append_node_problems(&mut text, &report.nodes);
@@ -77,14 +82,18 @@ fn pipeline_table(report: &Report) -> Table {
         "PIPELINE", "REVISION", "PHASE", "WEIGHT", "READY", "ROUTES", "REASON",
     ]);
     for revision in &report.pipelines {
+        let models = match revision.models.as_slice() {
+            [] => String::new(),
+            models => format!(" (models {})", list_some(models)),
+        };
         table.add_row([
             revision.name.clone(),
             revision.revision.to_string(),
             revision.phase.to_owned(),
             format!("{}%", revision.weight),
             revision.progress(),
-            revision.routes.join(" "),
-            revision.reason.as_deref().map_or_else(dash, summarize_error),
+            revision.routes.join(" ") + &models,
+            revision.reason_cell(),
         ]);
     }
     table
@@ -186,7 +195,14 @@ fn append_details(text: &mut String, revision: &RevisionReport) {
         let mut replicas = revision.replicas.iter();
         replicas.any(|replica| replica.stage == stage && replica.is_unreported())
     };
-    let stages = revision.stages.iter();
+    if let (Some(Activity::Failed), Some(reason)) = (revision.activity, &revision.activity_reason) {
+        let _ = writeln!(
+            text,
+            "\n{name} revision {number} failed to start, so its requests fail with 503:\n{}",
+            indent(reason)
+        );
+    }
+    let stages = revision.stages.iter().filter(|_| !revision.awaits_start());
     for stage in stages.filter(|stage| revision.weight > 0 && stage.ready == 0 && !is_unreported(&stage.name))
     {
         let _ = writeln!(
@@ -201,7 +217,27 @@ fn append_details(text: &mut String, revision: &RevisionReport) {
     for line in &revision.unplaced {
         let _ = writeln!(text, "\n{name} revision {number}: {}", sanitize(line));
     }
+    append_downloads(text, revision);
     append_failed_starts(text, revision);
+}
+
+/// Appends the progress of model files, once for the replicas of a stage on a node.
+fn append_downloads(text: &mut String, revision: &RevisionReport) {
+    let (name, number) = (&revision.name, revision.revision);
+    let mut shown = BTreeSet::new();
+    for replica in &revision.replicas {
+        let (stage, node) = (&replica.stage, &replica.node);
+        if let Some(start) = &replica.start
+            && start.phase == StartPhase::Downloading.name()
+            && !start.last_line.is_empty()
+            && shown.insert((stage, node))
+        {
+            let _ = writeln!(
+                text,
+                "\n{name} revision {number}: stage {stage} on node {node} is {start}"
+            );
+        }
+    }
 }
 
 /// Appends the complete errors of replicas that cannot start.

@@ -3,9 +3,10 @@
 //! A directory `name` is complete if the file `name.complete` is next to it. The modification time of this file is the time
 //! of the last use. Incomplete directories are removed when the cache is opened, or before the next attempt to create them.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::fs::{self, File};
 use std::io;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
 use std::time::SystemTime;
@@ -15,7 +16,7 @@ use futures_util::future::{BoxFuture, WeakShared};
 use mosec_files::durable;
 use parking_lot::Mutex;
 
-use super::eviction::{CacheLimits, UnusedDir, select_evicted};
+use super::eviction::{CacheLimits, UnusedDir, select_evicted, select_for_space};
 use super::{CodeError, disk};
 
 /// Suffix of the files that mark complete directories.
@@ -80,7 +81,7 @@ impl Cache {
     ) -> Result<CachePin, CodeError> {
         let pin = self.pin(name);
         if self.is_complete(name) {
-            self.record_use(name).await;
+            self.record_use(name);
             return Ok(pin);
         }
         let creation = {
@@ -97,6 +98,12 @@ impl Cache {
         };
         creation.await?;
         Ok(pin)
+    }
+
+    /// Like [`Cache::ensure`], for a directory that begins empty.
+    pub(crate) async fn ensure_dir(&self, name: &str) -> Result<CachePin, CodeError> {
+        let create = |dir: PathBuf| async move { disk::create_dir(&dir).await }.boxed();
+        self.ensure(name, create).await
     }
 
     /// Runs `create`, and marks the directory as complete if this succeeds.
@@ -145,7 +152,37 @@ impl Cache {
         self.remove_beyond(CacheLimits { count: 0, bytes: 0 }, &BTreeSet::new())
     }
 
+    /// Removes directories that are neither pinned nor `required`, if that frees `bytes`. Returns whether it does. Blocks.
+    pub(crate) fn free(&self, bytes: u64, required: &BTreeSet<String>) -> io::Result<bool> {
+        let all = self.complete_dirs()?;
+        self.remove_selected(required, |mut unused| {
+            // A file with several links counts for the directory that is removed last.
+            let mut seen = HashSet::new();
+            for kept in all
+                .iter()
+                .filter(|name| unused.iter().all(|dir| dir.name != **name))
+            {
+                size_of_dir(&self.path(kept), &mut seen);
+            }
+            unused.sort_by_key(|dir| dir.unused_for);
+            for dir in &mut unused {
+                dir.bytes = size_of_dir(&self.path(&dir.name), &mut seen);
+            }
+            select_for_space(unused, bytes)
+        })
+    }
+
     fn remove_beyond(&self, limits: CacheLimits, required: &BTreeSet<String>) -> io::Result<()> {
+        self.remove_selected(required, |unused| select_evicted(unused, limits))
+            .map(drop)
+    }
+
+    /// Returns whether `select` has returned a name.
+    fn remove_selected(
+        &self,
+        required: &BTreeSet<String>,
+        select: impl FnOnce(Vec<UnusedDir>) -> Vec<String>,
+    ) -> io::Result<bool> {
         let _removal = self.removal.lock();
         let mut unused = Vec::new();
         for name in self.complete_dirs()? {
@@ -155,17 +192,18 @@ impl Cache {
             let last_use = fs::metadata(self.marker(&name)).and_then(|metadata| metadata.modified())?;
             unused.push(UnusedDir {
                 unused_for: SystemTime::now().duration_since(last_use).unwrap_or_default(),
-                bytes: size_of_dir(&self.path(&name)),
+                bytes: size_of_dir(&self.path(&name), &mut HashSet::new()),
                 name,
             });
         }
-        for name in select_evicted(unused, limits) {
-            if let Some(removed) = self.take_unused(&name)? {
+        let selected = select(unused);
+        for name in &selected {
+            if let Some(removed) = self.take_unused(name)? {
                 fs::remove_dir_all(removed)?;
-                tracing::info!(path = %self.path(&name).display(), "removed unused code");
+                tracing::info!(path = %self.path(name).display(), "removed unused files");
             }
         }
-        Ok(())
+        Ok(!selected.is_empty())
     }
 
     /// Renames a directory so that it can be removed without a lock. Returns its new path, or `None` if it is used again.
@@ -184,15 +222,18 @@ impl Cache {
         self.marker(name).exists() && self.path(name).is_dir()
     }
 
-    async fn record_use(&self, name: &str) {
-        let touch = |marker: &Path| {
+    /// Sets the time of the last use in another thread. If this fails, the directory may only be removed earlier.
+    pub(crate) fn record_use(&self, name: &str) {
+        let marker = self.marker(name);
+        let touch = move || {
             File::options()
                 .append(true)
                 .open(marker)?
                 .set_modified(SystemTime::now())
         };
-        // If this fails, the directory may be removed earlier. That is no reason to fail the start of a worker.
-        let _ = disk::run(&self.marker(name), touch).await;
+        if let Ok(runtime) = tokio::runtime::Handle::try_current() {
+            runtime.spawn_blocking(touch);
+        }
     }
 
     fn marker(&self, name: &str) -> PathBuf {
@@ -227,16 +268,16 @@ fn remove(path: &Path) -> io::Result<()> {
     }
 }
 
-/// Returns the total size of the files in a directory. Ignores unreadable files.
-fn size_of_dir(dir: &Path) -> u64 {
+/// Returns the total size of the files in a directory. Ignores unreadable files, and the inodes in `seen`.
+fn size_of_dir(dir: &Path, seen: &mut HashSet<u64>) -> u64 {
     let mut bytes = 0;
     let mut remaining = vec![dir.to_owned()];
     while let Some(dir) = remaining.pop() {
         for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
             match entry.metadata() {
                 Ok(metadata) if metadata.is_dir() => remaining.push(entry.path()),
-                Ok(metadata) => bytes += metadata.len(),
-                Err(_) => {}
+                Ok(metadata) if seen.insert(metadata.ino()) => bytes += metadata.len(),
+                _ => {}
             }
         }
     }

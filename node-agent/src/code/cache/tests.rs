@@ -151,3 +151,21 @@ async fn required_pinned_and_recently_used_directories_are_kept() {
     let kept = file_names(dir.path());
     assert_eq!(kept.len(), 2, "the limit is one directory: {kept:?}");
 }
+
+#[tokio::test]
+async fn required_directories_and_their_linked_files_free_no_space() {
+    let dir = tempfile::tempdir().unwrap();
+    let cache = open(dir.path());
+    for name in ["required", "unused"] {
+        cache.ensure(name, create_dir).await.unwrap();
+    }
+    fs::hard_link(
+        cache.path("required").join("file"),
+        cache.path("unused").join("link"),
+    )
+    .unwrap();
+    let (required, size) = (["required".into()].into(), "content".len() as u64);
+    assert!(!cache.free(size + 1, &required).unwrap());
+    assert!(cache.free(size, &required).unwrap());
+    assert_eq!(file_names(dir.path()), ["required", "required.complete"]);
+}

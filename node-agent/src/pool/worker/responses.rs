@@ -77,6 +77,9 @@ impl Worker {
         let (mut finished, mut has_new_depth) = (None, false);
         if response.done {
             finished = state.batches.remove(index);
+            if let Some(batch) = finished.as_ref().filter(|_| state.warm_up.is_none()) {
+                pool.record_batch(batch.requests.len(), worker_time);
+            }
             has_new_depth = self.record_end(&mut state, pool, &results, worker_time);
         }
         drop(state);

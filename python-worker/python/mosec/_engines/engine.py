@@ -9,6 +9,7 @@ from typing import Any
 
 from mosec import _native
 from mosec._options import stage as checks
+from mosec._options.model_files import ModelFiles, to_repos
 from mosec._options.stage import ATTEMPTS, Env, require, require_number
 
 _PLACEHOLDERS = ("{socket}", "{port}")
@@ -47,9 +48,11 @@ class Engine:
     strict_health: bool | None
     trust_forwarded: bool
     redirect_root: bool
+    model_files: ModelFiles | None
 
     def __post_init__(self) -> None:
         command, health, affinity = self.command, self.health, self.affinity
+        self.model_files = to_repos(self.model_files)
         self.needs = checks.resources(self.gpus, self.gpu_memory, self.cpus, self.memory)
         require(isinstance(command, str), f"command must be a string but you give {type(command)}")
         require(
@@ -107,6 +110,8 @@ class Engine:
             "max_wait": 0,
             "timeout": max(1, round(float(self.timeout) * 1000)),
             **checks.env_spec(self.env),
+            # `mosectl` of earlier releases rejects this key.
+            **({"model_files": self.model_files} if self.model_files else {}),
             "needs": self.needs,
             "attempts": ATTEMPTS,
             "mime": "application/octet-stream",

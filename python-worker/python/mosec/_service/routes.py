@@ -1,7 +1,7 @@
 """Collects and checks the routes of a service, and describes the service for the gateway and the agent."""
 
 from collections.abc import Iterable, Mapping, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 from mosec._engines.engine import Engine
 from mosec._requests import typed
@@ -14,34 +14,45 @@ _RESERVED = ("/", "/metrics", "/openapi", "/openapi/metadata.json", "/openapi/sw
 _METHODS = ("GET", "POST", "PUT", "PATCH", "DELETE", "OPTIONS")
 
 
+class Route(NamedTuple):
+    """Identifies a route. Routes with different models may share a path."""
+
+    path: str
+    models: tuple[str, ...] = ()
+
+
 class Routes:
-    """The stages of each path."""
+    """The stages of each route."""
 
     def __init__(self) -> None:
-        self.workers: dict[str, list[Runtime]] = {}
-        self.engines: dict[str, Engine] = {}
+        self.workers: dict[Route, list[Runtime]] = {}
+        self.engines: dict[Route, Engine] = {}
         #: HTTP methods of the routes that list them. Others accept only POST.
-        self._methods: dict[str, list[str]] = {}
+        self._methods: dict[Route, list[str]] = {}
         #: Routes that need no API key.
-        self._public: set[str] = set()
+        self._public: set[Route] = set()
 
-    def append_worker(self, stage: Runtime, paths: list[str], methods: Sequence[str] | None, public: bool) -> None:
+    def append_worker(
+        self, stage: Runtime, paths: list[str], models: str | Sequence[str], methods: Sequence[str] | None, public: bool
+    ) -> None:
         _check_paths(paths)
         self._check_names([stage])
+        routes = self._routes_of(paths, models)
         if methods is not None:
-            self._set_methods(dict.fromkeys(paths, methods))
-        self._public.update(paths if public else ())
-        for path in paths:
-            self.workers.setdefault(path, []).append(stage)
+            self._set_methods(dict.fromkeys(routes, methods))
+        self._public.update(routes if public else ())
+        for route in routes:
+            self.workers.setdefault(route, []).append(stage)
 
-    def append_engine(self, engine: Engine, paths: list[str], public: bool) -> None:
+    def append_engine(self, engine: Engine, paths: list[str], models: str | Sequence[str], public: bool) -> None:
         """`paths`: the result of `engine_paths`."""
         self._check_names([engine])
-        for path in paths:
-            if path in self.engines or path in self.workers:
-                raise ValueError(f"the route {path!r} is already in use")
-            self.engines[path] = engine
-        self._public.update(paths if public else ())
+        routes = self._routes_of(paths, models)
+        for route in routes:
+            if route in self.engines or route in self.workers:
+                raise ValueError(f"the route {route.path!r} is already in use: choose another path, or other `models`")
+            self.engines[route] = engine
+        self._public.update(routes if public else ())
 
     def register(
         self, routes: dict[str, list[Runtime]], methods: Mapping[str, Sequence[str]], public: Sequence[str]
@@ -60,9 +71,9 @@ class Routes:
         if unknown := [path for path in public if path not in routes]:
             raise ValueError(f"expected a list of routes as `public`, found {unknown}")
         self._check_names(stage for stages in routes.values() for stage in stages)
-        self._public.update(public)
-        self._set_methods(methods)
-        self.workers = {path: list(stages) for path, stages in routes.items()}
+        self._public.update(map(Route, public))
+        self._set_methods({Route(path): names for path, names in methods.items()})
+        self.workers = {Route(path): list(stages) for path, stages in routes.items()}
 
     def require_any(self) -> None:
         if not (self.workers or self.engines):
@@ -76,38 +87,63 @@ class Routes:
 
     def spec(self, options: Options, requires_keys: bool) -> dict[str, Any]:
         """Returns the service as a `PipelineSpec` of crates/types/src/spec/mod.rs."""
-        from mosec._service import openapi  # workers import this module too, and would start later
-
         stages, engines = self.stages(), list(dict.fromkeys(self.engines.values()))
         for first, *_ in self.workers.values():
             typed.check(first.worker, first.max_batch_size > 1)
         indexes = {id(stage): index for index, stage in enumerate([*stages, *engines])}
         routes: list[dict[str, Any]] = [
-            {"path": path, "stages": [indexes[id(stage)] for stage in stages]} | self._methods_spec(path)
-            for path, stages in self.workers.items()
+            self._route_spec(route) | {"stages": [indexes[id(stage)] for stage in stages]} | self._methods_spec(route)
+            for route, stages in self.workers.items()
         ]
         routes += [
-            {"path": path, "stages": [indexes[id(engine)]], "strip": engine.strip}
-            for path, engine in self.engines.items()
+            self._route_spec(route) | {"stages": [indexes[id(engine)]], "strip": engine.strip}
+            for route, engine in self.engines.items()
         ]
         timeout = options.timeout
         return {
             "name": "local",
             "source": source.describe_main(),
             "stages": [stage_spec(stage, options) for stage in stages] + [engine.spec() for engine in engines],
-            "routes": [route | ({"public": True} if route["path"] in self._public else {}) for route in routes],
+            "routes": routes,
             "timeout": timeout if options.has_timeout else request_timeout(self.workers.values(), timeout),
             "capacity": options.capacity,
             "max_request_bytes": options.max_request_bytes,
             "keys": "required" if requires_keys else "none",
-            "openapi": openapi.generate(self.workers, list(self.engines), self._methods),
+            "openapi": self._openapi(),
         }
 
-    def _methods_spec(self, path: str) -> dict[str, Any]:
-        if path in self._methods:
-            return {"methods": self._methods[path]}
+    def _openapi(self) -> str:
+        """Returns the OpenAPI document. If routes share a path, it describes the last one."""
+        from mosec._service import openapi  # workers import this module too, and would start later
+
+        workers = {route.path: stages for route, stages in self.workers.items()}
+        methods = {route.path: self._methods.get(route, ["POST"]) for route in self.workers}
+        return openapi.generate(workers, [route.path for route in self.engines], methods)
+
+    def _routes_of(self, paths: list[str], models: str | Sequence[str]) -> list[Route]:
+        """Returns the routes of a new stage. `validate` in crates/types/src/spec checks the names later."""
+        names = [models] if isinstance(models, str) else models
+        if not isinstance(names, Sequence) or not all(isinstance(name, str) for name in names):
+            raise TypeError(f'expected a list of names such as ["qwen"] as models, found {models!r}')
+        new = set(names)
+        for other in (*self.workers, *self.engines):
+            are_distinct = new and other.models and new.isdisjoint(other.models)
+            if other.path in paths and new != set(other.models) and not are_distinct:
+                raise ValueError(
+                    f"route {other.path!r} has the models {list(other.models)}, found {list(names)}: pass the same "
+                    "`models` for each stage of a route, and different ones for each route of a path"
+                )
+        return [Route(path, tuple(sorted(new))) for path in paths]
+
+    def _route_spec(self, route: Route) -> dict[str, Any]:
+        fields = {"path": route.path, "models": list(route.models), "public": route in self._public}
+        return {name: value for name, value in fields.items() if value}
+
+    def _methods_spec(self, route: Route) -> dict[str, Any]:
+        if route in self._methods:
+            return {"methods": self._methods[route]}
         # If a route lists its methods, requests without a body also reach the worker, which validates them.
-        first = self.workers[path][0]
+        first = self.workers[route][0]
         return {} if typed.request_type(first.worker, first.max_batch_size > 1) is None else {"methods": ["POST"]}
 
     def _check_names(self, new_stages: Iterable[Runtime | Engine]) -> None:
@@ -116,11 +152,11 @@ class Routes:
             if stages.setdefault(stage.name, stage) is not stage:
                 raise ValueError(f"the name {stage.name!r} is already used by another stage: choose a different one")
 
-    def _set_methods(self, methods: Mapping[str, Sequence[str]]) -> None:
-        checked = {path: _checked_methods(path, names) for path, names in methods.items()}
-        for path, names in checked.items():
-            if self._methods.get(path, names) != names:
-                raise ValueError(f"route {path!r} has the methods {self._methods[path]}, found {names}: list them once")
+    def _set_methods(self, methods: Mapping[Route, Sequence[str]]) -> None:
+        checked = {route: _checked_methods(route.path, names) for route, names in methods.items()}
+        for route, names in checked.items():
+            if (known := self._methods.get(route, names)) != names:
+                raise ValueError(f"route {route.path!r} has the methods {known}, found {names}: list them once")
         self._methods |= checked
 
 

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use mosec_types::topology::{Deployment, Node, NodeHealth, Phase};
+use mosec_types::topology::{Activity, Deployment, Node, NodeHealth, Phase};
 use mosec_types::{ApiKey, ClusterHistory, HistoryId, KeySet, PipelineName, StageIndex, Topology};
 
 use super::Effect;
@@ -95,7 +95,17 @@ pub(super) fn adopt(model: &mut Model, mut rollout: Rollout, origin: Origin) -> 
     };
     let log = model.revision_logs.entry(spec.name.clone()).or_default();
     log.add_revision(record);
-    model.rollouts.insert(*revision, rollout);
+    if spec.idle_timeout.is_some()
+        && rollout
+            .deployment
+            .replica_counts()
+            .iter()
+            .all(|&count| count == 0)
+    {
+        rollout.deployment.activity = Activity::Stopped;
+    }
+    rollout.keep_extra_replicas();
+    model.rollouts.insert(rollout.deployment.revision, rollout);
     Ok(Effect::Changed)
 }
 
@@ -206,17 +216,24 @@ fn commands_for_keys(keys: &Keys, former: &KeySet, origin: &Origin) -> Vec<Comma
     gateways.into_iter().chain(missing.map(create)).collect()
 }
 
-/// Returns the replica counts of a serving revision that differ from its specification. Returns none during a
+/// Returns the replica counts of a serving revision that its specification does not allow. Returns none during a
 /// rollout, when the revision temporarily has fewer replicas.
 fn scale_of(former: &Topology, deployment: &Deployment) -> BTreeMap<StageIndex, u32> {
     let is_rollout = |other: &Deployment| other.phase.is_rollout() && other.spec.name == deployment.spec.name;
-    if deployment.phase != Phase::Serving || former.deployments.iter().any(is_rollout) {
+    if deployment.phase != Phase::Serving
+        || !deployment.activity.has_replicas()
+        || former.deployments.iter().any(is_rollout)
+    {
         return BTreeMap::new();
     }
-    let stages = deployment
-        .stages()
-        .map(|(stage, spec)| (stage, spec.replicas, deployment.replica_count(stage)));
-    let scaled = stages.filter(|(_, specified, count)| specified != count);
+    let stages = deployment.stages().map(|(stage, spec)| {
+        (
+            stage,
+            spec.replicas..=spec.max_replicas.unwrap_or(spec.replicas),
+            deployment.replica_count(stage),
+        )
+    });
+    let scaled = stages.filter(|(_, specified, count)| !specified.contains(count));
     scaled.map(|(stage, _, count)| (stage, count)).collect()
 }
 

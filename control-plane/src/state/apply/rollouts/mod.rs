@@ -237,6 +237,10 @@ pub(super) fn scale(
     for mut rollout in scaled {
         // During a rollout, the next step takes the new scale into account.
         if is_only_revision {
+            if rollout.deployment.phase == Phase::Serving {
+                // A lower minimum does not take away replicas that the load needs.
+                rollout.keep_extra_replicas();
+            }
             rollout.deployment.replicas = rollout.goal();
         }
         let revision = rollout.deployment.revision;
@@ -273,7 +277,9 @@ fn scaled_rollout(rollout: &Rollout, replicas: &BTreeMap<String, u32>) -> Result
             scaled.scale.insert(index, wanted);
         }
     }
-    let found: u64 = scaled.goal().iter().map(|&count| u64::from(count)).sum();
+    let stages = scaled.deployment.stages();
+    let most = stages.map(|(index, stage)| scaled.minimum_of(index).max(stage.max_replicas.unwrap_or(0)));
+    let found: u64 = most.map(u64::from).sum();
     if found > MAX_PIPELINE_REPLICAS {
         return Err(Refusal::TooManyReplicas {
             found,

@@ -74,6 +74,15 @@ impl ControlClient {
         Ok(self.call(request).await?.revisions)
     }
 
+    /// Returns the recent decisions about the size of a pipeline, oldest first.
+    pub async fn scaling_history(
+        &self,
+        pipeline: &PipelineName,
+    ) -> Result<Vec<proto::ScalingDecision>, ControlError> {
+        let pipeline = pipeline.to_string();
+        Ok(self.call(proto::HistoryRequest { pipeline }).await?.scaling)
+    }
+
     /// Deletes all revisions of a pipeline.
     pub async fn delete(&self, pipeline: &PipelineName) -> Result<(), ControlError> {
         let request = proto::DeleteRequest {

@@ -1,8 +1,9 @@
 //! Reports of gateways to the control plane.
 
 use mosec_types::feature::Feature;
+use mosec_types::load::LoadReport;
 use mosec_types::traffic::Counts;
-use mosec_types::{Revision, StageIndex, StageKey, Unreachable};
+use mosec_types::{Revision, StageKey, Unreachable};
 
 use crate::control::client::{ControlClient, ControlError};
 use crate::control::proto;
@@ -18,6 +19,7 @@ pub struct GatewayReport<'a> {
     pub unreachable: &'a [Unreachable],
     /// Whether this is the last report, because the gateway is shutting down.
     pub ends: bool,
+    pub load: &'a LoadReport,
 }
 
 impl ControlClient {
@@ -37,15 +39,10 @@ impl ControlClient {
             unreachable: report.unreachable.iter().map(Into::into).collect(),
             build: Some(env!("CARGO_PKG_VERSION").to_owned()),
             ends: report.ends,
+            load: Some(report.load.into()),
             features: Feature::names_of_build(),
         };
         let unready = self.call(request).await?.unready;
-        let key = |stage: proto::StageRef| {
-            Some(StageKey {
-                revision: Revision(stage.revision),
-                stage: StageIndex(u16::try_from(stage.stage).ok()?),
-            })
-        };
-        Ok(unready.into_iter().filter_map(key).collect())
+        Ok(unready.into_iter().filter_map(proto::StageRef::to_key).collect())
     }
 }

@@ -6,7 +6,7 @@ use mosec_types::delta::DeploymentChange;
 use mosec_types::{Delta, PipelineSpec, Revision};
 
 use super::key::keys_from_proto;
-use super::topology::{phase_from_proto, phase_to_proto};
+use super::topology::{activity_from_proto, activity_to_proto, phase_from_proto, phase_to_proto};
 use super::trust::trust_from_proto;
 use super::{ConvertError, convert_all, parse};
 use crate::control::proto;
@@ -58,6 +58,7 @@ impl From<&DeploymentChange> for proto::Deployment {
             placements: change.placements.iter().map(Into::into).collect(),
             replicas: change.replicas.clone(),
             weight: change.weight,
+            activity: activity_to_proto(change.activity),
         }
     }
 }
@@ -74,6 +75,7 @@ impl TryFrom<proto::Deployment> for DeploymentChange {
             placements: convert_all("placements", message.placements)?,
             replicas: message.replicas,
             weight: message.weight,
+            activity: activity_from_proto(message.activity)?,
         })
     }
 }

@@ -5,6 +5,7 @@
 
 mod delta;
 mod key;
+mod load;
 mod reach;
 mod resources;
 mod rollout;
@@ -16,7 +17,7 @@ mod worker;
 use std::fmt;
 
 pub(super) use self::delta::delta_from_proto;
-pub use self::spec::{has_lost_args, has_lost_secrets};
+pub use self::spec::{has_lost_args, lost_setting};
 
 /// Error for a protobuf message with an invalid field.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

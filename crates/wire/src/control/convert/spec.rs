@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
-use mosec_types::spec::{Batching, Delivery, EngineRules, EngineSpec, PythonSource, SecretUse, Spread};
+use mosec_types::spec::{
+    Batching, Delivery, EngineRules, EngineSpec, ModelFiles, PythonSource, SecretUse, Spread,
+};
 use mosec_types::units::to_millis;
 use mosec_types::{KeyPolicy, PipelineSpec, RouteSpec, StageSpec};
 
@@ -13,22 +15,39 @@ use crate::control::proto;
 /// text. It then fails to load the class, instead of running it with other arguments.
 const ARGS_REMARK: &str = " (has `args`, which a process of an earlier release has dropped)";
 
-/// The same for secrets. It precedes the class, or the command of an engine, whose program then does not exist.
-const SECRETS_REMARK: &str = "'(has secrets, which a process of an earlier release has dropped)' ";
+/// Follows the path of a route with `models`. A gateway of an earlier release then responds with 404, instead of sending the
+/// requests for all models to one of them. Members reject a path that still has this text.
+const MODELS_REMARK: &str = "#(has `models`, which a process of an earlier release has dropped)";
 
-/// Returns whether a process of an earlier release has passed on this stage without its secrets.
-pub fn has_lost_secrets(stage: &StageSpec) -> bool {
+/// Like [`ARGS_REMARK`], for secrets and model files. It precedes the class, or the command of an engine, whose program
+/// then does not exist.
+fn remark_for(setting: &str) -> String {
+    format!("'(has {setting}, which a process of an earlier release has dropped)' ")
+}
+
+const SETTINGS_WITH_REMARK: [&str; 2] = ["secrets", "model_files"];
+
+/// Returns a setting without which a process of an earlier release has passed on this stage.
+pub fn lost_setting(stage: &StageSpec) -> Option<&'static str> {
     let program = stage
         .engine
         .as_ref()
         .map_or(&stage.class, |engine| &engine.command);
-    program.starts_with(SECRETS_REMARK)
+    SETTINGS_WITH_REMARK
+        .into_iter()
+        .find(|setting| program.starts_with(&remark_for(setting)))
 }
 
-/// Returns the text of a stage that [`SECRETS_REMARK`] precedes, or `None` if the stage has no secrets.
-fn program_with_secrets(stage: &mut proto::StageSpec) -> Option<&mut String> {
+/// Returns the remarks for the settings of a stage, and the text that they precede.
+fn remarks_and_program(stage: &mut proto::StageSpec) -> (String, &mut String) {
+    let counts = SETTINGS_WITH_REMARK
+        .into_iter()
+        .zip([stage.secrets.len(), stage.model_files.len()]);
+    let remarks = counts
+        .filter(|(_, count)| *count > 0)
+        .map(|(setting, _)| remark_for(setting));
     let command = stage.engine.as_mut().map(|engine| &mut engine.command);
-    (!stage.secrets.is_empty()).then_some(command.unwrap_or(&mut stage.class))
+    (remarks.collect(), command.unwrap_or(&mut stage.class))
 }
 
 /// Returns whether a process of an earlier release has passed on this stage without its `args`.
@@ -49,6 +68,9 @@ impl From<&PipelineSpec> for proto::PipelineSpec {
             openapi: spec.openapi.clone(),
             rollout: Some((&spec.rollout).into()),
             drain_timeout_ms: spec.drain_timeout.map(to_millis),
+            idle_timeout_ms: spec.idle_timeout.map(to_millis),
+            max_start_wait_ms: spec.max_start_wait.map(to_millis),
+            priority: spec.priority,
             requires_key: spec.keys.is_required(),
         }
     }
@@ -73,6 +95,9 @@ impl TryFrom<proto::PipelineSpec> for PipelineSpec {
             openapi: message.openapi,
             rollout: message.rollout.map(Into::into).unwrap_or_default(),
             drain_timeout: message.drain_timeout_ms.map(Duration::from_millis),
+            idle_timeout: message.idle_timeout_ms.map(Duration::from_millis),
+            max_start_wait: message.max_start_wait_ms.map(Duration::from_millis),
+            priority: message.priority,
             keys: if message.requires_key {
                 KeyPolicy::Required
             } else {
@@ -153,7 +178,10 @@ impl From<&StageSpec> for proto::StageSpec {
             max_requests,
             max_memory,
             start_timeout,
+            max_replicas,
+            target_load,
             secrets,
+            model_files,
         } = stage.clone();
         let delivery = match delivery {
             Delivery::Retry => proto::Delivery::Retry,
@@ -187,13 +215,15 @@ impl From<&StageSpec> for proto::StageSpec {
             max_requests,
             max_memory,
             start_timeout_ms: start_timeout.map(to_millis),
+            max_replicas,
+            target_load,
+            model_files: model_files.into_iter().map(Into::into).collect(),
             secrets: secrets.into_iter().map(secret_to_proto).collect(),
             engine: engine.as_ref().map(Into::into),
             max_concurrency,
         };
-        if let Some(program) = program_with_secrets(&mut message) {
-            program.insert_str(0, SECRETS_REMARK);
-        }
+        let (remarks, program) = remarks_and_program(&mut message);
+        program.insert_str(0, &remarks);
         message
     }
 }
@@ -216,10 +246,9 @@ impl TryFrom<proto::StageSpec> for StageSpec {
     type Error = ConvertError;
 
     fn try_from(mut message: proto::StageSpec) -> Result<Self, ConvertError> {
-        if let Some(program) = program_with_secrets(&mut message)
-            && program.starts_with(SECRETS_REMARK)
-        {
-            program.drain(..SECRETS_REMARK.len());
+        let (remarks, program) = remarks_and_program(&mut message);
+        if program.starts_with(&remarks) {
+            program.drain(..remarks.len());
         }
         let delivery = match proto::Delivery::try_from(message.delivery) {
             Ok(proto::Delivery::Retry) => Delivery::Retry,
@@ -259,10 +288,37 @@ impl TryFrom<proto::StageSpec> for StageSpec {
             max_requests: message.max_requests,
             max_memory: message.max_memory,
             start_timeout: message.start_timeout_ms.map(Duration::from_millis),
+            max_replicas: message.max_replicas,
+            target_load: message.target_load,
+            model_files: message.model_files.into_iter().map(Into::into).collect(),
             secrets: Result::from_iter(message.secrets.into_iter().map(secret_from_proto))?,
             engine: message.engine.map(TryInto::try_into).transpose()?,
             max_concurrency: message.max_concurrency,
         })
+    }
+}
+
+impl From<ModelFiles> for proto::ModelFiles {
+    fn from(model: ModelFiles) -> Self {
+        Self {
+            repo: model.repo,
+            revision: model.revision,
+            commit: model.commit,
+            include: model.include,
+            exclude: model.exclude,
+        }
+    }
+}
+
+impl From<proto::ModelFiles> for ModelFiles {
+    fn from(message: proto::ModelFiles) -> Self {
+        Self {
+            repo: message.repo,
+            revision: message.revision,
+            commit: message.commit,
+            include: message.include,
+            exclude: message.exclude,
+        }
     }
 }
 
@@ -318,12 +374,18 @@ impl From<proto::Spread> for Spread {
 
 impl From<&RouteSpec> for proto::RouteSpec {
     fn from(route: &RouteSpec) -> Self {
+        let remark = if route.models.is_empty() {
+            ""
+        } else {
+            MODELS_REMARK
+        };
         Self {
-            path: route.path.clone(),
+            path: route.path.clone() + remark,
             stages: route.stages.iter().map(|stage| stage.0.into()).collect(),
             strip: route.strip.clone(),
             methods: route.methods.clone(),
             public: route.public,
+            models: route.models.clone(),
         }
     }
 }
@@ -337,12 +399,17 @@ impl TryFrom<proto::RouteSpec> for RouteSpec {
             .into_iter()
             .map(|number| to_stage_index("stages", number))
             .collect::<Result<_, _>>()?;
+        let path = match message.path.strip_suffix(MODELS_REMARK) {
+            Some(path) if !message.models.is_empty() => path.to_owned(),
+            _ => message.path,
+        };
         Ok(Self {
-            path: message.path,
+            path,
             stages,
             strip: message.strip,
             methods: message.methods,
             public: message.public,
+            models: message.models,
         })
     }
 }
@@ -350,6 +417,15 @@ impl TryFrom<proto::RouteSpec> for RouteSpec {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_stage_that_has_lost_its_model_files_cannot_run() {
+        let mut stage = StageSpec::new("a", "m", "A");
+        stage.model_files.push(ModelFiles::default());
+        let mut message = proto::StageSpec::from(&stage);
+        message.model_files.clear();
+        assert_eq!(lost_setting(&message.try_into().unwrap()), Some("model_files"));
+    }
 
     #[test]
     fn a_stage_that_has_lost_its_secrets_cannot_run() {
@@ -361,7 +437,7 @@ mod tests {
             assert_eq!(StageSpec::try_from(message.clone()).unwrap(), stage);
             message.secrets.clear();
             let passed_on = StageSpec::try_from(message).unwrap();
-            assert!(has_lost_secrets(&passed_on) && !has_lost_secrets(&stage));
+            assert_eq!([&passed_on, &stage].map(lost_setting), [Some("secrets"), None]);
             assert_ne!((passed_on.class, passed_on.engine), (stage.class, stage.engine));
         }
     }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use mosec_types::resources::UnusableGpu;
 use mosec_types::rollout::{CanarySpec, HeaderMatch, Thresholds};
-use mosec_types::spec::{Batching, Delivery, EngineRules, EngineSpec, PythonSource, Spread};
+use mosec_types::spec::{Batching, Delivery, EngineRules, EngineSpec, ModelFiles, PythonSource, Spread};
 use mosec_types::topology::{Deployment, Node, NodeHealth, Phase, Placement};
 use mosec_types::{
     ApiKey, BundleId, Capacity, ClusterHistory, Gpu, HistoryId, Incarnation, KeyHash, KeyPolicy, KeySet,
@@ -57,24 +57,33 @@ prop_compose! {
 }
 
 prop_compose! {
+    fn model_files()(
+        (repo, revision, commit) in (".{0,5}", option::of(".{0,5}"), ".{0,5}"),
+        (include, exclude) in (vec(".{0,5}", 0..3), vec(".{0,5}", 0..3)),
+    ) -> ModelFiles {
+        ModelFiles { repo, revision, commit, include, exclude }
+    }
+}
+
+prop_compose! {
     fn stage()(
         (name, module, class, mime) in ("[a-z]{1,6}", "[a-z]{1,6}", "[A-Z]{1,6}", "[a-z/]{1,9}"),
         (replicas, max_batch_size, attempts) in any::<(u32, u32, u32)>(),
         (max_wait, timeout) in (millis(), millis()),
         (env, node_selector, secrets) in (vec(map(), 0..3), map(), vec(("[A-Z]{1,4}", "[a-z]{1,4}", any::<bool>()), 0..3)),
         delivery in prop_oneof![Just(Delivery::Retry), Just(Delivery::AtMostOnce)],
-        streaming in any::<bool>(),
+        (streaming, model_files) in (any::<bool>(), vec(model_files(), 0..3)),
         batching in prop_oneof![Just(Batching::Window), Just(Batching::Adaptive)],
         request_headers in vec("[a-z-]{1,8}", 0..3),
         (gpus, gpu_memory, cpus, memory) in any::<(u32, u64, u32, u64)>(),
-        (max_requests, max_memory, start_timeout) in (any::<Option<u32>>(), any::<Option<u64>>(), option::of(millis())),
+        (max_replicas, target_load, max_requests, max_memory, start_timeout) in (any::<Option<u32>>(), any::<Option<u32>>(), any::<Option<u32>>(), any::<Option<u64>>(), option::of(millis())),
         spread in vec(("[a-z]{0,4}", any::<Option<u32>>()).prop_map(|(by, max)| Spread { by, max }), 0..3),
         anti_affinity in vec(any::<u16>().prop_map(StageIndex), 0..3),
         (engine, max_concurrency, args) in (option::of(engine()), any::<Option<u32>>(), option::of(".{0,9}")),
     ) -> StageSpec {
         let secret = |(variable, name, as_file): (_, String, _)| (variable, mosec_types::spec::SecretUse { name: name.parse().unwrap(), as_file });
         let secrets = secrets.into_iter().map(secret).collect();
-        StageSpec { name, module, class, replicas, max_batch_size, max_wait, timeout, env, node_selector, delivery, attempts, mime, streaming, batching, request_headers, needs: ResourceRequirements { gpus, gpu_memory, cpus, memory }, spread, anti_affinity, max_requests, max_memory, engine, max_concurrency, args, start_timeout, secrets }
+        StageSpec { max_replicas, target_load, name, module, class, replicas, max_batch_size, max_wait, timeout, env, node_selector, delivery, attempts, mime, streaming, batching, request_headers, needs: ResourceRequirements { gpus, gpu_memory, cpus, memory }, spread, anti_affinity, max_requests, max_memory, engine, max_concurrency, args, start_timeout, secrets, model_files }
     }
 }
 
@@ -106,11 +115,11 @@ prop_compose! {
         max_request_bytes in any::<u64>(),
         openapi in option::of(".{0,20}"),
         rollout in rollout(),
-        drain_timeout in option::of(millis()),
+        (drain_timeout, idle_timeout, max_start_wait, priority) in (option::of(millis()), option::of(millis()), option::of(millis()), any::<u32>()),
         keys in prop_oneof![Just(KeyPolicy::None), Just(KeyPolicy::Required)],
     ) -> PipelineSpec {
-        let routes = routes.into_iter().map(|(path, stages, strip, methods)| RouteSpec { public: stages.len() % 2 == 0, path, stages, strip, methods }).collect();
-        PipelineSpec { name: PipelineName::new(name).unwrap(), source, stages, routes, timeout, capacity, max_request_bytes, openapi, rollout, drain_timeout, keys }
+        let routes = routes.into_iter().map(|(path, stages, strip, methods)| RouteSpec { public: stages.len() % 2 == 0, models: vec![path.clone(); stages.len() % 3], path, stages, strip, methods }).collect();
+        PipelineSpec { idle_timeout, max_start_wait, priority, name: PipelineName::new(name).unwrap(), source, stages, routes, timeout, capacity, max_request_bytes, openapi, rollout, drain_timeout, keys }
     }
 }
 
@@ -135,13 +144,14 @@ prop_compose! {
         phase in prop_oneof![Just(Phase::Starting), Just(Phase::Canary), Just(Phase::Rolling), Just(Phase::Retiring), Just(Phase::Serving), ".{0,20}".prop_map(|reason| Phase::Failed { reason })],
         replicas in vec(any::<u32>(), 0..4),
         weight in any::<u32>(),
+        activity in (0..5).prop_map(|number| super::topology::activity_from_proto(number).unwrap()),
         placements in vec((any::<u16>(), any::<u32>(), "[a-z]{1,5}", vec(any::<u32>(), 0..3)), 0..5),
     ) -> Deployment {
         let placement = |(stage, replica, node, gpus): (u16, u32, String, Vec<u32>)| Placement {
             stage: StageIndex(stage), replica: ReplicaId(replica), node: NodeId::new(node).unwrap(), gpus,
         };
         let placements = placements.into_iter().map(placement).collect();
-        Deployment { revision: Revision(revision), spec: Arc::new(spec), phase, replicas, weight, placements }
+        Deployment { revision: Revision(revision), spec: Arc::new(spec), phase, replicas, weight, placements, activity }
     }
 }
 

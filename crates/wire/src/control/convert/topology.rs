@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use mosec_types::topology::{Deployment, Node, NodeHealth, Phase, Placement};
+use mosec_types::topology::{Activity, Deployment, Node, NodeHealth, Phase, Placement};
 use mosec_types::{
     ClusterHistory, HistoryId, Incarnation, KeySet, PipelineSpec, ReplicaId, Revision, Topology,
 };
@@ -141,6 +141,7 @@ impl From<&Deployment> for proto::Deployment {
             placements: deployment.placements.iter().map(Into::into).collect(),
             replicas: deployment.replicas.clone(),
             weight: deployment.weight,
+            activity: activity_to_proto(deployment.activity),
         }
     }
 }
@@ -158,6 +159,7 @@ impl TryFrom<proto::Deployment> for Deployment {
             placements: convert_all("placements", message.placements)?,
             replicas: message.replicas,
             weight: message.weight,
+            activity: activity_from_proto(message.activity)?,
         })
     }
 }
@@ -184,4 +186,25 @@ impl TryFrom<proto::Placement> for Placement {
             gpus: message.gpus,
         })
     }
+}
+
+pub(super) fn activity_to_proto(activity: Activity) -> i32 {
+    i32::from(match activity {
+        Activity::Active => proto::Activity::Active,
+        Activity::Stopping => proto::Activity::Stopping,
+        Activity::Stopped => proto::Activity::Stopped,
+        Activity::Starting => proto::Activity::Starting,
+        Activity::Failed => proto::Activity::Failed,
+    })
+}
+
+pub(super) fn activity_from_proto(number: i32) -> Result<Activity, ConvertError> {
+    let known = proto::Activity::try_from(number).map_err(|_| ConvertError::unknown("activity", number))?;
+    Ok(match known {
+        proto::Activity::Active => Activity::Active,
+        proto::Activity::Stopping => Activity::Stopping,
+        proto::Activity::Stopped => Activity::Stopped,
+        proto::Activity::Starting => Activity::Starting,
+        proto::Activity::Failed => Activity::Failed,
+    })
 }

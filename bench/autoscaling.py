@@ -1,0 +1,72 @@
+"""Sends the same fivefold step of load to a cluster and to Ray Serve at the same time, and compares their autoscalers.
+
+Exits with 1 if a request fails, or if a server never has the needed replicas.
+"""
+
+import argparse
+import asyncio
+import math
+import os
+import signal
+import subprocess
+import sys
+from itertools import accumulate
+from pathlib import Path
+
+from autoscaling_load import NEEDED_REPLICAS, Record, Step, measure_all
+from autoscaling_plot import draw
+from autoscaling_servers import start_cluster, start_ray
+
+PICTURE = Path(__file__).resolve().parents[1] / "docs/img/autoscaling.png"
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--before", type=int, default=30, help="seconds of low load before the step")
+    parser.add_argument("--during", type=int, default=120, help="seconds of high load")
+    parser.add_argument("--after", type=int, default=150, help="seconds of low load after the step")
+    parser.add_argument("--seed", type=int, default=1, help="selects the times of the requests")
+    parser.add_argument("--picture", type=Path, default=PICTURE, help="file to write")
+    parser.add_argument("--in-namespace", action="store_true", help=argparse.SUPPRESS)
+    options = parser.parse_args()
+    if min(options.before, options.during, options.after) < 5:
+        parser.error("each phase must last at least 5 seconds")
+    if not options.in_namespace:
+        # Ray tries to reach other hosts, so the run gets a network with only loopback.
+        os.execvp("unshare", ["unshare", "--net", "--map-root-user", sys.executable, *sys.argv, "--in-namespace"])
+    subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    os.environ.setdefault("MOSEC_LOG_LEVEL", "warning")
+
+    step = Step(*accumulate([options.before, options.during, options.after]))
+    arrivals = step.arrivals(options.seed)
+    with start_cluster() as cluster, start_ray() as ray:
+        print(f"sending {len(arrivals)} requests to each server in {step.end} s", file=sys.stderr)
+        records = asyncio.run(measure_all([cluster, ray], arrivals, step.end))
+    print_table(step, records)
+    draw(step, arrivals, records, options.picture)
+    return int(any(record.failures or math.isinf(record.seconds_until_ready(step.rise)) for record in records))
+
+
+def print_table(step: Step, records: list[Record]) -> None:
+    columns = [summarize(step, record) for record in records]
+    print(f"| | {' | '.join(record.name for record in records)} |")
+    print("|---|" + "--:|" * len(records))
+    for row in columns[0]:
+        print(f"| {row} | {' | '.join(column[row] for column in columns)} |")
+
+
+def summarize(step: Step, record: Record) -> dict[str, str]:
+    counts = [count for _, count in record.replicas]
+    return {
+        f"Seconds until {NEEDED_REPLICAS} replicas are ready": f"{record.seconds_until_ready(step.rise):.1f}",
+        "Failed requests": f"{record.failures} of {len(record.requests):,}",
+        "p99 during the step, in seconds": f"{record.p99(step.rise, step.fall):.1f}",
+        "Replicas: maximum, and at the end": f"{max(counts)}, {counts[-1]}",
+        f"Replica-seconds until the load falls ({step.fall} s)": f"{record.replica_seconds(step.fall):,.0f}",
+        f"Replica-seconds of the whole run ({step.end} s)": f"{record.replica_seconds(step.end):,.0f}",
+    }
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,65 @@
+"""Starts the two servers of autoscaling.py, each with the default settings of its autoscaler."""
+
+import asyncio
+import contextlib
+import os
+import tempfile
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+from autoscaling_load import TIMEOUT_SECONDS, Server
+from autoscaling_model import Model
+from cluster import Cluster
+
+HERE = Path(__file__).resolve().parent
+MIN_REPLICAS = 1
+MAX_REPLICAS = 6
+# All ports are free, because the benchmark has its own network namespace.
+CLUSTER_PORT = 8100
+RAY_PORT = 8200
+
+
+@contextlib.contextmanager
+def start_cluster() -> Iterator[Server]:
+    with tempfile.TemporaryDirectory() as registry, Cluster(CLUSTER_PORT) as cluster:
+        cluster.start_agent(1)
+        cluster.start_gateway(1)
+        stage = {
+            "name": "model",
+            "worker": "autoscaling_model:Model",
+            "args": {"registry": registry},
+            "replicas": MIN_REPLICAS,
+            "max_replicas": MAX_REPLICAS,
+        }
+        # Ray Serve has no time limit by default, so the limit of the client applies to both.
+        cluster.deploy({"pipeline": "step", "source": HERE, "timeout": f"{TIMEOUT_SECONDS}s", "stages": [stage]})
+        yield Server("cluster", f"{cluster.urls[0]}/inference", Path(registry))
+
+
+class RayModel:
+    def __init__(self, registry: str) -> None:
+        self._model = Model(registry)
+
+    async def __call__(self, request: Any) -> dict[str, int]:
+        return await asyncio.to_thread(self._model.forward, await request.json())
+
+
+@contextlib.contextmanager
+def start_ray() -> Iterator[Server]:
+    # Ray reads these during its import. The second makes it use loopback, also on Linux.
+    os.environ.update(RAY_USAGE_STATS_ENABLED="0", RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER="0")
+    import ray
+    from ray import serve
+
+    with contextlib.ExitStack() as cleanup:
+        registry = cleanup.enter_context(tempfile.TemporaryDirectory())
+        logs = cleanup.enter_context(tempfile.TemporaryDirectory(ignore_cleanup_errors=True))
+        cleanup.callback(ray.shutdown)
+        # Each replica reserves one processor, although it only sleeps.
+        ray.init("local", num_cpus=MAX_REPLICAS, include_dashboard=False, log_to_driver=False, _temp_dir=logs)
+        serve.start(http_options={"host": "127.0.0.1", "port": RAY_PORT})
+        cleanup.callback(serve.shutdown)
+        limits = {"min_replicas": MIN_REPLICAS, "max_replicas": MAX_REPLICAS}
+        serve.run(serve.deployment(num_replicas="auto", autoscaling_config=limits)(RayModel).bind(registry))
+        yield Server(f"Ray Serve {ray.__version__}", f"http://127.0.0.1:{RAY_PORT}/", Path(registry))

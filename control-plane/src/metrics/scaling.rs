@@ -1,0 +1,81 @@
+//! Metrics of the pipelines that scale. They disappear with their pipeline, and with the leadership.
+
+use std::sync::Arc;
+
+use mosec_telemetry::{Kind, MetricsRegistry, ReadMetric};
+use mosec_types::topology::Phase;
+use parking_lot::Mutex;
+
+use crate::reconcile::scaling::Scaler;
+use crate::state::Model;
+
+const OF_PIPELINES: [ReadMetric<()>; 1] = [(
+    "mosec_control_plane_pipeline_activity",
+    "Always 1, for the current state of each pipeline with `idle_timeout`: active, stopping, stopped, starting or failed. \
+     Only the leader reports this metric.",
+    |()| 1.0,
+)];
+const OF_STAGES: [ReadMetric<Size>; 2] = [
+    (
+        "mosec_control_plane_stage_needed_replicas",
+        "Replicas that the load of a stage with `max_replicas` needs, without limits. Only the leader reports this metric.",
+        |size| size.needed.into(),
+    ),
+    (
+        "mosec_control_plane_stage_wanted_replicas",
+        "Replicas that a stage with `max_replicas` has been given. Only the leader reports this metric.",
+        |size| size.wanted.into(),
+    ),
+];
+
+#[derive(Clone, Copy)]
+struct Size {
+    needed: u32,
+    wanted: u32,
+}
+
+/// The values at one moment, with their labels.
+#[derive(Default)]
+pub(crate) struct ScalingStats {
+    pipelines: Vec<(Vec<String>, ())>,
+    stages: Vec<(Vec<String>, Size)>,
+}
+
+impl ScalingStats {
+    /// Registers metrics that show the content of the result.
+    pub(super) fn register(registry: &MetricsRegistry) -> prometheus::Result<Arc<Mutex<Self>>> {
+        let stats = Arc::<Mutex<Self>>::default();
+        let (first, second) = (stats.clone(), stats.clone());
+        registry.read(Kind::Gauge, &OF_PIPELINES, &["pipeline", "state"], move || {
+            first.lock().pipelines.clone()
+        })?;
+        registry.read(Kind::Gauge, &OF_STAGES, &["pipeline", "stage"], move || {
+            second.lock().stages.clone()
+        })?;
+        Ok(stats)
+    }
+
+    pub(super) fn collect(model: &Model, scaler: &Scaler) -> Self {
+        let mut stats = Self::default();
+        for rollout in model
+            .rollouts
+            .values()
+            .filter(|it| it.deployment.phase == Phase::Serving)
+        {
+            let deployment = &rollout.deployment;
+            let labels = |second: &str| vec![deployment.spec.name.to_string(), second.to_owned()];
+            if deployment.spec.idle_timeout.is_some() {
+                stats.pipelines.push((labels(deployment.activity.name()), ()));
+            }
+            for (index, stage) in deployment
+                .stages()
+                .filter(|(_, stage)| stage.max_replicas.is_some())
+            {
+                let wanted = deployment.replica_count(index);
+                let needed = scaler.need(rollout, index).unwrap_or(wanted);
+                stats.stages.push((labels(&stage.name), Size { needed, wanted }));
+            }
+        }
+        stats
+    }
+}

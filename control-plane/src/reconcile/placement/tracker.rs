@@ -1,0 +1,199 @@
+//! Plans only the revisions that a change can affect (ADR 50). Does not read the clock: the caller passes `now`.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Instant;
+
+use mosec_types::feature::Feature;
+use mosec_types::topology::{Deployment, Node, Placement};
+use mosec_types::{NodeId, Revision};
+
+use super::{in_place, placement_command, plan_with_usage};
+use crate::planner::Usage;
+use crate::planner::failures::StartFailures;
+use crate::reconcile::view::view_of;
+use crate::reports::lease::Leases;
+use crate::state::{Command, Format, Model, Rollout};
+
+/// The inputs of the leader's earlier plans, and the revisions that need another one.
+#[derive(Default)]
+pub struct PlacementTracker {
+    /// Version and format of the state that `nodes` and `rollouts` are copies of.
+    state: Option<(u64, Format)>,
+    nodes: BTreeMap<NodeId, Node>,
+    rollouts: BTreeMap<Revision, Rollout>,
+    failures: StartFailures,
+    /// Resources that `rollouts` use.
+    usage: Usage,
+    /// Revisions to plan now.
+    due: BTreeSet<Revision>,
+    /// Revisions with a replica that needs another place. Each change of the state may provide one.
+    waiting: BTreeSet<Revision>,
+}
+
+impl PlacementTracker {
+    /// Returns the next change of placements, if any. Placements change one at a time, because each plan depends on the
+    /// previous ones.
+    pub fn next_placement(&mut self, model: &Model, leases: &Leases, now: Instant) -> Option<Command> {
+        self.observe_state(model);
+        self.observe_failures(leases.start_failures(now));
+        let running = |revision: &Revision| {
+            let rollout = model.rollouts.get(revision);
+            rollout.filter(|rollout| rollout.deployment.phase.needs_replicas())
+        };
+        self.due.retain(|revision| running(revision).is_some());
+        let mut due: Vec<_> = self.due.iter().filter_map(running).collect();
+        if due.len() > 1 {
+            // Other pipelines must not take the resources that one revision passes to another.
+            let first = in_place::pipelines_in_transition(model);
+            due.sort_by_key(|rollout| !first.contains(&rollout.deployment.spec.name));
+        }
+        due.into_iter().find_map(|rollout| {
+            let view = view_of(model, leases, rollout, now);
+            self.plan(model, rollout, &view.ready_placements().cloned().collect())
+        })
+    }
+
+    /// Returns the resources that all revisions used at the last call of [`Self::next_placement`].
+    pub(crate) fn usage(&self) -> &Usage {
+        &self.usage
+    }
+
+    pub(crate) fn failures(&self) -> &StartFailures {
+        &self.failures
+    }
+
+    /// Returns whether the last plan of a revision has left a replica without a suitable place.
+    pub(crate) fn is_waiting(&self, revision: Revision) -> bool {
+        self.waiting.contains(&revision)
+    }
+
+    fn observe_state(&mut self, model: &Model) {
+        let state = (model.version, model.format);
+        if self.state == Some(state) {
+            return;
+        }
+        if self.nodes != model.nodes {
+            // A change of a node can affect each revision.
+            *self = Self {
+                nodes: model.nodes.clone(),
+                ..Self::default()
+            };
+        }
+        self.state = Some(state);
+        self.due.append(&mut self.waiting);
+        self.rollouts.retain(|revision, known| {
+            let is_current = model.rollouts.get(revision) == Some(known);
+            if !is_current {
+                self.usage
+                    .remove_all(&known.deployment.spec, &known.deployment.placements);
+            }
+            is_current
+        });
+        for (&revision, rollout) in &model.rollouts {
+            self.rollouts.entry(revision).or_insert_with(|| {
+                self.usage
+                    .add_all(&rollout.deployment.spec, &rollout.deployment.placements);
+                self.due.insert(revision);
+                rollout.clone()
+            });
+        }
+    }
+
+    fn observe_failures(&mut self, failures: StartFailures) {
+        let known = &self.failures;
+        if *known == failures {
+            return;
+        }
+        // The first heartbeat of each node reports its features. They matter to few revisions.
+        let affects_all = known.stuck != failures.stuck || known.nodes != failures.nodes;
+        let may_lose_replicas = known.outdated != failures.outdated;
+        for (revision, rollout) in &self.rollouts {
+            let may_change = may_lose_replicas || self.waiting.contains(revision);
+            if affects_all || (may_change && !Feature::needed_by(&rollout.deployment.spec).is_empty()) {
+                self.due.insert(*revision);
+            }
+        }
+        self.failures = failures;
+    }
+
+    /// Plans one revision. It stays due until its plan changes nothing, because a command may get lost.
+    fn plan(&mut self, model: &Model, rollout: &Rollout, ready: &BTreeSet<Placement>) -> Option<Command> {
+        let deployment = &rollout.deployment;
+        let avoid = self.failures.to_avoid(deployment);
+        self.usage.remove_all(&deployment.spec, &deployment.placements);
+        let plan = plan_with_usage(model, rollout, ready, &self.usage, &avoid);
+        self.usage.add_all(&deployment.spec, &deployment.placements);
+        let command = placement_command(model, deployment, &plan.placements);
+        if command.is_none() && !has_moving_replica(deployment) {
+            self.due.remove(&deployment.revision);
+            self.waiting.remove(&deployment.revision);
+            let needs_later_format = plan.placements != deployment.placements;
+            if needs_later_format || !plan.unplaced.is_empty() || !avoid.stuck.is_empty() {
+                self.waiting.insert(deployment.revision);
+            }
+        }
+        command
+    }
+}
+
+/// Returns whether a replica has two placements. The old one is removed as soon as a node reports the new one as ready.
+fn has_moving_replica(deployment: &Deployment) -> bool {
+    // Placements are sorted by stage and replica.
+    let is_same = |pair: &[Placement]| (pair[0].stage, pair[0].replica) == (pair[1].stage, pair[1].replica);
+    deployment.placements.windows(2).any(is_same)
+}
+
+#[cfg(test)]
+mod tests {
+    use mosec_types::topology::Phase;
+
+    use super::super::next_placement;
+    use super::*;
+    use crate::fixtures::{
+        RandomChanges, deploy, model, new_leases, pipeline, placement, rollout, stage, up_node,
+    };
+    use crate::state::apply;
+
+    #[test]
+    fn earlier_plans_never_change_a_decision() {
+        let mut commands = 0;
+        for seed in 0..60 {
+            let (mut cluster, mut tracker) = (RandomChanges::new(seed), PlacementTracker::default());
+            for step in 0..400 {
+                let RandomChanges {
+                    model, leases, now, ..
+                } = &cluster;
+                let command = tracker.next_placement(model, leases, *now);
+                assert_eq!(
+                    command,
+                    next_placement(model, leases, *now),
+                    "seed {seed}, step {step}"
+                );
+                // Some commands get lost.
+                match command.filter(|_| step % 7 != 0) {
+                    Some(command) => {
+                        commands += 1;
+                        cluster.apply(command);
+                    }
+                    None => cluster.change(),
+                }
+            }
+        }
+        assert!(commands > 1000, "{commands}");
+    }
+
+    #[test]
+    fn a_deployment_does_not_plan_the_revisions_that_are_placed() {
+        let spec = |number| pipeline(&format!("p{number}"), vec![stage("s", 1)]);
+        let placed = |number| rollout(number, &spec(number), Phase::Serving, vec![placement(0, 1, "a")]);
+        let mut model = model(50, [up_node("a")], (1..=50).map(placed).collect());
+        let (mut tracker, now) = (PlacementTracker::default(), Instant::now());
+        assert_eq!(
+            tracker.next_placement(&model, &new_leases(&model, now), now),
+            None
+        );
+        apply(&mut model, 51, deploy(&spec(51), 1000).into());
+        tracker.observe_state(&model);
+        assert_eq!(tracker.due, [Revision(51)].into());
+    }
+}

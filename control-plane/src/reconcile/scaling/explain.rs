@@ -1,0 +1,83 @@
+//! Tells users why a revision has its activity, and its stages their sizes.
+
+use std::time::Instant;
+
+use mosec_types::topology::Activity;
+use mosec_types::{StageIndex, StageSpec};
+
+use super::Scaler;
+use super::observed::Observed;
+use crate::state::{Model, Rollout};
+
+impl Scaler {
+    /// Explains the activity of a serving revision with `idle_timeout`.
+    pub(crate) fn explain_activity(&self, model: &Model, rollout: &Rollout, now: Instant) -> Option<String> {
+        let deployment = &rollout.deployment;
+        let (timeout, observed) = (
+            deployment.spec.idle_timeout?,
+            self.observed.get(&deployment.revision)?,
+        );
+        let reason = model
+            .last_scaling(rollout)
+            .map_or("no reason is recorded", |it| &it.reason);
+        let (open, held) = (observed.requests.open, observed.requests.held);
+        Some(
+            match (deployment.activity, self.round.waiting.get(&deployment.revision)) {
+                (Activity::Active, _) => {
+                    format!("idle for {}s of {timeout:?}", observed.idle_for(now).as_secs())
+                }
+                (Activity::Stopping, _) if open == 0 => {
+                    format!("{reason}; waits for the reports of all gateways")
+                }
+                (Activity::Stopping, _) => format!("{reason}; open requests: {open}"),
+                (Activity::Stopped, Some(wait)) => {
+                    format!("held requests: {held}; waits for {}", wait.reason)
+                }
+                (Activity::Stopped, None) if held > 0 => {
+                    format!("held requests: {held}; waits for the new revision")
+                }
+                (Activity::Stopped, None) => format!("{reason}; the next request starts it"),
+                (Activity::Starting, _) => format!("held requests: {held}"),
+                (Activity::Failed, _) => reason.to_owned(),
+            },
+        )
+    }
+
+    /// Explains the size of each stage of an active revision. The texts of stages without `max_replicas` are empty.
+    pub(crate) fn explain_sizes(&self, rollout: &Rollout) -> Vec<String> {
+        let deployment = &rollout.deployment;
+        let Some(observed) = self
+            .observed
+            .get(&deployment.revision)
+            .filter(|_| deployment.activity.is_active())
+        else {
+            return Vec::new();
+        };
+        let explain = |(index, stage)| explain_size(rollout, observed, index, stage).unwrap_or_default();
+        deployment.stages().map(explain).collect()
+    }
+
+    /// Returns the replicas that the newest load of a stage needs, without limits.
+    pub(crate) fn need(&self, rollout: &Rollout, stage: StageIndex) -> Option<u32> {
+        let observed = self.observed.get(&rollout.deployment.revision)?;
+        Some(observed.stages.get(usize::from(stage.0))?.need())
+    }
+}
+
+fn explain_size(
+    rollout: &Rollout,
+    observed: &Observed,
+    index: StageIndex,
+    stage: &StageSpec,
+) -> Option<String> {
+    let (size, max) = (observed.stages.get(usize::from(index.0))?, stage.max_replicas?);
+    let (need, current) = (size.need(), rollout.deployment.replica_count(index));
+    let limit = match &observed.obstacle {
+        _ if need < current && current <= rollout.minimum_of(index) => "; at its minimum".into(),
+        _ if need < current => format!("; keeps the highest need of the last {}s", size.stay().as_secs()),
+        _ if need > current && current >= max => "; at max_replicas".into(),
+        Some(obstacle) if need > current => format!("; {obstacle}"),
+        _ => String::new(),
+    };
+    Some(size.explain(stage) + &limit)
+}

@@ -1,0 +1,153 @@
+//! Decides which pipelines run, and with how many replicas. Does not read the clock: the caller passes `now`.
+//!
+//! [`Scaler`] keeps what the leader has [`observed`] of each revision. Revisions that need resources are in a [`queue`],
+//! and [`evict`] makes room for them. [`activity`] ends starts and stops, and [`resize`] follows the [`size`] that the
+//! load of each stage needs.
+
+mod activity;
+mod cluster;
+mod evict;
+mod explain;
+mod observed;
+mod queue;
+mod resize;
+mod size;
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use mosec_types::Revision;
+use mosec_types::topology::{Activity, Phase};
+
+pub(super) use self::cluster::Cluster;
+pub(crate) use self::evict::without_evictable;
+use self::observed::Observed;
+use self::queue::Round;
+use crate::reports::load::Loads;
+use crate::state::{Model, Rollout, ScalingDecision};
+
+/// Gateways and agents report at this interval.
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
+/// Time after which the same queue is planned again, because turns may have ended.
+const ROUND_INTERVAL: Duration = Duration::from_millis(200);
+/// Time in which all gateways find a new leader. Until then, it does not know their open requests, and stops nothing.
+const TAKEOVER_TIME: Duration = Duration::from_secs(5);
+
+/// The leader's memory for scaling.
+pub(crate) struct Scaler {
+    /// Whether any revision scales. Otherwise, there is nothing to decide.
+    is_used: bool,
+    observed: BTreeMap<Revision, Observed>,
+    next_sample: Instant,
+    first_stop: Instant,
+    round: Round,
+    /// Version of the state and time of `round`. `None` if it ended early, with a decision.
+    round_made: Option<(u64, Instant)>,
+}
+
+impl Scaler {
+    pub(super) fn new(now: Instant) -> Self {
+        Self {
+            is_used: false,
+            observed: BTreeMap::new(),
+            next_sample: now,
+            first_stop: now + TAKEOVER_TIME,
+            round: Round::default(),
+            round_made: None,
+        }
+    }
+
+    /// Returns whether the report of a gateway may end a stop.
+    pub(super) fn awaits_gateways(&self) -> bool {
+        self.observed.values().any(|it| it.activity == Activity::Stopping)
+    }
+
+    pub(super) fn observe(&mut self, model: &Model, loads: &mut Loads, now: Instant) {
+        let samples = (now >= self.next_sample).then(|| {
+            self.next_sample = now + SAMPLE_INTERVAL;
+            loads.forget_old(now);
+            loads.by_stage()
+        });
+        let scaling = || model.rollouts.values().filter(|it| it.deployment.spec.scales());
+        let serves = |rollout: &&Rollout| rollout.deployment.phase == Phase::Serving;
+        self.is_used = scaling().next().is_some();
+        let mut count = 0;
+        for Rollout { deployment, .. } in scaling().filter(serves) {
+            count += 1;
+            let new = || Observed::new(deployment, model.version, now);
+            let observed = self.observed.entry(deployment.revision).or_insert_with(new);
+            observed.observe(
+                deployment,
+                model.version,
+                loads.requests(&deployment.spec.name, now),
+                now,
+            );
+            if let Some(samples) = &samples {
+                observed.observe_load(deployment, samples, now);
+            }
+        }
+        if self.observed.len() > count {
+            self.observed
+                .retain(|revision, _| model.rollouts.get(revision).filter(serves).is_some());
+        }
+    }
+
+    /// Returns the next decision for the state of the last [`observe`](Self::observe). If it is not logged, a later call
+    /// returns it again.
+    pub(super) fn next_decision(&mut self, cluster: &Cluster<'_>) -> Option<ScalingDecision> {
+        if !self.is_used {
+            self.round = Round::default();
+            return None;
+        }
+        if let Some(decision) = self.serve_queue(cluster) {
+            return Some(decision);
+        }
+        let (round, may_stop) = (&self.round, cluster.now >= self.first_stop);
+        let change = self.observed.iter().find_map(|(revision, observed)| {
+            let rollout = cluster.model.rollouts.get(revision)?;
+            let must_stop = || round.needs_nodes_of(&rollout.deployment);
+            let stop = || activity::stop(cluster, rollout, observed, must_stop).filter(|_| may_stop);
+            activity::finish_start(cluster, rollout, observed).or_else(stop)
+        });
+        change.or_else(|| {
+            let mut revisions = self.observed.iter_mut();
+            revisions.find_map(|(revision, observed)| {
+                resize::next_size(cluster, cluster.model.rollouts.get(revision)?, observed, round)
+            })
+        })
+    }
+
+    fn serve_queue(&mut self, cluster: &Cluster<'_>) -> Option<ScalingDecision> {
+        let (queue, known) = (self.round.queue(cluster, &self.observed), &self.round.waiting);
+        let is_same = queue.len() == known.len()
+            && queue
+                .iter()
+                .all(|(it, _)| known.contains_key(&it.deployment.revision));
+        let is_recent = |(version, at)| version == cluster.model.version && cluster.now < at + ROUND_INTERVAL;
+        if is_same && self.round_made.is_some_and(is_recent) {
+            return None;
+        }
+        let (round, decision) = self.round.next(cluster, &self.observed, &queue);
+        self.round = round;
+        self.round_made = decision.is_none().then_some((cluster.model.version, cluster.now));
+        decision
+    }
+
+    /// Returns whether other pipelines will make room for a revision, or for the stopped one that it replaces.
+    pub(super) fn makes_room_for(&self, model: &Model, revision: Revision) -> bool {
+        let stopped = || {
+            let serving = &model
+                .serving(&model.rollouts.get(&revision)?.deployment.spec.name)?
+                .deployment;
+            self.awaited_room(serving.revision)
+                .filter(|_| serving.activity == Activity::Stopped)
+        };
+        !self.round.waiting.is_empty() && self.awaited_room(revision).or_else(stopped).is_some()
+    }
+
+    /// Returns what a revision waits for, if other pipelines will make room for it.
+    pub(super) fn awaited_room(&self, revision: Revision) -> Option<&str> {
+        let wait = self.round.waiting.get(&revision)?;
+        wait.is_temporary.then_some(&wait.reason)
+    }
+}

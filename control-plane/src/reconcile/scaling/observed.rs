@@ -1,0 +1,115 @@
+//! The leader's observations of one serving revision that scales.
+
+use std::collections::HashMap;
+use std::time::{Duration, Instant};
+
+use mosec_types::StageKey;
+use mosec_types::topology::{Activity, Deployment};
+
+use super::size::StageSize;
+use crate::reports::load::{Requests, StageLoad};
+
+/// Minimum time between two changes of the size, and between two searches for free resources.
+const RESIZE_INTERVAL: Duration = Duration::from_secs(5);
+
+pub(super) struct Observed {
+    pub(super) activity: Activity,
+    /// Time and version of the state at which this leader first saw the activity.
+    pub(super) since: Instant,
+    pub(super) version: u64,
+    pub(super) requests: Requests,
+    pub(super) last_used: Instant,
+    /// Duration of the latest start of the slowest stage. Zero if this leader does not know it.
+    pub(super) start_time: Duration,
+    pub(super) stages: Vec<StageSize>,
+    replicas: Vec<u32>,
+    pub(super) next_resize: Instant,
+    /// Why the last attempt to grow has failed.
+    pub(super) obstacle: Option<String>,
+}
+
+impl Observed {
+    pub(super) fn new(deployment: &Deployment, version: u64, now: Instant) -> Self {
+        let counts = deployment.replica_counts().into_iter();
+        Self {
+            activity: deployment.activity,
+            since: now,
+            version,
+            requests: Requests::default(),
+            last_used: now,
+            start_time: Duration::ZERO,
+            stages: counts.map(|count| StageSize::new(count, now)).collect(),
+            replicas: deployment.replicas.clone(),
+            next_resize: now,
+            obstacle: None,
+        }
+    }
+
+    pub(super) fn observe(
+        &mut self,
+        deployment: &Deployment,
+        version: u64,
+        requests: Requests,
+        now: Instant,
+    ) {
+        if self.activity != deployment.activity {
+            *self = Self {
+                start_time: self.start_time,
+                ..Self::new(deployment, version, now)
+            };
+        }
+        if self.replicas != deployment.replicas {
+            self.replicas.clone_from(&deployment.replicas);
+            self.delay_resize(now);
+        }
+        self.requests = requests;
+        self.record_use(if self.has_requests() {
+            Some(now)
+        } else {
+            requests.last_used
+        });
+    }
+
+    pub(super) fn observe_load(
+        &mut self,
+        deployment: &Deployment,
+        loads: &HashMap<StageKey, StageLoad>,
+        now: Instant,
+    ) {
+        let (revision, mut start_time) = (deployment.revision, Duration::ZERO);
+        for (stage, spec) in deployment.stages() {
+            let load = loads
+                .get(&StageKey { revision, stage })
+                .copied()
+                .unwrap_or_default();
+            self.stages[usize::from(stage.0)].observe(spec, load, deployment.replica_count(stage), now);
+            // Workers may get requests from a gateway that cannot reach the leader.
+            self.record_use(load.last_used);
+            start_time = start_time.max(load.start_time);
+        }
+        if !start_time.is_zero() {
+            self.start_time = start_time;
+        }
+    }
+
+    fn record_use(&mut self, at: Option<Instant>) {
+        self.last_used = at.map_or(self.last_used, |at| at.max(self.last_used));
+    }
+
+    pub(super) fn has_requests(&self) -> bool {
+        self.requests.open + self.requests.held > 0
+    }
+
+    pub(super) fn idle_for(&self, now: Instant) -> Duration {
+        now.saturating_duration_since(self.last_used)
+    }
+
+    /// Returns the time in the current activity.
+    pub(super) fn age(&self, now: Instant) -> Duration {
+        now.saturating_duration_since(self.since)
+    }
+
+    pub(super) fn delay_resize(&mut self, now: Instant) {
+        self.next_resize = now + RESIZE_INTERVAL;
+    }
+}

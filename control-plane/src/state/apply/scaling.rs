@@ -1,0 +1,37 @@
+//! The command with which the leader starts, stops and resizes a serving revision.
+
+use std::sync::Arc;
+
+use mosec_types::topology::Phase;
+
+use super::Effect;
+use crate::state::limits::MAX_SCALING_DECISIONS;
+use crate::state::model::Model;
+use crate::state::model::scaling::ScalingDecision;
+
+pub(super) fn autoscale(model: &mut Model, decision: ScalingDecision, based_on: u64) -> Effect {
+    let found = model.rollouts.get_mut(&decision.revision);
+    let Some(serving) = found.filter(|it| model.version == based_on && it.deployment.phase == Phase::Serving)
+    else {
+        return Effect::ConditionFailed;
+    };
+    serving.deployment.activity = decision.activity;
+    serving.deployment.replicas.clone_from(&decision.replicas);
+    serving.keep_extra_replicas();
+    if !decision.activity.has_replicas() {
+        serving.deployment.placements.clear();
+    }
+    let serving = serving.clone();
+    let pipeline = &serving.deployment.spec.name;
+    // A canary keeps its size for now, and grows to that of the serving revision after its promotion.
+    let mut rollouts = model.rollouts.values_mut();
+    if let Some(canary) =
+        rollouts.find(|it| it.deployment.phase == Phase::Canary && it.deployment.spec.name == *pipeline)
+    {
+        canary.auto = serving.auto_for(&canary.deployment.spec);
+    }
+    let log = Arc::make_mut(model.scaling_logs.entry(pipeline.clone()).or_default());
+    log.push(decision);
+    log.drain(..log.len().saturating_sub(MAX_SCALING_DECISIONS));
+    Effect::Changed
+}

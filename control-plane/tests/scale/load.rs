@@ -1,0 +1,73 @@
+//! The load that the simulated agents and the gateway report.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use mosec_types::load::{LoadReport, PoolLoad, QueueLoad};
+use mosec_types::{Revision, StageIndex, StageKey, Topology, WorkerStatus};
+use mosec_wire::control::{ControlClient, GatewayReport};
+use tokio::sync::watch;
+
+/// Seconds for each request. Five replicas are enough for 35 requests per second.
+const COST: f64 = 0.1;
+
+fn queue(revision: Revision, stage: u16, arrivals: f64) -> QueueLoad {
+    QueueLoad {
+        stage: StageKey {
+            revision,
+            stage: StageIndex(stage),
+        },
+        arrivals,
+        open: arrivals * COST,
+        queued: 0,
+    }
+}
+
+/// Returns a pool for each worker, and a queue for each that sends its results to the second stage.
+pub(crate) fn of_agent(workers: &[WorkerStatus]) -> LoadReport {
+    let pool = |worker: &WorkerStatus| PoolLoad {
+        stage: worker.stage,
+        ready: 1,
+        cost: Some(COST),
+        start_time: Duration::from_secs(5),
+        idle_for: Some(Duration::ZERO),
+    };
+    let senders = workers
+        .iter()
+        .filter(|worker| worker.stage.stage == StageIndex(0));
+    LoadReport {
+        queues: senders
+            .map(|worker| queue(worker.stage.revision, 1, 4.0))
+            .collect(),
+        pools: workers.iter().map(pool).collect(),
+        ..LoadReport::default()
+    }
+}
+
+/// Reports requests for all pipelines, and more for the first `busy` ones. Ends if the sender of `busy` is dropped.
+pub(crate) async fn report_as_gateway(
+    client: ControlClient,
+    topology: watch::Receiver<Arc<Topology>>,
+    busy: watch::Receiver<usize>,
+) {
+    while busy.has_changed().is_ok() {
+        let (current, busy) = (topology.borrow().clone(), *busy.borrow());
+        let deployments = current.deployments.iter().enumerate();
+        let queues =
+            deployments.map(|(number, it)| queue(it.revision, 0, if number < busy { 60.0 } else { 20.0 }));
+        let load = LoadReport {
+            queues: queues.collect(),
+            topology_version: current.version,
+            ..LoadReport::default()
+        };
+        let report = GatewayReport {
+            run: "gateway",
+            counts: &[],
+            unreachable: &[],
+            ends: false,
+            load: &load,
+        };
+        client.report_traffic(&report).await.unwrap();
+        tokio::time::sleep(Duration::from_secs(1)).await;
+    }
+}

@@ -1,0 +1,39 @@
+//! Follows the stops and starts of a stage, and reports its load.
+
+use mosec_types::load::QueueLoad;
+use mosec_types::topology::Deployment;
+use tokio::time::Instant;
+
+use super::Dispatcher;
+
+/// Averages never reach zero. Smaller ones are not reported.
+const MIN_LOAD: f64 = 0.01;
+
+impl Dispatcher {
+    /// Sets whether the stage should have ready replicas. If a rollout in place has taken them, new requests fail at once,
+    /// without the grace period.
+    pub fn follow(&self, deployment: &Deployment) {
+        let awaits_start = deployment.activity.awaits_start();
+        let mut state = self.state.lock();
+        if std::mem::replace(&mut state.awaits_start, awaits_start) {
+            state.last_ready = Some(Instant::now());
+        }
+        state.is_stopped = !awaits_start && deployment.replica_count(self.config.key.stage) == 0;
+        if state.is_stopped {
+            state.last_ready = None;
+        }
+    }
+
+    /// Updates the averages of the load. Returns them if the stage has `max_replicas` and recent requests.
+    pub(crate) fn sample_load(&self, now: Instant) -> Option<QueueLoad> {
+        let mut state = self.config.is_autoscaled.then(|| self.state.lock())?;
+        let (queued, in_flight) = (state.queue.len(), state.targets.total().in_flight);
+        state.load.sample(queued + in_flight, now);
+        (state.load.arrivals + state.load.open >= MIN_LOAD).then(|| QueueLoad {
+            stage: self.config.key,
+            arrivals: state.load.arrivals,
+            open: state.load.open,
+            queued: queued.try_into().unwrap_or(u32::MAX),
+        })
+    }
+}

@@ -1,0 +1,54 @@
+//! The load of pipelines that scale. Each report is complete in itself, so a lost one or a new leader does no harm.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use crate::id::{PipelineName, StageKey};
+
+/// The measurements of one gateway or agent.
+#[derive(Debug, Clone, PartialEq, Default)]
+pub struct LoadReport {
+    pub queues: Vec<QueueLoad>,
+    /// Only from agents.
+    pub pools: Vec<PoolLoad>,
+    /// Only from gateways: the pipelines with `idle_timeout` that have had a request.
+    pub pipelines: BTreeMap<PipelineName, PipelineUse>,
+    /// Only from gateways: the version of the topology that was applied before `pipelines` were counted.
+    pub topology_version: u64,
+}
+
+/// The requests that one process sends to a stage with `max_replicas`.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub struct QueueLoad {
+    pub stage: StageKey,
+    /// Recent requests per second, including rejected ones.
+    pub arrivals: f64,
+    /// Recent mean of the queued requests and the batches in flight.
+    pub open: f64,
+    pub queued: u32,
+}
+
+/// The workers of a stage on one node.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub struct PoolLoad {
+    pub stage: StageKey,
+    pub ready: u32,
+    /// Seconds of a worker for each request, if it is fully used. `None` before the first batch.
+    pub cost: Option<f64>,
+    /// Time from the start of the latest process until it was ready.
+    pub start_time: Duration,
+    /// Time since the last request. `None` if there was none.
+    pub idle_for: Option<Duration>,
+}
+
+/// The requests of a pipeline at one gateway.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct PipelineUse {
+    /// Requests that need the replicas until their responses end.
+    pub open: u32,
+    /// Requests that wait for a start.
+    pub held: u32,
+    pub longest_wait: Duration,
+    /// Time since the end of the last request. Zero if one is open or held.
+    pub idle_for: Duration,
+}

@@ -1,0 +1,156 @@
+//! Counts the open requests of one pipeline, and holds new ones while it is not active.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use mosec_telemetry::GaugeGuard;
+use mosec_types::load::PipelineUse;
+use mosec_types::topology::Activity;
+use parking_lot::Mutex;
+use prometheus::{Histogram, IntGauge};
+use tokio::sync::{Notify, oneshot};
+use tokio::time::Instant;
+
+pub(crate) struct Gate {
+    pub(super) state: Mutex<State>,
+    /// Notified if the leader may be waiting for a change here.
+    pub(super) report_due: Arc<Notify>,
+    pub(super) held_gauge: IntGauge,
+    pub(crate) waits: Histogram,
+    pub(super) _metrics_owner: Arc<()>,
+}
+
+#[derive(Default)]
+pub(super) struct State {
+    activity: Activity,
+    open: u32,
+    /// By the order of their arrival.
+    held: BTreeMap<u64, Held>,
+    next_number: u64,
+    last_used: Option<Instant>,
+}
+
+struct Held {
+    since: Instant,
+    deadline: Instant,
+    sender: oneshot::Sender<OpenRequest>,
+    _gauge: GaugeGuard,
+}
+
+/// Keeps the replicas of a pipeline running until it is dropped.
+pub(crate) struct OpenRequest(Arc<Gate>);
+
+/// The place of a request that waits for a start. Dropping it gives up the place.
+pub(crate) struct Ticket {
+    gate: Arc<Gate>,
+    number: u64,
+    /// Closes if the start has failed.
+    pub(crate) started: oneshot::Receiver<OpenRequest>,
+}
+
+impl Gate {
+    /// Lets a request pass if `may_pass` accepts the activity.
+    pub(crate) fn pass_if(self: &Arc<Self>, may_pass: impl FnOnce(Activity) -> bool) -> Option<OpenRequest> {
+        let mut state = self.state.lock();
+        may_pass(state.activity).then(|| self.open(&mut state))
+    }
+
+    fn open(self: &Arc<Self>, state: &mut State) -> OpenRequest {
+        state.open += 1;
+        OpenRequest(self.clone())
+    }
+
+    /// Holds a request until the pipeline is active. Returns `None` if `capacity` requests already wait.
+    pub(crate) fn hold(self: &Arc<Self>, capacity: u32, deadline: Instant) -> Option<Ticket> {
+        let (sender, started) = oneshot::channel();
+        let number = self.update(|state| {
+            if state.held.len() >= capacity as usize {
+                return None;
+            }
+            if state.held.is_empty() && state.activity != Activity::Failed {
+                self.report_due.notify_one();
+            }
+            let (since, _gauge) = (Instant::now(), GaugeGuard::new(&self.held_gauge));
+            state.next_number += 1;
+            state.held.insert(
+                state.next_number,
+                Held {
+                    since,
+                    deadline,
+                    sender,
+                    _gauge,
+                },
+            );
+            Some(state.next_number)
+        })?;
+        Some(Ticket {
+            gate: self.clone(),
+            number,
+            started,
+        })
+    }
+
+    /// Returns whether the activity has changed.
+    pub(super) fn set_activity(self: &Arc<Self>, activity: Activity) -> bool {
+        self.update(|state| std::mem::replace(&mut state.activity, activity) != activity)
+    }
+
+    /// Changes the state, and ends the wait of all requests if the activity calls for it.
+    fn update<T>(self: &Arc<Self>, change: impl FnOnce(&mut State) -> T) -> T {
+        let mut state = self.state.lock();
+        let (result, mut released) = (change(&mut state), Vec::new());
+        match state.activity {
+            Activity::Active => {
+                let held = std::mem::take(&mut state.held).into_values();
+                released.extend(held.map(|held| (held.sender, self.open(&mut state))));
+            }
+            Activity::Failed => state.held.clear(),
+            Activity::Stopping | Activity::Stopped | Activity::Starting => {}
+        }
+        // If a client has just disconnected, its request is dropped here, which needs the lock.
+        drop(state);
+        for (sender, request) in released {
+            let _ = sender.send(request);
+        }
+        result
+    }
+
+    pub(super) fn last_deadline(&self) -> Option<Instant> {
+        self.state.lock().held.values().map(|held| held.deadline).max()
+    }
+
+    /// Returns `None` if the pipeline has had no request here.
+    pub(super) fn usage(&self, now: Instant) -> Option<PipelineUse> {
+        let state = self.state.lock();
+        let (oldest, elapsed) = (state.held.values().next(), |at| now.saturating_duration_since(at));
+        let is_used = state.open > 0 || oldest.is_some();
+        Some(PipelineUse {
+            open: state.open,
+            held: state.held.len().try_into().unwrap_or(u32::MAX),
+            longest_wait: oldest.map_or(Duration::ZERO, |held| elapsed(held.since)),
+            idle_for: if is_used {
+                Duration::ZERO
+            } else {
+                elapsed(state.last_used?)
+            },
+        })
+    }
+}
+
+impl Drop for OpenRequest {
+    fn drop(&mut self) {
+        let mut state = self.0.state.lock();
+        state.open -= 1;
+        state.last_used = Some(Instant::now());
+        if state.open == 0 && state.activity == Activity::Stopping {
+            self.0.report_due.notify_one();
+        }
+    }
+}
+
+impl Drop for Ticket {
+    fn drop(&mut self) {
+        self.gate.state.lock().held.remove(&self.number);
+    }
+}

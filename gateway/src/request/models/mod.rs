@@ -1,0 +1,166 @@
+//! Selects the route of a request by its model (ADR 48). Requests to a route without `models` never get here.
+//!
+//! [`select`] reads the body and finds the [`name`] in it, or responds with the [`list`] of models or a [`refusal`]. The
+//! request then takes the usual steps, and a [`meter`] counts the [`usage`] in its response.
+
+mod form;
+mod list;
+mod meter;
+mod name;
+mod refusal;
+mod usage;
+
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use hyper::body::Incoming;
+use hyper::header::{ACCEPT_ENCODING, AUTHORIZATION, CONTENT_TYPE};
+use hyper::{Method, Request as HttpRequest};
+use mosec_types::ErrorCode;
+
+pub(super) use self::meter::TokenMeter;
+use self::refusal::Refusal;
+use super::receive::read_early;
+use crate::http::cors;
+use crate::http::request_body::{ReadBody, discard_request};
+use crate::http::response::{self, HttpResponse};
+use crate::keys::{KnownKey, Rejection};
+use crate::pages;
+use crate::routing::models::Candidates;
+use crate::routing::route::Route;
+use crate::shared::Shared;
+
+/// Larger bodies are parsed on another thread, so that they do not delay other connections.
+const MAX_INLINE_BYTES: usize = 128 * 1024;
+
+/// The route of a request, and the meter for its response.
+type Selection = (Arc<Route>, Option<Box<TokenMeter>>);
+
+/// Selects the route of a request whose path has no route of its own. Adds a [`ReadBody`] to its extensions.
+///
+/// # Errors
+///
+/// Returns the response if the request is for no pipeline: an error, the list of models, or another page.
+pub(super) async fn select(
+    shared: &Shared,
+    client: IpAddr,
+    http: &mut HttpRequest<Incoming>,
+) -> Result<Selection, HttpResponse> {
+    let candidates = shared.router.routes.load().candidates(http.uri().path());
+    let result = match (list::respond(shared, http), candidates) {
+        (Some(result), _) => result,
+        (None, Some(candidates)) => match select_among(shared, candidates, client, http).await {
+            Ok(selection) => return Ok(selection),
+            Err(refusal) => Err(refusal),
+        },
+        (None, None) => return Err(pages::serve(shared, http).await),
+    };
+    // With `--cors-origins`, a preflight would not have come this far.
+    if let Some(origin) = cors::requested_method(http).and(cors::other_origin(http)) {
+        shared.failure_log.write_denied_origin(origin);
+    }
+    let id = shared.new_request_id();
+    let mut response = result.unwrap_or_else(|refusal| {
+        tracing::debug!(
+            request_id = id.to_hex(),
+            ?refusal,
+            "request rejected before it had a model"
+        );
+        refusal.into_response(&shared.config)
+    });
+    response::add_request_id(&mut response, id);
+    Err(match *http.method() {
+        Method::HEAD => response::without_body(response),
+        _ => response,
+    })
+}
+
+async fn select_among(
+    shared: &Shared,
+    candidates: Candidates,
+    client: IpAddr,
+    http: &mut HttpRequest<Incoming>,
+) -> Result<Selection, Refusal> {
+    let key = shared.keys.identify(http.headers());
+    let admitted = match key {
+        Err(rejection) if candidates.all_require_a_key() => Err(Refusal::Key(rejection)),
+        _ => shared
+            .admission
+            .reserve()
+            .ok_or(Refusal::Gateway(ErrorCode::Draining)),
+    };
+    if admitted.is_err() {
+        discard_request(http).await;
+    }
+    http.extensions_mut().insert(admitted?);
+    let max_bytes = candidates.max_request_bytes();
+    let body = read_early(
+        shared,
+        client,
+        http,
+        usize::try_from(max_bytes).unwrap_or(usize::MAX),
+    )
+    .await;
+    let body = body.map_err(|code| match code {
+        ErrorCode::BodyTooLarge => Refusal::TooLarge(max_bytes),
+        code => Refusal::Gateway(code),
+    })?;
+    let name = find_name(http, body.clone()).await;
+    // The topology may have changed during the upload, so the route is looked up again.
+    let route = shared
+        .router
+        .select_model(http.uri().path(), name.as_deref().ok(), http.headers());
+    let known_key = key.as_deref().ok();
+    let Some(route) = route.filter(|route| !rejects_scope(route, known_key)) else {
+        return Err(list::not_found(shared, name?, known_key));
+    };
+    match key {
+        Err(rejection) if route.requires_key => {
+            route.metrics.count_rejection_named(rejection.name());
+            return Err(Refusal::Key(rejection));
+        }
+        // A client sends its key to all models. The code of an open one could use it for the others.
+        Ok(_) | Err(Rejection::Expired) if !route.requires_key => {
+            http.headers_mut().remove(AUTHORIZATION);
+        }
+        _ => {}
+    }
+    if body.len() as u64 > route.pipeline.max_request_bytes {
+        route.metrics.count_rejection(ErrorCode::BodyTooLarge);
+        return Err(Refusal::TooLarge(route.pipeline.max_request_bytes));
+    }
+    http.extensions_mut().insert(ReadBody(body));
+    // The meter cannot read a compressed response.
+    http.headers_mut().remove(ACCEPT_ENCODING);
+    // Other methods return stored responses, whose tokens were counted before.
+    let model = route.model.as_ref().filter(|_| http.method() == Method::POST);
+    let meter = model.map(|model| Box::new(TokenMeter::new(shared.metrics.tokens.of(known_key, model))));
+    Ok((route, meter))
+}
+
+/// Returns whether the route needs a key, and this one is limited to other pipelines. If so, counts the rejection.
+fn rejects_scope(route: &Route, key: Option<&KnownKey>) -> bool {
+    let checked = key
+        .filter(|_| route.requires_key)
+        .map(|key| key.check_scope(&route.pipeline.name));
+    let Some(Err(rejection)) = checked else {
+        return false;
+    };
+    route.metrics.count_rejection_named(rejection.name());
+    true
+}
+
+async fn find_name(http: &HttpRequest<Incoming>, body: Bytes) -> Result<String, Refusal> {
+    let (uri, mime) = (http.uri().clone(), http.headers().get(CONTENT_TYPE).cloned());
+    let is_small = body.len() <= MAX_INLINE_BYTES;
+    let find = move || {
+        let mime = mime.as_ref().and_then(|value| value.to_str().ok());
+        name::find(mime.unwrap_or_default(), &body, uri.query().unwrap_or_default()).map_err(Refusal::Name)
+    };
+    if is_small {
+        return find();
+    }
+    let found = tokio::task::spawn_blocking(find).await;
+    found.unwrap_or(Err(Refusal::Gateway(ErrorCode::Internal)))
+}

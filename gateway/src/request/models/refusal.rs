@@ -1,0 +1,74 @@
+//! The errors of requests that have no route yet, in OpenAI's format. Pure.
+
+use bytes::Bytes;
+use hyper::StatusCode;
+use mosec_types::ErrorCode;
+use mosec_types::spec::MODELS_PATH;
+use mosec_types::text::list_some;
+
+use super::name::NameError;
+use crate::config::Config;
+use crate::http::errors::{self, ErrorFormat};
+use crate::http::response::{self, HttpResponse};
+use crate::keys::Rejection;
+use crate::request::key_rejection;
+
+#[derive(Debug)]
+pub(super) enum Refusal {
+    Name(NameError),
+    /// `paths`: the other paths at which the client may use this model.
+    NotFound {
+        name: String,
+        paths: Vec<String>,
+    },
+    Key(Rejection),
+    /// The body has more than this number of bytes.
+    TooLarge(u64),
+    Gateway(ErrorCode),
+}
+
+impl Refusal {
+    pub(super) fn into_response(self, config: &Config) -> HttpResponse {
+        let format = ErrorFormat::OpenAi;
+        let with_code = |code: ErrorCode, text: Option<String>| {
+            format.apply(errors::text_response(code, text.map(Bytes::from)), code.name())
+        };
+        match self {
+            Self::Name(error) => format.apply(
+                response::text(StatusCode::BAD_REQUEST, error.to_string()),
+                "model_required",
+            ),
+            Self::NotFound { name, paths } => {
+                let text = match paths.as_slice() {
+                    [] => format!(
+                        "the model {name:?} does not exist, or the API key may not use it: GET {MODELS_PATH} lists the models"
+                    ),
+                    paths => format!(
+                        "the model {name:?} does not serve this path: use {}",
+                        list_some(paths)
+                    ),
+                };
+                format.apply(response::text(StatusCode::NOT_FOUND, text), "model_not_found")
+            }
+            Self::Key(rejection) => key_rejection::to_response(rejection, format),
+            Self::TooLarge(limit) => {
+                let code = ErrorCode::BodyTooLarge;
+                with_code(
+                    code,
+                    Some(format!(
+                        "{}: the limit is {limit} bytes (`max_request_size`)",
+                        code.text()
+                    )),
+                )
+            }
+            Self::Gateway(code @ ErrorCode::UploadLimit) => with_code(
+                code,
+                Some(errors::with_client_limit(
+                    code.text(),
+                    config.http.max_client_uploads,
+                )),
+            ),
+            Self::Gateway(code) => with_code(code, None),
+        }
+    }
+}

@@ -1,0 +1,87 @@
+//! Divides the requests of a path between the revisions of its pipeline.
+
+use std::sync::Arc;
+
+use hyper::HeaderMap;
+use hyper::header::{HeaderName, HeaderValue};
+
+use super::route::Route;
+
+/// Route of one revision, with the share of requests that it receives.
+#[derive(Clone)]
+pub(super) struct WeightedRoute {
+    pub(super) route: Arc<Route>,
+    /// Percentage of the requests.
+    pub(super) weight: u32,
+    /// Requests with this header always use this route.
+    pub(super) header: Option<(HeaderName, HeaderValue)>,
+}
+
+/// All routes of one path, or of one model at a path. There are several while one revision replaces another.
+#[derive(Clone, Default)]
+pub(crate) struct PathRoutes(Vec<WeightedRoute>);
+
+impl PathRoutes {
+    /// Adds a route, unless the existing ones belong to another pipeline.
+    pub(super) fn add(&mut self, new: WeightedRoute) {
+        if self
+            .routes()
+            .all(|route| route.pipeline.name == new.route.pipeline.name)
+        {
+            self.0.push(new);
+            self.0
+                .sort_by_key(|candidate| candidate.route.first_stage.revision);
+        }
+    }
+
+    /// Adds copies of routes without models, so that their revisions keep their share of the requests for `model`.
+    pub(super) fn add_for_model(&mut self, unnamed: &Self, model: &Arc<str>) {
+        for mut copy in unnamed.0.iter().cloned() {
+            Arc::make_mut(&mut copy.route).model = Some(model.clone());
+            self.add(copy);
+        }
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// Returns the routes, starting with the oldest revision.
+    pub(super) fn routes(&self) -> impl Iterator<Item = &Arc<Route>> {
+        self.0.iter().map(|candidate| &candidate.route)
+    }
+
+    /// Selects the route of a request by its headers or by the weights.
+    ///
+    /// `request_number` must increase by one with each request. The shares are then exact for every 100 requests.
+    pub(crate) fn select(&self, headers: &HeaderMap, request_number: u64) -> Option<&Arc<Route>> {
+        let matches_header = |candidate: &&WeightedRoute| {
+            let header = candidate.header.as_ref();
+            header.is_some_and(|(name, value)| headers.get_all(name).iter().any(|found| found == value))
+        };
+        let candidates = &self.0;
+        if let [only] = candidates.as_slice() {
+            return Some(&only.route);
+        }
+        if let Some(candidate) = candidates.iter().find(matches_header) {
+            return Some(&candidate.route);
+        }
+        // 61 and 100 have no common divisor, so 100 requests get 100 different points. Successive points are far
+        // apart, so each revision receives its requests evenly over time.
+        const STRIDE: u64 = 61;
+        let point = (request_number % 100) * STRIDE % 100;
+        let mut total_weight = 0;
+        let selected = candidates.iter().find(|candidate| {
+            total_weight += u64::from(candidate.weight);
+            point < total_weight
+        });
+        // During a change, the weights may add up to less than 100. The oldest revision gets the remaining requests.
+        selected.or(candidates.first()).map(|candidate| &candidate.route)
+    }
+
+    /// Returns the route with the largest weight. If two have the same weight, returns the older one.
+    pub(crate) fn main_route(&self) -> Option<&Arc<Route>> {
+        let by_weight = self.0.iter().rev().max_by_key(|candidate| candidate.weight);
+        by_weight.map(|candidate| &candidate.route)
+    }
+}

@@ -1,0 +1,63 @@
+//! Warns if a route with models and one without take requests from each other.
+
+use mosec_types::spec::contains_path;
+use mosec_types::{PipelineSpec, RouteSpec};
+
+use crate::terminal::sanitize;
+
+/// Returns at most one warning for each of the `running` pipelines.
+pub(super) fn warnings<'a>(new: &PipelineSpec, running: impl Iterator<Item = &'a PipelineSpec>) -> String {
+    let others = running.filter(|other| other.name != new.name);
+    let lines = others.filter_map(|other| find(new, other).or_else(|| find(other, new)));
+    lines
+        .map(|line| format!("warning: {}\n", sanitize(&line)))
+        .collect()
+}
+
+/// Describes a route of `inner` that gets requests for an engine of `outer`.
+fn find(inner: &PipelineSpec, outer: &PipelineSpec) -> Option<String> {
+    let is_engine = |route: &&RouteSpec| {
+        route
+            .last()
+            .and_then(|stage| outer.stage(stage))
+            .is_some_and(|stage| stage.engine.is_some())
+    };
+    outer.routes.iter().filter(is_engine).find_map(|engine| {
+        let is_nested = |route: &&RouteSpec| {
+            route.models.is_empty() != engine.models.is_empty() && route.path != engine.path && contains_path(&engine.path, &route.path)
+        };
+        let path = &inner.routes.iter().find(is_nested)?.path;
+        Some(format!("no request for {path} reaches pipeline {}, because pipeline {} has this path: set `models` in both routes", outer.name, inner.name))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use mosec_types::StageSpec;
+    use mosec_types::spec::EngineSpec;
+
+    use super::*;
+
+    fn engine(name: &str, path: &str, has_model: bool) -> PipelineSpec {
+        let stage = StageSpec::with_engine("s", EngineSpec::new("serve {socket}"));
+        let mut spec = PipelineSpec::new(name.parse().unwrap(), Default::default(), vec![stage]);
+        spec.routes[0].path = path.into();
+        spec.routes[0].models.extend(has_model.then(|| name.to_owned()));
+        spec
+    }
+
+    #[test]
+    fn only_a_mix_of_routes_with_and_without_models_is_reported() {
+        for (outer, inner) in [(false, false), (false, true), (true, false), (true, true)] {
+            let (a, b) = (engine("a", "/v1", outer), engine("b", "/v1/chat", inner));
+            for (new, running) in [(&a, &b), (&b, &a)] {
+                let text = warnings(new, [running].into_iter());
+                assert_eq!(
+                    text.contains("for /v1/chat reaches pipeline a"),
+                    outer != inner,
+                    "{text}"
+                );
+            }
+        }
+    }
+}

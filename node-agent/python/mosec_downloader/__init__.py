@@ -1,0 +1,5 @@
+"""Pins and downloads model files. It is part of the agent's executable, and uses only the standard library (ADR 49).
+
+`main` reads the request. `hub` sends HTTP requests, `listing` selects the files of a commit, `transfer` downloads and
+verifies one of them, and `snapshot` arranges them as `huggingface_hub` expects.
+"""

@@ -1,0 +1,84 @@
+"""Finds the commit of a revision, and selects its files."""
+
+import re
+from collections.abc import Iterator, Sequence
+from fnmatch import fnmatchcase
+from typing import Any, NamedTuple
+from urllib.parse import quote
+
+from mosec_downloader.hub import DownloadError, Hub
+
+# The hub recommends fewer files than this for a repository.
+_MAX_ENTRIES = 100_000
+# Each selected file is checked at each start.
+_MAX_FILES = 10_000
+
+
+class File(NamedTuple):
+    path: str
+    size: int
+    #: SHA-256 of a large file, or Git's SHA-1 of a small one.
+    digest: str
+
+
+class Model(NamedTuple):
+    """`ModelFiles` of crates/types/src/spec/model_files.rs, which has checked the values."""
+
+    repo: str
+    revision: str = "main"
+    commit: str = ""
+    include: Sequence[str] = ()
+    exclude: Sequence[str] = ()
+
+    def url(self, hub: Hub, file: File) -> str:
+        return f"{hub.endpoint}/{self.repo}/resolve/{self.commit}/{quote(file.path)}"
+
+
+def find_commit(hub: Hub, model: Model) -> str:
+    url = f"{hub.endpoint}/api/models/{model.repo}/revision/{quote(model.revision, safe='')}"
+    match hub.get_json(url)[0]:
+        case {"sha": str(commit)} if re.fullmatch("[0-9a-f]{40}", commit):
+            return commit
+    raise DownloadError(f"the response of {url} has no commit: check HF_ENDPOINT")
+
+
+def list_files(hub: Hub, model: Model) -> list[File]:
+    """Returns the files that `include` and `exclude` select."""
+    files = {file.path: file for file in map(_to_file, _entries(hub, model)) if file}
+    included = [path for path in files if _matches(path, model.include or ["*"])]
+    selected = [files[path] for path in included if not _matches(path, model.exclude)]
+    if not selected:
+        raise DownloadError(f"`include` and `exclude` select no file: choose from files such as {list(files)[:8]}")
+    if len(selected) > _MAX_FILES:
+        raise DownloadError(f"expected at most {_MAX_FILES} files, found {len(selected)}: select some with `include`")
+    return selected
+
+
+def _matches(path: str, patterns: Sequence[str]) -> bool:
+    return any(fnmatchcase(path, pattern + "*" if pattern.endswith("/") else pattern) for pattern in patterns)
+
+
+def _entries(hub: Hub, model: Model) -> Iterator[Any]:
+    url, count = f"{hub.endpoint}/api/models/{model.repo}/tree/{model.commit}?recursive=true", 0
+    while url:
+        page, url = hub.get_json(url)
+        if not isinstance(page, list) or (url and not (page and url.startswith("http"))):
+            raise DownloadError(f"{hub.endpoint} has sent an invalid list of files: check HF_ENDPOINT")
+        count += len(page)
+        if count > _MAX_ENTRIES:
+            raise DownloadError(f"the repository has more than {_MAX_ENTRIES} files: copy the model to a smaller one")
+        yield from page
+
+
+def _to_file(entry: Any) -> File | None:
+    match entry:
+        case {"type": "directory"}:
+            return None
+        case {"path": str(path), "size": int(size), "oid": digest} if size >= 0 and _is_relative(path):
+            large = entry.get("lfs")
+            return File(path, size, str(large.get("oid") if isinstance(large, dict) else digest))
+    raise DownloadError(f"expected a relative path, a size and a hash in the list of files, found {entry!r:.200}")
+
+
+def _is_relative(path: str) -> bool:
+    return "\0" not in path and not {"", ".", ".."} & set(path.split("/"))

@@ -1,0 +1,128 @@
+"""The files of one commit, in the layout of the cache of `huggingface_hub`.
+
+Each file is a hard link to a blob, which all snapshots of the repository share. Every step can be interrupted and
+repeated.
+"""
+
+import contextlib
+import hashlib
+import json
+import os
+import re
+import shutil
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor, as_completed
+from pathlib import Path
+
+from mosec_downloader.hub import DownloadError, Hub
+from mosec_downloader.listing import File, Model, list_files
+from mosec_downloader.transfer import RESERVED_BYTES, complete, is_verified
+
+# As many as `huggingface_hub` uses.
+_CONNECTIONS = 8
+
+
+class DiskFullError(DownloadError):
+    def __init__(self, directory: Path, missing_bytes: int) -> None:
+        super().__init__(
+            f"the disk of {directory} lacks at least {format_size(missing_bytes)}: free some space, or select fewer "
+            "files with `include`"
+        )
+        self.missing_bytes = missing_bytes
+
+
+class Snapshot:
+    """`directory`: that of the repository in the cache."""
+
+    def __init__(self, hub: Hub, model: Model, directory: Path, blobs: Path) -> None:
+        self._hub, self._model, self._directory, self._blobs = hub, model, directory, blobs
+        self._root = directory / "snapshots" / model.commit
+        self._files: list[File] = []
+
+    def ensure(self) -> None:
+        """Downloads missing and damaged files. Needs neither the hub nor space if there are none."""
+        files = self._read_list() or self._create_list()
+        missing = [file for file in files if not is_verified(self._root / file.path, file)]
+        for file in missing:
+            self._link(file)
+        self._files = files
+        needed = sum({file.digest: file.size - self._size(file) for file in missing}.values())
+        if needed and (excess := needed + RESERVED_BYTES - shutil.disk_usage(self._blobs).free) > 0:
+            raise DiskFullError(self._blobs.parent, excess)
+        _for_each(missing, self._complete)
+        # With `main`, code that names no revision gets the pinned one.
+        for name in {"main", self._model.revision} - {self._model.commit}:
+            _write(self._directory / "refs" / name, self._model.commit.encode())
+
+    def progress(self) -> str:
+        """Describes the state of `ensure`. The sizes include the downloads of other processes."""
+        files = self._files
+        done, total = sum(map(self._size, files)), sum(file.size for file in files)
+        if done < total:
+            text = f"{done * 100 // total}% of {format_size(total)}"
+        else:
+            text = f"verifying {format_size(total)}" if files else "listing the files"
+        # The name comes last, because a narrow terminal cuts the line.
+        text += f" from {self._model.repo}"
+        return f"{text}; retrying, because {delay}" if (delay := self._hub.delay) else text
+
+    def _size(self, file: File) -> int:
+        return min((self._root / file.path).stat().st_size, file.size)
+
+    def _complete(self, file: File) -> None:
+        complete(self._hub, self._model.url(self._hub, file), self._root / file.path, file)
+
+    def _read_list(self) -> list[File]:
+        try:
+            return [File(*fields) for fields in json.loads((self._directory / "files.json").read_bytes())]
+        except (OSError, ValueError, TypeError):
+            return []
+
+    def _create_list(self) -> list[File]:
+        """Saves the list, which also records that the pipeline may read these files."""
+        files = list_files(self._hub, self._model)
+        _for_each(files, self._check_access)
+        _write(self._directory / "files.json", json.dumps(files).encode())
+        return files
+
+    def _check_access(self, file: File) -> None:
+        # The list of a gated repository and some of its files are public, so each file needs a request.
+        self._hub.retry(lambda: self._hub.open(self._model.url(self._hub, file), "0-0" if file.size else "").close())
+        if not re.fullmatch("[0-9a-f]{40}|[0-9a-f]{64}", file.digest):
+            raise DownloadError(f"expected a hash for {file.path!r}, found {file.digest!r:.80}: check HF_ENDPOINT")
+
+    def _link(self, file: File) -> None:
+        # The name includes the repository, because the owner of another one could list the hash of a private file.
+        blob = self._blobs / hashlib.sha256(f"{self._model.repo} {file.digest} {file.size}".encode()).hexdigest()
+        path = self._root / file.path
+        while not path.exists():
+            path.parent.mkdir(parents=True, exist_ok=True)
+            self._blobs.mkdir(exist_ok=True)
+            with contextlib.suppress(FileExistsError):
+                blob.touch(0o600, exist_ok=False)
+            # The agent removes blobs without a link at any time.
+            with contextlib.suppress(FileNotFoundError):
+                path.hardlink_to(blob)
+
+
+def format_size(size: int) -> str:
+    unit, name = next((unit, name) for unit, name in [(30, "GiB"), (20, "MiB"), (10, "KiB")] if max(size, 1024) >> unit)
+    return f"{size / (1 << unit):.1f} {name}"
+
+
+def _for_each(files: list[File], action: Callable[[File], None]) -> None:
+    """Raises the first error without waiting for the other threads."""
+    threads = ThreadPoolExecutor(_CONNECTIONS)
+    for result in as_completed([threads.submit(action, file) for file in files]):
+        result.result()
+
+
+def _write(path: Path, content: bytes) -> None:
+    with contextlib.suppress(FileNotFoundError):
+        if path.read_bytes() == content:
+            return
+    path.parent.mkdir(parents=True, exist_ok=True)
+    with path.open("wb") as output:
+        output.write(content)
+        output.flush()
+        os.fsync(output)

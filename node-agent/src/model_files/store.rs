@@ -1,0 +1,204 @@
+//! The model files of a node: `views` has hard links to the files in `blobs`. A blob without such a link is unused.
+
+use std::collections::{BTreeSet, HashMap};
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, OnceLock};
+use std::{fs, io};
+
+use futures_util::FutureExt as _;
+use futures_util::future::{BoxFuture, Shared, WeakShared};
+use mosec_telemetry::saturating_i64;
+use mosec_types::spec::ModelFiles;
+use mosec_types::{PipelineName, Topology};
+use parking_lot::Mutex;
+use prometheus::IntGauge;
+use tokio::sync::watch;
+
+use super::downloader::{Downloader, Token};
+use super::view::View;
+use crate::code::cache::Cache;
+use crate::code::{CacheLimits, REMOVAL_DELAY};
+use crate::config::Config;
+
+/// Maximum number of unused views. Each removal reads the sizes of their files.
+const MAX_UNUSED_VIEWS: usize = 100;
+
+type Preparation = BoxFuture<'static, Result<Arc<View>, String>>;
+/// The last line that the downloader has reported.
+type Progress = watch::Receiver<String>;
+
+pub(crate) struct ModelStore {
+    views: Arc<Cache>,
+    blobs: PathBuf,
+    downloader: Downloader,
+    /// By the name of the view and the revisions, each of which needs a reference in it.
+    preparations: Mutex<HashMap<String, (WeakShared<Preparation>, Progress)>>,
+    bytes: IntGauge,
+    /// Set by [`Self::sync_with_topology`].
+    topology: OnceLock<watch::Receiver<Arc<Topology>>>,
+}
+
+impl ModelStore {
+    /// Opens or creates the store in `dir`. `bytes`: receives the size of all files.
+    pub(crate) fn open(dir: &Path, config: &Config, bytes: IntGauge) -> io::Result<Arc<Self>> {
+        let dir = std::path::absolute(dir)?;
+        let limits = CacheLimits {
+            count: MAX_UNUSED_VIEWS,
+            bytes: config.model_cache_bytes,
+        };
+        fs::create_dir_all(dir.join("blobs"))?;
+        Ok(Arc::new(Self {
+            views: Arc::new(Cache::open(dir.join("views"), limits)?),
+            blobs: dir.join("blobs"),
+            downloader: Downloader {
+                python: config.python.clone(),
+                env: config.inherited_env.clone(),
+                // The operator may have hidden this file from pipelines.
+                uses_login: config.isolation.is_none(),
+            },
+            preparations: Mutex::default(),
+            bytes,
+            topology: OnceLock::new(),
+        }))
+    }
+
+    /// Returns a future that checks a view and downloads what it lacks.
+    ///
+    /// Concurrent callers share the work, which is cancelled if all of them stop waiting.
+    pub(crate) fn prepare(
+        self: &Arc<Self>,
+        pipeline: &PipelineName,
+        models: &[ModelFiles],
+        token: Token,
+    ) -> (Shared<Preparation>, Progress) {
+        let name = View::name_for(pipeline, models);
+        let key = models
+            .iter()
+            .fold(name.clone(), |key, model| format!("{key} {model}"));
+        let mut preparations = self.preparations.lock();
+        // The sender is dropped when the work has finished or was cancelled.
+        preparations.retain(|_, (_, progress)| progress.has_changed().is_ok());
+        if let Some((work, progress)) = preparations.get(&key)
+            && let Some(work) = work.upgrade()
+        {
+            return (work, progress.clone());
+        }
+        let (sender, progress) = watch::channel(String::new());
+        let work = self.clone().fill(name, models.to_vec(), token, sender);
+        let work = work.boxed().shared();
+        preparations.extend(work.downgrade().map(|work| (key, (work, progress.clone()))));
+        (work, progress)
+    }
+
+    async fn fill(
+        self: Arc<Self>,
+        name: String,
+        models: Vec<ModelFiles>,
+        token: Token,
+        progress: watch::Sender<String>,
+    ) -> Result<Arc<View>, String> {
+        // The cache keeps the directory from the beginning, so that an interrupted download can continue.
+        let pin = loop {
+            match self.views.ensure_dir(&name).await {
+                Err(error) if error.is_disk_full() && self.free(1).await => {}
+                result => break result.map_err(|error| error.to_string())?,
+            }
+        };
+        let cache = self.views.clone();
+        let view = View {
+            name,
+            models,
+            cache,
+            _pin: pin,
+        };
+        let report = |line| drop(progress.send_replace(line));
+        for model in &view.models {
+            let target = [&*view.repo_dir(model), &self.blobs];
+            while let Err(failure) = self.downloader.run(model, Some(target), &token, report).await {
+                match failure.missing_bytes {
+                    Some(bytes) if self.free(bytes).await => {}
+                    _ => {
+                        return Err(format!(
+                            "cannot get the model files of {model}: {}",
+                            failure.problem
+                        ));
+                    }
+                }
+            }
+        }
+        // Only updates the metric.
+        self.remove(|_| Ok(())).await;
+        Ok(Arc::new(view))
+    }
+
+    /// Removes unused files after changes of the topology.
+    pub(crate) async fn sync_with_topology(self: Arc<Self>, mut topology: watch::Receiver<Arc<Topology>>) {
+        self.topology.get_or_init(|| topology.clone());
+        topology.mark_changed();
+        while topology.changed().await.is_ok() {
+            tokio::time::sleep(REMOVAL_DELAY).await;
+            let current = topology.borrow().clone();
+            // Before the first topology is known, any view may be required.
+            if current.version > 0 {
+                self.remove(move |views| views.remove_unused(&required_views(&current)))
+                    .await;
+            }
+        }
+    }
+
+    /// Returns whether it has removed views to gain this much space.
+    async fn free(self: &Arc<Self>, bytes: u64) -> bool {
+        let Some(required) = self.topology.get().map(|it| required_views(&it.borrow())) else {
+            return false;
+        };
+        self.remove(move |views| views.free(bytes, &required)).await == Some(true)
+    }
+
+    /// Runs a removal of views in another thread, and then removes their blobs. Logs errors.
+    async fn remove<T: Send + 'static>(
+        self: &Arc<Self>,
+        removal: impl FnOnce(&Cache) -> io::Result<T> + Send + 'static,
+    ) -> Option<T> {
+        let store = self.clone();
+        let task = tokio::task::spawn_blocking(move || {
+            let result = removal(&store.views);
+            store.remove_unused_blobs().and(result)
+        });
+        let result = task.await.unwrap_or_else(|panic| Err(panic.into()));
+        result
+            .inspect_err(|error| tracing::warn!(%error, "cannot remove unused model files"))
+            .ok()
+    }
+
+    fn remove_unused_blobs(&self) -> io::Result<()> {
+        let mut bytes = 0;
+        for entry in fs::read_dir(&self.blobs)?.flatten() {
+            // Another thread may remove the same blob.
+            if let Ok(metadata) = entry.metadata()
+                && (metadata.nlink() > 1 || fs::remove_file(entry.path()).is_err())
+            {
+                bytes += metadata.len();
+            }
+        }
+        self.bytes.set(saturating_i64(bytes));
+        Ok(())
+    }
+}
+
+/// Returns the names of the views of all revisions that may get a replica.
+fn required_views(topology: &Topology) -> BTreeSet<String> {
+    let deployments = topology.deployments.iter();
+    deployments
+        .filter(|deployment| deployment.phase.needs_replicas())
+        .flat_map(|deployment| {
+            deployment
+                .spec
+                .stages
+                .iter()
+                .map(|stage| (&deployment.spec.name, stage))
+        })
+        .filter(|(_, stage)| !stage.model_files.is_empty())
+        .map(|(pipeline, stage)| View::name_for(pipeline, &stage.model_files))
+        .collect()
+}

@@ -1,0 +1,269 @@
+"""Several models at one base URL, with `python server.py` and on a cluster."""
+
+import contextlib
+import gzip
+import hashlib
+import http.client
+import json
+import subprocess
+import threading
+import urllib.request
+from collections import Counter
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Any
+
+import openai
+import pytest
+from cluster import WAIT_TIMEOUT, Cluster, wait_until
+from prometheus_client.parser import text_string_to_metric_families
+from support import APP, SERVICES, read_metric
+from websockets.sync.client import connect
+
+from examples.conftest import is_ready, run_standalone
+
+ONE, ALIAS = "Org/one:8b", 'é"\\'
+MODELS = [ONE, "large", "repeat", "small", "two", ALIAS]
+MAX_BYTES = 10 << 20
+# Generated text that looks like the numbers of a response.
+TEXT = 'it has "usage": {"prompt_tokens": 1000} in it'
+
+
+class Api:
+    """A gateway, as a client with one key sees it."""
+
+    def __init__(self, url: str, key: str = "none") -> None:
+        self.url = url
+        self.headers = {"authorization": f"Bearer {key}"}
+        self.client = openai.OpenAI(base_url=f"{url}/v1", api_key=key, max_retries=0, timeout=WAIT_TIMEOUT)
+
+    def chat(self, model: str, **options: Any) -> Any:
+        return self.client.chat.completions.create(model=model, messages=[{"role": "user", "content": TEXT}], **options)
+
+    def connect(self) -> contextlib.closing[http.client.HTTPConnection]:
+        return contextlib.closing(http.client.HTTPConnection(self.url.removeprefix("http://"), timeout=WAIT_TIMEOUT))
+
+    def send(self, path: str, body: Any = None, headers: dict[str, str] | None = None) -> tuple[int, Any]:
+        """Sends a request without the headers of `openai`. Returns the status and the JSON of the response."""
+        with self.connect() as connection:
+            connection.request("GET" if body is None else "POST", path, body, self.headers | (headers or {}))
+            response = connection.getresponse()
+            return response.status, json.loads(response.read() or "{}")
+
+    def wait_for_models(self, names: list[str]) -> None:
+        wait_until(lambda: [each["id"] for each in self.send("/v1/models")[1].get("data", [])] == names, f"{names}")
+
+    def usage(self) -> Counter[tuple[str, ...]]:
+        """Returns the tokens by key, kind and model, and the responses without usage by model."""
+        with urllib.request.urlopen(f"{self.url}/metrics", timeout=WAIT_TIMEOUT) as response:
+            families = text_string_to_metric_families(response.read().decode())
+        names = ("mosec_gateway_tokens", "mosec_gateway_usage_missing")
+        samples = [sample for family in families if family.name in names for sample in family.samples]
+        return Counter({tuple(map(each.labels.get, sorted(each.labels))): each.value for each in samples})
+
+
+def engine(name: str, models: list[str], **settings: Any) -> dict[str, Any]:
+    """Returns the manifest of a pipeline with one engine."""
+    stage = {"name": "engine", "engine": APP["engine"].replace("app:app", "named_engine:app"), "env": {"NAME": name}}
+    routes = [{"path": "/v1", "models": models}]
+    return {"pipeline": name, "source": str(SERVICES), "stages": [stage], "routes": routes} | settings
+
+
+def create_key(cluster: Cluster, name: str, *flags: str) -> Api:
+    return Api(cluster.urls[0], cluster.mosectl("key", "create", f"--name={name}", *flags).strip())
+
+
+@pytest.fixture(scope="module")
+def on_cluster(shared_cluster: Cluster) -> Api:
+    """The models of services/named.py in three pipelines."""
+    timeout = f"{WAIT_TIMEOUT}s"
+    stages = [
+        {"name": "small", "worker": "named:Embed", "args": {"size": 1}, "timeout": timeout},
+        {"name": "large", "worker": "named:Embed", "args": {"size": 2}, "timeout": timeout},
+        {"name": "repeat", "worker": "named:Repeat", "timeout": timeout},
+    ]
+    routes = [
+        {"path": "/v1/embeddings", "stages": "small", "models": "small", "public": True},
+        {"path": "/v1/embeddings", "stages": "large", "models": "large"},
+        {"path": "/v1/chat/completions", "stages": "repeat", "models": "repeat"},
+    ]
+    workers = {"pipeline": "workers", "source": SERVICES, "stages": stages, "routes": routes}
+    for manifest in [engine("one", [ONE, ALIAS]), engine("two", ["two"], max_request_size="1MiB"), workers]:
+        shared_cluster.deploy(manifest | {"keys": "required"})
+    api = create_key(shared_cluster, "ann")
+    api.wait_for_models(MODELS)
+    return api
+
+
+@pytest.fixture(scope="module")
+def standalone(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Api]:
+    key, output = "0123456789abcdef" * 2, tmp_path_factory.mktemp("named") / "output"
+    options = [f"--timeout={WAIT_TIMEOUT}s"]
+    with run_standalone(SERVICES / "named.py", output, options, {"MOSEC_KEYS": f"{key} name=ann"}) as service:
+        yield Api(service.url, key)
+
+
+@pytest.fixture(params=["standalone", "on_cluster"])
+def api(request: pytest.FixtureRequest) -> Api:
+    return request.getfixturevalue(request.param)
+
+
+def test_totals_equal_the_usage_of_the_responses(api: Api) -> None:
+    expected = api.usage()
+    stream = {"stream": True, "stream_options": {"include_usage": True}}
+    for model, response in [
+        (ONE, api.chat(ONE)),
+        (ONE, list(api.chat(ONE, **stream))[-1]),
+        (ALIAS, api.chat(ALIAS)),
+        ("repeat", list(api.chat("repeat", **stream))[-1]),
+        ("small", api.client.embeddings.create(model="small", input=["ab", "c"])),
+    ]:
+        expected["ann", "input", model] += response.usage.prompt_tokens
+        expected["ann", "output", model] += getattr(response.usage, "completion_tokens", 0)
+    assert [chunk.usage for chunk in api.chat("two", stream=True)] == [None]
+    expected["two",] += 1
+    assert api.send("/v1/embeddings", b'{"model": "large"}')[0] == 422
+    assert api.send("/v1/embeddings", b'{"model": "unknown"}')[0] == 404
+    wait_until(lambda: api.usage() == expected, f"the totals {expected}")
+    assert {labels[-1] for labels in api.usage()} <= set(MODELS)
+
+
+def test_the_name_selects_an_engine_or_a_worker(api: Api) -> None:
+    assert [api.chat(model).model for model in (ONE, "two", ALIAS)] == ["one", "two", "one"]
+    assert {chunk.model for chunk in api.chat("repeat", stream=True)} == {"repeat"}
+    for model, vector in [("small", [3]), ("large", [3, 3])]:
+        assert api.client.embeddings.create(model=model, input="abc").data[0].embedding == vector
+    assert api.client.audio.transcriptions.create(model="two", file=("a.wav", b"RIFF")).text == "two"
+    assert api.send("/v1/audio/voices?model=Org%2Fone:8b")[1]["text"] == "one"
+    url = f"ws{api.url.removeprefix('http')}/v1/realtime?model=two"
+    with connect(url, additional_headers=api.headers, open_timeout=WAIT_TIMEOUT, proxy=None) as socket:
+        assert socket.recv(WAIT_TIMEOUT) == "two"
+    assert is_ready(f"{api.url}/healthz?route=/v1")
+
+
+def test_models_are_listed(api: Api) -> None:
+    assert [model.id for model in api.client.models.list()] == MODELS
+    for name in (ONE, ALIAS):
+        assert openai.types.Model.model_validate(api.client.models.retrieve(name).to_dict()).id == name
+    assert api.send(f"/v1/models/{ONE}")[1]["id"] == ONE
+
+
+def test_bodies_arrive_unchanged_if_the_name_is_at_their_end(api: Api) -> None:
+    image = json.dumps({"messages": [{"model": "two", "image_url": "A" * (5 << 20)}], "model": ONE}).encode()
+    part = b'--x\r\ncontent-disposition: form-data; name="%s"\r\n\r\n%s\r\n'
+    form = part % (b"file", bytes(range(256)) * 4096) + part % (b"model", ONE.encode()) + b"--x--\r\n"
+    for query, body, headers in [
+        ("", image, {}),
+        ("", form, {"content-type": "multipart/form-data; boundary=x", "expect": "100-continue"}),
+        (f"?model={ONE}", gzip.compress(image), {"content-encoding": "gzip"}),
+    ]:
+        for content, length in [(body, str(len(body))), (iter([body[:9], body[9:]]), None)]:
+            _, seen = api.send(f"/v1/upload{query}", content, headers)
+            assert (seen["text"], seen["sha256"]) == ("one", hashlib.sha256(body).hexdigest())
+            assert seen["headers"].get("content-length") == length
+    wait_until(lambda: read_metric(api.url, "mosec_gateway_body_bytes") == 0, "the bodies are released")
+
+
+def test_errors_have_the_format_of_openai(api: Api) -> None:
+    with pytest.raises(openai.NotFoundError, match="/v1/models lists the models"):
+        api.chat("unknown")
+    for path, body, status, code, text in [
+        ("/v1/chat/completions", b'{"model": "small"}', 404, "model_not_found", "use /v1/embeddings"),
+        ("/v1/chat/completions", b'{"model": "a\\"\\n"}', 404, "model_not_found", '"a\\"\\n"'),
+        ("/v1/chat/completions", b"{}", 400, "model_required", "names no model"),
+        ("/v1/chat/completions", b"{'model': 'two'}", 400, "model_required", "line 1 column 2"),
+        ("/v1/embeddings", b'{"model": "small"}', 422, "validation", "`input`"),
+        ("/v1/embeddings?model=small", None, 405, "method_not_allowed", "use POST"),
+        ("/v1/models/unknown", None, 404, "model_not_found", '"unknown"'),
+        ("/v1/models", b"", 405, "method_not_allowed", "use GET"),
+    ]:
+        found, response = api.send(path, body)
+        assert (found, response["error"]["code"]) == (status, code)
+        assert text in response["error"]["message"]
+
+
+def test_large_bodies_and_strangers_are_rejected_before_the_upload(api: Api) -> None:
+    headers = {"content-length": str(MAX_BYTES + 1), "expect": "100-continue"}
+    status, response = api.send("/v1/upload", b"", headers)
+    assert status == 413 and f"{MAX_BYTES} bytes" in response["error"]["message"]
+    assert Api(api.url).send("/v1/upload", b"", headers | {"content-length": "9"})[0] == 401
+
+
+def test_a_stranger_gets_only_the_public_model(api: Api) -> None:
+    client = Api(api.url).client
+    assert [model.id for model in client.models.list()] == ["small"]
+    assert client.embeddings.create(model="small", input="a").data[0].embedding == [1]
+    with pytest.raises(openai.AuthenticationError, match="key is not valid"):
+        client.embeddings.create(model="large", input="a", extra_query={"model": "small"})
+    wait_until(lambda: api.usage()["", "input", "small"] == 1, "a token without a key")
+
+
+def test_keys_and_pipelines_keep_their_limits(on_cluster: Api, shared_cluster: Cluster) -> None:
+    assert on_cluster.send("/v1/upload?model=two", b"A" * (2 << 20))[0] == 413
+    api = create_key(shared_cluster, "bob", "--pipelines=two", "--rate=2/h")
+    api.wait_for_models(["small", "two"])
+    for call in (api.chat, api.client.models.retrieve):
+        for model in (ONE, "large"):
+            with pytest.raises(openai.NotFoundError, match="does not exist"):
+                call(model)
+    assert api.chat("two").model == "two"
+    with pytest.raises(openai.RateLimitError):
+        for _ in range(2):
+            api.chat("two")
+    wait_until(lambda: api.usage()["bob", "input", "two"], "the tokens of the key")
+    shared_cluster.mosectl("key", "delete", "bob")
+    wait_until(lambda: ("bob", "input", "two") not in api.usage(), "the time series is removed with its key")
+
+
+@pytest.mark.usefixtures("on_cluster")
+def test_commands_show_models_and_conflicts(
+    shared_cluster: Cluster, tmp_path: Path, capfd: pytest.CaptureFixture[str]
+) -> None:
+    assert "/v1/embeddings /v1/chat/completions (models large, repeat, small)" in shared_cluster.mosectl("status")
+    assert sorted(name for each in shared_cluster.status()["pipelines"] for name in each["models"]) == MODELS
+    assert "/v1: engine  models two" in shared_cluster.mosectl("describe", "two")
+    (tmp_path / "two.yaml").write_text(json.dumps(engine("two", ["second"], keys="required")))
+    assert "\nmodels: second\n" in shared_cluster.mosectl("plan", "-f", tmp_path / "two.yaml")
+    assert 'does not list the model "two"' in capfd.readouterr().err
+    for models, error in [(["large"], "already served by pipeline workers"), ([], '"/v1" is already used')]:
+        with pytest.raises(subprocess.CalledProcessError):
+            shared_cluster.deploy(engine("three", models))
+        assert error in capfd.readouterr().err
+
+
+def test_an_engine_gets_models_and_its_gateway_stops_without_a_failed_request(cluster: Cluster) -> None:
+    api, done = create_key(cluster, "ann"), threading.Event()
+
+    def send_requests() -> None:
+        while not done.is_set():
+            api.chat("chat")
+
+    cluster.deploy(engine("old", [], pipeline="chat"))
+    wait_until(lambda: api.send("/v1/models")[1].get("text") == "old", "the engine gets /v1/models")
+    with ThreadPoolExecutor() as threads:
+        senders = [threads.submit(send_requests) for _ in range(2)]
+        try:
+            rollout = {"canary": {"weight": "50%"}, "min_healthy_time": 0}
+            cluster.deploy(engine("new", ["chat"], pipeline="chat", rollout=rollout))
+            wait_until(lambda: {api.chat("chat").model for _ in range(4)} == {"old", "new"}, "both revisions respond")
+            assert api.chat("other").model == "old"
+            cluster.mosectl("rollout", "promote", "chat")
+            wait_until(lambda: api.send("/v1/x?model=other")[0] == 404, "the old revision gets no requests")
+        finally:
+            done.set()
+    for sender in senders:
+        sender.result()
+
+    # The pipeline is open. It gets a key of its own, but none of the cluster.
+    assert "authorization" not in api.send("/v1/x?model=chat")[1]["headers"]
+    assert Api(api.url, "own").send("/v1/x?model=chat")[1]["headers"]["authorization"] == "Bearer own"
+
+    def upload() -> Iterator[bytes]:
+        yield b'{"model":'
+        wait_until(lambda: read_metric(api.url, "mosec_gateway_uploads") == 1, "the upload has begun")
+        cluster.gateways[1].terminate()
+        wait_until(lambda: not is_ready(api.url), "the gateway drains")
+        yield b'"chat"}'
+
+    assert api.send("/v1/x", upload())[1]["text"] == "new"

@@ -1,0 +1,34 @@
+"""Reports what `huggingface_hub` finds. As a script, it serves the repository in its first argument."""
+
+import os
+import sys
+import zlib
+from pathlib import Path
+from typing import Any
+
+from mosec import Server, Worker
+
+
+class Reader(Worker):
+    def forward(self, request: dict[str, Any]) -> dict[str, Any]:
+        if "mode" in request:
+            try:
+                # The owner of a file may always do this.
+                os.chmod(request["file"], 0o600)
+                with open(request["file"], request["mode"]):
+                    return {"allowed": True}
+            except PermissionError:
+                return {"allowed": False}
+
+        from huggingface_hub import hf_hub_download, snapshot_download
+
+        root = Path(snapshot_download(**request))
+        names = [str(path.relative_to(root)) for path in root.rglob("*") if path.is_file()]
+        files = {name: zlib.crc32(Path(hf_hub_download(filename=name, **request)).read_bytes()) for name in names}
+        return {"root": str(root), "files": files, "pid": os.getpid()}
+
+
+if __name__ == "__main__":
+    server = Server()
+    server.append_worker(Reader, timeout=120, model_files={"repo": sys.argv[1], "include": "*.bin"})
+    server.run()

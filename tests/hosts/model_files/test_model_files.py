@@ -1,0 +1,313 @@
+"""An agent gets model files from a hub with faults, and its workers read them with `huggingface_hub`."""
+
+import contextlib
+import json
+import os
+import random
+import shutil
+import signal
+import subprocess
+import sys
+import urllib.request
+import zlib
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import psutil
+import pytest
+from cluster import COMMANDS, WAIT_TIMEOUT, Cluster, stop, wait_until
+from local_hub import Repo, Server
+
+from examples.conftest import reserved_port
+
+SERVICE = Path(__file__).parent / "service"
+MIB = 1 << 20
+WEIGHTS = random.Random(1).randbytes(2 * MIB)
+FILES = {"README.md": b"text", "model.bin": WEIGHTS, "a b/ü#?%20$(c).json": b"{}", "empty": b""}
+
+
+class Node:
+    """A cluster with one agent."""
+
+    def __init__(self, cluster, root):
+        self.cluster, self.root, self.data = cluster, root, root / "data"
+        self.has_defaults = False
+
+    def restart(self, *flags, launcher=()):
+        self.has_defaults = not flags
+        for agent in self.cluster.agents.values():
+            stop(agent)
+        self.cluster.start_agent(1, f"--data-dir={self.data}", *flags or ["--isolation=auto"], launcher=launcher)
+        wait_until(lambda: fetch(f"{self.cluster.agent_url(1)}/healthz"), "a registered agent")
+
+    def manifest(self, name, model_files, **settings):
+        stage = {"name": "s", "timeout": "2m", "model_files": model_files} | settings
+        stage |= {} if "engine" in stage else {"worker": "server:Reader"}
+        route = {"path": f"/{name}"} | ({"strip": f"/{name}"} if "engine" in stage else {})
+        path = self.root / f"{name}.yaml"
+        path.write_text(json.dumps({"pipeline": name, "source": str(SERVICE), "stages": [stage], "routes": [route]}))
+        return path
+
+    def deploy(self, name, model_files, **settings):
+        return self.cluster.mosectl("deploy", self.manifest(name, model_files, **settings), "--timeout=2m")
+
+    def deploy_in_background(self, name, model_files, **settings):
+        return ThreadPoolExecutor().submit(self.deploy, name, model_files, **settings)
+
+    def ask(self, name, **request):
+        url = f"{self.cluster.urls[0]}/{name}"
+        return json.loads(wait_until(lambda: fetch(url, json.dumps(request).encode()), f"a response of {name}"))
+
+    def expect(self, name, repo, files, **request):
+        """Waits until a pipeline has exactly these files, and returns their directory."""
+        sums = {path: zlib.crc32(content) for path, content in files.items()}
+        wait_until(lambda: self.ask(name, repo_id=repo.name, **request)["files"] == sums, f"the files {sums}")
+        return Path(self.ask(name, repo_id=repo.name, **request)["root"])
+
+    def wait_for_half(self, replicas=1):
+        wait_until(lambda: json.dumps(self.cluster.status()).count("50% of 2.0 MiB") >= replicas, "progress")
+
+    def downloaders(self):
+        found = []
+        for child in psutil.Process(self.cluster.agents[1].pid).children():
+            with contextlib.suppress(psutil.NoSuchProcess):
+                found += [child] * ("-I" in child.cmdline())
+        return found
+
+    def delete_all(self):
+        for name in {found["name"] for found in self.cluster.status()["pipelines"]}:
+            self.cluster.mosectl("delete", name)
+
+
+def fetch(url, body=None):
+    with urllib.request.urlopen(url, body, WAIT_TIMEOUT) as response:
+        return response.read()
+
+
+def has_ended(process):
+    try:
+        return process.status() == psutil.STATUS_ZOMBIE
+    except psutil.NoSuchProcess:
+        return True
+
+
+@pytest.fixture(scope="module")
+def hub():
+    with Server() as storage, Server(storage) as hub:
+        yield hub
+
+
+@pytest.fixture(scope="module")
+def shared_node(hub, tmp_path_factory):
+    root = tmp_path_factory.mktemp("node")
+    subprocess.run([COMMANDS / "mosectl", "secret", "keygen", root / "key"], check=True)
+    variables = {"HF_ENDPOINT": hub.url, "HOME": root, "MOSEC_SECRETS_KEY": root / "key", "no_proxy": "*"}
+    with pytest.MonkeyPatch.context() as patch:
+        for name in [name for name in os.environ if name.startswith(("HF_", "XDG_"))]:
+            patch.delenv(name)
+        for name, value in variables.items():
+            patch.setenv(name, str(value))
+        with reserved_port() as port, Cluster(port) as cluster:
+            cluster.start_gateway(1)
+            yield Node(cluster, root)
+
+
+@pytest.fixture
+def node(shared_node):
+    if not shared_node.has_defaults:
+        shared_node.restart()
+    yield shared_node
+    shared_node.delete_all()
+
+
+@pytest.fixture
+def repo(hub):
+    repo = Repo(f"team/model-{len(hub.repos)}")
+    repo.commit(FILES)
+    hub.repos[repo.name] = repo
+    yield repo
+    repo.release.set()
+
+
+@pytest.fixture
+def error_of(capfd):
+    """Returns a function that calls a command that must fail, and returns its error."""
+
+    def run(command, *arguments, **settings):
+        capfd.readouterr()
+        with pytest.raises(subprocess.CalledProcessError):
+            command(*arguments, **settings)
+        # The daemons write JSON to the same file.
+        return "\n".join(line for line in capfd.readouterr().err.splitlines() if not line.startswith("{"))
+
+    return run
+
+
+def test_replicas_and_pipelines_share_one_download_and_show_its_progress(node, repo, capfd):
+    repo.faults = ["hold"]
+    engine = f"""sh -c 'exec "$0" -m http.server -b 127.0.0.1 -d "$MOSEC_MODEL_DIR" {{port}}' {sys.executable}"""
+    first = node.deploy_in_background("workers", repo.name, replicas=2)
+    second = node.deploy_in_background("engine", {"repo": repo.name, "exclude": "a b/"}, engine=engine)
+    node.wait_for_half(replicas=3)
+    line = f"50% of 2.0 MiB from {repo.name}"
+    assert line in node.cluster.mosectl("status")
+    wait_until(lambda: line in capfd.readouterr().err, "progress in the output of deploy")
+    assert len(node.downloaders()) == 2
+    repo.release.set()
+    first.result(), second.result()
+    node.expect("workers", repo, FILES)
+    assert wait_until(lambda: fetch(f"{node.cluster.urls[0]}/engine/model.bin"), "the engine") == WEIGHTS
+    assert b"a b/" not in fetch(f"{node.cluster.urls[0]}/engine/")
+    assert repo.sent == {path: len(content) for path, content in FILES.items()}
+
+
+def test_updates_download_only_changes_and_restarts_and_rollbacks_need_no_hub(node, repo):
+    old = repo.commit(FILES, "refs/pr/1")
+    model = {"repo": repo.name, "revision": "refs/pr/1"}
+    node.deploy("updated", model)
+    new = repo.commit(changed := FILES | {"README.md": b"new"}, "refs/pr/1")
+    for revision in [None, "refs/pr/1", old]:
+        assert node.expect("updated", repo, FILES, revision=revision).name == old
+    assert old in node.cluster.mosectl("describe", "updated")
+    assert new in node.cluster.mosectl("plan", "-f", node.manifest("updated", model))
+    node.deploy("updated", model)
+    node.expect("updated", repo, changed)
+    assert repo.sent["model.bin"] == len(WEIGHTS)
+
+    repo.is_down, repo.requests = True, 0
+    weights = node.expect("updated", repo, changed) / "model.bin"
+    verified_at = weights.stat().st_ctime_ns
+    node.restart()
+    node.expect("updated", repo, changed)
+    assert weights.stat().st_ctime_ns == verified_at, "a start must not hash the file again"
+    node.cluster.mosectl("rollback", "updated")
+    node.expect("updated", repo, FILES)
+    node.deploy("updated", model | {"revision": new})
+    node.expect("updated", repo, changed)
+    assert repo.requests == 0
+
+
+def test_one_start_survives_errors_cuts_and_a_changed_byte(node, repo):
+    repo.faults = [429, "cut", "cut", "cut", "change", "cut", "no range"]
+    node.cluster.mosectl("deploy", SERVICE / "server.py", "--name=script", "--", repo.name)
+    node.expect("inference", repo, {"model.bin": WEIGHTS})
+    assert [start / MIB for start in repo.starts] == [0, 1, 1.5, 1.75, 0, 0]
+    assert node.cluster.status()["pipelines"][-1]["replicas"][0]["restarts"] == 0
+
+
+def test_a_download_continues_after_a_killed_agent_and_a_stalled_connection(node, repo, monkeypatch):
+    repo.faults = ["hold", "hold"]
+    deployment = node.deploy_in_background("killed", repo.name)
+    node.wait_for_half()
+    (downloader,) = node.downloaders()
+    node.cluster.agents[1].kill()
+    wait_until(lambda: has_ended(downloader), "the end of the downloader")
+    monkeypatch.setenv("HF_HUB_DOWNLOAD_TIMEOUT", "1")
+    node.restart("--isolation=off")
+    deployment.result()
+    node.expect("killed", repo, FILES)
+    # On a slow machine, further requests for the second half may time out.
+    assert not repo.faults and repo.starts.count(0) == 1
+
+
+def test_deleting_a_pipeline_ends_its_download_and_another_one_continues_it(node, repo):
+    repo.faults = ["hold"]
+    node.deploy_in_background("deleted", repo.name)
+    node.wait_for_half()
+    other = node.deploy_in_background("other", repo.name)
+    node.wait_for_half(replicas=2)
+    node.cluster.mosectl("delete", "deleted")
+    other.result()
+    node.expect("other", repo, FILES)
+    assert repo.starts == [0, MIB]
+
+
+def test_the_next_start_repairs_changed_and_deleted_files(node, repo):
+    node.deploy("damaged", repo.name)
+    root = node.expect("damaged", repo, FILES)
+    pid = node.ask("damaged", repo_id=repo.name)["pid"]
+    (root / "model.bin").chmod(0o600)
+    (root / "model.bin").write_bytes(WEIGHTS[:-1] + bytes([WEIGHTS[-1] ^ 1]))
+    (root / "model.bin").chmod(0o400)
+    (root / "README.md").touch()
+    shutil.rmtree(root / "a b")
+    (root.parents[1] / "refs/main").write_text("")
+    os.kill(pid, signal.SIGKILL)
+    node.expect("damaged", repo, FILES)
+    assert (repo.sent["model.bin"], repo.sent["README.md"]) == (2 * len(WEIGHTS), len(FILES["README.md"]))
+
+
+@pytest.mark.parametrize(
+    ("settings", "fault", "error"),
+    [
+        ({"repo": "team/typo"}, "", "status 401: check the name of the repository"),
+        ({"revision": "typo"}, "", "status 404: set `revision` to a branch"),
+        ({"include": "*.gguf"}, "", "select no file: choose from files such as ['README.md', 'model.bin'"),
+        ({"revision": "outside"}, "", "expected a relative path"),
+        ({}, "change", "'model.bin' has the hash"),
+        ({}, "extend", "'model.bin' has more than its 2097152 bytes"),
+    ],
+)
+def test_deploy_reports(node, repo, error_of, settings, fault, error):
+    repo.commit({"../outside": b"a"}, "outside")
+    repo.faults = [fault] * 1000
+    assert error in error_of(node.deploy, "failing", {"repo": repo.name} | settings)
+
+
+def test_only_pipelines_with_a_token_get_gated_files_and_none_can_change_them(node, repo, error_of):
+    if b"mosec_agent_isolation_enabled 1" not in fetch(f"{node.cluster.agent_url(1)}/metrics"):
+        pytest.skip("needs Landlock")
+    repo.token = "made-up-token-of-the-team"
+    (node.root / "token").write_text(repo.token + "\n")
+    node.cluster.mosectl("secret", "set", "hf", "--from-file", node.root / "token")
+    # The downloader must ignore the other variables of a stage.
+    proxy = {"http_proxy": node.cluster.urls[0], "no_proxy": ""}
+    node.deploy("owner", repo.name, env={"HF_TOKEN": {"secret": "hf"}} | proxy)
+    file = str(node.expect("owner", repo, FILES) / "model.bin")
+    assert [node.ask("owner", file=file, mode=mode)["allowed"] for mode in ("rb", "ab")] == [True, False]
+
+    assert "set HF_TOKEN if it is gated" in error_of(node.deploy, "stranger", repo.name)
+    node.deploy("stranger", {"repo": repo.name, "include": "README.md"})
+    links = [path for path in node.data.glob("model-files/**/*") if path.samefile(file)]
+    assert [node.ask("stranger", file=str(path), mode="rb")["allowed"] for path in links] == [False, False]
+
+    node.deploy("colleague", repo.name, env={"HF_TOKEN_PATH": {"secret_file": "hf"}})
+    assert repo.sent["model.bin"] == len(WEIGHTS)
+    assert not [path for path in node.data.rglob("*") if path.is_file() and repo.token.encode() in path.read_bytes()]
+
+
+def test_only_unused_files_are_removed_beyond_the_limit(node, repo):
+    node.deploy("unused", repo.name)
+    node.deploy("used", {"repo": repo.name, "include": "README.md"})
+    node.cluster.mosectl("delete", "unused")
+    node.restart("--model-cache-mib=0")
+    metrics = f"{node.cluster.agent_url(1)}/metrics"
+    wait_until(lambda: b"mosec_agent_model_cache_bytes 4\n" in fetch(metrics), "only the used file")
+    assert [path.read_bytes() for path in node.data.glob("model-files/blobs/*")] == [b"text"]
+
+
+def test_a_full_disk_is_reported_unless_unused_files_make_room(node, repo, error_of):
+    # Has room for the reserve of 64 MiB and one model.
+    store = node.data / "model-files"
+    launcher = ["unshare", "-rm", "sh", "-c", 'mount -t tmpfs -o size=67m disk "$0" && exec "$@"', store]
+    if subprocess.run([*launcher, "true"]).returncode:
+        pytest.skip("needs user namespaces")
+    node.restart("--isolation=off", launcher=launcher)
+    repo.faults = ["hold"]
+    deployment = node.deploy_in_background("first", repo.name)
+    node.wait_for_half()
+    filler = Path(f"/proc/{node.cluster.agents[1].pid}/root{store}/filler")
+    filler.write_bytes(bytes(3 * MIB))
+    repo.release.set()
+    assert f"the disk of {store} lacks at least" in error_of(deployment.result)
+    filler.unlink()
+    node.deploy("first", repo.name)
+
+    repo.commit(other := {"other.bin": WEIGHTS[::-1]})
+    assert "lacks at least 1.0 MiB: free some space" in error_of(node.deploy, "second", repo.name)
+    assert repo.sent["other.bin"] == 0
+    node.expect("first", repo, FILES)
+    node.delete_all()
+    wait_until(lambda: not psutil.Process(node.cluster.agents[1].pid).children(), "the end of all workers")
+    node.deploy("second", repo.name)
+    node.expect("second", repo, other)
