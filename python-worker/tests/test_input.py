@@ -98,11 +98,14 @@ def test_routes_are_found_by_their_encoded_paths(service, path, status):
 
 
 @pytest.mark.parametrize("depth", [99, 400])
-def test_indentation_does_not_exceed_the_limit_for_responses(service, depth):
+def test_indentation_does_not_exceed_the_limit_for_responses(tmp_path, monkeypatch, depth):
+    # The worst case, in which the allocator returns no memory. Otherwise, the result depends on the machine's speed.
+    monkeypatch.setenv("MIMALLOC_PURGE_DELAY", "-1")
     body = b"[" * depth + b"1," * 500_000 + b"1" + b"]" * depth
-    status, _, response = service.post("/inference", body)
-    assert (status, len(response)) == (200, len(body)) and response == body
-    assert max_memory(int(service.post("/inference", b'"pid"')[2])) < 300 << 20
+    with Service(tmp_path, SCRIPT) as service:
+        status, _, response = service.post("/inference", body)
+        assert (status, len(response)) == (200, len(body)) and response == body
+        assert max_memory(int(service.post("/inference", b'"pid"')[2])) < 300 << 20
 
 
 @pytest.mark.parametrize(

@@ -3,7 +3,7 @@
 use pyo3::prelude::*;
 use pyo3::types::PyBytes;
 
-use crate::json::{INDENT, MAX_INDENTED_BYTES};
+use crate::json::{INDENT, keep_room};
 
 /// Formats JSON without blanks like `json.dumps(value, indent=2)`. Returns it unchanged if the result would exceed the
 /// limit for responses, because the indentation of nested values can be a thousand times their size.
@@ -56,9 +56,7 @@ fn indent(json: &[u8]) -> Option<Vec<u8>> {
                 out.push(byte);
             }
         }
-        if out.len() > MAX_INDENTED_BYTES {
-            return None;
-        }
+        keep_room(&mut out)?;
     }
     Some(out)
 }

@@ -22,6 +22,8 @@ const MAX_DEPTH: usize = 100;
 const INDENT: usize = 2;
 /// Maximum size of an indented text: the limit for responses on a cluster. Larger ones are sent without blanks.
 const MAX_INDENTED_BYTES: usize = mosec_types::spec::MAX_LINK_REQUEST_BYTES as usize;
+/// Size from which the buffer of a text stops doubling. Also the room for the value that exceeds the limit.
+const LARGE_BYTES: usize = 4 << 20;
 /// A comma, a line feed and the maximum indentation.
 const LINE_START: [u8; 2 + INDENT * MAX_DEPTH] = {
     let mut line = [b' '; 2 + INDENT * MAX_DEPTH];
@@ -186,8 +188,18 @@ impl Encoder {
     fn start_line(&mut self, comma: bool) -> Option<()> {
         let line = &LINE_START[usize::from(!comma)..2 + INDENT * self.ancestors.len()];
         self.out.extend_from_slice(line);
-        (self.out.len() < MAX_INDENTED_BYTES).then_some(())
+        keep_room(&mut self.out)
     }
+}
+
+/// Returns `None` if a text has reached the limit. A large one gets room up to the limit at once, because the allocator
+/// keeps each outgrown buffer for a while. Unwritten pages need no memory.
+#[inline]
+fn keep_room(text: &mut Vec<u8>) -> Option<()> {
+    if text.len() >= LARGE_BYTES {
+        text.reserve_exact(MAX_INDENTED_BYTES.checked_sub(text.len())? + LARGE_BYTES);
+    }
+    Some(())
 }
 
 const TWO_TO_63: f64 = 9_223_372_036_854_775_808.0;
