@@ -18,6 +18,41 @@ pub(crate) struct Args {
     code: Option<String>,
 }
 
+/// The explanation of one error.
+#[derive(Debug, Clone, Copy)]
+struct Entry {
+    name: &'static str,
+    status: u16,
+    /// The body of the response. Empty if there is none, or if it varies.
+    text: &'static str,
+    /// When the cluster retries the request. `None` if it does not.
+    retried: Option<&'static str>,
+    meaning: &'static str,
+    fix: &'static str,
+}
+
+/// Name, status, meaning and fix of the errors that have no [`ErrorCode`], because they never leave a gateway on a link.
+const GATEWAY_ERRORS: [(&str, u16, &str, &str); 3] = [
+    (
+        "key_scope",
+        403,
+        "the API key is valid, but limited to other pipelines",
+        "use a key whose pipelines in `mosectl key list` include this one",
+    ),
+    (
+        "model_not_found",
+        404,
+        "no route of this path has the model, or the API key is limited to other pipelines",
+        "use a name from GET /v1/models",
+    ),
+    (
+        "model_required",
+        400,
+        "the routes of this path have `models`, and the request does not name exactly one",
+        "set `model` in the body, or add ?model=NAME",
+    ),
+];
+
 pub(crate) fn run(args: Args) -> Result {
     let Some(query) = args.code else {
         return Ok(terminal::print(&render_list())?);
@@ -26,12 +61,24 @@ pub(crate) fn run(args: Args) -> Result {
     Ok(terminal::print(&texts.join("\n"))?)
 }
 
+fn all_errors() -> impl Iterator<Item = Entry> {
+    let of_gateway = GATEWAY_ERRORS.map(|(name, status, meaning, fix)| Entry {
+        name,
+        status,
+        text: "",
+        retried: None,
+        meaning,
+        fix,
+    });
+    ErrorCode::all().map(entry).chain(of_gateway)
+}
+
 /// Returns the errors with this name or status.
-fn find_errors(query: &str) -> Result<Vec<ErrorCode>> {
+fn find_errors(query: &str) -> Result<Vec<Entry>> {
     let status: Option<u16> = query.trim().parse().ok();
     let name = normalize(query);
-    let matches = |code: &ErrorCode| normalize(code.name()) == name || status == Some(code.http_status());
-    let found: Vec<_> = ErrorCode::all().filter(matches).collect();
+    let matches = |error: &Entry| normalize(error.name) == name || status == Some(error.status);
+    let found: Vec<_> = all_errors().filter(matches).collect();
     if !found.is_empty() {
         return Ok(found);
     }
@@ -39,7 +86,7 @@ fn find_errors(query: &str) -> Result<Vec<ErrorCode>> {
         Some(status) => Failure::usage(format!("no error has the HTTP status {status}")),
         None => Failure::usage(format!("no error has the name {query:?}")),
     };
-    let names = ErrorCode::all().map(ErrorCode::name);
+    let names = all_errors().map(|error| error.name);
     Err(match nearest_word(&query.replace(['-', ' '], "_"), names) {
         Some(name) => failure.hint(format!("did you mean {name}? `mosectl explain` lists all errors")),
         None => failure.hint("`mosectl explain` lists all errors"),
@@ -54,44 +101,51 @@ fn normalize(name: &str) -> String {
 
 fn render_list() -> String {
     let mut table = new_table(&["ERROR", "HTTP", "RETRIED", "RESPONSE"]);
-    for code in ErrorCode::all() {
-        let properties = code.properties();
+    for error in all_errors() {
         table.add_row([
-            properties.name,
-            &properties.http_status.to_string(),
-            if properties.retryable { "yes" } else { "no" },
-            if properties.text.is_empty() {
-                "-"
-            } else {
-                properties.text
-            },
+            error.name,
+            &error.status.to_string(),
+            if error.retried.is_some() { "yes" } else { "no" },
+            if error.text.is_empty() { "-" } else { error.text },
         ]);
     }
     format!("{}\n", table.trim_fmt())
 }
 
-fn explain(code: ErrorCode) -> String {
+fn explain(error: Entry) -> String {
+    let Entry {
+        name,
+        status,
+        meaning,
+        fix,
+        ..
+    } = error;
+    let retried = error.retried.unwrap_or("not by the cluster");
+    let response = match error.text {
+        "" => String::new(),
+        text => format!("  response: {text}\n"),
+    };
+    format!(
+        "{name} (HTTP {status})\n{response}  retried:  {retried}\n  meaning:  {meaning}\n  fix:      {fix}\n"
+    )
+}
+
+fn entry(code: ErrorCode) -> Entry {
     let properties = code.properties();
     let retried = match code {
         ErrorCode::ReplicaLost => {
             "by the cluster, up to the stage's `attempts`; clients may retry if it is safe to run the request twice"
         }
-        _ if properties.retryable => {
-            "by the cluster, if the stage's `delivery` allows it; clients may retry, too"
-        }
-        _ => "not by the cluster",
+        _ => "by the cluster, if the stage's `delivery` allows it; clients may retry, too",
     };
-    let response = match properties.text {
-        "" => String::new(),
-        text => format!("  response: {text}\n"),
-    };
-    format!(
-        "{} (HTTP {})\n{response}  retried:  {retried}\n  meaning:  {}\n  fix:      {}\n",
-        properties.name,
-        properties.http_status,
-        meaning(code),
-        fix(code)
-    )
+    Entry {
+        name: properties.name,
+        status: properties.http_status,
+        text: properties.text,
+        retried: properties.retryable.then_some(retried),
+        meaning: meaning(code),
+        fix: fix(code),
+    }
 }
 
 fn meaning(code: ErrorCode) -> &'static str {
@@ -186,14 +240,30 @@ mod tests {
 
     #[test]
     fn every_error_is_explained_on_one_screen() {
-        for code in ErrorCode::all() {
-            let text = explain(code);
+        for error in all_errors() {
+            let text = explain(error);
             assert!(
                 text.lines().count() <= 5 && text.lines().all(|line| line.len() <= 120),
                 "{text}"
             );
         }
         assert!(render_list().contains("no_replica") && render_list().contains("503"));
+    }
+
+    fn find_names(query: &str) -> Vec<&'static str> {
+        find_errors(query).unwrap().iter().map(|it| it.name).collect()
+    }
+
+    #[test]
+    fn every_error_of_the_manual_is_explained() {
+        let rows = include_str!("../../../docs/errors.md").lines();
+        let rows = rows.filter_map(|row| row.strip_prefix("| `")?.split_once("` | "));
+        let errors = rows.filter_map(|(name, rest)| Some((name, rest.get(..3)?.parse::<u16>().ok()?)));
+        let errors: Vec<_> = errors.collect();
+        assert!(errors.len() > 20, "{errors:?}");
+        for (name, status) in errors {
+            assert_eq!(find_errors(name).unwrap()[0].status, status, "{name}");
+        }
     }
 
     #[test]
@@ -205,10 +275,10 @@ mod tests {
             "NoReplica",
             "no replica",
         ] {
-            assert_eq!(find_errors(query).unwrap(), [ErrorCode::NoReplica], "{query}");
+            assert_eq!(find_names(query), ["no_replica"], "{query}");
         }
-        let unavailable = find_errors("503").unwrap();
-        assert!(unavailable.contains(&ErrorCode::Draining) && unavailable.len() > 2);
+        let unavailable = find_names("503");
+        assert!(unavailable.contains(&"draining") && unavailable.len() > 2);
     }
 
     #[test]
@@ -228,7 +298,7 @@ mod tests {
     /// Whether the cluster retries the request depends on `delivery` and `attempts`.
     #[test]
     fn the_text_for_a_lost_replica_explains_when_requests_are_retried() {
-        let text = explain(ErrorCode::ReplicaLost);
+        let text = explain(entry(ErrorCode::ReplicaLost));
         assert!(!text.contains("not by the cluster"), "{text}");
         assert!(
             text.contains("attempts") && text.contains("at_most_once"),

@@ -25,9 +25,14 @@ pub(crate) async fn run(args: Args) -> Result {
     let cluster = connect(&args.connection)?;
     if args.scaling {
         let decisions = cluster.client.scaling_history(&args.pipeline).await;
+        let decisions = decisions.map_err(hint_if_no_pipeline)?;
+        let status = cluster.client.status().await?;
+        let deployments = status.deployments.iter().filter_map(|it| it.deployment.as_ref());
+        let names = deployments.filter_map(|it| Some((it.revision, &*it.spec.as_ref()?.name)));
+        let names = names.collect();
         return args
             .output
-            .print_list(decisions.map_err(hint_if_no_pipeline)?, scaling::render_history);
+            .print_list(decisions, |decisions| scaling::render_history(decisions, &names));
     }
     let records = cluster.client.history(&args.pipeline).await;
     let records = records.map_err(hint_if_no_pipeline)?;

@@ -43,7 +43,7 @@ impl Output {
     pub(crate) fn print_list<R, T: From<R> + Serialize>(
         self,
         records: Vec<R>,
-        render: fn(&[T]) -> String,
+        render: impl FnOnce(&[T]) -> String,
     ) -> Result {
         let reports: Vec<_> = records.into_iter().map(T::from).collect();
         Ok(terminal::print(&self.format(&reports[..], render)?)?)

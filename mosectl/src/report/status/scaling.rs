@@ -1,5 +1,7 @@
 //! Formats the sizes of pipelines that scale, and the decisions that have led to them.
 
+use std::collections::BTreeMap;
+
 use comfy_table::Table;
 use mosec_types::topology::Activity;
 use mosec_wire::control::proto;
@@ -9,9 +11,14 @@ use super::RevisionReport;
 use crate::report::format::{dash, format_time, new_table, summarize_error};
 use crate::terminal::sanitize;
 
+/// The pipeline of each revision that the user may see.
+pub(crate) type PipelineNames<'a> = BTreeMap<u64, &'a str>;
+
 /// Lists each revision with `idle_timeout`, and each of the stages with `max_replicas`.
 pub(super) fn status_table(revisions: &[RevisionReport]) -> Table {
     let mut table = new_table(&["PIPELINE", "STAGE", "SCALING", "REASON"]);
+    let names: PipelineNames<'_> = revisions.iter().map(|it| (it.revision, &*it.name)).collect();
+    let one_line = |reason: &str| format_reason(reason, &names);
     for revision in revisions {
         if let Some(activity) = revision.activity.map(Activity::name) {
             let reason = revision.activity_reason.as_deref().map_or_else(dash, one_line);
@@ -56,7 +63,7 @@ impl From<proto::ScalingDecision> for DecisionReport {
 }
 
 /// Formats the decisions as a table, the newest last.
-pub(crate) fn render_history(decisions: &[DecisionReport]) -> String {
+pub(crate) fn render_history(decisions: &[DecisionReport], names: &PipelineNames<'_>) -> String {
     if decisions.is_empty() {
         return "no decisions: only pipelines with `idle_timeout` or `max_replicas` scale\n".into();
     }
@@ -68,17 +75,47 @@ pub(crate) fn render_history(decisions: &[DecisionReport]) -> String {
             decision.revision.to_string(),
             sanitize(&decision.activity),
             replicas.join(","),
-            one_line(&decision.reason),
+            format_reason(&decision.reason, names),
         ]);
     }
     format!("{}\n", table.trim_fmt())
 }
 
-/// Shortens only tracebacks.
-fn one_line(reason: &str) -> String {
+/// Shortens tracebacks, and adds the pipeline to each revision. The leader names only revisions, because limited deployers
+/// must not learn the names of other pipelines.
+fn format_reason(reason: &str, names: &PipelineNames<'_>) -> String {
     if reason.contains('\n') {
-        summarize_error(reason)
-    } else {
-        sanitize(reason)
+        return summarize_error(reason);
+    }
+    let mut parts = reason.split("revision ");
+    let mut text = parts.next().unwrap_or_default().to_owned();
+    for part in parts {
+        let rest = part.trim_start_matches(|c: char| c.is_ascii_digit());
+        let number = &part[..part.len() - rest.len()];
+        text += &match number.parse().ok().and_then(|number| names.get(&number)) {
+            Some(name) => format!("{name} (revision {number}){rest}"),
+            None => format!("revision {part}"),
+        };
+    }
+    sanitize(&text)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn reasons_name_the_pipelines_that_the_user_may_see() {
+        let names = [(5, "qwen"), (51, "gemma")].into();
+        for (reason, expected) in [
+            ("makes room for revision 5", "makes room for qwen (revision 5)"),
+            (
+                "after revision 51, revision 7",
+                "after gemma (revision 51), revision 7",
+            ),
+            ("the serving revision to stop", "the serving revision to stop"),
+        ] {
+            assert_eq!(format_reason(reason, &names), expected);
+        }
     }
 }
