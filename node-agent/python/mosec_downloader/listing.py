@@ -2,6 +2,7 @@
 
 import re
 from collections.abc import Iterator, Sequence
+from difflib import get_close_matches
 from fnmatch import fnmatchcase
 from typing import Any, NamedTuple
 from urllib.parse import quote
@@ -49,6 +50,11 @@ def list_files(hub: Hub, model: Model) -> list[File]:
     selected = [files[path] for path in included if not _matches(path, model.exclude)]
     if not selected:
         raise DownloadError(f"`include` and `exclude` select no file: choose from files such as {list(files)[:8]}")
+    for name in model.include:
+        # A pattern may be meant for several repositories, but a name that selects nothing is a mistake.
+        if not set(name) & set("*?[") and not any(_matches(path, [name]) for path in included):
+            similar = get_close_matches(name, files, cutoff=0.3) or list(files)[:8]
+            raise DownloadError(f"`include` lists {name!r}, which does not exist: choose from files such as {similar}")
     if len(selected) > _MAX_FILES:
         raise DownloadError(f"expected at most {_MAX_FILES} files, found {len(selected)}: select some with `include`")
     return selected

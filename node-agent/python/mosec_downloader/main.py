@@ -33,7 +33,7 @@ def main(request: str) -> None:
 
 def _run(request: dict[str, Any]) -> str:
     """Returns the commit."""
-    hub, model = Hub(request["uses_login"]), Model(**request["model"])
+    hub, model = Hub(request["uses_login"], is_interactive=not request["target"]), Model(**request["model"])
     if not request["target"]:
         return find_commit(hub, model)
     directory, blobs = map(Path, request["target"])

@@ -16,7 +16,7 @@ from pathlib import Path
 
 from mosec_downloader.hub import DownloadError, Hub
 from mosec_downloader.listing import File, Model, list_files
-from mosec_downloader.transfer import RESERVED_BYTES, complete, is_verified
+from mosec_downloader.transfer import RESERVED_BYTES, MismatchError, complete, is_verified
 
 # As many as `huggingface_hub` uses.
 _CONNECTIONS = 8
@@ -67,10 +67,19 @@ class Snapshot:
         return f"{text}; retrying, because {delay}" if (delay := self._hub.delay) else text
 
     def _size(self, file: File) -> int:
-        return min((self._root / file.path).stat().st_size, file.size)
+        try:
+            return min((self._root / file.path).stat().st_size, file.size)
+        except FileNotFoundError:
+            return 0
 
     def _complete(self, file: File) -> None:
-        complete(self._hub, self._model.url(self._hub, file), self._root / file.path, file)
+        try:
+            complete(self._hub, self._model.url(self._hub, file), self._root / file.path, file)
+        except MismatchError:
+            # The list may be wrong, so the next start requests it again. This link is to the blob of the listed hash.
+            (self._directory / "files.json").unlink(missing_ok=True)
+            (self._root / file.path).unlink(missing_ok=True)
+            raise
 
     def _read_list(self) -> list[File]:
         try:

@@ -21,6 +21,10 @@ _ATTEMPTS = 3
 RESERVED_BYTES = 64 << 20
 
 
+class MismatchError(DownloadError):
+    """The content of a file differs from its entry in the list."""
+
+
 def is_verified(path: Path, file: File) -> bool:
     try:
         found = path.stat()
@@ -42,19 +46,24 @@ def complete(hub: Hub, url: str, path: Path, file: File) -> None:
         attempts = 0
         while (found := _digest(path, file)) != file.digest:
             if attempts == _ATTEMPTS:
-                raise DownloadError(f"{file.path!r} has the hash {found}, not {file.digest}: check mirrors and proxies")
+                raise MismatchError(f"{file.path!r} has the hash {found}, not {file.digest}: check mirrors and proxies")
             attempts += 1
-            while hub.retry(lambda: _receive(hub, url, path, file), lambda: path.stat().st_size) < file.size:
+            while hub.retry(lambda: _receive(hub, url, path, file), lambda: _next_byte(path, file)) < file.size:
                 pass
         os.fsync(lock)
         path.chmod(0o400)
         os.utime(path, (_VERIFIED_TIME, _VERIFIED_TIME))
 
 
+def _next_byte(path: Path, file: File) -> int:
+    """A file with its full size has the wrong content, and starts again."""
+    size = path.stat().st_size
+    return size if size < file.size else 0
+
+
 def _receive(hub: Hub, url: str, path: Path, file: File) -> int:
-    """Appends the next range, or starts again if the file has its full size. Returns the new size."""
-    start = path.stat().st_size
-    start = start if start < file.size else 0
+    """Appends the next range. Returns the new size."""
+    start = _next_byte(path, file)
     end = min(start + _MAX_RANGE, file.size)
     with hub.open(url, f"{start}-{end - 1}" if end - start < file.size else "") as response, path.open("ab") as output:
         if response.status != 206:
@@ -63,7 +72,7 @@ def _receive(hub: Hub, url: str, path: Path, file: File) -> int:
         for chunk in hub.read(response):
             size += len(chunk)
             if size > file.size:
-                raise DownloadError(f"{file.path!r} has more than its {file.size} bytes: check mirrors and proxies")
+                raise MismatchError(f"{file.path!r} has more than its {file.size} bytes: check mirrors and proxies")
             # Other downloads may have taken the space since the start.
             if shutil.disk_usage(path).free < RESERVED_BYTES:
                 raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))

@@ -75,7 +75,7 @@ impl ModelStore {
         let name = View::name_for(pipeline, models);
         let key = models
             .iter()
-            .fold(name.clone(), |key, model| format!("{key} {model}"));
+            .fold(name.clone(), |key, model| format!("{key} {:?}", model.revision));
         let mut preparations = self.preparations.lock();
         // The sender is dropped when the work has finished or was cancelled.
         preparations.retain(|_, (_, progress)| progress.has_changed().is_ok());

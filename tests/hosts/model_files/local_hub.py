@@ -25,6 +25,10 @@ class Repo:
     #: Lets a download with "hold" send its second half.
     release: threading.Event = field(default_factory=threading.Event)
     is_down: bool = False
+    #: Seconds that the hub asks clients to wait, instead of responding.
+    rate_limit: int = 0
+    #: Contents from which the list takes its sizes and hashes, instead of the right ones.
+    listed: dict[str, bytes] = field(default_factory=dict)
     requests: int = 0
     #: Bytes by path, without requests for only the first byte.
     sent: Counter[str] = field(default_factory=Counter)
@@ -68,13 +72,15 @@ class Handler(BaseHTTPRequestHandler):
         commit = repo.refs.get(revision, revision)
         if repo.is_down:
             self.respond(503)
+        elif repo.rate_limit:
+            self.respond(429, headers={"RateLimit": f'"api";r=0;t={repo.rate_limit}'})
         elif commit not in repo.commits:
             self.respond(404, headers={"X-Error-Code": "RevisionNotFound"})
         elif action == "revision":
             self.respond(200, json.dumps({"sha": commit}).encode())
         elif action == "tree":
             start = int(parse_qs(url.query).get("cursor", ["0"])[0])
-            files, end = list(repo.commits[commit].items()), start + PAGE_ENTRIES
+            files, end = list((repo.commits[commit] | repo.listed).items()), start + PAGE_ENTRIES
             link = {"Link": f'<{self.server.url}{url.path}?cursor={end}>; rel="next"'} if files[end:] else {}
             self.respond(200, json.dumps([describe(*file) for file in files[start:end]]).encode(), link)
         else:

@@ -195,6 +195,12 @@ def test_one_start_survives_errors_cuts_and_a_changed_byte(node, repo):
     assert node.cluster.status()["pipelines"][-1]["replicas"][0]["restarts"] == 0
 
 
+def test_progress_counts_after_a_wrong_hash(node, repo):
+    repo.faults = ["change", 503, "cut", "cut", "cut", "cut"]
+    node.deploy("cut", repo.name)
+    assert node.cluster.status()["pipelines"][-1]["replicas"][0]["restarts"] == 0
+
+
 def test_a_download_continues_after_a_killed_agent_and_a_stalled_connection(node, repo, monkeypatch):
     repo.faults = ["hold", "hold"]
     deployment = node.deploy_in_background("killed", repo.name)
@@ -243,6 +249,12 @@ def test_the_next_start_repairs_changed_and_deleted_files(node, repo):
         ({"repo": "team/typo"}, "", "status 401: check the name of the repository"),
         ({"revision": "typo"}, "", "status 404: set `revision` to a branch"),
         ({"include": "*.gguf"}, "", "select no file: choose from files such as ['README.md', 'model.bin'"),
+        (
+            {"include": ["*.json", "modl.bin"]},
+            "",
+            "lists 'modl.bin', which does not exist: choose from files such as",
+        ),
+        ({}, 403, "status 403: the hub stores large files there"),
         ({"revision": "outside"}, "", "expected a relative path"),
         ({}, "change", "'model.bin' has the hash"),
         ({}, "extend", "'model.bin' has more than its 2097152 bytes"),
@@ -252,6 +264,22 @@ def test_deploy_reports(node, repo, error_of, settings, fault, error):
     repo.commit({"../outside": b"a"}, "outside")
     repo.faults = [fault] * 1000
     assert error in error_of(node.deploy, "failing", {"repo": repo.name} | settings)
+
+
+def test_pinning_reports_a_rate_limit_and_missing_certificates_at_once(node, repo, error_of, monkeypatch):
+    repo.rate_limit = 280
+    assert "status 429: try again in 280 s" in error_of(node.deploy, "failing", repo.name)
+    assert repo.requests == 1
+    monkeypatch.setenv("REQUESTS_CA_BUNDLE", str(node.root / "missing.pem"))
+    assert "expected certificates in REQUESTS_CA_BUNDLE" in error_of(node.deploy, "failing", repo.name)
+
+
+def test_a_wrong_list_is_forgotten(node, repo, error_of):
+    repo.listed = {"model.bin": WEIGHTS[::-1]}
+    assert "'model.bin' has the hash" in error_of(node.deploy, "listed", repo.name)
+    repo.listed = {}
+    node.deploy("listed", repo.name)
+    node.expect("listed", repo, FILES)
 
 
 def test_only_pipelines_with_a_token_get_gated_files_and_none_can_change_them(node, repo, error_of):
