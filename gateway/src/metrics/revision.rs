@@ -4,6 +4,7 @@
 //! exist as long as the last of these revisions.
 
 use std::collections::HashMap;
+use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
@@ -92,6 +93,8 @@ impl Families {
 /// Metrics of one revision. Caches those that most requests need.
 pub(crate) struct RevisionMetrics {
     pub(crate) traffic: Traffic,
+    /// Number of requests that were divided between this revision and newer ones.
+    pub(crate) shared_requests: AtomicU64,
     families: Arc<Families>,
     pipeline: Arc<PipelineSpec>,
     revision: Revision,
@@ -170,6 +173,7 @@ impl OwnedMetrics {
         }
         let metrics = RevisionMetrics {
             traffic: Traffic::default(),
+            shared_requests: AtomicU64::new(0),
             successful: pipeline
                 .routes
                 .iter()

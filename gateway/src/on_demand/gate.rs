@@ -143,7 +143,7 @@ impl Drop for OpenRequest {
         let mut state = self.0.state.lock();
         state.open -= 1;
         state.last_used = Some(Instant::now());
-        if state.open == 0 && state.activity == Activity::Stopping {
+        if state.open == 0 && !state.activity.is_active() {
             self.0.report_due.notify_one();
         }
     }

@@ -8,7 +8,7 @@ pub(crate) mod topology;
 pub(crate) mod weighted;
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
@@ -20,7 +20,6 @@ use tokio::time::Instant;
 use self::readiness::UnreadyStages;
 use self::route::{Route, stage_name};
 use self::table::RouteTable;
-use self::weighted::PathRoutes;
 use crate::metrics::revision::Families;
 use crate::on_demand::Gates;
 
@@ -33,8 +32,6 @@ pub(crate) struct Router {
     pub(crate) dispatchers: Registry,
     pub(crate) gates: Gates,
     pub(crate) unready_stages: UnreadyStages,
-    /// Numbers the requests, so that each revision gets its share.
-    request_counter: AtomicU64,
     families: Arc<Families>,
     replica_grace: Duration,
 }
@@ -52,7 +49,6 @@ impl Router {
             dispatchers,
             gates,
             unready_stages: UnreadyStages::default(),
-            request_counter: AtomicU64::new(0),
             families,
             replica_grace,
         }
@@ -61,7 +57,7 @@ impl Router {
     /// Selects the route of a request. If several revisions serve the path, each call counts as one request when
     /// their shares are calculated.
     pub(crate) fn select_route(&self, path: &str, headers: &HeaderMap) -> Option<Arc<Route>> {
-        self.select_revision(self.routes.load().find(path)?, headers)
+        self.routes.load().find(path)?.select_next(headers)
     }
 
     /// Same as [`Self::select_route`], but includes the routes of a model.
@@ -71,12 +67,7 @@ impl Router {
         model: Option<&str>,
         headers: &HeaderMap,
     ) -> Option<Arc<Route>> {
-        self.select_revision(&self.routes.load().find_model(path, model)?, headers)
-    }
-
-    fn select_revision(&self, path_routes: &PathRoutes, headers: &HeaderMap) -> Option<Arc<Route>> {
-        let request_number = self.request_counter.fetch_add(1, Ordering::Relaxed);
-        path_routes.select(headers, request_number).cloned()
+        self.routes.load().find_model(path, model)?.select_next(headers)
     }
 
     /// Selects the new route of a request whose revision was replaced.
@@ -89,7 +80,7 @@ impl Router {
         let routes = self.routes.load();
         let successor = routes
             .successors(replaced)
-            .and_then(|found| self.select_revision(&found, headers));
+            .and_then(|found| found.select_next(headers));
         let successor = successor.ok_or_else(|| match routes.candidates(&replaced.path) {
             // The next attempt of the client finds its model, or gets the error for an unknown one.
             Some(_) => ErrorCode::Draining,

@@ -1,6 +1,7 @@
 //! Divides the requests of a path between the revisions of its pipeline.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use hyper::HeaderMap;
 use hyper::header::{HeaderName, HeaderValue};
@@ -49,6 +50,19 @@ impl PathRoutes {
     /// Returns the routes, starting with the oldest revision.
     pub(super) fn routes(&self) -> impl Iterator<Item = &Arc<Route>> {
         self.0.iter().map(|candidate| &candidate.route)
+    }
+
+    /// Selects the route of the next request. Each pipeline numbers its own, so that other traffic cannot change the shares.
+    pub(super) fn select_next(&self, headers: &HeaderMap) -> Option<Arc<Route>> {
+        let request_number = match self.0.as_slice() {
+            [oldest, _, ..] => oldest
+                .route
+                .metrics
+                .shared_requests
+                .fetch_add(1, Ordering::Relaxed),
+            _ => 0,
+        };
+        self.select(headers, request_number).cloned()
     }
 
     /// Selects the route of a request by its headers or by the weights.

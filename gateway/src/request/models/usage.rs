@@ -82,10 +82,12 @@ impl UsageScanner {
             let rest = usage
                 .total_tokens
                 .map(|total| total.saturating_sub(output.unwrap_or(0)));
+            let cached = [usage.cache_read_input_tokens, usage.cache_creation_input_tokens];
+            let with_cached = |new| cached.into_iter().flatten().fold(new, u32::saturating_add);
             self.tokens = Tokens {
                 input: usage
                     .prompt_tokens
-                    .or(usage.input_tokens)
+                    .or(usage.input_tokens.map(with_cached))
                     .or(rest)
                     .or(self.tokens.input),
                 output: output.or(self.tokens.output),
@@ -100,6 +102,9 @@ impl UsageScanner {
 struct Usage {
     prompt_tokens: Option<u32>,
     input_tokens: Option<u32>,
+    /// In responses of `/v1/messages`, `input_tokens` excludes these two.
+    cache_read_input_tokens: Option<u32>,
+    cache_creation_input_tokens: Option<u32>,
     completion_tokens: Option<u32>,
     output_tokens: Option<u32>,
     total_tokens: Option<u32>,
@@ -144,6 +149,14 @@ mod tests {
                 only_input,
             ),
             (r#"{"kind":"usage","usage":{"total_tokens":3}}"#, only_input),
+            (
+                r#"{"usage":{"input_tokens":1,"cache_read_input_tokens":2}}"#,
+                only_input,
+            ),
+            (
+                r#"{"usage":{"prompt_tokens":3,"cache_creation_input_tokens":2}}"#,
+                only_input,
+            ),
             (&large, only_input),
             (
                 r#"{"a \"usage":{"prompt_tokens":3},"gpu_usage":{"prompt_tokens":3}}"#,

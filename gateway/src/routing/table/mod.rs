@@ -42,16 +42,19 @@ impl RouteTable {
         deployments.sort_by_key(|deployment| deployment.revision);
         let mut paths: HashMap<String, PathRoutes> = HashMap::new();
         let mut with_models = Vec::new();
+        let mut protected: HashMap<_, Vec<&PipelineSpec>> = HashMap::new();
+        for Deployment { spec, .. } in deployments.iter().filter(|it| it.spec.keys.is_required()) {
+            protected.entry(&spec.name).or_default().push(spec);
+        }
         for deployment in &deployments {
             let header = canary_header(deployment);
             let Some(revision) = revisions.get(&deployment.revision) else {
                 continue;
             };
-            let specs = deployments.iter().map(|other| &*other.spec);
-            let protected =
-                specs.filter(|other| other.keys.is_required() && other.name == deployment.spec.name);
-            let protected: Vec<_> = protected.collect();
-            for route in routes_of(deployment, &revision.metrics, &protected) {
+            let protected = protected
+                .get(&deployment.spec.name)
+                .map_or(&[][..], Vec::as_slice);
+            for route in routes_of(deployment, &revision.metrics, protected) {
                 let weighted = WeightedRoute {
                     route: Arc::new(route),
                     weight: deployment.weight,
@@ -67,12 +70,9 @@ impl RouteTable {
             }
         }
         // While one revision replaces another, the OpenAPI document is that of the older one.
-        let mut pipelines: Vec<Arc<PipelineSpec>> = Vec::new();
-        for deployment in &deployments {
-            if !pipelines.iter().any(|known| known.name == deployment.spec.name) {
-                pipelines.push(deployment.spec.clone());
-            }
-        }
+        let mut names = HashSet::new();
+        let oldest = deployments.iter().filter(|it| names.insert(&it.spec.name));
+        let pipelines = oldest.map(|it| it.spec.clone()).collect();
         let models = ModelTable::new(with_models, &mut paths);
         let routes = paths
             .values()

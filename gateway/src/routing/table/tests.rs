@@ -253,6 +253,27 @@ fn a_canary_receives_its_share_and_all_requests_with_its_header() {
 }
 
 #[test]
+fn the_requests_of_other_pipelines_do_not_change_a_share() {
+    let revisions = [(1, "a", 99), (2, "a", 1), (3, "b", 99), (4, "b", 1)].map(|(revision, name, weight)| {
+        let mut spec = (*spec(&["s"], &[(&format!("/{name}"), &[0])])).clone();
+        spec.name = PipelineName::new(name).unwrap();
+        let phase = if weight == 1 {
+            Phase::Canary
+        } else {
+            Phase::Serving
+        };
+        let deployment = Deployment::new(Revision(revision), Arc::new(spec), phase, Vec::new());
+        Deployment { weight, ..deployment }
+    });
+    let (table, mut counts) = (new_table(revisions.into()), [0; 4]);
+    for path in ["/a", "/b"].repeat(100) {
+        let route = table.find(path).unwrap().select_next(&HeaderMap::new()).unwrap();
+        counts[route.first_stage.revision.0 as usize - 1] += 1;
+    }
+    assert_eq!(counts, [99, 1, 99, 1]);
+}
+
+#[test]
 fn the_requests_of_a_revision_are_spread_evenly() {
     let spec = spec(&["a"], &[("/x", &[0])]);
     let deployment = |revision, weight| Deployment {
