@@ -248,11 +248,15 @@ groups:
           action: >-
             Run `mosectl describe {{ $labels.pipeline }}` to see why the workers do not start. If this started with a deploy, run `mosectl
             rollback {{ $labels.pipeline }}`.
-      # A pipeline is in the state `failed` for only 30 s after each attempt.
+      # A pipeline is in the state `failed` for only 30 s after each attempt. A later success ends the alert.
       - alert: MosecPipelineCannotStart
         expr: |
           max by (pipeline) (max_over_time(mosec_control_plane_pipeline_activity{state="failed"}[10m]))
             and on (pipeline) mosec_control_plane_pipeline_activity{state!="active"}
+            unless on (pipeline) (
+              max by (pipeline) (max_over_time(timestamp(mosec_control_plane_pipeline_activity{state="active"})[10m:15s]))
+                > max by (pipeline) (max_over_time(timestamp(mosec_control_plane_pipeline_activity{state="failed"})[10m:15s]))
+            )
         labels: {severity: critical}
         annotations:
           summary: A stopped pipeline cannot start

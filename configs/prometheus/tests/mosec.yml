@@ -791,9 +791,9 @@ tests:
       - series: mosec_control_plane_pipeline_activity{job="mosec-control-plane", instance="control-1", pipeline="ocr", state="failed"}
         values: _x10 1 stale
       - series: mosec_control_plane_pipeline_activity{job="mosec-control-plane", instance="control-1", pipeline="ocr", state="stopped"}
-        values: _x11 1x3 stale
+        values: _x11 1x3 stale _x2 1x2
       - series: mosec_control_plane_pipeline_activity{job="mosec-control-plane", instance="control-1", pipeline="ocr", state="active"}
-        values: _x15 1x5
+        values: _x15 1x2 stale
       - series: mosec_agent_ready_workers{job="mosec-agent", instance="agent-1", pipeline="ocr", stage="find"}
         values: 0x9
       - series: mosec_agent_workers{job="mosec-agent", instance="agent-1", pipeline="ocr", stage="find", state="starting"}
@@ -811,4 +811,8 @@ tests:
             value: 1
       - expr: ALERTS{alertname="MosecPipelineCannotStart", alertstate="firing"}
         eval_time: 17m
+        exp_samples: []
+      # It has stopped again, for lack of requests.
+      - expr: ALERTS{alertname="MosecPipelineCannotStart", alertstate="firing"}
+        eval_time: 19m
         exp_samples: []
