@@ -202,7 +202,7 @@ bench-autoscaling: wheel $(AUTOSCALING)/.installed ## compare autoscaling with R
 	PYTHONDONTWRITEBYTECODE= $(AUTOSCALING)/bin/python bench/autoscaling.py
 
 scale: ## measure one leader with 1000 simulated agents and 1000 autoscaled pipelines
-	$(CARGO) test --release -p mosec-control-plane --test scale -- --ignored --nocapture
+	$(CARGO) test --release -p mosec-control-plane --test scale -- --ignored --nocapture --test-threads 1
 
 bench-model: wheel $(MODELS)/.installed $(REFERENCE)/.installed ## compare a real model alone, behind this project, MOSEC and LitServe
 	$(UV_INSTALL) --python $(MODELS) --reinstall dist/*.whl

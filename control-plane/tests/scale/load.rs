@@ -8,8 +8,10 @@ use mosec_types::{Revision, StageIndex, StageKey, Topology, WorkerStatus};
 use mosec_wire::control::{ControlClient, GatewayReport};
 use tokio::sync::watch;
 
-/// Seconds for each request. Five replicas are enough for 35 requests per second.
+/// Seconds for each request. A replica is enough for 7 requests per second.
 const COST: f64 = 0.1;
+/// Usual requests per second for each replica of the specification.
+const RATE: f64 = 4.0;
 
 fn queue(revision: Revision, stage: u16, arrivals: f64) -> QueueLoad {
     QueueLoad {
@@ -37,7 +39,7 @@ pub(crate) fn of_agent(workers: &[WorkerStatus]) -> LoadReport {
         .filter(|worker| worker.stage.stage == StageIndex(0));
     LoadReport {
         queues: senders
-            .map(|worker| queue(worker.stage.revision, 1, 4.0))
+            .map(|worker| queue(worker.stage.revision, 1, RATE))
             .collect(),
         pools: workers.iter().map(pool).collect(),
         ..LoadReport::default()
@@ -53,8 +55,10 @@ pub(crate) async fn report_as_gateway(
     while busy.has_changed().is_ok() {
         let (current, busy) = (topology.borrow().clone(), *busy.borrow());
         let deployments = current.deployments.iter().enumerate();
-        let queues =
-            deployments.map(|(number, it)| queue(it.revision, 0, if number < busy { 60.0 } else { 20.0 }));
+        let queues = deployments.map(|(number, it)| {
+            let rate = if number < busy { 3.0 * RATE } else { RATE };
+            queue(it.revision, 0, rate * f64::from(it.spec.stages[0].replicas))
+        });
         let load = LoadReport {
             queues: queues.collect(),
             topology_version: current.version,

@@ -196,7 +196,9 @@ impl ControlClient {
         let mut seq = 0;
         let mut send = |workers: &mut watch::Receiver<Vec<WorkerStatus>>| {
             seq += 1;
-            let request = heartbeat_request(node, seq, &workers.borrow_and_update(), &unreachable(), &load());
+            // The callbacks may read the workers too, so they must not run while these are borrowed.
+            let (unreachable, load) = (unreachable(), load());
+            let request = heartbeat_request(node, seq, &workers.borrow_and_update(), &unreachable, &load);
             sender
                 .try_send(request)
                 .map_err(|_| StreamEnd::Failed(Status::unavailable("the member does not read heartbeats")))
