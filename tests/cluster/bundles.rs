@@ -262,7 +262,10 @@ async fn requests_do_not_wait_for_the_disk_during_a_deployment() -> anyhow::Resu
     for process in [&cluster.agents["a"], &cluster.gateways[0]] {
         match RequestThreadTrace::attach(process, cluster.dir()).await {
             Ok(trace) => traces.push(trace),
-            Err(error) => crate::skip::skip(&format!("{error:#}")),
+            Err(error) => {
+                crate::skip::skip(&format!("{error:#}"));
+                return Ok(());
+            }
         }
     }
     let dir = cluster.dir().join("service");

@@ -3,16 +3,20 @@ use std::time::Duration;
 use mosec_tests::{Client, Cluster, Options, Status, TIMEOUT, assert_contains};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
+use tokio::time::Instant;
 
 use super::{decisions, manifest, set_file};
 
 /// Sends a request of 100 ms after each `pause` until the sender is dropped, and checks all responses.
 async fn send_steadily(client: Client, pause: watch::Receiver<Duration>) -> anyhow::Result<()> {
     let mut requests = JoinSet::new();
+    let mut due = Instant::now();
     while pause.has_changed().is_ok() && requests.len() < 5000 {
         let (client, pause) = (client.clone(), *pause.borrow());
         requests.spawn(async move { client.post("/p", r#"{"sleep": 0.1}"#).await });
-        tokio::time::sleep(pause).await;
+        // A late request must not lower the rate.
+        due += pause;
+        tokio::time::sleep_until(due).await;
     }
     for response in requests.join_all().await {
         assert_eq!(response?.status, 200);
@@ -43,12 +47,14 @@ async fn stages_grow_and_shrink_without_a_failed_request_even_during_a_canary() 
         }
     };
 
-    let (pause, receiver) = watch::channel(Duration::from_millis(50));
+    let (pause, receiver) = watch::channel(Duration::from_millis(40));
     let load = tokio::spawn(send_steadily(cluster.client(0), receiver));
     set_file(&cluster, "streaming", true)?;
     let streams = [(); 5].map(|()| super::send(&cluster.client(0), "/q"));
+    // A stage may wait for 15 s before it grows, and the streams end after 50 s.
+    let limit = Duration::from_secs(45);
     cluster
-        .wait_for_status("both stages have three replicas", TIMEOUT, have_size(3))
+        .wait_for_status("both stages have three replicas", limit, have_size(3))
         .await?;
     assert_contains(
         &cluster.run_mosectl(&["status"])?,

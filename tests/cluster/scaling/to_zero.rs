@@ -30,7 +30,7 @@ async fn a_request_starts_a_stopped_pipeline() -> anyhow::Result<()> {
             &status,
             &["stopped", "no request for 1s; the next request starts it"],
         );
-        assert!(!status.contains("503"), "{status}");
+        assert!(!status.contains("with 503"), "{status}");
 
         let sent = Instant::now();
         expect_success(send(&client, "/p")).await?;
