@@ -3,7 +3,7 @@
 //! A replica stays on its node as long as the node may run it. Suspect nodes keep their replicas, too, because moving
 //! a replica costs a cold start. New replicas go to nodes that are up, not drained, and have the required labels and
 //! resources. Each stage is spread evenly. Among equally good nodes, the planner prefers those that run neighboring
-//! stages of a route, and then the node with the fewest replicas.
+//! stages of a route, then those that have its files, and then the node with the fewest replicas.
 //!
 //! A replica on a drained node gets a second placement on another node. The first placement is removed when the replica
 //! is ready on the other node. If a node is down and its replica fits nowhere else, the replica keeps its placement,
@@ -43,6 +43,8 @@ pub struct Input<'a> {
     /// Placements of the revision whose workers are ready.
     pub ready: &'a BTreeSet<Placement>,
     pub avoid: &'a Avoid,
+    /// Nodes that probably have the files of the revision.
+    pub warm_nodes: &'a BTreeSet<NodeId>,
 }
 
 /// Nodes and placements where workers recently could not start, or will not start.
@@ -451,6 +453,7 @@ impl<'a> Planner<'a> {
                 self.layout.evenness(stage, spec, node, share),
                 own_replicas,
                 std::cmp::Reverse(attraction),
+                !self.input.warm_nodes.contains(&node.id),
                 self.usage.replica_count(&node.id),
             )
         };

@@ -116,6 +116,12 @@ impl LeaderState {
         }
         let cluster = Cluster::new(model, &self.leases, &self.loads, &self.placements, now);
         let decision = self.scaler.next_decision(&cluster);
+        if self.placements.reserve(self.scaler.reservations())
+            && decision.is_none()
+            && let Some(placement) = self.placements.next_placement(model, &self.leases, now)
+        {
+            return vec![placement];
+        }
         let awaits_room = |revision| self.scaler.makes_room_for(model, revision);
         self.rollouts.await_room(awaits_room, now);
         let steps = rollout::next_steps(model, &self.leases, &self.traffic, &self.rollouts, now);

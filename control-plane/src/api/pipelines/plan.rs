@@ -52,6 +52,7 @@ fn plan_response(model: &Model, failures: &StartFailures, spec: PipelineSpec) ->
     let deployment = Deployment::new(next, Arc::new(spec), Phase::Starting, Vec::new());
     let rollout = Rollout {
         promoted: deployment.spec.rollout.canary.is_none(),
+        warm_nodes: serving.map_or_else(BTreeSet::new, |it| it.warm_nodes_for(&deployment.spec)),
         ..Rollout::new(deployment, 0)
     };
     let mut plan = plan_with_failures(failures, &future, &rollout, &BTreeSet::new());

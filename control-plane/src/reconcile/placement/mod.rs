@@ -13,6 +13,7 @@ use mosec_types::topology::{Deployment, Placement};
 
 pub(super) use self::commands::placement_command;
 pub use self::tracker::PlacementTracker;
+pub(super) use self::tracker::Reservation;
 use crate::planner::failures::StartFailures;
 use crate::planner::{self, Avoid, Plan, Usage};
 use crate::reports::lease::Leases;
@@ -65,6 +66,7 @@ pub(super) fn plan_with_usage(
         usage,
         ready,
         avoid,
+        warm_nodes: &rollout.warm_nodes,
     })
 }
 

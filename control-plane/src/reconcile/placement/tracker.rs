@@ -1,11 +1,12 @@
 //! Plans only the revisions that a change can affect (ADR 50). Does not read the clock: the caller passes `now`.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Instant;
 
 use mosec_types::feature::Feature;
 use mosec_types::topology::{Deployment, Node, Placement};
-use mosec_types::{NodeId, Revision};
+use mosec_types::{NodeId, PipelineSpec, Revision};
 
 use super::{in_place, placement_command, plan_with_usage};
 use crate::planner::Usage;
@@ -13,6 +14,14 @@ use crate::planner::failures::StartFailures;
 use crate::reconcile::view::view_of;
 use crate::reports::lease::Leases;
 use crate::state::{Command, Format, Model, Rollout};
+
+/// Places that a waiting revision will get. Only revisions that are earlier in the queue may take them.
+#[derive(Clone, PartialEq)]
+pub(crate) struct Reservation {
+    pub(crate) revision: Revision,
+    pub(crate) spec: Arc<PipelineSpec>,
+    pub(crate) placements: Vec<Placement>,
+}
 
 /// The inputs of the leader's earlier plans, and the revisions that need another one.
 #[derive(Default)]
@@ -24,9 +33,11 @@ pub struct PlacementTracker {
     failures: StartFailures,
     /// Resources that `rollouts` use.
     usage: Usage,
+    /// In the order of the queue.
+    reservations: Vec<Reservation>,
     /// Revisions to plan now.
     due: BTreeSet<Revision>,
-    /// Revisions with a replica that needs another place. Each change of the state may provide one.
+    /// Revisions with a replica that needs another place. They are due when a replica has left its node.
     waiting: BTreeSet<Revision>,
 }
 
@@ -53,6 +64,16 @@ impl PlacementTracker {
         })
     }
 
+    /// Sets the reservations for the next plans. Returns whether these may differ from the earlier ones.
+    pub(crate) fn reserve(&mut self, reservations: &[Reservation]) -> bool {
+        if self.reservations == reservations {
+            return false;
+        }
+        self.reservations = reservations.to_vec();
+        self.due.extend(&self.waiting);
+        !self.waiting.is_empty()
+    }
+
     /// Returns the resources that all revisions used at the last call of [`Self::next_placement`].
     pub(crate) fn usage(&self) -> &Usage {
         &self.usage
@@ -76,19 +97,27 @@ impl PlacementTracker {
             // A change of a node can affect each revision.
             *self = Self {
                 nodes: model.nodes.clone(),
+                reservations: std::mem::take(&mut self.reservations),
                 ..Self::default()
             };
         }
+        let mut may_have_room = self.state.is_some_and(|(_, format)| format != model.format);
         self.state = Some(state);
-        self.due.append(&mut self.waiting);
         self.rollouts.retain(|revision, known| {
-            let is_current = model.rollouts.get(revision) == Some(known);
+            let current = model.rollouts.get(revision);
+            let is_current = current == Some(known);
             if !is_current {
-                self.usage
-                    .remove_all(&known.deployment.spec, &known.deployment.placements);
+                let Deployment { spec, placements, .. } = &known.deployment;
+                self.usage.remove_all(spec, placements);
+                self.waiting.remove(revision);
+                let kept = current.map_or(&[][..], |it| &it.deployment.placements);
+                may_have_room |= placements.iter().any(|at| kept.binary_search(at).is_err());
             }
             is_current
         });
+        if may_have_room {
+            self.due.append(&mut self.waiting);
+        }
         for (&revision, rollout) in &model.rollouts {
             self.rollouts.entry(revision).or_insert_with(|| {
                 self.usage
@@ -121,7 +150,14 @@ impl PlacementTracker {
         let deployment = &rollout.deployment;
         let avoid = self.failures.to_avoid(deployment);
         self.usage.remove_all(&deployment.spec, &deployment.placements);
+        let earlier = || {
+            self.reservations
+                .iter()
+                .take_while(|it| it.revision != deployment.revision)
+        };
+        earlier().for_each(|it| self.usage.add_all(&it.spec, &it.placements));
         let plan = plan_with_usage(model, rollout, ready, &self.usage, &avoid);
+        earlier().for_each(|it| self.usage.remove_all(&it.spec, &it.placements));
         self.usage.add_all(&deployment.spec, &deployment.placements);
         let command = placement_command(model, deployment, &plan.placements);
         if command.is_none() && !has_moving_replica(deployment) {
@@ -150,7 +186,7 @@ mod tests {
     use super::super::next_placement;
     use super::*;
     use crate::fixtures::{
-        RandomChanges, deploy, model, new_leases, pipeline, placement, rollout, stage, up_node,
+        RandomChanges, deploy, gpu_stage, model, new_leases, pipeline, placement, rollout, stage, up_node,
     };
     use crate::state::apply;
 
@@ -183,10 +219,17 @@ mod tests {
     }
 
     #[test]
-    fn a_deployment_does_not_plan_the_revisions_that_are_placed() {
+    fn a_deployment_plans_no_other_revision() {
         let spec = |number| pipeline(&format!("p{number}"), vec![stage("s", 1)]);
         let placed = |number| rollout(number, &spec(number), Phase::Serving, vec![placement(0, 1, "a")]);
         let mut model = model(50, [up_node("a")], (1..=50).map(placed).collect());
+        let lacks_gpu = rollout(
+            0,
+            &pipeline("gpu", vec![gpu_stage("s", 1)]),
+            Phase::Serving,
+            Vec::new(),
+        );
+        model.rollouts.insert(Revision(0), lacks_gpu);
         let (mut tracker, now) = (PlacementTracker::default(), Instant::now());
         assert_eq!(
             tracker.next_placement(&model, &new_leases(&model, now), now),
@@ -195,5 +238,6 @@ mod tests {
         apply(&mut model, 51, deploy(&spec(51), 1000).into());
         tracker.observe_state(&model);
         assert_eq!(tracker.due, [Revision(51)].into());
+        assert!(tracker.is_waiting(Revision(0)));
     }
 }

@@ -14,6 +14,7 @@ use crate::state::{Rollout, ScalingDecision};
 
 /// Time after a failed start until the next one, so that a broken model does not keep stopping others.
 const RETRY_DELAY: Duration = Duration::from_secs(30);
+const NO_PLACE: &str = "it is idle, and a replica has no suitable node";
 
 /// Decides whether a start has ended, and when a failed one may be repeated.
 pub(super) fn finish_start(
@@ -37,7 +38,16 @@ pub(super) fn finish_start(
             let limit = format!("not ready within {:?}", spec.step_timeout());
             (Activity::Failed, view.missed_deadline_reason(limit, &plan))
         }
-        Activity::Starting => (Activity::Failed, view.start_failure()?),
+        Activity::Starting => match view.start_failure() {
+            Some(failure) => (Activity::Failed, failure),
+            // Its other replicas would keep their resources until the time limit.
+            None if is_idle_without_place(cluster, rollout, observed)
+                && cluster.update_of(rollout).is_none() =>
+            {
+                (Activity::Stopped, NO_PLACE.into())
+            }
+            None => return None,
+        },
         Activity::Failed if age >= RETRY_DELAY => (Activity::Stopped, "its last start failed".into()),
         _ => return None,
     };
@@ -59,15 +69,8 @@ pub(super) fn stop(
             (Activity::Stopping, format!("no request for {timeout:?}"))
         }
         // Otherwise, it would stay on a drained or lost node.
-        Activity::Active
-            if cluster.placements.is_waiting(rollout.deployment.revision)
-                && observed.idle_for(now) >= IDLE_AFTER
-                && may_stop() =>
-        {
-            (
-                Activity::Stopping,
-                "it is idle, and a replica has no suitable node".into(),
-            )
+        Activity::Active if is_idle_without_place(cluster, rollout, observed) && may_stop() => {
+            (Activity::Stopping, NO_PLACE.into())
         }
         Activity::Stopping if observed.has_requests() && !must_stop() => (
             Activity::Active,
@@ -95,4 +98,8 @@ pub(super) fn stop(
         _ => return None,
     };
     Some(change_activity(rollout, activity, &reason))
+}
+
+fn is_idle_without_place(cluster: &Cluster<'_>, rollout: &Rollout, observed: &Observed) -> bool {
+    cluster.placements.is_waiting(rollout.deployment.revision) && observed.idle_for(cluster.now) >= IDLE_AFTER
 }

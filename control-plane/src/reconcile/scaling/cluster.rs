@@ -3,12 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
-use mosec_types::PipelineName;
 use mosec_types::text::last_bytes;
 use mosec_types::topology::Activity;
+use mosec_types::{PipelineName, Revision};
 
 use crate::planner::{Plan, Usage};
 use crate::reconcile::placement::{PlacementTracker, plan_with_usage};
+use crate::reconcile::retire::busy_stages;
 use crate::reconcile::view::{RevisionView, view_of};
 use crate::reports::lease::Leases;
 use crate::reports::load::Loads;
@@ -57,6 +58,11 @@ impl<'a> Cluster<'a> {
 
     pub(super) fn view(&self, rollout: &'a Rollout) -> RevisionView<'a> {
         view_of(self.model, self.leases, rollout, self.now)
+    }
+
+    /// Returns whether a node reports a worker of the revision.
+    pub(super) fn has_workers(&self, revision: Revision) -> bool {
+        !busy_stages(self.model, self.leases, revision, self.now).is_empty()
     }
 
     /// Plans a revision with other numbers of replicas. `usage`: the resources that are not available to it.

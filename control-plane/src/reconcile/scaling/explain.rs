@@ -5,8 +5,8 @@ use std::time::Instant;
 use mosec_types::topology::Activity;
 use mosec_types::{StageIndex, StageSpec};
 
-use super::Scaler;
 use super::observed::Observed;
+use super::{SAMPLE_INTERVAL, Scaler};
 use crate::state::{Model, Rollout};
 
 impl Scaler {
@@ -23,6 +23,14 @@ impl Scaler {
         let (open, held) = (observed.requests.open, observed.requests.held);
         Some(
             match (deployment.activity, self.round.waiting.get(&deployment.revision)) {
+                // The next decision may also be due in a moment.
+                (Activity::Active, _) if observed.idle_for(now) > timeout + SAMPLE_INTERVAL => {
+                    let awaited = match model.rolling_out(&deployment.spec.name) {
+                        Some(_) => "the end of the rollout",
+                        None => "the reports of all gateways",
+                    };
+                    format!("no request for {timeout:?}; waits for {awaited}")
+                }
                 (Activity::Active, _) => {
                     format!("idle for {}s of {timeout:?}", observed.idle_for(now).as_secs())
                 }
@@ -30,7 +38,7 @@ impl Scaler {
                     format!("{reason}; waits for the reports of all gateways")
                 }
                 (Activity::Stopping, _) => format!("{reason}; open requests: {open}"),
-                (Activity::Stopped, Some(wait)) => {
+                (Activity::Stopped | Activity::Starting, Some(wait)) => {
                     format!("held requests: {held}; waits for {}", wait.reason)
                 }
                 (Activity::Stopped, None) if held > 0 => {

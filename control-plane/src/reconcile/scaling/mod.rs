@@ -23,6 +23,7 @@ pub(super) use self::cluster::Cluster;
 pub(crate) use self::evict::without_evictable;
 use self::observed::Observed;
 use self::queue::Round;
+use crate::reconcile::placement::Reservation;
 use crate::reports::load::Loads;
 use crate::state::{Model, Rollout, ScalingDecision};
 
@@ -131,6 +132,11 @@ impl Scaler {
         self.round = round;
         self.round_made = decision.is_none().then_some((cluster.model.version, cluster.now));
         decision
+    }
+
+    /// Returns the reservations after the last [`next_decision`](Self::next_decision).
+    pub(super) fn reservations(&self) -> &[Reservation] {
+        &self.round.reserved
     }
 
     /// Returns whether other pipelines will make room for a revision, or for the stopped one that it replaces.

@@ -4,19 +4,17 @@
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use mosec_types::Revision;
 use mosec_types::text::list_some;
 use mosec_types::topology::{Activity, Deployment, Phase, Placement};
-use mosec_types::{PipelineSpec, Revision};
 
 use super::cluster::{Cluster, change_activity};
 use super::evict::{self, Candidate, IDLE_AFTER};
 use super::observed::Observed;
 use crate::planner::{Plan, Usage};
-use crate::reconcile::placement::in_place;
-use crate::reconcile::retire::busy_stages;
+use crate::reconcile::placement::{Reservation, in_place};
 use crate::state::{Rollout, ScalingDecision};
 
 /// Maximum number of revisions for which room is made at the same time.
@@ -28,7 +26,7 @@ const LATE_PLAN_INTERVAL: Duration = Duration::from_secs(2);
 #[derive(Default)]
 pub(super) struct Round {
     pub(super) waiting: BTreeMap<Revision, Wait>,
-    reserved: Vec<(Arc<PipelineSpec>, Vec<Placement>)>,
+    pub(super) reserved: Vec<Reservation>,
     /// Replicas that give way to earlier revisions.
     evicted: Vec<(Revision, Vec<Placement>)>,
 }
@@ -58,9 +56,13 @@ impl Round {
             };
             let waits = match deployment.activity {
                 // An update takes over the held requests, unless it is a canary. If it fails, its open ones come back.
-                Activity::Stopped => cluster
-                    .update_of(rollout)
-                    .map_or(observed.is_some_and(Observed::has_requests), |it| !it.promoted),
+                Activity::Stopped => match cluster.update_of(rollout) {
+                    Some(update) => !update.promoted,
+                    // While workers remain, the open requests are streams that have outlasted the stop.
+                    None => observed.is_some_and(|it| {
+                        it.requests.held > 0 || (it.requests.open > 0 && !cluster.has_workers(*revision))
+                    }),
+                },
                 Activity::Active | Activity::Starting => {
                     cluster.placements.is_waiting(*revision) && !observed.is_some_and(is_idle)
                 }
@@ -136,15 +138,22 @@ impl Round {
         let plan = cluster.plan(rollout, &sizes[0], &usage);
         if plan.unplaced.is_empty() {
             if deployment.activity != Activity::Stopped {
-                // Only replicas above the minimum are missing, or some cannot start.
+                // It gets places that later revisions had reserved. If it needs none, only replicas above the minimum
+                // are missing, or some cannot start.
+                if plan
+                    .placements
+                    .iter()
+                    .any(|at| !deployment.placements.contains(at))
+                {
+                    self.reserve(deployment, plan.placements);
+                }
                 wait.is_temporary = false;
                 return None;
             }
             self.reserve(deployment, plan.placements);
             wait.reason = "its previous workers to end".into();
             // Their reports would be mistaken for those of the new ones.
-            let has_ended =
-                busy_stages(cluster.model, cluster.leases, deployment.revision, cluster.now).is_empty();
+            let has_ended = !cluster.has_workers(deployment.revision);
             let reason = cluster
                 .update_of(rollout)
                 .map_or("a request waits", |_| "a canary needs it");
@@ -206,8 +215,8 @@ impl Round {
     pub(super) fn usage_beside(&self, cluster: &Cluster<'_>, rollout: &Rollout) -> Usage {
         let mut usage = cluster.placements.usage().clone();
         usage.remove_all(&rollout.deployment.spec, &rollout.deployment.placements);
-        for (spec, placements) in &self.reserved {
-            usage.add_all(spec, placements);
+        for reservation in &self.reserved {
+            usage.add_all(&reservation.spec, &reservation.placements);
         }
         usage
     }
@@ -227,7 +236,11 @@ impl Round {
 
     fn reserve(&mut self, deployment: &Deployment, mut planned: Vec<Placement>) {
         planned.retain(|at| deployment.placements.binary_search(at).is_err());
-        self.reserved.push((deployment.spec.clone(), planned));
+        self.reserved.push(Reservation {
+            revision: deployment.revision,
+            spec: deployment.spec.clone(),
+            placements: planned,
+        });
     }
 
     fn is_evicted(&self, candidate: &Candidate<'_>) -> bool {
@@ -239,7 +252,7 @@ impl Round {
 
     /// Returns whether a waiting revision has reserved a place on a node of this one.
     pub(super) fn needs_nodes_of(&self, deployment: &Deployment) -> bool {
-        let mut reserved = self.reserved.iter().flat_map(|(_, placements)| placements);
+        let mut reserved = self.reserved.iter().flat_map(|it| &it.placements);
         reserved.any(|place| deployment.placements.iter().any(|own| own.node == place.node))
     }
 }
@@ -285,11 +298,11 @@ fn plan_in_place<'a>(
 fn describe(selected: &[&Candidate<'_>]) -> String {
     let mut revisions: Vec<_> = selected
         .iter()
-        .map(|it| it.rollout.deployment.revision.to_string())
+        .map(|it| format!("revision {}", it.rollout.deployment.revision))
         .collect();
     revisions.dedup();
     match revisions.as_slice() {
         [] => "stopping pipelines to finish their requests".into(),
-        revisions => format!("its turn after revision {}", list_some(revisions)),
+        revisions => format!("its turn after {}", list_some(revisions)),
     }
 }

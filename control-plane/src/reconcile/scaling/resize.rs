@@ -38,12 +38,22 @@ pub(super) fn next_size(
         return None;
     }
     let (current, mut next): (_, Vec<_>) = (deployment.replica_counts(), wanted().collect());
-    let ready = cluster.view(rollout).ready_among(&next);
-    for (at, count) in next.iter_mut().enumerate() {
+    let (view, may_shrink) = (
+        cluster.view(rollout),
+        !cluster.loads.has_silent_gateway(cluster.now),
+    );
+    for (at, count) in next
+        .iter_mut()
+        .enumerate()
+        .filter(|(at, count)| **count < current[*at])
+    {
         // The highest numbers go, and may be the only replicas that work.
-        if *count < current[at] && (ready[at] < *count || cluster.loads.has_silent_gateway(cluster.now)) {
-            *count = current[at];
-        }
+        let lacks_replicas = |&size: &u32| view.ready_among(&vec![size; current.len()])[at] < *count;
+        let sizes = Vec::from_iter(*count..current[at]);
+        let smallest = sizes
+            .get(sizes.partition_point(lacks_replicas))
+            .filter(|_| may_shrink);
+        *count = smallest.copied().unwrap_or(current[at]);
     }
     if next.iter().zip(&current).any(|(next, current)| next > current) {
         let unplaced = cluster

@@ -4,7 +4,9 @@ use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 
 use super::simulation::{Simulation, on_demand};
-use crate::fixtures::{deploy, gpu_stage, origin, pipeline, promote, with_canary};
+use crate::fixtures::{
+    deploy, gpu_stage, node_id, node_with_gpus, origin, pipeline, promote, register, with_canary,
+};
 use crate::state::{Command, commands_to_adopt};
 
 fn autoscaled(max: u32) -> PipelineSpec {
@@ -182,4 +184,19 @@ fn an_update_needs_room_only_for_its_minimum() {
             (&larger, expected)
         );
     }
+}
+
+#[test]
+fn a_stage_shrinks_although_its_first_replica_is_lost() {
+    let mut sim = Simulation::new(1, &[autoscaled(3)]);
+    sim.apply(register(node_with_gpus("b", 2)));
+    sim.load("p", 25.0, 60);
+    assert_eq!(size(&sim), 3);
+    sim.lost_nodes.push(node_id("a"));
+    sim.load("p", 1.0, 400);
+    let placements = &sim.serving("p").deployment.placements;
+    assert_eq!(
+        Vec::from_iter(placements.iter().map(|at| at.node.as_str())),
+        ["b"]
+    );
 }

@@ -7,7 +7,7 @@ use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 
 use super::simulation::{START_TIME, Simulation, on_demand};
-use crate::fixtures::{deploy, node_id, origin, with_canary};
+use crate::fixtures::{deploy, node_id, node_with_gpus, origin, register, with_canary};
 use crate::state::{Command, commands_to_adopt};
 
 fn explanation(sim: &Simulation, name: &str) -> String {
@@ -55,6 +55,29 @@ fn a_stop_waits_for_open_requests_and_is_undone_if_the_other_client_leaves() {
 }
 
 #[test]
+fn starts_and_updates_return_to_the_node_that_has_the_files() {
+    let mut sim = Simulation::new(1, &[on_demand("p", 1)]);
+    // Otherwise, this node would be the first choice.
+    sim.apply(register(node_with_gpus("0", 1)));
+    let nodes = |sim: &Simulation| {
+        let placements = sim
+            .model
+            .rollouts
+            .values()
+            .flat_map(|it| &it.deployment.placements);
+        Vec::from_iter(placements.map(|at| at.node.clone()))
+    };
+    sim.load("p", 1.0, 2);
+    assert_eq!(nodes(&sim), [node_id("a")]);
+    sim.run(12);
+    sim.load("p", 0.0, 70);
+    sim.change_leader();
+    sim.apply(deploy(&on_demand("p", 1), 0));
+    sim.run(2);
+    assert_eq!(nodes(&sim), [node_id("a")]);
+}
+
+#[test]
 fn a_silent_gateway_and_a_new_leader_delay_a_stop() {
     let mut sim = Simulation::new(1, &[on_demand("p", 1)]);
     sim.load("p", 1.0, 12);
@@ -63,6 +86,10 @@ fn a_silent_gateway_and_a_new_leader_delay_a_stop() {
     sim.run(50);
     sim.is_gateway_silent = true;
     sim.run(29);
+    assert_eq!(
+        explanation(&sim, "p"),
+        "no request for 60s; waits for the reports of all gateways"
+    );
     assert_eq!(sim.activity("p"), Active);
     sim.run(3);
     assert_eq!(sim.activity("p"), Stopped);
@@ -96,9 +123,11 @@ fn busy_pipelines_take_equal_turns_and_switch_for_a_fifth_of_the_time() {
 
 #[test]
 fn no_pipeline_starves_under_random_use() {
-    for seed in 0..8 {
+    for seed in 0..16 {
         let (mut rng, names) = (StdRng::seed_from_u64(seed), ["a", "b", "c", "d", "e"]);
-        let mut sim = Simulation::new(3, &[]);
+        let second_node_gpus = seed as usize % 2;
+        let mut sim = Simulation::new(3 - second_node_gpus, &[]);
+        sim.apply(register(node_with_gpus("b", second_node_gpus)));
         for name in names {
             let mut spec = on_demand(name, rng.random_range(1..=3));
             spec.stages[0].max_replicas = Some(3);
@@ -153,6 +182,55 @@ fn a_higher_priority_gets_the_gpu_at_once_and_keeps_it() {
         explanation(&sim, "low"),
         "held requests: 1; waits for free resources: stage s replica 1 cannot be placed: a has 0 of 1 GPUs free (needed: 1)"
     );
+}
+
+#[test]
+fn a_replica_without_a_place_does_not_take_a_reserved_gpu() {
+    let high = |name| PipelineSpec {
+        priority: 1,
+        ..on_demand(name, 1)
+    };
+    let mut sim = Simulation::new(1, &[high("a"), high("b")]);
+    sim.clients("a").rate = 1.0;
+    sim.load("b", 1.0, 5);
+    let always = PipelineSpec {
+        idle_timeout: None,
+        ..on_demand("low", 1)
+    };
+    sim.apply(deploy(&always, 900_000));
+    sim.run(300);
+    for name in ["a", "b"] {
+        assert!(sim.clients(name).longest_wait < 7 * START_TIME, "{name}");
+    }
+    sim.clients("a").rate = 0.0;
+    sim.load("b", 0.0, 100);
+    assert_eq!(sim.activity("low"), Active);
+}
+
+#[test]
+fn a_stream_that_outlasts_its_stop_starts_nothing() {
+    let mut sim = Simulation::new(1, &[on_demand("p", 1), on_demand("q", 1)]);
+    sim.load("p", 1.0, 60);
+    sim.clients("p").streams = 1;
+    sim.load("p", 0.0, 1);
+    sim.load("q", 1.0, 100);
+    sim.decisions.clear();
+    sim.run(200);
+    assert_eq!((sim.activity("q"), sim.take_sizes()), (Active, vec![]));
+}
+
+#[test]
+fn a_start_that_loses_its_node_says_so_and_ends_when_its_clients_leave() {
+    let mut sim = Simulation::new(1, &[on_demand("p", 1)]);
+    sim.load("p", 1.0, 2);
+    sim.lost_nodes.push(node_id("a"));
+    sim.run(60);
+    assert_eq!(
+        explanation(&sim, "p"),
+        "held requests: 1; waits for free resources: stage s replica 1 cannot be placed: a is down"
+    );
+    sim.load("p", 0.0, 7);
+    assert_eq!(sim.activity("p"), Stopped);
 }
 
 #[test]

@@ -1,11 +1,11 @@
-//! A leader with a simulated node and gateway.
+//! A leader with simulated nodes and a gateway.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use mosec_types::load::{LoadReport, PipelineUse, PoolLoad, QueueLoad};
 use mosec_types::topology::{Activity, Deployment};
-use mosec_types::{PipelineSpec, ReplicaId, StageIndex, StageKey, WorkerState};
+use mosec_types::{NodeId, PipelineSpec, ReplicaId, StageIndex, StageKey, WorkerState};
 
 use crate::fixtures::{deploy, gpu_stage, model, node_with_gpus, pipeline, worker};
 use crate::reconcile::LeaderState;
@@ -39,9 +39,11 @@ pub(super) struct Simulation {
     pub(super) decisions: Vec<ScalingDecision>,
     pub(super) is_gateway_silent: bool,
     pub(super) starts_fail: bool,
+    /// Nodes that send no heartbeats.
+    pub(super) lost_nodes: Vec<NodeId>,
     clients: BTreeMap<String, Clients>,
     /// The time at which each worker is ready.
-    workers: BTreeMap<(StageKey, ReplicaId), Instant>,
+    workers: BTreeMap<(StageKey, ReplicaId, NodeId), Instant>,
 }
 
 /// Returns a pipeline that stops after a minute, with one GPU for each replica.
@@ -64,6 +66,7 @@ impl Simulation {
             decisions: Vec::new(),
             is_gateway_silent: false,
             starts_fail: false,
+            lost_nodes: Vec::new(),
             clients: BTreeMap::new(),
             workers: BTreeMap::new(),
         };
@@ -138,7 +141,9 @@ impl Simulation {
                 BTreeSet::new(),
             );
             assert!(
-                placements.flat_map(|at| &at.gpus).all(|gpu| used.insert(gpu)),
+                placements
+                    .flat_map(|at| at.gpus.iter().map(move |gpu| (&at.node, gpu)))
+                    .all(|gpu| used.insert(gpu)),
                 "a GPU is used twice"
             );
         }
@@ -146,41 +151,46 @@ impl Simulation {
     }
 
     fn report_workers(&mut self) {
-        let (known, mut statuses, mut load) = (
-            std::mem::take(&mut self.workers),
-            Vec::new(),
-            LoadReport::default(),
-        );
-        for Rollout { deployment, .. } in self.model.rollouts.values() {
-            let stage = first_stage(deployment);
-            for replica in deployment.placements.iter().map(|at| at.replica) {
-                let ready_at = known
-                    .get(&(stage, replica))
-                    .copied()
-                    .unwrap_or(self.now + START_TIME);
-                self.workers.insert((stage, replica), ready_at);
-                let mut status = worker(stage.revision.0, 0, replica.0, WorkerState::Starting);
-                if self.starts_fail {
-                    (status.failed_starts, status.last_error) = (3, Some("no weights".into()));
-                } else if self.now >= ready_at {
-                    status.state = WorkerState::Ready;
-                    load.pools.push(PoolLoad {
-                        stage,
-                        ready: 1,
-                        cost: Some(COST),
-                        start_time: START_TIME,
-                        idle_for: None,
-                    });
+        let mut known = std::mem::take(&mut self.workers);
+        for node in self
+            .model
+            .nodes
+            .values()
+            .filter(|it| !self.lost_nodes.contains(&it.id))
+        {
+            let (mut statuses, mut load) = (Vec::new(), LoadReport::default());
+            for Rollout { deployment, .. } in self.model.rollouts.values() {
+                let stage = first_stage(deployment);
+                for at in deployment.placements.iter().filter(|at| at.node == node.id) {
+                    let key = (stage, at.replica, node.id.clone());
+                    let ready_at = known.remove(&key).unwrap_or(self.now + START_TIME);
+                    self.workers.insert(key, ready_at);
+                    let mut status = worker(stage.revision.0, 0, at.replica.0, WorkerState::Starting);
+                    if self.starts_fail {
+                        (status.failed_starts, status.last_error) = (3, Some("no weights".into()));
+                    } else if self.now >= ready_at {
+                        status.state = WorkerState::Ready;
+                        load.pools.push(PoolLoad {
+                            stage,
+                            ready: 1,
+                            cost: Some(COST),
+                            start_time: START_TIME,
+                            idle_for: None,
+                        });
+                    }
+                    statuses.push(status);
                 }
-                statuses.push(status);
+                let clients = self.clients.get(deployment.spec.name.as_str());
+                if deployment.placements.is_empty() && clients.is_some_and(|it| it.streams > 0) {
+                    statuses.push(worker(stage.revision.0, 0, 1, WorkerState::Draining));
+                }
             }
+            let leases = &mut self.leader.leases;
+            leases
+                .renew(Some(node), node.incarnation, statuses, self.now)
+                .unwrap();
+            self.leader.loads.record_agent(&node.id, load, self.now);
         }
-        let node = self.model.nodes.values().next().unwrap();
-        self.leader
-            .leases
-            .renew(Some(node), node.incarnation, statuses, self.now)
-            .unwrap();
-        self.leader.loads.record_agent(&node.id, load, self.now);
     }
 
     fn report_requests(&mut self) {
@@ -205,7 +215,7 @@ impl Simulation {
             let ready = self
                 .workers
                 .iter()
-                .filter(|((key, _), at)| *key == stage && **at <= now)
+                .filter(|((key, ..), at)| *key == stage && **at <= now)
                 .count();
             // Requests leave the queue when they time out, after 3 s.
             clients.queued =

@@ -95,8 +95,10 @@ pub(super) fn deploy(model: &mut Model, record: RevisionRecord, start: Start) ->
         Some(serving) if keeps_scale => rollouts::scale_for(serving, &spec),
         _ => BTreeMap::new(),
     };
-    let is_update = model.serving(&spec.name).is_some();
-    let auto = model.serving(&spec.name).map(|serving| serving.auto_for(&spec));
+    let serving = model.serving(&spec.name);
+    let is_update = serving.is_some();
+    let inherited = serving.map(|serving| (serving.auto_for(&spec), serving.warm_nodes_for(&spec)));
+    let (auto, warm_nodes) = inherited.unwrap_or_default();
     let pipeline = spec.name.clone();
     model
         .revision_logs
@@ -107,7 +109,8 @@ pub(super) fn deploy(model: &mut Model, record: RevisionRecord, start: Start) ->
     deployment.weight = 0;
     let mut rollout = Rollout {
         scale,
-        auto: auto.unwrap_or_default(),
+        auto,
+        warm_nodes,
         skip_canary,
         ..Rollout::new(deployment, healthy_deadline_ms)
     };

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use mosec_types::topology::Phase;
+use mosec_types::topology::{Phase, Placement};
 
 use super::Effect;
 use crate::state::limits::MAX_SCALING_DECISIONS;
@@ -18,6 +18,11 @@ pub(super) fn autoscale(model: &mut Model, decision: ScalingDecision, based_on: 
     serving.deployment.activity = decision.activity;
     serving.deployment.replicas.clone_from(&decision.replicas);
     serving.keep_extra_replicas();
+    let deployment = &serving.deployment;
+    let ends = |at: &&Placement| at.replica.0 > deployment.replica_count(at.stage);
+    let left = deployment.placements.iter().filter(ends);
+    serving.warm_nodes.extend(left.map(|at| at.node.clone()));
+    serving.warm_nodes.retain(|node| model.nodes.contains_key(node));
     if !decision.activity.has_replicas() {
         serving.deployment.placements.clear();
     }

@@ -101,6 +101,9 @@ pub struct Rollout {
     /// Number of replicas of each stage that its load has raised above the minimum.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub auto: BTreeMap<StageIndex, u32>,
+    /// Nodes that probably still have the code, packages and model files of the pipeline, because they have run it.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub warm_nodes: BTreeSet<NodeId>,
     /// Whether the canary was promoted. Also true if the rollout has no canary.
     #[serde(default)]
     pub promoted: bool,
@@ -117,6 +120,7 @@ impl Rollout {
             healthy_deadline_ms,
             scale: BTreeMap::new(),
             auto: BTreeMap::new(),
+            warm_nodes: BTreeSet::new(),
             promoted: false,
             skip_canary: false,
         }
@@ -158,6 +162,18 @@ impl Rollout {
             (count > self.minimum_of(index)).then_some((index, count))
         };
         self.auto = self.deployment.stages().filter_map(extra).collect();
+    }
+
+    /// Returns [`Self::warm_nodes`] for the successor. Empty unless it has settings that need format 3.
+    pub(crate) fn warm_nodes_for(&self, successor: &PipelineSpec) -> BTreeSet<NodeId> {
+        if !successor.scales() && successor.stages.iter().all(|stage| stage.model_files.is_empty()) {
+            return BTreeSet::new();
+        }
+        // Older nodes are left out, so that the set does not grow with each update.
+        match self.deployment.placements.as_slice() {
+            [] => self.warm_nodes.clone(),
+            placements => placements.iter().map(|at| at.node.clone()).collect(),
+        }
     }
 
     /// Returns [`Self::auto`] for the successor, which takes over the load. Stages are matched by name.
