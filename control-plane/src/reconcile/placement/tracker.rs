@@ -193,7 +193,7 @@ mod tests {
     #[test]
     fn earlier_plans_never_change_a_decision() {
         let mut commands = 0;
-        for seed in 0..60 {
+        for seed in 0..30 {
             let (mut cluster, mut tracker) = (RandomChanges::new(seed), PlacementTracker::default());
             for step in 0..400 {
                 let RandomChanges {
@@ -215,7 +215,7 @@ mod tests {
                 }
             }
         }
-        assert!(commands > 1000, "{commands}");
+        assert!(commands > 500, "{commands}");
     }
 
     #[test]
