@@ -117,7 +117,11 @@ impl Cache {
         let (disk, creation) = (self.disk.clone(), create(path.clone()));
         async move {
             // An earlier attempt may have been interrupted, even while it wrote the marker.
-            if disk.run(&marker, Path::try_exists).await? && path.is_dir() {
+            let dir = path.clone();
+            if disk
+                .run(&marker, move |marker| Ok(is_complete(marker, &dir)))
+                .await?
+            {
                 return Ok(());
             }
             disk.run(&path, remove).await?;
@@ -219,7 +223,7 @@ impl Cache {
     }
 
     pub(crate) fn is_complete(&self, name: &str) -> bool {
-        self.marker(name).exists() && self.path(name).is_dir()
+        is_complete(&self.marker(name), &self.path(name))
     }
 
     /// Sets the time of the last use in another thread. If this fails, the directory may only be removed earlier.
@@ -250,6 +254,10 @@ impl Cache {
         let name = |entry: io::Result<fs::DirEntry>| Ok(entry?.file_name().to_string_lossy().into_owned());
         fs::read_dir(&self.dir)?.map(name).collect()
     }
+}
+
+fn is_complete(marker: &Path, dir: &Path) -> bool {
+    marker.exists() && dir.is_dir()
 }
 
 fn is_pinned(pins: &HashMap<String, Weak<()>>, name: &str) -> bool {
