@@ -12,7 +12,10 @@ from mosec import Server, Worker
 
 class Allocate(Worker):
     def forward(self, count):
-        blocks = [b"x" * (1 << 20) for _ in range(count)]
+        # A list that grows could leave a small block between the large ones, below which glibc returns nothing.
+        blocks = [b""] * count
+        for index in range(count):
+            blocks[index] = b"x" * (1 << 20)
         del blocks
         resident = int(open("/proc/self/statm").read().split()[1]) * resource.getpagesize()
         return {"faults": resource.getrusage(resource.RUSAGE_SELF).ru_minflt, "mib": resident >> 20}
