@@ -96,7 +96,10 @@ impl LeaderState {
         self.leases.observe(&model.nodes, now);
         self.rollouts.observe(model, &self.leases, now);
         self.retiring.observe(model, now);
-        self.scaler.observe(model, &mut self.loads, now);
+        let checks_scaling = self.scaler.is_due(&self.loads, &self.placements, now);
+        if checks_scaling {
+            self.scaler.observe(model, &mut self.loads, now);
+        }
         let health_changes = self.leases.health_changes(&model.nodes, now);
         if !health_changes.is_empty() {
             return health_changes;
@@ -114,8 +117,10 @@ impl LeaderState {
         if let Some(removal) = self.retiring.next_removal(model, &self.leases, now) {
             return vec![removal];
         }
-        let cluster = Cluster::new(model, &self.leases, &self.loads, &self.placements, now);
-        let decision = self.scaler.next_decision(&cluster);
+        let cluster = || Cluster::new(model, &self.leases, &self.loads, &self.placements, now);
+        let decision = checks_scaling
+            .then(|| self.scaler.next_decision(&cluster()))
+            .flatten();
         if self.placements.reserve(self.scaler.reservations())
             && decision.is_none()
             && let Some(placement) = self.placements.next_placement(model, &self.leases, now)

@@ -33,8 +33,9 @@ impl RetirementTracker {
                 .is_some_and(|rollout| has_leftover_replicas(&rollout.deployment))
         };
         self.0.retain(|revision, _| is_retiring(revision));
-        for &revision in model.rollouts.keys().filter(|revision| is_retiring(revision)) {
-            self.0.entry(revision).or_insert(now);
+        let deployments = model.rollouts.values().map(|rollout| &rollout.deployment);
+        for deployment in deployments.filter(|it| has_leftover_replicas(it)) {
+            self.0.entry(deployment.revision).or_insert(now);
         }
     }
 

@@ -77,6 +77,14 @@ impl Loads {
         self.gateways.values().any(|(at, _)| now >= *at + SILENT_AFTER)
     }
 
+    pub(crate) fn has_held_requests(&self) -> bool {
+        let mut pipelines = self
+            .gateways
+            .values()
+            .flat_map(|(_, report)| report.pipelines.values());
+        pipelines.any(|used| used.held > 0)
+    }
+
     /// Returns whether all gateways had applied this version of the topology when they last reported.
     pub(crate) fn gateways_have(&self, version: u64) -> bool {
         self.gateways

@@ -2,13 +2,14 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
+use std::time::Duration;
 
 use mosec_types::Topology;
 use mosec_wire::control::proto::topology_update::Change;
 use mosec_wire::control::{RunningChecksum, proto};
 use parking_lot::Mutex;
 use prost::Message as _;
-use tokio::sync::watch::Receiver;
+use tokio::sync::watch::{self, Receiver};
 use tokio_util::sync::CancellationToken;
 
 use crate::state::Model;
@@ -18,9 +19,19 @@ const MAX_CHANGES: usize = 1024;
 /// Maximum size of stored changes. A topology of ten thousand replicas has half a megabyte.
 const MAX_BYTES: usize = 16 * 1024 * 1024;
 
+/// Pause after a change, for each watcher. It is about three times the cost of sending a change, so that a burst of
+/// changes in a large cluster leaves time for Raft and heartbeats.
+const PAUSE_PER_WATCHER: Duration = Duration::from_micros(100);
+/// Shorter pauses are left out, so that a small cluster sends each change at once.
+const MIN_PAUSE: Duration = Duration::from_millis(5);
+
 /// The newest topology and the changes that lead to it.
 #[derive(Default)]
-pub(crate) struct WatchCache(Mutex<State>);
+pub(crate) struct WatchCache {
+    state: Mutex<State>,
+    /// Wakes the watchers.
+    changed: watch::Sender<()>,
+}
 
 #[derive(Default)]
 struct State {
@@ -61,7 +72,7 @@ impl WatcherVersion {
 impl WatchCache {
     /// Stores the change to the state's newest version.
     pub(crate) fn update(&self, model: &Model) {
-        let mut state = self.0.lock();
+        let mut state = self.state.lock();
         if model.version <= state.newest.version {
             return;
         }
@@ -94,7 +105,7 @@ impl WatchCache {
     /// are missing. Returns nothing if the watcher has the newest topology or a later version.
     pub(crate) fn since(&self, known: Option<WatcherVersion>) -> Vec<proto::TopologyUpdate> {
         let (newest, changes) = {
-            let state = self.0.lock();
+            let state = self.state.lock();
             let is_current = |known: WatcherVersion| match known {
                 // A topology that an older build has saved lacks the fields that it did not know.
                 WatcherVersion::Reported { version, crc } if version == state.newest.version => {
@@ -123,12 +134,21 @@ impl WatchCache {
         changes.iter().map(|change| change.update.clone()).collect()
     }
 
-    /// Follows the state until `stop` is cancelled, so that changes are available to watchers that reconnect
-    /// from another member.
+    /// Returns a receiver that is notified when watchers should ask for changes.
+    pub(crate) fn subscribe(&self) -> Receiver<()> {
+        self.changed.subscribe()
+    }
+
+    /// Follows the state until `stop` is cancelled. The changes during a pause become one.
     pub(crate) async fn run(&self, mut model: Receiver<Arc<Model>>, stop: CancellationToken) {
         loop {
             let now = model.borrow_and_update().clone();
             self.update(&now);
+            self.changed.send_replace(());
+            let pause = PAUSE_PER_WATCHER.mul_f64(self.changed.receiver_count() as f64);
+            if pause >= MIN_PAUSE {
+                tokio::time::sleep(pause).await;
+            }
             tokio::select! {
                 changed = model.changed() => if changed.is_err() { return },
                 () = stop.cancelled() => return,
@@ -138,7 +158,7 @@ impl WatchCache {
 
     /// Returns the whole newest topology.
     pub(crate) fn full_update(&self) -> proto::TopologyUpdate {
-        full_update(&self.0.lock().newest.clone())
+        full_update(&self.state.lock().newest.clone())
     }
 }
 
@@ -178,6 +198,27 @@ mod tests {
         let summary =
             |update: &proto::TopologyUpdate| (update.version, matches!(update.change, Some(Change::Full(_))));
         updates.iter().map(summary).collect()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_many_watchers_get_a_burst_as_one_change() {
+        for (count, expected) in [(10, &[2, 3, 4][..]), (1000, &[4])] {
+            let (cache, stop) = (WatchCache::default(), CancellationToken::new());
+            let state = |version| Arc::new(model(version, [up_node(&format!("n{version}"))], vec![]));
+            let (sender, receiver) = watch::channel(state(1));
+            let _watchers = vec![cache.subscribe(); count];
+            let burst = async {
+                for version in 2..=4 {
+                    tokio::time::sleep(Duration::from_millis(10)).await;
+                    sender.send_replace(state(version));
+                }
+                tokio::time::sleep(Duration::from_millis(100)).await;
+                stop.cancel();
+            };
+            tokio::join!(cache.run(receiver, stop.clone()), burst);
+            let updates = cache.since(Some(WatcherVersion::Sent(1)));
+            assert_eq!(Vec::from_iter(updates.iter().map(|it| it.version)), expected);
+        }
     }
 
     #[test]

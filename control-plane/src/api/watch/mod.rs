@@ -4,7 +4,6 @@
 pub(crate) mod cache;
 
 use std::collections::VecDeque;
-use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::{StreamExt as _, stream};
@@ -17,7 +16,6 @@ use tonic::{Request, Response, Status};
 use self::cache::WatcherVersion;
 use super::{Api, ReplyStream, forward};
 use crate::access;
-use crate::state::Model;
 
 /// Interval at which an idle stream checks whether this member's state is still current.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -41,7 +39,7 @@ pub(super) async fn follow(
         // members know.
         return Err(Status::unavailable("this member has no cluster state yet"));
     }
-    let model = api.model.clone();
+    let model = &api.model;
     let gauge = GaugeGuard::new(&api.metrics.watch_clients);
     // Each Raft log has its own history ID, and versions of different logs cannot be compared. Callers
     // without a history send zero.
@@ -55,9 +53,12 @@ pub(super) async fn follow(
         version: request.from_version,
         crc: request.from_crc,
     });
+    // The caller may know that a change was made, so its first update must not wait for a pause of the cache.
+    let current = model.borrow().clone();
+    api.watch_cache.update(&current);
     let watcher = Watcher {
         api: api.clone(),
-        model,
+        changed: api.watch_cache.subscribe(),
         client_version,
         pending: VecDeque::new(),
         sent_members: request.wants_members.then(Vec::new),
@@ -76,7 +77,7 @@ pub(super) async fn follow(
 
 struct Watcher {
     api: Api,
-    model: Receiver<Arc<Model>>,
+    changed: Receiver<()>,
     /// Version that the caller has after it receives all updates in `pending`. `None` if the caller needs the whole
     /// topology.
     client_version: Option<WatcherVersion>,
@@ -96,8 +97,7 @@ impl Watcher {
             if let Some(update) = self.pending.pop_front() {
                 return Ok(update);
             }
-            let model = self.model.borrow_and_update().clone();
-            self.api.watch_cache.update(&model);
+            self.changed.mark_unchanged();
             self.pending = self.api.watch_cache.since(self.client_version).into();
             if let Some(last) = self.pending.back() {
                 self.client_version = Some(WatcherVersion::Sent(last.version));
@@ -120,7 +120,7 @@ impl Watcher {
                 (self.api.shutdown.clone(), || Status::unavailable("shutting down"));
             tokio::select! {
                 () = shutdown.cancelled() => return Err(shutting_down()),
-                changed = self.model.changed() => changed.map_err(|_| shutting_down())?,
+                changed = self.changed.changed() => changed.map_err(|_| shutting_down())?,
                 () = tokio::time::sleep(CHECK_INTERVAL) => {
                     if let Some(update) = self.check().await? {
                         return Ok(update);
@@ -138,7 +138,7 @@ impl Watcher {
     /// Returns an error if the caller must use another member.
     async fn check(&mut self) -> Result<Option<proto::TopologyUpdate>, Status> {
         let version = self.client_version.map(WatcherVersion::version);
-        let is_behind = version > Some(self.model.borrow().version);
+        let is_behind = version > Some(self.api.model.borrow().version);
         if !is_behind && self.api.handle.has_leader_contact() {
             self.stale_since = None;
             return Ok(None);
@@ -150,7 +150,7 @@ impl Watcher {
         if is_behind && self.api.handle.read_barrier().await.is_ok() {
             // This member is the leader and its state is up to date. The caller's version is newer, so the
             // control plane has lost it.
-            let model = self.model.borrow_and_update().clone();
+            let model = self.api.model.borrow().clone();
             tracing::warn!(
                 theirs = version,
                 ours = model.version,

@@ -88,6 +88,10 @@ impl PlacementTracker {
         self.waiting.contains(&revision)
     }
 
+    pub(crate) fn has_waiting(&self) -> bool {
+        !self.waiting.is_empty()
+    }
+
     fn observe_state(&mut self, model: &Model) {
         let state = (model.version, model.format);
         if self.state == Some(state) {

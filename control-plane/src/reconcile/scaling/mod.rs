@@ -23,13 +23,13 @@ pub(super) use self::cluster::Cluster;
 pub(crate) use self::evict::without_evictable;
 use self::observed::Observed;
 use self::queue::Round;
-use crate::reconcile::placement::Reservation;
+use crate::reconcile::placement::{PlacementTracker, Reservation};
 use crate::reports::load::Loads;
 use crate::state::{Model, Rollout, ScalingDecision};
 
 /// Gateways and agents report at this interval.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
-/// Time after which the same queue is planned again, because turns may have ended.
+/// Time after which sizes are checked and the same queue is planned again, because turns may have ended.
 const ROUND_INTERVAL: Duration = Duration::from_millis(200);
 /// Time in which all gateways find a new leader. Until then, it does not know their open requests, and stops nothing.
 const TAKEOVER_TIME: Duration = Duration::from_secs(5);
@@ -40,6 +40,8 @@ pub(crate) struct Scaler {
     is_used: bool,
     observed: BTreeMap<Revision, Observed>,
     next_sample: Instant,
+    /// Until this time, only a wait needs a decision. `None` during starts and stops, and after a decision.
+    next_check: Option<Instant>,
     first_stop: Instant,
     round: Round,
     /// Version of the state and time of `round`. `None` if it ended early, with a decision.
@@ -52,6 +54,7 @@ impl Scaler {
             is_used: false,
             observed: BTreeMap::new(),
             next_sample: now,
+            next_check: None,
             first_stop: now + TAKEOVER_TIME,
             round: Round::default(),
             round_made: None,
@@ -61,6 +64,11 @@ impl Scaler {
     /// Returns whether the report of a gateway may end a stop.
     pub(super) fn awaits_gateways(&self) -> bool {
         self.observed.values().any(|it| it.activity == Activity::Stopping)
+    }
+
+    /// Returns whether to look at all revisions. Loads change slowly, so most changes of the state do not need this.
+    pub(super) fn is_due(&self, loads: &Loads, placements: &PlacementTracker, now: Instant) -> bool {
+        self.next_check.is_none_or(|at| now >= at) || placements.has_waiting() || loads.has_held_requests()
     }
 
     pub(super) fn observe(&mut self, model: &Model, loads: &mut Loads, now: Instant) {
@@ -96,6 +104,15 @@ impl Scaler {
     /// Returns the next decision for the state of the last [`observe`](Self::observe). If it is not logged, a later call
     /// returns it again.
     pub(super) fn next_decision(&mut self, cluster: &Cluster<'_>) -> Option<ScalingDecision> {
+        let decision = self.decide(cluster);
+        let is_changing = |it: &Observed| matches!(it.activity, Activity::Starting | Activity::Stopping);
+        let is_steady =
+            decision.is_none() && self.round.waiting.is_empty() && !self.observed.values().any(is_changing);
+        self.next_check = is_steady.then(|| cluster.now + ROUND_INTERVAL);
+        decision
+    }
+
+    fn decide(&mut self, cluster: &Cluster<'_>) -> Option<ScalingDecision> {
         if !self.is_used {
             self.round = Round::default();
             return None;
