@@ -1,10 +1,11 @@
 """Streams from llama.cpp while engines and an agent are killed, and the pipeline is updated."""
 
 import contextlib
+import math
 import threading
 import time
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Set
 from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
 
@@ -16,6 +17,8 @@ from support import Stream, client, deploy, llama_stage, read_metric, ready_repl
 STREAMS = 64
 REPLICAS = 4
 KILL_INTERVAL = 10
+# Length of a stream whose engine is killed. An engine sends a short one before a busy client has read its first token.
+LONG_TOKENS = 240
 
 
 class Load:
@@ -63,29 +66,38 @@ class Load:
 
     def _run_client(self, url: str) -> None:
         while not self._is_stopping:
+            engines = ready_replicas(self._cluster) if self._claim_kill() else None
+            tokens = self._tokens if engines is None else LONG_TOKENS
             try:
-                stream = Stream(url, "llama", self._tokens)
+                stream = Stream(url, "llama", tokens)
             except openai.APIError as error:
                 raise AssertionError(f"a request failed before its response began: {error.body}") from error
             try:
-                self._kill_if_due(stream.replica.pid)
-                assert stream.finish().tokens == self._tokens
+                if engines is not None:
+                    self._kill(stream, engines.keys())
+                assert stream.finish().tokens == tokens
                 self.complete.append(stream.replica.revision)
             except openai.APITimeoutError:
                 raise
             except openai.APIError as error:
                 self.interrupted.append(type(error).__name__)
 
-    def _kill_if_due(self, pid: int) -> None:
-        with self._kill_lock, contextlib.suppress(psutil.NoSuchProcess):  # another fault has ended the engine
-            # Without any ready replica, requests would fail by design.
-            if self.complete and time.monotonic() >= self._next_kill and self._has_other_engine(pid):
-                psutil.Process(pid).kill()
-                self.killed_engines += 1
-                self._next_kill = time.monotonic() + KILL_INTERVAL
+    def _claim_kill(self) -> bool:
+        """Returns whether this client kills the next engine."""
+        with self._kill_lock:
+            if is_due := bool(self.complete) and time.monotonic() >= self._next_kill:
+                self._next_kill = math.inf
+            return is_due
 
-    def _has_other_engine(self, pid: int) -> bool:
-        return any(map(psutil.pid_exists, ready_replicas(self._cluster).keys() - {pid}))
+    def _kill(self, stream: Stream, engines: Set[int]) -> None:
+        try:
+            # Without any ready replica, requests would fail by design.
+            if any(map(psutil.pid_exists, engines - {stream.replica.pid})):
+                with contextlib.suppress(psutil.NoSuchProcess):  # another fault has ended the engine
+                    psutil.Process(stream.replica.pid).kill()
+                    self.killed_engines += 1
+        finally:
+            self._next_kill = time.monotonic() + KILL_INTERVAL
 
 
 def test_streams_are_exact_or_raise_an_error(cluster: Cluster, model: Path, is_full: bool) -> None:
