@@ -281,7 +281,7 @@ mod tests {
                 assert_eq!(followed, expected, "seed {seed}");
                 watch_cache.update(&cluster.model);
                 assert_eq!(
-                    watch_cache.0.lock().newest_crc,
+                    watch_cache.state.lock().newest_crc,
                     topology_checksum(&expected),
                     "seed {seed}"
                 );
@@ -292,7 +292,7 @@ mod tests {
     #[test]
     fn old_changes_are_removed() {
         let watch_cache = cache_with_versions(1..=MAX_CHANGES as u64 + 10);
-        assert_eq!(watch_cache.0.lock().changes.len(), MAX_CHANGES);
+        assert_eq!(watch_cache.state.lock().changes.len(), MAX_CHANGES);
         let newest = MAX_CHANGES as u64 + 10;
         assert_eq!(summaries(&watch_cache.since(reported(5))), [(newest, true)]);
         assert_eq!(watch_cache.since(reported(10)).len(), MAX_CHANGES);
