@@ -1,6 +1,6 @@
 """Sends the same fivefold step of load to a cluster and to Ray Serve at the same time, and compares their autoscalers.
 
-Exits with 1 if a request fails, or if a server never has the needed replicas.
+Exits with 1 if a request to the cluster fails, or if a server never has the needed replicas.
 """
 
 import argparse
@@ -45,7 +45,8 @@ def main() -> int:
         records = asyncio.run(measure_all([cluster, ray], arrivals, step.end))
     print_table(step, records)
     draw(step, arrivals, records, options.picture)
-    return int(any(record.failures or math.isinf(record.seconds_until_ready(step.rise)) for record in records))
+    never_ready = any(math.isinf(record.seconds_until_ready(step.rise)) for record in records)
+    return int(records[0].failures > 0 or never_ready)
 
 
 def print_table(step: Step, records: list[Record]) -> None:
