@@ -96,10 +96,6 @@ impl LeaderState {
         self.leases.observe(&model.nodes, now);
         self.rollouts.observe(model, &self.leases, now);
         self.retiring.observe(model, now);
-        let checks_scaling = self.scaler.is_due(&self.loads, &self.placements, now);
-        if checks_scaling {
-            self.scaler.observe(model, &mut self.loads, now);
-        }
         let health_changes = self.leases.health_changes(&model.nodes, now);
         if !health_changes.is_empty() {
             return health_changes;
@@ -117,10 +113,15 @@ impl LeaderState {
         if let Some(removal) = self.retiring.next_removal(model, &self.leases, now) {
             return vec![removal];
         }
-        let cluster = || Cluster::new(model, &self.leases, &self.loads, &self.placements, now);
-        let decision = checks_scaling
-            .then(|| self.scaler.next_decision(&cluster()))
-            .flatten();
+        // An update fails if it finds no room, so its steps need the current queue.
+        let is_due =
+            self.rollouts.has_update(model) || self.scaler.is_due(&self.loads, &self.placements, now);
+        let mut decision = None;
+        if is_due {
+            self.scaler.observe(model, &mut self.loads, now);
+            let cluster = Cluster::new(model, &self.leases, &self.loads, &self.placements, now);
+            decision = self.scaler.next_decision(&cluster);
+        }
         if self.placements.reserve(self.scaler.reservations())
             && decision.is_none()
             && let Some(placement) = self.placements.next_placement(model, &self.leases, now)

@@ -125,6 +125,12 @@ impl RolloutTracker {
         }
     }
 
+    /// Returns whether a revision is replacing a serving one.
+    pub(super) fn has_update(&self, model: &Model) -> bool {
+        let mut unfinished = self.0.keys().filter_map(|revision| model.rollouts.get(revision));
+        unfinished.any(|it| model.serving(&it.deployment.spec.name).is_some())
+    }
+
     pub fn observe(&mut self, model: &Model, leases: &Leases, now: Instant) {
         let unfinished = model
             .rollouts

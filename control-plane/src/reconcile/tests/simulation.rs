@@ -113,6 +113,10 @@ impl Simulation {
 
     pub(super) fn run(&mut self, seconds: u64) {
         let end = self.now + Duration::from_secs(seconds);
+        // A command wakes the leader at once. A new leader has no reports yet.
+        if self.now > self.leader.since() {
+            self.decide();
+        }
         while self.now < end {
             self.now += TICK;
             self.report_workers();
