@@ -14,6 +14,8 @@ pub(crate) enum Exit {
     Usage = 2,
     /// No control plane is known, or none responds.
     Unreachable = 3,
+    /// `plan --exit-code` has found changes.
+    Changes = 4,
 }
 
 /// Error that is reported to the user.
@@ -22,8 +24,8 @@ pub(crate) struct Failure {
     pub(crate) exit: Exit,
     error: anyhow::Error,
     hint: Option<String>,
-    /// Exit code after the user has interrupted the command. Nothing is printed.
-    interrupted: Option<u8>,
+    /// If set, the command exits with this code and prints no error.
+    silent_code: Option<u8>,
 }
 
 const UNREACHABLE_HINT: &str = "check that it is running and that the identity belongs to its cluster";
@@ -42,7 +44,7 @@ impl Failure {
             exit,
             error: error.into(),
             hint: None,
-            interrupted: None,
+            silent_code: None,
         }
     }
 
@@ -50,8 +52,16 @@ impl Failure {
     pub(crate) fn interrupted(code: u8) -> Self {
         let failure = Self::new(Exit::Failed, anyhow::anyhow!("interrupted"));
         Self {
-            interrupted: Some(code),
+            silent_code: Some(code),
             ..failure
+        }
+    }
+
+    /// Creates the result of `plan --exit-code` for a plan with changes. Nothing is printed.
+    pub(crate) fn changes() -> Self {
+        Self {
+            silent_code: Some(Exit::Changes as u8),
+            ..Self::new(Exit::Changes, anyhow::anyhow!("the plan has changes"))
         }
     }
 
@@ -86,7 +96,7 @@ impl Failure {
 
     /// Prints the error and returns the exit code.
     pub(crate) fn report(&self) -> u8 {
-        if let Some(code) = self.interrupted {
+        if let Some(code) = self.silent_code {
             return code;
         }
         let (start, end) = if terminal::stderr_has_colours() {

@@ -1,5 +1,6 @@
 //! System tests with real processes on loopback.
 
+mod automation;
 mod backup;
 mod broken_hosts;
 mod bundles;

@@ -18,7 +18,7 @@ pub(crate) struct Args {
     /// Number of most recent records to show [default: all].
     #[arg(long, value_parser = |text: &str| parse_number(text).map(NonZeroU32::get))]
     limit: Option<u32>,
-    #[arg(long, value_enum, default_value_t)]
+    #[arg(short, long, value_enum, default_value_t)]
     output: Output,
     #[command(flatten)]
     connection: Connection,

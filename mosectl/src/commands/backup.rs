@@ -32,7 +32,7 @@ pub(crate) struct Args {
     /// Accept a backup even if code bundles that revisions need are missing.
     #[arg(long)]
     allow_missing: bool,
-    #[arg(long, value_enum, default_value_t)]
+    #[arg(short, long, value_enum, default_value_t)]
     output: Output,
     #[command(flatten)]
     connection: Connection,

@@ -3,11 +3,14 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use mosec_types::topology::Phase;
+
 use crate::connect::{Connection, connect_for_write};
 use crate::deploy::load::{SpecOptions, load_spec};
-use crate::deploy::{bundle, follow, prepare, routes};
+use crate::deploy::{bundle, follow, identical_revision, prepare, routes};
 use crate::failure::Result;
 use crate::options::parse_timeout;
+use crate::terminal;
 
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "\
@@ -16,6 +19,7 @@ Examples:
   mosectl deploy examples/ocr              the pipeline.yaml or server.py in a directory
   mosectl deploy server.py --route /ocr    another path than /inference
   mosectl deploy server.py --name ocr -- --timeout 5000
+  mosectl deploy server.py --if-changed    in a job that runs for each commit
   mosectl deploy server.py --in-place      if the old and the new model do not both fit")]
 pub(crate) struct Args {
     /// MOSEC script (server.py), manifest (pipeline.yaml), or a directory that contains one of them.
@@ -25,6 +29,9 @@ pub(crate) struct Args {
     /// Maximum time for workers to become ready in each step of the rollout [default: `start_timeout` of the stages, 30m].
     #[arg(long, value_parser = parse_timeout)]
     timeout: Option<Duration>,
+    /// Create no revision if the newest one has the same code and settings. If that is still being rolled out, wait for it.
+    #[arg(long, conflicts_with_all = ["no_bundle", "list_files"])]
+    if_changed: bool,
     /// List the files that would be uploaded, and why others are left out. Deploys nothing, and needs no cluster.
     #[arg(long, conflicts_with = "no_bundle")]
     list_files: bool,
@@ -39,6 +46,16 @@ pub(crate) async fn run(args: Args) -> Result {
     // Load the connection settings first, to report errors in them before the code is inspected, which can take long.
     let cluster = connect_for_write(&args.connection)?;
     let (spec, packed) = prepare(&cluster, &args.file, &args.spec).await?;
+    if args.if_changed
+        && let Some(current) = identical_revision(&cluster, &spec).await?
+    {
+        let (name, revision) = (&spec.name, current.revision);
+        terminal::print(&format!("{name}: no changes from revision {revision}\n"))?;
+        return match current.phase {
+            Phase::Serving => Ok(()),
+            _ => follow::wait_until_serving(&cluster, name, revision, args.timeout).await,
+        };
+    }
     if let Some(packed) = packed {
         bundle::upload(&cluster, packed).await?;
     }

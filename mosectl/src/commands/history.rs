@@ -15,7 +15,7 @@ pub(crate) struct Args {
     /// List the recent starts, stops and changes of size instead of the deployments.
     #[arg(long)]
     scaling: bool,
-    #[arg(long, value_enum, default_value_t)]
+    #[arg(short, long, value_enum, default_value_t)]
     output: Output,
     #[command(flatten)]
     connection: Connection,

@@ -58,7 +58,7 @@ Examples:
 Examples:
   mosectl key list --output json")]
     List {
-        #[arg(long, value_enum, default_value_t)]
+        #[arg(short, long, value_enum, default_value_t)]
         output: Output,
         #[command(flatten)]
         connection: Connection,

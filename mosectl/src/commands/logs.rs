@@ -70,7 +70,7 @@ pub(crate) struct Args {
     /// Start each line with its time.
     #[arg(long, short)]
     timestamps: bool,
-    #[arg(long, value_enum, default_value_t)]
+    #[arg(short, long, value_enum, default_value_t)]
     output: Output,
     #[command(flatten)]
     connection: Connection,

@@ -49,7 +49,7 @@ Examples:
   mosectl node list
   mosectl node list --watch                update continuously")]
 struct List {
-    #[arg(long, value_enum, default_value_t)]
+    #[arg(short, long, value_enum, default_value_t)]
     output: Output,
     #[command(flatten)]
     watch: Watch,

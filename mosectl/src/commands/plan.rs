@@ -11,7 +11,7 @@ use mosec_wire::control::proto;
 
 use crate::connect::{Cluster, Connection, connect};
 use crate::deploy::load::SpecOptions;
-use crate::deploy::{difference, prepare, routes};
+use crate::deploy::{difference, identical_revision, prepare, routes};
 use crate::failure::{Failure, Result, VERSION_MISMATCH};
 use crate::report::format::new_table;
 use crate::terminal;
@@ -26,6 +26,9 @@ pub(crate) struct Args {
     file: PathBuf,
     #[command(flatten)]
     spec: SpecOptions,
+    /// Exit with 4 if `deploy --if-changed` would create a revision, and with 0 if not.
+    #[arg(long, conflicts_with = "no_bundle")]
+    exit_code: bool,
     #[command(flatten)]
     connection: Connection,
 }
@@ -52,8 +55,16 @@ pub(crate) async fn run(args: Args) -> Result {
     warn_of_unreserved_gpus(&cluster, &spec, &placements).await?;
     let (unplaced, proposal) = (plan.unplaced.len(), plan.proposal.clone());
     terminal::print(&render(&spec, plan, &placements)?)?;
-    if unplaced == 0 {
+    // An unchanged pipeline needs no room for a second revision.
+    if args.exit_code && identical_revision(&cluster, &spec).await?.is_some() {
         return Ok(());
+    }
+    if unplaced == 0 {
+        return if args.exit_code {
+            Err(Failure::changes())
+        } else {
+            Ok(())
+        };
     }
     let failure = Failure::from(anyhow!(
         "cannot place {unplaced} replicas in addition to the running ones"

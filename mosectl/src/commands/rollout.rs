@@ -47,7 +47,7 @@ Examples:
 struct Status {
     /// Name of the pipeline.
     pipeline: PipelineName,
-    #[arg(long, value_enum, default_value_t)]
+    #[arg(short, long, value_enum, default_value_t)]
     output: Output,
     #[command(flatten)]
     watch: Watch,

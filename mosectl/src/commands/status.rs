@@ -13,7 +13,7 @@ Examples:
   mosectl status --watch                   update continuously
   mosectl status --output json | jq -r '.nodes[] | select(.health != \"up\").name'")]
 pub(crate) struct Args {
-    #[arg(long, value_enum, default_value_t)]
+    #[arg(short, long, value_enum, default_value_t)]
     output: Output,
     #[command(flatten)]
     watch: Watch,

@@ -49,7 +49,7 @@ Examples:
     },
     /// List all tokens, including those that are used up, revoked or recently expired.
     List {
-        #[arg(long, value_enum, default_value_t)]
+        #[arg(short, long, value_enum, default_value_t)]
         output: Output,
         #[command(flatten)]
         connection: Connection,

@@ -79,6 +79,23 @@ pub(crate) async fn prepare(
     Ok((spec, packed))
 }
 
+/// Returns the newest running revision of the pipeline, if it has the code, settings and scale of `spec`.
+pub(crate) async fn identical_revision(cluster: &Cluster, spec: &PipelineSpec) -> Result<Option<Deployment>> {
+    let running = running_revisions(cluster).await?.into_iter();
+    let newest = running
+        .filter(|(deployment, _)| deployment.spec.name == spec.name)
+        .max_by_key(|(deployment, _)| deployment.revision);
+    let Some((deployment, goal)) = newest else {
+        return Ok(None);
+    };
+    let mut current = PipelineSpec::clone(&deployment.spec);
+    for (stage, replicas) in current.stages.iter_mut().zip(goal) {
+        stage.replicas = replicas;
+    }
+    let changes = difference::compare_specs(&current, spec).context("cannot compare")?;
+    Ok(changes.is_empty().then_some(deployment))
+}
+
 /// Returns the revisions that serve or are being rolled out, each with the number of replicas that its
 /// stages should have.
 async fn running_revisions(cluster: &Cluster) -> Result<Vec<(Deployment, Vec<u32>)>> {

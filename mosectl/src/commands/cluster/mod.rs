@@ -50,7 +50,7 @@ Examples:
   mosectl cluster status
   mosectl cluster status --watch           update continuously")]
 struct Status {
-    #[arg(long, value_enum, default_value_t)]
+    #[arg(short, long, value_enum, default_value_t)]
     output: Output,
     #[command(flatten)]
     watch: Watch,

@@ -20,7 +20,7 @@ pub(crate) struct Args {
 enum Action {
     /// List all users and processes that have joined or connected, and when their certificates expire.
     List {
-        #[arg(long, value_enum, default_value_t)]
+        #[arg(short, long, value_enum, default_value_t)]
         output: Output,
         #[command(flatten)]
         connection: Connection,

@@ -40,7 +40,7 @@ enum Action {
 Examples:
   mosectl secret list --output json")]
     List {
-        #[arg(long, value_enum, default_value_t)]
+        #[arg(short, long, value_enum, default_value_t)]
         output: Output,
         #[command(flatten)]
         connection: Connection,
