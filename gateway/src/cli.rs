@@ -1,6 +1,7 @@
 //! The `mosec-gateway` command.
 
 use std::ffi::OsString;
+use std::net::SocketAddr;
 use std::num::NonZeroUsize;
 use std::path::PathBuf;
 
@@ -16,6 +17,9 @@ use crate::listen::port::Ports;
 use crate::old_names;
 use crate::options::HttpOptions;
 
+const DEFAULT_PORT: u16 = 8000;
+const PORT_VARIABLE: &str = "MOSEC_PORT";
+
 /// Run a gateway, which receives HTTP requests and sends them to workers in batches
 #[derive(Debug, Parser)]
 #[command(name = "mosec-gateway", version)]
@@ -24,7 +28,7 @@ struct Args {
     #[arg(long, env = "MOSEC_ADDRESS", default_value = "0.0.0.0")]
     address: String,
     /// TCP port to listen on. With 0, the system selects a free port.
-    #[arg(long, env = "MOSEC_PORT", default_value_t = 8000, value_parser = parse_number::<u16>)]
+    #[arg(long, env = PORT_VARIABLE, default_value_t = DEFAULT_PORT, value_parser = |text: &str| parse_port(text, std::env::var(PORT_VARIABLE).ok().as_deref()))]
     port: u16,
     /// Members of the control plane, such as host:port,host:port.
     #[arg(long, env = "MOSEC_CONTROL_PLANE", value_delimiter = ',', required = true, value_parser = parse_address)]
@@ -64,6 +68,20 @@ struct Args {
     log_level: String,
     #[command(flatten)]
     http: HttpOptions,
+}
+
+/// Parses a port. `variable`: the value of `MOSEC_PORT`.
+///
+/// Kubernetes sets this variable to the address of a Service named `mosec`, such as `tcp://10.96.0.7:80`. That is not the
+/// port of the pod, so it selects the default.
+fn parse_port(text: &str, variable: Option<&str>) -> Result<u16, String> {
+    let is_service = text.split_once("://").is_some_and(|(protocol, address)| {
+        matches!(protocol, "tcp" | "udp" | "sctp") && address.parse::<SocketAddr>().is_ok()
+    });
+    if is_service && variable == Some(text) {
+        return Ok(DEFAULT_PORT);
+    }
+    parse_number(text)
 }
 
 /// Runs the command and returns its exit code. The first argument is the name of the program.
@@ -113,6 +131,20 @@ fn run(args: Args) -> anyhow::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_address_of_a_kubernetes_service_is_ignored_only_in_the_variable() {
+        for (text, from_variable, from_flag) in [
+            ("9000", Some(9000), Some(9000)),
+            ("tcp://10.96.0.7:80", Some(8000), None),
+            ("udp://[fd00::7]:7443", Some(8000), None),
+            ("http://10.96.0.7:80", None, None),
+            ("tcp://localhost:80", None, None),
+        ] {
+            let found = (parse_port(text, Some(text)).ok(), parse_port(text, None).ok());
+            assert_eq!(found, (from_variable, from_flag), "{text}");
+        }
+    }
 
     #[test]
     fn addresses_of_the_control_plane_need_a_port() {
