@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::Path;
 
-use mosec_tests::{Cluster, Options};
+use mosec_tests::{Cluster, Options, TIMEOUT, eventually};
 use serde_json::Value;
 
 const SERVICE: &str = r#"
@@ -77,4 +77,29 @@ async fn only_a_change_creates_a_revision() -> anyhow::Result<()> {
         assert_eq!(found, (Some(code), revisions), "commit {index}");
     }
     Ok(())
+}
+
+/// Waits until `cluster status --exit-code` has this exit code, and its JSON agrees.
+async fn wait_for_health(cluster: &Cluster, code: i32) -> anyhow::Result<()> {
+    eventually(&format!("exit code {code}"), TIMEOUT, || async {
+        let output = cluster
+            .mosectl(&["cluster", "status", "--exit-code", "-o", "json"])
+            .ok()?;
+        let report: Value = serde_json::from_slice(&output.stdout).ok()?;
+        (output.status.code() == Some(code) && report["healthy"] == (code == 0)).then_some(())
+    })
+    .await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_exit_code_shows_a_lost_majority() -> anyhow::Result<()> {
+    let mut cluster = Cluster::start(Options::default()).await?;
+    cluster.kill_member(1)?;
+    wait_for_health(&cluster, 0).await?;
+    cluster.kill_member(2)?;
+    wait_for_health(&cluster, 1).await?;
+    // Scripts of earlier releases rely on the exit code 0 without the flag.
+    cluster.run_mosectl(&["cluster", "status"])?;
+    cluster.start_member(2)?;
+    wait_for_health(&cluster, 0).await
 }

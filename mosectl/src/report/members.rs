@@ -26,6 +26,8 @@ pub(crate) struct MembersReport {
     /// Number of available members that may fail before changes become impossible.
     failure_tolerance: usize,
     members: Vec<MemberReport>,
+    /// Whether a majority is in sync and has a leader, so that the cluster can be changed.
+    pub(crate) healthy: bool,
     /// Notes for the operator.
     notes: Vec<String>,
 }
@@ -63,7 +65,9 @@ impl From<proto::ListMembersResponse> for MembersReport {
             (voter_count + 1, in_sync + usize::from(voter.state == "in-sync"))
         });
         let majority = voter_count / 2 + 1;
+        let is_leading = |member: &MemberReport| member.role == "leader" && member.state == "in-sync";
         let mut report = Self {
+            healthy: in_sync >= majority && members.iter().any(is_leading),
             cluster: response.cluster_id,
             answered_by: response.answered_by,
             leader: response.leader,

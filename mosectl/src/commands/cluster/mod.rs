@@ -48,8 +48,12 @@ enum Command {
 #[command(after_long_help = "\
 Examples:
   mosectl cluster status
-  mosectl cluster status --watch           update continuously")]
+  mosectl cluster status --watch           update continuously
+  mosectl cluster status --exit-code       in a script")]
 struct Status {
+    /// Exit with 1 unless a majority of the members is in sync and has a leader.
+    #[arg(long, conflicts_with = "watch")]
+    exit_code: bool,
     #[arg(short, long, value_enum, default_value_t)]
     output: Output,
     #[command(flatten)]
@@ -137,7 +141,16 @@ pub(crate) async fn run(args: Args) -> Result {
 async fn status(args: Status) -> Result {
     let cluster = connect(&args.connection)?;
     let fetch = || async { Ok(MembersReport::from(cluster.client.members().await?)) };
-    watch::show(args.watch, args.output, fetch, members::render).await
+    if !args.exit_code {
+        return watch::show(args.watch, args.output, fetch, members::render).await;
+    }
+    let report = fetch().await?;
+    terminal::print(&args.output.format(&report, members::render)?)?;
+    if report.healthy {
+        return Ok(());
+    }
+    let failure = Failure::from(anyhow!("the control plane has no majority with a leader"));
+    Err(failure.hint("start the members that are unreachable, or wait for an election"))
 }
 
 async fn add(args: Add) -> Result {
