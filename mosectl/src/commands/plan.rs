@@ -107,11 +107,9 @@ fn render(spec: &PipelineSpec, plan: proto::PlanResponse, placements: &[Placemen
     let name = &spec.name;
     let mut text = match (plan.serving, plan.serving_spec) {
         (Some(revision), Some(serving)) => {
-            let mut serving = PipelineSpec::try_from(serving).context(VERSION_MISMATCH)?;
-            for (stage, scaled) in serving.stages.iter_mut().zip(plan.serving_replicas) {
-                stage.replicas = scaled;
-            }
-            let lines = difference::compare_specs(&serving, spec).context("cannot compare")?;
+            let serving = PipelineSpec::try_from(serving).context(VERSION_MISMATCH)?;
+            let lines = difference::compare_with_running(&serving, &plan.serving_replicas, spec)
+                .context("cannot compare")?;
             if lines.is_empty() {
                 format!("{name}: no changes from revision {revision}, which is serving\n")
             } else {

@@ -23,6 +23,19 @@ pub(crate) fn compare_specs(before: &PipelineSpec, after: &PipelineSpec) -> serd
     Ok(lines)
 }
 
+/// Like [`compare_specs`], for a running revision. `replicas`: the number that each of its stages is scaled to.
+pub(crate) fn compare_with_running(
+    running: &PipelineSpec,
+    replicas: &[u32],
+    new: &PipelineSpec,
+) -> serde_json::Result<Vec<String>> {
+    let mut running = running.clone();
+    for (stage, &scaled) in running.stages.iter_mut().zip(replicas) {
+        stage.replicas = scaled;
+    }
+    compare_specs(&running, new)
+}
+
 /// Converts a specification to the keys and units of manifests.
 fn to_manifest_keys(spec: &PipelineSpec) -> serde_json::Result<Value> {
     let mut value = serde_json::to_value(spec)?;

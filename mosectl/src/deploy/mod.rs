@@ -88,11 +88,8 @@ pub(crate) async fn identical_revision(cluster: &Cluster, spec: &PipelineSpec) -
     let Some((deployment, goal)) = newest else {
         return Ok(None);
     };
-    let mut current = PipelineSpec::clone(&deployment.spec);
-    for (stage, replicas) in current.stages.iter_mut().zip(goal) {
-        stage.replicas = replicas;
-    }
-    let changes = difference::compare_specs(&current, spec).context("cannot compare")?;
+    let changes =
+        difference::compare_with_running(&deployment.spec, &goal, spec).context("cannot compare")?;
     Ok(changes.is_empty().then_some(deployment))
 }
 
