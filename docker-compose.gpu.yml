@@ -8,7 +8,7 @@ x-gpu: &gpu
   capabilities: [gpu, compute, utility]
 
 x-agent: &agent
-  image: &image mosec/agent:${MOSEC_VERSION:-0.2.0}-gpu
+  image: &image mosec/agent:${MOSEC_VERSION:-0.3.0}-gpu
   build:
     context: .
     args:

@@ -21,7 +21,7 @@ x-one-off: &one-off
 
 x-control: &control
   <<: *image
-  image: mosec/control-plane:${MOSEC_VERSION:-0.2.0}
+  image: mosec/control-plane:${MOSEC_VERSION:-0.3.0}
   build:
     context: .
     target: control-plane
@@ -45,7 +45,7 @@ x-control: &control
 
 x-gateway: &gateway
   <<: *image
-  image: mosec/gateway:${MOSEC_VERSION:-0.2.0}
+  image: mosec/gateway:${MOSEC_VERSION:-0.3.0}
   build: {context: ., target: gateway, args: *args}
   environment: &join-env
     MOSEC_CONTROL_PLANE: control-1:7400,control-2:7400,control-3:7400
@@ -74,7 +74,7 @@ x-agent-env: &agent-env
 
 x-agent: &agent
   <<: *image
-  image: mosec/agent:${MOSEC_VERSION:-0.2.0}
+  image: mosec/agent:${MOSEC_VERSION:-0.3.0}
   build:
     context: .
     target: agent
@@ -99,7 +99,7 @@ services:
   # Creates the certificate authority, the secrets key and the files for each member's first start. Keeps those that exist.
   init:
     <<: *one-off
-    image: mosec/mosectl:${MOSEC_VERSION:-0.2.0}
+    image: mosec/mosectl:${MOSEC_VERSION:-0.3.0}
     build: {context: ., target: mosectl, args: *args}
     entrypoint: [sh, /usr/local/share/mosec/init.sh]
     environment: {MOSEC_CLUSTER: "${MOSEC_CLUSTER:-mosec}"}
@@ -114,7 +114,7 @@ services:
   # Creates join tokens, which agents and gateways need until they have joined the cluster.
   tokens:
     <<: *one-off
-    image: mosec/mosectl:${MOSEC_VERSION:-0.2.0}
+    image: mosec/mosectl:${MOSEC_VERSION:-0.3.0}
     entrypoint: [sh, /usr/local/share/mosec/tokens.sh]
     environment: &admin-env
       MOSEC_CONTROL_PLANE: control-1:7400,control-2:7400,control-3:7400
@@ -171,7 +171,7 @@ services:
   # For commands such as `docker-compose run --rm mosectl status`. Uses the agent's image, because `deploy` needs Python.
   mosectl:
     <<: *one-off
-    image: mosec/agent:${MOSEC_VERSION:-0.2.0}
+    image: mosec/agent:${MOSEC_VERSION:-0.3.0}
     profiles: [tools]
     entrypoint: [mosectl]
     environment: *admin-env
