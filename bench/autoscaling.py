@@ -17,7 +17,7 @@ from autoscaling_load import NEEDED_REPLICAS, Record, Step, measure_all
 from autoscaling_plot import draw
 from autoscaling_servers import start_cluster, start_ray
 
-PICTURE = Path(__file__).resolve().parents[1] / "docs/img/autoscaling.png"
+PICTURE = Path(__file__).resolve().parents[1] / "target/autoscaling.png"
 
 
 def main() -> int:
