@@ -10,7 +10,7 @@ from typing import Any
 
 from autoscaling_load import TIMEOUT_SECONDS, Server
 from autoscaling_model import Model
-from cluster import Cluster
+from cluster import running
 
 HERE = Path(__file__).resolve().parent
 MIN_REPLICAS = 1
@@ -22,9 +22,7 @@ RAY_PORT = 8200
 
 @contextlib.contextmanager
 def start_cluster() -> Iterator[Server]:
-    with tempfile.TemporaryDirectory() as registry, Cluster(CLUSTER_PORT) as cluster:
-        cluster.start_agent(1)
-        cluster.start_gateway(1)
+    with tempfile.TemporaryDirectory() as registry, running(CLUSTER_PORT) as cluster:
         stage = {
             "name": "model",
             "worker": "autoscaling_model:Model",

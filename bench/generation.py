@@ -11,14 +11,13 @@ import json
 import random
 import shlex
 import statistics
-import subprocess
 import sys
 import tempfile
 import time
 from collections.abc import Callable, Coroutine, Iterator
 from pathlib import Path
 
-from cluster import stop, wait_until
+from cluster import kit
 from counting_model import LAST_NUMBER, CountingModel, add_size_options, continuation
 from run import ROOT, RunningServer, ServerError, Workload
 
@@ -60,7 +59,8 @@ def start_servers(model: CountingModel) -> Iterator[dict[str, Address]]:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="mosec-bench-")))
         file, socket = directory / "count.gguf", directory / "engine.sock"
         model.write_gguf(file)
-        stack.callback(stop, subprocess.Popen([sys.executable, ROOT / "bench/services/llama.py", file, socket]))
+        engine = kit.Process([sys.executable, ROOT / "bench/services/llama.py", file, socket], directory / "log")
+        stack.enter_context(engine)
         servers: dict[str, Address] = {"engine": socket}
         workload = Workload("bench/services/engine.py", (), lambda after: (request_body(after, 1), None), path=PATH)
         for name, launcher in {"embedded": [], "cluster": [str(ROOT / "bench/cluster.py")]}.items():
@@ -68,7 +68,7 @@ def start_servers(model: CountingModel) -> Iterator[dict[str, Address]]:
             server = stack.enter_context(RunningServer(command, workload))
             server.wait_until_ready()
             servers[name] = server.port
-        wait_until(lambda: asyncio.run(generate(socket, 1)), "the engine has loaded the model")
+        engine.wait_until(lambda: asyncio.run(generate(socket, 1)), "a loaded model", ignore=(OSError,))
         yield servers
 
 

@@ -2,29 +2,21 @@
 
 import contextlib
 import importlib.util
-import json
-import os
-import re
 import shutil
-import signal
-import socket
 import subprocess
 import sys
-import sysconfig
-import time
-import urllib.error
-import urllib.request
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from types import ModuleType
 from typing import Any, NamedTuple
 
+import kit
 import pytest
+from kit import TIMEOUT, Cluster, fetch
 
-# Time limit in seconds. Generous, because the machine may be busy.
-TIMEOUT = 120
-MOSECTL = Path(sysconfig.get_path("scripts")) / "mosectl"
+# Tests run in parallel, and the threads of PyTorch waste a busy processor while they wait for each other.
+ONE_THREAD = {"OMP_NUM_THREADS": "1"}
 BROWSER, DRIVER = shutil.which("chromium"), shutil.which("chromedriver")
 
 
@@ -61,36 +53,32 @@ def require_hub(require_model: Callable[..., None]) -> Callable[[str], None]:
 
 
 @pytest.fixture(scope="session")
-def serve(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Callable[..., contextlib.AbstractContextManager]]:
+def serve(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Callable[..., Any]:
     """Runs a script, as in `with serve(script, "standalone") as service`.
 
     `mode` selects how the script runs:
     - `"standalone"`: with `python server.py`.
     - `"cluster"`: on a cluster that all tests share. `env` applies to `mosectl deploy`, but not to the workers.
-    - `"cluster with env"`: on its own cluster. `env` also applies to the workers.
 
     With `MOSEC_KEYS` in `env`, the service requires an API key. `key` of the result is a valid one.
 
     On a cluster, the script can also be a manifest.
     """
-    with contextlib.ExitStack() as stack:
-        clusters: list[Cluster] = []
 
-        def run(script: Path, mode: str, options: Sequence[str] = (), env: dict[str, str] | None = None) -> Any:
-            # The default of three seconds is too short for models on a busy machine.
-            options = ("--timeout", str(TIMEOUT * 1000), *options)
-            directory = tmp_path_factory.mktemp(script.stem)
-            if mode == "standalone":
-                return run_standalone(script, directory / "output", options, env or {})
-            if not MOSECTL.exists():
-                pytest.skip("mosectl is not installed: install this project's wheel")
-            if mode == "cluster with env":
-                return run_on_own_cluster(tmp_path_factory.mktemp("cluster"), script, options, env or {})
-            if not clusters:
-                clusters.append(stack.enter_context(start_cluster(tmp_path_factory.mktemp("cluster"))))
-            return clusters[0].deploy(script, options, env or {})
+    def run(script: Path, mode: str, options: Sequence[str] = (), env: dict[str, str] | None = None) -> Any:
+        if mode == "standalone":
+            return run_standalone(tmp_path_factory.mktemp(script.stem), script, options, env or {})
+        return deploy(request.getfixturevalue("cluster"), script, options, env or {})
 
-        yield run
+    return run
+
+
+@pytest.fixture(scope="session")
+def cluster() -> Iterator[Cluster]:
+    with Cluster(env=ONE_THREAD) as cluster:
+        cluster.up("--agents=2", "--data-dir=data")
+        yield cluster
+        cluster.stop("up")
 
 
 @pytest.fixture(scope="module")
@@ -129,19 +117,6 @@ def map_concurrently() -> Callable[..., list[Any]]:
 
 
 @pytest.fixture(scope="session")
-def free_port() -> Iterator[Callable[[], int]]:
-    """Returns a free TCP port, which stays reserved until the end of the tests."""
-    with contextlib.ExitStack() as stack:
-        yield lambda: stack.enter_context(reserved_port())
-
-
-@pytest.fixture(scope="session", name="wait_until")
-def wait_until_fixture() -> Callable[..., Any]:
-    """Waits until a condition returns a true value, and returns this value. `description` is for the timeout error."""
-    return wait_until
-
-
-@pytest.fixture(scope="session")
 def post() -> Callable[..., tuple[int, str | None, bytes]]:
     """Sends a request. Returns status, content type and body of the response."""
     return send_request
@@ -173,148 +148,26 @@ def browser(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Any]:
 
 
 def send_request(url: str, body: bytes) -> tuple[int, str | None, bytes]:
-    try:
-        with urllib.request.urlopen(url, body, timeout=TIMEOUT) as response:
-            return response.status, response.headers["content-type"], response.read()
-    except urllib.error.HTTPError as error:
-        with error:
-            return error.code, error.headers["content-type"], error.read()
+    status, headers, content = fetch(url, body, {"content-type": "application/x-www-form-urlencoded"})  # as `curl -d`
+    return status, headers.get("content-type"), content
 
 
 @contextlib.contextmanager
-def run_standalone(script: Path, output: Path, options: Sequence[str], env: dict[str, str]) -> Iterator[Service]:
-    with reserved_port() as port:
-        command = [sys.executable, script, "--address", "127.0.0.1", "--port", str(port), *options]
-        with run_process(command, output, env) as process:
-            url = f"http://127.0.0.1:{port}"
-            wait_while_running(lambda: is_ready(url), process, output)
-            yield Service(url, output.read_text, env.get("MOSEC_KEYS"))
+def run_standalone(directory: Path, script: Path, options: Sequence[str], env: dict[str, str]) -> Iterator[Service]:
+    with kit.Service(directory, script, *options, env=ONE_THREAD | env) as server:
+        yield Service(server.url, lambda: server.output, env.get("MOSEC_KEYS"))
+        assert server.stop() == 0, server.output
 
 
 @contextlib.contextmanager
-def run_process(command: Sequence[str | Path], output: Path, env: dict[str, str]) -> Iterator[subprocess.Popen]:
-    """Runs a command. When the `with` block ends, sends SIGTERM and checks that the process exits with 0."""
-    with output.open("w") as file:
-        process = subprocess.Popen(
-            command,
-            stdin=subprocess.DEVNULL,
-            stdout=file,
-            stderr=subprocess.STDOUT,
-            # Tests run in parallel, and the threads of PyTorch waste a busy processor while they wait for each other.
-            env=clean_environment() | {"OMP_NUM_THREADS": "1"} | env,
-            # Use a new process group, so that no child process is left if a test fails.
-            start_new_session=True,
-        )
+def deploy(cluster: Cluster, script: Path, options: Sequence[str], env: dict[str, str]) -> Iterator[Service]:
+    name = f"{script.parent.name}-{script.stem}".replace("_", "-")
+    # The default of three seconds is too short for models on a busy machine.
+    arguments = ("--", "--timeout", TIMEOUT * 1000, *options) if script.suffix == ".py" else ()
+    key = cluster.mosectl("key", "create", "--name", name) if "MOSEC_KEYS" in env else None
+    # The nodes may have to download the requirements.
+    cluster.mosectl("deploy", script.name, "--name", name, "--timeout=10m", *arguments, env=env, cwd=script.parent)
     try:
-        yield process
-        process.send_signal(signal.SIGTERM)
-        status = process.wait(TIMEOUT)
-        assert status == 0, f"{command[1]} exited with {status}:\n{output.read_text()}"
+        yield Service(cluster.url, lambda: cluster.daemons["up"].output, key)
     finally:
-        with contextlib.suppress(ProcessLookupError):  # all processes have already exited
-            os.killpg(process.pid, signal.SIGKILL)
-        process.wait()
-
-
-class Cluster(NamedTuple):
-    """A cluster of `mosectl up` with two agents."""
-
-    url: str
-    env: dict[str, str]
-    output: Callable[[], str]
-
-    @contextlib.contextmanager
-    def deploy(self, script: Path, options: Sequence[str], env: dict[str, str]) -> Iterator[Service]:
-        name = f"{script.parent.name}-{script.stem}".replace("_", "-")
-        # The nodes may have to download the requirements.
-        arguments = ("--timeout", "10m", *(("--", *options) if script.suffix == ".py" else ()))
-        key = self.mosectl(script.parent, "key", "create", "--name", name).strip() if "MOSEC_KEYS" in env else None
-        self.mosectl(script.parent, "deploy", script.name, "--name", name, *arguments, env=env)
-        try:
-            status = json.loads(self.mosectl(script.parent, "status", "--output", "json"))
-            (routes,) = [pipeline["routes"] for pipeline in status["pipelines"] if pipeline["name"] == name]
-            for route in routes:
-                wait_until(lambda path=route: is_known(self.url + path), f"the gateway knows {route}")
-            yield Service(self.url, self.output, key)
-        finally:
-            self.mosectl(script.parent, "delete", name)
-
-    def mosectl(self, directory: Path, *arguments: str, env: dict[str, str] | None = None) -> str:
-        command = [MOSECTL, *arguments]
-        completed = subprocess.run(command, cwd=directory, env=self.env | (env or {}), capture_output=True, text=True)
-        assert completed.returncode == 0, f"mosectl {arguments} exited with {completed.returncode}:\n{completed.stderr}"
-        return completed.stdout
-
-
-@contextlib.contextmanager
-def run_on_own_cluster(directory: Path, script: Path, options: Sequence[str], env: dict[str, str]) -> Iterator[Service]:
-    with start_cluster(directory, env) as cluster, cluster.deploy(script, options, env) as service:
-        yield service
-
-
-@contextlib.contextmanager
-def start_cluster(directory: Path, env: dict[str, str] | None = None) -> Iterator[Cluster]:
-    # `mosectl` finds the cluster through this directory.
-    env = (env or {}) | {"XDG_RUNTIME_DIR": str(directory)}
-    output = directory / "output"
-    command = [MOSECTL, "up", "--port", "0", "--agents", "2", "--data-dir", directory / "data"]
-    with run_process(command, output, env) as process:
-        match = wait_while_running(
-            lambda: re.search(r"^ready on (\S+)", output.read_text(), re.MULTILINE), process, output
-        )
-        yield Cluster(match.group(1), clean_environment() | env, output.read_text)
-
-
-def clean_environment() -> dict[str, str]:
-    """Returns this process's environment without the variables of MOSEC."""
-    return {name: value for name, value in os.environ.items() if not name.startswith("MOSEC_")}
-
-
-def wait_while_running(condition: Callable[[], Any], process: subprocess.Popen, output: Path) -> Any:
-    """Same as `wait_until`, but fails immediately if the process exits."""
-
-    def check() -> Any:
-        status = process.poll()
-        assert status is None, f"the process exited with {status}:\n{output.read_text()}"
-        return condition()
-
-    return wait_until(check, f"{process.args} is ready; see {output}")
-
-
-def wait_until(condition: Callable[[], Any], description: str) -> Any:
-    deadline = time.monotonic() + TIMEOUT
-    while not (result := condition()):
-        assert time.monotonic() < deadline, f"timed out after {TIMEOUT} s, expected: {description}"
-        time.sleep(0.02)
-    return result
-
-
-def is_ready(url: str) -> bool:
-    """Returns whether the service responds. It opens its port when every stage has a ready worker."""
-    try:
-        with urllib.request.urlopen(url, timeout=TIMEOUT) as response:
-            return response.status == 200
-    except OSError:
-        return False
-
-
-def is_known(url: str) -> bool:
-    """Returns whether the gateway has a route for the URL."""
-    try:
-        with urllib.request.urlopen(url, b"", timeout=TIMEOUT) as response:
-            return response.status == 200
-    except urllib.error.HTTPError as error:
-        with error:
-            return "x-request-id" in error.headers  # only responses of routes have it
-
-
-@contextlib.contextmanager
-def reserved_port() -> Iterator[int]:
-    """Provides a free port. Until the end of the `with` block, the kernel gives it to no other process.
-
-    Servers can still open it, because they use `SO_REUSEADDR` and this process does not listen.
-    """
-    with socket.socket() as reservation:
-        reservation.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        reservation.bind(("127.0.0.1", 0))
-        yield reservation.getsockname()[1]
+        cluster.mosectl("delete", name)

@@ -11,6 +11,7 @@ from types import ModuleType
 from typing import Any
 
 import pytest
+from kit import free_port, wait_until
 
 HERE = Path(__file__).parent
 for package in ("numpy", "numbin", "redis"):
@@ -19,12 +20,7 @@ for package in ("numpy", "numbin", "redis"):
 
 
 @pytest.fixture(scope="module", params=["numbin standalone", "numbin cluster", "redis standalone", "redis cluster"])
-def service(
-    request: pytest.FixtureRequest,
-    serve: Callable[..., Any],
-    free_port: Callable[[], int],
-    wait_until: Callable[..., Any],
-) -> Iterator[Any]:
+def service(request: pytest.FixtureRequest, serve: Callable[..., Any]) -> Iterator[Any]:
     transport, _, mode = request.param.partition(" ")
     if transport == "numbin":
         running = serve(HERE / "server.py", mode)
@@ -33,15 +29,13 @@ def service(
     elif mode == "standalone":
         running = serve(HERE / "with_redis.py", "standalone", env={"REDIS_PORT": str(free_port()), "PATH": path})
     else:
-        running = serve_on_cluster_with_redis(serve, path, free_port(), wait_until)
+        running = serve_on_cluster_with_redis(serve, path, free_port())
     with running as service:
         yield service
 
 
 @contextlib.contextmanager
-def serve_on_cluster_with_redis(
-    serve: Callable[..., Any], path: str, port: int, wait_until: Callable[..., Any]
-) -> Iterator[Any]:
+def serve_on_cluster_with_redis(serve: Callable[..., Any], path: str, port: int) -> Iterator[Any]:
     """Starts Redis before the service, because in production a Redis server usually exists already."""
     command = ["redis-server", "--port", str(port), "--bind", "127.0.0.1", "--save", "", "--loglevel", "warning"]
     url = f"redis://127.0.0.1:{port}/0"

@@ -6,6 +6,7 @@ from types import ModuleType
 from typing import Any
 
 import pytest
+from kit import wait_until
 
 pytest.importorskip("prometheus_client", reason="examples/metrics/requirements.txt is not installed")
 
@@ -19,7 +20,6 @@ def test_page_has_the_counts_of_all_workers(
     client: ModuleType,
     run_client: Callable[..., str],
     map_concurrently: Callable[..., list[Any]],
-    wait_until: Callable[..., Any],
 ) -> None:
     with serve(SCRIPT, mode) as service:
         # Send more requests at the same time than one worker accepts, so that both workers get some.

@@ -12,6 +12,7 @@ from typing import Any
 import av
 import pytest
 import speech_models
+from kit import wait_until
 
 HERE = Path(__file__).parent
 TEXT = "The weather is nice today. We are going to the park."
@@ -65,9 +66,7 @@ def test_single_response_has_its_length_in_the_header(service: Any, post: Callab
         assert 2 < audio.getnframes() / audio.getframerate() < 6
 
 
-def test_audio_arrives_before_the_last_sentence_is_made(
-    service: Any, client: ModuleType, wait_until: Callable[..., Any]
-) -> None:
+def test_audio_arrives_before_the_last_sentence_is_made(service: Any, client: ModuleType) -> None:
     sentences = 200
     with client.speak(service.url, "It is 77. " * sentences) as response, wave.open(response, "rb") as audio:
         assert response.headers["content-type"] == "audio/wav"

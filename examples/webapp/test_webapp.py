@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from kit import wait_until
 
 MISSING = "examples/webapp/requirements.txt is not installed"
 Image = pytest.importorskip("PIL.Image", reason=MISSING)
@@ -37,7 +38,7 @@ def picture(tmp_path: Path) -> Path:
 
 
 @pytest.fixture
-def find(browser: Any, wait_until: Callable[..., Any]) -> Callable[[str], Any]:
+def find(browser: Any) -> Callable[[str], Any]:
     """Waits for the first element that matches a CSS selector."""
     return lambda selector: wait_until(lambda: browser.find_elements("css selector", selector), selector)[0]
 

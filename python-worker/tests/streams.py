@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from processes import TIMEOUT, Service, wait_until
+from kit import TIMEOUT, Service, read_metric, wait_until
 
 SCRIPT = Path(__file__).with_name("stream_service.py")
 IS_LONG_RUN = "MOSEC_TEST_LONG" in os.environ
@@ -47,11 +47,7 @@ class StreamService(Service):
         return events(self.open(worker, case="status", **name))[0]
 
     def metric(self, name: str) -> float:
-        """Returns the sum of a metric over all labels."""
-        lines = self.get("/metrics")[2].decode().splitlines()
-        values = [float(line.split()[-1]) for line in lines if line.startswith((f"{name}{{", f"{name} "))]
-        assert values, f"there is no metric {name}"
-        return sum(values)
+        return read_metric(self.url, name)
 
     def open_gate(self, name: str) -> None:
         (self._gates / name).touch()

@@ -4,7 +4,7 @@ import json
 from pathlib import Path
 
 import pytest
-from processes import Service, wait_until
+from kit import Service, wait_until
 
 from mosec._options import http_flags
 

@@ -4,7 +4,7 @@ import json
 import platform
 
 import pytest
-from processes import Service
+from kit import Service
 
 SCRIPT = """
 import resource

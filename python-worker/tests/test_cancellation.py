@@ -7,7 +7,7 @@ from http.client import HTTPConnection
 from pathlib import Path
 
 import pytest
-from processes import TIMEOUT, Service, wait_until
+from kit import TIMEOUT, Service, wait_until
 
 # Adds a line to the file `notes` for each request that reaches `forward`. The request `hold` waits until the file `go`
 # exists, and the request `wait` until its client disconnects.

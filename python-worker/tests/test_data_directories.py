@@ -4,7 +4,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from processes import TIMEOUT
+from kit import TIMEOUT
 
 
 def run(program: str, *arguments: str) -> "subprocess.CompletedProcess[str]":

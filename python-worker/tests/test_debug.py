@@ -14,7 +14,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
-from processes import TIMEOUT, is_running, request, wait_until
+from kit import TIMEOUT, fetch, is_running, wait_until
 
 SERVICE = """
 import os
@@ -59,8 +59,8 @@ class Terminal:
         self._position = match.end()
         return match
 
-    def port(self) -> int:
-        return int(self.expect(r'http service is running addr="127.0.0.1:(\d+)"')[1])
+    def address(self) -> str:
+        return self.expect(r'http service is running addr="(127.0.0.1:\d+)"')[1]
 
 
 @contextlib.contextmanager
@@ -83,9 +83,9 @@ def test_breakpoint_works_in_the_terminal(tmp_path: Path) -> None:
     with ThreadPoolExecutor(1) as threads, run_in_terminal(tmp_path, *options) as terminal:
         settings = termios.tcgetattr(terminal.device)
         terminal.expect("each stage has one worker, timeouts are off")
-        port = terminal.port()
+        address = terminal.address()
         for path, expected in [("/batches", b"0.25"), ("/parts", b"data: 0.25\n\n")]:
-            response = threads.submit(request, port, "POST", path, b'{"x": 2}')
+            response = threads.submit(fetch, address + path, b'{"x": 2}')
             terminal.expect(r"\(Pdb\) ")
             # Exceeds all timeouts, and the time after which a blocked event loop is reported.
             terminal.type("import time; time.sleep(0.5); data['x'] *= 2; data\n")
@@ -93,13 +93,13 @@ def test_breakpoint_works_in_the_terminal(tmp_path: Path) -> None:
             terminal.type("continue\n")
             assert response.result(TIMEOUT)[::2] == (200, expected)
 
-        response = threads.submit(request, port, "POST", "/batches", b'{"x": 0}')
+        response = threads.submit(fetch, f"{address}/batches", b'{"x": 0}')
         terminal.expect(r"\(Pdb\) ")
         terminal.type("continue\n")
         terminal.expect(r'most recent call last\):\s+File "[^"]*/server.py", line 8, in forward')
         assert response.result(TIMEOUT)[0] == 500
 
-        threads.submit(request, port, "POST", "/batches", b'{"x": 1}')
+        threads.submit(fetch, f"{address}/batches", b'{"x": 1}')
         terminal.expect(r"\(Pdb\) ")
         terminal.type("p os.getpid(), os.environ['A']\n")
         pid = int(terminal.expect(r"\((\d+), '1'\)")[1])

@@ -1,11 +1,10 @@
 """Tests `mosectl deploy` with scripts that belong to a package, change their directory or are links."""
 
-import json
 from pathlib import Path
 from typing import Any
 
-from processes import request, wait_until
-from test_deploy import Cluster, cluster  # noqa: F401 a fixture
+from kit import Cluster, call
+from test_deploy import cluster  # noqa: F401 a fixture
 
 SERVICE = """
 import multiprocessing, os
@@ -38,11 +37,8 @@ def write(directory: Path, files: dict[str, str]) -> None:
 
 def deploy(running: Cluster, name: str, *arguments: str | Path) -> tuple[Any, str]:
     """Returns the result of a request, and the messages of `mosectl deploy`."""
-    messages = running.mosectl("deploy", "--name", name, "--route", f"/{name}", *arguments, "--", "--timeout", "60s")
-    wait_until(lambda: request(running.port, "GET", f"/{name}")[0] != 404, "the gateway knows the route")
-    status, _, body = request(running.port, "POST", f"/{name}", b"1")
-    assert status == 200, body
-    return json.loads(body), messages
+    done = running.run_mosectl("deploy", "--name", name, "--route", f"/{name}", *arguments, "--", "--timeout", "60s")
+    return call(f"{running.url}/{name}", 1), done.stderr
 
 
 def test_script_with_relative_imports_runs_as_a_module(cluster: Cluster, tmp_path: Path) -> None:  # noqa: F811
@@ -50,7 +46,7 @@ def test_script_with_relative_imports_runs_as_a_module(cluster: Cluster, tmp_pat
     files = {"__init__.py": "", "types.py": "NAME = 'shop'", "api/__init__.py": "", "api/serve.py": service}
     write(tmp_path / "src/shop", files)
     script = tmp_path / "src/shop/api/serve.py"
-    assert f"add --source {tmp_path / 'src'}" in cluster.mosectl("deploy", script, status=1)
+    assert f"add --source {tmp_path / 'src'}" in cluster.run_mosectl("deploy", script, status=1).stderr
     result, _ = deploy(cluster, "package", script, "--source", tmp_path)
     assert result == ["shop", "shop.api"]
 

@@ -19,7 +19,8 @@ from typing import Any
 import h2.connection
 import h2.events
 import pytest
-from processes import TIMEOUT, Program, Service, is_running, max_memory, request, wait_until
+from kit import TIMEOUT, Program, Service, fetch, is_running, wait_until
+from processes import max_memory
 from streams import long_test
 
 from mosec import Server
@@ -151,7 +152,7 @@ def test_worker_and_engine_can_share_a_server(service: Service) -> None:
 @pytest.mark.parametrize("method", ["GET", "POST", "PUT", "PATCH", "DELETE", "OPTIONS", "PROPFIND"])
 def test_all_methods_reach_the_engine(service: Service, method: str) -> None:
     for body in (None, b"", b"abc"):
-        status, headers, response = request(service.port, method, "/v1/echo", body)
+        status, headers, response = fetch(f"{service.url}/v1/echo", body, method=method)
         head = json.loads(response)
         assert (status, head["method"], head["size"]) == (200, method, len(body or b""))
         assert headers["content-type"] == "application/json" and int(headers["content-length"]) == len(response)
@@ -483,7 +484,7 @@ def test_stream_is_broken_if_its_engine_dies(tmp_path: Path) -> None:
 )
 def test_number_of_attempts_is_limited(service: Service, method: str, prefix: str, size: int, attempts: int) -> None:
     # By default, requests of up to 10 MiB are kept for another attempt. Only `/app/v2` has `delivery="retry"`.
-    assert request(service.port, method, f"{prefix}/refuse/{size}", b"x" * size)[0] == 503
+    assert fetch(f"{service.url}{prefix}/refuse/{size}", b"x" * size, method=method)[0] == 503
     assert get_json(service, f"{prefix}/refusals/{size}") == attempts
 
 

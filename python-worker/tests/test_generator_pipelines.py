@@ -10,7 +10,7 @@ from http.client import HTTPResponse, IncompleteRead
 from pathlib import Path
 
 import pytest
-from processes import TIMEOUT, Program, Service
+from kit import TIMEOUT, Program, Service
 
 WORKERS = """
 import asyncio, os

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from processes import TIMEOUT, Program
+from kit import TIMEOUT, Program
 from streams import StreamService, error_part, events
 
 from mosec import HTTPError, ServerError, ValidationError

@@ -12,7 +12,7 @@ import pytest
 from fake_channel import BOTH, FakeChannel
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from processes import TIMEOUT, Program, Service, wait_until
+from kit import TIMEOUT, Program, Service, wait_until
 from test_loop import INFERENCE, make_worker, run_batch, run_batches, run_loop
 
 from mosec import Response, ValidationError, errors

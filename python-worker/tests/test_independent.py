@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from processes import TIMEOUT, Program, Service, wait_until
+from kit import TIMEOUT, Program, Service, wait_until
 
 SERVER = """
 import asyncio, os, time

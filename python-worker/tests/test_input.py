@@ -5,7 +5,8 @@ import json
 import msgspec
 import pydantic
 import pytest
-from processes import Service, max_memory
+from kit import Service
+from processes import max_memory
 
 from mosec import Runtime, Server, Worker, args
 

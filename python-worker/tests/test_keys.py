@@ -5,7 +5,7 @@ import json
 from pathlib import Path
 
 import pytest
-from processes import TIMEOUT, Program, Service
+from kit import TIMEOUT, Program, Service
 
 from mosec._options.keys import KeyOptions, parse_key_options
 

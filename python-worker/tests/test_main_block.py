@@ -7,7 +7,7 @@ from pathlib import Path
 from types import ModuleType
 
 import pytest
-from processes import TIMEOUT, Service
+from kit import TIMEOUT, Service
 
 from mosec._user_code import main_block
 

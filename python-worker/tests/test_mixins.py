@@ -3,15 +3,14 @@
 import importlib.util
 import json
 import os
-import signal
 import socket
-import subprocess
 from pathlib import Path
 from typing import Any
 
 import numpy
 import pytest
-from processes import TIMEOUT, Service, run_python, wait_until
+from kit import Process, Service
+from processes import run_python
 
 from mosec import Worker
 from mosec.errors import DecodingError, EncodingError, ServerError
@@ -44,13 +43,9 @@ def redis_socket(tmp_path_factory: pytest.TempPathFactory) -> Any:
     path = tmp_path_factory.mktemp("redis") / "socket"
     program = Path(package.origin).with_name("bin") / "redis-server"
     options = ["--port", "0", "--unixsocket", str(path), "--save", "", "--dir", str(path.parent)]
-    with subprocess.Popen([program, *options], stdout=subprocess.DEVNULL) as server:
-        try:
-            wait_until(lambda: accepts_connections(path), "the Redis server listens")
-            yield path
-        finally:
-            server.send_signal(signal.SIGTERM)
-            server.wait(TIMEOUT)
+    with Process([program, *options], path.with_name("log")) as server:
+        server.wait_until(lambda: accepts_connections(path), "the Redis server listens")
+        yield path
 
 
 def accepts_connections(path: Path) -> bool:

@@ -13,7 +13,7 @@ from http.client import HTTPConnection, IncompleteRead
 from pathlib import Path
 
 import pytest
-from processes import TIMEOUT, Service, wait_until
+from kit import TIMEOUT, Service, wait_until
 
 ENGINE = f"{sys.executable} {Path(__file__).with_name('metrics_engine.py')} {{socket}}"
 MODEL_BYTES = 100 << 20

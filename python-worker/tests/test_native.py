@@ -14,8 +14,9 @@ from typing import Any
 
 import msgpack
 import pytest
+from kit import TIMEOUT, Service, is_running, wait_until
 from openapi_spec_validator import OpenAPIV31SpecValidator
-from processes import INVALID_JSON_ERROR, TIMEOUT, Service, is_running, run_python, wait_until
+from processes import INVALID_JSON_ERROR, run_python
 
 import mosec
 from mosec import _native as native

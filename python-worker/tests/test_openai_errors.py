@@ -9,7 +9,7 @@ from pathlib import Path
 
 import openai
 import pytest
-from processes import TIMEOUT, Service, wait_until
+from kit import TIMEOUT, Service, wait_until
 
 KEY, LIMITED_KEY = "a-key-for-the-tests", "a-limited-key-for-the-tests"
 SCRIPT = Path(__file__).with_name("openai_service.py")

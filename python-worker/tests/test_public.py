@@ -6,24 +6,21 @@ import os
 import re
 import shutil
 import signal
-import socket
 import ssl
 import subprocess
-import sys
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
 from http.client import HTTPResponse, HTTPSConnection
 from pathlib import Path
 
 import pytest
-from processes import TIMEOUT, Program, Service, port_from_log, request, reserved_port, wait_until
+from kit import PROGRAMS, TIMEOUT, Cluster, Process, Program, Service, fetch, free_port, wait_until
 from websockets.asyncio.client import ClientConnection, connect
 
 from mosec import args
 
 SCRIPT = Path(__file__).with_name("public_service.py")
 NGINX_CONFIG = Path(__file__).parents[2] / "configs/nginx/mosec.conf"
-PROGRAMS = Path(sys.executable).parent
 DENIED_ORIGIN = "the origin of a page is not allowed: add it to --cors-origins if you trust it"
 
 
@@ -102,24 +99,16 @@ def proxied(tmp_path_factory: pytest.TempPathFactory, certificates: Path) -> Ite
         pytest.skip("nginx is not installed")
     directory = tmp_path_factory.mktemp("nginx")
     flags = ("--trusted-proxies", "127.0.0.1", "--max-client-connections", "2", "--max-client-uploads", "1")
-    with Service(directory, SCRIPT, *flags) as service, reserved_port() as port:
+    with Service(directory, SCRIPT, *flags) as service:
+        port = free_port()
         site = NGINX_CONFIG.read_text().replace("server 127.0.0.1:8000", f"server 127.0.0.1:{service.port}")
         site = site.replace("listen 443", f"listen 127.0.0.1:{port}").replace("/etc/ssl/mosec", str(certificates))
         paths = "".join(f"{name}_temp_path {name};" for name in ("client_body", "proxy", "fastcgi", "uwsgi", "scgi"))
         main = "daemon off; master_process off; pid pid; error_log stderr; events {}"
         (directory / "nginx.conf").write_text(f"{main} http {{ access_log off; {paths}\n{site} }}")
-        with subprocess.Popen([nginx, "-p", directory, "-c", "nginx.conf", "-e", "stderr"]) as process:
-
-            def is_listening() -> bool:
-                assert process.poll() is None, "nginx has exited"
-                with socket.socket() as probe:
-                    return probe.connect_ex(("127.0.0.1", port)) == 0
-
-            try:
-                wait_until(is_listening, "nginx listens")
-                yield Site(port, certificates, service)
-            finally:
-                process.kill()
+        with Process([nginx, "-p", directory, "-c", "nginx.conf", "-e", "stderr"], directory / "log") as proxy:
+            proxy.wait_until(lambda: fetch(f"127.0.0.1:{port}"), "nginx listens", ignore=(OSError,))
+            yield Site(port, certificates, service)
 
 
 @pytest.fixture(params=["direct", "proxied"])
@@ -212,17 +201,15 @@ def test_without_configured_origins_the_engine_decides(proxied: Site) -> None:
 
 
 def test_health_and_metrics_are_on_the_admin_port(direct: Site) -> None:
-    port = port_from_log(direct.service.log_fields("admin port is open")[0])
-    assert b"mosec_agent_queue_requests" in request(port, "GET", "/metrics")[2]
+    port = int(direct.service.log_fields("admin port is open")[0]["addr"].rpartition(":")[2])
+    assert b"mosec_agent_queue_requests" in fetch(f"127.0.0.1:{port}/metrics")[2]
     assert health(port).stdout == "ok\n"
     assert "if the process has --admin, use that address" in health(direct.port).stderr
 
 
-def test_mosectl_up_prints_an_https_url_that_is_healthy(tmp_path: Path, certificates: Path) -> None:
-    flags = ("up", "--port", "0", "--python", sys.executable, "--tls-cert", str(certificates / "cert.pem"))
-    env = {"MOSEC_TLS_KEY": str(certificates / "key.pem"), "XDG_RUNTIME_DIR": str(tmp_path)}
-    with Program(tmp_path, PROGRAMS / "mosectl", *flags, env=env) as up:
-        wait_until(lambda: "deploy with" in up.output or up.process.poll() is not None, "the cluster is ready")
+def test_mosectl_up_prints_an_https_url_that_is_healthy(certificates: Path) -> None:
+    with Cluster(env={"MOSEC_TLS_KEY": certificates / "key.pem"}) as cluster:
+        up = cluster.up("--tls-cert", certificates / "cert.pem")
         url = re.search(r"ready on https://127\.0\.0\.1:(\d+) ", up.output)
         assert url, up.output
         wait_until(lambda: health(int(url[1])).stdout == "ok\n", "the gateway is healthy")

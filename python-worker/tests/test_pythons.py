@@ -9,7 +9,7 @@ from functools import cache
 from pathlib import Path
 
 import pytest
-from processes import TIMEOUT, Service
+from kit import TIMEOUT, Service
 
 SUPPORTED = ["3.11", "3.12", "3.13", "3.14"]
 # Read this during import, because a fixture hides the environment from the tests.

@@ -4,7 +4,8 @@ import json
 from pathlib import Path
 
 import pytest
-from processes import TIMEOUT, Program, Service, run_python, wait_until, write_script
+from kit import TIMEOUT, Program, Service, wait_until
+from processes import run_python, write_script
 
 from mosec import Runtime, Secret, Worker
 

@@ -8,17 +8,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from processes import (
-    TIMEOUT,
-    Program,
-    Service,
-    is_running,
-    port_from_log,
-    request,
-    reserved_port,
-    wait_until,
-    write_script,
-)
+from kit import TIMEOUT, Program, Service, fetch, free_address, free_port, is_running, wait_until
+from processes import write_script
 
 TWO_STAGES = """
 import multiprocessing, os, subprocess, sys, threading, time
@@ -99,19 +90,12 @@ def test_debug_log_lines_are_text(tmp_path: Path) -> None:
 
 def test_messages_below_the_log_level_are_not_logged(tmp_path: Path) -> None:
     path = write_script(tmp_path, TWO_STAGES)
-    with reserved_port() as port:
-        env = {"MOSEC_LOG_LEVEL": "warning", "MOSEC_PORT": str(port), "MOSEC_ADDRESS": "localhost"}
-        with Program(tmp_path, path, env=env) as service:
-
-            def is_healthy() -> bool:
-                try:
-                    return request(port, "GET", "/")[0] == 200
-                except OSError:
-                    return False
-
-            wait_until(is_healthy, "the service responds")
-            assert service.stop(signal.SIGINT) == 0
-            assert service.log_lines() == [], service.output
+    port = free_port()
+    env = {"MOSEC_LOG_LEVEL": "warning", "MOSEC_PORT": str(port), "MOSEC_ADDRESS": "localhost"}
+    with Program(tmp_path, path, env=env) as service:
+        service.wait_until(lambda: fetch(f"127.0.0.1:{port}").status == 200, "a response", ignore=(OSError,))
+        assert service.stop(signal.SIGINT) == 0
+        assert service.log_lines() == [], service.output
 
 
 @pytest.mark.parametrize("address", ["localhost", "::1"])
@@ -122,7 +106,7 @@ def test_address_can_be_a_host_name_or_an_ipv6_address(tmp_path: Path, address: 
     except OSError as error:
         pytest.skip(f"this machine has no {address}: {error}")
     with Program(tmp_path, TWO_STAGES, "--port", "0", "--address", address) as service:
-        port = port_from_log(service.wait_for_log("http service is running", 1)[0])
+        port = service.wait_for_port()
         connection = HTTPConnection(address, port, timeout=TIMEOUT)
         connection.request("POST", "/second", b'"y"')
         assert connection.getresponse().status == 200
@@ -131,14 +115,11 @@ def test_address_can_be_a_host_name_or_an_ipv6_address(tmp_path: Path, address: 
 
 
 def test_port_is_free_immediately_after_shutdown(tmp_path: Path) -> None:
-    path = write_script(tmp_path, TWO_STAGES)
-    with Service(tmp_path, path) as service:
-        service.post("/second", b'"y"')
-        assert service.stop() == 0
-        port = service.port
-    with Program(tmp_path, path, "--port", str(port), "--address", "127.0.0.1") as second_service:
-        second_service.wait_for_log("http service is running", 1)
-        assert second_service.stop() == 0
+    host, port = free_address().split(":")
+    for _ in range(2):
+        with Service(tmp_path, TWO_STAGES, "--port", port, "--address", host) as service:
+            fetch(f"{host}:{port}/second", b'"y"')
+            assert service.stop() == 0
 
 
 def test_port_is_reserved_while_models_load(tmp_path: Path) -> None:
@@ -150,15 +131,14 @@ def wait_for_test():
         time.sleep(0.01)
 """
     path = write_script(tmp_path, text.replace("class First", definition + "class First"))
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        port = free.getsockname()[1]
-    with Program(tmp_path, path, "--port", str(port), "--address", "127.0.0.1") as service:
+    host, port = free_address().split(":")
+    with Program(tmp_path, path, "--port", port, "--address", host) as service:
         wait_until((tmp_path / "loading").exists, "a model loads")
         with pytest.raises(OSError, match="Address already in use"):
-            socket.create_server(("127.0.0.1", port))
+            socket.create_server((host, int(port)))
         # The port is not open yet, so clients cannot connect before the service is ready.
         with pytest.raises(ConnectionRefusedError):
-            socket.create_connection(("127.0.0.1", port))
+            socket.create_connection((host, int(port)))
         (tmp_path / "continue").touch()
         service.wait_for_log("http service is running", 1)
         assert service.stop() == 0
@@ -263,8 +243,8 @@ def test_reload_restarts_when_the_code_changes(tmp_path: Path) -> None:
     with Program(tmp_path, path, "--port", "0", "--address", "127.0.0.1", "--reload") as service:
 
         def get_result(runs: int) -> list[Any]:
-            port = port_from_log(service.wait_for_log("http service is running", runs)[-1])
-            return json.loads(request(port, "POST", "/second", b'"y"')[2])
+            port = service.wait_for_port(runs)
+            return json.loads(fetch(f"127.0.0.1:{port}/second", b'"y"')[2])
 
         before = get_result(1)
         path.write_text("this is not Python")
@@ -280,8 +260,8 @@ def test_reload_restarts_when_the_code_changes(tmp_path: Path) -> None:
 def test_reload_child_exits_when_its_parent_is_killed(tmp_path: Path) -> None:
     path = write_script(tmp_path, TWO_STAGES)
     with Program(tmp_path, path, "--port", "0", "--address", "127.0.0.1", "--reload") as service:
-        port = port_from_log(service.wait_for_log("http service is running", 1)[-1])
-        worker = json.loads(request(port, "POST", "/second", b'"y"')[2])[3]
+        port = service.wait_for_port()
+        worker = json.loads(fetch(f"127.0.0.1:{port}/second", b'"y"')[2])[3]
         service.process.kill()
         service.process.wait(TIMEOUT)
         wait_until(lambda: not is_running(worker), "the workers have exited")

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 from configured_service import Concurrent, Events, Parts, Plain, Steps, Surroundings
-from processes import TIMEOUT, Program
+from kit import TIMEOUT, Program
 
 from mosec import Runtime, Server, Worker
 from mosec._engines.engine import Engine

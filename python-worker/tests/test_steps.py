@@ -8,7 +8,7 @@ from typing import Any
 from unittest.mock import Mock
 
 import pytest
-from processes import is_running, wait_until
+from kit import is_running, wait_until
 from streams import StreamService, error_part, events, serve
 
 from mosec import Done, Server, StepWorker

@@ -11,7 +11,8 @@ from http.client import HTTPConnection, HTTPResponse
 from pathlib import Path
 
 import pytest
-from processes import INVALID_JSON_ERROR, TIMEOUT, Service, wait_until
+from kit import TIMEOUT, Service, wait_until
+from processes import INVALID_JSON_ERROR
 
 SCRIPT = """
 import os, threading, time

@@ -6,7 +6,8 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from processes import max_memory, wait_until
+from kit import wait_until
+from processes import max_memory
 from streams import IS_LONG_RUN, StreamService, events, long_test, serve
 
 BLOCK_EVENT = b"data: " + b"x" * 65536 + b"\n\n"

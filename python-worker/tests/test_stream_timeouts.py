@@ -6,7 +6,7 @@ from http.client import IncompleteRead
 from pathlib import Path
 
 import pytest
-from processes import wait_until
+from kit import wait_until
 from streams import StreamService, error_part, events, serve
 
 MESSAGE = "mosec timeout error: forward timeout after 2s"

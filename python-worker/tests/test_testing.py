@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from processes import TIMEOUT, Program, is_running, port_from_log, request
+from kit import TIMEOUT, Program, fetch, is_running
 
 from mosec import Context, Server, ValidationError, Worker
 from mosec.testing import StartError, StatusError, TestClient  # noqa: E402
@@ -219,10 +219,10 @@ def test_server_in_a_thread_leaves_signals_to_the_program(tmp_path: Path) -> Non
     (tmp_path / "app.py").write_text(SERVICE)
     (tmp_path / "main.py").write_text(THREAD)
     with Program(tmp_path, tmp_path / "main.py", "--port", "0", "--timeout", str(TIMEOUT * 1000)) as program:
-        port = port_from_log(program.wait_for_log("http service is running", 1)[0])
+        port = program.wait_for_port()
         program.process.send_signal(signal.SIGINT)
         program.wait_for_log("interrupted", 1)
-        assert request(port, "POST", "/inference", b"2")[::2] == (200, b"0.5")
+        assert fetch(f"127.0.0.1:{port}/inference", b"2")[::2] == (200, b"0.5")
         assert program.stop(signal.SIGINT) == -signal.SIGTERM
         assert program.log_fields("mosec service halted normally [0]")
 
@@ -259,8 +259,8 @@ def test_notebook_runs_imported_classes_and_explains_others(tmp_path: Path) -> N
     # argparse takes `--f` as an abbreviation of `--forward-grace`.
     with Program(tmp_path, kernel, "--f=kernel.json", env={"MOSEC_PORT": "0", "MOSEC_TIMEOUT": "60000"}) as program:
         for run in (1, 2):
-            port = port_from_log(program.wait_for_log("http service is running", run)[-1])
-            assert request(port, "POST", "/inference", b"2")[::2] == (200, b"0.5")
+            port = program.wait_for_port(run)
+            assert fetch(f"127.0.0.1:{port}/inference", b"2")[::2] == (200, b"0.5")
             program.process.send_signal(signal.SIGINT)
         assert program.process.wait(TIMEOUT) == 1
         assert "`%%writefile workers.py`, and use `from workers import InCell`" in program.output

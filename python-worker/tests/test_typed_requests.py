@@ -14,7 +14,7 @@ import pydantic
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from processes import TIMEOUT, Service
+from kit import TIMEOUT, Service
 from test_openapi import body_contents, validated_document
 
 from mosec import DecodingError, EncodingError, Runtime, Server, Upload, ValidationError, Worker

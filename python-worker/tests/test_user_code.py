@@ -3,13 +3,12 @@
 import json
 import os
 import signal
-import subprocess
 import sys
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from processes import TIMEOUT, Service, request, reserved_port, wait_until
+from kit import TIMEOUT, Process, Service, fetch, free_port, wait_until
 
 SCRIPT = """
 import multiprocessing, os, signal, subprocess, sys, time
@@ -157,21 +156,9 @@ if __name__ == "__main__":
 def test_service_runs_without_standard_streams(tmp_path: Path, closed: str) -> None:
     """Some supervisors start processes without standard streams."""
     (tmp_path / "server.py").write_text(SCRIPT.replace("server.run()", "print('never seen'); server.run()", 1))
-    with reserved_port() as port:
-        command = f'exec "$0" server.py --address 127.0.0.1 --port {port} {closed}'
-        process = subprocess.Popen(["sh", "-c", command, sys.executable], cwd=tmp_path, start_new_session=True)
-        try:
-            wait_until(lambda: responds(port), "the service responds")
-            process.send_signal(signal.SIGTERM)
-            assert process.wait(TIMEOUT) == 0
-        finally:
-            if process.poll() is None:
-                os.killpg(process.pid, signal.SIGKILL)
-            process.wait(TIMEOUT)
-
-
-def responds(port: int) -> bool:
-    try:
-        return request(port, "POST", "/call", b'"fork"')[2] == b"7"
-    except OSError:
-        return False
+    port = free_port()
+    command = f'exec "$0" server.py --address 127.0.0.1 --port {port} {closed}'
+    with Process(["sh", "-c", command, sys.executable], tmp_path / "log", cwd=tmp_path) as server:
+        url = f"127.0.0.1:{port}/call"
+        server.wait_until(lambda: fetch(url, b'"fork"').body == b"7", "a response", ignore=(OSError,))
+        assert server.stop() == 0

@@ -6,7 +6,7 @@ import re
 from collections.abc import Iterator, Sequence
 
 import pytest
-from processes import TIMEOUT, Service, wait_until
+from kit import TIMEOUT, Service, wait_until
 
 SCRIPT = """
 import pickle

@@ -11,7 +11,7 @@ from typing import Any
 
 import msgspec
 import pytest
-from processes import TIMEOUT, Program, Response, Service, request, wait_until
+from kit import TIMEOUT, Program, Response, Service, fetch, wait_until
 
 import mosec
 import mosec.mixin
@@ -106,7 +106,7 @@ def test_response_is_the_last_event_of_a_stream_that_has_begun(service: Service,
 def test_query_is_the_data_of_a_request_without_a_body(service: Service, route: str) -> None:
     data = {"a": "é :", "next": ""}
     for method in ("GET", "DELETE"):
-        status, _, body = request(service.port, method, f"{route}?a=1&a=%C3%A9+:&next")
+        status, _, body = fetch(f"{service.url}{route}?a=1&a=%C3%A9+:&next", method=method)
         assert (status, json.loads(body)) == (200, {"method": method, "data": data, "all": ["1", "é :"]})
     assert json.loads(service.get(route)[2]) == {"method": "GET", "data": {}, "all": []}
     assert json.loads(post(service, f"{route}?a=1", b=2)[2]) == {"method": "POST", "data": {"b": 2}, "all": ["1"]}
@@ -126,7 +126,7 @@ def test_page_supports_get_and_head(service: Service, route: str) -> None:
 
 def test_other_methods_are_not_allowed(service: Service) -> None:
     for method, route, allowed in (("PUT", "/steps", "GET,HEAD,POST,DELETE"), ("GET", "/post", "POST")):
-        status, headers, _ = request(service.port, method, route)
+        status, headers, _ = fetch(service.url + route, method=method)
         assert (status, headers["allow"]) == (405, allowed)
     assert service.post("/post", b"")[2] == b"no data provided"
     assert json.loads(service.post("/single", b"")[2])["data"] == {}, "the route lists its methods"

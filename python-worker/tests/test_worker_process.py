@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from processes import Program, Service, is_running, wait_until
+from kit import Program, Service, is_running, wait_until
 
 SCRIPT = """
 import asyncio, atexit, contextlib, dataclasses, multiprocessing, os, signal, subprocess, sys, threading, time

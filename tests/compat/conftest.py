@@ -1,19 +1,14 @@
 """Runs several test cases in parallel, because they mostly wait. Each case runs with MOSEC and with this project."""
 
-import sys
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import replace
-from pathlib import Path
 
 import pytest
-
-sys.path.insert(0, str(Path(__file__).resolve().parent))
-
-from harness.case import Case  # noqa: E402
-from harness.run import Run, run_case  # noqa: E402
-from harness.sides import REFERENCE, get_side  # noqa: E402
+from harness.case import Case
+from harness.run import Run, run_case
+from harness.sides import REFERENCE, get_side
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -45,7 +40,7 @@ class CaseResults:
         return [run.result() for run in runs]
 
     def check(self, case: Case) -> None:
-        reference, *ours = self._results[id(case)].result()
+        reference, *ours = self._results[id(case)].result() if self._results else self._run(case)
         problems = list(reference.spec_violations)
         if ours and self._show_gaps:
             case = replace(case, gaps=[])
@@ -64,6 +59,8 @@ class CaseResults:
 @pytest.fixture(scope="session")
 def results(request: pytest.FixtureRequest) -> Iterator[CaseResults]:
     cases = [item.function.case for item in request.session.items if hasattr(getattr(item, "function", None), "case")]
+    if hasattr(request.config, "workerinput"):
+        cases = []  # a process of xdist does not know its tests in advance
     option = request.config.getoption
     results = CaseResults(cases, option("--jobs"), option("--side") == "reference", option("--gaps"))
     yield results

@@ -4,10 +4,10 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from cluster import Cluster, wait_until
 from counting_model import CountingModel
+from kit import Cluster
 
-from examples.conftest import browser, reserved_port  # noqa: F401
+from examples.conftest import browser  # noqa: F401
 
 pytest.register_assert_rewrite("support")
 from support import GPUS  # noqa: E402
@@ -37,12 +37,13 @@ def model(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 def start_cluster() -> Iterator[Cluster]:
     """A cluster with two agents and two gateways."""
-    with reserved_port() as port, Cluster(port) as cluster:
+    with Cluster() as cluster:
+        cluster.start_member()
         cluster.start_agent(1, *["--gpu=declared:1GiB"] * GPUS)
         cluster.start_agent(2)
         cluster.start_gateway(1)
         cluster.start_gateway(2)
-        wait_until(lambda: len(cluster.status()["nodes"]) == 2, "both agents have joined")
+        cluster.wait_until_ready()
         yield cluster
 
 

@@ -4,19 +4,15 @@ import functools
 import random
 import shlex
 import time
-import urllib.request
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
 import openai
 import psutil
-from cluster import WAIT_TIMEOUT, Cluster, wait_until
 from counting_model import LAST_NUMBER, continuation
-from run import ROOT, metric
+from kit import ROOT, TIMEOUT, Cluster, is_running, wait_until
 from websockets.sync.client import ClientConnection, connect
-
-from examples.conftest import is_ready
 
 PIPELINE = "test"
 SERVICES = Path(__file__).with_name("services")
@@ -27,7 +23,7 @@ APP = {
     "name": "app",
     "engine": f"uvicorn app:app --app-dir {shlex.quote(str(SERVICES))} --uds {{socket}} --log-level warning",
 }
-GENERATOR = {"name": "generator", "worker": "workers:Count", "max_concurrency": 64, "timeout": f"{WAIT_TIMEOUT}s"}
+GENERATOR = {"name": "generator", "worker": "workers:Count", "max_concurrency": 64, "timeout": f"{TIMEOUT}s"}
 
 
 def llama_stage(model: Path) -> dict[str, Any]:
@@ -36,7 +32,7 @@ def llama_stage(model: Path) -> dict[str, Any]:
 
 
 def deploy(
-    cluster: Cluster, *stages: dict[str, Any], revision: str = "old", step_timeout: int = WAIT_TIMEOUT, **settings: Any
+    cluster: Cluster, *stages: dict[str, Any], revision: str = "old", step_timeout: int = TIMEOUT, **settings: Any
 ) -> None:
     """Deploys or updates the pipeline. By default, each stage serves the OpenAI API below `/NAME/v1`."""
 
@@ -48,14 +44,12 @@ def deploy(
     manifest = {
         "pipeline": PIPELINE,
         "source": SERVICES,
-        "timeout": f"{WAIT_TIMEOUT}s",
+        "timeout": f"{TIMEOUT}s",
         "stages": [stage | {"env": stage.get("env", {}) | {"REVISION": revision}} for stage in stages],
         "routes": [route(stage) for stage in stages],
         **settings,
     }
     cluster.deploy(manifest, f"--timeout={step_timeout}s")
-    urls = [f"{url}/healthz?route={route['path']}" for url in cluster.urls for route in manifest["routes"]]
-    wait_until(lambda: all(map(is_ready, urls)), "the gateways know the routes")
 
 
 def ready_replicas(cluster: Cluster) -> dict[int, str]:
@@ -64,29 +58,18 @@ def ready_replicas(cluster: Cluster) -> dict[int, str]:
     return {replica["pid"]: replica["node"] for replica in replicas if replica["state"] == "ready"}
 
 
-def read_metric(url: str, name: str) -> float:
-    with urllib.request.urlopen(f"{url}/metrics", timeout=WAIT_TIMEOUT) as response:
-        return metric(response.read().decode(), name)
-
-
 def wait_for_exit(processes: Sequence[psutil.Process]) -> None:
-    def has_exited(process: psutil.Process) -> bool:
-        try:
-            return not process.is_running() or process.status() == psutil.STATUS_ZOMBIE
-        except psutil.NoSuchProcess:
-            return True
-
-    wait_until(lambda: all(map(has_exited, processes)), f"these processes have exited: {processes}")
+    wait_until(lambda: not any(is_running(each.pid) for each in processes), f"these have exited: {processes}")
 
 
 @functools.cache
 def client(url: str, stage: str) -> openai.OpenAI:
     """Returns a client without retries, which would hide lost requests."""
-    return openai.OpenAI(base_url=f"{url}/{stage}/v1", api_key="none", max_retries=0, timeout=WAIT_TIMEOUT)
+    return openai.OpenAI(base_url=f"{url}/{stage}/v1", api_key="none", max_retries=0, timeout=TIMEOUT)
 
 
 def open_websocket(url: str) -> ClientConnection:
-    return connect(f"ws{url.removeprefix('http')}/app/echo", open_timeout=WAIT_TIMEOUT, max_size=None, proxy=None)
+    return connect(f"ws{url.removeprefix('http')}/app/echo", open_timeout=TIMEOUT, max_size=None, proxy=None)
 
 
 class Replica(NamedTuple):
@@ -148,7 +131,7 @@ class Stream:
 
     def finish(self) -> "Stream":
         """Reads and checks the remaining chunks. Raises `openai.APIError` if the stream is interrupted."""
-        deadline = time.monotonic() + WAIT_TIMEOUT
+        deadline = time.monotonic() + TIMEOUT
         try:
             while self.read():
                 assert time.monotonic() < deadline, "the stream does not end"

@@ -7,9 +7,9 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from statistics import mean
 
-from cluster import Cluster, wait_until
 from counting_model import CountingModel
-from support import APP, PIPELINE, Stream, deploy, llama_stage, read_metric, ready_replicas
+from kit import Cluster, read_metric, wait_until
+from support import APP, PIPELINE, Stream, deploy, llama_stage, ready_replicas
 
 THREE_REPLICAS = {"replicas": 3, "spread": {"by": "node"}}
 # Enough to reach each replica. The hashes are the same in each run.

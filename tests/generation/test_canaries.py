@@ -6,7 +6,7 @@ from typing import Any
 
 import openai
 import pytest
-from cluster import Cluster, wait_until
+from kit import Cluster, wait_until
 from support import APP, GENERATOR, PIPELINE, Stream, deploy
 
 HEADER = {"x-canary": "1"}
@@ -16,7 +16,7 @@ CANARY = {"weight": "25%", "header": {"name": "x-canary", "value": "1"}}
 @pytest.mark.parametrize("stage", [APP, GENERATOR], ids=lambda stage: stage["name"])
 def test_canary_gets_its_share_and_is_reverted_if_its_streams_fail(cluster: Cluster, stage: dict[str, Any]) -> None:
     def revision(headers: dict[str, str] | None = None) -> str:
-        stream = Stream(cluster.urls[0], stage["name"], headers=headers)
+        stream = Stream(cluster.url, stage["name"], headers=headers)
         with contextlib.suppress(openai.APIError):
             stream.finish()
         return stream.replica.revision
@@ -24,7 +24,6 @@ def test_canary_gets_its_share_and_is_reverted_if_its_streams_fail(cluster: Clus
     deploy(cluster, stage)
     rollout = {"canary": CANARY, "min_healthy_time": 0}
     deploy(cluster, stage, revision="new", rollout=rollout)
-    wait_until(lambda: "new" in {revision() for _ in range(8)}, "the gateway uses the weight of the canary")
     assert {revision(HEADER) for _ in range(8)} == {"new"}
     assert 7 <= Counter(revision() for _ in range(40))["new"] <= 13
     cluster.mosectl("rollout", "abort", PIPELINE)
@@ -32,7 +31,7 @@ def test_canary_gets_its_share_and_is_reverted_if_its_streams_fail(cluster: Clus
     # These streams begin with status 200, and fail after their second token.
     rollout["thresholds"] = {"max_error_rate": "10%", "min_requests": 10}
     deploy(cluster, stage | {"env": {"FAIL": 1}}, revision="broken", rollout=rollout)
-    wait_until(lambda: revision(HEADER) == "broken", "the gateway knows the canary")
+    assert revision(HEADER) == "broken"
     logs = ("logs", PIPELINE, "--tail=all")
     wait_until(lambda: "the model is broken" in cluster.mosectl(*logs), "the logs have the error")
     wait_until(lambda: revision(HEADER) == "old", "the update is reverted")

@@ -12,9 +12,9 @@ from typing import Any, NamedTuple
 
 import openai
 import pytest
-from cluster import WAIT_TIMEOUT
 from counting_model import continuation
-from support import APP, SERVICES, Stream, client, deploy, llama_stage, open_websocket, read_metric
+from kit import TIMEOUT, read_metric
+from support import APP, SERVICES, Stream, client, deploy, llama_stage, open_websocket
 
 from examples.conftest import run_standalone
 
@@ -44,10 +44,10 @@ def service(request: pytest.FixtureRequest, model: Path, tmp_path_factory: pytes
     if request.param == "cluster":
         cluster = request.getfixturevalue("shared_cluster")
         deploy(cluster, llama, APP)
-        yield Service(cluster.urls[0], [cluster.agent_url(number) for number in cluster.agents])
+        yield Service(cluster.url, [cluster.agent_url(number) for number in (1, 2)])
     else:
         env = {"LLAMA": llama["engine"], "APP": APP["engine"]}
-        with run_standalone(SERVICES / "server.py", tmp_path_factory.mktemp("server") / "output", (), env) as running:
+        with run_standalone(tmp_path_factory.mktemp("server"), SERVICES / "server.py", (), env) as running:
             yield Service(running.url, [])
 
 
@@ -70,8 +70,8 @@ def test_websocket_client(service: Service) -> None:
     with open_websocket(service.url) as socket:
         for message in ["", "grüße", random.randbytes(4 * MIB)]:
             socket.send(message)
-            assert socket.recv(WAIT_TIMEOUT) == message
-        assert socket.ping().wait(WAIT_TIMEOUT)
+            assert socket.recv(TIMEOUT) == message
+        assert socket.ping().wait(TIMEOUT)
         socket.close(4000)
         assert socket.close_code == 4000, "the app confirms the code"
 
@@ -116,7 +116,7 @@ def test_browser_reads_a_stream_with_fetch(service: Service, browser: Any, relea
         window.reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
         return (await reader.read()).value;
     """
-    browser.set_script_timeout(WAIT_TIMEOUT)
+    browser.set_script_timeout(TIMEOUT)
     browser.get(f"{service.url}/app/page")
     body = json.dumps(REQUEST | {"stream": True, "until": str(release)})
     events = browser.execute_script(read_first_part, f"/{stage}/v1/chat/completions", body)
@@ -136,6 +136,6 @@ def test_browser_uploads_a_form_with_fetch(service: Service, browser: Any) -> No
         return (await fetch("upload", {method: "POST", body})).json();
     """
     size = 12 * MIB  # above `max_request_size`
-    browser.set_script_timeout(WAIT_TIMEOUT)
+    browser.set_script_timeout(TIMEOUT)
     browser.get(f"{service.url}/app/page")
     assert browser.execute_script(upload, size) == {"size": size, "sha256": hashlib.sha256(bytes(size)).hexdigest()}

@@ -7,8 +7,8 @@ import urllib.parse
 from pathlib import Path
 
 import pytest
-from cluster import Cluster, wait_until
-from support import APP, GENERATOR, Stream, deploy, read_metric
+from kit import Cluster, read_metric, wait_until
+from support import APP, GENERATOR, Stream, deploy
 
 # The goal is 0.1 s. Only the full run checks the time, because it needs an idle machine.
 MAX_CANCEL_SECONDS = 1
@@ -22,7 +22,7 @@ def cluster(shared_cluster: Cluster) -> Cluster:
 
 @pytest.mark.parametrize("stage", ["app", "generator"])
 def test_disconnect_cancels_the_stream(cluster: Cluster, release: Path, stage: str, is_full: bool) -> None:
-    stream = Stream(cluster.urls[0], stage, until=release)
+    stream = Stream(cluster.url, stage, until=release)
     report = Path(f"{release}-{stream.replica.pid}")
     closed_at = time.monotonic()
     stream.close()
@@ -32,7 +32,7 @@ def test_disconnect_cancels_the_stream(cluster: Cluster, release: Path, stage: s
 
 
 def test_slot_is_freed_although_the_engine_does_not_read_the_upload(cluster: Cluster) -> None:
-    url = urllib.parse.urlsplit(cluster.urls[0])
+    url = urllib.parse.urlsplit(cluster.url)
     deploy(cluster, APP | {"max_concurrency": 1, "timeout": "3s"}, GENERATOR, drain_timeout="1s")
     with socket.create_connection((url.hostname, url.port), timeout=60) as client:
         client.sendall(b"POST /app/hang HTTP/1.1\r\nhost: x\r\ncontent-length: %d\r\n\r\n" % (1 << 30))
@@ -40,6 +40,6 @@ def test_slot_is_freed_although_the_engine_does_not_read_the_upload(cluster: Clu
         with contextlib.suppress(ConnectionError):
             for _ in range(1024):
                 client.sendall(bytes(1 << 20))
-    agents = [cluster.agent_url(number) for number in cluster.agents]
-    wait_until(lambda: not any(read_metric(url, "mosec_agent_in_flight_batches") for url in agents), "the slot is free")
-    Stream(cluster.urls[0], "app").finish()
+    agents, name = [cluster.agent_url(1), cluster.agent_url(2)], "mosec_agent_in_flight_batches"
+    wait_until(lambda: not any(read_metric(url, name, required=False) for url in agents), "the slot is free")
+    Stream(cluster.url, "app").finish()

@@ -1,18 +1,18 @@
 """Streams from llama.cpp while engines and an agent are killed, and the pipeline is updated."""
 
 import contextlib
+import functools
 import math
 import threading
 import time
 from collections import Counter
-from collections.abc import Callable, Set
-from concurrent.futures import Future, ThreadPoolExecutor
+from collections.abc import Set
 from pathlib import Path
 
 import openai
 import psutil
-from cluster import Cluster, wait_until
-from support import Stream, client, deploy, llama_stage, read_metric, ready_replicas, wait_for_exit
+from kit import Cluster, Load, read_metric, wait_until
+from support import Stream, client, deploy, llama_stage, ready_replicas, wait_for_exit
 
 STREAMS = 64
 REPLICAS = 4
@@ -21,7 +21,7 @@ KILL_INTERVAL = 10
 LONG_TOKENS = 240
 
 
-class Load:
+class Faults(Load):
     """Keeps streams open and kills engines, until the end of the `with` block."""
 
     def __init__(self, cluster: Cluster, tokens: int) -> None:
@@ -33,54 +33,35 @@ class Load:
         self._tokens = tokens
         self._next_kill = 0.0
         self._kill_lock = threading.Lock()
-        self._is_stopping = False
-        self._threads = ThreadPoolExecutor(STREAMS)
-        self._clients: list[Future] = []
-
-    def __enter__(self) -> "Load":
-        for url in self._cluster.urls:
+        for url in cluster.urls:
             client(url, "llama")  # otherwise, each thread would create its own
-            self._clients += [self._threads.submit(self._run_client, url) for _ in range(STREAMS // 2)]
-        return self
-
-    def __exit__(self, *_error: object) -> None:
-        self._is_stopping = True
-        self._threads.shutdown()
-        self._raise_errors()
+        super().__init__(*[functools.partial(self._stream, url) for url in cluster.urls] * (STREAMS // 2))
 
     @property
     def requests(self) -> int:
         return len(self.complete) + len(self.interrupted)
-
-    def wait_until(self, condition: Callable[[], object], description: str) -> None:
-        wait_until(lambda: self._raise_errors() or condition(), description)
 
     def wait_for_requests(self, number: int) -> None:
         """Waits until this number of further requests has ended. The time limit applies to each of them."""
         for goal in range(self.requests, self.requests + number):
             self.wait_until(lambda goal=goal: self.requests > goal, "another stream has ended")
 
-    def _raise_errors(self) -> None:
-        for future in filter(Future.done, self._clients):
-            future.result()
-
-    def _run_client(self, url: str) -> None:
-        while not self._is_stopping:
-            engines = ready_replicas(self._cluster) if self._claim_kill() else None
-            tokens = self._tokens if engines is None else LONG_TOKENS
-            try:
-                stream = Stream(url, "llama", tokens)
-            except openai.APIError as error:
-                raise AssertionError(f"a request failed before its response began: {error.body}") from error
-            try:
-                if engines is not None:
-                    self._kill(stream, engines.keys())
-                assert stream.finish().tokens == tokens
-                self.complete.append(stream.replica.revision)
-            except openai.APITimeoutError:
-                raise
-            except openai.APIError as error:
-                self.interrupted.append(type(error).__name__)
+    def _stream(self, url: str) -> None:
+        engines = ready_replicas(self._cluster) if self._claim_kill() else None
+        tokens = self._tokens if engines is None else LONG_TOKENS
+        try:
+            stream = Stream(url, "llama", tokens)
+        except openai.APIError as error:
+            raise AssertionError(f"a request failed before its response began: {error.body}") from error
+        try:
+            if engines is not None:
+                self._kill(stream, engines.keys())
+            assert stream.finish().tokens == tokens
+            self.complete.append(stream.replica.revision)
+        except openai.APITimeoutError:
+            raise
+        except openai.APIError as error:
+            self.interrupted.append(type(error).__name__)
 
     def _claim_kill(self) -> bool:
         """Returns whether this client kills the next engine."""
@@ -106,13 +87,12 @@ def test_streams_are_exact_or_raise_an_error(cluster: Cluster, model: Path, is_f
     deploy(cluster, stage)
     assert set(ready_replicas(cluster).values()) == {"agent-1", "agent-2"}
     start = time.monotonic()
-    with Load(cluster, tokens) as load:
+    with Faults(cluster, tokens) as load:
         load.wait_until(lambda: load.interrupted, "a killed engine has interrupted a stream")
         load.wait_for_requests(requests // 3)
 
-        engines = psutil.Process(cluster.agents[2].pid).children(recursive=True)
-        cluster.agents[2].kill()
-        cluster.agents[2].wait()
+        engines = psutil.Process(cluster.daemons["agent-2"].pid).children(recursive=True)
+        cluster.kill("agent-2")
         wait_for_exit(engines)
         load.wait_for_requests(STREAMS)
         cluster.start_agent(2)
@@ -122,7 +102,7 @@ def test_streams_are_exact_or_raise_an_error(cluster: Cluster, model: Path, is_f
         load.wait_until(lambda: "new" in load.complete, "the new revision has completed a stream")
         load.wait_for_requests(requests - load.requests)
 
-    retries = sum(read_metric(url, "mosec_dispatch_retries_total") for url in cluster.urls)
+    retries = sum(read_metric(url, "mosec_dispatch_retries_total", required=False) for url in cluster.urls)
     print(f"\n{load.requests} requests for {tokens} tokens, {STREAMS} at a time, in {time.monotonic() - start:.0f} s")
     print(f"faults: {load.killed_engines} killed engines, 1 killed agent, 1 rolling update")
     print(f"complete and exact: {len(load.complete)}, by revision: {dict(Counter(load.complete))}")

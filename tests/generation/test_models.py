@@ -3,25 +3,20 @@
 import contextlib
 import gzip
 import hashlib
-import http.client
 import json
-import subprocess
-import threading
-import urllib.request
 from collections import Counter
 from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
 import openai
 import pytest
-from cluster import WAIT_TIMEOUT, Cluster, wait_until
+from kit import TIMEOUT, Cluster, Load, fetch, read_metric, wait_until
 from prometheus_client.parser import text_string_to_metric_families
-from support import APP, SERVICES, read_metric
+from support import APP, SERVICES
 from websockets.sync.client import connect
 
-from examples.conftest import is_ready, run_standalone
+from examples.conftest import run_standalone
 
 ONE, ALIAS = "Org/one:8b", 'é"\\'
 MODELS = [ONE, "large", "repeat", "small", "two", ALIAS]
@@ -36,28 +31,22 @@ class Api:
     def __init__(self, url: str, key: str = "none") -> None:
         self.url = url
         self.headers = {"authorization": f"Bearer {key}"}
-        self.client = openai.OpenAI(base_url=f"{url}/v1", api_key=key, max_retries=0, timeout=WAIT_TIMEOUT)
+        self.client = openai.OpenAI(base_url=f"{url}/v1", api_key=key, max_retries=0, timeout=TIMEOUT)
 
     def chat(self, model: str, **options: Any) -> Any:
         return self.client.chat.completions.create(model=model, messages=[{"role": "user", "content": TEXT}], **options)
 
-    def connect(self) -> contextlib.closing[http.client.HTTPConnection]:
-        return contextlib.closing(http.client.HTTPConnection(self.url.removeprefix("http://"), timeout=WAIT_TIMEOUT))
-
     def send(self, path: str, body: Any = None, headers: dict[str, str] | None = None) -> tuple[int, Any]:
         """Sends a request without the headers of `openai`. Returns the status and the JSON of the response."""
-        with self.connect() as connection:
-            connection.request("GET" if body is None else "POST", path, body, self.headers | (headers or {}))
-            response = connection.getresponse()
-            return response.status, json.loads(response.read() or "{}")
+        response = fetch(self.url + path, body, self.headers | (headers or {}))
+        return response.status, json.loads(response.body or "{}")
 
-    def wait_for_models(self, names: list[str]) -> None:
-        wait_until(lambda: [each["id"] for each in self.send("/v1/models")[1].get("data", [])] == names, f"{names}")
+    def models(self) -> list[str]:
+        return [each["id"] for each in self.send("/v1/models")[1]["data"]]
 
     def usage(self) -> Counter[tuple[str, ...]]:
         """Returns the tokens by key, kind and model, and the responses without usage by model."""
-        with urllib.request.urlopen(f"{self.url}/metrics", timeout=WAIT_TIMEOUT) as response:
-            families = text_string_to_metric_families(response.read().decode())
+        families = text_string_to_metric_families(fetch(f"{self.url}/metrics").body.decode())
         names = ("mosec_gateway_tokens", "mosec_gateway_usage_missing")
         samples = [sample for family in families if family.name in names for sample in family.samples]
         return Counter({tuple(map(each.labels.get, sorted(each.labels))): each.value for each in samples})
@@ -70,14 +59,20 @@ def engine(name: str, models: list[str], **settings: Any) -> dict[str, Any]:
     return {"pipeline": name, "source": str(SERVICES), "stages": [stage], "routes": routes} | settings
 
 
+def is_ready(url: str) -> bool:
+    with contextlib.suppress(OSError):
+        return fetch(url).status == 200
+    return False
+
+
 def create_key(cluster: Cluster, name: str, *flags: str) -> Api:
-    return Api(cluster.urls[0], cluster.mosectl("key", "create", f"--name={name}", *flags).strip())
+    return Api(cluster.url, cluster.mosectl("key", "create", f"--name={name}", *flags))
 
 
 @pytest.fixture(scope="module")
 def on_cluster(shared_cluster: Cluster) -> Api:
     """The models of services/named.py in three pipelines."""
-    timeout = f"{WAIT_TIMEOUT}s"
+    timeout = f"{TIMEOUT}s"
     stages = [
         {"name": "small", "worker": "named:Embed", "args": {"size": 1}, "timeout": timeout},
         {"name": "large", "worker": "named:Embed", "args": {"size": 2}, "timeout": timeout},
@@ -92,15 +87,14 @@ def on_cluster(shared_cluster: Cluster) -> Api:
     for manifest in [engine("one", [ONE, ALIAS]), engine("two", ["two"], max_request_size="1MiB"), workers]:
         shared_cluster.deploy(manifest | {"keys": "required"})
     api = create_key(shared_cluster, "ann")
-    api.wait_for_models(MODELS)
+    assert api.models() == MODELS
     return api
 
 
 @pytest.fixture(scope="module")
 def standalone(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Api]:
-    key, output = "0123456789abcdef" * 2, tmp_path_factory.mktemp("named") / "output"
-    options = [f"--timeout={WAIT_TIMEOUT}s"]
-    with run_standalone(SERVICES / "named.py", output, options, {"MOSEC_KEYS": f"{key} name=ann"}) as service:
+    key, directory = "0123456789abcdef" * 2, tmp_path_factory.mktemp("named")
+    with run_standalone(directory, SERVICES / "named.py", (), {"MOSEC_KEYS": f"{key} name=ann"}) as service:
         yield Api(service.url, key)
 
 
@@ -137,9 +131,9 @@ def test_the_name_selects_an_engine_or_a_worker(api: Api) -> None:
     assert api.client.audio.transcriptions.create(model="two", file=("a.wav", b"RIFF")).text == "two"
     assert api.send("/v1/audio/voices?model=Org%2Fone:8b")[1]["text"] == "one"
     url = f"ws{api.url.removeprefix('http')}/v1/realtime?model=two"
-    with connect(url, additional_headers=api.headers, open_timeout=WAIT_TIMEOUT, proxy=None) as socket:
-        assert socket.recv(WAIT_TIMEOUT) == "two"
-    assert is_ready(f"{api.url}/healthz?route=/v1")
+    with connect(url, additional_headers=api.headers, open_timeout=TIMEOUT, proxy=None) as socket:
+        assert socket.recv(TIMEOUT) == "two"
+    assert fetch(f"{api.url}/healthz?route=/v1").status == 200
 
 
 def test_models_are_listed(api: Api) -> None:
@@ -202,7 +196,7 @@ def test_a_stranger_gets_only_the_public_model(api: Api) -> None:
 def test_keys_and_pipelines_keep_their_limits(on_cluster: Api, shared_cluster: Cluster) -> None:
     assert on_cluster.send("/v1/upload?model=two", b"A" * (2 << 20))[0] == 413
     api = create_key(shared_cluster, "bob", "--pipelines=two", "--rate=2/h")
-    api.wait_for_models(["small", "two"])
+    assert api.models() == ["small", "two"]
     for call in (api.chat, api.client.models.retrieve):
         for model in (ONE, "large"):
             with pytest.raises(openai.NotFoundError, match="does not exist"):
@@ -217,43 +211,29 @@ def test_keys_and_pipelines_keep_their_limits(on_cluster: Api, shared_cluster: C
 
 
 @pytest.mark.usefixtures("on_cluster")
-def test_commands_show_models_and_conflicts(
-    shared_cluster: Cluster, tmp_path: Path, capfd: pytest.CaptureFixture[str]
-) -> None:
+def test_commands_show_models_and_conflicts(shared_cluster: Cluster, tmp_path: Path) -> None:
     assert "/v1/embeddings /v1/chat/completions (models large, repeat, small)" in shared_cluster.mosectl("status")
     assert sorted(name for each in shared_cluster.status()["pipelines"] for name in each["models"]) == MODELS
     assert "/v1: engine  models two" in shared_cluster.mosectl("describe", "two")
     (tmp_path / "two.yaml").write_text(json.dumps(engine("two", ["second"], keys="required")))
-    assert "\nmodels: second\n" in shared_cluster.mosectl("plan", "-f", tmp_path / "two.yaml")
-    assert 'does not list the model "two"' in capfd.readouterr().err
+    plan = shared_cluster.run_mosectl("plan", "-f", tmp_path / "two.yaml")
+    assert "\nmodels: second\n" in plan.stdout and 'does not list the model "two"' in plan.stderr
     for models, error in [(["large"], "already served by pipeline workers"), ([], '"/v1" is already used')]:
-        with pytest.raises(subprocess.CalledProcessError):
-            shared_cluster.deploy(engine("three", models))
-        assert error in capfd.readouterr().err
+        (tmp_path / "three.yaml").write_text(json.dumps(engine("three", models)))
+        assert error in shared_cluster.run_mosectl("deploy", tmp_path / "three.yaml", status=1).stderr
 
 
 def test_an_engine_gets_models_and_its_gateway_stops_without_a_failed_request(cluster: Cluster) -> None:
-    api, done = create_key(cluster, "ann"), threading.Event()
-
-    def send_requests() -> None:
-        while not done.is_set():
-            api.chat("chat")
-
+    api = create_key(cluster, "ann")
     cluster.deploy(engine("old", [], pipeline="chat"))
-    wait_until(lambda: api.send("/v1/models")[1].get("text") == "old", "the engine gets /v1/models")
-    with ThreadPoolExecutor() as threads:
-        senders = [threads.submit(send_requests) for _ in range(2)]
-        try:
-            rollout = {"canary": {"weight": "50%"}, "min_healthy_time": 0}
-            cluster.deploy(engine("new", ["chat"], pipeline="chat", rollout=rollout))
-            wait_until(lambda: {api.chat("chat").model for _ in range(4)} == {"old", "new"}, "both revisions respond")
-            assert api.chat("other").model == "old"
-            cluster.mosectl("rollout", "promote", "chat")
-            wait_until(lambda: api.send("/v1/x?model=other")[0] == 404, "the old revision gets no requests")
-        finally:
-            done.set()
-    for sender in senders:
-        sender.result()
+    assert api.send("/v1/models")[1].get("text") == "old", "the engine gets /v1/models"
+    with Load(*[lambda: api.chat("chat")] * 2, pause=0.01):
+        rollout = {"canary": {"weight": "50%"}, "min_healthy_time": 0}
+        cluster.deploy(engine("new", ["chat"], pipeline="chat", rollout=rollout))
+        wait_until(lambda: {api.chat("chat").model for _ in range(4)} == {"old", "new"}, "both revisions respond")
+        assert api.chat("other").model == "old"
+        cluster.mosectl("rollout", "promote", "chat")
+        wait_until(lambda: api.send("/v1/x?model=other")[0] == 404, "the old revision gets no requests")
 
     # The pipeline is open. It gets a key of its own, but none of the cluster.
     assert "authorization" not in api.send("/v1/x?model=chat")[1]["headers"]
@@ -262,7 +242,7 @@ def test_an_engine_gets_models_and_its_gateway_stops_without_a_failed_request(cl
     def upload() -> Iterator[bytes]:
         yield b'{"model":'
         wait_until(lambda: read_metric(api.url, "mosec_gateway_uploads") == 1, "the upload has begun")
-        cluster.gateways[1].terminate()
+        cluster.daemons["gateway-1"].process.terminate()
         wait_until(lambda: not is_ready(api.url), "the gateway drains")
         yield b'"chat"}'
 

@@ -1,6 +1,5 @@
 """A generator behind a stage that batches requests on another node."""
 
-import json
 import os
 import signal
 from concurrent.futures import ThreadPoolExecutor
@@ -8,9 +7,8 @@ from pathlib import Path
 
 import openai
 import pytest
-from cluster import WAIT_TIMEOUT, Cluster
-from run import post
-from support import GENERATOR, Stream, deploy, read_metric
+from kit import TIMEOUT, Cluster, call, read_metric
+from support import GENERATOR, Stream, deploy
 
 PATH = "/generator/v1/chat/completions"
 PREPARE = {
@@ -19,7 +17,7 @@ PREPARE = {
     "max_batch_size": 8,
     "node_selector": {"node": "agent-2"},
     "max_wait": "200ms",
-    "timeout": f"{WAIT_TIMEOUT}s",
+    "timeout": f"{TIMEOUT}s",
 }
 
 
@@ -41,19 +39,19 @@ def test_requests_of_a_batch_get_their_own_streams(cluster: Cluster) -> None:
 
 def test_single_response(cluster: Cluster) -> None:
     request = {"messages": [{"content": "after 41"}], "max_tokens": 1, "stream": False}
-    chunks = json.loads(post(cluster.urls[0] + PATH, json.dumps(request).encode()))
+    chunks = call(cluster.url + PATH, request)
     assert [chunk["choices"][0]["delta"]["content"] for chunk in chunks] == [" 42", " 43"]
 
 
 def test_error_of_the_earlier_stage(cluster: Cluster) -> None:
     with pytest.raises(openai.UnprocessableEntityError) as error:
-        Stream(cluster.urls[0], "generator", 0)
+        Stream(cluster.url, "generator", 0)
     assert "max_tokens must be positive" in error.value.body["message"]
 
 
 def test_killed_generator_interrupts_only_open_streams(cluster: Cluster, release: Path) -> None:
-    stream = Stream(cluster.urls[0], "generator", until=release)
+    stream = Stream(cluster.url, "generator", until=release)
     os.kill(stream.replica.pid, signal.SIGKILL)
     with pytest.raises(openai.APIError):
         stream.finish()
-    assert Stream(cluster.urls[0], "generator").finish().replica != stream.replica
+    assert Stream(cluster.url, "generator").finish().replica != stream.replica

@@ -8,7 +8,7 @@ from pathlib import Path
 import openai
 import psutil
 import pytest
-from cluster import WAIT_TIMEOUT, Cluster, wait_until
+from kit import TIMEOUT, Cluster, wait_until
 from support import APP, GENERATOR, GPUS, PIPELINE, Stream, deploy, open_websocket, wait_for_exit
 from websockets import ConnectionClosed
 
@@ -44,10 +44,10 @@ def test_streams_and_websockets_finish_on_their_revision(cluster: Cluster, relea
     deploy(cluster, *stages)
     streams = open_stream_on_each_replica(cluster, 2, release)
     processes = [psutil.Process(stream.replica.pid) for stream in streams]
-    with open_websocket(cluster.urls[0]) as socket:
+    with open_websocket(cluster.url) as socket:
         deploy(cluster, *stages, revision="new", rollout={"max_parallel": 1})
-        wait_until(lambda: serving_revisions(cluster) == {"new"}, "new requests reach the new revision")
-        with open_websocket(cluster.urls[0]) as new_socket:
+        assert serving_revisions(cluster) == {"new"}
+        with open_websocket(cluster.url) as new_socket:
             assert new_socket.response.headers["x-replica"].startswith("new/")
         # Shows that no limit below `drain_timeout` ends the streams.
         end = time.monotonic() + (75 if is_full else 2)
@@ -56,7 +56,7 @@ def test_streams_and_websockets_finish_on_their_revision(cluster: Cluster, relea
         release.touch()
         assert {stream.finish().replica.revision for stream in streams} == {"old"}
         socket.send("after the update")
-        assert socket.recv(WAIT_TIMEOUT) == "after the update"
+        assert socket.recv(TIMEOUT) == "after the update"
     wait_for_exit(processes)  # long before `drain_timeout`
 
 
@@ -72,7 +72,7 @@ def test_streams_and_websockets_are_cut_at_drain_timeout(cluster: Cluster, relea
         start = time.monotonic()
         cluster.mosectl("rollout", "promote", PIPELINE)
         with pytest.raises(ConnectionClosed):
-            socket.recv(WAIT_TIMEOUT)
+            socket.recv(TIMEOUT)
         for cut in [time.monotonic(), *cuts]:
             assert drain_timeout <= cut - start < 10 * drain_timeout
     wait_for_exit(processes)
@@ -83,7 +83,7 @@ def test_update_on_full_gpus_waits_for_drain_timeout(
     cluster: Cluster, release: Path, tmp_path: Path, is_full: bool
 ) -> None:
     # The full test also shows that the time limit of a step does not include `drain_timeout`.
-    drain_timeout, step_timeout = (30, 20) if is_full else (2, WAIT_TIMEOUT)
+    drain_timeout, step_timeout = (30, 20) if is_full else (2, TIMEOUT)
     locks = tmp_path / "gpus"
     locks.mkdir()
     stages = [stage | {"replicas": GPUS // 2, "gpus": 1, "env": {"GPU_LOCKS": locks}} for stage in (APP, GENERATOR)]

@@ -9,8 +9,8 @@ from pathlib import Path
 import openai
 import psutil
 import pytest
-from cluster import Cluster, wait_until
 from counting_model import CountingModel
+from kit import Cluster, wait_until
 from support import PIPELINE, Stream, client, deploy, ready_replicas, wait_for_exit
 
 START_TIMEOUT = 900
@@ -64,7 +64,7 @@ def test_vllm_serves_and_leaves_nothing_behind(cluster: Cluster, tmp_path: Path,
     deploy(cluster, stage, step_timeout=START_TIMEOUT)
     print(f"\nready after {time.monotonic() - start:.0f} s")
 
-    vllm = client(cluster.urls[0], "vllm")
+    vllm = client(cluster.url, "vllm")
     assert [model.id for model in vllm.models.list()] == ["count"]
     assert vllm.completions.create(model="count", prompt="after 41", max_tokens=3).choices[0].text == " 42 43 44"
     with pytest.raises(openai.NotFoundError, match="other"):
@@ -73,7 +73,7 @@ def test_vllm_serves_and_leaves_nothing_behind(cluster: Cluster, tmp_path: Path,
     assert "/v1/chat/completions" in cluster.mosectl("logs", PIPELINE, "--tail=all")
 
     resources = Resources(cluster, program)
-    stream = Stream(cluster.urls[0], "vllm", 4000)
+    stream = Stream(cluster.url, "vllm", 4000)
     stream.read()
     resources.main.kill()
     with pytest.raises(openai.APIError) as error:

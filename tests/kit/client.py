@@ -25,16 +25,21 @@ def fetch(url: str, body: bytes | None = None, headers: Mapping[str, str] = {}, 
         return Response(response.status, {key.lower(): value for key, value in response.getheaders()}, response.read())
 
 
+def fetch_text(url: str, body: bytes | None = None, headers: Mapping[str, str] = {}) -> str:
+    """Returns the body of a response, whose status must be 200."""
+    status, _, content = fetch(url, body, headers)
+    assert status == 200, f"{url} returned {status}: {content[:2000]!r}"
+    return content.decode()
+
+
 def call(url: str, data: Any) -> Any:
     """Posts JSON and returns the JSON of the response, whose status must be 200."""
-    status, _, body = fetch(url, json.dumps(data, default=str).encode())
-    assert status == 200, f"{url} returned {status}: {body[:2000]!r}"
-    return json.loads(body)
+    return json.loads(fetch_text(url, json.dumps(data, default=str).encode()))
 
 
-def read_metric(url: str, name: str) -> float:
-    """Returns the sum of a metric of the process at `url` over all labels. The metric must exist."""
+def read_metric(url: str, name: str, required: bool = True) -> float:
+    """Returns the sum of a metric of the process at `url` over all labels."""
     lines = fetch(f"{url}/metrics").body.decode().splitlines()
     values = [float(line.split()[-1]) for line in lines if line.startswith((f"{name}{{", f"{name} "))]
-    assert values, f"{url} has no metric {name}"
+    assert values or not required, f"{url} has no metric {name}"
     return sum(values)

@@ -60,10 +60,16 @@ class Cluster(Sandbox):
         self.wait_until_ready()
 
     def wait_until_ready(self) -> None:
-        """Waits until all running agents and gateways are healthy. `deploy` only waits for connected gateways."""
+        """Waits until all running agents and gateways are healthy and report to the leader, as `deploy` needs."""
         names = [name for name in self.daemons if name.startswith(("agent-", "gateway-"))]
         urls = [f"{self.admin_addresses.get(name) or self.addresses[name]}/healthz" for name in names]
         self.wait_until(lambda: all(fetch(url).status == 200 for url in urls), f"healthy {names}", ignore=(OSError,))
+
+        def are_up() -> bool:
+            status = self.status()
+            return {each["name"] for each in status["nodes"] + status["gateways"] if each["health"] == "up"} >= {*names}
+
+        self.wait_until(are_up, f"reports of {names}")
 
     def start_member(self, number: int = 1, *flags: object, **options: Any) -> Process:
         name = f"member-{number}"
@@ -112,11 +118,18 @@ class Cluster(Sandbox):
         self, *arguments: object, env: Mapping[str, object] = {}, **options: Any
     ) -> subprocess.CompletedProcess[str]:
         """Same as `run`, for a command of `mosectl` that the administrator sends to this cluster."""
+        return self.run("mosectl", *arguments, env=self._as_admin(env), **options)
+
+    def start_mosectl(self, *arguments: object) -> Process:
+        """Same as `run_mosectl`, but in the background."""
+        return self.start_command("mosectl", *arguments, env=self._as_admin({}))
+
+    def _as_admin(self, env: Mapping[str, object]) -> Mapping[str, object]:
         # `mosectl` finds the cluster of `up` through XDG_RUNTIME_DIR.
         if "up" not in self.daemons:
             identity = self.identity("admin", "operator")
             env = {"MOSEC_CONTROL_PLANE": self.control_plane, "MOSEC_IDENTITY": identity, **env}
-        return self.run("mosectl", *arguments, env=env, **options)
+        return env
 
     def mosectl(self, *arguments: object, **options: Any) -> str:
         """Returns the standard output of a command, without the last line break."""

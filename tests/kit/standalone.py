@@ -31,6 +31,10 @@ class Program(Process):
             script = directory / "server.py"
         super().__init__([python, script, *flags], directory / "output", env=environment(env), start_new_session=True)
 
+    def wait_for_port(self, run: int = 1) -> int:
+        """Waits until the server has started this number of times, and returns its port."""
+        return int(self.wait_for_log("http service is running", run)[-1]["addr"].rpartition(":")[2])
+
 
 class Service(Program):
     """A standalone server that is ready on a free port. By default, requests time out after `TIMEOUT`."""
@@ -40,12 +44,11 @@ class Service(Program):
         defaults = ("--address", "127.0.0.1", "--port", 0, "--timeout", TIMEOUT * 1000)
         super().__init__(directory, script, *defaults, *flags, **options)
         try:
-            (fields,) = self.wait_for_log("http service is running")
+            self.port = self.wait_for_port()
         except BaseException:
             self.kill()
             raise
         self.start_seconds = time.monotonic() - start
-        self.port = int(fields["addr"].rpartition(":")[2])
         self.url = f"http://127.0.0.1:{self.port}"
 
     def get(self, path: str) -> Response:

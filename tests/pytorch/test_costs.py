@@ -2,7 +2,7 @@
 
 import json
 
-from processes import Service
+from kit import Service
 
 SCRIPT = """
 import torch

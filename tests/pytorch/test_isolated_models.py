@@ -1,19 +1,11 @@
 """Runs real models on an agent that isolates pipelines."""
 
-import json
 import shutil
-import sys
-import urllib.request
-from pathlib import Path
 
 import pytest
+from kit import ROOT, Cluster, call
 
-ROOT = Path(__file__).parents[2]
-sys.path += [str(ROOT / "bench"), str(ROOT)]
-
-from cluster import WAIT_TIMEOUT, Cluster, wait_until  # noqa: E402
-
-from examples.conftest import require_hub, require_model, reserved_port  # noqa: E402, F401 fixtures
+from examples.conftest import require_hub, require_model  # noqa: F401 fixtures
 
 MODEL = "timm/resnet18.a1_in1k"
 SERVICE = """
@@ -51,24 +43,14 @@ def home(tmp_path_factory):
 
 @pytest.fixture(scope="module")
 def cluster(home):
-    with reserved_port() as port, Cluster(port) as cluster:
-        with pytest.MonkeyPatch.context() as patch:
-            patch.setenv("HOME", str(home))
-            # This must not hide the `model_files` of a stage.
-            patch.setenv("SENTENCE_TRANSFORMERS_HOME", str(home / "elsewhere"))
-            for name in ("HF_HOME", "HF_HUB_CACHE", "XDG_CACHE_HOME"):
-                patch.delenv(name, raising=False)
-            cluster.start_agent(1, "--isolation=required", f"--data-dir={home}/data")
-        cluster.start_gateway(1)
+    env = {"HOME": home, "HF_HOME": None, "HF_HUB_CACHE": None, "XDG_CACHE_HOME": None}
+    # This must not hide the `model_files` of a stage.
+    env["SENTENCE_TRANSFORMERS_HOME"] = home / "elsewhere"
+    with Cluster() as cluster:
+        cluster.start(agents=0)
+        cluster.start_agent(1, "--isolation=required", f"--data-dir={home}/data", env=env)
+        cluster.wait_until_ready()
         yield cluster
-
-
-def post(cluster, path, body):
-    def send():
-        with urllib.request.urlopen(cluster.urls[0] + path, json.dumps(body).encode(), WAIT_TIMEOUT) as response:
-            return json.load(response)
-
-    return wait_until(send, f"a response of {path}")
 
 
 def test_worker_downloads_a_model_and_uses_a_data_loader(cluster, home, tmp_path, require_hub):  # noqa: F811
@@ -77,7 +59,7 @@ def test_worker_downloads_a_model_and_uses_a_data_loader(cluster, home, tmp_path
     (tmp_path / "loader.py").write_text(SERVICE)
     stage = {"name": "s", "worker": "loader:Loader", "args": {"model": f"hf-hub:{MODEL}"}, "timeout": "2m"}
     cluster.deploy({"pipeline": "images", "source": tmp_path, "stages": [stage]})
-    labels = post(cluster, "/inference", 3)
+    labels = call(f"{cluster.url}/inference", 3)
     assert len(labels) == 3 and len(set(labels)) == 1
     assert list(home.glob("mosec-pipelines/images/.cache/huggingface/hub/*/snapshots/*/model.safetensors"))
 
@@ -89,8 +71,8 @@ def test_two_pipelines_load_one_download_by_its_name(cluster, home, tmp_path, re
     for name in ["embed", "split"]:
         stage = {"name": "s", "worker": f"texts:{name.title()}", "model_files": files, "timeout": "5m"}
         cluster.deploy({"pipeline": name, "source": tmp_path, "stages": [stage], "routes": [{"path": f"/{name}"}]})
-    assert post(cluster, "/split", "A cat sleeps.")[:3] == ["[CLS]", "a", "cat"]
-    vectors = post(cluster, "/embed", "A cat sleeps.")
+    assert call(f"{cluster.url}/split", "A cat sleeps.")[:3] == ["[CLS]", "a", "cat"]
+    vectors = call(f"{cluster.url}/embed", "A cat sleeps.")
     assert not list(home.glob("mosec-pipelines/embed/**/*.safetensors"))
     assert len(vectors[0]) == 384 and vectors[0] == pytest.approx(vectors[1], abs=1e-4)
     first, second = home.glob("data/model-files/views/*/*/snapshots/*/model.safetensors")

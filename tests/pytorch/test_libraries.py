@@ -1,14 +1,13 @@
 """Tests scripts that use joblib, a DataLoader, aiohttp, Hydra and click, embedded and on a cluster."""
 
 import contextlib
-import json
 import re
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
-from processes import Program, port_from_log, request, wait_until
+from kit import Program, call, fetch
 from test_deploy import cluster  # noqa: F401 a fixture
 
 LIBRARIES = """
@@ -106,22 +105,22 @@ if __name__ == "__main__":
 
 @pytest.fixture(params=["embedded", "on a cluster"])
 def serve(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
-    """Provides a function that serves a script with arguments, and returns its port."""
+    """Provides a function that serves a script with arguments, and returns its URL."""
     monkeypatch.chdir(tmp_path)
     script = tmp_path / "server.py"
     # Hydra rejects the flags of the server.
     env = {"MOSEC_ADDRESS": "127.0.0.1", "MOSEC_PORT": "0", "MOSEC_TIMEOUT": "60000"}
 
-    def start(text: str, *arguments: str) -> int:
+    def start(text: str, *arguments: str) -> str:
         script.write_text(text)
         if request.param == "embedded":
             program = stack.enter_context(Program(tmp_path, script, *arguments, env=env))
             stack.callback(stop, program)
-            return port_from_log(program.wait_for_log("http service is running", 1)[0])
+            return f"http://127.0.0.1:{program.wait_for_port()}"
         running = request.getfixturevalue("cluster")
-        running._replace(env=running.env | env).mosectl("deploy", script, "--name", "service", "--", *arguments)
+        running.deploy(script, "--name", "service", "--", *arguments, env=env, cwd=tmp_path)
         stack.callback(running.mosectl, "delete", "service")
-        return running.port
+        return running.url
 
     with contextlib.ExitStack() as stack:
         yield start
@@ -132,26 +131,19 @@ def stop(program: Program) -> None:
     assert not re.search("did not stop in time|threads still run|Traceback|Unclosed", program.output), program.output
 
 
-def call(port: int, route: str, data: Any = 1) -> Any:
-    wait_until(lambda: request(port, "GET", route)[0] != 404, f"the gateway knows {route}")
-    status, _, body = request(port, "POST", route, json.dumps(data).encode())
-    assert status == 200, body
-    return json.loads(body)
-
-
 def test_libraries_that_need_processes_or_an_event_loop(serve: Any) -> None:
-    port = serve(LIBRARIES)
-    assert call(port, "/Joblib") == [14, True, False]
-    assert call(port, "/Loader") == [14, 14]
-    assert call(port, "/Client", f"http://127.0.0.1:{port}/absent") == ["status", 404]
+    url = serve(LIBRARIES)
+    assert call(f"{url}/Joblib", 1) == [14, True, False]
+    assert call(f"{url}/Loader", 1) == [14, 14]
+    assert call(f"{url}/Client", f"{url}/absent") == ["status", 404]
 
 
 def test_hydra_changes_the_directory(serve: Any, tmp_path: Path) -> None:
     (tmp_path / "config.yaml").write_text(HYDRA_CONFIG)
-    assert call(serve(HYDRA, "size=3"), "/Hydra") == ["3", "run"]
+    assert call(serve(HYDRA, "size=3") + "/Hydra", 1) == ["3", "run"]
 
 
 def test_click_keeps_its_flag(serve: Any) -> None:
-    port = serve(CLICK, "--name", "bert")
-    assert call(port, "/Click") == "bert"
-    assert b"bert_" not in request(port, "GET", "/metrics")[2]
+    url = serve(CLICK, "--name", "bert")
+    assert call(f"{url}/Click", 1) == "bert"
+    assert b"bert_" not in fetch(f"{url}/metrics")[2]

@@ -13,7 +13,7 @@ import pandas
 import pytest
 import scipy.sparse
 import torch
-from processes import TIMEOUT, Service
+from kit import TIMEOUT, Service
 from torchvision import tv_tensors
 from transformers import BatchEncoding
 from transformers.modeling_outputs import SequenceClassifierOutput

@@ -7,7 +7,7 @@ import sys
 from pathlib import Path
 
 import pytest
-from processes import Service
+from kit import Service
 
 PROCESSORS = set(sorted(os.sched_getaffinity(0))[:2])
 VARIABLES = ("OMP_NUM_THREADS", "MKL_NUM_THREADS", "OPENBLAS_NUM_THREADS")

@@ -3,14 +3,15 @@
 import contextlib
 import os
 import subprocess
-import tempfile
 import threading
 import traceback
 from collections.abc import Iterator
 from typing import Any
 
+from kit import Cluster
+
 from .case import ABSENT, FAILED, Case, Observations, flatten
-from .service import START_TIMEOUT, ClusterService, Service, environment
+from .service import START_TIMEOUT, ClusterService, Service
 from .sides import CLUSTER, SERVICES, Side
 from .wire import Response
 
@@ -60,32 +61,24 @@ class Run:
         env = env or {}
         if "--timeout" not in options and "MOSEC_TIMEOUT" not in env:
             options = (*REQUEST_TIMEOUT, *options)
-        with contextlib.ExitStack() as start:
-            start.enter_context(_starts)
-            service = kind(self.side, file, options, env)
-            try:
+        with _sandbox(env) as sandbox:
+            with _starts:
+                service = kind(sandbox, self.side, file, options)
                 if wait:
                     service.wait_until_ready()
-                start.close()
-                yield service
-            except BaseException as error:
-                error.add_note(f"log of {file} on {self.side.name}:\n{service.stderr[-1500:]}")
-                raise
-            finally:
-                service.clean_up()
+            yield service
+            service.daemon.kill(grace=5)
 
     def python(self, *arguments: str, env: dict[str, str] | None = None) -> "subprocess.CompletedProcess[str]":
         """Runs Python with these arguments and waits for it to exit."""
-        with _starts, tempfile.TemporaryDirectory(prefix="compat-") as directory:
-            return subprocess.run(
-                [self.side.python, *arguments],
-                cwd=SERVICES,
-                env=environment(env or {}, directory),
-                stdin=subprocess.DEVNULL,
-                capture_output=True,
-                text=True,
-                timeout=START_TIMEOUT,
-            )
+        with _starts, _sandbox(env or {}) as sandbox:
+            return sandbox.run(self.side.python, *arguments, cwd=SERVICES, status=None, timeout=START_TIMEOUT)
+
+
+def _sandbox(env: dict[str, str]) -> Cluster:
+    sandbox = Cluster(env={"PYTHONDONTWRITEBYTECODE": 1, **env})
+    sandbox.env["COMPAT_DIRECTORY"] = sandbox.directory
+    return sandbox
 
 
 def run_case(case: Case, side: Side) -> Run:

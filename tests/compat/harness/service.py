@@ -1,55 +1,39 @@
 """Runs a service in its own process, sends requests to it and reads its output."""
 
-import contextlib
-import json
 import os
 import signal
 import subprocess
-import sysconfig
-import tempfile
-import time
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
+from kit import Cluster, Process, WaitTimeout, free_port, wait_until
+
 from . import wire
-from .sides import SERVICES, Side, free_port
+from .sides import SERVICES, Side
 from .wire import Connection, Response, Stream
 
 # Long enough for slow machines that run several services at the same time.
 START_TIMEOUT = 60.0
 TIMEOUT = 15.0
 STOP_TIMEOUT = 30.0
-POLL_INTERVAL = 0.02
 
 
 class Service:
     """A service that runs on MOSEC or on this project."""
 
-    def __init__(self, side: Side, file: str, options: tuple[str, ...], env: dict[str, str]) -> None:
+    def __init__(self, sandbox: Cluster, side: Side, file: str, options: tuple[str, ...]) -> None:
         self.port = free_port()
-        self._directory = tempfile.TemporaryDirectory(prefix=f"compat-{side.name}-")
-        self._stdout_file = open(Path(self._directory.name) / "out", "w+b")  # noqa: SIM115 closed in `clean_up`
-        self._stderr_file = open(Path(self._directory.name) / "err", "w+b")  # noqa: SIM115
-        self._environment = environment(env, self.directory)
-        self.process = subprocess.Popen(
-            self._command(side, file, options),
-            cwd=SERVICES,
-            env=self._environment,
-            stdin=subprocess.DEVNULL,
-            stdout=self._stdout_file,
-            stderr=self._stderr_file,
-            start_new_session=True,
-        )
+        #: Directory for notes and output of the service. Workers get it in the variable `COMPAT_DIRECTORY`.
+        self.directory = sandbox.directory
+        self.daemon = self._start(sandbox, side, file, options)
+        self.process = self.daemon.process
 
-    def _command(self, side: Side, file: str, options: tuple[str, ...]) -> list[str]:
-        return [side.python, *file.split(), "--port", str(self.port), *options]
-
-    @property
-    def directory(self) -> str:
-        """Directory for notes and output of the service. Workers get it in the variable `COMPAT_DIRECTORY`."""
-        return self._directory.name
+    def _start(self, sandbox: Cluster, side: Side, file: str, options: tuple[str, ...]) -> Process:
+        command = [side.python, *file.split(), "--port", self.port, *options]
+        with (self.directory / "out").open("wb") as stdout:
+            return sandbox.spawn("server", *command, cwd=SERVICES, stdout=stdout, start_new_session=True)
 
     # Requests.
 
@@ -103,11 +87,11 @@ class Service:
 
     @property
     def stdout(self) -> str:
-        return Path(self._stdout_file.name).read_text(errors="replace")
+        return (self.directory / "out").read_text(errors="replace")
 
     @property
     def stderr(self) -> str:
-        return Path(self._stderr_file.name).read_text(errors="replace")
+        return self.daemon.output
 
     def wait_for_log(self, part: str) -> bool:
         """Waits until the log contains `part`. Returns false after a timeout."""
@@ -115,7 +99,7 @@ class Service:
 
     def read_notes(self, name: str) -> str:
         """Returns the notes that workers have written to a file with this name."""
-        path = Path(self.directory) / name
+        path = self.directory / name
         return path.read_text() if path.exists() else ""
 
     def wait_for_notes(self, name: str, count: int) -> list[str]:
@@ -126,22 +110,20 @@ class Service:
 
     def release(self, name: str) -> None:
         """Creates the file that workers wait for with `wait_for`."""
-        (Path(self.directory) / name).touch()
+        (self.directory / name).touch()
 
     # Start and stop.
 
     def wait_until(self, condition: Callable[[], Any], timeout: float = TIMEOUT) -> bool:
         """Waits until the condition is true. Returns false after a timeout."""
-        deadline = time.monotonic() + timeout
-        while not (met := bool(condition())) and time.monotonic() < deadline:
-            time.sleep(POLL_INTERVAL)
-        return met
+        try:
+            return bool(wait_until(condition, "a condition", timeout))
+        except WaitTimeout:
+            return False
 
     def wait_until_ready(self) -> "Service":
         """Waits until the port is open. Raises an error if the service exits."""
-        self.wait_until(lambda: self.process.poll() is not None or self.get("/").status != "refused", START_TIMEOUT)
-        if self.process.poll() is not None:
-            raise AssertionError(f"exited with {self.process.returncode}:\n{self.stderr[-1500:]}")
+        self.daemon.wait_until(lambda: self.get("/").status != "refused", "an open port")
         return self
 
     def wait_for_start_or_exit(self) -> None:
@@ -164,18 +146,6 @@ class Service:
             self.signal()
         return self.wait_for_exit()
 
-    def clean_up(self) -> None:
-        """Kills all processes of the service and deletes its files."""
-        if self.process.poll() is None:
-            self.signal()
-            self.wait_for_exit(5)
-        with contextlib.suppress(ProcessLookupError):
-            os.killpg(self.process.pid, signal.SIGKILL)
-        self.process.wait()
-        self._stdout_file.close()
-        self._stderr_file.close()
-        self._directory.cleanup()
-
     def processes(self) -> list[int]:
         """Returns the ids of all running processes of the service, including workers."""
         return [pid for pid in _pids() if _session_of(pid) == self.process.pid]
@@ -184,34 +154,10 @@ class Service:
 class ClusterService(Service):
     """A service on a cluster with two agents, which runs in one process."""
 
-    def _command(self, side: Side, file: str, options: tuple[str, ...]) -> list[str]:
-        self._mosectl = str(Path(sysconfig.get_path("scripts")) / "mosectl")
-        self._file, self._options = file, options
-        # `mosectl` finds the cluster through this directory.
-        self._environment["XDG_RUNTIME_DIR"] = self.directory
-        return [self._mosectl, "up", "--port", str(self.port), "--agents", "2", "--python", side.python]
-
-    def wait_until_ready(self) -> "Service":
-        """Waits for the cluster, deploys the service and waits until the gateway has every route."""
-        self.wait_until(lambda: self.process.poll() is not None or "ready on" in self.stdout, START_TIMEOUT)
-        self._run("deploy", self._file, "--name", "service", "--", *self._options)
-        status = json.loads(self._run("status", "--output", "json"))
-        for path in status["pipelines"][0]["routes"]:
-            self.wait_until(lambda path=path: self.post(b"", path).status == 200)
-        return self
-
-    def _run(self, *arguments: str) -> str:
-        command = [self._mosectl, *arguments]
-        done = subprocess.run(command, cwd=SERVICES, env=self._environment, capture_output=True, text=True)
-        if done.returncode != 0:
-            raise AssertionError(f"mosectl {arguments} exited with {done.returncode}:\n{done.stderr[-1500:]}")
-        return done.stdout
-
-
-def environment(extra: dict[str, str], directory: str) -> dict[str, str]:
-    """Returns the environment variables of this process without MOSEC options, and with `extra`."""
-    inherited = {name: value for name, value in os.environ.items() if not name.upper().startswith("MOSEC")}
-    return {**inherited, "COMPAT_DIRECTORY": directory, "PYTHONDONTWRITEBYTECODE": "1", **extra}
+    def _start(self, sandbox: Cluster, side: Side, file: str, options: tuple[str, ...]) -> Process:
+        daemon = sandbox.up("--port", self.port, "--agents=2", cwd=SERVICES, start_new_session=True)
+        sandbox.mosectl("deploy", file, "--name", "service", "--", *options, cwd=SERVICES)
+        return daemon
 
 
 def _pids() -> list[int]:
