@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from pathlib import PurePath
 from typing import Any, NoReturn
 
-from mosec import env
+from mosec import _old_names, env
 from mosec._options import abbreviations, http_flags
 
 _DEFAULT_WAIT = 10
@@ -235,3 +235,6 @@ def _add_options(parser: argparse.ArgumentParser) -> argparse.ArgumentParser:
     )
     option("--reload", action="store_true", help="for development: restart when a file of the service changes")
     return parser
+
+
+_old_names.add_to(__name__)

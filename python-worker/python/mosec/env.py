@@ -6,7 +6,7 @@ import warnings
 from collections.abc import Callable
 from typing import Any
 
-from mosec import _native
+from mosec import _native, _old_names
 
 LOG_LEVELS = ("debug", "info", "warning", "error")
 
@@ -101,3 +101,6 @@ def get_env_namespace(prefix: str = "MOSEC_") -> argparse.Namespace:
         except ValueError as error:
             warnings.warn(f"{variable}={text!r} is ignored: {error}", RuntimeWarning, stacklevel=2)
     return namespace
+
+
+_old_names.add_to(__name__)

@@ -15,7 +15,7 @@ import traceback
 from collections.abc import Sequence
 from typing import Any, NoReturn
 
-from mosec import server
+from mosec import _old_names, server
 from mosec._user_code import class_check, init_args, launch, main_block, placeholders, source
 from mosec._user_code.placeholders import error_result
 from mosec.mixin.variables import PLASMA_PATH, REDIS_URL
@@ -166,6 +166,8 @@ def _location(error: BaseException, directory: str, default: str | None = None) 
     user_frames = [frame for frame in frames if frame.filename.startswith(os.path.join(directory, ""))]
     return (user_frames[-1].filename, user_frames[-1].lineno) if user_frames else (default, None)
 
+
+_old_names.add_to(__name__)
 
 if __name__ == "__main__":
     # The script replaces `__main__`, so import this module under its own name.

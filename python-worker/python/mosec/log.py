@@ -11,7 +11,7 @@ from contextvars import ContextVar
 from datetime import UTC, datetime
 from typing import Any
 
-from mosec import args
+from mosec import _old_names, args
 
 #: Environment variable that is set in the workers of tests and of `--debug`. People read their logs.
 READABLE = "MOSEC_INTERNAL_READABLE_LOGS"
@@ -161,3 +161,6 @@ class _TextFormatter(_Formatter):
         if record.stack_info:
             line = f"{line}\n{self.formatStack(record.stack_info)}"
         return line
+
+
+_old_names.add_to(__name__)

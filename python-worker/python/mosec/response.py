@@ -3,6 +3,8 @@
 from collections.abc import Mapping
 from typing import Any
 
+from mosec import _old_names
+
 
 class Response:
     """Status, headers and an optional body. Return it instead of a result, or yield it before the first part.
@@ -25,3 +27,6 @@ class Response:
             if isinstance(body, str) and content_type.startswith("text/") and "charset=" not in content_type.lower():
                 content_type += "; charset=utf-8"
             self.headers["content-type"] = content_type
+
+
+_old_names.add_to(__name__)

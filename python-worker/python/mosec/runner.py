@@ -11,7 +11,7 @@ import sys
 import traceback
 from typing import Any
 
-from mosec import _native, server
+from mosec import _native, _old_names, server
 from mosec._batching.batch_loop import BatchLoop
 from mosec._batching.forward import Forward
 from mosec._modes import debug, dry_run
@@ -134,6 +134,8 @@ def _create_worker(worker_class: type[Worker], spec: dict[str, Any]) -> tuple[Wo
         warm_up(worker, forward.warm_up)
     return worker, forward
 
+
+_old_names.add_to(__name__)
 
 if __name__ == "__main__":
     # The user's script replaces `__main__`, so import this module under its own name.

@@ -9,7 +9,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import KW_ONLY, dataclass
 from typing import Any
 
-from mosec import _native
+from mosec import _native, _old_names
 from mosec._options import stage as checks
 from mosec._options.model_files import ModelFiles, to_repos
 from mosec._options.stage import ATTEMPTS, GPUS_NOT_SET, Env, from_text, require, require_number
@@ -159,3 +159,6 @@ def require_concurrency(worker: type[Worker], max_batch_size: int, max_concurren
         require(
             not issubclass(worker, SSEWorker), "an SSEWorker sends events with `send_stream_event`, not with `yield`"
         )
+
+
+_old_names.add_to(__name__)

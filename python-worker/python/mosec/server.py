@@ -7,7 +7,7 @@ import sys
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
-from mosec import _native, args
+from mosec import _native, _old_names, args
 from mosec._engines.engine import DEFAULT_HEALTH, Engine
 from mosec._modes import debug, dry_run, reload
 from mosec._options import http_flags
@@ -235,7 +235,7 @@ class Server:
         spec = spec | {"drain_timeout": _DRAIN_TIMEOUT}
         config = {"spec": spec, "gateway": self._gateway_options(), "process": process}
         with (
-            self._daemons.watch(stop_handle.stop_with_error, GUARD_CHECK_INTERVAL),
+            self._daemons.watching(stop_handle.stop_with_error, GUARD_CHECK_INTERVAL),
             debug.session(config) if self._options.debugger else contextlib.nullcontext(config) as config,
         ):
             return _native.serve(json.dumps(config), stop_handle)
@@ -267,3 +267,6 @@ def _checked_requirements(requirements: Any) -> str | list[str]:
 def _at_least_zero(value: Any) -> Any:
     """Replaces negative numbers by zero, which means the default. `Runtime` rejects values that are not numbers."""
     return 0 if isinstance(value, int | float) and value < 0 else value
+
+
+_old_names.add_to(__name__)

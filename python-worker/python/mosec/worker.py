@@ -7,6 +7,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from typing import Any
 
+from mosec import _old_names
 from mosec._native import encode_json
 from mosec._results import pickling
 from mosec._results.to_json import encode_indented, warn_about_non_finite
@@ -265,3 +266,6 @@ def _decode_json(data: bytes) -> Any:
     except Exception:  # `json.loads` detects other encodings and raises the proper error
         pass
     return json.loads(bytes(data) if isinstance(data, memoryview) else data)
+
+
+_old_names.add_to(__name__)

@@ -5,6 +5,7 @@ import inspect
 from collections.abc import Callable, Coroutine
 from typing import Any
 
+from mosec import _old_names
 from mosec.context import Context
 from mosec.worker import Worker
 
@@ -12,7 +13,7 @@ from mosec.worker import Worker
 CLEAN_UP_SECONDS = 1.0
 
 
-class Forward:
+class Forward(_old_names.ForwardMethods):
     """Calls the `forward` of one worker. Inspects its signature only once."""
 
     def __init__(self, worker: Worker, runner: asyncio.Runner | None = None) -> None:

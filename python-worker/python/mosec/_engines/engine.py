@@ -7,7 +7,7 @@ import shlex
 from dataclasses import dataclass
 from typing import Any
 
-from mosec import _native
+from mosec import _native, _old_names
 from mosec._options import stage as checks
 from mosec._options.model_files import ModelFiles, to_repos
 from mosec._options.stage import ATTEMPTS, Env, require, require_number
@@ -116,3 +116,6 @@ class Engine:
             "attempts": ATTEMPTS,
             "mime": "application/octet-stream",
         }
+
+
+_old_names.add_to(__name__)

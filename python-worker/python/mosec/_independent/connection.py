@@ -10,6 +10,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from typing import Any, NoReturn
 
+from mosec import _old_names
 from mosec._batching.forward import CLEAN_UP_SECONDS
 from mosec._process import gpu_errors
 from mosec._requests import typed
@@ -232,3 +233,6 @@ async def _read_request(reader: asyncio.StreamReader, writer: asyncio.StreamWrit
     header_lines = b"".join(b"%b:%b\n" % field for field in fields)
     state = RequestState(int(headers.get(b"x-request-id", b"0"), 16), header_lines)
     return Exchange(state, body, worker, writer)
+
+
+_old_names.add_to(__name__)

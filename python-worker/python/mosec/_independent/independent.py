@@ -5,6 +5,7 @@ import contextlib
 from collections.abc import Callable, Iterator
 from typing import Any
 
+from mosec import _old_names
 from mosec._batching.batch_loop import BatchLoop
 from mosec._batching.forward import Forward
 from mosec._batching.items import reject_groups
@@ -106,3 +107,6 @@ def _serve_dry_run(channel: Any, worker: Worker, run_example: Callable[[Any], by
     install_signal_handlers(loop.on_alarm)
     channel.report_ready()
     loop.run()
+
+
+_old_names.add_to(__name__)

@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from mosec import _native, errors
+from mosec import _native, _old_names, errors
 from mosec._modes import usage
 from mosec._responses.complete import unpack
 from mosec.log import internal_logger
@@ -153,3 +153,6 @@ def _run_route(service: _native.DryRun, spec: dict[str, Any], route: int, direct
         "stage_metrics": metrics,
     }
     logger.info("dry run result: %s", json.dumps(report))
+
+
+_old_names.add_to(__name__)

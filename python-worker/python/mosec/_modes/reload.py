@@ -14,6 +14,7 @@ import time
 from pathlib import Path
 from typing import NoReturn
 
+from mosec import _old_names
 from mosec.log import internal_logger
 
 # Seconds between two checks.
@@ -105,3 +106,6 @@ def _stop_with_parent(parent: int) -> None:
     while os.getppid() == parent:
         time.sleep(_POLL_INTERVAL)
     os.kill(os.getpid(), signal.SIGTERM)
+
+
+_old_names.add_to(__name__)

@@ -7,6 +7,7 @@ from collections import abc
 from types import NoneType, UnionType
 from typing import Any, Union, get_args, get_origin, get_type_hints
 
+from mosec import _old_names
 from mosec.response import Response
 from mosec.worker import StepWorker, Worker, splits, yields
 
@@ -72,3 +73,6 @@ def _item_type(annotation: Any, batching: bool) -> Any:
     """Returns `T` for the annotation `list[T]` of a batching stage, and other annotations unchanged."""
     items = get_args(annotation)
     return items[0] if batching and get_origin(annotation) in _BATCHES and items else annotation
+
+
+_old_names.add_to(__name__)

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from types import NoneType, UnionType
 from typing import Any, Literal, Union, get_args, get_origin, is_typeddict
 
+from mosec import _old_names
 from mosec._requests import annotations, forms
 from mosec._requests.validators import PydanticValidator, StructValidator
 from mosec._results import models
@@ -263,3 +264,6 @@ def _only_file(form: forms.Form) -> Upload:
     if len(files) != 1:
         raise ValidationError(f"Expected a form with one file, got {len(files)} files: use `curl -F file=@PATH`")
     return files[0]
+
+
+_old_names.add_to(__name__)

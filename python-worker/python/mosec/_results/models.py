@@ -5,6 +5,8 @@ import sys
 from collections.abc import Callable
 from typing import Annotated, Any, get_args, get_origin
 
+from mosec import _old_names
+
 
 def is_struct(type_: Any) -> bool:
     """Returns whether a type is a msgspec Struct."""
@@ -54,7 +56,7 @@ def field_values(model: Any) -> dict[str, Any]:
     return sys.modules["msgspec"].structs.asdict(model) if is_struct(type(model)) else dict(model)
 
 
-def encode(value: Any, simplify: Callable[[Any], Any]) -> bytes | None:
+def encode_model(value: Any, simplify: Callable[[Any], Any]) -> bytes | None:
     """Returns a model as JSON, or `None` if the value is not a model. `simplify`: converts values of other types."""
     if is_struct(type(value)):
         return sys.modules["msgspec"].json.encode(value, enc_hook=simplify)
@@ -66,3 +68,6 @@ def encode(value: Any, simplify: Callable[[Any], Any]) -> bytes | None:
         if "fallback" not in inspect.signature(value.model_dump_json).parameters:  # added in pydantic 2.11
             raise
     return value.model_dump_json(by_alias=True, fallback=simplify).encode()
+
+
+_old_names.add_to(__name__)

@@ -150,7 +150,7 @@ def _simplify(value: Any) -> Any:
         return list(value)
     if isinstance(value, (*BINARY, type)):
         raise UnsupportedValueError(value)
-    if (encoded := models.encode(value, simplify)) is not None:
+    if (encoded := models.encode_model(value, simplify)) is not None:
         return json.loads(encoded)
     return _find_converter(value)(value)
 

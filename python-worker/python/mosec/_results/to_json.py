@@ -18,7 +18,7 @@ _has_warned = False
 def encode_indented(value: Any) -> bytes:
     """Returns JSON with an indent of two, for a value that `encode_json` does not support."""
     try:
-        if (encoded := models.encode(value, plain.simplify)) is not None:
+        if (encoded := models.encode_model(value, plain.simplify)) is not None:
             return indent_json(encoded)
     except Exception:
         plain.convert(value)  # raises an error with the place

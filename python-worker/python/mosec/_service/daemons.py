@@ -6,10 +6,12 @@ import subprocess
 import threading
 from collections.abc import Callable, Iterator
 
+from mosec import _old_names
+
 Process = subprocess.Popen[bytes] | subprocess.Popen[str] | multiprocessing.process.BaseProcess
 
 
-class Daemons:
+class Daemons(_old_names.DaemonsMethods):
     """Processes registered with `Server.register_daemon`, by name. The server does not stop them when it stops."""
 
     def __init__(self) -> None:
@@ -38,7 +40,7 @@ class Daemons:
         return list(self._processes)
 
     @contextlib.contextmanager
-    def watch(self, on_exit: Callable[[str], None], interval: float) -> Iterator[None]:
+    def watching(self, on_exit: Callable[[str], None], interval: float) -> Iterator[None]:
         """Checks the processes every `interval` seconds in a thread, during a `with` block.
 
         When the first one exits, calls `on_exit` with an error message and stops checking.

@@ -8,7 +8,7 @@ import json
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
-from mosec import upload
+from mosec import _old_names, upload
 from mosec._native import __version__
 from mosec._requests import annotations, forms, typed
 from mosec._responses.complete import mime_of
@@ -184,3 +184,6 @@ def _annotated_type(stage: Runtime, read_type: Callable[[type[Worker], bool], An
 def _has_default_codec(worker: type[Worker], codec: str) -> bool:
     """Returns whether the codec comes from this package, so that the annotations of `forward` describe the body."""
     return getattr(worker, codec).__module__.partition(".")[0] == "mosec"
+
+
+_old_names.add_to(__name__)

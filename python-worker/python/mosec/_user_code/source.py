@@ -16,7 +16,7 @@ import sysconfig
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from mosec import args
+from mosec import _old_names, args
 from mosec._user_code import launch
 from mosec._user_code.main_module import MainModule, package_root
 from mosec.log import internal_logger
@@ -257,3 +257,6 @@ def _main_script() -> str | None:
         return None
     path = os.path.abspath(path)
     return path if os.path.isfile(path) or os.path.isfile(os.path.dirname(path)) else None
+
+
+_old_names.add_to(__name__)
