@@ -6,18 +6,18 @@ import os
 import shutil
 import subprocess
 import sys
-import threading
-import urllib.request
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
-from time import monotonic, sleep
+from time import monotonic
 from typing import Any, TypeVar
 
-ROOT = Path(__file__).parents[2]
+from kit import ROOT, TIMEOUT, Load, WaitTimeout, fetch, wait_until
+
 PROJECT = "mosec-test"
+IN_PROJECT = f"--filter=label=com.docker.compose.project={PROJECT}"
 GATEWAYS = ("http://127.0.0.1:8000", "http://127.0.0.1:8001")
 MEMBERS = "127.0.0.1:7401,127.0.0.1:7402,127.0.0.1:7403"
 PROMETHEUS = "http://127.0.0.1:9090"
@@ -27,8 +27,6 @@ COMPOSE = tuple(os.environ.get("MOSEC_TEST_COMPOSE", "docker-compose").split())
 STARTED_SERVICES = ("gateway-1", "gateway-2", "agent-1", "agent-2", "prometheus")
 # Services that exit after they have completed their task.
 RUN_ONCE = {"init", "tokens"}
-# Default timeout in seconds.
-TIMEOUT = 60
 
 T = TypeVar("T")
 
@@ -64,13 +62,14 @@ def compose(*args: str) -> str:
 
 def containers() -> dict[str, dict[str, Any]]:
     """Returns Docker's information about each service's container."""
-    ids = compose("ps", "--all", "-q").split()
+    # Docker answers much faster than Compose.
+    ids = docker("ps", "--all", "--quiet", IN_PROJECT).split()
     inspected = json.loads(docker("inspect", *ids)) if ids else []
     return {item["Config"]["Labels"]["com.docker.compose.service"]: item for item in inspected}
 
 
 def container_id(service: str) -> str:
-    return compose("ps", "--all", "-q", service).strip()
+    return containers()[service]["Id"]
 
 
 def is_healthy(service: str, state: dict[str, Any]) -> bool:
@@ -83,25 +82,17 @@ def is_healthy(service: str, state: dict[str, Any]) -> bool:
 def remaining_resources() -> list[str]:
     """Returns the ids of all containers, volumes and networks of the project."""
     kinds = (("container", "--all"), ("volume",), ("network",))
-    label = f"label=com.docker.compose.project={PROJECT}"
-    lists = [docker(kind, "ls", "--quiet", "--filter", label, *flags) for kind, *flags in kinds]
+    lists = [docker(kind, "ls", "--quiet", IN_PROJECT, *flags) for kind, *flags in kinds]
     return [resource_id for ids in lists for resource_id in ids.split()]
 
 
-def eventually(description: str, condition: Callable[[], T], timeout: float = TIMEOUT) -> T:
-    """Waits until the condition returns a true value. Returns that value."""
-    deadline = monotonic() + timeout
-    while not (met := condition()):
-        if monotonic() > deadline:
-            logs = compose("logs", "--no-color", "--tail", "10")
-            raise AssertionError(f"timed out after {timeout:.0f} s, expected: {description}\n{compose('ps')}\n{logs}")
-        sleep(0.1)
-    return met
-
-
-def fetch(url: str) -> str:
-    with urllib.request.urlopen(url, timeout=TIMEOUT) as response:
-        return response.read().decode()
+def eventually(description: str, condition: Callable[[], T], timeout: float = TIMEOUT, pause: float = 0.25) -> T:
+    """Same as `wait_until`, but a timeout shows the state of the containers."""
+    try:
+        return wait_until(condition, description, timeout, pause=pause)
+    except WaitTimeout as error:
+        error.add_note(compose("ps") + compose("logs", "--no-color", "--tail", "10"))
+        raise
 
 
 class Host:
@@ -123,14 +114,14 @@ class Host:
     def mosectl(self, *args: str) -> str:
         """Runs a command that must succeed. Returns its output."""
         process = self.start(*args)
-        output, _ = process.communicate(timeout=180)
+        output, _ = process.communicate(timeout=3 * TIMEOUT)
         assert process.returncode == 0, f"mosectl {' '.join(args)}: {output}"
         return output
 
     def status(self) -> dict[str, Any]:
         """Returns the cluster's status, or an empty one if there is no leader."""
         process = self.start("status", "--output", "json")
-        output, _ = process.communicate(timeout=30)
+        output, _ = process.communicate(timeout=TIMEOUT)
         return json.loads(output) if process.returncode == 0 else {}
 
 
@@ -146,30 +137,25 @@ class RepeatedRequest:
 
 
 class LoadClient:
-    """A thread that repeats a request to one gateway."""
+    """Sends a request to one gateway. It counts failures, because they are expected if the gateway is killed."""
 
     def __init__(self, gateway: str, request: RepeatedRequest) -> None:
         self.gateway, self.request = gateway, request
         self.results: Counter[str] = Counter()
         self.max_latency = 0.0
-        self.stop = threading.Event()
-        self.thread = threading.Thread(target=self._run)
 
-    def _run(self) -> None:
-        while not self.stop.is_set():
-            started = monotonic()
-            self.results[self.send_once()] += 1
-            self.max_latency = max(self.max_latency, monotonic() - started)
-            self.stop.wait(self.request.pause)
+    def send_and_count(self) -> None:
+        started = monotonic()
+        self.results[self.send_once()] += 1
+        self.max_latency = max(self.max_latency, monotonic() - started)
 
     def send_once(self) -> str:
-        """Sends the request once. Returns `correct`, `incorrect` or an error."""
-        url, request = self.gateway + self.request.path, self.request
+        """Sends the request once. Returns `correct`, or the wrong response or error."""
         try:
-            with urllib.request.urlopen(url, request.body, timeout=60) as response:
-                return "correct" if request.is_correct(response.read()) else "incorrect"
+            status, _, body = fetch(self.gateway + self.request.path, self.request.body)
         except (OSError, http.client.HTTPException) as error:
             return str(error)
+        return "correct" if status == 200 and self.request.is_correct(body) else f"{status}: {body[:200]!r}"
 
 
 class LoadClients:
@@ -195,13 +181,8 @@ class LoadClients:
     @contextmanager
     def sending(self) -> Iterator["LoadClients"]:
         """Sends requests until the end of the `with` block."""
-        all_clients = [client for clients in self.by_gateway.values() for client in clients]
-        for client in all_clients:
-            client.thread.start()
-        try:
+        with ExitStack() as stack:
+            for clients in self.by_gateway.values():
+                for client in clients:
+                    stack.enter_context(Load(client.send_and_count, pause=client.request.pause))
             yield self
-        finally:
-            for client in all_clients:
-                client.stop.set()
-            for client in all_clients:
-                client.thread.join()

@@ -7,14 +7,11 @@ import json
 import shutil
 import subprocess
 import sys
-from contextlib import suppress
 from datetime import UTC, datetime
 from pathlib import Path
 from time import monotonic
 from typing import Any
-from urllib.error import HTTPError
 from urllib.parse import urlencode
-from urllib.request import urlopen
 
 import pytest
 from harness import (
@@ -32,9 +29,9 @@ from harness import (
     containers,
     docker,
     eventually,
-    fetch,
     is_healthy,
 )
+from kit import TIMEOUT, fetch, fetch_text
 
 # Maximum time until all services are healthy after `docker-compose up`, in seconds.
 HEALTHY_TIMEOUT = 60
@@ -52,11 +49,11 @@ def ocr_request(tmp_path_factory: pytest.TempPathFactory) -> RepeatedRequest:
     def is_recognized(response: bytes) -> bool:
         return [line["text"] for line in json.loads(response)["lines"]] == expected
 
-    return RepeatedRequest("/ocr", (directory / name).read_bytes(), is_recognized, pause=0.2)
+    return RepeatedRequest("/ocr", (directory / name).read_bytes(), is_recognized, pause=0.5)
 
 
 ECHO_REQUEST = RepeatedRequest(
-    "/inference", b'{"hello": 1}', lambda response: json.loads(response) == {"hello": 1}, pause=0.02
+    "/inference", b'{"hello": 1}', lambda response: json.loads(response) == {"hello": 1}, pause=0.05
 )
 
 
@@ -89,7 +86,7 @@ def test_all_services_are_healthy_within_a_minute(started: float, measurements: 
         measurements.append(f"{service} runs {seconds_to_start(inspected[service]):.1f} s after its container started")
 
     def all_scraped() -> bool:
-        targets = json.loads(fetch(f"{PROMETHEUS}/api/v1/targets"))["data"]["activeTargets"]
+        targets = json.loads(fetch_text(f"{PROMETHEUS}/api/v1/targets"))["data"]["activeTargets"]
         return len(targets) == 8 and all(target["health"] == "up" for target in targets)
 
     eventually("Prometheus scrapes every process", all_scraped)
@@ -117,9 +114,8 @@ def test_worker_cannot_read_the_key_or_the_token_of_its_agent(host: Host, tmp_pa
 
     def is_confined() -> bool:
         # The gateway may not know the route yet.
-        with suppress(HTTPError), urlopen(f"{GATEWAYS[0]}/probe", body, HEALTHY_TIMEOUT) as response:
-            return bool(json.load(response) == expected)
-        return False
+        response = fetch(f"{GATEWAYS[0]}/probe", body)
+        return response.status == 200 and json.loads(response.body) == expected
 
     eventually("the worker can use only its own files", is_confined)
     host.mosectl("delete", "probe")
@@ -149,7 +145,7 @@ def revision_of_ocr(status: dict[str, Any]) -> int:
 def is_down(service: str) -> bool:
     """Returns whether Prometheus reports the service as down."""
     query = urlencode({"query": f'up{{instance="{service}"}} == 0'})
-    return bool(json.loads(fetch(f"{PROMETHEUS}/api/v1/query?{query}"))["data"]["result"])
+    return bool(json.loads(fetch_text(f"{PROMETHEUS}/api/v1/query?{query}"))["data"]["result"])
 
 
 class Fault:
@@ -236,7 +232,7 @@ def test_no_request_fails_because_of_a_fault_during_an_update(
         eventually("the status shows the fault", lambda: fault.is_detected(host.status()))
         detection_time = monotonic() - injected_at
         eventually("Prometheus shows the fault", lambda: is_down(fault.service))
-        output, _ = update.communicate(timeout=120)
+        output, _ = update.communicate(timeout=2 * TIMEOUT)
         assert update.returncode == 0, output
         fault.revert()
         reverted_at = monotonic()
@@ -269,7 +265,7 @@ def test_dashboard_and_alert_queries_have_results(clients: LoadClients, measurem
     with clients.sending():
         try:
             # Rates need a minute of data.
-            eventually("all queries have plausible results", all_are_ok, 120)
+            eventually("all queries have plausible results", all_are_ok, pause=3)
         finally:
             measurements.append(format_table(rows))
 
@@ -289,7 +285,7 @@ def test_metrics_follow_prometheus_conventions(host: Host, tmp_path: Path, servi
     script = (
         f"from urllib.request import urlopen; print(urlopen('http://{service}:{port}/metrics').read().decode(), end='')"
     )
-    page = compose("exec", "-T", "agent-2", "python3", "-c", script)
+    page = docker("exec", container_id("agent-2"), "python3", "-c", script)
     assert "mosec_build_info" in page
     result = promtool(tmp_path, "check", "metrics", stdin=page)
     assert (result.returncode, result.stdout, result.stderr) == (0, "", "")

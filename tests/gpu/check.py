@@ -9,16 +9,14 @@ import importlib.util
 import json
 import re
 import shlex
-import socket
 import subprocess
 import sys
 import tempfile
-import urllib.request
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from cluster import WAIT_TIMEOUT, Cluster, wait_until
+from kit import Cluster, fetch_text, wait_until
 
 HERE = Path(__file__).resolve().parent
 MIB = 1 << 20
@@ -38,11 +36,8 @@ def main() -> None:
     gpus = list_gpus()
     if importlib.util.find_spec("torch") is None:
         sys.exit("PyTorch is not installed: set PYTHON to an interpreter that has it")
-    with socket.create_server(("127.0.0.1", 0)) as probe:
-        port = probe.getsockname()[1]
-    with Cluster(port) as cluster:
-        cluster.start_agent(1)
-        cluster.start_gateway(1)
+    with Cluster() as cluster:
+        cluster.start()
         check_detection(cluster, gpus)
         check_pytorch(cluster, gpus)
         if importlib.util.find_spec("vllm"):
@@ -63,7 +58,7 @@ def list_gpus() -> list[Gpu]:
 
 def check_detection(cluster: Cluster, gpus: list[Gpu]) -> None:
     wait_until(lambda: cluster.status()["nodes"], "the agent has joined")
-    node = json.loads(cluster.mosectl("describe", "node", "agent-1", "--output", "json"))
+    node = cluster.json("describe", "node", "agent-1")
     expect("detected GPUs", node["node"]["gpus"], [gpu.model for gpu in gpus])
     differences = [size / MIB - gpu.memory_mib for size, gpu in zip(node["gpu_memory"], gpus, strict=True)]
     require("detected memory in bytes", node["gpu_memory"], all(abs(mib) <= 1 for mib in differences), gpus)
@@ -122,7 +117,7 @@ def check_vllm(cluster: Cluster) -> None:
 
 
 def deploy(cluster: Cluster, **settings: Any) -> None:
-    cluster.deploy({"pipeline": "gpu", "source": HERE, "timeout": "2m", **settings}, "--timeout=15m")
+    cluster.deploy({"pipeline": "gpu", "source": HERE, "timeout": "2m", **settings}, "--timeout=15m", timeout=None)
 
 
 def delete(cluster: Cluster, idle: list[float]) -> None:
@@ -136,10 +131,9 @@ def post_all(cluster: Cluster, path: str, values: list[Any]) -> list[str]:
     """Sends a request for each value, all at the same time."""
 
     def post(value: Any) -> str:
-        headers = {"content-type": "application/json"}
-        return fetch(urllib.request.Request(cluster.urls[0] + path, json.dumps(value).encode(), headers))
+        return fetch_text(cluster.url + path, json.dumps(value).encode(), {"content-type": "application/json"})
 
-    wait_until(lambda: post(values[0]), f"the gateway serves {path}")
+    wait_until(lambda: post(values[0]), f"the gateway serves {path}", ignore=(AssertionError,))
     with ThreadPoolExecutor(len(values)) as threads:
         return list(threads.map(post, values))
 
@@ -150,13 +144,8 @@ def added_memory(cluster: Cluster, idle: list[float]) -> list[float]:
 
 def read_metric(cluster: Cluster, name: str) -> list[float]:
     """Returns the values of a GPU metric in the order of the GPUs."""
-    samples = re.findall(rf'mosec_agent_gpu_{name}{{gpu="(\d+)"}} (\S+)', fetch(f"{cluster.agent_url(1)}/metrics"))
+    samples = re.findall(rf'mosec_agent_gpu_{name}{{gpu="(\d+)"}} (\S+)', fetch_text(f"{cluster.agent_url()}/metrics"))
     return [float(value) for _, value in sorted(samples, key=lambda sample: int(sample[0]))]
-
-
-def fetch(request: str | urllib.request.Request) -> str:
-    with urllib.request.urlopen(request, timeout=WAIT_TIMEOUT) as response:
-        return response.read().decode()
 
 
 def expect(subject: str, found: object, expected: object) -> None:

@@ -4,7 +4,7 @@ The kit runs in several virtual environments, so it uses only the standard libra
 """
 
 from .addresses import HOST, free_address, free_port
-from .client import Response, call, fetch, read_metric
+from .client import Response, call, fetch, fetch_text, read_metric
 from .cluster import Cluster
 from .load import Load
 from .process import Process, is_running
@@ -27,6 +27,7 @@ __all__ = [
     "WaitTimeout",
     "call",
     "fetch",
+    "fetch_text",
     "free_address",
     "free_port",
     "is_running",

@@ -60,6 +60,12 @@ class Process:
         status = self.process.poll()
         assert status is None, f"{self.process.args!r} exited with {status}:\n{self.output[-4000:]}"
 
+    def result(self, status: int = 0) -> str:
+        """Waits until the process has exited with this status, and returns its output."""
+        found = self.process.wait(2 * TIMEOUT)
+        assert found == status, f"{self.process.args!r} exited with {found}:\n{self.output[-4000:]}"
+        return self.output
+
     def stop(self, number: int = signal.SIGTERM, timeout: float = TIMEOUT) -> int:
         """Sends a signal, waits for the process and returns its exit code."""
         self.process.send_signal(number)

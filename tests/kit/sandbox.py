@@ -27,6 +27,7 @@ class Sandbox:
         # The path must be short enough for Unix sockets. It must also not name the user, because revisions store it.
         self._temporary = tempfile.TemporaryDirectory(prefix="mosec-", dir="/tmp", ignore_cleanup_errors=True)
         self._inherit = inherit
+        self._commands: list[Process] = []
         self.directory = Path(self._temporary.name)
         self.programs = programs
         self.daemons: dict[str, Process] = {}
@@ -39,6 +40,8 @@ class Sandbox:
         return self
 
     def __exit__(self, _kind: object, error: BaseException | None, _traceback: object) -> None:
+        for command in self._commands:
+            command.kill()
         # The last daemon ends first, because members are needed until the end.
         for name, daemon in reversed(self.daemons.items()):
             if isinstance(error, Exception):
@@ -53,6 +56,12 @@ class Sandbox:
         done = subprocess.run([*map(str, command)], capture_output=True, text=True, **options)
         assert status in (None, done.returncode), f"{done.args} exited with {done.returncode}:\n{done.stderr}"
         return done
+
+    def start_command(self, *command: object, **options: Any) -> Process:
+        """Starts a command in the background. Unlike a daemon, it may exit by itself."""
+        log = self.directory / f"command-{len(self._commands)}.log"
+        self._commands.append(Process(command, log, **self._options(**options)))
+        return self._commands[-1]
 
     def spawn(self, name: str, *command: object, **options: Any) -> Process:
         """Starts a daemon, with its output in `NAME.log`."""

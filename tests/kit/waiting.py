@@ -21,11 +21,13 @@ def wait_until(
     timeout: float = TIMEOUT,
     *,
     ignore: Errors = (),
+    pause: float = 0,
     check: Callable[[], object] = lambda: None,
 ) -> T:
     """Returns the first true result of `condition`. Errors of the types in `ignore` count as false.
 
     `check` is called after each false result. It raises an error if further waiting is useless.
+    `pause`: further seconds between the calls of an expensive condition.
     """
     start = time.monotonic()
     while True:
@@ -40,4 +42,4 @@ def wait_until(
         if elapsed > timeout:
             raise WaitTimeout(f"timed out after {timeout} s, expected: {description}") from cause
         # Long waits poll less often, because many conditions start a process.
-        time.sleep(min(0.01 + elapsed / 10, 0.25))
+        time.sleep(pause + min(0.01 + elapsed / 10, 0.25))

@@ -5,24 +5,20 @@ import os
 import re
 import secrets
 import subprocess
-import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 from typing import Any
 
-ROOT = Path(__file__).resolve().parents[2]
+import kit
+from kit import ROOT
+
 CHART = ROOT / "configs/helm/mosec"
 # Only ends a test that has failed. It is shorter than `leaveSeconds`, so an agent that cannot leave is noticed.
 TIMEOUT = 280
-
-
-def wait_until(condition: Callable[[], Any], description: str) -> Any:
-    deadline = time.monotonic() + TIMEOUT
-    while not (result := condition()):
-        assert time.monotonic() < deadline, f"timed out: {description}"
-        time.sleep(0.5)
-    return result
+# Most conditions start kubectl.
+wait_until = partial(kit.wait_until, timeout=TIMEOUT, pause=0.75)
 
 
 def documented_commands(heading: str) -> list[str]:
@@ -67,13 +63,8 @@ class Namespace:
     def forward(self, target: str, port: int) -> Iterator[int]:
         """Forwards a free local port, and returns its number."""
         log = self.directory / f"forward-{secrets.token_hex(4)}"
-        with log.open("w") as output:
-            process = subprocess.Popen(["kubectl", "port-forward", target, f":{port}"], stdout=output, env=self.env)
-        try:
-            yield int(wait_until(lambda: re.search(r"127.0.0.1:(\d+) ", log.read_text()), "the port is forwarded")[1])
-        finally:
-            process.terminate()
-            process.wait()
+        with kit.Process(["kubectl", "port-forward", target, f":{port}"], log, env=self.env) as process:
+            yield int(process.wait_until(lambda: re.search(r"127.0.0.1:(\d+) ", process.output), "a forwarded port")[1])
 
     def save_logs(self) -> Path:
         logs = self.directory / "logs.txt"

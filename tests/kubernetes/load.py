@@ -19,7 +19,7 @@ def without_failed_requests(
     path: str = "/inference",
     body: bytes = b"4711",
     expected: str = "4711",
-    pause: float = 0.02,
+    pause: float = 0.05,
 ) -> Iterator[None]:
     """Runs four clients during the block. Each response must have status 200 and contain `expected`."""
     namespace = release.namespace

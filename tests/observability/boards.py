@@ -117,7 +117,7 @@ def find_override(panel: dict, target: str, name: str):
 
 def load_rules() -> Iterator[Rule]:
     for path in sorted((PROMETHEUS / "rules").glob("*.yml")):
-        for group in yaml.safe_load(path.read_text())["groups"]:
+        for group in yaml.load(path.read_text(), yaml.CSafeLoader)["groups"]:
             for rule in group["rules"]:
                 yield Rule(
                     path.name,

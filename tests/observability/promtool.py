@@ -1,5 +1,9 @@
-"""Runs promtool, and finds the Prometheus server. Uses the installed ones, a container image, or Debian's package."""
+"""Runs promtool, and finds the Prometheus server. Uses the installed ones, a container image, or Debian's package.
 
+As a script, it downloads the package in advance.
+"""
+
+import fcntl
 import shutil
 import subprocess
 from functools import cache
@@ -14,40 +18,28 @@ UNPACKED = ROOT / "target/promtool"
 
 def promtool(directory: Path, *args: str, stdin: str | None = None) -> subprocess.CompletedProcess[str]:
     """Runs promtool in a directory that contains all files it needs."""
-    command = _cached_command()
-    if command[0] == "docker":
+    if shutil.which("promtool") or not _has_image():
+        command = [find_program("promtool")]
+    else:
         mount = ["-v", f"{directory}:/work:ro", "-w", "/work"]
         command = ["docker", "run", "--rm", "-i", *mount, "--entrypoint", "promtool", IMAGE]
     return subprocess.run([*command, *args], cwd=directory, input=stdin or "", capture_output=True, text=True)
 
 
-@cache
-def _cached_command() -> tuple[str, ...]:
-    return find_command()
-
-
-def find_command() -> tuple[str, ...]:
-    """Returns the command for promtool, or `docker` if it is available as a container image."""
-    unpacked = UNPACKED / "usr/bin/promtool"
-    if installed := shutil.which("promtool"):
-        return (installed,)
-    if _has_image():
-        return ("docker",)
-    if not unpacked.exists():
-        _unpack()
-    return (str(unpacked),)
-
-
-def find_server() -> str:
-    """Returns the path of the program `prometheus`."""
-    unpacked = UNPACKED / "usr/bin/prometheus"
-    if installed := shutil.which("prometheus"):
+def find_program(name: str) -> str:
+    """Returns the path of `prometheus` or `promtool`."""
+    if installed := shutil.which(name):
         return installed
-    if not unpacked.exists():
-        _unpack()
-    return str(unpacked)
+    path = UNPACKED / "usr/bin" / name
+    UNPACKED.mkdir(parents=True, exist_ok=True)
+    with (UNPACKED / "lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)  # tests in other processes may be unpacking it
+        if not path.exists():
+            _unpack()
+    return str(path)
 
 
+@cache
 def _has_image() -> bool:
     if not shutil.which("docker"):
         return False
@@ -58,7 +50,10 @@ def _unpack() -> None:
     """Downloads and unpacks Debian's package. Does not install it, because this would start Prometheus."""
     if not shutil.which("apt-get"):
         pytest.skip("Prometheus is not installed, and there is no apt-get to download it")
-    UNPACKED.mkdir(parents=True, exist_ok=True)
     subprocess.run(["apt-get", "download", "-q", "prometheus"], cwd=UNPACKED, check=True, capture_output=True)
     [package] = UNPACKED.glob("prometheus_*.deb")
     subprocess.run(["dpkg", "-x", package, UNPACKED], check=True)
+
+
+if __name__ == "__main__":
+    print(find_program("prometheus"))

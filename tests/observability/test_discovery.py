@@ -3,22 +3,22 @@
 The tests depend on each other and run in this order.
 """
 
-import time
 from collections.abc import Iterator
 from dataclasses import dataclass
 
 import pytest
 import yaml
 from boards import PROMETHEUS, load_queries, substitute_variables
-from live_cluster import MEMBER_ADMIN_PORT, LiveCluster, member_address, member_host
+from kit import Cluster, Sandbox, free_address
+from live_cluster import MEMBER_ADMIN_PORT, member_host, serving, start, start_agent
 from prometheus import PrometheusClient
-from promtool import find_server
+from promtool import find_program
 from queries import format_table, run_queries
-from sandbox import CURRENT, TIMEOUT, Sandbox, free_address, open_sandbox
 
-JOBS = {"control": "mosec-control-plane", "agent": "mosec-agent", "gateway": "mosec-gateway"}
+JOBS = {"member": "mosec-control-plane", "agent": "mosec-agent", "gateway": "mosec-gateway"}
 # Runs a command with the file `hosts` in place of /etc/hosts.
 WITH_HOSTS = ["unshare", "-rm", "sh", "-c", 'mount --bind hosts /etc/hosts && exec "$@"', "sh"]
+FAILED_REQUESTS: list[str] = []
 
 
 @dataclass
@@ -46,7 +46,7 @@ def start_prometheus(sandbox: Sandbox, name: str, jobs: list[dict]) -> Prometheu
     config["rule_files"] = [str(PROMETHEUS / pattern) for pattern in config["rule_files"]]
     (sandbox.directory / f"{name}.yml").write_text(yaml.safe_dump(config))
     flags = [f"--config.file={name}.yml", f"--storage.tsdb.path={name}", f"--web.listen-address={address}"]
-    sandbox.start(name, CURRENT, *WITH_HOSTS, find_server(), *flags)
+    sandbox.spawn(name, *WITH_HOSTS, find_program("prometheus"), *flags)
     return PrometheusClient(f"http://{address}")
 
 
@@ -76,7 +76,7 @@ def alerts(server: PrometheusClient, expr: str = "ALERTS") -> set[tuple[str, str
     return {(labels["alertname"], labels.get("instance", "")) for labels, _ in server.query(expr)}
 
 
-def wait_for_alerts(cluster: LiveCluster, server: PrometheusClient, expected: set, expr: str = "ALERTS") -> None:
+def wait_for_alerts(cluster: Cluster, server: PrometheusClient, expected: set, expr: str = "ALERTS") -> None:
     def has_them() -> bool:
         assert expected <= (found := alerts(server, expr)), found
         return True
@@ -84,7 +84,7 @@ def wait_for_alerts(cluster: LiveCluster, server: PrometheusClient, expected: se
     wait(cluster, f"the alerts {expected}", has_them)
 
 
-def wait_until_quiet(cluster: LiveCluster, server: PrometheusClient, targets: dict[str, str]) -> None:
+def wait_until_quiet(cluster: Cluster, server: PrometheusClient, targets: dict[str, str]) -> None:
     """Waits until the server scrapes exactly these instances, and has no alert, not even a pending one."""
 
     def is_quiet() -> bool:
@@ -100,59 +100,56 @@ def wait_until_quiet(cluster: LiveCluster, server: PrometheusClient, targets: di
     wait(cluster, "all targets and no alert", is_quiet)
 
 
-def wait(cluster: LiveCluster, what: str, condition) -> None:
-    """Like `Sandbox.wait`, but checks once a second, because queries are expensive."""
-    cluster.sandbox.wait(what, lambda: time.sleep(1) or condition())
+def wait(cluster: Cluster, what: str, condition) -> None:
+    cluster.wait_until(condition, what, ignore=(AssertionError, OSError), pause=1)
 
 
-def by_name(cluster: LiveCluster) -> dict[str, str]:
-    return {name: name for name in cluster.admin_addresses}
+def by_name(cluster: Cluster) -> dict[str, str]:
+    return {name: name.replace("member", "control") for name in cluster.daemons if name.startswith(tuple(JOBS))}
+
+
+def by_address(cluster: Cluster) -> dict[str, str]:
+    return {name: cluster.admin_addresses.get(name, cluster.addresses[name]) for name in by_name(cluster)}
 
 
 @pytest.fixture(scope="module")
-def cluster() -> Iterator[LiveCluster]:
-    find_server()
-    with open_sandbox() as sandbox:
-        cluster = LiveCluster(sandbox)
-        cluster.start()
+def cluster() -> Iterator[Cluster]:
+    find_program("prometheus")
+    with Cluster(members=3, inherit=False) as cluster:
+        start(cluster)
         yield cluster
 
 
 @pytest.fixture(scope="module")
-def old_member(cluster: LiveCluster) -> int:
+def old_member(cluster: Cluster) -> int:
     """The member that is replaced: the first leader."""
-    return cluster.sandbox.wait("a leader", lambda: cluster.json("cluster", "status")["leader"])
+    return cluster.wait_until(lambda: cluster.json("cluster", "status")["leader"], "a leader", ignore=(AssertionError,))
 
 
 @pytest.fixture(scope="module")
-def servers(cluster: LiveCluster, old_member: int) -> Iterator[Servers]:
+def servers(cluster: Cluster, old_member: int) -> Iterator[Servers]:
     """Starts the servers and the load."""
-    sandbox = cluster.sandbox
     # Prometheus connects to this member, because the name has no other address yet.
-    name_members(sandbox, old_member)
+    name_members(cluster, old_member)
     jobs = {
         "recommended": discovery("control"),
         "one_member": discovery(member_host(old_member)),
         "several_urls": discovery(*map(member_host, (1, 2, 3))),
-        "static": static_jobs(cluster.admin_addresses),
+        "static": static_jobs(by_address(cluster)),
         "wrong_url": discovery(member_host(9)),
     }
-    servers = Servers(**{name: start_prometheus(sandbox, name, job) for name, job in jobs.items()})
-    cluster.deploy()
-    with cluster.load():
+    servers = Servers(**{name: start_prometheus(cluster, name, job) for name, job in jobs.items()})
+    with serving(cluster, FAILED_REQUESTS):
         yield servers
-    # Otherwise, the last agent would wait for a node that takes its replicas.
-    for name in ("words", "chat", "rare"):
-        cluster.ctl("delete", name)
 
 
-def test_discovery_and_static_targets_find_each_process_once(cluster: LiveCluster, servers: Servers) -> None:
+def test_discovery_and_static_targets_find_each_process_once(cluster: Cluster, servers: Servers) -> None:
     for server in (servers.recommended, servers.one_member, servers.several_urls):
         wait_until_quiet(cluster, server, by_name(cluster))
-    wait_until_quiet(cluster, servers.static, cluster.admin_addresses)
+    wait_until_quiet(cluster, servers.static, by_address(cluster))
 
 
-def test_link_panels_have_data_if_the_instance_is_an_address(cluster: LiveCluster, servers: Servers) -> None:
+def test_link_panels_have_data_if_the_instance_is_an_address(cluster: Cluster, servers: Servers) -> None:
     def nodes(server: PrometheusClient, expr: str, instance: str) -> set[str]:
         return {labels["node"] for labels, _ in server.query(substitute_variables(expr, {"node": instance}))}
 
@@ -161,30 +158,29 @@ def test_link_panels_have_data_if_the_instance_is_an_address(cluster: LiveCluste
     for expr in exprs:
         assert nodes(servers.recommended, expr, "agent-1") == {"agent-1"}, expr
         assert nodes(servers.static, expr, cluster.admin_addresses["agent-1"]) == {"agent-1", "agent-2"}, expr
+    cluster.kill("static")  # no later test needs it
 
 
 def test_no_alert_fires_if_a_member_and_an_agent_are_replaced(
-    cluster: LiveCluster, servers: Servers, old_member: int
+    cluster: Cluster, servers: Servers, old_member: int
 ) -> None:
-    sandbox = cluster.sandbox
     cluster.start_member(4, f"--seeds={cluster.control_plane}")
-    cluster.start_agent("agent-3")
-    cluster.ctl("cluster", "add", f"4={member_address(4)}")
+    start_agent(cluster, 3)
+    cluster.mosectl("cluster", "add", f"4={cluster.addresses['member-4']}")
     # The old member stays the first address of the name.
-    name_members(sandbox, old_member, *({1, 2, 3, 4} - {old_member}))
-    cluster.ctl("cluster", "remove", str(old_member))
-    sandbox.daemons[f"control-{old_member}"].wait(TIMEOUT)
-    del sandbox.daemons[f"control-{old_member}"], cluster.admin_addresses[f"control-{old_member}"]
-    sandbox.wait("three nodes", lambda: len(cluster.json("node", "list")) == 3)
-    sandbox.stop("agent-1")
-    del cluster.admin_addresses["agent-1"]
+    name_members(cluster, old_member, *({1, 2, 3, 4} - {old_member}))
+    cluster.mosectl("cluster", "remove", str(old_member))
+    with cluster.daemons.pop(f"member-{old_member}") as member:
+        member.result()
+    wait(cluster, "three nodes", lambda: len(cluster.json("node", "list")) == 3)
+    cluster.stop("agent-1")
 
     wait_until_quiet(cluster, servers.recommended, by_name(cluster))
     assert not alerts(servers.recommended, 'last_over_time(ALERTS{alertstate="firing"}[1h])')
-    assert not cluster.failures
+    assert not FAILED_REQUESTS
 
 
-def test_every_query_has_data_after_the_replacement(cluster: LiveCluster, servers: Servers) -> None:
+def test_every_query_has_data_after_the_replacement(cluster: Cluster, servers: Servers) -> None:
     def all_have_data() -> bool:
         rows = run_queries(servers.recommended.url)
         # The table of firing alerts must be empty. The last test fills it.
@@ -196,7 +192,7 @@ def test_every_query_has_data_after_the_replacement(cluster: LiveCluster, server
     assert not alerts(servers.recommended)
 
 
-def test_other_configurations_cause_alerts(cluster: LiveCluster, servers: Servers, old_member: int) -> None:
+def test_other_configurations_cause_alerts(cluster: Cluster, servers: Servers, old_member: int) -> None:
     """The alerts may still be pending. The cases in configs/prometheus/tests let them fire."""
 
     def fails(server: PrometheusClient) -> tuple[str, str]:
@@ -208,10 +204,8 @@ def test_other_configurations_cause_alerts(cluster: LiveCluster, servers: Server
     wait_for_alerts(cluster, servers.wrong_url, {fails(servers.wrong_url), ("MosecNoTargets", "")})
 
 
-def test_killed_agent_fires_an_alert(cluster: LiveCluster, servers: Servers) -> None:
-    agent = cluster.sandbox.daemons.pop("agent-2")
-    agent.kill()
-    agent.wait()
+def test_killed_agent_fires_an_alert(cluster: Cluster, servers: Servers) -> None:
+    cluster.kill("agent-2")
     wait_for_alerts(cluster, servers.recommended, {("MosecNodeDown", "")}, 'ALERTS{alertstate="firing"}')
     # It is still a target. This alert fires after a minute.
     wait_for_alerts(cluster, servers.recommended, {("MosecProcessDown", "agent-2")})

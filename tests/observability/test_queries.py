@@ -41,7 +41,7 @@ class FakePrometheus(BaseHTTPRequestHandler):
 def prometheus() -> Iterator[tuple[str, type[FakePrometheus]]]:
     server_class = type("Server", (FakePrometheus,), {"value": "0.5", "status": 200, "received": set()})
     server = ThreadingHTTPServer(("127.0.0.1", 0), server_class)
-    thread = Thread(target=server.serve_forever)
+    thread = Thread(target=server.serve_forever, args=[0.01])
     thread.start()
     yield f"http://127.0.0.1:{server.server_port}", server_class
     server.shutdown()

@@ -18,7 +18,7 @@ LABEL = re.compile(r"\$labels\.([a-z_]+)")
 @cache
 def cases() -> list[dict]:
     """Returns all cases of the rule tests, each with an expression and the expected samples."""
-    tests = [test for path in TESTS for test in yaml.safe_load(path.read_text())["tests"]]
+    tests = [test for path in TESTS for test in yaml.load(path.read_text(), yaml.CSafeLoader)["tests"]]
     return [case for test in tests for case in test["promql_expr_test"]]
 
 

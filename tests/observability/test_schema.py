@@ -38,7 +38,7 @@ def compiler() -> Path:
     PACKAGES.mkdir(parents=True, exist_ok=True)
     for name in ("package.json", "package-lock.json"):
         shutil.copy(HERE / name, PACKAGES)
-    command = ["npm", "ci", "--silent", "--no-audit", "--no-fund", "--ignore-scripts"]
+    command = ["npm", "ci", "--silent", "--prefer-offline", "--no-audit", "--no-fund", "--ignore-scripts"]
     subprocess.run(command, cwd=PACKAGES, check=True, capture_output=True)
     return PACKAGES / "node_modules/.bin/tsc"
 

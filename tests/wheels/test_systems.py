@@ -33,7 +33,7 @@ def install_and_serve(wheel, processor, python, env):
     command += [BUBBLEWRAP, "--unshare-all", "--uid", "1000", "--gid", "1000", "--die-with-parent", "--clearenv"]
     command += ["--proc", "/proc", "--dev", "/dev", "--tmpfs", "/tmp", "--chdir", "/tmp"]
     command += ["--ro-bind", libraries, "/lib64", "--symlink", "lib64", "/lib"]
-    for path in (system, wheel, ROOT / "tests/wheels", ROOT / "bench/cluster.py"):
+    for path in (system, wheel, ROOT / "tests/wheels", ROOT / "tests/kit"):
         command += ["--ro-bind", path, path]
     for name, value in ({"PATH": system / "bin", "HOME": "/tmp"} | env).items():
         command += ["--setenv", name, value]

@@ -4,14 +4,13 @@ import json
 import os
 import shlex
 import signal
-import urllib.request
 from pathlib import Path
 from typing import Any
 
 import psutil
 import pytest
 from counting_model import CountingModel, continuation
-from processes import TIMEOUT, Service, is_running, wait_until
+from kit import TIMEOUT, Service, call, fetch_text, is_running, wait_until
 from selenium.webdriver.common.by import By
 from selenium.webdriver.support.wait import WebDriverWait
 
@@ -83,12 +82,6 @@ def serve(command: str, *flags: str, **settings: Any) -> Service:
     return Service(script.parent, script, *flags)
 
 
-def open_url(service: Service, path: str, headers: dict[str, str] | None = None, body: Any = None) -> Any:
-    data = None if body is None else json.dumps(body).encode()
-    request = urllib.request.Request(f"http://127.0.0.1:{service.port}/app{path}", data, headers or {})
-    return urllib.request.urlopen(request, timeout=TIMEOUT)
-
-
 def processes_of(service: Service) -> list[int]:
     """Returns the process of the replica, followed by those of its engine."""
     return [process.pid for process in psutil.Process(service.process.pid).children(recursive=True)]
@@ -111,16 +104,15 @@ def test_uvicorn_behind_a_shell_script_stops_gracefully(launcher: str) -> None:
 def test_uvicorn_believes_only_a_trusted_proxy(flags: tuple[str, ...], expected: list[str]) -> None:
     Path("app.py").write_text(ASGI_APP)
     with serve("python -m uvicorn app:app --uds {socket} --forwarded-allow-ips '*'", *flags) as service:
-        with open_url(service, "/client", FORGED | {"x-forwarded-for": "198.51.100.1, 203.0.113.7"}) as response:
-            assert json.load(response) == expected
+        headers = FORGED | {"x-forwarded-for": "198.51.100.1, 203.0.113.7"}
+        assert json.loads(fetch_text(f"{service.url}/app/client", headers=headers)) == expected
         assert service.stop() == 0
 
 
 def test_sync_worker_of_gunicorn_finishes_a_stream_that_blocks_health_checks() -> None:
     Path("app.py").write_text(WSGI_APP)
     with serve("gunicorn app:app --bind unix:{socket} --timeout 0", timeout=3) as service:
-        with open_url(service, "/stream") as response:
-            assert response.read() == b"." * 120
+        assert fetch_text(f"{service.url}/app/stream") == "." * 120
         assert service.log_fields("worker ended") == []
         assert service.stop() == 0
 
@@ -128,8 +120,8 @@ def test_sync_worker_of_gunicorn_finishes_a_stream_that_blocks_health_checks() -
 def test_gunicorn_gets_no_forged_headers_and_leaves_no_workers() -> None:
     Path("app.py").write_text(WSGI_APP)
     with serve("gunicorn app:app --bind unix:{socket} --workers 2") as service:
-        with open_url(service, "/a/b", FORGED | {"script_name": "/a", "x-forwarded-ssl": "on"}) as response:
-            assert json.load(response) == ["http", "", "127.0.0.1", "/app"]
+        headers = FORGED | {"script_name": "/a", "x-forwarded-ssl": "on"}
+        assert json.loads(fetch_text(f"{service.url}/app/a/b", headers=headers)) == ["http", "", "127.0.0.1", "/app"]
         wait_until(lambda: len(processes_of(service)) == 4, "both workers run")
         processes = processes_of(service)
         os.kill(processes[1], signal.SIGKILL)
@@ -160,7 +152,7 @@ def test_llama_server_behind_a_shell_finishes_its_stream_and_ends(tmp_path: Path
     with serve(f"sh -c {shlex.quote(script)} {{socket}}", health="/health") as service:
         processes = processes_of(service)
         body = {"messages": [{"role": "user", "content": "after 1"}], "max_tokens": 200, "stream": True}
-        with open_url(service, "/v1/chat/completions", body=body) as response:
+        with service.post_json("/app/v1/chat/completions", body) as response:
             service.process.terminate()
             *events, last = [line.removeprefix(b"data: ") for line in response if line.strip()]
         parts = [json.loads(event)["choices"][0]["delta"].get("content") or "" for event in events]
@@ -172,10 +164,9 @@ def test_llama_server_behind_a_shell_finishes_its_stream_and_ends(tmp_path: Path
 
 @pytest.mark.parametrize("event", ["stop", "kill"])
 def test_daemon_of_a_python_worker_gets_sigterm(tmp_path: Path, event: str) -> None:
-    (tmp_path / "server.py").write_text(WORKER)
     script = "trap ': > stopped; exit' TERM; echo; while :; do sleep 1 & wait; done"
-    with Service(tmp_path, tmp_path / "server.py") as service:
-        daemon = json.loads(service.post("/inference", json.dumps(script).encode())[2])
+    with Service(tmp_path, WORKER) as service:
+        daemon = call(f"{service.url}/inference", script)
         if event == "kill":
             os.kill(processes_of(service)[0], signal.SIGKILL)
             service.wait_for_log("worker ended", 1)

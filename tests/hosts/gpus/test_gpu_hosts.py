@@ -2,26 +2,20 @@
 
 import collections
 import contextlib
+import itertools
 import json
 import os
 import subprocess
 import sys
-import threading
-import urllib.request
-from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
-from cluster import WAIT_TIMEOUT, Cluster, wait_until
+from kit import TIMEOUT, Cluster, Load, call, fetch_text, wait_until
 
 import mosec
-from examples.conftest import reserved_port
 
 HERE = Path(__file__).parent
 CLIENTS = 6
-# Limits the load: each client pauses between its requests, and stops after this many.
-MAX_REQUESTS = 20_000
-PAUSE = 0.01
 
 
 def uuid(number):
@@ -36,13 +30,9 @@ def library_dir(tmp_path_factory):
 
 
 @pytest.fixture
-def host(library_dir, tmp_path, tmp_path_factory, monkeypatch):
-    monkeypatch.setenv("HOME", str(tmp_path_factory.mktemp("home")))
-    monkeypatch.setenv("LD_LIBRARY_PATH", str(library_dir))
-    monkeypatch.setenv("STAND_IN_GPUS", str(tmp_path / "gpus"))
-    for name in ("CUDA_VISIBLE_DEVICES", "CUDA_DEVICE_ORDER", "NVIDIA_VISIBLE_DEVICES"):
-        monkeypatch.delenv(name, raising=False)
-    with reserved_port() as port, Cluster(port) as cluster:
+def host(library_dir, tmp_path, tmp_path_factory):
+    env = {"HOME": tmp_path_factory.mktemp("home"), "LD_LIBRARY_PATH": library_dir, "STAND_IN_GPUS": tmp_path / "gpus"}
+    with Cluster(env=env, inherit=False) as cluster:
         yield Host(cluster, tmp_path)
 
 
@@ -57,18 +47,23 @@ class Host:
         (self.directory / "next").write_text(states)
         (self.directory / "next").replace(self.directory / "gpus")
 
-    def start(self):
-        isolation = ["--isolation=auto", f"--data-dir={Path.home()}/data", f"--worker-write={self.directory}"]
-        self.cluster.start_agent(1, *isolation)
-        self.cluster.start_gateway(1)
+    def start(self, **env):
+        flags = ["--isolation=auto", f"--data-dir={self.cluster.env['HOME']}/data", f"--worker-write={self.directory}"]
+        self.cluster.start_member()
+        self.cluster.start_agent(1, *flags, env=env)
+        self.cluster.start_gateway()
+        self.cluster.wait_until_ready()
         return wait_until(lambda: self.cluster.status()["nodes"], "a node")[0]
 
     def deploy(self, name, **settings):
-        stage = {"name": "s", "env": {"RECORDS": str(self.directory)}, "timeout": f"{WAIT_TIMEOUT}s"} | settings
+        """Returns the progress and the warnings of the command."""
+        stage = {"name": "s", "env": {"RECORDS": str(self.directory)}, "timeout": f"{TIMEOUT}s"} | settings
         if "engine" not in stage:
             stage["worker"] = "gpu_recorder:Model"
         routes = [{"path": f"/{name}", "stages": ["s"]}]
-        self.cluster.deploy({"pipeline": name, "source": HERE, "stages": [stage], "routes": routes})
+        manifest = {"pipeline": name, "source": str(HERE), "stages": [stage], "routes": routes}
+        (self.directory / "pipeline.yaml").write_text(json.dumps(manifest))
+        return self.cluster.run_mosectl("deploy", self.directory / "pipeline.yaml").stderr
 
     def records(self, name):
         return (self.directory / name).read_text().splitlines()
@@ -79,38 +74,20 @@ class Host:
         return {replica["gpus"][0]: replica["pid"] for replica in replicas if replica["state"] == "ready"}
 
     def metrics(self):
-        with urllib.request.urlopen(f"{self.cluster.agent_url(1)}/metrics", timeout=WAIT_TIMEOUT) as response:
-            lines = response.read().decode().splitlines()
+        lines = fetch_text(f"{self.cluster.agent_url()}/metrics").splitlines()
         return {line.removeprefix("mosec_agent_gpu_") for line in lines if line.startswith("mosec_agent_gpu_")}
-
-    def call(self, number):
-        url = f"{self.cluster.urls[0]}/model"
-        with urllib.request.urlopen(url, str(number).encode(), timeout=WAIT_TIMEOUT) as response:
-            return json.load(response)
 
     @contextlib.contextmanager
     def load(self):
         """Sends requests with distinct numbers, which must all succeed. Yields the GPUs that have responded."""
-        wait_until(lambda: self.call(-1), "the route")
-        stop, responders = threading.Event(), set()
-
-        def send(client):
-            for number in range(client * MAX_REQUESTS, (client + 1) * MAX_REQUESTS):
-                responders.add(self.call(number))
-                if stop.wait(PAUSE):
-                    return
-
-        with ThreadPoolExecutor(CLIENTS) as pool:
-            results = pool.map(send, range(CLIENTS))
-            try:
-                yield responders
-            finally:
-                stop.set()
-            list(results)
+        url, numbers, responders = f"{self.cluster.url}/model", itertools.count(), set()
+        wait_until(lambda: call(url, -1), "the route", ignore=(AssertionError,))
+        with Load(*[lambda: responders.add(call(url, next(numbers)))] * CLIENTS):
+            yield responders
 
     def lose_during_a_call(self, number, states):
         (self.directory / f"hang-{uuid(number)}").touch()
-        wait_until(lambda: self.records("hanging"), "a call that hangs on the GPU")
+        wait_until(lambda: self.records("hanging"), "a call that hangs on the GPU", ignore=(FileNotFoundError,))
         self.set_gpus(states)
 
 
@@ -139,10 +116,9 @@ def test_a_lost_gpu_only_affects_its_replica_which_moves(host, state, reason):
     assert {'lost{gpu="1"} 1', 'lost{gpu="2"} 0', 'power_watts{gpu="3"} 120.5'} <= host.metrics()
 
 
-def test_an_agent_with_two_of_four_gpus_never_names_another(host, monkeypatch):
-    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "2,3")
+def test_an_agent_with_two_of_four_gpus_never_names_another(host):
     host.set_gpus("ok ok ok ok")
-    assert host.start()["gpu_numbers"] == [2, 3]
+    assert host.start(CUDA_VISIBLE_DEVICES="2,3")["gpu_numbers"] == [2, 3]
     host.deploy("model", gpus=1, replicas=2)
     with host.load():
         host.lose_during_a_call(2, "ok ok lost ok")
@@ -154,29 +130,25 @@ def test_an_agent_with_two_of_four_gpus_never_names_another(host, monkeypatch):
     assert {line.split('"')[1] for line in host.metrics()} == {"2", "3"}
 
 
-def test_each_kind_of_stage_sees_its_own_gpus(host, monkeypatch, capfd):
-    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "2,3")
+def test_each_kind_of_stage_sees_its_own_gpus(host):
     host.set_gpus("ok ok ok ok")
-    host.start()
-    host.deploy("engine", gpus=1, engine=f"{sys.executable} gpu_recorder.py {{port}}")
-    host.deploy("none", gpus=0)
-    assert "does not set `gpus`" not in capfd.readouterr().err
-    host.deploy("unset")
-    assert host.records("starts") == ["2 by PCI_BUS_ID", "", "2,3"]
+    host.start(CUDA_VISIBLE_DEVICES="2,3")
+    output = host.deploy("engine", gpus=1, engine=f"{sys.executable} gpu_recorder.py {{port}}")
+    assert "does not set `gpus`" not in output + host.deploy("none", gpus=0)
     warning = "warning: stage s of unset does not set `gpus`"
-    assert warning in capfd.readouterr().err
+    assert warning in host.deploy("unset")
+    assert host.records("starts") == ["2 by PCI_BUS_ID", "", "2,3"]
     assert warning in host.cluster.mosectl("status")
     manifest = {"pipeline": "unset", "source": str(HERE), "stages": [{"name": "s", "worker": "gpu_recorder:Model"}]}
     (host.directory / "plan.yaml").write_text(json.dumps(manifest))
-    host.cluster.mosectl("plan", "-f", host.directory / "plan.yaml")
-    assert warning in capfd.readouterr().err
+    assert warning in host.cluster.run_mosectl("plan", "-f", host.directory / "plan.yaml").stderr
 
 
 def test_a_node_offers_the_gpus_that_work(host):
     host.set_gpus("forbidden lost ok mig unified prohibited reset")
     node = host.start()
     assert (node["gpu_numbers"], node["gpus"]) == ([2, 4], ["Stand-in 80GB", "Unified stand-in"])
-    described = json.loads(host.cluster.mosectl("describe", "node", "agent-1", "--output", "json"))
+    described = host.cluster.json("describe", "node", "agent-1")
     assert described["gpu_memory"] == [81559 << 20, node["memory"]]
     expected = {
         'utilization_ratio{gpu="2"} 0.75',
@@ -197,9 +169,9 @@ def test_a_node_offers_the_gpus_that_work(host):
     }
 
 
-def test_a_driver_that_is_not_loaded_is_logged(host, capfd):
+def test_a_driver_that_is_not_loaded_is_logged(host):
     assert host.start()["gpus"] == []
-    assert "cannot use the NVIDIA driver" in "".join(capfd.readouterr())
+    assert "cannot use the NVIDIA driver" in host.cluster.daemons["agent-1"].output
 
 
 def test_a_script_hides_the_gpus_only_with_an_explicit_zero():
@@ -212,10 +184,10 @@ def test_a_script_hides_the_gpus_only_with_an_explicit_zero():
     assert mosec.Runtime(Model, gpus="0", env={"CUDA_VISIBLE_DEVICES": "1"}).env == [{"CUDA_VISIBLE_DEVICES": "1"}]
 
 
-def test_isolating_agent_creates_missing_device_files(host, tmp_path, monkeypatch):
+def test_isolating_agent_creates_missing_device_files(host, tmp_path):
     (tmp_path / "nvidia-modprobe").write_text(f'#!/bin/sh\necho "$@" >{tmp_path}/modprobe\n')
     (tmp_path / "nvidia-modprobe").chmod(0o755)
-    monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
+    host.cluster.env["PATH"] = f"{tmp_path}:{os.environ['PATH']}"
     host.set_gpus("ok")
     is_needed = host.start()["labels"]["isolation"] == "on" and not Path("/dev/nvidia-uvm").exists()
     assert (tmp_path / "modprobe").exists() == is_needed

@@ -1,35 +1,25 @@
 """Models that start slowly, and that fill the only GPU. The agent declares this GPU."""
 
 import json
-import subprocess
-import threading
-import urllib.error
-import urllib.request
-from concurrent.futures import ThreadPoolExecutor
+import re
 from pathlib import Path
 
 import pytest
-from cluster import WAIT_TIMEOUT, Cluster, wait_until
-
-from examples.conftest import reserved_port
-
-# Limits the load of the client.
-MAX_REQUESTS = 50_000
-PAUSE = 0.01
+from kit import Cluster, Load, fetch, wait_until
 
 
 @pytest.fixture
 def service(tmp_path):
-    with reserved_port() as port, ThreadPoolExecutor() as threads, Cluster(port) as cluster:
+    with Cluster() as cluster:
+        cluster.start(agents=0)
         cluster.start_agent(1, "--gpu=A100:80GiB")
-        cluster.start_gateway(1)
         wait_until(lambda: cluster.status()["nodes"], "a node")
-        yield Service(cluster, tmp_path, threads)
+        yield Service(cluster, tmp_path)
 
 
 class Service:
-    def __init__(self, cluster, gates, threads):
-        self.cluster, self.gates, self.threads = cluster, gates, threads
+    def __init__(self, cluster, gates):
+        self.cluster, self.gates = cluster, gates
 
     def open(self, *gates):
         for name in gates:
@@ -44,9 +34,6 @@ class Service:
         path.write_text(json.dumps({"pipeline": "p", "source": source, "timeout": "10m", "stages": stages}))
         return path
 
-    def start(self, *arguments):
-        return self.threads.submit(self.cluster.mosectl, *arguments)
-
     def progress(self, phase):
         """Waits until the model of the newest revision is in this phase, and has written something."""
 
@@ -59,26 +46,14 @@ class Service:
 
     def call(self):
         """Returns the version of the model, or the status and `retry-after` of an error."""
-        try:
-            with urllib.request.urlopen(f"{self.cluster.urls[0]}/inference", b"1", timeout=WAIT_TIMEOUT) as response:
-                return json.load(response)
-        except urllib.error.HTTPError as error:
-            return error.code, error.headers["retry-after"]
-
-    def wait_for(self, response):
-        wait_until(lambda: self.call() == response, f"the response {response}")
+        status, headers, body = fetch(f"{self.cluster.url}/inference", b"1")
+        return json.loads(body) if status == 200 else (status, headers.get("retry-after"))
 
 
-def test_deploy_shows_the_phase_and_the_last_line_of_a_start(service, capfd):
-    deploy = service.start("deploy", service.manifest("1"))
+def test_deploy_shows_the_phase_and_the_last_line_of_a_start(service):
+    deploy = service.cluster.start_mosectl("deploy", service.manifest("1"))
     assert service.progress("loading")["last_line"] == "shards: 2/6"
-    output = []
-
-    def is_shown():
-        output.append(capfd.readouterr().err)
-        return any(" is loading (" in line and line.endswith("): shards: 2/6") for line in "".join(output).split("\n"))
-
-    wait_until(is_shown, "the progress in the output of deploy")
+    wait_until(lambda: re.search(r" is loading \(.*\): shards: 2/6$", deploy.output, re.M), "the progress of deploy")
     service.open("loaded-1")
     wait_until(lambda: service.progress("warming up")["seconds"] > 0, "a time since the start")
     assert "starting (warming up)" in service.cluster.mosectl("status")
@@ -94,63 +69,52 @@ def test_deploy_shows_the_phase_and_the_last_line_of_a_start(service, capfd):
         ({}, ["--timeout=8s"], "if the start needs more time, raise `--timeout`"),
     ],
 )
-def test_a_late_start_names_its_limit(service, capfd, settings, flags, expected):
-    with pytest.raises(subprocess.CalledProcessError):
-        service.cluster.mosectl("deploy", service.manifest("1", **settings), *flags)
-    assert expected in capfd.readouterr().err.partition("error: p revision")[2]
+def test_a_late_start_names_its_limit(service, settings, flags, expected):
+    error = service.cluster.run_mosectl("deploy", service.manifest("1", **settings), *flags, status=1).stderr
+    assert expected in error.partition("error: p revision")[2]
 
 
 @pytest.mark.parametrize("decode", [False, True], ids=["one stage", "two stages"])
-def test_the_only_replica_is_updated_and_rolled_back_in_place(service, capfd, decode):
+def test_the_only_replica_is_updated_and_rolled_back_in_place(service, decode):
     mosectl, unavailable = service.cluster.mosectl, (503, "1")
     service.open("warm", "loaded-1")
     mosectl("deploy", service.manifest("1", decode))
-    service.wait_for("1")
-    responses, stop = [], threading.Event()
+    wait_until(lambda: service.call() == "1", "the first version")
+    responses = []
 
     def send():
-        for _ in range(MAX_REQUESTS):
-            if [response := service.call()] != responses[-1:]:
-                responses.append(response)
-            if stop.wait(PAUSE):
-                return
+        if [response := service.call()] != responses[-1:]:
+            responses.append(response)
 
     def expect(*expected):
         wait_until(lambda: responses[-len(expected) :] == list(expected), f"the responses {expected}")
 
-    client = service.threads.submit(send)
-    try:
+    with Load(send, pause=0.02):
         expect("1")
         second = service.manifest("2", decode)
         for command in (["plan", "-f"], ["deploy"]):
-            with pytest.raises(subprocess.CalledProcessError):
-                mosectl(*command, second)
-            error = capfd.readouterr().err
+            error = service.cluster.run_mosectl(*command, second, status=1).stderr
             assert "add `--in-place`" in error and "not healthy within" not in error
         assert "would stop first" in mosectl("plan", "-f", second, "--in-place")
         assert responses == ["1"]
 
-        deploy = service.start("deploy", second, "--in-place")
+        deploy = service.cluster.start_mosectl("deploy", second, "--in-place")
         expect("1", unavailable)
         service.open("loaded-2")
         assert "is serving" in deploy.result()
         expect(unavailable, "2")
 
-        deploy = service.start("deploy", service.manifest("broken", decode), "--in-place")
+        deploy = service.cluster.start_mosectl("deploy", service.manifest("broken", decode), "--in-place")
         expect("2", unavailable)
         service.open("loaded-broken")
-        assert isinstance(deploy.exception(), subprocess.CalledProcessError)
+        assert "these weights do not fit" in deploy.result(status=1).partition("error: p revision")[2]
         expect(unavailable, "2")
-        assert "these weights do not fit" in capfd.readouterr().err.partition("error: p revision")[2]
 
         (service.gates / "loaded-1").unlink()
-        rollback = service.start("rollback", "p")
+        rollback = service.cluster.start_mosectl("rollback", "p")
         expect("2", unavailable)
         service.open("loaded-1")
         assert "is serving" in rollback.result()
         expect(unavailable, "1")
-    finally:
-        stop.set()
-    client.result()
     assert responses == ["1", unavailable, "2", unavailable, "2", unavailable, "1"]
     assert "BlockingIOError" not in mosectl("logs", "p")

@@ -3,22 +3,17 @@
 All targets are files and processes that these tests create. Needs a kernel with Landlock.
 """
 
-import contextlib
 import ctypes
 import json
 import os
 import shutil
 import socket
-import subprocess
 import sys
-import urllib.request
 from pathlib import Path
 
 import pytest
-from cluster import COMMANDS, WAIT_TIMEOUT, Cluster, wait_until
-from package_index import BACKEND, BUILD_SYSTEM
-
-from examples.conftest import reserved_port
+from hosts.packages.package_index import BACKEND, BUILD_SYSTEM
+from kit import TIMEOUT, Cluster, call, fetch_text, wait_until
 
 HERE = Path(__file__).parent
 CREATE_RULESET = 444
@@ -33,7 +28,7 @@ code = ctypes.create_string_buffer(b"".join(struct.pack("HBBI", *step) for step 
 prctl, word = ctypes.CDLL(None).prctl, ctypes.c_ulong
 assert prctl(38, word(1), word(0), word(0), word(0)) == 0  # PR_SET_NO_NEW_PRIVS
 assert prctl(22, word(2), struct.pack("HP", len(steps), ctypes.addressof(code))) == 0  # PR_SET_SECCOMP
-os.execv(sys.argv[1], sys.argv[1:])
+os.execvp(sys.argv[1], sys.argv[1:])
 """
 # The package `built` reports whether its build could read the file in the variable TARGET.
 BUILD_PROBE = """
@@ -52,10 +47,11 @@ class Node:
 
     def __init__(self, cluster, root, is_isolated):
         self.cluster, self.root, self.is_isolated = cluster, root, is_isolated
-        self.key = cluster.identity("agent") / "key.pem"
+        self.key = cluster.identity("agent", "agent-1") / "key.pem"
+        self.agent_pid = cluster.daemons["agent-1"].pid
 
     def deploy(self, name, requirements=(), python=sys.executable, **settings):
-        stage = {"worker": "probe:Probe", "timeout": f"{WAIT_TIMEOUT}s"} | settings
+        stage = {"worker": "probe:Probe", "timeout": f"{TIMEOUT}s"} | settings
         stages = [
             stage | {"name": "batch"},
             stage | {"name": "each", "worker": "probe:AsyncProbe", "max_concurrency": 2},
@@ -65,16 +61,10 @@ class Node:
         self.cluster.deploy(manifest | {"requirements": list(requirements), "python": python}, "--timeout=120s")
 
     def evaluate(self, path, **expressions):
-        def send():
-            url, body = f"{self.cluster.urls[0]}/{path}", json.dumps(expressions).encode()
-            with urllib.request.urlopen(url, body, WAIT_TIMEOUT) as response:
-                return json.load(response)
-
-        return wait_until(send, f"a response of {path}")
+        return wait_until(lambda: call(f"{self.cluster.url}/{path}", expressions), path, ignore=(AssertionError,))
 
     def metrics(self):
-        with urllib.request.urlopen(f"{self.cluster.agent_url(1)}/metrics", timeout=WAIT_TIMEOUT) as response:
-            return response.read().decode()
+        return fetch_text(f"{self.cluster.agent_url()}/metrics")
 
 
 @pytest.fixture(scope="module", params=["required", "off"])
@@ -98,20 +88,16 @@ def node(request, tmp_path_factory):
         (root / name).write_text(text)
     flags = [f"--data-dir={root}/data", f"--join-token=@{root}/token", f"--isolation={request.param}"]
     flags += [f"--worker-write={root}/output", f"--worker-hide={root}/private"]
-    subprocess.run([COMMANDS / "mosectl", "secret", "keygen", root / "private/secrets.key"], check=True)
-    with contextlib.ExitStack() as stack:
-        with pytest.MonkeyPatch.context() as patch:
-            patch.setenv("MOSEC_SECRETS_KEY", str(root / "private/secrets.key"))
-            cluster = stack.enter_context(Cluster(stack.enter_context(reserved_port())))
-            patch.setenv("XDG_RUNTIME_DIR", str(root))
-            patch.setenv("HOME", str(root / "home"))
-            patch.setenv("MOSEC_JOIN_TOKEN", "unused")
-            cluster.start_agent(1, *flags)
-        cluster.start_gateway(1)
+    with Cluster() as cluster:
+        cluster.mosectl("secret", "keygen", root / "private/secrets.key")
+        cluster.start_member(1, f"--secrets-key={root}/private/secrets.key")
+        env = {"XDG_RUNTIME_DIR": root, "HOME": root / "home", "MOSEC_JOIN_TOKEN": "unused"}
+        cluster.start_agent(1, *flags, env=env)
+        cluster.start_gateway()
+        cluster.wait_until_ready()
         node = Node(cluster, root, request.param == "required")
         for name in ("victim", "intruder"):
-            (root / "private/value").write_text(f"made-up-secret-of-{name}")
-            cluster.mosectl("secret", "set", name, "--from-file", root / "private/value")
+            cluster.mosectl("secret", "set", name, input=f"made-up-secret-of-{name}")
             env = {"TARGET": str(node.key), "VALUE": {"secret": name}, "FILE": {"secret_file": name}}
             node.deploy(name, ["./package"], env=env)
         yield node
@@ -135,7 +121,7 @@ def victim(node):
 
 
 def test_worker_reaches_its_agent_and_another_pipeline_only_without_isolation(node, victim):
-    root, key, agent = node.root, str(node.key), node.cluster.agents[1].pid
+    root, key, agent = node.root, str(node.key), node.agent_pid
     topology = wait_until(lambda: next((root / "data").glob("topology-*"), None), "a saved topology")
     saved_secrets = wait_until(lambda: next((root / "data").glob("secrets/*"), None), "saved secrets")
     caches = [path for path in (root / "data/package-caches").iterdir() if path.is_dir()]
@@ -236,7 +222,7 @@ def test_isolated_worker_accepts_connections_only_from_its_agent(node, victim):
     body = json.dumps({"sum": "1 + 1"}).encode()
     request = (3).to_bytes(4, "little") + len(body).to_bytes(8, "little") + body + b"POST / HTTP/1.1\r\n\r\n"
     with socket.socket(socket.AF_UNIX) as client:
-        client.settimeout(WAIT_TIMEOUT)
+        client.settimeout(TIMEOUT)
         client.connect(victim["socket"])
         try:
             client.sendall(request)
@@ -246,9 +232,9 @@ def test_isolated_worker_accepts_connections_only_from_its_agent(node, victim):
     assert response == (b"" if node.is_isolated else b"HTTP/1.1 200")
 
 
-def test_interpreter_is_confined_and_errors_have_a_hint(node, capfd):
+def test_interpreter_is_confined_and_errors_have_a_hint(node):
     python = node.root / "models/python"
-    read_key = f'[ "$PPID" != {node.cluster.agents[1].pid} ] || head -c 0 {node.key} || exit'
+    read_key = f'[ "$PPID" != {node.agent_pid} ] || head -c 0 {node.key} || exit'
     python.write_text(f'#!/bin/sh\n{read_key}\nexec {sys.executable} "$@"\n')
     python.chmod(0o755)
     with_package = {"requirements": ["./package"], "env": {"TARGET": str(node.key)}}
@@ -259,20 +245,16 @@ def test_interpreter_is_confined_and_errors_have_a_hint(node, capfd):
         if not node.is_isolated:
             node.deploy(name, **settings)
             continue
-        with pytest.raises(subprocess.CalledProcessError):
+        with pytest.raises(AssertionError, match="Permission denied") as error:
             node.deploy(name, **settings)
-        output = capfd.readouterr().err
-        assert "Permission denied" in output and message in output
+        assert message in str(error.value)
 
 
 def run_agent(tmp_path, *flags, launcher=()):
     """Returns the output of an agent that ends because it has no certificate, or earlier."""
-    command = [*launcher, COMMANDS / "mosec-node-agent", "--listen=127.0.0.1:0", "--control-plane=127.0.0.1:1"]
-    command += [f"--identity={tmp_path}/identity", *flags]
-    env = os.environ | {"HOME": str(tmp_path)}
-    done = subprocess.run(command, env=env, capture_output=True, text=True, timeout=WAIT_TIMEOUT)
-    assert done.returncode != 0
-    return done.stdout + done.stderr
+    with Cluster(env={"HOME": tmp_path}) as cluster:
+        agent = cluster.start_agent(1, f"--identity={tmp_path}/identity", *flags, joins=True, launcher=launcher)
+        return agent.result(status=1)
 
 
 @pytest.mark.parametrize(("mode", "message"), [("auto", "are not isolated"), ("required", "cannot isolate pipelines")])

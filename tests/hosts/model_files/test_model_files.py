@@ -8,17 +8,13 @@ import shutil
 import signal
 import subprocess
 import sys
-import urllib.request
 import zlib
-from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import psutil
 import pytest
-from cluster import COMMANDS, WAIT_TIMEOUT, Cluster, stop, wait_until
-from local_hub import Repo, Server
-
-from examples.conftest import reserved_port
+from kit import Cluster, call, fetch, fetch_text, is_running, read_metric, wait_until
+from kit.local_hub import Repo, Server
 
 SERVICE = Path(__file__).parent / "service"
 MIB = 1 << 20
@@ -33,12 +29,12 @@ class Node:
         self.cluster, self.root, self.data = cluster, root, root / "data"
         self.has_defaults = False
 
-    def restart(self, *flags, launcher=()):
+    def restart(self, *flags, **options):
         self.has_defaults = not flags
-        for agent in self.cluster.agents.values():
-            stop(agent)
-        self.cluster.start_agent(1, f"--data-dir={self.data}", *flags or ["--isolation=auto"], launcher=launcher)
-        wait_until(lambda: fetch(f"{self.cluster.agent_url(1)}/healthz"), "a registered agent")
+        if agent := self.cluster.daemons.pop("agent-1", None):
+            agent.kill(grace=15)
+        self.agent = self.cluster.start_agent(1, f"--data-dir={self.data}", *flags or ["--isolation=auto"], **options)
+        self.cluster.wait_until_ready()
 
     def manifest(self, name, model_files, **settings):
         stage = {"name": "s", "timeout": "2m", "model_files": model_files} | settings
@@ -48,15 +44,14 @@ class Node:
         path.write_text(json.dumps({"pipeline": name, "source": str(SERVICE), "stages": [stage], "routes": [route]}))
         return path
 
-    def deploy(self, name, model_files, **settings):
-        return self.cluster.mosectl("deploy", self.manifest(name, model_files, **settings), "--timeout=2m")
+    def deploy(self, name, model_files, status=0, **settings):
+        return self.deploy_in_background(name, model_files, **settings).result(status)
 
     def deploy_in_background(self, name, model_files, **settings):
-        return ThreadPoolExecutor().submit(self.deploy, name, model_files, **settings)
+        return self.cluster.start_mosectl("deploy", self.manifest(name, model_files, **settings), "--timeout=2m")
 
     def ask(self, name, **request):
-        url = f"{self.cluster.urls[0]}/{name}"
-        return json.loads(wait_until(lambda: fetch(url, json.dumps(request).encode()), f"a response of {name}"))
+        return wait_until(lambda: call(f"{self.cluster.url}/{name}", request), name, ignore=(AssertionError,))
 
     def expect(self, name, repo, files, **request):
         """Waits until a pipeline has exactly these files, and returns their directory."""
@@ -69,7 +64,7 @@ class Node:
 
     def downloaders(self):
         found = []
-        for child in psutil.Process(self.cluster.agents[1].pid).children():
+        for child in psutil.Process(self.agent.pid).children():
             with contextlib.suppress(psutil.NoSuchProcess):
                 found += [child] * ("-I" in child.cmdline())
         return found
@@ -77,18 +72,6 @@ class Node:
     def delete_all(self):
         for name in {found["name"] for found in self.cluster.status()["pipelines"]}:
             self.cluster.mosectl("delete", name)
-
-
-def fetch(url, body=None):
-    with urllib.request.urlopen(url, body, WAIT_TIMEOUT) as response:
-        return response.read()
-
-
-def has_ended(process):
-    try:
-        return process.status() == psutil.STATUS_ZOMBIE
-    except psutil.NoSuchProcess:
-        return True
 
 
 @pytest.fixture(scope="module")
@@ -100,16 +83,12 @@ def hub():
 @pytest.fixture(scope="module")
 def shared_node(hub, tmp_path_factory):
     root = tmp_path_factory.mktemp("node")
-    subprocess.run([COMMANDS / "mosectl", "secret", "keygen", root / "key"], check=True)
-    variables = {"HF_ENDPOINT": hub.url, "HOME": root, "MOSEC_SECRETS_KEY": root / "key", "no_proxy": "*"}
-    with pytest.MonkeyPatch.context() as patch:
-        for name in [name for name in os.environ if name.startswith(("HF_", "XDG_"))]:
-            patch.delenv(name)
-        for name, value in variables.items():
-            patch.setenv(name, str(value))
-        with reserved_port() as port, Cluster(port) as cluster:
-            cluster.start_gateway(1)
-            yield Node(cluster, root)
+    env = {"HF_ENDPOINT": hub.url, "HOME": root, "no_proxy": "*"}
+    with Cluster(env=env, inherit=False) as cluster:
+        cluster.mosectl("secret", "keygen", root / "key")
+        cluster.start_member(1, f"--secrets-key={root}/key")
+        cluster.start_gateway()
+        yield Node(cluster, root)
 
 
 @pytest.fixture
@@ -129,21 +108,7 @@ def repo(hub):
     repo.release.set()
 
 
-@pytest.fixture
-def error_of(capfd):
-    """Returns a function that calls a command that must fail, and returns its error."""
-
-    def run(command, *arguments, **settings):
-        capfd.readouterr()
-        with pytest.raises(subprocess.CalledProcessError):
-            command(*arguments, **settings)
-        # The daemons write JSON to the same file.
-        return "\n".join(line for line in capfd.readouterr().err.splitlines() if not line.startswith("{"))
-
-    return run
-
-
-def test_replicas_and_pipelines_share_one_download_and_show_its_progress(node, repo, capfd):
+def test_replicas_and_pipelines_share_one_download_and_show_its_progress(node, repo):
     repo.faults = ["hold"]
     engine = f"""sh -c 'exec "$0" -m http.server -b 127.0.0.1 -d "$MOSEC_MODEL_DIR" {{port}}' {sys.executable}"""
     first = node.deploy_in_background("workers", repo.name, replicas=2)
@@ -151,13 +116,14 @@ def test_replicas_and_pipelines_share_one_download_and_show_its_progress(node, r
     node.wait_for_half(replicas=3)
     line = f"50% of 2.0 MiB from {repo.name}"
     assert line in node.cluster.mosectl("status")
-    wait_until(lambda: line in capfd.readouterr().err, "progress in the output of deploy")
+    wait_until(lambda: line in first.output + second.output, "progress in the output of deploy")
     assert len(node.downloaders()) == 2
     repo.release.set()
     first.result(), second.result()
     node.expect("workers", repo, FILES)
-    assert wait_until(lambda: fetch(f"{node.cluster.urls[0]}/engine/model.bin"), "the engine") == WEIGHTS
-    assert b"a b/" not in fetch(f"{node.cluster.urls[0]}/engine/")
+    wait_until(lambda: fetch(f"{node.cluster.url}/engine/").status == 200, "the engine")
+    assert fetch(f"{node.cluster.url}/engine/model.bin").body == WEIGHTS
+    assert "a b/" not in fetch_text(f"{node.cluster.url}/engine/")
     assert repo.sent == {path: len(content) for path, content in FILES.items()}
 
 
@@ -201,15 +167,14 @@ def test_progress_counts_after_a_wrong_hash(node, repo):
     assert node.cluster.status()["pipelines"][-1]["replicas"][0]["restarts"] == 0
 
 
-def test_a_download_continues_after_a_killed_agent_and_a_stalled_connection(node, repo, monkeypatch):
+def test_a_download_continues_after_a_killed_agent_and_a_stalled_connection(node, repo):
     repo.faults = ["hold", "hold"]
     deployment = node.deploy_in_background("killed", repo.name)
     node.wait_for_half()
     (downloader,) = node.downloaders()
-    node.cluster.agents[1].kill()
-    wait_until(lambda: has_ended(downloader), "the end of the downloader")
-    monkeypatch.setenv("HF_HUB_DOWNLOAD_TIMEOUT", "1")
-    node.restart("--isolation=off")
+    node.agent.kill()
+    wait_until(lambda: not is_running(downloader.pid), "the end of the downloader")
+    node.restart("--isolation=off", env={"HF_HUB_DOWNLOAD_TIMEOUT": 1})
     deployment.result()
     node.expect("killed", repo, FILES)
     # On a slow machine, further requests for the second half may time out.
@@ -260,41 +225,41 @@ def test_the_next_start_repairs_changed_and_deleted_files(node, repo):
         ({}, "extend", "'model.bin' has more than its 2097152 bytes"),
     ],
 )
-def test_deploy_reports(node, repo, error_of, settings, fault, error):
+def test_deploy_reports(node, repo, settings, fault, error):
     repo.commit({"../outside": b"a"}, "outside")
     repo.faults = [fault] * 1000
-    assert error in error_of(node.deploy, "failing", {"repo": repo.name} | settings)
+    assert error in node.deploy("failing", {"repo": repo.name} | settings, status=1)
 
 
-def test_pinning_reports_a_rate_limit_and_missing_certificates_at_once(node, repo, error_of, monkeypatch):
+def test_pinning_reports_a_rate_limit_and_missing_certificates_at_once(node, repo, monkeypatch):
     repo.rate_limit = 280
-    assert "status 429: try again in 280 s" in error_of(node.deploy, "failing", repo.name)
+    assert "status 429: try again in 280 s" in node.deploy("failing", repo.name, status=1)
     assert repo.requests == 1
-    monkeypatch.setenv("REQUESTS_CA_BUNDLE", str(node.root / "missing.pem"))
-    assert "expected certificates in REQUESTS_CA_BUNDLE" in error_of(node.deploy, "failing", repo.name)
+    monkeypatch.setitem(node.cluster.env, "REQUESTS_CA_BUNDLE", node.root / "missing.pem")
+    assert "expected certificates in REQUESTS_CA_BUNDLE" in node.deploy("failing", repo.name, status=1)
 
 
-def test_a_wrong_list_is_forgotten(node, repo, error_of):
+def test_a_wrong_list_is_forgotten(node, repo):
     repo.listed = {"model.bin": WEIGHTS[::-1]}
-    assert "'model.bin' has the hash" in error_of(node.deploy, "listed", repo.name)
+    assert "'model.bin' has the hash" in node.deploy("listed", repo.name, status=1)
     repo.listed = {}
     node.deploy("listed", repo.name)
     node.expect("listed", repo, FILES)
 
 
-def test_only_pipelines_with_a_token_get_gated_files_and_none_can_change_them(node, repo, error_of):
-    if b"mosec_agent_isolation_enabled 1" not in fetch(f"{node.cluster.agent_url(1)}/metrics"):
+def test_only_pipelines_with_a_token_get_gated_files_and_none_can_change_them(node, repo):
+    if not read_metric(node.cluster.agent_url(), "mosec_agent_isolation_enabled"):
         pytest.skip("needs Landlock")
     repo.token = "made-up-token-of-the-team"
     (node.root / "token").write_text(repo.token + "\n")
     node.cluster.mosectl("secret", "set", "hf", "--from-file", node.root / "token")
     # The downloader must ignore the other variables of a stage.
-    proxy = {"http_proxy": node.cluster.urls[0], "no_proxy": ""}
+    proxy = {"http_proxy": node.cluster.url, "no_proxy": ""}
     node.deploy("owner", repo.name, env={"HF_TOKEN": {"secret": "hf"}} | proxy)
     file = str(node.expect("owner", repo, FILES) / "model.bin")
     assert [node.ask("owner", file=file, mode=mode)["allowed"] for mode in ("rb", "ab")] == [True, False]
 
-    assert "set HF_TOKEN if it is gated" in error_of(node.deploy, "stranger", repo.name)
+    assert "set HF_TOKEN if it is gated" in node.deploy("stranger", repo.name, status=1)
     node.deploy("stranger", {"repo": repo.name, "include": "README.md"})
     links = [path for path in node.data.glob("model-files/**/*") if path.samefile(file)]
     assert [node.ask("stranger", file=str(path), mode="rb")["allowed"] for path in links] == [False, False]
@@ -309,12 +274,13 @@ def test_only_unused_files_are_removed_beyond_the_limit(node, repo):
     node.deploy("used", {"repo": repo.name, "include": "README.md"})
     node.cluster.mosectl("delete", "unused")
     node.restart("--model-cache-mib=0")
-    metrics = f"{node.cluster.agent_url(1)}/metrics"
-    wait_until(lambda: b"mosec_agent_model_cache_bytes 4\n" in fetch(metrics), "only the used file")
+    wait_until(
+        lambda: read_metric(node.cluster.agent_url(), "mosec_agent_model_cache_bytes") == 4, "only the used file"
+    )
     assert [path.read_bytes() for path in node.data.glob("model-files/blobs/*")] == [b"text"]
 
 
-def test_a_full_disk_is_reported_unless_unused_files_make_room(node, repo, error_of):
+def test_a_full_disk_is_reported_unless_unused_files_make_room(node, repo):
     # Has room for the reserve of 64 MiB and one model.
     store = node.data / "model-files"
     launcher = ["unshare", "-rm", "sh", "-c", 'mount -t tmpfs -o size=67m disk "$0" && exec "$@"', store]
@@ -324,19 +290,19 @@ def test_a_full_disk_is_reported_unless_unused_files_make_room(node, repo, error
     repo.faults = ["hold"]
     deployment = node.deploy_in_background("first", repo.name)
     node.wait_for_half()
-    filler = Path(f"/proc/{node.cluster.agents[1].pid}/root{store}/filler")
+    filler = Path(f"/proc/{node.agent.pid}/root{store}/filler")
     filler.write_bytes(bytes(3 * MIB))
     repo.release.set()
-    assert f"the disk of {store} lacks at least" in error_of(deployment.result)
+    assert f"the disk of {store} lacks at least" in deployment.result(status=1)
     filler.unlink()
     node.deploy("first", repo.name)
 
     repo.commit(other := {"other.bin": WEIGHTS[::-1]})
-    assert "lacks at least 1.0 MiB: free some space" in error_of(node.deploy, "second", repo.name)
+    assert "lacks at least 1.0 MiB: free some space" in node.deploy("second", repo.name, status=1)
     assert repo.sent["other.bin"] == 0
     node.expect("first", repo, FILES)
     node.delete_all()
-    wait_until(lambda: not psutil.Process(node.cluster.agents[1].pid).children(), "the end of all workers")
+    wait_until(lambda: not psutil.Process(node.agent.pid).children(), "the end of all workers")
     node.deploy("second", repo.name)
     node.expect("second", repo, other)
 

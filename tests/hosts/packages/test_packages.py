@@ -6,22 +6,16 @@ Needs uv on the PATH or in target/tools-venv.
 import contextlib
 import json
 import os
-import re
 import shutil
 import subprocess
 import sys
-import time
-import urllib.error
-import urllib.request
 from pathlib import Path
 
 import pytest
+from kit import PROGRAMS, ROOT, TIMEOUT, Cluster, fetch, wait_until
 from package_index import BACKEND, BUILD_SYSTEM, PASSWORD, TEAM_PASSWORD, Indexes, sha256, write_wheel
 
-MOSECTL = Path(sys.executable).with_name("mosectl")
-TOOLS = Path(__file__).parents[3] / "target/tools-venv/bin"
-UV = shutil.which("uv", path=f"{TOOLS}:{os.environ['PATH']}")
-TIMEOUT = 180
+UV = shutil.which("uv", path=f"{ROOT}/target/tools-venv/bin:{os.environ['PATH']}")
 
 SERVER = """
 import importlib, importlib.util, sys
@@ -82,40 +76,24 @@ def indexes(tmp_path_factory):
         server.shutdown()
 
 
-def clean_variables(home):
-    """Returns variables without the installer settings of this machine."""
-    is_setting = re.compile(r"(PIP|UV|MOSEC|XDG)_|.*_PROXY$", re.I).match
-    variables = {name: value for name, value in os.environ.items() if not is_setting(name)}
-    return variables | {"HOME": str(home), "XDG_RUNTIME_DIR": str(home), "MOSEC_PYTHON": sys.executable}
-
-
 def write(directory, files):
     for name, content in files.items():
         (directory / name).parent.mkdir(parents=True, exist_ok=True)
         (directory / name).write_bytes(content if isinstance(content, bytes) else content.encode())
 
 
-def wait_for(condition):
-    deadline = time.monotonic() + TIMEOUT
-    while not (value := condition()):
-        assert time.monotonic() < deadline
-        time.sleep(0.02)
-    return value
-
-
 class Node:
-    def __init__(self, tool, variables, url):
-        self.tool, self.variables, self.url = tool, variables, url
+    def __init__(self, tool, cluster):
+        self.tool, self.cluster = tool, cluster
         self.deployments = 0
 
     def mosectl(self, *arguments, status=0):
-        done = subprocess.run([MOSECTL, *arguments], env=self.variables, capture_output=True, text=True)
-        assert done.returncode == status, done.stderr
+        done = self.cluster.run_mosectl(*arguments, status=status)
         assert PASSWORD not in done.stdout + done.stderr
         return done.stdout + done.stderr
 
     def set_secret(self, name, value):
-        subprocess.run([MOSECTL, "secret", "set", name], env=self.variables, input=value, text=True, check=True)
+        self.cluster.mosectl("secret", "set", name, input=value)
 
     def deploy(self, project, *flags, file="server.py"):
         """Returns the values of the installed modules, and the path of the environment."""
@@ -123,8 +101,8 @@ class Node:
         # With a new path, only the new revision can respond.
         self.deployments += 1
         path = f"/{self.deployments}"
-        self.mosectl("deploy", project / file, "--name=app", f"--route={path}", f"--timeout={TIMEOUT}s", *flags)
-        reply = wait_for(lambda: self._call(path))
+        self.mosectl("deploy", project / file, "--name=app", f"--route={path}", f"--timeout={2 * TIMEOUT}s", *flags)
+        reply = wait_until(lambda: self._call(path), f"a response of {path}")
         return reply["values"], Path(reply["prefix"])
 
     def deploy_manifest(self, project, requirements, **stage):
@@ -134,13 +112,9 @@ class Node:
         return self.deploy(project, file="pipeline.yaml")
 
     def _call(self, path):
-        opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
-        try:
-            with opener.open(self.url + path, json.dumps(MODULES).encode(), TIMEOUT) as response:
-                return json.load(response)
-        except urllib.error.HTTPError as error:
-            if error.code not in (404, 408, 503):
-                raise
+        status, _, body = fetch(self.cluster.url + path, json.dumps(MODULES).encode())
+        assert status in (200, 404, 408, 503), body
+        return status == 200 and json.loads(body)
 
 
 @pytest.fixture(scope="module", params=["pip", "uv"])
@@ -151,21 +125,17 @@ def node(request, indexes, tmp_path_factory):
     # If the node ignored pip.conf, uv would use this index instead of the real public one.
     write(home, {".config/pip/pip.conf": settings, ".config/uv/uv.toml": f'index-url = "{indexes.url("public")}"'})
     (home / "bin").mkdir()
+    (home / "bin/mosectl").symlink_to(PROGRAMS / "mosectl")
     if request.param == "uv":
         (home / "bin/uv").symlink_to(UV)
-    variables = clean_variables(home) | {"PATH": str(home / "bin")}
+    env = {"HOME": home, "XDG_RUNTIME_DIR": home, "PATH": home / "bin", "MOSEC_PYTHON": sys.executable}
     # Without saved bytecode, each start of pip takes seconds.
-    variables["PYTHONPYCACHEPREFIX"] = str(tmp_path_factory.getbasetemp() / "bytecode")
-    variables.pop("PYTHONDONTWRITEBYTECODE", None)
-    log = home / "log"
-    command = [MOSECTL, "up", "--port=0", "--agents=1", "--data-dir", home / "data"]
-    with log.open("w") as output, subprocess.Popen(command, env=variables, stdout=output, stderr=output) as up:
-        try:
-            port = wait_for(lambda: re.search(r"ready on \S+:(\d+)\s", log.read_text()))[1]
-            yield Node(request.param, variables, f"http://127.0.0.1:{port}")
-        finally:
-            up.terminate()
-    assert PASSWORD not in log.read_text()
+    env |= {"PYTHONPYCACHEPREFIX": tmp_path_factory.getbasetemp() / "bytecode", "PYTHONDONTWRITEBYTECODE": None}
+    with Cluster(programs=home / "bin", env=env, inherit=False) as cluster:
+        up = cluster.up("--agents=1", f"--data-dir={home}/data")
+        yield Node(request.param, cluster)
+        cluster.stop("up")
+        assert PASSWORD not in up.output
     assert not any((home / ".cache" / tool).exists() for tool in ("pip", "uv"))
     assert not [path for path in indexes.requests if path.startswith("/public/")]
 
@@ -196,7 +166,7 @@ def test_pyproject_with_uv_lock(node, indexes, tmp_path):
     text = PROJECT.format(special=indexes.url("special")) + BUILD_SYSTEM
     write(project, {"pyproject.toml": text, "backend.py": BACKEND})
     write_wheel(project / "vendor", "local")
-    variables = clean_variables(tmp_path) | {"UV_DEFAULT_INDEX": indexes.url("mirror")}
+    variables = {"HOME": tmp_path, "UV_DEFAULT_INDEX": indexes.url("mirror")}
     subprocess.run([UV, "lock", "--python", sys.executable], cwd=project, env=variables, check=True)
     before = len(indexes.requests)
     values, _ = node.deploy_manifest(project, "pyproject.toml")
@@ -297,7 +267,8 @@ def test_secrets_reach_the_installer_and_stay_out_of_arguments_and_files(node, i
     assert f"/open/{wheel}?token=team-password-in-a-query" in indexes.requests
     assert any(b"install" in command for command in commands)
     assert not [command for command in commands if b"team-password" in command]
-    files = [path for path in Path(node.variables["HOME"]).rglob("*") if path.is_file() and not path.is_symlink()]
+    paths = [*node.cluster.env["HOME"].rglob("*"), node.cluster.daemons["up"].log]
+    files = [path for path in paths if path.is_file() and not path.is_symlink()]
     assert not [path for path in files if b"team-password" in path.read_bytes()]
 
 

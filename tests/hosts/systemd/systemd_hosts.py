@@ -4,19 +4,10 @@ import contextlib
 import os
 import signal
 import subprocess
-import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 
-# Far longer than any step takes.
-TIMEOUT = 240
-
-
-def wait_until(description: str, condition: Callable[[], object]) -> None:
-    deadline = time.monotonic() + TIMEOUT
-    while not condition():
-        assert time.monotonic() < deadline, f"timed out waiting until {description}"
-        time.sleep(0.1)
+from kit import TIMEOUT, wait_until
 
 
 def own_cgroup() -> Path | None:
@@ -46,13 +37,16 @@ class Host:
 
     def try_run(self, command: str) -> tuple[int, str]:
         process = self.start(command)
-        output = process.communicate(timeout=TIMEOUT)[0]
+        output = process.communicate(timeout=2 * TIMEOUT)[0]
         return process.returncode, output.strip()
 
     def run(self, command: str) -> str:
         code, output = self.try_run(command)
         assert code == 0, f"{command}\n{output}\n{self.try_run('journalctl -n 40')[1]}"
         return output
+
+    def wait_for(self, command: str) -> None:
+        wait_until(lambda: self.try_run(command)[0] == 0, f"`{command}` succeeds")
 
     def show(self, unit: str, *properties: str) -> list[str]:
         return [self.run(f"systemctl show --value --property={name} {unit}") for name in properties]
@@ -85,17 +79,17 @@ def boot(root: Path, shared: list[Path]) -> Iterator[Host]:
         return Path(f"/proc/{process.pid}/task/{process.pid}/children").read_text().split()
 
     try:
-        wait_until("the host has a process", first_process)
+        wait_until(first_process, "the host has a process")
         host = Host(int(first_process()[0]))
         # Until then, commands would still see the files of this machine.
         wait_until(
-            "systemd starts", lambda: first_process() and Path(f"/proc/{host.pid}/comm").read_text() == "systemd\n"
+            lambda: first_process() and Path(f"/proc/{host.pid}/comm").read_text() == "systemd\n", "systemd starts"
         )
-        wait_until("systemd is ready", lambda: host.try_run("systemctl is-active multi-user.target")[0] == 0)
+        host.wait_for("systemctl is-active multi-user.target")
         yield host
     finally:
         process.send_signal(signal.SIGKILL)
         process.wait()
-        wait_until("the host has ended", lambda: "populated 0" in (cgroup / "cgroup.events").read_text())
+        wait_until(lambda: "populated 0" in (cgroup / "cgroup.events").read_text(), "the host has ended")
         for directory, _, _ in os.walk(cgroup, topdown=False):
             os.rmdir(directory)

@@ -15,9 +15,9 @@ from pathlib import Path
 
 import pytest
 from counting_model import CountingModel, continuation
-from systemd_hosts import boot, own_cgroup, wait_until
+from kit import ROOT, wait_until
+from systemd_hosts import boot, own_cgroup
 
-ROOT = Path(__file__).parents[3]
 UNITS = sorted((ROOT / "configs/systemd").glob("*.service"))
 ADDRESSES = ["10.0.0.1", "10.0.0.2", "10.0.0.3"]
 MOSECTL = f"~/mosec-venv/bin/mosectl --control-plane {','.join(f'{a}:7400' for a in ADDRESSES)} --identity prod/admin"
@@ -81,10 +81,10 @@ def first_response(hosts):
                 hosts[address].run(remote.removeprefix("sudo "))
             case ["curl", *_]:
                 # A person needs longer to type this than the gateway needs to learn the route.
-                wait_until("the route is known", lambda c=command: user.try_run(f"{c} --fail")[0] == 0)
+                user.wait_for(f"{command} --fail")
                 output = user.run(command)
             case [_, "deploy", *_]:
-                wait_until("there is a leader", lambda: user.try_run("curl -f 10.0.0.1:9400/healthz")[0] == 0)
+                user.wait_for("curl -f 10.0.0.1:9400/healthz")
                 user.run(command)
             case _:
                 user.run(command)
@@ -100,8 +100,7 @@ def test_documented_commands_lead_to_a_response(first_response, user):
     assert '"hello": 1' in first_response
     for address in ADDRESSES:
         for port in (9400, 9443, 9800):
-            check = f"curl -fs {address}:{port}/healthz"
-            wait_until(check, lambda check=check: user.try_run(check)[0] == 0)
+            user.wait_for(f"curl -fs {address}:{port}/healthz")
             assert "mosec_build_info" in user.run(f"curl -fs {address}:{port}/metrics")
 
 
@@ -123,7 +122,7 @@ def test_worker_cannot_read_the_key_or_the_settings_of_its_agent(user):
     attempts = {path: f"read({path!r})" for path in denied} | {"agent": "read(f'/proc/{os.getppid()}/environ')"}
     body = shlex.quote(json.dumps(attempts | {"home": "create_in(Path.home())"}))
     request = f"curl -fs 10.0.0.1:8000/probe --json {body}"
-    wait_until("the route is known", lambda: user.try_run(request)[0] == 0)
+    user.wait_for(request)
     assert json.loads(user.run(request)) == dict.fromkeys(attempts, "EACCES") | {"home": None}
 
 
@@ -135,8 +134,8 @@ def test_daemons_survive_a_hangup_and_return_after_a_crash(hosts, user):
         host.run(f"kill -HUP {pid}; kill -KILL {pid}")
     for unit in UNITS:
         wait_until(
-            f"{unit.name} runs again",
             lambda unit=unit: host.show(unit.name, "NRestarts", "SubState") == ["1", "running"],
+            f"{unit.name} runs again",
         )
 
 
@@ -148,7 +147,7 @@ def test_another_agent_joins_with_the_example_of_its_settings(hosts, user):
     settings = (directory / "node-agent.env.example").read_text().replace("10.0.0.11", "10.0.0.3")
     (directory / "node-agent.env").write_text(settings.replace("TOKEN=", f"TOKEN={token}").replace("#FLAGS", "FLAGS"))
     host.run("sh systemd/install.sh")
-    wait_until("the node is up", lambda: re.search("host-3 +up .*zone=a", user.run(f"{MOSECTL} node list")))
+    wait_until(lambda: re.search("host-3 +up .*zone=a", user.run(f"{MOSECTL} node list")), "the node is up")
 
 
 @pytest.mark.skipif(not LLAMA, reason="needs llama-server")
@@ -173,7 +172,7 @@ def test_stream_of_llama_cpp_finishes_when_its_services_stop(hosts, user):
     # The gateway of the other host keeps running, so only the agent protects this stream.
     for gateway, units in [("10.0.0.1", "mosec-node-agent"), ("10.0.0.3", "mosec-node-agent mosec-gateway")]:
         host.run("systemctl start mosec-node-agent")
-        wait_until("the engine responds", lambda g=gateway: user.try_run(f"curl -fs {g}:8000/v1/models")[0] == 0)
+        user.wait_for(f"curl -fs {gateway}:8000/v1/models")
         client = user.start(f"curl -sSN {gateway}:8000/v1/chat/completions --json {shlex.quote(json.dumps(body))}")
         first = client.stdout.readline()
         host.run(f"systemctl stop {units}")
@@ -185,6 +184,6 @@ def test_stream_of_llama_cpp_finishes_when_its_services_stop(hosts, user):
 
 
 def test_removed_member_is_not_started_again(hosts, user):
-    wait_until("the member is removed", lambda: user.try_run(f"{MOSECTL} cluster remove 3")[0] == 0)
+    user.wait_for(f"{MOSECTL} cluster remove 3")
     state = lambda: hosts["10.0.0.3"].show("mosec-control-plane", "ActiveState", "NRestarts")  # noqa: E731
-    wait_until("the member has ended", lambda: state() == ["inactive", "0"])
+    wait_until(lambda: state() == ["inactive", "0"], "the member has ended")
