@@ -1,5 +1,6 @@
 """Shared fixtures. The tests use the installed package: `make wheel-dev` installs it."""
 
+import gc
 import logging
 import os
 import sys
@@ -9,6 +10,11 @@ import pytest
 
 import mosec
 from mosec.log import internal_logger
+
+
+def pytest_collection_finish() -> None:
+    """Hides the imported libraries from the garbage collector, which the code under test runs often."""
+    gc.freeze()
 
 
 @pytest.fixture
