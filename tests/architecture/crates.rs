@@ -84,7 +84,7 @@ const ALLOWED_DEPENDENCIES: [(&str, &[&str]); 15] = [
             "mosectl",
         ],
     ),
-    ("mosec-tests", &[]),
+    ("mosec-tests", &["mosec-wire"]),
     ("bench-axum", &[]),
 ];
 

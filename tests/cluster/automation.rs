@@ -70,13 +70,8 @@ async fn only_a_change_creates_a_revision() -> anyhow::Result<()> {
         let found = (plan(&cluster, &file)?, deploy(&cluster, &file)?);
         assert_eq!(found, (Some(code), revisions), "commit {index}");
     }
+    cluster.clean_up();
     Ok(())
-}
-
-/// Runs a command that must succeed with `-o json`, and returns its only document.
-fn run_json(cluster: &Cluster, line: &str) -> anyhow::Result<Value> {
-    let args: Vec<_> = line.split(' ').chain(["-o", "json"]).collect();
-    Ok(serde_json::from_str(&cluster.run_mosectl(&args)?)?)
 }
 
 /// Runs a command of a shell with the environment of a CI job, and returns its exit code.
@@ -85,13 +80,9 @@ async fn run_shell(cluster: &Cluster, command: &str) -> anyhow::Result<Option<i3
     let programs = binary("mosectl").with_file_name("");
     let mut shell = Command::new("sh");
     shell.args(["-ec", command]).current_dir(cluster.dir());
-    for (name, flag) in ["MOSEC_CONTROL_PLANE", "MOSEC_IDENTITY"]
-        .iter()
-        .zip(cluster.connection_flags(1))
-    {
-        shell.env(name, flag.split_once('=').unwrap_or_default().1);
-    }
     shell
+        .env("MOSEC_CONTROL_PLANE", cluster.member_address(1))
+        .env("MOSEC_IDENTITY", cluster.path("operator-tests"))
         .env(
             "PATH",
             format!("{}:{}", programs.display(), std::env::var("PATH")?),
@@ -126,10 +117,9 @@ async fn run_job(cluster: &Cluster, change: &str) -> anyhow::Result<Option<i32>>
 async fn the_example_deploys_changes_and_undoes_bad_ones() -> anyhow::Result<()> {
     let cluster = Cluster::start(Options::minimal()).await?;
     let history = || {
-        anyhow::Ok(serde_json::from_value::<Vec<Value>>(run_json(
-            &cluster,
-            "history words",
-        )?)?)
+        anyhow::Ok(serde_json::from_value::<Vec<Value>>(
+            cluster.run_json("history words")?,
+        )?)
     };
     // The length of the history, and the process IDs of the serving revision.
     let state = || {
@@ -210,13 +200,14 @@ async fn the_example_deploys_changes_and_undoes_bad_ones() -> anyhow::Result<()>
         Some(0)
     );
     assert_eq!(state()?, restored, "the reverted commit equals the rollback");
+    cluster.clean_up();
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn rollouts_report_json_and_repeats_keep_the_history() -> anyhow::Result<()> {
     let cluster = Cluster::start(Options::minimal()).await?;
-    let run = |line: &str| run_json(&cluster, line);
+    let run = |line: &str| cluster.run_json(line);
     let [one, two] = ["one", "two"].map(|text| check_out(&cluster, text, text, ""));
     let (one, two) = (one?, two?);
     let first = run(&format!("deploy {one}"))?;
@@ -252,6 +243,7 @@ async fn rollouts_report_json_and_repeats_keep_the_history() -> anyhow::Result<(
     assert_eq!(run("rollout abort text")?["revision"], canary["revision"]);
     run(&deploy_canary)?;
     assert_eq!(run("rollout promote text")?["outcome"], "serving");
+    cluster.clean_up();
     Ok(())
 }
 
@@ -271,12 +263,14 @@ async fn exit_codes_show_the_health_of_pipelines_and_nodes() -> anyhow::Result<(
     cluster.kill_agent("a")?;
     wait_for(&cluster, [1, 1]).await?;
     // Scripts of earlier releases rely on the exit code 0 without the flag.
-    run_json(&cluster, "status")?;
-    run_json(&cluster, "rollout status text")?;
+    cluster.run_json("status")?;
+    cluster.run_json("rollout status text")?;
     cluster.join_agent("b")?;
     wait_for(&cluster, [0, 1]).await?;
-    assert_eq!(run_json(&cluster, "node remove a")?["state"], "removed");
-    wait_for(&cluster, [0, 0]).await
+    assert_eq!(cluster.run_json("node remove a")?["state"], "removed");
+    wait_for(&cluster, [0, 0]).await?;
+    cluster.clean_up();
+    Ok(())
 }
 
 /// Waits until `cluster status --exit-code` has this exit code, and its JSON agrees.
@@ -301,5 +295,7 @@ async fn the_exit_code_shows_a_lost_majority() -> anyhow::Result<()> {
     // Scripts of earlier releases rely on the exit code 0 without the flag.
     cluster.run_mosectl(&["cluster", "status"])?;
     cluster.start_member(2)?;
-    wait_for_health(&cluster, 0).await
+    wait_for_health(&cluster, 0).await?;
+    cluster.clean_up();
+    Ok(())
 }

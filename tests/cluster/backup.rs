@@ -3,9 +3,6 @@
 use std::fs;
 use std::path::Path;
 use std::process::Output;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
 
 use mosec_tests::{Client, Cluster, Options, TIMEOUT, assert_contains, eventually};
 
@@ -17,7 +14,7 @@ from mosec import Worker
 
 class Text(Worker):
     def forward(self, data):
-        return {"text": Path("text.txt").read_text()}
+        return data | {"text": Path("text.txt").read_text()}
 "#;
 
 /// Writes a service that responds with `text`. Returns its manifest.
@@ -45,22 +42,6 @@ async fn wait_for_text(client: &Client, name: &str, text: &str) -> anyhow::Resul
     .await
 }
 
-/// Sends requests to the pipeline `unchanged` until `stop` is set. Returns the number of successful requests, and all
-/// failures.
-fn start_load(client: Client, stop: Arc<AtomicBool>) -> tokio::task::JoinHandle<(u64, Vec<String>)> {
-    tokio::spawn(async move {
-        let (mut succeeded, mut failures) = (0, Vec::new());
-        while !stop.load(Ordering::Relaxed) {
-            match client.post("/unchanged", "{}").await {
-                Ok(response) if response.status == 200 => succeeded += 1,
-                other => failures.push(format!("{other:?}")),
-            }
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
-        (succeeded, failures)
-    })
-}
-
 fn error_of(output: &Output) -> String {
     String::from_utf8_lossy(&output.stderr).into_owned()
 }
@@ -69,9 +50,7 @@ fn error_of(output: &Output) -> String {
 async fn control_plane_that_lost_all_disks_is_restored_under_load() -> anyhow::Result<()> {
     let mut cluster = Cluster::start(Options::default()).await?;
     for (name, text) in [("unchanged", "one"), ("updated", "one")] {
-        cluster
-            .serve(&write_service(&cluster, name, text)?, &format!("/{name}"))
-            .await?;
+        cluster.deploy(&write_service(&cluster, name, text)?)?;
     }
     let client = cluster.client(0);
     let file = cluster.dir().join("the.backup");
@@ -115,8 +94,7 @@ async fn control_plane_that_lost_all_disks_is_restored_under_load() -> anyhow::R
     );
     assert!(!cluster.dir().join("data-3").exists());
 
-    let stop = Arc::new(AtomicBool::new(false));
-    let load = start_load(cluster.client(0), stop.clone());
+    let load = cluster.client(0).start_load("/unchanged", 1);
     for member in [1, 2] {
         cluster.kill_member_and_delete_data(member)?;
     }
@@ -134,12 +112,7 @@ async fn control_plane_that_lost_all_disks_is_restored_under_load() -> anyhow::R
     cluster.deploy(&write_service(&cluster, "added", "added again")?)?;
     wait_for_text(&client, "added", "added again").await?;
     assert!(cluster.newest_revision("added")? > added_revision + 1_000_000);
-    stop.store(true, Ordering::Relaxed);
-    let (succeeded, failures) = load.await?;
-    assert!(
-        failures.is_empty() && succeeded > 0,
-        "{succeeded} requests succeeded, others failed: {failures:?}"
-    );
+    assert!(load.stop_and_expect_success().await.succeeded > 0);
 
     // After the restore, a member that loses its disk can copy its data from the others.
     cluster.kill_member_and_delete_data(2)?;
@@ -201,8 +174,7 @@ async fn backup_fails_only_if_the_bundle_of_a_running_revision_is_missing() -> a
     wait_for_text(&client, "updated", "two").await?;
     let second = cluster.newest_revision("updated")?;
     eventually("the first revision is retired", TIMEOUT, || async {
-        let status = cluster.run_mosectl(&["status", "--output", "json"]).ok()?;
-        let status: serde_json::Value = serde_json::from_str(&status).ok()?;
+        let status = cluster.run_json("status").ok()?;
         (!status.to_string().contains(&format!("\"revision\":{first},"))).then_some(())
     })
     .await?;

@@ -9,8 +9,7 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 
 fn manifest(max_wait: &str) -> String {
     let settings = format!(
-        "timeout: 20s
-stages:
+        "stages:
   - {{name: only, worker: \"pair:First\", replicas: 2, max_wait: {max_wait}, timeout: 20s}}
 "
     );
@@ -36,7 +35,7 @@ async fn wait_for_replicas_on(cluster: &Cluster, nodes: [&str; 2]) -> anyhow::Re
 #[tokio::test(flavor = "multi_thread")]
 async fn replicas_move_away_from_a_host_on_which_they_cannot_start() -> anyhow::Result<()> {
     let mut cluster = Cluster::start(Options::one_member()).await?;
-    cluster.serve(&manifest("1ms"), "/moved").await?;
+    cluster.deploy(&manifest("1ms"))?;
     wait_for_replicas_on(&cluster, ["a", "b"]).await?;
     let load = cluster.client(0).start_load("/moved", 4);
 
@@ -75,6 +74,7 @@ async fn replicas_move_away_from_a_host_on_which_they_cannot_start() -> anyhow::
         "the new revision should first be tried on node a"
     );
 
+    load.wait_for_requests(100, TIMEOUT).await?;
     let report = load.stop_and_expect_success().await;
     assert!(report.succeeded > 100);
     cluster.clean_up();

@@ -45,7 +45,7 @@ fn write_service(dir: &Path, text: &str) -> anyhow::Result<()> {
 /// `settings`: additional lines of the manifest.
 fn manifest(dir: &Path, replicas: u32, settings: &str) -> String {
     format!(
-        "pipeline: text\nsource: {}\n{settings}stages:\n  - name: only\n    worker: service:Text\n    replicas: {replicas}\n\
+        "pipeline: text\nsource: {}\ntimeout: 20s\n{settings}stages:\n  - name: only\n    worker: service:Text\n    replicas: {replicas}\n\
          routes:\n  - {{path: /text, stages: [only]}}\n",
         dir.display()
     )
@@ -84,14 +84,10 @@ fn bundle_count(cluster: &Cluster, member: u64) -> usize {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn deployed_service_does_not_need_its_source_directory() -> anyhow::Result<()> {
-    let mut cluster = Cluster::start(Options {
-        agents: vec!["a"],
-        ..Options::default()
-    })
-    .await?;
+    let mut cluster = Cluster::start(Options::default().with_agents(&["a"])).await?;
     let dir = cluster.dir().join("service");
     write_service(&dir, "one")?;
-    cluster.serve(&manifest(&dir, 2, ""), "/text").await?;
+    cluster.deploy(&manifest(&dir, 2, ""))?;
     let client = cluster.client(0);
     wait_for_text(&client, "ONE").await?;
 
@@ -141,9 +137,7 @@ async fn deployed_service_does_not_need_its_source_directory() -> anyhow::Result
     wait_for_text(&client, "ONE").await?;
 
     // If the control plane is down, an agent that restarts uses the code and environment on its disk.
-    for member in cluster.members.values_mut() {
-        member.kill()?;
-    }
+    cluster.kill_members()?;
     cluster.kill_agent("b")?;
     cluster.kill_agent("a")?;
     cluster.start_agent("a")?;
@@ -185,7 +179,7 @@ async fn requirements_are_installed_or_the_revision_fails() -> anyhow::Result<()
     let cluster = Cluster::start(Options::minimal()).await?;
     let dir = cluster.dir().join("service");
     write_service(&dir, "one")?;
-    cluster.serve(&manifest(&dir, 2, ""), "/text").await?;
+    cluster.deploy(&manifest(&dir, 2, ""))?;
     let client = cluster.client(0);
     assert_eq!(
         wait_for_text(&client, "ONE").await?["value"],

@@ -5,9 +5,7 @@ use std::path::Path;
 use mosec_tests::{Cluster, Options, TIMEOUT, assert_contains, eventually, wait_until};
 use mosec_wire::tls::{ClusterCa, Identity};
 
-use crate::copied_identity::{
-    CopiedIdentity, end_of_link, end_of_stream, log_in, member_address, mosectl_as, state_of,
-};
+use crate::copied_identity::{CopiedIdentity, end_of_link, end_of_stream, log_in, mosectl_as, state_of};
 use crate::fixtures::pair_on_two_nodes;
 
 /// Returns whether the identity in `dir` is from this authority, and trusts no other.
@@ -20,21 +18,16 @@ fn has_only(ca: &ClusterCa, dir: &Path) -> bool {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_authority_is_replaced_under_load_without_failed_requests() -> anyhow::Result<()> {
-    let mut cluster = Cluster::start(Options {
-        cert_ttl: Some("1h"),
-        gateways: 2,
-        ..Options::default()
-    })
-    .await?;
+    let mut cluster = Cluster::start(Options::default().with_tokens("1h").with_gateways(2)).await?;
     // These requests are not sent again, so each link that is cut would fail some.
     let manifest = pair_on_two_nodes().replace("node_selector:", "delivery: at_most_once, node_selector:");
     assert_ne!(manifest, pair_on_two_nodes());
-    cluster.serve(&manifest, "/pair").await?;
+    cluster.deploy(&manifest)?;
     let (ann, bob) = (
         log_in(&cluster, 1, "viewer", "ann")?,
         log_in(&cluster, 1, "viewer", "bob")?,
     );
-    let (agent, member) = (cluster.agent_address("a").to_owned(), member_address(&cluster, 1));
+    let (agent, member) = (cluster.agent_address("a").to_owned(), cluster.member_address(1));
     let old = CopiedIdentity::of(&cluster, "gateway-0")?;
     let old_link = old.link(&agent).await?;
     cluster.gateways[1].kill()?;
@@ -92,8 +85,8 @@ async fn the_authority_is_replaced_under_load_without_failed_requests() -> anyho
     .await?;
     end_of_stream(old_stream).await?;
     end_of_link(old_link).await?;
-    load.wait_for_requests(load.sent() + 200, TIMEOUT).await?;
-    eprintln!("{}", load.stop_and_expect_success().await);
+    load.wait_for_requests(200, TIMEOUT).await?;
+    load.stop_and_expect_success().await;
     for daemon in [&cluster.gateways[0], &cluster.agents["a"]] {
         assert_contains(
             &daemon.log(),
@@ -125,18 +118,14 @@ async fn the_authority_is_replaced_under_load_without_failed_requests() -> anyho
     wait_until("the members delete the old key", TIMEOUT, is_promoted).await?;
 
     // The saved topology is found under the new authority, and the members start with it.
-    for member in 1..=3 {
-        cluster.kill_member(member)?;
-    }
+    cluster.kill_members()?;
     cluster.restart_gateway(0).await?;
     cluster.restart_agent("a").await?;
     cluster
         .client(0)
         .post_until(200, "/pair", "{\"id\": 0}", TIMEOUT)
         .await?;
-    for member in 1..=3 {
-        cluster.start_member(member)?;
-    }
+    cluster.start_members()?;
     cluster.wait_for_leader(TIMEOUT).await?;
     let error = cluster
         .run_mosectl(&["ca", "rotate", "--dir", &new_dir])

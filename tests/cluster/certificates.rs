@@ -30,18 +30,13 @@ fn renewal_count(daemon: &Daemon) -> usize {
 #[tokio::test(flavor = "multi_thread")]
 async fn certificates_are_renewed_under_load_without_failed_requests() -> anyhow::Result<()> {
     // Short enough that certificates expire during the test. A third of this time is left for each renewal.
-    let options = Options {
-        cert_ttl: Some("18s"),
-        ..Options::default()
-    };
-    let mut cluster = Cluster::start(options).await?;
-    cluster.serve(&pair_on_two_nodes(), "/pair").await?;
+    let mut cluster = Cluster::start(Options::default().with_tokens("18s")).await?;
+    cluster.deploy(&pair_on_two_nodes())?;
     let load = cluster.client(0).start_load("/pair", 8);
     // After the second renewal, the first certificate has expired.
     let renewed_twice = || cluster.daemons().all(|daemon| renewal_count(daemon) >= 2);
     wait_until("two renewals of each certificate", 2 * TIMEOUT, renewed_twice).await?;
-    let report = load.stop_and_expect_success().await;
-    eprintln!("{report}");
+    load.stop_and_expect_success().await;
 
     for daemon in cluster.gateways.iter().chain(cluster.agents.values()) {
         let log = daemon.log();
@@ -174,11 +169,7 @@ async fn only_the_http_port_responds_without_a_certificate() -> anyhow::Result<(
 
 #[tokio::test(flavor = "multi_thread")]
 async fn permission_error_contains_the_rejected_command() -> anyhow::Result<()> {
-    let options = Options {
-        gateways: 0,
-        ..Options::minimal()
-    };
-    let cluster = Cluster::start(options).await?;
+    let cluster = Cluster::start(Options::minimal().with_gateways(0)).await?;
     // The certificate of an agent allows none of these commands.
     let identity = format!("--identity={}", cluster.dir().join("a").display());
     for (command, arguments) in [

@@ -1,10 +1,8 @@
 //! Tests that a worker of a later stage on another node detects client disconnects.
 
-use std::time::Duration;
-
 use bytes::Bytes;
 use hyper::Method;
-use mosec_tests::{Cluster, Options, eventually, service_manifest};
+use mosec_tests::{Cluster, Options, TIMEOUT, eventually, service_manifest};
 use serde_json::json;
 
 fn manifest() -> String {
@@ -21,7 +19,7 @@ stages:
 #[tokio::test(flavor = "multi_thread")]
 async fn worker_detects_which_client_of_a_batch_has_disconnected() -> anyhow::Result<()> {
     let cluster = Cluster::start(Options::one_member()).await?;
-    cluster.serve(&manifest(), "/disconnects").await?;
+    cluster.deploy(&manifest())?;
     let log = cluster.dir().join("log");
     let body = Bytes::from(json!({"log": log}).to_string());
     let send = |name: &'static str| {
@@ -36,11 +34,9 @@ async fn worker_detects_which_client_of_a_batch_has_disconnected() -> anyhow::Re
     };
     let remaining = tokio::spawn(send("remaining"));
     let disconnecting = tokio::spawn(send("disconnecting"));
-    eventually(
-        "the worker has a batch of two requests",
-        Duration::from_secs(20),
-        || async { (std::fs::read_to_string(&log).ok()? == "2\n").then_some(()) },
-    )
+    eventually("the worker has a batch of two requests", TIMEOUT, || async {
+        (std::fs::read_to_string(&log).ok()? == "2\n").then_some(())
+    })
     .await?;
     disconnecting.abort();
     assert_eq!(

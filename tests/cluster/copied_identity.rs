@@ -75,11 +75,6 @@ pub(crate) async fn end_of_stream(mut stream: Streaming<TopologyUpdate>) -> anyh
     timeout(TIMEOUT, end).await.context("the stream stays open")
 }
 
-pub(crate) fn member_address(cluster: &Cluster, member: u64) -> String {
-    let [flag, _] = cluster.connection_flags(member);
-    flag.trim_start_matches("--control-plane=").to_owned()
-}
-
 /// Runs `mosectl` with the identity in `dir`. Returns its output, or its error message.
 pub(crate) fn mosectl_as(
     cluster: &Cluster,
@@ -89,7 +84,7 @@ pub(crate) fn mosectl_as(
 ) -> Result<String, String> {
     let output = std::process::Command::new(mosec_tests::binary("mosectl"))
         .args(args)
-        .arg(format!("--control-plane={}", member_address(cluster, member)))
+        .arg(format!("--control-plane={}", cluster.member_address(member)))
         .arg(format!("--identity={}", dir.display()))
         .output()
         .map_err(|error| error.to_string())?;
@@ -110,10 +105,10 @@ pub(crate) fn log_in(cluster: &Cluster, member: u64, role: &str, name: &str) -> 
 
 /// Returns the state of an identity in `mosectl identity list`.
 pub(crate) fn state_of(cluster: &Cluster, name: &str) -> Option<String> {
-    let list = cluster
-        .run_mosectl(&["identity", "list", "--output", "json"])
-        .ok()?;
-    let list: Vec<serde_json::Value> = serde_json::from_str(&list).ok()?;
-    let found = list.iter().find(|identity| identity["name"] == name)?;
+    let list = cluster.run_json("identity list").ok()?;
+    let found = list
+        .as_array()?
+        .iter()
+        .find(|identity| identity["name"] == name)?;
     Some(found["state"].as_str()?.to_owned())
 }

@@ -33,11 +33,9 @@ async fn server_finishes_requests_and_stops_its_workers_after_sigterm() -> anyho
         let client = client.clone();
         async move { client.post("/inference", "{\"id\": 7, \"sleep\": 4}").await }
     });
-    eventually("the request is in flight", TIMEOUT, || async {
-        let metrics = client.get("/metrics").await.ok()?.text();
-        metrics.contains("mosec_service_remaining_task 1").then_some(())
-    })
-    .await?;
+    client
+        .wait_for_metrics(&["mosec_service_remaining_task 1"])
+        .await?;
     server.signal(Signal::TERM)?;
     let response = in_flight.await??;
     assert_eq!((response.status, response.json()?["id"].as_u64()), (200, Some(7)));
@@ -55,20 +53,16 @@ async fn killed_workers_are_replaced_and_a_killed_server_leaves_nothing_behind()
     let (mut server, client) = start_server(dir.path(), "pair.py", "--timeout=10000").await?;
     let load = client.start_load("/inference", 16);
     for _ in 0..4 {
-        let sent = load.sent();
+        load.wait_for_requests(16, TIMEOUT).await?;
         let killed_worker = descendants(server.pid())
             .pop()
             .expect("the server should have workers");
         mosec_tests::kill(killed_worker)?;
-        eventually(
-            "the worker is replaced and requests continue",
-            TIMEOUT,
-            || async {
-                let workers = descendants(server.pid());
-                (workers.len() == 4 && !workers.contains(&killed_worker) && load.sent() > sent + 200)
-                    .then_some(())
-            },
-        )
+        load.wait_for_requests(200, TIMEOUT).await?;
+        wait_until("the worker is replaced", TIMEOUT, || {
+            let workers = descendants(server.pid());
+            workers.len() == 4 && !workers.contains(&killed_worker)
+        })
         .await?;
     }
     load.stop_and_expect_success().await;

@@ -37,15 +37,8 @@ if __name__ == '__main__':
 }
 
 async fn start_cluster() -> anyhow::Result<Cluster> {
-    let cluster = Cluster::start(Options {
-        gateways: 2,
-        ..Options::one_member()
-    })
-    .await?;
+    let cluster = Cluster::start(Options::one_member().with_gateways(2)).await?;
     deploy(&cluster, 0)?;
-    for gateway in 0..2 {
-        cluster.wait_for_route(gateway, "/engine").await?;
-    }
     Ok(cluster)
 }
 

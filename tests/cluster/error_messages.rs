@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use hyper::Method;
-use mosec_tests::{Cluster, Options, assert_contains, service_manifest, services};
+use mosec_tests::{Cluster, Options, TIMEOUT, assert_contains, service_manifest, services};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn rejected_requests_get_the_documented_errors() -> anyhow::Result<()> {
@@ -17,7 +17,7 @@ stages:
   - {name: first, worker: \"pair:First\", timeout: 10s}
 ",
     );
-    cluster.serve(&manifest, "/slow").await?;
+    cluster.deploy(&manifest)?;
     let client = cluster.client(0);
 
     let response = client.post("/nowhere", "{}").await?;
@@ -66,9 +66,7 @@ stages:
     );
 
     cluster.kill_agent("a")?;
-    let response = client
-        .post_until(503, "/slow", "{\"id\": 1}", Duration::from_secs(20))
-        .await?;
+    let response = client.post_until(503, "/slow", "{\"id\": 1}", TIMEOUT).await?;
     assert!(response.headers.contains_key("retry-after"), "{response:?}");
     let response = client.send(Method::GET, "/", &[], Default::default()).await?;
     response.assert_is(200, "MOSEC service");
@@ -102,9 +100,7 @@ async fn errors_of_deployments_name_the_problem() -> anyhow::Result<()> {
         let output = cluster.mosectl(&["deploy", &file])?;
         let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
         assert!(!output.status.success(), "should be rejected: {manifest}");
-        for part in expected {
-            assert!(stderr.contains(part), "{part:?} is missing in {stderr}");
-        }
+        assert_contains(&stderr, expected);
     }
 
     let started = Instant::now();

@@ -5,12 +5,7 @@ use std::net::{TcpListener, UdpSocket};
 use mosec_tests::{Cluster, Daemon, Options, TIMEOUT, assert_contains, binary, python};
 
 async fn start_cluster() -> anyhow::Result<Cluster> {
-    let options = Options {
-        gateways: 0,
-        cert_ttl: Some("1h"),
-        ..Options::minimal()
-    };
-    Cluster::start(options).await
+    Cluster::start(Options::minimal().with_gateways(0).with_tokens("1h")).await
 }
 
 /// Runs a process that must exit with an error. Returns its log.

@@ -12,8 +12,7 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 
 fn manifest(replicas: u32, load_seconds: u32) -> String {
     let settings = format!(
-"timeout: 20s
-stages:
+"stages:
   - {{name: only, worker: \"faults:Faulty\", replicas: {replicas}, timeout: 20s, env: {{LOAD_SECONDS: {load_seconds}}}}}
 "
 );
@@ -40,7 +39,6 @@ async fn crashing_request_affects_only_its_worker() -> anyhow::Result<()> {
     // pipeline would be down for that time.
     cluster.deploy(&manifest(3, 6))?;
     wait_until_ready(&cluster, 0).await?;
-    cluster.wait_for_route(0, "/faults").await?;
     let load = cluster.client(0).start_load("/faults", 8);
     for (restarts, fault) in [(1, "exit"), (2, "segfault")] {
         load.wait_for_requests(100, TIMEOUT).await?;
@@ -58,8 +56,7 @@ async fn crashing_request_affects_only_its_worker() -> anyhow::Result<()> {
         );
         wait_until_ready(&cluster, restarts).await?;
     }
-    let report = load.stop_and_expect_success().await;
-    eprintln!("{report}");
+    load.stop_and_expect_success().await;
     cluster.clean_up();
     Ok(())
 }
@@ -124,7 +121,7 @@ async fn no_request_fails_while_many_workers_start() -> anyhow::Result<()> {
     // A small machine needs minutes to start 300 workers.
     let workers = std::env::var("MOSEC_TEST_STARTS").map_or(Ok(40), |text| text.parse::<u32>())?;
     let cluster = Cluster::start(Options::minimal()).await?;
-    cluster.serve(&manifest(1, 0), "/faults").await?;
+    cluster.deploy(&manifest(1, 0))?;
     let load = cluster.client(0).start_load("/faults", 8);
     load.wait_for_requests(100, TIMEOUT).await?;
     cluster.run_mosectl(&["scale", "faults", &format!("only={workers}"), "--no-wait"])?;
@@ -132,13 +129,11 @@ async fn no_request_fails_while_many_workers_start() -> anyhow::Result<()> {
     let timeout = Duration::from_secs(60) + Duration::from_secs(3) * workers;
     let ready = cluster.wait_for_status("all workers are ready", timeout, |status| {
         assert_eq!(status.nodes_up(), 1, "the node should stay up");
-        let replicas = status.workers("faults", "only");
-        replicas.len() == workers as usize && replicas.iter().all(|worker| worker.state == "ready")
+        status.is_ready("faults", "only", workers as usize)
     });
     ready.await?;
     eprintln!("{workers} workers are ready after {:?}", started.elapsed());
-    let report = load.stop_and_expect_success().await;
-    eprintln!("{report}");
+    load.stop_and_expect_success().await;
     cluster.clean_up();
     Ok(())
 }

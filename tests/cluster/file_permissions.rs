@@ -52,7 +52,7 @@ async fn files_of_daemons_are_private_and_files_of_workers_follow_the_umask() ->
          routes:\n  - {{path: /write, stages: [write]}}\n",
         source.display()
     );
-    cluster.serve(&manifest, "/write").await?;
+    cluster.deploy(&manifest)?;
     let written = serde_json::json!({"path": cluster.dir().join("written")});
     let response = cluster.client(0).post("/write", written.to_string()).await?;
     assert_eq!(response.json()?["mode"], 0o644, "{response:?}");

@@ -15,10 +15,9 @@ pub(crate) fn small_pair() -> String {
 
 /// Returns the manifest of `/pair` with the first stage on agent `a`, and the second on agent `b`.
 pub(crate) fn pair_on_two_nodes() -> String {
-    let settings = "timeout: 20s
-stages:
+    let settings = "stages:
   - {name: first, worker: \"pair:First\", replicas: 2, timeout: 20s, node_selector: {zone: a}}
-  - {name: second, worker: \"pair:Second\", replicas: 2, max_batch_size: 8, max_wait: 2ms, node_selector: {zone: b}}
+  - {name: second, worker: \"pair:Second\", replicas: 2, max_batch_size: 8, max_wait: 2ms, timeout: 20s, node_selector: {zone: b}}
 ";
     service_manifest("pair", settings)
 }

@@ -2,11 +2,8 @@
 
 use std::time::Duration;
 
-use mosec_tests::{Cluster, Options, Status, eventually, services};
+use mosec_tests::{Cluster, Options, Status, TIMEOUT, eventually, services};
 use rustix::process::Signal;
-
-/// Maximum time until `mosectl status` shows the current health of a gateway. Long enough for busy machines.
-const STATUS_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Waits until the status lists exactly the first gateways, with this health.
 async fn wait_for_health(cluster: &Cluster, health: &[&str]) -> anyhow::Result<Status> {
@@ -14,28 +11,18 @@ async fn wait_for_health(cluster: &Cluster, health: &[&str]) -> anyhow::Result<S
     let expected: Vec<_> = health.iter().enumerate().map(row).collect();
     let description = format!("the gateways are {expected:?}");
     let matches = |status: &Status| status.gateways() == expected;
-    cluster
-        .wait_for_status(&description, STATUS_TIMEOUT, matches)
-        .await
+    cluster.wait_for_status(&description, TIMEOUT, matches).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn status_distinguishes_unreachable_and_stopped_gateways() -> anyhow::Result<()> {
-    let mut cluster = Cluster::start(Options {
-        gateways: 3,
-        agents: Vec::new(),
-        ..Options::default()
-    })
-    .await?;
+    let mut cluster = Cluster::start(Options::default().with_gateways(3).with_agents(&[])).await?;
     // Gateways report their health even if nothing is deployed.
     wait_for_health(&cluster, &["up", "up", "up"]).await?;
     cluster.gateways[1].kill()?;
     wait_for_health(&cluster, &["up", "unreachable", "up"]).await?;
     cluster.gateways[2].signal(Signal::TERM)?;
-    assert_eq!(
-        cluster.gateways[2].wait_for_exit(Duration::from_secs(20)).await?,
-        Some(0)
-    );
+    assert_eq!(cluster.gateways[2].wait_for_exit(TIMEOUT).await?, Some(0));
     // The stopped gateway is not listed.
     wait_for_health(&cluster, &["up", "unreachable"]).await?;
     cluster.restart_gateway(1).await?;
@@ -44,7 +31,7 @@ async fn status_distinguishes_unreachable_and_stopped_gateways() -> anyhow::Resu
     let leader = cluster.leader()?;
     cluster.kill_member(leader)?;
     cluster
-        .wait_for_status("the new leader knows both gateways", STATUS_TIMEOUT, |status| {
+        .wait_for_status("the new leader knows both gateways", TIMEOUT, |status| {
             status.leader() != Some(leader) && status.gateways() == recovered
         })
         .await?;
@@ -64,7 +51,7 @@ async fn gateway_stays_healthy_if_one_pipeline_is_broken() -> anyhow::Result<()>
             services().display(),
             failure_flag.with_extension(name).display(),
         );
-        cluster.serve(&manifest, &format!("/{name}")).await?;
+        cluster.deploy(&manifest)?;
     }
     let client = cluster.client(0);
     let get = async |path: &str| -> anyhow::Result<(u16, String)> {

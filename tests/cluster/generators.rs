@@ -26,7 +26,7 @@ routes:
 #[tokio::test(flavor = "multi_thread")]
 async fn streams_outlast_a_node_drain_and_the_stop_of_their_agent_and_gateway() -> anyhow::Result<()> {
     let mut cluster = Cluster::start(Options::minimal()).await?;
-    cluster.serve(&manifest(), "/steps").await?;
+    cluster.deploy(&manifest())?;
     let end = cluster.path("end");
     let mut streams = Vec::new();
     for path in ["/generator", "/generator", "/steps", "/steps"] {

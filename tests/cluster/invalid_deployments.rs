@@ -3,7 +3,7 @@
 
 use std::time::{Duration, Instant};
 
-use mosec_tests::{Cluster, Options, services};
+use mosec_tests::{Cluster, Options, TIMEOUT, services};
 
 /// Maximum number of lines of an error, so that it fits into a terminal.
 const MAX_ERROR_LINES: usize = 40;
@@ -30,7 +30,7 @@ stages:
 #[tokio::test(flavor = "multi_thread")]
 async fn failed_deployments_report_the_cause_within_their_timeout() -> anyhow::Result<()> {
     let cluster = Cluster::start(Options::minimal()).await?;
-    cluster.serve(&manifest("Echo", ""), "/inference").await?;
+    cluster.deploy(&manifest("Echo", ""))?;
     let load = cluster.client(0).start_load("/inference", 2);
     let file = cluster.path("bad.yaml");
     for (worker, stage_settings, timeout, cause) in [
@@ -87,6 +87,7 @@ async fn failed_deployments_report_the_cause_within_their_timeout() -> anyhow::R
         assert_eq!(output.status.code(), Some(1), "{text}");
         assert!(text.contains(cause), "{text}");
     }
+    load.wait_for_requests(100, TIMEOUT).await?;
     let report = load.stop_and_expect_success().await;
     assert!(report.succeeded > 100);
     cluster.clean_up();

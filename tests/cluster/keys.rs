@@ -13,6 +13,7 @@ const RATE: u32 = 40;
 /// Ten times the second in which gateways enforce a change.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 const TIMEOUT: Duration = Duration::from_secs(60);
+const TWO_SHARES: &str = "\nmosec_gateway_key_shares 2\n";
 
 async fn post(client: &Client, key: &str) -> anyhow::Result<Response> {
     let header = [("authorization", &*format!("Bearer {key}"))];
@@ -22,8 +23,7 @@ async fn post(client: &Client, key: &str) -> anyhow::Result<Response> {
 }
 
 fn create_key(cluster: &Cluster, options: &str) -> anyhow::Result<String> {
-    let args: Vec<_> = ["key", "create"].into_iter().chain(options.split(' ')).collect();
-    Ok(cluster.run_mosectl(&args)?.trim().to_owned())
+    Ok(cluster.run(&format!("key create {options}"))?.trim().to_owned())
 }
 
 /// Waits until all gateways respond to a key with this status.
@@ -38,20 +38,6 @@ async fn wait_for_status(cluster: &Cluster, key: &str, status: u16, timeout: Dur
         .await?;
     }
     Ok(())
-}
-
-async fn wait_for_shares(client: Client, count: u32) -> anyhow::Result<()> {
-    let line = format!("\nmosec_gateway_key_shares {count}\n");
-    eventually(&line, TIMEOUT, || async {
-        client
-            .get("/metrics")
-            .await
-            .ok()?
-            .text()
-            .contains(&line)
-            .then_some(())
-    })
-    .await
 }
 
 /// Responses to the requests with one key.
@@ -99,11 +85,7 @@ async fn send_at_rate(
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_overloaded_key_keeps_its_rate_with_and_without_the_control_plane() -> anyhow::Result<()> {
-    let mut cluster = Cluster::start(Options {
-        gateways: 2,
-        ..Options::minimal()
-    })
-    .await?;
+    let mut cluster = Cluster::start(Options::minimal().with_gateways(2)).await?;
     let manifest = format!(
         "pipeline: echo\nsource: {}\nkeys: required\ntimeout: 20s\nstages:\n  - {{name: echo, worker: \"echo:Echo\"}}\n",
         services().display()
@@ -119,7 +101,7 @@ async fn an_overloaded_key_keeps_its_rate_with_and_without_the_control_plane() -
     cluster.run_mosectl(&["key", "delete", "deleted"])?;
     wait_for_status(&cluster, &deleted, 401, CHANGE_TIMEOUT).await?;
     for gateway in 0..2 {
-        wait_for_shares(cluster.client(gateway), 2).await?;
+        cluster.client(gateway).wait_for_metrics(&[TWO_SHARES]).await?;
     }
 
     let (greedy_counts, good_counts) = (Arc::<Counts>::default(), Arc::<Counts>::default());
@@ -174,18 +156,14 @@ async fn an_overloaded_key_keeps_its_rate_with_and_without_the_control_plane() -
     wait_for_status(&cluster, &good, 200, TIMEOUT).await?;
     assert_eq!(post(&cluster.client(0), &deleted).await?.status, 401);
     assert_eq!(cluster.client(0).post("/inference", "{}").await?.status, 401);
-    wait_for_shares(cluster.client(0), 2).await?;
+    cluster.client(0).wait_for_metrics(&[TWO_SHARES]).await?;
     cluster.clean_up();
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn keys_protect_a_script_and_survive_a_restore() -> anyhow::Result<()> {
-    let mut cluster = Cluster::start(Options {
-        gateways: 2,
-        ..Options::minimal()
-    })
-    .await?;
+    let mut cluster = Cluster::start(Options::minimal().with_gateways(2)).await?;
     let script = services().join("headers.py").to_string_lossy().into_owned();
     cluster.run_mosectl(&["deploy", &script, "--keys", "required"])?;
     wait_for_status(&cluster, "unknown", 401, TIMEOUT).await?;
@@ -213,8 +191,7 @@ async fn keys_protect_a_script_and_survive_a_restore() -> anyhow::Result<()> {
     assert!(cluster.restore(1, &backup, "test")?.status.success());
     cluster.start_member(1)?;
     cluster.wait_for_leader(TIMEOUT).await?;
-    let list: serde_json::Value =
-        serde_json::from_str(&cluster.run_mosectl(&["key", "list", "--output", "json"])?)?;
+    let list = cluster.run_json("key list")?;
     let listed =
         ["name", "state", "rate", "created_by"].map(|field| list[0][field].as_str().unwrap_or_default());
     assert_eq!(listed, ["app", "valid", "100/s", "tests"]);

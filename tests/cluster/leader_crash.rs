@@ -1,41 +1,16 @@
 //! Tests that the leader can be killed while requests pass through stages on different agents.
 
 use std::collections::BTreeSet;
-use std::time::Duration;
 
-use mosec_tests::{Cluster, Load, Options, Status, TIMEOUT, descendants, services, wait_until};
+use mosec_tests::{Cluster, Load, Options, Status, TIMEOUT, descendants};
 
-fn manifest() -> String {
-    format!(
-        "pipeline: pair
-source: {}
-timeout: 20s
-stages:
-  - name: first
-    worker: pair:First
-    replicas: 2
-    timeout: 20s
-    node_selector: {{zone: a}}
-  - name: second
-    worker: pair:Second
-    replicas: 2
-    max_batch_size: 8
-    max_wait: 2ms
-    timeout: 20s
-    node_selector: {{zone: b}}
-routes:
-  - path: /pair
-    stages: [first, second]
-",
-        services().display()
-    )
-}
+use crate::fixtures::pair_on_two_nodes;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn no_request_fails_if_the_leader_is_killed() -> anyhow::Result<()> {
     const REQUESTS: u64 = 2000;
     let mut cluster = Cluster::start(Options::default()).await?;
-    cluster.serve(&manifest(), "/pair").await?;
+    cluster.deploy(&pair_on_two_nodes())?;
     let client = cluster.client(0);
 
     let trace = client
@@ -55,13 +30,11 @@ async fn no_request_fails_if_the_leader_is_killed() -> anyhow::Result<()> {
 
     let load = Load {
         max_requests: REQUESTS,
+        is_paced: false,
         ..Load::new(client.clone(), "/pair")
     }
     .start();
-    wait_until("half of the requests are sent", Duration::from_secs(60), || {
-        load.sent() >= REQUESTS / 2
-    })
-    .await?;
+    load.wait_for_requests(REQUESTS / 2, 2 * TIMEOUT).await?;
     let leader = cluster.leader()?;
     cluster.kill_member(leader)?;
     let report = load.finish().await;

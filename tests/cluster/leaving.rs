@@ -8,8 +8,6 @@ use mosec_wire::control::{ClientConfig, ControlClient};
 use mosec_wire::tls::Identity;
 use rustix::process::Signal;
 
-use crate::copied_identity::member_address;
-
 /// Starts a cluster whose only agent, `pod-a`, serves `/gated`. Workers cannot start while the file `gate` exists.
 async fn start_cluster(members: usize, flag: &'static str) -> anyhow::Result<Cluster> {
     let cluster = Cluster::start(Options {
@@ -20,16 +18,13 @@ async fn start_cluster(members: usize, flag: &'static str) -> anyhow::Result<Clu
         ..Options::default()
     })
     .await?;
-    let create = "token create --role agent --ttl never --uses unlimited --names pod-*";
-    let token = cluster.run_mosectl(&create.split(' ').collect::<Vec<_>>())?;
+    let token = cluster.run("token create --role agent --ttl never --uses unlimited --names pod-*")?;
     for name in ["pod-a", "pod-b"] {
         fs::write(cluster.path(&format!("{name}.token")), &token)?;
     }
     let gate = cluster.path("gate");
     let stages = format!("stages:\n  - {{name: only, worker: \"gated:Gated\", env: {{GATE: {gate}}}}}\n");
-    cluster
-        .serve(&service_manifest("gated", &stages), "/gated")
-        .await?;
+    cluster.deploy(&service_manifest("gated", &stages))?;
     Ok(cluster)
 }
 
@@ -49,12 +44,7 @@ async fn wait_for_nodes(cluster: &Cluster, expected: &[&str]) -> anyhow::Result<
 
 async fn begin_to_leave(cluster: &Cluster, agent: &str) -> anyhow::Result<()> {
     cluster.agents[agent].signal(Signal::TERM)?;
-    mosec_tests::wait_until("the node is drained", TIMEOUT, || {
-        cluster
-            .run_mosectl(&["node", "list"])
-            .is_ok_and(|list| list.contains("drain"))
-    })
-    .await
+    cluster.wait_for_output("node list", "drain").await.map(drop)
 }
 
 /// Waits until an agent has exited without an error, and returns its log.
@@ -162,7 +152,7 @@ async fn an_agent_does_not_wait_for_a_stopped_control_plane() -> anyhow::Result<
 #[tokio::test(flavor = "multi_thread")]
 async fn a_running_node_keeps_its_name_and_no_other_agent_can_remove_it() -> anyhow::Result<()> {
     let mut cluster = start_cluster(1, "--leave-on-stop=2m").await?;
-    let member = member_address(&cluster, 1);
+    let member = cluster.member_address(1);
     cluster.issue_certificate_to("agent", "other", "other")?;
     let identity = Identity::load(cluster.path("other").as_ref())?;
     let other = ControlClient::new(ClientConfig::new(vec![member.clone()], Some(identity)))?;

@@ -3,15 +3,16 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use mosec_tests::{Cluster, Daemon, Options, assert_contains, binary, eventually, services, wait_until};
+use mosec_tests::{
+    Cluster, Daemon, Options, TIMEOUT, assert_contains, binary, eventually, services, wait_until,
+};
 use serde_json::{Value, json};
-
-const TIMEOUT: Duration = Duration::from_secs(20);
 
 fn manifest(worker: &str) -> String {
     format!(
         "pipeline: logging
 source: {}
+timeout: 20s
 stages:
   - {{name: only, worker: \"{worker}\", node_selector: {{zone: a}}, attempts: 1}}
 ",
@@ -37,9 +38,7 @@ fn fetch_logs(cluster: &Cluster, args: &[&str]) -> anyhow::Result<(String, Strin
 #[tokio::test(flavor = "multi_thread")]
 async fn worker_logs_are_available_after_crashes_of_the_worker_and_the_leader() -> anyhow::Result<()> {
     let mut cluster = Cluster::start(Options::default()).await?;
-    cluster
-        .serve(&manifest("logging_worker:LoggingWorker"), "/inference")
-        .await?;
+    cluster.deploy(&manifest("logging_worker:LoggingWorker"))?;
     assert!(print_text(&cluster, "one", false).await?);
     assert!(
         !print_text(&cluster, "two", true).await?,
@@ -126,7 +125,7 @@ async fn worker_logs_are_available_after_crashes_of_the_worker_and_the_leader() 
         .find(|&id| id != leader)
         .expect("there should be another member");
     let [control_plane, identity] = cluster.connection_flags(other_member);
-    let leader_address = cluster.connection_flags(leader)[0].replace("--control-plane=", "");
+    let leader_address = cluster.member_address(leader);
     args.extend([format!("{control_plane},{leader_address}"), identity]);
     let follow = Daemon::start("follow", cluster.dir(), &binary("mosectl"), &args)?;
     let mut number = 0;
@@ -171,11 +170,7 @@ async fn worker_logs_are_available_after_crashes_of_the_worker_and_the_leader() 
 
 #[tokio::test(flavor = "multi_thread")]
 async fn worker_logs_of_a_failed_deployment_are_available() -> anyhow::Result<()> {
-    let cluster = Cluster::start(Options {
-        gateways: 0,
-        ..Options::minimal()
-    })
-    .await?;
+    let cluster = Cluster::start(Options::minimal().with_gateways(0)).await?;
     let file = cluster.write_manifest(&manifest("failing_starts:RaisesMemoryError"))?;
     let output = cluster.mosectl(&["deploy", "--timeout", "20s", &file])?;
     assert_eq!(output.status.code(), Some(1));
@@ -185,11 +180,9 @@ async fn worker_logs_of_a_failed_deployment_are_available() -> anyhow::Result<()
         })
         .await?;
     // The agent may still be stopping the worker, because the leader removes the replica from the status first.
-    let text = eventually("the logs contain the end of the worker", TIMEOUT, || async {
-        let (text, _) = fetch_logs(&cluster, &["--tail=all"]).ok()?;
-        text.contains("* stopped as requested").then_some(text)
-    })
-    .await?;
+    let text = cluster
+        .wait_for_output("logs logging --tail=all", "* stopped as requested")
+        .await?;
     assert!(text.contains("* MemoryError"), "{text}");
     cluster.clean_up();
     Ok(())

@@ -20,8 +20,7 @@ fn outage_duration() -> Duration {
 
 fn manifest(revision: u32) -> String {
     let settings = format!(
-        "timeout: 20s
-stages:
+        "stages:
   - name: slow
     worker: revised:Slow
     replicas: 2
@@ -42,13 +41,8 @@ fn ready_workers(cluster: &Cluster) -> anyhow::Result<BTreeSet<u32>> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn empty_control_plane_stops_no_worker_and_takes_over_after_cluster_accept() -> anyhow::Result<()> {
-    let mut cluster = Cluster::start(Options {
-        gateways: 2,
-        ..Options::one_member()
-    })
-    .await?;
-    cluster.serve(&manifest(0), "/revised").await?;
-    cluster.wait_for_route(1, "/revised").await?;
+    let mut cluster = Cluster::start(Options::one_member().with_gateways(2)).await?;
+    cluster.deploy(&manifest(0))?;
     let client = cluster.client(0);
     let last_revision = cluster.newest_revision("revised")?;
     let workers = ready_workers(&cluster)?;
@@ -86,8 +80,7 @@ async fn empty_control_plane_stops_no_worker_and_takes_over_after_cluster_accept
     assert!(accepted.contains("running pipelines: revised"), "{accepted}");
     cluster
         .wait_for_status("the control plane has the running pipelines", TIMEOUT, |status| {
-            let workers = status.workers("revised", "slow");
-            workers.len() == 2 && workers.iter().all(|worker| worker.state == "ready")
+            status.is_ready("revised", "slow", 2)
         })
         .await?;
     assert_eq!(
@@ -112,8 +105,7 @@ async fn empty_control_plane_stops_no_worker_and_takes_over_after_cluster_accept
     wait_until_served_by(&client, "r1").await?;
     assert!(cluster.newest_revision("revised")? > last_revision);
     load.wait_for_requests(48, TIMEOUT).await?;
-    let report = load.stop_and_expect_success().await;
-    eprintln!("{report}");
+    load.stop_and_expect_success().await;
     cluster.clean_up();
     Ok(())
 }

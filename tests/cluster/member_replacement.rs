@@ -1,14 +1,11 @@
 //! Replaces all control-plane members under load, one after another.
 
-use std::time::Duration;
-
-use mosec_tests::{Cluster, Options, assert_contains, eventually, service_manifest};
+use mosec_tests::{Cluster, Options, TIMEOUT, assert_contains, eventually, service_manifest};
 use serde_json::Value;
 
 fn manifest(replicas: u32) -> String {
     let settings = format!(
-        "timeout: 20s
-stages:
+        "stages:
   - {{name: first, worker: \"pair:First\", replicas: {replicas}}}
   - {{name: second, worker: \"pair:Second\", max_batch_size: 8, max_wait: 2ms}}
 "
@@ -18,12 +15,8 @@ stages:
 
 #[tokio::test(flavor = "multi_thread")]
 async fn all_members_are_replaced_without_failed_requests() -> anyhow::Result<()> {
-    let mut cluster = Cluster::start(Options {
-        cert_ttl: Some("90d"),
-        ..Options::default()
-    })
-    .await?;
-    cluster.serve(&manifest(1), "/pair").await?;
+    let mut cluster = Cluster::start(Options::default().with_tokens("90d")).await?;
+    cluster.deploy(&manifest(1))?;
     let load = cluster.client(0).start_load("/pair", 8);
     for (old, new) in [(1, 4), (2, 5), (3, 6)] {
         let member = cluster.join_member(new)?;
@@ -46,38 +39,25 @@ async fn all_members_are_replaced_without_failed_requests() -> anyhow::Result<()
         assert_contains(&log, &[&format!("member {old} was removed from the cluster")]);
     }
     // The last removed member may have been the leader, so an election may be in progress.
-    eventually(
-        "the control plane is healthy",
-        Duration::from_secs(20),
-        || async {
-            let status = cluster
-                .run_mosectl(&["cluster", "status", "--output", "json"])
-                .ok()?;
-            let status: Value = serde_json::from_str(&status).ok()?;
-            let members = status["members"].as_array()?.iter();
-            let ids: Vec<_> = members.filter_map(|member| member["id"].as_u64()).collect();
-            assert_eq!(ids, [4, 5, 6], "{status}");
-            (status["failure_tolerance"] == 1 && status["notes"] == Value::Array(vec![])).then_some(())
-        },
-    )
+    eventually("the control plane is healthy", TIMEOUT, || async {
+        let status = cluster.run_json("cluster status").ok()?;
+        let members = status["members"].as_array()?.iter();
+        let ids: Vec<_> = members.filter_map(|member| member["id"].as_u64()).collect();
+        assert_eq!(ids, [4, 5, 6], "{status}");
+        (status["failure_tolerance"] == 1 && status["notes"] == Value::Array(vec![])).then_some(())
+    })
     .await?;
 
     // The flags of agents and gateways contain only removed members. They must have received the new addresses.
     cluster.deploy(&manifest(2))?;
-    load.wait_for_requests(200, Duration::from_secs(20)).await?;
+    load.wait_for_requests(200, TIMEOUT).await?;
     load.stop_and_expect_success().await;
     // Members that joined later can also restart.
     cluster.kill_member(5)?;
     cluster.start_joined_member(5)?;
-    eventually(
-        "all members are in sync again",
-        Duration::from_secs(20),
-        || async {
-            let status = cluster.run_mosectl(&["cluster", "status"]).ok()?;
-            status.contains("failure tolerance 1").then_some(())
-        },
-    )
-    .await?;
+    cluster
+        .wait_for_output("cluster status", "failure tolerance 1")
+        .await?;
     cluster.clean_up();
     Ok(())
 }

@@ -3,9 +3,7 @@
 use std::process::Output;
 use std::time::Duration;
 
-use mosec_tests::{
-    Cluster, MemoryCgroup, Options, TIMEOUT, assert_contains, descendants, eventually, service_manifest,
-};
+use mosec_tests::{Cluster, MemoryCgroup, Options, TIMEOUT, assert_contains, descendants, service_manifest};
 
 /// Enough memory for the agent and an idle worker, but not for a worker that allocates more.
 const LIMIT_BYTES: u64 = 256 << 20;
@@ -40,7 +38,7 @@ async fn out_of_memory_kill_is_reported() -> anyhow::Result<()> {
         return Ok(());
     };
     let cluster = Cluster::start(Options::minimal()).await?;
-    cluster.serve(&manifest("service", "Echo"), "/service").await?;
+    cluster.deploy(&manifest("service", "Echo"))?;
     let agent = cluster.agents["a"].pid();
     cgroup.add(agent)?;
     let before = cluster.status()?.workers("service", "only");
@@ -75,7 +73,7 @@ async fn killed_worker_is_not_reported_as_out_of_memory() -> anyhow::Result<()> 
     };
     let cluster = Cluster::start(Options::minimal()).await?;
     cgroup.add(cluster.agents["a"].pid())?;
-    cluster.serve(&manifest("first", "Echo"), "/first").await?;
+    cluster.deploy(&manifest("first", "Echo"))?;
     let output = deploy(&cluster, &manifest("second", "ExhaustsMemory"))?;
     let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
     assert!(stderr.contains("out of memory: the kernel killed "), "{stderr}");
@@ -85,11 +83,9 @@ async fn killed_worker_is_not_reported_as_out_of_memory() -> anyhow::Result<()> 
         .pid
         .expect("the worker should be running");
     mosec_tests::kill(pid)?;
-    let logs = eventually("the logs contain the cause of the exit", TIMEOUT, || async {
-        let logs = cluster.run_mosectl(&["logs", "first"]).ok()?;
-        logs.contains("killed by signal 9").then_some(logs)
-    })
-    .await?;
+    let logs = cluster
+        .wait_for_output("logs first", "killed by signal 9")
+        .await?;
     assert_contains(&logs, &["killed by signal 9, but not because memory ran out"]);
     cluster.clean_up();
     Ok(())
@@ -109,8 +105,9 @@ stages:
   - {name: only, worker: \"faults:Faulty\", replicas: 3, timeout: 30s}
 ",
     );
-    cluster.serve(&manifest, "/faults").await?;
+    cluster.deploy(&manifest)?;
     let load = cluster.client(0).start_load("/faults", 8);
+    load.wait_for_requests(8, TIMEOUT).await?;
     let response = cluster
         .client(0)
         .post("/faults", "{\"fault\": \"memory\"}")
@@ -138,9 +135,7 @@ async fn worker_memory_is_limited_to_the_memory_of_its_stage() -> anyhow::Result
     let cluster = Cluster::start(options).await?;
     let manifest_with_limit =
         |name: &str, worker: &str| manifest(name, &format!("{worker}\n    memory: 192MiB"));
-    cluster
-        .serve(&manifest_with_limit("service", "Echo"), "/service")
-        .await?;
+    cluster.deploy(&manifest_with_limit("service", "Echo"))?;
     // The limit is the memory of the stage plus the shared memory for payloads.
     let output = deploy(&cluster, &manifest_with_limit("exceeds-limit", "ExhaustsMemory"))?;
     let stderr = String::from_utf8_lossy(&output.stderr).into_owned();

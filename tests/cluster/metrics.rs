@@ -1,6 +1,6 @@
 //! Tests the metrics of an agent before and after a pipeline is deleted.
 
-use mosec_tests::{Client, Cluster, Daemon, Options, TIMEOUT, binary, eventually, metrics_address, python};
+use mosec_tests::{Client, Cluster, Options, TIMEOUT, eventually, metrics_address};
 
 use crate::fixtures::small_pair;
 
@@ -18,30 +18,14 @@ const EXPECTED_METRICS: [&str; 8] = [
 
 #[tokio::test(flavor = "multi_thread")]
 async fn agent_reports_metrics_only_for_its_current_pipelines() -> anyhow::Result<()> {
-    let options = Options {
-        cert_ttl: Some("1h"),
-        agents: Vec::new(),
-        ..Options::one_member()
-    };
+    let mut options = Options::minimal().with_tokens("1h");
+    options.agent_flags = vec!["--admin=127.0.0.1:0"];
     let cluster = Cluster::start(options).await?;
-    let token = cluster.run_mosectl(&["token", "create", "--role", "agent"])?;
-    let [control_plane, _] = cluster.connection_flags(1);
-    let args = [
-        control_plane,
-        "--listen=127.0.0.1:0".into(),
-        "--name=measured".into(),
-        format!("--identity={}", cluster.dir().join("measured").display()),
-        format!("--join-token={}", token.trim()),
-        "--admin=127.0.0.1:0".into(),
-        format!("--python={}", python().display()),
-    ];
-    let agent = Daemon::start("measured", cluster.dir(), &binary("mosec-node-agent"), &args)?;
     let admin_address = eventually("the agent has opened its admin port", TIMEOUT, || async {
-        metrics_address(agent.pid()).ok()?
+        metrics_address(cluster.agents["a"].pid()).ok()?
     })
     .await?;
     let agent_client = Client::new(&admin_address.to_string());
-    cluster.wait_for_nodes(1, TIMEOUT).await?;
     eventually("the agent is healthy", TIMEOUT, || async {
         let response = agent_client.get("/healthz").await.ok()?;
         (response.status == 200).then_some(())
@@ -51,18 +35,7 @@ async fn agent_reports_metrics_only_for_its_current_pipelines() -> anyhow::Resul
     cluster.deploy(&small_pair())?;
     let client = cluster.client(0);
     client.post_until(200, "/pair", "{\"id\": 1}", TIMEOUT).await?;
-    eventually(
-        "the agent reports the metrics of the pipeline",
-        TIMEOUT,
-        || async {
-            let page = agent_client.get("/metrics").await.ok()?.text();
-            EXPECTED_METRICS
-                .iter()
-                .all(|line| page.contains(line))
-                .then_some(())
-        },
-    )
-    .await?;
+    agent_client.wait_for_metrics(&EXPECTED_METRICS).await?;
 
     cluster.run_mosectl(&["delete", "pair"])?;
     eventually(

@@ -4,15 +4,13 @@ use std::time::Duration;
 
 use mosec_tests::{Cluster, Load, Options, TIMEOUT, service_manifest, wait_until};
 
-const KILL_INTERVAL: Duration = Duration::from_secs(2);
 const KILLS: u32 = 6;
 
 fn manifest() -> String {
     service_manifest(
         "pair",
-        "timeout: 20s
-stages:
-  - {name: first, worker: \"pair:First\", replicas: 4, timeout: 20s}
+        "stages:
+  - {name: first, worker: \"pair:First\", replicas: 4, timeout: 20s, env: {SLEEP: '0.02'}}
   - {name: second, worker: \"pair:Second\", replicas: 4, max_batch_size: 8, max_wait: 2ms, timeout: 20s}
 ",
     )
@@ -21,16 +19,20 @@ stages:
 #[tokio::test(flavor = "multi_thread")]
 async fn no_request_fails_while_workers_and_an_agent_are_killed() -> anyhow::Result<()> {
     let mut cluster = Cluster::start(Options::default()).await?;
-    cluster.serve(&manifest(), "/pair").await?;
-    let load = Load::new(cluster.client(0), "/pair").start();
+    cluster.deploy(&manifest())?;
+    // The first stage limits the rate, so each killed worker has requests.
+    let mut load = Load::new(cluster.client(0), "/pair");
+    load.is_paced = false;
+    let load = load.start();
+    load.wait_for_requests(200, TIMEOUT).await?;
 
     for round in 0..KILLS {
-        tokio::time::sleep(KILL_INTERVAL).await;
         let stage = if round % 2 == 0 { "first" } else { "second" };
         cluster.kill_worker("pair", stage)?;
         load.wait_for_requests(200, TIMEOUT).await?;
         if round == KILLS / 2 {
             cluster.restart_agent("b").await?;
+            load.wait_for_requests(200, TIMEOUT).await?;
         }
     }
     let status = cluster
@@ -46,7 +48,6 @@ async fn no_request_fails_while_workers_and_an_agent_are_killed() -> anyhow::Res
     assert!(status.nodes_up() == 2, "{status:?}");
     let report = load.stop_and_expect_success().await;
     assert_eq!(report.succeeded, report.latencies.len() as u64);
-    eprintln!("{report}");
     cluster.clean_up();
     Ok(())
 }
@@ -61,7 +62,7 @@ stages:
   - {name: only, worker: \"poison:Poison\", replicas: 2, max_batch_size: 8, max_wait: 100ms, timeout: 20s}
 ",
     );
-    cluster.serve(&manifest, "/poison").await?;
+    cluster.deploy(&manifest)?;
     let client = cluster.client(0);
     let mut responses = tokio::task::JoinSet::new();
     for id in 0..8 {
@@ -91,7 +92,7 @@ stages:
   - {name: second, worker: \"at_most_once:Second\", timeout: 30s, node_selector: {zone: b}, delivery: at_most_once}
 ",
     );
-    cluster.serve(&manifest, "/at-most-once").await?;
+    cluster.deploy(&manifest)?;
     let log = cluster.dir().join("started-ids");
     let started_ids = || std::fs::read_to_string(&log).unwrap_or_default();
     let client = cluster.client(0);
@@ -100,10 +101,7 @@ stages:
         let client = client.clone();
         async move { client.post("/at-most-once", body).await }
     });
-    wait_until("the second stage has started", Duration::from_secs(20), || {
-        started_ids() == "7\n"
-    })
-    .await?;
+    wait_until("the second stage has started", TIMEOUT, || started_ids() == "7\n").await?;
     // After the restart of the agent, a retry would succeed. But the gateway must not retry the request, because it
     // cannot know whether the second stage has processed it.
     cluster.kill_agent("a")?;

@@ -11,19 +11,12 @@ use mosec_wire::link::transport::{ListenerConfig, QuicListener};
 use mosec_wire::tls::Identity;
 use tokio::time::timeout;
 
-use crate::copied_identity::{
-    CopiedIdentity, end_of_link, end_of_stream, log_in, member_address, mosectl_as, state_of,
-};
+use crate::copied_identity::{CopiedIdentity, end_of_link, end_of_stream, log_in, mosectl_as, state_of};
 use crate::fixtures::pair_on_two_nodes;
-
-fn with_tokens(options: Options) -> Options {
-    let cert_ttl = Some("1h");
-    Options { cert_ttl, ..options }
-}
 
 /// Waits until a member rejects the identity because it is revoked.
 async fn wait_for_rejection(cluster: &Cluster, member: u64, copy: &CopiedIdentity) -> anyhow::Result<()> {
-    let address = member_address(cluster, member);
+    let address = cluster.member_address(member);
     eventually("the member rejects the identity", TIMEOUT, || async {
         copy.watch(&address).await.err().filter(is_revoked).map(drop)
     })
@@ -33,13 +26,14 @@ async fn wait_for_rejection(cluster: &Cluster, member: u64, copy: &CopiedIdentit
 /// Prints the table of `tests/RESULTS.md`.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_revocation_ends_the_calls_links_and_renewals_of_each_role() -> anyhow::Result<()> {
-    let mut cluster = Cluster::start(with_tokens(Options {
-        gateways: 2,
-        agents: vec!["a", "b", "c"],
-        ..Options::default()
-    }))
+    let mut cluster = Cluster::start(
+        Options::default()
+            .with_gateways(2)
+            .with_agents(&["a", "b", "c"])
+            .with_tokens("1h"),
+    )
     .await?;
-    cluster.serve(&pair_on_two_nodes(), "/pair").await?;
+    cluster.deploy(&pair_on_two_nodes())?;
     let load = cluster.client(0).start_load("/pair", 2);
     for (role, name) in [("viewer", "vera"), ("deployer", "dan"), ("admin", "ada")] {
         log_in(&cluster, 1, role, name)?;
@@ -47,7 +41,7 @@ async fn a_revocation_ends_the_calls_links_and_renewals_of_each_role() -> anyhow
     let (agent, leader) = (cluster.agent_address("a").to_owned(), cluster.leader()?);
     let followers: Vec<_> = (1..=3).filter(|member| *member != leader).collect();
     let (follower, removed) = (followers[0], followers[1]);
-    let (address, member_name) = (member_address(&cluster, follower), format!("control-{removed}"));
+    let (address, member_name) = (cluster.member_address(follower), format!("control-{removed}"));
     let removed_number = removed.to_string();
     let mut copies = Vec::new();
     for name in ["vera", "dan", "ada", "gateway-1", "c", &member_name] {
@@ -157,13 +151,8 @@ async fn wait_for_saved_revocation(cluster: &Cluster, process: &str, account: &s
 
 #[tokio::test(flavor = "multi_thread")]
 async fn gateways_leave_a_revoked_agent_even_if_they_were_offline() -> anyhow::Result<()> {
-    let mut cluster = Cluster::start(with_tokens(Options {
-        gateways: 2,
-        ..Options::default()
-    }))
-    .await?;
-    cluster.serve(&pair_on_two_nodes(), "/pair").await?;
-    cluster.wait_for_route(1, "/pair").await?;
+    let mut cluster = Cluster::start(Options::default().with_gateways(2).with_tokens("1h")).await?;
+    cluster.deploy(&pair_on_two_nodes())?;
     cluster.gateways[1].kill()?;
     // The copy takes the address of the agent, and gets the link of the running gateway.
     let copy = CopiedIdentity::of(&cluster, "a")?;
@@ -195,7 +184,7 @@ async fn gateways_leave_a_revoked_agent_even_if_they_were_offline() -> anyhow::R
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_owner_and_a_copy_cannot_both_renew() -> anyhow::Result<()> {
-    let cluster = Cluster::start(with_tokens(Options::minimal())).await?;
+    let cluster = Cluster::start(Options::minimal().with_tokens("1h")).await?;
     // A new cluster records renewals from the moment at which it has raised its format.
     let records_identities = || state_of(&cluster, "control-plane/control-1").is_some();
     wait_until("the member is listed", TIMEOUT, records_identities).await?;

@@ -31,8 +31,7 @@ impl Update<'_> {
             rollout,
         } = self;
         let settings = format!(
-            "timeout: 20s
-rollout: {rollout}
+            "rollout: {rollout}
 stages:
   - name: slow
     worker: revised:Slow
@@ -57,7 +56,7 @@ stages:
 fn fast_update<'a>(revision: &'a str, rollout: &'a str) -> Update<'a> {
     Update {
         revision,
-        duration: "0.01",
+        duration: "0.03",
         rollout,
     }
 }
@@ -72,16 +71,9 @@ struct ClusterUnderLoad {
 
 impl ClusterUnderLoad {
     async fn start() -> anyhow::Result<Self> {
-        let cluster = Cluster::start(Options {
-            gateways: 2,
-            agents: vec!["a", "b", "c"],
-            ..Options::default()
-        })
-        .await?;
+        let cluster =
+            Cluster::start(Options::default().with_gateways(2).with_agents(&["a", "b", "c"])).await?;
         cluster.deploy(&fast_update("r0", "{}").manifest())?;
-        for gateway in 0..2 {
-            cluster.wait_for_route(gateway, "/revised").await?;
-        }
         let load = |gateway| {
             Load {
                 concurrency: 8,
@@ -105,11 +97,8 @@ impl ClusterUnderLoad {
 
     /// Waits until each gateway has received enough further requests.
     async fn wait_for_requests(&self) -> anyhow::Result<()> {
-        for load in &self.loads {
-            load.wait_for_requests(self.requests_per_step, Duration::from_secs(600))
-                .await?;
-        }
-        Ok(())
+        let wait = |index: usize| self.loads[index].wait_for_requests(self.requests_per_step, 5 * TIMEOUT);
+        tokio::try_join!(wait(0), wait(1)).map(drop)
     }
 
     /// Runs a `mosectl` command that must succeed. Returns its standard output.
@@ -170,7 +159,6 @@ impl ClusterUnderLoad {
         for load in self.loads {
             let report = load.stop_and_expect_success().await;
             succeeded += report.succeeded;
-            eprintln!("{report}");
         }
         self.cluster.clean_up();
         Ok(succeeded)
@@ -275,9 +263,7 @@ async fn no_request_fails_during_pipeline_operations() -> anyhow::Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn deploy_command_does_not_wait_for_requests_to_a_canary() -> anyhow::Result<()> {
     let cluster = Cluster::start(Options::minimal()).await?;
-    cluster
-        .serve(&fast_update("r0", "{}").manifest(), "/revised")
-        .await?;
+    cluster.deploy(&fast_update("r0", "{}").manifest())?;
     let rollout = "{canary: {weight: 50%, auto_promote: true}, min_healthy_time: 1s, thresholds: {max_error_rate: 1%, min_requests: 20}}";
     let file = cluster.write_manifest(&fast_update("r1", rollout).manifest())?;
     let output = cluster.run_mosectl(&["deploy", &file])?;

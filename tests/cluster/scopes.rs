@@ -23,7 +23,7 @@ struct Deployer<'a> {
 impl<'a> Deployer<'a> {
     /// Runs `mosectl login` with `option`.
     fn log_in(cluster: &'a Cluster, member: u64, option: &str) -> anyhow::Result<Self> {
-        let (address, dir) = (address_of(cluster, member), cluster.path("ann"));
+        let (address, dir) = (cluster.member_address(member), cluster.path("ann"));
         let flags = [format!("--control-plane={address}"), format!("--identity={dir}")];
         cluster.run_mosectl(&["login", option, &flags[0], &flags[1]])?;
         let identity = Identity::load(dir.as_ref())?;
@@ -43,10 +43,6 @@ impl<'a> Deployer<'a> {
     fn assert_fails(&self, command: &str, text: &str) {
         assert_contains(&self.run(command).expect_err(command).to_string(), &[text]);
     }
-}
-
-fn address_of(cluster: &Cluster, member: u64) -> String {
-    cluster.connection_flags(member)[0].replace("--control-plane=", "")
 }
 
 /// Writes a manifest and its code into a new directory, and returns the path of the manifest.
@@ -128,29 +124,22 @@ async fn assert_cannot_change(client: &ControlClient, other: &PipelineSpec) -> a
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_key_and_a_deployer_stay_within_their_pipelines() -> anyhow::Result<()> {
-    let options = Options {
-        cert_ttl: Some("1h"),
-        agents: vec!["a"],
-        ..Options::default()
-    };
-    let cluster = Cluster::start(options).await?;
+    let cluster = Cluster::start(Options::default().with_tokens("1h").with_agents(&["a"])).await?;
     let payroll = write_pipeline(&cluster, "payroll", "/payroll", "")?;
     cluster.run_mosectl(&["deploy", &payroll])?;
     let create_key = |args: &[&str]| cluster.run_mosectl(&[&["key", "create"], args].concat());
     let wide_key = create_key(&["--name=payroll-app"])?;
     let key = create_key(&["--name=team-a", "--pipelines", SCOPE])?;
-    let token = cluster.run_mosectl(&[
-        "token",
-        "create",
-        "--role=deployer",
-        "--name=ann",
-        "--pipelines",
-        SCOPE,
-    ])?;
+    let token = cluster.run(&format!(
+        "token create --role=deployer --name=ann --pipelines {SCOPE}"
+    ))?;
     let value = SecretValue::new(b"a value");
     let admin = Identity::load(cluster.path("operator-tests").as_ref())?;
     let leader = cluster.leader()?;
-    let admin = ControlClient::new(ClientConfig::new(vec![address_of(&cluster, leader)], Some(admin)))?;
+    let admin = ControlClient::new(ClientConfig::new(
+        vec![cluster.member_address(leader)],
+        Some(admin),
+    ))?;
     admin
         .set_secret(&"payroll-db".parse()?, Some(&value), None)
         .await?;
@@ -181,11 +170,9 @@ async fn a_key_and_a_deployer_stay_within_their_pipelines() -> anyhow::Result<()
     for path in ["/first", "/payroll"] {
         let failed = post_until(&cluster, 500, path, wide_key.trim(), "{}").await?;
         let id = failed.headers["x-request-id"].to_str()?.to_owned();
-        let has_lines = || async {
-            let lines = cluster.run_mosectl(&["logs", "--request", &id]).ok()?;
-            lines.contains(&id).then_some(())
-        };
-        eventually("the worker logs the request", TIMEOUT, has_lines).await?;
+        cluster
+            .wait_for_output(&format!("logs --request {id}"), &id)
+            .await?;
         searches.push(id);
     }
 
@@ -263,8 +250,7 @@ async fn a_key_and_a_deployer_stay_within_their_pipelines() -> anyhow::Result<()
         "{audit}"
     );
     assert_contains(&cluster.members[&follower].log(), &["call rejected", OUTSIDE]);
-    let keys: serde_json::Value =
-        serde_json::from_str(&cluster.run_mosectl(&["key", "list", "--output=json"])?)?;
+    let keys = cluster.run_json("key list")?;
     assert!(
         keys[0]["pipelines"].is_null() && keys[1]["pipelines"][1] == "team-a-*",
         "{keys}"

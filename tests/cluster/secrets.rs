@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use anyhow::Context as _;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD_NO_PAD;
 use mosec_tests::{
@@ -47,8 +46,7 @@ async fn a_secret_is_only_found_in_the_workers_of_its_stage() -> anyhow::Result<
     let mut cluster = Cluster::start(options).await?;
     let mut places = Places::new();
     set_secrets(&cluster)?;
-    cluster.serve(&manifest("SecretUser", ""), "/user").await?;
-    cluster.wait_for_route(1, "/user").await?;
+    cluster.deploy(&manifest("SecretUser", ""))?;
     let reply = cluster.client(0).post("/user", "{}").await?.json()?;
     assert_eq!(
         (reversed(&reply["token"]), reversed(&reply["file"])),
@@ -99,9 +97,7 @@ async fn a_secret_is_only_found_in_the_workers_of_its_stage() -> anyhow::Result<
         &["KEY_FILE=secret_file:key TOKEN=secret:hub"],
     );
 
-    for id in 1..=3 {
-        cluster.kill_member(id)?;
-    }
+    cluster.kill_members()?;
     cluster.restart_agent("a").await?;
     let restarted = cluster
         .client(0)
@@ -123,9 +119,7 @@ async fn a_secret_is_only_found_in_the_workers_of_its_stage() -> anyhow::Result<
     cluster.start_agent("a")?;
     let waits = || cluster.agents["a"].log().contains("worker waits for its secrets");
     wait_until("the replica waits", TIMEOUT, waits).await?;
-    for id in 1..=3 {
-        cluster.start_member(id)?;
-    }
+    cluster.start_members()?;
     let last = cluster
         .client(0)
         .post_until(200, "/user", "{}", TIMEOUT)
@@ -143,9 +137,7 @@ async fn a_secret_is_only_found_in_the_workers_of_its_stage() -> anyhow::Result<
 async fn a_new_value_arrives_only_with_a_rollout() -> anyhow::Result<()> {
     let cluster = Cluster::start(Options::minimal()).await?;
     set_secrets(&cluster)?;
-    cluster
-        .serve(&manifest("SecretUser", "timeout: 60s\n"), "/user")
-        .await?;
+    cluster.deploy(&manifest("SecretUser", "timeout: 60s\n"))?;
     let client = cluster.client(0);
     let first = client.post("/user", "{}").await?.json()?;
 
@@ -262,11 +254,10 @@ async fn add_responses(cluster: &Cluster, revision: Revision, places: &mut Place
     }
     let (pipeline, stage) = ("user".parse()?, StageIndex(0));
     for id in 1..=3 {
-        let [flag, _] = cluster.connection_flags(id);
-        let (_, address) = flag.split_once('=').context("the flag should have a value")?;
+        let address = cluster.member_address(id);
         for name in ["viewer", "operator-tests", "b", "gateway-0"] {
             let identity = Identity::load(Path::new(&cluster.path(name)))?;
-            let client = ControlClient::new(ClientConfig::new(vec![address.into()], Some(identity)))?;
+            let client = ControlClient::new(ClientConfig::new(vec![address.clone()], Some(identity)))?;
             let values = client.get_secrets(StageKey { revision, stage }).await;
             assert!(values.is_err(), "{name} got the values from member {id}");
             for (call, response) in [

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use mosec_tests::{Cluster, Options, service_manifest, services};
+use mosec_tests::{Cluster, Options, service_manifest};
 use mosec_types::{ErrorCode, RequestId, Revision, RouteIndex, StageIndex, StageKey};
 use mosec_wire::link::frame::Frame;
 use mosec_wire::link::transport::{QuicConnector, Settings};
@@ -34,7 +34,7 @@ async fn workers_get_only_the_documented_variables_of_their_agent() -> anyhow::R
   - {name: only, worker: \"environment:Environment\", env: {TORCH_HOME: /stage}}
 ",
     );
-    cluster.serve(&manifest, "/environment").await?;
+    cluster.deploy(&manifest)?;
     let response = cluster.client(0).post("/environment", "{}").await?;
     let variables: BTreeMap<String, String> = serde_json::from_slice(&response.body)?;
     for (name, value) in [
@@ -56,7 +56,7 @@ async fn workers_get_only_the_documented_variables_of_their_agent() -> anyhow::R
 #[tokio::test(flavor = "multi_thread")]
 async fn agents_reject_batches_that_the_role_of_the_sender_does_not_allow() -> anyhow::Result<()> {
     let cluster = Cluster::start(Options::minimal()).await?;
-    cluster.serve(&small_pair(), "/pair").await?;
+    cluster.deploy(&small_pair())?;
     let revision = Revision(cluster.newest_revision("pair")?);
     // If a worker unpickles this payload, it creates a file.
     let unpickled = cluster.dir().join("unpickled");
@@ -112,10 +112,7 @@ async fn agents_reject_batches_that_the_role_of_the_sender_does_not_allow() -> a
 #[tokio::test(flavor = "multi_thread")]
 async fn new_certificate_authority_invalidates_stolen_certificates() -> anyhow::Result<()> {
     let mut cluster = Cluster::start(Options::minimal()).await?;
-    let manifest = format!(
-        "pipeline: pair\nsource: {}\nstages:\n  - {{name: first, worker: \"pair:First\"}}\nroutes:\n  - {{path: /pair, stages: [first]}}\n",
-        services().display()
-    );
+    let manifest = service_manifest("pair", "stages: [{name: first, worker: 'pair:First'}]\n");
     cluster.deploy(&manifest)?;
     let (ca, stolen) = (cluster.path("ca"), cluster.dir().join("stolen"));
     let daemons = cluster.members.values_mut().chain(&mut cluster.gateways);
@@ -138,7 +135,6 @@ async fn new_certificate_authority_invalidates_stolen_certificates() -> anyhow::
     cluster.start_member(1)?;
     cluster.start_agent("a")?;
     cluster.restart_gateway(0).await?;
-    cluster.wait_for_route(0, "/pair").await?;
     let client = cluster.client(0);
     client
         .post_until(200, "/pair", "{\"id\": 1}", Duration::from_secs(60))

@@ -53,12 +53,8 @@ async fn responses_are_correct_and_resources_are_released() -> anyhow::Result<()
         ..Options::one_member()
     })
     .await?;
-    eprintln!("MOSEC_SOAK_SEED={seed}, logs: {}", cluster.dir().display());
+    eprintln!("MOSEC_SOAK_SEED={seed}");
     deploy(&cluster, 0)?;
-    for gateway in 0..2 {
-        cluster.wait_for_route(gateway, "/echo").await?;
-        cluster.wait_for_route(gateway, "/stream").await?;
-    }
     let mut rng = SmallRng::seed_from_u64(seed);
     let mut data = vec![0_u8; 2 * MAX_PAYLOAD_BYTES];
     rng.fill(&mut data[..]);

@@ -21,7 +21,7 @@ stages:
 
 async fn start_cluster() -> anyhow::Result<Cluster> {
     let cluster = Cluster::start(Options::one_member()).await?;
-    cluster.serve(&manifest(), "/stream").await?;
+    cluster.deploy(&manifest())?;
     Ok(cluster)
 }
 

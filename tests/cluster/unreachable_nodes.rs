@@ -2,7 +2,7 @@
 
 use std::net::UdpSocket;
 
-use mosec_tests::{Cluster, Options, TIMEOUT, assert_contains, eventually, service_manifest};
+use mosec_tests::{Cluster, Options, TIMEOUT, assert_contains, service_manifest};
 
 /// Returns a socket that receives packets but never responds.
 fn silent_socket() -> anyhow::Result<(UdpSocket, String)> {
@@ -35,7 +35,7 @@ async fn unreachable_node_gets_no_requests_and_is_reported() -> anyhow::Result<(
     let (_socket, address) = silent_socket()?;
     let mut cluster = start_cluster(&address).await?;
     let pair = manifest("pair", "replicas: 2", "node_selector: {zone: a}");
-    cluster.serve(&pair, "/pair").await?;
+    cluster.deploy(&pair)?;
     let workers = cluster.status()?.workers("pair", "first");
     assert!(workers.iter().any(|worker| worker.node == "b"), "{workers:?}");
     cluster.client(0).expect_success("/pair", 4, 400).await;
@@ -68,21 +68,14 @@ async fn unreachable_node_gets_no_requests_and_is_reported() -> anyhow::Result<(
     cluster.start_agent("b")?;
     cluster
         .wait_for_status("no node is unreachable", TIMEOUT, |status| {
-            status.unreachable_nodes().is_empty()
-                && status
-                    .workers("pair", "first")
-                    .iter()
-                    .all(|worker| worker.state == "ready")
+            status.unreachable_nodes().is_empty() && status.is_ready("pair", "first", 2)
         })
         .await?;
     // The gateway reports metrics of its links, and the latency of each component.
     let client = cluster.client(0);
-    let metrics = eventually("the link is up", TIMEOUT, || async {
-        let metrics = client.get("/metrics").await.ok()?.text();
-        let is_up = metrics.contains("\nmosec_link_round_trip_seconds{node=\"b\"} ");
-        is_up.then_some(metrics)
-    })
-    .await?;
+    let metrics = client
+        .wait_for_metrics(&["\nmosec_link_round_trip_seconds{node=\"b\"} "])
+        .await?;
     for expected in [
         "mosec_link_sent_bytes_total{node=\"b\"} ",
         "mosec_link_receive_buffer_bytes ",

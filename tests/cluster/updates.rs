@@ -11,8 +11,7 @@ fn manifest(revision: u32, on_separate_agents: bool) -> String {
         ["node_selector: {}"; 2]
     };
     let settings = format!(
-        "timeout: 20s
-stages:
+        "stages:
   - name: slow
     worker: revised:Slow
     replicas: 2
@@ -60,9 +59,7 @@ fn start_load(client: &Client) -> RunningLoad {
 async fn update_under_load(on_separate_agents: bool) -> anyhow::Result<()> {
     const UPDATES: u32 = 4;
     let cluster = Cluster::start(Options::default()).await?;
-    cluster
-        .serve(&manifest(0, on_separate_agents), "/revised")
-        .await?;
+    cluster.deploy(&manifest(0, on_separate_agents))?;
     let client = cluster.client(0);
     let load = start_load(&client);
     for revision in 1..=UPDATES {
@@ -70,8 +67,7 @@ async fn update_under_load(on_separate_agents: bool) -> anyhow::Result<()> {
         cluster.deploy(&manifest(revision, on_separate_agents))?;
     }
     wait_until_served_by(&client, &format!("r{UPDATES}")).await?;
-    let report = load.stop_and_expect_success().await;
-    eprintln!("{report}");
+    load.stop_and_expect_success().await;
     cluster.clean_up();
     Ok(())
 }
@@ -99,7 +95,6 @@ async fn no_request_fails_during_rollbacks() -> anyhow::Result<()> {
     for revision in 0..3 {
         cluster.deploy(&manifest(revision, true))?;
     }
-    cluster.wait_for_route(0, "/revised").await?;
     let client = cluster.client(0);
     wait_until_served_by(&client, "r2").await?;
     let revisions = history_column(&cluster, "revision")?;

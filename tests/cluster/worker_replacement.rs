@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use mosec_tests::{Cluster, Options, TIMEOUT, eventually, service_manifest, wait_until};
+use mosec_tests::{Cluster, Load, Options, TIMEOUT, eventually, service_manifest, wait_until};
 
 /// Deploys workers with the key `limit`, and sends requests until `replacements` workers have been replaced.
 async fn check_replacement(replicas: u32, limit: &str, replacements: usize) -> anyhow::Result<()> {
@@ -22,7 +22,9 @@ stages:
     let client = cluster.client(0);
     client.post_until(200, "/leaks", "{\"id\": 0}", TIMEOUT).await?;
     let before = cluster.status()?.workers("leaks", "only");
-    let load = client.start_load("/leaks", 4);
+    let mut load = Load::new(client, "/leaks");
+    (load.concurrency, load.is_paced) = (4, false);
+    let load = load.start();
     let agent = &cluster.agents["a"];
     let replaced_workers = || agent.log().matches("worker is replaced").count();
     wait_until("workers are replaced", Duration::from_secs(120), || {
@@ -32,8 +34,7 @@ stages:
     load.stop_and_expect_success().await;
     let after = cluster
         .wait_for_status("all workers are ready again", TIMEOUT, |status| {
-            let workers = status.workers("leaks", "only");
-            workers.len() == before.len() && workers.iter().all(|worker| worker.state == "ready")
+            status.is_ready("leaks", "only", before.len())
         })
         .await?
         .workers("leaks", "only");

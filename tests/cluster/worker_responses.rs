@@ -24,7 +24,7 @@ routes:
 ",
         services().display()
     );
-    cluster.serve(&manifest, "/batch").await?;
+    cluster.deploy(&manifest)?;
     let client = cluster.client(0);
     for path in ["/batch", "/async"] {
         let error = json!({"status": 401, "detail": "who?", "headers": {"x-a": "b"}});
@@ -49,13 +49,7 @@ routes:
         let response = client.get(&format!("/batch?next&log={text}")).await?;
         ids.push(response.headers["x-request-id"].to_str()?.to_owned());
     }
-    eventually("the agent has read all lines", TIMEOUT, || async {
-        let output = cluster.mosectl(&["logs", "web"]).ok()?;
-        String::from_utf8_lossy(&output.stdout)
-            .contains("other after")
-            .then_some(())
-    })
-    .await?;
+    cluster.wait_for_output("logs web", "other after").await?;
     let output = cluster.mosectl(&["logs", "--request", &ids[1], "--output=json"])?;
     let lines = String::from_utf8(output.stdout)?;
     let lines: Vec<Value> = lines

@@ -12,7 +12,7 @@ use hyper_util::rt::TokioExecutor;
 use tokio::io::AsyncWriteExt as _;
 use tokio::net::TcpStream;
 
-use crate::{Load, RunningLoad, eventually};
+use crate::{Load, RunningLoad, TIMEOUT, eventually};
 
 /// Maximum time for a response or an event. The timeouts of the test services are shorter.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(120);
@@ -50,7 +50,7 @@ impl Client {
         self.send(Method::GET, path, &[], Bytes::new()).await
     }
 
-    /// Starts a [`Load`] that runs until the test stops it.
+    /// Starts a paced [`Load`] that runs until the test stops it.
     pub fn start_load(&self, path: &str, concurrency: usize) -> RunningLoad {
         let load = Load {
             concurrency,
@@ -62,7 +62,7 @@ impl Client {
     /// Runs a [`Load`] of `count` requests to its end, and checks that all of them succeed.
     pub async fn expect_success(&self, path: &str, concurrency: usize, count: u64) {
         let mut load = Load::new(self.clone(), path);
-        (load.concurrency, load.max_requests) = (concurrency, count);
+        (load.concurrency, load.max_requests, load.is_paced) = (concurrency, count, false);
         let report = load.start().finish().await;
         let counts = (report.succeeded, report.error_count);
         assert_eq!(counts, (count, 0), "{report}, first errors: {:#?}", report.errors);
@@ -79,6 +79,15 @@ impl Client {
         eventually(&format!("{path} responds with {status}"), timeout, || async {
             let response = self.post(path, body.to_owned()).await.ok()?;
             (response.status == status).then_some(response)
+        })
+        .await
+    }
+
+    /// Waits until `/metrics` contains all of the parts. Returns that page.
+    pub async fn wait_for_metrics(&self, parts: &[&str]) -> anyhow::Result<String> {
+        eventually(&format!("the metrics contain {parts:?}"), TIMEOUT, || async {
+            let page = self.get("/metrics").await.ok()?.text();
+            parts.iter().all(|part| page.contains(part)).then_some(page)
         })
         .await
     }

@@ -9,56 +9,28 @@ mod load;
 mod loopback;
 mod ports;
 mod process;
+mod proxy;
 mod status;
 mod trace;
+mod up;
+mod wait;
 
 pub use cgroup::MemoryCgroup;
 pub use client::{Client, EventReader, Response};
 pub use cluster::{Cluster, Options};
 pub use load::{Load, Report, RunningLoad};
+pub use loopback::unused_address;
 pub use ports::{Port, metrics_address, open_ports};
 pub use process::{
-    Daemon, descendants, kill, open_files, private_memory, process_exists, shared_memory_files,
+    Daemon, Process, cpu_time, descendants, kill, open_files, private_memory, process_exists,
+    resident_memory, shared_memory_files,
 };
 pub use status::{Status, Worker};
 pub use trace::RequestThreadTrace;
+pub use up::LocalCluster;
+pub use wait::{TIMEOUT, eventually, wait_for, wait_until};
 
-use std::future::Future;
 use std::path::PathBuf;
-use std::time::{Duration, Instant};
-
-/// Usual time limit for a step of a test. Long enough for busy machines.
-pub const TIMEOUT: Duration = Duration::from_secs(30);
-
-/// Polls `condition` until it returns a value. The error after a timeout contains `description`.
-pub async fn eventually<T, F: Future<Output = Option<T>>>(
-    description: &str,
-    timeout: Duration,
-    mut condition: impl FnMut() -> F,
-) -> anyhow::Result<T> {
-    let began = Instant::now();
-    loop {
-        if let Some(value) = condition().await {
-            return Ok(value);
-        }
-        anyhow::ensure!(
-            began.elapsed() < timeout,
-            "timed out after {timeout:?}, expected: {description}"
-        );
-        // Many conditions start a process, which would keep a core busy during a long wait.
-        let pause = (began.elapsed() / 20).clamp(Duration::from_millis(20), Duration::from_millis(500));
-        tokio::time::sleep(pause).await;
-    }
-}
-
-/// Like [`eventually`], for a condition without a value.
-pub async fn wait_until(
-    description: &str,
-    timeout: Duration,
-    condition: impl Fn() -> bool,
-) -> anyhow::Result<()> {
-    eventually(description, timeout, || async { condition().then_some(()) }).await
-}
 
 /// Checks that `text` contains each of the parts.
 #[track_caller]
@@ -75,15 +47,14 @@ fn root() -> PathBuf {
         .expect("the root of the repository should exist")
 }
 
-/// Returns the path of a program of this workspace.
+/// Returns the path of a program of this workspace, built with the same profile as the test.
 pub fn binary(name: &str) -> PathBuf {
-    let path = root().join("target/debug").join(name);
-    assert!(
-        path.exists(),
-        "{} is not built: run `make test-cluster`",
-        path.display()
-    );
-    path
+    let test = std::env::current_exe().expect("the test should have a path");
+    let path = test
+        .ancestors()
+        .map(|dir| dir.join(name))
+        .find(|path| path.is_file());
+    path.unwrap_or_else(|| panic!("{name} is not built: run `make test-cluster`"))
 }
 
 /// Returns the path of the Python interpreter in which the wheel is installed.
@@ -103,7 +74,10 @@ pub fn services() -> PathBuf {
 }
 
 /// Returns the manifest of a test service whose route `/NAME` passes through all stages. `settings`: the other keys.
+/// Unless they set `timeout`, it is long enough for busy machines.
 pub fn service_manifest(name: &str, settings: &str) -> String {
     let source = services().display().to_string();
-    format!("pipeline: {name}\nsource: {source}\n{settings}routes:\n  - path: /{name}\n")
+    let has_timeout = settings.lines().any(|line| line.starts_with("timeout:"));
+    let timeout = if has_timeout { "" } else { "timeout: 20s\n" };
+    format!("pipeline: {name}\nsource: {source}\n{timeout}{settings}routes:\n  - path: /{name}\n")
 }

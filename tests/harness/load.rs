@@ -6,9 +6,17 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use serde_json::Value;
+use tokio::sync::{Mutex, watch};
 use tokio::task::JoinSet;
 
 use crate::{Client, Response, eventually};
+
+/// Pause of each sender between requests, even at the full rate.
+const PAUSE: Duration = Duration::from_millis(20);
+/// Time between the requests of a paced load. A service that takes longer always has a request in flight.
+const PACE: Duration = Duration::from_millis(25);
+/// How long the full rate outlasts a wait for requests, so that it hits the next step of the test.
+const FULL_RATE_TIME: Duration = Duration::from_millis(500);
 
 /// Settings of a load test.
 #[derive(Clone)]
@@ -16,6 +24,8 @@ pub struct Load {
     pub client: Client,
     pub path: String,
     pub concurrency: usize,
+    /// Limits all senders together to 40 requests per second, except around [`RunningLoad::wait_for_requests`].
+    pub is_paced: bool,
     /// Maximum total number of requests.
     pub max_requests: u64,
     /// Additional check of each response.
@@ -38,8 +48,16 @@ pub struct Report {
 /// A load test that is sending requests.
 pub struct RunningLoad {
     tasks: JoinSet<Report>,
-    sent: Arc<AtomicU64>,
-    stop: Arc<AtomicBool>,
+    shared: Arc<Shared>,
+}
+
+#[derive(Default)]
+struct Shared {
+    sent: AtomicU64,
+    stop: AtomicBool,
+    /// Paced senders hold this while they wait, which spreads their requests evenly.
+    turn: Mutex<()>,
+    full_rate_until: watch::Sender<Option<Instant>>,
 }
 
 impl Load {
@@ -49,6 +67,7 @@ impl Load {
             client,
             path: path.into(),
             concurrency: 64,
+            is_paced: true,
             max_requests: 200_000,
             check_response: |_| Ok(()),
         }
@@ -56,37 +75,39 @@ impl Load {
 
     /// Starts sending requests. Each contains its own number, which the response must repeat.
     pub fn start(self) -> RunningLoad {
-        let sent = Arc::new(AtomicU64::new(0));
-        let stop = Arc::new(AtomicBool::new(false));
+        let shared = Arc::<Shared>::default();
         let mut tasks = JoinSet::new();
         for _ in 0..self.concurrency {
-            tasks.spawn(send_all(self.clone(), sent.clone(), stop.clone()));
+            tasks.spawn(send_all(self.clone(), shared.clone()));
         }
-        RunningLoad { tasks, sent, stop }
+        RunningLoad { tasks, shared }
     }
 }
 
 impl RunningLoad {
     /// Returns the number of requests sent so far.
     pub fn sent(&self) -> u64 {
-        self.sent.load(Ordering::Relaxed)
+        self.shared.sent.load(Ordering::Relaxed)
     }
 
     /// Stops sending new requests.
     pub fn stop(&self) {
-        self.stop.store(true, Ordering::Relaxed);
+        self.shared.stop.store(true, Ordering::Relaxed);
     }
 
     /// Waits until more than `count` further requests have been sent.
     pub async fn wait_for_requests(&self, count: u64, timeout: Duration) -> anyhow::Result<()> {
         let before = self.sent();
         eventually("requests continue", timeout, || async {
+            self.shared
+                .full_rate_until
+                .send_replace(Some(Instant::now() + FULL_RATE_TIME));
             (self.sent() > before + count).then_some(())
         })
         .await
     }
 
-    /// Stops the load, waits for all responses and returns the report.
+    /// Stops the load, waits for all responses, and prints and returns the report.
     ///
     /// # Panics
     ///
@@ -99,6 +120,7 @@ impl RunningLoad {
             "{report}, first errors: {:#?}",
             report.errors
         );
+        eprintln!("{report}");
         report
     }
 
@@ -142,14 +164,18 @@ impl fmt::Display for Report {
     }
 }
 
-/// Pause of each sender between requests. Without it, the senders would use all CPU cores and increase the
-/// latencies that they measure.
-const PAUSE: Duration = Duration::from_millis(20);
-
-async fn send_all(load: Load, sent: Arc<AtomicU64>, stop: Arc<AtomicBool>) -> Report {
+async fn send_all(load: Load, shared: Arc<Shared>) -> Report {
     let mut report = Report::default();
-    while !stop.load(Ordering::Relaxed) {
-        let number = sent.fetch_add(1, Ordering::Relaxed);
+    loop {
+        let turn = shared.turn.lock().await;
+        if shared.stop.load(Ordering::Relaxed) {
+            break;
+        }
+        if load.is_paced && *shared.full_rate_until.borrow() < Some(Instant::now()) {
+            tokio::time::sleep(PACE).await;
+        }
+        drop(turn);
+        let number = shared.sent.fetch_add(1, Ordering::Relaxed);
         if number >= load.max_requests {
             break;
         }

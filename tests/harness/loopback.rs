@@ -10,7 +10,7 @@ const FIRST_PORT: u16 = 20_000;
 ///
 /// Each test process uses a different IP address. With a shared address, another test could take the port before the
 /// process that needs it has started, and members of two test clusters could connect to each other.
-pub(crate) fn unused_address() -> String {
+pub fn unused_address() -> String {
     static NEXT_PORT: AtomicU16 = AtomicU16::new(FIRST_PORT);
     // Process IDs have at most 22 bits.
     let [_, second, third, fourth] = std::process::id().to_be_bytes();

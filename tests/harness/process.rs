@@ -1,19 +1,46 @@
 //! Runs daemons and reads information about processes from the kernel.
 
 use std::fs::{self, File};
+use std::io::{BufRead as _, BufReader};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
+use std::sync::mpsc;
 use std::time::Duration;
 
 use anyhow::Context as _;
 use rustix::process::{Pid, Signal, kill_process};
 
-use crate::eventually;
+use crate::{TIMEOUT, eventually};
 
-/// A running daemon. Dropping it kills the process.
+/// A process that is killed when this is dropped.
+pub struct Process(pub Child);
+
+impl Process {
+    /// Returns the lines of standard output, which must be a pipe.
+    pub fn lines(&mut self) -> mpsc::Receiver<String> {
+        let out = BufReader::new(self.0.stdout.take().expect("stdout should be a pipe"));
+        let (sender, lines) = mpsc::channel();
+        let mut out = out.lines().map_while(Result::ok);
+        std::thread::spawn(move || out.try_for_each(|line| sender.send(line)));
+        lines
+    }
+
+    pub fn signal(&self, signal: Signal) -> anyhow::Result<()> {
+        kill_process(to_pid(self.0.id())?, signal).context("cannot send a signal")
+    }
+}
+
+impl Drop for Process {
+    fn drop(&mut self) {
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
+/// A [`Process`] whose output goes to a log file.
 pub struct Daemon {
     pub name: String,
-    child: Child,
+    process: Process,
     log: PathBuf,
 }
 
@@ -43,32 +70,30 @@ impl Daemon {
             .with_context(|| format!("cannot start {}", program.display()))?;
         Ok(Self {
             name: name.to_owned(),
-            child,
+            process: Process(child),
             log,
         })
     }
 
     pub fn pid(&self) -> u32 {
-        self.child.id()
+        self.process.0.id()
     }
 
     /// Sends a signal.
     pub fn signal(&self, signal: Signal) -> anyhow::Result<()> {
-        kill_process(to_pid(self.pid())?, signal).with_context(|| format!("cannot signal {}", self.name))
+        self.process.signal(signal).context(self.name.clone())
     }
 
     /// Kills the process, if it is still running, and waits for it to exit.
     pub fn kill(&mut self) -> anyhow::Result<()> {
-        if self.child.try_wait()?.is_none() {
-            self.signal(Signal::KILL)?;
-        }
-        self.child.wait()?;
+        self.process.0.kill()?;
+        self.process.0.wait()?;
         Ok(())
     }
 
     /// Waits for the process to exit without killing it. Returns its exit code.
     pub async fn wait_for_exit(&mut self, timeout: Duration) -> anyhow::Result<Option<i32>> {
-        let child = std::cell::RefCell::new(&mut self.child);
+        let child = std::cell::RefCell::new(&mut self.process.0);
         let status = eventually("the process exits", timeout, || async {
             child.borrow_mut().try_wait().ok().flatten()
         })
@@ -82,7 +107,7 @@ impl Daemon {
 
     /// Waits for a JSON log line with this message. Returns the value of `field` in the newest such line.
     pub async fn wait_for_log(&self, message: &str, field: &str) -> anyhow::Result<String> {
-        let value = eventually(message, Duration::from_secs(20), || async {
+        let value = eventually(message, TIMEOUT, || async {
             self.log().lines().rev().find_map(|line| {
                 let line: serde_json::Value = serde_json::from_str(line).ok()?;
                 let fields = &line["fields"];
@@ -92,13 +117,6 @@ impl Daemon {
         value
             .await
             .with_context(|| format!("log of {}:\n{}", self.name, self.log()))
-    }
-}
-
-impl Drop for Daemon {
-    fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
     }
 }
 
@@ -146,12 +164,29 @@ fn threads(pid: u32) -> Vec<PathBuf> {
 
 /// Returns the memory of a process in bytes, without files and shared memory.
 pub fn private_memory(pid: u32) -> anyhow::Result<u64> {
+    memory(pid, "RssAnon:")
+}
+
+/// Returns all resident memory of a process in bytes.
+pub fn resident_memory(pid: u32) -> anyhow::Result<u64> {
+    memory(pid, "VmRSS:")
+}
+
+fn memory(pid: u32, key: &str) -> anyhow::Result<u64> {
     let status = fs::read_to_string(format!("/proc/{pid}/status"))?;
     let kib = status.lines().find_map(|line| {
-        let value = line.strip_prefix("RssAnon:")?.strip_suffix("kB")?;
+        let value = line.strip_prefix(key)?.strip_suffix("kB")?;
         value.trim().parse::<u64>().ok()
     });
-    Ok(kib.with_context(|| format!("no RssAnon in {status}"))? * 1024)
+    Ok(kib.with_context(|| format!("no {key} in {status}"))? * 1024)
+}
+
+/// Returns the CPU time that a process has used so far.
+pub fn cpu_time(pid: u32) -> anyhow::Result<Duration> {
+    let stat = fs::read_to_string(format!("/proc/{pid}/stat"))?;
+    let (_, fields) = stat.rsplit_once(") ").context("the process has no name")?;
+    let ticks = fields.split(' ').skip(11).take(2).map(str::parse::<u32>);
+    Ok(Duration::from_millis(10) * ticks.sum::<Result<u32, _>>()?)
 }
 
 /// Returns the number of files, sockets and blocks of shared memory that a process has open.

@@ -77,6 +77,12 @@ impl Status {
             .sum()
     }
 
+    /// Returns whether a stage has exactly this number of replicas, and all of them are ready.
+    pub fn is_ready(&self, pipeline: &str, stage: &str, replicas: usize) -> bool {
+        let workers = self.workers(pipeline, stage);
+        workers.len() == replicas && workers.iter().all(|worker| worker.state == "ready")
+    }
+
     /// Returns the replicas of a stage in the serving revision.
     pub fn workers(&self, pipeline: &str, stage: &str) -> Vec<Worker> {
         let serving =

@@ -12,5 +12,5 @@ class Gated(Worker):
             time.sleep(0.02)
 
     def forward(self, data: dict[str, float]) -> dict[str, float]:
-        time.sleep(0.005)
+        time.sleep(0.03)  # keeps a request of a paced load in flight
         return data

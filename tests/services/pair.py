@@ -10,13 +10,13 @@ class First(Worker):
     def forward(self, data):
         if not isinstance(data, dict) or "id" not in data:
             raise ValidationError("expected an object with the key 'id'")
-        time.sleep(data.get("sleep", 0))
+        time.sleep(data.get("sleep", float(os.environ.get("SLEEP", "0"))))
         return {**data, "first": os.getpid()}
 
 
 class Second(Worker):
     def forward(self, data):
-        time.sleep(0.002)
+        time.sleep(0.03)  # keeps a request of a paced load in flight
         return [{**item, "second": os.getpid()} for item in data]
 
 

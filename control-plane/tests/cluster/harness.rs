@@ -1,7 +1,6 @@
 //! Starts, stops and restarts control-plane members in this process, with short timeouts.
 
 use std::collections::BTreeMap;
-use std::future::Future;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -9,6 +8,8 @@ use std::time::Duration;
 
 use mosec_control_plane::{Config, ControlPlane, LeaseTiming, RaftTiming, RunError, Security};
 use mosec_telemetry::{MetricsRegistry, render};
+use mosec_tests::unused_address;
+pub use mosec_tests::{TIMEOUT, wait_for};
 use mosec_types::spec::PythonSource;
 use mosec_types::topology::{Deployment, Node, Phase};
 use mosec_types::{NodeId, PipelineName, PipelineSpec, Revision, StageSpec, Topology};
@@ -22,11 +23,6 @@ use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tonic::transport::Channel;
-
-use crate::loopback::unused_address;
-
-/// Time limit for each operation. Long enough for a busy machine.
-pub const TIMEOUT: Duration = Duration::from_secs(30);
 
 pub const LEASES: LeaseTiming = LeaseTiming {
     suspect_after: Duration::from_millis(900),
@@ -355,25 +351,6 @@ impl Watch {
         })
         .await
     }
-}
-
-/// Calls `poll` until it returns a value.
-///
-/// # Panics
-///
-/// Panics after [`TIMEOUT`] with a message that contains `description`.
-pub async fn wait_for<T, F: Future<Output = Option<T>>>(description: &str, poll: impl Fn() -> F) -> T {
-    let waiting = async {
-        loop {
-            match poll().await {
-                Some(found) => return found,
-                None => tokio::time::sleep(Duration::from_millis(10)).await,
-            }
-        }
-    };
-    tokio::time::timeout(TIMEOUT, waiting)
-        .await
-        .unwrap_or_else(|_| panic!("timed out waiting for {description}"))
 }
 
 /// Like [`wait_for`], for a condition without a value.

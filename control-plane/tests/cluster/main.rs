@@ -1,4 +1,4 @@
-//! Tests of complete control planes. Except in `processes`, all members run in the test process and
+//! Tests of complete control planes. Except in `processes` and `power_loss`, all members run in the test process and
 //! communicate over loopback.
 #![expect(
     unreachable_pub,
@@ -17,8 +17,6 @@ mod health;
 mod history;
 mod joining;
 mod logs;
-#[path = "../../../tests/harness/loopback.rs"]
-mod loopback;
 mod members;
 mod metrics;
 mod power_loss;

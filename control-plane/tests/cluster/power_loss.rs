@@ -3,34 +3,22 @@
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::time::Duration;
 
+use mosec_tests::{Process, unused_address};
 use mosec_wire::control::ControlClient;
 
 use crate::harness::{TIMEOUT, connect, pipeline};
-use crate::loopback::unused_address;
 
-/// A process that is killed when this is dropped.
-struct Member(Child);
-
-impl Member {
-    /// `tracer`: start of the command line.
-    fn start(tracer: &[&str], address: &str, dir: &Path) -> Self {
-        let line = [tracer, &[env!("CARGO_BIN_EXE_mosec-control-plane")]].concat();
-        let mut command = Command::new(line[0]);
-        command
-            .args(&line[1..])
-            .args(["--cluster-id=test", "--insecure", "--listen", address]);
-        Self(command.arg("--data-dir").arg(dir).spawn().unwrap())
-    }
-}
-
-impl Drop for Member {
-    fn drop(&mut self) {
-        self.0.kill().unwrap();
-        self.0.wait().unwrap();
-    }
+/// `tracer`: start of the command line.
+fn start_member(tracer: &[&str], address: &str, dir: &Path) -> Process {
+    let line = [tracer, &[env!("CARGO_BIN_EXE_mosec-control-plane")]].concat();
+    let mut command = Command::new(line[0]);
+    command
+        .args(&line[1..])
+        .args(["--cluster-id=test", "--insecure", "--listen", address]);
+    Process(command.arg("--data-dir").arg(dir).spawn().unwrap())
 }
 
 /// Paths whose content or name a trace shows as durable.
@@ -109,7 +97,7 @@ async fn large_pipelines_survive_the_loss_of_everything_that_was_not_synced() {
         "-o",
         trace.path().to_str().unwrap(),
     ];
-    let member = Member::start(&tracer, &address, &dir);
+    let member = start_member(&tracer, &address, &dir);
     let (writer, mut specs) = (client(&address), Vec::new());
     for number in 0..8 {
         let mut spec = pipeline(&format!("p{number}"), 1);
@@ -127,7 +115,7 @@ async fn large_pipelines_survive_the_loss_of_everything_that_was_not_synced() {
     assert_ne!(blobs.count(), 0, "the pipelines should be large enough for blobs");
     synced.undo_the_rest(&disk_path);
 
-    let _member = Member::start(&[], &address, &dir);
+    let _member = start_member(&[], &address, &dir);
     let deployments = client(&address).status().await.unwrap().deployments.into_iter();
     let found = deployments.map(|status| status.deployment.unwrap().spec.unwrap().try_into().unwrap());
     let found: Vec<mosec_types::PipelineSpec> = found.collect();

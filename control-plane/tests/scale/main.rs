@@ -13,14 +13,12 @@ use mosec_types::spec::PythonSource;
 use mosec_types::topology::NodeHealth;
 use mosec_types::{NodeId, PipelineName, PipelineSpec, RouteSpec, StageIndex, StageSpec, Topology};
 
-mod cluster;
+mod fleet;
 mod load;
-#[path = "../../../tests/harness/loopback.rs"]
-mod loopback;
 #[path = "../sim/ready.rs"]
 mod ready;
 
-use cluster::{Cluster, node_id};
+use fleet::{Fleet, node_id};
 
 const AGENTS: usize = 1000;
 const PIPELINES: usize = 1000;
@@ -60,16 +58,16 @@ fn report(measurement: &str, result: impl Display) {
 
 /// Deploys all pipelines one after another. Returns the leader's CPU time for the first and the last sample.
 async fn measure_deployments(
-    cluster: &mut Cluster,
+    fleet: &mut Fleet,
     spec: impl Fn(usize) -> PipelineSpec,
 ) -> (Duration, Duration) {
     let (started, mut costs) = (Instant::now(), Vec::new());
     for first in (0..PIPELINES).step_by(SAMPLE) {
-        let before = cluster.member.cpu_time();
+        let before = fleet.cpu_time();
         for number in first..first + SAMPLE {
-            cluster.deploy(&spec(number)).await;
+            fleet.deploy(&spec(number)).await;
         }
-        costs.push(cluster.member.cpu_time() - before);
+        costs.push(fleet.cpu_time() - before);
     }
     report(
         "Time until all pipelines serve",
@@ -80,30 +78,28 @@ async fn measure_deployments(
 }
 
 /// Returns the cores that the leader uses under a constant load, which causes only reports.
-async fn measure_steady_load(cluster: &Cluster) -> f64 {
-    let (before, started) = (cluster.member.cpu_time(), Instant::now());
+async fn measure_steady_load(fleet: &Fleet) -> f64 {
+    let (before, started) = (fleet.cpu_time(), Instant::now());
     tokio::time::sleep(STEADY_DURATION).await;
-    let cores = (cluster.member.cpu_time() - before).div_duration_f64(started.elapsed());
+    let cores = (fleet.cpu_time() - before).div_duration_f64(started.elapsed());
     report("Cores under a constant load", format!("{cores:.2}"));
     cores
 }
 
 /// Returns the cores that the leader uses while the load of two more pipelines rises each second.
-async fn measure_growth(cluster: &mut Cluster) -> f64 {
-    let (before, started) = (cluster.member.cpu_time(), Instant::now());
+async fn measure_growth(fleet: &mut Fleet) -> f64 {
+    let (before, started) = (fleet.cpu_time(), Instant::now());
     let mut interval = tokio::time::interval(Duration::from_millis(500));
     for count in 1..=SAMPLE {
         interval.tick().await;
-        cluster.busy_pipelines.send_replace(count);
+        fleet.busy_pipelines.send_replace(count);
     }
     let have_grown = |topology: &Topology| {
         let sizes = topology.deployments.iter().map(|it| it.placements.len());
         sizes.filter(|&size| size > 2 * REPLICAS as usize).count() == SAMPLE
     };
-    cluster
-        .wait_for("the busy pipelines have grown", have_grown)
-        .await;
-    let cores = (cluster.member.cpu_time() - before).div_duration_f64(started.elapsed());
+    fleet.wait_for("the busy pipelines have grown", have_grown).await;
+    let cores = (fleet.cpu_time() - before).div_duration_f64(started.elapsed());
     report(
         "Cores while two pipelines grow each second",
         format!("{cores:.2}"),
@@ -112,22 +108,22 @@ async fn measure_growth(cluster: &mut Cluster) -> f64 {
 }
 
 /// Stops an agent. Returns the time from marking it as down until its replicas have other places.
-async fn measure_loss_of_node(cluster: &mut Cluster) -> Duration {
-    let (node, sent) = (node_id(LOST_AGENT), cluster.counts.bytes.load(Ordering::Relaxed));
+async fn measure_loss_of_node(fleet: &mut Fleet) -> Duration {
+    let (node, sent) = (node_id(LOST_AGENT), fleet.counts.bytes.load(Ordering::Relaxed));
     report(
         "Replicas of the lost node",
-        replicas_on(&cluster.topology.borrow(), &node),
+        replicas_on(&fleet.topology.borrow(), &node),
     );
-    let (before, lost) = (cluster.member.cpu_time(), Instant::now());
-    cluster.agents[LOST_AGENT].stop.cancel();
+    let (before, lost) = (fleet.cpu_time(), Instant::now());
+    fleet.agents[LOST_AGENT].stop.cancel();
     let is_down = |topology: &Topology| {
         topology
             .node(&node)
             .is_some_and(|it| it.health == NodeHealth::Down)
     };
-    cluster.wait_for("the node is down", is_down).await;
+    fleet.wait_for("the node is down", is_down).await;
     let detection = lost.elapsed();
-    cluster
+    fleet
         .wait_for("its replicas have moved", |it| replicas_on(it, &node) == 0)
         .await;
     let placement = lost.elapsed() - detection;
@@ -139,8 +135,8 @@ async fn measure_loss_of_node(cluster: &mut Cluster) -> Duration {
         "Further time until its replicas are placed",
         format!("{placement:.2?}"),
     );
-    let cpu_time = cluster.member.cpu_time() - before;
-    let kib = (cluster.counts.bytes.load(Ordering::Relaxed) - sent) >> 10;
+    let cpu_time = fleet.cpu_time() - before;
+    let kib = (fleet.counts.bytes.load(Ordering::Relaxed) - sent) >> 10;
     report(
         "CPU time and data sent to watches since the loss",
         format!("{cpu_time:.2?}, {kib} KiB"),
@@ -156,10 +152,10 @@ fn replicas_on(topology: &Topology, node: &NodeId) -> usize {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "takes minutes: see tests/RESULTS.md"]
 async fn one_leader_manages_1000_agents_with_10_000_replicas() {
-    let mut cluster = Cluster::start(AGENTS).await;
+    let mut fleet = Fleet::start(AGENTS).await;
     let spec = |number| pipeline(number, &["first", "last"], REPLICAS);
-    let (first_cost, last_cost) = measure_deployments(&mut cluster, spec).await;
-    let replicas: usize = cluster
+    let (first_cost, last_cost) = measure_deployments(&mut fleet, spec).await;
+    let replicas: usize = fleet
         .topology
         .borrow()
         .deployments
@@ -167,11 +163,11 @@ async fn one_leader_manages_1000_agents_with_10_000_replicas() {
         .map(|it| it.placements.len())
         .sum();
     assert_eq!(replicas, PIPELINES * 2 * REPLICAS as usize);
-    let cores = measure_steady_load(&cluster)
+    let cores = measure_steady_load(&fleet)
         .await
-        .max(measure_growth(&mut cluster).await);
-    report("Memory", format!("{} MiB", cluster.member.resident_mib()));
-    let counts = &cluster.counts;
+        .max(measure_growth(&mut fleet).await);
+    report("Memory", format!("{} MiB", fleet.resident_mib()));
+    let counts = &fleet.counts;
     let (mib, full, incremental) = (
         counts.bytes.load(Ordering::Relaxed) >> 20,
         &counts.full_updates,
@@ -181,8 +177,8 @@ async fn one_leader_manages_1000_agents_with_10_000_replicas() {
         "Sent to watches",
         format!("{mib} MiB in {full:?} whole topologies and {incremental:?} changes"),
     );
-    let placement = measure_loss_of_node(&mut cluster).await;
-    cluster.stop().await;
+    let placement = measure_loss_of_node(&mut fleet).await;
+    fleet.stop().await;
     assert!(last_cost <= 2 * first_cost, "{first_cost:?}, then {last_cost:?}");
     assert!(cores < 0.5, "the leader uses {cores} cores");
     assert!(placement < Duration::from_secs(1), "placing takes {placement:?}");
@@ -192,7 +188,7 @@ async fn one_leader_manages_1000_agents_with_10_000_replicas() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "takes minutes: see tests/RESULTS.md"]
 async fn deployments_on_20_agents() {
-    let mut cluster = Cluster::start(20).await;
-    measure_deployments(&mut cluster, |number| pipeline(number, &["only"], 1)).await;
-    cluster.stop().await;
+    let mut fleet = Fleet::start(20).await;
+    measure_deployments(&mut fleet, |number| pipeline(number, &["only"], 1)).await;
+    fleet.stop().await;
 }

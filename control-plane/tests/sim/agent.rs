@@ -4,13 +4,13 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use mosec_tests::TIMEOUT;
 use mosec_types::{Incarnation, NodeId, Topology, WorkerStatus};
 use mosec_wire::control::{ControlClient, Heartbeats, Registration};
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::processes::TIMEOUT;
 use crate::ready::ready_workers;
 
 pub struct Agent {

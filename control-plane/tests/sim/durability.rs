@@ -10,14 +10,13 @@ use std::time::Duration;
 
 use mosec_control_plane::raft::store::kv::KvError;
 use mosec_control_plane::raft::store::sled_kv::SledKv;
+use mosec_tests::{Cluster, Options, TIMEOUT, assert_contains, process_exists, wait_for};
 use mosec_types::{PipelineName, PipelineSpec};
-use mosec_wire::control::ControlClient;
 use parking_lot::Mutex;
 use rand::Rng;
 use tokio_util::sync::CancellationToken;
 
 use crate::fixtures::pipeline;
-use crate::processes::{Members, wait_for};
 
 /// Revisions of acknowledged deployments, by pipeline.
 type AcknowledgedWrites = Arc<Mutex<BTreeMap<String, u64>>>;
@@ -31,11 +30,12 @@ fn pipeline_named(name: &str) -> PipelineSpec {
 
 /// Starts a task that deploys one pipeline after another until `stop` is cancelled, and records acknowledged writes.
 fn spawn_writer(
-    client: ControlClient,
+    cluster: &Cluster,
     prefix: &str,
     written: &AcknowledgedWrites,
     stop: &CancellationToken,
 ) -> tokio::task::JoinHandle<()> {
+    let client = cluster.control_client().unwrap();
     let (prefix, written, stop) = (prefix.to_owned(), written.clone(), stop.clone());
     tokio::spawn(async move {
         for number in 0.. {
@@ -54,9 +54,9 @@ fn spawn_writer(
 }
 
 /// Writes until `count` more writes are acknowledged.
-async fn write_more(members: &Members, prefix: &str, written: &AcknowledgedWrites, count: usize) {
+async fn write_more(cluster: &Cluster, prefix: &str, written: &AcknowledgedWrites, count: usize) {
     let (stop, before) = (CancellationToken::new(), written.lock().len());
-    let writer = spawn_writer(members.client(), prefix, written, &stop);
+    let writer = spawn_writer(cluster, prefix, written, &stop);
     let has_enough = || std::future::ready((written.lock().len() >= before + count).then_some(()));
     wait_for("acknowledged writes", has_enough).await;
     stop.cancel();
@@ -64,8 +64,8 @@ async fn write_more(members: &Members, prefix: &str, written: &AcknowledgedWrite
 }
 
 /// Checks that all acknowledged writes exist. Writes without a response may exist as well.
-async fn check_acknowledged_writes(members: &Members, written: &AcknowledgedWrites) {
-    let status = members.client().status().await.unwrap();
+async fn check_acknowledged_writes(cluster: &Cluster, written: &AcknowledgedWrites) {
+    let status = cluster.control_client().unwrap().status().await.unwrap();
     let deployed: BTreeMap<_, _> = status
         .deployments
         .into_iter()
@@ -83,27 +83,33 @@ async fn check_acknowledged_writes(members: &Members, written: &AcknowledgedWrit
 
 #[tokio::test(flavor = "multi_thread")]
 async fn acknowledged_writes_survive_killing_all_members() {
-    let mut members = Members::start(3).await;
+    let mut cluster = Cluster::start(Options::only_members(3)).await.unwrap();
     let written = AcknowledgedWrites::default();
     for round in 0..4 {
         let stop = CancellationToken::new();
         let writers: Vec<_> = (0..3)
-            .map(|writer| spawn_writer(members.client(), &format!("w{round}-{writer}"), &written, &stop))
+            .map(|writer| spawn_writer(&cluster, &format!("w{round}-{writer}"), &written, &stop))
             .collect();
         let before = written.lock().len();
         let more = rand::rng().random_range(5..60);
         let has_enough = || std::future::ready((written.lock().len() >= before + more).then_some(()));
         wait_for("acknowledged writes", has_enough).await;
-        for member in members.ids() {
-            members.kill(member);
-        }
+        cluster.kill_members().unwrap();
         stop.cancel();
         for writer in writers {
             writer.await.unwrap();
         }
-        (1..=3).for_each(|member| members.start_process(member));
-        check_acknowledged_writes(&members, &written).await;
+        cluster.start_members().unwrap();
+        check_acknowledged_writes(&cluster, &written).await;
     }
+    cluster.clean_up();
+}
+
+/// Waits until a member exits with an error, and checks the reason in its log.
+async fn expect_failure(cluster: &mut Cluster, id: u64, reason: &str) {
+    let member = cluster.members.get_mut(&id).unwrap();
+    assert_ne!(member.wait_for_exit(TIMEOUT).await.unwrap(), Some(0));
+    assert_contains(&member.log(), &[reason]);
 }
 
 /// Damage at the end of a log.
@@ -137,9 +143,8 @@ fn damage_log(log: &Path, damage: &LogDamage) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn no_acknowledged_write_is_lost_if_the_log_of_one_member_is_damaged() {
-    let mut members = Members::start(3).await;
+    let mut cluster = Cluster::start(Options::only_members(3)).await.unwrap();
     let written = AcknowledgedWrites::default();
-    let client = members.client();
     for (round, damage) in [
         LogDamage::IncompleteRecord,
         LogDamage::MissingBytes(100),
@@ -149,36 +154,35 @@ async fn no_acknowledged_write_is_lost_if_the_log_of_one_member_is_damaged() {
     .iter()
     .enumerate()
     {
-        write_more(&members, &format!("r{round}"), &written, 30).await;
-        let leader = members.wait_until_in_sync(&client).await;
+        write_more(&cluster, &format!("r{round}"), &written, 30).await;
+        let leader = cluster.wait_until_in_sync(0).await.unwrap();
         // Damage the leader's log in some rounds and a follower's in others.
         let damaged = if round % 2 == 0 { leader } else { leader % 3 + 1 };
-        for member in members.ids() {
-            members.kill(member);
-        }
-        let log = members.data_dir(damaged).join("log/db");
-        damage_log(&log, damage);
+        cluster.kill_members().unwrap();
+        let dir = cluster.dir().join(format!("data-{damaged}"));
+        damage_log(&dir.join("log/db"), damage);
         // The damage may have reached entries that were synced. The member must then say so, and gets an empty disk.
-        let opened = SledKv::open(&members.data_dir(damaged).join("log"), Duration::from_secs(10)).map(drop);
+        let opened = SledKv::open(&dir.join("log"), Duration::from_secs(10)).map(drop);
         if let Err(error) = opened {
             assert!(matches!(error, KvError::Damaged { .. }), "{error}");
             assert!(!matches!(damage, LogDamage::IncompleteRecord), "{error}");
-            members.start_process(damaged);
-            assert!(!members.wait_until_exited(damaged).await.success());
-            assert!(members.log(damaged).contains("acknowledged writes may be lost"));
-            std::fs::remove_dir_all(members.data_dir(damaged)).unwrap();
+            cluster.start_member(damaged).unwrap();
+            expect_failure(&mut cluster, damaged, "acknowledged writes may be lost").await;
+            std::fs::remove_dir_all(dir).unwrap();
         }
-        (1..=3).for_each(|member| members.start_process(member));
-        check_acknowledged_writes(&members, &written).await;
-        let running = members.running_members();
-        assert_eq!(running.len(), 3, "{}", members.log(damaged));
-        members.wait_until_in_sync(&client).await;
+        cluster.start_members().unwrap();
+        check_acknowledged_writes(&cluster, &written).await;
+        for member in cluster.daemons() {
+            assert!(process_exists(member.pid()), "{}", member.log());
+        }
+        cluster.wait_until_in_sync(0).await.unwrap();
     }
     // The damaged members also accept new writes.
-    write_more(&members, "last", &written, 5).await;
-    let leader = members.wait_until_in_sync(&client).await;
-    members.kill(leader);
-    check_acknowledged_writes(&members, &written).await;
+    write_more(&cluster, "last", &written, 5).await;
+    let leader = cluster.wait_until_in_sync(0).await.unwrap();
+    cluster.kill_member(leader).unwrap();
+    check_acknowledged_writes(&cluster, &written).await;
+    cluster.clean_up();
 }
 
 /// A small file system that is mounted for a test.
@@ -219,36 +223,32 @@ impl Drop for SmallDisk {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_member_with_a_full_disk_exits_with_the_reason_and_loses_nothing() {
-    let mut members = Members::prepare(3).await;
-    let Some(disk) = SmallDisk::mount(members.data_dir(2), 16) else {
+    let mut cluster = Cluster::prepare(Options::only_members(3)).await.unwrap();
+    let Some(disk) = SmallDisk::mount(&cluster.dir().join("data-2"), 16) else {
         crate::skip::skip("mounting a small file system requires root");
         return;
     };
-    (1..=3).for_each(|member| members.start_process(member));
+    cluster.start_members().unwrap();
     let written = AcknowledgedWrites::default();
-    write_more(&members, "before", &written, 20).await;
+    write_more(&cluster, "before", &written, 20).await;
     disk.fill(16 * 1024);
     let stop = CancellationToken::new();
-    let writer = spawn_writer(members.client(), "full", &written, &stop);
-    let status = members.wait_until_exited(2).await;
-    let log = members.log(2);
-    assert!(!status.success(), "{log}");
-    println!("{log}");
-    assert!(log.contains("No space left on device"), "{log}");
+    let writer = spawn_writer(&cluster, "full", &written, &stop);
+    expect_failure(&mut cluster, 2, "No space left on device").await;
     // The two other members continue.
-    write_more(&members, "two", &written, 20).await;
+    write_more(&cluster, "two", &written, 20).await;
     stop.cancel();
     writer.await.unwrap();
-    check_acknowledged_writes(&members, &written).await;
+    check_acknowledged_writes(&cluster, &written).await;
     disk.clear();
-    members.start_process(2);
-    let client = members.client();
-    let leader = members.wait_until_in_sync(&client).await;
-    check_acknowledged_writes(&members, &written).await;
+    cluster.start_member(2).unwrap();
+    let leader = cluster.wait_until_in_sync(0).await.unwrap();
+    check_acknowledged_writes(&cluster, &written).await;
     // Stop another member, so that writes need member 2 for a majority.
-    members.kill(if leader == 2 { 1 } else { leader });
-    write_more(&members, "after", &written, 5).await;
-    check_acknowledged_writes(&members, &written).await;
-    drop(members);
+    cluster.kill_member(if leader == 2 { 1 } else { leader }).unwrap();
+    write_more(&cluster, "after", &written, 5).await;
+    check_acknowledged_writes(&cluster, &written).await;
+    cluster.kill_members().unwrap();
     drop(disk);
+    cluster.clean_up();
 }

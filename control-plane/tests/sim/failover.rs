@@ -2,9 +2,9 @@
 
 use std::time::{Duration, Instant};
 
+use mosec_tests::{Cluster, Options};
 use mosec_wire::control::proto;
 
-use crate::processes::Members;
 use crate::report;
 
 /// Pause between attempts of the client that measures the time. Limits the precision.
@@ -20,31 +20,32 @@ async fn measure_failover() {
         .ok()
         .and_then(|text| text.parse().ok())
         .unwrap_or(50);
-    let mut members = Members::start(3).await;
-    let client = members.client();
+    let mut options = Options::only_members(3);
+    options.proxies = true;
+    let mut cluster = Cluster::start(options).await.unwrap();
     let mut times = Vec::new();
     for number in 0..count {
-        let leader = members.wait_until_in_sync(&client).await;
-        members.kill(leader);
-        times.push((time_until_write(&members, number).await, leader));
+        let leader = cluster.wait_until_in_sync(0).await.unwrap();
+        cluster.kill_member(leader).unwrap();
+        times.push((time_until_write(&cluster, leader, number).await, leader));
         println!(
             "{number}: killed leader {leader}, writes succeeded after {:?}",
             times[times.len() - 1].0
         );
-        members.start_process(leader);
+        cluster.start_member(leader).unwrap();
     }
     let load = std::fs::read_to_string("/proc/loadavg").unwrap_or_default();
     let text = format_report(&mut times, load.split(' ').next().unwrap_or("unknown"));
     println!("{text}");
+    cluster.clean_up();
 }
 
 /// Returns the time until one of the remaining members commits a write.
-async fn time_until_write(members: &Members, number: u64) -> Duration {
+async fn time_until_write(cluster: &Cluster, leader: u64, number: u64) -> Duration {
     let killed = Instant::now();
-    let services: Vec<_> = members
-        .running_members()
-        .into_iter()
-        .map(|member| members.service(member))
+    let services: Vec<_> = (1..=3)
+        .filter(|&member| member != leader)
+        .map(|member| cluster.service(member).unwrap())
         .collect();
     for incarnation in 1.. {
         for service in &services {

@@ -19,11 +19,8 @@ mod durability;
 mod failover;
 mod faults;
 mod fixtures;
-#[path = "../../../tests/harness/loopback.rs"]
-mod loopback;
 mod member;
 mod net;
-mod processes;
 mod ready;
 mod real_time;
 mod report;

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use mosec_tests::{Cluster, Options, TIMEOUT};
 use mosec_types::PipelineName;
 use mosec_wire::control::proto::{self, Phase};
 use rand::rngs::StdRng;
@@ -16,7 +17,6 @@ use crate::agent::Agent;
 use crate::client::Recorder;
 use crate::faults::Faults;
 use crate::fixtures::canary_pipeline;
-use crate::processes::{Members, TIMEOUT};
 use crate::report::{self, Tally};
 use crate::spec::{Action, CANARY_WEIGHT, History, Outcome, Rejection, Rollouts, View, verify};
 
@@ -37,11 +37,13 @@ async fn histories_of_real_members_are_linearizable() {
         env_number("HISTORIES").unwrap_or(100),
         env_number("SIM_SEED").unwrap_or(1),
     );
-    let mut members = Members::start(3).await;
-    let agent = Agent::start(members.client(), AGENT).await;
+    let mut options = Options::only_members(3);
+    options.proxies = true;
+    let mut cluster = Cluster::start(options).await.unwrap();
+    let agent = Agent::start(cluster.control_client().unwrap(), AGENT).await;
     let mut tally = Tally::default();
     for seed in first..first + histories {
-        let (history, faults) = run_history(&mut members, seed).await;
+        let (history, faults) = run_history(&mut cluster, seed).await;
         let verdict = verify(&history, Rollouts::ByControlLoop);
         if let Err(problem) = &verdict {
             println!("history {seed}: {problem}");
@@ -61,48 +63,30 @@ async fn histories_of_real_members_are_linearizable() {
     );
     println!("{text}");
     assert!(tally.failures.is_empty());
+    cluster.clean_up();
 }
 
 /// Runs one history with unique names, then ends all faults.
-async fn run_history(members: &mut Members, seed: u64) -> (History, Faults) {
+async fn run_history(cluster: &mut Cluster, seed: u64) -> (History, Faults) {
     let mut rng = StdRng::seed_from_u64(seed);
     let recorder = Recorder::new();
     let end = tokio::time::Instant::now() + FAULT_PERIOD;
-    let clients: Vec<_> = (1..=CLIENTS)
-        .map(|id| {
-            let services = members
-                .ids()
-                .into_iter()
-                .map(|member| members.service(member))
-                .collect();
-            let client = Client {
-                id,
-                prefix: format!("h{seed}-"),
-                services,
-                recorder: recorder.clone(),
-                rng: StdRng::seed_from_u64(rng.random()),
-                seq: 0,
-            };
-            tokio::spawn(client.make_calls(end))
-        })
-        .collect();
-    let faults = inject_faults(members, &mut rng, end).await;
-    for client in clients {
-        client.await.unwrap();
-    }
-    let services = members
-        .ids()
-        .into_iter()
-        .map(|member| members.service(member))
-        .collect();
-    let mut last = Client {
-        id: 0,
+    let client = |cluster: &Cluster, id, rng| Client {
+        id,
         prefix: format!("h{seed}-"),
-        services,
+        services: (1..=3).map(|member| cluster.service(member).unwrap()).collect(),
         recorder: recorder.clone(),
         rng,
         seq: 0,
     };
+    let clients: Vec<_> = (1..=CLIENTS)
+        .map(|id| tokio::spawn(client(cluster, id, StdRng::seed_from_u64(rng.random())).make_calls(end)))
+        .collect();
+    let faults = inject_faults(cluster, &mut rng, end).await;
+    for client in clients {
+        client.await.unwrap();
+    }
+    let mut last = client(cluster, 0, rng);
     let end = tokio::time::Instant::now() + TIMEOUT;
     while last.call(Action::Read).await == Outcome::Unknown {
         assert!(
@@ -112,7 +96,7 @@ async fn run_history(members: &mut Members, seed: u64) -> (History, Faults) {
     }
     let history = recorder.history();
     // Delete the pipelines of this history, because they would slow down the next ones.
-    let client = members.client();
+    let client = cluster.control_client().unwrap();
     for side in ["left", "right"] {
         drop(client.delete(&PipelineName::new(last.name(side)).unwrap()).await);
     }
@@ -120,38 +104,34 @@ async fn run_history(members: &mut Members, seed: u64) -> (History, Faults) {
 }
 
 /// Injects faults until `end`, then ends them.
-async fn inject_faults(members: &mut Members, rng: &mut StdRng, end: tokio::time::Instant) -> Faults {
+async fn inject_faults(cluster: &mut Cluster, rng: &mut StdRng, end: tokio::time::Instant) -> Faults {
     let mut faults = Faults::new();
     while tokio::time::Instant::now() < end {
         tokio::time::sleep(Duration::from_millis(rng.random_range(200..1200))).await;
         let duration = Duration::from_millis(rng.random_range(100..2000));
-        let member = choose_member(members, rng).await;
+        let member = choose_member(cluster, rng).await;
         let fault = match rng.random_range(0..4) {
             0 => {
-                members.kill(member);
+                cluster.kill_member(member).unwrap();
                 tokio::time::sleep(duration).await;
-                members.start_process(member);
+                cluster.start_member(member).unwrap();
                 "member killed"
             }
             1 => {
-                members.send_signal(member, Signal::STOP);
+                cluster.members[&member].signal(Signal::STOP).unwrap();
                 tokio::time::sleep(duration).await;
-                members.send_signal(member, Signal::CONT);
+                cluster.members[&member].signal(Signal::CONT).unwrap();
                 "member paused"
             }
             2 => {
-                members.set_isolated(member, true);
+                cluster.set_isolated(member, true);
                 tokio::time::sleep(duration).await;
-                members.set_isolated(member, false);
+                cluster.set_isolated(member, false);
                 "member isolated"
             }
             _ if rng.random_bool(0.3) => {
-                for member in members.ids() {
-                    members.kill(member);
-                }
-                for member in members.ids() {
-                    members.start_process(member);
-                }
+                cluster.kill_members().unwrap();
+                cluster.start_members().unwrap();
                 "all members killed"
             }
             _ => "none",
@@ -162,14 +142,15 @@ async fn inject_faults(members: &mut Members, rng: &mut StdRng, end: tokio::time
 }
 
 /// Chooses a random member or the leader. The leader is more likely.
-async fn choose_member(members: &Members, rng: &mut StdRng) -> u64 {
+async fn choose_member(cluster: &Cluster, rng: &mut StdRng) -> u64 {
     let random_member = rng.random_range(1..=3);
     if rng.random_bool(0.4) {
         return random_member;
     }
     let leader = tokio::time::timeout(Duration::from_millis(500), async {
-        let status = members
+        let status = cluster
             .service(random_member)
+            .unwrap()
             .status(proto::StatusRequest {})
             .await;
         status.map_or(random_member, |status| status.into_inner().leader)

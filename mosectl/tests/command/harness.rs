@@ -1,18 +1,11 @@
 //! Runs the `mosectl` command as a user with separate directories.
 
 use std::fs;
-use std::io::{BufRead as _, BufReader, Write as _};
-use std::net::TcpStream;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::PathBuf;
-use std::process::{Child, Command, Output, Stdio};
-use std::sync::mpsc;
-use std::time::Duration;
+use std::process::{Command, Output, Stdio};
 
-use rustix::process::{Pid, Signal, kill_process};
-
-/// Time limit for each step. It is far longer than any step takes, so only a step that hangs exceeds it.
-pub const STEP_TIMEOUT: Duration = Duration::from_secs(30);
+use mosec_tests::LocalCluster;
 
 /// Interpreter that accepts every worker class, but fails when it runs a worker.
 const FAKE_PYTHON: &str = r#"#!/bin/sh
@@ -94,21 +87,8 @@ impl User {
     }
 
     /// Starts `mosectl up` and waits until it is ready.
-    pub fn start_cluster(&self, args: &[&str]) -> RunningCluster {
-        let mut command = self.command(&["up", "--port", "0"]);
-        command.args(args).stdout(Stdio::piped()).stderr(Stdio::piped());
-        let mut process = Process(command.spawn().unwrap());
-        let lines = process.lines();
-        let ready = lines
-            .recv_timeout(STEP_TIMEOUT)
-            .expect("`mosectl up` prints that it is ready");
-        let gateway = ready
-            .strip_prefix("ready on http://")
-            .and_then(|rest| rest.split(' ').next());
-        RunningCluster {
-            gateway: gateway.unwrap_or_else(|| panic!("{ready}")).to_owned(),
-            process,
-        }
+    pub fn start_cluster(&self, args: &[&str]) -> LocalCluster {
+        LocalCluster::start(self.command(&["up", "--port", "0"]).args(args))
     }
 }
 
@@ -144,64 +124,5 @@ impl From<Output> for CommandResult {
             out: text(output.stdout),
             err: text(output.stderr),
         }
-    }
-}
-
-pub struct RunningCluster {
-    /// Address of the gateway, as `host:port`.
-    pub gateway: String,
-    process: Process,
-}
-
-impl RunningCluster {
-    /// Returns the status line of a response from the gateway.
-    pub fn get(&self, path: &str) -> String {
-        self.response(path).lines().next().unwrap_or_default().to_owned()
-    }
-
-    /// Returns a response from the gateway, with its head.
-    pub fn response(&self, path: &str) -> String {
-        let mut stream = TcpStream::connect(&self.gateway).unwrap();
-        stream.set_read_timeout(Some(STEP_TIMEOUT)).unwrap();
-        write!(
-            stream,
-            "GET {path} HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n"
-        )
-        .unwrap();
-        std::io::read_to_string(stream).unwrap()
-    }
-
-    /// Stops the cluster with a signal. Returns its exit code and standard error.
-    pub fn stop(mut self, signal: Signal) -> (Option<i32>, String) {
-        self.process.signal(signal);
-        let code = self.process.0.wait().unwrap().code();
-        let stderr = self.process.0.stderr.take().unwrap();
-        (code, std::io::read_to_string(stderr).unwrap())
-    }
-}
-
-/// Process that is killed at the end of its test.
-pub struct Process(pub Child);
-
-impl Process {
-    /// Returns the lines of standard output, which must be a pipe.
-    pub fn lines(&mut self) -> mpsc::Receiver<String> {
-        let out = BufReader::new(self.0.stdout.take().unwrap());
-        let (sender, lines) = mpsc::channel();
-        let mut out = out.lines().map_while(Result::ok);
-        std::thread::spawn(move || out.try_for_each(|line| sender.send(line)));
-        lines
-    }
-
-    pub fn signal(&self, signal: Signal) {
-        let pid = Pid::from_raw(self.0.id().try_into().unwrap()).unwrap();
-        kill_process(pid, signal).unwrap();
-    }
-}
-
-impl Drop for Process {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
     }
 }

@@ -4,13 +4,14 @@ use std::fs::{self, File};
 use std::io::{Read as _, Write as _};
 use std::process::Stdio;
 
+use mosec_tests::Process;
 use rustix::fs::{Mode, OFlags, open};
 use rustix::process::Signal;
 use rustix::pty::{OpenptFlags, grantpt, openpt, ptsname, unlockpt};
 use rustix::termios::{LocalModes, tcgetattr};
 use serde_json::{Value, json};
 
-use crate::harness::{CommandResult, Process, User};
+use crate::harness::{CommandResult, User};
 
 const VALUE: &str = "hf_SecretValue";
 

@@ -6,13 +6,14 @@ use std::process::Stdio;
 use std::sync::mpsc::{self, Receiver};
 use std::time::Instant;
 
+use mosec_tests::{Process, TIMEOUT};
 use rustix::fs::{Mode, OFlags, open};
 use rustix::process::Signal;
 use rustix::pty::{OpenptFlags, grantpt, openpt, ptsname, unlockpt};
 use rustix::termios::{Winsize, tcsetwinsize};
 use serde_json::Value;
 
-use crate::harness::{Process, STEP_TIMEOUT, User};
+use crate::harness::User;
 
 #[test]
 fn each_change_is_a_json_object() {
@@ -21,7 +22,7 @@ fn each_change_is_a_json_object() {
     let mut watch = user.command(&["node", "list", "--watch", "--output", "json"]);
     let mut watch = Process(watch.stdout(Stdio::piped()).spawn().unwrap());
     let lines = watch.lines();
-    let next = || -> Value { serde_json::from_str(&lines.recv_timeout(STEP_TIMEOUT).unwrap()).unwrap() };
+    let next = || -> Value { serde_json::from_str(&lines.recv_timeout(TIMEOUT).unwrap()).unwrap() };
     let first = next();
     assert_eq!(
         (&first[0]["name"], &first[0]["draining"]),
@@ -29,7 +30,7 @@ fn each_change_is_a_json_object() {
     );
     assert_eq!(user.run(&["node", "drain", "node-1", "--no-wait"]).code, Some(0));
     assert_eq!(next()[0]["draining"], true, "passing time is not a change");
-    watch.signal(Signal::INT);
+    watch.signal(Signal::INT).unwrap();
     assert_eq!(
         watch.0.wait().unwrap().code(),
         None,
@@ -51,7 +52,7 @@ impl TerminalOutput {
             if let Some(at) = self.text.find(words) {
                 return self.text.drain(..at + words.len()).collect();
             }
-            let left = STEP_TIMEOUT.checked_sub(start.elapsed());
+            let left = TIMEOUT.checked_sub(start.elapsed());
             let part = left.and_then(|left| self.parts.recv_timeout(left).ok());
             let part = part.unwrap_or_else(|| panic!("{words:?} is missing in {:?}", self.text));
             self.text += &String::from_utf8_lossy(&part);
@@ -115,9 +116,9 @@ fn a_terminal_is_redrawn_and_restored() {
     user.run(&["deploy", "label.yaml", "--timeout", "100ms"]);
     shown.read_until("demo ");
     tcsetwinsize(&terminal, window_size(4)).unwrap();
-    watch.signal(Signal::WINCH);
+    watch.signal(Signal::WINCH).unwrap();
     shown.read_until(" more lines\x1b[K\x1b[J");
-    watch.signal(Signal::INT);
+    watch.signal(Signal::INT).unwrap();
     shown.read_until("\x1b[?7h\x1b[?25h\x1b[?1049l");
     // The complete last frame stays on the normal screen.
     shown.read_until("MEMBER");

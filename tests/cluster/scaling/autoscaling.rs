@@ -29,7 +29,7 @@ async fn stages_grow_and_shrink_without_a_failed_request_even_during_a_canary() 
     let cluster = Cluster::start(Options::one_member()).await?;
     let rollout = "rollout: {canary: {replicas: 1, weight: 10%}, min_healthy_time: 0s}";
     let batches = manifest(&cluster, "p", "Model", rollout, "max_replicas: 3");
-    cluster.serve(&batches, "/p").await?;
+    cluster.deploy(&batches)?;
     cluster.deploy(&batches)?;
     cluster.deploy(&manifest(
         &cluster,

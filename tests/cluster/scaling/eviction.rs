@@ -19,7 +19,7 @@ async fn take_turns(gpus: usize, names: &[&str]) -> anyhow::Result<()> {
                 &["to make room"],
             );
         }
-        cluster.serve(&manifest, &format!("/{name}")).await?;
+        cluster.deploy(&manifest)?;
     }
     let loads = Vec::from_iter(
         names
@@ -40,7 +40,7 @@ async fn take_turns(gpus: usize, names: &[&str]) -> anyhow::Result<()> {
     }
     loads.iter().for_each(|load| load.stop());
     for load in loads {
-        eprintln!("{}", load.stop_and_expect_success().await);
+        load.stop_and_expect_success().await;
     }
     assert!(cluster.dir().join("gpu-0").exists() && !cluster.dir().join("used-twice").exists());
     cluster.clean_up();
@@ -88,7 +88,7 @@ async fn a_stream_ends_before_its_pipeline_gives_way() -> anyhow::Result<()> {
 async fn requests_wait_while_a_model_is_updated_on_its_only_gpu() -> anyhow::Result<()> {
     let cluster = Cluster::start(with_gpus(1, Options::minimal())).await?;
     let working = manifest(&cluster, "p", "Model", "idle_timeout: 1h", "gpus: 1");
-    cluster.serve(&working, "/p").await?;
+    cluster.deploy(&working)?;
     let load = cluster.client(0).start_load("/p", 4);
     cluster.deploy(&working)?;
     load.wait_for_requests(20, TIMEOUT).await?;

@@ -17,11 +17,7 @@ async fn restart_leader(cluster: &mut Cluster) -> anyhow::Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn no_request_fails_at_random_times_around_stops() -> anyhow::Result<()> {
-    let mut cluster = Cluster::start(Options {
-        gateways: 2,
-        ..Options::default()
-    })
-    .await?;
+    let mut cluster = Cluster::start(Options::default().with_gateways(2)).await?;
     cluster.deploy(&format!("idle_timeout: 1s\n{}", pair_on_two_nodes()))?;
     let (mut rng, mut processes) = (StdRng::seed_from_u64(1), BTreeSet::new());
     let (clients, rounds) = (
@@ -63,11 +59,7 @@ async fn no_request_fails_at_random_times_around_stops() -> anyhow::Result<()> {
 async fn held_requests_survive_the_loss_of_other_processes_during_a_start_and_a_stop() -> anyhow::Result<()> {
     let mut cluster = Cluster::start(with_gpus(
         1,
-        Options {
-            gateways: 2,
-            agents: vec!["a"],
-            ..Options::default()
-        },
+        Options::default().with_gateways(2).with_agents(&["a"]),
     ))
     .await?;
     cluster.deploy(&manifest(&cluster, "p", "Stream", "idle_timeout: 1h", "gpus: 1"))?;

@@ -60,10 +60,6 @@ async fn expect_success(request: JoinHandle<anyhow::Result<Response>>) -> anyhow
 
 /// Returns the output of `mosectl history --scaling`.
 fn decisions(cluster: &Cluster, name: &str) -> anyhow::Result<Vec<serde_json::Value>> {
-    Ok(serde_json::from_str(&cluster.run_mosectl(&[
-        "history",
-        name,
-        "--scaling",
-        "--output=json",
-    ])?)?)
+    let decisions = cluster.run_json(&format!("history {name} --scaling"))?;
+    Ok(serde_json::from_value(decisions)?)
 }

@@ -1,7 +1,7 @@
 use std::path::PathBuf;
 use std::time::Instant;
 
-use mosec_tests::{Client, Cluster, Options, Response, Status, TIMEOUT, assert_contains, eventually};
+use mosec_tests::{Client, Cluster, Options, Response, Status, TIMEOUT, assert_contains};
 
 use super::{decisions, expect_success, is_long, manifest, send, set_file, wait_for};
 
@@ -114,11 +114,9 @@ async fn each_held_request_gets_a_result_or_the_reason() -> anyhow::Result<()> {
 /// Repeats a rejected request until the gateway holds it, and then removes the file `loading`.
 async fn send_until_held(client: Client, loading: PathBuf) -> anyhow::Result<Response> {
     let finish_loading = async {
-        eventually("the request is held", TIMEOUT, || async {
-            let metrics = client.get("/metrics").await.ok()?.text();
-            metrics.contains("held_requests{pipeline=\"p\"} 1").then_some(())
-        })
-        .await?;
+        client
+            .wait_for_metrics(&["held_requests{pipeline=\"p\"} 1"])
+            .await?;
         anyhow::Ok(std::fs::remove_file(loading)?)
     };
     Ok(tokio::try_join!(client.post_until(200, "/p", "{}", TIMEOUT), finish_loading)?.0)

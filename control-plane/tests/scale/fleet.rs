@@ -1,11 +1,11 @@
-//! A real leader with simulated agents and a simulated gateway.
+//! Simulated agents and a simulated gateway, connected to a real leader.
 
 use std::collections::BTreeMap;
-use std::process::{self, Child};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use mosec_tests::{Cluster, Options, cpu_time, resident_memory};
 use mosec_types::topology::Phase;
 use mosec_types::{Incarnation, NodeId, PipelineSpec, Topology, WorkerStatus};
 use mosec_wire::control::proto::control_plane_client::ControlPlaneClient;
@@ -19,13 +19,12 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::load;
-use crate::loopback::unused_address;
 use crate::ready::ready_workers;
 
 const TIMEOUT: Duration = Duration::from_secs(300);
 
-pub(crate) struct Cluster {
-    pub(crate) member: Member,
+pub(crate) struct Fleet {
+    cluster: Cluster,
     pub(crate) agents: Arc<Vec<Agent>>,
     pub(crate) counts: Arc<UpdateCounts>,
     pub(crate) topology: watch::Receiver<Arc<Topology>>,
@@ -36,25 +35,21 @@ pub(crate) struct Cluster {
     tasks: TaskTracker,
 }
 
-impl Cluster {
+impl Fleet {
     /// Returns when all agents have registered.
     pub(crate) async fn start(agent_count: usize) -> Self {
-        let (member, tasks, stop) = (Member::start(), TaskTracker::new(), CancellationToken::new());
+        let mut options = Options::only_members(1);
+        options.member_env = vec![("MOSEC_LOG_LEVEL", "warning"), ("MOSEC_NODE_GRACE", "1")];
+        let cluster = Cluster::start(options).await.unwrap();
+        let address = cluster.member_address(1);
+        let (tasks, stop) = (TaskTracker::new(), CancellationToken::new());
         let counts = Arc::new(UpdateCounts::default());
-        let start = |number| {
-            start_agent(
-                number,
-                &member.address,
-                counts.clone(),
-                &tasks,
-                stop.child_token(),
-            )
-        };
+        let start = |number| start_agent(number, &address, counts.clone(), &tasks, stop.child_token());
         let agents: Arc<Vec<_>> = Arc::new((0..agent_count).map(start).collect());
-        let client = ControlClient::new(ClientConfig::new(vec![member.address.clone()], None)).unwrap();
+        let client = cluster.control_client().unwrap();
         let topology = client.watch_topology(Topology::default(), &tasks, stop.clone());
         let mut this = Self {
-            member,
+            cluster,
             agents,
             counts,
             topology,
@@ -102,62 +97,21 @@ impl Cluster {
         drop(self.busy_pipelines);
         self.tasks.close();
         self.tasks.wait().await;
+        self.cluster.clean_up();
+    }
+
+    /// Returns the CPU time that the leader has used so far.
+    pub(crate) fn cpu_time(&self) -> Duration {
+        cpu_time(self.cluster.members[&1].pid()).unwrap()
+    }
+
+    pub(crate) fn resident_mib(&self) -> u64 {
+        resident_memory(self.cluster.members[&1].pid()).unwrap() >> 20
     }
 }
 
 pub(crate) fn node_id(number: usize) -> NodeId {
     NodeId::new(format!("node-{number:04}")).unwrap()
-}
-
-/// A control-plane process. Dropping it kills the process.
-pub(crate) struct Member {
-    child: Child,
-    address: String,
-    _dir: tempfile::TempDir,
-}
-
-impl Member {
-    fn start() -> Self {
-        let address = unused_address();
-        let dir = tempfile::tempdir().unwrap();
-        let child = process::Command::new(env!("CARGO_BIN_EXE_mosec-control-plane"))
-            .args(["--cluster-id", "scale", "--insecure", "--log-level", "warning"])
-            .args(["--node-grace", "1", "--listen", &address])
-            .arg("--data-dir")
-            .arg(dir.path())
-            .spawn()
-            .unwrap();
-        Self {
-            child,
-            address,
-            _dir: dir,
-        }
-    }
-
-    /// Returns the CPU time used so far.
-    pub(crate) fn cpu_time(&self) -> Duration {
-        let stat = std::fs::read_to_string(format!("/proc/{}/stat", self.child.id())).unwrap();
-        let fields: Vec<_> = stat.rsplit(')').next().unwrap().split_whitespace().collect();
-        let ticks: u64 = fields[11].parse::<u64>().unwrap() + fields[12].parse::<u64>().unwrap();
-        // A tick is 10 ms.
-        Duration::from_millis(ticks * 10)
-    }
-
-    pub(crate) fn resident_mib(&self) -> u64 {
-        let status = std::fs::read_to_string(format!("/proc/{}/status", self.child.id())).unwrap();
-        let line = status
-            .lines()
-            .find_map(|line| line.strip_prefix("VmRSS:"))
-            .unwrap();
-        line.trim().trim_end_matches(" kB").trim().parse::<u64>().unwrap() / 1024
-    }
-}
-
-impl Drop for Member {
-    fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
-    }
 }
 
 /// A simulated agent.

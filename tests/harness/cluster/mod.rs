@@ -1,5 +1,8 @@
 //! Runs a cluster on loopback: control-plane members, gateways and agents, each as its own process.
 
+mod members;
+mod options;
+
 use std::collections::BTreeMap;
 use std::fs::Permissions;
 use std::os::unix::fs::PermissionsExt as _;
@@ -10,63 +13,16 @@ use std::time::Duration;
 use anyhow::Context as _;
 use tempfile::TempDir;
 
+pub use self::options::Options;
 use crate::loopback::unused_address;
+use crate::proxy::Proxy;
 use crate::{
     Client, Daemon, Status, TIMEOUT, binary, descendants, eventually, kill, process_exists, python,
     shared_memory_files, wait_until,
 };
 
-/// Size and settings of a cluster.
-pub struct Options {
-    /// Number of control-plane members: 1, 3 or 5.
-    pub members: usize,
-    pub gateways: usize,
-    /// If set, processes join with a token, and the control plane issues certificates with this lifetime. If `None`,
-    /// the harness issues all certificates with `mosectl ca issue` before the processes start.
-    pub cert_ttl: Option<&'static str>,
-    /// Names of the agents. The label `zone` of each agent is its name.
-    pub agents: Vec<&'static str>,
-    /// Additional environment variables of the members.
-    pub member_env: Vec<(&'static str, &'static str)>,
-    /// Additional environment variables of the agents.
-    pub agent_env: Vec<(&'static str, &'static str)>,
-    pub agent_flags: Vec<&'static str>,
-    /// Additional environment variables of the gateways.
-    pub gateway_env: Vec<(&'static str, &'static str)>,
-}
-
-impl Default for Options {
-    fn default() -> Self {
-        Self {
-            members: 3,
-            gateways: 1,
-            cert_ttl: None,
-            agents: vec!["a", "b"],
-            member_env: Vec::new(),
-            agent_env: Vec::new(),
-            agent_flags: Vec::new(),
-            gateway_env: Vec::new(),
-        }
-    }
-}
-
-impl Options {
-    /// One member, one gateway and the agents `a` and `b`.
-    pub fn one_member() -> Self {
-        Self {
-            members: 1,
-            ..Self::default()
-        }
-    }
-
-    /// One member, one gateway and the agent `a`.
-    pub fn minimal() -> Self {
-        Self {
-            agents: vec!["a"],
-            ..Self::one_member()
-        }
-    }
-}
+/// Directory of the identity that tests use. The prefix avoids a conflict with a process of the same name.
+const OPERATOR: &str = "operator-tests";
 
 /// A running cluster. Dropping it kills all processes.
 pub struct Cluster {
@@ -83,23 +39,50 @@ pub struct Cluster {
     advertised_addresses: BTreeMap<&'static str, String>,
     /// HTTP addresses of the gateways.
     gateway_addresses: Vec<String>,
-    cert_ttl: Option<&'static str>,
-    member_env: Vec<(&'static str, &'static str)>,
-    agent_env: Vec<(&'static str, &'static str)>,
-    agent_flags: Vec<&'static str>,
-    gateway_env: Vec<(&'static str, &'static str)>,
+    /// The proxy from each member to each other one.
+    proxies: BTreeMap<(u64, u64), Proxy>,
+    options: Options,
     dir: TempDir,
 }
 
 impl Cluster {
-    /// Starts all processes and waits until there is a leader and every agent is up.
+    /// Starts all processes and waits until the leader knows every agent and gateway.
     pub async fn start(options: Options) -> anyhow::Result<Self> {
+        let mut cluster = Self::prepare(options).await?;
+        cluster.start_members()?;
+        // `mosectl` waits only a few seconds for the first election.
+        cluster.control_client()?.status().await?;
+        for name in cluster.options.agents.clone() {
+            cluster.create_credentials("agent", name)?;
+            cluster.start_agent(name)?;
+        }
+        for index in 0..cluster.options.gateways {
+            cluster.start_gateway(index).await?;
+        }
+        if !cluster.options.insecure {
+            let counts = (cluster.agents.len(), cluster.gateways.len());
+            let are_up = |status: &Status| (status.nodes_up(), status.gateways().len()) == counts;
+            cluster
+                .wait_for_status("all daemons are up", TIMEOUT, are_up)
+                .await?;
+        }
+        Ok(cluster)
+    }
+
+    /// Creates the directory, and the addresses and certificates of the members, but starts no daemon.
+    pub async fn prepare(options: Options) -> anyhow::Result<Self> {
         let mut dir = tempfile::Builder::new().prefix("mosec-cluster-").tempdir()?;
         dir.disable_cleanup(true);
-        let member_addresses: BTreeMap<_, _> = (1..=options.members as u64)
-            .map(|id| (id, unused_address()))
-            .collect();
-        let mut cluster = Self {
+        eprintln!("the cluster's logs are in {}", dir.path().display());
+        let ids = 1..=options.members as u64;
+        let member_addresses: BTreeMap<_, _> = ids.clone().map(|id| (id, unused_address())).collect();
+        let mut proxies = BTreeMap::new();
+        for (&to, address) in &member_addresses {
+            for from in ids.clone().filter(|&from| options.proxies && from != to) {
+                proxies.insert((from, to), Proxy::open(address.clone()).await?);
+            }
+        }
+        let cluster = Self {
             members: BTreeMap::new(),
             gateways: Vec::new(),
             agents: BTreeMap::new(),
@@ -108,36 +91,18 @@ impl Cluster {
             agent_addresses: BTreeMap::new(),
             advertised_addresses: BTreeMap::new(),
             gateway_addresses: Vec::new(),
-            cert_ttl: options.cert_ttl,
-            member_env: options.member_env,
-            agent_flags: options.agent_flags,
-            agent_env: options.agent_env,
-            gateway_env: options.gateway_env,
+            proxies,
+            options,
             dir,
         };
-        cluster.run_mosectl(&["ca", "init", "--dir", &cluster.path("ca")])?;
-        std::fs::write(cluster.path("secrets.key"), "5e".repeat(32))?;
-        // The prefix avoids a conflict with a process of the same name.
-        cluster.issue_certificate_to("operator", "tests", "operator-tests")?;
-        for id in 1..=options.members as u64 {
-            if cluster.cert_ttl.is_none() {
+        if !cluster.options.insecure {
+            cluster.run_mosectl(&["ca", "init", "--dir", &cluster.path("ca")])?;
+            std::fs::write(cluster.path("secrets.key"), "5e".repeat(32))?;
+            cluster.issue_certificate_to("operator", "tests", OPERATOR)?;
+            for id in ids.filter(|_| cluster.options.cert_ttl.is_none()) {
                 cluster.issue_certificate("control-plane", &format!("control-{id}"))?;
             }
-            cluster.start_member(id)?;
         }
-        if cluster.cert_ttl.is_some() {
-            // `mosectl token create` waits only a few seconds for the first election.
-            cluster.wait_for_leader(TIMEOUT).await?;
-        }
-        for name in options.agents {
-            cluster.create_credentials("agent", name)?;
-            cluster.start_agent(name)?;
-        }
-        for index in 0..options.gateways {
-            cluster.start_gateway(index).await?;
-        }
-        let agents = cluster.agents.len();
-        cluster.wait_for_nodes(agents, TIMEOUT).await?;
         Ok(cluster)
     }
 
@@ -152,109 +117,6 @@ impl Cluster {
     /// Returns a client for one gateway.
     pub fn client(&self, gateway: usize) -> Client {
         Client::new(&self.gateway_addresses[gateway])
-    }
-
-    /// Starts a control-plane member with the flags of an initial member. Its data directory may already exist.
-    pub fn start_member(&mut self, id: u64) -> anyhow::Result<()> {
-        let name = format!("control-{id}");
-        let args = [
-            "--cluster-id=test".into(),
-            format!("--member-id={id}"),
-            format!("--initial-members={}", self.initial_member_list()),
-            format!("--listen={}", self.initial_members[&id]),
-            format!("--data-dir={}", self.path(&format!("data-{id}"))),
-            format!("--identity={}", self.path(&name)),
-        ];
-        let has_token = Path::new(&self.path(&format!("{name}.token"))).exists();
-        // Initial members have no token. They get the CA key and issue their own certificates.
-        let credentials = match self.cert_ttl {
-            Some(ttl) if !has_token => {
-                vec![
-                    format!("--ca-dir={}", self.path("ca")),
-                    format!("--cert-ttl={ttl}"),
-                ]
-            }
-            _ => self.join_token_flag(&name).into_iter().collect(),
-        };
-        let args: Vec<_> = args.into_iter().chain(credentials).collect();
-        self.members
-            .insert(id, self.start_daemon(&name, "mosec-control-plane", &args)?);
-        Ok(())
-    }
-
-    /// Prepares a new control-plane member with `mosectl cluster join` and starts it. Returns the argument for
-    /// `mosectl cluster add`, which the test must run next.
-    pub fn join_member(&mut self, id: u64) -> anyhow::Result<String> {
-        let name = format!("control-{id}");
-        self.create_credentials("control-plane", &name)?;
-        let address = unused_address();
-        let (ip, _) = address.split_once(':').context("the address has no port")?;
-        let dir = self.path(&format!("joined-{id}"));
-        let args = [
-            "cluster",
-            "join",
-            "--token",
-            &format!("@{}", self.path(&format!("{name}.token"))),
-            "--address",
-            &address,
-            "--dir",
-            &dir,
-            "--data-dir",
-            &self.path(&format!("data-{id}")),
-            &format!("--listen={ip}"),
-        ];
-        self.run_mosectl(&args)?;
-        self.start_joined_member(id)?;
-        self.member_addresses.insert(id, address.clone());
-        Ok(format!("{id}={address}"))
-    }
-
-    /// Starts a control-plane member with the settings written by `mosectl cluster join`, and with the CA key.
-    pub fn start_joined_member(&mut self, id: u64) -> anyhow::Result<()> {
-        let settings = std::fs::read_to_string(self.path(&format!("joined-{id}/control-plane.env")))?;
-        let flags = settings.lines().filter_map(|line| {
-            let (name, value) = line.strip_prefix("MOSEC_")?.split_once('=')?;
-            let name = name.to_lowercase().replace('_', "-");
-            Some(format!("--{name}={value}"))
-        });
-        let args: Vec<_> = flags.chain([format!("--ca-dir={}", self.path("ca"))]).collect();
-        let daemon = self.start_daemon(&format!("control-{id}"), "mosec-control-plane", &args)?;
-        self.members.insert(id, daemon);
-        Ok(())
-    }
-
-    /// Waits until a removed control-plane member exits. Returns its log.
-    pub async fn wait_for_member_removal(&mut self, id: u64) -> anyhow::Result<String> {
-        let mut daemon = self.members.remove(&id).context("the member should be running")?;
-        self.member_addresses.remove(&id);
-        let code = daemon.wait_for_exit(Duration::from_secs(20)).await?;
-        anyhow::ensure!(code == Some(0), "the member exited with {code:?}");
-        Ok(daemon.log())
-    }
-
-    /// Kills a control-plane member.
-    pub fn kill_member(&mut self, id: u64) -> anyhow::Result<()> {
-        let member = self
-            .members
-            .get_mut(&id)
-            .context("the member should be running")?;
-        member.kill()
-    }
-
-    /// Kills a control-plane member and deletes its data directory.
-    pub fn kill_member_and_delete_data(&mut self, id: u64) -> anyhow::Result<()> {
-        self.kill_member(id)?;
-        Ok(std::fs::remove_dir_all(self.path(&format!("data-{id}")))?)
-    }
-
-    /// Replaces a control-plane member: kills it, deletes its data and certificate, and starts it with a new token.
-    pub fn replace_member(&mut self, id: u64) -> anyhow::Result<()> {
-        let name = format!("control-{id}");
-        self.kill_member_and_delete_data(id)?;
-        std::fs::remove_dir_all(self.path(&name))?;
-        std::fs::remove_file(self.dir.path().join(format!("{name}.log")))?;
-        self.create_credentials("control-plane", &name)?;
-        self.start_member(id)
     }
 
     /// Starts an agent that already has its token or certificate.
@@ -276,10 +138,10 @@ impl Cluster {
             .into_iter()
             .chain(self.join_token_flag(name))
             .chain(advertise_flag)
-            .chain(self.agent_flags.iter().map(ToString::to_string))
+            .chain(self.options.agent_flags.iter().map(ToString::to_string))
             .collect();
         let program = binary("mosec-node-agent");
-        let agent = Daemon::start_with_env(name, self.dir.path(), &program, &args, &self.agent_env)?;
+        let agent = Daemon::start_with_env(name, self.dir.path(), &program, &args, &self.options.agent_env)?;
         self.agents.insert(name, agent);
         Ok(())
     }
@@ -379,7 +241,7 @@ impl Cluster {
         ];
         let args: Vec<_> = args.into_iter().chain(self.join_token_flag(&name)).collect();
         let program = binary("mosec-gateway");
-        Daemon::start_with_env(&name, self.dir.path(), &program, &args, &self.gateway_env)
+        Daemon::start_with_env(&name, self.dir.path(), &program, &args, &self.options.gateway_env)
     }
 
     /// Runs `mosectl` against this cluster. The command may fail.
@@ -387,7 +249,7 @@ impl Cluster {
         Command::new(binary("mosectl"))
             .args(args)
             .env("MOSEC_CONTROL_PLANE", self.control_plane_addresses())
-            .env("MOSEC_IDENTITY", self.path("operator-tests"))
+            .env("MOSEC_IDENTITY", self.path(OPERATOR))
             .env("MOSEC_PYTHON", python())
             .output()
             .context("cannot run mosectl")
@@ -404,6 +266,24 @@ impl Cluster {
         Ok(String::from_utf8(output.stdout)?)
     }
 
+    /// Like [`run_mosectl`](Self::run_mosectl), for a command line whose arguments contain no spaces.
+    pub fn run(&self, line: &str) -> anyhow::Result<String> {
+        self.run_mosectl(&Vec::from_iter(line.split(' ')))
+    }
+
+    /// Like [`run`](Self::run), but returns the only JSON document of the command.
+    pub fn run_json(&self, line: &str) -> anyhow::Result<serde_json::Value> {
+        Ok(serde_json::from_str(
+            &self.run(&format!("{line} --output json"))?,
+        )?)
+    }
+
+    /// Repeats a `mosectl` command line until it succeeds and prints `part`. Returns that output.
+    pub async fn wait_for_output(&self, line: &str, part: &str) -> anyhow::Result<String> {
+        let output = || async { self.run(line).ok().filter(|text| text.contains(part)) };
+        eventually(&format!("`mosectl {line}` prints {part:?}"), TIMEOUT, output).await
+    }
+
     /// Creates the data directory of one member from a backup, with `mosectl restore`.
     pub fn restore(&self, member: u64, backup: &str, cluster_id: &str) -> anyhow::Result<Output> {
         self.mosectl(&[
@@ -417,33 +297,16 @@ impl Cluster {
 
     /// Returns the number of a pipeline's newest revision.
     pub fn newest_revision(&self, pipeline: &str) -> anyhow::Result<u64> {
-        let history = self.run_mosectl(&["history", pipeline, "--output", "json"])?;
-        let history: serde_json::Value = serde_json::from_str(&history)?;
+        let history = self.run_json(&format!("history {pipeline}"))?;
         let rows = history.as_array().into_iter().flatten();
         let newest = rows.filter_map(|row| row["revision"].as_u64()).max();
         newest.with_context(|| format!("no revision in {history}"))
     }
 
-    /// Returns the value of `--initial-members`.
-    fn initial_member_list(&self) -> String {
-        let members = self
-            .initial_members
-            .iter()
-            .map(|(id, address)| format!("{id}={address}"));
-        members.collect::<Vec<_>>().join(",")
-    }
-
-    /// Deploys a manifest and waits until the revision serves. Gateways may need slightly longer to add its routes:
-    /// wait for them with [`wait_for_route`](Self::wait_for_route).
+    /// Deploys a manifest and waits until all gateways serve the revision.
     pub fn deploy(&self, manifest: &str) -> anyhow::Result<()> {
         self.run_mosectl(&["deploy", &self.write_manifest(manifest)?])
             .map(drop)
-    }
-
-    /// Deploys a manifest and waits until the first gateway has the route `path`.
-    pub async fn serve(&self, manifest: &str, path: &str) -> anyhow::Result<()> {
-        self.deploy(manifest)?;
-        self.wait_for_route(0, path).await
     }
 
     /// Writes `pipeline.yaml` in the cluster's directory, and returns its path.
@@ -451,13 +314,6 @@ impl Cluster {
         let path = self.path("pipeline.yaml");
         std::fs::write(&path, manifest)?;
         Ok(path)
-    }
-
-    /// Waits until a gateway has the route of a new deployment.
-    pub async fn wait_for_route(&self, gateway: usize, path: &str) -> anyhow::Result<()> {
-        let client = self.client(gateway);
-        // If the route exists, the gateway itself responds to an empty body with status 200.
-        client.post_until(200, path, "", TIMEOUT).await.map(drop)
     }
 
     pub fn status(&self) -> anyhow::Result<Status> {
@@ -511,7 +367,7 @@ impl Cluster {
     pub fn connection_flags(&self, id: u64) -> [String; 2] {
         [
             format!("--control-plane={}", self.member_addresses[&id]),
-            format!("--identity={}", self.path("operator-tests")),
+            format!("--identity={}", self.path(OPERATOR)),
         ]
     }
 
@@ -526,15 +382,9 @@ impl Cluster {
         self.dir.disable_cleanup(false);
     }
 
-    fn start_daemon(&self, name: &str, program: &str, args: &[String]) -> anyhow::Result<Daemon> {
-        let key = self.path("secrets.key");
-        let env = [&[("MOSEC_SECRETS_KEY", key.as_str())], &self.member_env[..]].concat();
-        Daemon::start_with_env(name, self.dir.path(), &binary(program), args, &env)
-    }
-
     /// Creates the token or certificate that a process needs to connect to the cluster.
     fn create_credentials(&self, role: &str, name: &str) -> anyhow::Result<()> {
-        if self.cert_ttl.is_none() {
+        if self.options.cert_ttl.is_none() {
             return self.issue_certificate(role, name);
         }
         let token = self.run_mosectl(&["token", "create", "--role", role, "--name", name])?;
@@ -545,7 +395,7 @@ impl Cluster {
     /// Returns the flag `--join-token`, or `None` if processes start with a certificate.
     fn join_token_flag(&self, name: &str) -> Option<String> {
         let token = self.path(&format!("{name}.token"));
-        self.cert_ttl.map(|_| format!("--join-token=@{token}"))
+        self.options.cert_ttl.map(|_| format!("--join-token=@{token}"))
     }
 
     fn issue_certificate(&self, role: &str, name: &str) -> anyhow::Result<()> {
@@ -577,14 +427,6 @@ impl Cluster {
     /// Returns the path of a file in the cluster's directory, as a command-line argument.
     pub fn path(&self, name: &str) -> String {
         self.dir.path().join(name).to_string_lossy().into_owned()
-    }
-}
-
-impl Drop for Cluster {
-    fn drop(&mut self) {
-        if std::thread::panicking() {
-            eprintln!("the cluster's logs are in {}", self.dir.path().display());
-        }
     }
 }
 
