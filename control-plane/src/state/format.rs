@@ -10,13 +10,14 @@
 //! Each record on disk and on the wire starts with the lowest format that can represent it. A build that is too old for
 //! a record therefore reports an error instead of guessing, and never continues with a different state.
 //!
-//! Formats 1 and 2 are released and must not change. Additions go into format 3:
+//! Formats 1 to 3 are released, and a test compares them with the records of the releases. Additions go into format 4:
 //! 1. List the new fields with their format in `stored_fields.txt`. A test prints the missing lines.
 //! 2. Return the format for the new command or field in `Command::format`.
 //! 3. If the cluster can work without the addition, remove it in `Command::adapted_to` until the format is
 //!    the current one. Otherwise the proposer must reject the command with an error message.
 //! 4. Give new fields of the state a serde default, skip that default when writing, and set them only by such commands.
-//! 5. If gateways or agents must know a new setting, add a [`Feature`] for it.
+//! 5. If gateways or agents must know a new setting, add a [`Feature`] for it. Pipelines that use it then list it in
+//!    `required_features`. In messages, give it a new field, because an unknown value of an enum fails the whole topology.
 //!
 //! Never remove a released field, or change its name or meaning: data of every release must open (ADR 28).
 
@@ -57,6 +58,8 @@ pub const SECOND: Format = Format(2);
 /// the replacement of the certificate authority, the `models` of routes, and `model_files`.
 /// It also adds the settings and decisions of scaling, nodes that leave, and tokens with a name prefix or unlimited uses.
 pub const THIRD: Format = Format(3);
+/// The fourth format. It adds the `required_features` of pipelines.
+pub const FOURTH: Format = Format(4);
 
 impl Default for Format {
     fn default() -> Self {
@@ -89,7 +92,7 @@ impl Formats {
     /// The formats that this build supports.
     pub const BUILD: Self = Self {
         min: FIRST,
-        max: THIRD,
+        max: FOURTH,
     };
 
     /// Checks whether this build supports a state with the format `current`.
@@ -174,9 +177,11 @@ pub(super) fn spec_format(spec: &PipelineSpec) -> Format {
         idle_timeout,
         max_start_wait,
         priority,
+        required_features,
     } = spec;
     let files = source.has_requirement_files();
     let own = [
+        format_if(!required_features.is_empty(), FOURTH),
         format_if(files, feature_format(Feature::RequirementFiles)),
         format_if(rollout.in_place, feature_format(Feature::InPlace)),
         format_if(

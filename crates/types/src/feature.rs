@@ -1,7 +1,7 @@
 //! Settings of pipelines that processes of earlier releases would ignore.
 //!
 //! Gateways, agents and members report the names of their features. A pipeline is deployed only if all of them have
-//! the features that it needs (ADR 31).
+//! the features that it needs. The pipeline also lists them, so that a process that joins later can refuse it (ADR 31).
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -9,7 +9,7 @@ use std::fmt;
 use crate::spec::PipelineSpec;
 use crate::text::list_some;
 
-/// A setting that a process must know to run a pipeline that uses it.
+/// A setting that a process must know to run a pipeline that uses it. New ones go at the end.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Feature {
     /// [`StageSpec::args`](crate::StageSpec::args).
@@ -49,6 +49,9 @@ const CLASS_FEATURES: &str = "MOSEC_INTERNAL_FEATURES";
 pub type Features = BTreeSet<Feature>;
 
 impl Feature {
+    /// The last feature of 0.2.0. That release must run pipelines with its features, so they are not listed as required.
+    const LAST_UNLISTED: Self = Self::ModelFiles;
+
     const ALL: [Self; 14] = [
         Self::Args,
         Self::MaxBatchCost,
@@ -127,6 +130,48 @@ impl Feature {
         };
         Self::ALL.into_iter().filter(is_needed).collect()
     }
+
+    /// Returns the value of [`PipelineSpec::required_features`] for a message to another process.
+    pub fn names_required_by(spec: &PipelineSpec) -> BTreeSet<String> {
+        let listed = Self::needed_by(spec)
+            .into_iter()
+            .filter(|feature| *feature > Self::LAST_UNLISTED);
+        let names = listed.map(|feature| feature.name().to_owned());
+        names.chain(spec.required_features.iter().cloned()).collect()
+    }
+}
+
+impl PipelineSpec {
+    /// Checks that this process has the settings of all required features.
+    ///
+    /// # Errors
+    ///
+    /// Returns the first feature whose settings are missing. The pipeline must not run then.
+    pub fn check_features(&self) -> Result<(), UnmetFeature> {
+        for name in &self.required_features {
+            match Feature::ALL.iter().find(|feature| feature.name() == name) {
+                Some(feature) if Feature::needed_by(self).contains(feature) => {}
+                Some(&feature) => return Err(UnmetFeature::Dropped(feature)),
+                None => return Err(UnmetFeature::Unknown(name.clone())),
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Error for a pipeline that has reached this process without the settings of a required feature.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum UnmetFeature {
+    #[error(
+        "the pipeline requires `{0}`, which this build ({build}) does not support: upgrade this process",
+        build = env!("CARGO_PKG_VERSION")
+    )]
+    Unknown(String),
+    #[error(
+        "the pipeline requires {0}, which a process of an earlier release has dropped: upgrade all processes, and \
+         deploy it again"
+    )]
+    Dropped(Feature),
 }
 
 impl fmt::Display for Feature {

@@ -56,7 +56,7 @@ fn route_health(shared: &Shared, path: &str) -> (StatusCode, String) {
         .cloned()
         .or_else(|| {
             // One broken model must not take the others out of a load balancer.
-            let rank = |route: &Route| (shared.router.unready_stage(route).is_some(), route.first_stage);
+            let rank = |route: &Route| (describe_problem(shared, route).is_some(), route.first_stage);
             routes
                 .candidates(path)?
                 .closest()
@@ -67,25 +67,21 @@ fn route_health(shared: &Shared, path: &str) -> (StatusCode, String) {
         let text = format!("no pipeline has the route {path:?}: `mosectl status` lists the routes\n");
         return (StatusCode::NOT_FOUND, text);
     };
-    match shared.router.unready_stage(route) {
-        Some(stage) => (
-            StatusCode::SERVICE_UNAVAILABLE,
-            describe_unready_stage(route, stage),
-        ),
+    match describe_problem(shared, route) {
+        Some(line) => (StatusCode::SERVICE_UNAVAILABLE, line),
         None => (StatusCode::OK, "ok\n".to_owned()),
     }
 }
 
-/// Returns a line for each route that has a stage without a ready worker.
+/// Returns a line for each route whose requests fail.
 fn list_broken_routes(shared: &Shared) -> String {
     let routes = shared.router.routes.load();
     let mut text = String::new();
     let mut omitted = 0;
     for route in routes.main_routes() {
-        let Some(stage) = shared.router.unready_stage(route) else {
+        let Some(line) = describe_problem(shared, route) else {
             continue;
         };
-        let line = describe_unready_stage(route, stage);
         if text.len() + line.len() <= MAX_HEALTH_BYTES {
             text += &line;
         } else {
@@ -98,7 +94,13 @@ fn list_broken_routes(shared: &Shared) -> String {
     text
 }
 
-fn describe_unready_stage(route: &Route, stage: &str) -> String {
+fn describe_problem(shared: &Shared, route: &Route) -> Option<String> {
     let (path, pipeline) = (&route.path, &route.pipeline.name);
-    format!("{path}: stage {stage} of pipeline {pipeline} has no ready worker\n")
+    if let Some(feature) = &route.unmet_feature {
+        return Some(format!("{path}: {feature}\n"));
+    }
+    let stage = shared.router.unready_stage(route)?;
+    Some(format!(
+        "{path}: stage {stage} of pipeline {pipeline} has no ready worker\n"
+    ))
 }

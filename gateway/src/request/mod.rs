@@ -19,6 +19,7 @@ use std::sync::Arc;
 use hyper::body::Incoming;
 use hyper::http::request::Parts;
 use hyper::{Method, Request as HttpRequest};
+use mosec_types::feature::UnmetFeature;
 use mosec_types::{ErrorCode, RequestId};
 use tokio::time::Instant;
 
@@ -30,7 +31,7 @@ use crate::http::compression::ContentCoding;
 use crate::http::errors::{self, ErrorFormat, RequestError};
 use crate::http::response::{self, HttpResponse};
 use crate::http::response_body::ResponseBody;
-use crate::http::{cors, server_timing};
+use crate::http::{cors, request_body, server_timing};
 use crate::limits::body_memory::MemoryPermit;
 use crate::routing::route::Route;
 use crate::shared::Shared;
@@ -81,6 +82,8 @@ async fn route_request(
         && let Err(rejection) = shared.keys.admit(&mut http, &route.pipeline.name)
     {
         Box::pin(key_rejection::respond(&route, id, rejection, http)).await
+    } else if let Some(feature) = &route.unmet_feature {
+        Box::pin(refuse_pipeline(shared, &route, feature, http)).await
     } else if !route.accepts(http.method()) {
         errors::method_not_allowed(&http, &route.methods, ErrorFormat::of(&route, http.headers()))
     } else if route.pipeline.idle_timeout.is_some() {
@@ -102,6 +105,21 @@ async fn route_request(
         Some(meter) => meter.watch(response),
         None => response,
     }
+}
+
+/// Responds to a request for a pipeline whose settings this gateway does not have. Another gateway may serve it.
+async fn refuse_pipeline(
+    shared: &Shared,
+    route: &Route,
+    feature: &UnmetFeature,
+    mut http: HttpRequest<Incoming>,
+) -> HttpResponse {
+    let code = ErrorCode::NoReplica;
+    route.metrics.count_rejection(code);
+    access_log::record(|line| line.error = Some(code.name()));
+    request_body::discard_request(&mut http).await;
+    let text = Some(format!("the gateway cannot serve this route: {feature}").into());
+    RequestError { code, text }.into_response(ErrorFormat::of(route, http.headers()), route, &shared.config)
 }
 
 /// Handles a request to a pipeline that may have to start first. The wait counts neither for `timeout` nor as latency.

@@ -89,7 +89,10 @@ impl Router {
         // A key was only checked for one pipeline.
         let is_key_checked = replaced.requires_key && replaced.pipeline.name == successor.pipeline.name;
         // The request has not passed the checks of the successor, so the client has to send it again.
-        if (successor.requires_key && !is_key_checked) || !successor.accepts(method) {
+        if (successor.requires_key && !is_key_checked)
+            || !successor.accepts(method)
+            || successor.unmet_feature.is_some()
+        {
             return Err(ErrorCode::Draining);
         }
         Ok(successor)

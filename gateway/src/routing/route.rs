@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use hyper::Method;
 use hyper::header::{HeaderName, HeaderValue};
+use mosec_types::feature::UnmetFeature;
 use mosec_types::spec::{Affinity, Delivery, EngineRules};
 use mosec_types::topology::Deployment;
 use mosec_types::{ErrorCode, PipelineSpec, RouteIndex, RouteSpec, StageIndex, StageKey, StageSpec};
@@ -27,6 +28,8 @@ pub(crate) struct Route {
     pub(crate) last_stage: StageIndex,
     pub(crate) index: RouteIndex,
     pub(crate) pipeline: Arc<PipelineSpec>,
+    /// If set, this gateway refuses all requests of the route.
+    pub(crate) unmet_feature: Option<UnmetFeature>,
     /// Content type of the responses, from the last stage. `None` if it is not valid in a header.
     pub(crate) mime: Option<HeaderValue>,
     /// Whether the responses are streams of events, because the last stage sends events.
@@ -146,6 +149,7 @@ pub(super) fn routes_of<'a>(
                 last_stage: route.last()?,
                 index: RouteIndex(u16::try_from(index).ok()?),
                 pipeline: pipeline.clone(),
+                unmet_feature: pipeline.check_features().err(),
                 mime: HeaderValue::from_str(&last_stage.mime).ok(),
                 is_streaming: last_stage.streaming,
                 has_connections: last_stage.max_concurrency.is_some(),

@@ -41,6 +41,8 @@ pub(crate) fn compare_with_running(
 /// Converts a specification to the keys and units of manifests.
 fn to_manifest_keys(spec: &PipelineSpec) -> serde_json::Result<Value> {
     let mut spec = spec.clone();
+    // They follow from the settings, and a new specification does not have them yet.
+    spec.required_features.clear();
     for env in spec.stages.iter_mut().flat_map(|stage| &mut stage.env) {
         env.remove(CLASS_CHECK);
     }

@@ -243,6 +243,7 @@ impl Draft {
             idle_timeout: self.idle_timeout,
             max_start_wait: self.max_start_wait,
             priority: self.priority.unwrap_or_default(),
+            required_features: Default::default(),
             keys: self.keys.unwrap_or_default(),
             rollout: self.rollout.unwrap_or_default(),
         })

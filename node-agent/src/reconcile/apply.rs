@@ -151,6 +151,12 @@ impl Replicas {
     }
 
     fn start(&mut self, topology: &Topology, key: StageKey, id: ReplicaId) {
+        if let Some(deployment) = topology.deployment(key.revision)
+            && let Err(error) = deployment.spec.check_features()
+        {
+            tracing::error!(pipeline = %deployment.spec.name, stage = %key, %error, "cannot start a replica");
+            return;
+        }
         let gpus = self.gpus_of(topology, key, id);
         if !self.are_free(&gpus) {
             // The replicas that use them are stopping. `apply` runs again when they have ended.

@@ -78,13 +78,17 @@ pub(crate) fn build(api: &Api) -> proto::StatusResponse {
         history: model.history.as_ref().map_or(0, |history| history.id.get()),
         former: history::former_history_messages(api),
         features: Feature::names_of_build(),
+        lists_all_gateways: api
+            .leadership
+            .read(|leader_state| leader_state.lists_all_gateways(Instant::now()))
+            .or(Some(false)),
         gateways: api
             .leadership
             .read(|leader_state| {
                 leader_state
                     .gateways
                     .list(Instant::now())
-                    .map(gateway_status)
+                    .map(|gateway| gateway_status(gateway, leader_state))
                     .collect()
             })
             .unwrap_or_default(),
@@ -95,13 +99,14 @@ fn elapsed_ms(since: Instant) -> u64 {
     to_millis(Instant::now().saturating_duration_since(since))
 }
 
-fn gateway_status(gateway: Gateway<'_>) -> proto::GatewayStatus {
+fn gateway_status(gateway: Gateway<'_>, leader_state: &LeaderState) -> proto::GatewayStatus {
     proto::GatewayStatus {
         name: gateway.name.to_owned(),
         build: gateway.build.to_owned(),
         last_contact_ms: to_millis(gateway.last_report_age),
         is_unreachable: gateway.is_unreachable(),
         missing_features: names(gateway.missing_features),
+        topology_version: leader_state.loads.topology_version(gateway.run),
     }
 }
 
@@ -164,8 +169,13 @@ fn deployment_status(
         plan.unplaced.iter().map(ToString::to_string).collect()
     };
     let scaler = leader_state.map(|leader_state| &leader_state.scaler);
+    let mut message = proto::Deployment::from(deployment);
     proto::DeploymentStatus {
-        deployment: Some((&rollout.deployment).into()),
+        // No process runs what the status contains, so clients of all releases get the whole specification.
+        deployment: Some(proto::Deployment {
+            spec: message.guarded_spec.take().or(message.spec.take()),
+            ..message
+        }),
         unplaced,
         goal: rollout.minimum(),
         activity_reason: scaler.and_then(|scaler| scaler.explain_activity(model, rollout, Instant::now())),

@@ -15,6 +15,9 @@ fn new_specification_fields_need_a_later_format() {
     let mut with_args = plain.clone();
     with_args.stages[1].args = Some(r#"{"a":1}"#.into());
     assert_eq!(deploy(with_args).adapted_to(SECOND).format(), THIRD);
+    let mut with_features = plain.clone();
+    with_features.required_features.insert("later".into());
+    assert_eq!(deploy(with_features).adapted_to(THIRD).format(), Format(4));
     let mut with_engine = plain.clone();
     with_engine.stages[1].engine = Some(mosec_types::spec::EngineSpec::new("serve {socket}"));
     assert_eq!(deploy(with_engine.clone()).adapted_to(THIRD).format(), THIRD);

@@ -100,6 +100,10 @@ pub struct PipelineSpec {
     /// If resources are short, pipelines with a higher number get them first.
     #[serde(default, skip_serializing_if = "scaling::is_zero")]
     pub priority: u32,
+    /// Names of the features without which a process must not run the pipeline. They may be those of a later build.
+    /// The conversion to a message adds the names, so a new specification leaves this empty.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub required_features: BTreeSet<String>,
 }
 
 /// A validation error in a specification.
@@ -134,6 +138,7 @@ impl PipelineSpec {
             idle_timeout: None,
             max_start_wait: None,
             priority: 0,
+            required_features: BTreeSet::new(),
         }
     }
 
@@ -217,6 +222,10 @@ impl PipelineSpec {
     }
 
     fn collect_problems(&self, problems: &mut Problems) {
+        // This comes first, because missing settings may cause the other problems.
+        if let Err(error) = self.check_features() {
+            problems.check(false, "required_features", || error.to_string());
+        }
         problems.check((1..=MAX_STAGES).contains(&self.stages.len()), "stages", || {
             format!("expected 1 to {MAX_STAGES} stages, found {}", self.stages.len())
         });
@@ -408,6 +417,12 @@ mod tests {
         type Edit = fn(&mut PipelineSpec);
         let cases: &[(&str, Edit)] = &[
             ("stages", |s| s.stages.clear()),
+            ("required_features", |s| {
+                s.required_features = ["later".into()].into()
+            }),
+            ("required_features", |s| {
+                s.required_features = ["priority".into()].into()
+            }),
             ("routes", |s| s.routes.clear()),
             ("source.dir", |s| s.source.dir = "here".into()),
             ("timeout", |s| s.timeout = Duration::ZERO),

@@ -67,6 +67,7 @@ fn defaults_are_those_of_mosec() {
         idle_timeout: None,
         max_start_wait: None,
         priority: 0,
+        required_features: Default::default(),
         keys: mosec_types::KeyPolicy::None,
         name: PipelineName::new("echo").unwrap(),
         source: PythonSource {

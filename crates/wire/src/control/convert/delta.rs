@@ -6,6 +6,7 @@ use mosec_types::delta::DeploymentChange;
 use mosec_types::{Delta, PipelineSpec, Revision};
 
 use super::key::keys_from_proto;
+use super::spec::guard;
 use super::topology::{activity_from_proto, activity_to_proto, phase_from_proto, phase_to_proto};
 use super::trust::trust_from_proto;
 use super::{ConvertError, convert_all, parse};
@@ -50,9 +51,11 @@ pub(crate) fn delta_from_proto(version: u64, message: proto::TopologyDelta) -> R
 impl From<&DeploymentChange> for proto::Deployment {
     fn from(change: &DeploymentChange) -> Self {
         let (phase, reason) = phase_to_proto(&change.phase);
+        let (spec, guarded_spec) = change.spec.as_deref().map(guard).unwrap_or_default();
         Self {
             revision: change.revision.0,
-            spec: change.spec.as_deref().map(Into::into),
+            spec,
+            guarded_spec,
             phase: phase.into(),
             reason,
             placements: change.placements.iter().map(Into::into).collect(),
@@ -67,7 +70,8 @@ impl TryFrom<proto::Deployment> for DeploymentChange {
     type Error = ConvertError;
 
     fn try_from(message: proto::Deployment) -> Result<Self, ConvertError> {
-        let spec = message.spec.map(PipelineSpec::try_from).transpose();
+        let spec = message.guarded_spec.or(message.spec);
+        let spec = spec.map(PipelineSpec::try_from).transpose();
         Ok(Self {
             revision: Revision(message.revision),
             spec: spec.map_err(|error| error.with_parent("spec"))?.map(Arc::new),

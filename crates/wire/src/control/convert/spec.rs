@@ -1,7 +1,10 @@
 //! Conversions of pipeline specifications.
+//!
+//! The remarks keep 0.1.0 from running pipelines with settings of 0.2.0. Later settings need none: see [`guard`].
 
 use std::time::Duration;
 
+use mosec_types::feature::Feature;
 use mosec_types::spec::{
     Batching, Delivery, EngineRules, EngineSpec, ModelFiles, PythonSource, SecretUse, Spread,
 };
@@ -55,6 +58,23 @@ pub fn has_lost_args(stage: &StageSpec) -> bool {
     stage.class.ends_with(ARGS_REMARK)
 }
 
+/// Returns the fields `spec` and `guarded_spec` of a deployment. Releases that ignore `required_features` only read the
+/// first one.
+pub(super) fn guard(spec: &PipelineSpec) -> (Option<proto::PipelineSpec>, Option<proto::PipelineSpec>) {
+    let whole = proto::PipelineSpec::from(spec);
+    if whole.required_features.is_empty() {
+        return (Some(whole), None);
+    }
+    // Without a name or a source, they would reject the whole topology.
+    let empty = proto::PipelineSpec {
+        name: whole.name.clone(),
+        source: whole.source.clone(),
+        requires_key: whole.requires_key,
+        ..Default::default()
+    };
+    (Some(empty), Some(whole))
+}
+
 impl From<&PipelineSpec> for proto::PipelineSpec {
     fn from(spec: &PipelineSpec) -> Self {
         Self {
@@ -71,6 +91,7 @@ impl From<&PipelineSpec> for proto::PipelineSpec {
             idle_timeout_ms: spec.idle_timeout.map(to_millis),
             max_start_wait_ms: spec.max_start_wait.map(to_millis),
             priority: spec.priority,
+            required_features: Vec::from_iter(Feature::names_required_by(spec)),
             requires_key: spec.keys.is_required(),
         }
     }
@@ -98,6 +119,7 @@ impl TryFrom<proto::PipelineSpec> for PipelineSpec {
             idle_timeout: message.idle_timeout_ms.map(Duration::from_millis),
             max_start_wait: message.max_start_wait_ms.map(Duration::from_millis),
             priority: message.priority,
+            required_features: message.required_features.into_iter().collect(),
             keys: if message.requires_key {
                 KeyPolicy::Required
             } else {
@@ -417,6 +439,22 @@ impl TryFrom<proto::RouteSpec> for RouteSpec {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_pipeline_with_required_features_is_hidden_from_earlier_releases() {
+        let stages = vec![StageSpec::new("a", "m", "A")];
+        let mut spec = PipelineSpec::new(
+            mosec_types::PipelineName::new("p").unwrap(),
+            PythonSource::default(),
+            stages,
+        );
+        spec.priority = 1;
+        assert_eq!(guard(&spec), (Some((&spec).into()), None));
+        spec.required_features.insert("priority".into());
+        assert_eq!(spec.check_features(), Ok(()));
+        let visible = PipelineSpec::try_from(guard(&spec).0.unwrap()).unwrap();
+        assert!(visible.stages.is_empty() && visible.routes.is_empty());
+    }
 
     #[test]
     fn a_stage_that_has_lost_its_model_files_cannot_run() {

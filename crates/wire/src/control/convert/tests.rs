@@ -15,7 +15,7 @@ use mosec_types::{
     WorkerUsage,
 };
 use mosec_types::{RotationStep, Trust};
-use proptest::collection::{btree_map, vec};
+use proptest::collection::{btree_map, btree_set, vec};
 use proptest::option;
 use proptest::prelude::*;
 use prost::Message;
@@ -113,13 +113,13 @@ prop_compose! {
         timeout in millis(),
         capacity in any::<u32>(),
         max_request_bytes in any::<u64>(),
-        openapi in option::of(".{0,20}"),
+        (openapi, required_features) in (option::of(".{0,20}"), btree_set("[a-z]{3}", 0..2)),
         rollout in rollout(),
         (drain_timeout, idle_timeout, max_start_wait, priority) in (option::of(millis()), option::of(millis()), option::of(millis()), any::<u32>()),
         keys in prop_oneof![Just(KeyPolicy::None), Just(KeyPolicy::Required)],
     ) -> PipelineSpec {
         let routes = routes.into_iter().map(|(path, stages, strip, methods)| RouteSpec { public: stages.len() % 2 == 0, models: vec![path.clone(); stages.len() % 3], path, stages, strip, methods }).collect();
-        PipelineSpec { idle_timeout, max_start_wait, priority, name: PipelineName::new(name).unwrap(), source, stages, routes, timeout, capacity, max_request_bytes, openapi, rollout, drain_timeout, keys }
+        PipelineSpec { required_features, idle_timeout, max_start_wait, priority, name: PipelineName::new(name).unwrap(), source, stages, routes, timeout, capacity, max_request_bytes, openapi, rollout, drain_timeout, keys }
     }
 }
 

@@ -8,6 +8,7 @@ use mosec_types::{
 };
 
 use super::key::keys_from_proto;
+use super::spec::guard;
 use super::trust::trust_from_proto;
 use super::{ConvertError, convert_all, parse, to_stage_index};
 use crate::control::proto;
@@ -133,9 +134,11 @@ pub(super) fn phase_from_proto(phase: i32, reason: String) -> Result<Phase, Conv
 impl From<&Deployment> for proto::Deployment {
     fn from(deployment: &Deployment) -> Self {
         let (phase, reason) = phase_to_proto(&deployment.phase);
+        let (spec, guarded_spec) = guard(&deployment.spec);
         Self {
             revision: deployment.revision.0,
-            spec: Some(deployment.spec.as_ref().into()),
+            spec,
+            guarded_spec,
             phase: phase.into(),
             reason,
             placements: deployment.placements.iter().map(Into::into).collect(),
@@ -150,7 +153,8 @@ impl TryFrom<proto::Deployment> for Deployment {
     type Error = ConvertError;
 
     fn try_from(message: proto::Deployment) -> Result<Self, ConvertError> {
-        let spec = message.spec.ok_or_else(|| ConvertError::missing("spec"))?;
+        let spec = message.guarded_spec.or(message.spec);
+        let spec = spec.ok_or_else(|| ConvertError::missing("spec"))?;
         let spec = PipelineSpec::try_from(spec).map_err(|e| e.with_parent("spec"))?;
         Ok(Self {
             revision: Revision(message.revision),
