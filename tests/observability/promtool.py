@@ -19,7 +19,8 @@ UNPACKED = ROOT / "target/promtool"
 def promtool(directory: Path, *args: str, stdin: str | None = None) -> subprocess.CompletedProcess[str]:
     """Runs promtool in a directory that contains all files it needs."""
     if shutil.which("promtool") or not _has_image():
-        command = [find_program("promtool")]
+        # Tests of rules use one thread. Fewer garbage collections save a quarter of their CPU time.
+        command = ["env", "GOGC=400", "GOMAXPROCS=1", find_program("promtool")]
     else:
         mount = ["-v", f"{directory}:/work:ro", "-w", "/work"]
         command = ["docker", "run", "--rm", "-i", *mount, "--entrypoint", "promtool", IMAGE]
