@@ -10,6 +10,8 @@ import tomllib
 from pathlib import Path
 from typing import Any
 
+sys.path.append(str(Path(__file__).resolve().parents[1]))
+
 import archive
 import builder
 import command_names
@@ -17,9 +19,8 @@ import grpc_names
 import live_names
 import record_stored
 from builder import git
-from cluster import Cluster
 from release import DATA, Release, releases
-from sandbox import open_sandbox
+from release_cluster import ReleaseCluster
 
 STORED_FIELDS = "control-plane/src/state/stored_fields.txt"
 FRAMES_EXAMPLE = "crates/wire/examples/frames.rs"
@@ -28,15 +29,15 @@ ROUTE_SOURCES = ["gateway/src", "crates/telemetry/src"]
 
 
 def record_names(commit: str, programs: Path) -> dict[str, Any]:
-    with open_sandbox() as sandbox:
-        pages = command_names.help_pages(sandbox, programs)
-        names: dict[str, Any] = {"commands": {command: command_names.flags(page) for command, page in pages.items()}}
-        names["manifest"] = command_names.manifest_keys(sandbox, programs)
-        names |= json.loads(sandbox.run(programs, "python", str(Path(__file__).with_name("python_names.py"))))
+    names: dict[str, Any] = {}
+    with ReleaseCluster(names, programs=programs) as cluster:
+        pages = command_names.help_pages(cluster)
+        names["commands"] = {command: command_names.flags(page) for command, page in pages.items()}
+        names["manifest"] = command_names.manifest_keys(cluster)
+        names |= json.loads(cluster.run("python", Path(__file__).with_name("python_names.py")).stdout)
         files = git("ls-tree", "--name-only", commit, f"{grpc_names.PROTO_DIRECTORY}/").splitlines()
         names["grpc"] = grpc_names.parse(git("show", f"{commit}:{file}") for file in files if file.endswith(".proto"))
 
-        cluster = Cluster(sandbox, programs, names)
         live_names.prepare(cluster)
         commands = live_names.json_commands(cluster)
         names["json"] = {command: live_names.json_fields(cluster, command) for command in commands}

@@ -1,4 +1,4 @@
-"""Packs stored data without secrets and without traces of the machine, and adapts it to a new cluster."""
+"""Packs stored data without identities and without traces of the machine, and adapts it to a new cluster."""
 
 import hashlib
 import io
@@ -6,15 +6,22 @@ import re
 import ssl
 import tarfile
 import zlib
+from collections.abc import Callable
 from pathlib import Path
 
 from builder import ROOT
+from kit import Cluster
+from release import Release
 
 FILE = "stored.tar.xz"
 
 
 def pack(directory: Path, target: Path) -> None:
-    """Packs a directory. Certificates and keys become empty files, because they expire and are secret."""
+    """Packs a directory. Certificates and private keys become empty files, because they expire and are secret.
+
+    The keys that encrypt secrets stay. Later builds must read them, and they protect only the values in `teams.py`.
+    """
+    first_names: dict[int, str] = {}
     with tarfile.open(target, "w:xz") as archive:
         for path in sorted(directory.rglob("*")):
             assert not path.is_symlink(), f"{path} is a link"
@@ -23,6 +30,9 @@ def pack(directory: Path, target: Path) -> None:
             entry.mode = path.stat().st_mode & 0o777
             content = b"" if path.is_dir() or path.suffix == ".pem" else path.read_bytes()
             check_is_neutral(entry.name, content)
+            # Agents count the hard links of model files.
+            if (first := first_names.setdefault(path.stat().st_ino, entry.name)) != entry.name:
+                entry.type, entry.linkname, content = tarfile.LNKTYPE, first, b""
             entry.size = len(content)
             archive.addfile(entry, io.BytesIO(content))
 
@@ -32,13 +42,14 @@ def check_is_neutral(name: str, content: bytes) -> None:
         assert text.encode() not in content, f"{name} contains {text!r}, which must not be committed"
 
 
-def unpack(source: Path, part: str, target: Path) -> None:
+def unpack(release: Release, part: str, cluster: Cluster) -> None:
     """Unpacks the content of one top-level directory of an archive."""
-    with tarfile.open(source) as archive:
+    with tarfile.open(release.directory / FILE) as archive:
         for entry in archive:
             if entry.name.startswith(f"{part}/"):
                 entry.name = entry.name.removeprefix(f"{part}/")
-                archive.extract(entry, target, filter="data")
+                entry.linkname = entry.linkname.removeprefix(f"{part}/")
+                archive.extract(entry, cluster.directory, filter="data")
 
 
 def fill_identity(directory: Path, source: Path) -> None:
@@ -47,19 +58,32 @@ def fill_identity(directory: Path, source: Path) -> None:
         path.write_bytes((source / path.name).read_bytes())
 
 
-def move_topology(directory: Path, authority: Path, addresses: dict[str, str]) -> None:
-    """Changes the saved topology in a data directory as if it was from a cluster with this CA and these addresses."""
-    (path,) = directory.glob("topology*")
-    content = path.read_bytes()
-    magic, body = content[:8], content[12:]
-    assert (magic, content[8:12]) == (b"msectop1", _checksum(body)), f"{path.name} has an unknown layout"
-    for old, new in addresses.items():
+def sign_again(cluster: Cluster, name: str, certificate: str) -> Path:
+    """Returns an identity of this cluster with the claims of an old certificate: its name, scope and first date."""
+    directory = cluster.identity("viewer", name)
+    x509 = ["openssl", "x509", "-copy_extensions", "copy"]
+    request = cluster.run(*x509, "-x509toreq", "-key", directory / "key.pem", input=certificate).stdout
+    signed = cluster.run(*x509, "-req", "-CA", "ca/ca.pem", "-CAkey", "ca/ca-key.pem", input=request).stdout
+    (directory / "cert.pem").write_text(signed)
+    return directory
+
+
+def unpack_topology(release: Release, cluster: Cluster, edit: Callable[[bytes], bytes] = bytes) -> None:
+    """Unpacks the data of the agent and the gateway, as if it was from `cluster`. `edit` changes their topologies."""
+    unpack(release, "topology", cluster)
+    cluster.identity("agent", "node-1")
+    authority = ssl.PEM_cert_to_DER_cert((cluster.directory / "ca/ca.pem").read_text())
+    old, new = release.read("expected")["cluster"]["addresses"]["node-1"], cluster.addresses["node-1"]
+    for name in ["node-1", "gateway-1"]:
+        (path,) = (cluster.directory / name).glob("topology*")
+        content = path.read_bytes()
+        magic, body = content[:8], content[12:]
+        assert (magic, content[8:12]) == (b"msectop1", _checksum(body)), f"{path.name} has an unknown layout"
         # The message stores the length of each string.
         assert len(old) == len(new) and old.encode() in body
-        body = body.replace(old.encode(), new.encode())
-    path.write_bytes(magic + _checksum(body) + body)
-    fingerprint = hashlib.sha256(ssl.PEM_cert_to_DER_cert(authority.read_text())).hexdigest()
-    path.rename(path.with_name(re.sub(r"[0-9a-f]{64}", fingerprint, path.name)))
+        body = edit(body.replace(old.encode(), new.encode()))
+        path.write_bytes(magic + _checksum(body) + body)
+        path.rename(path.with_name(re.sub(r"[0-9a-f]{64}", hashlib.sha256(authority).hexdigest(), path.name)))
 
 
 def _checksum(body: bytes) -> bytes:

@@ -4,22 +4,21 @@ import json
 import re
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from pathlib import Path
 from typing import Any
 
-from sandbox import Sandbox
+from kit import Sandbox
 
 PROGRAMS = ["mosectl", "mosec-control-plane", "mosec-node-agent", "mosec-gateway"]
 _FLAG = re.compile(r"^ {2,6}(?:(-\w), )?(--[\w-]+)( <)?", re.MULTILINE)
 
 
-def help_pages(sandbox: Sandbox, programs: Path) -> dict[str, str]:
+def help_pages(sandbox: Sandbox) -> dict[str, str]:
     """Returns the help of each command that the help of its parent lists."""
     pages: dict[str, str] = {}
     level = PROGRAMS
     with ThreadPoolExecutor(4) as pool:
         while level:
-            texts = pool.map(lambda command: sandbox.run(programs, *command.split(), "--help"), level)
+            texts = pool.map(lambda command: sandbox.run(*command.split(), "--help").stdout, level)
             pages |= zip(level, texts, strict=True)
             level = [f"{command} {name}" for command in level for name in _subcommands(pages[command])]
     return pages
@@ -43,9 +42,9 @@ def flags(page: str) -> dict[str, dict[str, Any]]:
     return found
 
 
-def manifest_keys(sandbox: Sandbox, programs: Path) -> list[str]:
+def manifest_keys(sandbox: Sandbox) -> list[str]:
     """Returns the keys of the schema as paths, such as `stages[].name`."""
-    schema = json.loads(sandbox.run(programs, "mosectl", "schema"))
+    schema = json.loads(sandbox.run("mosectl", "schema").stdout)
 
     def walk(node: dict[str, Any], path: str) -> Iterator[str]:
         if "$ref" in node:

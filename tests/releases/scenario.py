@@ -3,8 +3,8 @@
 import json
 from typing import Any
 
-from cluster import Cluster
-from sandbox import fetch
+from kit import fetch
+from release_cluster import ReleaseCluster
 
 SCRIPT = """\
 import mosec
@@ -78,28 +78,31 @@ def _only_known(value: Any, keys: list[str], path: str = "") -> Any:
     return {key: _only_known(item, keys, prefix + key) for key, item in value.items() if prefix + key in keys}
 
 
-def _write_script(cluster: Cluster, name: str, version: int) -> None:
-    directory = cluster.sandbox.directory / name
-    directory.mkdir(exist_ok=True)
-    (directory / "server.py").write_text(SCRIPT.format(text=f"{name} {version}", route=f"/{name}"))
+def _write_script(cluster: ReleaseCluster, name: str, version: int) -> None:
+    cluster.write(f"{name}/server.py", SCRIPT.format(text=f"{name} {version}", route=f"/{name}"))
 
 
-def deploy_script(cluster: Cluster, name: str, version: int) -> None:
+def request_to(name: str, response: Any, status: int = 200, **headers: str) -> dict[str, Any]:
+    """Returns a request to the path `/NAME`, with its expected response."""
+    return {"path": f"/{name}", "headers": headers, "status": status, "response": response}
+
+
+def deploy_script(cluster: ReleaseCluster, name: str, version: int) -> None:
     """Deploys a pipeline that responds with its name and this version."""
     _write_script(cluster, name, version)
-    cluster.ctl("deploy", f"{name}/server.py", f"--name={name}")
+    cluster.mosectl("deploy", f"{name}/server.py", f"--name={name}")
 
 
-def add_rollback(cluster: Cluster, name: str) -> list[dict[str, Any]]:
+def add_rollback(cluster: ReleaseCluster, name: str) -> list[dict[str, Any]]:
     """Deploys two versions, returns to the first and scales it. Returns requests with their responses."""
     for version in [1, 2]:
         deploy_script(cluster, name, version)
-    cluster.ctl("rollback", name)
-    cluster.ctl("scale", name, f"{cluster.json('describe', name)['spec']['stages'][0]['name']}=2")
-    return [{"path": f"/{name}", "headers": {}, "status": 200, "response": f"{name} 1"}]
+    cluster.mosectl("rollback", name)
+    cluster.mosectl("scale", name, f"{cluster.json('describe', name)['spec']['stages'][0]['name']}=2")
+    return [request_to(name, f"{name} 1")]
 
 
-def add_canary(cluster: Cluster, name: str, versions: int = 2) -> list[dict[str, Any]]:
+def add_canary(cluster: ReleaseCluster, name: str, versions: int = 2) -> list[dict[str, Any]]:
     """Deploys versions of a manifest, of which the last stays a canary. Returns requests with their responses.
 
     If there are four versions, the second one is aborted and the third one promoted.
@@ -107,38 +110,36 @@ def add_canary(cluster: Cluster, name: str, versions: int = 2) -> list[dict[str,
     for version in range(1, versions + 1):
         _write_script(cluster, name, version)
         text = json.dumps(_only_known(manifest(name), cluster.names["manifest"]))
-        (cluster.sandbox.directory / name / "pipeline.yaml").write_text(text)
-        cluster.ctl("deploy", f"{name}/pipeline.yaml")
+        cluster.mosectl("deploy", cluster.write(f"{name}/pipeline.yaml", text))
         if 1 < version < versions:
-            cluster.ctl("rollout", "promote" if version % 2 else "abort", name)
-    cluster.ctl(*cluster.command("mosectl rollout set-weight"), name, "35%")
+            cluster.mosectl("rollout", "promote" if version % 2 else "abort", name)
+    cluster.mosectl(*cluster.command("mosectl rollout set-weight"), name, "35%")
     request = {"path": f"/{name}", "headers": {"x-canary": "yes"}, "status": 200, "response": f"{name} {versions}"}
     if not cluster.has("mosectl key"):
         return [request]
-    key = cluster.ctl("key", "create", f"--name={name}", "--rate=500/s", "--parallel=40", "--expires=36500d")
+    key = cluster.mosectl("key", "create", f"--name={name}", "--rate=500/s", "--parallel=40", "--expires=36500d")
     headers = {"x-canary": "yes", "authorization": f"Bearer {key}"}
     return [request | {"headers": headers}, request | {"status": 401, "response": None}]
 
 
-def add_records(cluster: Cluster, name: str) -> None:
+def add_records(cluster: ReleaseCluster, name: str) -> None:
     """Adds state that needs no workers: tokens, a deleted key, a drained node and a rejected command."""
-    cluster.ctl("token", "create", "--role=viewer", "--uses=3", f"--name={name}")
+    cluster.mosectl("token", "create", "--role=viewer", "--uses=3", f"--name={name}")
     unused = [token["id"] for token in cluster.json("token", "list") if token["name"] == name]
-    cluster.ctl("token", "revoke", *unused)
-    cluster.ctl("token", "create", "--role=deployer")
+    cluster.mosectl("token", "revoke", *unused)
+    cluster.mosectl("token", "create", "--role=deployer")
     if cluster.has("mosectl key"):
-        cluster.ctl("key", "create", f"--name={name}")
-        cluster.ctl("key", "delete", name)
-    cluster.start_agent(name, joins=True)
+        cluster.mosectl("key", "create", f"--name={name}")
+        cluster.mosectl("key", "delete", name)
+    cluster.start_node(name, joins=True)
     cluster.wait_for_node(name)
     for action in ["drain", "uncordon", "drain"]:
-        cluster.ctl("node", action, name)
-    rejected = cluster.sandbox.attempt(cluster.programs, "mosectl", "node", "remove", name, **cluster.connection)
-    assert rejected.returncode != 0, "a node that is up was removed"
-    cluster.sandbox.stop(name)
+        cluster.mosectl("node", action, name)
+    cluster.refusal("node", "remove", name)
+    cluster.stop(name)
 
 
-def wait_until_settled(cluster: Cluster) -> None:
+def wait_until_settled(cluster: ReleaseCluster) -> None:
     """Waits until old revisions have stopped and all other replicas are ready."""
 
     def is_settled() -> bool:
@@ -147,21 +148,21 @@ def wait_until_settled(cluster: Cluster) -> None:
             assert revision["phase"] == "failed" or (revision["phase"] in ["serving", "canary"] and is_ready), revision
         return True
 
-    cluster.sandbox.wait("settled pipelines", is_settled)
+    cluster.wait("settled pipelines", is_settled)
 
 
-def wait_until_served(cluster: Cluster, gateway: str, requests: list[dict[str, Any]]) -> None:
+def wait_until_served(cluster: ReleaseCluster, gateway: str, requests: list[dict[str, Any]]) -> None:
     def is_served() -> bool:
         for request in requests:
-            status, body = fetch(cluster.addresses[gateway], request["path"], b"{}", request["headers"])
+            status, _, body = fetch(cluster.addresses[gateway] + request["path"], b"{}", request["headers"])
             response = json.loads(body) if status == 200 else None
             assert (status, response) == (request["status"], request["response"]), (request, status, body)
         return True
 
-    cluster.sandbox.wait(f"responses of {gateway}", is_served)
+    cluster.wait(f"responses of {gateway}", is_served)
 
 
-def report(cluster: Cluster, command: str) -> Any:
+def report(cluster: ReleaseCluster, command: str) -> Any:
     """Returns the part of a command's output that comes from the stored state."""
     output = cluster.json(*command.split())
     if command.startswith("describe"):
@@ -171,12 +172,17 @@ def report(cluster: Cluster, command: str) -> Any:
             for revision in output["revisions"]
         ]
         return {"spec": output["spec"], "revisions": revisions}
+    if command == "identity list":
+        # The other names get new certificates in each test.
+        output = [row for row in output if row["role"] == "deployer"]
     return [{field: value for field, value in row.items() if field not in VOLATILE} for row in output]
 
 
-def reports(cluster: Cluster) -> dict[str, Any]:
+def reports(cluster: ReleaseCluster) -> dict[str, Any]:
     """Returns the whole stored state, by the command that shows it."""
     pipelines = sorted({revision["name"] for revision in cluster.json("status")["pipelines"]})
     commands = [f"{command} {name}" for name in pipelines for command in ["history", "describe"]]
     commands += ["node list", "token list", "audit --limit=1000"] + ["key list"] * cluster.has("mosectl key")
+    commands += [command for command in ["secret list", "identity list"] if cluster.has(f"mosectl {command}")]
+    commands += [f"history {name} --scaling" for name in pipelines if name.endswith("-idle")]
     return {command: report(cluster, command) for command in commands}

@@ -13,9 +13,9 @@ import grpc_names
 import live_names
 import pytest
 from builder import ROOT
-from cluster import Cluster
+from kit import TIMEOUT, Sandbox, free_address
 from release import Release, releases
-from sandbox import CURRENT, Sandbox, free_address, open_sandbox
+from release_cluster import ReleaseCluster
 
 # Neither a number nor a list of members, nor a directory that can be created, because `file` is a file.
 UNUSABLE = "file/unusable"
@@ -23,30 +23,29 @@ UNUSABLE = "file/unusable"
 
 @pytest.fixture(scope="module")
 def shared() -> Iterator[Sandbox]:
-    with open_sandbox() as sandbox:
+    with ReleaseCluster({}) as cluster:
         for role in ["admin", "agent", "gateway", "control-plane"]:
-            sandbox.issue(CURRENT, role, role, role)
-        (sandbox.directory / "file").touch()
-        yield sandbox
+            cluster.identity(role, role).rename(cluster.directory / role)
+        (cluster.directory / "file").touch()
+        yield cluster
 
 
 @pytest.fixture(scope="module")
 def pages(shared: Sandbox) -> dict[str, str]:
-    return command_names.help_pages(shared, CURRENT)
+    return command_names.help_pages(shared)
 
 
 @pytest.fixture(scope="module")
-def cluster(release: Release) -> Iterator[Cluster]:
+def cluster(release: Release) -> Iterator[ReleaseCluster]:
     """A cluster of this build, which was set up with the commands, variables and manifest keys of the release."""
-    with open_sandbox() as sandbox:
-        cluster = Cluster(sandbox, CURRENT, release.read("names"))
+    with ReleaseCluster(release.read("names")) as cluster:
         live_names.prepare(cluster)
         yield cluster
 
 
 def help_page(shared: Sandbox, pages: dict[str, str], command: str) -> str:
     """Returns the help of a command, which may be hidden."""
-    return pages.get(command) or shared.run(CURRENT, *command.split(), "--help")
+    return pages.get(command) or shared.run(*command.split(), "--help").stdout
 
 
 def test_commands_and_flags_are_accepted(release: Release, shared: Sandbox, pages):
@@ -58,7 +57,7 @@ def test_commands_and_flags_are_accepted(release: Release, shared: Sandbox, page
                 is_accepted = shown[flag]["takes_value"] == properties["takes_value"]
             else:
                 # The parser knows a hidden flag if it reaches `--help`, or if it complains about the missing value.
-                result = shared.attempt(CURRENT, *command.split(), flag, "--help")
+                result = shared.run(*command.split(), flag, "--help", status=None)
                 is_accepted = (
                     "value is required" in result.stderr if properties["takes_value"] else not result.returncode
                 )
@@ -91,8 +90,8 @@ def test_variables_have_the_effect_of_their_flags(release: Release, shared: Sand
                 continue
             # A daemon that ignores the variable keeps running, until the sandbox ends it and fails the test.
             arguments = [*command.split(), *other_flags(command)]
-            by_flag = shared.attempt(CURRENT, *arguments, f"{flag}={UNUSABLE}")
-            by_variable = shared.attempt(CURRENT, *arguments, **{variable: UNUSABLE})
+            by_flag = shared.run(*arguments, f"{flag}={UNUSABLE}", status=None)
+            by_variable = shared.run(*arguments, env={variable: UNUSABLE}, timeout=TIMEOUT, status=None)
             for name, result in [(flag, by_flag), (variable, by_variable)]:
                 assert UNUSABLE in result.stdout + result.stderr, f"`{command}` ignores {name}: {result.stderr}"
             assert by_variable.returncode == by_flag.returncode != 0, f"{variable} of `{command}`"
@@ -112,7 +111,7 @@ def test_manifest_keys_are_accepted(shared: Sandbox):
                 value = {part.removesuffix("[]"): [value] if part.endswith("[]") else value}
             (shared.directory / "keys.yaml").write_text(json.dumps(value))
             flags = ["--file=keys.yaml", "--identity=admin", f"--control-plane={free_address()}"]
-            errors = shared.attempt(CURRENT, "mosectl", "plan", *flags).stderr.replace("[0]", "[]")
+            errors = shared.run("mosectl", "plan", *flags, status=None).stderr.replace("[0]", "[]")
             found = set(re.findall(r"(\S+): unknown key", errors))
             # Errors below an old key may use its current name.
             invented = {path for path in found if path.endswith("invented")}
@@ -124,7 +123,7 @@ def test_manifest_keys_are_accepted(shared: Sandbox):
 def test_python_names_and_options_of_scripts_are_accepted(release: Release, shared: Sandbox):
     probe = Path(__file__).with_name("python_names.py")
     old = release.read("names")
-    new = json.loads(shared.run(CURRENT, "python", str(probe), str(release.directory / "names.json")))
+    new = json.loads(shared.run("python", probe, release.directory / "names.json").stdout)
     problems = [f"{name} is missing" for name in old["python"] if name not in new["python"]]
     problems += [
         f"{name} {problem}"
@@ -142,7 +141,7 @@ def test_grpc_api_is_compatible(release: Release):
     assert not list(grpc_names.breaks(release.read("names")["grpc"], api))
 
 
-def test_json_fields_are_printed(cluster: Cluster):
+def test_json_fields_are_printed(cluster: ReleaseCluster):
     def prints(command: str, old: dict[str, str]) -> bool:
         new = live_names.json_fields(cluster, command)
         problems = [
@@ -153,16 +152,20 @@ def test_json_fields_are_printed(cluster: Cluster):
         assert not problems, "\n".join(problems)
         return True
 
-    # Measured values, such as the memory of a replica, are null until their first report.
-    for command, old in cluster.names["json"].items():
-        cluster.sandbox.wait(f"the fields of `{command}`", partial(prints, command, old))
+    for command in live_names.json_commands(cluster):
+        check = partial(prints, command, cluster.names["json"][command])
+        if command in live_names.CHANGES:
+            check()
+        else:
+            # Measured values, such as the memory of a replica, are null until their first report.
+            cluster.wait(f"the fields of `{command}`", check)
 
 
-def test_a_manifest_keeps_its_meaning(cluster: Cluster):
+def test_a_manifest_keeps_its_meaning(cluster: ReleaseCluster):
     assert not list(compare.losses(cluster.names["spec"], live_names.spec(cluster)))
 
 
-def test_routes_respond(cluster: Cluster):
+def test_routes_respond(cluster: ReleaseCluster):
     for port, address in live_names.ports(cluster).items():
         routes = cluster.names["routes"][port]
         assert live_names.routes(address, list(routes)) == routes, port
@@ -196,7 +199,7 @@ def is_subcommand(name: str) -> bool:
 
 
 def test_help_and_man_pages_hide_old_names(shared: Sandbox, pages, retired):
-    shared.run(CURRENT, "mosectl", "man", "--dir=man")
+    shared.run("mosectl", "man", "--dir=man")
     manual = {path.stem: path.read_text().replace("\\-", "-") for path in (shared.directory / "man").glob("*.1")}
     assert "mosectl" in manual
     for command, names in retired.items():
@@ -217,7 +220,7 @@ def test_help_and_man_pages_hide_old_names(shared: Sandbox, pages, retired):
     ("shell", "subcommand", "flag"), [("bash", ",{})", "--{}"), ("zsh", "'{}:", "--{}"), ("fish", '-a "{}"', "-l {}")]
 )
 def test_completions_hide_old_names(shared: Sandbox, pages, retired, shell, subcommand, flag):
-    script = shared.run(CURRENT, "mosectl", "completions", shell)
+    script = shared.run("mosectl", "completions", shell).stdout
     assert subcommand.format("deploy") in script and contains_word(script, flag.format("data-dir"))
     # One script covers all commands, and another command may still have the name.
     in_use = {command.split()[-1] for command in pages}
@@ -231,4 +234,4 @@ def test_completions_hide_old_names(shared: Sandbox, pages, retired, shell, subc
 
 def test_the_schema_hides_old_keys(shared: Sandbox):
     records = [set(release.read("names")["manifest"]) for release in releases()]
-    assert not (set.union(*records) - records[-1]) & set(command_names.manifest_keys(shared, CURRENT))
+    assert not (set.union(*records) - records[-1]) & set(command_names.manifest_keys(shared))

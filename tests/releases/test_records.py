@@ -6,8 +6,8 @@ import tomllib
 import archive
 import builder
 import pytest
+from kit import PROGRAMS
 from release import DATA, releases
-from sandbox import CURRENT, Sandbox
 
 
 def numbers(version: str) -> list[int]:
@@ -21,9 +21,10 @@ def test_every_directory_is_a_whole_record():
             assert (directory / name).exists(), f"{directory / name} is missing: add the release again"
 
 
-def test_a_changed_build_has_a_higher_version_than_the_newest_release(sandbox: Sandbox):
+def test_a_changed_build_has_a_higher_version_than_the_newest_release():
     version = tomllib.loads((builder.ROOT / "Cargo.toml").read_text())["workspace"]["package"]["version"]
-    assert version in sandbox.run(CURRENT, "mosectl", "--version"), "install the wheel with `make wheel-dev`"
+    shown = subprocess.check_output([PROGRAMS / "mosectl", "--version"], text=True)
+    assert version in shown, "install the wheel with `make wheel-dev`"
     newest = releases()[-1].read("release")
     if numbers(version) > numbers(newest["version"]):
         return

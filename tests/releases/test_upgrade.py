@@ -1,21 +1,54 @@
 """A cluster of the newest release is upgraded as docs/upgrade.md describes, and no request fails."""
 
+import contextlib
+import hashlib
 import itertools
 import json
+import os
+from http.client import HTTPConnection
 from pathlib import Path
 
 import builder
-import load
+import compare
+import pytest
 import scenario
-from cluster import Cluster
+from kit import PROGRAMS, TIMEOUT, Load, fetch
 from release import releases
-from sandbox import CURRENT, Sandbox, fetch
+from release_cluster import ReleaseCluster
 
 AGENTS = ["node-1", "node-2"]
 GATEWAYS = ["gateway-1", "gateway-2"]
-CLIENTS = 4
-# Responses that each gateway must give after each step.
-RESPONSES = 40
+# Each gateway has two clients. After each step, each of them must send all sizes this number of times.
+ROUNDS = 3
+
+# Each stage appends a line with its environment, which identifies the build of its agent.
+SERVICE = """\
+import hashlib
+import sys
+
+import mosec
+
+class Stage(mosec.Worker):
+    def deserialize(self, data):
+        return bytes(data)
+
+    def serialize(self, data):
+        return data
+
+class First(Stage):
+    def forward(self, data):
+        return b"\\n".join([data, hashlib.sha256(data).hexdigest().encode(), sys.prefix.encode()])
+
+class Second(Stage):
+    def __init__(self, separator):
+        self.separator = separator.encode()
+
+    def forward(self, data):
+        return self.separator.join([data, sys.prefix.encode()])
+"""
+PATH = "/load"
+# Links treat frames above 32 KiB differently from small ones.
+BODY_SIZES = [1, 300, 5_000, 40_000, 1, 300, 5_000, 600_000]
 
 # The second stage has one replica, so that requests from the other node have to use a link between the agents.
 MANIFEST = {
@@ -23,9 +56,9 @@ MANIFEST = {
     "timeout": "30s",
     "stages": [
         {"name": "first", "worker": "server:First", "replicas": 2, "spread": {"by": "node"}, "timeout": "30s"},
-        {"name": "second", "worker": "server:Second", "timeout": "30s"},
+        {"name": "second", "worker": "server:Second", "args": {"separator": "\n"}, "timeout": "30s"},
     ],
-    "routes": [{"path": load.PATH}],
+    "routes": [{"path": PATH}],
 }
 
 READER = """
@@ -40,58 +73,72 @@ class Reader(Worker):
 
 
 class Upgrade:
-    def __init__(self, cluster: Cluster) -> None:
-        self.cluster, self.sandbox, self.old = cluster, cluster.sandbox, cluster.programs
+    def __init__(self, cluster: ReleaseCluster) -> None:
+        self.cluster = cluster
         self.versions = itertools.count(1)
-        for name in cluster.members:
-            cluster.start_member(name)
+        #: Environments of the first and the second stage of each response.
+        self.paths: list[tuple[str, str]] = []
+        #: The clients of each gateway that is in the load balancer.
+        self.loads: dict[str, Load] = {}
+        cluster.launch(*cluster.member_names)
         cluster.wait_for_members()
         cluster.wait_for_format(2)
         for name in AGENTS:
-            cluster.start_agent(name, joins=True)
+            cluster.start_node(name, joins=True)
             cluster.wait_for_node(name)
-        for name in GATEWAYS:
-            cluster.start_gateway(name)
-        source = self.sandbox.directory / "load"
-        source.mkdir()
-        (source / "server.py").write_text(load.SERVICE)
-        (source / "pipeline.yaml").write_text(json.dumps(MANIFEST))
-        cluster.ctl("deploy", "load/pipeline.yaml")
-        for name in GATEWAYS:
-            self.wait_for_gateway(name)
-        self.load = load.Load([cluster.addresses[name] for name in GATEWAYS])
+        cluster.launch(*GATEWAYS)
+        cluster.write("load/server.py", SERVICE)
+        cluster.mosectl("deploy", cluster.write("load/pipeline.yaml", json.dumps(MANIFEST)))
+        self.history = cluster.json("history", "load")
 
-    def wait_for_gateway(self, name: str) -> None:
-        """Waits for the health check of a load balancer. A gateway gets a route shortly after the control plane."""
-        path = f"/healthz?route={load.PATH}"
-        self.sandbox.wait(f"health of {name}", lambda: fetch(self.cluster.addresses[name], path)[0] == 200)
+    def send(self, gateway: str) -> None:
+        with contextlib.closing(HTTPConnection(self.cluster.addresses[gateway], timeout=TIMEOUT)) as connection:
+            for body in map(os.urandom, BODY_SIZES):
+                connection.request("POST", PATH, body)
+                response = connection.getresponse()
+                content = response.read()
+                assert response.status == 200, f"{gateway}: {content[:200]!r}"
+                echo, digest, first, second = content.rsplit(b"\n", 3)
+                assert echo == body and digest.decode() == hashlib.sha256(body).hexdigest(), "the response is wrong"
+                self.paths.append((first.decode(), second.decode()))
+
+    def start_load(self, name: str, stack: contextlib.ExitStack) -> None:
+        """Adds a gateway to the load balancer, once it passes the health check."""
+        url = f"{self.cluster.addresses[name]}/healthz?route={PATH}"
+        self.cluster.wait(f"health of {name}", lambda: fetch(url).status == 200)
+        self.loads[name] = stack.enter_context(Load(*[lambda: self.send(name)] * 2, pause=0.2))
 
     def finish_step(self, step: str) -> None:
-        self.load.wait_for_responses(RESPONSES)
-        print(f"{self.load.responses.total():7} requests: {step}")
+        for load in self.loads.values():
+            load.wait_for_responses(ROUNDS)
+        print(f"{len(self.paths):7} requests: {step}")
+
+    def assert_pipeline_is_unchanged(self) -> None:
+        """`mosectl` of this build recognizes the revision that the release has deployed."""
+        plan = self.cluster.json("plan", "--file=load/pipeline.yaml", programs=PROGRAMS)
+        assert (plan["changed"], plan["changes"]) == (False, [])
+        assert not self.cluster.json("deploy", "load/pipeline.yaml", "--if-changed", programs=PROGRAMS)["changed"]
+        assert not list(compare.losses(self.history, self.cluster.json("history", "load", programs=PROGRAMS)))
 
     def write(self) -> None:
         """Deploys a revision of another pipeline, and waits until both gateways serve it."""
         version = next(self.versions)
         scenario.deploy_script(self.cluster, "other", version)
-        request = {"path": "/other", "headers": {}, "status": 200, "response": f"other {version}"}
         for name in GATEWAYS:
-            scenario.wait_until_served(self.cluster, name, [request])
+            scenario.wait_until_served(self.cluster, name, [scenario.request_to("other", f"other {version}")])
 
-    def restart(self, name: str, programs: Path, start) -> None:
-        self.sandbox.stop(name)
+    def restart(self, name: str, programs: Path) -> None:
+        self.cluster.stop(name)
         self.finish_step(f"{name} has stopped")
         # Only the daemon changes. The operator keeps `mosectl` of the release.
-        self.cluster.programs = programs
-        start(name)
-        self.cluster.programs = self.old
+        self.cluster.launch(name, programs=programs)
 
     def replace_member(self, name: str, programs: Path) -> None:
-        self.restart(name, programs, self.cluster.start_member)
+        self.restart(name, programs)
         self.cluster.wait_for_members()
         self.write()
-        self.sandbox.wait("all members to apply the write", self.have_members_applied_the_log)
-        self.finish_step(f"{name} runs {'this build' if programs == CURRENT else 'the release'}")
+        self.cluster.wait("all members to apply the write", self.have_members_applied_the_log)
+        self.finish_step(f"{name} runs {'this build' if programs == PROGRAMS else 'the release'}")
 
     def have_members_applied_the_log(self) -> bool:
         applied = {member["last_applied"] for member in self.cluster.json("cluster", "status")["members"]}
@@ -99,44 +146,37 @@ class Upgrade:
 
     def replace_agent(self, name: str, drains: bool) -> None:
         if drains:
-            self.cluster.ctl("node", "drain", name)
+            self.cluster.mosectl("node", "drain", name)
         incarnation = self.cluster.json("describe", "node", name)["node"]["incarnation"]
-        self.restart(name, CURRENT, self.cluster.start_agent)
-        self.sandbox.wait(
+        self.restart(name, PROGRAMS)
+        self.cluster.wait(
             name, lambda: self.cluster.json("describe", "node", name)["node"]["incarnation"] > incarnation
         )
         if drains:
-            self.cluster.ctl("node", "uncordon", name)
+            self.cluster.mosectl("node", "uncordon", name)
         scenario.wait_until_settled(self.cluster)
         self.finish_step(f"{name} runs this build")
 
-    def replace_gateway(self, name: str) -> None:
-        with self.load.without(self.cluster.addresses[name]):
-            self.restart(name, CURRENT, self.cluster.start_gateway)
-            self.wait_for_gateway(name)
+    def replace_gateway(self, name: str, stack: contextlib.ExitStack) -> None:
+        self.loads.pop(name).__exit__()
+        self.restart(name, PROGRAMS)
+        self.start_load(name, stack)
         self.finish_step(f"{name} runs this build")
 
     def add_secrets_key(self) -> None:
         """Follows the steps for an existing cluster in docs/secrets.md."""
-        self.cluster.ctl("secret", "keygen", "secrets.key")
-        self.sandbox.variables["MOSEC_SECRETS_KEY"] = "secrets.key"
-        for name in self.cluster.members:
-            self.sandbox.stop(name)
-            self.cluster.start_member(name)
+        self.cluster.mosectl("secret", "keygen", "secrets.key")
+        for name in self.cluster.member_names:
+            self.cluster.launch(name)
             self.cluster.wait_for_members()
-        del self.sandbox.variables["MOSEC_SECRETS_KEY"]
 
     def use_secret(self) -> None:
-        source = self.sandbox.directory / "reader"
-        source.mkdir()
-        (source / "reader.py").write_text(READER)
+        cluster = self.cluster
+        cluster.write("reader/reader.py", READER)
         stage = {"name": "reader", "worker": "reader:Reader", "env": {"TOKEN": {"secret": "token"}}}
-        (source / "pipeline.yaml").write_text(json.dumps({"pipeline": "reader", "stages": [stage]}))
-        (self.sandbox.directory / "token").write_text("a value\n")
-        self.cluster.ctl("secret", "set", "token", "--from-file=token")
-        self.cluster.ctl("deploy", "reader/pipeline.yaml")
-        request = {"path": "/inference", "headers": {}, "status": 200, "response": "a value"}
-        scenario.wait_until_served(self.cluster, GATEWAYS[0], [request])
+        cluster.mosectl("secret", "set", "token", "--from-file", cluster.write("token", "a value\n"))
+        cluster.deploy({"pipeline": "reader", "source": cluster.directory / "reader", "stages": [stage]})
+        scenario.wait_until_served(cluster, GATEWAYS[0], [scenario.request_to("inference", "a value")])
 
     def builds(self) -> list[str]:
         status = self.cluster.json("status")
@@ -145,10 +185,15 @@ class Upgrade:
         return [process["build"] or "" for process in processes]
 
 
-def test_no_request_fails_during_a_rolling_upgrade(sandbox: Sandbox):
+@pytest.fixture
+def cluster():
     release = releases()[-1]
-    old = builder.install(str(release))
-    cluster = Cluster(sandbox, old, release.read("names"), members=3)
+    with ReleaseCluster(release.read("names"), members=3, programs=builder.install(str(release))) as cluster:
+        yield cluster
+
+
+def test_no_request_fails_during_a_rolling_upgrade(cluster: ReleaseCluster):
+    release, old = releases()[-1], cluster.programs
     upgrade = Upgrade(cluster)
 
     def wait_for_version(version: str) -> None:
@@ -157,40 +202,44 @@ def test_no_request_fails_during_a_rolling_upgrade(sandbox: Sandbox):
             assert len(builds) == 7 and all(build.startswith(version) for build in builds), builds
             return True
 
-        sandbox.wait(f"version {version} on all processes", is_reported)
+        cluster.wait(f"version {version} on all processes", is_reported)
 
-    with upgrade.load.running(CLIENTS):
+    with contextlib.ExitStack() as stack:
+        for name in GATEWAYS:
+            upgrade.start_load(name, stack)
         wait_for_version(release.read("release")["version"])
         upgrade.finish_step(f"all processes run {release}")
 
         leader = f"member-{cluster.wait_for_members()['leader']}"
-        followers = [name for name in cluster.members if name != leader]
+        followers = [name for name in cluster.member_names if name != leader]
         for name in followers:
-            upgrade.replace_member(name, CURRENT)
+            upgrade.replace_member(name, PROGRAMS)
         # The format stays while one member runs the release. Restarting that member makes this build the leader, so
         # the release has to read its entries. Then another member returns to the release with the data of this build.
         upgrade.replace_member(leader, old)
+        upgrade.assert_pipeline_is_unchanged()
         upgrade.replace_member(followers[0], old)
         for name in [followers[0], leader]:
-            upgrade.replace_member(name, CURRENT)
+            upgrade.replace_member(name, PROGRAMS)
 
         (revision,) = cluster.json("describe", "load")["revisions"]
         (last,) = [replica["node"] for replica in revision["replicas"] if replica["stage"] == "second"]
         (first,) = set(AGENTS) - {last}
         upgrade.replace_agent(first, drains=False)
-        mixed = (str(CURRENT.parent), str(old.resolve().parent))
-        sandbox.wait("a request through agents of both builds", lambda: mixed in upgrade.load.paths)
+        mixed = (str(PROGRAMS.parent), str(old.resolve().parent))
+        cluster.wait("a request through agents of both builds", lambda: mixed in upgrade.paths)
         upgrade.replace_agent(last, drains=True)
         for name in GATEWAYS:
-            upgrade.replace_gateway(name)
+            upgrade.replace_gateway(name, stack)
 
-        cluster.programs = CURRENT
-        wait_for_version(sandbox.run(CURRENT, "mosectl", "--version").split()[1])
+        cluster.programs = PROGRAMS
+        wait_for_version(cluster.mosectl("--version").split()[1])
+        cluster.wait_for_format(4)
+        upgrade.assert_pipeline_is_unchanged()
         upgrade.write()
         upgrade.finish_step("all processes run this build")
 
-    assert not upgrade.load.failures
-    print(f"{upgrade.load.responses.total()} requests, and none failed")
+    print(f"{len(upgrade.paths)} requests, and none failed")
 
     upgrade.add_secrets_key()
     upgrade.use_secret()
