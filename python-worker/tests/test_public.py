@@ -117,7 +117,7 @@ def site(request: pytest.FixtureRequest) -> Site:
 
 
 def health(port: int) -> subprocess.CompletedProcess[str]:
-    command = [PROGRAMS / "mosectl", "health", f"127.0.0.1:{port}", "--timeout", str(TIMEOUT)]
+    command = [PROGRAMS / "mosectl", "health", f"127.0.0.1:{port}", "--timeout", "60"]
     return subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT)
 
 
