@@ -29,8 +29,12 @@ use crate::shared::Shared;
 /// Time between reports to the control plane, which uses them to evaluate rollouts and to show the state of
 /// gateways and nodes.
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
-/// Delay of a report that starts or stops a pipeline. Limits how many reports clients can cause.
+/// Delay of a report ahead of the interval. Combines changes, and limits how many reports clients can cause.
 const REPORT_DELAY: Duration = Duration::from_millis(20);
+/// Number of new topologies that are reported at once, because `mosectl` waits for that. Enough for a few rollouts in a row.
+const MAX_EARLY_REPORTS: u32 = 20;
+/// Limits the load of the leader if the topology changes all the time. Further changes wait for the regular report.
+const EARLY_REPORTS_PER_INTERVAL: u32 = 2;
 /// Maximum time by which the last report delays the shutdown.
 const LAST_REPORT_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -185,9 +189,14 @@ async fn report_periodically(
     };
     let mut interval = tokio::time::interval(REPORT_INTERVAL);
     interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut early_reports = MAX_EARLY_REPORTS;
     loop {
         tokio::select! {
-            _ = interval.tick() => {}
+            _ = interval.tick() => early_reports = MAX_EARLY_REPORTS.min(early_reports + EARLY_REPORTS_PER_INTERVAL),
+            () = gates.version_changed.notified(), if early_reports > 0 => {
+                early_reports -= 1;
+                tokio::time::sleep(REPORT_DELAY).await;
+            }
             () = gates.report_due.notified() => tokio::time::sleep(REPORT_DELAY).await,
             () = stop.cancelled() => break,
         }

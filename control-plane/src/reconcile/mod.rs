@@ -30,7 +30,7 @@ use self::rollout::RolloutTracker;
 pub use self::rollout::step::WaitReason;
 use self::scaling::{Cluster, Scaler};
 use crate::reports::former::FormerHistories;
-use crate::reports::gateways::{Gateways, MetricsEndpoint};
+use crate::reports::gateways::{Gateways, MetricsEndpoint, UNREACHABLE_AFTER};
 use crate::reports::lease::{AgentSettings, LeaseError, LeaseTiming, Leases};
 use crate::reports::load::Loads;
 use crate::reports::reach::UnreachableReports;
@@ -145,6 +145,11 @@ impl LeaderState {
     /// Returns when this member became the leader.
     pub fn since(&self) -> Instant {
         self.since
+    }
+
+    /// Returns whether the gateways of the previous leader, if there was one, have had time to report.
+    pub(crate) fn lists_all_gateways(&self, now: Instant) -> bool {
+        self.term <= 1 || now >= self.since + UNREACHABLE_AFTER
     }
 
     /// Returns the reason why a rollout waits, or `None` if the revision is not rolling out or can continue.

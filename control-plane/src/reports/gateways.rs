@@ -49,6 +49,8 @@ pub struct MetricsEndpoint {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Gateway<'a> {
     pub name: &'a str,
+    /// Identifies the run of the process that has reported last.
+    pub run: &'a str,
     /// Its build version.
     pub build: &'a str,
     /// Features of this build that the gateway does not have.
@@ -99,6 +101,7 @@ impl Gateways {
     pub fn list(&self, now: Instant) -> impl Iterator<Item = Gateway<'_>> {
         let gateways = self.entries.iter().map(move |(name, entry)| Gateway {
             name,
+            run: &entry.run,
             build: &entry.build,
             missing_features: &entry.missing_features,
             last_report_age: now.saturating_duration_since(entry.last_report),
@@ -164,6 +167,7 @@ mod tests {
         let found: Vec<_> = gateways.list(start + 10 * SECOND).collect();
         let expected = Gateway {
             name: "x",
+            run: "2",
             build: "0.2.0",
             missing_features: &Features::new(),
             last_report_age: SECOND,

@@ -85,6 +85,11 @@ impl Loads {
         pipelines.any(|used| used.held > 0)
     }
 
+    /// Returns the version of the topology that a run of a gateway had applied when it last reported.
+    pub(crate) fn topology_version(&self, run: &str) -> Option<u64> {
+        self.gateways.get(run).map(|(_, report)| report.topology_version)
+    }
+
     /// Returns whether all gateways had applied this version of the topology when they last reported.
     pub(crate) fn gateways_have(&self, version: u64) -> bool {
         self.gateways

@@ -27,6 +27,8 @@ pub(crate) struct Gates {
     /// The version of the topology, and its gates.
     current: RwLock<(u64, HashMap<PipelineName, Arc<Gate>>)>,
     pub(crate) report_due: Arc<Notify>,
+    /// Notified when the next report would have another version of the topology.
+    pub(crate) version_changed: Notify,
     leader_contact: Mutex<Instant>,
     held: Gauges,
     waits: Histograms,
@@ -44,6 +46,7 @@ impl Gates {
         Ok(Self {
             current: RwLock::default(),
             report_due: Arc::default(),
+            version_changed: Notify::new(),
             leader_contact: Mutex::new(Instant::now()),
             held: registry.gauges("mosec_gateway_held_requests", help, &["pipeline"])?,
             waits: registry.histograms(waits, &["pipeline"])?,
@@ -67,7 +70,9 @@ impl Gates {
                 self.report_due.notify_one();
             }
         }
-        *version = topology.version;
+        if std::mem::replace(version, topology.version) != topology.version {
+            self.version_changed.notify_one();
+        }
     }
 
     fn new_gate(&self, pipeline: &PipelineName) -> Arc<Gate> {

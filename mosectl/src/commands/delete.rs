@@ -4,6 +4,7 @@ use mosec_types::PipelineName;
 use serde_json::json;
 
 use crate::connect::{Connection, connect_for_write};
+use crate::deploy::gateways;
 use crate::failure::{Result, hint_if_no_pipeline};
 use crate::options::Output;
 
@@ -24,6 +25,7 @@ pub(crate) async fn run(args: Args) -> Result {
     let cluster = connect_for_write(&args.connection)?;
     let deleted = cluster.client.delete(&args.pipeline).await;
     deleted.map_err(hint_if_no_pipeline)?;
+    gateways::wait_until_applied(&cluster).await;
     let text = format!("deleted {}\n", args.pipeline);
     args.output.print(&json!({"pipeline": args.pipeline}), &text)
 }

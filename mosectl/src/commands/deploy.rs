@@ -7,7 +7,7 @@ use mosec_types::topology::Phase;
 
 use crate::connect::{Connection, connect_for_write};
 use crate::deploy::load::{SpecOptions, load_spec};
-use crate::deploy::{bundle, follow, identical_revision, prepare, routes};
+use crate::deploy::{bundle, follow, gateways, identical_revision, prepare, routes};
 use crate::failure::Result;
 use crate::options::{Output, parse_timeout};
 
@@ -57,6 +57,7 @@ pub(crate) async fn run(args: Args) -> Result {
         args.output
             .print_step(&format!("{name}: no changes from revision {revision}\n"))?;
         if matches!((current.phase, args.output), (Phase::Serving, Output::Table)) {
+            gateways::wait_until_applied(&cluster).await;
             return Ok(());
         }
         let mut ending = follow::wait_for_ending(&cluster, name, revision, args.timeout, None).await?;

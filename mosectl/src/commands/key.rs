@@ -12,7 +12,7 @@ use mosec_wire::tls::{API_KEY_PREFIX, generate_api_key, hash_api_key};
 use serde_json::json;
 
 use crate::connect::{Connection, connect, connect_for_write};
-use crate::deploy::features;
+use crate::deploy::{features, gateways};
 use crate::failure::{Failure, Result};
 use crate::options::Output;
 use crate::report::keys;
@@ -110,7 +110,9 @@ pub(crate) async fn run(args: Args) -> Result {
             terminal::print_to_stderr(&format!(
                 "created {key}: store it now, because it cannot be shown again\n"
             ));
-            output.print(&json!({"name": key.name, "key": secret}), &format!("{secret}\n"))
+            output.print(&json!({"name": key.name, "key": secret}), &format!("{secret}\n"))?;
+            gateways::wait_until_applied(&cluster).await;
+            Ok(())
         }
         Action::List { output, connection } => {
             let found = connect(&connection)?.client.keys().await?;
@@ -141,6 +143,7 @@ pub(crate) async fn run(args: Args) -> Result {
                 Err(error) => return Err(Failure::usage(error.to_string())),
             };
             cluster.client.delete_key(&name).await?;
+            gateways::wait_until_applied(&cluster).await;
             output.print(&json!({"name": name}), &format!("deleted key {name}\n"))
         }
     }

@@ -8,6 +8,7 @@ use serde_json::json;
 use super::{history, set_weight};
 use crate::connect::{Cluster, Connection, check_scope, connect, connect_for_write, fetch_report};
 use crate::deploy::follow::{self, Ending};
+use crate::deploy::gateways;
 use crate::failure::{Failure, Result, new_call_failure, pipeline_call_failure};
 use crate::options::watch::{self, Watch};
 use crate::options::{Output, parse_timeout};
@@ -192,6 +193,7 @@ async fn abort(args: Abort) -> Result {
     let revision = args.target.resolve(&cluster, &args.pipeline).await?;
     let aborted = cluster.client.abort(&args.pipeline, revision).await;
     aborted.map_err(|error| pipeline_call_failure(error, &status_hint(&args.pipeline)))?;
+    gateways::wait_until_applied(&cluster).await;
     let serving = serving_revision(&cluster, &args.pipeline).await;
     let text = match serving {
         Some(serving_revision) => format!(

@@ -5,6 +5,7 @@ use serde_json::json;
 
 use super::rollout::{RevisionOption, status_hint};
 use crate::connect::{Connection, connect_for_write};
+use crate::deploy::gateways;
 use crate::failure::{Result, pipeline_call_failure};
 use crate::options::Output;
 
@@ -41,6 +42,7 @@ pub(crate) async fn run(args: Args) -> Result {
         .set_traffic(&args.pipeline, revision, args.weight)
         .await;
     set.map_err(|error| pipeline_call_failure(error, &status_hint(&args.pipeline)))?;
+    gateways::wait_until_applied(&cluster).await;
     let text = format!(
         "{}: revision {revision} receives {}% of the requests\n",
         args.pipeline, args.weight

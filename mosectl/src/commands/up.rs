@@ -193,7 +193,7 @@ fn start_failure(error: anyhow::Error) -> Failure {
     }
 }
 
-/// Waits until every agent's heartbeats reach the leader.
+/// Waits until every agent's heartbeats and the gateway's reports reach the leader.
 async fn wait_until_ready(client: &ControlClient, agents: u16) -> Result<Report> {
     let deadline = Instant::now() + READY_TIMEOUT;
     let names: Vec<_> = (1..=agents).map(|number| format!("node-{number}")).collect();
@@ -204,11 +204,11 @@ async fn wait_until_ready(client: &ControlClient, agents: u16) -> Result<Report>
             node.is_some_and(|node| node.health == NodeHealth::Up.name() && node.last_contact_ms.is_some())
         };
         match names.iter().find(|&name| !is_up(name)) {
-            None => return Ok(report),
+            None if !report.gateways.is_empty() || Instant::now() >= deadline => return Ok(report),
             Some(name) if Instant::now() >= deadline => {
                 return Err(anyhow::anyhow!("{name} has not joined within {READY_TIMEOUT:?}").into());
             }
-            Some(_) => sleep(POLL_INTERVAL).await,
+            _ => sleep(POLL_INTERVAL).await,
         }
     }
 }

@@ -12,6 +12,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::{Instant, sleep};
 
 use crate::connect::{Cluster, OUTAGE_TIMEOUT, fetch_report};
+use crate::deploy::gateways;
 use crate::deploy::rollout_deadline::{RolloutDeadline, WaitDecision};
 use crate::failure::{Failure, Result, VERSION_MISMATCH};
 use crate::options::Output;
@@ -124,15 +125,23 @@ pub(crate) async fn wait_for_ending(
     if let Some(notice) = notice {
         progress.print_line(notice);
     }
+    let wait = async {
+        let outcome = wait_for_outcome(cluster, revision, &mut progress, timeout).await?;
+        progress.clear();
+        // A failed revision also changes the routes, if it had a share of the requests.
+        if !matches!(outcome, Outcome::InProgress(_) | Outcome::Removed) {
+            gateways::wait_until_applied(cluster).await;
+        }
+        Ok::<_, Failure>(outcome)
+    };
     let outcome = tokio::select! {
-        outcome = wait_for_outcome(cluster, revision, &mut progress, timeout) => outcome?,
+        outcome = wait => outcome?,
         _ = interrupt.recv() => {
             progress.clear();
             terminal::print_to_stderr(&interrupted_message(pipeline));
             return Err(Failure::interrupted(CTRL_C_EXIT_CODE));
         }
     };
-    progress.clear();
     let report = EndingReport::new(pipeline, revision, &outcome);
     let message = match outcome {
         Outcome::Serving(found) => {

@@ -1,12 +1,13 @@
 //! Turns a script or manifest into a revision, and follows its rollout.
 //!
 //! [`load`] creates the specification, [`prepare`] checks it against the cluster, [`bundle`] uploads the code, and
-//! [`follow`] waits until the revision serves.
+//! [`follow`] waits until the revision serves and the [`gateways`] have its routes.
 
 pub(crate) mod bundle;
 pub(crate) mod difference;
 pub(crate) mod features;
 pub(crate) mod follow;
+pub(crate) mod gateways;
 pub(crate) mod load;
 mod model_files;
 mod nested_routes;

@@ -18,6 +18,7 @@ pub(crate) fn in_status(scope: &Scope, status: &mut proto::StatusResponse) {
         version: _,
         cluster_id: _,
         gateways: _,
+        lists_all_gateways: _,
         history: _,
         features: _,
     } = status;

@@ -142,11 +142,13 @@ pub(crate) fn response() -> proto::StatusResponse {
         former: Vec::new(),
         features: Vec::new(),
         cluster_id: "test".into(),
+        lists_all_gateways: Some(true),
         gateways: vec![
             proto::GatewayStatus {
                 name: "edge-1".into(),
                 build: "0.1.0".into(),
                 last_contact_ms: 640,
+                topology_version: Some(12),
                 missing_features: Vec::new(),
                 is_unreachable: false,
             },
@@ -154,6 +156,7 @@ pub(crate) fn response() -> proto::StatusResponse {
                 name: "edge-2".into(),
                 build: "0.1.0".into(),
                 last_contact_ms: 61_200,
+                topology_version: None,
                 missing_features: vec!["args".into()],
                 is_unreachable: true,
             },
