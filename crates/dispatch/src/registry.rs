@@ -181,6 +181,22 @@ impl Registry {
             .any(|dispatcher| dispatcher.is_busy_with(id))
     }
 
+    /// Takes all credits from a target. Its replicas still count as ready, so requests wait for them. Returns its previous
+    /// windows, with which [`set_window`](Self::set_window) resumes it.
+    pub(crate) fn suspend(&self, id: TargetId, target: &Arc<dyn Target>) -> Vec<(StageKey, Window)> {
+        let windows: Vec<_> = {
+            let inner = self.inner.read();
+            let stages = inner.windows.iter();
+            stages
+                .filter_map(|(&stage, windows)| Some((stage, windows.get(&id)?.1)))
+                .collect()
+        };
+        for &(stage, window) in &windows {
+            self.set_window(stage, id, target, Window { limit: 0, ..window });
+        }
+        windows
+    }
+
     /// Sends no further batches to a target. It finishes those that it has.
     pub(crate) fn close_windows(&self, id: TargetId) {
         for dispatcher in self.forget_windows(id) {

@@ -40,6 +40,11 @@ pub trait BatchOwner: Send + Sync {
     /// Takes back requests without a response.
     fn return_requests(&self, requests: Vec<Request>, cause: FailureCause);
 
+    /// Returns whether another target would run a request if a silent link returned it now.
+    fn can_run_elsewhere(&self, _request: &Request) -> bool {
+        false
+    }
+
     /// Reports that a replica of the target has become idle. Only called if the target has several upstreams. A single one
     /// can calculate this from its credits.
     fn report_idle(&self);

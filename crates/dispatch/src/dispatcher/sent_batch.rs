@@ -42,6 +42,16 @@ impl BatchOwner for SentBatch {
         }
     }
 
+    fn can_run_elsewhere(&self, request: &Request) -> bool {
+        let Some(dispatcher) = self.dispatcher.upgrade() else {
+            return false;
+        };
+        let state = dispatcher.state.lock();
+        let has_successor = state.is_draining() && request.responder.can_resend();
+        dispatcher.config.retry_policy.permits_recall(request)
+            && (has_successor || (!state.is_closed && state.targets.has_open_window()))
+    }
+
     fn report_idle(&self) {
         if let Some(dispatcher) = self.dispatcher.upgrade() {
             dispatcher.report_idle(self.target);

@@ -6,7 +6,7 @@ use std::time::Duration;
 use mosec_types::NodeId;
 use mosec_wire::LinkError;
 use mosec_wire::link::frame::{Frame, FrameError};
-use mosec_wire::link::transport::{CloseCode, Connection, FrameReceiver, TunnelListener};
+use mosec_wire::link::transport::{CloseCode, Connection, FrameReceiver, MAX_PAUSE, TunnelListener};
 use tokio::time::MissedTickBehavior;
 use tokio_util::sync::CancellationToken;
 
@@ -15,7 +15,8 @@ use crate::policy::targets::TargetId;
 use crate::registry::Registry;
 use crate::target::Target;
 
-/// Time without any data after which a link has failed. Agents send four heartbeats in this time.
+/// Time without any data after which a node gets no batches, and its requests run elsewhere if they can. Agents send four
+/// heartbeats in this time. The link itself lasts until [`MAX_PAUSE`], unless the agent has exited.
 const SILENCE_LIMIT: Duration = Duration::from_secs(1);
 /// Interval of the checks for expired requests and for silence.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
@@ -56,6 +57,7 @@ pub(super) async fn run(connection: Connection, registry: &Registry, node: &Node
     let error = tokio::select! {
         error = receive(&link, connection.receiver, &connection.outdated, registry, id, &mut has_drained) => error,
         () = accept_tunnels(&link, connection.tunnels) => LinkError::Closed,
+        () = link.sender.peer_exited(SILENCE_LIMIT) => LinkError::Silent(SILENCE_LIMIT),
         () = stop.now.cancelled() => LinkError::Closed,
         () = wait_until_idle(stop, registry, id, &link) => LinkError::Closed,
     };
@@ -92,6 +94,8 @@ async fn receive(
     let mut silence = Duration::ZERO;
     let mut progress = 0;
     let mut outdated_since = None;
+    // The windows of the node while it is silent.
+    let mut suspended = None;
     loop {
         let frame = tokio::select! {
             frame = frames.next() => frame,
@@ -110,13 +114,27 @@ async fn receive(
                     silence = Duration::ZERO;
                 }
                 silence += CHECK_INTERVAL;
+                if silence > MAX_PAUSE {
+                    return LinkError::Silent(MAX_PAUSE);
+                }
                 if silence > SILENCE_LIMIT {
-                    return LinkError::Silent(SILENCE_LIMIT);
+                    if suspended.is_none() {
+                        tracing::warn!(node = %link.node, "node is silent, and gets no new requests");
+                        suspended = Some(registry.suspend(id, &target));
+                    }
+                    // Each check repeats this, because another node may have become ready.
+                    link.recall_requests();
                 }
                 continue;
             }
         };
         silence = Duration::ZERO;
+        if let Some(windows) = suspended.take_if(|_| matches!(frame, Ok(Some(_))) && !*has_drained) {
+            tracing::info!(node = %link.node, "node responds again");
+            for (stage, window) in windows {
+                registry.set_window(stage, id, &target, window);
+            }
+        }
         match frame {
             Ok(Some(Frame::Responses { batch, responses })) => link.on_responses(batch, responses),
             Ok(Some(Frame::Credit { batch })) => link.on_credit(batch),

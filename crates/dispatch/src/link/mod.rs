@@ -211,6 +211,30 @@ impl Link {
         }
     }
 
+    /// Returns the requests that can run elsewhere to their owners, because the node is silent. If it continues, it finds
+    /// them cancelled.
+    fn recall_requests(&self) {
+        let mut recalled = Vec::new();
+        for (&number, batch) in &mut self.batches.lock().open {
+            let mut requests = Vec::new();
+            for item in &mut batch.items {
+                // This takes the lock of a dispatcher, which never holds it while it sends to a link.
+                if matches!(item, OpenItem::Waiting(request) if batch.owner.can_run_elsewhere(request))
+                    && let OpenItem::Waiting(request) = std::mem::replace(item, OpenItem::Cancelled)
+                {
+                    requests.push(request);
+                }
+            }
+            if !requests.is_empty() {
+                recalled.push((number, batch.owner.clone(), requests));
+            }
+        }
+        recalled.sort_by_key(|(number, ..)| *number);
+        for (_, owner, requests) in recalled {
+            owner.return_requests(requests, FailureCause::Link);
+        }
+    }
+
     /// Closes the link, and returns the requests of all batches to their owners.
     fn close(&self, code: CloseCode) {
         self.sender.abort(code);

@@ -77,6 +77,16 @@ impl Bench {
         (bench, agent)
     }
 
+    fn without_heartbeats(max_batch_size: u32) -> (Self, Agent) {
+        let bench = Self::new(max_batch_size);
+        // Only the agent's end sends heartbeats, so this agent gets the other one.
+        let (agent, connection) = in_memory();
+        *bench.connector.0.lock() = Some(connection);
+        let agent = Agent(agent);
+        agent.grant(2);
+        (bench, agent)
+    }
+
     /// Creates a link that the dispatcher does not know.
     fn link(&self, connection: &Connection) -> Arc<Link> {
         let cancelled = self.metrics.links.cancelled_batches.clone();
@@ -119,10 +129,16 @@ impl Bench {
 pub(crate) struct Agent(Connection);
 
 impl Agent {
-    /// Returns the next frame, or `None` if the link was closed.
+    /// Returns the next frame except heartbeats, or `None` if the link was closed.
     async fn next(&mut self) -> Option<Frame> {
-        let next = tokio::time::timeout(DEADLINE * 10, self.0.receiver.next()).await;
-        next.expect("a frame arrives in time").unwrap()
+        let deadline = Instant::now() + DEADLINE * 10;
+        loop {
+            let next = tokio::time::timeout_at(deadline, self.0.receiver.next()).await;
+            match next.expect("a frame arrives in time").unwrap() {
+                Some(Frame::Heartbeat) => {}
+                frame => return frame,
+            }
+        }
     }
 
     pub(crate) async fn batch(&mut self) -> Batch {
@@ -355,17 +371,50 @@ async fn a_request_that_exceeds_the_frame_limit_fails_and_returns_its_credit() {
 
 #[tokio::test(start_paused = true)]
 async fn a_silent_agent_loses_its_link() {
-    let bench = Bench::new(1);
-    // Only the agent's end sends heartbeats, so this agent gets the other one.
-    let (agent, connection) = in_memory();
-    *bench.connector.0.lock() = Some(connection);
-    let mut silent = Agent(agent);
-    silent.grant(1);
-    let _outcome = bench.submit(0);
+    let (bench, mut silent) = Bench::without_heartbeats(1);
+    let _outcome = bench.submit_with(|request| request.deadline += transport::MAX_PAUSE);
     silent.batch().await;
     let mut next = bench.connect();
     assert_eq!(next.batch().await.items[0].losses, 1);
     assert!(bench.has_metric("mosec_link_lost_total{reason=\"silent\"} 1"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_silent_agent_keeps_the_requests_that_would_be_lost() {
+    let (bench, mut silent) = Bench::without_heartbeats(5);
+    let kept = [
+        bench.submit(1),
+        bench.submit_with(|request| request.losses = 2),
+        bench.submit_with(|request| assert!(request.events(Vec::new(), Instant::now()))),
+        bench.submit_with(|request| drop(request.connect(Box::new(tokio::io::empty()), Instant::now()))),
+    ];
+    let _repeated = bench.submit(0);
+    let (batch, start) = (silent.batch().await, Instant::now());
+    let (connection, other) = in_memory();
+    let target: Arc<dyn Target> = bench.link(&connection);
+    bench
+        .dispatcher
+        .set_target(TargetId::new(), &target, window(1, 1));
+    assert_eq!(Agent(other).batch().await.items.len(), 1);
+    assert!(start.elapsed() <= Duration::from_millis(1100));
+    assert!(matches!(silent.next().await, Some(Frame::Cancel { items, .. }) if items == [4]));
+    silent.respond(&batch, [0, 1, 2, 3, 4].map(response));
+    for outcome in kept {
+        assert_eq!(code(outcome).await, ErrorCode::Ok);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn requests_wait_for_the_only_node_while_it_is_silent() {
+    let (bench, mut silent) = Bench::without_heartbeats(1);
+    let running = bench.submit_with(|request| request.deadline += transport::MAX_PAUSE);
+    let batch = silent.batch().await;
+    tokio::time::sleep(GRACE * 10).await;
+    let _queued = bench.submit(0);
+    assert_eq!(bench.dispatcher.queued(), 1);
+    silent.respond(&batch, [response(0)]);
+    assert_eq!(code(running).await, ErrorCode::Ok);
+    assert_eq!(silent.batch().await.items[0].losses, 0);
 }
 
 #[tokio::test(start_paused = true)]

@@ -68,6 +68,12 @@ impl Stream {
         self.has_events || self.has_tunnel_data()
     }
 
+    /// Returns whether the request has had events or a tunnel. Only the gateway knows whether it can repeat what it has
+    /// written to a tunnel.
+    pub(crate) fn is_bound_to_replica(&self) -> bool {
+        self.has_events || self.first_byte.is_some()
+    }
+
     fn has_tunnel_data(&self) -> bool {
         self.first_byte
             .as_ref()

@@ -232,6 +232,8 @@ async fn the_last_frames_arrive_even_if_the_peer_still_sends(mut pair: Pair) {
 }
 
 async fn aborting_a_link_discards_the_frames_in_the_queue(mut pair: Pair) {
+    // Waits for a heartbeat. If a link ends directly after its handshake, the peer may only notice it by the idle timeout.
+    pair.upstream.receiver.next().await.unwrap();
     pair.upstream.sender.send(batch(1, [Bytes::new()])).unwrap();
     pair.upstream.sender.abort(CloseCode::Closed);
     pair.upstream.sender.send(batch(2, [Bytes::new()])).unwrap();

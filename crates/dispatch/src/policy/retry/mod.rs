@@ -97,6 +97,13 @@ impl RetryPolicy {
         u32::from(request.losses) + 1 >= self.attempts
     }
 
+    /// Returns whether a request can be taken from a silent node without being lost.
+    pub(crate) fn permits_recall(&self, request: &Request) -> bool {
+        !request.stream.is_bound_to_replica()
+            && !self.is_last_attempt(request)
+            && self.permits_retry(FailureCause::Link, request.route)
+    }
+
     /// Returns whether `delivery` permits another attempt on this route.
     fn permits_retry(&self, cause: FailureCause, route: RouteIndex) -> bool {
         let is_once_later = || self.once_later.get(usize::from(route.0)) == Some(&true);

@@ -1,6 +1,7 @@
 //! Hot path. The targets of one dispatcher, and the choice between them. Callers pass the time and the random numbers.
 //!
-//! Each operation takes the same time for any number of targets, except for the choice by affinity.
+//! Each operation takes the same time for any number of targets, except for the choice by affinity and the search for an
+//! open window.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -185,6 +186,12 @@ impl<T: Clone> Targets<T> {
     /// Records that a replica of a target has no batch of any upstream.
     pub(crate) fn report_idle(&mut self, id: TargetId) {
         self.change(id, |entry| entry.has_reported_idle = true);
+    }
+
+    /// Returns whether a target accepts batches, at least after it has finished others.
+    pub(crate) fn has_open_window(&self) -> bool {
+        let is_open = |entry: &Entry<T>| entry.window.replicas > 0 && entry.window.limit > 0;
+        self.entries.values().any(is_open)
     }
 
     /// Returns the availability of the best target.

@@ -14,7 +14,7 @@ pub enum CloseCode {
     Draining = 2,
     /// The peer violated the protocol.
     Protocol = 3,
-    /// The agent has sent nothing for too long.
+    /// The peer has sent nothing for too long.
     Silent = 4,
     /// A part of the link has failed, such as its TCP connection.
     Interrupted = 5,

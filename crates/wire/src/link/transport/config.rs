@@ -33,9 +33,12 @@ const SEND_WINDOW_BYTES: u64 = 64 << 20;
 const MAX_LARGE_FRAMES: u32 = 16;
 /// Maximum number of tunnels on one connection. Further ones wait at the agent.
 const MAX_TUNNELS: u32 = mosec_types::spec::MAX_CONCURRENCY;
-/// Time without any packet after which a connection has failed.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(3);
-/// A quarter of [`IDLE_TIMEOUT`], so that a healthy connection survives a few lost packets.
+/// Longest pause of a peer or of the network that a link survives (ADR 56). This is half of the time after which the
+/// replicas of a silent node move.
+pub const MAX_PAUSE: Duration = Duration::from_secs(15);
+/// Time without any packet after which a connection has failed. The upstream usually ends the link before that.
+const IDLE_TIMEOUT: Duration = MAX_PAUSE.saturating_add(Duration::from_secs(1));
+/// A quarter of the idle timeout of release 0.2, because the lower timeout of the two ends applies.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_millis(750);
 /// Largest packet between hosts. If the path supports only smaller packets, the endpoints detect it.
 ///
@@ -45,7 +48,7 @@ const MAX_PACKET_BYTES: u16 = 6550;
 /// Frames with a larger body do not use the common stream.
 pub const MAX_INLINE_BYTES: usize = 32 * 1024;
 /// Time after which a link fails if the peer reads nothing.
-pub(super) const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
+pub(super) const WRITE_TIMEOUT: Duration = MAX_PAUSE;
 pub(super) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Limits and timers of both ends.

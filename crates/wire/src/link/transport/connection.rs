@@ -21,6 +21,7 @@ use tokio_util::sync::CancellationToken;
 use super::close_code::{CloseCode, close, link_error};
 use super::config::{MAX_INLINE_BYTES, WRITE_TIMEOUT};
 use super::large_frame::{Arenas, read_only_frame};
+use super::peer_exit;
 use super::reader::{FrameReader, ReadError};
 use super::tcp::{LinkTcp, MAX_QUIC_BODY_BYTES, TcpConnection, TcpReceiver};
 use super::tunnel::{self, TunnelListener};
@@ -168,6 +169,15 @@ impl FrameSender {
         self.queue.clear();
         if let Some(quic) = &self.quic {
             close(quic, code);
+        }
+    }
+
+    /// Completes if the process at the other end has exited without closing the link, about `min_silence` after its last
+    /// packet. If the link has a TCP connection or is in memory, [`FrameReceiver::next`] reports this instead.
+    pub async fn peer_exited(&self, min_silence: Duration) {
+        match &self.quic {
+            Some(quic) => peer_exit::wait(quic, &self.tcp, min_silence).await,
+            None => std::future::pending().await,
         }
     }
 

@@ -19,9 +19,9 @@ use super::config::{ALPN, HANDSHAKE_TIMEOUT, ListenerConfig, PeerConfigs, server
 use super::connection::ConnectionParts;
 use super::reader::FrameReader;
 use super::socket::receive_buffer_bytes;
-use super::tcp::LinksWithoutTcp;
+use super::tcp::{LinkTcp, LinksWithoutTcp};
 use super::trust::LinkTrust;
-use super::{Connection, LinkSocket, SetupError};
+use super::{Connection, LinkSocket, SetupError, peer_exit};
 use crate::link::BoxFuture;
 use crate::link::frame::{Frame, FrameError};
 use crate::tls;
@@ -30,6 +30,8 @@ use crate::tls;
 const MAX_HANDSHAKES: usize = 64;
 /// Pause after an error of the TCP socket. Usually, the process has no free file descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+/// Silence after which the agent checks whether an upstream has exited. Behind a NAT, one that pauses may look the same.
+const EXIT_CHECK_AFTER: Duration = Duration::from_secs(3);
 
 /// Sockets of an agent, which accept links.
 pub struct QuicListener {
@@ -198,6 +200,17 @@ async fn accept_tcp(listener: &TcpListener) -> (TcpStream, SocketAddr) {
     }
 }
 
+/// Closes a link if its upstream exits, so that its requests are cancelled and other upstreams get its credits.
+async fn close_after_exit(quic: quinn::Connection, tcp: Arc<LinkTcp>) {
+    tokio::select! {
+        _ = quic.closed() => {}
+        () = peer_exit::wait(&quic, &tcp, EXIT_CHECK_AFTER) => {
+            debug!(address = %quic.remote_address(), "upstream has exited");
+            close(&quic, CloseCode::Silent);
+        }
+    }
+}
+
 async fn accept_connection(
     incoming: quinn::Incoming,
     quinn_config: Arc<quinn::ServerConfig>,
@@ -223,6 +236,7 @@ async fn accept_connection(
     let settings = &config.settings;
     let tcp = Arc::default();
     links_without_tcp.add(&quic, peer.clone(), &tcp);
+    tokio::spawn(close_after_exit(quic.clone(), tcp.clone()));
     let parts = ConnectionParts {
         peer,
         reader: FrameReader::new(reader, settings.max_body_bytes),

@@ -9,10 +9,12 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, BufReader, Join, copy_buf, join, split};
 use tokio::time::{sleep, timeout};
 
+use super::config::MAX_PAUSE;
+
 /// Size of the number and the position at the start of a tunnel.
 const HEADER_BYTES: usize = 12;
 /// Time limit for the header, which usually arrives together with the stream.
-const HEADER_TIMEOUT: Duration = Duration::from_secs(1);
+const HEADER_TIMEOUT: Duration = MAX_PAUSE;
 /// Time in which an engine can read the last data after the upstream has closed the tunnel, such as the last message of a
 /// WebSocket.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
