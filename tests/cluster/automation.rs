@@ -252,7 +252,8 @@ async fn exit_codes_show_the_health_of_pipelines_and_nodes() -> anyhow::Result<(
     let mut cluster = Cluster::start(Options::minimal()).await?;
     deploy(&cluster, &check_out(&cluster, "one", "one", "")?)?;
     let wait_for = async |cluster: &Cluster, expected: [i32; 2]| {
-        eventually(&format!("exit codes {expected:?}"), TIMEOUT, || async {
+        // Replicas move after the default `--node-grace` of 30 s.
+        eventually(&format!("exit codes {expected:?}"), 2 * TIMEOUT, || async {
             let code = |args: &[&str]| cluster.mosectl(args).ok()?.status.code();
             let pipeline = code(&["rollout", "status", "text", "--exit-code"])?;
             ([pipeline, code(&["status", "--exit-code"])?] == expected).then_some(())

@@ -275,6 +275,7 @@ async fn deploy_command_does_not_wait_for_requests_to_a_canary() -> anyhow::Resu
         ],
     );
     let client = cluster.client(0);
+    client.expect_success("/revised", 8, 60).await;
     eventually(
         "the canary is promoted after enough requests",
         TIMEOUT,
