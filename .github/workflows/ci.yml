@@ -19,7 +19,6 @@ concurrency:
 env:
   # Each job builds once, so incremental compilation only costs time and disk space.
   CARGO_INCREMENTAL: "0"
-  NEXTEST_PROFILE: ci
   PIP_DISABLE_PIP_VERSION_CHECK: "1"
 
 jobs:
@@ -30,7 +29,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        target: [check, test, test-systems, test-builds, test-compose]
+        target: [check, check-advisories, test, test-slow, test-compose]
     steps:
       - uses: actions/checkout@v6
         with:

@@ -1,6 +1,6 @@
 """Installs the package as users do, outside the clone, and serves an example with it.
 
-The builds use the profile `dev` and share their dependencies, because an optimized one takes much longer.
+The builds use the profile `dev` and share their compiled crates, because an optimized one takes much longer.
 """
 
 import os
@@ -9,16 +9,11 @@ import shutil
 import subprocess
 import sys
 import tarfile
-import time
 import tomllib
-import urllib.error
-import urllib.request
-from contextlib import contextmanager
-from pathlib import Path
 
 import pytest
+from kit import ROOT, Cluster, call
 
-ROOT = Path(__file__).resolve().parents[2]
 PROGRAMS = ["mosectl", "mosec-gateway", "mosec-node-agent", "mosec-control-plane"]
 BUILD_OPTIONS = {
     "MATURIN_PEP517_ARGS": "--profile dev",
@@ -33,34 +28,9 @@ def run(*command, **options):
     return done.stdout.strip()
 
 
-@contextmanager
-def serving(command, directory, env, pattern):
-    """Runs a server, and yields the port that `pattern` finds in its output."""
-    log = directory / "log"
-    with log.open("w") as output:
-        process = subprocess.Popen(command, cwd=directory, env=env, stdout=output, stderr=output)
-    try:
-        deadline = time.monotonic() + 60
-        while not (found := re.search(pattern, log.read_text())):
-            assert process.poll() is None and time.monotonic() < deadline, log.read_text()
-            time.sleep(0.05)
-        yield found[1]
-    finally:
-        process.terminate()
-        process.wait(60)
-
-
-def echo(port):
-    opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
-    deadline = time.monotonic() + 60
-    while True:
-        try:
-            return opener.open(f"http://127.0.0.1:{port}/inference", b'"hello"', timeout=30).read()
-        except urllib.error.HTTPError as error:
-            # A gateway gets a route shortly after the control plane.
-            if error.code != 404 or time.monotonic() > deadline:
-                raise
-        time.sleep(0.05)
+def forget_crates(pattern):
+    for fingerprint in (ROOT / "target/install/debug/.fingerprint").glob(pattern):
+        shutil.rmtree(fingerprint)
 
 
 def source_distribution(clone):
@@ -69,6 +39,9 @@ def source_distribution(clone):
     (archive,) = (clone / "dist").glob("*.tar.gz")
     with tarfile.open(archive) as files:
         assert not [name for name in files.getnames() if name.endswith("admin.token")]
+        packed = {file.name.partition("/")[2]: files.extractfile(file).read() for file in files if file.isfile()}
+    sources = run("git", "ls-files", "*.rs", "*.proto", "*.py", "Cargo.lock", cwd=clone).splitlines()
+    assert [name for name in sources if packed.get(name) != (clone / name).read_bytes()] == []
     return str(archive)
 
 
@@ -77,23 +50,25 @@ def test_pip_installs_the_package_and_all_commands(tmp_path, source):
     clone, venv = tmp_path / "clone", tmp_path / "venv"
     run("git", "clone", "--quiet", ROOT, clone)
     run(sys.executable, "-m", "venv", venv)
-    # Cargo compares only the times of files, so it would take our crates from the other source as current.
-    for fingerprint in (ROOT / "target/install/debug/.fingerprint").glob("mosec*"):
-        shutil.rmtree(fingerprint)
+    # Cargo takes the files of an archive as unchanged, because they are old. That is right after a build of the same
+    # commit, except for the extension, which must find the commit in each source.
+    commit = run("git", "rev-parse", "--short=8", "HEAD", cwd=clone)
+    built = ROOT / f"target/install/debug/.fingerprint/mosec-built-{commit}"
+    forget_crates("mosec-python-*" if built.exists() else "mosec*")
     # Other tests may run meanwhile.
     run("nice", "-n", "19", venv / "bin/pip", "install", source(clone), cwd=tmp_path, env=os.environ | BUILD_OPTIONS)
+    built.mkdir(exist_ok=True)
 
-    env = {"PATH": f"{venv / 'bin'}:/usr/bin:/bin", "HOME": str(tmp_path), "XDG_RUNTIME_DIR": str(tmp_path)}
-    commit = run("git", "rev-parse", "--short=8", "HEAD", cwd=clone)
-    for program in PROGRAMS:
-        assert re.fullmatch(rf"{program} \d+\.\d+\.\d+ \({commit}\)", run(program, "--version", env=env))
     script = clone / "examples/echo/server.py"
-    standalone = ["python", script, "--address", "127.0.0.1", "--port", "0", "--timeout", "30000"]
-    with serving(standalone, tmp_path, env, r'127\.0\.0\.1:(\d+)".*http service is running') as port:
-        assert echo(port) == b'"hello"'
-    with serving(["mosectl", "up", "--port", "0"], tmp_path, env, r"ready on \S+:(\d+)") as port:
-        run("mosectl", "deploy", script, "--", "--timeout", "30000", env=env)
-        assert echo(port) == b'"hello"'
+    with Cluster(programs=venv / "bin", inherit=False) as cluster:
+        for program in PROGRAMS:
+            assert re.fullmatch(rf"{program} \d+\.\d+\.\d+ \({commit}\)\n", cluster.run(program, "--version").stdout)
+        server = cluster.spawn("server", "python", script, "--address=127.0.0.1", "--port=0", "--timeout=30000")
+        address = server.wait_for_log("http service is running")[-1]["addr"]
+        assert call(f"{address}/inference", "hello") == "hello"
+        cluster.up()
+        cluster.deploy(script, "--", "--timeout", "30000")
+        assert call(f"{cluster.url}/inference", "hello") == "hello"
 
 
 def test_the_subdirectory_describes_the_same_package():

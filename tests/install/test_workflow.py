@@ -45,10 +45,9 @@ def test_the_workflow_calls_targets_of_the_makefile():
     jobs = yaml.safe_load(WORKFLOW.read_text())["jobs"]
     commands = "\n".join(step.get("run", "") for job in jobs.values() for step in job["steps"])
     called = {*re.findall(r"\bmake ([a-z-]+)", commands), *jobs["tests"]["strategy"]["matrix"]["target"]}
-    makefile = (ROOT / "Makefile").read_text()
-    slow = re.search(r"^test-slow:([^#\n]*)", makefile, re.MULTILINE)[1].split()
-    assert {"check", "test", *slow, "release", "images"} <= called
-    assert called <= set(re.findall(r"^([a-z-]+):", makefile, re.MULTILINE))
+    targets = subprocess.check_output(["make", "help"], cwd=ROOT, text=True)
+    assert {"check", "test", "test-slow", "release", "images"} <= called
+    assert called <= set(re.findall(r"^  ([a-z-]+) ", targets, re.MULTILINE))
 
 
 def test_the_workflow_has_no_rights_to_publish():

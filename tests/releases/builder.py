@@ -80,7 +80,9 @@ def _wheel(commit: str) -> Path:
         _export(commit)
         manifest = [] if (SOURCE / "pyproject.toml").exists() else ["--manifest-path=python-worker/Cargo.toml"]
         maturin = Path(sys.executable).with_name("maturin")
-        _build(str(maturin), "build", "--profile=dev", "--locked", "--out=built", *manifest)
+        # With the same features of Tokio as in `make wheel-dev`, most of its compiled libraries can be used.
+        features = "--features=extension-module,tokio/test-util"
+        _build(str(maturin), "build", "--profile=dev", "--locked", "--out=built", features, *manifest)
         directory.parent.mkdir(exist_ok=True)
         (SOURCE / "built").rename(directory)
     (wheel,) = directory.glob("*.whl")
@@ -111,3 +113,8 @@ def _build(*command: str) -> str:
     }
     environment = os.environ | settings
     return subprocess.run(command, cwd=SOURCE, env=environment, check=True, stdout=subprocess.PIPE, text=True).stdout
+
+
+if __name__ == "__main__":
+    for name in sys.argv[1:]:
+        install(name)

@@ -30,5 +30,5 @@ def get_side(name: str) -> Side:
     """Returns a side by name. This project's wheel is installed in the Python that runs the tests."""
     if name != REFERENCE:
         return Side(name, sys.executable)
-    python = os.environ.get("MOSEC_COMPAT_REFERENCE", str(ROOT / "target" / "compat-venv" / "bin" / "python"))
+    python = os.environ.get("MOSEC_COMPAT_REFERENCE", str(ROOT / "target" / "reference-venv" / "bin" / "python"))
     return Side(REFERENCE, python)

@@ -1,0 +1,77 @@
+"""The steps of `.ci/run`. A step starts when those in `after` have ended and its share of the machine is free."""
+
+import argparse
+import sys
+from dataclasses import replace
+from pathlib import Path
+
+from runner import CANNOT_RUN, Step, run
+
+MAKE = "make --keep-going"
+# Steps that only compute get the time that tests leave unused.
+IDLE = "nice -n 19"
+FETCH_ADVISORIES = "target/tools-venv/bin/cargo-deny --log-level off fetch db"
+
+
+def suite(name: str, *after: str) -> Step:
+    """Returns the step for a test target. Three run at a time, because most tests wait for other processes."""
+    return Step(name, f"{MAKE} {name}", ("test", *after), share=33)
+
+
+STEPS = [
+    Step("restore", ".ci/cache restore"),
+    Step("packages", ".ci/packages"),
+    Step("environments", f"{MAKE} .venv/.test target/tools-venv/.installed", ("packages",)),
+    # Lints.
+    Step("check-rust", f"{MAKE} check-rust check-rustdoc", ("restore",)),
+    Step("check-python", f"{MAKE} check-python", ("environments",)),
+    Step("check-dependencies", f"{MAKE} check-dependencies", ("environments",)),
+    Step(
+        "check-advisories",
+        f"make target/tools-venv/.installed && {{ {FETCH_ADVISORIES} || exit {CANNOT_RUN}; }} && make check-advisories",
+        ("check-dependencies",),
+    ),
+    # Downloads proceed while Cargo compiles.
+    Step("downloads", f"{MAKE} target/{{reference-venv,models-venv,linters-env}}/.installed", ("environments",)),
+    Step("install-prometheus", "make .venv/.test && .venv/bin/python tests/observability/promtool.py", ("downloads",)),
+    Step("install-docker", ".ci/docker", ("packages",)),
+    Step("install-kubernetes", ".ci/kubernetes --install", ("install-docker", "downloads")),
+    Step("build", "make wheel-dev programs && cargo nextest run --workspace --no-run", ("check-rust", "check-python")),
+    Step("test", f"{MAKE} test", ("build", "install-kubernetes", "install-prometheus"), share=100),
+    Step("old-wheels", "nice -n 5 make old-wheels", ("test",)),
+    Step("test-install", "make test-install", ("old-wheels",)),
+    Step("test-loom", f"{IDLE} make test-loom", ("test-install",)),
+    # The longest suites come first.
+    suite("test-cluster"),
+    suite("test-models"),
+    Step("test-kubernetes", ".ci/kubernetes", ("test",), share=33),
+    Step("test-compose", ".ci/docker && make test-compose", ("test-kubernetes",), share=33),
+    suite("test-compat"),
+    suite("test-hosts"),
+    suite("test-generation"),
+    suite("test-examples"),
+    suite("test-observability"),
+    suite("test-releases", "old-wheels"),
+    suite("test-behavior"),
+    Step("save", ".ci/cache save || echo '== the next run compiles the dependencies again'", ("test-loom",)),
+    Step("test-timing", f"{MAKE} test-timing", ("save",), share=100),
+]
+
+
+def main() -> int:
+    steps = {step.name: step for step in STEPS}
+    listing = f"The steps are {', '.join(steps)}."
+    parser = argparse.ArgumentParser(prog=".ci/run", epilog=listing)
+    parser.add_argument("names", metavar="STEP", nargs="*", help="run only these steps, one after the other")
+    names = parser.parse_args().names
+    if unknown := [name for name in names if name not in steps]:
+        parser.error(f"there is no step {unknown[0]!r}. {listing}")
+    allowed_skips, logs = Path("tests/skips/allowed.txt"), Path("target/ci")
+    if names:
+        return run([replace(steps[name], after=(), share=100) for name in names], None, allowed_skips)
+    logs.mkdir(parents=True, exist_ok=True)
+    return run(STEPS, logs, allowed_skips)
+
+
+if __name__ == "__main__":
+    sys.exit(main())

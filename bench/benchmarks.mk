@@ -1,0 +1,19 @@
+# Benchmarks. README.md in this directory explains them.
+
+# Servers that `make bench` compares, and other options of bench/run.py.
+BENCH_ARGS ?= --mosec $(REFERENCE)/bin/python --embedded $(BIN)/python --fastapi $(REFERENCE)/bin/python
+
+bench: $(VENV)/.test install-wheel $(REFERENCE)/.installed ## compare performance with MOSEC and FastAPI from PyPI (needs wrk)
+	$(BIN)/python bench/run.py $(BENCH_ARGS)
+
+bench-model: $(MODELS)/.wheel $(REFERENCE)/.installed ## compare a real model alone, behind this project, MOSEC and LitServe
+	$(MODELS)/bin/python bench/embeddings.py single --litserve $(MODELS)/bin/python --mosec $(REFERENCE)/bin/python
+
+bench-autoscaling: target/autoscaling-venv/.wheel ## compare autoscaling with Ray Serve (needs unshare and ip)
+	target/autoscaling-venv/bin/python bench/autoscaling.py
+
+bench-release: dist/release/SHA256SUMS wheel ## compare the speed of the wheels of `make release` and `make wheel` (needs wrk)
+	PYTHONPATH=bench $(PYTHON) tests/wheels/compare.py dist/*.whl dist/release/*_$$(uname -m).whl $(COMPARE_ARGS)
+
+scale: ## measure one leader with 1000 simulated agents and 1000 autoscaled pipelines
+	$(CARGO) test --release -p mosec-control-plane --test scale -- --ignored --nocapture --test-threads 1

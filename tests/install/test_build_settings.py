@@ -1,0 +1,32 @@
+"""Checks that CI runs each test once, and compiles each library once."""
+
+import re
+import shutil
+import subprocess
+
+import pytest
+from kit import ROOT
+
+
+def lines(*command):
+    return subprocess.check_output(command, cwd=ROOT, text=True).splitlines()
+
+
+def test_the_wheel_for_tests_has_the_features_of_the_rust_tests():
+    tree = ["cargo", "tree", "--prefix=none", "--format={p} {f}"]
+    wheel = lines(*tree, "--package=mosec-python", "--features=shared-with-tests", "--edges=no-dev")[1:]
+    used, compiled = ({line.removesuffix(" (*)") for line in found} for found in (wheel, lines(*tree, "--workspace")))
+    assert used - compiled == set(), "add the features of tests to `shared-with-tests` in python-worker/Cargo.toml"
+
+
+@pytest.mark.skipif(not shutil.which("cargo-nextest"), reason="cargo-nextest is not installed")
+def test_each_rust_test_is_in_one_profile():
+    listing = ["cargo", "nextest", "list", "--workspace", "--message-format=oneline", "--profile"]
+    selected = [test for profile in ("quick", "cluster", "timing") for test in lines(*listing, profile)]
+    assert selected and sorted(selected) == sorted(lines(*listing, "default"))
+
+
+def test_each_suite_is_a_step_of_ci():
+    suites = set(re.findall(r"^(test-[a-z]+):", (ROOT / "tests/suites.mk").read_text(), re.MULTILINE))
+    steps = set(re.findall(r"[a-z-]+", " ".join(lines("env", "COLUMNS=1000", ".ci/run", "--help"))))
+    assert suites - steps == {"test-slow", "test-python", "test-rust"} and "test" in steps

@@ -1,0 +1,30 @@
+# The parts of `make check`.
+
+# Each run of mypy has its own cache, because other options would make a shared one invalid.
+MYPY := $(BIN)/mypy --strict --cache-dir .mypy_cache
+TYPED := .ci/*.py node-agent/python/mosec_installer node-agent/python/mosec_downloader tests/skips/skip_guard.py \
+  $(shell find tests/kit tests/releases -name '*.py' ! -name 'test_*' ! -name conftest.py)
+# For code whose packages are in other environments.
+WITHOUT_PACKAGES := --follow-imports=silent --ignore-missing-imports
+
+check-python: $(VENV)/.test ## run Ruff and mypy
+	$(BIN)/ruff check . && $(BIN)/ruff format --check .
+	$(BIN)/mypy --config-file python-worker/pyproject.toml
+	MYPYPATH=python-worker/python:tests $(MYPY)/tools --follow-imports=silent $(TYPED)
+	MYPYPATH=python-worker/python:tests $(MYPY)/scripts $(WITHOUT_PACKAGES) \
+	  configs/release/*.py configs/helm/mosec/files/*.py examples/automation/service/*.py bench/autoscaling*.py
+	MYPYPATH=python-worker/python:examples $(MYPY)/scripts $(WITHOUT_PACKAGES) --explicit-package-bases examples/many_models
+
+check-rust: ## run rustfmt and Clippy
+	$(CARGO) fmt --all --check
+	$(CARGO) clippy --workspace --all-targets -- -D warnings
+
+check-rustdoc: ## check the documentation of the crates
+	RUSTDOCFLAGS="-D warnings -A rustdoc::private_intra_doc_links" \
+	  $(CARGO) doc --workspace --features shared-with-tests --no-deps --document-private-items --quiet
+
+check-dependencies: $(TOOLS)/.installed ## check the licenses, sources and duplicates of crates (deny.toml)
+	$(TOOLS)/bin/cargo-deny --locked check bans licenses sources
+
+check-advisories: $(TOOLS)/.installed ## look for security advisories about crates (downloads their database, so `make check` omits it)
+	$(TOOLS)/bin/cargo-deny --locked check advisories

@@ -1,0 +1,84 @@
+# One target for each test suite. CONTRIBUTING.md says what they need.
+
+# Only the command line sets these, because their names are common in environments. FULL=1 selects the long form of a suite.
+PACKAGE :=
+RELEASE :=
+FULL :=
+override FULL := $(filter-out 0,$(FULL))
+ifdef FULL
+export MOSEC_TEST_LONG := 1
+endif
+
+# Most tests wait for other processes, so suites run more tests at a time than small machines have cores.
+PYTEST := python -m pytest -q -rfEs
+PARALLEL := --dist loadfile -n
+MODEL_EXAMPLES := $(addprefix examples/,chat chat_engine embedding image_classification rerank speech steps)
+# The profiles in .config/nextest.toml select the Rust tests. Without nextest, `cargo test` runs them.
+NEXTEST := $(shell $(CARGO) nextest --version >/dev/null 2>&1 && echo $(CARGO) nextest run --workspace)
+
+test-slow: test-cluster test-timing test-examples test-compat test-generation test-hosts test-releases test-behavior
+test-slow: test-models test-loom test-install test-observability ## run the suites that `make test` omits, except Compose and Kubernetes
+
+test-python: wheel-dev $(if $(FULL),target/plasma-venv/.wheel-dev) ## test the Python package
+	$(BIN)/stubtest mosec._native
+	$(BIN)/$(PYTEST) $(PARALLEL) 6 python-worker/tests tests/kit tests/skips
+	$(if $(FULL),target/plasma-venv/bin/$(PYTEST) python-worker/tests/test_mixins.py -k plasma)
+
+test-rust: wheel-dev programs ## run unit, property and conformance tests, and some with real clusters
+ifdef NEXTEST
+	$(NEXTEST) --profile quick $(PACKAGE:%=-E 'package(=%)')
+else
+	$(CARGO) test $(if $(PACKAGE),--package $(PACKAGE),--workspace) --lib
+	$(if $(PACKAGE),,$(CARGO) test --workspace --test cluster -- retries:: updates:: leader_crash:: power_loss::)
+endif
+
+test-cluster: wheel-dev programs ## test simulated and real clusters, with failures and restarts under load
+	$(if $(NEXTEST),$(NEXTEST) --profile cluster,$(CARGO) test --workspace --test '*')
+
+test-timing: wheel-dev programs ## test the promises about time, which needs a quiet machine
+	$(if $(NEXTEST),$(NEXTEST) --profile timing,@echo "== without nextest, test-cluster includes these tests")
+
+test-examples: wheel-dev ## test the examples that download no model
+	$(BIN)/$(PYTEST) $(PARALLEL) 2 examples $(MODEL_EXAMPLES:%=--ignore=%)
+
+test-models: $(MODELS)/.wheel-dev ## test real models and PyTorch programs (installs 6 GB of packages and 1 GB of models)
+	$(MODELS)/bin/$(PYTEST) $(PARALLEL) 2 $(MODEL_EXAMPLES) tests/pytorch
+
+test-compat: wheel-dev $(REFERENCE)/.installed ## run the same services on MOSEC from PyPI and on this project, and compare
+	$(BIN)/$(PYTEST) tests/compat
+
+test-generation: wheel-dev ## test engines and generators during failures and updates
+	$(BIN)/$(PYTEST) tests/generation $(if $(FULL),-vv -s --full,$(PARALLEL) 2)
+
+test-hosts: wheel-dev $(if $(FULL),target/engines-venv/.wheel-dev,$(TOOLS)/.installed) ## test GPUs, installers, isolation, model files and systemd
+	$(BIN)/$(PYTEST) $(PARALLEL) 2 tests/hosts --ignore=tests/hosts/engines
+	$(if $(FULL),target/engines-venv/bin/$(PYTEST) tests/hosts/engines)
+
+test-releases: old-wheels ## test the names and data of all releases, and an upgrade from the newest one under load
+	$(BIN)/$(PYTEST) -rfEsP $(PARALLEL) 2 tests/releases
+
+test-behavior: wheel-dev $(if $(FULL),$(REFERENCE)/.installed $(TOOLS)/.installed) ## run the examples and black-box tests of the newest release, or of RELEASE=COMMIT, with this code
+	MOSEC_COMPAT_REFERENCE=$(abspath $(REFERENCE))/bin/python $(BIN)/python tests/releases/behavior $(RELEASE) $(if $(FULL),--full)
+
+test-install: wheel-dev target/linters-env/.installed | target/install ## install the last commit from Git and from the source distribution, and lint the workflow
+	$(BIN)/$(PYTEST) tests/install
+
+test-observability: wheel-dev ## test alerts, rules and dashboards
+	$(BIN)/$(PYTEST) $(PARALLEL) 2 tests/observability
+
+test-loom: ## model-check the shared-memory ring
+	RUSTFLAGS="--cfg loom" $(CARGO) test -p mosec-shm-ring --lib --release --target-dir target/loom -- $(if $(FULL),--include-ignored) loom
+
+test-compose: image-files ## test the cluster of docker-compose.yml (needs Docker and the base images)
+	$(BIN)/$(PYTEST) tests/compose
+
+test-kubernetes: wheel-dev ## test the Helm chart in the cluster that KUBECONFIG names
+	$(BIN)/$(PYTEST) tests/kubernetes $(if $(FULL),--full)
+
+old-wheels: wheel-dev | target/releases/build ## build the releases that test-releases runs
+	$(BIN)/python tests/releases/builder.py 2dce8139 1f2839e9
+
+# Builds of other sources start with a copy of the libraries that `wheel-dev` has compiled.
+target/releases/build target/install: | wheel-dev
+	@mkdir -p $@
+	@cd target && tar -c --format=posix --exclude='*mosec*' debug/.fingerprint debug/build $(addprefix debug/deps/*.,d rlib rmeta so) | tar -x -C ../$@
