@@ -75,8 +75,9 @@ test-compose: image-files ## test the cluster of docker-compose.yml (needs Docke
 test-kubernetes: wheel-dev ## test the Helm chart in the cluster that KUBECONFIG names
 	$(BIN)/$(PYTEST) tests/kubernetes $(if $(FULL),--full)
 
+# No test runs the first release, because its links are not compatible.
 old-wheels: wheel-dev | target/releases/build ## build the releases that test-releases runs
-	$(BIN)/python tests/releases/builder.py 2dce8139 1f2839e9
+	$(BIN)/python tests/releases/builder.py $(filter-out c9e560e,$(notdir $(wildcard tests/releases/data/*)))
 
 # Builds of other sources start with a copy of the libraries that `wheel-dev` has compiled.
 target/releases/build target/install: | wheel-dev
