@@ -26,7 +26,7 @@ test-python: wheel-dev $(if $(FULL),target/plasma-venv/.wheel-dev) ## test the P
 
 test-rust: wheel-dev programs ## run unit, property and conformance tests, and some with real clusters
 ifdef NEXTEST
-	$(NEXTEST) --profile quick $(PACKAGE:%=-E 'package(=%)')
+	$(NEXTEST) --profile quick $(if $(PACKAGE),-E 'package(=$(PACKAGE))')
 else
 	$(CARGO) test $(if $(PACKAGE),--package $(PACKAGE),--workspace) --lib
 	$(if $(PACKAGE),,$(CARGO) test --workspace --test cluster -- retries:: updates:: leader_crash:: power_loss::)
