@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 
 import kit
 import pytest
-from kit import TIMEOUT, Cluster, fetch
+from kit import TIMEOUT, Cluster, fetch, wait_until
 
 # Tests run in parallel, and the threads of PyTorch waste a busy processor while they wait for each other.
 ONE_THREAD = {"OMP_NUM_THREADS": "1"}
@@ -81,6 +81,13 @@ def cluster() -> Iterator[Cluster]:
         cluster.stop("up")
 
 
+@pytest.fixture(scope="module", params=["standalone", "cluster"])
+def service(request: pytest.FixtureRequest, serve: Callable[..., Any]) -> Iterator[Service]:
+    """Runs the script at the path `SCRIPT` of the test file, or else `server.py` in its directory."""
+    with serve(getattr(request.module, "SCRIPT", request.path.with_name("server.py")), request.param) as running:
+        yield running
+
+
 @pytest.fixture(scope="module")
 def client(request: pytest.FixtureRequest) -> ModuleType:
     """Returns the module at the path `CLIENT` of the test file, or else `client.py` in its directory."""
@@ -145,6 +152,12 @@ def browser(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Any]:
     driver = webdriver.Chrome(options=options, service=webdriver.ChromeService(DRIVER))
     yield driver
     driver.quit()
+
+
+@pytest.fixture
+def find(browser: Any) -> Callable[[str], Any]:
+    """Waits for the first element that matches a CSS selector."""
+    return lambda selector: wait_until(lambda: browser.find_elements("css selector", selector), selector)[0]
 
 
 def send_request(url: str, body: bytes) -> tuple[int, str | None, bytes]:

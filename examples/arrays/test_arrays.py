@@ -4,14 +4,13 @@ import contextlib
 import importlib.util
 import os
 import shutil
-import subprocess
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from types import ModuleType
 from typing import Any
 
 import pytest
-from kit import free_port, wait_until
+from kit import Sandbox, free_port
 
 HERE = Path(__file__).parent
 for package in ("numpy", "numbin", "redis"):
@@ -37,25 +36,15 @@ def service(request: pytest.FixtureRequest, serve: Callable[..., Any]) -> Iterat
 @contextlib.contextmanager
 def serve_on_cluster_with_redis(serve: Callable[..., Any], path: str, port: int) -> Iterator[Any]:
     """Starts Redis before the service, because in production a Redis server usually exists already."""
-    command = ["redis-server", "--port", str(port), "--bind", "127.0.0.1", "--save", "", "--loglevel", "warning"]
-    url = f"redis://127.0.0.1:{port}/0"
-    with subprocess.Popen(command, env=os.environ | {"PATH": path}) as process:
-        try:
-            wait_until(lambda: is_ready(url), "Redis is ready")
-            with serve(HERE / "with_redis.py", "cluster", env={"REDIS_URL": url}) as service:
-                yield service
-        finally:
-            process.terminate()
-
-
-def is_ready(url: str) -> bool:
     import redis
 
-    try:
-        with redis.Redis.from_url(url) as connection:
-            return bool(connection.ping())
-    except redis.ConnectionError:
-        return False
+    command = ["redis-server", "--port", str(port), "--bind", "127.0.0.1", "--save", "", "--loglevel", "warning"]
+    url = f"redis://127.0.0.1:{port}/0"
+    with Sandbox(env={"PATH": path}) as sandbox, redis.Redis.from_url(url) as connection:
+        sandbox.spawn("redis", *command)
+        sandbox.wait_until(connection.ping, "Redis is ready", ignore=(redis.ConnectionError,))
+        with serve(HERE / "with_redis.py", "cluster", env={"REDIS_URL": url}) as service:
+            yield service
 
 
 def path_with_redis() -> str | None:

@@ -1,18 +1,9 @@
 """Tests `server.py` on one machine and on a cluster."""
 
 import json
-from collections.abc import Callable, Iterator
-from pathlib import Path
+from collections.abc import Callable
 from types import ModuleType
 from typing import Any
-
-import pytest
-
-
-@pytest.fixture(scope="module", params=["standalone", "cluster"])
-def service(request: pytest.FixtureRequest, serve: Callable[..., Any]) -> Iterator[Any]:
-    with serve(Path(__file__).with_name("server.py"), request.param) as running:
-        yield running
 
 
 def test_response_has_mosecs_format(service: Any, post: Callable[..., Any]) -> None:

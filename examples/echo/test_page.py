@@ -5,14 +5,7 @@ from pathlib import Path
 from typing import Any
 
 
-def test_swagger_page_sends_a_request(browser: Any, serve: Callable[..., Any]) -> None:
-    from selenium.webdriver.common.by import By
-    from selenium.webdriver.support.ui import WebDriverWait
-
-    def find(selector: str) -> Any:
-        is_present = lambda driver: driver.find_elements(By.CSS_SELECTOR, selector)  # noqa: E731
-        return WebDriverWait(browser, 30).until(is_present, f"{selector} is not on the page")[0]
-
+def test_swagger_page_sends_a_request(browser: Any, find: Any, serve: Callable[..., Any]) -> None:
     with serve(Path(__file__).with_name("server.py"), "standalone") as service:
         browser.get(f"{service.url}/openapi/swagger")
         assert browser.current_url == f"{service.url}/openapi/swagger/"

@@ -3,7 +3,7 @@
 import json
 import subprocess
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from pathlib import Path
 from types import ModuleType
 from typing import Any
@@ -11,12 +11,6 @@ from typing import Any
 import pytest
 
 SCRIPT = Path(__file__).with_name("three_stages.py")
-
-
-@pytest.fixture(scope="module", params=["standalone", "cluster"])
-def service(request: pytest.FixtureRequest, serve: Callable[..., Any]) -> Iterator[Any]:
-    with serve(SCRIPT, request.param) as running:
-        yield running
 
 
 def test_requests_pass_all_stages(service: Any, client: ModuleType, map_concurrently: Callable[..., list[Any]]) -> None:

@@ -1,6 +1,6 @@
 """Tests two routes that share a stage, on one machine and on a cluster."""
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from pathlib import Path
 from types import ModuleType
 from typing import Any
@@ -9,12 +9,6 @@ import pytest
 
 pytest.importorskip("msgpack", reason="examples/multi_route/requirements.txt is not installed")
 ALL_BYTES = bytes(range(256))
-
-
-@pytest.fixture(scope="module", params=["standalone", "cluster"])
-def service(request: pytest.FixtureRequest, serve: Callable[..., Any]) -> Iterator[Any]:
-    with serve(Path(__file__).with_name("server.py"), request.param) as running:
-        yield running
 
 
 def test_each_route_has_its_own_codec(service: Any, client: ModuleType, post: Callable[..., Any]) -> None:

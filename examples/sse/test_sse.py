@@ -1,19 +1,12 @@
 """Tests event streams on one machine and on a cluster. The bytes must be the same as those of MOSEC."""
 
 import json
-import urllib.request
-from collections.abc import Callable, Iterator
-from pathlib import Path
+from collections.abc import Callable
 from types import ModuleType
 from typing import Any
 
 import pytest
-
-
-@pytest.fixture(scope="module", params=["standalone", "cluster"])
-def service(request: pytest.FixtureRequest, serve: Callable[..., Any]) -> Iterator[Any]:
-    with serve(Path(__file__).with_name("server.py"), request.param) as running:
-        yield running
+from kit import fetch
 
 
 @pytest.mark.parametrize(
@@ -25,12 +18,10 @@ def service(request: pytest.FixtureRequest, serve: Callable[..., Any]) -> Iterat
     ],
 )
 def test_each_word_is_an_event(service: Any, text: str, events: bytes) -> None:
-    body = json.dumps({"text": text}).encode()
-    with urllib.request.urlopen(f"{service.url}/inference", body, timeout=60) as response:
-        headers = response.headers
-        assert response.status == 200
-        assert (headers["content-type"], headers["cache-control"]) == ("text/event-stream", "no-cache")
-        assert response.read() == events
+    status, headers, body = fetch(f"{service.url}/inference", json.dumps({"text": text}).encode())
+    assert status == 200
+    assert (headers["content-type"], headers["cache-control"]) == ("text/event-stream", "no-cache")
+    assert body == events
 
 
 @pytest.mark.parametrize(

@@ -2,15 +2,15 @@
 
 import os
 import subprocess
-import sysconfig
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
+from kit import PROGRAMS
 
 pytest.importorskip("msgspec", reason="examples/typed/requirements.txt is not installed")
-FUZZER = Path(sysconfig.get_path("scripts")) / "schemathesis"
+FUZZER = PROGRAMS / "schemathesis"
 
 
 @pytest.fixture(params=["standalone", "cluster"])

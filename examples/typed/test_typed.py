@@ -1,7 +1,6 @@
 """Tests the validation of requests, on one machine and on a cluster."""
 
-from collections.abc import Callable, Iterator
-from pathlib import Path
+from collections.abc import Callable
 from types import ModuleType
 from typing import Any
 
@@ -9,12 +8,6 @@ import pytest
 
 msgspec = pytest.importorskip("msgspec", reason="examples/typed/requirements.txt is not installed")
 VALID_ORDER = {"item": "bread", "count": 2, "price": 1.5}
-
-
-@pytest.fixture(scope="module", params=["standalone", "cluster"])
-def service(request: pytest.FixtureRequest, serve: Callable[..., Any]) -> Iterator[Any]:
-    with serve(Path(__file__).with_name("server.py"), request.param) as running:
-        yield running
 
 
 def test_valid_requests_succeed(service: Any, post: Callable[..., Any]) -> None:

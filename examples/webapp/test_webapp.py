@@ -7,7 +7,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from kit import wait_until
 
 MISSING = "examples/webapp/requirements.txt is not installed"
 Image = pytest.importorskip("PIL.Image", reason=MISSING)
@@ -35,12 +34,6 @@ def picture(tmp_path: Path) -> Path:
     flag.paste("#ffff00", (0, 0, 256, 256))
     flag.save(tmp_path / "flag.png", compress_level=0)
     return tmp_path / "flag.png"
-
-
-@pytest.fixture
-def find(browser: Any) -> Callable[[str], Any]:
-    """Waits for the first element that matches a CSS selector."""
-    return lambda selector: wait_until(lambda: browser.find_elements("css selector", selector), selector)[0]
 
 
 @pytest.fixture

@@ -1,13 +1,11 @@
 """Tests cancelled and expired requests with services run by `python server.py`."""
 
 import json
-import signal
-import threading
 from http.client import HTTPConnection
 from pathlib import Path
 
 import pytest
-from kit import TIMEOUT, Service, wait_until
+from kit import TIMEOUT, Service, read_metric, wait_until
 
 # Adds a line to the file `notes` for each request that reaches `forward`. The request `hold` waits until the file `go`
 # exists, and the request `wait` until its client disconnects.
@@ -71,9 +69,8 @@ class ServiceWithNotes(Service):
         connection.request("POST", path, json.dumps(data))
         return connection
 
-    def requests_in_progress(self) -> int:
-        lines = self.get("/metrics")[2].decode().splitlines()
-        return int(next(line.split()[1] for line in lines if line.startswith("mosec_service_remaining_task ")))
+    def requests_in_progress(self) -> float:
+        return read_metric(self.url, "mosec_service_remaining_task")
 
 
 def test_expired_and_cancelled_requests_in_the_ring_never_start(
@@ -117,12 +114,7 @@ def test_async_worker_supports_cancellation_timeout_and_close(tmp_path: Path, mo
         client = service.send("/async", "wait")
         service.wait_for_note("async started wait")
         client.close()
-        statuses: list[int] = []
-        after = threading.Thread(target=lambda: statuses.append(service.post("/async", b'"after"')[0]))
-        after.start()
-        after.join(TIMEOUT)
-        assert statuses == [200]
-        service.process.send_signal(signal.SIGTERM)
-        assert service.process.wait(TIMEOUT) == 0, service.output
+        assert service.post("/async", b'"after"')[0] == 200
+        assert service.stop() == 0, service.output
         assert service.notes()[-1] == "closed"
         assert service.output.count("Traceback") == 1, f"only the timeout has a traceback:\n{service.output}"

@@ -19,7 +19,7 @@ from typing import Any
 import h2.connection
 import h2.events
 import pytest
-from kit import TIMEOUT, Program, Service, fetch, is_running, wait_until
+from kit import TIMEOUT, Program, Service, fetch, fetch_text, is_running, wait_until
 from processes import max_memory
 from streams import long_test
 
@@ -76,9 +76,7 @@ def service(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Service]:
 
 
 def get_json(service: Service, path: str) -> Any:
-    status, _, body = service.get(path)
-    assert status == 200, body
-    return json.loads(body)
+    return json.loads(fetch_text(service.url + path))
 
 
 @contextlib.contextmanager
@@ -441,9 +439,8 @@ def test_turns_of_a_conversation_reach_the_same_engine(tmp_path: Path, affinity:
         # The body of the last turn is longer than the part that the gateway reads.
         messages = [{"role": "user", "content": text} for text in (str(user), *["x" * 50_000] * turn)]
         headers = {"x-user": str(user), "cookie": f"turn={turn}; user={user}"}
-        with contextlib.closing(HTTPConnection("127.0.0.1", service.port, timeout=TIMEOUT)) as connection:
-            connection.request("POST", "/v1/echo", json.dumps({"seed": turn, "messages": messages}), headers)
-            return json.load(connection.getresponse())["pid"]
+        with service.post_json("/v1/echo", {"seed": turn, "messages": messages}, headers) as response:
+            return json.load(response)["pid"]
 
     with start(tmp_path, num=2, affinity=affinity) as service:
         service.wait_for_log("worker is ready", 2)

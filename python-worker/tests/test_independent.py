@@ -186,13 +186,11 @@ if __name__ == "__main__":
 
 
 def test_dry_run_encodes_all_parts_of_the_examples(tmp_path: Path) -> None:
-    script = tmp_path / "server.py"
-    script.write_text(DRY_RUN)
-    with Program(tmp_path, script, "--dry-run") as program:
+    with Program(tmp_path, DRY_RUN, "--dry-run") as program:
         assert program.process.wait(TIMEOUT) == 0, program.output
         messages = [line["fields"]["message"].partition("dry run result: ")[2] for line in program.log_lines()]
         assert [json.loads(report)["result_size"] // 1000 for report in messages if report] == [1, 8]
-    with Program(tmp_path, script, "--dry-run", env={"BYTES": "1"}) as program:
+    with Program(tmp_path, DRY_RUN, "--dry-run", env={"BYTES": "1"}) as program:
         assert program.process.wait(TIMEOUT) == 1
         assert "dry run failed: endpoint /inference: encoding error: set `resp_mime_type`" in program.output
 

@@ -1,13 +1,12 @@
 """Tests the warnings about settings that only the main block of a script makes."""
 
-import subprocess
-import sys
 import textwrap
 from pathlib import Path
 from types import ModuleType
 
 import pytest
-from kit import TIMEOUT, Service
+from kit import Service
+from processes import run_python
 
 from mosec._user_code import main_block
 
@@ -85,7 +84,6 @@ def test_deployment_names_lost_variables_without_their_values(tmp_path: Path) ->
     (tmp_path / "library.py").write_text("import os\nos.environ['OF_LIBRARY'] = '1'")
     main = "import library, absent\nos.environ.update(TOKEN='hunter2', PASSED='yes', MOSEC_PORT='1')\nconfigure()"
     module = "os.environ['OF_MODULE'] = '1'\ndef configure(): os.environ.setdefault('MODEL', 'a')"
-    command = [sys.executable, "-m", "mosec.inspect", "--placeholders", write(tmp_path, main, module)]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT, check=True)
+    done = run_python("-m", "mosec.inspect", "--placeholders", write(tmp_path, main, module), check=True)
     assert done.stderr.count("warning: the main block sets MODEL, TOKEN in os.environ") == 1
     assert "hunter2" not in done.stdout + done.stderr

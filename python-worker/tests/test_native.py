@@ -6,7 +6,6 @@ import json
 import os
 import signal
 import subprocess
-import sys
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -14,7 +13,7 @@ from typing import Any
 
 import msgpack
 import pytest
-from kit import TIMEOUT, Service, is_running, wait_until
+from kit import TIMEOUT, Program, Service, is_running, wait_until
 from openapi_spec_validator import OpenAPIV31SpecValidator
 from processes import INVALID_JSON_ERROR, run_python
 
@@ -267,25 +266,11 @@ def test_warns_if_a_stage_timeout_exceeds_the_request_timeout(tmp_path: Path) ->
 
 
 def test_signal_stops_the_server_while_models_load(tmp_path: Path) -> None:
-    script = tmp_path / "server.py"
     pid_file = tmp_path / "pid"
     init = f"    def __init__(self):\n        print(os.getpid(), file=open({str(pid_file)!r}, 'w'), flush=True)\n"
     definition = f"class First(Worker):\n{init}        time.sleep(600)\n"
-    script.write_text(TWO_STAGES.replace("class First(Worker):\n", definition))
-    process = subprocess.Popen(
-        [sys.executable, str(script), "--port", "0"],
-        stdin=subprocess.DEVNULL,
-        stdout=subprocess.PIPE,
-        stderr=subprocess.STDOUT,
-        start_new_session=True,
-        text=True,
-    )
-    try:
+    with Program(tmp_path, TWO_STAGES.replace("class First(Worker):\n", definition), "--port", "0") as program:
         wait_until(lambda: pid_file.exists() and pid_file.read_text().endswith("\n"), "the worker loads")
-        process.send_signal(signal.SIGINT)
-        output, _ = process.communicate(timeout=TIMEOUT)
-    finally:
-        process.kill()
-    assert process.returncode == 0, output
-    assert not is_running(int(pid_file.read_text()))
-    assert "Traceback" not in output and "KeyboardInterrupt" not in output, output
+        assert program.stop(signal.SIGINT) == 0, program.output
+        assert not is_running(int(pid_file.read_text()))
+        assert "Traceback" not in program.output and "KeyboardInterrupt" not in program.output, program.output

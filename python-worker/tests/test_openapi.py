@@ -1,8 +1,6 @@
 """Tests that the OpenAPI document is valid and matches the annotations of the workers."""
 
 import json
-import subprocess
-import sys
 from collections.abc import AsyncIterator, Iterator
 from dataclasses import dataclass
 from pathlib import Path
@@ -12,6 +10,7 @@ import msgspec
 import pydantic
 import pytest
 from openapi_spec_validator import OpenAPIV31SpecValidator
+from processes import run_python, write_script
 
 from mosec import Response, Runtime, StepWorker, Worker
 from mosec._service import openapi
@@ -259,10 +258,7 @@ if __name__ == "__main__":
 
 
 def test_specification_contains_the_openapi_document(tmp_path: Path, python_path: str) -> None:
-    script = tmp_path / "server.py"
-    script.write_text(SERVICE)
-    command = [sys.executable, "-m", "mosec.inspect", str(script)]
-    done = subprocess.run(command, env={"PYTHONPATH": python_path}, capture_output=True, text=True)
+    done = run_python("-m", "mosec.inspect", write_script(tmp_path, SERVICE), env={"PYTHONPATH": python_path})
     document = json.loads(json.loads(done.stdout)["spec"]["openapi"])
     OpenAPIV31SpecValidator(document).validate()
     assert body_contents(document, "/echo") == ({"application/json": {"schema": {}}},) * 2

@@ -14,13 +14,13 @@ from http.client import HTTPResponse, HTTPSConnection
 from pathlib import Path
 
 import pytest
-from kit import PROGRAMS, TIMEOUT, Cluster, Process, Program, Service, fetch, free_port, wait_until
+from kit import PROGRAMS, ROOT, TIMEOUT, Cluster, Process, Program, Service, fetch, free_port, wait_until
 from websockets.asyncio.client import ClientConnection, connect
 
 from mosec import args
 
 SCRIPT = Path(__file__).with_name("public_service.py")
-NGINX_CONFIG = Path(__file__).parents[2] / "configs/nginx/mosec.conf"
+NGINX_CONFIG = ROOT / "configs/nginx/mosec.conf"
 DENIED_ORIGIN = "the origin of a page is not allowed: add it to --cors-origins if you trust it"
 
 

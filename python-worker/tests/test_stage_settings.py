@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 from configured_service import Concurrent, Events, Parts, Plain, Steps, Surroundings
-from kit import TIMEOUT, Program
+from kit import ROOT, TIMEOUT, Program
 
 from mosec import Runtime, Server, Worker
 from mosec._engines.engine import Engine
@@ -125,7 +125,7 @@ def test_every_setting_reaches_the_specification(settings: Any, append: Any, bas
 
 
 def test_scripts_have_the_settings_of_manifests() -> None:
-    schema = json.loads((Path(__file__).parents[2] / "docs/manifest.schema.json").read_text())
+    schema = json.loads((ROOT / "docs/manifest.schema.json").read_text())
     keys = set(schema["properties"]["stages"]["items"]["properties"])
     fields = {field.name for settings in (Runtime, Engine) for field in dataclasses.fields(settings)}
     with_other_names = {"replicas", "max_wait", "engine"}

@@ -2,11 +2,10 @@
 
 import http.client
 import json
-import re
 from collections.abc import Iterator, Sequence
 
 import pytest
-from kit import TIMEOUT, Service, wait_until
+from kit import TIMEOUT, Service, read_metric, wait_until
 
 SCRIPT = """
 import pickle
@@ -119,8 +118,7 @@ def service(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Service]:
 
 
 def memory_in_use(service: Service) -> float:
-    (line,) = re.findall(r"^mosec_agent_arena_used_bytes (\S+)$", service.get("/metrics")[2].decode(), re.MULTILINE)
-    return float(line)
+    return read_metric(service.url, "mosec_agent_arena_used_bytes")
 
 
 def post(service: Service, path: str, body: bytes, headers: Sequence[tuple[str, str]] = ()) -> tuple[int, object]:

@@ -2,8 +2,6 @@
 
 import json
 import re
-import subprocess
-import sys
 from collections.abc import Iterator
 from http.client import HTTPConnection
 from pathlib import Path
@@ -11,7 +9,8 @@ from typing import Any
 
 import msgspec
 import pytest
-from kit import TIMEOUT, Program, Response, Service, fetch, wait_until
+from kit import ROOT, TIMEOUT, Program, Response, Service, fetch, wait_until
+from processes import run_python
 
 import mosec
 import mosec.mixin
@@ -21,7 +20,7 @@ from mosec._service import openapi
 from mosec.context import Query
 from mosec.log import internal_logger
 
-SCRIPT = Path(__file__).resolve().parents[2] / "tests" / "services" / "web.py"
+SCRIPT = ROOT / "tests/services/web.py"
 ROUTES = ["/single", "/batch", "/async", "/concurrent", "/generator", "/steps", "/early", "/early-concurrent"]
 every_route = pytest.mark.parametrize("route", ROUTES)
 
@@ -79,10 +78,8 @@ def test_invalid_responses_fail_with_500(service: Service, route: str) -> None:
 
 @pytest.mark.parametrize("route", ["/single", "/concurrent"])
 def test_list_repeats_a_header(service: Service, route: str) -> None:
-    connection = HTTPConnection("127.0.0.1", service.port, timeout=TIMEOUT)
-    connection.request("POST", route, json.dumps({"response": {"headers": {"set-cookie": ["a=1", "b=2"]}}}))
-    assert connection.getresponse().headers.get_all("set-cookie") == ["a=1", "b=2"]
-    connection.close()
+    with service.post_json(route, {"response": {"headers": {"set-cookie": ["a=1", "b=2"]}}}) as response:
+        assert response.headers.get_all("set-cookie") == ["a=1", "b=2"]
 
 
 def test_requests_of_a_batch_get_their_own_responses_and_share_log_lines(service: Service) -> None:
@@ -183,9 +180,9 @@ write("%(message)s", "file", stream=open("/dev/stdout", "a"))
 
 
 def test_other_loggers_get_the_request_id_only_in_plain_text(python_path: str) -> None:
-    done = subprocess.run([sys.executable, "-c", LOGGING], env={"PYTHONPATH": python_path}, capture_output=True)
+    done = run_python("-c", LOGGING, env={"PYTHONPATH": python_path})
     expected = ["outside", "WARNING two request_id=ID", "lines", "ID placed", "7 own", "<structured>", "{}", "file"]
-    assert done.stdout.decode().splitlines() == expected, done.stderr
+    assert done.stdout.splitlines() == expected, done.stderr
 
 
 class Search(msgspec.Struct):

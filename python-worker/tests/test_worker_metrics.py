@@ -120,10 +120,9 @@ def test_worker_without_the_library_has_no_thread_for_it(service: Service) -> No
 
 
 def test_multiprocess_mode_and_own_server_keep_working(tmp_path: Path) -> None:
-    (tmp_path / "server.py").write_text(MULTIPROCESS_SCRIPT)
     port = free_port()
     env = {"PROMETHEUS_MULTIPROC_DIR": str(tmp_path), "OWN_PORT": str(port)}
-    with Service(tmp_path, tmp_path / "server.py", env=env) as service:
+    with Service(tmp_path, MULTIPROCESS_SCRIPT, env=env) as service:
         service.wait_for_log("worker is ready", 2)
         wait_until(lambda: read(service, "calls_total") == [1, 2], "each replica has only its own count")
         assert b"\ncalls_total 3.0\n" in fetch(f"127.0.0.1:{port}/metrics")[2]
