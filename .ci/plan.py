@@ -8,8 +8,6 @@ from pathlib import Path
 from runner import CANNOT_RUN, Step, run
 
 MAKE = "make --keep-going"
-# Steps that only compute get the time that tests leave unused.
-IDLE = "nice -n 19"
 FETCH_ADVISORIES = "target/tools-venv/bin/cargo-deny --log-level off fetch db"
 
 
@@ -38,9 +36,10 @@ STEPS = [
     Step("install-kubernetes", ".ci/kubernetes --install", ("install-docker", "downloads")),
     Step("build", "make wheel-dev programs && cargo nextest run --workspace --no-run", ("check-rust", "check-python")),
     Step("test", f"{MAKE} test", ("build", "install-kubernetes", "install-prometheus"), share=100),
-    Step("old-wheels", "nice -n 5 make old-wheels", ("test",)),
+    # These mostly compile. They run one after the other, and use the time in which the suites wait.
+    Step("old-wheels", "make old-wheels", ("test",)),
     Step("test-install", "make test-install", ("old-wheels",)),
-    Step("test-loom", f"{IDLE} make test-loom", ("test-install",)),
+    Step("test-loom", "make test-loom", ("test-install",)),
     # The longest suites come first.
     suite("test-cluster"),
     suite("test-models"),

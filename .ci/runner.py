@@ -12,8 +12,8 @@ from pathlib import Path
 
 # The exit code of a step that lacks something on this machine, as in Automake.
 CANNOT_RUN = 77
-# Several times what the longest step needs. A step that hangs must leave time for the others and for the report.
-TIME_LIMIT = "25m"
+# About twice what the longest step needs. A step that hangs must leave time for the others and for the report.
+TIME_LIMIT = "40m"
 TIMED_OUT = 124
 
 

@@ -55,8 +55,7 @@ def test_pip_installs_the_package_and_all_commands(tmp_path, source):
     commit = run("git", "rev-parse", "--short=8", "HEAD", cwd=clone)
     built = ROOT / f"target/install/debug/.fingerprint/mosec-built-{commit}"
     forget_crates("mosec-python-*" if built.exists() else "mosec*")
-    # Other tests may run meanwhile.
-    run("nice", "-n", "19", venv / "bin/pip", "install", source(clone), cwd=tmp_path, env=os.environ | BUILD_OPTIONS)
+    run(venv / "bin/pip", "install", source(clone), cwd=tmp_path, env=os.environ | BUILD_OPTIONS)
     built.mkdir(exist_ok=True)
 
     script = clone / "examples/echo/server.py"
