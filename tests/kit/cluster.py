@@ -69,7 +69,8 @@ class Cluster(Sandbox):
             status = self.status()
             return {each["name"] for each in status["nodes"] + status["gateways"] if each["health"] == "up"} >= {*names}
 
-        self.wait_until(are_up, f"reports of {names}")
+        # `status` fails until the members have started and elected a leader.
+        self.wait_until(are_up, f"reports of {names}", ignore=(AssertionError,))
 
     def start_member(self, number: int = 1, *flags: object, **options: Any) -> Process:
         name = f"member-{number}"

@@ -45,7 +45,7 @@ class Sandbox:
         # The last daemon ends first, because members are needed until the end.
         for name, daemon in reversed(self.daemons.items()):
             if isinstance(error, Exception):
-                error.add_note(f"== {name}\n{daemon.output[-2000:]}")
+                error.add_note(f"== {name} (exit code: {daemon.process.poll()})\n{daemon.output[-2000:]}")
             daemon.kill(grace=15)
         self._temporary.cleanup()
 
