@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from kit import Sandbox
 
 import mosec
 
@@ -24,6 +25,14 @@ def test_only_these_modules_and_names_are_public() -> None:
         "ClientError Context DecodingError Done EncodingError HTTPError Response Runtime SSEWorker Secret Server "
         "ServerError StepWorker Upload ValidationError Worker get_logger"
     )
+
+
+def test_commands_start_with_and_without_the_package() -> None:
+    with Sandbox(env={"PYTHONPROFILEIMPORTTIME": 1}) as sandbox:
+        command = sandbox.run("mosectl", "--version")
+        function = sandbox.run("python", "-c", "from mosec.commands import mosectl; mosectl()", "--version")
+    assert command.stdout == function.stdout and command.stdout.startswith("mosectl ")
+    assert "mosec.server" in function.stderr and "mosec.server" not in command.stderr
 
 
 def imported_names(node: ast.AST) -> Iterator[str]:

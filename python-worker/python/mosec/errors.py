@@ -6,11 +6,14 @@ gets status 500 without details. The worker's log contains the details.
 
 import traceback
 from collections.abc import Mapping
-from http.client import responses as _REASONS
+from http import HTTPStatus
 from typing import Any
 
 from mosec import _old_names
 from mosec.protocol import HTTPStatusCode
+
+# `http.client` has the same table, but its import would delay the start of every worker.
+_REASONS = {status.value: status.phrase for status in HTTPStatus}
 
 
 class MosecError(Exception):

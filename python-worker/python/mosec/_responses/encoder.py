@@ -2,13 +2,12 @@
 
 import json
 import re
-from http.client import responses as _REASONS
 from typing import Any
 
 from mosec._responses import complete
 from mosec._responses.complete import EVENT_STREAM, JSON, STATUSES_WITHOUT_BODY, TEXT, Headers, json_text
 from mosec._results.plain import BINARY
-from mosec.errors import EncodingError
+from mosec.errors import _REASONS, EncodingError
 from mosec.log import internal_logger
 from mosec.response import Response
 from mosec.worker import Worker, worker_label
