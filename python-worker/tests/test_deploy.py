@@ -92,6 +92,15 @@ def test_nodes_check_the_real_classes(cluster: Cluster, tmp_path: Path, file: st
     expect_result(cluster, path)
 
 
+def test_files_in_the_working_directory_hide_no_module(cluster: Cluster, tmp_path: Path) -> None:
+    for module in ("mosec", "json"):
+        (tmp_path / f"{module}.py").write_text("raise SystemExit(3)")
+    (tmp_path / "app").mkdir()
+    for file, text in [("app/server.py", SERVICE.format(bases="Worker")), ("app/pipeline.yaml", MANIFEST)]:
+        (tmp_path / file).write_text(text)
+        assert "a new pipeline" in cluster.mosectl("plan", "-f", file, "--route=/planned", cwd=tmp_path)
+
+
 def test_scripts_and_manifests_set_arguments_resources_and_timeouts(cluster: Cluster, tmp_path: Path) -> None:
     script, manifest = tmp_path / "server.py", tmp_path / "pipeline.yaml"
     script.write_text(CONFIGURED.format(requirements=None))

@@ -148,7 +148,8 @@ fn run_inspection(
     }
     // `mosec.inspect` sends the output of the code to standard error, and only the result to standard output.
     let output = command
-        .args(["-m", "mosec.inspect"])
+        // Without -P, files in the working directory would hide `mosec` and the standard library.
+        .args(["-Pm", "mosec.inspect"])
         .args((missing == MissingPackages::Replace).then_some("--placeholders"))
         .args(args)
         .stdin(Stdio::null())
