@@ -14,6 +14,7 @@ use mosec_types::resources::{UnusableGpu, WHOLE_CPU};
 use mosec_types::topology::{Activity, Deployment, Node, NodeHealth, Phase, Placement, unreserved_gpu_users};
 use mosec_types::{PipelineName, RolloutSpec, StageIndex, StageSpec, WorkerState, WorkerStatus};
 use mosec_wire::control::{ConvertError, proto};
+use mosec_wire::link::transport::MAX_PAUSE;
 use serde::Serialize;
 
 use self::start::StartReport;
@@ -271,7 +272,7 @@ impl TryFrom<proto::StatusResponse> for Report {
             leader,
             term: response.term,
             members: response.members.into_iter().map(member).collect(),
-            nodes: with_replica_counts(nodes, &pipelines),
+            nodes: with_replica_counts(nodes, &deployments),
             gateways: response.gateways.into_iter().map(gateway).collect(),
             history: (response.history > 0).then(|| former_history::format_history_id(response.history)),
             former: response
@@ -515,19 +516,30 @@ fn reported_node(status: proto::NodeStatus) -> Option<Result<ReportedNode, Conve
 }
 
 /// Returns the reports of the nodes with their numbers of replicas.
-fn with_replica_counts(nodes: Vec<ReportedNode>, pipelines: &[RevisionReport]) -> Vec<NodeReport> {
+fn with_replica_counts(nodes: Vec<ReportedNode>, deployments: &[Deployment]) -> Vec<NodeReport> {
+    let mut placed: BTreeMap<&str, BTreeSet<_>> = BTreeMap::new();
+    for deployment in deployments {
+        for at in &deployment.placements {
+            let replica = (deployment.revision, at.stage, at.replica);
+            placed.entry(at.node.as_str()).or_default().insert(replica);
+        }
+    }
     let counted = |node: ReportedNode| {
-        let replicas = pipelines.iter().flat_map(|revision| &revision.replicas);
-        let here = replicas
-            .filter(|replica| replica.node == node.report.name)
-            .count();
-        let leaving = node
-            .workers
-            .iter()
-            .filter(|worker| worker.state == WorkerState::Draining)
-            .count();
+        let here = placed.remove(node.report.name.as_str()).unwrap_or_default();
+        // A node that pauses keeps its requests, but cannot report that its workers are draining.
+        let silence = node.report.last_contact_ms.map(Duration::from_millis);
+        let may_have_requests = silence.is_some_and(|silence| silence <= MAX_PAUSE);
+        let is_leaving = |worker: &&WorkerStatus| match worker.state {
+            WorkerState::Draining => true,
+            WorkerState::Starting | WorkerState::BackOff => false,
+            WorkerState::Ready | WorkerState::Overdue | WorkerState::Replacing => {
+                may_have_requests
+                    && !here.contains(&(worker.stage.revision, worker.stage.stage, worker.replica))
+            }
+        };
+        let leaving = node.workers.iter().filter(is_leaving).count();
         NodeReport {
-            replicas: here.try_into().unwrap_or(u32::MAX),
+            replicas: here.len().try_into().unwrap_or(u32::MAX),
             leaving: leaving.try_into().unwrap_or(u32::MAX),
             ..node.report
         }

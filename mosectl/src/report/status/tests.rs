@@ -439,3 +439,14 @@ fn the_status_is_formatted_as_json() {
     let gateway = serde_json::json!({"name": "edge-2", "health": "unreachable", "last_contact_ms": 61_200, "build": "0.1.0", "missing_features": ["args"]});
     assert_eq!(json["gateways"][1], gateway);
 }
+
+#[test]
+fn a_worker_without_a_placement_is_leaving_while_its_node_may_only_pause() {
+    for (last_contact_ms, leaving) in [(100, 1), (10_000, 1), (16_000, 0)] {
+        let mut status = response();
+        status.deployments.clear();
+        status.nodes[0].last_contact_ms = Some(last_contact_ms);
+        let report = Report::try_from(status).unwrap();
+        assert_eq!(report.nodes[0].leaving, leaving, "after {last_contact_ms} ms");
+    }
+}
