@@ -4,11 +4,12 @@ use std::fmt::Write as _;
 use std::path::Path;
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
-    println!("cargo::rerun-if-changed=proto");
     let files = protox::compile(["control.proto", "raft.proto"], ["proto"])?;
     let out = std::env::var("OUT_DIR")?;
     let (mut method_paths, mut calls) = (String::new(), String::new());
     for file in &files.file {
+        // Not the directory, which is new whenever an archive is unpacked.
+        println!("cargo::rerun-if-changed=proto/{}", file.name());
         for service in &file.service {
             for method in &service.method {
                 let path = format!("/{}.{}/{}", file.package(), service.name(), method.name());
