@@ -63,7 +63,8 @@ KEYWORD_PARAMETERS += ["model_files=None"]
 )
 def test_python_api_matches_mosec(run: Run) -> None:
     """Names, signatures, defaults, and errors for invalid arguments."""
-    result = run.python("api.py")
+    # `Server()` fails if its port is in use.
+    result = run.python("api.py", "--port", "0")
     assert result.returncode == 0, result.stderr
     run.record("log", result.stderr[-1500:])
     run.record("api", json.loads(result.stdout))

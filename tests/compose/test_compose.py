@@ -229,12 +229,14 @@ def test_no_request_fails_because_of_a_fault_during_an_update(
         eventually("the update has started", lambda: len(host.status().get("pipelines", ())) > 2)
         fault.inject(before)
         injected_at = monotonic()
-        eventually("the status shows the fault", lambda: fault.is_detected(host.status()))
-        detection_time = monotonic() - injected_at
-        eventually("Prometheus shows the fault", lambda: is_down(fault.service))
-        output, _ = update.communicate(timeout=2 * TIMEOUT)
+        try:
+            eventually("the status shows the fault", lambda: fault.is_detected(host.status()))
+            detection_time = monotonic() - injected_at
+            eventually("Prometheus shows the fault", lambda: is_down(fault.service))
+            output, _ = update.communicate(timeout=2 * TIMEOUT)
+        finally:
+            fault.revert()
         assert update.returncode == 0, output
-        fault.revert()
         reverted_at = monotonic()
         eventually("everything is ready again", lambda: is_fully_ready(host.status()) and all_healthy())
         recovery_time = monotonic() - reverted_at

@@ -40,12 +40,14 @@ class Sandbox:
         return self
 
     def __exit__(self, _kind: object, error: BaseException | None, _traceback: object) -> None:
+        # This comes first, because the daemons would otherwise report that the others have stopped.
+        if isinstance(error, Exception):
+            for name, daemon in self.daemons.items():
+                error.add_note(f"== {name} (exit code: {daemon.process.poll()})\n{daemon.output[-2000:]}")
         for command in self._commands:
             command.kill()
         # The last daemon ends first, because members are needed until the end.
-        for name, daemon in reversed(self.daemons.items()):
-            if isinstance(error, Exception):
-                error.add_note(f"== {name} (exit code: {daemon.process.poll()})\n{daemon.output[-2000:]}")
+        for daemon in reversed(self.daemons.values()):
             daemon.kill(grace=15)
         self._temporary.cleanup()
 

@@ -45,11 +45,12 @@ def check_is_neutral(name: str, content: bytes) -> None:
 def unpack(release: Release, part: str, cluster: Cluster) -> None:
     """Unpacks the content of one top-level directory of an archive."""
     with tarfile.open(release.directory / FILE) as archive:
+        archive.extraction_filter = getattr(tarfile, "data_filter", None)  # since Python 3.11.4
         for entry in archive:
             if entry.name.startswith(f"{part}/"):
                 entry.name = entry.name.removeprefix(f"{part}/")
                 entry.linkname = entry.linkname.removeprefix(f"{part}/")
-                archive.extract(entry, cluster.directory, filter="data")
+                archive.extract(entry, cluster.directory)
 
 
 def fill_identity(directory: Path, source: Path) -> None:
