@@ -28,7 +28,7 @@ test: test-python test-rust ## run the main tests
 verify: ## lint and test one component, for example with DIR=gateway or DIR=python-worker
 	@test -f "$(DIR)/src/lib.rs" || { echo "DIR=$(DIR) is not a component: use one of" $(COMPONENTS) >&2; exit 1; }
 ifeq ($(abspath $(DIR)),$(abspath python-worker))
-	@$(MAKE) --no-print-directory check-python check-rust test-python
+	@$(MAKE) --no-print-directory check-python check-rust test-python-quick
 else
 	@$(MAKE) --no-print-directory check-rust test-rust PACKAGE=$$(sed -n '0,/^name = "\(.*\)"/s//\1/p' "$(DIR)/Cargo.toml")
 endif

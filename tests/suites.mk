@@ -24,12 +24,17 @@ test-python: wheel-dev $(if $(FULL),target/plasma-venv/.wheel-dev) ## test the P
 	$(BIN)/$(PYTEST) $(PARALLEL) 6 python-worker/tests tests/kit tests/skips
 	$(if $(FULL),target/plasma-venv/bin/$(PYTEST) python-worker/tests/test_mixins.py -k plasma)
 
+# Omits the files that start clusters, engines or other interpreters, wait for time limits, or test the native JSON encoder.
+SLOW_PYTHON := deploy* public engines pythons testing stream_* worker_process json
+test-python-quick: wheel-dev ## run the quicker tests of the Python package
+	$(BIN)/$(PYTEST) $(PARALLEL) 4 python-worker/tests $(SLOW_PYTHON:%=--ignore-glob='*/test_%.py')
+
 test-rust: wheel-dev programs ## run unit, property and conformance tests, and some with real clusters
 ifdef NEXTEST
 	$(NEXTEST) --profile quick $(if $(PACKAGE),-E 'package(=$(PACKAGE))')
 else
 	$(CARGO) test $(if $(PACKAGE),--package $(PACKAGE),--workspace) --lib
-	$(if $(PACKAGE),,$(CARGO) test --workspace --test cluster -- retries:: updates:: leader_crash:: power_loss::)
+	$(if $(PACKAGE),,$(CARGO) test --workspace --test cluster -- retries:: rollbacks leader_crash:: power_loss::)
 endif
 
 test-cluster: wheel-dev programs ## test simulated and real clusters, with failures and restarts under load
