@@ -12,8 +12,8 @@ FETCH_ADVISORIES = "target/tools-venv/bin/cargo-deny --log-level off fetch db"
 
 
 def suite(name: str, *after: str) -> Step:
-    """Returns the step for a test target. Three run at a time, because most tests wait for other processes."""
-    return Step(name, f"{MAKE} {name}", ("test", *after), share=33)
+    """Returns the step for a test target. Two run at a time, because most tests wait for other processes."""
+    return Step(name, f"{MAKE} {name}", ("test", *after), share=50)
 
 
 STEPS = [
@@ -40,17 +40,18 @@ STEPS = [
     Step("old-wheels", "make old-wheels", ("test",)),
     Step("test-install", "make test-install", ("old-wheels",)),
     Step("test-loom", "make test-loom", ("test-install",)),
-    # The longest suites come first.
+    # Compose takes the default ports, and each of these two runs a dozen workers or servers at a time.
+    Step("test-compose", ".ci/docker && make test-compose", ("test",), share=100),
+    Step("test-compat", f"{MAKE} test-compat", ("test",), share=100),
+    # In this order, a suite that computes runs beside one that waits, and short ones come last.
     suite("test-cluster"),
-    suite("test-models"),
-    Step("test-kubernetes", ".ci/kubernetes", ("test",), share=33),
-    Step("test-compose", ".ci/docker && make test-compose", ("test-kubernetes",), share=33),
-    suite("test-compat"),
+    Step("test-kubernetes", ".ci/kubernetes", ("test",), share=50),
     suite("test-hosts"),
-    suite("test-generation"),
-    suite("test-examples"),
+    suite("test-models"),
     suite("test-observability"),
+    suite("test-generation"),
     suite("test-releases", "old-wheels"),
+    suite("test-examples"),
     suite("test-behavior"),
     Step("save", ".ci/cache save || echo '== the next run compiles the dependencies again'", ("test-loom",)),
     Step("test-timing", f"{MAKE} test-timing", ("save",), share=100),
