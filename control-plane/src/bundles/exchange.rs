@@ -30,12 +30,19 @@ const SLOW_MEMBER_GRACE: Duration = Duration::from_secs(1);
 pub(crate) struct Holders {
     pub(crate) members: BTreeSet<MemberId>,
     missing: BTreeMap<MemberId, String>,
+    /// Those of `missing` that could not tell.
+    unknown: BTreeSet<MemberId>,
 }
 
 impl Holders {
     /// Returns whether these members are a majority of the voters.
     pub(crate) fn are_majority(&self, membership: &Membership<MemberId, BasicNode>) -> bool {
         are_majority(membership, &self.members)
+    }
+
+    /// Returns whether they would be a majority together with the members that could not tell.
+    pub(crate) fn may_be_majority(&self, membership: &Membership<MemberId, BasicNode>) -> bool {
+        are_majority(membership, &(&self.members | &self.unknown))
     }
 
     /// Returns an error message that lists the members without a copy, with the reasons.
@@ -62,7 +69,10 @@ impl Holders {
         match outcome {
             Ok(true) => drop(self.members.insert(member)),
             Ok(false) => drop(self.missing.insert(member, "has no copy".into())),
-            Err(status) => drop(self.missing.insert(member, status.message().to_owned())),
+            Err(status) => {
+                self.unknown.insert(member);
+                self.missing.insert(member, status.message().to_owned());
+            }
         }
     }
 }
@@ -209,7 +219,8 @@ impl Bundles {
         id: BundleId,
         bytes: &Bytes,
     ) -> Result<(), Status> {
-        if self.member_has_bundle(member, address, id).await? {
+        // The question only saves a transfer. A member that is too busy to respond in time may still store the bundle.
+        if let Ok(true) = self.member_has_bundle(member, address, id).await {
             return Ok(());
         }
         let mut client = self.client(address)?;
@@ -237,5 +248,21 @@ impl Bundles {
         let mut request = Request::new(message);
         request.metadata_mut().insert(FORWARDED_KEY, self.0.member.into());
         request
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_member_that_does_not_respond_may_have_the_bundle() {
+        let membership = Membership::new(vec![BTreeSet::from([1, 2, 3])], ());
+        let mut holders = Holders::default();
+        holders.record(1, Ok(true));
+        holders.record(2, Ok(false));
+        assert!(!holders.may_be_majority(&membership));
+        holders.record(3, Err(Status::unavailable("no response")));
+        assert!(holders.may_be_majority(&membership) && !holders.are_majority(&membership));
     }
 }

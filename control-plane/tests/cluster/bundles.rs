@@ -8,6 +8,7 @@ use mosec_control_plane::{BundleLimits, Config};
 use mosec_types::{BundleId, PipelineName, PipelineSpec};
 use mosec_wire::control::{ControlError, bundle_chunks, proto};
 use mosec_wire::tls::Role;
+use rustix::process::Signal;
 use tonic::Code;
 
 use crate::harness::{Cluster, connect, deploy_request, pipeline, wait_for, wait_until};
@@ -15,7 +16,8 @@ use crate::harness::{Cluster, connect, deploy_request, pipeline, wait_for, wait_
 /// Uses short intervals, so that tests can wait for repairs and removals.
 fn with_short_intervals(config: &mut Config) {
     config.bundles = BundleLimits {
-        grace: Duration::from_millis(100),
+        // Longer than an attempt to deploy. Otherwise, all members may delete a bundle while its revision is committed.
+        grace: Duration::from_secs(5),
         check_every: Duration::from_millis(100),
         ..BundleLimits::default()
     };
@@ -152,6 +154,29 @@ async fn storing_a_bundle_requires_a_majority() {
         text.contains("but only 1 of 3 have it") && names.iter().all(|name| text.contains(name)),
         "{text}"
     );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn storing_a_bundle_outlasts_a_pause_of_the_other_members() -> anyhow::Result<()> {
+    let cluster = mosec_tests::Cluster::start(mosec_tests::Options::only_members(3)).await?;
+    let leader = cluster.control_client()?.status().await?.leader;
+    let signal_others = |signal| {
+        let mut others = cluster.members.iter().filter(|(id, _)| **id != leader);
+        others.try_for_each(|(_, member)| member.signal(signal))
+    };
+    let ((id, bytes), mut service) = (bundle(1), cluster.service(leader)?);
+    signal_others(Signal::STOP)?;
+    let (stored, resumed) = tokio::join!(
+        service.put_bundle(futures_util::stream::iter(bundle_chunks(&id, &bytes))),
+        async {
+            tokio::time::sleep(Duration::from_secs(3)).await;
+            signal_others(Signal::CONT)
+        }
+    );
+    resumed?;
+    stored?;
+    cluster.clean_up();
+    Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]

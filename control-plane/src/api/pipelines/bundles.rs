@@ -121,6 +121,9 @@ pub(crate) async fn ensure_replicated(api: &Api, id: BundleId) -> Result<(), Sta
     let (holders, membership) = (api.bundles.find_holders(id).await, api.bundles.membership());
     if holders.are_majority(&membership) {
         Ok(())
+    } else if holders.may_be_majority(&membership) {
+        // The client tries again.
+        Err(Status::unavailable(holders.majority_error(&id, &membership)))
     } else {
         Err(Status::failed_precondition(
             holders.majority_error(&id, &membership),
