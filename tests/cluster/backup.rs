@@ -102,8 +102,13 @@ async fn control_plane_that_lost_all_disks_is_restored_under_load() -> anyhow::R
     for member in 1..=3 {
         let restored = cluster.restore(member, &path, "test")?;
         assert!(restored.status.success(), "{}", error_of(&restored));
-        cluster.start_member(member)?;
+        // One restored member may already run. Two would elect a leader, which prevents the last restore.
+        if member == 1 {
+            cluster.start_member(1)?;
+        }
     }
+    cluster.start_member(2)?;
+    cluster.start_member(3)?;
     cluster.wait_for_nodes(2, TIMEOUT).await?;
     wait_for_text(&client, "updated", "one").await?;
     client.post_until(404, "/added", "{}", TIMEOUT).await?;
