@@ -11,9 +11,9 @@ MAKE = "make --keep-going"
 FETCH_ADVISORIES = "target/tools-venv/bin/cargo-deny --log-level off fetch db"
 
 
-def suite(name: str, *after: str) -> Step:
-    """Returns the step for a test target. Two run at a time, because most tests wait for other processes."""
-    return Step(name, f"{MAKE} {name}", ("test", *after), share=50)
+def suite(name: str, *after: str, share: int = 50) -> Step:
+    """Returns the step for a test target. By default, two run at a time, because most tests wait."""
+    return Step(name, f"{MAKE} {name}", ("test", *after), share)
 
 
 STEPS = [
@@ -40,11 +40,11 @@ STEPS = [
     Step("old-wheels", "make old-wheels", ("test",)),
     Step("test-install", "make test-install", ("old-wheels",)),
     Step("test-loom", "make test-loom", ("test-install",)),
-    # Compose takes the default ports, and each of these two runs a dozen workers or servers at a time.
+    # Each of these runs dozens of processes, whose timeouts leave no room for another suite. Compose takes port 8000.
     Step("test-compose", ".ci/docker && make test-compose", ("test",), share=100),
-    Step("test-compat", f"{MAKE} test-compat", ("test",), share=100),
+    suite("test-compat", share=100),
+    suite("test-cluster", share=100),
     # In this order, a suite that computes runs beside one that waits, and short ones come last.
-    suite("test-cluster"),
     Step("test-kubernetes", ".ci/kubernetes", ("test",), share=50),
     suite("test-hosts"),
     suite("test-models"),

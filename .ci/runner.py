@@ -93,7 +93,7 @@ def _start(step: Step, logs: Path | None) -> subprocess.Popen[bytes]:
     # `timeout` passes signals to all processes of the step.
     command = ["timeout", "--signal=INT", "--kill-after=1m", TIME_LIMIT, "bash", "-c", step.command]
     with (logs / f"{step.name}.log").open("wb") if logs else contextlib.nullcontext() as log:
-        # Linux divides the CPU time equally among sessions, so a step with many processes cannot starve another one.
+        # Linux divides the CPU time equally among sessions, so a step gets no more of it by starting more processes.
         return subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, start_new_session=True)
 
 
