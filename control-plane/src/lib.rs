@@ -7,6 +7,7 @@
 //! | [`raft`] | Stores and replicates the commands. |
 //! | `bundles`, [`backup`] | The deployed code, and copies of it and the state in one file. |
 //! | `keyring` | The keys that encrypt the secrets in the state. |
+//! | [`comparison`] | Decides whether a deployment would change a pipeline. Pure. |
 //! | [`planner`] | Decides where replicas run. Pure. |
 //! | [`reports`] | The reports of agents and gateways, in the leader's memory. |
 //! | [`reconcile`] | The leader's loop, which compares the state with the reports and proposes commands. |
@@ -19,6 +20,7 @@ mod api;
 pub mod backup;
 mod bundles;
 pub mod cli;
+pub mod comparison;
 pub mod config;
 #[cfg(test)]
 mod fixtures;

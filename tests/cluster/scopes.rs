@@ -94,7 +94,7 @@ async fn assert_cannot_change(client: &ControlClient, other: &PipelineSpec) -> a
     assert_denied(client.deploy(other, None).await, OUTSIDE);
     assert_denied(client.plan(other).await, OUTSIDE);
     assert_denied(client.rollback(name, None, None).await, OUTSIDE);
-    assert_denied(client.restart(name, None).await, OUTSIDE);
+    assert_denied(client.restart(name, None, false).await, OUTSIDE);
     assert_denied(client.history(name).await, OUTSIDE);
     assert_denied(client.delete(name).await, OUTSIDE);
     assert_denied(client.promote(name, revision).await, OUTSIDE);

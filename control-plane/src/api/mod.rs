@@ -23,7 +23,7 @@ use std::time::Duration;
 
 use futures_util::Stream;
 use mosec_telemetry::now_unix_ms;
-use tokio::sync::{Semaphore, watch as channel};
+use tokio::sync::{Mutex, Semaphore, watch as channel};
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
@@ -56,6 +56,8 @@ pub(crate) struct Api {
     pub(crate) keyring: Keyring,
     /// Limits concurrent joins.
     pub(crate) join_permits: Arc<Semaphore>,
+    /// Held from the comparison of a deployment with `if_changed` until its revision exists.
+    pub(crate) comparison_lock: Arc<Mutex<()>>,
     pub(crate) bundles: Bundles,
     pub(crate) members: MembershipChanger<Network, MissingBundles>,
     /// Open requests for worker logs.

@@ -71,7 +71,7 @@ impl LeaderState {
             traffic: Traffic::default(),
             loads: Loads::default(),
             scaler: Scaler::new(now),
-            gateways: Gateways::default(),
+            gateways: Gateways::take_over(model, now),
             unreachable: UnreachableReports::default(),
             rollouts: RolloutTracker::default(),
             former_histories: FormerHistories::default(),
@@ -104,6 +104,9 @@ impl LeaderState {
         node_changes.extend(self.leases.node_removals(model, now));
         if !node_changes.is_empty() {
             return node_changes;
+        }
+        if let Some(changes) = self.gateways.changes_to_record(model, now) {
+            return vec![changes];
         }
         if let Some(count) = key_shares::next_count(&model.keys, &self.gateways, self.since, now) {
             return vec![count];

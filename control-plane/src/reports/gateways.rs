@@ -1,13 +1,15 @@
 //! The gateways that report to the leader. Kept in the leader's memory. Does not read the clock: the caller
 //! passes `now`.
 //!
-//! This data is displayed, and decides each gateway's share of the limits of API keys. A new leader only knows the
-//! gateways that have reported since it became the leader.
+//! This data is displayed, and decides each gateway's share of the limits of API keys. The state has only the names and
+//! builds, from which a new leader learns which gateways do not report to it (ADR 60).
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use mosec_types::feature::Features;
+
+use crate::state::{Command, Model};
 
 /// Silence after which a gateway is unreachable. Gateways report every second, so this is three lost reports
 /// in a row.
@@ -20,6 +22,9 @@ pub const LISTED_FOR: Duration = Duration::from_secs(60 * 60);
 /// Maximum number of gateways. If there are more, the gateways with the oldest reports are removed.
 pub const MAX_GATEWAYS: usize = 1024;
 
+/// Maximum number of gateways in one command, which keeps it below 10 KiB.
+const MAX_CHANGES: usize = 64;
+
 /// The gateways that have reported and have not shut down.
 #[derive(Debug, Default)]
 pub struct Gateways {
@@ -29,7 +34,7 @@ pub struct Gateways {
 
 #[derive(Debug)]
 struct GatewayEntry {
-    /// Identifies one run of the gateway process.
+    /// Identifies one run of the gateway process. Empty until the gateway reports to this leader.
     run: String,
     build: String,
     missing_features: Features,
@@ -55,12 +60,44 @@ pub struct Gateway<'a> {
     pub build: &'a str,
     /// Features of this build that the gateway does not have.
     pub missing_features: &'a Features,
-    /// Time since its last report.
+    /// Time since its last report, or since the change of leader if it has not reported after that.
     pub last_report_age: Duration,
     pub metrics: Option<&'a MetricsEndpoint>,
 }
 
 impl Gateways {
+    /// Returns the gateways of the previous leader. Each is listed when it reports, or becomes unreachable.
+    pub fn take_over(model: &Model, now: Instant) -> Self {
+        let mut gateways = Self::default();
+        for (name, build) in model.gateways.iter() {
+            gateways.record_report(name, "", build, Features::new(), now);
+        }
+        gateways
+    }
+
+    /// Returns the command that updates the gateways in the state, if they differ and its format has them.
+    pub fn changes_to_record(&self, model: &Model, now: Instant) -> Option<Command> {
+        let change = |name: &String| {
+            let entry = self
+                .entries
+                .get(name)
+                .filter(|entry| now < entry.last_report + LISTED_FOR);
+            let build = entry.map(|entry| &entry.build);
+            (build != model.gateways.get(name)).then(|| (name.clone(), build.cloned()))
+        };
+        let names = model.gateways.keys().chain(self.entries.keys());
+        let builds: BTreeMap<_, _> = names.filter_map(change).take(MAX_CHANGES).collect();
+        let command = (!builds.is_empty()).then_some(Command::RecordGateways { builds });
+        command.filter(|command| command.format() <= model.format)
+    }
+
+    /// Returns whether a gateway has not left. It may be unreachable, or not have found this leader yet.
+    pub fn contains(&self, name: &str, now: Instant) -> bool {
+        self.entries
+            .get(name)
+            .is_some_and(|entry| now < entry.last_report + LISTED_FOR)
+    }
+
     /// Records a report by a `run` of the gateway `name`.
     pub fn record_report(
         &mut self,
@@ -92,7 +129,11 @@ impl Gateways {
 
     /// Removes a gateway whose `run` has shut down, unless a newer run has reported.
     pub fn remove_run(&mut self, name: &str, run: &str) {
-        if self.entries.get(name).is_some_and(|entry| entry.run == run) {
+        if self
+            .entries
+            .get(name)
+            .is_some_and(|entry| entry.run == run || entry.run.is_empty())
+        {
             self.entries.remove(name);
         }
     }
@@ -107,7 +148,9 @@ impl Gateways {
             last_report_age: now.saturating_duration_since(entry.last_report),
             metrics: entry.metrics.as_ref(),
         });
-        gateways.filter(|gateway| gateway.last_report_age < LISTED_FOR)
+        gateways
+            .filter(|gateway| gateway.last_report_age < LISTED_FOR)
+            .filter(|gateway| !gateway.run.is_empty() || gateway.is_unreachable())
     }
 }
 
@@ -130,6 +173,8 @@ impl Gateway<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::state::apply;
+    use crate::state::format::FOURTH;
 
     const SECOND: Duration = Duration::from_secs(1);
 
@@ -201,5 +246,33 @@ mod tests {
         }
         assert_eq!(gateways.entries.len(), MAX_GATEWAYS);
         assert!(!gateways.entries.contains_key("0"));
+    }
+
+    #[test]
+    fn a_new_leader_lists_a_gateway_that_has_died_with_the_previous_one() {
+        let (mut old, mut model, start) = (Gateways::default(), Model::default(), Instant::now());
+        let record = |gateways: &Gateways, model: &mut Model, now| {
+            let command = gateways.changes_to_record(model, now).unwrap();
+            apply(model, 1, command.into());
+            assert_eq!(gateways.changes_to_record(model, now), None);
+        };
+        for name in ["dead", "running", "stopping"] {
+            old.record_report(name, "1", "0.1.0", [].into(), start);
+        }
+        assert_eq!(old.changes_to_record(&model, start), None, "an earlier format");
+        model.format = FOURTH;
+        record(&old, &mut model, start);
+
+        let mut new = Gateways::take_over(&model, start);
+        assert!(listed(&new, start).is_empty() && new.contains("dead", start));
+        new.record_report("running", "1", "0.1.0", [].into(), start + SECOND);
+        assert_eq!(new.changes_to_record(&model, start + SECOND), None);
+        new.remove_run("stopping", "1");
+        assert_eq!(
+            listed(&new, start + UNREACHABLE_AFTER),
+            [("dead", true), ("running", false)]
+        );
+        record(&new, &mut model, start + LISTED_FOR);
+        assert_eq!(Vec::from_iter(model.gateways.keys()), ["running"]);
     }
 }

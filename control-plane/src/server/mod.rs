@@ -237,6 +237,7 @@ impl ControlPlane {
             },
             keyring: config.keyring.clone(),
             join_permits: Arc::new(Semaphore::new(MAX_JOINS)),
+            comparison_lock: Arc::default(),
             members: MembershipChanger {
                 cluster_id: config.cluster_id.clone(),
                 handle: handle.clone(),

@@ -120,7 +120,7 @@ async fn only_the_agent_of_a_stage_gets_the_value_of_its_revision() {
     );
     set(&admin, "hf", "second").await.unwrap();
     assert_eq!(admin.secrets().await.unwrap()[0].outdated, ["p"]);
-    let new = admin.restart(&spec.name, None).await.unwrap();
+    let new = admin.restart(&spec.name, None, false).await.unwrap();
     watch
         .wait_for_revision(new, |deployment| !deployment.placements.is_empty())
         .await;
@@ -261,12 +261,12 @@ async fn a_backup_is_restored_with_or_without_the_key() {
     restart_with(&mut cluster, 1, &Keyring::temporary().unwrap()).await;
     assert!(!client.secrets().await.unwrap()[0].is_readable);
     assert_rejected(
-        client.restart(&spec.name, None).await,
+        client.restart(&spec.name, None, false).await,
         Code::FailedPrecondition,
         "If the key is lost",
     );
     set(&client, "hf", "second").await.unwrap();
-    let new = client.restart(&spec.name, None).await.unwrap();
+    let new = client.restart(&spec.name, None, false).await.unwrap();
     Watch::new(&client)
         .wait_for_revision(new, |deployment| !deployment.placements.is_empty())
         .await;

@@ -384,6 +384,7 @@ impl Client {
                 healthy_deadline_ms: HOUR_MS,
                 origin: origin(*mark),
                 is_limited: false,
+                in_place: false,
             },
             Action::SetSecret { mark } => {
                 let value = Some(Sealed {

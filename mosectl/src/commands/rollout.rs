@@ -98,10 +98,14 @@ struct Abort {
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "\
 Examples:
-  mosectl rollout restart ocr")]
+  mosectl rollout restart ocr
+  mosectl rollout restart llm --in-place   if the model does not fit twice")]
 struct Restart {
     /// Name of the pipeline.
     pipeline: PipelineName,
+    /// If both revisions do not fit, stop the serving one first. Requests get 503 until the new one is ready.
+    #[arg(long)]
+    in_place: bool,
     /// Maximum time for workers to become ready in each step of the rollout [default: `start_timeout` of the stages, 30m].
     #[arg(long, value_parser = parse_timeout)]
     timeout: Option<Duration>,
@@ -145,7 +149,7 @@ pub(crate) async fn run(args: Args) -> Result {
         Command::Abort(args) => abort(args).await,
         Command::Restart(args) => {
             let cluster = connect_for_write(&args.connection)?;
-            let ending = restart_and_wait(&cluster, &args.pipeline, args.timeout).await?;
+            let ending = restart_and_wait(&cluster, &args.pipeline, args.timeout, args.in_place).await?;
             ending.print(&cluster, args.output).await
         }
         Command::History(args) => history::run(args).await,
@@ -210,10 +214,11 @@ pub(super) async fn restart_and_wait(
     cluster: &Cluster,
     pipeline: &PipelineName,
     timeout: Option<Duration>,
+    in_place: bool,
 ) -> Result<Ending> {
     let revision = cluster
         .client
-        .restart(pipeline, timeout)
+        .restart(pipeline, timeout, in_place)
         .await
         .map_err(new_call_failure)?;
     follow::wait_until_serving(cluster, pipeline, revision, timeout).await

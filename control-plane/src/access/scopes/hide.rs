@@ -112,6 +112,7 @@ mod tests {
                 healthy_deadline_ms: 1,
                 origin: origin(),
                 is_limited: false,
+                in_place: false,
             },
             Command::Promote {
                 pipeline: pipeline(),

@@ -14,6 +14,7 @@ use crate::api::cluster::history::check_no_former_history;
 use crate::api::forward::Failure;
 use crate::api::refusal::rejection_status;
 use crate::api::{Api, secrets};
+use crate::comparison::identical_revision;
 use crate::planner::failures::StartFailures;
 use crate::reconcile::placement::{in_place, plan_with_failures};
 use crate::reconcile::scaling::without_evictable;
@@ -33,6 +34,7 @@ pub(crate) async fn plan(api: &Api, request: &proto::PlanRequest) -> Result<prot
         .leadership
         .read(|leader_state| leader_state.leases.start_failures(Instant::now()));
     Ok(proto::PlanResponse {
+        identical_revision: Some(identical_revision(&model, &spec).map_or(0, |revision| revision.0)),
         max_bundle_bytes: Some(api.bundles.limits().max_bytes),
         ..plan_response(&model, &failures.unwrap_or_default(), spec)
     })
@@ -96,6 +98,8 @@ fn plan_response(model: &Model, failures: &StartFailures, spec: PipelineSpec) ->
         notes,
         proposal,
         max_bundle_bytes: None,
+        warnings: Vec::new(),
+        identical_revision: None,
     }
 }
 

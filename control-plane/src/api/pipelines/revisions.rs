@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use mosec_types::feature::Feature;
 use mosec_types::units::to_millis;
 use mosec_types::{PipelineName, Revision};
 use mosec_wire::control::proto;
@@ -12,6 +13,7 @@ use super::{bundles, features};
 use crate::api::cluster::history::check_no_former_history;
 use crate::api::forward::{Failure, parse_dedup, unexpected_reply};
 use crate::api::{Api, invalid, origin, secrets};
+use crate::comparison::identical_revision;
 use crate::state::format::THIRD;
 use crate::state::{Command, Outcome, Reply, RevisionRecord, restart_target, rollback_target};
 
@@ -35,6 +37,22 @@ pub(crate) async fn deploy(
     check_no_former_history(api)?;
     if let Some(bundle) = spec.source.bundle {
         bundles::ensure_replicated(api, bundle).await?;
+    }
+    let _comparing;
+    if request.if_changed {
+        _comparing = api.comparison_lock.lock().await;
+        let model = api.read().await?;
+        // After a lost response, the client must learn that it has created the revision. The log has that reply.
+        let is_repeated = dedup.as_ref().is_some_and(|dedup| {
+            let last = model.clients.get(&dedup.client);
+            last.is_some_and(|last| last.seq >= dedup.seq)
+        });
+        if let Some(Revision(revision)) = identical_revision(&model, &spec).filter(|_| !is_repeated) {
+            return Ok(proto::DeployResponse {
+                revision,
+                is_unchanged: true,
+            });
+        }
     }
     let command = Command::Deploy {
         spec: Arc::new(spec),
@@ -79,8 +97,12 @@ pub(crate) async fn restart(
         secrets::values::check(api, &spec, is_limited).await?;
     }
     check_no_former_history(api)?;
+    if request.in_place {
+        features::require(api, [Feature::InPlace].into()).await?;
+    }
     let command = Command::Restart {
         pipeline,
+        in_place: request.in_place,
         healthy_deadline_ms: request.healthy_deadline_ms,
         origin: origin(&request.by),
         is_limited,
@@ -132,7 +154,10 @@ fn deploy_response(reply: Reply) -> Result<proto::DeployResponse, Failure> {
         return Err(unexpected_reply(&reply).into());
     };
     tracing::info!(%revision, "revision deployed");
-    Ok(proto::DeployResponse { revision: revision.0 })
+    Ok(proto::DeployResponse {
+        revision: revision.0,
+        is_unchanged: false,
+    })
 }
 
 /// Returns the requested deadline, the control plane's default, or zero if the specification decides.

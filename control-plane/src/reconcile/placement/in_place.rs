@@ -45,7 +45,7 @@ pub fn plan_if_needed(failures: &StartFailures, model: &Model, rollout: &Rollout
 
 /// Returns whether `rollout` may stop the `serving` revision. A rollback may undo an update in place in the same way.
 pub fn is_allowed(rollout: &Rollout, serving: &Rollout) -> bool {
-    let has_setting = |rollout: &Rollout| rollout.deployment.spec.rollout.in_place;
+    let has_setting = Rollout::allows_in_place;
     rollout.promoted && (has_setting(rollout) || (rollout.skip_canary && has_setting(serving)))
 }
 
@@ -64,8 +64,8 @@ pub(super) fn pipelines_in_transition(model: &Model) -> BTreeSet<&PipelineName> 
             .next()
             .is_some_and(|serving| revisions.any(|newer| is_allowed(newer, serving)))
     };
-    let specs = model.rollouts.values().map(|rollout| &rollout.deployment.spec);
-    let names = specs.filter(|spec| spec.rollout.in_place).map(|spec| &spec.name);
+    let allowed = model.rollouts.values().filter(|it| it.allows_in_place());
+    let names = allowed.map(|it| &it.deployment.spec.name);
     names.filter(is_in_transition).collect()
 }
 

@@ -8,6 +8,8 @@ mod rollouts;
 mod scaling;
 pub(super) mod secrets;
 
+use std::sync::Arc;
+
 use mosec_types::Revision;
 use mosec_types::topology::{Deployment, Node, NodeHealth};
 
@@ -127,6 +129,7 @@ fn execute(model: &mut Model, version: u64, command: Command) -> Reply {
                 is_limited,
                 skip_canary: false,
                 keeps_scale: false,
+                in_place: false,
             },
         ),
         Command::Rollback {
@@ -149,6 +152,7 @@ fn execute(model: &mut Model, version: u64, command: Command) -> Reply {
                 is_limited,
                 skip_canary,
                 keeps_scale: true,
+                in_place: false,
             };
             revisions::deploy(model, record, start)
         }),
@@ -157,6 +161,7 @@ fn execute(model: &mut Model, version: u64, command: Command) -> Reply {
             healthy_deadline_ms,
             origin,
             is_limited,
+            in_place,
         } => revisions::restart_target(model, &pipeline).and_then(|spec| {
             let record = RevisionRecord {
                 revision: Revision(version),
@@ -170,6 +175,7 @@ fn execute(model: &mut Model, version: u64, command: Command) -> Reply {
                 is_limited,
                 skip_canary: false,
                 keeps_scale: true,
+                in_place,
             };
             revisions::deploy(model, record, start)
         }),
@@ -257,6 +263,16 @@ fn execute(model: &mut Model, version: u64, command: Command) -> Reply {
         Command::CountGateways { count } => {
             model.keys.gateways = count;
             Ok(Effect::Changed)
+        }
+        Command::RecordGateways { builds } => {
+            let gateways = Arc::make_mut(&mut model.gateways);
+            for (name, build) in builds {
+                match build {
+                    Some(build) => gateways.insert(name, build),
+                    None => gateways.remove(&name),
+                };
+            }
+            Ok(Effect::ChangedOutsideTopology)
         }
         Command::AddMember { .. } => Ok(Effect::ChangedOutsideTopology),
         Command::RemoveMember { member, .. } => {

@@ -73,6 +73,7 @@ pub(super) struct Start {
     pub(super) skip_canary: bool,
     /// Whether the stages keep the numbers of replicas that `scale` has set.
     pub(super) keeps_scale: bool,
+    pub(super) in_place: bool,
 }
 
 pub(super) fn deploy(model: &mut Model, record: RevisionRecord, start: Start) -> Result<Effect, Refusal> {
@@ -81,6 +82,7 @@ pub(super) fn deploy(model: &mut Model, record: RevisionRecord, start: Start) ->
         is_limited,
         skip_canary,
         keeps_scale,
+        in_place,
     } = start;
     let (revision, spec) = (record.revision, record.spec.clone());
     check_routes(model, &spec)?;
@@ -113,6 +115,7 @@ pub(super) fn deploy(model: &mut Model, record: RevisionRecord, start: Start) ->
         auto,
         warm_nodes,
         skip_canary,
+        in_place,
         ..Rollout::new(deployment, healthy_deadline_ms)
     };
     rollout.promoted = skip_canary || !is_update || rollout.deployment.spec.rollout.canary.is_none();
@@ -319,6 +322,7 @@ mod tests {
             healthy_deadline_ms: 1,
             origin: origin(),
             is_limited: false,
+            in_place: false,
         }
     }
 

@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 
 pub use self::placements::PlacementsByNode;
 pub use self::secrets::{Rekeyed, ScopeChange, SecretChange};
-use super::format::{FIRST, Format, SECOND, THIRD, spec_format};
+use super::format::{FIRST, FOURTH, Format, SECOND, THIRD, spec_format};
 use super::model::audit::Origin;
 use super::model::identities::CertificateRecord;
 use super::model::is_false;
@@ -101,6 +101,9 @@ pub enum Command {
         healthy_deadline_ms: u64,
         origin: Origin,
         is_limited: bool,
+        /// Lets this rollout stop the serving revision first.
+        #[serde(default, skip_serializing_if = "is_false")]
+        in_place: bool,
     },
     /// Places a revision's replicas. Has no effect if anything changed since version `based_on`.
     SetPlacement {
@@ -231,6 +234,11 @@ pub enum Command {
     RekeySecrets { values: Vec<Rekeyed>, origin: Origin },
     /// Sets the number of gateways that share the limits of API keys.
     CountGateways { count: u32 },
+    /// Updates the list of gateways. `builds` has the build of each new or changed gateway by name, and `None` for each
+    /// one that has left.
+    RecordGateways {
+        builds: BTreeMap<String, Option<String>>,
+    },
     /// Records a new member in the audit trail. Raft's own entries change the membership.
     AddMember {
         member: u64,
@@ -284,6 +292,7 @@ impl Command {
             | Self::ReserveName { .. }
             | Self::RecordCertificate { .. }
             | Self::CountGateways { .. }
+            | Self::RecordGateways { .. }
             | Self::SetPlacement { .. }
             | Self::Autoscale { .. }
             | Self::Advance { .. }
@@ -389,6 +398,7 @@ impl Command {
     /// Returns the lowest format that can represent this command.
     pub fn format(&self) -> Format {
         match self {
+            Self::Restart { in_place: true, .. } | Self::RecordGateways { .. } => FOURTH,
             Self::RegisterNode { capacity, .. } if !capacity.unusable_gpus.is_empty() => THIRD,
             Self::Deploy { is_limited: true, .. }
             | Self::Rollback { is_limited: true, .. }

@@ -46,6 +46,9 @@ pub struct Model {
     /// Nodes that their agents have drained, because they stop.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub leaving_nodes: BTreeSet<NodeId>,
+    /// The build of each gateway by name, so that a new leader knows which gateways are missing.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub gateways: Arc<BTreeMap<String, String>>,
     pub rollouts: BTreeMap<Revision, Rollout>,
     /// Recent revisions of each existing pipeline.
     #[serde(default, rename = "histories")]
@@ -117,6 +120,9 @@ pub struct Rollout {
     /// ready. Only set for rollbacks, because their specification has been deployed before.
     #[serde(default, alias = "at_once", skip_serializing_if = "is_false")]
     pub skip_canary: bool,
+    /// Whether this is a restart in place. Use [`Rollout::allows_in_place`], which includes the specification.
+    #[serde(default, skip_serializing_if = "is_false")]
+    pub in_place: bool,
 }
 
 impl Rollout {
@@ -129,7 +135,13 @@ impl Rollout {
             warm_nodes: BTreeSet::new(),
             promoted: false,
             skip_canary: false,
+            in_place: false,
         }
+    }
+
+    /// Returns whether the user has allowed this revision to stop the serving one first.
+    pub fn allows_in_place(&self) -> bool {
+        self.in_place || self.deployment.spec.rollout.in_place
     }
 
     /// Returns the time limit that the user has set for each step. Without one, the limit follows from the specification.
@@ -224,6 +236,8 @@ impl Model {
         Arc::make_mut(&mut self.trust).authorities.clear();
         // The members may be others. Each records its name again.
         self.identities.members.clear();
+        // The gateways may be others, too.
+        self.gateways = Arc::default();
         self.tokens.extend_expiries(taken_at_unix_ms);
         let origin = Origin {
             by: String::new(),

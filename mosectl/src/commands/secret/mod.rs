@@ -106,6 +106,9 @@ struct Set {
     /// Restart the pipelines that run an older value, one after another, and wait until they serve.
     #[arg(long)]
     rollout: bool,
+    /// If a pipeline does not fit twice, stop it first. Requests get 503 until it is ready again.
+    #[arg(long, requires = "rollout")]
+    in_place: bool,
     /// Maximum time for workers to become ready in each step of a rollout [default: `start_timeout` of the stages, 30m].
     #[arg(long, value_parser = parse_timeout, requires = "rollout")]
     timeout: Option<Duration>,
@@ -191,7 +194,7 @@ async fn set(args: Set) -> Result {
     // Stops at the first failure, so that a wrong value does not reach the other pipelines.
     for (index, pipeline) in outdated.iter().enumerate() {
         let pipeline = PipelineName::new(pipeline).context(VERSION_MISMATCH)?;
-        let restarted = restart_and_wait(&cluster, &pipeline, args.timeout).await;
+        let restarted = restart_and_wait(&cluster, &pipeline, args.timeout, args.in_place).await;
         let message = restarted.and_then(|ending| ending.message);
         let message =
             message.inspect_err(|_| terminal::print_to_stderr(&(hint(&outdated[index..]) + "\n")))?;

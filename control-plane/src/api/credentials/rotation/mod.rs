@@ -4,6 +4,7 @@
 
 mod policy;
 
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
@@ -83,19 +84,20 @@ pub(crate) async fn rotate(
         .into_iter()
         .map(|(member, _)| member)
         .collect();
-    let observe =
-        |leader: &LeaderState| running_processes(leader, &model, members, successor, Instant::now());
-    let Some(processes) = api.leadership.read(observe).flatten() else {
+    let observe = |leader: &LeaderState| {
+        let now = Instant::now();
+        let processes = running_processes(leader, &model, members, successor, now)?;
+        Some((processes, departed_fleet_accounts(leader, &model, now)))
+    };
+    let Some((processes, departed)) = api.leadership.read(observe).flatten() else {
         return Ok(waiting("a new leader is collecting the reports of the processes"));
     };
-    // Hosts of a fleet that have stopped rarely return. The running ones are among the processes.
-    let dispensable = tokens::fleet_accounts_without_node(&model);
     // Of an identity with copies, only one has renewed.
     let identities = known_identities(&model, successor, now_unix_ms()).into_iter();
     let not_renewed = identities.filter(|known| {
         [OLD_AUTHORITY, COPIED].contains(&known.state.as_str())
             && !known.account.starts_with("control-plane/")
-            && !dispensable.contains(&known.account)
+            && !departed.contains(&known.account)
     });
     let not_renewed: Vec<_> = not_renewed.map(|known| known.account).collect();
     let goal = match new {
@@ -211,6 +213,16 @@ fn running_processes(
         }
     });
     Some(processes.collect())
+}
+
+/// Returns the hosts of fleets that have left. They rarely return, unlike those that are only unreachable.
+fn departed_fleet_accounts(leader: &LeaderState, model: &Model, now: Instant) -> BTreeSet<String> {
+    let mut accounts = tokens::fleet_accounts_without_node(model);
+    accounts.retain(|account| {
+        let gateway = account.strip_prefix("gateway/");
+        gateway.is_none_or(|name| !leader.gateways.contains(name, now))
+    });
+    accounts
 }
 
 /// Gives the key to all members that sign certificates. It never enters the log.

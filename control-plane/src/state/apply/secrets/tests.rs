@@ -63,6 +63,7 @@ fn restart(is_limited: bool) -> Command {
         healthy_deadline_ms: 0,
         origin: origin(),
         is_limited,
+        in_place: false,
     }
 }
 

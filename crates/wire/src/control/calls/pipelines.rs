@@ -20,6 +20,17 @@ impl ControlClient {
         spec: &PipelineSpec,
         healthy_deadline: Option<Duration>,
     ) -> Result<Revision, ControlError> {
+        let response = self.deploy_with(spec, healthy_deadline, false).await?;
+        Ok(Revision(response.revision))
+    }
+
+    /// Like [`Self::deploy`]. With `if_changed`, the leader creates no revision if the newest running one is the same.
+    pub async fn deploy_with(
+        &self,
+        spec: &PipelineSpec,
+        healthy_deadline: Option<Duration>,
+        if_changed: bool,
+    ) -> Result<proto::DeployResponse, ControlError> {
         let request = proto::DeployRequest {
             spec: Some(spec.into()),
             dedup: Some(self.next_dedup()),
@@ -27,8 +38,9 @@ impl ControlClient {
             uses_start_timeout: healthy_deadline.is_none(),
             by: String::new(),
             by_scope: String::new(),
+            if_changed,
         };
-        Ok(Revision(self.call(request).await?.revision))
+        self.call(request).await
     }
 
     /// Deploys the specification of revision `to` again, as a new revision. If `to` is `None`, uses the revision that
@@ -56,11 +68,13 @@ impl ControlClient {
         &self,
         pipeline: &PipelineName,
         healthy_deadline: Option<Duration>,
+        in_place: bool,
     ) -> Result<Revision, ControlError> {
         let request = proto::RestartRequest {
             pipeline: pipeline.to_string(),
             dedup: Some(self.next_dedup()),
             healthy_deadline_ms: healthy_deadline.map_or(0, to_nonzero_millis),
+            in_place,
             ..Default::default()
         };
         Ok(Revision(self.call(request).await?.revision))
