@@ -14,6 +14,7 @@ use tokio::time::Instant;
 use crate::dispatcher::Dispatcher;
 use crate::dispatcher::config::StageConfig;
 use crate::metrics::DispatchMetrics;
+use crate::policy::credit::STARTING;
 use crate::policy::targets::TargetId;
 use crate::target::Target;
 
@@ -191,7 +192,7 @@ impl Registry {
                 .filter_map(|(&stage, windows)| Some((stage, windows.get(&id)?.1)))
                 .collect()
         };
-        for &(stage, window) in &windows {
+        for &(stage, window) in windows.iter().filter(|(_, window)| *window != STARTING) {
             self.set_window(stage, id, target, Window { limit: 0, ..window });
         }
         windows

@@ -13,14 +13,13 @@ use crate::id::StageIndex;
 pub enum SpanKind {
     /// The gateway: reading the request, routing it and writing the response.
     Gateway = 0,
-    /// The queue of a stage, while the request waits for a replica.
+    /// The wait for a busy replica: in the queue of a stage or node, or behind another batch in a ring.
     Queue = 1,
     /// The network between two hosts: the round trip without the time that the remote host reports.
     Link = 2,
     /// The node agent.
     Agent = 3,
-    /// The shared-memory rings between agent and worker, in both directions. Includes the time that
-    /// prefetched batches wait.
+    /// The shared-memory rings between agent and worker, in both directions.
     Shm = 4,
     /// The Python worker: decoding, `forward` and encoding.
     Worker = 5,

@@ -31,6 +31,7 @@ impl Pool {
             if let Some(is_expected) = state.replicas.get_mut(&worker.replica) {
                 *is_expected = true;
             }
+            state.starting.remove(&worker.replica);
             state.ready.push(worker);
         }
         self.publish_window();
@@ -77,6 +78,18 @@ pub(crate) struct ReplicaGuard {
 }
 
 impl ReplicaGuard {
+    /// Sets whether the requests of upstreams wait for the next start of the replica. This lasts until it is ready.
+    pub(crate) fn set_starting(&self, is_starting: bool) {
+        let has_changed = if is_starting {
+            self.pool.state.lock().starting.insert(self.replica)
+        } else {
+            self.pool.state.lock().starting.remove(&self.replica)
+        };
+        if has_changed {
+            self.pool.publish_window();
+        }
+    }
+
     /// Records that the replica could not start. No request waits for it until it is ready.
     pub(crate) fn record_failed_start(&self) {
         self.pool.state.lock().replicas.insert(self.replica, false);
@@ -86,6 +99,7 @@ impl ReplicaGuard {
 
 impl Drop for ReplicaGuard {
     fn drop(&mut self) {
+        self.set_starting(false);
         self.pool.state.lock().replicas.remove(&self.replica);
         self.pool.update_suspects();
     }

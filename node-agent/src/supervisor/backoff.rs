@@ -6,6 +6,9 @@ use std::time::Duration;
 const MIN_STABLE_TIME: Duration = Duration::from_secs(1);
 /// Pause after the second consecutive failure. Doubles with each further one.
 const FIRST_PAUSE: Duration = Duration::from_millis(100);
+/// Pause after the fourth consecutive failure, from which on requests do not wait for the next start. With the default
+/// `attempts`, one request causes at most three.
+pub(super) const CRASH_LOOP_PAUSE: Duration = FIRST_PAUSE.saturating_mul(4);
 /// Maximum pause. It is short, so that a worker starts soon after an operator has removed the cause.
 const MAX_PAUSE: Duration = Duration::from_secs(30);
 

@@ -18,8 +18,8 @@ pub struct StageConfig {
     /// Maximum number of requests in the queue.
     pub capacity: usize,
     pub retry_policy: RetryPolicy,
-    /// Time without a ready replica after which requests are rejected. It covers the restart of a worker and the detection
-    /// of a broken link, so that clients do not notice them.
+    /// Time without a ready replica after which requests are rejected, unless one starts. It covers the end of a worker and
+    /// the detection of a broken link, so that clients do not notice them.
     pub grace: Duration,
     /// Maximum time from the arrival of a request to the end of its response, including all stages.
     pub longest: Duration,

@@ -14,7 +14,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use mosec_types::{ErrorCode, Span, SpanKind};
+use mosec_types::{ErrorCode, RequestId, Span, SpanKind};
 use mosec_wire::Window;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -209,6 +209,11 @@ impl Dispatcher {
         state.has_replica(self.config.grace, Instant::now())
     }
 
+    /// Returns whether a request waits here. The search begins with the oldest one.
+    pub fn is_queued(&self, id: RequestId) -> bool {
+        self.state.lock().queue.iter().any(|request| request.id == id)
+    }
+
     /// Returns the number of requests that wait here.
     pub fn queued(&self) -> usize {
         self.state.lock().queue.len()
@@ -378,7 +383,7 @@ impl Dispatcher {
     fn on_timer(&self) {
         self.update(|state, actions, now| {
             state.timer_due = None;
-            if state.has_replica(self.config.grace, now) {
+            if state.expects_replica(self.config.grace, now) {
                 let is_over = |request: &Request| !request.is_live(now);
                 state.fail(is_over, ErrorCode::DeadlineExceeded, actions);
             } else {

@@ -87,13 +87,18 @@ impl State {
     pub(super) fn rejection(&self, grace: Duration, now: Instant) -> Option<ErrorCode> {
         if self.is_draining() {
             Some(ErrorCode::Draining)
-        } else if self.is_stopped || !self.has_replica(grace, now) {
+        } else if self.is_stopped || !self.expects_replica(grace, now) {
             Some(ErrorCode::NoReplica)
         } else if self.queue.is_full(self.targets.total().sent_ahead) {
             Some(ErrorCode::QueueFull)
         } else {
             None
         }
+    }
+
+    /// Returns whether requests have a replica to wait for.
+    pub(super) fn expects_replica(&self, grace: Duration, now: Instant) -> bool {
+        self.has_replica(grace, now) || (!self.is_stopped && self.targets.has_starting())
     }
 
     pub(super) fn has_replica(&self, grace: Duration, now: Instant) -> bool {

@@ -359,6 +359,23 @@ async fn without_a_replica_requests_wait_for_the_grace_period_and_are_then_rejec
 }
 
 #[tokio::test(start_paused = true)]
+async fn requests_wait_beyond_the_grace_period_until_a_start_succeeds_or_fails() {
+    for (replicas, expected) in [(1, ErrorCode::Ok), (0, ErrorCode::NoReplica)] {
+        let mut bench = Bench::new(1, 8).with_window(0, 1);
+        tokio::time::sleep(GRACE * 2).await;
+        let waiting = bench.submit();
+        tokio::time::sleep(GRACE).await;
+        assert_eq!(
+            (bench.dispatcher.queued(), bench.dispatcher.has_replica()),
+            (1, false)
+        );
+        bench.window(replicas, replicas);
+        bench.target.take().into_iter().for_each(echo);
+        assert_eq!(code(waiting).await, expected);
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn the_grace_period_begins_when_the_last_target_is_removed() {
     let mut bench = Bench::new(1, 8).with_window(1, 1);
     tokio::time::sleep(GRACE * 3).await;

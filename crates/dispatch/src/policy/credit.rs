@@ -23,6 +23,14 @@ pub const MAX_DEPTH: u32 = 16;
 /// its time. In return, requests wait in a queue, form larger batches, and go to the replica that is free first.
 const MAX_PREFETCHED_BATCH_TIME: Duration = Duration::from_millis(50);
 
+/// The window of a stage whose replica starts on a node without a ready one. Requests wait for it (ADR 59).
+///
+/// A window without replicas grants no credits, so upstreams of release 0.2 treat it as closed.
+pub const STARTING: Window = Window {
+    replicas: 0,
+    limit: 1,
+};
+
 /// Returns how many batches one replica may have: the running one and those that are prefetched.
 ///
 /// `batch_time`: duration of a batch at this replica, `None` before the first one. `batch_bytes`: size of the payloads of

@@ -12,6 +12,9 @@ use tokio::time::Instant;
 use crate::pool::Pool;
 use crate::pool::worker::Worker;
 
+/// Shorter times are those of a request that has found a free worker. They get no span of their own.
+const MIN_WAIT: Duration = Duration::from_micros(100);
+
 /// A request that waits for a worker of this node, or that a worker has.
 pub(crate) struct QueuedRequest {
     pub(crate) request: Request,
@@ -19,13 +22,24 @@ pub(crate) struct QueuedRequest {
     pub(crate) owner: Arc<dyn BatchOwner>,
     /// Whether the request must not share a batch with others, because a worker failed while it had the request.
     pub(crate) runs_alone: bool,
+    /// Whether a worker of this node ran out of memory while it had the request.
+    pub(crate) ran_out_of_memory: bool,
     /// As in [`DispatchedBatch::collected`](mosec_dispatch::DispatchedBatch::collected).
     pub(crate) collected: Option<Duration>,
 }
 
 impl QueuedRequest {
-    /// If the request is traced, adds the time for which it waited in this process. Called when the request enters a
-    /// ring.
+    /// If the request is traced and has waited for a worker, adds this time. Called when the request leaves the queue.
+    pub(crate) fn add_queue_span(&mut self, stage: StageIndex, now: Instant) {
+        let request = &mut self.request;
+        let waited = now.saturating_duration_since(request.arrived);
+        if request.traced && waited >= MIN_WAIT {
+            request.spans.push(Span::new(SpanKind::Queue, stage, waited));
+            request.arrived = now;
+        }
+    }
+
+    /// If the request is traced, adds the rest of its time in this process. Called when the request enters a ring.
     pub(crate) fn add_agent_span(&mut self, stage: StageIndex, now: Instant) {
         let request = &mut self.request;
         if request.traced {
@@ -37,8 +51,20 @@ impl QueuedRequest {
     }
 
     /// Adds the time from the ring to the response, if the request is traced. `worker`: the part that the worker measured.
-    pub(crate) fn add_worker_spans(&mut self, stage: StageIndex, round_trip: Duration, worker: Duration) {
+    /// `running`: the part since the response to the previous batch in the ring.
+    pub(crate) fn add_worker_spans(
+        &mut self,
+        stage: StageIndex,
+        mut round_trip: Duration,
+        running: Duration,
+        worker: Duration,
+    ) {
         if self.request.traced {
+            let waited = round_trip.saturating_sub(running.max(worker));
+            if waited >= MIN_WAIT {
+                self.request.spans.push(Span::new(SpanKind::Queue, stage, waited));
+                round_trip -= waited;
+            }
             let worker = worker.min(round_trip);
             let spans = [(SpanKind::Shm, round_trip - worker), (SpanKind::Worker, worker)];
             let spans = spans.map(|(kind, time)| Span::new(kind, stage, time));

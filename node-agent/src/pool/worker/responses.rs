@@ -73,6 +73,9 @@ impl Worker {
                 self.channel.set_deadline(response.batch, item.item, deadline);
             }
         }
+        let running = state
+            .running
+            .map_or(round_trip, |running| running.runs_for(now_micros()));
         state.response_count += results.len() as u64;
         let (mut finished, mut has_new_depth) = (None, false);
         if response.done {
@@ -87,7 +90,7 @@ impl Worker {
             pool.publish_window();
         }
         for (queued, _) in &mut results {
-            queued.add_worker_spans(pool.stage.stage, round_trip, worker_time);
+            queued.add_worker_spans(pool.stage.stage, round_trip, running, worker_time);
         }
         pool.deliver(results, &place);
         // A worker that finishes a batch without a response to each request has a defect.

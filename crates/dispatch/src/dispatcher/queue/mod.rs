@@ -49,6 +49,11 @@ impl Queue {
         self.waiting.len()
     }
 
+    pub(crate) fn iter(&self) -> impl Iterator<Item = &Request> {
+        let waiting = self.waiting.iter().map(|waiting| &waiting.request);
+        self.retries.iter().flatten().chain(waiting)
+    }
+
     pub(crate) fn is_empty(&self) -> bool {
         self.waiting.is_empty() && self.retries.is_empty()
     }

@@ -1,7 +1,7 @@
 //! Hot path. The targets of one dispatcher, and the choice between them. Callers pass the time and the random numbers.
 //!
 //! Each operation takes the same time for any number of targets, except for the choice by affinity and the search for an
-//! open window.
+//! open or starting window.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -12,6 +12,7 @@ use tokio::time::Instant;
 
 use crate::policy::affinity::{self, Candidate};
 use crate::policy::batch::Availability;
+use crate::policy::credit::STARTING;
 
 /// Identifies a target. Unique within the process, also among targets that no longer exist.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -192,6 +193,11 @@ impl<T: Clone> Targets<T> {
     pub(crate) fn has_open_window(&self) -> bool {
         let is_open = |entry: &Entry<T>| entry.window.replicas > 0 && entry.window.limit > 0;
         self.entries.values().any(is_open)
+    }
+
+    /// Returns whether a target starts a replica.
+    pub(crate) fn has_starting(&self) -> bool {
+        self.entries.values().any(|entry| entry.window == STARTING)
     }
 
     /// Returns the availability of the best target.
