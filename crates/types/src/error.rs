@@ -82,49 +82,63 @@ pub struct ErrorProperties {
     pub text: &'static str,
     /// Whether the process that sent the request to a replica may retry it.
     pub retryable: bool,
+    pub client_retry: ClientRetry,
+}
+
+/// Whether a client should send a failed request again.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum ClientRetry {
+    /// The error would repeat, or another attempt would use the whole time limit again or end more replicas.
+    No,
+    /// The cause may be temporary, but the request may have run.
+    Maybe,
+    /// The cause is temporary, and the stage that reports it has not started the request.
+    Yes,
 }
 
 macro_rules! table {
-    ($($code:ident, $name:literal, $http:literal, $retryable:literal, $text:literal;)*) => {
+    ($($code:ident, $name:literal, $http:literal, $retryable:literal, $client:ident, $text:literal;)*) => {
         const TABLE: &[ErrorProperties] = &[$(ErrorProperties {
             code: ErrorCode::$code,
             name: $name,
             http_status: $http,
             text: $text,
             retryable: $retryable,
+            client_retry: ClientRetry::$client,
         }),*];
     };
 }
 
 table! {
-    // code           name                  HTTP retry  text
-    Ok,               "ok",                 200, false, "";
-    BadRequest,       "bad_request",        400, false, "bad request";
-    Validation,       "validation",         422, false, "request validation error";
-    Worker,           "worker",             500, false, "internal error";
-    Inference,        "inference",          500, false, "inference internal error";
-    ForwardTimeout,   "forward_timeout",    408, false, "mosec timeout error: forward timeout";
-    DeadlineExceeded, "deadline_exceeded",  408, false, "inference timeout";
-    QueueFull,        "queue_full",         429, false, "too many request: task queue is full";
-    NoReplica,        "no_replica",         503, true,  "no ready replica";
-    Draining,         "draining",           503, true,  "gracefully shutting down";
-    ReplicaLost,      "replica_lost",       503, true,  "the replica was lost before it answered";
-    WorkerCrashed,    "worker_crashed",     500, false, "the worker process died while handling this request";
-    UnknownRoute,     "unknown_route",      404, false, "";
-    MethodNotAllowed, "method_not_allowed", 405, false, "";
-    BodyTooLarge,     "body_too_large",     413, false, "request body is too large";
-    BodyUnreadable,   "body_unreadable",    400, false, "request body could not be read";
-    Cancelled,        "cancelled",          499, false, "cancelled";
-    Internal,         "internal",           500, false, "mosec unknown error";
-    UnknownStage,     "unknown_stage",      503, true,  "the stage is not known on this node";
-    ArenaFull,        "arena_full",         503, true,  "the node's shared memory is full";
-    BodyMemory,       "body_memory",        503, true,  "too many request bodies in memory";
-    UnsupportedCoding, "unsupported_coding", 415, false, "";
-    Response,         "response",           200, false, "";
-    InvalidKey,       "invalid_key",        401, false, "the API key is not valid";
-    KeyRateLimit,     "key_rate_limit",     429, false, "the API key has exceeded its rate";
-    KeyParallelLimit, "key_parallel_limit", 429, false, "the API key has too many requests in progress";
-    UploadLimit,      "upload_limit",       429, false, "too many uploads from this address";
+    // code           name                  HTTP retry  client text
+    Ok,               "ok",                 200, false, No,    "";
+    BadRequest,       "bad_request",        400, false, No,    "bad request";
+    Validation,       "validation",         422, false, No,    "request validation error";
+    Worker,           "worker",             500, false, Maybe, "internal error";
+    Inference,        "inference",          500, false, Maybe, "inference internal error";
+    ForwardTimeout,   "forward_timeout",    408, false, No,    "mosec timeout error: forward timeout";
+    DeadlineExceeded, "deadline_exceeded",  408, false, No,    "inference timeout";
+    QueueFull,        "queue_full",         429, false, Yes,   "too many request: task queue is full";
+    NoReplica,        "no_replica",         503, true,  Yes,   "no ready replica";
+    Draining,         "draining",           503, true,  Yes,   "gracefully shutting down";
+    ReplicaLost,      "replica_lost",       503, true,  No,    "the replica was lost before it answered";
+    WorkerCrashed,    "worker_crashed",     500, false, No,    "the worker process died while handling this request";
+    UnknownRoute,     "unknown_route",      404, false, No,    "";
+    MethodNotAllowed, "method_not_allowed", 405, false, No,    "";
+    BodyTooLarge,     "body_too_large",     413, false, No,    "request body is too large";
+    BodyUnreadable,   "body_unreadable",    400, false, No,    "request body could not be read";
+    Cancelled,        "cancelled",          499, false, No,    "cancelled";
+    Internal,         "internal",           500, false, Maybe, "mosec unknown error";
+    UnknownStage,     "unknown_stage",      503, true,  Yes,   "the stage is not known on this node";
+    ArenaFull,        "arena_full",         503, true,  Maybe, "the node's shared memory is full";
+    BodyMemory,       "body_memory",        503, true,  Yes,   "too many request bodies in memory";
+    UnsupportedCoding, "unsupported_coding", 415, false, No,    "";
+    Response,         "response",           200, false, No,    "";
+    InvalidKey,       "invalid_key",        401, false, No,    "the API key is not valid";
+    KeyRateLimit,     "key_rate_limit",     429, false, Yes,   "the API key has exceeded its rate";
+    KeyParallelLimit, "key_parallel_limit", 429, false, Yes,   "the API key has too many requests in progress";
+    UploadLimit,      "upload_limit",       429, false, Yes,   "too many uploads from this address";
 }
 
 impl ErrorCode {

@@ -1,6 +1,7 @@
 //! `mosectl explain`: explains request errors and how to fix them.
 
 use mosec_types::ErrorCode;
+use mosec_types::error::ClientRetry;
 use serde::Serialize;
 
 use crate::failure::{Failure, Result};
@@ -30,12 +31,19 @@ struct Entry {
     text: &'static str,
     /// When the cluster retries the request. `None` if it does not.
     retried: Option<&'static str>,
+    client_retry: ClientRetry,
     meaning: &'static str,
     fix: &'static str,
 }
 
 /// Name, status, meaning and fix of the errors that have no [`ErrorCode`], because they never leave a gateway on a link.
-const GATEWAY_ERRORS: [(&str, u16, &str, &str); 3] = [
+const GATEWAY_ERRORS: [(&str, u16, &str, &str); 4] = [
+    (
+        "connection_limit",
+        429,
+        "the address of the client has too many connections, or too many requests through a proxy",
+        "use fewer connections, or raise --max-client-connections",
+    ),
     (
         "key_scope",
         403,
@@ -71,6 +79,11 @@ fn all_errors() -> impl Iterator<Item = Entry> {
         status,
         text: "",
         retried: None,
+        client_retry: if status == 429 {
+            ClientRetry::Yes
+        } else {
+            ClientRetry::No
+        },
         meaning,
         fix,
     });
@@ -125,28 +138,33 @@ fn explain(error: Entry) -> String {
         ..
     } = error;
     let retried = error.retried.unwrap_or("not by the cluster");
+    let client = match error.client_retry {
+        ClientRetry::No => "should not send the same request again",
+        ClientRetry::Maybe => "may retry if it is safe to run the request twice",
+        ClientRetry::Yes => "may retry",
+    };
     let response = match error.text {
         "" => String::new(),
         text => format!("  response: {text}\n"),
     };
     format!(
-        "{name} (HTTP {status})\n{response}  retried:  {retried}\n  meaning:  {meaning}\n  fix:      {fix}\n"
+        "{name} (HTTP {status})\n{response}  retried:  {retried}\n  client:   {client}\n  meaning:  {meaning}\n  fix:      {fix}\n"
     )
 }
 
 fn entry(code: ErrorCode) -> Entry {
     let properties = code.properties();
     let retried = match code {
-        ErrorCode::ReplicaLost => {
-            "by the cluster, up to the stage's `attempts`; clients may retry if it is safe to run the request twice"
-        }
-        _ => "by the cluster, if the stage's `delivery` allows it; clients may retry, too",
+        ErrorCode::ReplicaLost => "by the cluster, up to the stage's `attempts`",
+        _ => "by the cluster, if the stage's `delivery` allows it",
     };
     Entry {
         name: properties.name,
         status: properties.http_status,
         text: properties.text,
-        retried: properties.retryable.then_some(retried),
+        // A request without a body in memory has never entered the cluster.
+        retried: (properties.retryable && code != ErrorCode::BodyMemory).then_some(retried),
+        client_retry: properties.client_retry,
         meaning: meaning(code),
         fix: fix(code),
     }
@@ -167,7 +185,9 @@ fn meaning(code: ErrorCode) -> &'static str {
             "the response was not ready within the pipeline's timeout, including time in queues"
         }
         ErrorCode::QueueFull => "the first stage's queue has reached its `capacity`",
-        ErrorCode::NoReplica => "a stage has had no ready replica for several seconds",
+        ErrorCode::NoReplica => {
+            "a stage has had no ready replica for several seconds, or its pipeline could not start"
+        }
         ErrorCode::Draining => "the gateway is shutting down",
         ErrorCode::ReplicaLost => {
             "a node or engine failed each time (once with `at_most_once`), or the code raised an exception in a stream"
@@ -247,7 +267,7 @@ mod tests {
         for error in all_errors() {
             let text = explain(error);
             assert!(
-                text.lines().count() <= 5 && text.lines().all(|line| line.len() <= 120),
+                text.lines().count() <= 6 && text.lines().all(|line| line.len() <= 120),
                 "{text}"
             );
         }
@@ -267,6 +287,20 @@ mod tests {
         assert!(errors.len() > 20, "{errors:?}");
         for (name, status) in errors {
             assert_eq!(find_errors(name).unwrap()[0].status, status, "{name}");
+        }
+    }
+
+    #[test]
+    fn the_manual_has_the_status_retry_and_text_of_every_error() {
+        for error in all_errors().filter(|error| error.status >= 400) {
+            let retry = format!("{:?}", error.client_retry).to_lowercase();
+            let start = format!("| `{}` | {} | {retry} | ", error.name, error.status);
+            let mut rows = include_str!("../../../docs/errors.md").lines();
+            assert!(
+                rows.any(|row| row.starts_with(&start) && row.contains(error.text)),
+                "{start}{}",
+                error.text
+            );
         }
     }
 
