@@ -8,6 +8,7 @@ use hyper::header::{
 };
 use hyper::{HeaderMap, Method, Request as HttpRequest, StatusCode};
 use mosec_types::ErrorCode;
+use mosec_types::error::ClientRetry;
 use serde_json::json;
 
 use super::response::{self, HttpResponse};
@@ -17,8 +18,10 @@ use crate::routing::route::Route;
 /// All current `openai` clients send this header. Their `user-agent` names the class of the client, which may be any
 /// subclass, and browsers replace it.
 const X_STAINLESS_LANG: HeaderName = HeaderName::from_static("x-stainless-lang");
-/// Without this header, `openai` clients repeat a request twice after status 408, 409, 429 and 5xx.
+/// Without this header, `openai` and `anthropic` clients repeat a request twice after status 408, 409, 429 and 5xx.
 const X_SHOULD_RETRY: HeaderName = HeaderName::from_static("x-should-retry");
+/// Names the place where a request has expired. The body cannot, because MOSEC's clients compare it.
+pub(crate) const MOSEC_TIMEOUT: HeaderName = HeaderName::from_static("mosec-timeout");
 /// A restarted worker is usually ready after a second.
 const RETRY_AFTER_SECONDS: HeaderValue = HeaderValue::from_static("1");
 
@@ -91,15 +94,28 @@ pub(crate) struct RequestError {
     pub(crate) code: ErrorCode,
     /// Text from a stage. `None` if the gateway itself has ended the request.
     pub(crate) text: Option<Bytes>,
+    /// Whether the deadline expired while the request waited for a replica of its first stage.
+    pub(crate) expired_in_queue: bool,
 }
 
 impl From<ErrorCode> for RequestError {
     fn from(code: ErrorCode) -> Self {
-        Self { code, text: None }
+        Self {
+            code,
+            text: None,
+            expired_in_queue: false,
+        }
     }
 }
 
 impl RequestError {
+    pub(crate) fn with_text(code: ErrorCode, text: impl Into<Bytes>) -> Self {
+        Self {
+            text: Some(text.into()),
+            ..code.into()
+        }
+    }
+
     #[cold]
     pub(crate) fn into_response(self, format: ErrorFormat, route: &Route, config: &Config) -> HttpResponse {
         let (code, was_queued) = (self.code, self.text.is_some());
@@ -107,12 +123,16 @@ impl RequestError {
             .text
             .or_else(|| name_limit(code, format, route, config).map(Bytes::from));
         let mut response = text_response(code, text);
+        if self.expired_in_queue {
+            response
+                .headers_mut()
+                .insert(MOSEC_TIMEOUT, HeaderValue::from_static("queue"));
+        }
         match format {
             ErrorFormat::Text if route.is_streaming => for_streaming_route(response, code),
             ErrorFormat::Text => response,
             ErrorFormat::OpenAi => {
-                let follows_processing = was_queued && route.has_at_most_once_stage_before_last();
-                if !allows_retry(code, route.has_at_most_once_stage(), follows_processing) {
+                if !allows_retry(code, route, was_queued) {
                     let headers = response.headers_mut();
                     headers.insert(X_SHOULD_RETRY, HeaderValue::from_static("false"));
                 }
@@ -199,22 +219,14 @@ pub(crate) fn with_client_limit(text: &str, limit: Option<NonZeroUsize>) -> Stri
     }
 }
 
-/// Decides whether a client may repeat a request by itself.
-///
-/// `is_at_most_once`: a stage of the route must not process a request twice. `follows_processing`: such a stage may
-/// have finished the request before a later stage failed.
-fn allows_retry(code: ErrorCode, is_at_most_once: bool, follows_processing: bool) -> bool {
-    match code {
-        // Another attempt would use the whole time limit again, or end more workers.
-        ErrorCode::ForwardTimeout | ErrorCode::DeadlineExceeded | ErrorCode::WorkerCrashed => false,
-        // The stage that reports these errors has not started the request.
-        ErrorCode::QueueFull
-        | ErrorCode::NoReplica
-        | ErrorCode::Draining
-        | ErrorCode::UnknownStage
-        | ErrorCode::BodyMemory
-        | ErrorCode::UploadLimit => !follows_processing,
-        _ => !is_at_most_once,
+/// Decides whether a client may repeat a request by itself. `was_queued`: whether stages may have had the request.
+fn allows_retry(code: ErrorCode, route: &Route, was_queued: bool) -> bool {
+    match code.properties().client_retry {
+        ClientRetry::No => false,
+        // No other request can have caused the exception, which may also have cost the worker its GPU.
+        ClientRetry::Maybe if code == ErrorCode::Inference && route.runs_requests_alone() => false,
+        ClientRetry::Maybe => !route.has_at_most_once_stage(),
+        ClientRetry::Yes => !(was_queued && route.has_at_most_once_stage_before_last()),
     }
 }
 

@@ -29,11 +29,24 @@ pub(super) struct State {
     held: BTreeMap<u64, Held>,
     next_number: u64,
     last_used: Option<Instant>,
+    /// See [`OpenRequest::backlog_end`]. Cleared when no request is open.
+    backlog_end: Option<Instant>,
+}
+
+impl State {
+    /// Returns when the last held request would begin if each earlier one needed its whole timeout, or else the end of
+    /// its `max_start_wait`. `None` if no request is held.
+    fn latest_begin(&self, now: Instant) -> Option<Instant> {
+        let last = self.held.values().next_back()?;
+        let earlier: Duration = self.held.values().rev().skip(1).map(|held| held.timeout).sum();
+        Some(now + earlier.min(last.deadline.saturating_duration_since(now)))
+    }
 }
 
 struct Held {
     since: Instant,
     deadline: Instant,
+    timeout: Duration,
     sender: oneshot::Sender<OpenRequest>,
     _gauge: GaugeGuard,
 }
@@ -62,7 +75,14 @@ impl Gate {
     }
 
     /// Holds a request until the pipeline is active. Returns `None` if `capacity` requests already wait.
-    pub(crate) fn hold(self: &Arc<Self>, capacity: u32, deadline: Instant) -> Option<Ticket> {
+    ///
+    /// `deadline`: the end of its `max_start_wait`. `timeout`: its time limit after the wait.
+    pub(crate) fn hold(
+        self: &Arc<Self>,
+        capacity: u32,
+        deadline: Instant,
+        timeout: Duration,
+    ) -> Option<Ticket> {
         let (sender, started) = oneshot::channel();
         let number = self.update(|state| {
             if state.held.len() >= capacity as usize {
@@ -78,6 +98,7 @@ impl Gate {
                 Held {
                     since,
                     deadline,
+                    timeout,
                     sender,
                     _gauge,
                 },
@@ -102,6 +123,7 @@ impl Gate {
         let (result, mut released) = (change(&mut state), Vec::new());
         match state.activity {
             Activity::Active => {
+                state.backlog_end = state.backlog_end.max(state.latest_begin(Instant::now()));
                 let held = std::mem::take(&mut state.held).into_values();
                 released.extend(held.map(|held| (held.sender, self.open(&mut state))));
             }
@@ -117,7 +139,13 @@ impl Gate {
     }
 
     pub(super) fn last_deadline(&self) -> Option<Instant> {
-        self.state.lock().held.values().map(|held| held.deadline).max()
+        let state = self.state.lock();
+        state
+            .held
+            .values()
+            .map(|held| held.deadline)
+            .chain(state.backlog_end)
+            .max()
     }
 
     /// Returns `None` if the pipeline has had no request here.
@@ -138,11 +166,21 @@ impl Gate {
     }
 }
 
+impl OpenRequest {
+    /// Returns the time before which no timeout begins, because the pipeline still works on requests that were held (ADR 59).
+    pub(crate) fn backlog_end(&self) -> Option<Instant> {
+        self.0.state.lock().backlog_end
+    }
+}
+
 impl Drop for OpenRequest {
     fn drop(&mut self) {
         let mut state = self.0.state.lock();
         state.open -= 1;
         state.last_used = Some(Instant::now());
+        if state.open == 0 {
+            state.backlog_end = None;
+        }
         if state.open == 0 && !state.activity.is_active() {
             self.0.report_due.notify_one();
         }

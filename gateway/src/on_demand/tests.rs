@@ -48,7 +48,7 @@ fn the_next_topology_decides_about_a_held_request() {
         (Topology::default(), Ok(())),
     ] {
         let (gates, gate) = stopped();
-        let mut ticket = gate.hold(1, Instant::now()).unwrap();
+        let mut ticket = gate.hold(1, Instant::now(), Duration::ZERO).unwrap();
         gates.apply(&next);
         assert_eq!(ticket.started.try_recv().map(drop), expected, "{next:?}");
     }
@@ -60,7 +60,7 @@ fn a_request_is_counted_without_a_gap_until_it_ends_or_its_client_leaves() {
     let counts = || gate.usage(Instant::now()).map(|used| (used.held, used.open));
     let is_report_due = || gates.report_due.notified().now_or_never().is_some();
     assert_eq!((counts(), is_report_due()), (None, false));
-    let [first, second, third] = [(); 3].map(|()| gate.hold(2, Instant::now()));
+    let [first, second, third] = [(); 3].map(|()| gate.hold(2, Instant::now(), Duration::ZERO));
     assert_eq!(
         (counts(), is_report_due(), third.is_none()),
         (Some((2, 0)), true, true)
@@ -84,4 +84,19 @@ async fn each_contact_delays_the_loss_of_the_leader() {
         gates.record_leader_contact();
     });
     assert_eq!(start.elapsed().as_secs(), 25);
+}
+
+#[tokio::test(start_paused = true)]
+async fn timeouts_begin_after_the_backlog_until_no_request_is_open() {
+    let (now, seconds) = (Instant::now(), Duration::from_secs);
+    for (held, expected) in [(1, 0), (5, 12), (50, 60)] {
+        let (gates, gate) = stopped();
+        let tickets = Vec::from_iter((0..held).map(|_| gate.hold(held, now + seconds(60), seconds(3))));
+        gates.apply(&topology(Activity::Active, None));
+        let of_new_request = || gate.pass_if(|_| true).unwrap().backlog_end();
+        assert_eq!(of_new_request(), Some(now + seconds(expected)));
+        assert_eq!(gates.remaining_wait(), seconds(expected));
+        drop(tickets);
+        assert_eq!(of_new_request(), None);
+    }
 }

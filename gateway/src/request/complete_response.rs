@@ -6,6 +6,8 @@ use mosec_types::{ErrorCode, RequestId};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
+use super::enqueue::ReceivedRequest;
+use super::expiry;
 use crate::access_log;
 use crate::http::errors::{ErrorFormat, RequestError};
 use crate::http::response::{self, HttpResponse};
@@ -17,13 +19,22 @@ use crate::shared::Shared;
 ///
 /// If the client disconnects, hyper drops this future and thus the receiver, which cancels the request.
 pub(super) async fn wait_for_outcome(
-    deadline: Instant,
+    shared: &Shared,
+    route: &Route,
+    request: &ReceivedRequest,
     outcome: oneshot::Receiver<Outcome>,
-) -> Result<Outcome, ErrorCode> {
-    match tokio::time::timeout_at(deadline, outcome).await {
+) -> Result<Outcome, RequestError> {
+    let expired = |is_unsent| expiry::to_error(&shared.router, route, request.id, is_unsent);
+    match tokio::time::timeout_at(request.deadline(route), outcome).await {
+        // A request gets its first span when it leaves the queue.
+        Ok(Ok(outcome))
+            if outcome.code == ErrorCode::DeadlineExceeded && request.deadline(route) <= Instant::now() =>
+        {
+            Err(expired(outcome.spans.is_empty()))
+        }
         Ok(Ok(outcome)) => Ok(outcome),
-        Ok(Err(_)) => Err(ErrorCode::Internal),
-        Err(_) => Err(ErrorCode::DeadlineExceeded),
+        Ok(Err(_)) => Err(ErrorCode::Internal.into()),
+        Err(_) => Err(expired(false)),
     }
 }
 
@@ -50,8 +61,8 @@ pub(super) fn create_response(
         code => {
             route.record_result(code, latency);
             shared.failure_log.write(id, route, code);
-            let (text, format) = (Some(payload), ErrorFormat::of(route, http_headers));
-            RequestError { code, text }.into_response(format, route, &shared.config)
+            let format = ErrorFormat::of(route, http_headers);
+            RequestError::with_text(code, payload).into_response(format, route, &shared.config)
         }
     };
     if response.status().as_u16() < 400 {

@@ -15,6 +15,7 @@ use tokio::time::Instant;
 use super::headers;
 use crate::http::errors::ErrorFormat;
 use crate::http::events::{self, EventStream};
+use crate::on_demand::gate::OpenRequest;
 use crate::routing::Router;
 use crate::routing::route::Route;
 
@@ -35,7 +36,7 @@ pub(super) fn enqueue(
     let mut is_last_attempt = false;
     loop {
         let headers = headers::collect(&received.method_and_query, &route.headers, http_headers)?;
-        let (responder, response) = PendingResponse::new(route, http_headers);
+        let (responder, response) = PendingResponse::new(route, http_headers, received);
         let request = Request {
             id: received.id,
             route: route.index,
@@ -84,6 +85,8 @@ pub(super) struct ReceivedRequest {
     method_and_query: Bytes,
     /// When the complete body had arrived. The deadline counts from here, so that a slow upload does not shorten it.
     pub(super) arrived: Instant,
+    /// See [`OpenRequest::backlog_end`].
+    backlog_end: Option<Instant>,
     /// Whether a queue has accepted the request before. If so, other queues accept it even if they are full.
     was_queued: bool,
     /// Number of replicas that failed while they had the request.
@@ -99,6 +102,10 @@ impl ReceivedRequest {
             method: head.method.clone(),
             method_and_query: headers::method_and_query(head),
             arrived: Instant::now(),
+            backlog_end: head
+                .extensions
+                .get::<Arc<OpenRequest>>()
+                .and_then(|open| open.backlog_end()),
             was_queued: false,
             losses: 0,
             affinity: None,
@@ -106,7 +113,7 @@ impl ReceivedRequest {
     }
 
     pub(super) fn deadline(&self, route: &Route) -> Instant {
-        self.arrived + route.timeout
+        self.backlog_end.map_or(self.arrived, |end| end.max(self.arrived)) + route.timeout
     }
 
     /// Changes `route` to its successor, because its revision was replaced and has returned the request.
@@ -142,13 +149,14 @@ pub(super) type TunnelReceiver = mpsc::UnboundedReceiver<Result<Tunnel, Outcome>
 
 impl PendingResponse {
     /// Returns the responder for the dispatcher, and the receiver of its response.
-    fn new(route: &Route, headers: &HeaderMap) -> (Responder, Self) {
+    fn new(route: &Route, headers: &HeaderMap, received: &ReceivedRequest) -> (Responder, Self) {
         if route.has_connections {
             // The number of attempts limits the length of the channel.
             let (sender, tunnels) = mpsc::unbounded_channel();
             (Responder::new(TunnelSender(sender)), Self::Tunnels(tunnels))
         } else if route.is_streaming {
             let (sink, events) = events::channel(route.pipeline.timeout, ErrorFormat::of(route, headers));
+            events.extend_deadline(received.deadline(route));
             (Responder::new(sink), Self::Events(events))
         } else {
             let (sender, outcome) = oneshot::channel();

@@ -13,6 +13,7 @@ use mosec_types::{ErrorCode, RequestId};
 use tokio::time::{Instant, sleep_until};
 
 use super::count::CountGuard;
+use super::early_head;
 use super::receive::{max_compressed_bytes, read_early};
 use crate::access_log;
 use crate::http::errors::{ErrorFormat, RequestError};
@@ -79,7 +80,14 @@ async fn hold(
     );
     shared.held_memory.grow(&mut memory, bytes).await?;
     let began = Instant::now();
+    // A compressed body does not show whether it asks for a stream.
+    let body = http
+        .extensions()
+        .get()
+        .filter(|_| !http.headers().contains_key(CONTENT_ENCODING));
+    early_head::set_waiting(http.extensions(), body.map(|ReadBody(body)| body));
     let open = wait(shared, gate, route).await;
+    early_head::set_waiting(http.extensions(), None);
     let waited = began.elapsed();
     access_log::record(|line| line.start = Some(waited));
     http.extensions_mut().insert(Arc::new(open?));
@@ -121,11 +129,13 @@ async fn wait(shared: &Shared, gate: &Arc<Gate>, route: &Route) -> Result<OpenRe
     let limit = pipeline.max_start_wait.unwrap_or(DEFAULT_MAX_START_WAIT);
     let deadline = Instant::now() + limit;
     let mut ticket = gate
-        .hold(pipeline.capacity, deadline)
+        .hold(pipeline.capacity, deadline, route.timeout)
         .ok_or(ErrorCode::QueueFull)?;
-    let unavailable = |problem: &str| RequestError {
-        code: ErrorCode::NoReplica,
-        text: Some(format!("pipeline {} {problem}", pipeline.name).into()),
+    let unavailable = |problem: &str| {
+        RequestError::with_text(
+            ErrorCode::NoReplica,
+            format!("pipeline {} {problem}", pipeline.name),
+        )
     };
     tokio::select! {
         // A start that has ended counts more than a limit that has expired meanwhile.

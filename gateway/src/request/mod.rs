@@ -4,8 +4,10 @@
 
 mod complete_response;
 mod count;
+mod early_head;
 mod engine;
 mod enqueue;
+mod expiry;
 mod headers;
 mod hold;
 mod key_rejection;
@@ -86,6 +88,9 @@ async fn route_request(
         Box::pin(refuse_pipeline(shared, &route, feature, http)).await
     } else if !route.accepts(http.method()) {
         errors::method_not_allowed(&http, &route.methods, ErrorFormat::of(&route, http.headers()))
+    } else if route.has_events && !is_head && (route.has_connections || route.pipeline.idle_timeout.is_some())
+    {
+        Box::pin(handle_events(shared.clone(), route, id, client, http)).await
     } else if route.pipeline.idle_timeout.is_some() {
         Box::pin(handle_on_demand(shared, route, id, client, http)).await
     } else if route.has_connections {
@@ -118,8 +123,31 @@ async fn refuse_pipeline(
     route.metrics.count_rejection(code);
     access_log::record(|line| line.error = Some(code.name()));
     request_body::discard_request(&mut http).await;
-    let text = Some(format!("the gateway cannot serve this route: {feature}").into());
-    RequestError { code, text }.into_response(ErrorFormat::of(route, http.headers()), route, &shared.config)
+    let text = format!("the gateway cannot serve this route: {feature}");
+    RequestError::with_text(code, text).into_response(
+        ErrorFormat::of(route, http.headers()),
+        route,
+        &shared.config,
+    )
+}
+
+/// Handles a request for a stream of events that may have to wait for a worker or a start.
+async fn handle_events(
+    shared: Arc<Shared>,
+    route: Arc<Route>,
+    id: RequestId,
+    client: IpAddr,
+    mut http: HttpRequest<Incoming>,
+) -> HttpResponse {
+    let early_head = early_head::EarlyHead::attach(route.clone(), &mut http);
+    let response = Box::pin(async move {
+        if route.pipeline.idle_timeout.is_some() {
+            handle_on_demand(&shared, route, id, client, http).await
+        } else {
+            engine::handle(&shared, route, id, client, http).await
+        }
+    });
+    early_head.respond(response).await
 }
 
 /// Handles a request to a pipeline that may have to start first. The wait counts neither for `timeout` nor as latency.
@@ -157,10 +185,10 @@ async fn handle_inference(
     let mut guard = CountGuard::new(route);
     let (mut parts, incoming) = http.into_parts();
     let result = infer(shared, &mut guard.route, id, client, &mut parts, incoming).await;
-    let response = result.unwrap_or_else(|code| {
-        guard.record_error(shared, id, code);
+    let response = result.unwrap_or_else(|error| {
+        guard.record_error(shared, id, error.code);
         let format = ErrorFormat::of(&guard.route, &parts.headers);
-        RequestError::from(code).into_response(format, &guard.route, &shared.config)
+        error.into_response(format, &guard.route, &shared.config)
     });
     if response.body().is_stream() {
         // The guard of the stream counts the request when the stream ends.
@@ -185,7 +213,7 @@ async fn infer(
     client: IpAddr,
     parts: &mut Parts,
     mut incoming: Incoming,
-) -> Result<HttpResponse, ErrorCode> {
+) -> Result<HttpResponse, RequestError> {
     let started = Instant::now();
     let mut memory_permit = MemoryPermit::default();
     let received = receive_body(shared, route, client, parts, &mut incoming, &mut memory_permit).await;
@@ -204,10 +232,10 @@ async fn infer(
                 ));
             }
             // The successor of the route gets connections instead of batches. The client has to send the request again.
-            PendingResponse::Tunnels(_) => return Err(ErrorCode::Draining),
+            PendingResponse::Tunnels(_) => return Err(ErrorCode::Draining.into()),
         };
-        let outcome = wait_for_outcome(request.deadline(route), pending).await;
-        let outcome = outcome.inspect_err(|&code| route.record_result(code, started.elapsed()))?;
+        let outcome = wait_for_outcome(shared, route, &request, pending).await;
+        let outcome = outcome.inspect_err(|error| route.record_result(error.code, started.elapsed()))?;
         let Some(returned) = outcome.returned else {
             let response = create_response(shared, route, id, &parts.headers, outcome, started);
             return Ok(response);

@@ -12,6 +12,7 @@ use mosec_types::{ErrorCode, PipelineSpec, RouteIndex, RouteSpec, StageIndex, St
 use tokio::time::Instant;
 
 use crate::access_log::RouteNames;
+use crate::http::events;
 use crate::metrics::revision::RevisionMetrics;
 use crate::metrics::stream::{StreamMeter, StreamMetrics};
 
@@ -34,6 +35,8 @@ pub(crate) struct Route {
     pub(crate) mime: Option<HeaderValue>,
     /// Whether the responses are streams of events, because the last stage sends events.
     pub(crate) is_streaming: bool,
+    /// Whether the last stage is a worker that sends events, unless a request asks for a single response.
+    pub(crate) has_events: bool,
     /// Whether requests get a connection to a replica, instead of being part of a batch.
     pub(crate) has_connections: bool,
     /// Whether an engine serves the route and all paths below it.
@@ -100,6 +103,12 @@ impl Route {
         earlier.any(|stage| stage.delivery == Delivery::AtMostOnce)
     }
 
+    /// Returns whether each replica of the route processes one request at a time.
+    pub(crate) fn runs_requests_alone(&self) -> bool {
+        self.stages()
+            .all(|stage| stage.max_concurrency.unwrap_or(stage.max_batch_size) == 1)
+    }
+
     pub(crate) fn affinity(&self) -> Option<&Affinity> {
         self.stages().next()?.engine.as_ref()?.affinity.as_ref()
     }
@@ -152,6 +161,9 @@ pub(super) fn routes_of<'a>(
                 unmet_feature: pipeline.check_features().err(),
                 mime: HeaderValue::from_str(&last_stage.mime).ok(),
                 is_streaming: last_stage.streaming,
+                has_events: has_streams
+                    && last_stage.engine.is_none()
+                    && events::is_event_stream(last_stage.mime.as_bytes()),
                 has_connections: last_stage.max_concurrency.is_some(),
                 is_engine: last_stage.engine.is_some(),
                 methods: methods_of(route),

@@ -22,4 +22,5 @@ mod responses;
 mod server_timing;
 mod streams;
 mod tls;
+mod waiting;
 mod worker_responses;

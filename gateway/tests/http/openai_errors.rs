@@ -5,7 +5,7 @@ use mosec_types::spec::Delivery;
 use serde_json::{Value, json};
 
 use crate::client::{HTTP_VERSIONS, Response, Version, body};
-use crate::harness::{TestGateway, spec};
+use crate::harness::{TestGateway, spec, spec_with};
 
 const OPENAI: &[(&str, &str)] = &[("user-agent", "OpenAI/Python 2.0.0")];
 
@@ -89,8 +89,9 @@ async fn clients_must_not_repeat_slow_or_at_most_once_work() {
         (ErrorCode::ForwardTimeout, [false, false, false]),
         (ErrorCode::DeadlineExceeded, [false, false, false]),
         (ErrorCode::WorkerCrashed, [false, false, false]),
-        (ErrorCode::Inference, [true, false, false]),
-        (ErrorCode::ReplicaLost, [true, false, false]),
+        (ErrorCode::Worker, [true, false, false]),
+        (ErrorCode::Inference, [false, false, false]),
+        (ErrorCode::ReplicaLost, [false, false, false]),
         (ErrorCode::ArenaFull, [true, false, false]),
         (ErrorCode::NoReplica, [true, true, false]),
         (ErrorCode::QueueFull, [true, true, false]),
@@ -111,4 +112,11 @@ async fn clients_must_not_repeat_slow_or_at_most_once_work() {
             );
         }
     }
+}
+
+#[tokio::test]
+async fn clients_may_repeat_a_request_after_an_exception_that_another_one_may_have_caused() {
+    let gateway = TestGateway::start(spec_with(|spec| spec.stages[2].max_batch_size = 8)).await;
+    let response = fail(&gateway, "/text", ErrorCode::Inference).await;
+    response.assert_header("x-should-retry", None);
 }

@@ -8,7 +8,7 @@ use crate::http::errors::{self, ErrorFormat};
 
 /// Writes one event. Each line of the text gets its own `data` field. As in MOSEC, a carriage return ends a
 /// line and is kept, and an empty text gets no field.
-pub(super) fn write_event(out: &mut BytesMut, text: &[u8]) {
+pub(crate) fn write_event(out: &mut BytesMut, text: &[u8]) {
     const FIELD: &[u8] = b"data: ";
     if !text.is_empty() {
         out.put_slice(FIELD);
@@ -24,7 +24,7 @@ pub(super) fn write_event(out: &mut BytesMut, text: &[u8]) {
 }
 
 /// Writes an event that reports an error.
-pub(super) fn write_error(
+pub(crate) fn write_error(
     out: &mut BytesMut,
     format: ErrorFormat,
     status: u16,

@@ -3,7 +3,7 @@
 //! The dispatcher never waits for slow clients. Events that a client has not read are buffered up to a limit,
 //! and beyond it the stream ends.
 
-mod format;
+pub(crate) mod format;
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -29,7 +29,7 @@ use crate::metrics::stream::StreamMeter;
 use crate::metrics::traffic::code_of_status;
 
 /// Time without events after which the client gets a comment, so that it keeps the connection open.
-const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(3);
+pub(crate) const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(3);
 pub(crate) const KEEP_ALIVE_COMMENT: &[u8] = b":\n\n";
 
 /// Maximum number of unread bytes if the client has read nothing for [`SLOW_CLIENT_TIMEOUT`]. This is enough
@@ -70,6 +70,19 @@ pub(crate) fn channel(idle_timeout: Duration, error_format: ErrorFormat) -> (Eve
         progress: ReadProgress::watch(),
     };
     (EventSink(channel), stream)
+}
+
+/// Creates a response whose body is a stream of events.
+pub(crate) fn to_response(body: impl Body<Data = Bytes, Error = BodyError> + Send + 'static) -> HttpResponse {
+    let mut response = Response::new(ResponseBody::Events(Box::pin(body)));
+    let headers = response.headers_mut();
+    headers.insert(CONTENT_TYPE, HeaderValue::from_static("text/event-stream"));
+    headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-cache"));
+    response
+}
+
+pub(crate) fn is_event_stream(mime: &[u8]) -> bool {
+    mime.starts_with(b"text/event-stream")
 }
 
 struct Channel {
@@ -250,6 +263,12 @@ pub(crate) struct EventStream {
 }
 
 impl EventStream {
+    /// Waits at least until `deadline` for the first event.
+    pub(crate) fn extend_deadline(&self, deadline: Instant) {
+        let mut state = self.channel.state.lock();
+        state.deadline = state.deadline.max(deadline);
+    }
+
     /// Calls `on_end` when the client has read the complete stream, or disconnects after the stream has
     /// ended. If the client disconnects earlier, `on_end` is dropped without a call.
     pub(crate) fn on_end(mut self, on_end: impl FnOnce(StreamEnd) + Send + 'static) -> Self {
@@ -276,11 +295,7 @@ impl EventStream {
 
     /// Creates the response whose body is this stream.
     pub(crate) fn into_response(self) -> HttpResponse {
-        let mut response = Response::new(ResponseBody::Events(Box::pin(self)));
-        let headers = response.headers_mut();
-        headers.insert(CONTENT_TYPE, HeaderValue::from_static("text/event-stream"));
-        headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-cache"));
-        response
+        to_response(self)
     }
 
     fn report_end(&mut self, end: StreamEnd) {

@@ -1,0 +1,156 @@
+//! Sends the head and comments of an event stream that waits for a worker, because proxies close silent connections.
+//!
+//! A worker that has the request does this itself. The steps in which a request waits therefore call [`set_waiting`].
+
+mod body;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use hyper::Request as HttpRequest;
+use hyper::header::ACCEPT;
+use hyper::http::Extensions;
+use parking_lot::Mutex;
+
+use self::body::LateBody;
+use crate::http::errors::ErrorFormat;
+use crate::http::events::{self, KEEP_ALIVE_INTERVAL};
+use crate::http::response::HttpResponse;
+use crate::routing::route::Route;
+
+/// Time after which the head is sent, as in workers. Until then, an error has its own status.
+const HEAD_AFTER: Duration = Duration::from_secs(15);
+
+/// Extension of a request, which has its body while it waits.
+#[derive(Clone, Default)]
+struct Waiting(Arc<Mutex<Option<Bytes>>>);
+
+/// Records that a request with this body waits, or with `None` that it no longer does.
+pub(super) fn set_waiting(extensions: &Extensions, body: Option<&Bytes>) {
+    if let Some(Waiting(slot)) = extensions.get() {
+        *slot.lock() = body.cloned();
+    }
+}
+
+/// Watches one request until its response begins.
+pub(super) struct EarlyHead {
+    route: Arc<Route>,
+    format: ErrorFormat,
+    waiting: Waiting,
+    hint: Hint,
+}
+
+impl EarlyHead {
+    pub(super) fn attach<B>(route: Arc<Route>, http: &mut HttpRequest<B>) -> Self {
+        let waiting = Waiting::default();
+        http.extensions_mut().insert(waiting.clone());
+        Self {
+            format: ErrorFormat::of(&route, http.headers()),
+            hint: Hint::of(http),
+            route,
+            waiting,
+        }
+    }
+
+    /// Returns `response`, or a stream that continues with it if the request waits for too long.
+    pub(super) async fn respond(self, mut response: BoxFuture<'static, HttpResponse>) -> HttpResponse {
+        let mut pause = HEAD_AFTER;
+        let is_stream = loop {
+            if let Ok(response) = tokio::time::timeout(pause, &mut response).await {
+                return response;
+            }
+            if let Some(body) = self.waiting.0.lock().take() {
+                let openapi = self.route.pipeline.openapi.as_deref();
+                break self.route.is_streaming || expects_events(self.hint, &body, openapi);
+            }
+            pause = KEEP_ALIVE_INTERVAL;
+        };
+        if is_stream {
+            events::to_response(LateBody::new(response, self.format, self.route.is_streaming))
+        } else {
+            response.await
+        }
+    }
+}
+
+/// The kind of response that the head of a request suggests.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Hint {
+    Single,
+    /// Such clients expect JSON unless their body has `"stream": true`.
+    Json,
+    Events,
+    Unknown,
+}
+
+impl Hint {
+    fn of<B>(http: &HttpRequest<B>) -> Self {
+        let header = |name: &str| http.headers().get(name).and_then(|value| value.to_str().ok());
+        let accepted = header(ACCEPT.as_str()).unwrap_or_default();
+        if header("mosec-stream") == Some("false") {
+            Self::Single
+        } else if accepted.contains("text/event-stream") {
+            Self::Events
+        } else if accepted.contains("json")
+            || http.uri().query().is_some_and(|query| query.contains("stream="))
+        {
+            Self::Json
+        } else {
+            Self::Unknown
+        }
+    }
+}
+
+/// Predicts whether the worker responds with events. In doubt it returns false, because a head cannot be taken back.
+fn expects_events(hint: Hint, body: &[u8], openapi: Option<&str>) -> bool {
+    #[derive(serde::Deserialize)]
+    struct Fields {
+        stream: Option<bool>,
+    }
+    let is_object = body.trim_ascii_start().starts_with(b"{");
+    let fields: Option<Fields> = is_object.then(|| serde_json::from_slice(body).ok()).flatten();
+    match (hint, fields) {
+        (Hint::Single, _) => false,
+        (_, Some(Fields { stream: Some(stream) })) => stream,
+        (Hint::Events, _) => true,
+        (Hint::Json, _) => false,
+        // A form or MessagePack may have the field. Files in forms often have the type `application/octet-stream`.
+        (_, None) if memchr::memmem::find_iter(body, b"stream").any(|at| !body[..at].ends_with(b"-")) => {
+            false
+        }
+        // The type of the request may have the field, with false as its default.
+        _ => openapi.is_some_and(|document| !document.contains("\"stream\"")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn requests_that_may_get_a_single_response_get_no_early_head() {
+        let (any, plain, typed) = (("accept", "*/*"), Some("{}"), Some(r#"{"stream": {}}"#));
+        for ((name, value), body, openapi, expected) in [
+            (any, "1", plain, true),
+            (any, r#"{"text": "a stream"}"#, plain, true),
+            (any, "content-type: application/octet-stream", plain, true),
+            (any, "stream=false", plain, false),
+            (any, r#"{"stream": false}"#, plain, false),
+            (any, "{}", typed, false),
+            (any, "{}", None, false),
+            (("accept", "text/event-stream"), "{}", None, true),
+            (("accept", "application/json"), "{}", plain, false),
+            (("accept", "application/json"), r#"{"stream": true}"#, typed, true),
+            (("mosec-stream", "false"), r#"{"stream": true}"#, plain, false),
+        ] {
+            let hint = Hint::of(&HttpRequest::builder().header(name, value).body(()).unwrap());
+            assert_eq!(
+                expects_events(hint, body.as_bytes(), openapi),
+                expected,
+                "{value} {body} {openapi:?}"
+            );
+        }
+    }
+}
