@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use mosec_tests::{Cluster, EventReader, Options, TIMEOUT, service_manifest, wait_until};
-use rustix::process::Signal;
+use mosec_tests::{Cluster, EventReader, Options, Relay, TIMEOUT, descendants, service_manifest, wait_until};
+use rustix::process::{Pid, Signal, kill_process};
 use tokio::time::{sleep, timeout};
 
 /// Longer than the lease of a node, and than the time for which requests wait if a stage has no replica.
@@ -73,6 +73,72 @@ async fn both_ends_of_a_link_notice_a_killed_peer_early() -> anyhow::Result<()> 
     cluster.kill_agent("a")?;
     let rest = timeout(EARLY, read_rest(events)).await?;
     assert!(rest.is_err(), "{rest:?}");
+    cluster.clean_up();
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn no_stream_or_request_fails_if_a_process_or_the_network_pauses() -> anyhow::Result<()> {
+    let is_long = std::env::var_os("MOSEC_TEST_LONG").is_some();
+    let options = if is_long {
+        Options::default()
+    } else {
+        Options::minimal()
+    };
+    let mut cluster = Cluster::start(options.with_gateways(1).with_agents(&[])).await?;
+    let relay = Relay::bind().await?;
+    cluster.set_advertised_address("a", Some(&relay.address));
+    cluster.join_agent("a")?;
+    relay.forward_to(cluster.agent_address("a").parse()?);
+    cluster.wait_for_nodes(1, TIMEOUT).await?;
+    for (name, stage) in [
+        ("short", "worker: 'pair:First'"),
+        ("engine", "engine: 'python counting_engine.py --socket {socket}'"),
+    ] {
+        let settings = format!("timeout: 60s\nstages: [{{name: only, timeout: 60s, {stage}}}]\n");
+        cluster.deploy(&service_manifest(name, &settings))?;
+    }
+    let (events, client) = (open_stream(&cluster).await?, cluster.client(0));
+    let (load, status) = (client.start_load("/short", 4), cluster.status()?);
+    let replicas = |name| {
+        let pids = status
+            .workers(name, "only")
+            .into_iter()
+            .filter_map(|worker| worker.pid);
+        Vec::from_iter(pids.flat_map(|pid| descendants(pid).into_iter().chain([pid])))
+    };
+    let mut kinds = vec![
+        vec![cluster.members[&cluster.leader()?].pid()],
+        [replicas("short"), replicas("parts")].concat(),
+        replicas("engine"),
+        vec![cluster.gateways[0].pid()],
+    ];
+    assert!(kinds.iter().all(|pids| !pids.is_empty()), "{kinds:?}");
+    if is_long {
+        kinds.push(vec![cluster.agents["a"].pid()]);
+    } else {
+        // The agent watches all of these. Its own pause has another test.
+        kinds = vec![kinds.concat()];
+    }
+    // In the round without processes, the network pauses.
+    for pids in kinds.into_iter().chain([vec![]]) {
+        let signal = |signal| {
+            let mut pids = pids.iter().filter_map(|&pid| Pid::from_raw(pid.try_into().ok()?));
+            pids.try_for_each(|pid| kill_process(pid, signal))
+        };
+        let numbers = client.stream("/engine/count/100", "").await?;
+        relay.set_blocked(pids.is_empty());
+        signal(Signal::STOP)?;
+        sleep(Duration::from_secs(5)).await;
+        signal(Signal::CONT)?;
+        relay.set_blocked(false);
+        let expected = Vec::from_iter((0..100).map(|number| format!("data: {number}")));
+        assert_eq!(read_rest(numbers).await?, expected);
+        load.wait_for_requests(20, TIMEOUT).await?;
+    }
+    std::fs::write(cluster.path("end"), "")?;
+    assert_eq!(read_rest(events).await?, ["data: last"]);
+    load.stop_and_expect_success().await;
     cluster.clean_up();
     Ok(())
 }

@@ -10,6 +10,7 @@ mod loopback;
 mod ports;
 mod process;
 mod proxy;
+mod relay;
 mod status;
 mod trace;
 mod up;
@@ -25,6 +26,7 @@ pub use process::{
     Daemon, Process, cpu_time, descendants, kill, open_files, private_memory, process_exists,
     resident_memory, shared_memory_files,
 };
+pub use relay::Relay;
 pub use status::{Status, Worker};
 pub use trace::RequestThreadTrace;
 pub use up::LocalCluster;

@@ -4,6 +4,7 @@ mod autoscaling;
 mod eviction;
 mod failures;
 mod to_zero;
+mod waiting;
 
 use mosec_tests::{Client, Cluster, Options, Response, TIMEOUT, service_manifest};
 use tokio::task::JoinHandle;
