@@ -1,11 +1,13 @@
 """Tests secrets in scripts, and their values with `python server.py`."""
 
+import base64
 import json
+import os
 from pathlib import Path
 
 import pytest
 from kit import TIMEOUT, Program, Service, wait_until
-from processes import run_python, write_script
+from processes import max_memory, run_python, write_script
 
 from mosec import Runtime, Secret, Worker
 
@@ -102,3 +104,11 @@ def test_mistakes_are_rejected() -> None:
         f"Bearer {Secret('hf')}"
     with pytest.raises(AssertionError, match="must have the same secrets"):
         Runtime(Worker, num=2, env=[{"A": Secret("a")}, {"A": Secret("b")}])
+
+
+def test_large_secrets_need_little_memory(tmp_path: Path) -> None:
+    values = {f"S{number}": base64.encodebytes(os.urandom(18 << 10)).decode() for number in range(19)}
+    secrets = "".join(f"{name!r}: mosec.Secret({name.lower()!r}), " for name in values)
+    env = values | {"TOKEN": TOKEN, "KEY_FILE": str(tmp_path / "key.pem")}
+    with Service(tmp_path, SCRIPT.replace('"A": "1", ', secrets), env=env) as service:
+        assert max_memory(service.process.pid) < 200 << 20

@@ -1,15 +1,14 @@
 //! Replaces secrets in texts and streams by `***`.
 
-use std::collections::BTreeSet;
 use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
-use aho_corasick::{AhoCorasick, AhoCorasickKind};
 use bytes::Bytes;
 use tokio::io::{AsyncRead, ReadBuf};
 
+use super::finder::Finder;
 use super::forms::{MIN_BYTES, forms_of};
 
 const REPLACEMENT: &[u8] = b"***";
@@ -20,29 +19,13 @@ const READ_BYTES: usize = 8 * 1024;
 #[derive(Clone, Default)]
 pub struct Mask(Option<Arc<Forms>>);
 
-struct Forms {
-    sorted: Vec<Vec<u8>>,
-    max_bytes: usize,
-    finder: AhoCorasick,
-}
+struct Forms(Finder);
 
 impl Mask {
     /// Takes time in proportion to the size of the values, so large ones need a thread that may block.
     pub(crate) fn new<'a>(values: impl IntoIterator<Item = &'a [u8]>) -> Self {
-        let sorted = Vec::from_iter(values.into_iter().flat_map(forms_of).collect::<BTreeSet<_>>());
-        let Some(max_bytes) = sorted.iter().map(Vec::len).max() else {
-            return Self(None);
-        };
-        // The faster kinds need up to a kilobyte for each byte of a form.
-        let finder = AhoCorasick::builder()
-            .kind(Some(AhoCorasickKind::NoncontiguousNFA))
-            .build(&sorted)
-            .expect("the limits for secrets allow far fewer than 2^31 states");
-        Self(Some(Arc::new(Forms {
-            sorted,
-            max_bytes,
-            finder,
-        })))
+        let finder = Finder::new(values.into_iter().flat_map(forms_of));
+        Self(finder.map(Forms).map(Arc::new))
     }
 
     /// Returns a copy of complete data without secrets.
@@ -80,10 +63,7 @@ impl Forms {
     /// `replaced_bytes`: number of bytes at the start that the last replacement has covered. Afterwards, the same for
     /// `bytes[end..]`.
     fn replace(&self, bytes: &[u8], end: usize, replaced_bytes: &mut usize) -> Vec<u8> {
-        let found = self.finder.find_overlapping_iter(bytes);
-        let found = found.map(|form| (form.start(), form.end()));
-        let mut found: Vec<_> = found.filter(|&(start, _)| start < end).collect();
-        found.sort_unstable();
+        let found = (0..end).filter_map(|start| Some((start, start + self.0.longest_at(&bytes[start..])?)));
         let (mut output, mut done) = (Vec::new(), *replaced_bytes);
         for (form_start, form_end) in found {
             if form_start >= done {
@@ -95,17 +75,6 @@ impl Forms {
         output.extend_from_slice(&bytes[done.min(end)..end]);
         *replaced_bytes = done.saturating_sub(end);
         output
-    }
-
-    /// Returns the first position from which `bytes` are the beginning of a longer form, or else their length.
-    fn start_of_incomplete(&self, bytes: &[u8]) -> usize {
-        let is_incomplete = |&start: &usize| {
-            let rest = &bytes[start..];
-            let next = self.sorted.partition_point(|form| form.as_slice() <= rest);
-            self.sorted.get(next).is_some_and(|form| form.starts_with(rest))
-        };
-        let mut starts = bytes.len().saturating_sub(self.max_bytes)..bytes.len();
-        starts.find(is_incomplete).unwrap_or(bytes.len())
     }
 }
 
@@ -139,7 +108,7 @@ impl<R: AsyncRead + Unpin> AsyncRead for MaskedReader<R> {
             let undecided = &mut this.undecided;
             undecided.extend_from_slice(read.filled());
             this.output = if !this.has_ended {
-                let end = forms.start_of_incomplete(undecided);
+                let end = forms.0.start_of_incomplete(undecided);
                 let output = forms.replace(undecided, end, &mut this.replaced_bytes);
                 undecided.drain(..end);
                 output.into()

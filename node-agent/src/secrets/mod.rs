@@ -8,6 +8,7 @@
 
 mod environment;
 mod files;
+mod finder;
 mod forms;
 mod mask;
 mod saved;
