@@ -161,3 +161,46 @@ async fn worker_memory_is_limited_to_the_memory_of_its_stage() -> anyhow::Result
     cluster.clean_up();
     Ok(())
 }
+
+/// The usage is real. The agent only believes that the kernel would kill all its processes, and at half of the real limit,
+/// so that the test does not depend on the scheduler.
+#[tokio::test(flavor = "multi_thread")]
+async fn agent_kills_a_worker_before_its_container_is_full() -> anyhow::Result<()> {
+    let Ok(cgroup) = MemoryCgroup::new(2 * LIMIT_BYTES).inspect_err(|reason| crate::skip::skip(reason))
+    else {
+        return Ok(());
+    };
+    let root = tempfile::tempdir()?;
+    cgroup.imitate_container(root.path(), LIMIT_BYTES)?;
+    let options = Options {
+        agent_env: vec![(
+            "MOSEC_INTERNAL_CGROUP_ROOT",
+            root.path().display().to_string().leak(),
+        )],
+        ..Options::minimal()
+    };
+    let cluster = Cluster::start(options).await?;
+    cgroup.add(cluster.agents["a"].pid())?;
+    let settings =
+        "timeout: 60s\nstages: [{name: only, worker: 'faults:Faulty', replicas: 2, timeout: 60s}]\n";
+    cluster.deploy(&service_manifest("faults", settings))?;
+    let client = cluster.client(0);
+    let load = client.start_load("/faults", 2);
+    assert_eq!(client.post("/faults", r#"{"fault": "cache"}"#).await?.status, 200);
+    let response = client.post("/faults", r#"{"fault": "growth"}"#).await?;
+    response.assert_is(
+        500,
+        "the worker process ran out of memory while handling this request",
+    );
+    crate::faults::wait_until_ready(&cluster, 2).await?;
+    load.stop_and_expect_success().await;
+    let logs = cluster.run("logs faults")?;
+    assert_eq!(
+        logs.matches("its container was almost full (limit: 256 MiB)")
+            .count(),
+        2,
+        "{logs}"
+    );
+    cluster.clean_up();
+    Ok(())
+}

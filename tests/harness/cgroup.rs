@@ -1,6 +1,7 @@
 //! Creates a memory cgroup for a test, if the machine allows it.
 
 use std::fs;
+use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -38,6 +39,21 @@ impl MemoryCgroup {
             let _ = set_limit(file);
         }
         Ok(cgroup)
+    }
+
+    /// Fills `root` with the files that a container of Kubernetes sees. Those with the usage are links to this cgroup.
+    pub fn imitate_container(&self, root: &Path, limit_bytes: u64) -> anyhow::Result<()> {
+        for (name, value) in [
+            ("memory.oom.group", 1),
+            ("memory.max", limit_bytes),
+            ("memory.swap.max", 0),
+        ] {
+            fs::write(root.join(name), value.to_string())?;
+        }
+        let of_version_1 = Some(self.dir.join("memory.usage_in_bytes")).filter(|path| path.exists());
+        let usage = of_version_1.unwrap_or_else(|| self.dir.join("memory.current"));
+        symlink(usage, root.join("memory.current"))?;
+        Ok(symlink(self.dir.join("memory.stat"), root.join("memory.stat"))?)
     }
 
     /// Moves a process into the cgroup. Processes that it starts later are also in the cgroup.

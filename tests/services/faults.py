@@ -2,6 +2,7 @@
 
 import ctypes
 import os
+import tempfile
 import time
 
 from mosec import Server, Worker
@@ -20,6 +21,16 @@ class Faulty(Worker):
                 ctypes.string_at(0)
             case "memory":
                 return len(b"x" * (1 << 30))
+            case "growth":
+                blocks = []
+                for _ in range(512):
+                    blocks.append(b"x" * (2 << 20))
+                    time.sleep(0.005)
+            case "cache":
+                with tempfile.TemporaryFile() as file:
+                    file.truncate(300 << 20)
+                    while file.read(1 << 20):
+                        pass
             case "hang":
                 return sum(range(10**13))  # cannot be interrupted by signals
         return data

@@ -92,11 +92,6 @@ impl Family {
                 }
             }
         });
-        let kill_except_trackers = |members: &[Member]| {
-            for member in members.iter().filter(|member| !is_tracker(member.pid)) {
-                send(member.pid, Signal::KILL);
-            }
-        };
         if has_ended
             || self.wait(TRACKER_TIMEOUT, kill_except_trackers)
             || self.wait(KILL_TIMEOUT, |_| self.kill())
@@ -120,6 +115,16 @@ impl Family {
             }
             members.iter().for_each(|member| send(member.pid, Signal::KILL));
         }
+    }
+
+    /// Kills the running processes, except those that delete the shared memory of the others. Does not wait.
+    pub fn kill_except_trackers(self) {
+        kill_except_trackers(&self.members());
+    }
+
+    /// Returns the ids of the running processes.
+    pub fn pids(self) -> Vec<Pid> {
+        self.members().iter().map(|member| member.pid).collect()
     }
 
     /// Kills the group of the worker, unless it is that of the caller. This works even if `/proc` cannot be read.
@@ -157,6 +162,12 @@ impl Family {
         };
         let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
         entries.filter_map(read).collect()
+    }
+}
+
+fn kill_except_trackers(members: &[Member]) {
+    for member in members.iter().filter(|member| !is_tracker(member.pid)) {
+        send(member.pid, Signal::KILL);
     }
 }
 

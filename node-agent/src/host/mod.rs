@@ -3,6 +3,7 @@
 mod cgroup;
 pub(crate) mod claim;
 pub(crate) mod inherited_env;
+pub(crate) mod memory_guard;
 pub(crate) mod memory_limit;
 pub(crate) mod oom;
 pub(crate) mod usage;

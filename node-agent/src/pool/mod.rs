@@ -19,7 +19,7 @@ use std::time::Duration;
 
 use mosec_dispatch::batch::Limits;
 use mosec_dispatch::retry::RetryPolicy;
-use mosec_dispatch::{Registry, Window};
+use mosec_dispatch::{Registry, Window, credit};
 use mosec_shm_ring::Arena;
 use mosec_types::spec::Delivery;
 use mosec_types::{PipelineSpec, ReplicaId, StageIndex, StageKey};
@@ -70,6 +70,8 @@ struct State {
     /// Replicas that have a supervisor, and whether each is expected to be ready soon. Those whose last start failed may
     /// never become ready.
     replicas: BTreeMap<ReplicaId, bool>,
+    /// Replicas for whose start upstreams let requests wait.
+    starting: BTreeSet<ReplicaId>,
     /// Whether a [`replicas::ReplacementPermit`] exists.
     is_replacing: bool,
     /// When the latest batch arrived from an upstream.
@@ -109,8 +111,12 @@ impl Pool {
 
     /// Returns whether the replicas are engines instead of Python workers.
     fn has_engines(&self) -> bool {
-        let stage = self.spec.stage(self.stage.stage);
-        stage.is_some_and(|stage| stage.engine.is_some())
+        self.health_path().is_some()
+    }
+
+    /// Returns `None` if the replicas are Python workers.
+    fn health_path(&self) -> Option<&str> {
+        Some(&self.spec.stage(self.stage.stage)?.engine.as_ref()?.health)
     }
 
     /// Returns whether requests may run again after a failure.
@@ -135,8 +141,11 @@ impl Pool {
 
     /// Reports the current window of the stage to all upstreams.
     fn publish_window(&self) {
-        // The lock is held until the end, so that the latest state is reported last.
-        let state = self.state.lock();
+        self.publish_window_of(&self.state.lock());
+    }
+
+    /// The caller holds the lock, so that the latest state is reported last.
+    fn publish_window_of(&self, state: &State) {
         let ready = u32::try_from(state.ready.len()).unwrap_or(u32::MAX);
         // A worker with connections starts each request at once, as an idle replica would.
         let replicas = |worker: &Arc<Worker>| {
@@ -146,13 +155,17 @@ impl Pool {
                 1
             }
         };
-        let replicas: u32 = state.ready.iter().map(replicas).sum();
+        let replicas: u32 = state.open_workers().map(replicas).sum();
+        // Upstreams send requests to other nodes or keep them, but do not reject them.
+        let opens_soon = state.is_replacing || ready > 0;
         let window = Window {
-            replicas: replicas.max(state.is_replacing.into()),
-            limit: state.ready.iter().map(|worker| worker.depth()).sum(),
+            replicas: replicas.max(opens_soon.into()),
+            limit: state.open_workers().map(|worker| worker.depth()).sum(),
         };
         self.metrics.ready.set(ready.into());
         self.metrics.credits.set(window.limit.into());
+        let is_starting = window.replicas == 0 && !state.starting.is_empty();
+        let window = if is_starting { credit::STARTING } else { window };
         self.windows.set(self.stage, &self.spec, window);
     }
 }

@@ -61,6 +61,7 @@ impl Pool {
                 request,
                 owner: owner.clone(),
                 runs_alone,
+                ran_out_of_memory: false,
                 collected,
             });
             state.queue.extend(requests);
@@ -97,6 +98,7 @@ impl Pool {
         let place = BatchPlace::reserve(worker, self.clone(), is_suspect);
         let requests = if is_suspect {
             state.running_suspects += 1;
+            self.publish_window_of(state);
             state.suspects.drain(..1).collect()
         } else {
             state.take_batch(self.limits)
@@ -114,6 +116,9 @@ impl Pool {
         }
         if requests.is_empty() {
             return true;
+        }
+        for queued in &mut requests {
+            queued.add_queue_span(self.stage.stage, now);
         }
         let worker = place.worker.clone();
         let mut is_too_large = false;
@@ -158,13 +163,12 @@ impl State {
     /// Nothing is sent to a worker that runs a slow batch, because another worker may be free earlier.
     pub(super) fn pick_worker(&mut self) -> Option<Arc<Worker>> {
         let now = LazyCell::new(now_micros);
-        let isolated = self.isolated.as_ref().map(|isolated| &isolated.worker);
         let available = self
             .ready
             .iter()
             .enumerate()
             .filter(|(_, worker)| worker.has_free_place())
-            .filter(|(_, worker)| isolated.is_none_or(|isolated| !Arc::ptr_eq(isolated, worker)))
+            .filter(|(_, worker)| !self.is_isolated(worker))
             .filter(|(_, worker)| worker.used_places() == 0 || !worker.is_slow(*now));
         let (index, _) = available.min_by_key(|(_, worker)| worker.used_places())?;
         let worker = self.ready.remove(index);
@@ -173,7 +177,7 @@ impl State {
     }
 
     fn pick_worker_by_affinity(&self, key: AffinityKey) -> Option<Arc<Worker>> {
-        let candidates = self.ready.iter().map(|worker| {
+        let candidates = self.open_workers().map(|worker| {
             let candidate = Candidate {
                 name: worker.replica.0.to_le_bytes(),
                 requests: worker.used_places() as usize,

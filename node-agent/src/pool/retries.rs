@@ -47,23 +47,19 @@ impl Pool {
         let may_still_run = end.is_none();
         let end = end.unwrap_or(WorkerEnd::Killed);
         let mut batches = worker.take_batches();
+        let has_one_batch = batches.len() == 1;
         let mut retries = Vec::new();
         for (index, batch) in batches.iter_mut().enumerate() {
             let (is_alone, is_suspect) = (batch.requests.len() == 1, batch.place.is_suspect());
-            let requests = batch.take_requests();
+            let mut requests = batch.take_requests();
             if requests.is_empty() {
                 continue;
             }
             let may_have_started = index == 0 || may_still_run;
-            let (cause, blame) = if self.has_engines() {
-                // An engine needs minutes to restart, so no request waits for it.
-                (FailureCause::Worker, Blame::Nobody)
-            } else if worker.has_connections() {
-                // All requests of the worker run at the same time.
-                (
-                    FailureCause::Worker,
-                    retry::blame(end, worker.depth() == 1, is_suspect),
-                )
+            let (cause, blame) = if worker.has_connections() {
+                // All requests of the worker run at the same time, and those that have begun may already have left it.
+                let is_alone = worker.depth() == 1 || (is_suspect && has_one_batch);
+                (FailureCause::Worker, retry::blame(end, is_alone, is_suspect))
             } else if may_have_started {
                 (FailureCause::Worker, retry::blame(end, is_alone, is_suspect))
             } else if is_suspect {
@@ -74,7 +70,12 @@ impl Pool {
             match blame {
                 Blame::Nobody if self.has_ready() => retries.extend(self.select_retries(requests, cause)),
                 Blame::Nobody => return_to_owners(requests, cause),
-                Blame::Suspects => self.add_suspects(requests, cause),
+                Blame::Suspects => {
+                    for queued in &mut requests {
+                        queued.ran_out_of_memory |= end == WorkerEnd::OutOfMemory;
+                    }
+                    self.add_suspects(requests, cause);
+                }
                 Blame::Culprit(code, text) => {
                     tracing::warn!(
                         stage = %self.stage, replica = %worker.replica, request_id = request_ids(&requests), text,

@@ -12,7 +12,7 @@ use super::{Pool, State};
 
 /// A worker with connections that gets no other requests than suspects, because another crash would end all of them.
 pub(super) struct IsolatedWorker {
-    pub(super) worker: Arc<Worker>,
+    worker: Arc<Worker>,
     /// Whether further suspects may join those that it has.
     is_shared: bool,
 }
@@ -52,6 +52,7 @@ impl Pool {
         state.running_suspects -= 1;
         if state.running_suspects == 0 {
             state.isolated = None;
+            self.publish_window_of(&state);
         }
     }
 
@@ -69,9 +70,10 @@ impl State {
     /// Picks the worker for the oldest suspect. Returns `None` if there is no suspect, or if it has to wait.
     ///
     /// A worker with connections must be idle, so it is usually the one that was restarted. It runs suspects together,
-    /// because each may take minutes. Only the last attempt of a suspect runs alone.
+    /// because each may take minutes. A suspect runs alone in its last attempt, and after memory has run out.
     pub(super) fn pick_worker_for_suspect(&mut self, policy: &RetryPolicy) -> Option<Arc<Worker>> {
-        let is_shared = !policy.is_last_attempt(&self.suspects.front()?.request);
+        let suspect = self.suspects.front()?;
+        let is_shared = !suspect.ran_out_of_memory && !policy.is_last_attempt(&suspect.request);
         if let Some(isolated) = &self.isolated {
             let worker = self
                 .ready
@@ -93,6 +95,17 @@ impl State {
             });
         }
         Some(worker)
+    }
+
+    pub(super) fn is_isolated(&self, worker: &Arc<Worker>) -> bool {
+        self.isolated
+            .as_ref()
+            .is_some_and(|isolated| Arc::ptr_eq(&isolated.worker, worker))
+    }
+
+    /// Returns the workers that accept other requests than suspects.
+    pub(super) fn open_workers(&self) -> impl Iterator<Item = &Arc<Worker>> + Clone {
+        self.ready.iter().filter(|worker| !self.is_isolated(worker))
     }
 
     /// Returns the number of replicas that are ready or will be soon.

@@ -1,9 +1,10 @@
 //! Keeps replicas running. Each [`replica`] has a task that starts its worker [`process`], and replaces it when it ends.
 //!
-//! [`run`] watches one process, and [`stop`] ends it.
+//! [`run`] watches one process, [`stop`] ends it, and [`exit`] explains its end.
 
 mod backoff;
 mod engine_metrics;
+mod exit;
 mod model_files;
 mod process;
 mod progress;

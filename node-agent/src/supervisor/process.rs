@@ -1,11 +1,11 @@
-//! Starts one worker process, and explains how it ended.
+//! Starts one worker process, and waits for its end.
 
 use std::ffi::OsString;
 use std::io::IsTerminal as _;
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
-use std::sync::Once;
+use std::sync::{Arc, Once};
 use std::time::{Duration, Instant};
 
 use mosec_dispatch::retry::WorkerEnd;
@@ -13,13 +13,15 @@ use mosec_shm_ring::{Family, SOCKET_DIR_VARIABLE};
 use mosec_types::feature::Feature;
 use mosec_types::spec::PythonSource;
 use mosec_types::{ReplicaId, StageSpec};
-use rustix::process::{Pid, Signal};
+use rustix::process::Pid;
 use serde::Serialize;
 use tokio::process::{Child, ChildStderr, ChildStdout};
 
+use super::exit::{Exit, describe_exit};
 use super::replica::Replica;
 use super::worker_metrics::MetricsSocket;
 use crate::code::PreparedCode;
+use crate::host::memory_guard::GuardedWorker;
 use crate::host::memory_limit::{MemoryLimit, limit_memory};
 use crate::host::oom::{CHECK_INTERVAL, CgroupMonitor, KillReason};
 use crate::isolation::Sandbox;
@@ -88,19 +90,14 @@ pub(crate) struct Process {
     /// `None` if the kernel does not report when it kills a process because memory ran out.
     cgroup: Option<CgroupMonitor>,
     _memory_limit: Option<MemoryLimit>,
+    /// `None` if the agent leaves it to the kernel to kill workers when memory runs out.
+    guarded: Option<Arc<GuardedWorker>>,
     /// Directory that the process creates if it accepts connections. It also contains the temporary files of an engine.
     socket_dir: PathBuf,
     _metrics_socket: Option<MetricsSocket>,
     is_killed_by_agent: bool,
     /// Hides its secrets.
     pub(super) mask: Mask,
-}
-
-/// How a process ended.
-pub(crate) struct Exit {
-    /// Description for logs and for the status of the worker.
-    pub(crate) text: String,
-    pub(crate) end: WorkerEnd,
 }
 
 impl Process {
@@ -164,12 +161,15 @@ impl Process {
             .and_then(|(pid, bytes)| try_limit_memory(pid, bytes));
         let own_dir = memory_limit.as_ref().map(MemoryLimit::dir);
         let cgroup = pid.and_then(|pid| replica.shared.cgroups.monitor(pid, own_dir));
+        let guard = replica.shared.memory_guard.as_ref();
+        let guarded = guard.and_then(|guard| Some(guard.add(pid?, family?)));
         Ok(Self {
             child,
             pid,
             family,
             cgroup,
             _memory_limit: memory_limit,
+            guarded,
             socket_dir,
             _metrics_socket: metrics_socket,
             is_killed_by_agent: false,
@@ -201,6 +201,12 @@ impl Process {
                 () = tokio::time::sleep(CHECK_INTERVAL), if self.cgroup.is_some() => {}
             }
         };
+        if let Some(text) = self.guarded.as_ref().and_then(|worker| worker.kill_reason()) {
+            return Exit {
+                text,
+                end: WorkerEnd::OutOfMemory,
+            };
+        }
         match status {
             Ok(status) => describe_exit(status, || self.explain_kill()),
             Err(error) => Exit {
@@ -210,8 +216,8 @@ impl Process {
         }
     }
 
-    /// Returns why the process was killed by signal 9.
-    fn explain_kill(&self) -> (String, WorkerEnd) {
+    /// Returns why the process or its engine was killed by signal 9.
+    pub(super) fn explain_kill(&self) -> (String, WorkerEnd) {
         let cgroup = self.cgroup.as_ref();
         match cgroup.and_then(|cgroup| cgroup.explain_kill(Instant::now())) {
             // After this kill, a process may take so long to end that the agent kills it, too. Memory is still the
@@ -325,41 +331,4 @@ fn path_starting_with(bin: &Path) -> OsString {
     let dirs = std::iter::once(bin.to_owned()).chain(std::env::split_paths(&path));
     // `PATH` cannot contain a directory with a ':' in its name.
     std::env::join_paths(dirs).unwrap_or(path)
-}
-
-/// Signals that end a process because of its own defect.
-const FAULTS: [Signal; 7] = [
-    Signal::ABORT,
-    Signal::BUS,
-    Signal::FPE,
-    Signal::ILL,
-    Signal::SEGV,
-    Signal::SYS,
-    Signal::TRAP,
-];
-
-/// Describes how a process ended. `explain_kill`: only called if signal 9 has killed the process.
-fn describe_exit(
-    status: std::process::ExitStatus,
-    explain_kill: impl FnOnce() -> (String, WorkerEnd),
-) -> Exit {
-    use std::os::unix::process::ExitStatusExt as _;
-    let (text, end) = match (status.code(), status.signal()) {
-        (Some(code), _) => (format!("the process exited with code {code}"), WorkerEnd::Crashed),
-        (None, Some(9)) => {
-            let (reason, end) = explain_kill();
-            (format!("the process was killed by signal 9, {reason}"), end)
-        }
-        (None, Some(signal)) => {
-            let is_fault = FAULTS.iter().any(|fault| fault.as_raw() == signal);
-            let end = if is_fault {
-                WorkerEnd::Crashed
-            } else {
-                WorkerEnd::Killed
-            };
-            (format!("the process was killed by signal {signal}"), end)
-        }
-        (None, None) => ("the process ended".into(), WorkerEnd::Killed),
-    };
-    Exit { text, end }
 }

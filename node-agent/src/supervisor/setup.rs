@@ -13,11 +13,13 @@ use super::threads::thread_count;
 use super::worker_metrics::MetricsReceiver;
 use crate::agent::Agent;
 use crate::gpus;
+use crate::host::memory_guard::MemoryGuard;
 use crate::host::oom::Cgroups;
 
 /// The state that only the supervisors of a node share.
 pub(crate) struct Shared {
     pub(super) cgroups: Cgroups,
+    pub(super) memory_guard: Option<Arc<MemoryGuard>>,
     pub(super) start_limiter: StartLimiter,
     pub(crate) metrics_receiver: MetricsReceiver,
     topology: watch::Receiver<Arc<Topology>>,
@@ -27,6 +29,7 @@ impl Shared {
     pub(crate) fn new(agent: &Agent, topology: watch::Receiver<Arc<Topology>>) -> Arc<Self> {
         Arc::new(Self {
             cgroups: Cgroups::default(),
+            memory_guard: MemoryGuard::start(agent.workers()),
             start_limiter: StartLimiter::new(agent.config.max_starts, agent.metrics.waiting_starts.clone()),
             metrics_receiver: MetricsReceiver::default(),
             topology,

@@ -7,7 +7,8 @@ use mosec_shm_ring::now_micros;
 use mosec_types::WorkerState;
 use tokio::time::Instant;
 
-use super::process::{Exit, Process};
+use super::exit::Exit;
+use super::process::Process;
 use super::replica::{Replica, ShutdownTokens};
 use crate::pool::worker::Worker;
 use crate::pool::worker::hang::{ForwardLimits, ForwardState};

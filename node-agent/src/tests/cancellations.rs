@@ -91,6 +91,7 @@ async fn a_worker_that_ends_while_a_batch_is_copied_returns_the_requests() {
         request,
         owner: upstream.new_owner(),
         runs_alone: false,
+        ran_out_of_memory: false,
         collected: None,
     }];
     let place = BatchPlace::reserve(worker.worker.clone(), pool.clone(), false);

@@ -53,6 +53,22 @@ async fn requests_of_a_killed_worker_run_again_one_at_a_time() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn the_wait_behind_another_batch_in_the_ring_is_time_in_the_queue() {
+    let (_node, pool, worker, upstream) = pool_with_worker();
+    let _first = upstream.send(&pool, 0, &["a"]);
+    let (mut request, mut outcome) = request(0, Bytes::from_static(b"b"));
+    request.traced = true;
+    upstream.send_requests(&pool, vec![request]);
+    tokio::time::advance(Duration::from_secs(3)).await;
+    for text in ["A", "B"] {
+        worker.respond_to_next(&[(0, OK, text)]);
+    }
+    let spans = outcome.try_recv().unwrap().spans;
+    let longest = spans.iter().max_by_key(|span| span.micros).unwrap();
+    assert_eq!(longest.kind, SpanKind::Queue, "{spans:?}");
+}
+
+#[tokio::test(start_paused = true)]
 async fn the_spans_of_a_retried_request_add_up() {
     let (node, pool, killed, upstream) = pool_with_worker();
     let (mut request, mut outcome) = request(0, Bytes::from_static(b"a"));
@@ -64,11 +80,11 @@ async fn the_spans_of_a_retried_request_add_up() {
     killed.kill();
     other.respond_to_next(&[(0, OK, "A")]);
     let spans = outcome.try_recv().unwrap().spans.into_iter();
-    let of_agent: Vec<_> = spans
-        .filter(|span| span.kind == SpanKind::Agent)
+    let waits: Vec<_> = spans
+        .filter(|span| span.kind == SpanKind::Queue)
         .map(|span| span.micros)
         .collect();
-    assert_eq!(of_agent, [1_000_000, 2_000_000]);
+    assert_eq!(waits, [1_000_000, 2_000_000]);
 }
 
 #[tokio::test]

@@ -178,6 +178,17 @@ impl TestNode {
         pool: &Arc<Pool>,
         replace_socket: impl FnOnce(OwnedFd) -> OwnedFd,
     ) -> TestWorker {
+        let worker = self.create_worker(pool, replace_socket);
+        pool.add_worker(worker.worker.clone());
+        worker
+    }
+
+    /// Creates a worker that is not ready yet.
+    pub(super) fn create_worker(
+        &self,
+        pool: &Arc<Pool>,
+        replace_socket: impl FnOnce(OwnedFd) -> OwnedFd,
+    ) -> TestWorker {
         let (agent_channel, socket) =
             AgentChannel::create(self.arena(), Generation(1), &ChannelConfig::default()).unwrap();
         agent_channel.send_hello("{}").unwrap();
@@ -187,7 +198,6 @@ impl TestNode {
             agent_channel,
             pool.metrics.worker(ReplicaId(1)),
         ));
-        pool.add_worker(worker.clone());
         TestWorker {
             pool: pool.clone(),
             worker,

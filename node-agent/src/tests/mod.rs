@@ -1,6 +1,7 @@
 //! Tests of pools and links. They use real rings, but no worker processes: the tests read and write the rings themselves.
 
 mod cancellations;
+mod connections;
 mod failures;
 mod harness;
 mod later_stages;

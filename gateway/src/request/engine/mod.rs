@@ -38,6 +38,7 @@ use self::response_body::EngineBody;
 use self::tunnels::Tunnels;
 use self::upgrade::connect_upgraded;
 use super::count::CountGuard;
+use super::early_head;
 use super::enqueue::ReceivedRequest;
 use super::receive::receive_body;
 use crate::access_log;
@@ -74,13 +75,15 @@ pub(super) async fn handle(
     let result = forward(shared, &mut guard.route, id, client, format, http).await;
     match result {
         Ok(forwarded) => forwarded.into_response(shared, id, started, guard),
-        Err(RequestError { code, text }) => {
-            let latency = started.elapsed();
+        Err(error) => {
+            let (code, latency) = (error.code, started.elapsed());
             let response = if code == ErrorCode::Response {
-                worker_response::create(&guard.route, id, &text.unwrap_or_default(), latency, || format)
+                worker_response::create(&guard.route, id, &error.text.unwrap_or_default(), latency, || {
+                    format
+                })
             } else {
                 guard.record_error(shared, id, code);
-                RequestError { code, text }.into_response(format, &guard.route, &shared.config)
+                error.into_response(format, &guard.route, &shared.config)
             };
             let status = response.status().as_u16();
             if status < 400 {
@@ -199,18 +202,20 @@ async fn forward(
         }
         return Err(code.into());
     }
-    let mut request = ReceivedRequest::new(id, &parts, payload);
+    let mut request = ReceivedRequest::new(id, &parts, payload.clone());
     if let Some(affinity) = route.affinity() {
         request.affinity = affinity::find_key(affinity, &parts.headers, &body).await?;
     }
     let queued = Instant::now();
     let mut tunnels = Tunnels::new(request);
     let (mut response, connection, connected) = loop {
+        early_head::set_waiting(&parts.extensions, Some(&payload));
         let tunnel = tokio::select! {
             tunnel = tunnels.next(&shared.router, route, &parts.headers) => tunnel,
             // Hyper notices that the client has disconnected only while the body is read.
             Err(code) = body.read_ahead(usize::MAX), if !expects_continue => Err(code.into()),
         };
+        early_head::set_waiting(&parts.extensions, None);
         if tunnel.is_err() && !expects_continue {
             body.discard().await;
         }
@@ -238,16 +243,21 @@ async fn forward(
         return Err(code.into());
     };
     body.stop_keeping();
+    // If a request crashes the model of vLLM, its server responds with 500 before it exits.
+    if route.is_engine
+        && response.status() == StatusCode::INTERNAL_SERVER_ERROR
+        && let Some(stage) = route.pipeline.stage(route.last_stage)
+        && repeat::may_reach_last_engine(&parts.headers, stage)
+    {
+        repeat::forbid_retry(response.headers_mut());
+    }
     if !route.is_engine
         && let Some(code) = worker_error::take_code(&mut response)
         && format == ErrorFormat::OpenAi
     {
         let text = worker_error::read_text(response, code, route.timeout).await;
         route.record_result(code, started.elapsed());
-        return Err(RequestError {
-            code,
-            text: Some(text),
-        });
+        return Err(RequestError::with_text(code, text));
     }
     let spans = [
         Span::new(SpanKind::Queue, route.last_stage, connected - queued),

@@ -1,6 +1,8 @@
 //! Decides which requests may reach an engine twice. Pure.
 
-use hyper::Method;
+use hyper::header::HeaderValue;
+use hyper::{HeaderMap, Method};
+use mosec_types::StageSpec;
 
 /// Ends of the paths of OpenAI's API that only run a model. Those with common words include `/v1`, because the paths of
 /// other apps may end in the same way.
@@ -25,9 +27,49 @@ pub(super) fn is_harmless(method: &Method, path: &str) -> bool {
         || (method == Method::POST && INFERENCE_PATHS.iter().any(|end| path.ends_with(end)))
 }
 
+/// Returns whether the next retry of an `openai` client would reach the last of several engines, if each of its attempts
+/// has ended one. `headers`: those of the request.
+pub(super) fn may_reach_last_engine(headers: &HeaderMap, stage: &StageSpec) -> bool {
+    let retries = headers.get("x-stainless-retry-count");
+    let retries = retries.and_then(|value| value.to_str().ok()?.parse::<u32>().ok());
+    let has_several = stage.max_replicas.unwrap_or(stage.replicas) > 1;
+    has_several && retries.is_some_and(|retries| retries.saturating_add(2) >= stage.replicas)
+}
+
+/// Tells `openai` clients not to repeat a request, unless the response already decides this.
+pub(super) fn forbid_retry(headers: &mut HeaderMap) {
+    headers
+        .entry("x-should-retry")
+        .or_insert(HeaderValue::from_static("false"));
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn retries_of_a_client_spare_one_of_several_engines() {
+        for (replicas, retries, expected) in [
+            (1, 0, false),
+            (2, 0, true),
+            (3, 0, false),
+            (3, 1, true),
+            (4, 1, false),
+        ] {
+            let stage = StageSpec {
+                replicas,
+                ..StageSpec::new("s", "m", "C")
+            };
+            let mut headers = HeaderMap::new();
+            assert!(!may_reach_last_engine(&headers, &stage));
+            headers.insert("x-stainless-retry-count", HeaderValue::from(retries));
+            assert_eq!(
+                may_reach_last_engine(&headers, &stage),
+                expected,
+                "{replicas} {retries}"
+            );
+        }
+    }
 
     #[test]
     fn only_idempotent_methods_and_inference_are_harmless() {

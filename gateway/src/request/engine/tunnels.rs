@@ -12,6 +12,7 @@ use tokio::time::{Instant, timeout_at};
 
 use crate::http::errors::RequestError;
 use crate::request::enqueue::{PendingResponse, ReceivedRequest, TunnelReceiver, enqueue};
+use crate::request::expiry;
 use crate::routing::Router;
 use crate::routing::route::Route;
 
@@ -64,18 +65,30 @@ impl Tunnels {
                 }
                 // The response had started, but its head was incomplete or invalid.
                 (None, ErrorCode::Ok) => break ErrorCode::ReplicaLost.into(),
-                // An engine that closes connections has not always crashed.
-                (None, ErrorCode::WorkerCrashed) if is_engine => break ErrorCode::ReplicaLost.into(),
+                // An engine that closes connections has not always crashed. Only a more specific text is kept.
+                (None, code @ ErrorCode::WorkerCrashed) if is_engine => {
+                    let text = Some(outcome.payload.to_bytes()).filter(|text| text != code.text());
+                    break RequestError {
+                        text,
+                        ..ErrorCode::ReplicaLost.into()
+                    };
+                }
                 // An earlier stage has responded. The caller counts the response by its status.
                 (None, code @ ErrorCode::Response) => {
-                    let text = Some(outcome.payload.to_bytes());
-                    return Err(RequestError { code, text });
+                    return Err(RequestError::with_text(code, outcome.payload.to_bytes()));
                 }
-                (None, code) => {
-                    let text = Some(outcome.payload.to_bytes());
-                    break RequestError { code, text };
-                }
+                (None, code) => break RequestError::with_text(code, outcome.payload.to_bytes()),
             }
+        };
+        let error = if error.code == ErrorCode::DeadlineExceeded {
+            expiry::to_error(
+                router,
+                route,
+                request.id,
+                route.first_stage.stage == route.last_stage,
+            )
+        } else {
+            error
         };
         // This cancels the request.
         self.receiver = None;

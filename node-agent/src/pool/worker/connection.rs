@@ -8,7 +8,7 @@ use bytes::Bytes;
 use mosec_dispatch::retry::FailureCause;
 use mosec_dispatch::{Payload, Request};
 use mosec_types::ErrorCode;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
 use super::Worker;
 use super::batch::{BatchPlace, QueuedRequest};
@@ -18,9 +18,8 @@ use crate::pool::Pool;
 /// Time for which a request stays with a Python worker that has closed its connection without a response. The process is
 /// probably ending, and the way in which it ends decides where the request runs again.
 const WORKER_EXIT_TIMEOUT: Duration = Duration::from_secs(5);
-/// The same time for an engine, which may also close connections for other reasons. If it has ended, it accepts no
-/// connections after this time.
-const ENGINE_EXIT_TIMEOUT: Duration = Duration::from_millis(50);
+/// The same time for an engine, unless it proves to be healthy. Three failed health checks and its stop take 18 s.
+const ENGINE_EXIT_TIMEOUT: Duration = Duration::from_secs(20);
 
 impl Worker {
     /// Connects a request with the process. When the connection has ended, responds or returns the request to its owner.
@@ -47,20 +46,28 @@ impl Worker {
             }
         };
         if failure == Some(FailureCause::Worker) {
-            let limit = if pool.has_engines() {
-                ENGINE_EXIT_TIMEOUT
-            } else {
-                WORKER_EXIT_TIMEOUT
+            let wait = async {
+                match pool.health_path() {
+                    // An engine may also close connections for other reasons.
+                    Some(path) => _ = timeout(ENGINE_EXIT_TIMEOUT, engine.wait_until_healthy(path)).await,
+                    None => tokio::time::sleep(WORKER_EXIT_TIMEOUT).await,
+                }
             };
-            let _ = tokio::time::timeout(limit, self.ended.cancelled()).await;
+            self.ended.run_until_cancelled(wait).await;
         }
         // If the process has ended, the pool has already taken the request back.
-        let Some((QueuedRequest { request, owner, .. }, _place)) = self.take_request(number, item) else {
+        let Some((queued, place)) = self.take_request(number, item) else {
             return;
         };
         match failure {
-            None => request.respond(ErrorCode::Ok, Payload::Bytes(Bytes::new())),
-            Some(cause) => owner.return_requests(vec![request], cause),
+            None => queued
+                .request
+                .respond(ErrorCode::Ok, Payload::Bytes(Bytes::new())),
+            // Its owner could send it to the last ready replica.
+            Some(cause) if place.is_suspect() && self.refused.is_cancelled() => {
+                pool.add_suspects(vec![queued], cause)
+            }
+            Some(cause) => queued.owner.return_requests(vec![queued.request], cause),
         }
     }
 

@@ -8,10 +8,11 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use bytes::Buf as _;
+use bytes::Buf;
 use mosec_dispatch::{Payload, Tunnel};
+use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 use rustix::fs::{CWD, Mode, OFlags, ResolveFlags};
-use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _, ReadBuf};
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, ReadBuf};
 use tokio::net::{TcpStream, UnixStream};
 use tokio::sync::oneshot;
 
@@ -20,6 +21,10 @@ use super::engine_activity::Activity;
 /// Pause before another attempt to connect. An engine may not accept all connections at once if many requests arrive
 /// together.
 const RETRY_PAUSE: Duration = Duration::from_millis(5);
+/// Pause before the first health check after a failure, in which an engine that exits closes its socket. It doubles
+/// with each check.
+const FIRST_CHECK_PAUSE: Duration = Duration::from_millis(50);
+const ESCAPED_IN_PATHS: &AsciiSet = &CONTROLS.add(b' ');
 
 /// An engine that accepts connections.
 #[derive(Debug, Clone)]
@@ -94,7 +99,7 @@ impl Engine {
         };
         if let Some(Input { flags, payload }) = input {
             let (flags, length) = (flags.to_le_bytes(), (payload.len() as u64).to_le_bytes());
-            let mut data = flags.chain(&length[..]).chain(payload.to_bytes());
+            let mut data = Buf::chain(&flags[..], &length[..]).chain(payload.to_bytes());
             stream.write_all_buf(&mut data).await?;
         }
         let (on_drop, closed) = oneshot::channel();
@@ -105,6 +110,30 @@ impl Engine {
             on_drop: Some(on_drop),
         };
         Ok((Box::new(connection), closed))
+    }
+
+    /// Waits until the engine responds to `path` with a status below 500.
+    pub(super) async fn wait_until_healthy(&self, path: &str) {
+        let path = utf8_percent_encode(path, ESCAPED_IN_PATHS);
+        let request = format!("GET {path} HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\r\n");
+        let mut pause = FIRST_CHECK_PAUSE;
+        loop {
+            tokio::time::sleep(pause).await;
+            if matches!(self.first_digit_of_status(&request).await, Ok(b'1'..=b'4')) {
+                return;
+            }
+            pause *= 2;
+        }
+    }
+
+    async fn first_digit_of_status(&self, request: &str) -> io::Result<u8> {
+        let mut stream = self.try_connect().await?;
+        stream.write_all(request.as_bytes()).await?;
+        let mut start = *b"HTTP/1.1 2";
+        stream.read_exact(&mut start).await?;
+        // Some servers log an error if their response is not read.
+        let _ = tokio::time::timeout(RETRY_PAUSE, tokio::io::copy(&mut stream, &mut tokio::io::sink())).await;
+        Ok(start[start.len() - 1])
     }
 
     async fn try_connect(&self) -> io::Result<Tunnel> {

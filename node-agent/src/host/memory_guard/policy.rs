@@ -1,0 +1,115 @@
+//! Decides when the memory of a container runs out, and which worker ends then. Pure.
+
+use std::collections::VecDeque;
+use std::time::{Duration, Instant};
+
+/// Memory runs out if it would be full after this time. Busy processors delay a check by several time slices of 3 to 4 ms.
+const REACTION_TIME: Duration = Duration::from_millis(30);
+/// With less free memory, it runs out however slowly it is used. Two huge pages.
+const MIN_FREE_BYTES: u64 = 4 << 20;
+/// Memory never runs out while the limit divided by this is free.
+const MAX_RESERVE_DIVISOR: u64 = 8;
+/// Speed at which workers could fill memory between two checks: several threads with huge pages.
+const MAX_BYTES_PER_MILLISECOND: u64 = 16 << 20;
+pub(super) const MIN_INTERVAL: Duration = Duration::from_millis(2);
+pub(super) const MAX_INTERVAL: Duration = Duration::from_millis(500);
+/// A worker whose size has increased by less counts as steady.
+const MIN_GROWTH_BYTES: u64 = 16 << 20;
+
+/// The memory of a container, in bytes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Memory {
+    pub(super) limit: u64,
+    /// Includes memory that the kernel can reclaim.
+    pub(super) free: u64,
+}
+
+/// Private memory of a worker and its child processes.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct WorkerSize {
+    pub(super) bytes: u64,
+    /// A few seconds ago.
+    pub(super) earlier_bytes: u64,
+}
+
+/// The free bytes at the checks within [`REACTION_TIME`], and at the one before. Oldest first.
+#[derive(Default)]
+pub(super) struct Trend(VecDeque<(Instant, u64)>);
+
+impl Trend {
+    /// Records a check, and returns whether a worker has to end.
+    pub(super) fn runs_out(&mut self, memory: Memory, now: Instant) -> bool {
+        while self.0.get(1).is_some_and(|&(at, _)| now - at >= REACTION_TIME) {
+            self.0.pop_front();
+        }
+        // Growth is never extrapolated from a shorter time, because even small allocations are fast.
+        let growths = self.0.iter().map(|&(at, free)| {
+            let share = REACTION_TIME.div_duration_f64(REACTION_TIME.max(now - at));
+            (free.saturating_sub(memory.free) as f64 * share) as u64
+        });
+        let reserve = growths.fold(MIN_FREE_BYTES, u64::max);
+        self.0.push_back((now, memory.free));
+        memory.free < reserve.min(memory.limit / MAX_RESERVE_DIVISOR)
+    }
+}
+
+pub(super) fn check_interval(memory: Memory) -> Duration {
+    Duration::from_millis(memory.free / MAX_BYTES_PER_MILLISECOND).clamp(MIN_INTERVAL, MAX_INTERVAL)
+}
+
+/// Picks the largest worker among those that grow, or among all if none does. After the end of a steady worker, a
+/// growing one would fill its memory, too.
+pub(super) fn pick_victim<T>(workers: impl Iterator<Item = (T, WorkerSize)>) -> Option<(T, WorkerSize)> {
+    let running = workers.filter(|(_, size)| size.bytes > 0);
+    running.max_by_key(|(_, size)| (size.bytes >= size.earlier_bytes + MIN_GROWTH_BYTES, size.bytes))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the free MiB of 8 GiB at which a worker ends within 10 s. `free_at`: the free MiB after some milliseconds.
+    fn free_at_kill(free_at: fn(u64) -> u64) -> Option<u64> {
+        let (began, mut elapsed, mut trend) = (Instant::now(), Duration::ZERO, Trend::default());
+        while elapsed.as_secs() < 10 {
+            let free = free_at(elapsed.as_millis() as u64) << 20;
+            let memory = Memory { limit: 8 << 30, free };
+            if trend.runs_out(memory, began + elapsed) {
+                return Some(free >> 20);
+            }
+            elapsed += check_interval(memory);
+        }
+        None
+    }
+
+    #[test]
+    fn the_reserve_follows_the_speed_of_growth() {
+        assert_eq!(free_at_kill(|millis| 50 - millis / 100), Some(3));
+        assert!(matches!(free_at_kill(|millis| 4000 - millis), Some(25..=30)));
+        assert!(matches!(
+            free_at_kill(|millis| 4000 - millis * 10),
+            Some(100..=300)
+        ));
+    }
+
+    #[test]
+    fn a_service_may_stay_near_its_limit() {
+        assert_eq!(free_at_kill(|_| 5), None);
+        assert_eq!(free_at_kill(|millis| 50 - millis / 10 % 2 * 20), None);
+        assert_eq!(free_at_kill(|millis| 4000 - millis.min(3960)), None);
+    }
+
+    #[test]
+    fn a_steady_worker_ends_only_if_none_grows() {
+        let pick = |sizes: &[(u64, u64)]| {
+            let sizes = sizes.iter().map(|(earlier, now)| WorkerSize {
+                bytes: now << 20,
+                earlier_bytes: earlier << 20,
+            });
+            pick_victim(sizes.enumerate()).map(|(index, _)| index)
+        };
+        assert_eq!(pick(&[(900, 901), (100, 300), (0, 250)]), Some(1));
+        assert_eq!(pick(&[(900, 900), (100, 101)]), Some(0));
+        assert_eq!(pick(&[(900, 0)]), None);
+    }
+}

@@ -1,0 +1,78 @@
+//! Cleans up after a process that has ended.
+
+use std::time::Duration;
+
+use mosec_dispatch::retry::WorkerEnd;
+use mosec_shm_ring::WorkerEvent;
+
+use super::{Run, RunEnd};
+use crate::pool::worker::ring_reader::drain_ring;
+use crate::supervisor::exit::{Exit, describe_engine_failure};
+
+/// Time between SIGTERM and SIGKILL for the processes that a worker leaves after a request to stop.
+const STOP_GRACE: Duration = Duration::from_secs(4);
+/// The same after a failure, when requests may wait for the next worker.
+const FAILURE_GRACE: Duration = Duration::from_secs(1);
+
+impl Run<'_> {
+    /// Retries the requests of a process that has ended, and removes everything that it has left.
+    pub(super) async fn clean_up(mut self, exit: Exit) -> RunEnd {
+        self.withdraw();
+        let exit = self.explain(exit);
+        let (pool, worker, grace) = (&self.replica.pool, &self.worker, self.grace());
+        drop(self.tasks);
+        self.reader.abort();
+        let _ = self.reader.await;
+        // The process has ended, so no further responses follow these.
+        drain_ring(worker, pool);
+        if let Some(ids) = self.started_ids {
+            pool.requeue_unstarted(worker.take_except(&ids));
+        }
+        let request_ids = worker.started_request_ids();
+        self.guard.finish(exit.end);
+        let ready_for = self.ready_at.map(|at| at.elapsed());
+        // Processes that the worker has forked can still write to its memory.
+        self.process.stop_others(grace).await;
+        worker.channel.reclaim();
+        self.process.remove_socket_dir().await;
+        if let Some(capture) = self.capture {
+            capture.finish().await;
+        }
+        RunEnd {
+            ready_for,
+            error: exit.text,
+            request_ids,
+            replacement: self.replacement,
+            is_broken: self.is_broken,
+        }
+    }
+
+    /// Combines the exit of the process with the error that it has reported.
+    fn explain(&mut self, mut exit: Exit) -> Exit {
+        // The exit may have been noticed before the report.
+        if let Ok(Some(WorkerEvent::Failed { traceback })) = self.worker.channel.poll_event() {
+            self.reported_error = Some(traceback);
+        }
+        let is_engine = self.replica.stage.engine.is_some();
+        match self.reported_error.take() {
+            _ if exit.end == WorkerEnd::OutOfMemory => {}
+            Some(text) if is_engine => exit = describe_engine_failure(text, || self.process.explain_kill()),
+            Some(text) => exit.text = text,
+            // The engine itself has not failed.
+            None if is_engine && !self.worker.refused.is_cancelled() => exit.end = WorkerEnd::Killed,
+            None => {}
+        }
+        exit
+    }
+
+    /// Returns the time between SIGTERM and SIGKILL for the processes that the worker has left.
+    fn grace(&self) -> Duration {
+        if self.shutdown.evict.is_cancelled() {
+            Duration::ZERO
+        } else if self.shutdown.stop.is_cancelled() || (self.replacement.is_some() && !self.is_broken) {
+            STOP_GRACE
+        } else {
+            FAILURE_GRACE
+        }
+    }
+}

@@ -1,0 +1,229 @@
+//! Watches one worker process in three phases: [`start`], [`service`] and [`clean_up`].
+
+mod clean_up;
+mod service;
+mod start;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use mosec_dispatch::retry::WorkerEnd;
+use mosec_shm_ring::{AgentChannel, Readable, WorkerEvent};
+use mosec_types::WorkerState;
+use tokio::time::Instant;
+use tokio_util::task::AbortOnDropHandle;
+
+use super::exit::Exit;
+use super::process::Process;
+use super::progress::StartReport;
+use super::recycle::RecycleLimits;
+use super::replica::{Replica, ShutdownTokens};
+use super::starts::{self, StartPermit};
+use crate::logs::LogCapture;
+use crate::pool::replicas::ReplacementPermit;
+use crate::pool::retries::WorkerGuard;
+use crate::pool::worker::Worker;
+use crate::pool::worker::ring_reader::read_ring;
+
+/// Maximum time for the start of a successor, as a multiple of the time that its predecessor took. `MAX_PERMIT_TIME` is
+/// added to it.
+const MAX_START_FACTOR: u32 = 2;
+
+/// A process that was started and has received its configuration.
+pub(super) struct StartedProcess {
+    pub(super) process: Process,
+    pub(super) worker: Arc<Worker>,
+    pub(super) control: Readable,
+    pub(super) capture: Option<LogCapture>,
+}
+
+/// How a worker process ended.
+pub(super) struct RunEnd {
+    pub(super) ready_for: Option<Duration>,
+    pub(super) error: String,
+    /// Ids of the requests that the process was running, separated by commas.
+    pub(super) request_ids: Option<String>,
+    /// Set if requests wait for the successor, because the process has reached a limit or is broken.
+    pub(super) replacement: Option<ReplacementPermit>,
+    /// Whether the process has asked for its replacement, for example after a CUDA error.
+    pub(super) is_broken: bool,
+}
+
+impl RunEnd {
+    /// The process did not become ready.
+    pub(super) fn not_ready(error: impl ToString) -> Self {
+        Self {
+            ready_for: None,
+            error: error.to_string(),
+            request_ids: None,
+            replacement: None,
+            is_broken: false,
+        }
+    }
+
+    /// Adds the request ids after the first line of a message, as workers do in their own lines.
+    pub(super) fn with_request_ids(&self, mut message: String) -> String {
+        if let Some(ids) = &self.request_ids {
+            let end = message.find('\n').unwrap_or(message.len());
+            message.insert_str(end, &format!(" request_id={ids}"));
+        }
+        message
+    }
+}
+
+impl Replica {
+    /// Supervises a process until it has ended, and then retries the requests that it had.
+    pub(super) async fn supervise_process(
+        &self,
+        started: StartedProcess,
+        report: StartReport<'_>,
+        start_permit: StartPermit,
+        replacement: Option<ReplacementPermit>,
+        limits: RecycleLimits,
+        shutdown: &ShutdownTokens,
+    ) -> RunEnd {
+        let mut run = Run::new(self, started, shutdown);
+        let exit = match run.start(report, start_permit, replacement).await {
+            Ok(()) => run.serve(limits).await,
+            Err(exit) => exit,
+        };
+        run.clean_up(exit).await
+    }
+
+    /// `start_time`: time that the current process needed to become ready.
+    fn permit_replacement(&self, start_time: Duration) -> Option<ReplacementPermit> {
+        let max_start = start_time * MAX_START_FACTOR + starts::MAX_PERMIT_TIME;
+        self.pool.permit_replacement(max_start)
+    }
+}
+
+/// A process under supervision. Dropping this kills the process, ends the tasks and retries the requests.
+struct Run<'a> {
+    replica: &'a Replica,
+    shutdown: &'a ShutdownTokens,
+    reader: AbortOnDropHandle<()>,
+    /// Other tasks that end with the process.
+    tasks: Vec<AbortOnDropHandle<()>>,
+    guard: WorkerGuard,
+    capture: Option<LogCapture>,
+    control: Readable,
+    worker: Arc<Worker>,
+    process: Process,
+    started_at: Instant,
+    ready_at: Option<Instant>,
+    reported_error: Option<String>,
+    /// Set if requests wait for the successor.
+    replacement: Option<ReplacementPermit>,
+    is_broken: bool,
+    /// The requests that a broken worker has started.
+    started_ids: Option<Vec<u64>>,
+}
+
+impl<'a> Run<'a> {
+    fn new(replica: &'a Replica, started: StartedProcess, shutdown: &'a ShutdownTokens) -> Self {
+        let (worker, pool) = (started.worker.clone(), replica.pool.clone());
+        let guard = WorkerGuard::new(pool.clone(), worker.clone());
+        let reader = tokio::spawn(read_ring(worker.clone(), pool.clone()));
+        let watcher = tokio::spawn(async move { worker.watch_batches(&pool).await });
+        Self {
+            replica,
+            shutdown,
+            reader: AbortOnDropHandle::new(reader),
+            tasks: vec![AbortOnDropHandle::new(watcher)],
+            guard,
+            capture: started.capture,
+            control: started.control,
+            worker: started.worker,
+            process: started.process,
+            started_at: Instant::now(),
+            ready_at: None,
+            reported_error: None,
+            replacement: None,
+            is_broken: false,
+            started_ids: None,
+        }
+    }
+
+    /// Handles an event if it reports a failure. Returns an error if the process has ended because of it.
+    async fn handle_failure(&mut self, event: Result<WorkerEvent, String>) -> Result<(), Exit> {
+        let replica = self.replica;
+        match event {
+            Ok(WorkerEvent::Failed { traceback }) => {
+                self.reported_error = Some(traceback);
+                self.withdraw();
+                Ok(())
+            }
+            Ok(WorkerEvent::Broken { reason, started }) => {
+                (self.is_broken, self.started_ids) = (true, started);
+                let start_time = self.ready_at.map(|at| at - self.started_at);
+                self.replacement = start_time.and_then(|time| replica.permit_replacement(time));
+                self.kill().await;
+                // If requests ran at the same time, one may have got the error that another has caused.
+                let has_suspects = self.worker.has_connections() && self.worker.depth() > 1;
+                let end = if has_suspects {
+                    WorkerEnd::Crashed
+                } else {
+                    WorkerEnd::Killed
+                };
+                Err(Exit { text: reason, end })
+            }
+            Ok(_) => Ok(()),
+            // The worker has closed its socket because it exits, or has sent an invalid message.
+            Err(error) => {
+                tracing::debug!(stage = %replica.pool.stage, replica = %replica.id, error, "control socket closed");
+                Err(self.wait_or_kill().await)
+            }
+        }
+    }
+
+    async fn kill_after_invalid_response(&mut self) -> Exit {
+        self.kill().await;
+        Exit {
+            text: "the worker sent an invalid response".into(),
+            end: WorkerEnd::Crashed,
+        }
+    }
+
+    async fn kill(&mut self) -> Exit {
+        self.withdraw();
+        self.process.kill_and_wait().await
+    }
+
+    async fn wait_or_kill(&mut self) -> Exit {
+        self.withdraw();
+        self.replica.wait_or_kill(&mut self.process, &self.worker).await
+    }
+
+    /// Removes the worker from its pool, and reports that it is not ready. Its processes may need seconds to end.
+    fn withdraw(&self) {
+        if self.ready_at.is_none() {
+            return;
+        }
+        self.replica.pool.remove_worker(&self.worker);
+        let state = if self.shutdown.stop.is_cancelled() {
+            WorkerState::Draining
+        } else if self.replacement.is_some() {
+            WorkerState::Replacing
+        } else {
+            WorkerState::BackOff
+        };
+        self.replica.update(|status| status.state = state);
+    }
+}
+
+/// Returns the next event of the worker.
+///
+/// # Cancel safety
+///
+/// This function is cancel safe.
+async fn next_event(channel: &AgentChannel, control: &Readable) -> Result<WorkerEvent, String> {
+    loop {
+        match channel.poll_event() {
+            Ok(Some(WorkerEvent::Disconnected)) => return Err("closed".into()),
+            Ok(Some(event)) => return Ok(event),
+            Ok(None) => {}
+            Err(error) => return Err(error.to_string()),
+        }
+        control.wait().await.map_err(|error| error.to_string())?;
+    }
+}

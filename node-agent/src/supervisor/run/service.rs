@@ -1,0 +1,131 @@
+//! Watches a worker while it serves requests, and applies its limits.
+
+use std::time::Duration;
+
+use mosec_dispatch::retry::WorkerEnd;
+use mosec_types::WorkerState;
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+
+use super::{Run, next_event};
+use crate::pool::replicas::ReplacementPermit;
+use crate::pool::worker::Worker;
+use crate::supervisor::exit::Exit;
+use crate::supervisor::recycle::{self, RecycleLimits};
+use crate::supervisor::replica::Replica;
+use crate::supervisor::stop::STOP_TIMEOUT;
+
+/// Interval of the checks whether a worker has reached a limit.
+const LIMITS_INTERVAL: Duration = Duration::from_millis(200);
+/// Minimum time for which a process serves before it is replaced because of its memory, as a multiple of the time for its
+/// start. Starts therefore take at most a tenth of the time.
+const MIN_SERVING_FACTOR: u32 = 10;
+
+impl Run<'_> {
+    /// Watches a worker that is ready, until its process has ended.
+    pub(super) async fn serve(&mut self, limits: RecycleLimits) -> Exit {
+        let (replica, worker, ready_at) = (self.replica, self.worker.clone(), Instant::now());
+        let hung = replica.wait_until_hung(&worker);
+        let refused = async {
+            worker.refused.cancelled().await;
+            // The process has usually ended, and the reason is more useful.
+            tokio::time::sleep(STOP_TIMEOUT).await;
+        };
+        tokio::pin!(hung, refused);
+        let mut limit_check = tokio::time::interval(LIMITS_INTERVAL);
+        loop {
+            tokio::select! {
+                exit = self.process.wait() => return exit,
+                event = next_event(&worker.channel, &self.control) => {
+                    if let Err(exit) = self.handle_failure(event).await {
+                        return exit;
+                    }
+                }
+                ran_for = &mut hung => return self.kill_hung(ran_for).await,
+                _ = limit_check.tick(), if limits.are_set() => {
+                    if let Some((reason, permit)) = replica.check_limits(&worker, limits, ready_at - self.started_at, ready_at) {
+                        return self.replace(&reason, permit).await;
+                    }
+                }
+                () = worker.ring_failed.cancelled() => return self.kill_after_invalid_response().await,
+                () = &mut refused => {
+                    // Errors mean that the process is ending anyway.
+                    let _ = worker.channel.stop();
+                    let text = "stopped by its agent: the process refused a connection".into();
+                    return Exit { text, ..self.wait_or_kill().await };
+                }
+                () = self.shutdown.stop.cancelled() => {
+                    replica.update(|status| status.state = WorkerState::Draining);
+                    let drained = replica.drain(&mut self.process, &worker, self.shutdown, replica.drain_timeout).await;
+                    return drained.unwrap_or_else(|exit| exit);
+                }
+            }
+        }
+    }
+
+    /// Stops a worker that has reached a limit, after its requests.
+    async fn replace(&mut self, reason: &str, permit: ReplacementPermit) -> Exit {
+        let replica = self.replica;
+        tracing::info!(stage = %replica.pool.stage, replica = %replica.id, reason, "worker is replaced");
+        replica.add_message(&format!("is replaced: {reason}"));
+        replica.pool.metrics.replaced.inc();
+        replica.update(|status| status.state = WorkerState::Replacing);
+        let mut shutdown = self.shutdown.clone();
+        shutdown.hand_over = CancellationToken::new();
+        shutdown.hand_over.cancel();
+        let of_agent = replica.agent.config.drain_timeout;
+        let time_limit = recycle::drain_timeout(&replica.stage, replica.drain_timeout, of_agent);
+        let drained = replica
+            .drain(&mut self.process, &self.worker, &shutdown, time_limit)
+            .await;
+        // A process that ends before it is asked to stop has failed.
+        self.replacement = drained.is_ok().then_some(permit);
+        drained.unwrap_or_else(|exit| exit)
+    }
+
+    async fn kill_hung(&mut self, ran_for: Duration) -> Exit {
+        let Replica {
+            pool, stage, agent, ..
+        } = self.replica;
+        pool.metrics.hung.inc();
+        if self
+            .worker
+            .running_batch()
+            .is_some_and(|running| running.is_warming_up)
+        {
+            // The next process gets more time.
+            let mut warm_up = pool.warm_up.lock();
+            *warm_up = (*warm_up).max(Some(ran_for));
+        }
+        self.kill().await;
+        Exit {
+            text: format!(
+                "killed by its agent: forward ran for {:.1}s, with a timeout of {:?} and a grace of {:?}",
+                ran_for.as_secs_f64(),
+                stage.timeout,
+                agent.config.forward_grace
+            ),
+            end: WorkerEnd::Hung,
+        }
+    }
+}
+
+impl Replica {
+    /// Checks whether a worker has reached a limit and can be replaced. Returns a description of the limit, and the
+    /// permission.
+    ///
+    /// `start_time`: time that its process needed to become ready.
+    fn check_limits(
+        &self,
+        worker: &Worker,
+        limits: RecycleLimits,
+        start_time: Duration,
+        ready_at: Instant,
+    ) -> Option<(String, ReplacementPermit)> {
+        // If the model itself needs more than `max_memory`, processes would otherwise be replaced all the time.
+        let is_old_enough = ready_at.elapsed() >= start_time * MIN_SERVING_FACTOR;
+        let memory = self.agent.board.memory_of(self.pool.stage, self.id);
+        let reason = limits.reached(worker.response_count(), memory.filter(|_| is_old_enough))?;
+        Some((reason, self.permit_replacement(start_time)?))
+    }
+}
