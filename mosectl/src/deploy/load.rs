@@ -227,6 +227,15 @@ fn from_manifest(path: &Path, args: &SpecOptions) -> Result<PipelineSpec> {
     let stages = spec.stages.iter_mut().enumerate();
     let stages = stages.filter(|(_, stage)| stage.engine.is_none());
     for ((index, stage), worker) in stages.zip(workers) {
+        let mut first_stages = spec.routes.iter().filter_map(|route| route.stages.first());
+        let warning = match stage.max_batch_size {
+            2.. => &worker.warning_if_batched,
+            _ if first_stages.any(|first| usize::from(first.0) == index) => &worker.warning_if_single,
+            _ => &None,
+        };
+        if let Some(warning) = warning {
+            print_to_stderr(&format!("warning: {}\n", sanitize(warning)));
+        }
         if let Err((key, problem)) = apply_worker(stage, worker) {
             problems.push((format!("stages[{index}].{key}"), problem));
         }

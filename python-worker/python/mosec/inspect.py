@@ -16,6 +16,7 @@ from collections.abc import Sequence
 from typing import Any, NoReturn
 
 from mosec import _old_names, server
+from mosec._requests import signatures
 from mosec._user_code import class_check, init_args, launch, main_block, placeholders, source
 from mosec._user_code.placeholders import error_result
 from mosec.mixin.variables import PLASMA_PATH, REDIS_URL
@@ -54,8 +55,10 @@ def inspect_script(argv: Sequence[str]) -> dict[str, Any]:
     if not os.path.isfile(path):
         return error_result(f"there is no file {path}", file=path, expected=_EXPECTED)
     specs: list[dict[str, Any]] = []
+    warnings: list[str] = []
 
     def capture(spec: dict[str, Any]) -> NoReturn:
+        warnings.extend(_check_signatures(spec))
         specs.append(_add_variables(spec))
         raise _SpecCaptured
 
@@ -75,7 +78,21 @@ def inspect_script(argv: Sequence[str]) -> dict[str, Any]:
     spec, code = specs[0], specs[0]["source"]
     if isinstance(code.get("requirements"), str):
         code["requirements_file"] = os.path.join(script_directory, code.pop("requirements"))
-    return {"spec": spec, "warnings": variables.warnings(spec) + source.directory_warnings()}
+    return {"spec": spec, "warnings": warnings + variables.warnings(spec) + source.directory_warnings()}
+
+
+def _check_signatures(spec: dict[str, Any]) -> list[str]:
+    """Raises `TypeError` if requests cannot call a worker of the script. Returns the warnings."""
+    warnings = []
+    first_stages = {route["stages"][0] for route in spec["routes"]}
+    for index, stage in enumerate(spec["stages"]):
+        if "engine" not in stage:
+            worker, batching = source.load_worker_class(stage["module"], stage["class"]), stage["max_batch_size"] > 1
+            warnings += signatures.check_class(worker)
+            # Later stages often get a list as one item.
+            if (batching or index in first_stages) and (warning := signatures.batch_warning(worker, batching)):
+                warnings.append(warning)
+    return warnings
 
 
 def _add_variables(spec: dict[str, Any]) -> dict[str, Any]:
@@ -117,6 +134,15 @@ def check_worker(reference: str, arg_names: Sequence[str] = ()) -> dict[str, Any
     except TypeError as error:
         return result | error_result(str(error), expected='a list of names such as ["x-user"]')
     try:
+        warnings = {
+            "warnings": signatures.check_class(worker),
+            "warning_if_batched": signatures.batch_warning(worker, batching=True),
+            "warning_if_single": signatures.batch_warning(worker, batching=False),
+        }
+    except TypeError as error:
+        return result | error_result(str(error))
+    result |= {key: value for key, value in warnings.items() if value}
+    try:
         init_args.check(worker, arg_names)
     except TypeError as error:
         result["args_error"] = str(error)
@@ -135,7 +161,8 @@ def _check_workers(argv: Sequence[str]) -> dict[str, Any]:
     server.intercept = lambda _spec: None
     source.prepare_process(directory, None, [])
     arg_names = values.arg_names or [()] * len(values.check)
-    return {"workers": [check_worker(*pair) for pair in zip(values.check, arg_names, strict=True)]}
+    workers = [check_worker(*pair) for pair in zip(values.check, arg_names, strict=True)]
+    return {"workers": workers, "warnings": [warning for worker in workers for warning in worker.pop("warnings", [])]}
 
 
 def _import_error(module: str, error: BaseException) -> dict[str, Any]:

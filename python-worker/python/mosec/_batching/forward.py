@@ -6,6 +6,7 @@ from collections.abc import Callable, Coroutine
 from typing import Any
 
 from mosec import _old_names
+from mosec._requests.signatures import takes_context
 from mosec.context import Context
 from mosec.worker import Worker
 
@@ -25,7 +26,7 @@ class Forward(_old_names.ForwardMethods):
         self._worker: Any = worker  # its `forward` may have more parameters than that of `Worker`
         self._is_async = inspect.iscoroutinefunction(worker.forward)
         self._batching = worker.max_batch_size > 1
-        self.takes_context = _takes_context(worker.forward)
+        self.takes_context = takes_context(worker.forward)
 
     def call(self, data: Any, ctx: Any = None) -> Any:
         """Calls `forward` with the data, and with `ctx` if `takes_context`. Looks up the method each time, because
@@ -89,16 +90,6 @@ class Forward(_old_names.ForwardMethods):
 
 def with_context(method: Callable[..., Any]) -> Callable[[Any, Context], Any]:
     """Returns a function that calls a method with one request, and with its context if the method takes it."""
-    if _takes_context(method):
+    if takes_context(method):
         return lambda data, context: method(data, ctx=context)
     return lambda data, _context: method(data)
-
-
-def _takes_context(method: Callable[..., Any]) -> bool:
-    """Returns whether the method has a parameter `ctx` that can be passed by name."""
-    try:
-        parameter = inspect.signature(method).parameters.get("ctx")
-    except (TypeError, ValueError):  # a native callable without a signature
-        return False
-    keyword_kinds = (inspect.Parameter.POSITIONAL_OR_KEYWORD, inspect.Parameter.KEYWORD_ONLY)
-    return parameter is not None and parameter.kind in keyword_kinds

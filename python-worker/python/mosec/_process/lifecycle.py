@@ -9,7 +9,7 @@ from typing import Any
 
 from mosec import errors
 from mosec._process import gpu_errors
-from mosec._requests import typed
+from mosec._requests import signatures, typed
 from mosec._responses.failure import FAILURES
 from mosec.log import internal_logger
 from mosec.worker import Worker, worker_label
@@ -30,6 +30,7 @@ def instantiate(worker_class: type[Worker], spec: dict[str, Any], step_size: int
     with contextlib.suppress(dataclasses.FrozenInstanceError):
         for name, value in attributes.items():
             setattr(worker, name, value)
+    signatures.check_instance(worker)
     typed.install(worker)
     return worker
 

@@ -1,0 +1,125 @@
+"""Checks that requests can call the methods of a worker, so that a broken revision does not replace a working one.
+
+Only certain failures are errors. A decorator may supply arguments, and `__init__` may replace a method.
+"""
+
+import ast
+import inspect
+import textwrap
+from abc import ABCMeta
+from collections.abc import Callable
+from types import FunctionType, MethodType
+from typing import Any, get_origin
+
+from mosec._requests import annotations
+from mosec._results import models
+from mosec.worker import StepWorker, Worker, sends_parts, splits
+
+# The arguments that each method gets by position.
+_ARGUMENTS = {
+    "forward": ("data",),
+    "start": ("data",),
+    "step": ("states",),
+    "split_request": ("request",),
+    "join_results": ("request", "results"),
+}
+
+
+def check_class(worker: type[Worker]) -> list[str]:
+    """Raises `TypeError` if every request would fail. Returns warnings if that depends on code that has not run."""
+    warnings = []
+    for name in _method_names(worker):
+        method = getattr(worker, name)
+        if type(inspect.getattr_static(worker, name, None)) is FunctionType:
+            method = MethodType(method, worker)
+        elif not isinstance(inspect.getattr_static(worker, name, None), staticmethod | classmethod):
+            continue  # only an instance shows the result of other descriptors
+        if (problem := _certain_problem(worker, name, method)) and not _may_replace(worker, name):
+            raise TypeError(problem)
+        if problem := problem or _problem(worker, name, method, follow_wrapped=True):
+            warnings.append(f"unless a decorator or `__init__` changes it, {problem}")
+    return warnings
+
+
+def check_instance(worker: Worker) -> None:
+    """Raises `TypeError` if every request would fail."""
+    for name in _method_names(type(worker)):
+        if problem := _certain_problem(type(worker), name, getattr(worker, name)):
+            raise TypeError(problem)
+
+
+def batch_warning(worker: type[Worker], batching: bool) -> str | None:
+    """Returns a warning if the annotations of `forward` contradict the batch size of a stage."""
+    if sends_parts(worker) or splits(worker):
+        return None
+    start = f"{worker.__qualname__}.forward is annotated with"
+    try:
+        data = annotations.request_type(worker, batching=False)
+        kind = get_origin(data) or data
+        if batching and isinstance(kind, type) and (kind in (str, bytes, int, float, dict) or models.is_model(kind)):
+            return f"{start} one request, but gets a list: annotate it with `list[...]`, or remove `max_batch_size`"
+        result = annotations.result_type(worker, batching=False)
+    except Exception:  # the name exists only for type checkers
+        return None
+    if not batching and kind is list and (get_origin(result) or result) is list:
+        return f"{start} lists, but gets one request at a time: set `max_batch_size`, unless each request is a list"
+    return None
+
+
+def takes_context(method: Callable[..., Any]) -> bool:
+    """Returns whether the method has a parameter `ctx` that can be passed by name."""
+    try:
+        parameter = inspect.signature(method).parameters.get("ctx")
+    except (TypeError, ValueError):  # a native callable without a signature
+        return False
+    keyword_kinds = (inspect.Parameter.POSITIONAL_OR_KEYWORD, inspect.Parameter.KEYWORD_ONLY)
+    return parameter is not None and parameter.kind in keyword_kinds
+
+
+def _method_names(worker: type[Worker]) -> tuple[str, ...]:
+    """Returns the methods that every request needs."""
+    if issubclass(worker, StepWorker):
+        return ("start", "step")
+    return ("forward", "split_request", "join_results") if splits(worker) else ("forward",)
+
+
+def _certain_problem(worker: type[Worker], name: str, method: Any) -> str | None:
+    function = method.__func__ if type(method) is MethodType else method
+    # Other callables may accept arguments that their signature does not show.
+    is_plain = type(function) is FunctionType and not hasattr(function, "__signature__")
+    return _problem(worker, name, method, follow_wrapped=False) if is_plain else None
+
+
+def _problem(worker: type[Worker], name: str, method: Any, follow_wrapped: bool) -> str | None:
+    """Returns why a bound method does not accept its arguments, or `None` if it does."""
+    function, bound = (method.__func__, ["self"]) if type(method) is MethodType else (method, [])
+    arguments = [*bound, *_ARGUMENTS[name]]
+    gets_request = name in ("forward", "start")
+    try:
+        signature = inspect.signature(function, follow_wrapped=follow_wrapped)
+    except (TypeError, ValueError):
+        return None
+    try:
+        signature.bind(*arguments, **({"ctx": None} if gets_request and takes_context(method) else {}))
+    except TypeError as error:
+        fix = f"define it as `{name}({', '.join(arguments)})`"
+        fields = ", and read the fields of a request from `data`" if gets_request else ""
+        return f"{worker.__qualname__}.{name} cannot be called ({error}): {fix}{fields}"
+    return None
+
+
+def _may_replace(worker: type[Worker], name: str) -> bool:
+    """Returns whether an instance may have another method than its class: the code sets it, or passes on `self`."""
+    own = [base for base in worker.__mro__ if base.__module__.partition(".")[0] not in ("mosec", "abc", "builtins")]
+    try:
+        nodes = [node for base in own for node in ast.walk(ast.parse(textwrap.dedent(inspect.getsource(base))))]
+    except (OSError, TypeError, SyntaxError):
+        return True
+    owners = {node.value for node in nodes if isinstance(node, ast.Attribute) and node.attr != "__dict__"}
+    return type(worker) is not ABCMeta or any(
+        (isinstance(node, ast.Attribute) and node.attr in (name, "__class__") and isinstance(node.ctx, ast.Store))
+        or (isinstance(node, ast.Name) and node.id == "self" and node not in owners)
+        or (isinstance(node, ast.FunctionDef) and node.name in ("__new__", "__getattribute__"))
+        or (isinstance(node, ast.ClassDef) and node.decorator_list)
+        for node in nodes
+    )
