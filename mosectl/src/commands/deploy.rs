@@ -3,11 +3,13 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use mosec_types::topology::Phase;
+use mosec_types::{PipelineName, Revision};
+use mosec_wire::control::ControlError;
+use mosec_wire::control::proto::PlanResponse;
 
-use crate::connect::{Connection, connect_for_write};
+use crate::connect::{Cluster, Connection, connect_for_write, fetch_report};
 use crate::deploy::load::{SpecOptions, load_spec};
-use crate::deploy::{bundle, follow, gateways, identical_revision, prepare, routes};
+use crate::deploy::{bundle, follow, gateways, identical_revision, prepare, print_warnings, routes};
 use crate::failure::Result;
 use crate::options::{Output, parse_timeout};
 
@@ -50,28 +52,49 @@ pub(crate) async fn run(args: Args) -> Result {
     // Load the connection settings first, to report errors in them before the code is inspected, which can take long.
     let cluster = connect_for_write(&args.connection)?;
     let (spec, packed) = prepare(&cluster, &args.file, &args.spec).await?;
+    let failure = |error| routes::failure(error, "cannot deploy", &spec);
+    let plan = match cluster.client.plan(&spec).await {
+        Ok(plan) => plan,
+        Err(error @ ControlError::Unavailable { .. }) => return Err(failure(error)),
+        // The deployment has the same checks, and adds its rejection to the audit trail.
+        Err(_) => PlanResponse::default(),
+    };
+    // This saves the upload. The leader compares again, because another job may deploy in the meantime.
     if args.if_changed
-        && let Some(current) = identical_revision(&cluster, &spec).await?
+        && let Some(revision) = identical_revision(&cluster, &spec, &plan).await?
     {
-        let (name, revision) = (&spec.name, current.revision);
-        args.output
-            .print_step(&format!("{name}: no changes from revision {revision}\n"))?;
-        if matches!((current.phase, args.output), (Phase::Serving, Output::Table)) {
-            gateways::wait_until_applied(&cluster).await;
-            return Ok(());
-        }
-        let mut ending = follow::wait_for_ending(&cluster, name, revision, args.timeout, None).await?;
-        ending.report.changed = false;
-        return ending.print(&cluster, args.output).await;
+        return follow_unchanged(&cluster, &spec.name, revision, &args).await;
     }
+    print_warnings(&plan.warnings);
     if let Some(packed) = packed {
-        bundle::upload(&cluster, packed).await?;
+        bundle::upload(&cluster, packed, plan.max_bundle_bytes).await?;
     }
-    let revision = cluster
+    let response = cluster
         .client
-        .deploy(&spec, args.timeout)
-        .await
-        .map_err(|error| routes::failure(error, "cannot deploy", &spec))?;
-    let ending = follow::wait_until_serving(&cluster, &spec.name, revision, args.timeout).await?;
+        .deploy_with(&spec, args.timeout, args.if_changed)
+        .await;
+    let response = response.map_err(failure)?;
+    let revision = Revision(response.revision);
+    if response.is_unchanged {
+        return follow_unchanged(&cluster, &spec.name, revision, &args).await;
+    }
+    let mut ending = follow::wait_until_serving(&cluster, &spec.name, revision, args.timeout).await?;
+    ending.report.warnings = plan.warnings;
     ending.print(&cluster, args.output).await
+}
+
+/// Reports a revision that `--if-changed` has found, and waits for it if it is still being rolled out.
+async fn follow_unchanged(cluster: &Cluster, name: &PipelineName, revision: Revision, args: &Args) -> Result {
+    args.output
+        .print_step(&format!("{name}: no changes from revision {revision}\n"))?;
+    if matches!(args.output, Output::Table)
+        && let Some(found) = fetch_report(cluster).await?.revision(revision.0)
+        && found.phase == "serving"
+    {
+        gateways::wait_until_applied(cluster).await;
+        return Ok(());
+    }
+    let mut ending = follow::wait_for_ending(cluster, name, revision, args.timeout, None).await?;
+    ending.report.changed = false;
+    ending.print(cluster, args.output).await
 }

@@ -12,7 +12,7 @@ use serde::Serialize;
 
 use crate::connect::{Cluster, Connection, connect};
 use crate::deploy::load::SpecOptions;
-use crate::deploy::{difference, identical_revision, prepare, routes};
+use crate::deploy::{bundle, difference, identical_revision, prepare, print_warnings, routes};
 use crate::failure::{Failure, Result, VERSION_MISMATCH};
 use crate::options::Output;
 use crate::report::format::new_table;
@@ -50,6 +50,8 @@ struct Report {
     models: Vec<String>,
     replicas: Vec<ReplicaReport>,
     notes: Vec<String>,
+    /// Warnings of the leader about the effects of the deployment.
+    warnings: Vec<String>,
     /// Replicas that fit on no node, with the reasons.
     unplaced: Vec<String>,
 }
@@ -72,12 +74,10 @@ pub(crate) async fn run(args: Args) -> Result {
         .plan(&spec)
         .await
         .map_err(|error| routes::failure(error, "cannot plan", &spec))?;
-    if let Some((packed, max_bytes)) = packed.zip(plan.max_bundle_bytes)
-        && packed.bytes.len() as u64 > max_bytes
-    {
-        let error = anyhow!("the bundle is larger than {max_bytes} bytes, the maximum of the control plane");
-        return Err(Failure::from(error).hint("exclude files in .mosecignore, or raise its --max-bundle-mib"));
+    if let Some(packed) = packed {
+        bundle::check_size(packed.bytes.len(), plan.max_bundle_bytes)?;
     }
+    print_warnings(&plan.warnings);
     let placements = plan.placements.iter().cloned().map(Placement::try_from);
     let placements = placements
         .collect::<Result<Vec<_>, _>>()
@@ -85,7 +85,7 @@ pub(crate) async fn run(args: Args) -> Result {
     warn_of_unreserved_gpus(&cluster, &spec, &placements).await?;
     let (unplaced, proposal) = (plan.unplaced.len(), plan.proposal.clone());
     let changed = match is_comparable {
-        true => Some(identical_revision(&cluster, &spec).await?.is_none()),
+        true => Some(identical_revision(&cluster, &spec, &plan).await?.is_none()),
         false => None,
     };
     let report = Report::new(&spec, plan, &placements, changed)?;
@@ -148,7 +148,7 @@ impl Report {
         let (serving, changes) = match plan.serving.zip(plan.serving_spec) {
             Some((revision, serving)) => {
                 let serving = PipelineSpec::try_from(serving).context(VERSION_MISMATCH)?;
-                let changes = difference::compare_with_running(&serving, &plan.serving_replicas, spec);
+                let changes = difference::compare(&serving, &plan.serving_replicas, spec);
                 (Some(revision), changes.context("cannot compare")?)
             }
             None => (None, Vec::new()),
@@ -170,6 +170,7 @@ impl Report {
             models: spec.models().into_iter().map(Into::into).collect(),
             replicas: placements.iter().map(replica).collect(),
             notes: plan.notes,
+            warnings: plan.warnings,
             unplaced: plan.unplaced,
         })
     }

@@ -203,8 +203,9 @@ async fn wait_until_ready(client: &ControlClient, agents: u16) -> Result<Report>
             let node = report.nodes.iter().find(|node| node.name == *name);
             node.is_some_and(|node| node.health == NodeHealth::Up.name() && node.last_contact_ms.is_some())
         };
+        let has_gateway = report.gateways.iter().any(|gateway| gateway.health == "up");
         match names.iter().find(|&name| !is_up(name)) {
-            None if !report.gateways.is_empty() || Instant::now() >= deadline => return Ok(report),
+            None if has_gateway || Instant::now() >= deadline => return Ok(report),
             Some(name) if Instant::now() >= deadline => {
                 return Err(anyhow::anyhow!("{name} has not joined within {READY_TIMEOUT:?}").into());
             }

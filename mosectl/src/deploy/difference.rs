@@ -1,8 +1,9 @@
-//! Compares two pipeline specifications and lists the keys that differ.
+//! Lists the keys in which two specifications differ. This is only for display: the leader decides what a change is.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use mosec_control_plane::comparison::normalize;
 use mosec_types::rollout::Thresholds;
 use mosec_types::{PipelineSpec, RolloutSpec, StageIndex, StageSpec};
 use serde_json::{Map, Value, json};
@@ -13,40 +14,43 @@ use crate::terminal::sanitize;
 
 /// Maximum length of a value that is shown in full, except for commands and arguments.
 const MAX_VALUE_CHARS: usize = 60;
-/// Variable that `class_check.py` adds to a stage if the deploying machine lacks a package. It does not change the service.
-const CLASS_CHECK: &str = "MOSEC_INTERNAL_PROPERTIES";
 
 /// Returns a line for each key that differs, such as `~ stages.decode.replicas: 2 -> 4`. Stages and routes are
-/// identified by name.
-pub(crate) fn compare_specs(before: &PipelineSpec, after: &PipelineSpec) -> serde_json::Result<Vec<String>> {
-    let mut lines = Vec::new();
-    let (before, after) = (to_manifest_keys(before)?, to_manifest_keys(after)?);
-    compare_values("", &index_by_name(before), &index_by_name(after), &mut lines);
-    Ok(lines)
-}
-
-/// Like [`compare_specs`], for a running revision. `replicas`: the number that each of its stages is scaled to.
-pub(crate) fn compare_with_running(
+/// identified by name. `replicas`: the number that each stage of the `running` revision is scaled to.
+pub(crate) fn compare(
     running: &PipelineSpec,
     replicas: &[u32],
     new: &PipelineSpec,
 ) -> serde_json::Result<Vec<String>> {
-    let mut running = running.clone();
-    for (stage, &scaled) in running.stages.iter_mut().zip(replicas) {
-        stage.replicas = scaled;
+    let (mut before, after) = (normalize(running, replicas), normalize(new, &[]));
+    let mut lines = Vec::new();
+    let [old_names, new_names] =
+        [&before, &after].map(|spec| Vec::from_iter(spec.stages.iter().map(|stage| stage.name.clone())));
+    compare_values("stages", &json!(old_names), &json!(new_names), &mut lines);
+    // A new stage is shown with the settings that differ from the defaults.
+    let added = Vec::from_iter(new_names.iter().filter(|name| !old_names.contains(name)));
+    before
+        .stages
+        .extend(added.iter().map(|name| StageSpec::new(name.as_str(), "", "")));
+    let mut before = index_by_name(to_manifest_keys(&before)?);
+    let after = index_by_name(to_manifest_keys(&after)?);
+    for name in added {
+        before["stages"][name] = without_changes(&before["stages"][name], &after["stages"][name]);
     }
-    compare_specs(&running, new)
+    compare_values("", &before, &after, &mut lines);
+    Ok(lines)
+}
+
+/// Returns the fields of `defaults` that `stage` has not changed. A comparison then shows the others as new.
+fn without_changes(defaults: &Value, stage: &Value) -> Value {
+    let fields = defaults.as_object().into_iter().flatten();
+    let unchanged = fields.filter(|&(key, value)| stage[key] == *value);
+    unchanged.map(|(key, value)| (key, value.clone())).collect()
 }
 
 /// Converts a specification to the keys and units of manifests.
 fn to_manifest_keys(spec: &PipelineSpec) -> serde_json::Result<Value> {
-    let mut spec = spec.clone();
-    // They follow from the settings, and a new specification does not have them yet.
-    spec.required_features.clear();
-    for env in spec.stages.iter_mut().flat_map(|stage| &mut stage.env) {
-        env.remove(CLASS_CHECK);
-    }
-    let mut value = serde_json::to_value(&spec)?;
+    let mut value = serde_json::to_value(spec)?;
     let name = |index: &StageIndex| spec.stage(*index).map_or("?", |stage| stage.name.as_str());
     let names = |stages: &[StageIndex]| Value::from_iter(stages.iter().map(name));
     for (fields, stage) in objects_in(&mut value, "stages").zip(&spec.stages) {
@@ -176,7 +180,8 @@ fn index_by_name(mut spec: Value) -> Value {
     for (list, key) in [("stages", "name"), ("routes", "path")] {
         let mut map = Map::new();
         for item in objects_in(&mut spec, list) {
-            let mut name = item[key].as_str().unwrap_or_default().to_owned();
+            let name = item.remove(key).unwrap_or_default();
+            let mut name = name.as_str().unwrap_or_default().to_owned();
             // Routes with models may share a path.
             if map.contains_key(&name) {
                 let models = item.get("models").unwrap_or(&Value::Null);
@@ -204,6 +209,9 @@ fn compare_values(path: &str, before: &Value, after: &Value, lines: &mut Vec<Str
                 compare_values(&path, old, new, lines);
             }
         }
+        (Value::Null, Value::Object(new)) if !new.is_empty() => {
+            compare_values(path, &json!({}), after, lines)
+        }
         // Variables may contain secrets, and CI systems store these lines in their logs.
         (old, new) if is_variable(path) => {
             let sign = match (old, new) {
@@ -214,7 +222,7 @@ fn compare_values(path: &str, before: &Value, after: &Value, lines: &mut Vec<Str
             lines.push(format!("{sign} {path}: (hidden)"));
         }
         // The changed items of a long list would be cut off.
-        (Value::Array(old), Value::Array(new)) if is_long(before) || is_long(after) => {
+        (Value::Array(old), Value::Array(new)) if !is_order(path) && (is_long(before) || is_long(after)) => {
             let removed = old
                 .iter()
                 .filter(|item| !new.contains(item))
@@ -244,13 +252,18 @@ fn is_long(value: &Value) -> bool {
     value.to_string().chars().count() > MAX_VALUE_CHARS
 }
 
+/// Returns whether the key is the list of stages of the pipeline or of a route.
+fn is_order(path: &str) -> bool {
+    path == "stages" || (path.starts_with("routes.") && path.ends_with(".stages"))
+}
+
 /// Returns whether the key is the environment of a stage, or a variable in it.
 fn is_variable(path: &str) -> bool {
     path.starts_with("stages.") && (path.contains(".env.") || path.ends_with(".env"))
 }
 
 fn format_value(path: &str, value: &Value) -> String {
-    // A new or removed stage or route is shown only by its name, which the path contains.
+    // A removed stage or route is shown only by its name, which the path contains.
     if value.is_object() {
         return "...".into();
     }
@@ -263,7 +276,7 @@ fn format_value(path: &str, value: &Value) -> String {
         other => other.to_string(),
     });
     // Commands and names of models are long, and often differ only at their end.
-    if path.ends_with(".engine") || is_argument || text.chars().count() <= MAX_VALUE_CHARS {
+    if path.ends_with(".engine") || is_argument || is_order(path) || text.chars().count() <= MAX_VALUE_CHARS {
         return text;
     }
     text.chars()
@@ -283,8 +296,16 @@ fn needs_no_quotes(text: &str) -> bool {
 mod tests {
     use std::path::Path;
 
+    use mosec_control_plane::comparison::is_same;
+
     use super::*;
     use crate::manifest::Manifest;
+
+    fn compare_specs(before: &PipelineSpec, after: &PipelineSpec) -> serde_json::Result<Vec<String>> {
+        let lines = compare(before, &[], after)?;
+        assert_eq!(lines.is_empty(), is_same(before, &[], after), "{lines:?}");
+        Ok(lines)
+    }
 
     fn spec(text: &str) -> PipelineSpec {
         let text = format!("pipeline: p\nroutes: [{{path: /x, stages: [a]}}]\nstages:\n{text}");
@@ -299,10 +320,11 @@ mod tests {
         assert_eq!(compare_specs(&before, &before).unwrap(), [""; 0]);
         let lines = compare_specs(&before, &after).unwrap();
         let expected = [
+            r#"~ stages: ["a","b"] -> ["a","c"]"#,
             "~ stages.a.replicas: 2 -> 4",
             "+ stages.a.gpus: 1",
             "- stages.b: ...",
-            "+ stages.c: ...",
+            "+ stages.c.worker: m:C",
         ];
         assert_eq!(lines, expected);
     }
@@ -459,5 +481,31 @@ rollout:
             "~ timeout: 3s -> 120s",
         ];
         assert_eq!(compare_specs(&before, &after).unwrap(), expected);
+    }
+
+    #[test]
+    fn the_order_of_stages_is_shown_in_full() {
+        let long = "b".repeat(60);
+        let [a, b] = ["a", &long].map(|name| format!("  - {{name: {name}, worker: 'm:A'}}\n"));
+        let lines = compare_specs(&spec(&format!("{a}{b}")), &spec(&format!("{b}{a}"))).unwrap();
+        assert_eq!(lines, [format!(r#"~ stages: ["a","{long}"] -> ["{long}","a"]"#)]);
+    }
+
+    #[test]
+    fn new_stages_and_routes_show_their_settings() {
+        let a = "  - {name: a, worker: 'm:A'}\n";
+        let b = "  - {name: b, worker: 'm:B', replicas: 2, gpus: 1, env: {TOKEN: x}}\n";
+        let mut after = spec(&format!("{a}{b}"));
+        after.routes[0].path = "/y".into();
+        let expected = [
+            r#"~ stages: ["a"] -> ["a","b"]"#,
+            "- routes./x: ...",
+            r#"+ routes./y.stages: ["a"]"#,
+            "+ stages.b.env.TOKEN: (hidden)",
+            "+ stages.b.gpus: 1",
+            "+ stages.b.replicas: 2",
+            "+ stages.b.worker: m:B",
+        ];
+        assert_eq!(compare_specs(&spec(a), &after).unwrap(), expected);
     }
 }

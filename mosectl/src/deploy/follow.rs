@@ -7,6 +7,7 @@ use anyhow::{Context as _, anyhow};
 use mosec_types::rollout::MIN_STEP_TIMEOUT;
 use mosec_types::{PipelineName, Revision};
 use mosec_wire::control::ControlError;
+use mosec_wire::control::proto::RevisionRecord;
 use serde::Serialize;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::{Instant, sleep};
@@ -48,6 +49,9 @@ pub(crate) struct EndingReport {
     reason: Option<String>,
     routes: Vec<String>,
     models: Vec<String>,
+    /// Warnings of the leader about the effects of a deployment.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(crate) warnings: Vec<String>,
 }
 
 impl Ending {
@@ -55,17 +59,7 @@ impl Ending {
     pub(crate) async fn print(mut self, cluster: &Cluster, output: Output) -> Result {
         let report = &mut self.report;
         if matches!(output, Output::Json) && report.outcome == "serving" {
-            let history = cluster.client.history(&report.pipeline).await;
-            let history = history.with_context(|| {
-                format!(
-                    "revision {} is serving, but its history cannot be read",
-                    report.revision
-                )
-            })?;
-            report.replaced = history
-                .iter()
-                .find(|record| record.outcome == "replaced" && record.replaced_by == Some(report.revision))
-                .map(|record| record.revision);
+            report.read_history(cluster.client.history(&report.pipeline).await);
         }
         output.print(report, self.message.as_deref().unwrap_or_default())?;
         self.message.map(drop)
@@ -73,7 +67,7 @@ impl Ending {
 }
 
 impl EndingReport {
-    fn new(pipeline: &PipelineName, revision: Revision, outcome: &Outcome) -> Self {
+    fn new(pipeline: &PipelineName, revision: Revision, outcome: &Outcome, seen: &Seen) -> Self {
         let (name, found, reason) = match outcome {
             Outcome::Serving(found) => ("serving", Some(found), None),
             Outcome::WaitingForPromotion(found) | Outcome::WaitingForRequests(found) => {
@@ -88,12 +82,37 @@ impl EndingReport {
             revision: revision.0,
             changed: true,
             outcome: name,
-            replaced: None,
+            replaced: seen.serving.filter(|_| matches!(outcome, Outcome::Serving(_))),
             reason,
             routes: found.map(|found| found.routes.clone()).unwrap_or_default(),
             models: found.map(|found| found.models.clone()).unwrap_or_default(),
+            warnings: Vec::new(),
         }
     }
+
+    /// Looks up the replaced revision, which a fast rollout does not show. An error does not undo the success.
+    fn read_history(&mut self, history: Result<Vec<RevisionRecord>, ControlError>) {
+        let is_replaced = |record: &&RevisionRecord| {
+            record.outcome == "replaced" && record.replaced_by == Some(self.revision)
+        };
+        match history {
+            Ok(history) => self.replaced = history.iter().find(is_replaced).map(|record| record.revision),
+            Err(error) if self.replaced.is_none() => {
+                let error = terminal::sanitize(&error.to_string());
+                terminal::print_to_stderr(&format!("warning: the replaced revision is unknown: {error}\n"));
+            }
+            Err(_) => {}
+        }
+    }
+}
+
+/// Facts from the last status in which the rollout was in progress.
+#[derive(Debug, Default)]
+struct Seen {
+    /// Revision that was serving.
+    serving: Option<u64>,
+    /// Setting with the time limit that a start was approaching.
+    close_limit: Option<&'static str>,
 }
 
 /// Like [`wait_for_ending`], for a rollout that this command has started or promoted.
@@ -125,8 +144,9 @@ pub(crate) async fn wait_for_ending(
     if let Some(notice) = notice {
         progress.print_line(notice);
     }
+    let mut seen = Seen::default();
     let wait = async {
-        let outcome = wait_for_outcome(cluster, revision, &mut progress, timeout).await?;
+        let outcome = wait_for_outcome(cluster, revision, &mut progress, &mut seen, timeout).await?;
         progress.clear();
         // A failed revision also changes the routes, if it had a share of the requests.
         if !matches!(outcome, Outcome::InProgress(_) | Outcome::Removed) {
@@ -142,7 +162,7 @@ pub(crate) async fn wait_for_ending(
             return Err(Failure::interrupted(CTRL_C_EXIT_CODE));
         }
     };
-    let report = EndingReport::new(pipeline, revision, &outcome);
+    let report = EndingReport::new(pipeline, revision, &outcome, &seen);
     let message = match outcome {
         Outcome::Serving(found) => {
             for warning in &found.gpu_warnings {
@@ -166,7 +186,7 @@ pub(crate) async fn wait_for_ending(
             let failure = Failure::from(error);
             Err(if reason.contains("ModuleNotFoundError") {
                 failure.hint(MISSING_PACKAGE_HINT)
-            } else if let Some(setting) = exceeded_setting(&reason, timeout) {
+            } else if let Some(setting) = seen.close_limit {
                 failure.hint(format!("if the start needs more time, raise `{setting}`"))
             } else {
                 failure
@@ -192,17 +212,17 @@ pub(crate) async fn wait_for_ending(
     Ok(Ending { report, message })
 }
 
-/// Returns the setting whose time limit has ended a rollout while a replica was starting.
-fn exceeded_setting(reason: &str, timeout: Option<Duration>) -> Option<&'static str> {
-    let line = reason.lines().next()?;
-    if !line.contains(" is starting") || line.contains("cannot be placed") {
-        None
-    } else if line.starts_with("no further replica") {
-        Some("rollout.progress_deadline")
-    } else {
-        let setting = timeout.map_or("start_timeout", |_| "--timeout");
-        line.starts_with("not healthy").then_some(setting)
-    }
+/// Returns the setting that limits a step, if replicas start without errors and have used much of its time.
+fn close_limit(found: &RevisionReport, timeout: Option<Duration>, elapsed: Duration) -> Option<&'static str> {
+    let (setting, limit) = match (found.rollout.progress_deadline, timeout) {
+        (Some(limit), _) => ("rollout.progress_deadline", limit),
+        (None, Some(limit)) => ("--timeout", limit),
+        (None, None) => ("start_timeout", found.step_timeout),
+    };
+    let is_starting = found.replicas.iter().any(|replica| replica.state == "starting");
+    let has_failures = found.replicas.iter().any(|replica| replica.failed_starts > 0);
+    // The clock of the leader starts earlier, and the last status precedes the failure.
+    (is_starting && !has_failures && found.unplaced.is_empty() && elapsed >= limit / 2).then_some(setting)
 }
 
 /// State of a revision during or after its rollout.
@@ -245,9 +265,11 @@ async fn wait_for_outcome(
     cluster: &Cluster,
     revision: Revision,
     progress: &mut Progress,
+    seen: &mut Seen,
     timeout: Option<Duration>,
 ) -> Result<Outcome> {
-    let mut last_response = Instant::now();
+    let began = Instant::now();
+    let mut last_response = began;
     let mut deadline = None;
     let mut has_stopped = false;
     loop {
@@ -257,6 +279,8 @@ async fn wait_for_outcome(
                 let report = Report::try_from(response).context(VERSION_MISMATCH)?;
                 match rollout_outcome(&report, revision) {
                     Outcome::InProgress(found) => {
+                        seen.serving = report.serving(&found.name).map(|old| old.revision);
+                        seen.close_limit = close_limit(&found, timeout, began.elapsed());
                         if let Some(old) = report.serving(&found.name).filter(|old| old.is_stopped())
                             && !std::mem::replace(&mut has_stopped, true)
                         {
@@ -304,9 +328,11 @@ fn progress_line(revision: &RevisionReport) -> String {
     if revision.weight > 0 {
         text = format!("{} {}%  {text}", revision.phase, revision.weight);
     }
+    let lacks_replicas = revision.stages.iter().any(|stage| stage.ready < stage.replicas);
+    let lacks_room = revision.waits_for_gpus || !revision.unplaced.is_empty();
     match &revision.waits_for {
         // The line already contains the ready replicas.
-        Some(waits_for) if !waits_for.starts_with("ready replicas") => {
+        Some(waits_for) if lacks_room || !lacks_replicas => {
             format!("{text}  waits for {waits_for}")
         }
         _ => text,
@@ -503,12 +529,54 @@ ocr revision 9 is a healthy canary with 10% of the requests
             "{text}"
         );
         (found.replicas, found.unplaced) = (Vec::new(), Vec::new());
+        for stage in &mut found.stages {
+            stage.ready = stage.replicas;
+        }
         found.waits_for = Some("min_healthy_time: 4s of 10s".into());
         let text = timeout_message(&name, &found, Duration::from_secs(5));
         assert!(
             text.starts_with("ocr revision 9 is not serving after 5s:\n")
                 && text.ends_with("waits for min_healthy_time: 4s of 10s"),
             "{text}"
+        );
+    }
+
+    #[test]
+    fn a_success_is_reported_without_the_history() {
+        let found = Report::try_from(response()).unwrap().revision(9).unwrap().clone();
+        let seen = Seen {
+            serving: Some(3),
+            close_limit: None,
+        };
+        let mut report = EndingReport::new(
+            &"ocr".parse().unwrap(),
+            Revision(9),
+            &Outcome::Serving(found),
+            &seen,
+        );
+        report.read_history(Err(ControlError::Rejected {
+            code: tonic::Code::NotFound,
+            message: "there is no pipeline ocr".into(),
+        }));
+        assert_eq!((report.outcome, report.replaced), ("serving", Some(3)));
+    }
+
+    #[test]
+    fn only_a_slow_start_gets_the_hint_to_raise_its_limit() {
+        let mut found = Report::try_from(response()).unwrap().revision(9).unwrap().clone();
+        let limit = found.step_timeout;
+        for replica in &mut found.replicas {
+            (replica.state, replica.failed_starts) = ("starting", 0);
+        }
+        assert_eq!(close_limit(&found, None, limit), None, "a replica has no place");
+        found.unplaced.clear();
+        assert_eq!(close_limit(&found, None, limit / 10), None);
+        assert_eq!(close_limit(&found, None, limit), Some("start_timeout"));
+        assert_eq!(close_limit(&found, Some(limit), limit), Some("--timeout"));
+        found.rollout.progress_deadline = Some(limit);
+        assert_eq!(
+            close_limit(&found, None, limit),
+            Some("rollout.progress_deadline")
         );
     }
 }

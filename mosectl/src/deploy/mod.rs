@@ -22,14 +22,16 @@ use std::path::Path;
 
 use anyhow::Context as _;
 use mosec_bundle::Packed;
+use mosec_control_plane::comparison;
 use mosec_types::topology::{Deployment, Phase};
-use mosec_types::{PipelineName, PipelineSpec};
+use mosec_types::{PipelineName, PipelineSpec, Revision};
+use mosec_wire::control::proto::PlanResponse;
 
 use self::load::{SpecOptions, extension_of, load_spec, resolve_file};
 use self::routes::PathChanges;
 use crate::connect::{Cluster, check_scope};
 use crate::failure::{Failure, Result};
-use crate::terminal::print_to_stderr;
+use crate::terminal::{print_to_stderr, sanitize};
 
 /// Returns the specification and the code of a new revision, after all checks and warnings that `deploy` and `plan`
 /// have in common. Changes nothing in the cluster.
@@ -81,17 +83,27 @@ pub(crate) async fn prepare(
 }
 
 /// Returns the newest running revision of the pipeline, if it has the code, settings and scale of `spec`.
-pub(crate) async fn identical_revision(cluster: &Cluster, spec: &PipelineSpec) -> Result<Option<Deployment>> {
+pub(crate) async fn identical_revision(
+    cluster: &Cluster,
+    spec: &PipelineSpec,
+    plan: &PlanResponse,
+) -> Result<Option<Revision>> {
+    if let Some(revision) = plan.identical_revision {
+        return Ok((revision > 0).then_some(Revision(revision)));
+    }
+    // Leaders of earlier releases do not compare.
     let running = running_revisions(cluster).await?.into_iter();
     let newest = running
         .filter(|(deployment, _)| deployment.spec.name == spec.name)
         .max_by_key(|(deployment, _)| deployment.revision);
-    let Some((deployment, goal)) = newest else {
-        return Ok(None);
-    };
-    let changes =
-        difference::compare_with_running(&deployment.spec, &goal, spec).context("cannot compare")?;
-    Ok(changes.is_empty().then_some(deployment))
+    let identical = newest.filter(|(deployment, goal)| comparison::is_same(&deployment.spec, goal, spec));
+    Ok(identical.map(|(deployment, _)| deployment.revision))
+}
+
+pub(crate) fn print_warnings(warnings: &[String]) {
+    for warning in warnings {
+        print_to_stderr(&format!("warning: {}\n", sanitize(warning)));
+    }
 }
 
 /// Returns the revisions that serve or are being rolled out, each with the number of replicas that its

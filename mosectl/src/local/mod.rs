@@ -15,8 +15,8 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use mosec_control_plane::{
-    CertificateIssuer, Config as ControlPlaneConfig, ControlPlane, DEFAULT_CERT_TTL, Keyring, RaftTiming,
-    Security,
+    BundleLimits, CertificateIssuer, Config as ControlPlaneConfig, ControlPlane, DEFAULT_CERT_TTL, Keyring,
+    RaftTiming, Security,
 };
 use mosec_files::durable;
 use mosec_node_agent::{HostResources, host};
@@ -138,6 +138,11 @@ impl LocalCluster {
             cert_issuer: Some(CertificateIssuer::new(ca, DEFAULT_CERT_TTL)),
             keyring: options.keyring.clone(),
             raft: RAFT,
+            // The user who deploys also owns this cluster, so `--max-bundle-size` is the only limit to raise.
+            bundles: BundleLimits {
+                max_bytes: mosec_bundle::MAX_BYTES,
+                ..BundleLimits::default()
+            },
             ..ControlPlaneConfig::single(CLUSTER)
         };
         let control_plane =

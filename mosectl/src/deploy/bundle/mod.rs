@@ -4,7 +4,7 @@ mod notes;
 
 use std::path::{Path, PathBuf};
 
-use anyhow::Context as _;
+use anyhow::{Context as _, anyhow};
 use bytes::Bytes;
 use mosec_bundle::{PackError, Packed};
 use mosec_types::PipelineSpec;
@@ -72,13 +72,32 @@ pub(crate) fn list_files(dir: &Path, output: Output) -> Result {
     Ok(())
 }
 
-/// Stores a bundle on a majority of the control plane's members.
-pub(crate) async fn upload(cluster: &Cluster, packed: Packed) -> Result {
+/// Stores a bundle on a majority of the control plane's members. `max_bytes`: the limit of the leader, if it is known.
+pub(crate) async fn upload(cluster: &Cluster, packed: Packed, max_bytes: Option<u64>) -> Result {
+    let size = packed.bytes.len();
     let stored = cluster
         .client
         .put_bundle(packed.id, Bytes::from(packed.bytes))
         .await;
+    // The limit does not apply to a bundle that the members already have.
+    if stored.is_err() {
+        check_size(size, max_bytes)?;
+    }
     Ok(stored.with_context(|| format!("cannot store bundle {}", packed.id.short()))?)
+}
+
+/// Returns an error with the remedies if a bundle exceeds the limit of the control plane.
+pub(crate) fn check_size(size: usize, max_bytes: Option<u64>) -> Result {
+    let Some(max_bytes) = max_bytes.filter(|&max_bytes| size as u64 > max_bytes) else {
+        return Ok(());
+    };
+    let error = anyhow!("the bundle is larger than {max_bytes} bytes, the maximum of the control plane");
+    let mut hint = "exclude files in .mosecignore, and use `model_files` for models".to_owned();
+    if size as u64 <= mosec_bundle::MAX_BYTES {
+        let needed = size.div_ceil(1 << 20);
+        hint += &format!(", or start each member with `mosec-control-plane --max-bundle-mib {needed}`");
+    }
+    Err(Failure::from(error).hint(hint))
 }
 
 fn pack_failure(dir: &Path, error: PackError) -> Failure {
@@ -131,5 +150,13 @@ mod tests {
             .unwrap_err()
             .to_string();
         assert!(missing.contains("there is no directory"), "{missing}");
+    }
+
+    #[test]
+    fn a_higher_limit_is_proposed_only_if_members_accept_it() {
+        let error = |size| format!("{:?}", check_size(size, Some(64 << 20)).unwrap_err());
+        assert!(check_size(64 << 20, Some(64 << 20)).is_ok());
+        assert!(error((64 << 20) + 1).contains("--max-bundle-mib 65`"));
+        assert!(!error(2 << 30).contains("--max-bundle-mib"));
     }
 }
