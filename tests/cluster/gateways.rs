@@ -26,13 +26,16 @@ async fn status_distinguishes_unreachable_and_stopped_gateways() -> anyhow::Resu
     // The stopped gateway is not listed.
     wait_for_health(&cluster, &["up", "unreachable"]).await?;
     cluster.restart_gateway(1).await?;
-    let recovered = wait_for_health(&cluster, &["up", "up"]).await?.gateways();
-    // The gateways must also report to a new leader.
+    wait_for_health(&cluster, &["up", "up"]).await?;
+    // One gateway reports to the new leader, and the other dies with the old one.
     let leader = cluster.leader()?;
     cluster.kill_member(leader)?;
+    cluster.gateways[1].kill()?;
     cluster
         .wait_for_status("the new leader knows both gateways", TIMEOUT, |status| {
-            status.leader() != Some(leader) && status.gateways() == recovered
+            // The old leader may not have had time to record that the third one has stopped.
+            let health = status.gateways().into_iter().take(2).map(|(_, health)| health);
+            status.leader() != Some(leader) && health.eq(["up", "unreachable"])
         })
         .await?;
     cluster.clean_up();

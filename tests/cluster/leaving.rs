@@ -125,13 +125,30 @@ async fn a_node_is_removed_even_if_its_replicas_cannot_move_or_its_agent_is_kill
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn hosts_that_have_left_do_not_prevent_a_new_certificate_authority() -> anyhow::Result<()> {
+async fn a_new_certificate_authority_locks_out_only_hosts_that_have_left() -> anyhow::Result<()> {
     let mut cluster = start_cluster(1, "--leave-on-stop=2m").await?;
     cluster.start_agent("pod-b")?;
     wait_for_nodes(&cluster, &["pod-a", "pod-b"]).await?;
     cluster.agents["pod-b"].signal(Signal::TERM)?;
     wait_for_exit(&mut cluster, "pod-b").await?;
+    let token = cluster.run("token create --role gateway --ttl never --uses unlimited --names edge-*")?;
+    let args = [
+        "--name=edge-1".to_owned(),
+        "--address=127.0.0.1".to_owned(),
+        "--port=0".to_owned(),
+        format!("--control-plane={}", cluster.member_address(1)),
+        format!("--identity={}", cluster.path("edge-1")),
+        format!("--join-token={}", token.trim()),
+    ];
+    let mut edge = Daemon::start("edge-1", cluster.dir(), &binary("mosec-gateway"), &args)?;
+    cluster
+        .wait_for_status("both gateways report", TIMEOUT, |it| it.gateways().len() == 2)
+        .await?;
+    edge.kill()?;
     cluster.run_mosectl(&["ca", "rotate", "--dir", &cluster.path("new-ca")])?;
+    let error = cluster.run("ca rotate --finish").unwrap_err();
+    assert_contains(&format!("{error:#}"), &["gateway/edge-1 would be locked out"]);
+    cluster.run("revoke gateway/edge-1")?;
     cluster.run_mosectl(&["ca", "rotate", "--finish"])?;
     cluster.client(0).post_until(200, "/gated", "{}", TIMEOUT).await?;
     cluster.clean_up();

@@ -11,7 +11,7 @@ use mosec_wire::control::{ClientConfig, ControlClient, ControlError};
 use tokio_util::sync::CancellationToken;
 use tonic::Code;
 
-use crate::harness::{Cluster, TIMEOUT, Watch, connect, pipeline, wait_for, wait_until};
+use crate::harness::{Cluster, TIMEOUT, Watch, connect, deploy_request, pipeline, wait_for, wait_until};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn writes_survive_restarts_of_the_leader_and_of_all_members() {
@@ -296,4 +296,28 @@ async fn a_single_member_needs_no_data_directory_peers_or_fixed_port() {
         .unwrap()
         .unwrap()
         .unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn concurrent_deployments_of_one_change_create_one_revision() {
+    let cluster = Cluster::start(1).await;
+    let (leader, spec) = (cluster.leader().await, pipeline("p", 1));
+    let deploy = async |_| {
+        cluster
+            .client(&[leader])
+            .deploy_with(&spec, None, true)
+            .await
+            .unwrap()
+    };
+    let responses = futures_util::future::join_all((0..8).map(deploy)).await;
+    assert_eq!(responses.iter().filter(|it| !it.is_unchanged).count(), 1);
+    assert!(responses.iter().all(|it| it.revision == responses[0].revision));
+
+    // A client that has lost the response still learns that it has made the change.
+    let mut request = deploy_request(&pipeline("p", 2), 1);
+    request.if_changed = true;
+    for _ in 0..2 {
+        let response = cluster.service(leader, None).deploy(request.clone()).await;
+        assert!(!response.unwrap().into_inner().is_unchanged);
+    }
 }

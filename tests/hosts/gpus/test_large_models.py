@@ -117,4 +117,9 @@ def test_the_only_replica_is_updated_and_rolled_back_in_place(service, decode):
         assert "is serving" in rollback.result()
         expect(unavailable, "1")
     assert responses == ["1", unavailable, "2", unavailable, "2", unavailable, "1"]
+
+    # The flag applies to one restart, and does not become a setting of the pipeline.
+    assert "is serving" in mosectl("rollout", "restart", "p", "--in-place")
+    assert "no changes" in mosectl("deploy", service.manifest("1", decode), "--if-changed")
+    assert "add `--in-place`" in service.cluster.run_mosectl("rollout", "restart", "p", status=1).stderr
     assert "BlockingIOError" not in mosectl("logs", "p")
