@@ -317,6 +317,15 @@ groups:
           summary: A stopped pipeline cannot start
           description: The start of {{ $labels.pipeline }} has failed, so its requests fail with 503.
           action: Run `mosectl history {{ $labels.pipeline }} --scaling` to see the error.
+      # This needs no failed request, because a stopped pipeline may have none for a long time.
+      - alert: MosecPipelineUnavailable
+        expr: max by (pipeline) (mosec_control_plane_pipeline_available) == 0
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: A pipeline cannot serve
+          description: Requests for {{ $labels.pipeline }} fail or would fail, because it has no ready worker or no room to start.
+          action: Run `mosectl rollout status {{ $labels.pipeline }} --exit-code` to see the reason.
       - alert: MosecQueueNearLimit
         expr: mosec_dispatch_queue_used_requests{job="mosec-gateway"} / (mosec_dispatch_queue_limit_requests > 0) > 0.8
         for: 1m

@@ -783,6 +783,20 @@ tests:
       - expr: ALERTS{alertname="MosecFirstPartSlow", alertstate="firing"}
         eval_time: 20m
         exp_samples: []
+  - name: a pipeline restarts its worker, and later loses its GPU for good
+    interval: 1m
+    input_series:
+      - series: mosec_control_plane_pipeline_available{job="mosec-control-plane", instance="control-1", pipeline="ocr"}
+        values: 1 0 0 1 0x5
+    promql_expr_test:
+      - expr: ALERTS{alertname="MosecPipelineUnavailable", alertstate="firing"}
+        eval_time: 2m
+        exp_samples: []
+      - expr: ALERTS{alertname="MosecPipelineUnavailable", alertstate="firing"}
+        eval_time: 8m
+        exp_samples:
+          - labels: 'ALERTS{alertname="MosecPipelineUnavailable", alertstate="firing", severity="warning", pipeline="ocr"}'
+            value: 1
   - name: a client leaves during the slow start of a stopped pipeline, which fails and later works
     interval: 1m
     input_series:

@@ -3,7 +3,7 @@
 pub(crate) mod cluster_stats;
 pub(crate) mod health;
 pub(crate) mod monitor;
-mod scaling;
+mod pipelines;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,7 +12,7 @@ use mosec_telemetry::{Counters, Gauges, MetricDescription, MetricsRegistry};
 use parking_lot::Mutex;
 use prometheus::{IntCounter, IntGauge};
 
-use self::scaling::ScalingStats;
+use self::pipelines::PipelineStats;
 use crate::metrics::cluster_stats::{ClusterStats, RolloutOutcome};
 
 const PREFIX: &str = "mosec_control_plane";
@@ -42,7 +42,7 @@ pub(crate) struct Metrics {
     replicas: Gauges,
     rollouts: Gauges,
     finished_rollouts: Counters,
-    scaling: Arc<Mutex<ScalingStats>>,
+    pipeline_stats: Arc<Mutex<PipelineStats>>,
 }
 
 impl Metrics {
@@ -141,7 +141,7 @@ impl Metrics {
                 "state",
             )?,
             finished_rollouts,
-scaling: ScalingStats::register(registry)?,
+            pipeline_stats: PipelineStats::register(registry)?,
         })
     }
 
@@ -149,7 +149,7 @@ scaling: ScalingStats::register(registry)?,
     pub(crate) fn set_cluster_stats(&self, stats: Option<ClusterStats>) {
         let Some(stats) = stats else {
             self.pipelines.set(0);
-            *self.scaling.lock() = ScalingStats::default();
+            *self.pipeline_stats.lock() = PipelineStats::default();
             for gauges in [&self.nodes, &self.replicas, &self.rollouts] {
                 gauges.clear();
             }

@@ -10,7 +10,7 @@ use openraft::{BasicNode, RaftMetrics};
 use prometheus::IntCounter;
 use tokio_util::sync::CancellationToken;
 
-use super::scaling::ScalingStats;
+use super::pipelines::PipelineStats;
 use crate::metrics::Metrics;
 use crate::metrics::cluster_stats::{ActiveRollouts, ClusterStats};
 use crate::metrics::health::Health;
@@ -127,10 +127,10 @@ impl Monitor {
             .leadership
             .read(|leader_state| ClusterStats::collect(&model, &leader_state.leases));
         self.metrics.set_cluster_stats(stats);
-        let scaling = self
+        let pipeline_stats = self
             .leadership
-            .read(|leader_state| ScalingStats::collect(&model, &leader_state.scaler));
-        *self.metrics.scaling.lock() = scaling.unwrap_or_default();
+            .read(|leader_state| PipelineStats::collect(&model, leader_state));
+        *self.metrics.pipeline_stats.lock() = pipeline_stats.unwrap_or_default();
         self.count_rollouts(&model, previous);
         increase_to(&self.metrics.leases_lost, self.leadership.expired_leases());
     }

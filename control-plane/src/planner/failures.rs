@@ -75,6 +75,7 @@ impl StartFailures {
             stuck: stuck.cloned().collect(),
             suspected: others.flat_map(|(_, nodes)| nodes).cloned().collect(),
             failed,
+            evicted: BTreeSet::new(),
         }
     }
 }

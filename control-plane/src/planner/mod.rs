@@ -5,6 +5,9 @@
 //! resources. Each stage is spread evenly. Among equally good nodes, the planner prefers those that run neighboring
 //! stages of a route, then those that have its files, and then the node with the fewest replicas.
 //!
+//! Replicas are interchangeable: a stage that shrinks keeps those that work, whatever their numbers. The first replica of
+//! each stage has precedence over further ones.
+//!
 //! A replica on a drained node gets a second placement on another node. The first placement is removed when the replica
 //! is ready on the other node. If a node is down and its replica fits nowhere else, the replica keeps its placement,
 //! because removing it has no benefit.
@@ -16,17 +19,19 @@
 //! are moving. Placements of other revisions do not count.
 
 pub mod failures;
+mod first_replicas;
 mod layout;
+mod unplaced;
 pub mod usage;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
 
 use mosec_types::feature::Feature;
 use mosec_types::topology::{Deployment, Node, NodeHealth, Placement};
 use mosec_types::{NodeId, PipelineSpec, ReplicaId, StageIndex, StageSpec};
 
 use self::layout::{Layout, label_value};
+pub use self::unplaced::{Obstacle, Unplaced};
 pub use self::usage::{Shortage, Usage};
 
 /// The planner's input.
@@ -60,6 +65,8 @@ pub struct Avoid {
     pub outdated: BTreeMap<NodeId, Feature>,
     /// Nodes that may lack a feature of the revision. They keep their replicas, but get no new ones.
     pub unreported: BTreeSet<NodeId>,
+    /// Placements of the revision that another one waits for. They go first if their stage shrinks.
+    pub evicted: BTreeSet<Placement>,
 }
 
 impl Avoid {
@@ -76,110 +83,54 @@ pub struct Plan {
     pub placements: Vec<Placement>,
     /// Replicas that no node can run now.
     pub unplaced: Vec<Unplaced>,
+    pub coverage: Coverage,
 }
 
-/// A replica that no node can run, with the reason for each node.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Unplaced {
-    pub stage: StageIndex,
-    pub name: String,
-    pub replica: ReplicaId,
-    pub reasons: Vec<(NodeId, Obstacle)>,
-}
+impl Plan {
+    /// Returns the number of a stage's replicas that no node can run now.
+    pub fn unplaced_of(&self, stage: StageIndex) -> u32 {
+        self.unplaced.iter().filter(|it| it.stage == stage).count() as u32
+    }
 
-/// Why a node cannot run a replica.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Obstacle {
-    NotUp(NodeHealth),
-    Draining,
-    /// The agent lacks a feature of the revision.
-    Outdated(Feature),
-    /// The features of the agent are not known yet.
-    Unreported,
-    /// The node has the required labels, but not enough free resources.
-    Full(Shortage),
-    Label {
-        key: String,
-        wanted: String,
-        found: Option<String>,
-    },
-    /// The node lacks a label for which the stage has a `spread` limit.
-    NoSpreadLabel {
-        key: String,
-    },
-    /// The nodes with the same value of the label already run as many replicas of the stage as allowed.
-    Spread {
-        key: String,
-        value: String,
-        max: u32,
-    },
-    /// The node runs a stage that must not share a node with this one.
-    AntiAffinity {
-        stage: String,
-    },
-}
-
-impl fmt::Display for Obstacle {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::NotUp(health) => write!(f, "is {}", health.name()),
-            Self::Draining => f.write_str("is drained"),
-            Self::Outdated(feature) => write!(f, "runs a build without {feature}"),
-            Self::Unreported => f.write_str("has not reported its features yet"),
-            Self::Full(shortage) => shortage.fmt(f),
-            Self::Label {
-                key,
-                wanted,
-                found: None,
-            } => write!(f, "has no label {key}={wanted}"),
-            Self::Label {
-                key,
-                wanted,
-                found: Some(found),
-            } => write!(f, "has label {key}={found}, not {wanted}"),
-            Self::NoSpreadLabel { key } => write!(f, "has no label {key}, which spread requires"),
-            Self::Spread { key, value, max } => {
-                write!(f, "has {key}={value}, where the spread limit of {max} is reached")
-            }
-            Self::AntiAffinity { stage } => write!(f, "runs stage {stage}, which anti_affinity excludes"),
-        }
+    /// Returns the unplaced replica that matters most, because its stage has the fewest placements.
+    pub fn main_obstacle(&self) -> Option<&Unplaced> {
+        let stages = self.unplaced.chunk_by(|a, b| a.stage == b.stage).map(|it| &it[0]);
+        stages.min_by_key(|it| self.placements.iter().filter(|at| at.stage == it.stage).count())
     }
 }
 
-impl fmt::Display for Unplaced {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        /// Maximum number of nodes in the message. The others usually have the same reasons.
-        const MAX_LISTED_NODES: usize = 8;
-        write!(f, "stage {} replica {} cannot be placed", self.name, self.replica)?;
-        if self.reasons.is_empty() {
-            return f.write_str(": no node has registered");
-        }
-        for (index, (node, obstacle)) in self.reasons.iter().take(MAX_LISTED_NODES).enumerate() {
-            write!(f, "{} {node} {obstacle}", if index == 0 { ":" } else { ";" })?;
-        }
-        match self.reasons.len().saturating_sub(MAX_LISTED_NODES) {
-            0 => Ok(()),
-            more => write!(f, "; and {more} more"),
-        }
-    }
-}
-
-impl Unplaced {
-    /// Returns whether a node could run the replica if it had more free resources.
-    pub fn lacks_resources(&self) -> bool {
-        let full = |(_, obstacle): &(NodeId, Obstacle)| matches!(obstacle, Obstacle::Full(_));
-        self.reasons.iter().any(full)
-    }
+/// Whether a revision can serve with its placements, from best to worst. The stage with the worst value decides.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
+pub enum Coverage {
+    /// Each stage has a replica that runs, or will probably start.
+    #[default]
+    Complete,
+    /// A stage depends on a new replica on a node where the revision has failed.
+    Doubtful,
+    /// The replicas of a stage cannot start.
+    Stuck,
+    /// A stage has no replica, except on nodes that are down.
+    Missing,
 }
 
 /// Plans the placements of one revision.
 pub fn plan(input: Input<'_>) -> Plan {
-    let mut planner = Planner {
-        input,
-        usage: Usage::default(),
-        layout: Layout::new(&input.deployment.spec, input.goal),
-        plan: Plan::default(),
-    };
+    let plan = plan_from(input, &input.deployment.placements);
+    if plan.coverage == Coverage::Complete || input.deployment.spec.stages.len() == 1 {
+        return plan;
+    }
+    // Replicas that are stuck would move in circles between the nodes with failures.
+    let accepts_failures = plan.coverage == Coverage::Missing && !input.avoid.failed.is_empty();
+    first_replicas::rearrange(input, &input.avoid.failed)
+        .or_else(|| accepts_failures.then(|| first_replicas::rearrange(input, &BTreeSet::new()))?)
+        .map(|placements| plan_from(input, &placements))
+        .filter(|other| other.coverage < plan.coverage)
+        .unwrap_or(plan)
+}
+
+/// Plans a revision as if it had the `current` placements.
+fn plan_from(input: Input<'_>, current: &[Placement]) -> Plan {
+    let mut planner = Planner::new(input, current);
     // Keep existing replicas before placing new ones. New ones are then placed near their neighbors, and only use
     // free resources.
     let stages = input.deployment.stages();
@@ -200,7 +151,33 @@ pub fn plan(input: Input<'_>) -> Plan {
         planner.move_stuck_replicas(stage, spec);
     }
     planner.plan.placements.sort();
+    planner.plan.coverage = coverage(input, &planner.plan.placements);
     planner.plan
+}
+
+fn coverage(input: Input<'_>, planned: &[Placement]) -> Coverage {
+    let Input {
+        deployment, avoid, ..
+    } = input;
+    let of_replica = |at: &Placement| {
+        if input.nodes[&at.node].health == NodeHealth::Down {
+            Coverage::Missing
+        } else if avoid.stuck.contains(at) {
+            Coverage::Stuck
+        } else if avoid.failed.contains(&at.node) && !deployment.placements.contains(at) {
+            Coverage::Doubtful
+        } else {
+            Coverage::Complete
+        }
+    };
+    let of_stage = |(stage, _)| {
+        let replicas = planned.iter().filter(|at| at.stage == stage);
+        replicas.map(of_replica).min().unwrap_or(Coverage::Missing)
+    };
+    let stages = deployment
+        .stages()
+        .filter(|&(stage, _)| deployment.replica_count(stage) > 0);
+    stages.map(of_stage).max().unwrap_or_default()
 }
 
 /// Returns the first label that the stage requires and the node lacks.
@@ -237,6 +214,7 @@ fn has_gpus(node: &Node, placement: &Placement, spec: &StageSpec) -> bool {
 
 struct Planner<'a> {
     input: Input<'a>,
+    current: &'a [Placement],
     /// Resources that the replicas of all revisions use. Complete only while new placements are made.
     usage: Usage,
     layout: Layout<'a>,
@@ -253,24 +231,83 @@ struct ReplicaToPlace<'a> {
 }
 
 impl<'a> Planner<'a> {
+    fn new(input: Input<'a>, current: &'a [Placement]) -> Self {
+        Self {
+            input,
+            current,
+            usage: Usage::default(),
+            layout: Layout::new(&input.deployment.spec, input.goal),
+            plan: Plan::default(),
+        }
+    }
+
     /// Keeps the stage's replicas that may stay, and returns those that need a new placement.
     fn keep_replicas(&mut self, stage: StageIndex, spec: &StageSpec) -> Vec<ReplicaToPlace<'a>> {
-        let mut by_replica: BTreeMap<ReplicaId, Vec<&'a Placement>> = BTreeMap::new();
-        for placement in self
-            .input
-            .deployment
-            .placements
-            .iter()
-            .filter(|p| p.stage == stage)
-        {
-            by_replica.entry(placement.replica).or_default().push(placement);
+        let replicas = self.select_replicas(stage, spec).into_iter();
+        replicas
+            .filter_map(|(replica, placements)| self.keep_replica(spec, replica, &placements))
+            .collect()
+    }
+
+    /// Returns as many replicas as the stage should have, with their current placements. New ones get the lowest free numbers.
+    fn select_replicas(
+        &self,
+        stage: StageIndex,
+        spec: &StageSpec,
+    ) -> BTreeMap<ReplicaId, Vec<&'a Placement>> {
+        let count = self.input.deployment.replica_count(stage);
+        let mut replicas: BTreeMap<_, Vec<_>> = BTreeMap::new();
+        for at in self.current.iter().filter(|at| at.stage == stage) {
+            replicas.entry(at.replica).or_default().push(at);
         }
-        let mut missing = Vec::new();
-        for replica in (1..=self.input.deployment.replica_count(stage)).map(ReplicaId) {
-            let placements = by_replica.remove(&replica).unwrap_or_default();
-            missing.extend(self.keep_replica(stage, spec, replica, &placements));
+        if !spec.has_one_env() {
+            // The number of a replica selects its variables.
+            replicas.retain(|replica, _| replica.0 <= count);
         }
-        missing
+        if replicas.len() > count as usize {
+            let mut ranked = Vec::from_iter(replicas);
+            ranked.sort_by_cached_key(|(_, placements)| {
+                let is_evicted = placements.iter().any(|at| self.input.avoid.evicted.contains(at));
+                (
+                    is_evicted,
+                    placements.iter().map(|at| self.defects(at, spec)).min(),
+                )
+            });
+            replicas = ranked.into_iter().take(count as usize).collect();
+        }
+        for replica in (1..=count).map(ReplicaId) {
+            if replicas.len() < count as usize {
+                replicas.entry(replica).or_default();
+            }
+        }
+        replicas
+    }
+
+    /// Returns what is wrong with a placement, starting with the most serious defect.
+    fn defects(&self, at: &Placement, spec: &StageSpec) -> [bool; 5] {
+        let Some(node) = self.input.nodes.get(&at.node) else {
+            return [true; 5];
+        };
+        [
+            node.health == NodeHealth::Down || !self.is_allowed(at, spec),
+            self.input.avoid.stuck.contains(at),
+            !self.input.ready.contains(at),
+            node.health != NodeHealth::Up,
+            node.draining,
+        ]
+    }
+
+    /// Returns whether the node of a placement still qualifies, apart from its health.
+    fn is_allowed(&self, at: &Placement, spec: &StageSpec) -> bool {
+        self.input.nodes.get(&at.node).is_some_and(|node| {
+            label_obstacle(spec, node).is_none()
+                && !self.input.avoid.outdated.contains_key(&node.id)
+                && has_gpus(node, at, spec)
+                && self
+                    .layout
+                    .blocking_constraint(at.stage, spec, at.replica, node)
+                    .is_none()
+        })
     }
 
     /// Keeps the placement of a replica that may stay on its node, and returns `None`. Otherwise, returns the replica,
@@ -278,25 +315,16 @@ impl<'a> Planner<'a> {
     /// on another node.
     fn keep_replica(
         &mut self,
-        stage: StageIndex,
         spec: &StageSpec,
         replica: ReplicaId,
         placements: &[&'a Placement],
     ) -> Option<ReplicaToPlace<'a>> {
         let (nodes, ready) = (self.input.nodes, self.input.ready);
-        let is_allowed = |placement: &&&Placement| {
-            let node = nodes.get(&placement.node);
-            node.is_some_and(|node| {
-                label_obstacle(spec, node).is_none()
-                    && !self.input.avoid.outdated.contains_key(&node.id)
-                    && has_gpus(node, placement, spec)
-                    && self
-                        .layout
-                        .blocking_constraint(stage, spec, replica, node)
-                        .is_none()
-            })
-        };
-        let allowed: Vec<_> = placements.iter().filter(is_allowed).copied().collect();
+        let allowed: Vec<_> = placements
+            .iter()
+            .filter(|at| self.is_allowed(at, spec))
+            .copied()
+            .collect();
         let node = |placement: &&Placement| &nodes[&placement.node];
         // A drained node keeps a replica so that it serves until it is ready elsewhere. A replica that cannot start
         // does not serve, so it needs only one placement.

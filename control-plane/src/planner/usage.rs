@@ -110,6 +110,18 @@ impl Usage {
         self.0.get(node).map_or(0, |usage| usage.replicas)
     }
 
+    /// Returns whether a replica fits on the node with the GPUs of its placement.
+    pub(super) fn admits(&self, node: &Node, at: &Placement, needs: &ResourceRequirements) -> bool {
+        let mut node = node.clone();
+        for (_, gpu) in (0..)
+            .zip(&mut node.capacity.gpus)
+            .filter(|(number, _)| !at.gpus.contains(number))
+        {
+            *gpu = Gpu::gap();
+        }
+        self.fit(&node, needs).is_ok()
+    }
+
     /// Returns the GPUs that a new replica would use on the node. The list is empty if it needs no GPU.
     ///
     /// # Errors

@@ -3,6 +3,7 @@
 //! [`LeaderState`] is the leader's memory, and collects the decisions of the other modules. It exists while this
 //! member leads, and is shared with the API. `reconciler` proposes the decisions.
 
+pub(crate) mod health;
 mod key_shares;
 pub mod placement;
 pub(crate) mod reconciler;
@@ -96,7 +97,9 @@ impl LeaderState {
         self.leases.observe(&model.nodes, now);
         self.rollouts.observe(model, &self.leases, now);
         self.retiring.observe(model, now);
-        let health_changes = self.leases.health_changes(&model.nodes, now);
+        let unreachable = self.unreachable.nodes(now);
+        let mut health_changes = self.leases.health_changes(&model.nodes, now);
+        health_changes.extend(self.leases.stopped_nodes(model, &unreachable));
         if !health_changes.is_empty() {
             return health_changes;
         }
@@ -123,7 +126,14 @@ impl LeaderState {
         let mut decision = None;
         if is_due {
             self.scaler.observe(model, &mut self.loads, now);
-            let cluster = Cluster::new(model, &self.leases, &self.loads, &self.placements, now);
+            let cluster = Cluster::new(
+                model,
+                &self.leases,
+                &self.loads,
+                &self.placements,
+                &unreachable,
+                now,
+            );
             decision = self.scaler.next_decision(&cluster);
         }
         if self.placements.reserve(self.scaler.reservations())
@@ -153,6 +163,17 @@ impl LeaderState {
     /// Returns whether the gateways of the previous leader, if there was one, have had time to report.
     pub(crate) fn lists_all_gateways(&self, now: Instant) -> bool {
         self.term <= 1 || now >= self.since + UNREACHABLE_AFTER
+    }
+
+    /// Returns the revisions whose requests fail, or would fail.
+    pub(crate) fn outages(&self, model: &Model, now: Instant) -> BTreeMap<Revision, health::Outage> {
+        health::outages(
+            model,
+            &self.leases,
+            &self.scaler,
+            &self.unreachable.nodes(now),
+            now,
+        )
     }
 
     /// Returns the reason why a rollout waits, or `None` if the revision is not rolling out or can continue.

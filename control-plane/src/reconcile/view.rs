@@ -61,18 +61,8 @@ impl<'a> RevisionView<'a> {
 
     /// Returns the number of ready replicas of each stage, in stage order.
     pub(super) fn ready_counts(&self) -> Vec<u32> {
-        self.ready_among(&[])
-    }
-
-    /// Like [`Self::ready_counts`], but counts only the replicas that stages of these sizes would keep.
-    pub(super) fn ready_among(&self, sizes: &[u32]) -> Vec<u32> {
-        let is_kept = |at: &&Placement| {
-            sizes
-                .get(usize::from(at.stage.0))
-                .is_none_or(|&size| at.replica.0 <= size)
-        };
         let mut replicas: BTreeMap<StageIndex, BTreeSet<ReplicaId>> = BTreeMap::new();
-        for placement in self.ready_placements().filter(is_kept) {
+        for placement in self.ready_placements() {
             replicas
                 .entry(placement.stage)
                 .or_default()
@@ -80,6 +70,11 @@ impl<'a> RevisionView<'a> {
         }
         let count = |(index, _)| replicas.get(&index).map_or(0, |ready| ready.len() as u32);
         self.deployment.stages().map(count).collect()
+    }
+
+    /// Returns whether each stage has a ready replica.
+    pub(super) fn can_serve(&self) -> bool {
+        !self.ready_counts().contains(&0)
     }
 
     /// Returns the placements whose workers are ready.

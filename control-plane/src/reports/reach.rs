@@ -1,10 +1,10 @@
 //! Nodes that gateways and agents cannot reach. Kept in the leader's memory. Does not read the clock: the
 //! caller passes `now`.
 //!
-//! This data is used for `mosectl status` and for the gateways' health checks. It does not affect placements
-//! or rollouts, because the reporting process may itself be disconnected.
+//! This data is used for `mosectl status` and for the gateways' health checks. It affects decisions only if
+//! the node's heartbeats are missing too, because the reporting process may itself be disconnected.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use mosec_types::topology::Node;
@@ -59,6 +59,15 @@ impl UnreachableReports {
             nodes,
         };
         self.reports.insert(process.to_owned(), report);
+    }
+
+    /// Returns the nodes that any process cannot reach.
+    pub fn nodes(&self, now: Instant) -> BTreeSet<&NodeId> {
+        let valid = self.reports.values().filter(|report| report.is_valid(now));
+        valid
+            .flat_map(|report| &report.nodes)
+            .map(|found| &found.node)
+            .collect()
     }
 
     /// Returns the valid reports by node, with the latest cause for each reporting process and address.

@@ -58,7 +58,8 @@ pub const SECOND: Format = Format(2);
 /// the replacement of the certificate authority, the `models` of routes, and `model_files`.
 /// It also adds the settings and decisions of scaling, nodes that leave, and tokens with a name prefix or unlimited uses.
 pub const THIRD: Format = Format(3);
-/// The fourth format. It adds the `required_features` of pipelines, restarts in place, and the list of gateways.
+/// The fourth format. It adds the `required_features` of pipelines, restarts in place, the list of gateways, and
+/// canaries that stop with their pipeline.
 pub const FOURTH: Format = Format(4);
 
 impl Default for Format {

@@ -120,11 +120,16 @@ impl Router {
             revision: route.first_stage.revision,
             stage,
         };
-        let grace = self.replica_grace;
+        let is_reported = || {
+            self.unready_stages
+                .contains(stage, self.replica_grace, Instant::now())
+        };
         match self.dispatchers.dispatcher(stage) {
+            // Only the control plane knows whether a stopped pipeline can start.
+            Some(_) if route.pipeline.idle_timeout.is_some() && is_reported() => false,
             // The dispatcher of a first stage has more recent information than the control plane.
             Some(dispatcher) => dispatcher.has_replica(),
-            None => !self.unready_stages.contains(stage, grace, Instant::now()),
+            None => !is_reported(),
         }
     }
 }

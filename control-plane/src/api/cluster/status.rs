@@ -10,6 +10,7 @@ use mosec_wire::control::proto;
 
 use super::history;
 use crate::api::Api;
+use crate::reconcile::health::Outage;
 use crate::reconcile::placement::{is_placed, plan_rollout};
 use crate::reconcile::{LeaderState, WaitReason};
 use crate::reports::gateways::Gateway;
@@ -39,6 +40,10 @@ pub(crate) fn build(api: &Api) -> proto::StatusResponse {
         };
         model.nodes.values().map(status).collect()
     };
+    let outages = api
+        .leadership
+        .read(|leader_state| leader_state.outages(&model, Instant::now()))
+        .unwrap_or_default();
     let metrics = api.handle.raft.metrics();
     let metrics = metrics.borrow();
     let matched = |id: &u64| metrics.replication.as_ref()?.get(id)?.map(|log_id| log_id.index);
@@ -65,9 +70,10 @@ pub(crate) fn build(api: &Api) -> proto::StatusResponse {
             .rollouts
             .values()
             .map(|rollout| {
+                let outage = outages.get(&rollout.deployment.revision);
                 api.leadership
-                    .read(|leader_state| deployment_status(&model, rollout, Some(leader_state)))
-                    .unwrap_or_else(|| deployment_status(&model, rollout, None))
+                    .read(|leader_state| deployment_status(&model, rollout, outage, Some(leader_state)))
+                    .unwrap_or_else(|| deployment_status(&model, rollout, outage, None))
             })
             .collect(),
         members: metrics.membership_config.nodes().map(member).collect(),
@@ -149,6 +155,7 @@ fn is_promoted_automatically(rollout: &Rollout) -> bool {
 fn deployment_status(
     model: &Model,
     rollout: &Rollout,
+    outage: Option<&Outage>,
     leader_state: Option<&LeaderState>,
 ) -> proto::DeploymentStatus {
     let revision = rollout.deployment.revision;
@@ -178,6 +185,7 @@ fn deployment_status(
         }),
         unplaced,
         goal: rollout.minimum(),
+        outage: outage.map(|it| it.reason.clone()),
         activity_reason: scaler.and_then(|scaler| scaler.explain_activity(model, rollout, Instant::now())),
         size_reasons: scaler
             .map(|scaler| scaler.explain_sizes(rollout))

@@ -16,8 +16,8 @@ use crate::api::refusal::rejection_status;
 use crate::api::{Api, secrets};
 use crate::comparison::identical_revision;
 use crate::planner::failures::StartFailures;
-use crate::reconcile::placement::{in_place, plan_with_failures};
-use crate::reconcile::scaling::without_evictable;
+use crate::reconcile::placement::fit::{Fit, UpdateRoom};
+use crate::reconcile::placement::in_place;
 use crate::state::{Model, Rollout, check_routes, check_secrets};
 
 pub(crate) async fn plan(api: &Api, request: &proto::PlanRequest) -> Result<proto::PlanResponse, Failure> {
@@ -36,17 +36,20 @@ pub(crate) async fn plan(api: &Api, request: &proto::PlanRequest) -> Result<prot
     Ok(proto::PlanResponse {
         identical_revision: Some(identical_revision(&model, &spec).map_or(0, |revision| revision.0)),
         max_bundle_bytes: Some(api.bundles.limits().max_bytes),
-        ..plan_response(&model, &failures.unwrap_or_default(), spec)
+        ..plan_response(&model, &failures.unwrap_or_default(), spec, is_limited)
     })
 }
 
 /// Returns where the replicas of a new revision would be placed, and what happens to the other revisions.
-fn plan_response(model: &Model, failures: &StartFailures, spec: PipelineSpec) -> proto::PlanResponse {
+fn plan_response(
+    model: &Model,
+    failures: &StartFailures,
+    spec: PipelineSpec,
+    is_limited: bool,
+) -> proto::PlanResponse {
     let serving = model.serving(&spec.name);
-    let mut future = model.clone();
     let mut notes = Vec::new();
     if let Some(other) = model.rolling_out(&spec.name).map(|it| it.deployment.revision) {
-        future.rollouts.remove(&other);
         notes.push(format!("the rollout of revision {other} would end"));
     }
     // Revisions are numbered by state version, so no revision has the next version's number yet.
@@ -57,38 +60,39 @@ fn plan_response(model: &Model, failures: &StartFailures, spec: PipelineSpec) ->
         warm_nodes: serving.map_or_else(BTreeSet::new, |it| it.warm_nodes_for(&deployment.spec)),
         ..Rollout::new(deployment, 0)
     };
-    let mut plan = plan_with_failures(failures, &future, &rollout, &BTreeSet::new());
-    if !plan.unplaced.is_empty() {
-        let with_room = without_evictable(&future, &rollout.deployment.spec);
-        let better = plan_with_failures(failures, &with_room, &rollout, &BTreeSet::new());
-        if better.unplaced.len() < plan.unplaced.len() {
-            (future, plan) = (with_room, better);
-            notes.push("other pipelines would stop or shrink to make room".into());
+    let room = UpdateRoom::new(model, failures, &rollout);
+    let fit = room.fit();
+    let replacement = serving.and_then(|serving| match fit {
+        Fit::InSteps => {
+            Some("both revisions do not fit, so the serving one would give up its replicas step by step")
         }
-    }
-    let mut proposal = None;
-    if let Some(serving) = serving.filter(|_| !plan.unplaced.is_empty()) {
-        let needs_in_place = in_place::plan_if_needed(failures, &future, &rollout).is_some();
-        future.rollouts.remove(&serving.deployment.revision);
-        let alone = plan_with_failures(failures, &future, &rollout, &BTreeSet::new());
-        let holds_requests = in_place::holds_requests(&rollout, serving);
-        if needs_in_place && !holds_requests && !in_place::is_allowed(&rollout, serving) {
-            proposal = Some(in_place::proposal(&rollout));
-        } else if alone.unplaced.is_empty() {
-            plan = alone;
-            notes.push(match needs_in_place {
-                true if holds_requests => {
-                    "the serving revision would stop first: requests wait for the new one".into()
-                }
-                true => "the serving revision would stop first: requests get 503 until the new one is ready"
-                    .into(),
-                false => {
-                    "both revisions do not fit, so the serving one would give up its replicas step by step"
-                        .into()
-                }
-            });
+        Fit::InPlace if in_place::holds_requests(&rollout, serving) => {
+            Some("the serving revision would stop first: requests wait for the new one")
         }
+        Fit::InPlace if in_place::is_allowed(&rollout, serving) => {
+            Some("the serving revision would stop first: requests get 503 until the new one is ready")
+        }
+        Fit::Beside | Fit::InPlace | Fit::No => None,
+    });
+    let proposal = (fit == Fit::InPlace && replacement.is_none()).then(|| in_place::proposal(&rollout));
+    let (evicted, plan) = room.plan(&rollout.minimum(), |_| {
+        if replacement.is_some() { 0 } else { u32::MAX }
+    });
+    if !evicted.is_empty() {
+        notes.push("other pipelines would stop or shrink to make room".into());
     }
+    notes.extend(replacement.map(Into::into));
+    let warning = |revision| {
+        // Limited deployers must not learn the names of other pipelines.
+        let other = match is_limited {
+            true => format!("revision {revision} of another pipeline"),
+            false => format!("pipeline {}", model.rollouts[&revision].deployment.spec.name),
+        };
+        format!(
+            "{other} cannot start while this one runs, so its requests will fail: add a node, or set `idle_timeout` and no higher `priority`"
+        )
+    };
+    let displaced = plan.unplaced.is_empty().then(|| room.displaced(&evicted, &plan));
     proto::PlanResponse {
         placements: plan.placements.iter().map(Into::into).collect(),
         unplaced: plan.unplaced.iter().map(ToString::to_string).collect(),
@@ -97,8 +101,8 @@ fn plan_response(model: &Model, failures: &StartFailures, spec: PipelineSpec) ->
         serving_replicas: serving.map(Rollout::minimum).unwrap_or_default(),
         notes,
         proposal,
+        warnings: displaced.into_iter().flatten().map(warning).collect(),
         max_bundle_bytes: None,
-        warnings: Vec::new(),
         identical_revision: None,
     }
 }
@@ -108,7 +112,7 @@ mod tests {
     use mosec_types::topology::Placement;
 
     use super::*;
-    use crate::fixtures::{model, pipeline, placement, rollout, stage, up_node};
+    use crate::fixtures::{gpu_stage, model, node_with_gpus, pipeline, placement, rollout, stage, up_node};
 
     #[test]
     fn a_plan_fails_only_if_the_deployment_would() {
@@ -134,12 +138,14 @@ mod tests {
             ),
             (Phase::Serving, spec(1, 200), 1, "add `--in-place`"),
             (Phase::Serving, spec(3, 100), 3, ""),
+            (Phase::Retiring, spec(1, 200), 0, ""),
         ] {
             let old = rollout(5, &spec(2, 100), phase, vec![on_gpu(0), on_gpu(1)]);
             let plan = plan_response(
                 &model(7, [node.clone()], vec![old]),
                 &StartFailures::default(),
                 new,
+                false,
             );
             let advice = plan.notes.concat() + &plan.proposal.unwrap_or_default();
             assert_eq!(
@@ -148,6 +154,38 @@ mod tests {
                 "{advice}"
             );
             assert!(advice.contains(expected), "{advice}");
+        }
+    }
+
+    #[test]
+    fn a_plan_warns_if_another_pipeline_could_no_longer_start() {
+        let spec = |name, may_stop: bool, priority| PipelineSpec {
+            idle_timeout: may_stop.then_some(std::time::Duration::from_secs(60)),
+            priority,
+            ..pipeline(name, vec![gpu_stage("A", 1)])
+        };
+        for (gpus, new, is_limited, expected) in [
+            (1, spec("new", false, 0), false, Some("pipeline old")),
+            (
+                1,
+                spec("new", true, 1),
+                true,
+                Some("revision 5 of another pipeline"),
+            ),
+            (1, spec("new", true, 0), false, None),
+            (2, spec("new", false, 0), false, None),
+        ] {
+            let place = Placement {
+                gpus: vec![0],
+                ..placement(0, 1, "a")
+            };
+            let old = rollout(5, &spec("old", true, 0), Phase::Serving, vec![place]);
+            let model = model(7, [node_with_gpus("a", gpus)], vec![old]);
+            let warnings = plan_response(&model, &StartFailures::default(), new, is_limited).warnings;
+            assert_eq!(
+                warnings.first().and_then(|it| it.split(" cannot start").next()),
+                expected
+            );
         }
     }
 }

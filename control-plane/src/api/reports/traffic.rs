@@ -6,15 +6,14 @@ use std::time::Instant;
 use mosec_types::feature::Feature;
 use mosec_types::reach::MAX_UNREACHABLE;
 use mosec_types::traffic::Counts;
-use mosec_types::{Revision, StageIndex, Unreachable};
+use mosec_types::{Revision, Unreachable};
 use mosec_wire::control::proto;
 use tonic::{Request, Response, Status};
 
 use crate::access;
 use crate::api::address::valid_address;
 use crate::api::{Api, invalid};
-use crate::reconcile::view::RevisionView;
-use crate::reconcile::{GatewayReport, LeaderState};
+use crate::reconcile::GatewayReport;
 use crate::reports::gateways::MetricsEndpoint;
 
 /// Maximum length of the ID that identifies one run of a gateway process.
@@ -76,36 +75,19 @@ pub(crate) async fn report(
     api.forward(api.handle.leader(), request).await
 }
 
-/// Returns the stages without a ready replica, for all revisions that accept requests.
+/// Returns the stages whose routes are unhealthy.
 fn unready_stages(api: &Api) -> Vec<proto::StageRef> {
     let model = api.model.borrow().clone();
-    let stages = |leader_state: &LeaderState| {
-        let now = Instant::now();
-        let unreachable = leader_state
-            .unreachable
-            .reports_by_node(now)
-            .into_keys()
-            .collect();
-        let accepting = model.rollouts.values().map(|rollout| &rollout.deployment);
-        let accepting = accepting
-            .filter(|deployment| deployment.phase.accepts_requests() && !deployment.activity.awaits_start());
-        let of_deployment = |deployment| {
-            let view = RevisionView {
-                model: &model,
-                leases: &leader_state.leases,
-                deployment,
-                now,
-            };
-            let revision = deployment.revision.0;
-            let stage = move |stage: StageIndex| proto::StageRef {
-                revision,
-                stage: stage.0.into(),
-            };
-            view.unready_stages(&unreachable).into_iter().map(stage)
-        };
-        accepting.flat_map(of_deployment).collect()
-    };
-    api.leadership.read(stages).unwrap_or_default()
+    let outages = api
+        .leadership
+        .read(|leader_state| leader_state.outages(&model, Instant::now()));
+    let stages = outages.into_iter().flatten().flat_map(|(revision, outage)| {
+        outage.stages.into_iter().map(move |stage| proto::StageRef {
+            revision: revision.0,
+            stage: stage.0.into(),
+        })
+    });
+    stages.collect()
 }
 
 fn parse_counts(revisions: &[proto::RevisionTraffic]) -> BTreeMap<Revision, Counts> {

@@ -352,13 +352,17 @@ proptest! {
             for missing in &plan.unplaced {
                 prop_assert_eq!(missing.reasons.len(), cluster.len(), "there is a reason for each node: {}", missing);
             }
-            // A replica must always have a placement, unless its node is down or has new labels.
-            let is_not_down = |place: &&Placement| cluster[&place.node].health != NodeHealth::Down;
-            for place in current.iter().filter(is_not_down).filter(|_| !relabels) {
-                let mut places = plan.placements.iter();
-                let is_placed = places.any(|at| (at.stage, at.replica) == (place.stage, place.replica));
-                let is_wanted = place.replica.0 <= spec.stage(place.stage).unwrap().replicas;
-                prop_assert!(is_placed || !is_wanted, "{place:?} was removed without need");
+            // A replica keeps a placement, unless its node is down or has new labels, or its stage shrinks. It may also make
+            // room for the first replica of another stage.
+            let replicas = |places: &[Placement], stage| {
+                let running = places.iter().filter(|at| cluster[&at.node].health != NodeHealth::Down);
+                BTreeSet::from_iter(running.filter(|at| at.stage.0 == stage).map(|at| at.replica))
+            };
+            let gains_stage = (0..3).any(|stage| replicas(&current, stage).is_empty() && !replicas(&plan.placements, stage).is_empty());
+            let may_rearrange = gains_stage && plan.coverage == crate::planner::Coverage::Complete;
+            for (stage, wanted) in (0..).zip(&spec.stages).filter(|_| !relabels && !may_rearrange) {
+                let (before, after) = (replicas(&current, stage), replicas(&plan.placements, stage));
+                prop_assert_eq!((&before & &after).len(), before.len().min(wanted.replicas as usize), "stage {}", stage);
             }
             current = plan.placements;
         }

@@ -1,47 +1,11 @@
-//! Decides whether a revision needs the resources of the serving one, which must then stop first (ADR 40).
+//! Decides whether the serving revision may stop first, if a newer one needs its resources (ADR 40).
 
 use std::collections::BTreeSet;
 
 use mosec_types::PipelineName;
-use mosec_types::topology::{NodeHealth, Phase};
+use mosec_types::topology::Phase;
 
-use super::plan_with_failures;
-use crate::planner::Plan;
-use crate::planner::failures::StartFailures;
 use crate::state::{Model, Rollout};
-
-/// Returns the placements of `rollout` without the serving revision, if it fits only then. Otherwise, a rollout in steps
-/// is possible, or no rollout at all.
-pub fn plan_if_needed(failures: &StartFailures, model: &Model, rollout: &Rollout) -> Option<Plan> {
-    let spec = &rollout.deployment.spec;
-    let serving = model.serving(&spec.name)?.deployment.revision;
-    let mut future = model.clone();
-    // Revisions that have ended release their resources soon, and suspect nodes may return.
-    future
-        .rollouts
-        .retain(|_, other| other.deployment.phase.needs_replicas());
-    for node in future
-        .nodes
-        .values_mut()
-        .filter(|node| node.health == NodeHealth::Suspect)
-    {
-        node.health = NodeHealth::Up;
-    }
-    let plan = |model: &Model, replicas: Vec<u32>| {
-        let mut step = rollout.clone();
-        step.deployment.replicas = replicas;
-        plan_with_failures(failures, model, &step, &BTreeSet::new())
-    };
-    // A rollout in steps needs one replica of each stage of both revisions.
-    let placements = &mut future.rollouts.get_mut(&serving)?.deployment.placements;
-    placements.retain(|placement| placement.replica.0 == 1);
-    let unplaced = plan(&future, vec![1; spec.stages.len()]).unplaced;
-    if !unplaced.iter().any(|unplaced| unplaced.lacks_resources()) {
-        return None;
-    }
-    future.rollouts.remove(&serving);
-    Some(plan(&future, rollout.minimum())).filter(|plan| plan.unplaced.is_empty())
-}
 
 /// Returns whether `rollout` may stop the `serving` revision. A rollback may undo an update in place in the same way.
 pub fn is_allowed(rollout: &Rollout, serving: &Rollout) -> bool {
@@ -52,6 +16,11 @@ pub fn is_allowed(rollout: &Rollout, serving: &Rollout) -> bool {
 /// Returns whether the `serving` revision can stop for `rollout` without an outage, because gateways hold its requests.
 pub fn holds_requests(rollout: &Rollout, serving: &Rollout) -> bool {
     rollout.promoted && serving.deployment.spec.idle_timeout.is_some()
+}
+
+/// Returns whether the `serving` revision may stop for `rollout` in one of these two ways.
+pub fn may_stop(rollout: &Rollout, serving: &Rollout) -> bool {
+    is_allowed(rollout, serving) || holds_requests(rollout, serving)
 }
 
 /// Returns the pipelines in which resources may pass from the serving revision to a newer one, or back after its failure.

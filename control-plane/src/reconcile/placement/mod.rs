@@ -1,7 +1,9 @@
 //! Decides where the replicas of revisions go: gives the [`planner`] its input, and turns its plans into commands.
 
 mod commands;
+pub(crate) mod fit;
 pub mod in_place;
+pub(super) mod room;
 mod tracker;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -13,7 +15,7 @@ use mosec_types::topology::{Deployment, Placement};
 
 pub(super) use self::commands::placement_command;
 pub use self::tracker::PlacementTracker;
-pub(super) use self::tracker::Reservation;
+pub(super) use self::tracker::{Reservation, Reservations};
 use crate::planner::failures::StartFailures;
 use crate::planner::{self, Avoid, Plan, Usage};
 use crate::reports::lease::Leases;
@@ -27,16 +29,6 @@ pub fn plan_rollout(
     rollout: &Rollout,
     ready: &BTreeSet<Placement>,
 ) -> Plan {
-    plan_with_failures(&StartFailures::with_outdated(outdated), model, rollout, ready)
-}
-
-/// Like [`plan_rollout`], but takes failed starts into account.
-pub fn plan_with_failures(
-    failures: &StartFailures,
-    model: &Model,
-    rollout: &Rollout,
-    ready: &BTreeSet<Placement>,
-) -> Plan {
     let mut usage = Usage::default();
     let deployments = model.rollouts.values().map(|other| &other.deployment);
     for other in deployments.filter(|other| other.revision != rollout.deployment.revision) {
@@ -47,7 +39,7 @@ pub fn plan_with_failures(
         rollout,
         ready,
         &usage,
-        &failures.to_avoid(&rollout.deployment),
+        &StartFailures::with_outdated(outdated).to_avoid(&rollout.deployment),
     )
 }
 

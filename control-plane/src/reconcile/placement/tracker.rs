@@ -1,5 +1,6 @@
 //! Plans only the revisions that a change can affect (ADR 50). Does not read the clock: the caller passes `now`.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Instant;
@@ -9,8 +10,8 @@ use mosec_types::topology::{Deployment, Node, NodeHealth, Placement};
 use mosec_types::{NodeId, PipelineSpec, Revision};
 
 use super::{in_place, placement_command, plan_with_usage};
-use crate::planner::Usage;
 use crate::planner::failures::StartFailures;
+use crate::planner::{Coverage, Usage};
 use crate::reconcile::view::view_of;
 use crate::reports::lease::Leases;
 use crate::state::{Command, Format, Model, Rollout};
@@ -23,6 +24,15 @@ pub(crate) struct Reservation {
     pub(crate) placements: Vec<Placement>,
 }
 
+/// The resources that waiting revisions will get.
+#[derive(Clone, PartialEq, Default)]
+pub(crate) struct Reservations {
+    /// In the order of the queue.
+    pub(crate) places: Vec<Reservation>,
+    /// The replicas that give way to them.
+    pub(crate) evicted: BTreeMap<Revision, BTreeSet<Placement>>,
+}
+
 /// The inputs of the leader's earlier plans, and the revisions that need another one.
 #[derive(Default)]
 pub struct PlacementTracker {
@@ -33,12 +43,11 @@ pub struct PlacementTracker {
     failures: StartFailures,
     /// Resources that `rollouts` use.
     usage: Usage,
-    /// In the order of the queue.
-    reservations: Vec<Reservation>,
+    reservations: Reservations,
     /// Revisions to plan now.
     due: BTreeSet<Revision>,
     /// Revisions with a replica that needs another place. They are due when a replica has left its node.
-    waiting: BTreeSet<Revision>,
+    waiting: BTreeMap<Revision, Coverage>,
 }
 
 impl PlacementTracker {
@@ -56,7 +65,19 @@ impl PlacementTracker {
         if due.len() > 1 {
             // Other pipelines must not take the resources that one revision passes to another.
             let first = in_place::pipelines_in_transition(model);
-            due.sort_by_key(|rollout| !first.contains(&rollout.deployment.spec.name));
+            due.sort_by_cached_key(|Rollout { deployment, .. }| {
+                let is_up = |at: &&Placement| {
+                    model
+                        .nodes
+                        .get(&at.node)
+                        .is_some_and(|it| it.health != NodeHealth::Down)
+                };
+                let stages =
+                    BTreeSet::from_iter(deployment.placements.iter().filter(is_up).map(|at| at.stage));
+                let (spec, phase) = (&deployment.spec, &deployment.phase);
+                let is_down = phase.accepts_requests() && stages.len() < spec.stages.len();
+                (!first.contains(&spec.name), Reverse(spec.priority), !is_down)
+            });
         }
         due.into_iter().find_map(|rollout| {
             let view = view_of(model, leases, rollout, now);
@@ -80,12 +101,12 @@ impl PlacementTracker {
     }
 
     /// Sets the reservations for the next plans. Returns whether these may differ from the earlier ones.
-    pub(crate) fn reserve(&mut self, reservations: &[Reservation]) -> bool {
-        if self.reservations == reservations {
+    pub(crate) fn reserve(&mut self, reservations: &Reservations) -> bool {
+        if self.reservations == *reservations {
             return false;
         }
-        self.reservations = reservations.to_vec();
-        self.due.extend(&self.waiting);
+        self.reservations = reservations.clone();
+        self.due.extend(self.waiting.keys());
         !self.waiting.is_empty()
     }
 
@@ -100,7 +121,11 @@ impl PlacementTracker {
 
     /// Returns whether the last plan of a revision has left a replica without a suitable place.
     pub(crate) fn is_waiting(&self, revision: Revision) -> bool {
-        self.waiting.contains(&revision)
+        self.waiting.contains_key(&revision)
+    }
+
+    pub(crate) fn coverage(&self, revision: Revision) -> Coverage {
+        self.waiting.get(&revision).copied().unwrap_or_default()
     }
 
     pub(crate) fn has_waiting(&self) -> bool {
@@ -135,7 +160,7 @@ impl PlacementTracker {
             is_current
         });
         if may_have_room {
-            self.due.append(&mut self.waiting);
+            self.due.extend(self.waiting.keys());
         }
         for (&revision, rollout) in &model.rollouts {
             self.rollouts.entry(revision).or_insert_with(|| {
@@ -156,7 +181,7 @@ impl PlacementTracker {
         let affects_all = known.stuck != failures.stuck || known.nodes != failures.nodes;
         let may_lose_replicas = known.outdated != failures.outdated;
         for (revision, rollout) in &self.rollouts {
-            let may_change = may_lose_replicas || self.waiting.contains(revision);
+            let may_change = may_lose_replicas || self.waiting.contains_key(revision);
             if affects_all || (may_change && !Feature::needed_by(&rollout.deployment.spec).is_empty()) {
                 self.due.insert(*revision);
             }
@@ -167,10 +192,17 @@ impl PlacementTracker {
     /// Plans one revision. It stays due until its plan changes nothing, because a command may get lost.
     fn plan(&mut self, model: &Model, rollout: &Rollout, ready: &BTreeSet<Placement>) -> Option<Command> {
         let deployment = &rollout.deployment;
-        let avoid = self.failures.to_avoid(deployment);
+        let mut avoid = self.failures.to_avoid(deployment);
+        avoid.evicted = self
+            .reservations
+            .evicted
+            .get(&deployment.revision)
+            .cloned()
+            .unwrap_or_default();
         self.usage.remove_all(&deployment.spec, &deployment.placements);
         let earlier = || {
             self.reservations
+                .places
                 .iter()
                 .take_while(|it| it.revision != deployment.revision)
         };
@@ -179,12 +211,14 @@ impl PlacementTracker {
         earlier().for_each(|it| self.usage.remove_all(&it.spec, &it.placements));
         self.usage.add_all(&deployment.spec, &deployment.placements);
         let command = placement_command(model, deployment, &plan.placements);
-        if command.is_none() && !has_moving_replica(deployment) {
-            self.due.remove(&deployment.revision);
+        if command.is_none() {
+            if !has_moving_replica(deployment) {
+                self.due.remove(&deployment.revision);
+            }
             self.waiting.remove(&deployment.revision);
             let needs_later_format = plan.placements != deployment.placements;
             if needs_later_format || !plan.unplaced.is_empty() || !avoid.stuck.is_empty() {
-                self.waiting.insert(deployment.revision);
+                self.waiting.insert(deployment.revision, plan.coverage);
             }
         }
         command

@@ -2,12 +2,13 @@
 
 use std::collections::BTreeSet;
 
-use mosec_types::StageIndex;
 use mosec_types::topology::Phase;
 
 use super::step::Update;
+use crate::planner::Coverage;
 use crate::planner::failures::StartFailures;
-use crate::reconcile::placement::{in_place, is_placed, placed_counts, plan_rollout};
+use crate::reconcile::placement::fit::{Fit, UpdateRoom};
+use crate::reconcile::placement::{in_place, is_placed, placed_counts};
 use crate::reconcile::retire;
 use crate::reconcile::view::RevisionView;
 use crate::state::{Command, Rollout, Step};
@@ -20,13 +21,7 @@ impl Update<'_> {
     pub(super) fn free_capacity(&self) -> Option<Command> {
         let serving = self.serving?;
         let deployment = self.deployment();
-        let ready: BTreeSet<_> = self.view.ready_placements().cloned().collect();
-        let plan = plan_rollout(
-            self.view.model,
-            self.view.leases.outdated_nodes(),
-            self.rollout,
-            &ready,
-        );
+        let plan = self.plan();
         let full_stages: BTreeSet<_> = plan
             .unplaced
             .iter()
@@ -73,7 +68,7 @@ impl Update<'_> {
             let reason = format!("does not fit beside revision {}", serving.deployment.revision);
             return Some(self.fail_unready(reason, &plan));
         }
-        if placed != ready && placed.iter().all(|&count| count > 0) {
+        if placed != ready && placed != deployment.replicas && !placed.contains(&0) {
             // Reduce the step to the replicas that are already placed.
             return Some(step(placed, current));
         }
@@ -94,9 +89,7 @@ impl Update<'_> {
         // Another stage gives up a replica only if those with the same names cannot help.
         let others = (0..current.len()).map(|stage| without_one(&|at| at == stage));
         let mut choices = std::iter::once(counterparts).chain(others);
-        let helps = |reduced: &Vec<u32>| {
-            *reduced != current && self.fits_better_without(serving, &current, reduced, plan.unplaced.len())
-        };
+        let helps = |reduced: &Vec<u32>| *reduced != current && self.fits_better_without(&current, reduced);
         Some(step(deployment.replicas.clone(), choices.find(helps)?))
     }
 
@@ -107,75 +100,61 @@ impl Update<'_> {
 
     /// Returns whether the first step only fits after the serving revision has stopped.
     fn needs_in_place(&self) -> bool {
-        let failures = || StartFailures::with_outdated(self.view.leases.outdated_nodes());
         self.deployment().phase == Phase::Starting
             && !is_placed(self.deployment())
-            && in_place::plan_if_needed(&failures(), self.view.model, self.rollout).is_some()
+            && self.with_room(|room| room.fit()) == Fit::InPlace
+    }
+
+    fn with_room<T>(&self, ask: impl FnOnce(UpdateRoom<'_>) -> T) -> T {
+        let failures = StartFailures::with_outdated(self.view.leases.outdated_nodes());
+        ask(UpdateRoom::new(self.view.model, &failures, self.rollout))
+    }
+
+    /// Fails a revision that has a share of the requests but no place for a stage, if the serving one can take them.
+    pub(super) fn fail_without_room(&self) -> Option<Command> {
+        let serving = RevisionView {
+            deployment: &self.serving?.deployment,
+            ..self.view
+        };
+        if !self.deployment().phase.accepts_requests() || self.view.can_serve() || !serving.can_serve() {
+            return None;
+        }
+        let plan = self.plan();
+        let reason = format!("no longer fits beside revision {}", serving.deployment.revision);
+        (plan.coverage == Coverage::Missing).then(|| self.fail_unready(reason, &plan))
     }
 
     /// Returns a proposal for the user if the rollout needs to stop the serving revision, but may not.
     pub(super) fn in_place_proposal(&self) -> Option<String> {
-        let is_blocked = !in_place::is_allowed(self.rollout, self.serving?) && self.needs_in_place();
-        is_blocked.then(|| in_place::proposal(self.rollout))
+        (!in_place::may_stop(self.rollout, self.serving?) && self.needs_in_place())
+            .then(|| in_place::proposal(self.rollout))
     }
 
     /// Returns whether removing replicas of the serving revision would free enough capacity for the new
     /// revision. `current` and `reduced` are the replica counts of the serving revision before and after the
-    /// removal. `unplaced` is the number of new replicas that do not fit now.
+    /// removal.
     ///
     /// The check assumes that the reduced stages have no serving replicas at all, because removing a single
     /// replica may not free enough capacity.
-    fn fits_better_without(
-        &self,
-        serving: &Rollout,
-        current: &[u32],
-        reduced: &[u32],
-        unplaced: usize,
-    ) -> bool {
-        let mut without_serving = self.view.model.clone();
-        if let Some(serving) = without_serving.rollouts.get_mut(&serving.deployment.revision) {
-            let stays = |stage: StageIndex| {
-                let at = usize::from(stage.0);
-                current.get(at) == reduced.get(at)
-            };
-            serving
-                .deployment
-                .placements
-                .retain(|placement| stays(placement.stage));
-        }
-        plan_rollout(
-            &without_serving,
-            self.view.leases.outdated_nodes(),
-            self.rollout,
-            &BTreeSet::new(),
-        )
-        .unplaced
-        .len()
-            < unplaced
+    fn fits_better_without(&self, current: &[u32], reduced: &[u32]) -> bool {
+        let size = self.deployment().replica_counts();
+        let kept = |stage: usize| {
+            if current[stage] == reduced[stage] {
+                u32::MAX
+            } else {
+                0
+            }
+        };
+        self.with_room(|room| {
+            room.plan(&size, kept).1.unplaced.len() < room.plan(&size, |_| u32::MAX).1.unplaced.len()
+        })
     }
 
     /// Returns whether the new revision may replace the serving one before all its replicas are ready. This
     /// is necessary if the missing replicas need the capacity of the last serving ones.
     fn can_replace_now(&self, ready: &[u32]) -> bool {
         let accepts_requests = self.rollout.promoted && self.deployment().phase.accepts_requests();
-        if !accepts_requests || ready.contains(&0) {
-            return false;
-        }
-        // The minimum of the new revision must fit once the serving one is removed.
-        let mut without_serving = self.view.model.clone();
-        if let Some(serving) = self.serving {
-            without_serving.rollouts.remove(&serving.deployment.revision);
-        }
-        let mut complete = self.rollout.clone();
-        complete.deployment.replicas = complete.minimum();
-        plan_rollout(
-            &without_serving,
-            self.view.leases.outdated_nodes(),
-            &complete,
-            &BTreeSet::new(),
-        )
-        .unplaced
-        .is_empty()
+        accepts_requests && !ready.contains(&0) && self.with_room(|room| room.fit()) != Fit::No
     }
 }
 

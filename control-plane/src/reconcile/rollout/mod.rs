@@ -49,6 +49,16 @@ pub(super) enum StepHealth {
 impl Progress {
     /// Updates the observations of a rollout.
     fn observe(known: Option<Self>, rollout: &Rollout, view: &RevisionView<'_>, now: Instant) -> Self {
+        // A canary that has stopped with its pipeline keeps the time for which it was healthy.
+        let is_paused = |it: &&Self| {
+            !rollout.deployment.activity.is_active() && matches!(it.state, StepHealth::Healthy(_))
+        };
+        if let Some(known) = known.as_ref().filter(is_paused) {
+            return Self {
+                awaits_room: false,
+                ..known.clone()
+            };
+        }
         let ready = view.ready_counts();
         let (is_healthy, ready) = (ready == rollout.deployment.replica_counts(), ready.iter().sum());
         let deployment = &rollout.deployment;

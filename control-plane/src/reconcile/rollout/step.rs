@@ -1,6 +1,5 @@
 //! Decides the next step of one rollout. The functions have no side effects.
 
-use std::collections::BTreeSet;
 use std::fmt;
 use std::time::{Duration, Instant};
 
@@ -94,13 +93,38 @@ impl Update<'_> {
         if let Some(reason) = self.view.start_failure().or_else(|| self.exceeded_threshold()) {
             return Some(self.set_phase(Phase::Failed { reason }));
         }
-        match self.progress.state {
-            StepHealth::Healthy(since) => self.after_healthy_step(self.time_since(since)),
-            StepHealth::Unhealthy(_) if self.progress.awaits_room => None,
-            StepHealth::Unhealthy(since) => self
-                .free_capacity()
-                .or_else(|| self.fail_if_late(self.time_since(since))),
+        if let Some(step) = self.take_all_requests() {
+            return Some(step);
         }
+        let find_room = || match self.progress.awaits_room {
+            true => None,
+            false => self.free_capacity().or_else(|| self.fail_without_room()),
+        };
+        match (self.deployment().activity, self.progress.state) {
+            (Activity::Active, StepHealth::Healthy(since)) => self.after_healthy_step(self.time_since(since)),
+            (Activity::Active, StepHealth::Unhealthy(_)) if self.progress.awaits_room => None,
+            (Activity::Active, StepHealth::Unhealthy(since)) => {
+                find_room().or_else(|| self.fail_if_late(self.time_since(since)))
+            }
+            // A canary stops and starts with the serving revision.
+            (Activity::Starting, _) => find_room(),
+            (Activity::Stopping | Activity::Stopped | Activity::Failed, _) => None,
+        }
+    }
+
+    /// Gives the revision all requests if no other one can serve. The thresholds still apply during `min_healthy_time`.
+    fn take_all_requests(&self) -> Option<Command> {
+        let serving = &self.serving?.deployment;
+        let is_stopped = self.view.stopped_predecessor().is_some() || !serving.activity.is_active();
+        let has_all = self.deployment().phase == Phase::Rolling && self.deployment().weight == 100;
+        (is_stopped && self.rollout.promoted && !has_all && self.view.can_serve()).then(|| {
+            self.advance(Step {
+                phase: Phase::Rolling,
+                weight: 100,
+                replicas: self.deployment().replicas.clone(),
+                predecessor: serving.replicas.clone(),
+            })
+        })
     }
 
     fn time_since(&self, since: Instant) -> Duration {
@@ -158,17 +182,6 @@ impl Update<'_> {
             let reason =
                 format!("a canary needs revision {old}, which {problem}: deploy without `rollout.canary`");
             return Some(self.set_phase(Phase::Failed { reason }));
-        }
-        let is_stopped =
-            self.view.stopped_predecessor().is_some() || !serving.deployment.activity.is_active();
-        if is_stopped && self.deployment().weight < 100 {
-            // No other revision can serve. The thresholds still apply during `min_healthy_time`.
-            return Some(self.advance(Step {
-                phase: Phase::Rolling,
-                weight: 100,
-                replicas: self.deployment().replicas.clone(),
-                predecessor: serving.deployment.replicas.clone(),
-            }));
         }
         if healthy_for < self.min_healthy_time() {
             return None;
@@ -271,10 +284,10 @@ impl Update<'_> {
             return (!missing.is_empty()).then_some(WaitReason::Replicas(missing));
         };
         self.serving?;
-        if self.awaits_serving_revision() {
+        let is_canary = self.deployment().phase == Phase::Canary;
+        if self.awaits_serving_revision() && !is_canary {
             return Some(WaitReason::Serving(self.spec().name.clone()));
         }
-        let is_canary = self.deployment().phase == Phase::Canary;
         let canary = spec
             .canary
             .as_ref()
@@ -324,13 +337,17 @@ impl Update<'_> {
             None if unhealthy_for >= limit => format!("not healthy within {limit:?}"),
             _ => return None,
         };
-        let plan = plan_rollout(
+        Some(self.fail_unready(missed_limit, &self.plan()))
+    }
+
+    pub(super) fn plan(&self) -> Plan {
+        let ready = self.view.ready_placements().cloned().collect();
+        plan_rollout(
             self.view.model,
             self.view.leases.outdated_nodes(),
             self.rollout,
-            &BTreeSet::new(),
-        );
-        Some(self.fail_unready(missed_limit, &plan))
+            &ready,
+        )
     }
 
     /// Fails the rollout. Adds the replicas that are not ready to `reason`.

@@ -3,29 +3,46 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use mosec_types::topology::Activity;
+use mosec_types::topology::{Activity, Phase};
 
 use super::cluster::{Cluster, change_activity};
-use super::evict::IDLE_AFTER;
 use super::observed::Observed;
+use crate::planner::Coverage;
+use crate::reconcile::placement::fit::StartRoom;
 use crate::reconcile::placement::plan_rollout;
 use crate::reconcile::retire::REMOVAL_MARGIN;
 use crate::state::{Rollout, ScalingDecision};
 
 /// Time after a failed start until the next one, so that a broken model does not keep stopping others.
 const RETRY_DELAY: Duration = Duration::from_secs(30);
-const NO_PLACE: &str = "it is idle, and a replica has no suitable node";
 
-/// Decides whether a start has ended, and when a failed one may be repeated.
-pub(super) fn finish_start(
+/// Decides whether a start has ended or has begun again, and when a failed one may be repeated.
+pub(super) fn follow_start(
     cluster: &Cluster<'_>,
     rollout: &Rollout,
     observed: &Observed,
 ) -> Option<ScalingDecision> {
     let (view, age) = (cluster.view(rollout), observed.age(cluster.now));
     let spec = &rollout.deployment.spec;
+    let awaits_canary = || {
+        let canary = cluster
+            .update_of(rollout)
+            .filter(|it| it.deployment.phase == Phase::Canary);
+        age < spec.step_timeout() && canary.is_some_and(|it| !cluster.view(it).can_serve())
+    };
     let (activity, reason) = match rollout.deployment.activity {
-        Activity::Starting if !view.ready_counts().contains(&0) => {
+        // Without replicas, a rollout in place has taken over.
+        Activity::Active
+            if spec.idle_timeout.is_some()
+                && !rollout.deployment.replicas.contains(&0)
+                && cluster.is_down(rollout) =>
+        {
+            (
+                Activity::Starting,
+                "a stage has lost its last ready replica".into(),
+            )
+        }
+        Activity::Starting if view.can_serve() && !awaits_canary() => {
             (Activity::Active, format!("ready after {:.1}s", age.as_secs_f64()))
         }
         Activity::Starting if age >= spec.step_timeout() => {
@@ -38,15 +55,20 @@ pub(super) fn finish_start(
             let limit = format!("not ready within {:?}", spec.step_timeout());
             (Activity::Failed, view.missed_deadline_reason(limit, &plan))
         }
-        Activity::Starting => match view.start_failure() {
-            Some(failure) => (Activity::Failed, failure),
-            // Its other replicas would keep their resources until the time limit.
-            None if is_idle_without_place(cluster, rollout, observed)
-                && cluster.update_of(rollout).is_none() =>
+        // It waits in the queue again, and its other replicas release their resources.
+        Activity::Starting => match cluster.coverage(rollout) {
+            Coverage::Complete | Coverage::Doubtful => return None,
+            Coverage::Missing => (Activity::Stopped, "a stage has no suitable node".into()),
+            Coverage::Stuck => match StartRoom::new(cluster.model, cluster.placements.failures())
+                .plan(rollout)
+                .coverage
             {
-                (Activity::Stopped, NO_PLACE.into())
-            }
-            None => return None,
+                Coverage::Complete => (
+                    Activity::Stopped,
+                    "a replica failed to start, and needs another node".into(),
+                ),
+                _ => (Activity::Failed, view.start_failure()?),
+            },
         },
         Activity::Failed if age >= RETRY_DELAY => (Activity::Stopped, "its last start failed".into()),
         _ => return None,
@@ -54,12 +76,12 @@ pub(super) fn finish_start(
     Some(change_activity(rollout, activity, &reason))
 }
 
-/// Decides the next step of a stop. `must_stop` returns whether another pipeline waits for the resources.
+/// Decides the next step of a stop. `must_stop`: whether another pipeline waits for the resources.
 pub(super) fn stop(
     cluster: &Cluster<'_>,
     rollout: &Rollout,
     observed: &Observed,
-    must_stop: impl FnOnce() -> bool,
+    must_stop: bool,
 ) -> Option<ScalingDecision> {
     let (spec, now) = (&rollout.deployment.spec, cluster.now);
     let timeout = spec.idle_timeout?;
@@ -68,12 +90,16 @@ pub(super) fn stop(
         Activity::Active if observed.idle_for(now) >= timeout && may_stop() => {
             (Activity::Stopping, format!("no request for {timeout:?}"))
         }
-        // Otherwise, it would stay on a drained or lost node.
-        Activity::Active if is_idle_without_place(cluster, rollout, observed) && may_stop() => {
-            (Activity::Stopping, NO_PLACE.into())
-        }
-        Activity::Stopping if observed.has_requests() && !must_stop() => (
-            Activity::Active,
+        Activity::Active if observed.is_idle(now) && cluster.blocks_drain(rollout) && may_stop() => (
+            Activity::Stopping,
+            "it is idle, and a replica has no suitable node".into(),
+        ),
+        Activity::Stopping if observed.has_requests() && !must_stop => (
+            if cluster.is_down(rollout) {
+                Activity::Starting
+            } else {
+                Activity::Active
+            },
             "it has requests, and no pipeline waits for its resources".into(),
         ),
         // These gateways hold all further requests.
@@ -98,8 +124,4 @@ pub(super) fn stop(
         _ => return None,
     };
     Some(change_activity(rollout, activity, &reason))
-}
-
-fn is_idle_without_place(cluster: &Cluster<'_>, rollout: &Rollout, observed: &Observed) -> bool {
-    cluster.placements.is_waiting(rollout.deployment.revision) && observed.idle_for(cluster.now) >= IDLE_AFTER
 }

@@ -4,11 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
 use mosec_types::text::last_bytes;
-use mosec_types::topology::Activity;
-use mosec_types::{PipelineName, Revision};
+use mosec_types::topology::{Activity, Phase, Placement};
+use mosec_types::{NodeId, PipelineName, Revision};
 
-use crate::planner::{Plan, Usage};
-use crate::reconcile::placement::{PlacementTracker, plan_with_usage};
+use crate::planner::{Coverage, Plan, Usage};
+use crate::reconcile::placement::{PlacementTracker, fit};
 use crate::reconcile::retire::busy_stages;
 use crate::reconcile::view::{RevisionView, view_of};
 use crate::reports::lease::Leases;
@@ -25,6 +25,7 @@ pub(in crate::reconcile) struct Cluster<'a> {
     pub(super) loads: &'a Loads,
     pub(super) placements: &'a PlacementTracker,
     pub(super) now: Instant,
+    unreachable: &'a BTreeSet<&'a NodeId>,
     rolling_out: BTreeMap<&'a PipelineName, &'a Rollout>,
 }
 
@@ -34,6 +35,7 @@ impl<'a> Cluster<'a> {
         leases: &'a Leases,
         loads: &'a Loads,
         placements: &'a PlacementTracker,
+        unreachable: &'a BTreeSet<&'a NodeId>,
         now: Instant,
     ) -> Self {
         let unfinished = model
@@ -47,6 +49,7 @@ impl<'a> Cluster<'a> {
             loads,
             placements,
             now,
+            unreachable,
             rolling_out,
         }
     }
@@ -65,23 +68,44 @@ impl<'a> Cluster<'a> {
         !busy_stages(self.model, self.leases, revision, self.now).is_empty()
     }
 
-    /// Plans a revision with other numbers of replicas. `usage`: the resources that are not available to it.
-    pub(super) fn plan(&self, rollout: &Rollout, replicas: &[u32], usage: &Usage) -> Plan {
-        let mut resized = rollout.clone();
-        resized.deployment.replicas = replicas.to_vec();
-        if !rollout.deployment.phase.is_rollout() {
-            resized.keep_extra_replicas();
-        }
-        let avoid = self.placements.failures().to_avoid(&resized.deployment);
-        plan_with_usage(self.model, &resized, &BTreeSet::new(), usage, &avoid)
+    /// Returns whether a rollout sets the numbers of replicas in the pipeline. A canary that awaits its promotion does not.
+    pub(super) fn is_in_steps(&self, rollout: &Rollout) -> bool {
+        self.update_of(rollout)
+            .is_some_and(|it| it.deployment.phase != Phase::Canary || it.promoted)
+    }
+
+    pub(super) fn coverage(&self, rollout: &Rollout) -> Coverage {
+        self.placements.coverage(rollout.deployment.revision)
+    }
+
+    /// Returns whether each route has a stage without a ready replica.
+    pub(super) fn is_down(&self, rollout: &'a Rollout) -> bool {
+        let unready = self.view(rollout).unready_stages(self.unreachable);
+        let mut routes = rollout.deployment.spec.routes.iter();
+        routes.all(|route| route.stages.iter().any(|stage| unready.contains(stage)))
+    }
+
+    pub(super) fn is_drained(&self, at: &Placement) -> bool {
+        self.model.nodes.get(&at.node).is_some_and(|node| node.draining)
+    }
+
+    /// Returns whether replicas stay on a drained node for lack of another place.
+    pub(super) fn blocks_drain(&self, Rollout { deployment, .. }: &Rollout) -> bool {
+        self.placements.is_waiting(deployment.revision)
+            && deployment.placements.iter().any(|at| self.is_drained(at))
+    }
+
+    /// Returns a function that plans a revision with these numbers of replicas, beside the resources that it is given.
+    pub(super) fn planner(&self, rollout: &Rollout, size: &[u32]) -> impl Fn(&Usage) -> Plan + use<'a> {
+        fit::planner(self.model, self.placements.failures(), rollout, size)
     }
 }
 
 /// Returns the decision to change the activity of a revision. The reconciler adds the time.
 pub(super) fn change_activity(rollout: &Rollout, activity: Activity, reason: &str) -> ScalingDecision {
     let replicas = match activity {
-        Activity::Active | Activity::Stopping => rollout.deployment.replica_counts(),
-        Activity::Starting => rollout.minimum(),
+        Activity::Starting if !rollout.deployment.activity.has_replicas() => rollout.minimum(),
+        Activity::Active | Activity::Starting | Activity::Stopping => rollout.deployment.replica_counts(),
         Activity::Stopped | Activity::Failed => vec![0; rollout.deployment.spec.stages.len()],
     };
     ScalingDecision {

@@ -1,20 +1,17 @@
-//! Decides which replicas give way to a pipeline that waits for resources (ADR 51).
+//! Decides in which order and when replicas give way to a revision that waits for resources (ADR 51).
 
-use std::cmp::Reverse;
 use std::collections::BTreeMap;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use mosec_types::topology::{Activity, Placement};
-use mosec_types::{PipelineSpec, Revision};
+use mosec_types::Revision;
+use mosec_types::topology::Activity;
 
 use super::cluster::{Cluster, change_activity, change_size};
 use super::observed::Observed;
-use crate::planner::{Plan, Usage};
-use crate::reconcile::placement::is_placed;
-use crate::state::{Model, Rollout, ScalingDecision};
+use crate::planner::Coverage;
+use crate::reconcile::placement::room::{self, Candidate};
+use crate::state::{Rollout, ScalingDecision};
 
-/// Time without requests after which a pipeline gives way first. It covers the pauses of a program between its calls.
-pub(super) const IDLE_AFTER: Duration = Duration::from_secs(5);
 /// A busy pipeline runs for this multiple of the start time, so that switching takes at most a fifth of the time.
 const TURN_FACTOR: u32 = 4;
 /// Time in which gateways pass on their held requests, and agents report the duration of the start.
@@ -22,189 +19,107 @@ const MIN_TURN: Duration = Duration::from_secs(2);
 
 /// The order in which replicas give way.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Kind {
+enum Kind {
+    /// A stopping pipeline without open requests.
+    Finished,
     IdlePipeline,
-    /// One replica above the minimum.
     ExtraReplica,
+    /// A stopping pipeline whose open requests may still take long.
+    Finishing,
     BusyPipeline,
-    /// A pipeline that may only stop after its start, its rollout or its turn.
+    /// Replicas that may only stop after a start, a rollout or their turn.
     Later,
 }
 
-/// Replicas that can only give way together.
-pub(super) struct Candidate<'a> {
-    pub(super) kind: Kind,
-    pub(super) rollout: &'a Rollout,
-    pub(super) placements: Vec<Placement>,
-    last_used: Instant,
+/// The other pipelines, from the view of one that waits.
+pub(super) struct Eviction<'a> {
+    pub(super) cluster: &'a Cluster<'a>,
+    pub(super) observed: &'a BTreeMap<Revision, Observed>,
+    pub(super) waiting: &'a Rollout,
 }
 
-/// Returns whether `other` has to give up the replicas that it does not always need if `spec` waits.
-fn yields_to(other: &Rollout, spec: &PipelineSpec) -> bool {
-    let other = &other.deployment;
-    other.phase.needs_replicas() && other.spec.name != spec.name && other.spec.priority <= spec.priority
-}
-
-fn is_extra(rollout: &Rollout, placement: &Placement) -> bool {
-    rollout.auto.contains_key(&placement.stage) && placement.replica.0 > rollout.minimum_of(placement.stage)
-}
-
-fn is_evictable(rollout: &Rollout, placement: &Placement) -> bool {
-    rollout.deployment.spec.idle_timeout.is_some() || is_extra(rollout, placement)
-}
-
-/// Returns the state without the replicas that would give way to `spec`, now or later.
-pub(crate) fn without_evictable(model: &Model, spec: &PipelineSpec) -> Model {
-    let mut model = model.clone();
-    for other in model.rollouts.values_mut().filter(|other| yields_to(other, spec)) {
-        let mut placements = std::mem::take(&mut other.deployment.placements);
-        placements.retain(|at| !is_evictable(other, at));
-        other.deployment.placements = placements;
+impl<'a> Eviction<'a> {
+    /// Returns the replicas that may give way, in the order in which they do.
+    ///
+    /// `spares_equals`: whether busy pipelines of the same priority keep running.
+    pub(super) fn candidates(&self, spares_equals: bool) -> Vec<Candidate<'a>> {
+        let (own, failures) = (&self.waiting.deployment, self.cluster.placements.failures());
+        let rank = |it: Candidate<'a>| {
+            let (spec, kind) = (&it.rollout.deployment.spec, self.kind(&it)?);
+            let is_spared = spares_equals && spec.priority == own.spec.priority && kind >= Kind::Finishing;
+            // A start often fails because a download does.
+            let lacks_files = failures.nodes.contains_key(&own.revision)
+                && !it
+                    .replicas
+                    .iter()
+                    .any(|(_, at)| self.waiting.warm_nodes.contains(&at.node));
+            let last_used = self
+                .observed
+                .get(&it.revision())
+                .map_or(self.cluster.now, |it| it.last_used);
+            (spec.name != own.spec.name && !is_spared)
+                .then_some(((kind, lacks_files, spec.priority, last_used), it))
+        };
+        let all = room::candidates(self.cluster.model, failures, own.spec.priority);
+        let mut found = Vec::from_iter(all.into_iter().filter_map(rank));
+        found.sort_by_key(|(rank, _)| *rank);
+        found.into_iter().map(|(_, candidate)| candidate).collect()
     }
-    model
-}
 
-/// Subtracts the replicas that would give way to `spec`, now or later.
-pub(super) fn remove_evictable(model: &Model, spec: &PipelineSpec, usage: &mut Usage) {
-    for other in model.rollouts.values().filter(|other| yields_to(other, spec)) {
-        for placement in other
-            .deployment
-            .placements
+    /// Returns `None` for a pipeline that cannot give way before it has got resources itself.
+    fn kind(&self, candidate: &Candidate<'a>) -> Option<Kind> {
+        let (cluster, rollout) = (self.cluster, candidate.rollout);
+        let (deployment, own) = (&rollout.deployment, &self.waiting.deployment);
+        let is_own = deployment.spec.name == own.spec.name;
+        if !is_own && (cluster.is_in_steps(rollout) || deployment.activity == Activity::Starting) {
+            let waits = |update: &Rollout| {
+                cluster.placements.is_waiting(update.deployment.revision)
+                    || !(update.promoted || deployment.activity.has_replicas())
+            };
+            let is_placed = cluster.coverage(rollout) == Coverage::Complete
+                && !cluster.update_of(rollout).is_some_and(waits);
+            return is_placed.then_some(Kind::Later);
+        }
+        let observed = self.observed.get(&deployment.revision)?;
+        if candidate.surplus.is_some() {
+            let (view, (_, place)) = (cluster.view(rollout), candidate.replicas[0]);
+            let has_other = view
+                .ready_placements()
+                .any(|at| at.stage == place.stage && at.replica != place.replica);
+            return deployment.activity.is_active().then_some(if has_other {
+                Kind::ExtraReplica
+            } else {
+                Kind::Later
+            });
+        }
+        let own_start = self.observed.get(&own.revision).map(|it| it.start_time);
+        let turn = MIN_TURN.max(observed.start_time.max(own_start.unwrap_or_default()) * TURN_FACTOR);
+        let had_turn =
+            observed.demand.is_none() && observed.turn_began.is_some_and(|at| cluster.now >= at + turn);
+        Some(match deployment.activity {
+            Activity::Stopping if observed.requests.open == 0 => Kind::Finished,
+            Activity::Stopping => Kind::Finishing,
+            _ if observed.is_idle(cluster.now) => Kind::IdlePipeline,
+            _ if is_own || had_turn || deployment.spec.priority < own.spec.priority => Kind::BusyPipeline,
+            _ => Kind::Later,
+        })
+    }
+
+    /// Returns the next decision that removes `selected` replicas. None of them gives way before all can.
+    pub(super) fn next_decision(&self, selected: &[Candidate<'a>]) -> Option<ScalingDecision> {
+        if selected.iter().any(|it| self.kind(it) == Some(Kind::Later)) {
+            return None;
+        }
+        let next = selected
             .iter()
-            .filter(|at| is_evictable(other, at))
-        {
-            usage.remove_all(&other.deployment.spec, std::slice::from_ref(placement));
-        }
-    }
-}
-
-/// Returns the replicas that may give way to `waiting`, in the order in which they do.
-pub(super) fn candidates<'a>(
-    cluster: &Cluster<'a>,
-    observed: &BTreeMap<Revision, Observed>,
-    waiting: &Rollout,
-) -> Vec<Candidate<'a>> {
-    let (spec, now) = (&waiting.deployment.spec, cluster.now);
-    let start_time = observed.get(&waiting.deployment.revision).map(|it| it.start_time);
-    let mut found = Vec::new();
-    for rollout in cluster
-        .model
-        .rollouts
-        .values()
-        .filter(|other| yields_to(other, spec))
-    {
-        let deployment = &rollout.deployment;
-        let observed = observed.get(&deployment.revision);
-        let kind = match (cluster.update_of(rollout), deployment.activity, observed) {
-            (_, Activity::Stopping, _) => continue,
-            // A canary, or a revision that waits itself, may never finish.
-            (Some(update), ..) if update.promoted && is_placed(&update.deployment) => Kind::Later,
-            (None, Activity::Starting, _) if is_placed(deployment) => Kind::Later,
-            (None, Activity::Active, Some(observed)) => {
-                let turn = observed.start_time.max(start_time.unwrap_or_default()) * TURN_FACTOR;
-                if observed.idle_for(now) >= IDLE_AFTER {
-                    Kind::IdlePipeline
-                } else if deployment.spec.priority < spec.priority || observed.age(now) >= turn.max(MIN_TURN)
-                {
-                    Kind::BusyPipeline
-                } else {
-                    Kind::Later
-                }
-            }
-            _ => continue,
+            .rfind(|it| it.rollout.deployment.activity != Activity::Stopping)?;
+        // Reasons name revisions, because limited deployers must not learn the names of other pipelines.
+        let reason = format!("makes room for revision {}", self.waiting.deployment.revision);
+        let Some(surplus) = next.surplus else {
+            return Some(change_activity(next.rollout, Activity::Stopping, &reason));
         };
-        let may_stop = deployment.spec.idle_timeout.is_some();
-        let may_shrink = cluster.update_of(rollout).is_none() && !(may_stop && kind == Kind::IdlePipeline);
-        let placements = deployment.placements.iter().cloned();
-        let (extras, others): (Vec<_>, Vec<_>) =
-            placements.partition(|at| may_shrink && is_extra(rollout, at));
-        let last_used = observed.map_or(now, |it| it.last_used);
-        let candidate = |kind, placements| Candidate {
-            kind,
-            rollout,
-            placements,
-            last_used,
-        };
-        if !extras.is_empty() && cluster.view(rollout).ready_among(&rollout.minimum()).contains(&0) {
-            // The extra replicas are the only ones that work.
-            found.extend(may_stop.then(|| candidate(kind, deployment.placements.clone())));
-            continue;
-        }
-        found.extend(
-            extras
-                .into_iter()
-                .map(|at| candidate(Kind::ExtraReplica, vec![at])),
-        );
-        found.extend((may_stop && !others.is_empty()).then(|| candidate(kind, others)));
-    }
-    found.sort_by_key(|it| {
-        (
-            it.kind,
-            it.rollout.deployment.spec.priority,
-            it.last_used,
-            Reverse(it.placements[0].replica),
-        )
-    });
-    found
-}
-
-/// Returns the earliest `candidates` without which `plan` places all replicas, and this plan. None of them is unnecessary.
-///
-/// # Errors
-///
-/// Returns the plan without all candidates if this is not enough.
-pub(super) fn select<'c, 'a>(
-    candidates: &'c [Candidate<'a>],
-    usage: &Usage,
-    plan: impl Fn(&Usage) -> Plan,
-) -> Result<(Vec<&'c Candidate<'a>>, Plan), Plan> {
-    let plan_without = |removed: &[&Candidate<'_>]| {
-        let mut usage = usage.clone();
-        for candidate in removed {
-            usage.remove_all(&candidate.rollout.deployment.spec, &candidate.placements);
-        }
-        plan(&usage)
-    };
-    let mut selected: Vec<_> = candidates.iter().collect();
-    let mut best = plan_without(&selected);
-    if !best.unplaced.is_empty() {
-        return Err(best);
-    }
-    // Puts candidates back, starting with the last. A group that is needed is halved, so that thousands of candidates
-    // take few plans.
-    let mut groups = Vec::from_iter((!selected.is_empty()).then_some(0..selected.len()));
-    while let Some(group) = groups.pop() {
-        let fewer = [&selected[..group.start], &selected[group.end..]].concat();
-        let attempt = plan_without(&fewer);
-        if attempt.unplaced.is_empty() {
-            (selected, best) = (fewer, attempt);
-        } else if group.len() > 1 {
-            let middle = group.start + group.len() / 2;
-            groups.extend([group.start..middle, middle..group.end]);
-        }
-    }
-    Ok((selected, best))
-}
-
-/// Returns the decision for the last of the `selected` candidates, or `None` if it cannot give way yet.
-pub(super) fn evict(selected: &[&Candidate<'_>], waiting: &Rollout) -> Option<ScalingDecision> {
-    let Candidate {
-        kind,
-        rollout,
-        placements,
-        ..
-    } = selected.last()?;
-    // Reasons name revisions, because limited deployers must not learn the names of other pipelines.
-    let reason = format!("makes room for revision {}", waiting.deployment.revision);
-    match kind {
-        Kind::Later => None,
-        Kind::IdlePipeline | Kind::BusyPipeline => {
-            Some(change_activity(rollout, Activity::Stopping, &reason))
-        }
-        Kind::ExtraReplica => {
-            let mut replicas = rollout.deployment.replica_counts();
-            replicas[usize::from(placements[0].stage.0)] = placements[0].replica.0 - 1;
-            Some(change_size(rollout, replicas, &reason))
-        }
+        let mut replicas = next.rollout.deployment.replica_counts();
+        replicas[usize::from(surplus.stage.0)] -= 1;
+        Some(change_size(next.rollout, replicas, &reason))
     }
 }

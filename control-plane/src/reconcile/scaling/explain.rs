@@ -2,6 +2,7 @@
 
 use std::time::Instant;
 
+use mosec_types::spec::DEFAULT_MAX_START_WAIT;
 use mosec_types::topology::Activity;
 use mosec_types::{StageIndex, StageSpec};
 
@@ -44,11 +45,34 @@ impl Scaler {
                 (Activity::Stopped, None) if held > 0 => {
                     format!("held requests: {held}; waits for the new revision")
                 }
-                (Activity::Stopped, None) => format!("{reason}; the next request starts it"),
+                (Activity::Stopped, None) => match self.start_problem(model, rollout, now) {
+                    Some(problem) => format!("{reason}; {problem}"),
+                    None => format!("{reason}; the next request starts it"),
+                },
                 (Activity::Starting, _) => format!("held requests: {held}"),
                 (Activity::Failed, _) => reason.to_owned(),
             },
         )
+    }
+
+    /// Returns why requests fail or would fail, for a revision that awaits its start.
+    pub(crate) fn start_problem(&self, model: &Model, rollout: &Rollout, now: Instant) -> Option<String> {
+        let deployment = &rollout.deployment;
+        let observed = self.observed.get(&deployment.revision)?;
+        let limit = deployment.spec.max_start_wait.unwrap_or(DEFAULT_MAX_START_WAIT);
+        // Requests wait for an update that has its places.
+        let has_no_update = || {
+            let update = model.rolling_out(&deployment.spec.name).filter(|it| it.promoted);
+            update.is_none_or(|it| it.deployment.placements.is_empty())
+        };
+        match (deployment.activity, &observed.lack_of_room.0) {
+            (Activity::Failed, _) => Some("its last start has failed".into()),
+            (Activity::Stopped, Some(obstacle)) if has_no_update() => {
+                Some(format!("it cannot start: {obstacle}"))
+            }
+            _ => (now > observed.demand?.since + limit)
+                .then(|| format!("it has not started within {limit:?} (`max_start_wait`)")),
+        }
     }
 
     /// Explains the size of each stage of an active revision. The texts of stages without `max_replicas` are empty.

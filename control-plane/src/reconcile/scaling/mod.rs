@@ -1,6 +1,6 @@
 //! Decides which pipelines run, and with how many replicas. Does not read the clock: the caller passes `now`.
 //!
-//! [`Scaler`] keeps what the leader has [`observed`] of each revision. Revisions that need resources are in a [`queue`],
+//! [`Scaler`] keeps what the leader has [`observed`] of each revision. Revisions with a [`need`] are in a [`queue`],
 //! and [`evict`] makes room for them. [`activity`] ends starts and stops, and [`resize`] follows the [`size`] that the
 //! load of each stage needs.
 
@@ -8,6 +8,7 @@ mod activity;
 mod cluster;
 mod evict;
 mod explain;
+mod need;
 mod observed;
 mod queue;
 mod resize;
@@ -20,10 +21,11 @@ use mosec_types::Revision;
 use mosec_types::topology::{Activity, Phase};
 
 pub(super) use self::cluster::Cluster;
-pub(crate) use self::evict::without_evictable;
 use self::observed::Observed;
 use self::queue::Round;
-use crate::reconcile::placement::{PlacementTracker, Reservation};
+use crate::planner::Unplaced;
+use crate::reconcile::placement::fit::StartRoom;
+use crate::reconcile::placement::{PlacementTracker, Reservations};
 use crate::reports::load::Loads;
 use crate::state::{Model, Rollout, ScalingDecision};
 
@@ -33,6 +35,8 @@ const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 const ROUND_INTERVAL: Duration = Duration::from_millis(200);
 /// Time in which all gateways find a new leader. Until then, it does not know their open requests, and stops nothing.
 const TAKEOVER_TIME: Duration = Duration::from_secs(5);
+/// Maximum number of stopped revisions whose room is checked in each [`SAMPLE_INTERVAL`]. Each check takes a plan.
+const MAX_ROOM_CHECKS: usize = 100;
 
 /// The leader's memory for scaling.
 pub(crate) struct Scaler {
@@ -40,6 +44,8 @@ pub(crate) struct Scaler {
     is_used: bool,
     observed: BTreeMap<Revision, Observed>,
     next_sample: Instant,
+    /// The rest of [`MAX_ROOM_CHECKS`].
+    room_checks: usize,
     /// Until this time, only a wait needs a decision. `None` during starts and stops, and after a decision.
     next_check: Option<Instant>,
     first_stop: Instant,
@@ -54,6 +60,7 @@ impl Scaler {
             is_used: false,
             observed: BTreeMap::new(),
             next_sample: now,
+            room_checks: 0,
             next_check: None,
             first_stop: now + TAKEOVER_TIME,
             round: Round::default(),
@@ -74,6 +81,7 @@ impl Scaler {
     pub(super) fn observe(&mut self, model: &Model, loads: &mut Loads, now: Instant) {
         let samples = (now >= self.next_sample).then(|| {
             self.next_sample = now + SAMPLE_INTERVAL;
+            self.room_checks = MAX_ROOM_CHECKS;
             loads.forget_old(now);
             loads.by_stage()
         });
@@ -105,6 +113,9 @@ impl Scaler {
     /// returns it again.
     pub(super) fn next_decision(&mut self, cluster: &Cluster<'_>) -> Option<ScalingDecision> {
         let decision = self.decide(cluster);
+        if decision.is_none() && self.room_checks > 0 {
+            self.check_room(cluster);
+        }
         let is_changing = |it: &Observed| matches!(it.activity, Activity::Starting | Activity::Stopping);
         let is_steady =
             decision.is_none() && self.round.waiting.is_empty() && !self.observed.values().any(is_changing);
@@ -123,9 +134,9 @@ impl Scaler {
         let (round, may_stop) = (&self.round, cluster.now >= self.first_stop);
         let change = self.observed.iter().find_map(|(revision, observed)| {
             let rollout = cluster.model.rollouts.get(revision)?;
-            let must_stop = || round.needs_nodes_of(&rollout.deployment);
+            let must_stop = round.reserved.evicted.contains_key(revision);
             let stop = || activity::stop(cluster, rollout, observed, must_stop).filter(|_| may_stop);
-            activity::finish_start(cluster, rollout, observed).or_else(stop)
+            activity::follow_start(cluster, rollout, observed).or_else(stop)
         });
         change.or_else(|| {
             let mut revisions = self.observed.iter_mut();
@@ -133,6 +144,24 @@ impl Scaler {
                 resize::next_size(cluster, cluster.model.rollouts.get(revision)?, observed, round)
             })
         })
+    }
+
+    /// Finds the stopped revisions that a request could not start, beginning with the oldest results.
+    fn check_room(&mut self, cluster: &Cluster<'_>) {
+        let (model, failures) = (cluster.model, cluster.placements.failures());
+        let is_due = |it: &Observed| it.activity == Activity::Stopped && it.lack_of_room.1 != model.version;
+        let mut due = Vec::from_iter(self.observed.iter_mut().filter(|(_, it)| is_due(it)));
+        due.sort_by_key(|(_, it)| it.lack_of_room.1);
+        let mut room = StartRoom::new(model, failures);
+        for (revision, observed) in due.into_iter().take(self.room_checks) {
+            self.room_checks -= 1;
+            let plan = room.plan(&model.rollouts[revision]);
+            observed.lack_of_room = match plan.main_obstacle() {
+                // The result can change without a new version.
+                Some(it) if it.awaits_heartbeat() => (observed.lack_of_room.0.take(), model.version - 1),
+                obstacle => (obstacle.map(Unplaced::to_string), model.version),
+            };
+        }
     }
 
     fn serve_queue(&mut self, cluster: &Cluster<'_>) -> Option<ScalingDecision> {
@@ -152,16 +181,15 @@ impl Scaler {
     }
 
     /// Returns the reservations after the last [`next_decision`](Self::next_decision).
-    pub(super) fn reservations(&self) -> &[Reservation] {
+    pub(super) fn reservations(&self) -> &Reservations {
         &self.round.reserved
     }
 
-    /// Returns whether other pipelines will make room for a revision, or for the stopped one that it replaces.
+    /// Returns whether other pipelines will make room for a revision, or for the stopped one that a canary needs.
     pub(super) fn makes_room_for(&self, model: &Model, revision: Revision) -> bool {
         let stopped = || {
-            let serving = &model
-                .serving(&model.rollouts.get(&revision)?.deployment.spec.name)?
-                .deployment;
+            let canary = model.rollouts.get(&revision).filter(|it| !it.promoted)?;
+            let serving = &model.serving(&canary.deployment.spec.name)?.deployment;
             self.awaited_room(serving.revision)
                 .filter(|_| serving.activity == Activity::Stopped)
         };

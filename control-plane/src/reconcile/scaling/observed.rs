@@ -12,6 +12,20 @@ use crate::reports::load::{Requests, StageLoad};
 /// Minimum time between two changes of the size, and between two searches for free resources.
 const RESIZE_INTERVAL: Duration = Duration::from_secs(5);
 
+/// Time for which a client that has given up is expected to try again. The clients of OpenAI and Anthropic pause for up to 8 s.
+const RETRY_TIME: Duration = Duration::from_secs(15);
+/// Time without requests after which a pipeline gives way first. It covers the pauses of a program between its calls.
+const IDLE_AFTER: Duration = Duration::from_secs(5);
+
+/// Clients whose requests were held, and who have not been served yet.
+#[derive(Clone, Copy)]
+pub(super) struct Demand {
+    pub(super) since: Instant,
+    last_held: Instant,
+    /// Start of the last activity in which no request could pass.
+    closed_at: Instant,
+}
+
 pub(super) struct Observed {
     pub(super) activity: Activity,
     /// Time and version of the state at which this leader first saw the activity.
@@ -19,6 +33,11 @@ pub(super) struct Observed {
     pub(super) version: u64,
     pub(super) requests: Requests,
     pub(super) last_used: Instant,
+    pub(super) demand: Option<Demand>,
+    /// When it first served after its last stop.
+    pub(super) turn_began: Option<Instant>,
+    /// Why the stopped revision would get no place, and the version of the state for which this was checked.
+    pub(super) lack_of_room: (Option<String>, u64),
     /// Duration of the latest start of the slowest stage. Zero if this leader does not know it.
     pub(super) start_time: Duration,
     pub(super) stages: Vec<StageSize>,
@@ -37,6 +56,9 @@ impl Observed {
             version,
             requests: Requests::default(),
             last_used: now,
+            demand: None,
+            turn_began: None,
+            lack_of_room: (None, 0),
             start_time: Duration::ZERO,
             stages: counts.map(|count| StageSize::new(count, now)).collect(),
             replicas: deployment.replicas.clone(),
@@ -55,6 +77,8 @@ impl Observed {
         if self.activity != deployment.activity {
             *self = Self {
                 start_time: self.start_time,
+                demand: self.demand,
+                turn_began: self.turn_began.filter(|_| deployment.activity.has_replicas()),
                 ..Self::new(deployment, version, now)
             };
         }
@@ -62,12 +86,35 @@ impl Observed {
             self.replicas.clone_from(&deployment.replicas);
             self.delay_resize(now);
         }
+        if self.activity.is_active() {
+            self.turn_began.get_or_insert(now);
+        }
         self.requests = requests;
+        self.demand = self.next_demand(now);
         self.record_use(if self.has_requests() {
             Some(now)
         } else {
             requests.last_used
         });
+    }
+
+    fn next_demand(&self, now: Instant) -> Option<Demand> {
+        let Requests {
+            open,
+            held,
+            held_since,
+            last_used,
+        } = self.requests;
+        let known = self.demand.filter(|it| now < it.last_held + RETRY_TIME);
+        if self.activity.is_active() {
+            // A report with held requests is from before the start, so their clients may have left.
+            return known.filter(|it| open == 0 && (held > 0 || last_used <= Some(it.closed_at)));
+        }
+        Some(Demand {
+            since: known.map(|it| it.since).or(held_since)?,
+            last_held: if held > 0 { now } else { known?.last_held },
+            closed_at: self.since,
+        })
     }
 
     pub(super) fn observe_load(
@@ -97,7 +144,11 @@ impl Observed {
     }
 
     pub(super) fn has_requests(&self) -> bool {
-        self.requests.open + self.requests.held > 0
+        self.requests.open + self.requests.held > 0 || self.demand.is_some()
+    }
+
+    pub(super) fn is_idle(&self, now: Instant) -> bool {
+        self.idle_for(now) >= IDLE_AFTER
     }
 
     pub(super) fn idle_for(&self, now: Instant) -> Duration {

@@ -1,6 +1,7 @@
 //! Serves the revisions that wait for resources, by priority and then by their waiting time (ADR 51).
 //!
 //! Each of them reserves the places that it will get. Later ones cannot take these, so large pipelines do not starve.
+//! Each round chooses the places and the replicas that give way again, from the present state.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -8,27 +9,29 @@ use std::time::{Duration, Instant};
 
 use mosec_types::Revision;
 use mosec_types::text::list_some;
-use mosec_types::topology::{Activity, Deployment, Phase, Placement};
+use mosec_types::topology::{Activity, Deployment, Placement};
 
 use super::cluster::{Cluster, change_activity};
-use super::evict::{self, Candidate, IDLE_AFTER};
+use super::evict::Eviction;
+use super::need::{Need, has_service};
 use super::observed::Observed;
 use crate::planner::{Plan, Usage};
-use crate::reconcile::placement::{Reservation, in_place};
+use crate::reconcile::placement::room::{self, Candidate};
+use crate::reconcile::placement::{Reservation, Reservations};
 use crate::state::{Rollout, ScalingDecision};
 
 /// Maximum number of revisions for which room is made at the same time.
 const MAX_RESERVATIONS: usize = 16;
 /// Time between plans for the revisions further back in the queue. With the limit above, it keeps a long queue cheap.
 const LATE_PLAN_INTERVAL: Duration = Duration::from_secs(2);
+/// Time for which held requests wait for the start of an update, before the stopped revision starts as well.
+const UPDATE_WAIT: Duration = Duration::from_secs(30);
 
 /// The result of one pass through the waiting revisions.
 #[derive(Default)]
 pub(super) struct Round {
     pub(super) waiting: BTreeMap<Revision, Wait>,
-    pub(super) reserved: Vec<Reservation>,
-    /// Replicas that give way to earlier revisions.
-    evicted: Vec<(Revision, Vec<Placement>)>,
+    pub(super) reserved: Reservations,
 }
 
 #[derive(Clone)]
@@ -49,32 +52,64 @@ impl Round {
         observed: &BTreeMap<Revision, Observed>,
     ) -> Vec<(&'a Rollout, Instant)> {
         let waiting = |(revision, rollout): (&Revision, &'a Rollout)| {
-            let (deployment, observed) = (&rollout.deployment, observed.get(revision));
-            let held_since = observed.and_then(|it| it.requests.held_since);
-            let is_idle = |it: &Observed| {
-                deployment.spec.idle_timeout.is_some() && it.idle_for(cluster.now) >= IDLE_AFTER
-            };
+            let (deployment, own) = (&rollout.deployment, observed.get(revision));
+            let is_idle = |it: &Observed| deployment.spec.idle_timeout.is_some() && it.is_idle(cluster.now);
             let waits = match deployment.activity {
-                // An update takes over the held requests, unless it is a canary. If it fails, its open ones come back.
-                Activity::Stopped => match cluster.update_of(rollout) {
-                    Some(update) => !update.promoted,
-                    // While workers remain, the open requests are streams that have outlasted the stop.
-                    None => observed.is_some_and(|it| {
-                        it.requests.held > 0 || (it.requests.open > 0 && !cluster.has_workers(*revision))
-                    }),
-                },
+                Activity::Stopped => self.must_start(cluster, rollout, own?),
                 Activity::Active | Activity::Starting => {
-                    cluster.placements.is_waiting(*revision) && !observed.is_some_and(is_idle)
+                    cluster.placements.is_waiting(*revision) && !own.is_some_and(is_idle)
                 }
                 Activity::Stopping | Activity::Failed => false,
             };
-            // Clients that give up and try again do not lose their place while any request waits.
-            let since = || self.waiting.get(revision).map(|wait| wait.since).or(held_since);
+            // The requests of a pipeline also wait for its canary or update.
+            let demand = || {
+                own.or_else(|| {
+                    observed.get(&cluster.model.serving(&deployment.spec.name)?.deployment.revision)
+                })?
+                .demand
+            };
+            let since = || {
+                demand()
+                    .map(|it| it.since)
+                    .into_iter()
+                    .chain(self.waiting.get(revision).map(|it| it.since))
+                    .min()
+            };
             (waits && deployment.phase.needs_replicas()).then(|| (rollout, since().unwrap_or(cluster.now)))
         };
         let mut queue: Vec<_> = cluster.model.rollouts.iter().filter_map(waiting).collect();
-        queue.sort_by_key(|&(rollout, since)| (Reverse(rollout.deployment.spec.priority), since));
+        queue.sort_by_key(|&(rollout, since)| {
+            (
+                Reverse(rollout.deployment.spec.priority),
+                has_service(cluster, rollout),
+                since,
+            )
+        });
         queue
+    }
+
+    /// Returns whether a stopped revision is needed.
+    fn must_start(&self, cluster: &Cluster<'_>, rollout: &Rollout, observed: &Observed) -> bool {
+        // While workers remain, the open requests are streams that have outlasted the stop. Otherwise, they are from an update.
+        let has_requests = observed.demand.is_some()
+            || (observed.requests.open > 0 && !cluster.has_workers(rollout.deployment.revision));
+        let Some(update) = cluster
+            .update_of(rollout)
+            .filter(|it| it.deployment.activity.is_active())
+        else {
+            return has_requests;
+        };
+        // An update takes over the held requests, unless it is a canary, does not fit, or is slow.
+        let is_late = match cluster.placements.is_waiting(update.deployment.revision) {
+            true => self
+                .waiting
+                .get(&update.deployment.revision)
+                .is_some_and(|it| !it.is_temporary),
+            false => observed
+                .demand
+                .is_some_and(|it| cluster.now >= it.since + UPDATE_WAIT),
+        };
+        !update.promoted || (has_requests && is_late && !cluster.view(update).can_serve())
     }
 
     /// Passes through the queue. Returns the next round, and its first decision.
@@ -102,9 +137,16 @@ impl Round {
                 }
                 None if decision.is_some() => {}
                 _ => {
-                    let reservations = round.reserved.len();
-                    decision = round.serve(cluster, observed, rollout, &mut wait);
-                    if round.reserved.len() == reservations {
+                    let reservations = round.reserved.places.len();
+                    decision = round.serve(
+                        &Eviction {
+                            cluster,
+                            observed,
+                            waiting: rollout,
+                        },
+                        &mut wait,
+                    );
+                    if round.reserved.places.len() == reservations {
                         wait.next_plan += LATE_PLAN_INTERVAL;
                     }
                 }
@@ -114,192 +156,151 @@ impl Round {
         (round, decision)
     }
 
-    fn serve(
-        &mut self,
-        cluster: &Cluster<'_>,
-        observed: &BTreeMap<Revision, Observed>,
-        rollout: &Rollout,
-        wait: &mut Wait,
-    ) -> Option<ScalingDecision> {
+    /// Reserves places for one revision. Returns the decision that starts it, or that makes room for it.
+    fn serve(&mut self, eviction: &Eviction<'_>, wait: &mut Wait) -> Option<ScalingDecision> {
+        let (cluster, rollout) = (eviction.cluster, eviction.waiting);
         let deployment = &rollout.deployment;
-        if self
-            .evicted
+        if deployment
+            .placements
             .iter()
-            .any(|(revision, _)| *revision == deployment.revision)
+            .any(|at| self.is_leaving(deployment, at))
         {
-            // Another revision waits for this one, so they would wait for each other.
-            wait.is_temporary = false;
+            // It would get resources only to give them up.
             return None;
         }
-        let (sizes, mut usage) = (
-            needed_sizes(cluster, rollout),
-            self.usage_beside(cluster, rollout),
-        );
-        let plan = cluster.plan(rollout, &sizes[0], &usage);
-        if plan.unplaced.is_empty() {
-            if deployment.activity != Activity::Stopped {
-                // It gets places that later revisions had reserved. If it needs none, only replicas above the minimum
-                // are missing, or some cannot start.
-                if plan
+        let usage = self.usage_beside(cluster, rollout);
+        let is_gain = |need: Need, plan: &Plan| {
+            need.accepts(plan)
+                && plan
                     .placements
                     .iter()
-                    .any(|at| !deployment.placements.contains(at))
-                {
-                    self.reserve(deployment, plan.placements);
+                    .any(|at| deployment.placements.binary_search(at).is_err())
+        };
+        for need in Need::of(cluster, rollout) {
+            let free = cluster.planner(rollout, &need.size(rollout))(&usage);
+            let deficit = need.deficit(rollout, &free);
+            if deficit > 0 {
+                if self.reserved.places.len() >= MAX_RESERVATIONS {
+                    return None;
                 }
-                wait.is_temporary = false;
+                let (selected, plan) = self.find_room(eviction, need);
+                if need.deficit(rollout, &plan) < deficit {
+                    wait.reason = describe(&selected);
+                    self.reserve(deployment, plan.placements, &selected);
+                    return eviction.next_decision(&selected);
+                }
+            }
+            if is_gain(need, &free) {
+                self.reserve(deployment, free.placements, &[]);
+                if deployment.activity != Activity::Stopped {
+                    break;
+                }
+                wait.reason = "its previous workers to end".into();
+                return start(cluster, rollout);
+            }
+            if deficit > 0
+                && !self.reserved.places.is_empty()
+                && is_gain(need, &Self::default().find_room(eviction, need).1)
+            {
                 return None;
             }
-            self.reserve(deployment, plan.placements);
-            wait.reason = "its previous workers to end".into();
-            // Their reports would be mistaken for those of the new ones.
-            let has_ended = !cluster.has_workers(deployment.revision);
-            let reason = cluster
-                .update_of(rollout)
-                .map_or("a request waits", |_| "a canary needs it");
-            return has_ended.then(|| change_activity(rollout, Activity::Starting, reason));
-        }
-        if self.reserved.len() >= MAX_RESERVATIONS {
-            return None;
-        }
-        self.remove_leaving(cluster, &mut usage);
-        let mut candidates = evict::candidates(cluster, observed, rollout);
-        candidates.retain(|candidate| !self.is_evicted(candidate));
-        for size in &sizes {
-            match evict::select(&candidates, &usage, |usage| cluster.plan(rollout, size, usage)) {
-                // The rollout already has this much, and continues in smaller steps.
-                Ok((_, plan))
-                    if plan
-                        .placements
-                        .iter()
-                        .all(|at| deployment.placements.contains(at)) => {}
-                Ok((selected, plan)) => {
-                    wait.reason = describe(&selected);
-                    self.reserve(deployment, plan.placements);
-                    self.evicted.extend(
-                        selected
-                            .iter()
-                            .map(|it| (it.rollout.deployment.revision, it.placements.clone())),
-                    );
-                    return evict::evict(&selected, rollout);
-                }
-                Err(_) if self.is_blocked_by_earlier(cluster, rollout, size) => return None,
-                Err(plan) => wait.reason = format!("free resources: {}", plan.unplaced[0]),
+            if let Some(obstacle) = free.main_obstacle() {
+                wait.reason = format!("free resources: {obstacle}");
             }
         }
-        let Some((serving, plan)) = plan_in_place(cluster, rollout, &sizes[0], usage) else {
-            wait.is_temporary = false;
-            return None;
-        };
-        wait.reason = "the serving revision to stop".into();
-        self.reserve(deployment, plan.placements);
-        let reason = format!("makes room for revision {}", deployment.revision);
-        serving
-            .deployment
-            .activity
-            .is_active()
-            .then(|| change_activity(serving, Activity::Stopping, &reason))
+        wait.is_temporary = false;
+        None
     }
 
-    /// Returns whether the revision could get its resources if no others waited.
-    fn is_blocked_by_earlier(&self, cluster: &Cluster<'_>, rollout: &Rollout, size: &[u32]) -> bool {
-        if self.reserved.is_empty() {
-            return false;
+    /// Returns the replicas that have to give way for the best plan, and this plan.
+    fn find_room<'a>(&self, eviction: &Eviction<'a>, need: Need) -> (Vec<Candidate<'a>>, Plan) {
+        let (cluster, rollout) = (eviction.cluster, eviction.waiting);
+        let spec = &rollout.deployment.spec;
+        // Two pipelines that can both serve would otherwise stop each other in turns.
+        let spares_equals =
+            need == Need::Minimum && spec.idle_timeout.is_some() && !cluster.blocks_drain(rollout);
+        let mut candidates = eviction.candidates(spares_equals);
+        if need == Need::StepInPlace {
+            candidates.extend(
+                cluster
+                    .model
+                    .serving(&spec.name)
+                    .map(|it| Candidate::whole(&[it])),
+            );
         }
-        let mut usage = Self::default().usage_beside(cluster, rollout);
-        evict::remove_evictable(cluster.model, &rollout.deployment.spec, &mut usage);
-        cluster.plan(rollout, size, &usage).unplaced.is_empty()
+        candidates.retain_mut(|candidate| {
+            candidate
+                .replicas
+                .retain(|(deployment, at)| !self.is_leaving(deployment, at));
+            !candidate.replicas.is_empty()
+        });
+        let mut usage = self.usage_beside(cluster, rollout);
+        for Rollout { deployment, .. } in cluster.model.rollouts.values() {
+            for at in deployment
+                .placements
+                .iter()
+                .filter(|at| self.is_leaving(deployment, at))
+            {
+                usage.remove_all(&deployment.spec, std::slice::from_ref(at));
+            }
+        }
+        let planner = cluster.planner(rollout, &need.size(rollout));
+        let (selected, plan) = room::select(&candidates, &usage, planner, |plan| need.deficit(rollout, plan));
+        (selected.into_iter().cloned().collect(), plan)
+    }
+
+    /// Returns whether a replica ends with its revision, or gives way to an earlier one in the queue.
+    fn is_leaving(&self, deployment: &Deployment, at: &Placement) -> bool {
+        let evicted = self.reserved.evicted.get(&deployment.revision);
+        !deployment.phase.needs_replicas() || evicted.is_some_and(|it| it.contains(at))
     }
 
     /// Returns the resources that other revisions use or have reserved.
     pub(super) fn usage_beside(&self, cluster: &Cluster<'_>, rollout: &Rollout) -> Usage {
         let mut usage = cluster.placements.usage().clone();
         usage.remove_all(&rollout.deployment.spec, &rollout.deployment.placements);
-        for reservation in &self.reserved {
+        for reservation in &self.reserved.places {
             usage.add_all(&reservation.spec, &reservation.placements);
         }
         usage
     }
 
-    /// Subtracts the replicas that will end in any case.
-    fn remove_leaving(&self, cluster: &Cluster<'_>, usage: &mut Usage) {
-        let rollouts = &cluster.model.rollouts;
-        for Rollout { deployment, .. } in rollouts.values() {
-            if deployment.activity == Activity::Stopping || !deployment.phase.needs_replicas() {
-                usage.remove_all(&deployment.spec, &deployment.placements);
-            }
-        }
-        for (revision, placements) in &self.evicted {
-            usage.remove_all(&rollouts[revision].deployment.spec, placements);
-        }
-    }
-
-    fn reserve(&mut self, deployment: &Deployment, mut planned: Vec<Placement>) {
+    fn reserve(&mut self, deployment: &Deployment, mut planned: Vec<Placement>, evicted: &[Candidate<'_>]) {
         planned.retain(|at| deployment.placements.binary_search(at).is_err());
-        self.reserved.push(Reservation {
+        self.reserved.places.push(Reservation {
             revision: deployment.revision,
             spec: deployment.spec.clone(),
             placements: planned,
         });
-    }
-
-    fn is_evicted(&self, candidate: &Candidate<'_>) -> bool {
-        let own = candidate.rollout.deployment.revision;
-        self.evicted
-            .iter()
-            .any(|(revision, placements)| *revision == own && *placements == candidate.placements)
-    }
-
-    /// Returns whether a waiting revision has reserved a place on a node of this one.
-    pub(super) fn needs_nodes_of(&self, deployment: &Deployment) -> bool {
-        let mut reserved = self.reserved.iter().flat_map(|it| &it.placements);
-        reserved.any(|place| deployment.placements.iter().any(|own| own.node == place.node))
+        for candidate in evicted {
+            self.reserved.evicted.entry(candidate.revision()).or_default();
+            for &(other, at) in &candidate.replicas {
+                self.reserved
+                    .evicted
+                    .entry(other.revision)
+                    .or_default()
+                    .insert(at.clone());
+            }
+        }
     }
 }
 
-/// Returns the numbers of replicas for which others give way, and then a smaller alternative if there is one.
-fn needed_sizes(cluster: &Cluster<'_>, rollout: &Rollout) -> Vec<Vec<u32>> {
-    let (deployment, minimum) = (&rollout.deployment, rollout.minimum());
-    if deployment.activity == Activity::Stopped {
-        return vec![minimum];
-    }
-    let counts = deployment.replica_counts().into_iter().zip(&minimum);
-    let mut sizes = vec![counts.map(|(count, &minimum)| count.min(minimum)).collect()];
-    // An update in steps needs room for one replica of each stage. The serving revision provides the rest.
-    let serving = || cluster.model.serving(&deployment.spec.name);
-    if deployment.phase.is_rollout() && serving().is_some_and(|it| it.deployment.activity.has_replicas()) {
-        sizes.push(vec![1; minimum.len()]);
-    }
-    sizes
+/// Starts a stopped revision, once its previous workers have ended. Their reports would be mistaken for those of the new ones.
+fn start(cluster: &Cluster<'_>, rollout: &Rollout) -> Option<ScalingDecision> {
+    let (reason, stopped_canary) = match cluster.update_of(rollout).filter(|it| !it.promoted) {
+        Some(canary) if canary.deployment.activity.is_active() => ("a canary needs it", None),
+        canary => ("a request waits", canary),
+    };
+    let mut revisions = [rollout].into_iter().chain(stopped_canary);
+    let have_ended = !revisions.any(|it| cluster.has_workers(it.deployment.revision));
+    have_ended.then(|| change_activity(rollout, Activity::Starting, reason))
 }
 
-/// Returns the serving revision and the plan without it, if it may stop and `update` has no other way.
-fn plan_in_place<'a>(
-    cluster: &Cluster<'a>,
-    update: &Rollout,
-    size: &[u32],
-    mut usage: Usage,
-) -> Option<(&'a Rollout, Plan)> {
-    if update.deployment.phase != Phase::Starting {
-        return None;
-    }
-    let serving = cluster.model.serving(&update.deployment.spec.name)?;
-    let old = &serving.deployment;
-    if !in_place::holds_requests(update, serving)
-        || !matches!(old.activity, Activity::Active | Activity::Starting)
-    {
-        return None;
-    }
-    in_place::plan_if_needed(cluster.placements.failures(), cluster.model, update)?;
-    usage.remove_all(&old.spec, &old.placements);
-    Some((serving, cluster.plan(update, size, &usage))).filter(|(_, plan)| plan.unplaced.is_empty())
-}
-
-fn describe(selected: &[&Candidate<'_>]) -> String {
-    let mut revisions: Vec<_> = selected
+fn describe(selected: &[Candidate<'_>]) -> String {
+    let running = selected
         .iter()
-        .map(|it| format!("revision {}", it.rollout.deployment.revision))
-        .collect();
+        .filter(|it| it.rollout.deployment.activity != Activity::Stopping);
+    let mut revisions = Vec::from_iter(running.map(|it| format!("revision {}", it.revision())));
     revisions.dedup();
     match revisions.as_slice() {
         [] => "stopping pipelines to finish their requests".into(),

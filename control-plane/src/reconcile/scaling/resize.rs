@@ -2,7 +2,7 @@
 
 use std::fmt::Write as _;
 
-use mosec_types::topology::Phase;
+use mosec_types::topology::{NodeHealth, Placement};
 
 use super::cluster::{Cluster, change_size};
 use super::observed::Observed;
@@ -29,40 +29,23 @@ pub(super) fn next_size(
         observed.obstacle = None;
         return None;
     }
-    // The steps of a rollout set the numbers themselves.
-    let is_in_steps = |update: &Rollout| update.deployment.phase != Phase::Canary || update.promoted;
-    if !deployment.activity.is_active()
-        || cluster.now < observed.next_resize
-        || cluster.update_of(rollout).is_some_and(is_in_steps)
+    if !deployment.activity.is_active() || cluster.now < observed.next_resize || cluster.is_in_steps(rollout)
     {
         return None;
     }
     let (current, mut next): (_, Vec<_>) = (deployment.replica_counts(), wanted().collect());
-    let (view, may_shrink) = (
-        cluster.view(rollout),
-        !cluster.loads.has_silent_gateway(cluster.now),
-    );
-    for (at, count) in next
-        .iter_mut()
-        .enumerate()
-        .filter(|(at, count)| **count < current[*at])
-    {
-        // The highest numbers go, and may be the only replicas that work.
-        let lacks_replicas = |&size: &u32| view.ready_among(&vec![size; current.len()])[at] < *count;
-        let sizes = Vec::from_iter(*count..current[at]);
-        let smallest = sizes
-            .get(sizes.partition_point(lacks_replicas))
-            .filter(|_| may_shrink);
-        *count = smallest.copied().unwrap_or(current[at]);
+    if cluster.loads.has_silent_gateway(cluster.now) {
+        next = next
+            .iter()
+            .zip(&current)
+            .map(|(&next, &current)| next.max(current))
+            .collect();
     }
     if next.iter().zip(&current).any(|(next, current)| next > current) {
-        let unplaced = cluster
-            .plan(rollout, &next, &round.usage_beside(cluster, rollout))
-            .unplaced;
-        observed.obstacle = unplaced.first().map(ToString::to_string);
-        for replica in unplaced {
-            let at = usize::from(replica.stage.0);
-            next[at] = next[at].min(current[at].max(replica.replica.0 - 1));
+        let plan = cluster.planner(rollout, &next)(&round.usage_beside(cluster, rollout));
+        observed.obstacle = plan.unplaced.first().map(ToString::to_string);
+        for (((stage, _), next), &current) in deployment.stages().zip(&mut next).zip(&current) {
+            *next = current.max(*next - plan.unplaced_of(stage)).min(*next);
         }
     }
     if next == current {
@@ -88,15 +71,30 @@ fn drop_unplaced(cluster: &Cluster<'_>, rollout: &Rollout) -> Option<ScalingDeci
     let deployment = &rollout.deployment;
     if !cluster.placements.is_waiting(deployment.revision)
         || !deployment.activity.is_active()
-        || cluster.update_of(rollout).is_some()
+        || cluster.is_in_steps(rollout)
     {
         return None;
     }
-    let mut placed = rollout.minimum();
-    for at in &deployment.placements {
-        let count = placed.get_mut(usize::from(at.stage.0))?;
-        *count = at.replica.0.max(*count);
-    }
+    let view = cluster.view(rollout);
+    let size = |(stage, _)| {
+        let has_place = |at: &&Placement| {
+            let node = cluster.model.nodes.get(&at.node);
+            at.stage == stage && node.is_some_and(|it| it.health != NodeHealth::Down && !it.draining)
+        };
+        let (current, minimum) = (deployment.replica_count(stage), rollout.minimum_of(stage));
+        let placed = deployment.placements.iter().filter(has_place).count() as u32;
+        let ready = view.ready_placements().filter(has_place).count() as u32;
+        // Replicas on drained nodes serve until the minimum is ready elsewhere.
+        let is_moving = view
+            .ready_placements()
+            .any(|at| at.stage == stage && cluster.is_drained(at));
+        if is_moving && ready < placed.min(minimum) {
+            current
+        } else {
+            placed.max(minimum).min(current)
+        }
+    };
+    let placed = Vec::from_iter(deployment.stages().map(size));
     (placed != deployment.replica_counts())
         .then(|| change_size(rollout, placed, "further replicas fit nowhere"))
 }

@@ -7,9 +7,9 @@ use super::simulation::{Simulation, on_demand};
 use crate::fixtures::{
     deploy, gpu_stage, node_id, node_with_gpus, origin, pipeline, promote, register, with_canary,
 };
-use crate::state::{Command, commands_to_adopt};
+use crate::state::commands_to_adopt;
 
-fn autoscaled(max: u32) -> PipelineSpec {
+pub(super) fn autoscaled(max: u32) -> PipelineSpec {
     let mut stage = gpu_stage("s", 1);
     stage.max_replicas = Some(max);
     pipeline("p", vec![stage])
@@ -118,12 +118,7 @@ fn scale_sets_the_minimum_even_above_the_maximum() {
         (1, 100.0, 3),
         (1, 0.0, 1),
     ] {
-        let replicas = [("s".into(), minimum)].into();
-        sim.apply(Command::Scale {
-            pipeline: "p".parse().unwrap(),
-            replicas,
-            origin: origin(),
-        });
+        sim.scale("p", minimum);
         sim.load("p", rate, 300);
         assert_eq!(size(&sim), expected);
     }

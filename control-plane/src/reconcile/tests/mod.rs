@@ -1,5 +1,8 @@
 //! Runs all decisions of a leader in virtual time, with pipelines that scale.
 
 mod autoscaling;
+mod availability;
 mod on_demand;
+mod oracle;
+mod random_operations;
 mod simulation;

@@ -39,12 +39,14 @@ fn a_request_starts_a_pipeline_which_stops_once_after_its_last_stream() {
 
 #[test]
 fn a_stop_waits_for_open_requests_and_is_undone_if_the_other_client_leaves() {
-    let mut sim = Simulation::new(1, &[on_demand("p", 1), on_demand("q", 1)]);
+    let mut slow = on_demand("p", 1);
+    slow.timeout = Duration::from_secs(30);
+    let mut sim = Simulation::new(1, &[slow, on_demand("q", 1)]);
     sim.load("p", 1.0, 60);
     sim.clients("p").streams = 1;
     sim.load("q", 1.0, 5);
     assert_eq!((sim.activity("p"), sim.activity("q")), (Stopping, Stopped));
-    sim.load("q", 0.0, 1);
+    sim.load("q", 0.0, 16);
     assert_eq!(sim.activity("p"), Active);
     sim.load("q", 1.0, 70);
     assert_eq!(
@@ -235,7 +237,9 @@ fn a_start_that_loses_its_node_says_so_and_ends_when_its_clients_leave() {
 
 #[test]
 fn nothing_stops_for_a_pipeline_that_would_still_not_fit() {
-    let mut sim = Simulation::new(2, &[on_demand("large", 2), on_demand("small", 1)]);
+    let mut large = on_demand("large", 1);
+    large.stages[0].needs.gpus = 200;
+    let mut sim = Simulation::new(2, &[large, on_demand("small", 1)]);
     sim.apply(deploy(
         &PipelineSpec {
             idle_timeout: None,
@@ -287,11 +291,7 @@ fn a_stopped_pipeline_stays_stopped_until_a_request_arrives() {
     }
     assert_eq!(sim.serving("p").minimum(), [1]);
     let pipeline = || "p".parse().unwrap();
-    sim.apply(Command::Scale {
-        pipeline: pipeline(),
-        replicas: [("s".into(), 2)].into(),
-        origin: origin(),
-    });
+    sim.scale("p", 2);
     sim.apply(deploy(&on_demand("p", 1), 0));
     sim.apply(Command::Abort {
         pipeline: pipeline(),
@@ -336,11 +336,7 @@ fn a_canary_fails_if_it_has_taken_the_gpu_of_the_stopped_revision() {
 fn an_idle_pipeline_does_not_block_a_drain() {
     let mut sim = Simulation::new(1, &[on_demand("p", 1)]);
     sim.load("p", 1.0, 12);
-    sim.apply(Command::DrainNode {
-        node: node_id("a"),
-        draining: true,
-        origin: origin(),
-    });
+    sim.drain("a", true);
     sim.run(20);
     assert_eq!(sim.activity("p"), Active);
     sim.load("p", 0.0, 7);

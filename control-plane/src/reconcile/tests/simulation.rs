@@ -4,12 +4,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use mosec_types::load::{LoadReport, PipelineUse, PoolLoad, QueueLoad};
-use mosec_types::topology::{Activity, Deployment};
-use mosec_types::{NodeId, PipelineSpec, ReplicaId, StageIndex, StageKey, WorkerState};
+use mosec_types::topology::{Activity, Deployment, Placement};
+use mosec_types::{
+    NodeId, PipelineName, PipelineSpec, Revision, StageIndex, StageKey, Unreachable, WorkerState,
+};
 
-use crate::fixtures::{deploy, gpu_stage, model, node_with_gpus, pipeline, worker};
+use crate::fixtures::{deploy, gpu_stage, model, node_id, node_with_gpus, origin, pipeline, worker};
 use crate::reconcile::LeaderState;
-use crate::state::format::THIRD;
+use crate::state::format::FOURTH;
 use crate::state::{Command, Model, Reply, Rollout, ScalingDecision, apply};
 
 const TICK: Duration = Duration::from_millis(500);
@@ -39,11 +41,21 @@ pub(super) struct Simulation {
     pub(super) decisions: Vec<ScalingDecision>,
     pub(super) is_gateway_silent: bool,
     pub(super) starts_fail: bool,
-    /// Nodes that send no heartbeats.
+    /// Revisions whose workers fail to start.
+    pub(super) broken: Vec<Revision>,
+    /// Revisions whose workers load forever.
+    pub(super) hanging: Vec<Revision>,
+    /// A node on which no worker starts.
+    pub(super) broken_node: Option<NodeId>,
+    /// Whether workers start only on nodes that have their `files`.
+    pub(super) is_hub_down: bool,
+    files: BTreeSet<(NodeId, PipelineName)>,
+    pub(super) failed_starts: BTreeSet<(Revision, NodeId)>,
+    /// Nodes that have failed with their workers.
     pub(super) lost_nodes: Vec<NodeId>,
     clients: BTreeMap<String, Clients>,
     /// The time at which each worker is ready.
-    workers: BTreeMap<(StageKey, ReplicaId, NodeId), Instant>,
+    workers: BTreeMap<(Revision, Placement), Instant>,
 }
 
 /// Returns a pipeline that stops after a minute, with one GPU for each replica.
@@ -58,7 +70,7 @@ impl Simulation {
     /// Deploys all pipelines at the same time, and waits until they are idle.
     pub(super) fn new(gpus: usize, pipelines: &[PipelineSpec]) -> Self {
         let (mut model, now) = (model(1, [node_with_gpus("a", gpus)], Vec::new()), Instant::now());
-        model.format = THIRD;
+        model.format = FOURTH;
         let mut this = Self {
             leader: LeaderState::begin(1, Default::default(), &model, now),
             model,
@@ -66,6 +78,12 @@ impl Simulation {
             decisions: Vec::new(),
             is_gateway_silent: false,
             starts_fail: false,
+            broken: Vec::new(),
+            hanging: Vec::new(),
+            broken_node: None,
+            is_hub_down: false,
+            files: BTreeSet::new(),
+            failed_starts: BTreeSet::new(),
             lost_nodes: Vec::new(),
             clients: BTreeMap::new(),
             workers: BTreeMap::new(),
@@ -79,9 +97,30 @@ impl Simulation {
     }
 
     pub(super) fn apply(&mut self, command: Command) {
-        let index = self.model.version + 1;
-        let reply = apply(&mut self.model, index, command.into());
+        let reply = self.try_apply(command);
         assert!(!matches!(reply, Reply::Refused(_)), "{reply:?}");
+    }
+
+    pub(super) fn try_apply(&mut self, command: Command) -> Reply {
+        let index = self.model.version + 1;
+        apply(&mut self.model, index, command.into())
+    }
+
+    pub(super) fn drain(&mut self, node: &str, draining: bool) {
+        let (node, origin) = (node_id(node), origin());
+        self.apply(Command::DrainNode {
+            node,
+            draining,
+            origin,
+        });
+    }
+
+    pub(super) fn scale(&mut self, name: &str, replicas: u32) {
+        self.apply(Command::Scale {
+            pipeline: name.parse().unwrap(),
+            replicas: [("s".into(), replicas)].into(),
+            origin: origin(),
+        });
     }
 
     pub(super) fn change_leader(&mut self) {
@@ -154,8 +193,49 @@ impl Simulation {
         panic!("the decisions do not end: {:#?}", self.decisions.last());
     }
 
+    /// Returns whether a new worker of the revision would fail on the node.
+    pub(super) fn fails_on(&self, deployment: &Deployment, node: &NodeId) -> bool {
+        let has_files = || self.files.contains(&(node.clone(), deployment.spec.name.clone()));
+        self.starts_fail
+            || self.broken.contains(&deployment.revision)
+            || self.broken_node.as_ref() == Some(node)
+            || (self.is_hub_down && !has_files())
+    }
+
+    pub(super) fn is_ready(&self, revision: Revision, at: &Placement) -> bool {
+        let ready_at = self.workers.get(&(revision, at.clone()));
+        ready_at.is_some_and(|&ready_at| ready_at <= self.now)
+    }
+
+    /// Returns the revision that gets most requests of a pipeline, or `None` if the gateway holds or rejects them.
+    fn receiver(&self, name: &str) -> Option<&Deployment> {
+        let serving = &self.serving(name).deployment;
+        let update = self.model.rolling_out(&serving.spec.name);
+        let update = update.map(|it| &it.deployment).filter(|it| it.weight > 50);
+        let is_open = serving.activity.is_active() || update.is_some_and(|it| it.weight == 100);
+        is_open.then(|| update.unwrap_or(serving))
+    }
+
+    /// Returns whether a request would get its result without a wait.
+    pub(super) fn responds(&self, name: &str) -> bool {
+        self.receiver(name).is_some_and(|it| {
+            let ready = it.placements.iter().filter(|at| self.is_ready(it.revision, at));
+            BTreeSet::from_iter(ready.map(|at| at.stage)).len() == it.spec.stages.len()
+        })
+    }
+
+    /// Returns why the leader calls a pipeline unhealthy.
+    pub(super) fn outage(&self, name: &str) -> Option<String> {
+        let revision = self
+            .receiver(name)
+            .unwrap_or(&self.serving(name).deployment)
+            .revision;
+        let outage = self.leader.outages(&self.model, self.now).remove(&revision)?;
+        Some(outage.reason)
+    }
+
     fn report_workers(&mut self) {
-        let mut known = std::mem::take(&mut self.workers);
+        let known = std::mem::take(&mut self.workers);
         for node in self
             .model
             .nodes
@@ -164,29 +244,33 @@ impl Simulation {
         {
             let (mut statuses, mut load) = (Vec::new(), LoadReport::default());
             for Rollout { deployment, .. } in self.model.rollouts.values() {
-                let stage = first_stage(deployment);
+                let revision = deployment.revision;
                 for at in deployment.placements.iter().filter(|at| at.node == node.id) {
-                    let key = (stage, at.replica, node.id.clone());
-                    let ready_at = known.remove(&key).unwrap_or(self.now + START_TIME);
-                    self.workers.insert(key, ready_at);
-                    let mut status = worker(stage.revision.0, 0, at.replica.0, WorkerState::Starting);
-                    if self.starts_fail {
-                        (status.failed_starts, status.last_error) = (3, Some("no weights".into()));
-                    } else if self.now >= ready_at {
+                    let key = (revision, at.clone());
+                    let ready_at = known.get(&key).copied().unwrap_or(self.now + START_TIME);
+                    let mut status = worker(revision.0, at.stage.0, at.replica.0, WorkerState::Starting);
+                    if self.now >= ready_at {
                         status.state = WorkerState::Ready;
+                        self.workers.insert(key, ready_at);
+                        self.files.insert((node.id.clone(), deployment.spec.name.clone()));
                         load.pools.push(PoolLoad {
-                            stage,
+                            stage: status.stage,
                             ready: 1,
                             cost: Some(COST),
                             start_time: START_TIME,
                             idle_for: None,
                         });
+                    } else if self.fails_on(deployment, &node.id) {
+                        (status.failed_starts, status.last_error) = (3, Some("no weights".into()));
+                        self.failed_starts.insert((revision, node.id.clone()));
+                    } else if !self.hanging.contains(&revision) {
+                        self.workers.insert(key, ready_at);
                     }
                     statuses.push(status);
                 }
                 let clients = self.clients.get(deployment.spec.name.as_str());
-                if deployment.placements.is_empty() && clients.is_some_and(|it| it.streams > 0) {
-                    statuses.push(worker(stage.revision.0, 0, 1, WorkerState::Draining));
+                if !deployment.activity.has_replicas() && clients.is_some_and(|it| it.streams > 0) {
+                    statuses.push(worker(revision.0, 0, 1, WorkerState::Draining));
                 }
             }
             let leases = &mut self.leader.leases;
@@ -203,13 +287,16 @@ impl Simulation {
             topology_version: self.model.version,
             ..LoadReport::default()
         };
-        for (name, clients) in &mut self.clients {
-            let deployment = &self.model.serving(&name.parse().unwrap()).expect(name).deployment;
-            let (stage, is_active) = (first_stage(deployment), deployment.activity.is_active());
+        let mut all_clients = std::mem::take(&mut self.clients);
+        for (name, clients) in &mut all_clients {
+            let deployment = &self.serving(name).deployment;
+            let (stage, is_active) = (first_stage(deployment), self.receiver(name).is_some());
+            let is_rejected = deployment.activity == Activity::Failed
+                && self.model.rolling_out(&deployment.spec.name).is_none();
             clients.held_since = clients
                 .held_since
                 .or(Some(now))
-                .filter(|_| clients.rate > 0.0 && !is_active);
+                .filter(|_| clients.rate > 0.0 && !is_active && !is_rejected);
             let longest_wait = clients.held_since.map_or(Duration::ZERO, |since| now - since);
             clients.longest_wait = clients.longest_wait.max(longest_wait);
             let rate = if is_active { clients.rate } else { 0.0 };
@@ -219,7 +306,9 @@ impl Simulation {
             let ready = self
                 .workers
                 .iter()
-                .filter(|((key, ..), at)| *key == stage && **at <= now)
+                .filter(|((revision, at), ready_at)| {
+                    (*revision, at.stage) == (stage.revision, stage.stage) && **ready_at <= now
+                })
                 .count();
             // Requests leave the queue when they time out, after 3 s.
             clients.queued =
@@ -244,7 +333,15 @@ impl Simulation {
                 },
             );
         }
+        self.clients = all_clients;
         if !self.is_gateway_silent {
+            let lost = self
+                .lost_nodes
+                .iter()
+                .map(|node| Unreachable::new(node.clone(), "", "timed out"));
+            self.leader
+                .unreachable
+                .record_report("run", "gateway", lost.collect(), now);
             self.leader.loads.record_gateway("run", Some(load), now);
         }
     }

@@ -240,6 +240,24 @@ impl Leases {
         nodes.values().filter_map(mark).collect()
     }
 
+    /// Returns commands that mark temporary nodes as down early, if they are `unreachable` and this leader has never heard
+    /// of them. Their agents have probably stopped while there was no control plane to tell.
+    pub fn stopped_nodes(&self, model: &Model, unreachable: &BTreeSet<&NodeId>) -> Vec<Command> {
+        let mark = |&id: &&NodeId| {
+            let node = model
+                .nodes
+                .get(id)
+                .filter(|it| it.health == NodeHealth::Suspect)?;
+            let has_stopped = model.temporary_nodes.contains(id) && self.get(node)?.last_heartbeat.is_none();
+            has_stopped.then(|| Command::MarkNode {
+                node: id.clone(),
+                incarnation: node.incarnation,
+                health: NodeHealth::Down,
+            })
+        };
+        unreachable.iter().filter_map(mark).collect()
+    }
+
     /// Returns commands that store which agents leave when they stop.
     pub fn temporary_marks(&self, model: &Model) -> Vec<Command> {
         let is_unmarked = |node: &&Node| {

@@ -5,6 +5,8 @@ use std::sync::Arc;
 use mosec_types::topology::{Phase, Placement};
 
 use super::Effect;
+use super::rollouts::set_canary_activity;
+use crate::state::format::FOURTH;
 use crate::state::limits::MAX_SCALING_DECISIONS;
 use crate::state::model::Model;
 use crate::state::model::scaling::ScalingDecision;
@@ -34,6 +36,9 @@ pub(super) fn autoscale(model: &mut Model, decision: ScalingDecision, based_on: 
         rollouts.find(|it| it.deployment.phase == Phase::Canary && it.deployment.spec.name == *pipeline)
     {
         canary.auto = serving.auto_for(&canary.deployment.spec);
+        if model.format >= FOURTH && !canary.promoted {
+            set_canary_activity(canary, decision.activity);
+        }
     }
     let log = Arc::make_mut(model.scaling_logs.entry(pipeline.clone()).or_default());
     log.push(decision);

@@ -54,7 +54,7 @@ fn revision_problems(revision: &RevisionReport) -> Vec<String> {
         return vec!["its last start has failed".into()];
     }
     if revision.awaits_start() {
-        return Vec::new();
+        return Vec::from_iter(revision.outage.clone());
     }
     let stages = revision.stages.iter().filter_map(|stage| {
         // Replicas that a step of a rollout or a higher load has just added may still be starting.
@@ -154,6 +154,11 @@ mod tests {
         );
         check(|it| stop(it, None), "stage decode has 0 of 1");
         check(|it| stop(it, Some(Activity::Failed)), "its last start has failed");
+        let without_room = |it: &mut Report| {
+            stop(it, Some(Activity::Stopped));
+            it.pipelines[0].outage = Some("it cannot start".into());
+        };
+        check(without_room, "ocr revision 9: it cannot start");
         let unreachable = |it: &mut Report| {
             let found = UnreachableReport::new("a", Default::default());
             it.pipelines[0].unreachable.push(found);

@@ -128,11 +128,14 @@ pub(crate) struct RevisionReport {
     pub(crate) revision: u64,
     /// `starting`, `canary`, `rolling`, `serving`, `retiring` or `failed`.
     pub(crate) phase: &'static str,
-    /// Only for a serving revision with `idle_timeout`.
+    /// Only for a serving revision with `idle_timeout`, and for a canary that has stopped with it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) activity: Option<Activity>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) activity_reason: Option<String>,
+    /// Why its requests fail, or would fail.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) outage: Option<String>,
     /// Percentage of the pipeline's requests.
     pub(crate) weight: u32,
     /// Reason for the failure.
@@ -390,7 +393,7 @@ impl ReplicaReport {
 impl RevisionReport {
     /// Returns whether each stage has a ready replica, or gets one when a request needs it.
     pub(crate) fn is_serving(&self) -> bool {
-        self.awaits_start() || self.stages.iter().all(|stage| stage.ready > 0)
+        (self.awaits_start() && self.outage.is_none()) || self.stages.iter().all(|stage| stage.ready > 0)
     }
 
     /// Returns whether a rollout in place has stopped it.
@@ -592,6 +595,7 @@ fn revision_report(
     let used_nodes = nodes.iter().filter(has_replicas);
     let unreachable = used_nodes.flat_map(|node| node.report.unreachable.iter().cloned());
     let (paths, mut seen) = (spec.routes.iter().map(|route| &route.path), BTreeSet::new());
+    let may_stop = spec.idle_timeout.is_some() && deployment.phase == Phase::Serving;
     RevisionReport {
         unreachable: unreachable.collect(),
         name: spec.name.to_string(),
@@ -605,9 +609,9 @@ fn revision_report(
         models: spec.models().into_iter().map(Into::into).collect(),
         stages: deployment.stages().map(stage).collect(),
         weight: deployment.weight,
-        activity: (spec.idle_timeout.is_some() && deployment.phase == Phase::Serving)
-            .then_some(deployment.activity),
+        activity: (may_stop || !deployment.activity.is_active()).then_some(deployment.activity),
         activity_reason: status.activity_reason,
+        outage: status.outage,
         unplaced: status.unplaced,
         gpu_warnings: BTreeSet::new(),
         waits_for: Some(status.waits_for).filter(|text| !text.is_empty()),

@@ -201,6 +201,12 @@ fn append_details(text: &mut String, revision: &RevisionReport) {
             "\n{name} revision {number} failed to start, so its requests fail with 503:\n{}",
             indent(reason)
         );
+    } else if let Some(outage) = revision.outage.as_ref().filter(|_| revision.awaits_start()) {
+        let _ = writeln!(
+            text,
+            "\n{name} revision {number} is unavailable, so its requests fail with 503:\n{}",
+            indent(outage)
+        );
     }
     let stages = revision.stages.iter().filter(|_| !revision.awaits_start());
     for stage in stages.filter(|stage| revision.weight > 0 && stage.ready == 0 && !is_unreported(&stage.name))

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use mosec_types::spec::MAX_REPLICAS;
-use mosec_types::topology::Phase;
+use mosec_types::topology::{Activity, Phase};
 use mosec_types::worker::trim_error;
 use mosec_types::{PipelineName, PipelineSpec, Revision, StageIndex};
 
@@ -24,6 +24,17 @@ pub(super) fn first_step(rollout: &Rollout) -> Vec<u32> {
         _ => spec.max_parallel,
     };
     limit_each(&rollout.goal(), max_replicas)
+}
+
+/// Stops a canary, or starts it again with its first size.
+pub(super) fn set_canary_activity(canary: &mut Rollout, activity: Activity) {
+    let previous = std::mem::replace(&mut canary.deployment.activity, activity);
+    if previous.has_replicas() != activity.has_replicas() {
+        canary.deployment.replicas = first_step(canary);
+        canary
+            .warm_nodes
+            .extend(canary.deployment.placements.drain(..).map(|at| at.node));
+    }
 }
 
 /// Limits each count to `max`. Zero means no limit.
@@ -75,6 +86,7 @@ pub(super) fn fail(model: &mut Model, revision: Revision, reason: &str) {
         reason: trim_error(reason),
     };
     deployment.weight = 0;
+    deployment.activity = Activity::Active;
     let (pipeline, phase) = (deployment.spec.name.clone(), deployment.phase.clone());
     record_phase(model, &pipeline, revision, &phase);
     if let Some(serving) = serving_mut(model, &pipeline) {
@@ -174,7 +186,9 @@ pub(super) fn promote(
     expected: Option<Revision>,
 ) -> Result<Effect, Refusal> {
     let phases = [Phase::Starting, Phase::Canary];
-    find_canary(model, pipeline, expected, "promote", &phases)?.promoted = true;
+    let canary = find_canary(model, pipeline, expected, "promote", &phases)?;
+    set_canary_activity(canary, Activity::Active);
+    canary.promoted = true;
     Ok(Effect::Changed)
 }
 

@@ -1,14 +1,22 @@
-//! Metrics of the pipelines that scale. They disappear with their pipeline, and with the leadership.
+//! Metrics of single pipelines. They disappear with their pipeline, and with the leadership.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::Instant;
 
 use mosec_telemetry::{Kind, MetricsRegistry, ReadMetric};
 use mosec_types::topology::Phase;
 use parking_lot::Mutex;
 
-use crate::reconcile::scaling::Scaler;
+use crate::reconcile::LeaderState;
 use crate::state::Model;
 
+const AVAILABLE: [ReadMetric<bool>; 1] = [(
+    "mosec_control_plane_pipeline_available",
+    "0 if requests to the pipeline fail or would fail, because a stage has no ready worker or it cannot start, else 1. \
+     Only the leader reports this metric.",
+    |&is_available| is_available.into(),
+)];
 const OF_PIPELINES: [ReadMetric<()>; 1] = [(
     "mosec_control_plane_pipeline_activity",
     "Always 1, for the current state of each pipeline with `idle_timeout`: active, stopping, stopped, starting or failed. \
@@ -36,26 +44,35 @@ struct Size {
 
 /// The values at one moment, with their labels.
 #[derive(Default)]
-pub(crate) struct ScalingStats {
+pub(crate) struct PipelineStats {
+    available: Vec<(Vec<String>, bool)>,
     pipelines: Vec<(Vec<String>, ())>,
     stages: Vec<(Vec<String>, Size)>,
 }
 
-impl ScalingStats {
+impl PipelineStats {
     /// Registers metrics that show the content of the result.
     pub(super) fn register(registry: &MetricsRegistry) -> prometheus::Result<Arc<Mutex<Self>>> {
         let stats = Arc::<Mutex<Self>>::default();
-        let (first, second) = (stats.clone(), stats.clone());
+        let (first, second, third) = (stats.clone(), stats.clone(), stats.clone());
         registry.read(Kind::Gauge, &OF_PIPELINES, &["pipeline", "state"], move || {
             first.lock().pipelines.clone()
         })?;
         registry.read(Kind::Gauge, &OF_STAGES, &["pipeline", "stage"], move || {
             second.lock().stages.clone()
         })?;
+        registry.read(Kind::Gauge, &AVAILABLE, &["pipeline"], move || {
+            third.lock().available.clone()
+        })?;
         Ok(stats)
     }
 
-    pub(super) fn collect(model: &Model, scaler: &Scaler) -> Self {
+    pub(super) fn collect(model: &Model, leader_state: &LeaderState) -> Self {
+        let outages = leader_state.outages(model, Instant::now());
+        let failing = outages
+            .keys()
+            .map(|revision| &model.rollouts[revision].deployment);
+        let failing = BTreeSet::from_iter(failing.filter(|it| it.weight > 0).map(|it| &it.spec.name));
         let mut stats = Self::default();
         for rollout in model
             .rollouts
@@ -63,7 +80,11 @@ impl ScalingStats {
             .filter(|it| it.deployment.phase == Phase::Serving)
         {
             let deployment = &rollout.deployment;
-            let labels = |second: &str| vec![deployment.spec.name.to_string(), second.to_owned()];
+            let name = &deployment.spec.name;
+            stats
+                .available
+                .push((vec![name.to_string()], !failing.contains(name)));
+            let labels = |second: &str| vec![name.to_string(), second.to_owned()];
             if deployment.spec.idle_timeout.is_some() {
                 stats.pipelines.push((labels(deployment.activity.name()), ()));
             }
@@ -72,7 +93,7 @@ impl ScalingStats {
                 .filter(|(_, stage)| stage.max_replicas.is_some())
             {
                 let wanted = deployment.replica_count(index);
-                let needed = scaler.need(rollout, index).unwrap_or(wanted);
+                let needed = leader_state.scaler.need(rollout, index).unwrap_or(wanted);
                 stats.stages.push((labels(&stage.name), Size { needed, wanted }));
             }
         }

@@ -1,0 +1,109 @@
+//! The reasons why a replica has no node, and their text for users.
+
+use std::fmt;
+
+use mosec_types::feature::Feature;
+use mosec_types::topology::NodeHealth;
+use mosec_types::{NodeId, ReplicaId, StageIndex};
+
+use super::usage::Shortage;
+
+/// A replica that no node can run, with the reason for each node.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Unplaced {
+    pub stage: StageIndex,
+    pub name: String,
+    pub replica: ReplicaId,
+    pub reasons: Vec<(NodeId, Obstacle)>,
+}
+
+/// Why a node cannot run a replica.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Obstacle {
+    NotUp(NodeHealth),
+    Draining,
+    /// The agent lacks a feature of the revision.
+    Outdated(Feature),
+    /// The features of the agent are not known yet.
+    Unreported,
+    /// The node has the required labels, but not enough free resources.
+    Full(Shortage),
+    Label {
+        key: String,
+        wanted: String,
+        found: Option<String>,
+    },
+    /// The node lacks a label for which the stage has a `spread` limit.
+    NoSpreadLabel {
+        key: String,
+    },
+    /// The nodes with the same value of the label already run as many replicas of the stage as allowed.
+    Spread {
+        key: String,
+        value: String,
+        max: u32,
+    },
+    /// The node runs a stage that must not share a node with this one.
+    AntiAffinity {
+        stage: String,
+    },
+}
+
+impl fmt::Display for Obstacle {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::NotUp(health) => write!(f, "is {}", health.name()),
+            Self::Draining => f.write_str("is drained"),
+            Self::Outdated(feature) => write!(f, "runs a build without {feature}"),
+            Self::Unreported => f.write_str("has not reported its features yet"),
+            Self::Full(shortage) => shortage.fmt(f),
+            Self::Label {
+                key,
+                wanted,
+                found: None,
+            } => write!(f, "has no label {key}={wanted}"),
+            Self::Label {
+                key,
+                wanted,
+                found: Some(found),
+            } => write!(f, "has label {key}={found}, not {wanted}"),
+            Self::NoSpreadLabel { key } => write!(f, "has no label {key}, which spread requires"),
+            Self::Spread { key, value, max } => {
+                write!(f, "has {key}={value}, where the spread limit of {max} is reached")
+            }
+            Self::AntiAffinity { stage } => write!(f, "runs stage {stage}, which anti_affinity excludes"),
+        }
+    }
+}
+
+impl fmt::Display for Unplaced {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        /// Maximum number of nodes in the message. The others usually have the same reasons.
+        const MAX_LISTED_NODES: usize = 8;
+        write!(f, "stage {} replica {} cannot be placed", self.name, self.replica)?;
+        if self.reasons.is_empty() {
+            return f.write_str(": no node has registered");
+        }
+        for (index, (node, obstacle)) in self.reasons.iter().take(MAX_LISTED_NODES).enumerate() {
+            write!(f, "{} {node} {obstacle}", if index == 0 { ":" } else { ";" })?;
+        }
+        match self.reasons.len().saturating_sub(MAX_LISTED_NODES) {
+            0 => Ok(()),
+            more => write!(f, "; and {more} more"),
+        }
+    }
+}
+
+impl Unplaced {
+    /// Returns whether a node could run the replica if it had more free resources.
+    pub fn lacks_resources(&self) -> bool {
+        let full = |(_, obstacle): &(NodeId, Obstacle)| matches!(obstacle, Obstacle::Full(_));
+        self.reasons.iter().any(full)
+    }
+
+    /// Returns whether the next heartbeat of a node may provide a place.
+    pub fn awaits_heartbeat(&self) -> bool {
+        let mut obstacles = self.reasons.iter().map(|(_, obstacle)| obstacle);
+        obstacles.any(|it| matches!(it, Obstacle::Unreported | Obstacle::NotUp(NodeHealth::Suspect)))
+    }
+}

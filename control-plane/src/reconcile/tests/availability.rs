@@ -1,0 +1,278 @@
+//! Situations in which a pipeline can serve although something is missing.
+
+use std::time::Duration;
+
+use mosec_types::topology::Activity::{Active, Failed, Starting, Stopped, Stopping};
+use mosec_types::topology::Phase;
+use mosec_types::{Incarnation, PipelineSpec};
+
+use super::autoscaling::autoscaled;
+use super::simulation::{Simulation, on_demand};
+use crate::fixtures::{deploy, gpu_stage, node_id, node_with_gpus, pipeline, promote, register, with_canary};
+use crate::state::Command;
+
+/// Returns nodes `a` and `b` with these numbers of GPUs, on which the pipelines have become idle.
+fn two_nodes(gpus: [usize; 2], pipelines: &[PipelineSpec]) -> Simulation {
+    let mut sim = Simulation::new(gpus[0], &[]);
+    sim.apply(register(node_with_gpus("b", gpus[1])));
+    for spec in pipelines {
+        sim.apply(deploy(spec, 0));
+        sim.run(80);
+    }
+    sim
+}
+
+fn always_on(name: &str, replicas: u32) -> PipelineSpec {
+    pipeline(name, vec![gpu_stage("s", replicas)])
+}
+
+fn with_long_requests(name: &str) -> PipelineSpec {
+    let timeout = Duration::from_secs(300);
+    PipelineSpec {
+        timeout,
+        ..on_demand(name, 1)
+    }
+}
+
+/// Returns the placements as `stage/replica@node`.
+fn places(sim: &Simulation, name: &str) -> Vec<String> {
+    let placements = sim.serving(name).deployment.placements.iter();
+    placements
+        .map(|at| format!("{}/{}@{}", at.stage, at.replica, at.node))
+        .collect()
+}
+
+#[test]
+fn a_pipeline_starts_with_the_replicas_that_fit_and_gets_the_others_later() {
+    let mut sim = two_nodes([1, 1], &[on_demand("p", 2)]);
+    sim.drain("b", true);
+    sim.load("p", 1.0, 12);
+    sim.load("p", 0.0, 30);
+    assert!(sim.responds("p"));
+    sim.drain("b", false);
+    sim.run(1);
+    assert_eq!(places(&sim, "p"), ["0/1@a", "0/2@b"]);
+}
+
+#[test]
+fn a_stage_gives_up_its_second_replica_for_the_first_one_of_another() {
+    let mut sim = Simulation::new(2, &[]);
+    sim.apply(deploy(
+        &pipeline("p", vec![gpu_stage("s", 2), gpu_stage("t", 1)]),
+        0,
+    ));
+    sim.run(1);
+    sim.apply(register(node_with_gpus("b", 1)));
+    sim.run(20);
+    sim.apply(register(node_with_gpus("c", 1)));
+    sim.lost_nodes.push(node_id("a"));
+    sim.run(45);
+    assert!(sim.responds("p"), "{:?}", places(&sim, "p"));
+}
+
+#[test]
+fn a_small_stage_leaves_the_large_node_to_a_large_one() {
+    let mut spec = pipeline("p", vec![gpu_stage("s", 1), gpu_stage("t", 1)]);
+    spec.stages[1].needs.gpus = 200;
+    assert_eq!(places(&two_nodes([2, 1], &[spec]), "p"), ["0/1@b", "1/1@a"]);
+}
+
+#[test]
+fn a_switch_that_waits_for_a_stream_takes_a_gpu_that_becomes_idle() {
+    let mut sim = Simulation::new(2, &["p", "q", "r"].map(with_long_requests));
+    for name in ["p", "q"] {
+        sim.load(name, 1.0, 60);
+        sim.clients(name).streams = 1;
+    }
+    sim.load("r", 1.0, 20);
+    assert_eq!(
+        ["p", "q", "r"].map(|it| sim.activity(it)),
+        [Stopping, Active, Stopped]
+    );
+    sim.clients("q").streams = 0;
+    sim.load("q", 0.0, 7);
+    assert_eq!(
+        ["p", "q", "r"].map(|it| sim.activity(it)),
+        [Active, Stopped, Starting]
+    );
+}
+
+#[test]
+fn a_start_that_cannot_download_moves_to_the_node_with_its_files() {
+    let mut sim = Simulation::new(1, &[on_demand("p", 1), on_demand("q", 1)]);
+    sim.load("q", 1.0, 12);
+    sim.load("q", 0.0, 6);
+    sim.apply(register(node_with_gpus("b", 1)));
+    sim.is_hub_down = true;
+    sim.load("p", 1.0, 14);
+    assert!(sim.responds("p") && sim.decisions.iter().all(|it| it.activity != Failed));
+}
+
+#[test]
+fn a_client_that_tries_again_keeps_its_turn() {
+    let mut sim = Simulation::new(1, &["p", "q"].map(with_long_requests));
+    sim.load("p", 1.0, 60);
+    sim.clients("p").streams = 1;
+    for _ in 0..3 {
+        sim.load("q", 1.0, 2);
+        sim.load("q", 0.0, 10);
+        assert_eq!(sim.activity("p"), Stopping);
+    }
+    sim.clients("p").streams = 0;
+    sim.load("q", 1.0, 9);
+    sim.load("q", 0.0, 10);
+    assert!(sim.responds("q"));
+}
+
+#[test]
+fn any_replica_can_be_the_one_that_goes() {
+    let mut sim = two_nodes([1, 1], &[autoscaled(2)]);
+    sim.load("p", 30.0, 30);
+    sim.drain("a", true);
+    sim.run(1);
+    assert_eq!(places(&sim, "p"), ["0/2@b"], "drain");
+
+    let mut sim = two_nodes([1, 1], &[always_on("p", 2)]);
+    sim.lost_nodes.push(node_id("a"));
+    sim.run(5);
+    sim.scale("p", 1);
+    sim.run(1);
+    assert_eq!(places(&sim, "p"), ["0/2@b"], "scale");
+
+    let mut large = on_demand("q", 1);
+    large.stages[0].needs.gpus = 200;
+    let mut sim = two_nodes([2, 1], &[large, autoscaled(2)]);
+    sim.load("p", 30.0, 30);
+    sim.load("q", 1.0, 1);
+    assert_eq!(places(&sim, "p"), ["0/2@b"], "eviction");
+}
+
+#[test]
+fn requests_are_held_after_the_only_node_has_left() {
+    let mut sim = Simulation::new(1, &[on_demand("p", 1)]);
+    sim.load("p", 1.0, 12);
+    let (node, incarnation) = (node_id("a"), Incarnation(1));
+    sim.apply(Command::Leave {
+        node,
+        incarnation,
+        has_stopped: true,
+    });
+    sim.run(2);
+    assert_eq!(sim.activity("p"), Stopped);
+    assert!(sim.outage("p").unwrap().ends_with("no node has registered"));
+    sim.apply(register(node_with_gpus("b", 1)));
+    sim.run(12);
+    assert_eq!((sim.responds("p"), sim.outage("p")), (true, None));
+}
+
+#[test]
+fn replicas_do_not_wait_for_a_temporary_node_that_stopped_with_the_control_plane() {
+    for (is_temporary, expected) in [(true, "0/1@b"), (false, "0/1@a")] {
+        let mut sim = two_nodes([1, 1], &[always_on("p", 1)]);
+        sim.model
+            .temporary_nodes
+            .extend(is_temporary.then(|| node_id("a")));
+        sim.lost_nodes.push(node_id("a"));
+        sim.change_leader();
+        sim.run(7);
+        assert_eq!(places(&sim, "p"), [expected]);
+    }
+}
+
+/// Returns a cluster in which `p` and its canary have given way to `q`.
+fn with_stopped_canary() -> Simulation {
+    let sim_states =
+        |sim: &Simulation| Vec::from_iter(sim.model.rollouts.values().map(|it| it.deployment.activity));
+    let mut sim = two_nodes(
+        [1, 1],
+        &[
+            on_demand("q", 1),
+            on_demand("p", 1),
+            with_canary(on_demand("p", 1)),
+        ],
+    );
+    assert_eq!(sim_states(&sim), [Stopped, Active, Active]);
+    sim.load("q", 1.0, 13);
+    sim.load("q", 0.0, 300);
+    assert!(sim.clients("q").served_for > Duration::ZERO);
+    assert_eq!(sim_states(&sim), [Stopped; 3]);
+    sim
+}
+
+#[test]
+fn a_canary_stops_and_starts_with_its_pipeline() {
+    let newest = |sim: &Simulation| {
+        let newest = &sim.model.rollouts.values().last().unwrap().deployment;
+        (
+            newest.phase.name(),
+            newest.weight,
+            newest.placements.len(),
+            sim.responds("p"),
+        )
+    };
+    let mut sim = with_stopped_canary();
+    sim.load("p", 1.0, 12);
+    assert_eq!(newest(&sim), ("canary", 10, 1, true));
+
+    let mut sim = with_stopped_canary();
+    sim.apply(promote());
+    sim.run(30);
+    assert_eq!(newest(&sim), ("serving", 100, 1, true));
+
+    let mut sim = with_stopped_canary();
+    sim.drain("b", true);
+    sim.load("p", 1.0, 12);
+    assert_eq!(newest(&sim), ("failed", 0, 0, true));
+}
+
+#[test]
+fn requests_do_not_wait_long_for_an_update_of_a_stopped_pipeline() {
+    // The update needs too many replicas, fits nowhere, or never becomes ready.
+    for (replicas, gpus, hangs, seconds) in [(3, 100, false, 12), (1, 300, false, 13), (1, 100, true, 43)] {
+        let (mut sim, mut update) = (Simulation::new(2, &[on_demand("p", 1)]), on_demand("p", replicas));
+        update.stages[0].needs.gpus = gpus;
+        sim.apply(deploy(&update, 0));
+        let starting = sim.model.rollouts.values().map(|it| &it.deployment);
+        sim.hanging = starting
+            .filter(|it| hangs && it.phase == Phase::Starting)
+            .map(|it| it.revision)
+            .collect();
+        sim.load("p", 1.0, seconds);
+        assert!(sim.responds("p"), "{replicas} × {gpus}");
+    }
+}
+
+#[test]
+fn an_update_gets_the_gpus_of_its_predecessor_and_of_an_idle_pipeline_together() {
+    for mut spec in [on_demand("p", 1), always_on("p", 1)] {
+        let mut sim = Simulation::new(2, &[on_demand("q", 1), spec.clone()]);
+        sim.load("p", 1.0, 12);
+        sim.load("q", 1.0, 12);
+        (spec.stages[0].needs.gpus, spec.rollout.in_place) = (200, spec.idle_timeout.is_none());
+        sim.apply(deploy(&spec, 0));
+        sim.load("q", 0.0, 30);
+        assert_eq!(*sim.serving("p").deployment.spec, spec);
+    }
+}
+
+#[test]
+fn the_log_does_not_grow_while_a_starting_update_cannot_leave_its_drained_node() {
+    let mut sim = two_nodes([1, 1], &[always_on("p", 1)]);
+    sim.apply(deploy(&always_on("p", 1), 0));
+    sim.run(1);
+    sim.drain("b", true);
+    let version = sim.model.version;
+    sim.run(5);
+    assert_eq!(sim.model.version, version);
+}
+
+#[test]
+fn a_pipeline_whose_gpu_is_taken_for_good_is_unhealthy_without_a_request() {
+    let mut sim = Simulation::new(1, &[on_demand("p", 1), on_demand("q", 1)]);
+    sim.load("q", 1.0, 20);
+    assert_eq!(sim.outage("p"), None);
+    sim.apply(deploy(&always_on("q", 1), 0));
+    sim.run(30);
+    let reason = "it cannot start: stage s replica 1 cannot be placed: a has 0 of 1 GPUs free (needed: 1)";
+    assert_eq!(sim.outage("p").as_deref(), Some(reason));
+}
