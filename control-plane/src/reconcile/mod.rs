@@ -142,6 +142,9 @@ impl LeaderState {
         {
             return vec![placement];
         }
+        if let Some(failure) = self.scaler.failed_preparation(model) {
+            return vec![failure];
+        }
         let awaits_room = |revision| self.scaler.makes_room_for(model, revision);
         self.rollouts.await_room(awaits_room, now);
         let steps = rollout::next_steps(model, &self.leases, &self.traffic, &self.rollouts, now);

@@ -232,6 +232,6 @@ impl<'a> RevisionView<'a> {
 
 /// Returns the end of an error text, where a traceback is most specific. Replaces control characters, because
 /// each would take six bytes in a log entry.
-fn printable_end(text: &str) -> String {
+pub(super) fn printable_end(text: &str) -> String {
     sanitize(last_bytes(text, MAX_ERROR_BYTES - REASON_MARGIN_BYTES))
 }

@@ -40,6 +40,7 @@ impl Agent {
         let (sender, log_requests) = mpsc::channel(4);
         let heartbeats = Heartbeats {
             metrics_address: None,
+            preparations: Default::default(),
             leaves_on_stop: false,
             load: Arc::new(Default::default),
             node,

@@ -149,6 +149,7 @@ fn start_agent(
     tasks.spawn(async move {
         let heartbeats = Heartbeats {
             metrics_address: None,
+            preparations: Default::default(),
             leaves_on_stop: false,
             node: registration,
             load: {

@@ -30,6 +30,7 @@ impl Agent {
         let (workers, reported) = watch::channel(Vec::new());
         let heartbeats = Heartbeats {
             metrics_address: None,
+            preparations: Default::default(),
             leaves_on_stop: false,
             load: Arc::new(Default::default),
             node: Registration {

@@ -3,5 +3,6 @@
 pub(crate) mod describe;
 mod health;
 mod leave;
+mod prepare;
 mod registration;
 pub(crate) mod service;

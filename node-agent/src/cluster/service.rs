@@ -27,6 +27,7 @@ use tokio_util::task::TaskTracker;
 use crate::agent::Agent;
 use crate::cluster::health::{check_health, register_lease};
 use crate::cluster::leave::Departure;
+use crate::cluster::prepare::prepare_stages;
 use crate::cluster::registration::keep_registered;
 use crate::code::{CodeStore, FetchBundle};
 use crate::config::Config;
@@ -273,7 +274,10 @@ impl Service {
                 acknowledged,
                 metrics_address,
                 leaves_on_stop: departure.is_some(),
+                preparations: Default::default(),
             };
+            let prepare = prepare_stages(agent.clone(), topology.clone(), heartbeats.preparations.clone());
+            tasks.spawn(stop.clone().run_until_cancelled_owned(prepare));
             let (stop, done) = (stop.clone(), done.clone());
             let (devices, topology) = (agent.devices.subscribe(), topology.clone());
             tasks.spawn(async move {

@@ -95,6 +95,20 @@ impl SecretStore {
         }
     }
 
+    /// Returns the secrets of a stage that has no replica here yet, without keeping them.
+    pub(crate) async fn fetch(
+        &self,
+        spec: &PipelineSpec,
+        stage: StageKey,
+    ) -> Result<StageSecrets, SecretError> {
+        let Some(Need { uses, .. }) = Need::of(spec, stage) else {
+            return Ok(StageSecrets::default());
+        };
+        let values = (self.0.fetch)(stage).await?;
+        self.run(|inner| StageSecrets::new(uses, values, inner.key.clone(), inner.files.clone()))
+            .await
+    }
+
     async fn load(&self, Need { id, stage, uses }: Need) -> Result<StageSecrets, SecretError> {
         let cell = self.0.loaded.lock().entry(id.clone()).or_default().clone();
         let load = || async {

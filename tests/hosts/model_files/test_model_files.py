@@ -269,6 +269,26 @@ def test_only_pipelines_with_a_token_get_gated_files_and_none_can_change_them(no
     assert not [path for path in node.data.rglob("*") if path.is_file() and repo.token.encode() in path.read_bytes()]
 
 
+def test_a_pipeline_keeps_its_gpu_until_the_next_one_has_its_files(node, repo):
+    node.restart("--isolation=auto", "--gpu=fake:24GiB")
+    first = node.manifest("first", {"repo": repo.name, "include": "README.md"}, gpus=1)
+    first.write_text(json.dumps(json.loads(first.read_text()) | {"idle_timeout": "1h"}))
+    node.cluster.mosectl("deploy", first)
+    repo.token = "hf_for_the_next_pipeline"
+    assert "set HF_TOKEN if it is gated" in node.deploy("next", repo.name, status=1, gpus=1)
+
+    (node.root / "token").write_text(repo.token)
+    node.cluster.mosectl("secret", "set", "next", "--from-file", node.root / "token")
+    repo.faults = ["hold"]
+    deployment = node.deploy_in_background("next", repo.name, gpus=1, env={"HF_TOKEN": {"secret": "next"}})
+    wait_until(lambda: not repo.faults and "model files on node" in deployment.output, "the download")
+    assert "makes room" not in node.cluster.mosectl("history", "first", "--scaling")
+    repo.release.set()
+    deployment.result()
+    node.expect("next", repo, FILES)
+    assert repo.sent["model.bin"] == len(WEIGHTS)
+
+
 def test_only_unused_files_are_removed_beyond_the_limit(node, repo):
     node.deploy("unused", repo.name)
     node.deploy("used", {"repo": repo.name, "include": "README.md"})

@@ -60,9 +60,9 @@ impl HeartbeatResponder {
                 // A client requests worker logs. Repeat the last response and add the request.
                 Ok(()) = self.log_requests.changed() => {
                     if let Some((node, seq)) = &self.accepted {
-                        let logs = self.api.relay.pending_requests(node);
-                        if !logs.is_empty() {
-                            return Some(Ok(Reply::Ack(proto::HeartbeatAck { seq: *seq, logs })));
+                        let ack = self.api.acknowledge(node, *seq);
+                        if !ack.logs.is_empty() {
+                            return Some(Ok(Reply::Ack(ack)));
                         }
                     }
                 }
@@ -72,9 +72,8 @@ impl HeartbeatResponder {
 
     fn accept(&mut self, heartbeat: proto::HeartbeatRequest) -> Result<Reply, Status> {
         let node = NodeId::new(&heartbeat.node).map_err(|error| invalid("node", error))?;
-        let mut reply = self.api.accept(self.allowed_node.as_ref(), &node, heartbeat)?;
-        if let Reply::Ack(ack) = &mut reply {
-            ack.logs = self.api.relay.pending_requests(&node);
+        let reply = self.api.accept(self.allowed_node.as_ref(), &node, heartbeat)?;
+        if let Reply::Ack(ack) = &reply {
             self.accepted = Some((node, ack.seq));
         }
         Ok(reply)
@@ -82,6 +81,15 @@ impl HeartbeatResponder {
 }
 
 impl Api {
+    fn acknowledge(&self, node: &NodeId, seq: u64) -> proto::HeartbeatAck {
+        let stages = self.leadership.read(|state| state.scaler.stages_to_prepare(node));
+        proto::HeartbeatAck {
+            seq,
+            logs: self.relay.pending_requests(node),
+            prepare: stages.into_iter().flatten().map(Into::into).collect(),
+        }
+    }
+
     fn accept(
         &self,
         allowed_node: Option<&NodeId>,
@@ -96,6 +104,8 @@ impl Api {
             .collect::<Result<_, _>>();
         let workers = workers.map_err(|error| invalid("workers", error))?;
         let unreachable = traffic::parse_unreachable(&heartbeat.unreachable);
+        let result = |it: proto::PreparedStage| Some((it.stage?.to_key()?, it.error.map_or(Ok(()), Err)));
+        let prepared = heartbeat.prepared.into_iter().filter_map(result).collect();
         // A leader without a majority may have been replaced, so nodes must look for the new one.
         let leads = self.handle.leading_term().is_some();
         let renewed = leads.then(|| {
@@ -109,6 +119,7 @@ impl Api {
                     missing_features: Feature::missing_in(&heartbeat.features),
                     metrics_address: valid_address(heartbeat.metrics_address),
                     leaves_on_stop: heartbeat.leaves_on_stop,
+                    prepared: heartbeat.prepares.then_some(prepared),
                 },
             )
         });
@@ -119,10 +130,7 @@ impl Api {
                 let load = (&heartbeat.load.unwrap_or_default()).into();
                 self.leadership
                     .modify(|state| state.loads.record_agent(node, load, Instant::now()));
-                Reply::Ack(proto::HeartbeatAck {
-                    seq: heartbeat.seq,
-                    logs: Vec::new(),
-                })
+                Reply::Ack(self.acknowledge(node, heartbeat.seq))
             }
             Some(Err(LeaseError::NotRegistered)) => {
                 Reply::Refused(proto::HeartbeatRefusal::NotRegistered.into())

@@ -31,12 +31,17 @@ pub(crate) async fn get(
         revision: Revision(revision),
         stage: StageIndex(stage.try_into().map_err(|error| invalid("stage", error))?),
     };
-    if find_placed(&api.model.borrow(), key, node.as_ref()).is_none() {
+    let prepares = |node| {
+        api.leadership
+            .read(|state| state.scaler.stages_to_prepare(node).contains(&key))
+    };
+    let is_preparing = api.handle.leading_term().is_some() && node.as_ref().and_then(prepares) == Some(true);
+    if find_placed(&api.model.borrow(), key, node.as_ref(), is_preparing).is_none() {
         // This member may be behind. Only the leader can tell, and other members refer the agent to it.
         api.handle.read_barrier().await.map_err(error_status)?;
     }
     let model = api.model.borrow().clone();
-    let Some((deployment, stage)) = find_placed(&model, key, node.as_ref()) else {
+    let Some((deployment, stage)) = find_placed(&model, key, node.as_ref(), is_preparing) else {
         let caller = node.map_or_else(|| "any node".into(), |node| format!("node {node}"));
         tracing::info!(stage = %key, caller, "request for secrets rejected");
         return Err(Status::permission_denied(format!(
@@ -57,16 +62,19 @@ pub(crate) async fn get(
 }
 
 /// Returns a stage if it has a replica on `node`, or on any node if that is `None`.
+///
+/// `is_preparing`: whether the leader has asked the node to get the packages and model files, which may need tokens.
 fn find_placed<'a>(
     model: &'a Model,
     key: StageKey,
     node: Option<&NodeId>,
+    is_preparing: bool,
 ) -> Option<(&'a Deployment, &'a StageSpec)> {
     let deployment = &model.rollouts.get(&key.revision)?.deployment;
     let stage = deployment.spec.stages.get(usize::from(key.stage.0))?;
     let mut nodes = deployment.nodes_of(key.stage).into_iter();
     let is_placed = nodes.any(|placed| node.is_none_or(|node| node == placed));
-    is_placed.then_some((deployment, stage))
+    (is_placed || is_preparing).then_some((deployment, stage))
 }
 
 /// Checks that the newest values of the secrets of `spec` can be decrypted, and that those in variables fit there.

@@ -8,6 +8,7 @@ use mosec_types::topology::Activity;
 
 use super::cluster::{Cluster, change_activity, change_size};
 use super::observed::Observed;
+use super::prepare::Preparation;
 use crate::planner::Coverage;
 use crate::reconcile::placement::room::{self, Candidate};
 use crate::state::{Rollout, ScalingDecision};
@@ -36,6 +37,7 @@ pub(super) struct Eviction<'a> {
     pub(super) cluster: &'a Cluster<'a>,
     pub(super) observed: &'a BTreeMap<Revision, Observed>,
     pub(super) waiting: &'a Rollout,
+    pub(super) preparation: &'a Preparation,
 }
 
 impl<'a> Eviction<'a> {
@@ -53,12 +55,16 @@ impl<'a> Eviction<'a> {
                     .replicas
                     .iter()
                     .any(|(_, at)| self.waiting.warm_nodes.contains(&at.node));
+            let is_prepared = it
+                .replicas
+                .iter()
+                .any(|(_, at)| self.preparation.stages_on(&at.node).next().is_some());
             let last_used = self
                 .observed
                 .get(&it.revision())
                 .map_or(self.cluster.now, |it| it.last_used);
             (spec.name != own.spec.name && !is_spared)
-                .then_some(((kind, lacks_files, spec.priority, last_used), it))
+                .then_some(((kind, lacks_files, spec.priority, !is_prepared, last_used), it))
         };
         let all = room::candidates(self.cluster.model, failures, own.spec.priority);
         let mut found = Vec::from_iter(all.into_iter().filter_map(rank));

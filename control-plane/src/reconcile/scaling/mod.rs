@@ -1,8 +1,8 @@
 //! Decides which pipelines run, and with how many replicas. Does not read the clock: the caller passes `now`.
 //!
 //! [`Scaler`] keeps what the leader has [`observed`] of each revision. Revisions with a [`need`] are in a [`queue`],
-//! and [`evict`] makes room for them. [`activity`] ends starts and stops, and [`resize`] follows the [`size`] that the
-//! load of each stage needs.
+//! and [`evict`] makes room for them after the nodes [`prepare`] them. [`activity`] ends starts and stops, and [`resize`]
+//! follows the [`size`] that the load of each stage needs.
 
 mod activity;
 mod cluster;
@@ -10,6 +10,7 @@ mod evict;
 mod explain;
 mod need;
 mod observed;
+mod prepare;
 mod queue;
 mod resize;
 mod size;
@@ -17,17 +18,18 @@ mod size;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use mosec_types::Revision;
 use mosec_types::topology::{Activity, Phase};
+use mosec_types::{NodeId, Revision, StageKey};
 
 pub(super) use self::cluster::Cluster;
 use self::observed::Observed;
+use self::prepare::Unprepared;
 use self::queue::Round;
 use crate::planner::Unplaced;
 use crate::reconcile::placement::fit::StartRoom;
 use crate::reconcile::placement::{PlacementTracker, Reservations};
 use crate::reports::load::Loads;
-use crate::state::{Model, Rollout, ScalingDecision};
+use crate::state::{Command, Model, Rollout, ScalingDecision};
 
 /// Gateways and agents report at this interval.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
@@ -183,6 +185,32 @@ impl Scaler {
     /// Returns the reservations after the last [`next_decision`](Self::next_decision).
     pub(super) fn reservations(&self) -> &Reservations {
         &self.round.reserved
+    }
+
+    /// Returns the stages whose packages and model files a node should get now.
+    pub(crate) fn stages_to_prepare(&self, node: &NodeId) -> Vec<StageKey> {
+        self.round
+            .waiting
+            .values()
+            .flat_map(|it| it.preparation.stages_on(node))
+            .collect()
+    }
+
+    /// Returns the command that fails a rollout whose preparation has failed.
+    pub(super) fn failed_preparation(&self, model: &Model) -> Option<Command> {
+        self.round.waiting.iter().find_map(|(&revision, wait)| {
+            let Some(Unprepared::Failed(reason)) = wait.unprepared.clone() else {
+                return None;
+            };
+            let phase = Phase::Failed { reason };
+            model
+                .rollouts
+                .get(&revision)?
+                .deployment
+                .phase
+                .is_rollout()
+                .then_some(Command::SetPhase { revision, phase })
+        })
     }
 
     /// Returns whether other pipelines will make room for a revision, or for the stopped one that a canary needs.

@@ -15,6 +15,7 @@ use super::cluster::{Cluster, change_activity};
 use super::evict::Eviction;
 use super::need::{Need, has_service};
 use super::observed::Observed;
+use super::prepare::{Preparation, Unprepared};
 use crate::planner::{Plan, Usage};
 use crate::reconcile::placement::room::{self, Candidate};
 use crate::reconcile::placement::{Reservation, Reservations};
@@ -42,6 +43,22 @@ pub(super) struct Wait {
     pub(super) reason: String,
     /// Whether the revision gets its resources without an action of the user.
     pub(super) is_temporary: bool,
+    pub(super) preparation: Preparation,
+    pub(super) unprepared: Option<Unprepared>,
+}
+
+impl Wait {
+    /// Waits for the nodes. Returns the decision if this ends the start of a stopped revision.
+    fn await_preparation(&mut self, rollout: &Rollout, state: Unprepared) -> Option<ScalingDecision> {
+        match self.unprepared.insert(state) {
+            Unprepared::Pending(node) => {
+                self.reason = format!("its packages and model files on node {node}");
+                None
+            }
+            Unprepared::Failed(error) => (rollout.deployment.activity == Activity::Stopped)
+                .then(|| change_activity(rollout, Activity::Failed, error)),
+        }
+    }
 }
 
 impl Round {
@@ -100,14 +117,12 @@ impl Round {
             return has_requests;
         };
         // An update takes over the held requests, unless it is a canary, does not fit, or is slow.
-        let is_late = match cluster.placements.is_waiting(update.deployment.revision) {
-            true => self
-                .waiting
-                .get(&update.deployment.revision)
-                .is_some_and(|it| !it.is_temporary),
-            false => observed
-                .demand
-                .is_some_and(|it| cluster.now >= it.since + UPDATE_WAIT),
+        let is_slow = observed
+            .demand
+            .is_some_and(|it| cluster.now >= it.since + UPDATE_WAIT);
+        let is_late = match self.waiting.get(&update.deployment.revision) {
+            _ if !cluster.placements.is_waiting(update.deployment.revision) => is_slow,
+            wait => wait.is_some_and(|it| !it.is_temporary || (is_slow && it.unprepared.is_some())),
         };
         !update.promoted || (has_requests && is_late && !cluster.view(update).can_serve())
     }
@@ -123,11 +138,18 @@ impl Round {
         for (position, &(rollout, since)) in queue.iter().enumerate() {
             let (revision, now) = (rollout.deployment.revision, cluster.now);
             let reason = "pipelines that are earlier in the queue".into();
+            let preparation = self
+                .waiting
+                .get(&revision)
+                .map(|it| it.preparation.clone())
+                .unwrap_or_default();
             let mut wait = Wait {
                 since,
                 next_plan: now,
                 reason,
                 is_temporary: true,
+                preparation: preparation.clone(),
+                unprepared: None,
             };
             match self.waiting.get(&revision) {
                 Some(known)
@@ -138,14 +160,13 @@ impl Round {
                 None if decision.is_some() => {}
                 _ => {
                     let reservations = round.reserved.places.len();
-                    decision = round.serve(
-                        &Eviction {
-                            cluster,
-                            observed,
-                            waiting: rollout,
-                        },
-                        &mut wait,
-                    );
+                    let eviction = Eviction {
+                        cluster,
+                        observed,
+                        waiting: rollout,
+                        preparation: &preparation,
+                    };
+                    decision = round.serve(&eviction, &mut wait);
                     if round.reserved.places.len() == reservations {
                         wait.next_plan += LATE_PLAN_INTERVAL;
                     }
@@ -185,6 +206,13 @@ impl Round {
                 }
                 let (selected, plan) = self.find_room(eviction, need);
                 if need.deficit(rollout, &plan) < deficit {
+                    if selected
+                        .iter()
+                        .any(|it| it.rollout.deployment.activity != Activity::Stopping)
+                        && let Some(state) = wait.preparation.request(cluster, rollout, &plan.placements)
+                    {
+                        return wait.await_preparation(rollout, state);
+                    }
                     wait.reason = describe(&selected);
                     self.reserve(deployment, plan.placements, &selected);
                     return eviction.next_decision(&selected);

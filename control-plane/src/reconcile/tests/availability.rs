@@ -109,6 +109,38 @@ fn a_start_that_cannot_download_moves_to_the_node_with_its_files() {
 }
 
 #[test]
+fn others_keep_taking_turns_until_a_deployment_has_its_packages() {
+    for (is_hub_down, expected) in [(false, "serving"), (true, "failed")] {
+        let (mut sim, mut new) = (
+            Simulation::new(1, &[on_demand("p", 1), on_demand("q", 1)]),
+            on_demand("r", 1),
+        );
+        sim.load("p", 1.0, 60);
+        new.source.requirements = vec!["torch".into()];
+        sim.apply(deploy(&new, 0));
+        sim.download_time = Duration::from_secs(100);
+        sim.run(30);
+        assert!(sim.responds("p"));
+        sim.clients("p").rate = 0.0;
+        sim.load("q", 1.0, 15);
+        assert!(sim.responds("q"));
+        sim.is_hub_down = is_hub_down;
+        sim.decisions.clear();
+        sim.run(70);
+        let phase = sim
+            .model
+            .rollouts
+            .values()
+            .last()
+            .unwrap()
+            .deployment
+            .phase
+            .name();
+        assert_eq!((phase, sim.decisions.is_empty()), (expected, is_hub_down));
+    }
+}
+
+#[test]
 fn a_client_that_tries_again_keeps_its_turn() {
     let mut sim = Simulation::new(1, &["p", "q"].map(with_long_requests));
     sim.load("p", 1.0, 60);

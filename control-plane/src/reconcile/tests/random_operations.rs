@@ -206,6 +206,10 @@ impl Scenario {
                 stage.replicas, stage.max_replicas, stage.needs.gpus
             );
         }
+        if self.rng.random_bool(0.5) {
+            spec.source.requirements = vec!["torch".into()];
+            text += ", with packages";
+        }
         let way = self.pick(&["at once", "in steps", "in place", "as a canary", "as a canary"]);
         (spec.rollout.max_parallel, spec.rollout.in_place) = ((way == "in steps").into(), way == "in place");
         let spec = if way == "as a canary" {

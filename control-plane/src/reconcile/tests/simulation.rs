@@ -11,6 +11,7 @@ use mosec_types::{
 
 use crate::fixtures::{deploy, gpu_stage, model, node_id, node_with_gpus, origin, pipeline, worker};
 use crate::reconcile::LeaderState;
+use crate::reports::lease::AgentSettings;
 use crate::state::format::FOURTH;
 use crate::state::{Command, Model, Reply, Rollout, ScalingDecision, apply};
 
@@ -50,6 +51,9 @@ pub(super) struct Simulation {
     /// Whether workers start only on nodes that have their `files`.
     pub(super) is_hub_down: bool,
     files: BTreeSet<(NodeId, PipelineName)>,
+    pub(super) download_time: Duration,
+    /// The time at which each preparation ends.
+    downloads: BTreeMap<(Revision, NodeId), Instant>,
     pub(super) failed_starts: BTreeSet<(Revision, NodeId)>,
     /// Nodes that have failed with their workers.
     pub(super) lost_nodes: Vec<NodeId>,
@@ -83,6 +87,8 @@ impl Simulation {
             broken_node: None,
             is_hub_down: false,
             files: BTreeSet::new(),
+            download_time: TICK,
+            downloads: BTreeMap::new(),
             failed_starts: BTreeSet::new(),
             lost_nodes: Vec::new(),
             clients: BTreeMap::new(),
@@ -273,10 +279,31 @@ impl Simulation {
                     statuses.push(worker(revision.0, 0, 1, WorkerState::Draining));
                 }
             }
+            let mut prepared = BTreeMap::new();
+            for stage in self.leader.scaler.stages_to_prepare(&node.id) {
+                let (deployment, key) = (
+                    &self.model.rollouts[&stage.revision].deployment,
+                    (stage.revision, node.id.clone()),
+                );
+                if self.fails_on(deployment, &node.id) {
+                    self.failed_starts.insert(key);
+                    prepared.insert(stage, Err("no weights".into()));
+                } else if self.now >= *self.downloads.entry(key).or_insert(self.now + self.download_time) {
+                    self.files.insert((node.id.clone(), deployment.spec.name.clone()));
+                    prepared.insert(stage, Ok(()));
+                }
+            }
             let leases = &mut self.leader.leases;
             leases
                 .renew(Some(node), node.incarnation, statuses, self.now)
                 .unwrap();
+            leases.set_settings(
+                &node.id,
+                AgentSettings {
+                    prepared: Some(prepared),
+                    ..Default::default()
+                },
+            );
             self.leader.loads.record_agent(&node.id, load, self.now);
         }
     }

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use mosec_types::feature::Features;
 use mosec_types::topology::{Node, NodeHealth};
-use mosec_types::{Incarnation, NodeId, Revision, WorkerStatus};
+use mosec_types::{Incarnation, NodeId, Revision, StageKey, WorkerStatus};
 
 use crate::planner::failures::{self, MAX_FAILED_STARTS, StartFailures};
 use crate::state::format::SECOND;
@@ -64,6 +64,8 @@ pub struct AgentSettings {
     /// Address of its metrics, as `host:port`.
     pub metrics_address: Option<String>,
     pub leaves_on_stop: bool,
+    /// Results for the stages that it was asked to prepare. `None` if its build cannot do that.
+    pub prepared: Option<BTreeMap<StageKey, Result<(), String>>>,
 }
 
 impl Lease {
@@ -174,6 +176,14 @@ impl Leases {
     /// Records the settings of an agent, after [`renew`](Self::renew) has accepted its heartbeat.
     pub fn set_settings(&mut self, node: &NodeId, settings: AgentSettings) {
         if let Some(lease) = self.leases.get_mut(node) {
+            let failed = settings
+                .prepared
+                .iter()
+                .flatten()
+                .filter(|(_, result)| result.is_err());
+            lease
+                .failures
+                .extend(failed.map(|(stage, _)| (stage.revision, lease.granted)));
             lease.settings = settings;
         }
     }

@@ -1,13 +1,13 @@
 //! Registers a node and keeps its lease by sending heartbeats to the leader.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::Stream;
 use mosec_types::feature::Feature;
 use mosec_types::load::LoadReport;
-use mosec_types::{Capacity, Incarnation, NodeId, Unreachable, WorkerStatus};
+use mosec_types::{Capacity, Incarnation, NodeId, StageKey, Unreachable, WorkerStatus};
 use rand::Rng;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep_until};
@@ -70,6 +70,15 @@ pub struct Heartbeats {
     pub metrics_address: Option<String>,
     /// Whether the agent removes its node when it stops.
     pub leaves_on_stop: bool,
+    pub preparations: Preparations,
+}
+
+/// The stages whose code, packages and model files a node gets before it has a replica of them.
+#[derive(Clone, Default)]
+pub struct Preparations {
+    /// Receives the stages that the leader asks for.
+    pub wanted: watch::Sender<BTreeSet<StageKey>>,
+    pub results: watch::Sender<BTreeMap<StageKey, Result<(), String>>>,
 }
 
 /// Permanent errors that end the heartbeats of a node.
@@ -192,6 +201,7 @@ impl ControlClient {
             acknowledged,
             metrics_address,
             leaves_on_stop,
+            preparations,
         } = heartbeats;
         let interval = *interval;
         let timeout = interval * TIMEOUT_INTERVALS;
@@ -204,7 +214,14 @@ impl ControlClient {
             seq += 1;
             // The callbacks may read the workers too, so they must not run while these are borrowed.
             let (unreachable, load) = (unreachable(), load());
+            let results = preparations.results.borrow().clone().into_iter();
+            let prepared = results.map(|(stage, result)| proto::PreparedStage {
+                stage: Some(stage.into()),
+                error: result.err(),
+            });
             let request = proto::HeartbeatRequest {
+                prepares: true,
+                prepared: prepared.collect(),
                 metrics_address: metrics_address.clone(),
                 leaves_on_stop: *leaves_on_stop,
                 ..heartbeat_request(node, seq, &workers.borrow_and_update(), &unreachable, &load)
@@ -233,6 +250,8 @@ impl ControlClient {
                     last_reply = Instant::now();
                     acknowledged.send_replace(Some(last_reply));
                     tracing::trace!(acknowledged = ack.seq, "heartbeat acknowledged");
+                    let stages = ack.prepare.into_iter().filter_map(proto::StageRef::to_key);
+                    preparations.wanted.send_replace(stages.collect());
                     for wanted in ack.logs {
                         let member = target.to_owned();
                         let _ = log_requests.try_send(LogRequest { member, wanted });

@@ -91,7 +91,7 @@ impl From<StageKey> for proto::StageRef {
 }
 
 impl proto::StageRef {
-    pub(crate) fn to_key(self) -> Option<StageKey> {
+    pub fn to_key(self) -> Option<StageKey> {
         Some(StageKey {
             revision: Revision(self.revision),
             stage: StageIndex(u16::try_from(self.stage).ok()?),

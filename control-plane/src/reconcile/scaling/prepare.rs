@@ -1,0 +1,98 @@
+//! Decides whether the nodes have the packages and model files of a revision, so that others may give way to it (ADR 57).
+
+use std::collections::BTreeMap;
+use std::time::Instant;
+
+use mosec_types::topology::{Phase, Placement};
+use mosec_types::{NodeId, StageKey};
+
+use super::cluster::Cluster;
+use crate::reconcile::view::printable_end;
+use crate::state::Rollout;
+
+/// The stages that nodes were asked to prepare for a waiting revision, with the time of each request.
+#[derive(Clone, Default)]
+pub(super) struct Preparation(BTreeMap<NodeId, BTreeMap<StageKey, Instant>>);
+
+/// Why a revision cannot use its planned places yet.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Unprepared {
+    Pending(NodeId),
+    Failed(String),
+}
+
+impl Preparation {
+    /// Asks the nodes of new placements to prepare them. Returns `None` if all have finished.
+    pub(super) fn request(
+        &mut self,
+        cluster: &Cluster<'_>,
+        rollout: &Rollout,
+        planned: &[Placement],
+    ) -> Option<Unprepared> {
+        let deployment = &rollout.deployment;
+        let (spec, revision) = (&deployment.spec, deployment.revision);
+        let failed = cluster.placements.failures().nodes.get(&revision);
+        let limit = rollout
+            .time_limit()
+            .filter(|_| deployment.phase.is_rollout())
+            .unwrap_or(spec.step_timeout());
+        let mut check = |at: &Placement| {
+            let (stage, node, key) = (
+                spec.stage(at.stage)?,
+                &at.node,
+                StageKey {
+                    revision,
+                    stage: at.stage,
+                },
+            );
+            let has_run = deployment.phase == Phase::Serving
+                && rollout.warm_nodes.contains(node)
+                && !failed.is_some_and(|it| it.contains(node));
+            if has_run || (spec.source.requirements.is_empty() && stage.model_files.is_empty()) {
+                return None;
+            }
+            let since = *self
+                .0
+                .entry(node.clone())
+                .or_default()
+                .entry(key)
+                .or_insert(cluster.now);
+            let lease = cluster.leases.get(cluster.model.nodes.get(node)?)?;
+            let result = match lease.last_heartbeat {
+                Some(_) => lease.settings.prepared.as_ref()?.get(&key),
+                None => None,
+            };
+            let error = match result {
+                Some(result) => printable_end(result.as_ref().err()?),
+                None if cluster.now >= since + limit => format!("not finished within {limit:?}"),
+                None => return Some(Unprepared::Pending(node.clone())),
+            };
+            Some(Unprepared::Failed(format!(
+                "node {node} cannot prepare stage {}: {error}",
+                stage.name
+            )))
+        };
+        let new = Vec::from_iter(
+            planned
+                .iter()
+                .filter(|at| deployment.placements.binary_search(at).is_err()),
+        );
+        let of_stage = |places: &[&Placement]| {
+            let states = places.iter().map(|at| check(at));
+            // A rollout needs all its replicas, but a serving revision can use any of them.
+            if deployment.phase.is_rollout() {
+                states.max()?
+            } else {
+                states.min()?
+            }
+        };
+        new.chunk_by(|a, b| a.stage == b.stage).filter_map(of_stage).max()
+    }
+
+    pub(super) fn stages_on(&self, node: &NodeId) -> impl Iterator<Item = StageKey> {
+        self.0
+            .get(node)
+            .into_iter()
+            .flat_map(|stages| stages.keys().copied())
+    }
+}

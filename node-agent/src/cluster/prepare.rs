@@ -1,0 +1,91 @@
+//! Gets the code, packages and model files of a stage while another pipeline still uses its resources (ADR 57).
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::Context as _;
+use mosec_types::worker::trim_error;
+use mosec_types::{PipelineSpec, ReplicaId, StageKey, Topology};
+use mosec_wire::control::Preparations;
+use tokio::sync::watch;
+use tokio_util::task::AbortOnDropHandle;
+
+use crate::agent::Agent;
+use crate::code::{self, PreparedCode};
+use crate::model_files::{Token, View};
+
+/// Failures in a row after which the leader learns of the error, as for the start of a replica.
+const MAX_FAILURES: u32 = 3;
+/// Pauses between attempts, before and after that.
+const RETRY_PAUSES: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(30)];
+
+/// Prepares the stages that the leader asks for, until this future is dropped.
+pub(super) async fn prepare_stages(
+    agent: Agent,
+    topology: watch::Receiver<Arc<Topology>>,
+    preparations: Preparations,
+) {
+    let (mut requests, mut tasks) = (preparations.wanted.subscribe(), HashMap::new());
+    // Each heartbeat repeats the request, so a revision that this node does not know yet is not lost.
+    while requests.changed().await.is_ok() {
+        let wanted = requests.borrow_and_update().clone();
+        tasks.retain(|key, _| wanted.contains(key));
+        preparations
+            .results
+            .send_modify(|results| results.retain(|key, _| wanted.contains(key)));
+        for key in wanted {
+            if let Some(deployment) = topology.borrow().deployment(key.revision) {
+                let task =
+                    || keep_prepared(agent.clone(), deployment.spec.clone(), key, preparations.clone());
+                tasks
+                    .entry(key)
+                    .or_insert_with(|| AbortOnDropHandle::new(tokio::spawn(task())));
+            }
+        }
+    }
+}
+
+/// Prepares a stage, and keeps its files in the caches until this future is dropped.
+async fn keep_prepared(agent: Agent, spec: Arc<PipelineSpec>, key: StageKey, preparations: Preparations) {
+    let report = |result| {
+        preparations
+            .results
+            .send_modify(|results| drop(results.insert(key, result)))
+    };
+    tracing::info!(pipeline = %spec.name, stage = %key, "preparing a stage that waits for resources");
+    for attempt in 1.. {
+        match prepare(&agent, &spec, key).await {
+            Ok(_files) => {
+                report(Ok(()));
+                return std::future::pending().await;
+            }
+            Err(error) if attempt >= MAX_FAILURES => report(Err(trim_error(&error.to_string()))),
+            Err(_) => {}
+        }
+        tokio::time::sleep(RETRY_PAUSES[usize::from(attempt >= MAX_FAILURES)]).await;
+    }
+}
+
+async fn prepare(
+    agent: &Agent,
+    spec: &PipelineSpec,
+    key: StageKey,
+) -> anyhow::Result<(PreparedCode, Option<Arc<View>>)> {
+    let stage = spec.stage(key.stage).context("the stage is unknown")?;
+    let store = agent
+        .secrets
+        .as_ref()
+        .context("this agent has no source for secrets")?;
+    let secrets = store.fetch(spec, key).await?;
+    let code = code::prepare(agent.code.as_ref(), spec, &agent.config.python, &secrets).await?;
+    let Some(models) = agent.models.as_ref().filter(|_| !stage.model_files.is_empty()) else {
+        return Ok((code, None));
+    };
+    let (download, _) = models.prepare(
+        &spec.name,
+        &stage.model_files,
+        Token::of(stage, ReplicaId(1), &secrets),
+    );
+    Ok((code, Some(download.await.map_err(anyhow::Error::msg)?)))
+}
