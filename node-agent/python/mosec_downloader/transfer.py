@@ -72,6 +72,7 @@ def _receive(hub: Hub, url: str, path: Path, file: File) -> int:
         for chunk in hub.read(response):
             size += len(chunk)
             if size > file.size:
+                output.truncate(start)
                 raise MismatchError(f"{file.path!r} has more than its {file.size} bytes: check mirrors and proxies")
             # Other downloads may have taken the space since the start.
             if shutil.disk_usage(path).free < RESERVED_BYTES:
