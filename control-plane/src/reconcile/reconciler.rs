@@ -94,6 +94,7 @@ impl Reconciler {
         }
         log_command(&command);
         let is_lease_expiry = self.is_lease_expiry(&command);
+        let is_gateway_list = matches!(command, Command::RecordGateways { .. });
         match self.handle.propose(command.into()).await {
             Ok(Reply::Refused(refusal)) => {
                 tracing::debug!(%refusal, "command rejected because the state has changed");
@@ -104,6 +105,11 @@ impl Reconciler {
                     self.leadership.expired_leases.fetch_add(1, Ordering::Relaxed);
                 }
                 true
+            }
+            // This is normal if a whole cluster stops, because its gateways leave just before the members.
+            Err(error) if is_gateway_list => {
+                tracing::debug!(%error, "failed to record the gateways");
+                false
             }
             Err(error) => {
                 tracing::warn!(%error, "failed to log a command");
