@@ -107,8 +107,8 @@ def test_mistakes_are_rejected() -> None:
 
 
 def test_large_secrets_need_little_memory(tmp_path: Path) -> None:
-    values = {f"S{number}": base64.encodebytes(os.urandom(18 << 10)).decode() for number in range(19)}
+    values = {f"S{number}": base64.encodebytes(os.urandom(18 << 10)).decode() for number in range(7)}
     secrets = "".join(f"{name!r}: mosec.Secret({name.lower()!r}), " for name in values)
     env = values | {"TOKEN": TOKEN, "KEY_FILE": str(tmp_path / "key.pem")}
     with Service(tmp_path, SCRIPT.replace('"A": "1", ', secrets), env=env) as service:
-        assert max_memory(service.process.pid) < 200 << 20
+        assert max_memory(service.process.pid) < 150 << 20
