@@ -12,7 +12,6 @@ use mosec_types::{ErrorCode, PipelineSpec, RouteIndex, RouteSpec, StageIndex, St
 use tokio::time::Instant;
 
 use crate::access_log::RouteNames;
-use crate::http::events;
 use crate::metrics::revision::RevisionMetrics;
 use crate::metrics::stream::{StreamMeter, StreamMetrics};
 
@@ -163,7 +162,7 @@ pub(super) fn routes_of<'a>(
                 is_streaming: last_stage.streaming,
                 has_events: has_streams
                     && last_stage.engine.is_none()
-                    && events::is_event_stream(last_stage.mime.as_bytes()),
+                    && last_stage.mime.starts_with("text/event-stream"),
                 has_connections: last_stage.max_concurrency.is_some(),
                 is_engine: last_stage.engine.is_some(),
                 methods: methods_of(route),
