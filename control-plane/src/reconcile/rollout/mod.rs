@@ -68,6 +68,7 @@ impl Progress {
         };
         let stopped = view
             .stopped_predecessor()
+            .filter(|old| old.activity.is_active())
             .into_iter()
             .flat_map(|old| &old.replicas);
         let stopped_stages = stopped.filter(|&&count| count == 0).count();

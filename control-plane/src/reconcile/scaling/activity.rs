@@ -59,21 +59,23 @@ pub(super) fn follow_start(
         Activity::Starting => match cluster.coverage(rollout) {
             Coverage::Complete | Coverage::Doubtful => return None,
             Coverage::Missing => (Activity::Stopped, "a stage has no suitable node".into()),
-            Coverage::Stuck => match StartRoom::new(cluster.model, cluster.placements.failures())
-                .plan(rollout)
-                .coverage
-            {
-                Coverage::Complete => (
-                    Activity::Stopped,
-                    "a replica failed to start, and needs another node".into(),
-                ),
-                _ => (Activity::Failed, view.start_failure()?),
-            },
+            Coverage::Stuck if has_other_node(cluster, rollout, observed) => (
+                Activity::Stopped,
+                "a replica failed to start, and needs another node".into(),
+            ),
+            Coverage::Stuck => (Activity::Failed, view.start_failure()?),
         },
         Activity::Failed if age >= RETRY_DELAY => (Activity::Stopped, "its last start failed".into()),
         _ => return None,
     };
     Some(change_activity(rollout, activity, &reason))
+}
+
+/// Returns whether the queue may find a better place after a failure. It cannot if it already knew of the failures.
+fn has_other_node(cluster: &Cluster<'_>, rollout: &Rollout, observed: &Observed) -> bool {
+    let mut room = StartRoom::new(cluster.model, cluster.placements.failures());
+    cluster.failed_nodes(rollout.deployment.revision) != observed.failed_nodes
+        && room.plan(rollout).coverage == Coverage::Complete
 }
 
 /// Decides the next step of a stop. `must_stop`: whether another pipeline waits for the resources.

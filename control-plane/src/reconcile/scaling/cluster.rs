@@ -74,6 +74,16 @@ impl<'a> Cluster<'a> {
             .is_some_and(|it| it.deployment.phase != Phase::Canary || it.promoted)
     }
 
+    /// Returns the nodes on which a revision has recently failed to start.
+    pub(super) fn failed_nodes(&self, revision: Revision) -> BTreeSet<NodeId> {
+        self.placements
+            .failures()
+            .nodes
+            .get(&revision)
+            .cloned()
+            .unwrap_or_default()
+    }
+
     pub(super) fn coverage(&self, rollout: &Rollout) -> Coverage {
         self.placements.coverage(rollout.deployment.revision)
     }

@@ -131,6 +131,9 @@ impl Scaler {
             return None;
         }
         if let Some(decision) = self.serve_queue(cluster) {
+            if let Some(observed) = self.observed.get_mut(&decision.revision) {
+                observed.failed_nodes = cluster.failed_nodes(decision.revision);
+            }
             return Some(decision);
         }
         let (round, may_stop) = (&self.round, cluster.now >= self.first_stop);
@@ -221,7 +224,10 @@ impl Scaler {
             self.awaited_room(serving.revision)
                 .filter(|_| serving.activity == Activity::Stopped)
         };
-        !self.round.waiting.is_empty() && self.awaited_room(revision).or_else(stopped).is_some()
+        match self.round.waiting.get(&revision) {
+            Some(wait) => wait.is_temporary,
+            None => !self.round.waiting.is_empty() && stopped().is_some(),
+        }
     }
 
     /// Returns what a revision waits for, if other pipelines will make room for it.

@@ -1,10 +1,10 @@
 //! The leader's observations of one serving revision that scales.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::time::{Duration, Instant};
 
-use mosec_types::StageKey;
 use mosec_types::topology::{Activity, Deployment};
+use mosec_types::{NodeId, StageKey};
 
 use super::size::StageSize;
 use crate::reports::load::{Requests, StageLoad};
@@ -34,6 +34,8 @@ pub(super) struct Observed {
     pub(super) requests: Requests,
     pub(super) last_used: Instant,
     pub(super) demand: Option<Demand>,
+    /// The nodes on which it had failed before its current start.
+    pub(super) failed_nodes: BTreeSet<NodeId>,
     /// When it first served after its last stop.
     pub(super) turn_began: Option<Instant>,
     /// Why the stopped revision would get no place, and the version of the state for which this was checked.
@@ -57,6 +59,7 @@ impl Observed {
             requests: Requests::default(),
             last_used: now,
             demand: None,
+            failed_nodes: BTreeSet::new(),
             turn_began: None,
             lack_of_room: (None, 0),
             start_time: Duration::ZERO,
@@ -78,6 +81,7 @@ impl Observed {
             *self = Self {
                 start_time: self.start_time,
                 demand: self.demand,
+                failed_nodes: std::mem::take(&mut self.failed_nodes),
                 turn_began: self.turn_began.filter(|_| deployment.activity.has_replicas()),
                 ..Self::new(deployment, version, now)
             };

@@ -3,14 +3,14 @@
 use std::collections::BTreeMap;
 use std::time::Instant;
 
-use mosec_types::topology::{Phase, Placement};
+use mosec_types::topology::{NodeHealth, Phase, Placement};
 use mosec_types::{NodeId, StageKey};
 
 use super::cluster::Cluster;
 use crate::reconcile::view::printable_end;
 use crate::state::Rollout;
 
-/// The stages that nodes were asked to prepare for a waiting revision, with the time of each request.
+/// The stages that nodes were asked to prepare for a waiting revision, with the deadline of each request.
 #[derive(Clone, Default)]
 pub(super) struct Preparation(BTreeMap<NodeId, BTreeMap<StageKey, Instant>>);
 
@@ -31,7 +31,7 @@ impl Preparation {
     ) -> Option<Unprepared> {
         let deployment = &rollout.deployment;
         let (spec, revision) = (&deployment.spec, deployment.revision);
-        let failed = cluster.placements.failures().nodes.get(&revision);
+        let failed = cluster.failed_nodes(revision);
         let limit = rollout
             .time_limit()
             .filter(|_| deployment.phase.is_rollout())
@@ -47,16 +47,16 @@ impl Preparation {
             );
             let has_run = deployment.phase == Phase::Serving
                 && rollout.warm_nodes.contains(node)
-                && !failed.is_some_and(|it| it.contains(node));
+                && !failed.contains(node);
             if has_run || (spec.source.requirements.is_empty() && stage.model_files.is_empty()) {
                 return None;
             }
-            let since = *self
+            let deadline = *self
                 .0
                 .entry(node.clone())
                 .or_default()
                 .entry(key)
-                .or_insert(cluster.now);
+                .or_insert(cluster.now + limit);
             let lease = cluster.leases.get(cluster.model.nodes.get(node)?)?;
             let result = match lease.last_heartbeat {
                 Some(_) => lease.settings.prepared.as_ref()?.get(&key),
@@ -64,7 +64,7 @@ impl Preparation {
             };
             let error = match result {
                 Some(result) => printable_end(result.as_ref().err()?),
-                None if cluster.now >= since + limit => format!("not finished within {limit:?}"),
+                None if cluster.now >= deadline => format!("not finished within {limit:?}"),
                 None => return Some(Unprepared::Pending(node.clone())),
             };
             Some(Unprepared::Failed(format!(
@@ -87,6 +87,24 @@ impl Preparation {
             }
         };
         new.chunk_by(|a, b| a.stage == b.stage).filter_map(of_stage).max()
+    }
+
+    /// Returns whether all nodes that were asked are still at work.
+    pub(super) fn is_pending(&self, cluster: &Cluster<'_>) -> bool {
+        let works = |(node, stages): (&NodeId, &BTreeMap<StageKey, Instant>)| {
+            let node = cluster
+                .model
+                .nodes
+                .get(node)
+                .filter(|it| it.health == NodeHealth::Up)?;
+            let results = cluster.leases.get(node)?.settings.prepared.as_ref()?;
+            Some(
+                stages
+                    .iter()
+                    .any(|(key, &deadline)| !results.contains_key(key) && cluster.now < deadline),
+            )
+        };
+        !self.0.is_empty() && self.0.iter().all(|it| works(it) == Some(true))
     }
 
     pub(super) fn stages_on(&self, node: &NodeId) -> impl Iterator<Item = StageKey> {

@@ -95,9 +95,16 @@ impl Round {
             (waits && deployment.phase.needs_replicas()).then(|| (rollout, since().unwrap_or(cluster.now)))
         };
         let mut queue: Vec<_> = cluster.model.rollouts.iter().filter_map(waiting).collect();
-        queue.sort_by_key(|&(rollout, since)| {
+        queue.sort_by_cached_key(|&(rollout, since)| {
+            let deployment = &rollout.deployment;
+            // Otherwise, it would take a GPU between two turns, and keep it for the whole download.
+            let prepares = self
+                .waiting
+                .get(&deployment.revision)
+                .is_some_and(|it| it.preparation.is_pending(cluster));
             (
-                Reverse(rollout.deployment.spec.priority),
+                prepares,
+                Reverse(deployment.spec.priority),
                 has_service(cluster, rollout),
                 since,
             )
@@ -116,15 +123,19 @@ impl Round {
         else {
             return has_requests;
         };
-        // An update takes over the held requests, unless it is a canary, does not fit, or is slow.
+        let has_places = !cluster.placements.is_waiting(update.deployment.revision);
+        if !update.promoted {
+            return has_requests || has_places || cluster.view(update).can_serve();
+        }
+        // An update takes over the held requests, unless it does not fit or is slow.
         let is_slow = observed
             .demand
             .is_some_and(|it| cluster.now >= it.since + UPDATE_WAIT);
         let is_late = match self.waiting.get(&update.deployment.revision) {
-            _ if !cluster.placements.is_waiting(update.deployment.revision) => is_slow,
+            _ if has_places => is_slow,
             wait => wait.is_some_and(|it| !it.is_temporary || (is_slow && it.unprepared.is_some())),
         };
-        !update.promoted || (has_requests && is_late && !cluster.view(update).can_serve())
+        has_requests && is_late && !cluster.view(update).can_serve()
     }
 
     /// Passes through the queue. Returns the next round, and its first decision.
@@ -190,13 +201,6 @@ impl Round {
             return None;
         }
         let usage = self.usage_beside(cluster, rollout);
-        let is_gain = |need: Need, plan: &Plan| {
-            need.accepts(plan)
-                && plan
-                    .placements
-                    .iter()
-                    .any(|at| deployment.placements.binary_search(at).is_err())
-        };
         for need in Need::of(cluster, rollout) {
             let free = cluster.planner(rollout, &need.size(rollout))(&usage);
             let deficit = need.deficit(rollout, &free);
@@ -206,9 +210,7 @@ impl Round {
                 }
                 let (selected, plan) = self.find_room(eviction, need);
                 if need.deficit(rollout, &plan) < deficit {
-                    if selected
-                        .iter()
-                        .any(|it| it.rollout.deployment.activity != Activity::Stopping)
+                    if !selected.is_empty()
                         && let Some(state) = wait.preparation.request(cluster, rollout, &plan.placements)
                     {
                         return wait.await_preparation(rollout, state);
@@ -217,20 +219,20 @@ impl Round {
                     self.reserve(deployment, plan.placements, &selected);
                     return eviction.next_decision(&selected);
                 }
+                // A start on a node where it has failed is worse than a wait for the revisions before it.
+                let alone = || Self::default().find_room(eviction, need).1;
+                if !self.reserved.places.is_empty() && need.deficit(rollout, &alone()) < deficit {
+                    return None;
+                }
             }
-            if is_gain(need, &free) {
+            let is_new = |at| deployment.placements.binary_search(at).is_err();
+            if need.accepts(&free) && free.placements.iter().any(is_new) {
                 self.reserve(deployment, free.placements, &[]);
                 if deployment.activity != Activity::Stopped {
                     break;
                 }
                 wait.reason = "its previous workers to end".into();
                 return start(cluster, rollout);
-            }
-            if deficit > 0
-                && !self.reserved.places.is_empty()
-                && is_gain(need, &Self::default().find_room(eviction, need).1)
-            {
-                return None;
             }
             if let Some(obstacle) = free.main_obstacle() {
                 wait.reason = format!("free resources: {obstacle}");

@@ -248,9 +248,10 @@ impl Scenario {
             };
             if clients.rate > 0.0 {
                 self.last_use.insert(name, self.second);
-                self.used.unserved.insert(name);
             }
-            if client == Client::None || (responds && clients.rate > 0.0) {
+            if clients.is_unserved && client != Client::None {
+                self.used.unserved.insert(name);
+            } else {
                 self.used.unserved.remove(name);
             }
         }

@@ -29,6 +29,8 @@ pub(super) struct Clients {
     pub(super) streams: u32,
     pub(super) longest_wait: Duration,
     pub(super) served_for: Duration,
+    /// Whether the last request has got no result.
+    pub(super) is_unserved: bool,
     held_since: Option<Instant>,
     last_used: Option<Instant>,
     mean_rate: f64,
@@ -326,6 +328,9 @@ impl Simulation {
                 .filter(|_| clients.rate > 0.0 && !is_active && !is_rejected);
             let longest_wait = clients.held_since.map_or(Duration::ZERO, |since| now - since);
             clients.longest_wait = clients.longest_wait.max(longest_wait);
+            if clients.rate > 0.0 {
+                clients.is_unserved = !self.responds(name);
+            }
             let rate = if is_active { clients.rate } else { 0.0 };
             if rate > 0.0 {
                 (clients.last_used, clients.served_for) = (Some(now), clients.served_for + TICK);
