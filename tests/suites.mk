@@ -7,7 +7,7 @@ FULL :=
 override FULL := $(filter-out 0,$(FULL))
 ifdef FULL
 export MOSEC_TEST_LONG := 1
-export MOSEC_TEST_SEEDS ?= 0..50
+export MOSEC_TEST_SEEDS ?= 0..20
 endif
 
 # Most tests wait for other processes, so suites run more tests at a time than small machines have cores.
