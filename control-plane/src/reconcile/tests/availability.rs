@@ -56,18 +56,15 @@ fn a_pipeline_starts_with_the_replicas_that_fit_and_gets_the_others_later() {
 
 #[test]
 fn a_stage_gives_up_its_second_replica_for_the_first_one_of_another() {
-    let mut sim = Simulation::new(2, &[]);
-    sim.apply(deploy(
-        &pipeline("p", vec![gpu_stage("s", 2), gpu_stage("t", 1)]),
-        0,
-    ));
-    sim.run(1);
-    sim.apply(register(node_with_gpus("b", 1)));
-    sim.run(20);
+    let mut sim = two_nodes([1, 1], &[]);
     sim.apply(register(node_with_gpus("c", 1)));
-    sim.lost_nodes.push(node_id("a"));
-    sim.run(45);
-    assert!(sim.responds("p"), "{:?}", places(&sim, "p"));
+    let spec = pipeline("p", vec![gpu_stage("s", 2), gpu_stage("t", 1)]);
+    sim.apply(deploy(&spec, 0));
+    sim.run(20);
+    assert_eq!(places(&sim, "p"), ["0/1@a", "0/2@b", "1/1@c"]);
+    sim.lost_nodes.push(node_id("c"));
+    sim.run(35);
+    assert_eq!(places(&sim, "p"), ["0/1@a", "1/1@b"]);
 }
 
 #[test]
