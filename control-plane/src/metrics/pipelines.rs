@@ -13,7 +13,7 @@ use crate::state::Model;
 
 const AVAILABLE: [ReadMetric<bool>; 1] = [(
     "mosec_control_plane_pipeline_available",
-    "0 if requests to the pipeline fail or would fail, because a stage has no ready worker or it cannot start, else 1. \
+    "Whether the pipeline can serve: each stage has a ready worker, or a request would start one. \
      Only the leader reports this metric.",
     |&is_available| is_available.into(),
 )];
