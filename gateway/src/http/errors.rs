@@ -19,7 +19,7 @@ use crate::routing::route::Route;
 /// subclass, and browsers replace it.
 const X_STAINLESS_LANG: HeaderName = HeaderName::from_static("x-stainless-lang");
 /// Without this header, `openai` and `anthropic` clients repeat a request twice after status 408, 409, 429 and 5xx.
-const X_SHOULD_RETRY: HeaderName = HeaderName::from_static("x-should-retry");
+pub(crate) const X_SHOULD_RETRY: HeaderName = HeaderName::from_static("x-should-retry");
 /// Names the place where a request has expired. The body cannot, because MOSEC's clients compare it.
 pub(crate) const MOSEC_TIMEOUT: HeaderName = HeaderName::from_static("mosec-timeout");
 /// A restarted worker is usually ready after a second.

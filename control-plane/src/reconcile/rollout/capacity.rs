@@ -83,7 +83,7 @@ impl Update<'_> {
         let full_specs = full_stages.iter().filter_map(|&stage| self.spec().stage(stage));
         let full_names: Vec<_> = full_specs.map(|stage| &stage.name).collect();
         let counterparts = without_one(&|at| full_names.contains(&&serving.deployment.spec.stages[at].name));
-        if counterparts == current && self.can_replace_now(&ready) {
+        if counterparts == current && self.can_replace_now() {
             return Some(self.set_phase(Phase::Serving));
         }
         // Another stage gives up a replica only if those with the same names cannot help.
@@ -152,9 +152,9 @@ impl Update<'_> {
 
     /// Returns whether the new revision may replace the serving one before all its replicas are ready. This
     /// is necessary if the missing replicas need the capacity of the last serving ones.
-    fn can_replace_now(&self, ready: &[u32]) -> bool {
+    fn can_replace_now(&self) -> bool {
         let accepts_requests = self.rollout.promoted && self.deployment().phase.accepts_requests();
-        accepts_requests && !ready.contains(&0) && self.with_room(|room| room.fit()) != Fit::No
+        accepts_requests && self.view.can_serve() && self.with_room(|room| room.fit()) != Fit::No
     }
 }
 

@@ -250,8 +250,8 @@ impl Leases {
         nodes.values().filter_map(mark).collect()
     }
 
-    /// Returns commands that mark temporary nodes as down early, if they are `unreachable` and this leader has never heard
-    /// of them. Their agents have probably stopped while there was no control plane to tell.
+    /// Returns commands that mark temporary nodes as down early, if they are `unreachable` and this leader has no heartbeat
+    /// from them. Their agents have probably stopped while there was no control plane to tell.
     pub fn stopped_nodes(&self, model: &Model, unreachable: &BTreeSet<&NodeId>) -> Vec<Command> {
         let mark = |&id: &&NodeId| {
             let node = model

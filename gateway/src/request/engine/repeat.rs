@@ -4,6 +4,8 @@ use hyper::header::HeaderValue;
 use hyper::{HeaderMap, Method};
 use mosec_types::StageSpec;
 
+use crate::http::errors::X_SHOULD_RETRY;
+
 /// Ends of the paths of OpenAI's API that only run a model. Those with common words include `/v1`, because the paths of
 /// other apps may end in the same way.
 const INFERENCE_PATHS: [&str; 11] = [
@@ -39,7 +41,7 @@ pub(super) fn may_reach_last_engine(headers: &HeaderMap, stage: &StageSpec) -> b
 /// Tells `openai` clients not to repeat a request, unless the response already decides this.
 pub(super) fn forbid_retry(headers: &mut HeaderMap) {
     headers
-        .entry("x-should-retry")
+        .entry(X_SHOULD_RETRY)
         .or_insert(HeaderValue::from_static("false"));
 }
 
