@@ -1,7 +1,7 @@
 //! The state that all tasks of a node agent share.
 
-use std::collections::HashMap;
 use std::collections::hash_map::Entry;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -41,6 +41,8 @@ pub struct Agent {
     pub(crate) metrics_registry: MetricsRegistry,
     /// The GPUs of [`Config::devices`] with their current health.
     pub(crate) devices: watch::Sender<Vec<Device>>,
+    /// The hundredths of each GPU that stopping replicas still use.
+    pub(crate) stopping_gpus: watch::Sender<BTreeMap<u32, u32>>,
     pub(crate) gpu_metrics: GpuMetrics,
     pub(crate) usage_metrics: Arc<UsageMetrics>,
     /// Prepares code bundles. If `None`, the agent only runs code from directories of this host.
@@ -81,6 +83,7 @@ impl Agent {
         let logs = config.log_limits.map(WorkerLogs::new);
         Ok(Self {
             devices: watch::Sender::new(config.devices.clone()),
+            stopping_gpus: watch::Sender::default(),
             config: Arc::new(config),
             arena,
             registry,

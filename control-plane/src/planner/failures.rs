@@ -16,6 +16,7 @@ use mosec_types::topology::Deployment;
 use mosec_types::{NodeId, ReplicaId, Revision, StageKey};
 
 use crate::planner::Avoid;
+use crate::planner::occupied::Occupied;
 
 /// Failed starts in a row after which a replica is stuck. The usual cause is a broken host or a bug in the
 /// worker.
@@ -37,6 +38,7 @@ pub struct StartFailures {
     pub(crate) outdated: BTreeMap<NodeId, Features>,
     /// Nodes whose features are unknown, because this leader has no heartbeat from them yet.
     pub(crate) unreported: BTreeSet<NodeId>,
+    pub(crate) occupied: BTreeMap<NodeId, Occupied>,
 }
 
 impl StartFailures {
@@ -76,6 +78,7 @@ impl StartFailures {
             suspected: others.flat_map(|(_, nodes)| nodes).cloned().collect(),
             failed,
             evicted: BTreeSet::new(),
+            occupied: self.occupied.clone(),
         }
     }
 }

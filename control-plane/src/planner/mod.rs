@@ -21,6 +21,7 @@
 pub mod failures;
 mod first_replicas;
 mod layout;
+pub mod occupied;
 mod unplaced;
 pub mod usage;
 
@@ -31,6 +32,7 @@ use mosec_types::topology::{Deployment, Node, NodeHealth, Placement};
 use mosec_types::{NodeId, PipelineSpec, ReplicaId, StageIndex, StageSpec};
 
 use self::layout::{Layout, label_value};
+use self::occupied::Occupied;
 pub use self::unplaced::{Obstacle, Unplaced};
 pub use self::usage::{Shortage, Usage};
 
@@ -67,6 +69,7 @@ pub struct Avoid {
     pub unreported: BTreeSet<NodeId>,
     /// Placements of the revision that another one waits for. They go first if their stage shrinks.
     pub evicted: BTreeSet<Placement>,
+    pub occupied: BTreeMap<NodeId, Occupied>,
 }
 
 impl Avoid {
@@ -83,6 +86,8 @@ pub struct Plan {
     pub placements: Vec<Placement>,
     /// Replicas that no node can run now.
     pub unplaced: Vec<Unplaced>,
+    /// Placements that wait for [`Occupied`] GPUs.
+    pub blocked: BTreeSet<Placement>,
     pub coverage: Coverage,
 }
 
@@ -105,7 +110,7 @@ pub enum Coverage {
     /// Each stage has a replica that runs, or will probably start.
     #[default]
     Complete,
-    /// A stage depends on a new replica on a node where the revision has failed.
+    /// A stage depends on a new replica on a node where the revision has failed, or on a blocked one.
     Doubtful,
     /// The replicas of a stage cannot start.
     Stuck,
@@ -139,10 +144,7 @@ fn plan_from(input: Input<'_>, current: &[Placement]) -> Plan {
         .collect();
     // The resources of other revisions matter only for new placements, and are costly to copy in a large cluster.
     if missing.iter().any(|(_, _, replicas)| !replicas.is_empty()) || !input.avoid.stuck.is_empty() {
-        planner.usage = input.usage.clone();
-        planner
-            .usage
-            .add_all(&input.deployment.spec, &planner.plan.placements);
+        planner.count_usage();
     }
     for (stage, spec, replicas) in missing {
         planner.place_replicas(stage, spec, replicas);
@@ -150,12 +152,13 @@ fn plan_from(input: Input<'_>, current: &[Placement]) -> Plan {
     for (stage, spec) in input.deployment.stages() {
         planner.move_stuck_replicas(stage, spec);
     }
+    planner.avoid_occupied_gpus();
     planner.plan.placements.sort();
-    planner.plan.coverage = coverage(input, &planner.plan.placements);
+    planner.plan.coverage = coverage(input, &planner.plan);
     planner.plan
 }
 
-fn coverage(input: Input<'_>, planned: &[Placement]) -> Coverage {
+fn coverage(input: Input<'_>, plan: &Plan) -> Coverage {
     let Input {
         deployment, avoid, ..
     } = input;
@@ -164,14 +167,16 @@ fn coverage(input: Input<'_>, planned: &[Placement]) -> Coverage {
             Coverage::Missing
         } else if avoid.stuck.contains(at) {
             Coverage::Stuck
-        } else if avoid.failed.contains(&at.node) && !deployment.placements.contains(at) {
+        } else if plan.blocked.contains(at)
+            || (avoid.failed.contains(&at.node) && !deployment.placements.contains(at))
+        {
             Coverage::Doubtful
         } else {
             Coverage::Complete
         }
     };
     let of_stage = |(stage, _)| {
-        let replicas = planned.iter().filter(|at| at.stage == stage);
+        let replicas = plan.placements.iter().filter(|at| at.stage == stage);
         replicas.map(of_replica).min().unwrap_or(Coverage::Missing)
     };
     let stages = deployment
@@ -239,6 +244,12 @@ impl<'a> Planner<'a> {
             layout: Layout::new(&input.deployment.spec, input.goal),
             plan: Plan::default(),
         }
+    }
+
+    fn count_usage(&mut self) {
+        self.usage = self.input.usage.clone();
+        self.usage
+            .add_all(&self.input.deployment.spec, &self.plan.placements);
     }
 
     /// Keeps the stage's replicas that may stay, and returns those that need a new placement.
@@ -416,22 +427,18 @@ impl<'a> Planner<'a> {
         let target = self.stage_to_place(stage, spec);
         for from in stuck {
             let is_good = |node: &Node| !avoid.failed.contains(&node.id);
-            let Some((node, gpus)) = self.best_node(&target, from.replica, is_good) else {
-                continue;
-            };
-            // The layout still counts the old placement. This may prevent another replica from moving, but only until
-            // the next plan.
-            self.usage.remove(&from, &spec.needs);
-            self.plan.placements.retain(|at| *at != from);
-            let replica = from.replica;
-            let to = Placement {
-                stage,
-                replica,
-                node,
-                gpus,
-            };
-            self.add_placement(to, spec);
+            if let Some(place) = self.best_node(&target, from.replica, is_good) {
+                self.move_replica(&from, spec, place);
+            }
         }
+    }
+
+    fn move_replica(&mut self, from: &Placement, spec: &StageSpec, (node, gpus): (NodeId, Vec<u32>)) {
+        // The layout still counts the old placement. This may prevent another replica from moving, but only until
+        // the next plan.
+        self.usage.remove(from, &spec.needs);
+        self.plan.placements.retain(|at| at != from);
+        self.add_placement(Placement { node, gpus, ..*from }, spec);
     }
 
     fn record_unplaced(&mut self, stage: StageIndex, spec: &StageSpec, replica: ReplicaId) {

@@ -98,6 +98,14 @@ impl Usage {
         }
     }
 
+    /// Adds hundredths of a node's GPUs that no placement accounts for.
+    pub(super) fn add_gpu_shares(&mut self, node: &NodeId, shares: &BTreeMap<u32, u32>) {
+        let node = self.0.entry(node.clone()).or_default();
+        for (&gpu, &share) in shares {
+            node.gpus.entry(gpu).or_default().share += share.min(WHOLE_GPU);
+        }
+    }
+
     /// Undoes [`add_all`](Self::add_all).
     pub fn remove_all(&mut self, spec: &PipelineSpec, placements: &[Placement]) {
         for placement in placements {

@@ -150,6 +150,7 @@ fn start_agent(
         let heartbeats = Heartbeats {
             metrics_address: None,
             preparations: Default::default(),
+            stopping_gpus: Default::default(),
             leaves_on_stop: false,
             node: registration,
             load: {

@@ -31,6 +31,7 @@ impl Agent {
         let heartbeats = Heartbeats {
             metrics_address: None,
             preparations: Default::default(),
+            stopping_gpus: Default::default(),
             leaves_on_stop: false,
             load: Arc::new(Default::default),
             node: Registration {

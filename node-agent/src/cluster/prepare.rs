@@ -34,6 +34,9 @@ pub(super) async fn prepare_stages(
         preparations
             .results
             .send_modify(|results| results.retain(|key, _| wanted.contains(key)));
+        preparations
+            .downloads
+            .send_modify(|downloads| downloads.retain(|key, _| wanted.contains(key)));
         for key in wanted {
             if let Some(deployment) = topology.borrow().deployment(key.revision) {
                 let task =
@@ -55,7 +58,7 @@ async fn keep_prepared(agent: Agent, spec: Arc<PipelineSpec>, key: StageKey, pre
     };
     tracing::info!(pipeline = %spec.name, stage = %key, "preparing a stage that waits for resources");
     for attempt in 1.. {
-        match prepare(&agent, &spec, key).await {
+        match prepare(&agent, &spec, key, &preparations).await {
             Ok(_files) => {
                 report(Ok(()));
                 return std::future::pending().await;
@@ -71,6 +74,7 @@ async fn prepare(
     agent: &Agent,
     spec: &PipelineSpec,
     key: StageKey,
+    preparations: &Preparations,
 ) -> anyhow::Result<(PreparedCode, Option<Arc<View>>)> {
     let stage = spec.stage(key.stage).context("the stage is unknown")?;
     let store = agent
@@ -82,10 +86,13 @@ async fn prepare(
     let Some(models) = agent.models.as_ref().filter(|_| !stage.model_files.is_empty()) else {
         return Ok((code, None));
     };
-    let (download, _) = models.prepare(
+    let (download, progress) = models.prepare(
         &spec.name,
         &stage.model_files,
         Token::of(stage, ReplicaId(1), &secrets),
     );
+    preparations
+        .downloads
+        .send_modify(|downloads| drop(downloads.insert(key, progress)));
     Ok((code, Some(download.await.map_err(anyhow::Error::msg)?)))
 }

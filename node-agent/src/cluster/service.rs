@@ -275,6 +275,7 @@ impl Service {
                 metrics_address,
                 leaves_on_stop: departure.is_some(),
                 preparations: Default::default(),
+                stopping_gpus: agent.stopping_gpus.clone(),
             };
             let prepare = prepare_stages(agent.clone(), topology.clone(), heartbeats.preparations.clone());
             tasks.spawn(stop.clone().run_until_cancelled_owned(prepare));

@@ -1,6 +1,6 @@
 //! Applies changes of the topology: starts and stops supervisors, dispatchers and links.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -114,6 +114,7 @@ impl Replicas {
             }
         }
         self.stop_replicas_on_wrong_gpus(topology);
+        self.agent.stopping_gpus.send_replace(self.stopping_gpus());
         let users = unreserved_gpu_users(&topology.deployments);
         let here = users.filter(|user| *user.node == self.agent.config.node);
         let mut warnings: BTreeSet<_> = here.map(|user| user.to_string()).collect();
@@ -142,6 +143,15 @@ impl Replicas {
                 self.stop(topology, (key, id), running);
             }
         }
+    }
+
+    fn stopping_gpus(&self) -> BTreeMap<u32, u32> {
+        let mut shares = BTreeMap::new();
+        let stopping = self.running.values().filter(|it| it.shutdown.stop.is_cancelled());
+        for &(gpu, share) in stopping.flat_map(|it| &it.gpus) {
+            *shares.entry(gpu).or_default() += share;
+        }
+        shares
     }
 
     fn are_usable(&self, gpus: &GpuShares) -> bool {

@@ -105,7 +105,10 @@ impl Api {
         let workers = workers.map_err(|error| invalid("workers", error))?;
         let unreachable = traffic::parse_unreachable(&heartbeat.unreachable);
         let result = |it: proto::PreparedStage| Some((it.stage?.to_key()?, it.error.map_or(Ok(()), Err)));
-        let prepared = heartbeat.prepared.into_iter().filter_map(result).collect();
+        let progress = |it: &proto::PreparedStage| Some((it.stage?.to_key()?, it.progress.clone()?));
+        let downloads = heartbeat.prepared.iter().filter_map(progress).collect();
+        let finished = heartbeat.prepared.into_iter().filter(|it| it.progress.is_none());
+        let prepared = finished.filter_map(result).collect();
         // A leader without a majority may have been replaced, so nodes must look for the new one.
         let leads = self.handle.leading_term().is_some();
         let renewed = leads.then(|| {
@@ -120,6 +123,8 @@ impl Api {
                     metrics_address: valid_address(heartbeat.metrics_address),
                     leaves_on_stop: heartbeat.leaves_on_stop,
                     prepared: heartbeat.prepares.then_some(prepared),
+                    downloads,
+                    stopping_gpus: heartbeat.stopping_gpus,
                 },
             )
         });

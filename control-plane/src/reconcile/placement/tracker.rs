@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use mosec_types::feature::Feature;
-use mosec_types::topology::{Deployment, Node, NodeHealth, Placement};
+use mosec_types::topology::{Deployment, Node, NodeHealth, Phase, Placement};
 use mosec_types::{NodeId, PipelineSpec, Revision};
 
 use super::{in_place, placement_command, plan_with_usage};
@@ -180,7 +180,12 @@ impl PlacementTracker {
         // The first heartbeat of each node reports its features. They matter to few revisions.
         let affects_all = known.stuck != failures.stuck || known.nodes != failures.nodes;
         let may_lose_replicas = known.outdated != failures.outdated;
+        let has_other_stops = known.occupied != failures.occupied;
+        let is_occupied = |at: &Placement| failures.occupied.contains_key(&at.node);
         for (revision, rollout) in &self.rollouts {
+            if has_other_stops && rollout.deployment.placements.iter().any(is_occupied) {
+                self.due.insert(*revision);
+            }
             let may_change = may_lose_replicas || self.waiting.contains_key(revision);
             if affects_all || (may_change && !Feature::needed_by(&rollout.deployment.spec).is_empty()) {
                 self.due.insert(*revision);
@@ -212,12 +217,13 @@ impl PlacementTracker {
         self.usage.add_all(&deployment.spec, &deployment.placements);
         let command = placement_command(model, deployment, &plan.placements);
         if command.is_none() {
-            if !has_moving_replica(deployment) {
+            if !has_moving_replica(deployment) && plan.blocked.is_empty() {
                 self.due.remove(&deployment.revision);
             }
             self.waiting.remove(&deployment.revision);
             let needs_later_format = plan.placements != deployment.placements;
-            if needs_later_format || !plan.unplaced.is_empty() || !avoid.stuck.is_empty() {
+            let is_blocked = deployment.phase == Phase::Serving && plan.coverage == Coverage::Doubtful;
+            if needs_later_format || is_blocked || !plan.unplaced.is_empty() || !avoid.stuck.is_empty() {
                 self.waiting.insert(deployment.revision, plan.coverage);
             }
         }
@@ -234,8 +240,6 @@ fn has_moving_replica(deployment: &Deployment) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use mosec_types::topology::Phase;
-
     use super::super::next_placement;
     use super::*;
     use crate::fixtures::{

@@ -1,8 +1,10 @@
 //! Decides the changes of activity that concern only one revision (ADR 51). [`super::queue`] decides about starts.
 
 use std::collections::BTreeSet;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
+use mosec_types::PipelineSpec;
+use mosec_types::spec::DEFAULT_MAX_START_WAIT;
 use mosec_types::topology::{Activity, Phase};
 
 use super::cluster::{Cluster, change_activity};
@@ -115,7 +117,7 @@ pub(super) fn stop(
             )
         }
         Activity::Stopping
-            if observed.age(now) >= spec.longest_request() + REMOVAL_MARGIN
+            if now >= end_of_requests(spec, observed) + REMOVAL_MARGIN
                 && !cluster.loads.has_silent_gateway(now) =>
         {
             (
@@ -126,4 +128,15 @@ pub(super) fn stop(
         _ => return None,
     };
     Some(change_activity(rollout, activity, &reason))
+}
+
+/// Returns when the requests of a stopping revision must have ended. Those that were held have more time (ADR 59), for as
+/// long as their number falls, unless the user limits the wait with `drain_timeout`.
+fn end_of_requests(spec: &PipelineSpec, observed: &Observed) -> Instant {
+    let backlog = match spec.drain_timeout {
+        Some(_) => Duration::ZERO,
+        None => spec.max_start_wait.unwrap_or(DEFAULT_MAX_START_WAIT) + spec.timeout,
+    };
+    let longest = spec.longest_request();
+    (observed.last_progress + longest).min(observed.since + longest.max(backlog))
 }

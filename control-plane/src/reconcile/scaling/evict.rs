@@ -82,7 +82,7 @@ impl<'a> Eviction<'a> {
                 cluster.placements.is_waiting(update.deployment.revision)
                     || !(update.promoted || deployment.activity.has_replicas())
             };
-            let is_placed = cluster.coverage(rollout) == Coverage::Complete
+            let is_placed = cluster.coverage(rollout) <= Coverage::Doubtful
                 && !cluster.update_of(rollout).is_some_and(waits);
             return is_placed.then_some(Kind::Later);
         }

@@ -42,7 +42,7 @@ const MAX_ROOM_CHECKS: usize = 100;
 
 /// The leader's memory for scaling.
 pub(crate) struct Scaler {
-    /// Whether any revision scales. Otherwise, there is nothing to decide.
+    /// Whether any revision scales or may roll out in place. Otherwise, there is nothing to decide.
     is_used: bool,
     observed: BTreeMap<Revision, Observed>,
     next_sample: Instant,
@@ -89,7 +89,7 @@ impl Scaler {
         });
         let scaling = || model.rollouts.values().filter(|it| it.deployment.spec.scales());
         let serves = |rollout: &&Rollout| rollout.deployment.phase == Phase::Serving;
-        self.is_used = scaling().next().is_some();
+        self.is_used = scaling().next().is_some() || model.rollouts.values().any(Rollout::allows_in_place);
         let mut count = 0;
         for Rollout { deployment, .. } in scaling().filter(serves) {
             count += 1;

@@ -20,6 +20,8 @@ pub(super) enum Need {
     SmallestStep,
     /// The current step, with the resources of the serving revision, whose requests the gateways hold.
     StepInPlace,
+    /// Only the packages and model files for such a step, because the rollout itself stops the serving revision.
+    Files,
 }
 
 impl Need {
@@ -38,11 +40,14 @@ impl Need {
             return vec![Self::Step];
         };
         let is_in_place = deployment.phase == Phase::Starting
-            && in_place::holds_requests(rollout, serving)
+            && in_place::may_stop(rollout, serving)
             && UpdateRoom::new(cluster.model, cluster.placements.failures(), rollout).fit() == Fit::InPlace;
         match is_in_place {
-            true => vec![Self::StepInPlace],
-            false => vec![Self::Step, Self::SmallestStep],
+            true if in_place::holds_requests(rollout, serving) => vec![Self::StepInPlace],
+            true if !serving.deployment.replicas.contains(&0) => {
+                vec![Self::Files, Self::Step, Self::SmallestStep]
+            }
+            _ => vec![Self::Step, Self::SmallestStep],
         }
     }
 
@@ -52,7 +57,7 @@ impl Need {
         match self {
             Self::Service if rollout.deployment.activity == Activity::Stopped => minimum,
             Self::Service | Self::Minimum => current,
-            Self::Step | Self::StepInPlace => {
+            Self::Step | Self::StepInPlace | Self::Files => {
                 current.into_iter().zip(minimum).map(|(a, b)| a.min(b)).collect()
             }
             Self::SmallestStep => vec![1; minimum.len()],
@@ -72,7 +77,7 @@ impl Need {
             _ if !self.accepts(plan) => u32::MAX,
             Self::Service => (plan.coverage == Coverage::Doubtful).into(),
             Self::Minimum => rollout.deployment.stages().map(below_minimum).sum(),
-            Self::Step | Self::SmallestStep | Self::StepInPlace => 0,
+            Self::Step | Self::SmallestStep | Self::StepInPlace | Self::Files => 0,
         }
     }
 
@@ -80,7 +85,7 @@ impl Need {
     pub(super) fn accepts(self, plan: &Plan) -> bool {
         match self {
             Self::Service | Self::Minimum => plan.coverage <= Coverage::Doubtful,
-            Self::Step | Self::SmallestStep | Self::StepInPlace => plan.unplaced.is_empty(),
+            Self::Step | Self::SmallestStep | Self::StepInPlace | Self::Files => plan.unplaced.is_empty(),
         }
     }
 }

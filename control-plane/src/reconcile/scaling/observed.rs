@@ -33,6 +33,8 @@ pub(super) struct Observed {
     pub(super) version: u64,
     pub(super) requests: Requests,
     pub(super) last_used: Instant,
+    /// When the number of open requests last fell.
+    pub(super) last_progress: Instant,
     pub(super) demand: Option<Demand>,
     /// The nodes on which it had failed before its current start.
     pub(super) failed_nodes: BTreeSet<NodeId>,
@@ -58,6 +60,7 @@ impl Observed {
             version,
             requests: Requests::default(),
             last_used: now,
+            last_progress: now,
             demand: None,
             failed_nodes: BTreeSet::new(),
             turn_began: None,
@@ -92,6 +95,9 @@ impl Observed {
         }
         if self.activity.is_active() {
             self.turn_began.get_or_insert(now);
+        }
+        if requests.open < self.requests.open {
+            self.last_progress = now;
         }
         self.requests = requests;
         self.demand = self.next_demand(now);

@@ -17,7 +17,7 @@ pub(super) struct Preparation(BTreeMap<NodeId, BTreeMap<StageKey, Instant>>);
 /// Why a revision cannot use its planned places yet.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Unprepared {
-    Pending(NodeId),
+    Pending { node: NodeId, download: String },
     Failed(String),
 }
 
@@ -65,7 +65,18 @@ impl Preparation {
             let error = match result {
                 Some(result) => printable_end(result.as_ref().err()?),
                 None if cluster.now >= deadline => format!("not finished within {limit:?}"),
-                None => return Some(Unprepared::Pending(node.clone())),
+                None => {
+                    let download = lease
+                        .settings
+                        .downloads
+                        .get(&key)
+                        .map(|it| printable_end(it))
+                        .unwrap_or_default();
+                    return Some(Unprepared::Pending {
+                        node: node.clone(),
+                        download,
+                    });
+                }
             };
             Some(Unprepared::Failed(format!(
                 "node {node} cannot prepare stage {}: {error}",

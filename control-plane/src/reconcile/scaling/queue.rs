@@ -16,7 +16,9 @@ use super::evict::Eviction;
 use super::need::{Need, has_service};
 use super::observed::Observed;
 use super::prepare::{Preparation, Unprepared};
+use crate::planner::occupied::SLOW_STOP;
 use crate::planner::{Plan, Usage};
+use crate::reconcile::WaitReason;
 use crate::reconcile::placement::room::{self, Candidate};
 use crate::reconcile::placement::{Reservation, Reservations};
 use crate::state::{Rollout, ScalingDecision};
@@ -27,6 +29,7 @@ const MAX_RESERVATIONS: usize = 16;
 const LATE_PLAN_INTERVAL: Duration = Duration::from_secs(2);
 /// Time for which held requests wait for the start of an update, before the stopped revision starts as well.
 const UPDATE_WAIT: Duration = Duration::from_secs(30);
+const PREVIOUS_WORKERS: &str = "its previous workers to end";
 
 /// The result of one pass through the waiting revisions.
 #[derive(Default)]
@@ -51,8 +54,11 @@ impl Wait {
     /// Waits for the nodes. Returns the decision if this ends the start of a stopped revision.
     fn await_preparation(&mut self, rollout: &Rollout, state: Unprepared) -> Option<ScalingDecision> {
         match self.unprepared.insert(state) {
-            Unprepared::Pending(node) => {
-                self.reason = format!("its packages and model files on node {node}");
+            Unprepared::Pending { node, download } => {
+                self.reason = match download.as_str() {
+                    "" => format!("its packages and model files on node {node}"),
+                    progress => format!("its model files on node {node} ({progress})"),
+                };
                 None
             }
             Unprepared::Failed(error) => (rollout.deployment.activity == Activity::Stopped)
@@ -95,15 +101,20 @@ impl Round {
             (waits && deployment.phase.needs_replicas()).then(|| (rollout, since().unwrap_or(cluster.now)))
         };
         let mut queue: Vec<_> = cluster.model.rollouts.iter().filter_map(waiting).collect();
+        let prepares = |rollout: &Rollout| {
+            let wait = self.waiting.get(&rollout.deployment.revision);
+            wait.is_some_and(|it| it.preparation.is_pending(cluster))
+        };
+        let preparing = queue.iter().filter(|(it, _)| prepares(it));
+        let highest = preparing
+            .map(|(it, _)| it.deployment.spec.priority)
+            .max()
+            .unwrap_or(0);
         queue.sort_by_cached_key(|&(rollout, since)| {
             let deployment = &rollout.deployment;
-            // Otherwise, it would take a GPU between two turns, and keep it for the whole download.
-            let prepares = self
-                .waiting
-                .get(&deployment.revision)
-                .is_some_and(|it| it.preparation.is_pending(cluster));
             (
-                prepares,
+                // Otherwise, it would take a GPU between two turns, and keep it for the whole download.
+                prepares(rollout) || would_displace(rollout, highest),
                 Reverse(deployment.spec.priority),
                 has_service(cluster, rollout),
                 since,
@@ -177,7 +188,7 @@ impl Round {
                         waiting: rollout,
                         preparation: &preparation,
                     };
-                    decision = round.serve(&eviction, &mut wait);
+                    decision = round.serve(&eviction, &queue[position + 1..], &mut wait);
                     if round.reserved.places.len() == reservations {
                         wait.next_plan += LATE_PLAN_INTERVAL;
                     }
@@ -189,7 +200,12 @@ impl Round {
     }
 
     /// Reserves places for one revision. Returns the decision that starts it, or that makes room for it.
-    fn serve(&mut self, eviction: &Eviction<'_>, wait: &mut Wait) -> Option<ScalingDecision> {
+    fn serve(
+        &mut self,
+        eviction: &Eviction<'_>,
+        later: &[(&Rollout, Instant)],
+        wait: &mut Wait,
+    ) -> Option<ScalingDecision> {
         let (cluster, rollout) = (eviction.cluster, eviction.waiting);
         let deployment = &rollout.deployment;
         if deployment
@@ -198,6 +214,18 @@ impl Round {
             .any(|at| self.is_leaving(deployment, at))
         {
             // It would get resources only to give them up.
+            return None;
+        }
+        let has_stopped_long_ago =
+            |it: &Observed| it.activity == Activity::Stopped && it.age(cluster.now) >= SLOW_STOP;
+        if eviction
+            .observed
+            .get(&deployment.revision)
+            .is_some_and(has_stopped_long_ago)
+            && cluster.has_workers(deployment.revision)
+        {
+            // Others would give way long before it can start.
+            wait.reason = PREVIOUS_WORKERS.into();
             return None;
         }
         let usage = self.usage_beside(cluster, rollout);
@@ -213,7 +241,17 @@ impl Round {
                     if !selected.is_empty()
                         && let Some(state) = wait.preparation.request(cluster, rollout, &plan.placements)
                     {
+                        // Others may use its places in the meantime, but only if they will return them.
+                        if later
+                            .iter()
+                            .any(|(it, _)| would_displace(it, deployment.spec.priority))
+                        {
+                            self.reserve(deployment, plan.placements, &[]);
+                        }
                         return wait.await_preparation(rollout, state);
+                    }
+                    if need == Need::Files {
+                        continue;
                     }
                     wait.reason = describe(&selected);
                     self.reserve(deployment, plan.placements, &selected);
@@ -231,11 +269,13 @@ impl Round {
                 if deployment.activity != Activity::Stopped {
                     break;
                 }
-                wait.reason = "its previous workers to end".into();
+                wait.reason = PREVIOUS_WORKERS.into();
                 return start(cluster, rollout);
             }
             if let Some(obstacle) = free.main_obstacle() {
                 wait.reason = format!("free resources: {obstacle}");
+            } else if !free.blocked.is_empty() {
+                wait.reason = WaitReason::Gpus.to_string();
             }
         }
         wait.is_temporary = false;
@@ -250,7 +290,7 @@ impl Round {
         let spares_equals =
             need == Need::Minimum && spec.idle_timeout.is_some() && !cluster.blocks_drain(rollout);
         let mut candidates = eviction.candidates(spares_equals);
-        if need == Need::StepInPlace {
+        if matches!(need, Need::StepInPlace | Need::Files) {
             candidates.extend(
                 cluster
                     .model
@@ -313,6 +353,12 @@ impl Round {
             }
         }
     }
+}
+
+/// Returns whether a revision ranks below this priority, but would never return the resources that it gets.
+fn would_displace(rollout: &Rollout, priority: u32) -> bool {
+    let spec = &rollout.deployment.spec;
+    spec.idle_timeout.is_none() && spec.priority < priority
 }
 
 /// Starts a stopped revision, once its previous workers have ended. Their reports would be mistaken for those of the new ones.

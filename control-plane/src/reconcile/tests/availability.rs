@@ -305,3 +305,75 @@ fn a_pipeline_whose_gpu_is_taken_for_good_is_unhealthy_without_a_request() {
     let reason = "it cannot start: stage s replica 1 cannot be placed: a has 0 of 1 GPUs free (needed: 1)";
     assert_eq!(sim.outage("p").as_deref(), Some(reason));
 }
+
+#[test]
+fn a_start_does_not_wait_for_the_gpu_of_a_stream_beside_a_free_or_idle_one() {
+    for has_idle_pipeline in [false, true] {
+        let mut sim = Simulation::new(3, &[always_on("p", 2), on_demand("q", 1), on_demand("r", 1)]);
+        sim.load("r", f64::from(u8::from(has_idle_pipeline)), 12);
+        sim.load("r", 0.0, 6);
+        sim.clients("p").streams = 1;
+        sim.drain_time = Duration::from_secs(300);
+        sim.scale("p", 1);
+        sim.load("q", 1.0, 20);
+        assert!(
+            sim.responds("q") && sim.draining.len() == 1,
+            "{has_idle_pipeline}"
+        );
+    }
+}
+
+fn with_packages(mut spec: PipelineSpec) -> PipelineSpec {
+    spec.source.requirements = vec!["torch".into()];
+    spec
+}
+
+#[test]
+fn an_update_in_place_gets_its_packages_before_the_outage() {
+    for is_hub_down in [false, true] {
+        let (mut sim, mut update) = (
+            Simulation::new(1, &[always_on("p", 1)]),
+            with_packages(always_on("p", 1)),
+        );
+        update.rollout.in_place = true;
+        sim.download_time = Duration::from_secs(60);
+        sim.starts_fail = is_hub_down;
+        sim.apply(deploy(&update, 0));
+        sim.run(55);
+        assert!(sim.responds("p") && *sim.serving("p").deployment.spec != update);
+        sim.run(40);
+        assert_eq!(*sim.serving("p").deployment.spec == update, !is_hub_down);
+    }
+}
+
+#[test]
+fn a_lower_priority_does_not_take_a_gpu_for_good_during_a_download() {
+    let (mut sim, mut high) = (
+        Simulation::new(1, &[on_demand("p", 1)]),
+        with_packages(always_on("high", 1)),
+    );
+    sim.load("p", 1.0, 60);
+    (high.priority, sim.download_time) = (1, Duration::from_secs(40));
+    sim.apply(deploy(&high, 0));
+    sim.run(5);
+    sim.apply(deploy(&always_on("low", 1), 0));
+    sim.run(60);
+    assert!(sim.responds("high"));
+}
+
+#[test]
+fn a_stop_waits_for_a_backlog_that_shrinks() {
+    let quick = |name| PipelineSpec {
+        timeout: Duration::from_secs(3),
+        ..on_demand(name, 1)
+    };
+    let mut sim = Simulation::new(1, &["p", "q"].map(quick));
+    sim.load("p", 1.0, 60);
+    for open in (1..30).rev() {
+        sim.clients("p").streams = open;
+        sim.load("q", 1.0, 2);
+        assert_eq!(sim.activity("p"), Stopping);
+    }
+    sim.run(13);
+    assert_eq!(sim.activity("p"), Stopped);
+}

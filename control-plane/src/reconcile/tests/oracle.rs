@@ -94,7 +94,15 @@ fn faults(sim: &Simulation, rollout: &Rollout, used: &Use) -> Vec<Fault> {
     let is_idle = |other: &Deployment| is_steady(other) && !used.busy.contains(other.spec.name.as_str());
     let update = sim.model.rolling_out(&own.spec.name);
     let has_given_way = update.is_some_and(|it| it.deployment.spec.rollout.in_place);
-    let waits = used.unserved.contains(name) && !has_given_way;
+    // A revision starts again only after its own streams have ended.
+    let is_finishing = sim.draining.keys().any(|(it, _)| {
+        sim.model
+            .rollouts
+            .get(it)
+            .is_some_and(|it| it.deployment.spec.name == own.spec.name)
+    });
+    let waits = used.unserved.contains(name) && !has_given_way && !is_finishing;
+    let available = |node: &Node| working(node) && sim.draining.keys().all(|(_, at)| at.node != node.id);
     // Free GPUs may be reserved for another pipeline that waits.
     let others_wait = used.unserved.len() > 1
         || sim
@@ -115,9 +123,9 @@ fn faults(sim: &Simulation, rollout: &Rollout, used: &Use) -> Vec<Fault> {
     let found = [
         (
             Fault::DownBesideFreeGpus,
-            waits && !others_wait && fits(sim, own, working, is_idle),
+            waits && !others_wait && fits(sim, own, available, is_idle),
         ),
-        (Fault::GetsNoTurn, waits && fits(sim, own, working, is_steady)),
+        (Fault::GetsNoTurn, waits && fits(sim, own, available, is_steady)),
         (
             Fault::HealthyWithoutRoom,
             !responds && outage.is_none() && update.is_none() && !fits(sim, own, open, |_| true),

@@ -59,8 +59,10 @@ struct Scenario {
 
 impl Scenario {
     fn new(seed: u64, is_traced: bool) -> Self {
+        let mut sim = Simulation::new(0, &[]);
+        sim.drain_time = Duration::from_secs(if seed % 4 == 3 { 100 } else { 0 });
         Self {
-            sim: Simulation::new(0, &[]),
+            sim,
             rng: StdRng::seed_from_u64(seed),
             second: 0,
             specs: BTreeMap::new(),

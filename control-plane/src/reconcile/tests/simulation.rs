@@ -59,6 +59,10 @@ pub(super) struct Simulation {
     pub(super) failed_starts: BTreeSet<(Revision, NodeId)>,
     /// Nodes that have failed with their workers.
     pub(super) lost_nodes: Vec<NodeId>,
+    /// Time for which workers with streams keep their GPUs after their removal.
+    pub(super) drain_time: Duration,
+    /// The time at which each of these workers ends.
+    pub(super) draining: BTreeMap<(Revision, Placement), Instant>,
     clients: BTreeMap<String, Clients>,
     /// The time at which each worker is ready.
     workers: BTreeMap<(Revision, Placement), Instant>,
@@ -93,6 +97,8 @@ impl Simulation {
             downloads: BTreeMap::new(),
             failed_starts: BTreeSet::new(),
             lost_nodes: Vec::new(),
+            drain_time: Duration::ZERO,
+            draining: BTreeMap::new(),
             clients: BTreeMap::new(),
             workers: BTreeMap::new(),
         };
@@ -166,6 +172,7 @@ impl Simulation {
         }
         while self.now < end {
             self.now += TICK;
+            self.drain_workers();
             self.report_workers();
             self.report_requests();
             self.decide();
@@ -242,6 +249,21 @@ impl Simulation {
         Some(outage.reason)
     }
 
+    fn drain_workers(&mut self) {
+        for ((revision, at), _) in self.workers.iter().filter(|(_, ready_at)| **ready_at <= self.now) {
+            let Some(Rollout { deployment, .. }) = self.model.rollouts.get(revision) else {
+                continue;
+            };
+            let clients = self.clients.get(deployment.spec.name.as_str());
+            if !deployment.placements.contains(at) && clients.is_some_and(|it| it.streams > 0) {
+                self.draining
+                    .insert((*revision, at.clone()), self.now + self.drain_time);
+            }
+        }
+        self.draining
+            .retain(|(_, at), end| self.now < *end && !self.lost_nodes.contains(&at.node));
+    }
+
     fn report_workers(&mut self) {
         let known = std::mem::take(&mut self.workers);
         for node in self
@@ -251,9 +273,26 @@ impl Simulation {
             .filter(|it| !self.lost_nodes.contains(&it.id))
         {
             let (mut statuses, mut load) = (Vec::new(), LoadReport::default());
+            let mut stopping_gpus = BTreeMap::new();
+            let draining = Vec::from_iter(self.draining.keys().filter(|(_, at)| at.node == node.id));
+            for (revision, at) in &draining {
+                statuses.push(worker(
+                    revision.0,
+                    at.stage.0,
+                    at.replica.0,
+                    WorkerState::Draining,
+                ));
+                stopping_gpus.extend(at.gpus.iter().map(|&gpu| (gpu, 100)));
+            }
             for Rollout { deployment, .. } in self.model.rollouts.values() {
                 let revision = deployment.revision;
                 for at in deployment.placements.iter().filter(|at| at.node == node.id) {
+                    let has_old_worker = draining
+                        .iter()
+                        .any(|(it, old)| (*it, old.stage, old.replica) == (revision, at.stage, at.replica));
+                    if has_old_worker || at.gpus.iter().any(|gpu| stopping_gpus.contains_key(gpu)) {
+                        continue;
+                    }
                     let key = (revision, at.clone());
                     let ready_at = known.get(&key).copied().unwrap_or(self.now + START_TIME);
                     let mut status = worker(revision.0, at.stage.0, at.replica.0, WorkerState::Starting);
@@ -303,6 +342,7 @@ impl Simulation {
                 &node.id,
                 AgentSettings {
                     prepared: Some(prepared),
+                    stopping_gpus,
                     ..Default::default()
                 },
             );

@@ -6,9 +6,10 @@ use std::time::{Duration, Instant};
 
 use mosec_types::feature::Features;
 use mosec_types::topology::{Node, NodeHealth};
-use mosec_types::{Incarnation, NodeId, Revision, StageKey, WorkerStatus};
+use mosec_types::{Incarnation, NodeId, Revision, StageKey, WorkerState, WorkerStatus};
 
 use crate::planner::failures::{self, MAX_FAILED_STARTS, StartFailures};
+use crate::planner::occupied::{Occupied, SLOW_STOP};
 use crate::state::format::SECOND;
 use crate::state::{Command, Model};
 
@@ -54,6 +55,8 @@ pub struct Lease {
     pub settings: AgentSettings,
     /// Time of the last failed start on this node, by revision.
     failures: BTreeMap<Revision, Instant>,
+    /// When each GPU appeared in [`AgentSettings::stopping_gpus`].
+    stopping_since: BTreeMap<u32, Instant>,
 }
 
 /// The settings of an agent that its heartbeats contain.
@@ -66,9 +69,27 @@ pub struct AgentSettings {
     pub leaves_on_stop: bool,
     /// Results for the stages that it was asked to prepare. `None` if its build cannot do that.
     pub prepared: Option<BTreeMap<StageKey, Result<(), String>>>,
+    /// The progress of preparations without a result.
+    pub downloads: BTreeMap<StageKey, String>,
+    /// The hundredths of each GPU that stopping replicas still use.
+    pub stopping_gpus: BTreeMap<u32, u32>,
 }
 
 impl Lease {
+    fn occupied(&self, now: Instant) -> Option<Occupied> {
+        let mut shares = self.settings.stopping_gpus.clone();
+        shares.retain(|gpu, _| {
+            self.stopping_since
+                .get(gpu)
+                .is_some_and(|&since| now >= since + SLOW_STOP)
+        });
+        let started = self.workers.iter().filter(|it| it.state != WorkerState::Draining);
+        (!shares.is_empty()).then(|| Occupied {
+            shares,
+            started: started.map(|it| (it.stage, it.replica)).collect(),
+        })
+    }
+
     fn time_since_heartbeat(&self, now: Instant) -> Duration {
         now.saturating_duration_since(self.last_heartbeat.unwrap_or(self.granted))
     }
@@ -152,7 +173,9 @@ impl Leases {
         let has_changed = node.health != NodeHealth::Up || !self.get(node).is_some_and(is_same);
         let previous = self.leases.remove(&node.id);
         let previous = previous.filter(|lease| lease.incarnation == incarnation);
-        let mut failures = previous.map(|lease| lease.failures).unwrap_or_default();
+        let (mut failures, stopping_since) = previous
+            .map(|lease| (lease.failures, lease.stopping_since))
+            .unwrap_or_default();
         failures.retain(|_, last| is_recent(*last, now));
         for worker in workers.iter().filter(is_stuck) {
             let revision = worker.stage.revision;
@@ -168,6 +191,7 @@ impl Leases {
             workers,
             settings: AgentSettings::default(),
             failures,
+            stopping_since,
         };
         self.leases.insert(node.id.clone(), lease);
         Ok(has_changed)
@@ -184,6 +208,8 @@ impl Leases {
             lease
                 .failures
                 .extend(failed.map(|(stage, _)| (stage.revision, lease.granted)));
+            let since = |gpu: &u32| (*gpu, *lease.stopping_since.get(gpu).unwrap_or(&lease.granted));
+            lease.stopping_since = settings.stopping_gpus.keys().map(since).collect();
             lease.settings = settings;
         }
     }
@@ -211,6 +237,7 @@ impl Leases {
                     workers: Vec::new(),
                     settings: AgentSettings::default(),
                     failures: BTreeMap::new(),
+                    stopping_since: BTreeMap::new(),
                 };
                 self.leases.insert(node.id.clone(), lease);
             }
@@ -232,6 +259,8 @@ impl Leases {
                 let stuck = lease.workers.iter().filter(is_stuck);
                 all.stuck
                     .extend(stuck.map(|worker| (node.clone(), worker.stage, worker.replica)));
+                all.occupied
+                    .extend(lease.occupied(now).map(|it| (node.clone(), it)));
             }
         }
         all

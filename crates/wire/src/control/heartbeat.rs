@@ -71,6 +71,8 @@ pub struct Heartbeats {
     /// Whether the agent removes its node when it stops.
     pub leaves_on_stop: bool,
     pub preparations: Preparations,
+    /// The hundredths of each GPU, by its number, that stopping replicas still use.
+    pub stopping_gpus: watch::Sender<BTreeMap<u32, u32>>,
 }
 
 /// The stages whose code, packages and model files a node gets before it has a replica of them.
@@ -79,6 +81,26 @@ pub struct Preparations {
     /// Receives the stages that the leader asks for.
     pub wanted: watch::Sender<BTreeSet<StageKey>>,
     pub results: watch::Sender<BTreeMap<StageKey, Result<(), String>>>,
+    /// Describes the downloads of stages that have no result yet.
+    pub downloads: watch::Sender<BTreeMap<StageKey, watch::Receiver<String>>>,
+}
+
+impl Preparations {
+    fn report(&self) -> Vec<proto::PreparedStage> {
+        let (results, downloads) = (self.results.borrow().clone(), self.downloads.borrow().clone());
+        let entry = |stage: StageKey, error, progress| proto::PreparedStage {
+            stage: Some(stage.into()),
+            error,
+            progress,
+        };
+        let finished = results
+            .iter()
+            .map(|(&stage, result)| entry(stage, result.clone().err(), None));
+        let unfinished = downloads.iter().filter(|(stage, _)| !results.contains_key(stage));
+        finished
+            .chain(unfinished.map(|(&stage, text)| entry(stage, None, Some(text.borrow().clone()))))
+            .collect()
+    }
 }
 
 /// Permanent errors that end the heartbeats of a node.
@@ -202,6 +224,7 @@ impl ControlClient {
             metrics_address,
             leaves_on_stop,
             preparations,
+            stopping_gpus,
         } = heartbeats;
         let interval = *interval;
         let timeout = interval * TIMEOUT_INTERVALS;
@@ -214,14 +237,11 @@ impl ControlClient {
             seq += 1;
             // The callbacks may read the workers too, so they must not run while these are borrowed.
             let (unreachable, load) = (unreachable(), load());
-            let results = preparations.results.borrow().clone().into_iter();
-            let prepared = results.map(|(stage, result)| proto::PreparedStage {
-                stage: Some(stage.into()),
-                error: result.err(),
-            });
+            let stopping_gpus = stopping_gpus.borrow().clone();
             let request = proto::HeartbeatRequest {
                 prepares: true,
-                prepared: prepared.collect(),
+                prepared: preparations.report(),
+                stopping_gpus,
                 metrics_address: metrics_address.clone(),
                 leaves_on_stop: *leaves_on_stop,
                 ..heartbeat_request(node, seq, &workers.borrow_and_update(), &unreachable, &load)
