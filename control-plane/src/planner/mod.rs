@@ -20,6 +20,7 @@
 
 pub mod failures;
 mod first_replicas;
+pub(crate) mod gaps;
 mod layout;
 pub mod occupied;
 mod unplaced;
@@ -151,6 +152,9 @@ fn plan_from(input: Input<'_>, current: &[Placement]) -> Plan {
     }
     for (stage, spec) in input.deployment.stages() {
         planner.move_stuck_replicas(stage, spec);
+    }
+    for (stage, spec) in input.deployment.stages() {
+        planner.close_gap(stage, spec);
     }
     planner.avoid_occupied_gpus();
     planner.plan.placements.sort();

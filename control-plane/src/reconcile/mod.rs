@@ -125,6 +125,7 @@ impl LeaderState {
             self.rollouts.has_update(model) || self.scaler.is_due(&self.loads, &self.placements, now);
         let mut decision = None;
         if is_due {
+            self.scaler.lacks_gateway = self.gateways.has_unreported();
             self.scaler.observe(model, &mut self.loads, now);
             let cluster = Cluster::new(
                 model,

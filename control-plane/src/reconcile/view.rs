@@ -72,6 +72,12 @@ impl<'a> RevisionView<'a> {
         self.deployment.stages().map(count).collect()
     }
 
+    /// Returns how often the workers have restarted in total.
+    pub(super) fn restarts(&self) -> u32 {
+        let workers = self.deployment.placements.iter().filter_map(|at| self.worker(at));
+        workers.map(|it| it.restarts).fold(0, u32::saturating_add)
+    }
+
     /// Returns whether each stage has a ready replica.
     pub(super) fn can_serve(&self) -> bool {
         !self.ready_counts().contains(&0)

@@ -95,6 +95,11 @@ impl Gateways {
             .is_some_and(|entry| now < entry.last_report + LISTED_FOR)
     }
 
+    /// Returns whether a gateway of the previous leader has not reported to this one.
+    pub(crate) fn has_unreported(&self) -> bool {
+        self.entries.values().any(|entry| entry.run.is_empty())
+    }
+
     /// Records a report by a `run` of the gateway `name`.
     pub fn record_report(
         &mut self,

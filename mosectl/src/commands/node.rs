@@ -15,10 +15,12 @@ use crate::options::{Output, parse_timeout};
 use crate::report::format::indent;
 use crate::report::node_list;
 use crate::report::status::Report;
-use crate::terminal::Progress;
+use crate::terminal::{Progress, print_to_stderr, sanitize};
 
 /// Interval between checks whether a node is drained.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// Time in which the leader checks whether stopped pipelines still have room.
+const ROOM_CHECK_TIME: Duration = Duration::from_millis(1500);
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
@@ -146,14 +148,31 @@ async fn drain(args: Drain) -> Result {
             .output
             .print(&json!({"node": args.node, "state": "draining"}), "");
     }
-    wait_until_drained(&cluster, &args.node, args.timeout).await?;
+    let report = wait_until_drained(&cluster, &args.node, args.timeout).await?;
+    if report.pipelines.iter().any(|it| it.awaits_start()) {
+        sleep(ROOM_CHECK_TIME).await;
+        warn_about_stopped_pipelines(&fetch_report(&cluster).await.unwrap_or(report));
+    }
     let text = format!("node {} is drained\n", args.node);
     args.output
         .print(&json!({"node": args.node, "state": "drained"}), &text)
 }
 
-/// Waits until nothing runs on the node.
-async fn wait_until_drained(cluster: &Cluster, node: &NodeId, timeout: Duration) -> Result {
+/// A stopped pipeline has no replica that could delay the drain, even if it fits on no other node.
+fn warn_about_stopped_pipelines(report: &Report) {
+    for revision in report.pipelines.iter().filter(|it| it.awaits_start()) {
+        if let Some(outage) = &revision.outage {
+            print_to_stderr(&format!(
+                "warning: pipeline {} is unavailable: {}\n",
+                revision.name,
+                sanitize(outage)
+            ));
+        }
+    }
+}
+
+/// Waits until nothing runs on the node, and returns the last status.
+async fn wait_until_drained(cluster: &Cluster, node: &NodeId, timeout: Duration) -> Result<Report> {
     let mut progress = Progress::new();
     let deadline = Instant::now() + timeout;
     loop {
@@ -161,7 +180,7 @@ async fn wait_until_drained(cluster: &Cluster, node: &NodeId, timeout: Duration)
         if let Ok(report) = fetch_report(cluster).await {
             let remaining = replicas_on(&report, node);
             if remaining.is_empty() {
-                return Ok(());
+                return Ok(report);
             }
             progress.show(&format!(
                 "{} replicas are left: {}",

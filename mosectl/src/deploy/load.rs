@@ -226,7 +226,16 @@ fn from_manifest(path: &Path, args: &SpecOptions) -> Result<PipelineSpec> {
     }
     let stages = spec.stages.iter_mut().enumerate();
     let stages = stages.filter(|(_, stage)| stage.engine.is_none());
+    let mut working_routes = Vec::from_iter(&spec.routes);
     for ((index, stage), worker) in stages.zip(workers) {
+        if let Some(problem) = &worker.call_error {
+            working_routes.retain(|route| route.stages.iter().all(|used| usize::from(used.0) != index));
+            if working_routes.is_empty() {
+                problems.push((format!("stages[{index}].worker"), problem.clone()));
+            } else {
+                print_to_stderr(&format!("warning: {}\n", sanitize(problem)));
+            }
+        }
         let mut first_stages = spec.routes.iter().filter_map(|route| route.stages.first());
         let warning = match stage.max_batch_size {
             2.. => &worker.warning_if_batched,

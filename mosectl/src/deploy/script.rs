@@ -72,6 +72,8 @@ pub(crate) struct InspectedWorker {
     pub(crate) env: BTreeMap<String, String>,
     /// Why its `__init__` does not accept the `args` of the stage.
     pub(crate) args_error: Option<String>,
+    /// Why no request can call it. This is an error only if no other route works.
+    pub(crate) call_error: Option<String>,
     /// Warning for a stage with batches, if the annotation of `forward` describes one request.
     pub(crate) warning_if_batched: Option<String>,
     /// Warning for a first stage without batches, if the annotations describe a batch.

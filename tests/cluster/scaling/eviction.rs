@@ -123,7 +123,28 @@ async fn a_pipeline_is_unhealthy_while_its_gpu_is_taken_for_good() -> anyhow::Re
     assert_contains(&error.to_string(), &["it cannot start", "has 0 of 1 GPUs free"]);
     cluster.run("delete q")?;
     eventually("the route is healthy", TIMEOUT, || has_status(200)).await?;
+    let drain = cluster.mosectl(&["node", "drain", "a"])?;
+    assert_contains(
+        &String::from_utf8_lossy(&drain.stderr),
+        &["warning: pipeline p is unavailable"],
+    );
+    cluster.run("node uncordon a")?;
     expect_success(send(&client, "/p")).await?;
+    cluster.clean_up();
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_deployment_avoids_the_gpu_on_which_a_stream_is_finishing() -> anyhow::Result<()> {
+    let cluster = Cluster::start(with_gpus(2, Options::minimal())).await?;
+    cluster.deploy(&manifest(&cluster, "p", "Stream", "", "gpus: 1"))?;
+    set_file(&cluster, "streaming", true)?;
+    let mut events = cluster.client(0).stream("/p", "{}").await?;
+    assert_contains(&events.next().await?.unwrap_or_default(), &["first"]);
+    cluster.run("delete p")?;
+    cluster.deploy(&manifest(&cluster, "q", "Model", "", "gpus: 1"))?;
+    set_file(&cluster, "streaming", false)?;
+    assert_contains(&events.next().await?.unwrap_or_default(), &["last"]);
     cluster.clean_up();
     Ok(())
 }

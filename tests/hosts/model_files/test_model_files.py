@@ -282,11 +282,24 @@ def test_a_pipeline_keeps_its_gpu_until_the_next_one_has_its_files(node, repo):
     repo.faults = ["hold"]
     deployment = node.deploy_in_background("next", repo.name, gpus=1, env={"HF_TOKEN": {"secret": "next"}})
     wait_until(lambda: not repo.faults and "model files on node" in deployment.output, "the download")
+    node.wait_for_half()
     assert "makes room" not in node.cluster.mosectl("history", "first", "--scaling")
     repo.release.set()
     deployment.result()
     node.expect("next", repo, FILES)
     assert repo.sent["model.bin"] == len(WEIGHTS)
+
+
+def test_an_update_in_place_downloads_before_the_outage(node, repo):
+    node.restart("--isolation=auto", "--gpu=fake:24GiB")
+    node.deploy("only", {"repo": repo.name, "include": "README.md"}, gpus=1)
+    repo.faults = ["hold"]
+    deployment = node.cluster.start_mosectl("deploy", node.manifest("only", repo.name, gpus=1), "--in-place")
+    node.wait_for_half()
+    assert fetch(f"{node.cluster.url}/healthz?route=/only").status == 200
+    repo.release.set()
+    deployment.result()
+    node.expect("only", repo, FILES)
 
 
 def test_only_unused_files_are_removed_beyond_the_limit(node, repo):

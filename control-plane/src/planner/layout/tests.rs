@@ -362,7 +362,9 @@ proptest! {
             let may_rearrange = gains_stage && plan.coverage == crate::planner::Coverage::Complete;
             for (stage, wanted) in (0..).zip(&spec.stages).filter(|_| !relabels && !may_rearrange) {
                 let (before, after) = (replicas(&current, stage), replicas(&plan.placements, stage));
-                prop_assert_eq!((&before & &after).len(), before.len().min(wanted.replicas as usize), "stage {}", stage);
+                let (kept, expected) = ((&before & &after).len(), before.len().min(wanted.replicas as usize));
+                let closes_gap = after.iter().any(|it| it.0 > wanted.replicas) && kept == expected + 1;
+                prop_assert!(kept == expected || closes_gap, "stage {} keeps {} of {}", stage, kept, expected);
             }
             current = plan.placements;
         }

@@ -11,6 +11,7 @@ use mosec_types::{NodeId, PipelineSpec, Revision};
 
 use super::{in_place, placement_command, plan_with_usage};
 use crate::planner::failures::StartFailures;
+use crate::planner::gaps::is_substitute;
 use crate::planner::{Coverage, Usage};
 use crate::reconcile::view::view_of;
 use crate::reports::lease::Leases;
@@ -82,12 +83,12 @@ impl PlacementTracker {
         due.into_iter().find_map(|rollout| {
             let view = view_of(model, leases, rollout, now);
             // A drained node may still serve its moving replicas if it has not reported to this leader yet, or if it misses
-            // some heartbeats while it leaves.
+            // some heartbeats while it leaves. The same applies to substitutes.
             let may_be_ready = |placement: &&Placement| {
                 model
                     .nodes
                     .get(&placement.node)
-                    .filter(|node| node.draining)
+                    .filter(|node| node.draining || is_substitute(&rollout.deployment, placement))
                     .is_some_and(|node| {
                         let is_late =
                             node.health == NodeHealth::Suspect && model.leaving_nodes.contains(&node.id);
@@ -231,11 +232,15 @@ impl PlacementTracker {
     }
 }
 
-/// Returns whether a replica has two placements. The old one is removed as soon as a node reports the new one as ready.
+/// Returns whether a replica has two placements or a substitute. The old one is removed as soon as the new one is ready.
 fn has_moving_replica(deployment: &Deployment) -> bool {
     // Placements are sorted by stage and replica.
     let is_same = |pair: &[Placement]| (pair[0].stage, pair[0].replica) == (pair[1].stage, pair[1].replica);
     deployment.placements.windows(2).any(is_same)
+        || deployment
+            .placements
+            .iter()
+            .any(|at| is_substitute(deployment, at))
 }
 
 #[cfg(test)]

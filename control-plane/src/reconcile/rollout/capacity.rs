@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use mosec_types::topology::Phase;
 
 use super::step::Update;
-use crate::planner::Coverage;
 use crate::planner::failures::StartFailures;
+use crate::planner::{Coverage, Plan, Unplaced};
 use crate::reconcile::placement::fit::{Fit, UpdateRoom};
 use crate::reconcile::placement::{in_place, is_placed, placed_counts};
 use crate::reconcile::retire;
@@ -128,6 +128,15 @@ impl Update<'_> {
     pub(super) fn in_place_proposal(&self) -> Option<String> {
         (!in_place::may_stop(self.rollout, self.serving?) && self.needs_in_place())
             .then(|| in_place::proposal(self.rollout))
+    }
+
+    /// Returns a proposal for the user if the revision would not even fit without the serving one.
+    pub(super) fn size_proposal(&self, plan: &Plan) -> Option<String> {
+        let can_shrink = self.rollout.minimum().iter().any(|&count| count > 1);
+        let lacks_resources = plan.unplaced.iter().any(Unplaced::lacks_resources);
+        (can_shrink && lacks_resources && self.with_room(|room| room.fit()) == Fit::No).then(|| {
+            "a rollout needs room for all its replicas: add a node, or lower `replicas` (before a restart, with `mosectl scale`)".into()
+        })
     }
 
     /// Returns whether removing replicas of the serving revision would free enough capacity for the new

@@ -32,6 +32,8 @@ pub struct Progress {
     /// The phase and its start time.
     phase: (Phase, Instant),
     pub(super) state: StepHealth,
+    /// How often in a row the step has become unhealthy before its minimum healthy time.
+    relapses: u32,
     /// The maximum number of replicas that were ready at once in this step, and when it was reached.
     max_ready: (u32, Instant),
     /// Whether other pipelines make room for this revision, or for the serving one.
@@ -78,6 +80,15 @@ impl Progress {
             Some(known) if known.max_ready.0 >= ready => known.max_ready,
             _ => (ready, now),
         };
+        let relapses = known.as_ref().map_or(0, |known| match known.state {
+            StepHealth::Healthy(since)
+                if now.saturating_duration_since(since) >= deployment.spec.rollout.min_healthy_time =>
+            {
+                0
+            }
+            StepHealth::Healthy(_) => known.relapses + u32::from(!is_healthy),
+            StepHealth::Unhealthy(_) => known.relapses,
+        });
         let state = match (known, is_healthy) {
             // Streams of the previous replica may last until its `drain_timeout`. The time limit starts after that.
             (_, false) if view.waits_for_gpus() => StepHealth::Unhealthy(now),
@@ -103,6 +114,7 @@ impl Progress {
             stopped_stages,
             phase,
             state,
+            relapses,
             max_ready,
             awaits_room: false,
         }

@@ -19,6 +19,8 @@ use crate::state::{Command, Origin, Rollout, Step};
 const AUTO_PROMOTE: &str = "auto_promote";
 /// Time in which a new leader hears from all nodes. A stopped revision that has no room after that gets none.
 const ROOM_TIMEOUT: Duration = Duration::from_secs(10);
+/// Crashes before `min_healthy_time` after which a rollout fails. Each of them restarts its time limit.
+const MAX_RELAPSES: u32 = 5;
 
 /// The condition that a rollout waits for. Its text is shown to users.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -93,7 +95,7 @@ impl Update<'_> {
         if let Some(reason) = self.view.start_failure().or_else(|| self.exceeded_threshold()) {
             return Some(self.set_phase(Phase::Failed { reason }));
         }
-        if let Some(step) = self.take_all_requests() {
+        if let Some(step) = self.fail_crash_loop().or_else(|| self.take_all_requests()) {
             return Some(step);
         }
         let find_room = || match self.progress.awaits_room {
@@ -110,6 +112,19 @@ impl Update<'_> {
             (Activity::Starting, _) => find_room(),
             (Activity::Stopping | Activity::Stopped | Activity::Failed, _) => None,
         }
+    }
+
+    /// A canary is left to its thresholds and to the user.
+    fn fail_crash_loop(&self) -> Option<Command> {
+        let is_canary = self.deployment().phase == Phase::Canary && !self.rollout.promoted;
+        let crashes = self.progress.relapses >= MAX_RELAPSES && self.view.restarts() >= MAX_RELAPSES;
+        (crashes && !is_canary).then(|| {
+            let time = self.min_healthy_time();
+            self.fail_unready(
+                format!("its workers ended {MAX_RELAPSES} times before `min_healthy_time` ({time:?})"),
+                &self.plan(),
+            )
+        })
     }
 
     /// Gives the revision all requests if no other one can serve. The thresholds still apply during `min_healthy_time`.
@@ -353,7 +368,7 @@ impl Update<'_> {
     /// Fails the rollout. Adds the replicas that are not ready to `reason`.
     pub(super) fn fail_unready(&self, reason: String, plan: &Plan) -> Command {
         let mut reason = self.view.missed_deadline_reason(reason, plan);
-        if let Some(proposal) = self.in_place_proposal() {
+        if let Some(proposal) = self.in_place_proposal().or_else(|| self.size_proposal(plan)) {
             reason = format!("{reason}\n{proposal}");
         }
         self.set_phase(Phase::Failed { reason })

@@ -37,6 +37,8 @@ const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 const ROUND_INTERVAL: Duration = Duration::from_millis(200);
 /// Time in which all gateways find a new leader. Until then, it does not know their open requests, and stops nothing.
 const TAKEOVER_TIME: Duration = Duration::from_secs(5);
+/// The same time while a known gateway is missing. It may still wait for a previous leader that has paused.
+const LONG_TAKEOVER_TIME: Duration = Duration::from_secs(15);
 /// Maximum number of stopped revisions whose room is checked in each [`SAMPLE_INTERVAL`]. Each check takes a plan.
 const MAX_ROOM_CHECKS: usize = 100;
 
@@ -50,7 +52,9 @@ pub(crate) struct Scaler {
     room_checks: usize,
     /// Until this time, only a wait needs a decision. `None` during starts and stops, and after a decision.
     next_check: Option<Instant>,
-    first_stop: Instant,
+    leads_since: Instant,
+    /// Whether a known gateway has not reported to this leader.
+    pub(super) lacks_gateway: bool,
     round: Round,
     /// Version of the state and time of `round`. `None` if it ended early, with a decision.
     round_made: Option<(u64, Instant)>,
@@ -64,7 +68,8 @@ impl Scaler {
             next_sample: now,
             room_checks: 0,
             next_check: None,
-            first_stop: now + TAKEOVER_TIME,
+            leads_since: now,
+            lacks_gateway: false,
             round: Round::default(),
             round_made: None,
         }
@@ -136,7 +141,12 @@ impl Scaler {
             }
             return Some(decision);
         }
-        let (round, may_stop) = (&self.round, cluster.now >= self.first_stop);
+        let takeover = if self.lacks_gateway {
+            LONG_TAKEOVER_TIME
+        } else {
+            TAKEOVER_TIME
+        };
+        let (round, may_stop) = (&self.round, cluster.now >= self.leads_since + takeover);
         let change = self.observed.iter().find_map(|(revision, observed)| {
             let rollout = cluster.model.rollouts.get(revision)?;
             let must_stop = round.reserved.evicted.contains_key(revision);

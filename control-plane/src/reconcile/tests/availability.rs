@@ -167,6 +167,13 @@ fn any_replica_can_be_the_one_that_goes() {
     sim.scale("p", 1);
     sim.run(1);
     assert_eq!(places(&sim, "p"), ["0/2@b"], "scale");
+    sim.lost_nodes.clear();
+    for _ in 0..4 {
+        sim.change_leader();
+        sim.run(4);
+        assert!(sim.responds("p"));
+    }
+    assert_eq!(places(&sim, "p"), ["0/1@a"], "the gap is closed");
 
     let mut large = on_demand("q", 1);
     large.stages[0].needs.gpus = 200;
@@ -376,4 +383,73 @@ fn a_stop_waits_for_a_backlog_that_shrinks() {
     }
     sim.run(13);
     assert_eq!(sim.activity("p"), Stopped);
+}
+
+#[test]
+fn a_new_leader_stops_nothing_before_the_known_gateways_had_time_to_report() {
+    let idle_timeout = Some(Duration::from_secs(3));
+    let mut sim = Simulation::new(
+        1,
+        &[PipelineSpec {
+            idle_timeout,
+            ..on_demand("p", 1)
+        }],
+    );
+    sim.leader
+        .gateways
+        .record_report("edge", "run", "0.3.0", Default::default(), sim.now);
+    sim.load("p", 1.0, 20);
+    sim.change_leader();
+    sim.is_gateway_silent = true;
+    sim.run(14);
+    assert_eq!(sim.activity("p"), Active);
+    sim.run(2);
+    assert_eq!(sim.activity("p"), Stopped);
+}
+
+fn last_failure(sim: &Simulation) -> &str {
+    match &sim.model.rollouts.values().last().unwrap().deployment.phase {
+        Phase::Failed { reason } => reason,
+        phase => phase.name(),
+    }
+}
+
+#[test]
+fn an_update_fails_if_its_workers_never_last_for_the_minimum_time() {
+    let (mut sim, mut update) = (Simulation::new(2, &[always_on("p", 1)]), always_on("p", 1));
+    update.rollout.min_healthy_time = Duration::from_secs(10);
+    sim.apply(deploy(&update, 0));
+    for _ in 0..5 {
+        sim.run(12);
+        assert_eq!(last_failure(&sim), "starting");
+        sim.crash_newest_worker();
+    }
+    sim.run(1);
+    assert!(last_failure(&sim).starts_with("its workers ended 5 times before `min_healthy_time` (10s)"));
+    assert!(sim.responds("p"));
+}
+
+#[test]
+fn an_update_that_is_too_large_names_the_remedy() {
+    let mut sim = Simulation::new(1, &[always_on("p", 1)]);
+    sim.apply(deploy(&always_on("p", 2), 0));
+    sim.run(122);
+    assert!(
+        last_failure(&sim).contains("add a node, or lower `replicas`"),
+        "{}",
+        last_failure(&sim)
+    );
+}
+
+#[test]
+fn a_start_is_unhealthy_only_after_a_crash() {
+    let mut sim = Simulation::new(1, &[on_demand("p", 1)]);
+    sim.load("p", 1.0, 5);
+    assert_eq!((sim.activity("p"), sim.outage("p")), (Starting, None));
+    sim.run(10);
+    sim.crash_newest_worker();
+    sim.run(2);
+    assert!(sim.activity("p") == Starting && sim.outage("p").is_some());
+    sim.run(10);
+    assert_eq!(sim.outage("p"), None);
 }

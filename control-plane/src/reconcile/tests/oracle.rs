@@ -110,6 +110,11 @@ fn faults(sim: &Simulation, rollout: &Rollout, used: &Use) -> Vec<Fault> {
             .rollouts
             .values()
             .any(|it| it.deployment.spec.name != own.spec.name && lacks_replicas(sim, it));
+    // Such a replica keeps its place if the node is drained before it has started.
+    let follows_stream = own
+        .placements
+        .iter()
+        .any(|at| sim.draining.keys().any(|(_, old)| old.node == at.node));
     let is_stopped = own.activity == Activity::Stopped && update.is_none();
     let blocks_drain = |at: &Placement| {
         let is_elsewhere = |other: &&Placement| {
@@ -128,7 +133,11 @@ fn faults(sim: &Simulation, rollout: &Rollout, used: &Use) -> Vec<Fault> {
         (Fault::GetsNoTurn, waits && fits(sim, own, available, is_steady)),
         (
             Fault::HealthyWithoutRoom,
-            !responds && outage.is_none() && update.is_none() && !fits(sim, own, open, |_| true),
+            !responds
+                && !follows_stream
+                && outage.is_none()
+                && update.is_none()
+                && !fits(sim, own, open, |_| true),
         ),
         (
             Fault::UnhealthyWithRoom,

@@ -63,6 +63,7 @@ pub(super) struct Simulation {
     pub(super) drain_time: Duration,
     /// The time at which each of these workers ends.
     pub(super) draining: BTreeMap<(Revision, Placement), Instant>,
+    crashes: u32,
     clients: BTreeMap<String, Clients>,
     /// The time at which each worker is ready.
     workers: BTreeMap<(Revision, Placement), Instant>,
@@ -99,6 +100,7 @@ impl Simulation {
             lost_nodes: Vec::new(),
             drain_time: Duration::ZERO,
             draining: BTreeMap::new(),
+            crashes: 0,
             clients: BTreeMap::new(),
             workers: BTreeMap::new(),
         };
@@ -135,6 +137,11 @@ impl Simulation {
             replicas: [("s".into(), replicas)].into(),
             origin: origin(),
         });
+    }
+
+    pub(super) fn crash_newest_worker(&mut self) {
+        self.workers.pop_last();
+        self.crashes += 1;
     }
 
     pub(super) fn change_leader(&mut self) {
@@ -296,6 +303,7 @@ impl Simulation {
                     let key = (revision, at.clone());
                     let ready_at = known.get(&key).copied().unwrap_or(self.now + START_TIME);
                     let mut status = worker(revision.0, at.stage.0, at.replica.0, WorkerState::Starting);
+                    status.restarts = self.crashes;
                     if self.now >= ready_at {
                         status.state = WorkerState::Ready;
                         self.workers.insert(key, ready_at);

@@ -177,9 +177,10 @@ async fn set(args: Set) -> Result {
     let record = records.into_iter().find(|record| record.name == name.as_str());
     let proto::SecretRecord { outdated, .. } = record
         .with_context(|| format!("there is no secret {name}: `mosectl secret list` shows the names"))?;
+    let in_place = if args.in_place { " --in-place" } else { "" };
     let hint = |pipelines: &[String]| {
         format!(
-            "an older value still runs in {}: `mosectl secret set {name} --keep-value --rollout` replaces it",
+            "an older value still runs in {}: `mosectl secret set {name} --keep-value --rollout{in_place}` replaces it",
             terminal::sanitize(&pipelines.join(", "))
         )
     };

@@ -204,7 +204,7 @@ fn append_details(text: &mut String, revision: &RevisionReport) {
     } else if let Some(outage) = revision.outage.as_ref().filter(|_| revision.awaits_start()) {
         let _ = writeln!(
             text,
-            "\n{name} revision {number} is unavailable, so its requests fail with 503:\n{}",
+            "\n{name} revision {number} is unavailable, so its requests wait, and get 503 after `max_start_wait`:\n{}",
             indent(outage)
         );
     }
