@@ -1,5 +1,6 @@
 //! Hot path. Finds the route of a request in the current topology, and the dispatcher of its first stage.
 
+mod fallback;
 pub(crate) mod models;
 mod readiness;
 pub(crate) mod route;
@@ -57,7 +58,10 @@ impl Router {
     /// Selects the route of a request. If several revisions serve the path, each call counts as one request when
     /// their shares are calculated.
     pub(crate) fn select_route(&self, path: &str, headers: &HeaderMap) -> Option<Arc<Route>> {
-        self.routes.load().find(path)?.select_next(headers)
+        self.routes
+            .load()
+            .find(path)?
+            .select_next(headers, |route| self.can_serve(route))
     }
 
     /// Same as [`Self::select_route`], but includes the routes of a model.
@@ -67,7 +71,10 @@ impl Router {
         model: Option<&str>,
         headers: &HeaderMap,
     ) -> Option<Arc<Route>> {
-        self.routes.load().find_model(path, model)?.select_next(headers)
+        self.routes
+            .load()
+            .find_model(path, model)?
+            .select_next(headers, |route| self.can_serve(route))
     }
 
     /// Selects the new route of a request whose revision was replaced.
@@ -80,7 +87,7 @@ impl Router {
         let routes = self.routes.load();
         let successor = routes
             .successors(replaced)
-            .and_then(|found| found.select_next(headers));
+            .and_then(|found| found.select_next(headers, |route| self.can_serve(route)));
         let successor = successor.ok_or_else(|| match routes.candidates(&replaced.path) {
             // The next attempt of the client finds its model, or gets the error for an unknown one.
             Some(_) => ErrorCode::Draining,

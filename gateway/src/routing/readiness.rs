@@ -1,4 +1,4 @@
-//! Remembers the stages without a ready worker. Only health checks use this, not the processing of requests.
+//! Remembers the stages without a ready worker. Requests depend on this only during a rollout.
 
 use std::collections::HashMap;
 use std::time::Duration;

@@ -46,6 +46,7 @@ pub(crate) async fn follow(
                 }
                 was_received = true;
             }
+            never = router.move_queued_requests(&current) => match never {},
             () = stop.cancelled() => return,
         }
     }

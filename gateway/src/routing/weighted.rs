@@ -53,7 +53,11 @@ impl PathRoutes {
     }
 
     /// Selects the route of the next request. Each pipeline numbers its own, so that other traffic cannot change the shares.
-    pub(super) fn select_next(&self, headers: &HeaderMap) -> Option<Arc<Route>> {
+    pub(super) fn select_next(
+        &self,
+        headers: &HeaderMap,
+        can_serve: impl Fn(&Route) -> bool,
+    ) -> Option<Arc<Route>> {
         let request_number = match self.0.as_slice() {
             [oldest, _, ..] => oldest
                 .route
@@ -62,22 +66,35 @@ impl PathRoutes {
                 .fetch_add(1, Ordering::Relaxed),
             _ => 0,
         };
-        self.select(headers, request_number).cloned()
+        let selected = self.select(headers, request_number)?;
+        let fallback = self
+            .fallback(selected, can_serve)
+            .filter(|_| self.by_header(headers).is_none());
+        Some(fallback.unwrap_or(selected).clone())
+    }
+
+    /// Returns the route of the serving revision if it can serve and `route` cannot. A canary never exceeds its share.
+    pub(super) fn fallback(&self, route: &Route, can_serve: impl Fn(&Route) -> bool) -> Option<&Arc<Route>> {
+        let oldest = &self.0.first().filter(|it| it.weight > 0)?.route;
+        (oldest.first_stage != route.first_stage && !can_serve(route) && can_serve(oldest)).then_some(oldest)
+    }
+
+    fn by_header(&self, headers: &HeaderMap) -> Option<&WeightedRoute> {
+        self.0.iter().find(|candidate| {
+            let header = candidate.header.as_ref();
+            header.is_some_and(|(name, value)| headers.get_all(name).iter().any(|found| found == value))
+        })
     }
 
     /// Selects the route of a request by its headers or by the weights.
     ///
     /// `request_number` must increase by one with each request. The shares are then exact for every 100 requests.
     pub(crate) fn select(&self, headers: &HeaderMap, request_number: u64) -> Option<&Arc<Route>> {
-        let matches_header = |candidate: &&WeightedRoute| {
-            let header = candidate.header.as_ref();
-            header.is_some_and(|(name, value)| headers.get_all(name).iter().any(|found| found == value))
-        };
         let candidates = &self.0;
         if let [only] = candidates.as_slice() {
             return Some(&only.route);
         }
-        if let Some(candidate) = candidates.iter().find(matches_header) {
+        if let Some(candidate) = self.by_header(headers) {
             return Some(&candidate.route);
         }
         // 61 and 100 have no common divisor, so 100 requests get 100 different points. Successive points are far

@@ -236,3 +236,40 @@ async fn a_request_moves_to_the_successor_if_its_revision_is_replaced_while_its_
     respond(single_request(batch).0, ErrorCode::Ok, "22");
     read_until(&mut stream, "\r\n\r\n22").await;
 }
+
+#[tokio::test]
+async fn the_serving_revision_takes_the_share_of_a_canary_without_a_ready_replica() {
+    let silent = Window {
+        limit: 0,
+        ..ONE_REPLICA
+    };
+    for lost in [Window::default(), silent] {
+        let gateway = TestGateway::with_config(Default::default(), serving(spec())).await;
+        gateway.add_replica(key(1, 0)).await;
+        let mut revisions = vec![
+            deployment(1, spec(), Phase::Serving),
+            deployment(2, spec(), Phase::Canary),
+        ];
+        (revisions[0].weight, revisions[1].weight) = (1, 99);
+        gateway.set_topology(topology(2, revisions));
+        gateway.add_replica(key(2, 0)).await;
+        let expect = async |revision, client: tokio::task::JoinHandle<crate::client::Response>| {
+            let batch = gateway.next_batch().await;
+            assert_eq!(batch.stage, key(revision, 0));
+            respond(single_request(batch).0, ErrorCode::Ok, "1");
+            assert_eq!(client.await.unwrap().status, 200);
+        };
+        let post = || gateway.post(Version::Http1, "1");
+        // The first of each 100 requests is the share of the serving revision.
+        expect(1, post()).await;
+        let (running, batch) = (post(), gateway.next_batch().await);
+        assert_eq!(batch.stage, key(2, 0));
+        gateway.set_window(key(2, 0), lost);
+        batch.owner.return_credit();
+        batch.owner.return_requests(batch.requests, FailureCause::Link);
+        expect(1, running).await;
+        expect(1, post()).await;
+        gateway.set_window(key(2, 0), ONE_REPLICA);
+        expect(2, post()).await;
+    }
+}

@@ -163,7 +163,23 @@ impl Dispatcher {
 
     /// Accepts requests again after [`migrate_queued`](Self::migrate_queued).
     pub(crate) fn reinstate(&self) {
-        self.state.lock().is_replaced = false;
+        let mut state = self.state.lock();
+        (state.is_replaced, state.has_fallback) = (false, false);
+    }
+
+    /// Returns whether a target has a ready replica and is not silent.
+    pub fn has_open_window(&self) -> bool {
+        self.state.lock().targets.has_open_window()
+    }
+
+    /// Sets whether another revision takes the requests for now. If so, the queued ones go back to their senders.
+    pub fn set_fallback(&self, has_fallback: bool) {
+        self.update(|state, actions, now| {
+            state.has_fallback = has_fallback;
+            if has_fallback {
+                state.migrate_queued(now, actions);
+            }
+        });
     }
 
     /// Adds a target or changes its window. A window without replicas does not affect the batches in flight.
@@ -209,9 +225,9 @@ impl Dispatcher {
         state.has_replica(self.config.grace, Instant::now())
     }
 
-    /// Returns whether a request waits here. The search begins with the oldest one.
+    /// Returns whether a request waits here.
     pub fn is_queued(&self, id: RequestId) -> bool {
-        self.state.lock().queue.iter().any(|request| request.id == id)
+        self.state.lock().queue.contains(id)
     }
 
     /// Returns the number of requests that wait here.

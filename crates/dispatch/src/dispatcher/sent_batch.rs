@@ -47,7 +47,7 @@ impl BatchOwner for SentBatch {
             return false;
         };
         let state = dispatcher.state.lock();
-        let has_successor = state.is_draining() && request.responder.can_resend();
+        let has_successor = (state.is_draining() || state.has_fallback) && request.responder.can_resend();
         dispatcher.config.retry_policy.permits_recall(request)
             && (has_successor || (!state.is_closed && state.targets.has_open_window()))
     }

@@ -28,6 +28,8 @@ pub(super) struct State {
     pub(super) is_closed: bool,
     /// Whether another revision has replaced this one.
     pub(super) is_replaced: bool,
+    /// Whether another revision takes the requests until this one has ready replicas again.
+    pub(super) has_fallback: bool,
     /// Whether the stage should have no replicas, so that new requests have nothing to wait for.
     pub(super) is_stopped: bool,
     /// Whether the pipeline is stopped or starting. Gateways hold its requests, and the grace period begins afterwards.

@@ -267,7 +267,11 @@ fn the_requests_of_other_pipelines_do_not_change_a_share() {
     });
     let (table, mut counts) = (new_table(revisions.into()), [0; 4]);
     for path in ["/a", "/b"].repeat(100) {
-        let route = table.find(path).unwrap().select_next(&HeaderMap::new()).unwrap();
+        let route = table
+            .find(path)
+            .unwrap()
+            .select_next(&HeaderMap::new(), |_| true)
+            .unwrap();
         counts[route.first_stage.revision.0 as usize - 1] += 1;
     }
     assert_eq!(counts, [99, 1, 99, 1]);

@@ -4,10 +4,11 @@
 //! the credit of that stage's batch while it is beyond the capacity. This slows down the earlier stage.
 
 use std::any::Any;
-use std::collections::VecDeque;
+use std::collections::{HashSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
+use mosec_types::RequestId;
 use mosec_types::spec::Batching;
 
 use crate::policy::batch::{self, Limits, QueueView};
@@ -21,6 +22,8 @@ pub(crate) struct Queue {
     /// Batches that run again. They are sent first, and do not use capacity, because they were accepted before.
     pub(crate) retries: VecDeque<Vec<Request>>,
     waiting: VecDeque<Waiting>,
+    /// Index of `waiting`. It exists only from a search until the next check for expired requests, or until the queue is empty.
+    ids: Option<HashSet<RequestId>>,
     capacity: usize,
     /// Number of requests that keep a credit.
     credits: usize,
@@ -49,9 +52,11 @@ impl Queue {
         self.waiting.len()
     }
 
-    pub(crate) fn iter(&self) -> impl Iterator<Item = &Request> {
-        let waiting = self.waiting.iter().map(|waiting| &waiting.request);
-        self.retries.iter().flatten().chain(waiting)
+    /// Returns whether a request is queued. Many searches share one pass, because requests often expire together.
+    pub(crate) fn contains(&mut self, id: RequestId) -> bool {
+        let index = || self.waiting.iter().map(|waiting| waiting.request.id).collect();
+        self.ids.get_or_insert_with(index).contains(&id)
+            || self.retries.iter().flatten().any(|request| request.id == id)
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -85,6 +90,9 @@ impl Queue {
     /// Adds a request. `credit`: the credit that it keeps while it is beyond the capacity.
     pub(crate) fn push(&mut self, request: Request, credit: Option<UpstreamCredit>) {
         self.credits += usize::from(credit.is_some());
+        if let Some(ids) = &mut self.ids {
+            ids.insert(request.id);
+        }
         self.waiting.push_back(Waiting { request, credit });
     }
 
@@ -95,9 +103,13 @@ impl Queue {
         let mut requests = Vec::with_capacity(count);
         let before = credits.len();
         for Waiting { request, credit } in self.waiting.drain(..count) {
+            if let Some(ids) = &mut self.ids {
+                ids.remove(&request.id);
+            }
             requests.push(request);
             credits.extend(credit);
         }
+        self.ids.take_if(|ids| ids.is_empty());
         self.credits -= credits.len() - before;
         requests
     }
@@ -109,6 +121,7 @@ impl Queue {
         credits: &mut Vec<UpstreamCredit>,
     ) -> Vec<Request> {
         let (mut extracted, before) = (Vec::new(), credits.len());
+        self.ids = None;
         for batch in &mut self.retries {
             extracted.extend(batch.extract_if(.., |request| condition(request)));
         }

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use mosec_types::ErrorCode;
+use mosec_types::{ErrorCode, RequestId};
 
 use tokio::sync::oneshot;
 
@@ -146,4 +146,17 @@ async fn requests_that_were_sent_ahead_use_capacity() {
     echo(sent.remove(0));
     assert_eq!(credits.kept(), [false; 4]);
     drop(sent);
+}
+
+#[tokio::test(start_paused = true)]
+async fn searches_follow_the_changes_of_the_queue() {
+    let mut bench = Bench::new(1, 8).with_window(1, 1);
+    let queued = |bench: &Bench| [1, 2, 3].map(|id| bench.dispatcher.is_queued(RequestId(id)));
+    let _outcomes = [bench.submit(), bench.submit()];
+    assert_eq!(queued(&bench), [false, true, false]);
+    let _third = bench.submit();
+    bench.target.take().into_iter().for_each(echo);
+    assert_eq!(queued(&bench), [false, false, true]);
+    bench.dispatcher.close(ErrorCode::Draining);
+    assert_eq!(queued(&bench), [false; 3]);
 }

@@ -1,0 +1,58 @@
+//! Gives the share of a new revision to the serving one while it has no ready replica.
+
+use std::collections::BTreeSet;
+use std::convert::Infallible;
+use std::time::Duration;
+
+use mosec_types::{StageKey, Topology};
+use tokio::time::Instant;
+
+use super::Router;
+use super::route::Route;
+
+/// Time for which requests may stay in the queue of such a revision.
+const CHECK_INTERVAL: Duration = Duration::from_millis(200);
+
+impl Router {
+    /// Returns whether each stage of a route has a ready replica now. Unlike health checks, this has no grace period.
+    pub(super) fn can_serve(&self, route: &Route) -> bool {
+        let is_unready = |&stage| {
+            let key = StageKey {
+                stage,
+                ..route.first_stage
+            };
+            self.unready_stages.contains(key, Duration::ZERO, Instant::now())
+        };
+        let (first, spec) = (
+            self.dispatchers.dispatcher(route.first_stage),
+            route.pipeline.route(route.index),
+        );
+        first.is_some_and(|it| it.has_open_window())
+            && spec.is_some_and(|it| !it.stages.iter().skip(1).any(is_unready))
+    }
+
+    /// Moves the requests that were queued before the loss of the replicas, until this future is dropped.
+    pub(super) async fn move_queued_requests(&self, topology: &Topology) -> Infallible {
+        let unfinished = topology
+            .deployments
+            .iter()
+            .filter(|it| it.phase.is_rollout() && it.phase.accepts_requests());
+        let revisions = BTreeSet::from_iter(unfinished.map(|it| it.revision));
+        if revisions.is_empty() {
+            return std::future::pending().await;
+        }
+        let table = self.routes.load_full();
+        let mut stages = table.first_stages();
+        stages.retain(|stage, _| revisions.contains(&stage.revision));
+        loop {
+            for (&stage, route) in &stages {
+                if let (Some(dispatcher), Some(routes)) =
+                    (self.dispatchers.dispatcher(stage), table.successors(route))
+                {
+                    dispatcher.set_fallback(routes.fallback(route, |it| self.can_serve(it)).is_some());
+                }
+            }
+            tokio::time::sleep(CHECK_INTERVAL).await;
+        }
+    }
+}
