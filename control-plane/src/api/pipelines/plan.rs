@@ -81,6 +81,15 @@ fn plan_response(
     if !evicted.is_empty() {
         notes.push("other pipelines would stop or shrink to make room".into());
     }
+    if evicted
+        .iter()
+        .flat_map(|it| &it.replicas)
+        .any(|(it, _)| it.phase == Phase::Canary)
+    {
+        notes.push(
+            "a canary would stop with its pipeline, and fails if it does not fit at the next start".into(),
+        );
+    }
     notes.extend(replacement.map(Into::into));
     let warning = |revision| {
         // Limited deployers must not learn the names of other pipelines.
@@ -93,6 +102,9 @@ fn plan_response(
         )
     };
     let displaced = plan.unplaced.is_empty().then(|| room.displaced(&evicted, &plan));
+    let mut warnings = Vec::from_iter(displaced.into_iter().flatten().map(warning));
+    let stopped = serving.filter(|_| fit == Fit::InPlace && replacement.is_some());
+    warnings.extend(stopped.and_then(|it| drain_warning(model, it)));
     proto::PlanResponse {
         placements: plan.placements.iter().map(Into::into).collect(),
         unplaced: plan.unplaced.iter().map(ToString::to_string).collect(),
@@ -101,10 +113,19 @@ fn plan_response(
         serving_replicas: serving.map(Rollout::minimum).unwrap_or_default(),
         notes,
         proposal,
-        warnings: displaced.into_iter().flatten().map(warning).collect(),
+        warnings,
         max_bundle_bytes: None,
         identical_revision: None,
     }
+}
+
+/// Warns if a revision that stops for an update could not get its places back.
+fn drain_warning(model: &Model, serving: &Rollout) -> Option<String> {
+    let mut nodes = serving.deployment.placements.iter().map(|at| &at.node);
+    let node = nodes.find(|id| model.nodes.get(id).is_some_and(|it| it.draining))?;
+    Some(format!(
+        "if the update fails, the serving revision cannot return to the drained node {node} before `mosectl node uncordon {node}`"
+    ))
 }
 
 #[cfg(test)]
@@ -155,6 +176,25 @@ mod tests {
             );
             assert!(advice.contains(expected), "{advice}");
         }
+    }
+
+    #[test]
+    fn a_plan_warns_if_the_serving_revision_could_not_return() {
+        let mut nodes = ["a", "b"].map(|name| node_with_gpus(name, 1));
+        nodes[0].draining = true;
+        let places = [(0, "a"), (1, "b")].map(|(stage, node)| Placement {
+            gpus: vec![0],
+            ..placement(stage, 1, node)
+        });
+        let mut spec = pipeline("p", vec![gpu_stage("A", 1), gpu_stage("B", 1)]);
+        let model = model(7, nodes, vec![rollout(5, &spec, Phase::Serving, places.into())]);
+        spec = pipeline("p", vec![gpu_stage("A", 1)]);
+        spec.rollout.in_place = true;
+        let warnings = plan_response(&model, &StartFailures::default(), spec, false).warnings;
+        assert!(
+            warnings.concat().ends_with("`mosectl node uncordon a`"),
+            "{warnings:?}"
+        );
     }
 
     #[test]

@@ -242,9 +242,10 @@ impl Round {
                         && let Some(state) = wait.preparation.request(cluster, rollout, &plan.placements)
                     {
                         // Others may use its places in the meantime, but only if they will return them.
-                        if later
-                            .iter()
-                            .any(|(it, _)| would_displace(it, deployment.spec.priority))
+                        if eviction.preparation.is_pending(cluster)
+                            && later
+                                .iter()
+                                .any(|(it, _)| would_displace(it, deployment.spec.priority))
                         {
                             self.reserve(deployment, plan.placements, &[]);
                         }
