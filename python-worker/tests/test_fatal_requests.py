@@ -28,12 +28,18 @@ class Handler(http.server.BaseHTTPRequestHandler):
             while not file.with_name("go").exists():
                 time.sleep(0.01)
             return self.do_GET()
+        if file.name == "transient":
+            return self.do_GET(500 if len(file.read_text().split()) < 3 else 200)
         if file.name == "slow-exit":
             Handler.do_GET = lambda _: None
             self.connection.shutdown(socket.SHUT_RDWR)
             time.sleep(0.3)
-        elif file.name == "error":
-            self.do_GET(500)
+        elif file.name in ("error", "dead-model"):
+            respond = Handler.do_GET
+            Handler.do_GET = lambda handler: respond(handler, 503)
+            respond(self, 500)
+            while file.name == "dead-model" and not file.with_name("go").exists():
+                time.sleep(0.01)
         elif file.name == "child":
             subprocess.run("trap '' TERM; sleep 100 &", shell=True)
             self.do_GET()
@@ -108,9 +114,16 @@ def test_request_of_a_killed_engine_does_not_wait_for_the_restart(cluster: Clust
     assert {runs(innocent)[len(others)]} == engines
 
 
-def test_client_does_not_repeat_an_error_on_the_last_engine(cluster: Cluster, tmp_path: Path) -> None:
+def test_client_repeats_an_error_of_a_healthy_engine(cluster: Cluster, tmp_path: Path) -> None:
+    wait_until_ready(cluster)
+    assert (chat(cluster, tmp_path / "transient"), len(runs(tmp_path / "transient"))) == (200, 3)
+
+
+@pytest.mark.parametrize("model", ["error", "dead-model"])
+def test_client_does_not_repeat_a_crash_on_the_last_engine(cluster: Cluster, tmp_path: Path, model: str) -> None:
     before = wait_until_ready(cluster)
-    assert (chat(cluster, tmp_path / "error"), len(runs(tmp_path / "error"))) == (500, 1)
+    assert (chat(cluster, tmp_path / model), len(runs(tmp_path / model))) == (500, 1)
+    (tmp_path / "go").touch()
     wait_until(lambda: wait_until_ready(cluster) != before, "the engine has restarted")
 
 

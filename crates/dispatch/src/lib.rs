@@ -28,5 +28,7 @@ pub use outage::Outages;
 pub use policy::targets::TargetId;
 pub use policy::{affinity, batch, credit, retry};
 pub use registry::Registry;
-pub use request::{Outcome, Request, Responder, ResponseSink, Returned, Stream, Tunnel, TunnelStream};
+pub use request::{
+    Outcome, Request, Responder, ResponseSink, Returned, Stream, Tunnel, TunnelStream, crash_check,
+};
 pub use target::{BatchOwner, DispatchedBatch, Target};

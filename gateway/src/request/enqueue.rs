@@ -6,7 +6,7 @@ use bytes::Bytes;
 use hyper::http::request::Parts;
 use hyper::{HeaderMap, Method};
 use mosec_dispatch::{
-    AffinityKey, Outcome, Payload, Request, Responder, ResponseSink, Returned, Stream, Tunnel,
+    AffinityKey, Outcome, Payload, Request, Responder, ResponseSink, Returned, Stream, Tunnel, crash_check,
 };
 use mosec_types::{ErrorCode, RequestId};
 use tokio::sync::{mpsc, oneshot};
@@ -35,7 +35,7 @@ pub(super) fn enqueue(
     };
     let mut is_last_attempt = false;
     loop {
-        let headers = headers::collect(&received.method_and_query, &route.headers, http_headers)?;
+        let headers = headers::collect(&received.first_lines, &route.headers, http_headers)?;
         let (responder, response) = PendingResponse::new(route, http_headers, received);
         let request = Request {
             id: received.id,
@@ -81,8 +81,8 @@ pub(super) struct ReceivedRequest {
     /// Empty for an engine, which gets the body over a connection.
     body: Bytes,
     method: Method,
-    /// See [`headers::method_and_query`].
-    method_and_query: Bytes,
+    /// Lines before the headers of the client, such as [`headers::method_and_query`].
+    first_lines: Bytes,
     /// When the complete body had arrived. The deadline counts from here, so that a slow upload does not shorten it.
     pub(super) arrived: Instant,
     /// See [`OpenRequest::backlog_end`].
@@ -100,7 +100,7 @@ impl ReceivedRequest {
             id,
             body,
             method: head.method.clone(),
-            method_and_query: headers::method_and_query(head),
+            first_lines: headers::method_and_query(head),
             arrived: Instant::now(),
             backlog_end: head
                 .extensions
@@ -110,6 +110,11 @@ impl ReceivedRequest {
             losses: 0,
             affinity: None,
         }
+    }
+
+    /// Asks the agent to check the engine if it responds with 500.
+    pub(super) fn ask_for_crash_check(&mut self) {
+        self.first_lines = [crash_check::REQUEST_LINE, &self.first_lines].concat().into();
     }
 
     pub(super) fn deadline(&self, route: &Route) -> Instant {

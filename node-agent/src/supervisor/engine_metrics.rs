@@ -4,13 +4,9 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use bytes::Bytes;
-use http_body_util::{BodyExt as _, Empty, Limited};
-use hyper::client::conn::http1;
-use hyper::header::{ACCEPT, HOST};
-use hyper::{Request, StatusCode};
-use hyper_util::rt::TokioIo;
+use http_body_util::{BodyExt as _, Limited};
+use hyper::StatusCode;
 use mosec_telemetry::{MetricsRegistry, ReplicaMetrics, Source};
-use tokio_util::task::AbortOnDropHandle;
 
 use super::replica::Replica;
 use crate::pool::worker::engine::Engine;
@@ -90,13 +86,7 @@ async fn read_metrics(engine: &Engine, labels: Labels, mask: Mask) -> anyhow::Re
 }
 
 async fn get(engine: &Engine, path: &str) -> anyhow::Result<(StatusCode, Bytes)> {
-    let (tunnel, _) = engine.connect(None).await?;
-    let (mut sender, connection) = http1::handshake(TokioIo::new(tunnel)).await?;
-    let _connection = AbortOnDropHandle::new(tokio::spawn(connection));
-    let request = Request::get(path)
-        .header(HOST, "localhost")
-        .header(ACCEPT, "text/plain");
-    let response = sender.send_request(request.body(Empty::<Bytes>::new())?).await?;
+    let (response, _connection) = engine.get(path).await?;
     let status = response.status();
     match Limited::new(response.into_body(), MAX_PAGE_BYTES).collect().await {
         Ok(body) => Ok((status, body.to_bytes())),

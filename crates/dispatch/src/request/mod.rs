@@ -1,5 +1,7 @@
 //! Hot path. A request, and the only way to respond to it.
 
+pub mod crash_check;
+
 use std::time::Duration;
 
 use bytes::Bytes;

@@ -206,6 +206,12 @@ async fn forward(
     if let Some(affinity) = route.affinity() {
         request.affinity = affinity::find_key(affinity, &parts.headers, &body).await?;
     }
+    // If a request crashes the model of vLLM, its server responds with 500 before it exits.
+    let stage = route.pipeline.stage(route.last_stage).filter(|_| route.is_engine);
+    let checks_crash = stage.is_some_and(|stage| repeat::may_reach_last_engine(&parts.headers, stage));
+    if checks_crash {
+        request.ask_for_crash_check();
+    }
     let queued = Instant::now();
     let mut tunnels = Tunnels::new(request);
     let (mut response, connection, connected) = loop {
@@ -243,13 +249,8 @@ async fn forward(
         return Err(code.into());
     };
     body.stop_keeping();
-    // If a request crashes the model of vLLM, its server responds with 500 before it exits.
-    if route.is_engine
-        && response.status() == StatusCode::INTERNAL_SERVER_ERROR
-        && let Some(stage) = route.pipeline.stage(route.last_stage)
-        && repeat::may_reach_last_engine(&parts.headers, stage)
-    {
-        repeat::forbid_retry(response.headers_mut());
+    if checks_crash {
+        repeat::forbid_retry_after_crash(response.headers_mut());
     }
     if !route.is_engine
         && let Some(code) = worker_error::take_code(&mut response)

@@ -2,6 +2,7 @@
 
 use hyper::header::HeaderValue;
 use hyper::{HeaderMap, Method};
+use mosec_dispatch::crash_check;
 use mosec_types::StageSpec;
 
 use crate::http::errors::X_SHOULD_RETRY;
@@ -38,11 +39,13 @@ pub(super) fn may_reach_last_engine(headers: &HeaderMap, stage: &StageSpec) -> b
     has_several && retries.is_some_and(|retries| retries.saturating_add(2) >= stage.replicas)
 }
 
-/// Tells `openai` clients not to repeat a request, unless the response already decides this.
-pub(super) fn forbid_retry(headers: &mut HeaderMap) {
-    headers
-        .entry(X_SHOULD_RETRY)
-        .or_insert(HeaderValue::from_static("false"));
+/// Tells `openai` clients not to repeat a request whose engine has crashed, unless the response already decides this.
+pub(super) fn forbid_retry_after_crash(headers: &mut HeaderMap) {
+    if headers.remove(crash_check::RESPONSE_HEADER).is_some() {
+        headers
+            .entry(X_SHOULD_RETRY)
+            .or_insert(HeaderValue::from_static("false"));
+    }
 }
 
 #[cfg(test)]

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use mosec_dispatch::retry::FailureCause;
-use mosec_dispatch::{Payload, Request};
+use mosec_dispatch::{Payload, Request, crash_check};
 use mosec_types::ErrorCode;
 use tokio::time::{Instant, timeout};
 
@@ -85,7 +85,14 @@ impl Worker {
             payload: request.payload.clone(),
         });
         let (tunnel, mut closed) = engine.connect(input.filter(|_| !pool.has_engines())).await?;
-        let connected = self.with_request(number, item, |request, _| request.connect(tunnel, Instant::now()));
+        let connected = self.with_request(number, item, |request, _| {
+            let checks_crash = request.headers.starts_with(crash_check::REQUEST_LINE);
+            let tunnel = match pool.health_path() {
+                Some(path) if checks_crash => engine.clone().report_crash(tunnel, path.into()),
+                _ => tunnel,
+            };
+            request.connect(tunnel, Instant::now())
+        });
         let Some(first_byte) = connected else {
             return Ok(None);
         };

@@ -8,23 +8,27 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use bytes::Buf;
+use bytes::{Buf, Bytes};
+use http_body_util::Empty;
+use hyper::body::Incoming;
+use hyper::client::conn::http1;
+use hyper::header::{ACCEPT, HOST};
+use hyper::{Request, Response};
+use hyper_util::rt::TokioIo;
 use mosec_dispatch::{Payload, Tunnel};
 use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 use rustix::fs::{CWD, Mode, OFlags, ResolveFlags};
-use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, ReadBuf};
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _, ReadBuf};
 use tokio::net::{TcpStream, UnixStream};
 use tokio::sync::oneshot;
+use tokio_util::task::AbortOnDropHandle;
 
 use super::engine_activity::Activity;
 
 /// Pause before another attempt to connect. An engine may not accept all connections at once if many requests arrive
 /// together.
 const RETRY_PAUSE: Duration = Duration::from_millis(5);
-/// Pause before the first health check after a failure, in which an engine that exits closes its socket. It doubles
-/// with each check.
-const FIRST_CHECK_PAUSE: Duration = Duration::from_millis(50);
-const ESCAPED_IN_PATHS: &AsciiSet = &CONTROLS.add(b' ');
+const ESCAPED_IN_PATHS: &AsciiSet = &CONTROLS.add(b' ').add(b'"').add(b'<').add(b'>').add(b'`');
 
 /// An engine that accepts connections.
 #[derive(Debug, Clone)]
@@ -112,28 +116,19 @@ impl Engine {
         Ok((Box::new(connection), closed))
     }
 
-    /// Waits until the engine responds to `path` with a status below 500.
-    pub(super) async fn wait_until_healthy(&self, path: &str) {
-        let path = utf8_percent_encode(path, ESCAPED_IN_PATHS);
-        let request = format!("GET {path} HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\r\n");
-        let mut pause = FIRST_CHECK_PAUSE;
-        loop {
-            tokio::time::sleep(pause).await;
-            if matches!(self.first_digit_of_status(&request).await, Ok(b'1'..=b'4')) {
-                return;
-            }
-            pause *= 2;
-        }
-    }
-
-    async fn first_digit_of_status(&self, request: &str) -> io::Result<u8> {
-        let mut stream = self.try_connect().await?;
-        stream.write_all(request.as_bytes()).await?;
-        let mut start = *b"HTTP/1.1 2";
-        stream.read_exact(&mut start).await?;
-        // Some servers log an error if their response is not read.
-        let _ = tokio::time::timeout(RETRY_PAUSE, tokio::io::copy(&mut stream, &mut tokio::io::sink())).await;
-        Ok(start[start.len() - 1])
+    /// Sends a request of the agent itself. Also returns the task that receives the body of the response.
+    pub(crate) async fn get(
+        &self,
+        path: &str,
+    ) -> anyhow::Result<(Response<Incoming>, AbortOnDropHandle<hyper::Result<()>>)> {
+        let (tunnel, _) = self.connect(None).await?;
+        let (mut sender, connection) = http1::handshake(TokioIo::new(tunnel)).await?;
+        let connection = AbortOnDropHandle::new(tokio::spawn(connection));
+        let request = Request::get(utf8_percent_encode(path, ESCAPED_IN_PATHS).to_string())
+            .header(HOST, "localhost")
+            .header(ACCEPT, "text/plain");
+        let response = sender.send_request(request.body(Empty::<Bytes>::new())?).await?;
+        Ok((response, connection))
     }
 
     async fn try_connect(&self) -> io::Result<Tunnel> {

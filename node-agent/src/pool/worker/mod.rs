@@ -7,6 +7,7 @@ pub(crate) mod batch;
 mod connection;
 pub(crate) mod engine;
 pub(crate) mod engine_activity;
+mod engine_crash;
 pub(crate) mod hang;
 mod responses;
 pub(crate) mod ring_reader;
