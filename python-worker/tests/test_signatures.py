@@ -4,6 +4,7 @@ import importlib
 import sys
 
 import pytest
+from kit import Service
 from processes import run_python
 
 from mosec._process.lifecycle import instantiate
@@ -27,8 +28,23 @@ if __name__ == "__main__":
     server.append_worker(Model, max_batch_size=4)
     server.run()
 """
+TWO_ROUTES = """
+from mosec import Server, Worker
+
+class Echo(Worker):
+    def forward(self, data): return data
+
+class Broken(Worker):
+    def forward(self, text, times): ...
+
+if __name__ == "__main__":
+    server = Server()
+    server.append_worker(Echo, route="/echo")
+    server.append_worker(Broken, route="/broken")
+    server.run()
+"""
 TWO = "def forward(self, text, times): ..."
-SPEC = {"replica": 1, "stage": {"name": "model", "max_batch_size": 1}}
+SPEC = {"replica": 1, "stage": {"name": "model", "max_batch_size": 1}, "gets_all_requests": True}
 
 
 @pytest.fixture
@@ -62,6 +78,12 @@ def test_uncallable_methods_are_rejected_by_deployments_and_workers(define, line
         instantiate(worker, SPEC)
 
 
+def test_a_worker_does_not_start_if_a_value_hides_its_method(define):
+    worker = define("def forward(self, data): ...", "def __init__(self): self.forward = None")
+    with pytest.raises(TypeError, match="its type is NoneType"):
+        instantiate(worker, SPEC)
+
+
 @pytest.mark.parametrize(
     ("lines", "warnings"),
     [
@@ -73,6 +95,7 @@ def test_uncallable_methods_are_rejected_by_deployments_and_workers(define, line
         ([TWO, "forward = functools.partialmethod(forward, times=2)"], 0),
         (["@supply", TWO], 1),
         ([TWO, "def __init__(self): self.forward = len"], 1),
+        ([TWO, "def __init__(self): self.forward = None", "def load(self): self.forward = len"], 1),
         ([TWO, "def __init__(self): patch(self)"], 1),
     ],
 )
@@ -96,12 +119,25 @@ def test_annotations_are_compared_with_the_batch_size(define, data, result, expe
     assert [bool(signatures.batch_warning(worker, batching)) for batching in (False, True)] == expected
 
 
-@pytest.mark.parametrize("argv", [["--placeholders", "signed.py"], ["--check", "signed:Model"]])
 @pytest.mark.parametrize(
-    ("line", "status", "text"),
-    [(TWO, 1, "`forward(self, data)`"), ("def forward(self, data: str): ...", 0, "but gets a list")],
+    ("argv", "line", "status", "text"),
+    [
+        (["--placeholders", "signed.py"], TWO, 1, "`forward(self, data)`"),
+        (["--check", "signed:Model"], TWO, 0, '"call_error": "Model.forward cannot be called'),
+        (["--placeholders", "signed.py"], "def forward(self, data: str): ...", 0, "but gets a list"),
+        (["--check", "signed:Model"], "def forward(self, data: str): ...", 0, "but gets a list"),
+    ],
 )
 def test_scripts_and_manifests_are_checked(define, tmp_path, python_path, argv, line, status, text):
     define(line)
     done = run_python("-m", "mosec.inspect", *argv, cwd=tmp_path, env={"PYTHONPATH": python_path})
     assert done.returncode == status and text in done.stdout + done.stderr
+
+
+def test_an_uncallable_method_does_not_stop_other_routes(tmp_path, python_path):
+    script = tmp_path / "routes.py"
+    script.write_text(TWO_ROUTES)
+    done = run_python("-m", "mosec.inspect", script.name, cwd=tmp_path, env={"PYTHONPATH": python_path})
+    assert done.returncode == 0 and "warning: Broken.forward cannot be called" in done.stderr
+    with Service(tmp_path, script) as service:
+        assert [service.post(path, b"1").status for path in ("/echo", "/broken")] == [200, 500]

@@ -48,6 +48,8 @@ struct WorkerSpec<'a> {
     stage: &'a StageSpec,
     /// Whether a route begins with the stage, so that the worker decodes requests of clients.
     is_first_stage: bool,
+    /// Whether every route begins with the stage, so that no request can succeed without it.
+    gets_all_requests: bool,
     replica: ReplicaId,
     /// Umask for files that the user's code creates. If `None`, the worker keeps the umask of the agent.
     umask: Option<u32>,
@@ -73,6 +75,7 @@ pub(crate) fn worker_spec(source: &PythonSource, replica: &Replica) -> serde_jso
         source,
         stage: &stage,
         is_first_stage: routes.iter().any(|route| route.first() == Some(index)),
+        gets_all_requests: routes.iter().all(|route| route.first() == Some(index)),
         replica: replica.id,
         forward_grace: replica.agent.config.forward_grace.as_millis(),
         threads: replica.thread_count(),

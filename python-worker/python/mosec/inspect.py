@@ -82,13 +82,20 @@ def inspect_script(argv: Sequence[str]) -> dict[str, Any]:
 
 
 def _check_signatures(spec: dict[str, Any]) -> list[str]:
-    """Raises `TypeError` if requests cannot call a worker of the script. Returns the warnings."""
+    """Raises `TypeError` if each route has a worker that requests cannot call. Returns the warnings."""
     warnings = []
+    working_routes = spec["routes"]
     first_stages = {route["stages"][0] for route in spec["routes"]}
     for index, stage in enumerate(spec["stages"]):
         if "engine" not in stage:
             worker, batching = source.load_worker_class(stage["module"], stage["class"]), stage["max_batch_size"] > 1
-            warnings += signatures.check_class(worker)
+            try:
+                warnings += signatures.check_class(worker)
+            except TypeError as error:
+                working_routes = [route for route in working_routes if index not in route["stages"]]
+                if not working_routes:
+                    raise
+                warnings.append(str(error))
             # Later stages often get a list as one item.
             if (batching or index in first_stages) and (warning := signatures.batch_warning(worker, batching)):
                 warnings.append(warning)
@@ -140,7 +147,7 @@ def check_worker(reference: str, arg_names: Sequence[str] = ()) -> dict[str, Any
             "warning_if_single": signatures.batch_warning(worker, batching=False),
         }
     except TypeError as error:
-        return result | error_result(str(error))
+        warnings = {"call_error": str(error)}  # only `mosectl` knows whether other routes work
     result |= {key: value for key, value in warnings.items() if value}
     try:
         init_args.check(worker, arg_names)

@@ -30,7 +30,13 @@ def instantiate(worker_class: type[Worker], spec: dict[str, Any], step_size: int
     with contextlib.suppress(dataclasses.FrozenInstanceError):
         for name, value in attributes.items():
             setattr(worker, name, value)
-    signatures.check_instance(worker)
+    try:
+        signatures.check_instance(worker)
+    except TypeError as error:
+        if spec.get("gets_all_requests"):
+            raise
+        # A failed start would also stop the routes that work.
+        internal_logger().error("%s %s", worker_label(worker), error)
     typed.install(worker)
     return worker
 

@@ -84,6 +84,8 @@ def _method_names(worker: type[Worker]) -> tuple[str, ...]:
 
 
 def _certain_problem(worker: type[Worker], name: str, method: Any) -> str | None:
+    if not callable(method) and not _may_set_later(worker, name):
+        return f"{worker.__qualname__}.{name} cannot be called (its type is {type(method).__name__}): make it a method"
     function = method.__func__ if type(method) is MethodType else method
     # Other callables may accept arguments that their signature does not show.
     is_plain = type(function) is FunctionType and not hasattr(function, "__signature__")
@@ -108,12 +110,25 @@ def _problem(worker: type[Worker], name: str, method: Any, follow_wrapped: bool)
     return None
 
 
-def _may_replace(worker: type[Worker], name: str) -> bool:
-    """Returns whether an instance may have another method than its class: the code sets it, or passes on `self`."""
+def _syntax_nodes(worker: type[Worker]) -> list[ast.AST]:
+    """Returns the code of a class and of the user's base classes, or nothing if some of it is unavailable."""
     own = [base for base in worker.__mro__ if base.__module__.partition(".")[0] not in ("mosec", "abc", "builtins")]
     try:
-        nodes = [node for base in own for node in ast.walk(ast.parse(textwrap.dedent(inspect.getsource(base))))]
+        return [node for base in own for node in ast.walk(ast.parse(textwrap.dedent(inspect.getsource(base))))]
     except (OSError, TypeError, SyntaxError):
+        return []
+
+
+def _may_set_later(worker: type[Worker], name: str) -> bool:
+    """Returns whether a value may only stand in for a method, for example until a thread has loaded the model."""
+    uses = [node.ctx for node in _syntax_nodes(worker) if isinstance(node, ast.Attribute) and node.attr == name]
+    # One assignment has hidden the method of the class, if that has one.
+    return sum(isinstance(use, ast.Store) for use in uses) != int(callable(getattr(worker, name)))
+
+
+def _may_replace(worker: type[Worker], name: str) -> bool:
+    """Returns whether an instance may have another method than its class: the code sets it, or passes on `self`."""
+    if not (nodes := _syntax_nodes(worker)):
         return True
     owners = {node.value for node in nodes if isinstance(node, ast.Attribute) and node.attr != "__dict__"}
     return type(worker) is not ABCMeta or any(
