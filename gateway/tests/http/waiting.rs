@@ -110,6 +110,17 @@ async fn a_queued_stream_ends_at_its_deadline_or_with_its_client() {
 }
 
 #[tokio::test]
+async fn the_wait_for_a_worker_counts_towards_the_head() {
+    let gateway = start(generator(), BUSY).await;
+    let mut client = post(&gateway, "text/event-stream").await;
+    gateway.wait_until_queued(1).await;
+    advance_clock(HEAD_AFTER / 2).await;
+    let _silent_worker = accept(&gateway).await;
+    advance_clock(HEAD_AFTER / 2).await;
+    assert_starts_with(&read_until(&mut client, ":\n\n").await, "HTTP/1.1 200");
+}
+
+#[tokio::test]
 async fn a_slow_worker_sends_its_own_head() {
     let gateway = start(generator(), BUSY).await;
     let mut client = post(&gateway, "text/event-stream").await;

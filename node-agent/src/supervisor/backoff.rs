@@ -8,7 +8,7 @@ const MIN_STABLE_TIME: Duration = Duration::from_secs(1);
 const FIRST_PAUSE: Duration = Duration::from_millis(100);
 /// Pause after the fourth consecutive failure, from which on requests do not wait for the next start. With the default
 /// `attempts`, one request causes at most three.
-pub(super) const CRASH_LOOP_PAUSE: Duration = FIRST_PAUSE.saturating_mul(4);
+const CRASH_LOOP_PAUSE: Duration = FIRST_PAUSE.saturating_mul(4);
 /// Maximum pause. It is short, so that a worker starts soon after an operator has removed the cause.
 const MAX_PAUSE: Duration = Duration::from_secs(30);
 
@@ -36,6 +36,11 @@ impl BackOff {
     }
 }
 
+/// Returns whether requests wait for the start that follows `pause`. They do not after a failed start or in a crash loop.
+pub(super) fn is_worth_waiting(ready_for: Option<Duration>, pause: Duration) -> bool {
+    ready_for.is_some() && pause < CRASH_LOOP_PAUSE
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -48,6 +53,14 @@ mod tests {
         assert_eq!(backoff.next_pause(Some(MIN_STABLE_TIME / 2)).as_millis(), 1600);
         assert_eq!(backoff.next_pause(Some(MIN_STABLE_TIME)), Duration::ZERO);
         assert_eq!(backoff.next_pause(Some(Duration::ZERO)).as_millis(), 100);
+    }
+
+    #[test]
+    fn requests_wait_for_three_restarts_in_a_row_but_not_after_a_failed_start() {
+        let (mut backoff, brief) = (BackOff::default(), Some(Duration::ZERO));
+        let runs = [brief, brief, brief, brief, Some(MIN_STABLE_TIME), None];
+        let waits = runs.map(|ready_for| is_worth_waiting(ready_for, backoff.next_pause(ready_for)));
+        assert_eq!(waits, [true, true, true, false, true, false]);
     }
 
     #[test]

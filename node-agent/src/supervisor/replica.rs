@@ -7,7 +7,7 @@ use mosec_shm_ring::{AgentChannel, ChannelConfig, ControlError, Readable};
 use mosec_types::{Generation, ReplicaId, StageSpec, StartPhase, WorkerState, worker};
 use tokio_util::sync::CancellationToken;
 
-use super::backoff::{BackOff, CRASH_LOOP_PAUSE};
+use super::backoff::{BackOff, is_worth_waiting};
 use super::process::{Process, worker_spec};
 use super::progress::StartReport;
 use super::recycle::RecycleLimits;
@@ -93,7 +93,7 @@ pub(crate) async fn supervise(replica: Replica, shutdown: ShutdownTokens) {
         } else {
             backoff.next_pause(end.ready_for)
         };
-        guard.set_starting(end.ready_for.is_some() && pause < CRASH_LOOP_PAUSE);
+        guard.set_starting(is_worth_waiting(end.ready_for, pause));
         // If the same error occurs again, its traceback is not repeated.
         let error = if end.error == last_error {
             worker::without_traceback(&end.error)

@@ -1,6 +1,6 @@
 //! Sends the head and comments of an event stream that waits for a worker, because proxies close silent connections.
 //!
-//! A worker that has the request does this itself. The steps in which a request waits therefore call [`set_waiting`].
+//! A worker that gets the request soon does this itself. The steps in which a request waits therefore call [`set_waiting`].
 
 mod body;
 
@@ -13,6 +13,7 @@ use hyper::Request as HttpRequest;
 use hyper::header::ACCEPT;
 use hyper::http::Extensions;
 use parking_lot::Mutex;
+use tokio::time::Instant;
 
 use self::body::LateBody;
 use crate::http::errors::ErrorFormat;
@@ -22,15 +23,23 @@ use crate::routing::route::Route;
 
 /// Time after which the head is sent, as in workers. Until then, an error has its own status.
 const HEAD_AFTER: Duration = Duration::from_secs(15);
+/// After a longer wait, the gateway sends the head even if a worker has the request, because that counts from its own start.
+const MAX_SHORT_WAIT: Duration = Duration::from_secs(3);
 
-/// Extension of a request, which has its body while it waits.
+/// Extension of a request, which has the start of its wait and its body while the gateway is responsible for the head.
 #[derive(Clone, Default)]
-struct Waiting(Arc<Mutex<Option<Bytes>>>);
+struct Waiting(Arc<Mutex<Option<(Instant, Bytes)>>>);
 
 /// Records that a request with this body waits, or with `None` that it no longer does.
 pub(super) fn set_waiting(extensions: &Extensions, body: Option<&Bytes>) {
     if let Some(Waiting(slot)) = extensions.get() {
-        *slot.lock() = body.cloned();
+        let mut slot = slot.lock();
+        if slot
+            .as_ref()
+            .is_none_or(|(since, _)| since.elapsed() <= MAX_SHORT_WAIT)
+        {
+            *slot = body.map(|body| (Instant::now(), body.clone()));
+        }
     }
 }
 
@@ -61,7 +70,7 @@ impl EarlyHead {
             if let Ok(response) = tokio::time::timeout(pause, &mut response).await {
                 return response;
             }
-            if let Some(body) = self.waiting.0.lock().take() {
+            if let Some((_, body)) = self.waiting.0.lock().take() {
                 let openapi = self.route.pipeline.openapi.as_deref();
                 break self.route.is_streaming || expects_events(self.hint, &body, openapi);
             }
