@@ -11,7 +11,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use mosec_shm_ring::Family;
-use mosec_types::WorkerStatus;
+use mosec_types::{WorkerState, WorkerStatus};
 use parking_lot::Mutex;
 use rustix::process::{Pid, Signal, kill_process_group};
 use tokio::sync::watch;
@@ -77,7 +77,7 @@ impl MemoryGuard {
         let Some(memory) = self.container.read() else {
             return MAX_INTERVAL;
         };
-        if trend.runs_out(memory, Instant::now()) {
+        if trend.runs_out(memory, self.has_starting_worker(), Instant::now()) {
             let workers: Vec<_> = self.workers.lock().iter().filter_map(Weak::upgrade).collect();
             // Otherwise, the workers would use the rest of the memory while they are measured.
             workers.iter().for_each(|worker| worker.signal(Signal::STOP));
@@ -86,6 +86,15 @@ impl MemoryGuard {
             *trend = Trend::default();
         }
         policy::check_interval(memory)
+    }
+
+    fn has_starting_worker(&self) -> bool {
+        let starts =
+            |status: &WorkerStatus| matches!(status.state, WorkerState::Starting | WorkerState::Replacing);
+        self.status
+            .borrow()
+            .iter()
+            .any(|status| status.pid.is_some() && starts(status))
     }
 
     /// Kills a worker, and waits until memory is free.

@@ -3,8 +3,11 @@
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-/// Memory runs out if it would be full after this time. Busy processors delay a check by several time slices of 3 to 4 ms.
-const REACTION_TIME: Duration = Duration::from_millis(30);
+/// Memory runs out if it would be full after this time. Busy processors delay a check by several time slices, and a CPU
+/// limit by up to its period of 100 ms.
+const REACTION_TIME: Duration = Duration::from_millis(100);
+/// The same time while a worker starts. A model that barely fits must still load, and no request repeats this on other nodes.
+const REACTION_TIME_AT_START: Duration = Duration::from_millis(30);
 /// With less free memory, it runs out however slowly it is used. Two huge pages.
 const MIN_FREE_BYTES: u64 = 4 << 20;
 /// Memory never runs out while the limit divided by this is free.
@@ -32,19 +35,24 @@ pub(super) struct WorkerSize {
     pub(super) earlier_bytes: u64,
 }
 
-/// The free bytes at the checks within [`REACTION_TIME`], and at the one before. Oldest first.
+/// The free bytes at the checks within the reaction time, and at the one before. Oldest first.
 #[derive(Default)]
 pub(super) struct Trend(VecDeque<(Instant, u64)>);
 
 impl Trend {
-    /// Records a check, and returns whether a worker has to end.
-    pub(super) fn runs_out(&mut self, memory: Memory, now: Instant) -> bool {
-        while self.0.get(1).is_some_and(|&(at, _)| now - at >= REACTION_TIME) {
+    /// Records a check, and returns whether a worker has to end. `is_starting`: whether any worker starts.
+    pub(super) fn runs_out(&mut self, memory: Memory, is_starting: bool, now: Instant) -> bool {
+        let time = if is_starting {
+            REACTION_TIME_AT_START
+        } else {
+            REACTION_TIME
+        };
+        while self.0.get(1).is_some_and(|&(at, _)| now - at >= time) {
             self.0.pop_front();
         }
         // Growth is never extrapolated from a shorter time, because even small allocations are fast.
         let growths = self.0.iter().map(|&(at, free)| {
-            let share = REACTION_TIME.div_duration_f64(REACTION_TIME.max(now - at));
+            let share = time.div_duration_f64(time.max(now - at));
             (free.saturating_sub(memory.free) as f64 * share) as u64
         });
         let reserve = growths.fold(MIN_FREE_BYTES, u64::max);
@@ -69,12 +77,12 @@ mod tests {
     use super::*;
 
     /// Returns the free MiB of 8 GiB at which a worker ends within 10 s. `free_at`: the free MiB after some milliseconds.
-    fn free_at_kill(free_at: fn(u64) -> u64) -> Option<u64> {
+    fn free_at_kill(is_starting: bool, free_at: fn(u64) -> u64) -> Option<u64> {
         let (began, mut elapsed, mut trend) = (Instant::now(), Duration::ZERO, Trend::default());
         while elapsed.as_secs() < 10 {
             let free = free_at(elapsed.as_millis() as u64) << 20;
             let memory = Memory { limit: 8 << 30, free };
-            if trend.runs_out(memory, began + elapsed) {
+            if trend.runs_out(memory, is_starting, began + elapsed) {
                 return Some(free >> 20);
             }
             elapsed += check_interval(memory);
@@ -84,19 +92,28 @@ mod tests {
 
     #[test]
     fn the_reserve_follows_the_speed_of_growth() {
-        assert_eq!(free_at_kill(|millis| 50 - millis / 100), Some(3));
-        assert!(matches!(free_at_kill(|millis| 4000 - millis), Some(25..=30)));
+        assert_eq!(free_at_kill(false, |millis| 50 - millis / 100), Some(3));
         assert!(matches!(
-            free_at_kill(|millis| 4000 - millis * 10),
-            Some(100..=300)
+            free_at_kill(false, |millis| 4000 - millis),
+            Some(95..=100)
+        ));
+        assert!(matches!(
+            free_at_kill(false, |millis| 4000 - millis * 10),
+            Some(500..=1000)
         ));
     }
 
     #[test]
+    fn a_worker_that_grows_in_bursts_ends_before_the_last_one() {
+        assert_eq!(free_at_kill(false, |millis| 1010 - millis / 40 * 20), Some(50));
+    }
+
+    #[test]
     fn a_service_may_stay_near_its_limit() {
-        assert_eq!(free_at_kill(|_| 5), None);
-        assert_eq!(free_at_kill(|millis| 50 - millis / 10 % 2 * 20), None);
-        assert_eq!(free_at_kill(|millis| 4000 - millis.min(3960)), None);
+        assert_eq!(free_at_kill(false, |_| 5), None);
+        assert_eq!(free_at_kill(false, |millis| 50 - millis / 10 % 2 * 20), None);
+        assert_eq!(free_at_kill(true, |millis| 4000 - millis.min(3960)), None);
+        assert_eq!(free_at_kill(false, |millis| 4000 - millis.min(3890)), None);
     }
 
     #[test]
