@@ -237,6 +237,14 @@ pub(crate) fn unknown_route<B>(http: &HttpRequest<B>) -> HttpResponse {
     ErrorFormat::of_client(http.headers()).explain(text_response(code, None), code, text)
 }
 
+/// Creates the response of a gateway without a topology. The path may have a route, and clients do not retry after 404.
+#[cold]
+pub(crate) fn no_routes_yet<B>(http: &HttpRequest<B>) -> HttpResponse {
+    let code = ErrorCode::NoReplica;
+    let text = "the gateway has not received the pipelines from the control plane yet";
+    ErrorFormat::of_client(http.headers()).apply(text_response(code, Some(text.into())), code.name())
+}
+
 /// Creates the response for a request with an unsupported method. `allowed` lists the supported methods.
 #[cold]
 pub(crate) fn method_not_allowed<B>(

@@ -5,6 +5,7 @@ mod openapi;
 mod openapi_keys;
 
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
+use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use hyper::body::Incoming;
@@ -100,6 +101,7 @@ async fn create_page(shared: &Shared, http: &HttpRequest<Incoming>) -> HttpRespo
             response
         }
         "/openapi/swagger/" => swagger_page(http.headers()).await,
+        _ if !shared.router.has_topology.load(Ordering::Relaxed) => errors::no_routes_yet(http),
         _ => errors::unknown_route(http),
     }
 }

@@ -83,6 +83,7 @@ async fn a_gateway_is_healthy_after_its_first_topology_until_it_drains() {
         let reason = "the gateway has not received the pipelines from the control plane yet\n";
         unhealthy.assert_text(503, reason);
         let mut client = gateway.client(version).await;
+        assert_eq!(gateway.post(version, "1").await.unwrap().status, 503);
         // MOSEC's clients check this page, which does not depend on the topology.
         assert_eq!(client.get("/").await.status, 200);
         let head = client.request("HEAD", "/healthz", body("")).await;
