@@ -15,5 +15,11 @@ bench-autoscaling: target/autoscaling-venv/.wheel ## compare autoscaling with Ra
 bench-release: dist/release/SHA256SUMS wheel ## compare the speed of the wheels of `make release` and `make wheel` (needs wrk)
 	PYTHONPATH=bench $(PYTHON) tests/wheels/compare.py dist/*.whl dist/release/*_$$(uname -m).whl $(COMPARE_ARGS)
 
+bench-soak: $(if $(MEASURE),,install-wheel) ## show the memory of each daemon during 30 minutes of random operations and faults
+	PYTHONPATH=tests $(PYTHON) bench/resilience/soak.py $(or $(MEASURE),$(VENV)) $(SOAK_ARGS)
+
+bench-agent-kill: $(if $(MEASURE),,install-wheel) ## measure the latency that a killed agent adds, or compare it with MEASURE="VENV VENV"
+	PYTHONPATH=tests $(PYTHON) bench/resilience/agent_kill.py $(or $(MEASURE),$(VENV))
+
 scale: ## measure one leader with 1000 simulated agents and 1000 autoscaled pipelines
 	$(CARGO) test --release -p mosec-control-plane --test scale -- --ignored --nocapture --test-threads 1
