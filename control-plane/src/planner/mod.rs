@@ -74,6 +74,14 @@ pub struct Avoid {
 }
 
 impl Avoid {
+    /// Returns the suspected node that may get one further replica of a stage. Failures on several nodes usually mean a
+    /// broken revision, which must not crowd others on the last node. A failure on this one node fails no rollout.
+    fn node_to_try(&self) -> Option<&NodeId> {
+        self.suspected
+            .first()
+            .filter(|_| self.suspected.len() > 1 && self.failed.is_empty())
+    }
+
     fn feature_obstacle(&self, node: &NodeId) -> Option<Obstacle> {
         let outdated = self.outdated.get(node).copied().map(Obstacle::Outdated);
         outdated.or_else(|| self.unreported.contains(node).then_some(Obstacle::Unreported))
@@ -487,8 +495,13 @@ impl<'a> Planner<'a> {
             let Avoid {
                 failed, suspected, ..
             } = self.input.avoid;
+            let is_tried =
+                replica.0 > 1 && own_replicas == 0 && self.input.avoid.node_to_try() == Some(&node.id);
             (
-                (failed.contains(&node.id), suspected.contains(&node.id)),
+                (
+                    failed.contains(&node.id),
+                    suspected.contains(&node.id) && !is_tried,
+                ),
                 self.layout.evenness(stage, spec, node, share),
                 own_replicas,
                 std::cmp::Reverse(attraction),

@@ -29,7 +29,7 @@ pub(super) fn follow_start(
     let awaits_canary = || {
         let canary = cluster
             .update_of(rollout)
-            .filter(|it| it.deployment.phase == Phase::Canary);
+            .filter(|it| it.deployment.phase == Phase::Canary && cluster.coverage(it) == Coverage::Complete);
         age < spec.step_timeout() && canary.is_some_and(|it| !cluster.view(it).can_serve())
     };
     let (activity, reason) = match rollout.deployment.activity {

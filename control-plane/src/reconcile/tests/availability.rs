@@ -453,3 +453,15 @@ fn a_start_is_unhealthy_only_after_a_crash() {
     sim.run(10);
     assert_eq!(sim.outage("p"), None);
 }
+
+#[test]
+fn a_broken_deployment_does_not_crowd_other_pipelines_on_one_node() {
+    let mut sim = two_nodes([2, 2], &[]);
+    sim.apply(register(node_with_gpus("c", 2)));
+    for (spec, fails) in [(always_on("broken", 1), true), (always_on("p", 2), false)] {
+        sim.starts_fail = fails;
+        sim.apply(deploy(&spec, 0));
+        sim.run(15);
+    }
+    assert_eq!(places(&sim, "p"), ["0/1@c", "0/2@a"]);
+}

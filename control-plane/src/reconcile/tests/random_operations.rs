@@ -34,6 +34,11 @@ fn a_pipeline_that_fits_serves_and_its_health_is_true() {
     assert!(failures.is_empty(), "{}", failures.join("\n"));
 }
 
+#[test]
+fn a_ready_revision_does_not_wait_for_a_canary_without_a_place() {
+    assert_eq!(Scenario::new(2278, false).run(), Ok(()));
+}
+
 #[derive(Debug, Clone, Copy, PartialEq)]
 enum Client {
     None,
