@@ -43,6 +43,7 @@ STEPS = [
     # Each of these runs dozens of processes, whose timeouts leave no room for another suite. Compose takes port 8000.
     Step("test-compose", ".ci/docker && make test-compose", ("test",), share=100),
     suite("test-compat", share=100),
+    suite("test-python-slow", share=100),
     suite("test-cluster", share=100),
     # In this order, a suite that computes runs beside one that waits, and short ones come last.
     Step("test-kubernetes", ".ci/kubernetes", ("test",), share=50),

@@ -18,17 +18,24 @@ MODEL_EXAMPLES := $(addprefix examples/,chat chat_engine embedding image_classif
 NEXTEST := $(shell $(CARGO) nextest --version >/dev/null 2>&1 && echo $(CARGO) nextest run --workspace)
 
 test-slow: test-cluster test-timing test-examples test-compat test-generation test-hosts test-releases test-behavior
-test-slow: test-models test-loom test-install test-observability ## run the suites that `make test` omits, except Compose and Kubernetes
+test-slow: test-python-slow test-models test-loom test-install test-observability ## run the suites that `make test` omits, except Compose and Kubernetes
+
+# These files start clusters, engines or other interpreters.
+SLOW_PYTHON := deploy* engines fatal_requests pythons stream_holding
+without = $(1:%=--ignore-glob='*/test_%.py')
 
 test-python: wheel-dev $(if $(FULL),target/plasma-venv/.wheel-dev) ## test the Python package
 	$(BIN)/stubtest mosec._native
-	$(BIN)/$(PYTEST) $(PARALLEL) 6 python-worker/tests tests/kit tests/skips
+	$(BIN)/$(PYTEST) $(PARALLEL) 6 python-worker/tests tests/kit tests/skips $(call without,$(SLOW_PYTHON))
 	$(if $(FULL),target/plasma-venv/bin/$(PYTEST) python-worker/tests/test_mixins.py -k plasma)
 
-# Omits the files that start clusters, engines or other interpreters, wait for time limits, or test the native JSON encoder.
-SLOW_PYTHON := deploy* public engines pythons testing stream_* worker_process json
+test-python-slow: wheel-dev ## test the Python package with clusters, engines and other interpreters
+	$(BIN)/$(PYTEST) $(PARALLEL) 4 $(SLOW_PYTHON:%=python-worker/tests/test_%.py)
+
+# Also omits the files that start many servers, wait for time limits, or test the native JSON encoder.
 test-python-quick: wheel-dev ## run the quicker tests of the Python package
-	$(BIN)/$(PYTEST) $(PARALLEL) 4 python-worker/tests $(SLOW_PYTHON:%=--ignore-glob='*/test_%.py')
+	$(BIN)/$(PYTEST) $(PARALLEL) 4 python-worker/tests \
+	  $(call without,$(SLOW_PYTHON) public testing stream_* worker_process openai_errors json)
 
 test-rust: wheel-dev programs ## run unit, property and conformance tests, and some with real clusters
 ifdef NEXTEST

@@ -14,7 +14,7 @@ from kit import TIMEOUT, Service, read_metric, wait_until
 
 SCRIPT = Path(__file__).with_name("stream_service.py")
 IS_LONG_RUN = "MOSEC_TEST_LONG" in os.environ
-long_test = pytest.mark.skipif(not IS_LONG_RUN, reason="waits for a long time limit: `make test-python FULL=1`")
+long_test = pytest.mark.skipif(not IS_LONG_RUN, reason="waits for a long time limit: add `FULL=1` to `make`")
 
 
 class StreamService(Service):
