@@ -237,7 +237,20 @@ impl Round {
                     return None;
                 }
                 let (selected, plan) = self.find_room(eviction, need);
-                if need.deficit(rollout, &plan) < deficit {
+                let remaining = need.deficit(rollout, &plan);
+                // It waits for the revisions before it instead of starting on a node with an earlier failure.
+                let alone = || Self::default().find_room(eviction, need).1;
+                if (remaining >= deficit || (need == Need::Service && remaining > 0))
+                    && !self.reserved.places.is_empty()
+                    && need.deficit(rollout, &alone()) < remaining.min(deficit)
+                {
+                    return None;
+                }
+                // A rollout may take much longer than another attempt on such a node.
+                let is_too_slow = need == Need::Service
+                    && need.accepts(&free)
+                    && selected.iter().any(|it| cluster.is_in_steps(it.rollout));
+                if remaining < deficit && !is_too_slow {
                     if !selected.is_empty()
                         && let Some(state) = wait.preparation.request(cluster, rollout, &plan.placements)
                     {
@@ -257,11 +270,6 @@ impl Round {
                     wait.reason = describe(&selected);
                     self.reserve(deployment, plan.placements, &selected);
                     return eviction.next_decision(&selected);
-                }
-                // A start on a node where it has failed is worse than a wait for the revisions before it.
-                let alone = || Self::default().find_room(eviction, need).1;
-                if !self.reserved.places.is_empty() && need.deficit(rollout, &alone()) < deficit {
-                    return None;
                 }
             }
             let is_new = |at| deployment.placements.binary_search(at).is_err();

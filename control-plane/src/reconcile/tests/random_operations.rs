@@ -35,8 +35,21 @@ fn a_pipeline_that_fits_serves_and_its_health_is_true() {
 }
 
 #[test]
-fn a_ready_revision_does_not_wait_for_a_canary_without_a_place() {
-    assert_eq!(Scenario::new(2278, false).run(), Ok(()));
+fn rare_situations_leave_no_pipeline_down() {
+    for (seed, situation) in [
+        (
+            939,
+            "a download that keeps failing delays the stop of another pipeline",
+        ),
+        (2278, "a ready revision waits for a canary without a place"),
+        (8095, "the only node with the files is always reserved"),
+        (
+            8417,
+            "a start waits for a rollout, beside a node that has recovered",
+        ),
+    ] {
+        assert_eq!(Scenario::new(seed, false).run(), Ok(()), "{situation}");
+    }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq)]
