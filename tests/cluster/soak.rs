@@ -35,8 +35,8 @@ const STREAM_ERRORS: [&str; 2] = [
     "503: Service Unavailable: the replica was lost before it answered",
 ];
 
-/// Makes the allocator return large blocks to the system when they are freed. Otherwise, leaks would be hard to detect.
-const ALLOCATOR_SETTING: (&str, &str) = ("MALLOC_MMAP_THRESHOLD_", "131072");
+/// With huge pages, the first backlog of packets adds up to 100 MiB to a daemon, which would look like a leak.
+const ALLOCATOR_SETTING: (&str, &str) = ("MIMALLOC_ALLOW_THP", "0");
 /// The allocator keeps free memory between small blocks that are in use.
 const MEMORY_TOLERANCE_BYTES: u64 = 64 << 20;
 /// An agent opens two files each time its shared memory grows. This happens a few times, and the memory never shrinks.
