@@ -47,6 +47,28 @@ for name in $files; do
     fi
 done
 
+# While the agent hides a path in /etc, its workers cannot read the files that an update replaces there, such as
+# ld.so.cache and resolv.conf. Its keys therefore move to /var/lib, and a link takes their place.
+move_agent_identity() {
+    link=/etc/mosec/agent target=/var/lib/mosec-agent-identity
+    if [ ! -f /etc/mosec/node-agent.env ] || [ -L $link ] || mountpoint -q $link; then return 0; fi
+    # Another tool manages keys that are links.
+    if [ -d $link ] && [ -n "$(find $link -type l)" ]; then return 0; fi
+    # An agent that runs would not hide the new directory.
+    case $(systemctl show --value --property=ActiveState mosec-node-agent.service) in
+        inactive | failed) ;;
+        *) return 0 ;;
+    esac
+    # Only root can read the keys of an earlier installation.
+    if [ -e $target ]; then mv $target "$(mktemp -d $target.old-XXXXXX)"; fi
+    install -d -m 700 $link
+    (umask 077 && cp -R $link $target)
+    sync -f $target
+    rm -r $link
+    ln -s $target $link
+}
+move_agent_identity
+
 # Each daemon has its own user, so that the code of a service cannot read the keys of a member or gateway.
 units=
 add_service() {
@@ -55,7 +77,7 @@ add_service() {
     getent passwd "$user" >/dev/null ||
         useradd --system --user-group --no-create-home --home-dir "$home" --shell /usr/sbin/nologin "$user"
     install -d -m 700 "$identity"
-    chown -R "$user:" "$identity"
+    chown -R "$user:" "$identity/"
     chown "root:$user" "/etc/mosec/$1.env"
     # An agent's file may contain a join token, and workers have its group. Only systemd needs to read it.
     if [ "$1" = node-agent ]; then mode=600; else mode=640; fi

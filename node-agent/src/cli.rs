@@ -157,7 +157,7 @@ fn isolation_settings(args: &Args) -> anyhow::Result<Option<isolation::Settings>
     }
     // The key may be a link to another directory.
     let mut hidden = vec![args.identity.clone(), args.identity.join("key.pem")];
-    hidden.extend(args.worker_hide.iter().cloned().chain(secrets::runtime_dir()));
+    hidden.extend(args.worker_hide.iter().cloned());
     if let Some(token) = args.join_token.as_deref().filter(|token| !token.is_empty()) {
         match token.strip_prefix('@') {
             Some(file) => hidden.push(file.into()),
@@ -174,6 +174,7 @@ fn isolation_settings(args: &Args) -> anyhow::Result<Option<isolation::Settings>
             .clone()
             .context("--isolation needs a directory for the code of pipelines: set --data-dir")?,
         hidden,
+        secrets_dir: secrets::runtime_dir(),
         writable: args.worker_write.clone(),
     }))
 }

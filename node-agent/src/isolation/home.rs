@@ -14,8 +14,21 @@ use parking_lot::Mutex;
 
 use super::rules::Paths;
 
-/// Directories in `~/.cache` with models.
-const MODEL_CACHES: [&str; 4] = ["huggingface", "llama.cpp", "torch", "whisper"];
+/// Directories in a home with models.
+const MODEL_CACHES: [&str; 12] = [
+    ".cache/clip",
+    ".cache/huggingface",
+    ".cache/llama.cpp",
+    ".cache/modelscope",
+    ".cache/torch",
+    ".cache/whisper",
+    ".EasyOCR",
+    ".insightface",
+    ".keras",
+    ".paddleocr",
+    ".paddlex",
+    ".u2net",
+];
 /// Smaller files are copied, because libraries rewrite their locks and references.
 const MIN_LINKED_BYTES: u64 = 64 * 1024;
 /// Endings of unfinished downloads. A library could not continue one through a link.
@@ -47,11 +60,10 @@ impl Homes {
         }
         // Several agents of one user may share the directory.
         let new = tempfile::Builder::new().prefix(NEW_HOME).tempdir_in(&*dir)?;
-        let cache = new.path().join(".cache");
-        fs::create_dir(&cache)?;
+        fs::create_dir(new.path().join(".cache"))?;
         for name in MODEL_CACHES {
-            if let Ok(original) = agent_home.join(".cache").join(name).canonicalize()
-                && let Err(error) = mirror(&original, &cache.join(name), paths)
+            if let Ok(original) = agent_home.join(name).canonicalize()
+                && let Err(error) = mirror(&original, &new.path().join(name), paths)
             {
                 tracing::warn!(%pipeline, path = %original.display(), %error, "cannot link all cached models");
             }

@@ -63,7 +63,12 @@ pub(super) fn create_ruleset(rules: &[(PathBuf, Access)]) -> io::Result<OwnedFd>
     let mut ruleset = ruleset.map_err(io::Error::other)?;
     let read = AccessFs::ReadFile | AccessFs::Execute | AccessFs::ResolveUnix;
     for (path, access) in rules {
+        // Older kernels allow all connections.
+        if *access == Access::Connect && !can_restrict(AccessFs::ResolveUnix) {
+            continue;
+        }
         let rights: BitFlags<_> = match access {
+            Access::Connect => AccessFs::ResolveUnix.into(),
             Access::Read => read,
             Access::Change => read | AccessFs::WriteFile | AccessFs::Truncate,
             Access::Write => handled & !(AccessFs::MakeBlock | AccessFs::MakeChar),

@@ -2,7 +2,7 @@
 //!
 //! Each worker, engine and installer starts in a [`Sandbox`]. It may read everything except the hidden paths, and write
 //! only to directories of its pipeline. [`rules`] selects the paths, and [`kernel`] turns them into a Landlock ruleset.
-//! [`home`] and [`temp`] create the directories of a pipeline.
+//! [`home`] and [`temp`] create the directories of a pipeline. In the worker, `_process/caches.py` leads libraries there.
 //!
 //! The agent must not follow a link in a directory that a pipeline can write to.
 
@@ -23,7 +23,7 @@ use rustix::process::{DumpableBehavior, set_dumpable_behavior};
 use tokio::process::Command;
 
 use self::home::Homes;
-use self::rules::{Access, Paths, resolve};
+use self::rules::{Access, Paths, SHARED_MEMORY, resolve};
 use self::temp::TempDirs;
 use crate::host::inherited_env::InheritedEnv;
 
@@ -35,6 +35,10 @@ const CORE_DUMPS: [&str; 3] = ["/var/crash", "/var/lib/apport", "/var/lib/system
 const HOME_ENTRIES: [&str; 6] = [".cache", ".config", ".gitconfig", ".local", ".netrc", ".pip"];
 /// Variable with the id of the only process from which a worker accepts connections.
 const AGENT_VARIABLE: &str = "MOSEC_WORKER_AGENT_PID";
+/// Variable with the home of the pipeline, for `runner.py`. A stage may set `HOME` itself.
+const HOME_VARIABLE: &str = "MOSEC_INTERNAL_HOME";
+/// Exists on a host with systemd. In a container, nothing replaces the files in `/etc`.
+const SYSTEMD: &str = "/run/systemd/system";
 /// Explains the limits of an isolated process.
 pub(crate) const HINT: &str = "this node isolates pipelines: write to $HOME, $TMPDIR or the uploaded directory, or \
                                allow another directory with --worker-write of the agent";
@@ -56,6 +60,8 @@ pub(crate) struct Settings {
     pub(crate) data_dir: PathBuf,
     /// Paths that pipelines must not read, in addition to the data directory.
     pub(crate) hidden: Vec<PathBuf>,
+    /// Directory for files with secrets, which is also hidden.
+    pub(crate) secrets_dir: Option<PathBuf>,
     /// Directories that all pipelines may write to.
     pub(crate) writable: Vec<PathBuf>,
 }
@@ -97,8 +103,14 @@ impl Isolation {
                 homes_dir.display()
             )
         })?;
-        let temp_dirs =
-            TempDirs::open(&data_dir).context("cannot create a temporary directory for pipelines")?;
+        let shared = settings
+            .writable
+            .iter()
+            .map(PathBuf::as_path)
+            .chain([Path::new(SHARED_MEMORY)]);
+        let shared = shared.map(resolve).collect::<anyhow::Result<Vec<_>>>()?;
+        let temp_dirs = TempDirs::open(&data_dir, &shared)
+            .context("cannot create a temporary directory for pipelines")?;
         let own = [&data_dir, &homes_dir, temp_dirs.root()].map(Path::to_owned);
         let hidden = settings
             .hidden
@@ -107,12 +119,25 @@ impl Isolation {
             .chain(CORE_DUMPS.map(PathBuf::from));
         let readable = HOME_ENTRIES.iter().filter(|_| agent_home == data_dir);
         let readable = readable.map(|name| agent_home.join(name)).collect();
-        let paths = Paths::new(hidden, readable, &settings.writable)?;
+        let paths = Paths::new(
+            hidden,
+            settings.secrets_dir.as_deref(),
+            readable,
+            &settings.writable,
+        )?;
         // A worker can change the resource limits of the agent, and so cause a core dump with its key.
         set_dumpable_behavior(DumpableBehavior::NotDumpable).context("cannot disable core dumps")?;
         tracing::info!(homes = %homes_dir.display(), "pipelines are isolated");
         for gap in kernel::gaps() {
             tracing::warn!("with this kernel, isolated workers can still {gap}");
+        }
+        if let Some(path) = paths.hidden_in("/etc".as_ref()).next()
+            && Path::new(SYSTEMD).exists()
+        {
+            tracing::warn!(
+                path = %path.display(),
+                "running workers cannot read files that an update replaces in /etc, such as ld.so.cache: move this hidden path to /var/lib"
+            );
         }
         if rustix::process::geteuid().is_root() {
             tracing::warn!("isolation does not contain workers of root: run the agent as a user of its own");
@@ -152,6 +177,7 @@ impl Isolation {
                 user_base: std::env::var_os("PYTHONUSERBASE")
                     .unwrap_or_else(|| inner.agent_home.join(".local").into()),
                 home,
+                socket_dir: temp_dir.join(inner.temp_dirs.next_name()),
                 temp_dir,
             })
         };
@@ -165,6 +191,8 @@ pub(crate) struct Sandbox {
     home: PathBuf,
     /// Directory of the pipeline for temporary files and sockets. The pipeline cannot replace it with a link.
     pub(crate) temp_dir: PathBuf,
+    /// A new path in `temp_dir`, for the directory of one process.
+    pub(crate) socket_dir: PathBuf,
     /// Directory of `pip install --user` for the agent's user, where `mosec` itself may be.
     user_base: OsString,
 }
@@ -174,6 +202,7 @@ impl Sandbox {
     pub(crate) fn apply_to_worker(&self, command: &mut Command) {
         self.apply(command)
             .env("HOME", &self.home)
+            .env(HOME_VARIABLE, &self.home)
             .env("PYTHONUSERBASE", &self.user_base)
             .env(AGENT_VARIABLE, std::process::id().to_string());
     }

@@ -11,14 +11,16 @@ use std::path::{Path, PathBuf};
 use anyhow::Context as _;
 
 /// Directory for semaphores and for the shared memory of libraries. They accept no other one.
-const SHARED_MEMORY: &str = "/dev/shm";
+pub(super) const SHARED_MEMORY: &str = "/dev/shm";
 /// CUDA opens devices for writing, and fails if it cannot name its threads in `/proc`.
 const KERNEL_FILES: [&str; 2] = ["/dev", "/proc"];
 
 /// The use of a path that a rule allows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Access {
-    /// Read and run files, and connect to sockets.
+    /// Connect to sockets.
+    Connect,
+    /// Also read and run files.
     Read,
     /// Also write to existing files.
     Change,
@@ -30,6 +32,8 @@ pub(super) enum Access {
 #[derive(Debug)]
 pub(super) struct Paths {
     hidden: Vec<PathBuf>,
+    /// A hidden directory without sockets, which is usually in `/run`.
+    secrets_dir: Option<PathBuf>,
     /// Exceptions in hidden directories.
     readable: Vec<PathBuf>,
     writable: Vec<PathBuf>,
@@ -41,10 +45,15 @@ impl Paths {
     /// Returns an error if a directory in `writable` is missing, or if it would expose a hidden path.
     pub(super) fn new(
         hidden: impl IntoIterator<Item = PathBuf>,
+        secrets_dir: Option<&Path>,
         readable: Vec<PathBuf>,
         writable: &[PathBuf],
     ) -> anyhow::Result<Self> {
-        let hidden = hidden.into_iter().map(|path| resolve(&path));
+        let secrets_dir = secrets_dir.map(resolve).transpose()?;
+        let hidden = hidden
+            .into_iter()
+            .chain(secrets_dir.clone())
+            .map(|path| resolve(&path));
         let hidden = hidden.collect::<anyhow::Result<Vec<_>>>()?;
         let mut dirs = vec![resolve(SHARED_MEMORY.as_ref())?];
         for given in writable {
@@ -78,9 +87,15 @@ impl Paths {
         }
         Ok(Self {
             hidden,
+            secrets_dir,
             readable,
             writable: dirs,
         })
+    }
+
+    /// Returns the hidden paths in a directory without links.
+    pub(super) fn hidden_in(&self, dir: &Path) -> impl Iterator<Item = &PathBuf> {
+        self.hidden.iter().filter(move |hidden| hidden.starts_with(dir))
     }
 
     /// Returns whether all pipelines may write to a path without links.
@@ -116,7 +131,11 @@ impl Paths {
             if metadata.is_symlink() || self.hidden.contains(&path) {
                 continue;
             }
-            if self.hidden.iter().any(|hidden| hidden.starts_with(&path)) {
+            if self.hidden_in(&path).next().is_some() {
+                // A service such as Redis gets a new directory in `/run` at each start.
+                if self.hidden_in(&path).eq(&self.secrets_dir) {
+                    rules.push((path.clone(), Access::Connect));
+                }
                 // If the agent cannot list a directory, nothing in it is allowed.
                 remaining.extend(
                     fs::read_dir(&path)
@@ -185,7 +204,7 @@ mod tests {
         symlink("etc", root.join("parent")).unwrap();
         fs::hard_link(root.join("token"), root.join("copy")).unwrap();
         let hidden = ["link", "token", "data", "etc/later/key"].map(|name| root.join(name));
-        let paths = Paths::new(hidden, vec![root.join("data/.cache")], &[]).unwrap();
+        let paths = Paths::new(hidden, None, vec![root.join("data/.cache")], &[]).unwrap();
         let rules = paths.rules(&[]).unwrap();
         assert!(rules.iter().all(|(path, _)| !root.starts_with(path)));
         let mut allowed: Vec<_> = rules
@@ -205,11 +224,26 @@ mod tests {
     }
 
     #[test]
+    fn later_sockets_are_allowed_only_if_no_hidden_path_can_have_one() {
+        let (_dir, root) = tree(&["run/agent/secrets/a", "run/private.sock", "data/a"]);
+        let allows_run = |hidden: &str| {
+            let secrets = root.join("run/agent/secrets");
+            let paths = Paths::new([root.join(hidden)], Some(&secrets), Vec::new(), &[]).unwrap();
+            paths
+                .rules(&[])
+                .unwrap()
+                .contains(&(root.join("run"), Access::Connect))
+        };
+        assert!(allows_run("data"));
+        assert!(!allows_run("run/private.sock"));
+    }
+
+    #[test]
     fn writable_directories_that_would_expose_hidden_paths_are_rejected() {
         let (_dir, root) = tree(&["etc/id/key", "out/inner/a"]);
         let error = |hidden: &str, writable: &[&str]| {
             let writable: Vec<_> = writable.iter().map(|name| root.join(name)).collect();
-            Paths::new([root.join(hidden)], Vec::new(), &writable)
+            Paths::new([root.join(hidden)], None, Vec::new(), &writable)
                 .unwrap_err()
                 .to_string()
         };

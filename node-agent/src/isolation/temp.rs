@@ -1,18 +1,22 @@
 //! A directory for the temporary files and sockets of each pipeline.
+//!
+//! The path of a socket has at most 107 bytes, and Ray adds 68 to `TMPDIR`. The names are therefore so short that the
+//! directory of an engine, such as `/tmp/mosec-Ab3dEf/0/_1`, is no longer than without isolation.
 
 use std::fs::{self, File, Permissions};
 use std::io;
 use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use mosec_types::PipelineName;
 use parking_lot::Mutex;
 use tempfile::TempDir;
 
-/// Maximum length of the agent's `TMPDIR`. A socket directory needs a parent of at most 47 bytes, and this module adds up
-/// to 27.
+/// Maximum length of the agent's `TMPDIR`. It leaves room for the sockets of Ray in a worker, and of vLLM in an engine.
 const MAX_PARENT_BYTES: usize = 20;
+const PREFIX: &str = "mosec-";
 
 /// The temporary directories of an agent. Dropping this removes them.
 #[derive(Debug)]
@@ -22,18 +26,21 @@ pub(super) struct TempDirs {
     _lock: File,
     /// The position of a pipeline is the name of its directory, because paths of sockets must be short.
     pipelines: Mutex<Vec<PipelineName>>,
+    processes: AtomicU64,
 }
 
 impl TempDirs {
     /// Creates the directory of the agent that has locked `data_dir`, and removes those that it left when it was killed.
-    pub(super) fn open(data_dir: &Path) -> io::Result<Self> {
-        let parent = std::env::temp_dir().canonicalize().ok();
-        let parent = parent.filter(|dir| dir.as_os_str().len() <= MAX_PARENT_BYTES);
-        let parent = parent.map_or_else(|| Path::new("/tmp").canonicalize(), Ok)?;
+    /// `shared`: directories without links that all pipelines may write to.
+    pub(super) fn open(data_dir: &Path, shared: &[PathBuf]) -> io::Result<Self> {
+        let parent = choose_parent([std::env::temp_dir(), "/tmp".into(), "/var/tmp".into()], shared)?;
         let id = mosec_bundle::id_of(data_dir.as_os_str().as_bytes()).to_string();
-        let prefix = format!("mosec-{id:.8}-");
+        // A file with this name marks the directories of this agent. Earlier releases began their names with it.
+        let mark = format!("{PREFIX}{id:.8}-");
         for entry in fs::read_dir(&parent)?.flatten() {
-            let is_own = entry.file_name().as_bytes().starts_with(prefix.as_bytes())
+            let starts_with = |prefix: &str| entry.file_name().as_bytes().starts_with(prefix.as_bytes());
+            let is_own = starts_with(PREFIX)
+                && (starts_with(&mark) || entry.path().join(&mark).exists())
                 && entry.file_type().is_ok_and(|kind| kind.is_dir());
             // An agent in another container may have the same paths.
             if is_own && File::open(entry.path()).is_ok_and(|dir| dir.try_lock().is_ok()) {
@@ -41,21 +48,28 @@ impl TempDirs {
             }
         }
         let root = tempfile::Builder::new()
-            .prefix(&prefix)
+            .prefix(PREFIX)
             .permissions(Permissions::from_mode(0o700))
             .tempdir_in(parent)?;
         let lock = File::open(root.path())?;
         // Some network file systems cannot lock directories.
         let _ = lock.try_lock();
+        File::create(root.path().join(mark))?;
         Ok(Self {
             root,
             _lock: lock,
             pipelines: Mutex::default(),
+            processes: AtomicU64::default(),
         })
     }
 
     pub(super) fn root(&self) -> &Path {
         self.root.path()
+    }
+
+    /// Returns a new name for the directory of a process.
+    pub(super) fn next_name(&self) -> String {
+        format!("_{:x}", self.processes.fetch_add(1, Ordering::Relaxed))
     }
 
     /// Returns the directory of a pipeline, and creates it if necessary.
@@ -73,5 +87,33 @@ impl TempDirs {
             Err(error) if error.kind() != io::ErrorKind::AlreadyExists => Err(error),
             _ => Ok(dir),
         }
+    }
+}
+
+/// Returns the first directory that is short enough, and in which files can be hidden.
+fn choose_parent(candidates: impl IntoIterator<Item = PathBuf>, shared: &[PathBuf]) -> io::Result<PathBuf> {
+    candidates
+        .into_iter()
+        .filter_map(|dir| dir.canonicalize().ok())
+        .filter(|dir| !shared.iter().any(|shared| dir.starts_with(shared)))
+        .min_by_key(|dir| dir.as_os_str().len() > MAX_PARENT_BYTES)
+        .ok_or_else(|| io::Error::other("set TMPDIR to a directory outside of --worker-write"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_parent_is_short_and_not_shared() {
+        let long = tempfile::tempdir().unwrap();
+        let long = tempfile::tempdir_in(&long).unwrap();
+        let candidates = || [long.path().to_owned(), "/dev".into(), "/usr".into()];
+        assert_eq!(choose_parent(candidates(), &[]).unwrap(), Path::new("/dev"));
+        assert_eq!(
+            choose_parent(candidates(), &["/dev".into()]).unwrap(),
+            Path::new("/usr")
+        );
+        assert!(choose_parent(candidates(), &["/".into()]).is_err());
     }
 }

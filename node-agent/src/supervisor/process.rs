@@ -147,8 +147,10 @@ impl Process {
         }
         secrets.add_to(&mut command);
         let own_temp_dir = sandbox.map(|sandbox| sandbox.temp_dir.as_path());
-        let socket_dir = own_temp_dir.map_or_else(|| socket_parent(replica), Path::to_owned);
-        let socket_dir = socket_dir.join(format!("mosec-{:016x}", rand::random::<u64>()));
+        let socket_dir = match sandbox {
+            Some(sandbox) => sandbox.socket_dir.clone(),
+            None => socket_parent(replica).join(format!("mosec-{:016x}", rand::random::<u64>())),
+        };
         command.env(SOCKET_DIR_VARIABLE, &socket_dir);
         let metrics_socket = open_metrics_socket(replica, own_temp_dir, &secrets.mask);
         if let Some(socket) = &metrics_socket {

@@ -8,12 +8,13 @@ import io
 import json
 import os
 import sys
-import traceback
+from pathlib import Path
 from typing import Any
 
-from mosec import _native, _old_names, server
+from mosec import _native, _old_names, _streams, log, server
 from mosec._batching.batch_loop import BatchLoop
 from mosec._batching.forward import Forward
+from mosec._hints import exceptions
 from mosec._modes import debug, dry_run
 from mosec._options import http_flags
 from mosec._process import allocator, ending, lifecycle, script_by_value
@@ -35,6 +36,10 @@ def main() -> int:
     _set_up_output()
     channel, spec_text = _native.Channel.attach()
     socket_dir = os.environ.pop("MOSEC_WORKER_SOCKET_DIR", None)  # the channel has read it; user code must not use it
+    if (home := os.environ.pop("MOSEC_INTERNAL_HOME", None)) and socket_dir:  # set if the agent isolates pipelines
+        from mosec._process import caches
+
+        caches.redirect(Path(home), Path(socket_dir).parent)
     spec = json.loads(spec_text)
     stage = spec["stage"]
     needs_socket = stage.get("engine") is not None or stage.get("max_concurrency")
@@ -47,7 +52,8 @@ def main() -> int:
         return engine_process.run(channel, spec)
     if "secrets" in stage:
         _native.remember_secrets(json.dumps(stage["secrets"]))
-    _keep_lines_whole(spec["source"].get("argv", []))
+    log.worker_arguments = spec["source"].get("argv", [])
+    _keep_lines_whole(log.worker_arguments)
     allocator.keep_freed_memory()
     add_request_ids_to_other_loggers()
     export_metrics()
@@ -58,6 +64,7 @@ def main() -> int:
         if debug.is_on():
             debug.attach_terminal()
         worker_class = _load_user_code(spec)
+        _streams.flush_after_each_line()  # the script may have opened them again
         class_check.verify(worker_class, spec)
         if concurrency := stage.get("max_concurrency") or dry_run.concurrency():
             from mosec._independent import independent
@@ -70,10 +77,12 @@ def main() -> int:
         may_repeat = stage.get("delivery") != "at_most_once"
         loop = BatchLoop(channel, worker, forward, stage["timeout"] / 1000, may_repeat)
         install_signal_handlers(loop.on_alarm)
-    except BaseException:  # report any error to the node agent, including SystemExit
+    except BaseException as error:  # report any error to the node agent, including SystemExit
         if os.getpid() != pid:  # a process that user code has forked
             raise
-        channel.report_failed_start(traceback.format_exc())
+        exceptions.add_hint(error)
+        # `mosectl status` shows only the last line.
+        channel.report_failed_start(log.format_traceback(error).replace("\nhelp: ", "; help: "))
         return 1
     internal_logger().info("%s socket connected to the node agent", worker_label(worker))
     channel.report_ready()
@@ -84,15 +93,11 @@ def main() -> int:
 
 
 def _set_up_output() -> None:
-    """Flushes stdout and stderr after each line, and prints a traceback after a crash in native code.
-
-    Python buffers output to a pipe, and a killed process loses its buffer.
-    """
-    for stream in (sys.stdout, sys.stderr):
-        if isinstance(stream, io.TextIOWrapper):
-            stream.reconfigure(line_buffering=True)
+    """Flushes stdout and stderr after each line, and prints a traceback after a crash in native code."""
+    _streams.keep_stderr()
+    _streams.flush_after_each_line()
     if sys.stderr is not None:
-        faulthandler.enable()
+        faulthandler.enable(_streams.stderr())
 
 
 def _keep_lines_whole(argv: list[str]) -> None:
@@ -113,7 +118,7 @@ def _load_user_code(spec: dict[str, Any]) -> type[Worker]:
     state = launch.take()
     launch.become_child(spec["replica"], state.get("start_method"))
     with default_threads(spec.get("threads")):
-        source.run_in_worker(code, state, defines_class=stage["module"] == "__main__")
+        source.run_in_worker(code, state, stage["module"])
         worker_class = source.load_worker_class(stage["module"], stage["class"].removesuffix(_CLASS_REMARK))
     # A codec of the user may use cloudpickle, and the next stage must get its own classes, not copies.
     if "__mp_main__" in sys.modules and is_default(worker_class.serialize_ipc):

@@ -126,6 +126,26 @@ def test_worker_cannot_read_the_key_or_the_settings_of_its_agent(user):
     assert json.loads(user.run(request)) == dict.fromkeys(attempts, "EACCES") | {"home": None}
 
 
+def test_running_worker_reads_system_files_that_were_replaced(hosts, user):
+    files = ["/etc/ld.so.cache", "/etc/hosts", "/etc/passwd"]
+    for address in ADDRESSES:
+        hosts[address].run(" && ".join(f"cp -p {file} {file}~ && mv {file}~ {file}" for file in files))
+    body = shlex.quote(json.dumps({file: f"read({file!r})" for file in files}))
+    assert json.loads(user.run(f"curl -fs 10.0.0.1:8000/probe --json {body}")) == dict.fromkeys(files)
+
+
+def test_keys_of_an_earlier_release_move_only_while_the_agent_is_stopped(hosts, user):
+    host, link, target = hosts["10.0.0.1"], "/etc/mosec/agent", "/var/lib/mosec-agent-identity"
+    stop, install = "systemctl stop mosec-node-agent", "sh control-1/install.sh"
+    key = host.run(f"sha256sum {link}/key.pem")
+    host.run(f"{stop} && rm {link} && mv {target} {link} && systemctl start mosec-node-agent")
+    host.wait_for("journalctl -u mosec-node-agent | grep ld.so.cache")
+    host.run(f"{install} && test ! -e {target}")
+    host.run(f"{stop} && {install} && {install}")
+    assert (host.run(f"readlink {link}"), host.run(f"sha256sum {link}/key.pem")) == (target, key)
+    user.wait_for("curl -fs 10.0.0.1:9443/healthz")
+
+
 def test_daemons_survive_a_hangup_and_return_after_a_crash(hosts, user):
     host = hosts["10.0.0.2"]
     for unit in UNITS:

@@ -1,0 +1,91 @@
+"""Recreates a read-only cache in a writable directory, with links in place of large files."""
+
+import collections
+import contextlib
+import os
+import shutil
+import tempfile
+from collections.abc import Container
+from pathlib import Path
+
+# Smaller files are copied, because libraries rewrite their locks and references.
+_MIN_LINKED_BYTES = 64 * 1024
+# Endings of databases, which libraries change in place at any size.
+_DATABASES = (".db", ".db-wal", ".sqlite", ".ukdb")
+# Endings of unfinished downloads. A library could not continue one through a link.
+_UNFINISHED = (".incomplete", ".downloadInProgress")
+# Caches of installers, which have very many files. They become one link.
+_PACKAGE_CACHES = ("pip", "uv", "pypoetry")
+# Bounds the time and the disk space. After this many entries, each remaining directory becomes one link.
+_MAX_ENTRIES = 20_000
+
+
+def can_write(directory: Path) -> bool:
+    """Returns whether this process may create files in a directory. Only an attempt shows what Landlock allows."""
+    try:
+        tempfile.TemporaryFile(dir=directory).close()
+    except OSError as error:
+        # A full disk is no reason to leave a shared cache.
+        return not isinstance(error, PermissionError) and os.access(directory, os.W_OK)
+    return True
+
+
+def mirror(original: Path, copy: Path, skipped: Container[Path] = (), max_entries: int = _MAX_ENTRIES) -> None:
+    """Adds the new and changed files of `original` to the directory `copy`, except for unreadable ones."""
+    remaining = collections.deque([(original, copy)])
+    visited = set()
+    while remaining:
+        source, target = remaining.popleft()
+        if source in skipped or target.is_symlink():
+            continue
+        with contextlib.suppress(PermissionError, FileNotFoundError, FileExistsError):
+            names, real = os.listdir(source), source.resolve()
+            is_costly = len(names) > max_entries or source.name in _PACKAGE_CACHES or real in visited
+            # The operator shares a writable directory between pipelines.
+            if not target.exists() and (is_costly or can_write(source)):
+                target.symlink_to(source)
+                continue
+            visited.add(real)
+            max_entries -= len(names)
+            target.mkdir(exist_ok=True)
+            for name in set(os.listdir(target)).difference(names):
+                if (target / name).is_symlink() and (target / name).readlink() == source / name:
+                    (target / name).unlink()
+            for name in names:
+                with contextlib.suppress(PermissionError, FileNotFoundError, FileExistsError):
+                    if _is_link_within(source / name, original):
+                        _update_link(source / name, target / name)
+                    elif (source / name).is_dir():
+                        remaining.append((source / name, target / name))
+                    elif (source / name).is_file() and not name.endswith(_UNFINISHED):
+                        _update_file(source / name, target / name)
+
+
+def _is_link_within(path: Path, root: Path) -> bool:
+    """Returns whether `path` is a link that also works in a copy of `root`, such as one from a snapshot to a blob."""
+    if not path.is_symlink() or path.readlink().is_absolute():
+        return False
+    return Path(os.path.normpath(path.parent.relative_to(root) / path.readlink())).parts[:1] != ("..",)
+
+
+def _update_link(source: Path, target: Path) -> None:
+    if target.is_symlink() and target.readlink() != source.readlink():
+        target.unlink()
+    target.symlink_to(source.readlink())
+
+
+def _update_file(source: Path, target: Path) -> None:
+    found = source.stat()
+    # Unlike the time of modification, this one also shows a file that rsync or tar has replaced.
+    if os.path.lexists(target) and target.lstat().st_mtime_ns > found.st_ctime_ns:
+        return
+    source.open("rb").close()  # the names of hidden files are visible
+    # Other replicas may be reading the target.
+    new = target.with_name(".mosec-new")
+    new.unlink(missing_ok=True)
+    if found.st_size < _MIN_LINKED_BYTES or source.name.endswith(_DATABASES):
+        shutil.copyfile(source, new)
+        new.chmod(found.st_mode & 0o700 | 0o600)
+    else:
+        new.symlink_to(source)
+    new.replace(target)
