@@ -63,7 +63,7 @@ KEYWORD_PARAMETERS += ["model_files=None"]
 )
 def test_python_api_matches_mosec(run: Run) -> None:
     """Names, signatures, defaults, and errors for invalid arguments."""
-    # `Server()` fails if its port is in use.
+    # In MOSEC, `Server()` fails if its port is in use.
     result = run.python("api.py", "--port", "0")
     assert result.returncode == 0, result.stderr
     run.record("log", result.stderr[-1500:])
@@ -152,11 +152,11 @@ def test_port_in_use_is_reported(run: Run) -> None:
         listener.bind(("127.0.0.1", 0))
         listener.listen()
         port = listener.getsockname()[1]
-        result = run.python("options.py", "--address", "127.0.0.1", "--port", str(port))
+        result = run.python("options.py", "--address", "127.0.0.1", "--port", str(port), env={"COMPAT_RUN": "1"})
         last_line = result.stderr.strip().splitlines()[-1].replace(str(port), "<port>")
         expected = "RuntimeError: 127.0.0.1:<port> is in use. Please change to a free one (use `--port`)."
         run.record("error", [result.returncode, last_line], spec=[1, expected])
-        env = {"MOSEC_ADDRESS": "127.0.0.1", "MOSEC_PORT": str(port)}
+        env = {"MOSEC_ADDRESS": "127.0.0.1", "MOSEC_PORT": str(port), "COMPAT_RUN": "1"}
         result = run.python("options.py", env=env)
         last_line = result.stderr.strip().splitlines()[-1].replace(str(port), "<port>")
         run.record("by the environment", [result.returncode, last_line], spec=[1, expected])

@@ -60,11 +60,11 @@ def parse_options(argv: Sequence[str] | None = None) -> Options:
     argv = own_arguments() if argv is None else argv
     values = parse_arguments(argv)
     if values.wait != _DEFAULT_WAIT:
-        warnings.warn("`--wait` is deprecated, use `max_wait_time` of the worker", DeprecationWarning, stacklevel=3)
+        warnings.warn("`--wait` is deprecated, use `max_wait_time` of the worker", DeprecationWarning, stacklevel=4)
     # Services in production may set `--debug` or its variable only to get more logs.
     debugger = "--debug" in argv and _is_in_foreground()
     if values.debug and not debugger:
-        warnings.warn("`--debug` only sets the log level here: use `--log-level debug`", DeprecationWarning, 3)
+        warnings.warn("`--debug` only sets the log level here: use `--log-level debug`", DeprecationWarning, 4)
     return Options(
         address=values.address,
         port=values.port,
@@ -95,7 +95,7 @@ def is_hosted() -> bool:
 
 def own_arguments() -> list[str]:
     """Returns the command line, unless it belongs to another program. For example, pytest also has `--timeout`."""
-    return [] if is_hosted() else sys.argv[1:]
+    return [] if is_hosted() else [str(argument) for argument in sys.argv[1:]]
 
 
 def parse_arguments(argv: Sequence[str] | None = None) -> argparse.Namespace:
@@ -110,7 +110,7 @@ def log_level(argv: Sequence[str] | None = None) -> str:
     """
     try:
         return _effective_log_level(_parse(_RaisingParser(add_help=False), argv))
-    except _BadArguments:
+    except (_BadArguments, RuntimeWarning):  # the program may have turned warnings into errors
         return "info"
 
 

@@ -15,9 +15,11 @@ import traceback
 from collections.abc import Sequence
 from typing import Any, NoReturn
 
-from mosec import _old_names, server
+from mosec import _old_names, _streams, server
+from mosec._hints import exceptions
 from mosec._requests import signatures
 from mosec._user_code import class_check, init_args, launch, main_block, placeholders, source
+from mosec._user_code.main_module import stand_in_for_script
 from mosec._user_code.placeholders import error_result
 from mosec.mixin.variables import PLASMA_PATH, REDIS_URL
 from mosec.worker import Worker
@@ -35,7 +37,7 @@ def main(argv: Sequence[str]) -> int:
     os.dup2(2, 1)  # send output of the script and its libraries to stderr
     result = placeholders.inspect(lambda: _inspect(argv[1:])) if argv[:1] == ["--placeholders"] else _inspect(argv)
     for warning in result.pop("warnings", []):
-        print(f"warning: {warning}", file=sys.stderr)
+        print(f"warning: {warning}", file=_streams.stderr())
     with os.fdopen(original_stdout, "w", encoding="utf-8") as out:
         json.dump(result, out)
         out.write("\n")
@@ -168,7 +170,10 @@ def _check_workers(argv: Sequence[str]) -> dict[str, Any]:
     server.intercept = lambda _spec: None
     source.prepare_process(directory, None, [])
     arg_names = values.arg_names or [()] * len(values.check)
-    workers = [check_worker(*pair) for pair in zip(values.check, arg_names, strict=True)]
+    workers = []
+    for reference, names in zip(values.check, arg_names, strict=True):
+        stand_in_for_script(reference.partition(":")[0])
+        workers.append(check_worker(reference, names))
     return {"workers": workers, "warnings": [warning for worker in workers for warning in worker.pop("warnings", [])]}
 
 
@@ -189,7 +194,9 @@ def _script_error(path: str, directory: str, error: BaseException) -> dict[str, 
 
 def _summary(error: BaseException) -> str:
     text = error.msg if isinstance(error, SyntaxError) else str(error)
-    return f"{type(error).__name__}: {text}" if text else type(error).__name__
+    summary = f"{type(error).__name__}: {text}" if text else type(error).__name__
+    exceptions.add_hint(error)
+    return "; ".join([summary, *map(str, getattr(error, "__notes__", ()))])
 
 
 def _location(error: BaseException, directory: str, default: str | None = None) -> tuple[str | None, int | None]:
@@ -208,7 +215,7 @@ if __name__ == "__main__":
     from mosec import inspect
 
     source.remove_launch_directory()
+    _streams.keep_stderr()
     status = inspect.main(sys.argv[1:])
-    sys.stdout.flush()
-    sys.stderr.flush()
+    _streams.flush()
     os._exit(status)  # do not wait for threads that the script has started

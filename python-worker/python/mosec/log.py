@@ -1,5 +1,7 @@
 """Logs to stderr: as text on a terminal or at level debug, otherwise as one JSON object per line."""
 
+import contextlib
+import functools
 import json
 import logging
 import os
@@ -9,14 +11,16 @@ import traceback
 from collections.abc import Callable
 from contextvars import ContextVar
 from datetime import UTC, datetime
-from typing import Any
+from typing import Any, TextIO
 
-from mosec import _old_names, args
+from mosec import _old_names, _streams, args
 
 #: Environment variable that is set in the workers of tests and of `--debug`. People read their logs.
 READABLE = "MOSEC_INTERNAL_READABLE_LOGS"
 
 _COLORS = {"DEBUG": "\x1b[34m", "INFO": "\x1b[32m", "WARNING": "\x1b[33m", "ERROR": "\x1b[31m", "CRITICAL": "\x1b[31m"}
+# Programs rename levels, for example to add colors.
+_LEVEL_NAMES = {getattr(logging, name): name for name in _COLORS}
 _RESET = "\x1b[0m"
 # Characters that control a terminal or the direction of text, except tabs and line feeds.
 _CONTROLS = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069]")
@@ -29,17 +33,32 @@ MAX_IDS = 32
 #: Returns the ids of the requests for which code runs, separated by commas. It is a function, so that requests without
 #: log lines do not need their ids.
 current_request_ids: ContextVar[Callable[[], str]] = ContextVar("current_request_ids", default=str)
+#: The arguments of the service, if this process is a worker. Libraries overwrite `sys.argv`.
+worker_arguments: list[str] | None = None
 
 
 def get_logger() -> logging.Logger:
     """Returns the logger for a service's own messages, at the level of `--log-level`."""
     # "moser" is the spelling in MOSEC. Users' logging settings refer to this name.
-    return _logger("moser.user_log", "user", propagate=True)
+    logger = logging.getLogger("moser.user_log")
+    if not any(isinstance(handler.formatter, _Formatter) for handler in logger.handlers):
+        _configure(logger, logging.StreamHandler(), "user")
+        logger.propagate = True
+    return logger
 
 
+@functools.cache
 def internal_logger() -> logging.Logger:
-    """Returns the logger for messages of this package."""
-    return _logger("mosec", "mosec", propagate=False)
+    """Returns the logger for messages of this package. Handlers and filters of the logger `mosec` also get them."""
+    logger, registered = _InternalLogger("mosec"), logging.getLogger("mosec")
+    logger.parent, logger.filters, registered.propagate = registered, registered.filters, False
+    _configure(logger, _InternalHandler(), "mosec")
+    return logger
+
+
+def format_traceback(error: BaseException) -> str:
+    """Returns the whole traceback, even if a library has set `sys.tracebacklimit`."""
+    return "".join(traceback.format_exception(error, limit=sys.maxsize))
 
 
 def as_plain_text(text: str) -> str:
@@ -88,30 +107,56 @@ def _writes_plain_text(handler: "logging.StreamHandler[Any]") -> bool:
     ends_with_message = formatter is None or (
         type(formatter) is logging.Formatter and (formatter._fmt or "").endswith(("%(message)s", "{message}"))
     )
-    return ends_with_message and handler.stream in (sys.stdout, sys.stderr)
+    return ends_with_message and getattr(handler, "stream", None) in (sys.stdout, sys.stderr)
 
 
-def _logger(name: str, prefix: str, propagate: bool) -> logging.Logger:
-    logger = logging.getLogger(name)
-    if not any(isinstance(handler.formatter, _Formatter) for handler in logger.handlers):
-        level = args.log_level()
-        handler = logging.StreamHandler()
-        is_text = level == "debug" or _is_terminal() or READABLE in os.environ
-        handler.setFormatter(_TextFormatter(prefix) if is_text else _JsonFormatter(prefix))
-        logger.addHandler(handler)
-        logger.setLevel(level.upper())
-        logger.propagate = propagate
-    return logger
+class _InternalLogger(logging.Logger):
+    """A logger that is not registered, so that `dictConfig` and loops over all loggers do not turn it off."""
+
+    def isEnabledFor(self, level: int) -> bool:
+        return level >= self.level  # ignores `logging.disable`
+
+    def makeRecord(self, *values: Any) -> logging.LogRecord:
+        *fields, extra, stack = values
+        fields.append(stack)
+        try:
+            record = logging.getLogRecordFactory()(*fields)
+        except Exception:  # the program's factory may work only in its own code
+            record = logging.LogRecord(*fields)
+        # `logging` would raise an error if the factory also sets `request_id`.
+        vars(record).update(extra or {}, levelname=_LEVEL_NAMES.get(record.levelno, record.levelname))
+        return record
 
 
-def _is_terminal() -> bool:
-    return sys.stderr is not None and sys.stderr.isatty()
+class _InternalHandler(logging.Handler):
+    @property
+    def stream(self) -> TextIO:
+        return _streams.stderr()
+
+    def emit(self, record: logging.LogRecord) -> None:
+        try:
+            print(f"{self.format(record)}\n", end="", file=self.stream, flush=hasattr(self.stream, "flush"))
+        except Exception:
+            with contextlib.suppress(Exception):  # this writes to the program's `sys.stderr`
+                self.handleError(record)
+
+
+def _configure(logger: logging.Logger, handler: "logging.StreamHandler[Any] | _InternalHandler", prefix: str) -> None:
+    level, is_terminal = args.log_level(worker_arguments), _streams.is_terminal(handler.stream)
+    is_text = level == "debug" or is_terminal or READABLE in os.environ
+    handler.setFormatter((_TextFormatter if is_text else _JsonFormatter)(prefix, is_terminal))
+    logger.addHandler(handler)
+    logger.setLevel(level.upper())
 
 
 class _Formatter(logging.Formatter):
-    def __init__(self, prefix: str) -> None:
+    def __init__(self, prefix: str, is_terminal: bool = False) -> None:
         super().__init__()
         self._prefix = prefix
+        self._is_terminal = is_terminal
+
+    def formatException(self, exc_info: Any) -> str:
+        return "".join(traceback.format_exception(*exc_info, limit=sys.maxsize)).removesuffix("\n")
 
     def _timestamp(self, record: logging.LogRecord) -> str:
         return datetime.fromtimestamp(record.created, UTC).strftime("%Y-%m-%dT%H:%M:%S.%fZ")
@@ -150,7 +195,7 @@ class _TextFormatter(_Formatter):
 
     def format(self, record: logging.LogRecord) -> str:
         level = record.levelname
-        if READABLE not in os.environ or _is_terminal():
+        if READABLE not in os.environ or self._is_terminal:
             level = f"{_COLORS.get(level, '')}{level}{_RESET}"
         location = f"{self._prefix}::{record.filename}:{record.lineno} [{record.process}]"
         line = f"{self._timestamp(record)}  {level} {location}: {as_plain_text(record.getMessage())}"

@@ -35,12 +35,13 @@ def main() -> int:
     """Loads and warms up the worker, then runs batches until the node agent stops it. Returns the exit status."""
     _set_up_output()
     channel, spec_text = _native.Channel.attach()
+    spec = json.loads(spec_text)
+    log.worker_arguments = spec["source"].get("argv", [])
     socket_dir = os.environ.pop("MOSEC_WORKER_SOCKET_DIR", None)  # the channel has read it; user code must not use it
     if (home := os.environ.pop("MOSEC_INTERNAL_HOME", None)) and socket_dir:  # set if the agent isolates pipelines
         from mosec._process import caches
 
         caches.redirect(Path(home), Path(socket_dir).parent)
-    spec = json.loads(spec_text)
     stage = spec["stage"]
     needs_socket = stage.get("engine") is not None or stage.get("max_concurrency")
     if needs_socket and socket_dir and not os.access(parent := os.path.dirname(socket_dir), os.W_OK | os.X_OK):
@@ -52,7 +53,6 @@ def main() -> int:
         return engine_process.run(channel, spec)
     if "secrets" in stage:
         _native.remember_secrets(json.dumps(stage["secrets"]))
-    log.worker_arguments = spec["source"].get("argv", [])
     _keep_lines_whole(log.worker_arguments)
     allocator.keep_freed_memory()
     add_request_ids_to_other_loggers()

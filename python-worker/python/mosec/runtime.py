@@ -10,6 +10,7 @@ from dataclasses import KW_ONLY, dataclass
 from typing import Any
 
 from mosec import _native, _old_names
+from mosec._hints import arguments, classes
 from mosec._options import stage as checks
 from mosec._options.model_files import ModelFiles, to_repos
 from mosec._options.stage import ATTEMPTS, GPUS_NOT_SET, Env, from_text, require, require_number
@@ -21,6 +22,8 @@ from mosec.worker import SSEWorker, StepWorker, Worker, header_names, is_async, 
 
 _START_METHODS = ("fork", "spawn")
 _BATCHING = ("window", "adaptive")
+_WAIT_UNIT = 'max_wait_time is in whole milliseconds: for 0.05 seconds, write 50 or "50ms"'
+_TIMEOUT_UNIT = 'timeout is a number of seconds, or a text with a unit such as "500ms"'
 # One counter for the whole process, so that stage names are unique across routes.
 _stage_numbers = itertools.count(1)
 
@@ -58,27 +61,32 @@ class Runtime:
     def __post_init__(self) -> None:
         self.max_wait_time = from_text("maximum wait time", self.max_wait_time, duration)
         self.timeout = timeout = from_text("forward timeout", self.timeout, _native.parse_time)
-        self.max_memory = from_text("max_memory", self.max_memory, _native.parse_size)
+        self.max_memory = checks.memory_size("max_memory", self.max_memory)
         with contextlib.suppress(TypeError, ValueError):  # reported below
             self.batching = _native.parse_choice(self.batching, _BATCHING)
         worker = self.worker
-        require(isinstance(worker, type) and issubclass(worker, Worker), "worker must be inherited from mosec.Worker")
+        is_worker = isinstance(worker, type) and issubclass(worker, Worker)
+        require(is_worker, "worker must be inherited from mosec.Worker", classes.advice(worker) or classes.DERIVE)
         require_number("worker number", self.num, 1)
         require_number("maximum batch size", self.max_batch_size, 1)
-        require_number("maximum wait time", self.max_wait_time, 0)
-        require(isinstance(timeout, int | float), f"forward timeout must be a number but you give {type(timeout)}")
+        require_number("maximum wait time", self.max_wait_time, 0, _WAIT_UNIT)
+        require(
+            isinstance(timeout, int | float),
+            f"forward timeout must be a number but you give {type(timeout)}",
+            _TIMEOUT_UNIT,
+        )
         require(timeout >= 0, "forward timeout must be no less than 0")
         require(self.start_method in _START_METHODS, f"start method must be one of {set(_START_METHODS)}")
         env = checks.env_of_each(self.env, self.num)
         require(self.batching in _BATCHING, f"batching must be one of {_BATCHING} but you give {self.batching!r}")
         require_number("max_requests", self.max_requests, 0)
-        require_number("max_memory", self.max_memory, 0)
         require_number("max_concurrency", self.max_concurrency, 1)
         require_concurrency(worker, self.max_batch_size, self.max_concurrency)
         if self.start_timeout is not None:
             self.start_timeout = checks.seconds("start_timeout", self.start_timeout)
         self.model_files = to_repos(self.model_files)
         self.needs = checks.resources(self.gpus, self.gpu_memory, self.cpus, self.memory)
+        arguments.warn_about_units(memory=self.memory, gpu_memory=self.gpu_memory, max_memory=self.max_memory)
         self.env = checks.env_for_gpus(env, self.num, self.gpus)
         self.args = init_args.to_json(self.args)
         init_args.check(worker, self.args)

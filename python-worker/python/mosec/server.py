@@ -9,6 +9,7 @@ from typing import Any
 
 from mosec import _native, _old_names, args
 from mosec._engines.engine import DEFAULT_HEALTH, Engine
+from mosec._hints.arguments import explain_wrong_arguments
 from mosec._modes import debug, dry_run, reload
 from mosec._options import http_flags
 from mosec._options.keys import parse_key_options
@@ -17,7 +18,7 @@ from mosec._options.stage import GPUS_NOT_SET, Env, select
 from mosec._service import set_up
 from mosec._service.daemons import Daemons, Process
 from mosec._service.routes import Routes, engine_paths, to_paths
-from mosec._user_code import source
+from mosec._user_code import class_check, source
 from mosec.log import internal_logger
 from mosec.runtime import Runtime
 from mosec.worker import Worker
@@ -38,6 +39,7 @@ in_worker = False
 class Server:
     """A service. Add workers, then call `run`. Reads options from the command line and the environment."""
 
+    @explain_wrong_arguments
     def __init__(self, *, requirements: str | os.PathLike[str] | Sequence[str] | None = None) -> None:
         """`requirements`: packages that `mosectl deploy` installs on the nodes. `python server.py` installs nothing.
 
@@ -51,13 +53,10 @@ class Server:
         self._daemons = Daemons()
         self._stop_handle: _native.StopHandle | None = None
         self._is_stop_requested = False
-        if intercept is not None or in_worker:
-            return
-        if self._options.reload:
+        if self._options.reload and intercept is None and not in_worker:
             reload.run_in_child()
-        if not self._options.dry_run and not args.is_hosted():  # tests use another port
-            set_up.check_port(self._options.address, self._options.port)
 
+    @explain_wrong_arguments
     def append_worker(
         self,
         worker: type[Worker],
@@ -109,6 +108,7 @@ class Server:
         max_wait_time, timeout = _at_least_zero(max_wait_time), _at_least_zero(timeout)
         self._routes.append_worker(Runtime(**select(Runtime, locals())), paths, models, methods, public)
 
+    @explain_wrong_arguments
     def append_engine(
         self,
         command: str,
@@ -134,6 +134,8 @@ class Server:
         trust_forwarded: bool = False,
         redirect_root: bool = True,
         model_files: ModelFiles | None = None,
+        include_usage: bool = False,
+        sticky_responses: bool = False,
     ) -> None:
         """Serves each route, and all paths below it, with an HTTP server such as vLLM or an ASGI app.
 
@@ -146,8 +148,9 @@ class Server:
         `public`: the routes need no API key, even if the service requires keys. `delivery`: "retry" repeats all
         requests of a server that fails, "at_most_once" none, and the default those for which this is harmless.
         `strict_health`: a 4xx from `health` is an error; the default if you set `health`. `trust_forwarded`: any client
-        may send `x-forwarded-*`. `redirect_root`: adds a slash if a browser opens the path `strip`. `append_worker`
-        describes the rest.
+        may send `x-forwarded-*`. `redirect_root`: adds a slash if a browser opens the path `strip`. `include_usage`:
+        counts the tokens of all streams. `sticky_responses`: sends `previous_response_id` to the server that has the
+        response. `append_worker` describes the rest.
         """
         paths = engine_paths(route)
         self._routes.append_engine(Engine(**select(Engine, locals())), paths, models, public)
@@ -171,6 +174,7 @@ class Server:
         """
         self._daemons.register(name, proc)
 
+    @explain_wrong_arguments
     def run(self) -> None:
         """Serves until SIGTERM or SIGINT, then finishes in-flight requests and returns.
 
@@ -193,6 +197,8 @@ class Server:
         if intercept is not None:
             self._pass_to_deployment(spec, intercept)
             return
+        if not self._options.dry_run:
+            set_up.check_port(self._options.address, self._options.port)
         with set_up.working_directory(self._options) as directory:
             status = self._dry_run(spec, directory) if self._options.dry_run else self._serve_until_stopped(spec)
         if status != 0:
@@ -229,10 +235,12 @@ class Server:
 
     def _serve(self, spec: dict[str, Any], stop_handle: _native.StopHandle, process: dict[str, Any]) -> int:
         """`process`: `ProcessOptions` of python-worker/src/embedded/mod.rs."""
-        for stage in self._routes.stages():
+        stages = list(spec["stages"])
+        for index, stage in enumerate(self._routes.stages()):
+            stages[index] = source.add_variables(stages[index], class_check.imported_variables(stage.worker))
             if stage.start_method == "fork":
                 internal_logger().warning("%s: start_method 'fork' is not supported, using 'spawn'", stage.name)
-        spec = spec | {"drain_timeout": _DRAIN_TIMEOUT}
+        spec = spec | {"stages": stages, "drain_timeout": _DRAIN_TIMEOUT}
         config = {"spec": spec, "gateway": self._gateway_options(), "process": process}
         with (
             self._daemons.watching(stop_handle.stop_with_error, GUARD_CHECK_INTERVAL),

@@ -21,6 +21,7 @@ from urllib.parse import urlencode
 
 from mosec import _native, args, log
 from mosec import server as server_module
+from mosec._hints.arguments import explain_wrong_arguments
 from mosec._options.keys import parse_key_options
 from mosec._user_code import source
 from mosec.server import Server
@@ -99,6 +100,7 @@ class TestClient:
 
     __test__ = False
 
+    @explain_wrong_arguments
     def __init__(self, server: Server, *options: str, timeout: float = 60, start_timeout: float = 600) -> None:
         """`options`: replace the server's command line, as in `TestClient(server, "--timeout", "100")`.
 

@@ -8,6 +8,7 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from mosec import _old_names
+from mosec._hints.results import warn_about_status
 from mosec._native import encode_json
 from mosec._results import pickling
 from mosec._results.to_json import encode_indented, warn_about_non_finite
@@ -93,6 +94,8 @@ class Worker(ABC):
 
     def serialize(self, data: Any) -> bytes:
         """Encodes a result as the response body in the last stage of a route. Writes JSON with an indent of two."""
+        if type(data) is tuple:
+            warn_about_status(data)
         try:
             return encode_json(data, warn_about_non_finite) or encode_indented(data)
         except Exception as error:

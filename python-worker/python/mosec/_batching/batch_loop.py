@@ -19,6 +19,8 @@ from mosec._batching.items import needs_groups
 from mosec._batching.out_of_memory import is_out_of_memory
 from mosec._batching.result_encoder import ResultEncoder
 from mosec._process import gpu_errors
+from mosec._process.ending import exit_if_forked
+from mosec._process.signals import reclaim_signals
 from mosec._responses import failure
 from mosec._responses.failure import FAILURES
 from mosec._results.batch import batch_results
@@ -137,13 +139,14 @@ class BatchLoop:
         codes, payloads = zip(*responses.values(), strict=True)
         self._channel.respond(self._batch, list(codes), list(payloads), list(responses))
 
-    def on_alarm(self, _signum: int, _frame: Any) -> None:
-        """Raises an error in a `forward` that exceeds its time limit. Ignores late and unrelated alarms."""
+    def on_alarm(self, _signum: int, _frame: Any) -> bool:
+        """Raises an error in a `forward` that exceeds its time limit. For other alarms, returns whether it runs."""
         if self._is_forward_running and time.monotonic() - self._started_at >= self._timeout:
             self._is_forward_running = False
             error = self._timeout_error()
             self._forward.interrupt(error)
             raise error
+        return self._is_forward_running
 
     def _run_item(self, position: tuple[int], flags: int, data: Any) -> tuple[int, Any]:
         self.positions = position
@@ -226,6 +229,7 @@ class BatchLoop:
         event_sender = self._event_sender
         if event_sender is not None:
             event_sender.batch = self._batch, self.positions
+        reclaim_signals()
         self._started_at = time.monotonic()
         self._forward_started()
         try:
@@ -233,6 +237,7 @@ class BatchLoop:
             return self._call(data, ctx)
         finally:
             self._is_forward_running = False  # must come first: from here on, late alarms are ignored
+            exit_if_forked()
             self._forward_ended()
             if event_sender is not None:
                 event_sender.batch = None

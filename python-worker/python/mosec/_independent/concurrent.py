@@ -21,6 +21,7 @@ from mosec._batching.forward import CLEAN_UP_SECONDS, with_context
 from mosec._independent.connection import Exchange, replace_process, serve_requests
 from mosec._independent.time_limit import TimeLimit
 from mosec._modes import debug
+from mosec._process.ending import exit_if_forked
 from mosec._responses.complete import to_response
 from mosec._responses.encoder import ResponseEncoder
 from mosec._responses.failure import FAILURES
@@ -98,10 +99,9 @@ class ConcurrentLoop:
             self._checked_at = math.inf
             self._limit.stop()
 
-    def on_alarm(self, signum: int, frame: Any) -> None:
+    def on_alarm(self, signum: int, frame: Any) -> bool:
         """Raises an error in a request that has blocked the event loop for the whole time limit."""
-        if _is_in_request.get() and asyncio.current_task() is not None:
-            self._limit.on_alarm(signum, frame)
+        return _is_in_request.get() and asyncio.current_task() is not None and self._limit.on_alarm(signum, frame)
 
     async def _handle(self, exchange: Exchange) -> None:
         """Runs a request. Cancels it if its connection closes first, because of the client or the time limit."""
@@ -178,6 +178,7 @@ class ConcurrentLoop:
 
     def _fail(self, call: _Call, error: BaseException) -> None:
         """Fails the request of the current task, unless the error is only the cancellation of this task."""
+        exit_if_forked()
         task = asyncio.current_task()
         if not (isinstance(error, asyncio.CancelledError) and task is not None and task.cancelling()):
             call.exchange.fail(error)
@@ -244,7 +245,7 @@ def _place(frame: FrameType | None) -> str:
     """Describes the innermost line of a stack that is not in a library, or else its innermost line."""
     if frame is None:
         return "an unknown line"
-    stack = traceback.extract_stack(frame)
+    stack = traceback.extract_stack(frame, sys.maxsize)  # overrides `sys.tracebacklimit`
     own = [entry for entry in stack if not entry.filename.startswith(("<", *_LIBRARY_DIRECTORIES))]
     entry = (own or stack)[-1]
     return f"{entry.filename}:{entry.lineno}: {entry.line}"

@@ -13,6 +13,7 @@ from typing import Any, NoReturn
 from mosec import _old_names
 from mosec._batching.forward import CLEAN_UP_SECONDS
 from mosec._process import gpu_errors
+from mosec._process.threads import start_native_thread
 from mosec._requests import typed
 from mosec._responses import failure
 from mosec._responses.complete import Headers, unpack
@@ -197,7 +198,7 @@ async def serve_requests(channel: Any, worker: Worker, handle: Callable[[Exchang
     path = os.path.join(channel.create_socket_dir(), "worker.sock")
     server = await asyncio.start_unix_server(serve, path, limit=_MAX_HEAD_BYTES, backlog=4096)
     channel.report_engine_ready(path)
-    threading.Thread(target=wait_for_stop, daemon=True).start()
+    start_native_thread(wait_for_stop, ())
     await stopped.wait()
     server.close()
     for exchange in exchanges.values():

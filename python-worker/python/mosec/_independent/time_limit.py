@@ -12,6 +12,9 @@ import time
 from collections.abc import Callable
 from typing import Any
 
+from mosec import _streams
+from mosec._process.ending import exit_if_forked
+from mosec._process.signals import reclaim_signals
 from mosec.errors import MosecTimeoutError
 
 _CHECK_INTERVAL = 1.0
@@ -28,21 +31,25 @@ class TimeLimit:
 
     def start(self) -> float:
         """Starts the timer from zero. Returns the deadline."""
+        exit_if_forked()
+        reclaim_signals()
         self._deadline = time.monotonic() + self.timeout
         self._channel.forward_started()
         return self._deadline
 
     def stop(self) -> None:
         self._deadline = math.inf
+        exit_if_forked()
         self._channel.forward_ended()
 
     def error(self) -> MosecTimeoutError:
         return MosecTimeoutError(f"forward timeout after {self.timeout:g}s")
 
-    def on_alarm(self, _signum: int, _frame: Any) -> None:
-        """Raises an error in the running code. Ignores late and unrelated alarms."""
+    def on_alarm(self, _signum: int, _frame: Any) -> bool:
+        """Raises an error in the running code. For late and unrelated alarms, returns whether the timer runs."""
         if time.monotonic() >= self._deadline:
             raise self.error()
+        return self._deadline < math.inf
 
     def watch(self, on_hang: Callable[[], None]) -> None:
         """Starts a thread that restarts the process if the main thread hangs. It calls `on_hang` before that."""
@@ -59,11 +66,12 @@ class TimeLimit:
             os.kill(os.getpid(), signal.SIGKILL)
 
     def _watch(self, on_hang: Callable[[], None]) -> None:
+        file = _streams.stderr()
         while time.monotonic() < self._deadline + self._grace:
             # Native code that holds the interpreter lock also stops this thread. `faulthandler` needs no lock.
-            faulthandler.dump_traceback_later(self.timeout + self._grace + _CHECK_INTERVAL, exit=True)
+            faulthandler.dump_traceback_later(self.timeout + self._grace + _CHECK_INTERVAL, file=file, exit=True)
             time.sleep(_CHECK_INTERVAL)
-        faulthandler.dump_traceback()
+        faulthandler.dump_traceback(file)
         on_hang()
         self.restart_process(
             f"a call did not return, with a timeout of {self.timeout:g}s and a grace of {self._grace:g}s"

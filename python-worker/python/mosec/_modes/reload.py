@@ -26,6 +26,10 @@ _SKIPPED_DIRECTORIES = {"__pycache__", "node_modules", "site-packages"}
 # Seconds between a change and the restart, so that an editor can finish saving several files.
 _RESTART_DELAY = 0.1
 
+_directory_at_import = None
+with contextlib.suppress(OSError):  # the directory was deleted
+    _directory_at_import = os.getcwd()
+
 ModificationTimes = dict[str, int]
 
 
@@ -72,13 +76,21 @@ def _supervise() -> NoReturn:
     while not stop.is_set():
         before = read_modification_times(directory)
         env = os.environ | {_PARENT_PID_VARIABLE: str(os.getpid())}
-        child = subprocess.Popen([sys.executable, *sys.orig_argv[1:]], env=env)
+        child = subprocess.Popen([sys.executable, *sys.orig_argv[1:]], env=env, cwd=_start_directory())
         files = _wait_for_change(directory, before, child, stop)
         if files:
             internal_logger().info("restarting because files changed: %s", ", ".join(files))
         child.terminate()  # the child finishes its requests first; does nothing if it has already exited
         status = child.wait()
     sys.exit(status)
+
+
+def _start_directory() -> str | None:
+    """Returns the directory to which the command line refers, because the script may have left it."""
+    script = getattr(sys.modules["__main__"], "__file__", "")
+    # Python joins the directory and the argument without simplifying them.
+    arguments = (argument for argument in sys.orig_argv[1:] if script.endswith(os.sep + argument))
+    return next((script.removesuffix(argument) for argument in arguments), _directory_at_import)
 
 
 def _script_directory() -> Path:

@@ -39,9 +39,9 @@ def collect(argv: Sequence[str]) -> tuple[str, ...]:
     """Returns the settings of the command line and the environment, each in the form `--name=value`."""
     # This is only a warning, because the script may have such a flag of its own.
     for name in _SIMILAR_FLAGS.keys() & {argument.partition("=")[0] for argument in argv}:
-        warnings.warn(f"the server ignores {name}: use {_SIMILAR_FLAGS[name]}", RuntimeWarning, 4)
+        warnings.warn(f"the server ignores {name}: use {_SIMILAR_FLAGS[name]}", RuntimeWarning, 5)
     if any(not _is_bool(value) for value in _parse_all(argv)["access-log"]):
-        warnings.warn("the server ignores --access-log with this value: use --access-log=true", RuntimeWarning, 4)
+        warnings.warn("the server ignores --access-log with this value: use --access-log=true", RuntimeWarning, 5)
     flags = []
     for name, values in _parse(argv).items():
         variable = os.environ.get(f"MOSEC_{name.upper().replace('-', '_')}")

@@ -33,6 +33,9 @@ def parse_key_options(argv: Sequence[str] | None = None) -> KeyOptions:
     if file is None:
         # These are only warnings, because the script may have such an option of its own.
         for name in _SIMILAR_OPTIONS.intersection(argument.partition("=")[0] for argument in others):
-            warnings.warn(f"{name} does not turn on API keys: use --keys-file or MOSEC_KEYS", RuntimeWarning, 3)
+            # Many scripts ignore all warnings, and this one means that the service is open.
+            with warnings.catch_warnings():
+                warnings.filters = [entry for entry in warnings.filters if entry[:2] != ("ignore", None)]
+                warnings.warn(f"{name} does not turn on API keys: use --keys-file or MOSEC_KEYS", RuntimeWarning, 4)
         return KeyOptions(are_required="MOSEC_KEYS" in os.environ, file=None)
     return KeyOptions(are_required=True, file=os.path.abspath(file))

@@ -51,6 +51,13 @@ def seconds(name: str, value: float | str) -> float:
     return time
 
 
+def memory_size(name: str, value: int | str) -> int:
+    """Converts and checks an amount of memory."""
+    size: int = from_text(name, value, _native.parse_size)
+    require_number(name, size, 0, f'{name} is a number of bytes, or a text with a unit such as "2GiB"')
+    return size
+
+
 def stage_name(name: str | None, default: str) -> str:
     """Returns the name of a stage, after checking it."""
     if name is None:
@@ -66,8 +73,7 @@ def resources(gpus: float | str, gpu_memory: int | str, cpus: float | str, memor
     """Returns the needs of one process as `ResourceRequirements` of crates/types/src/resources.rs."""
     needs = {"gpus": _parts("gpus", gpus, _WHOLE_GPU), "cpus": _parts("cpus", cpus, _WHOLE_CPU)}
     for name, size in (("gpu_memory", gpu_memory), ("memory", memory)):
-        needs[name] = from_text(name, size, _native.parse_size)
-        require_number(name, needs[name], 0)
+        needs[name] = memory_size(name, size)
     whole, fraction = divmod(needs["gpus"], _WHOLE_GPU)
     require(
         not (whole and fraction) and whole <= _MAX_GPUS,
@@ -95,14 +101,17 @@ def _parts(name: str, value: float | str, whole: int) -> int:
     return math.floor(round(value * whole, 6))
 
 
-def require(condition: bool, message: str) -> None:
-    """Same as `assert`, but also works with `python -O`. Users of MOSEC may catch the `AssertionError`."""
+def require(condition: bool, message: str, advice: str | None = None) -> None:
+    """Same as `assert`, but also works with `python -O`. Users of MOSEC may compare the text, so `advice` is a note."""
     if not condition:
-        raise AssertionError(message)
+        error = AssertionError(message)
+        if advice:
+            error.add_note(f"help: {advice}")
+        raise error
 
 
-def require_number(name: str, value: Any, minimum: int) -> None:
-    require(isinstance(value, int), f"{name} must be integer but you give {type(value)}")
+def require_number(name: str, value: Any, minimum: int, advice: str | None = None) -> None:
+    require(isinstance(value, int), f"{name} must be integer but you give {type(value)}", advice)
     require(value >= minimum, f"{name} must be no less than {minimum}")
 
 

@@ -49,11 +49,13 @@ def redirect(home: Path, temp_dir: Path) -> None:
             try:
                 os.environ[name] = str(_update_copy(original, home))
             except OSError as error:
-                internal_logger.warning(
+                internal_logger().warning(
                     "%s=%s is read-only for this pipeline, and cannot be copied: %s", name, original, error
                 )
             else:
-                internal_logger.info("%s is %s, because isolation makes %s read-only", name, os.environ[name], original)
+                internal_logger().info(
+                    "%s is %s, because isolation makes %s read-only", name, os.environ[name], original
+                )
     # A link would not do, because this cache contains its own path, and `temp_dir` changes.
     os.environ.setdefault("TORCHINDUCTOR_CACHE_DIR", str(home / ".cache/torchinductor"))
     for name in _DOWNLOADS_IN_TEMP_DIR:

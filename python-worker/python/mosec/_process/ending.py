@@ -12,11 +12,11 @@ import signal
 import sys
 import threading
 import time
-import traceback
 from collections.abc import Callable
 from typing import NoReturn
 
-from mosec.log import as_plain_text, internal_logger, plain_traceback
+from mosec import _streams
+from mosec.log import as_plain_text, format_traceback, internal_logger, plain_traceback
 
 # Seconds for which threads and child processes may continue after a failure. Requests wait for a new worker meanwhile.
 _FAILURE_GRACE = 1
@@ -27,12 +27,14 @@ _CLEAN_UP_LIMIT = 4
 
 # Id of the worker process until it begins to end. Processes that user code forks have no limits.
 _worker_pid: int | None = None
+_is_forked = False
 
 
 def run_and_exit(main: Callable[[], int]) -> NoReturn:
     """Calls the main function of a worker, and exits with its status or exception."""
     global _worker_pid
     _worker_pid = os.getpid()
+    os.register_at_fork(after_in_child=_mark_as_forked)
     try:
         status = main()
     except BaseException as error:
@@ -58,16 +60,29 @@ def begin(status: int, has_failed: bool) -> None:
         threading.Thread(target=_call_after, args=(seconds, action, status), name="mosec-exit", daemon=True).start()
 
 
+def exit_if_forked() -> None:
+    """Hot path. Ends a forked process that has left user code, because it would take the requests of its parent."""
+    if _is_forked:
+        error = sys.exception()
+        if not isinstance(error, SystemExit):
+            _exit(0 if error is None else _report(error))
+
+
+def _mark_as_forked() -> None:
+    global _is_forked
+    _is_forked = True
+
+
 def _report(error: BaseException) -> int:
     """Prints an exception that ends the program, and returns the exit status, as Python does."""
     if not isinstance(error, SystemExit):
-        text = plain_traceback("".join(traceback.format_exception(error)).rstrip(), error)
+        text = plain_traceback(format_traceback(error).rstrip(), error)
     elif error.code is None or isinstance(error.code, int):
         return error.code or 0
     else:
         text = as_plain_text(str(error.code))
-    with contextlib.suppress(OSError, ValueError):  # user code has closed the stream
-        print(text, file=sys.stderr)
+    with contextlib.suppress(OSError):
+        print(text, file=_streams.stderr())
     return 1
 
 
@@ -97,7 +112,5 @@ def _stop_waiting(status: int) -> None:
 
 
 def _exit(status: int) -> NoReturn:
-    for stream in (sys.stdout, sys.stderr):
-        with contextlib.suppress(Exception):  # user code has closed or replaced the stream
-            stream.flush()
+    _streams.flush()
     os._exit(status & 0xFF)

@@ -26,6 +26,8 @@ def instantiate(worker_class: type[Worker], spec: dict[str, Any], step_size: int
     for name, value in (attributes | ({"max_batch_size": step_size} if step_size else {})).items():
         if getattr(worker_class, f"_{name}") is getattr(Worker, f"_{name}"):
             setattr(worker_class, f"_{name}", value)
+    for warning in signatures.unused_hooks(worker_class):
+        internal_logger().warning("%s", warning)
     worker = worker_class(**json.loads(stage.get("args", "{}")))
     with contextlib.suppress(dataclasses.FrozenInstanceError):
         for name, value in attributes.items():

@@ -1,5 +1,6 @@
-"""Limits the threads of PyTorch, OpenMP and BLAS to the number that the node agent has chosen."""
+"""Limits the threads of PyTorch, OpenMP and BLAS as the node agent has chosen, and starts those of the runner."""
 
+import _thread
 import contextlib
 import os
 from collections.abc import Iterator
@@ -11,6 +12,9 @@ from mosec._process.import_hook import before_import
 _VARIABLE = "OMP_NUM_THREADS"
 # Numerical libraries import one of these packages before they read the variable.
 _PACKAGES = ("numpy", "torch")
+
+#: Starts a thread that may block in native code. Saved before user code runs, because gevent replaces the function.
+start_native_thread = _thread.start_new_thread
 
 
 @contextlib.contextmanager

@@ -11,6 +11,7 @@ from collections.abc import Callable
 from types import FunctionType, MethodType
 from typing import Any, get_origin
 
+from mosec._hints import classes
 from mosec._requests import annotations
 from mosec._results import models
 from mosec.worker import StepWorker, Worker, sends_parts, splits
@@ -27,7 +28,7 @@ _ARGUMENTS = {
 
 def check_class(worker: type[Worker]) -> list[str]:
     """Raises `TypeError` if every request would fail. Returns warnings if that depends on code that has not run."""
-    warnings = []
+    warnings = unused_hooks(worker)
     for name in _method_names(worker):
         method = getattr(worker, name)
         if type(inspect.getattr_static(worker, name, None)) is FunctionType:
@@ -39,6 +40,16 @@ def check_class(worker: type[Worker]) -> list[str]:
         if problem := problem or _problem(worker, name, method, follow_wrapped=True):
             warnings.append(f"unless a decorator or `__init__` changes it, {problem}")
     return warnings
+
+
+def unused_hooks(worker: type[Worker]) -> list[str]:
+    """Returns a warning for each method that only another server would call, unless the class uses it."""
+    hooks = classes.hooks(worker)
+    nodes = _syntax_nodes(worker) if hooks else []
+    used = {node.attr for node in nodes if isinstance(node, ast.Attribute)}
+    used |= {node.id for node in nodes if isinstance(node, ast.Name)}
+    unused = [name for name in hooks if nodes and name not in used]
+    return [f"the server does not call {worker.__qualname__}.{name}: {hooks[name]}" for name in unused]
 
 
 def check_instance(worker: Worker) -> None:

@@ -4,6 +4,7 @@ import asyncio
 import logging
 
 from mosec import _native, errors
+from mosec._hints.exceptions import add_hint
 from mosec._responses.complete import pack_error
 from mosec.errors import HTTPError, MosecError, MosecTimeoutError
 from mosec.log import internal_logger
@@ -27,8 +28,7 @@ def report(error: BaseException, label: str, request_ids: str) -> tuple[int, byt
                 payload = text.encode("utf-8", "replace")
         except Exception as invalid:  # the user's error has an invalid `code`, `msg`, `__str__`, header or detail
             code, text, error = errors.INFERENCE, "", invalid
-    if type(error).__name__ == "BdbQuit":  # importing `bdb` would delay the start of every worker
-        error.add_note("To stop at a breakpoint, run `python server.py --debug` in a terminal.")
+    add_hint(error)
     is_server_error = error.status >= 500 if isinstance(error, HTTPError) else code in errors.SERVER_ERRORS
     internal_logger().log(
         logging.ERROR if is_server_error else logging.INFO,

@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterable, Mapping, MappingView, Sequence, 
 from types import NoneType, SimpleNamespace
 from typing import Any
 
+from mosec._hints import results
 from mosec._results import models
 
 BINARY = (bytes, bytearray, memoryview)
@@ -29,7 +30,7 @@ class UnsupportedValueError(TypeError):
     def __init__(self, value: Any, kind: str = "value") -> None:
         super().__init__()
         self._subject = f"a {kind} of type {type_name(value)}"
-        self._advice = _advice(value)
+        self._advice = results.advice(value) or _advice(value)
         #: Keys and indices from the result to the value.
         self.path: list[Any] = []
 

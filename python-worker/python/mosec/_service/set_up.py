@@ -10,6 +10,7 @@ import threading
 from collections.abc import Iterator
 
 from mosec._native import StopHandle
+from mosec._process.signals import survive_closed_connections
 from mosec.args import Options, is_hosted
 
 
@@ -64,6 +65,8 @@ def stop_after_signals(stop_handle: StopHandle) -> Iterator[bool]:
     # The handlers of a script stay installed after the server has stopped, as in MOSEC, so a signal does not
     # interrupt the clean-up. A notebook needs its own handlers again.
     owns_signals = is_main_thread and not is_hosted()
+    if is_main_thread:
+        survive_closed_connections()
     previous = {
         number: signal.signal(number, lambda number, _frame: stop_handle.stop_after_signal(number))
         for number in ((signal.SIGTERM, signal.SIGINT) if is_main_thread else ())

@@ -58,6 +58,24 @@ class MainModule:
         exec(self.code, module.__dict__)
 
 
+def stand_in_for_script(module: str) -> None:
+    """Makes `__main__` show the names of a module, if the process runs no script.
+
+    A pickle that this file has written as a script refers to its classes as `__main__.Name`.
+    """
+
+    def find(name: str) -> object:
+        names = getattr(sys.modules.get(module), "__dict__", {})
+        if name.startswith("__") or name not in names:
+            raise AttributeError(f"module '__main__' has no attribute {name!r}")
+        return names[name]
+
+    main = ModuleType("__main__")
+    special = {name: value for name, value in vars(sys.modules["__main__"]).items() if name.startswith("__")}
+    vars(main).update(special, __getattr__=find)
+    sys.modules["__main__"] = sys.modules["__mp_main__"] = main
+
+
 def package_root(script: str, directory: str) -> str | None:
     """Returns the directory from which a script with relative imports can run with `python -m`. `None` for others.
 

@@ -17,6 +17,8 @@ from importlib.machinery import ModuleSpec
 from types import FunctionType, ModuleType
 from typing import Any, NoReturn
 
+from mosec import _streams
+
 # Start of every placeholder's text, by which it is found in a specification.
 _MARK = "<missing package: "
 # Maximum number of missing packages. Each one needs another run, and code may import generated names.
@@ -95,8 +97,8 @@ def _run_in_child(
                 installed.extend(packages)
                 sys.meta_path.append(_Importer())
                 file.write(json.dumps([read(), _missing, _condition], default=repr))
-                for stream in (file, sys.stdout, sys.stderr):
-                    stream.flush()
+                file.flush()
+                _streams.flush()
             except BaseException:
                 traceback.print_exc()
             finally:

@@ -17,8 +17,9 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from mosec import _old_names, args
+from mosec._hints import classes
 from mosec._user_code import launch
-from mosec._user_code.main_module import MainModule, package_root
+from mosec._user_code.main_module import MainModule, package_root, stand_in_for_script
 from mosec.log import internal_logger
 from mosec.worker import Worker
 
@@ -155,10 +156,10 @@ def prepare_process(directory: str, main: str | None, argv: Sequence[str]) -> No
     sys.path += [path for path in after if path not in sys.path]
 
 
-def run_in_worker(code: dict[str, Any], state: launch.Launch, defines_class: bool) -> None:
+def run_in_worker(code: dict[str, Any], state: launch.Launch, class_module: str) -> None:
     """Prepares a worker process like the one that has run the user's program, and runs its main module.
 
-    `code`: a `PythonSource`. `defines_class`: whether the class of the worker is in the main module.
+    `code`: a `PythonSource`. `class_module`: name of the module with the class of the worker.
     """
     os.chdir(code["dir"])
     directory, module = os.getcwd(), state.get("module")
@@ -166,8 +167,10 @@ def run_in_worker(code: dict[str, Any], state: launch.Launch, defines_class: boo
     prepare_process(directory, script, state.get("argv", code.get("argv", [])))
     sys.argv[0] = state.get("program", sys.argv[0])
     main = MainModule.of_module(module) if module else MainModule.of_script(script) if script else None
-    if main is not None and (defines_class or not main.only_starts_program()):
+    if main is not None and (class_module == "__main__" or not main.only_starts_program()):
         main.run("__mp_main__")
+    else:
+        stand_in_for_script(class_module)
     if "directory" in state:
         try:
             os.chdir(os.path.join(directory, state["directory"]))
@@ -208,13 +211,14 @@ def load_worker_class(module: str, name: str) -> type[Worker]:
         worker = functools.reduce(getattr, name.split("."), importlib.import_module(module))
     except AttributeError as error:
         raise SourceError(f"there is no {name} in module {module}: {error}") from error
+    hint = f": {advice}" if (advice := classes.advice(worker)) else ""
     if not isinstance(worker, type):
-        raise SourceError(f"{module}:{name} is not a class but {type(worker).__name__} {worker!r:.80}")
+        raise SourceError(f"{module}:{name} is not a class but {type(worker).__name__} {worker!r:.80}{hint}")
     if not issubclass(worker, Worker):
-        raise SourceError(f"{module}:{name} is not a subclass of mosec.Worker")
+        raise SourceError(f"{module}:{name} is not a subclass of mosec.Worker{hint}")
     missing = ", ".join(sorted(worker.__abstractmethods__))
     if missing:
-        raise SourceError(f"{module}:{name} does not define {missing}")
+        raise SourceError(f"{module}:{name} does not define {missing}{hint}")
     return worker
 
 

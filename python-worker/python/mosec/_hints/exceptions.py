@@ -1,0 +1,44 @@
+"""Hints for exceptions of user code."""
+
+import contextlib
+import re
+
+from mosec._hints.lookup import by_class
+
+# The attribute that has the status.
+_STATUS = {
+    "starlette.HTTPException": "status_code",
+    "werkzeug.HTTPException": "code",
+    "bentoml.BentoMLException": "error_code",
+}
+_REQUEST = "`forward` gets the decoded body as its argument; add a parameter `ctx` for the headers and the query"
+_BY_TEXT = {
+    "Working outside of request context": _REQUEST,
+    "'dict' object has no attribute '(json|get_json|body|form|files|headers|args|query_params)'": _REQUEST,
+    "Working outside of application context": "a worker has no Flask app: return a value without `jsonify`",
+    "Can't get attribute .* on <module '[^']*__(mp_)?main__'|module '__(mp_)?main__' has no attribute": (
+        "a pickle needs this name from the script that wrote it: define or import it at the top level of your script, "
+        "or with a manifest or in tests, of the worker's module"
+    ),
+}
+
+
+def add_hint(error: BaseException) -> None:
+    """Adds the remedy to the notes of an error, if one is known. A program may raise the same object many times."""
+    with contextlib.suppress(Exception):  # the user's error has an invalid `__str__` or attribute
+        if (advice := _advice(error)) and (note := f"help: {advice}") not in getattr(error, "__notes__", ()):
+            error.add_note(note)
+
+
+def _advice(error: BaseException) -> str | None:
+    if attribute := by_class(type(error), _STATUS):
+        status = int(getattr(error, attribute) or 0)
+        if status >= 400:
+            return f"to respond with this status, raise `mosec.HTTPError({status}, detail)` instead"
+        return "to set the status, return `mosec.Response(body, status, headers)` instead"
+    if type(error).__name__ == "BdbQuit":
+        return "to stop at a breakpoint, run `python server.py --debug` in a terminal"
+    if isinstance(error, AttributeError | RuntimeError):
+        return next((advice for pattern, advice in _BY_TEXT.items() if re.match(pattern, str(error))), None)
+    invalid = "if the request is invalid, raise `mosec.ValidationError(text)` to respond with 422"
+    return by_class(type(error), {"fastapi.RequestValidationError": invalid, "pydantic_core.ValidationError": invalid})
