@@ -5,7 +5,7 @@ import base64
 import numpy
 import pytest
 
-from mosec import ValidationError
+from mosec import ServerError, ValidationError
 from mosec.mixin import OpenAIEmbeddingsMixin
 
 MIXIN = OpenAIEmbeddingsMixin()
@@ -27,6 +27,21 @@ def test_vectors_of_any_type_have_the_same_response(convert):
     assert [numpy.frombuffer(base64.b64decode(item["embedding"]), "<f4").tolist() for item in data] == rows
 
 
+@pytest.mark.parametrize("encoding", ["float", "base64"])
+@pytest.mark.parametrize("convert", [list, numpy.float16], ids=["list", "float16"])
+@pytest.mark.parametrize("row", [[1, numpy.nan], [-numpy.inf, 1], [numpy.inf, -numpy.inf]], ids=str)
+def test_vector_that_is_not_finite_is_an_error(row, convert, encoding):
+    largest = convert([65504, 65504])  # its sum is infinite in float16
+    with pytest.raises(ServerError, match=r"`input\[1\]` has NaN or infinity"):
+        MIXIN.join_results({"input": ["a", "b"], "encoding_format": encoding}, [largest, convert(row)])
+
+
+def test_matrix_is_sent_if_it_is_finite():
+    assert MIXIN.join_results({"input": "a"}, [numpy.eye(2)])["data"][0]["embedding"] == [[1, 0], [0, 1]]
+    with pytest.raises(ServerError):
+        MIXIN.join_results({"input": "a"}, [numpy.array([[1], [numpy.nan]])])
+
+
 @pytest.mark.parametrize(
     ("body", "message"),
     [
@@ -34,6 +49,7 @@ def test_vectors_of_any_type_have_the_same_response(convert):
         ({}, "as `input`, found None"),
         ({"input": []}, r"as `input`, found \[\]"),
         ({"input": [1, 2]}, r"`input\[0\]`, found 1: send texts"),
+        ({"input": [[1, 2]]}, "In LangChain, set check_embedding_ctx_length=False"),
         ({"input": ["a", None]}, r"`input\[1\]`, found None$"),
         ({"input": ["a", "b\ud83d"]}, r"`input\[1\]` has half of a character at 1"),
         ({"input": "a", "encoding_format": ["hex"] * 999}, r"`encoding_format`, found .{50}$"),

@@ -1,12 +1,14 @@
 """Requests and responses in the format of OpenAI's embeddings API."""
 
 import base64
+import math
 import struct
 from typing import Any
 
-from mosec.errors import ValidationError
+from mosec.errors import ServerError, ValidationError
 
 _FORMATS = ("float", "base64")
+_TOKENS_HINT = ": send texts, because tokens differ between models. In LangChain, set check_embedding_ctx_length=False"
 
 
 class OpenAIEmbeddingsMixin:
@@ -33,8 +35,9 @@ class OpenAIEmbeddingsMixin:
         size = len(vectors[0])
         if (wanted := request.get("dimensions")) not in (None, size):
             raise ValidationError(f"`dimensions` is {wanted!r:.50}, but the model has {size}: leave it out")
-        encode = _as_base64 if request.get("encoding_format") == "base64" else _as_list
-        data = [{"object": "embedding", "index": index, "embedding": encode(row)} for index, row in enumerate(vectors)]
+        encode = _as_base64 if request.get("encoding_format") == "base64" else list
+        rows = (_as_list(vector, index) for index, vector in enumerate(vectors))
+        data = [{"object": "embedding", "index": index, "embedding": encode(row)} for index, row in enumerate(rows)]
         tokens = self.count_tokens(_texts(request))
         usage = {"prompt_tokens": tokens, "total_tokens": tokens}
         return {"object": "list", "data": data, "model": request.get("model", ""), "usage": usage}
@@ -53,7 +56,7 @@ def _texts(request: Any) -> list[Any]:
 
 def _check_text(text: Any, index: int) -> None:
     if not isinstance(text, str):
-        hint = ": send texts, because tokens differ between models" if isinstance(text, int | list) else ""
+        hint = _TOKENS_HINT if isinstance(text, int | list) else ""
         raise ValidationError(f"expected a text as `input[{index}]`, found {text!r:.50}{hint}")
     # JSON can contain half of a surrogate pair. A tokenizer would then fail, with the texts of other requests.
     try:
@@ -62,10 +65,22 @@ def _check_text(text: Any, index: int) -> None:
         raise ValidationError(f"`input[{index}]` has half of a character at {error.start}: remove it") from None
 
 
-def _as_list(vector: Any) -> list[float]:
-    return vector.tolist() if hasattr(vector, "tolist") else [float(value) for value in vector]
+def _as_list(vector: Any, index: int) -> list[float]:
+    values: list[float] = vector.tolist() if hasattr(vector, "tolist") else [float(value) for value in vector]
+    # JSON has no such numbers. With base64, they would reach the client's search index without any error.
+    if not _is_finite(values):
+        raise ServerError(
+            f"the vector for `input[{index}]` has NaN or infinity: if the model uses float16, load it in bfloat16 or "
+            "float32. If the text is empty, leave it out"
+        )
+    return values
 
 
-def _as_base64(vector: Any) -> str:
+def _is_finite(values: list[Any]) -> bool:
+    """Also accepts a matrix, because some models return a vector for each token."""
+    return all(map(_is_finite, values)) if values and isinstance(values[0], list) else math.isfinite(sum(values))
+
+
+def _as_base64(vector: list[float]) -> str:
     """Clients expect 32-bit floats in little-endian order, whatever the precision of the model is."""
-    return base64.b64encode(struct.pack(f"<{len(vector)}f", *_as_list(vector))).decode()
+    return base64.b64encode(struct.pack(f"<{len(vector)}f", *vector)).decode()
