@@ -31,11 +31,12 @@ STEPS = [
     ),
     # Downloads proceed while Cargo compiles.
     Step("downloads", f"{MAKE} target/{{reference-venv,models-venv,linters-env}}/.installed", ("environments",)),
+    Step("install-clients", f"{MAKE} target/{{clients-venv,llama-env}}/.installed", ("downloads",)),
     Step("install-prometheus", "make .venv/.test && .venv/bin/python tests/observability/promtool.py", ("downloads",)),
     Step("install-docker", ".ci/docker", ("packages",)),
     Step("install-kubernetes", ".ci/kubernetes --install", ("install-docker", "downloads")),
     Step("build", "make wheel-dev programs && cargo nextest run --workspace --no-run", ("check-rust", "check-python")),
-    Step("test", f"{MAKE} test", ("build", "install-kubernetes", "install-prometheus"), share=100),
+    Step("test", f"{MAKE} test", ("build", "install-clients", "install-kubernetes", "install-prometheus"), share=100),
     # These mostly compile. They run one after the other, and use the time in which the suites wait.
     Step("old-wheels", "make old-wheels", ("test",)),
     Step("test-install", "make test-install", ("old-wheels",)),
@@ -51,6 +52,7 @@ STEPS = [
     suite("test-models"),
     suite("test-observability"),
     suite("test-generation"),
+    suite("test-clients"),
     suite("test-releases", "old-wheels"),
     suite("test-examples"),
     suite("test-behavior"),

@@ -31,6 +31,7 @@ PYTHON_LOCKS = [
     ("reference.in", "reference.txt", TESTED_VERSIONS),
     ("models.in", "models.txt", TESTED_VERSIONS),
     ("engines.in", "engines.txt", TESTED_VERSIONS),
+    ("clients.in", "clients.txt", TESTED_VERSIONS),
     ("autoscaling.in", "autoscaling.txt", TESTED_VERSIONS),
     ("release.in", "release.txt", TESTED_VERSIONS),
     ("plasma.in", "plasma.txt", ()),
