@@ -1,29 +1,14 @@
-"""Renders the chart without a cluster."""
+"""Checks the objects of the chart without a cluster."""
 
 import re
 import subprocess
 import tomllib
 from pathlib import Path
-from typing import Any
 
 import pytest
 import yaml
 from kube import CHART, ROOT
-
-OPERATOR = [f"--api-versions=monitoring.coreos.com/v1/{kind}" for kind in ("ServiceMonitor", "PrometheusRule")]
-
-
-def template(*flags: str, name: str = "mosec", chart: Path = CHART) -> subprocess.CompletedProcess[str]:
-    command = ["helm", "template", name, chart, "--namespace=test", "--kube-version=1.30.0", *flags]
-    return subprocess.run(command, capture_output=True, text=True)
-
-
-def render(*flags: str, **options: Any) -> dict[str, Any]:
-    """Returns the objects by KIND/NAME."""
-    result = template(*flags, **options)
-    assert result.returncode == 0, result.stderr
-    objects = filter(None, yaml.load_all(result.stdout, yaml.CSafeLoader))
-    return {f"{item['kind']}/{item['metadata']['name']}": item for item in objects}
+from rendering import OPERATOR, render, template
 
 
 def test_chart_passes_the_linter_and_has_the_version_of_the_project() -> None:
@@ -40,10 +25,17 @@ def test_output_is_always_the_same_and_has_no_secrets() -> None:
 
 
 @pytest.mark.parametrize(
-    ("flags", "policy"), [((), "Never"), (("--set", "image.repository=localhost:5000/own"), "IfNotPresent")]
+    ("image", "policy"),
+    [
+        ("{}", "Never"),
+        ("{pullPolicy: IfNotPresent}", "Never"),
+        ("{repository: docker.io/mosec/agent, pullPolicy: Always}", "Never"),
+        ("{repository: 'localhost:5000/mosec/agent'}", "IfNotPresent"),
+        ("{repository: team/mosec, pullPolicy: Always}", "Always"),
+    ],
 )
-def test_only_an_image_of_the_user_is_pulled(flags: tuple[str, ...], policy: str) -> None:
-    assert set(re.findall(r"imagePullPolicy: (\w+)", template(*flags).stdout)) == {policy}
+def test_only_an_image_of_the_user_is_pulled(image: str, policy: str) -> None:
+    assert set(re.findall(r"imagePullPolicy: (\w+)", template(values=f"image: {image}").stdout)) == {policy}
 
 
 def test_members_can_be_upgraded_first() -> None:
@@ -137,6 +129,12 @@ def test_names_of_all_releases_are_valid_and_differ() -> None:
         ("image.repository=mosec:1", "repository"),
         ("pools.A100.gpus=1", "A100"),
         ("agent.arenaMiB=4096", "raise it to 1.25 times arenaMiB"),
+        (r"agent.resources.limits.nvidia\.com/gpu=0.5", "has 0.5 of nvidia.com/gpu: set a whole number"),
+        ("agent.leaveSeconds=null", "leaveSeconds"),
+        ("agent.resources.limits.memory=8GB", "memory"),
+        ("agent.resources.limits.memory=1G", "agent.resources requests 1Gi of memory, but has a limit of 1G"),
+        ("pools.a.maxSurge=0%,pools.a.maxUnavailable=0", "pools.a.maxSurge and maxUnavailable are both 0"),
+        ("admin.volumeMounts[0].name=a,admin.volumeMounts[0].mountPath=/a", 'admin mounts the unknown volume "a"'),
     ],
 )
 def test_invalid_values_are_named(value: str, message: str) -> None:

@@ -1,11 +1,14 @@
 # docs/install-kubernetes.md explains these values.
 
+# Replaces the name of the release in names and labels, for example in an umbrella chart. Another name is another cluster.
+fullnameOverride: ""
+
 # All pods run this image: the target `agent` of the Dockerfile. It is not published, so build it first.
 image:
   repository: mosec/agent
   # Defaults to the version of the chart. May end with a digest, as in 0.3.0@sha256:...
   tag: ""
-  # Defaults to IfNotPresent, and to Never for the repository above, because this project does not own that name in a registry.
+  # Defaults to IfNotPresent. The repository above is never pulled, because this project does not own that name in a registry.
   pullPolicy: ""
   # Names of Secrets.
   pullSecrets: []
@@ -56,10 +59,22 @@ gateway:
     requests: {cpu: 100m, memory: 256Mi}
     limits: {memory: 2Gi}
 
+# An Ingress for the gateways.
+ingress:
+  enabled: false
+  # Defaults to the default class of the cluster.
+  className: ""
+  # They override those with which the chart lifts the limits of ingress-nginx for bodies and time.
+  annotations: {}
+  # Such as [{host: models.example.com, paths: [{path: /v1, pathType: Prefix}]}]. Defaults to all hosts and all paths.
+  hosts: []
+  # Such as [{secretName: models-tls, hosts: [models.example.com]}].
+  tls: []
+
 agent:
   # With null, an autoscaler can set the number.
   replicas: 2
-  # GPUs of each agent. With GPUs, the pods tolerate a taint with the name of the resource.
+  # GPUs of each agent. A limit in `resources` works too. With GPUs, the pods tolerate a taint with the name of the resource.
   gpus: 0
   gpuResource: nvidia.com/gpu
   # Labels of the nodes, for `node_selector` of a stage. Each node also has the label `pool`.
@@ -72,8 +87,8 @@ agent:
   # Maximum time for its remaining requests after that.
   finishSeconds: 300
   # Pods that an update adds before it stops others, and pods that it may stop before new ones are ready.
-  # maxUnavailable defaults to 0, and with GPUs to 1, because a new pod may need the GPUs of an old one. Set it to 0
-  # if GPUs are free, or if your cluster adds hosts by itself.
+  # maxUnavailable defaults to 0. It is 1 if maxSurge is 0, and with GPUs, because a new pod may need those of an old one.
+  # Set it to 0 if GPUs are free, or if your cluster adds hosts by itself.
   maxSurge: 1
   maxUnavailable: null
   # Shared memory for payloads, and the size of /dev/shm, which workers use too. Only used memory counts.
@@ -86,7 +101,8 @@ agent:
   resources:
     requests: {cpu: 250m, memory: 1Gi}
 
-# Further groups of agents by name. Each has the values of `agent`, except for those that it sets:
+# Further groups of agents by name. Each has the values of `agent`, except for those that it sets. Maps are merged,
+# {} empties one, and null removes a key:
 #   pools:
 #     a100: {replicas: 4, gpus: 1, nodeSelector: {accelerator: a100}}
 pools: {}

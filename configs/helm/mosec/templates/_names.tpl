@@ -1,19 +1,25 @@
+{{/* The name of this installation. An umbrella chart can have several in one release. */}}
+{{- define "mosec.instance" -}}
+{{ .Values.fullnameOverride | default .Release.Name }}
+{{- end }}
+
 {{/*
-The start of all names. It is the name of the release, unless that is no valid name of a Service, or leaves too little room
+The start of all names. It is the name of the instance, unless that is no valid name of a Service, or leaves too little room
 for the suffixes of pods. A hash then keeps similar names apart.
 */}}
 {{- define "mosec.name" -}}
-{{- if regexMatch "^[a-z][a-z0-9-]{0,35}$" .Release.Name -}}
-{{ .Release.Name }}
+{{- $instance := include "mosec.instance" . -}}
+{{- if regexMatch "^[a-z][a-z0-9-]{0,35}$" $instance -}}
+{{ $instance }}
 {{- else -}}
-mosec-{{ .Release.Name | replace "." "-" | trunc 23 }}-{{ sha256sum .Release.Name | trunc 6 }}
+mosec-{{ $instance | replace "." "-" | trunc 23 }}-{{ sha256sum $instance | trunc 6 }}
 {{- end -}}
 {{- end }}
 
 {{/* Labels that select all pods of the release. */}}
 {{- define "mosec.selector" -}}
 app.kubernetes.io/name: mosec
-app.kubernetes.io/instance: {{ quote .Release.Name }}
+app.kubernetes.io/instance: {{ include "mosec.instance" . | quote }}
 {{- end }}
 
 {{- define "mosec.labels" -}}

@@ -1,30 +1,33 @@
 {{/*
-Parts that the pods have in common. Most take a dict with `root`, the `values` of a component, and the `selector` of its pods.
+Parts that the pods have in common. Most take a dict with `root`, the `values` of a component, their `place` for errors,
+the `volumes` of the chart, and the `selector` of its pods.
 */}}
 
 {{- define "mosec.podMetadata" -}}
 labels:
   {{- merge (dict) .selector (.values.podLabels | default dict) | toYaml | nindent 2 }}
-{{- with merge (dict) (.annotations | default dict) (.values.podAnnotations | default dict) }}
+{{- $defaults := dict "cluster-autoscaler.kubernetes.io/safe-to-evict-local-volumes" (include "mosec.localVolumes" .) }}
 annotations:
-  {{- toYaml . | nindent 2 }}
-{{- end }}
+  {{- merge (dict) (.annotations | default dict) (.values.podAnnotations | default dict) $defaults | toYaml | nindent 2 }}
 {{- end }}
 
 {{- define "mosec.pod" -}}
 automountServiceAccountToken: false
 {{- /* The variables of a Service named `mosec` would look like settings. */}}
 enableServiceLinks: false
-securityContext:
-  {{- toYaml .root.Values.podSecurityContext | nindent 2 }}
-{{- with .root.Values.image.pullSecrets }}
+{{- $context := dict }}
+{{- include "mosec.overlay" (list $context .root.Values.podSecurityContext) }}
+securityContext: {{ toJson $context }}
+{{- with .root.Values.image.pullSecrets | default list | compact | uniq }}
 imagePullSecrets:
   {{- range . }}
   - name: {{ quote . }}
   {{- end }}
 {{- end }}
-{{- with pick .values "nodeSelector" "tolerations" "affinity" "priorityClassName" "runtimeClassName" "serviceAccountName" }}
-{{ toYaml . }}
+{{- range $key, $value := pick .values "nodeSelector" "tolerations" "affinity" "priorityClassName" "runtimeClassName" "serviceAccountName" }}
+{{- if $value }}
+{{ $key }}: {{ toJson $value }}
+{{- end }}
 {{- end }}
 topologySpreadConstraints:
   {{- if hasKey .values "topologySpreadConstraints" }}
@@ -40,9 +43,12 @@ topologySpreadConstraints:
 
 {{/* The image and the privileges of each container. */}}
 {{- define "mosec.container" -}}
-{{- $image := .root.Values.image -}}
-image: {{ print $image.repository ":" (coalesce .values.imageTag $image.tag .root.Chart.AppVersion) | quote }}
-imagePullPolicy: {{ $image.pullPolicy | default (eq $image.repository "mosec/agent" | ternary "Never" "IfNotPresent") }}
+{{- $image := .root.Values.image }}
+{{- $tag := coalesce (include "mosec.text" .values.imageTag) (include "mosec.text" $image.tag) .root.Chart.AppVersion }}
+{{- /* This project does not own `mosec` on Docker Hub, and the image gets the keys. */}}
+{{- $isForeign := regexMatch `^(([a-z0-9-]+\.)?docker\.io/)?mosec/` $image.repository -}}
+image: {{ print $image.repository ":" $tag | quote }}
+imagePullPolicy: {{ $isForeign | ternary "Never" ($image.pullPolicy | default "IfNotPresent") }}
 terminationMessagePolicy: FallbackToLogsOnError
 securityContext:
   allowPrivilegeEscalation: false
@@ -54,13 +60,18 @@ securityContext:
 {{- define "mosec.env" -}}
 {{- $variables := first . -}}
 {{- range $name, $value := last . }}{{ $_ := set $variables $name $value }}{{ end -}}
+{{- /* Kubernetes expands $(NAME) only if NAME comes earlier, so values with references are last. */}}
+{{- range $hasReference := list false true }}
 {{- range $name, $value := $variables }}
+{{- if eq $hasReference (toString $value | contains "$(") }}
 - name: {{ quote $name }}
   {{- if kindIs "map" $value }}
   valueFrom: {{ toJson $value.valueFrom }}
   {{- else }}
-  value: {{ kindIs "string" $value | ternary $value (toJson $value) | quote }}
+  value: {{ include "mosec.text" $value | quote }}
   {{- end }}
+{{- end }}
+{{- end }}
 {{- end }}
 {{- end }}
 

@@ -1,9 +1,25 @@
+{{- define "mosec.adminVolumes" -}}
+- {name: identity, mount: {mountPath: /etc/mosec}, source: {emptyDir: {medium: Memory}}}
+- {name: work, mount: {mountPath: /work}, source: {emptyDir: {}}}
+- {name: tmp, mount: {mountPath: /tmp}, source: {emptyDir: {}}}
+- {name: keys, source: {emptyDir: {medium: Memory}}}
+- {name: script, source: {configMap: {name: {{ include "mosec.name" . }}-admin}}}
+- name: account
+  source:
+    projected:
+      sources:
+        - serviceAccountToken: {path: token}
+        - configMap: {name: kube-root-ca.crt}
+{{- end }}
+
 {{- /* docs/adr/0055 explains why this is no Job. */}}
 {{- $name := include "mosec.name" . }}
-{{- $values := .Values.admin }}
+{{- $values := dict }}
+{{- include "mosec.overlay" (list $values .Values.admin) }}
 {{- $script := .Files.Get "files/keep_secrets.py" }}
 {{- $selector := include "mosec.selector" . | fromYaml | merge (dict "app.kubernetes.io/component" "admin") }}
-{{- $pod := dict "root" . "values" $values "selector" $selector "annotations" (dict "checksum/script" (sha256sum $script)) }}
+{{- $volumes := include "mosec.adminVolumes" . | fromYamlArray }}
+{{- $pod := dict "root" . "place" "admin" "values" $values "volumes" $volumes "selector" $selector "annotations" (dict "checksum/script" (sha256sum $script)) }}
 {{- $env := dict "MOSEC_CONTROL_PLANE" (include "mosec.addresses" .) "MOSEC_IDENTITY" "/etc/mosec/identity" "HOME" "/tmp" }}
 apiVersion: v1
 kind: ServiceAccount
@@ -65,14 +81,8 @@ spec:
             exec: {command: [test, -e, /etc/mosec/identity/cert.pem]}
             periodSeconds: 1
             failureThreshold: 600
-          resources: {{ toJson $values.resources }}
-          volumeMounts:
-            - {name: identity, mountPath: /etc/mosec}
-            - {name: work, mountPath: /work}
-            - {name: tmp, mountPath: /tmp}
-            {{- range $values.volumeMounts }}
-            - {{ toJson . }}
-            {{- end }}
+          resources: {{ include "mosec.resources" $pod }}
+          {{- include "mosec.volumeMounts" $pod | nindent 10 }}
         - name: secrets
           {{- include "mosec.container" $pod | nindent 10 }}
           command: [python3, -u, /opt/chart/keep_secrets.py, {{ quote $name }}, {{ quote .Release.Namespace }}]
@@ -86,17 +96,4 @@ spec:
             - {name: keys, mountPath: /tmp}
             - {name: script, mountPath: /opt/chart, readOnly: true}
             - {name: account, mountPath: /run/account, readOnly: true}
-      volumes:
-        - {name: identity, emptyDir: {medium: Memory}}
-        - {name: keys, emptyDir: {medium: Memory}}
-        - {name: work, emptyDir: {}}
-        - {name: tmp, emptyDir: {}}
-        - {name: script, configMap: {name: {{ $name }}-admin}}
-        - name: account
-          projected:
-            sources:
-              - serviceAccountToken: {path: token}
-              - configMap: {name: kube-root-ca.crt}
-        {{- range $values.volumes }}
-        - {{ toJson . }}
-        {{- end }}
+      {{- include "mosec.volumes" $pod | nindent 6 }}

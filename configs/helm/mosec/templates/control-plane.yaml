@@ -1,5 +1,15 @@
+{{- define "mosec.memberVolumes" -}}
+- {name: data, mount: {mountPath: /var/lib/mosec}}
+- name: keys
+  mount: {mountPath: /run/keys, readOnly: true}
+  source: {secret: {secretName: {{ include "mosec.name" . }}-keys, defaultMode: 288}} # 0440
+- {name: identity, mount: {mountPath: /etc/mosec}, source: {emptyDir: {medium: Memory}}}
+- {name: tmp, mount: {mountPath: /tmp}, source: {emptyDir: {}}}
+{{- end }}
+
 {{- $name := include "mosec.name" . }}
-{{- $values := .Values.controlPlane }}
+{{- $values := dict }}
+{{- include "mosec.overlay" (list $values .Values.controlPlane) }}
 {{- /*
 Another number of members would not change the membership in the log, and could cost the majority. Helm stops here. For tools
 that only render the chart, the number is part of the selector, which Kubernetes does not let them change.
@@ -10,7 +20,8 @@ that only render the chart, the number is part of the selector, which Kubernetes
 {{- fail (printf "controlPlane.members cannot change from %s to %s: keep %s, or install another release" $installed $members $installed) }}
 {{- end }}
 {{- $selector := include "mosec.selector" . | fromYaml | merge (dict "app.kubernetes.io/component" "control-plane") }}
-{{- $pod := dict "root" . "values" $values "selector" (merge (dict "mosec-members" $members) $selector) "suffix" "-control" }}
+{{- $volumes := include "mosec.memberVolumes" . | fromYamlArray }}
+{{- $pod := dict "root" . "place" "controlPlane" "values" $values "volumes" $volumes "selector" (merge (dict "mosec-members" $members) $selector) "suffix" "-control" }}
 
 {{- define "mosec.memberEnv" -}}
 MOSEC_CLUSTER_ID: {{ include "mosec.name" . | quote }}
@@ -58,7 +69,7 @@ spec:
         - name: copy-ca
           {{- include "mosec.container" $pod | nindent 10 }}
           command: [sh, -c, "umask 077 && mkdir -p /etc/mosec/ca && cat /run/keys/ca.pem >/etc/mosec/ca/ca.pem && cat /run/keys/ca-key.pem >/etc/mosec/ca/ca-key.pem"]
-          resources: {{ toJson $values.resources }}
+          resources: {{ include "mosec.resources" $pod }}
           volumeMounts:
             - {name: keys, mountPath: /run/keys, readOnly: true}
             - {name: identity, mountPath: /etc/mosec}
@@ -88,22 +99,9 @@ spec:
           ports:
             - {name: control, containerPort: 7400}
             - {name: admin, containerPort: 9400}
-          resources: {{ toJson $values.resources }}
-          volumeMounts:
-            - {name: data, mountPath: /var/lib/mosec}
-            - {name: keys, mountPath: /run/keys, readOnly: true}
-            - {name: identity, mountPath: /etc/mosec}
-            - {name: tmp, mountPath: /tmp}
-            {{- range $values.volumeMounts }}
-            - {{ toJson . }}
-            {{- end }}
-      volumes:
-        - {name: keys, secret: {secretName: {{ $name }}-keys, defaultMode: 288}} # 0440
-        - {name: identity, emptyDir: {medium: Memory}}
-        - {name: tmp, emptyDir: {}}
-        {{- range $values.volumes }}
-        - {{ toJson . }}
-        {{- end }}
+          resources: {{ include "mosec.resources" $pod }}
+          {{- include "mosec.volumeMounts" $pod | nindent 10 }}
+      {{- include "mosec.volumes" $pod | nindent 6 }}
   volumeClaimTemplates:
     - apiVersion: v1
       kind: PersistentVolumeClaim

@@ -1,6 +1,13 @@
-{{- $values := .Values.gateway }}
+{{- define "mosec.gatewayVolumes" -}}
+- {name: data, mount: {mountPath: /var/lib/mosec}, source: {emptyDir: {}}}
+- {name: identity, mount: {mountPath: /etc/mosec}, source: {emptyDir: {medium: Memory}}}
+{{- end }}
+
+{{- $values := dict }}
+{{- include "mosec.overlay" (list $values .Values.gateway) }}
 {{- $selector := include "mosec.selector" . | fromYaml | merge (dict "app.kubernetes.io/component" "gateway") }}
-{{- $pod := dict "root" . "values" $values "selector" $selector "suffix" "-gateway" }}
+{{- $volumes := include "mosec.gatewayVolumes" . | fromYamlArray }}
+{{- $pod := dict "root" . "place" "gateway" "values" $values "volumes" $volumes "selector" $selector "suffix" "-gateway" }}
 apiVersion: v1
 kind: Service
 metadata:
@@ -20,7 +27,7 @@ metadata:
   {{- include "mosec.metadata" (list . "-gateway") | nindent 2 }}
 spec:
   {{- if not (kindIs "invalid" $values.replicas) }}
-  replicas: {{ $values.replicas }}
+  replicas: {{ int $values.replicas }}
   {{- end }}
   strategy:
     rollingUpdate: {maxSurge: 1, maxUnavailable: 0}
@@ -47,18 +54,8 @@ spec:
             - {name: http, containerPort: 8000}
             - {name: admin, containerPort: 9400}
           {{- include "mosec.probes" . | nindent 10 }}
-          resources: {{ toJson $values.resources }}
-          volumeMounts:
-            - {name: data, mountPath: /var/lib/mosec}
-            - {name: identity, mountPath: /etc/mosec}
-            {{- range $values.volumeMounts }}
-            - {{ toJson . }}
-            {{- end }}
-      volumes:
-        - {name: data, emptyDir: {}}
-        - {name: identity, emptyDir: {medium: Memory}}
-        {{- range $values.volumes }}
-        - {{ toJson . }}
-        {{- end }}
+          resources: {{ include "mosec.resources" $pod }}
+          {{- include "mosec.volumeMounts" $pod | nindent 10 }}
+      {{- include "mosec.volumes" $pod | nindent 6 }}
 ---
 {{ include "mosec.budget" $pod }}

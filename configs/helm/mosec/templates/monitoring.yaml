@@ -1,4 +1,5 @@
-{{- $values := .Values.monitoring }}
+{{- $values := dict }}
+{{- include "mosec.overlay" (list $values .Values.monitoring) }}
 {{- $name := include "mosec.name" . }}
 {{- $labels := include "mosec.labels" . | fromYaml }}
 
@@ -12,6 +13,8 @@ kind: Service
 metadata:
   {{- include "mosec.metadata" (list . "-metrics") | nindent 2 }}
     app.kubernetes.io/component: metrics
+    # Argo CD may overwrite app.kubernetes.io/instance, so the ServiceMonitor selects this label.
+    mosec-metrics: {{ quote $name }}
 spec:
   clusterIP: None
   # Alerts need the metrics of unhealthy processes too.
@@ -28,15 +31,15 @@ kind: ServiceMonitor
 metadata:
   name: {{ quote $name }}
   namespace: {{ quote .Release.Namespace }}
-  labels: {{ merge (dict) $values.labels $labels | toJson }}
+  labels: {{ merge (dict) ($values.labels | default dict) $labels | toJson }}
 spec:
   selector:
-    matchLabels:
-      {{- include "mosec.selector" . | nindent 6 }}
-      app.kubernetes.io/component: metrics
+    matchLabels: {mosec-metrics: {{ quote $name }}}
   endpoints:
     - port: admin
-      interval: {{ $values.interval }}
+      {{- with $values.interval }}
+      interval: {{ . }}
+      {{- end }}
       # Dashboards and rules need these two labels. Each process has the name of its pod.
       relabelings:
         - action: replace
@@ -56,11 +59,9 @@ kind: PrometheusRule
 metadata:
   name: {{ $name }}-{{ base $path | trimSuffix ".yml" }}
   namespace: {{ quote $.Release.Namespace }}
-  labels: {{ merge (dict) $values.labels $labels | toJson }}
+  labels: {{ merge (dict) ($values.labels | default dict) $labels | toJson }}
 spec:
   {{- $.Files.Get $path | nindent 2 }}
-{{- else }}
-{{- fail "files/rules of the chart is empty: use a clone with symbolic links, or the result of `helm package`" }}
 {{- end }}
 {{- end }}
 
@@ -73,10 +74,8 @@ kind: ConfigMap
 metadata:
   name: {{ $name }}-dashboard-{{ base $path | trimSuffix ".json" }}
   namespace: {{ quote $.Release.Namespace }}
-  labels: {{ merge (dict) $values.dashboardLabels $labels | toJson }}
+  labels: {{ merge (dict) ($values.dashboardLabels | default dict) $labels | toJson }}
 data:
   mosec-{{ base $path }}: {{ $.Files.Get $path | quote }}
-{{- else }}
-{{- fail "files/dashboards of the chart is empty: use a clone with symbolic links, or the result of `helm package`" }}
 {{- end }}
 {{- end }}
