@@ -50,8 +50,10 @@ wheel-dev: $(WHEEL_DEV) ## build a wheel without optimizations, and install it i
 programs: ## build the four programs without optimizations in target/debug
 	$(CARGO) build --workspace --bins --test architecture
 
-dashboards: $(VENV)/.test ## generate configs/grafana/dashboards
+dashboards: $(VENV)/.test ## generate configs/grafana/dashboards, and copy them and the alerts to the Helm chart
 	$(BIN)/python configs/grafana/generate
+	rm -rf configs/helm/mosec/files/dashboards configs/helm/mosec/files/rules
+	cp -r configs/grafana/dashboards configs/prometheus/rules configs/helm/mosec/files
 
 clean: ## remove all build output
 	rm -rf target dist $(VENV)
