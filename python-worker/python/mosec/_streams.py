@@ -12,8 +12,7 @@ _kept: TextIO | None = None
 def keep_stderr() -> None:
     """Makes `stderr` return a copy of the current standard error. Call this before user code runs."""
     global _kept
-    if sys.stderr is not None:
-        _kept = _open(os.dup(2))
+    _kept = _open(os.open(os.devnull, os.O_WRONLY) if sys.stderr is None else os.dup(2))
 
 
 def stderr() -> TextIO:
@@ -23,7 +22,10 @@ def stderr() -> TextIO:
     with contextlib.suppress(ValueError):  # the stream is detached
         if sys.stderr is not None and not getattr(sys.stderr, "closed", False):
             return sys.stderr
-    return _open(2)
+    with contextlib.suppress(OSError):
+        if sys.__stderr__ is not None:  # otherwise, the number may belong to another file
+            return _open(2)
+    return io.StringIO()
 
 
 def is_terminal(stream: Any) -> bool:

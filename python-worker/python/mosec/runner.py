@@ -96,8 +96,7 @@ def _set_up_output() -> None:
     """Flushes stdout and stderr after each line, and prints a traceback after a crash in native code."""
     _streams.keep_stderr()
     _streams.flush_after_each_line()
-    if sys.stderr is not None:
-        faulthandler.enable(_streams.stderr())
+    faulthandler.enable(_streams.stderr())
 
 
 def _keep_lines_whole(argv: list[str]) -> None:
