@@ -87,8 +87,12 @@ test-observability: wheel-dev ## test alerts, rules and dashboards
 test-loom: ## model-check the shared-memory ring
 	RUSTFLAGS="--cfg loom" $(CARGO) test -p mosec-shm-ring --lib --release --target-dir target/loom -- $(if $(FULL),--include-ignored) loom
 
-test-compose: image-files ## test the cluster of docker-compose.yml (needs Docker and the base images)
+test-compose: image-files target/compose-env/.installed ## test the cluster of docker-compose.yml (needs Docker and the base images)
 	$(BIN)/$(PYTEST) tests/compose
+	$(if $(FULL),MOSEC_TEST_COMPOSE=/usr/bin/docker-compose $(BIN)/$(PYTEST) tests/compose)
+
+test-images: $(VENV)/.test target/compose-env/.installed ## let Compose build the images from source, and serve with them (about 20 minutes)
+	MOSEC_ARTIFACTS=source $(BIN)/$(PYTEST) tests/compose -k 'healthy_within or first_use or backup_and_restore'
 
 test-kubernetes: wheel-dev ## test the Helm chart in the cluster that KUBECONFIG names
 	$(BIN)/$(PYTEST) tests/kubernetes $(if $(FULL),--full)
