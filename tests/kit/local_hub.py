@@ -65,8 +65,10 @@ class Handler(BaseHTTPRequestHandler):
 
     def do_GET(self) -> None:
         url = urlsplit(self.path)
-        owner, name, action, revision, *path = map(unquote, url.path.removeprefix("/api/models").split("/")[1:])
-        if not (repo := self.server.repos.get(f"{owner}/{name}")):
+        parts = [unquote(part) for part in url.path.removeprefix("/api/models").removeprefix("/api").split("/")[1:]]
+        length = 3 if url.path.removeprefix("/api").startswith(("/kernels/", "/datasets/", "/spaces/")) else 2
+        action, revision, *path = parts[length:]
+        if not (repo := self.server.repos.get("/".join(parts[:length]))):
             return self.respond(401)
         repo.requests += 1
         commit = repo.refs.get(revision, revision)
@@ -83,9 +85,16 @@ class Handler(BaseHTTPRequestHandler):
             files, end = list((repo.commits[commit] | repo.listed).items()), start + PAGE_ENTRIES
             link = {"Link": f'<{self.server.url}{url.path}?cursor={end}>; rel="next"'} if files[end:] else {}
             self.respond(200, json.dumps([describe(*file) for file in files[start:end]]).encode(), link)
+        elif self.command == "HEAD":
+            content = repo.commits[commit]["/".join(path)]
+            etag, size = hashlib.sha256(content).hexdigest(), str(len(content))
+            self.respond(200, headers={"X-Repo-Commit": commit, "ETag": etag, "Content-Length": size})
         else:
             with contextlib.suppress(ConnectionError):
                 self.resolve(repo, "/".join(path), repo.commits[commit])
+
+    def do_HEAD(self) -> None:
+        self.do_GET()
 
     def resolve(self, repo: Repo, path: str, files: dict[str, bytes]) -> None:
         storage, authorization = self.server.storage, self.headers["Authorization"]

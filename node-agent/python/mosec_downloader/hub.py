@@ -4,16 +4,19 @@ import contextlib
 import json
 import os
 import re
-import ssl
 import threading
 import time
 import urllib.request
 from collections.abc import Callable, Iterator
 from http.client import HTTPException, HTTPResponse
-from pathlib import Path
 from typing import Any, TypeVar
 from urllib.error import HTTPError
 from urllib.parse import urljoin, urlsplit
+
+from mosec_downloader.connections import Connections
+from mosec_downloader.credentials import basic_authorization, find_token
+from mosec_downloader.errors import DownloadError, TemporaryError
+from mosec_downloader.proxies import address_of
 
 T = TypeVar("T")
 
@@ -22,23 +25,16 @@ _PAUSES = (0.5, 2.0, 8.0)
 # The hub counts requests in windows of five minutes.
 _MAX_PAUSE = 300
 # Seconds without data. A mirror may have to fetch a file before it responds.
-_TIMEOUT = "60"
+_TIMEOUT = 60
 # Both limits for a user who waits for a command.
 _INTERACTIVE_SECONDS = 10
 # A page of a listing has 1000 entries.
 _MAX_JSON_BYTES = 32 << 20
-
-
-class DownloadError(Exception):
-    """An error whose text is for users."""
-
-
-class TemporaryError(DownloadError):
-    """An error that another attempt may not have. `pause`: seconds that the hub has asked for."""
-
-    def __init__(self, text: str, pause: float = 0) -> None:
-        super().__init__(text)
-        self.pause = pause
+# Characters of the hub's reason for an error.
+_MAX_REASON = 500
+_PUBLIC_HUB = "https://huggingface.co"
+# The hub does not tell strangers whether a repository exists.
+_REFUSALS = (401, 403, 404)
 
 
 class _Connection(threading.local):
@@ -54,8 +50,11 @@ class _Redirects(urllib.request.HTTPRedirectHandler):
 
     def redirect_request(self, req: urllib.request.Request, *args: Any, **kwargs: Any) -> urllib.request.Request | None:
         new = super().redirect_request(req, *args, **kwargs)
-        if new and not _is_same_origin(req.full_url, new.full_url):
-            new.remove_header("Authorization")
+        if new:
+            # Some mirrors leave gated files to the hub itself.
+            is_token = req.get_header("Authorization", "").startswith("Bearer ")
+            if not (_is_same_server(req.full_url, new.full_url) or (is_token and _origin(new.full_url) == _PUBLIC_HUB)):
+                new.remove_header("Authorization")
             _connection.origin = _origin(new.full_url)
         return new
 
@@ -68,18 +67,15 @@ class Hub:
     """
 
     def __init__(self, uses_login: bool, is_interactive: bool) -> None:
-        self.endpoint = (os.environ.get("HF_ENDPOINT") or "https://huggingface.co").strip().rstrip("/")
-        if not re.fullmatch(r"https?://[^@\s]+", self.endpoint):
-            raise DownloadError("expected HF_ENDPOINT to be a URL without a password, such as https://hub.example.com")
-        timeout = os.environ.get("HF_HUB_DOWNLOAD_TIMEOUT") or (
-            str(_INTERACTIVE_SECONDS) if is_interactive else _TIMEOUT
-        )
-        if not re.fullmatch(r"[1-9][0-9]{0,8}", timeout):
-            raise DownloadError(f"expected HF_HUB_DOWNLOAD_TIMEOUT to be a number of seconds, found {timeout!r}")
-        self._timeout, self._is_interactive = int(timeout), is_interactive
-        self._token = (os.environ.get("HF_TOKEN") or (_saved_token() if uses_login else "")).strip()
-        if not re.fullmatch(r"[!-~]*", self._token):
-            raise DownloadError("HF_TOKEN contains spaces or special characters: set it to the token alone")
+        endpoint = (os.environ.get("HF_ENDPOINT") or _PUBLIC_HUB).strip().rstrip("/")
+        if not (parts := re.fullmatch(r"(?i)(https?://)(?:([^/]*)@)?([^@\s]+)", endpoint)):
+            raise DownloadError("expected HF_ENDPOINT to be a URL, such as https://hub.example.com")
+        self.endpoint, self._login = parts[1].lower() + parts[3], parts[2]
+        timeout = _seconds("HF_HUB_DOWNLOAD_TIMEOUT") or (_INTERACTIVE_SECONDS if is_interactive else _TIMEOUT)
+        self._timeout = max(timeout, _seconds("HF_HUB_ETAG_TIMEOUT"))
+        self._uses_login, self._is_interactive = uses_login, is_interactive
+        self._authorization = ""
+        self._lock = threading.Lock()
         self._opener: urllib.request.OpenerDirector | None = None
         #: The reason for the current pause, if there is one.
         self.delay = ""
@@ -88,14 +84,32 @@ class Hub:
         headers = {"User-Agent": "mosec"}
         if byte_range:
             headers["Range"] = f"bytes={byte_range}"
-        if self._token and _is_same_origin(url, self.endpoint):
-            headers["Authorization"] = f"Bearer {self._token}"
-        # Certificates take time to load, and most starts send no request.
-        self._opener = self._opener or _create_opener()
-        _connection.origin = _origin(url)
+        with self._lock:
+            # Certificates and tokens take time to load, and most starts send no request.
+            if not self._opener:
+                if self._login:
+                    self._authorization = basic_authorization(self._login)
+                elif token := find_token(self._uses_login):
+                    self._authorization = f"Bearer {token}"
+                self._opener = urllib.request.build_opener(_Redirects, Connections, urllib.request.ProxyHandler({}))
+            opener = self._opener
+
+        def send() -> HTTPResponse:
+            _connection.origin = _origin(url)
+            response: HTTPResponse = opener.open(urllib.request.Request(url, None, headers), None, self._timeout)
+            return response
+
         with self._explained():
-            response: HTTPResponse = self._opener.open(urllib.request.Request(url, None, headers), None, self._timeout)
-        return response
+            if self._authorization and _is_same_server(self.endpoint, url):
+                if os.environ.get("HF_HUB_DISABLE_IMPLICIT_TOKEN", "").lower() in ("1", "on", "yes", "true"):
+                    try:
+                        return send()
+                    except HTTPError as error:
+                        if error.code not in _REFUSALS:
+                            raise
+                        error.close()
+                headers["Authorization"] = self._authorization
+            return send()
 
     def read(self, response: HTTPResponse) -> Iterator[bytes]:
         """Yields the body as it arrives."""
@@ -151,32 +165,57 @@ class Hub:
                 raise self._explain_status(error) from None
         except (OSError, HTTPException) as error:
             reason = getattr(error, "reason", error)
-            raise TemporaryError(f"the connection to {_connection.origin} has failed: {reason}") from None
+            text = f"the connection to {_connection.origin} has failed: {reason}"
+            if "CERTIFICATE_VERIFY_FAILED" in text:
+                raise DownloadError(f"{text}: set SSL_CERT_FILE to the certificate of its authority") from None
+            raise TemporaryError(text) from None
 
     def _explain_status(self, error: HTTPError) -> DownloadError:
         text, headers = f"{_connection.origin} responds with status {error.code}", error.headers
+        is_hub = _is_same_server(self.endpoint, _connection.origin) or _connection.origin == _PUBLIC_HUB
+        # The errors of a storage server may repeat the signature of the URL.
+        if is_hub and (reason := _read_reason(error)):
+            if self._authorization:
+                reason = reason.replace(self._authorization.split()[1], "***")
+            text += f" and the reason {reason[:_MAX_REASON]!r}"
+        if headers.get("X-Error-Code") == "EgressLimitReached":
+            return DownloadError(f"{text}: wait for the next download quota, or set HF_TOKEN of another account")
+        if error.code == 407:
+            return DownloadError(f"{text}: check the user and the password in the URL of the proxy")
         if error.code in (408, 429) or error.code >= 500:
             pause = re.fullmatch("([0-9]+)", headers.get("Retry-After", ""))
             if error.code == 429:
                 pause = pause or re.search(r"\bt=([0-9]+)", headers.get("RateLimit", ""))
             return TemporaryError(text, float(pause[1]) if pause else 0)
-        if _connection.origin != _origin(self.endpoint):
+        if not is_hub:
             return DownloadError(f"{text}: the hub stores large files there, so check proxies and firewalls")
         if headers.get("X-Error-Code") == "RevisionNotFound":
             return DownloadError(f"{text}: set `revision` to a branch, tag or commit of the repository")
-        if error.code in (401, 403, 404):
-            fix = "that HF_TOKEN may read it" if self._token else "set HF_TOKEN if it is gated or private"
+        if headers.get("X-Error-Code") == "GatedRepo" and self._authorization:
+            return DownloadError(f"{text}: request access on the page of the repository, with the account of HF_TOKEN")
+        if error.code in _REFUSALS:
+            fix = "that HF_TOKEN may read it" if self._authorization else "set HF_TOKEN if it is gated or private"
             return DownloadError(f"{text}: check the name of the repository, and {fix}")
         return DownloadError(text)
 
 
-def _create_opener() -> urllib.request.OpenerDirector:
-    bundle = os.environ.get("REQUESTS_CA_BUNDLE") or None
-    try:
-        context = ssl.create_default_context(cafile=bundle)
-    except OSError as error:
-        raise DownloadError(f"expected certificates in REQUESTS_CA_BUNDLE, but cannot read {bundle}: {error}") from None
-    return urllib.request.build_opener(_Redirects, urllib.request.HTTPSHandler(context=context))
+def _read_reason(error: HTTPError) -> str:
+    """Returns the server's explanation. Mirrors have it in the body, as text or as JSON of various shapes."""
+    if reason := error.headers.get("X-Error-Message"):
+        return reason.encode("latin-1", "replace").decode(errors="replace")
+    with contextlib.suppress(OSError, HTTPException):
+        if "html" not in error.headers.get_content_type():
+            return " ".join(error.read(16 * _MAX_REASON).decode(errors="replace").split())
+    return ""
+
+
+def _seconds(variable: str) -> int:
+    """Returns 0 for the default."""
+    text = os.environ.get(variable, "").strip() or "0"
+    if not re.fullmatch("[0-9]+", text):
+        raise DownloadError(f"expected {variable} to be a number of seconds, found {text!r}")
+    # Sockets count milliseconds in 32 bits.
+    return min(int(text), 1_000_000)
 
 
 def _origin(url: str) -> str:
@@ -184,13 +223,7 @@ def _origin(url: str) -> str:
     return f"{parts.scheme}://{parts.netloc.rpartition('@')[2]}"
 
 
-def _is_same_origin(url: str, other: str) -> bool:
-    return urlsplit(url)[:2] == urlsplit(other)[:2]
-
-
-def _saved_token() -> str:
-    home = os.environ.get("HF_HOME") or f"{os.environ.get('XDG_CACHE_HOME') or '~/.cache'}/huggingface"
-    try:
-        return Path(os.path.expanduser(os.environ.get("HF_TOKEN_PATH") or f"{home}/token")).read_text()
-    except (OSError, ValueError):
-        return ""
+def _is_same_server(url: str, target: str) -> bool:
+    """Returns whether `target` has the origin of `url`, or only adds TLS to it."""
+    old, new = ((parts.scheme, *address_of(parts)) for parts in map(urlsplit, (url, target)))
+    return old == new or (old, new) == (("http", old[1], 80), ("https", old[1], 443))

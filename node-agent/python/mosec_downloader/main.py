@@ -1,5 +1,6 @@
 """Carries out a request of node-agent/src/model_files/downloader.rs. Each line of the output is a `Message` there."""
 
+import contextlib
 import errno
 import json
 import os
@@ -8,8 +9,9 @@ from concurrent.futures import ThreadPoolExecutor, wait
 from pathlib import Path
 from typing import Any
 
-from mosec_downloader.hub import DownloadError, Hub
-from mosec_downloader.listing import Model, find_commit
+from mosec_downloader.errors import DownloadError
+from mosec_downloader.hub import Hub
+from mosec_downloader.listing import Model, find_commit, list_files
 from mosec_downloader.snapshot import DiskFullError, Snapshot
 from mosec_downloader.transfer import RESERVED_BYTES
 
@@ -31,20 +33,30 @@ def main(request: str) -> None:
         os._exit(0)
 
 
-def _run(request: dict[str, Any]) -> str:
-    """Returns the commit."""
+def _run(request: dict[str, Any]) -> dict[str, object]:
+    """Returns the fields of `Pinned`."""
     hub, model = Hub(request["uses_login"], is_interactive=not request["target"]), Model(**request["model"])
     if not request["target"]:
-        return find_commit(hub, model)
+        return _pin(hub, model)
     directory, blobs = map(Path, request["target"])
     snapshot = Snapshot(hub, model, directory, blobs)
-    result = ThreadPoolExecutor().submit(snapshot.ensure)
+    result = ThreadPoolExecutor().submit(snapshot.ensure, request["headroom"])
     while wait([result], _INTERVAL).not_done:
         _send(progress=snapshot.progress())
     if getattr(result.exception(), "errno", None) in (errno.ENOSPC, errno.EDQUOT):
         raise DiskFullError(blobs.parent, RESERVED_BYTES)
     result.result()
-    return model.commit
+    return {"commit": model.commit, "warnings": snapshot.warnings}
+
+
+def _pin(hub: Hub, model: Model) -> dict[str, object]:
+    model = model._replace(commit=model.commit or find_commit(hub, model))
+    warnings: list[str] = []
+    if model.include or model.exclude:
+        # The nodes report errors, because they may have another token.
+        with contextlib.suppress(DownloadError):
+            warnings = list_files(hub, model)[1]
+    return {"commit": model.commit, "warnings": warnings}
 
 
 def _send(**message: object) -> None:

@@ -14,7 +14,8 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor, as_completed
 from pathlib import Path
 
-from mosec_downloader.hub import DownloadError, Hub
+from mosec_downloader.errors import DownloadError
+from mosec_downloader.hub import Hub
 from mosec_downloader.listing import File, Model, list_files
 from mosec_downloader.transfer import RESERVED_BYTES, MismatchError, complete, is_verified
 
@@ -38,17 +39,21 @@ class Snapshot:
         self._hub, self._model, self._directory, self._blobs = hub, model, directory, blobs
         self._root = directory / "snapshots" / model.commit
         self._files: list[File] = []
+        self.warnings: list[str] = []
 
-    def ensure(self) -> None:
-        """Downloads missing and damaged files. Needs neither the hub nor space if there are none."""
+    def ensure(self, headroom: int = 0) -> None:
+        """Downloads missing and damaged files. Needs neither the hub nor space if there are none.
+
+        `headroom`: bytes of the disk that must remain free.
+        """
         files = self._read_list() or self._create_list()
         missing = [file for file in files if not is_verified(self._root / file.path, file)]
         for file in missing:
             self._link(file)
-        self._files = files
         needed = sum({file.digest: file.size - self._size(file) for file in missing}.values())
-        if needed and (excess := needed + RESERVED_BYTES - shutil.disk_usage(self._blobs).free) > 0:
+        if needed and (excess := needed + max(headroom, RESERVED_BYTES) - shutil.disk_usage(self._blobs).free) > 0:
             raise DiskFullError(self._blobs.parent, excess)
+        self._files = files
         _for_each(missing, self._complete)
         # With `main`, code that names no revision gets the pinned one.
         for name in {"main", self._model.revision} - {self._model.commit}:
@@ -89,7 +94,7 @@ class Snapshot:
 
     def _create_list(self) -> list[File]:
         """Saves the list, which also records that the pipeline may read these files."""
-        files = list_files(self._hub, self._model)
+        files, self.warnings = list_files(self._hub, self._model)
         _for_each(files, self._check_access)
         _write(self._directory / "files.json", json.dumps(files).encode())
         return files

@@ -8,11 +8,14 @@ import shutil
 import stat
 from pathlib import Path
 
-from mosec_downloader.hub import DownloadError, Hub, TemporaryError
+from mosec_downloader.errors import DownloadError, TemporaryError
+from mosec_downloader.hub import Hub
 from mosec_downloader.listing import File
 
 # Modification time of verified files. Any write changes it, so a start does not have to read them.
 _VERIFIED_TIME = 1_000_000_000
+# Not read-only, because libraries copy files with their mode, and later overwrite the copies.
+_MODE = 0o600
 # Bytes in one request, because the hub limits the size of a response.
 _MAX_RANGE = 4 << 30
 # The first attempt may continue a damaged file, and the second may be damaged on its way.
@@ -30,19 +33,17 @@ def is_verified(path: Path, file: File) -> bool:
         found = path.stat()
     except FileNotFoundError:
         return False
-    return (found.st_size, found.st_mtime, stat.S_IMODE(found.st_mode)) == (file.size, _VERIFIED_TIME, 0o400)
+    return (found.st_size, found.st_mtime, stat.S_IMODE(found.st_mode)) == (file.size, _VERIFIED_TIME, _MODE)
 
 
 def complete(hub: Hub, url: str, path: Path, file: File) -> None:
     """Gives an existing file its right content. Sends no request if it has this content."""
-    if not os.access(path, os.R_OK):
-        path.chmod(0o600)
+    path.chmod(_MODE)
     with path.open("rb") as lock:
         # The kernel releases this lock if the process is killed.
         fcntl.flock(lock, fcntl.LOCK_EX)
         if is_verified(path, file):
             return
-        path.chmod(0o600)
         attempts = 0
         while (found := _digest(path, file)) != file.digest:
             if attempts == _ATTEMPTS:
@@ -51,7 +52,6 @@ def complete(hub: Hub, url: str, path: Path, file: File) -> None:
             while hub.retry(lambda: _receive(hub, url, path, file), lambda: _next_byte(path, file)) < file.size:
                 pass
         os.fsync(lock)
-        path.chmod(0o400)
         os.utime(path, (_VERIFIED_TIME, _VERIFIED_TIME))
 
 

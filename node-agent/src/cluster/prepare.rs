@@ -86,11 +86,7 @@ async fn prepare(
     let Some(models) = agent.models.as_ref().filter(|_| !stage.model_files.is_empty()) else {
         return Ok((code, None));
     };
-    let (download, progress) = models.prepare(
-        &spec.name,
-        &stage.model_files,
-        Token::of(stage, ReplicaId(1), &secrets),
-    );
+    let (download, progress) = models.prepare(&spec.name, stage, Token::of(stage, ReplicaId(1), &secrets));
     preparations
         .downloads
         .send_modify(|downloads| drop(downloads.insert(key, progress)));

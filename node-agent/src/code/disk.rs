@@ -10,7 +10,7 @@ use tokio::sync::Mutex;
 use super::CodeError;
 
 /// Calls `work` with `path`. The call finishes even if the caller stops waiting.
-pub(super) async fn run<T: Send + 'static>(
+pub(crate) async fn run<T: Send + 'static>(
     path: &Path,
     work: impl FnOnce(&Path) -> io::Result<T> + Send + 'static,
 ) -> Result<T, CodeError> {

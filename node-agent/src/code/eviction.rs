@@ -18,6 +18,29 @@ pub(crate) struct CacheLimits {
     pub(crate) bytes: u64,
 }
 
+/// Size and free space of a disk, in bytes.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Space {
+    pub(super) total: u64,
+    pub(super) free: u64,
+}
+
+impl Space {
+    /// Returns the space that unused files leave free. The kubelet evicts pods below 10 %, or 15 % on a disk with images.
+    pub(crate) fn headroom(self) -> u64 {
+        self.total / 5
+    }
+
+    pub(super) fn missing(self) -> u64 {
+        self.headroom().saturating_sub(self.free)
+    }
+
+    /// Returns the size of unused files that a cache may always keep, because their removal would hardly help.
+    pub(super) fn negligible(self) -> u64 {
+        self.total / 200
+    }
+}
+
 /// Returns the names of the directories that exceed the limits. Those that were used last are kept.
 pub(crate) fn select_evicted(mut unused: Vec<UnusedDir>, limits: CacheLimits) -> Vec<String> {
     unused.sort_by(|a, b| a.unused_for.cmp(&b.unused_for).then_with(|| a.name.cmp(&b.name)));
@@ -51,6 +74,12 @@ pub(crate) fn select_for_space(mut unused: Vec<UnusedDir>, mut needed: u64) -> V
     selected
 }
 
+/// Like [`select_for_space`], but gains as much as it can while more than `kept` bytes remain.
+pub(super) fn select_for_headroom(unused: Vec<UnusedDir>, needed: u64, kept: u64) -> Vec<String> {
+    let total = unused.iter().map(|dir| dir.bytes).fold(0, u64::saturating_add);
+    select_for_space(unused, needed.min(total.saturating_sub(kept)))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -74,6 +103,9 @@ mod tests {
         assert_eq!(evicted(&[unused("huge", 0, 101), unused("old", 9, 10)]), ["huge"]);
         for (needed, expected) in [(10, &["a"][..]), (11, &["a", "c"]), (31, &[])] {
             assert_eq!(select_for_space(few.to_vec(), needed), expected);
+        }
+        for (needed, kept, expected) in [(1, 0, &["a"][..]), (99, 10, &["a", "c"]), (99, 30, &[])] {
+            assert_eq!(select_for_headroom(few.to_vec(), needed, kept), expected);
         }
     }
 }

@@ -6,15 +6,16 @@
 
 mod build_variables;
 pub(crate) mod cache;
-mod disk;
+pub(crate) mod disk;
 pub(crate) mod embedded;
 mod environment;
 mod eviction;
 mod installer;
 pub(crate) mod program;
+pub(crate) mod space;
 mod sync;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashMap};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -25,7 +26,8 @@ use futures_util::future::BoxFuture;
 use mosec_types::requirements::{REINSTALL_COMMENT, may_use_source};
 use mosec_types::spec::{PythonSource, SecretUse};
 use mosec_types::text::with_causes;
-use mosec_types::{BundleId, PipelineName, PipelineSpec, StartPhase};
+use mosec_types::{BundleId, PipelineName, PipelineSpec, StartPhase, Topology};
+use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
 use self::build_variables::build_variables;
@@ -122,12 +124,15 @@ pub(crate) struct PreparedCode {
 pub(crate) struct CodeStore(Arc<Inner>, Option<PipelineName>);
 
 struct Inner {
+    dir: PathBuf,
     /// Variables that installers inherit from this process.
     inherited_env: InheritedEnv,
     isolation: Option<Isolation>,
     fetch: FetchBundle,
     bundles: Cache,
     environments: Cache,
+    /// The last environment of each pipeline. A stopped pipeline does not pin it, but needs it for its next request.
+    last_environments: Mutex<HashMap<PipelineName, String>>,
     package_caches: Cache,
     downloads: Arc<Semaphore>,
     installations: Arc<Semaphore>,
@@ -152,6 +157,8 @@ impl CodeStore {
             package_caches: Cache::open(dir.join("package-caches"), PACKAGE_CACHE_LIMITS)?,
             downloads: Arc::new(Semaphore::new(MAX_DOWNLOADS)),
             installations: Arc::new(Semaphore::new(MAX_INSTALLATIONS)),
+            last_environments: Mutex::default(),
+            dir,
         };
         Ok(Self(Arc::new(inner), None))
     }
@@ -229,6 +236,7 @@ impl CodeStore {
             let dir = self.0.environments.path(&name);
             let bin = dir.join("bin");
             code.dirs.push(dir);
+            self.0.last_environments.lock().insert(spec.name.clone(), name);
             *python = bin.join("python").to_string_lossy().into_owned();
             code.bin = Some(bin);
         }
@@ -360,9 +368,17 @@ impl CodeStore {
         self.remove(move |inner| {
             inner.bundles.remove_unused(&required)?;
             inner.environments.remove_unused(&BTreeSet::new())?;
-            inner.package_caches.remove_unused(&BTreeSet::new())
+            inner.package_caches.remove_unused(&BTreeSet::new())?;
+            inner.package_caches.restore_headroom(0, &BTreeSet::new())?;
+            inner.bundles.restore_headroom(0, &required)
         })
         .await;
+    }
+
+    fn forget_deleted_pipelines(&self, topology: &Topology) {
+        let pipelines: BTreeSet<_> = topology.deployments.iter().map(|it| &it.spec.name).collect();
+        let mut last = self.0.last_environments.lock();
+        last.retain(|pipeline, _| pipelines.contains(pipeline));
     }
 
     /// Runs a removal in another thread, and logs its error.

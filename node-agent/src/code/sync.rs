@@ -11,6 +11,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
+use super::space::SpaceWatch;
 use super::{CodeStore, prepare};
 use crate::secrets::StageSecrets;
 
@@ -29,6 +30,7 @@ pub(crate) async fn sync_with_topology(
     mut topology: watch::Receiver<Arc<Topology>>,
     stop: CancellationToken,
 ) {
+    let keep_headroom = keep_headroom(&store, topology.clone());
     let sync = async {
         let mut preparations: HashMap<Revision, AbortOnDropHandle<()>> = HashMap::new();
         let mut removal_time = None;
@@ -49,6 +51,7 @@ pub(crate) async fn sync_with_topology(
                     continue;
                 }
                 removal_time = None;
+                store.forget_deleted_pipelines(&current);
                 store.remove_unused(required_bundles(&store, &current)).await;
             }
             if topology.changed().await.is_err() {
@@ -58,7 +61,26 @@ pub(crate) async fn sync_with_topology(
     };
     tokio::select! {
         () = sync => {}
+        () = keep_headroom => {}
         () = stop.cancelled() => {}
+    }
+}
+
+/// Removes unused code whenever the disk fills up.
+///
+/// Environments give way only here, because those of running pipelines are not yet known when the agent starts.
+async fn keep_headroom(store: &CodeStore, topology: watch::Receiver<Arc<Topology>>) {
+    let mut space = SpaceWatch::new(store.0.dir.clone());
+    loop {
+        space.shrunk().await;
+        let current = topology.borrow().clone();
+        if current.version > 0 {
+            store.remove_unused(required_bundles(store, &current)).await;
+            let required = store.0.last_environments.lock().values().cloned().collect();
+            store
+                .remove(move |inner| inner.environments.restore_headroom(0, &required))
+                .await;
+        }
     }
 }
 

@@ -2,13 +2,17 @@
 //!
 //! - [`store`] has a view for each list of repositories of a pipeline, and removes unused ones.
 //! - A [`view`] is a directory that workers use as the cache of `huggingface_hub`.
+//! - [`offline`] decides whether a stage may download other files, and explains the errors of one that may not.
 //! - [`downloader`] runs the program that fills and checks a view. `mosectl` uses it to find commits.
 
 mod downloader;
+mod offline;
 mod store;
 mod view;
 
 pub(crate) use self::downloader::Token;
-pub use self::downloader::find_commit;
+pub use self::downloader::{Pinned, find_commit};
+pub use self::offline::allows_other_downloads;
+pub(crate) use self::offline::explain_missing_file;
 pub(crate) use self::store::ModelStore;
 pub(crate) use self::view::View;

@@ -10,15 +10,17 @@ use futures_util::FutureExt as _;
 use futures_util::future::{BoxFuture, Shared, WeakShared};
 use mosec_telemetry::saturating_i64;
 use mosec_types::spec::ModelFiles;
-use mosec_types::{PipelineName, Topology};
+use mosec_types::{PipelineName, StageSpec, Topology};
 use parking_lot::Mutex;
 use prometheus::IntGauge;
 use tokio::sync::watch;
 
-use super::downloader::{Downloader, Token};
+use super::downloader::{Downloader, Pinned, Token};
+use super::offline::allows_other_downloads;
 use super::view::View;
 use crate::code::cache::Cache;
-use crate::code::{CacheLimits, REMOVAL_DELAY};
+use crate::code::space::{self, SpaceWatch};
+use crate::code::{CacheLimits, REMOVAL_DELAY, disk};
 use crate::config::Config;
 
 /// Maximum number of unused views. Each removal reads the sizes of their files.
@@ -69,13 +71,14 @@ impl ModelStore {
     pub(crate) fn prepare(
         self: &Arc<Self>,
         pipeline: &PipelineName,
-        models: &[ModelFiles],
+        stage: &StageSpec,
         token: Token,
     ) -> (Shared<Preparation>, Progress) {
+        let (models, is_online) = (&stage.model_files, allows_other_downloads(stage));
         let name = View::name_for(pipeline, models);
-        let key = models
-            .iter()
-            .fold(name.clone(), |key, model| format!("{key} {:?}", model.revision));
+        let key = models.iter().fold(format!("{name} {is_online}"), |key, model| {
+            format!("{key} {:?}", model.revision)
+        });
         let mut preparations = self.preparations.lock();
         // The sender is dropped when the work has finished or was cancelled.
         preparations.retain(|_, (_, progress)| progress.has_changed().is_ok());
@@ -85,7 +88,7 @@ impl ModelStore {
             return (work, progress.clone());
         }
         let (sender, progress) = watch::channel(String::new());
-        let work = self.clone().fill(name, models.to_vec(), token, sender);
+        let work = self.clone().fill(name, models.clone(), is_online, token, sender);
         let work = work.boxed().shared();
         preparations.extend(work.downgrade().map(|work| (key, (work, progress.clone()))));
         (work, progress)
@@ -95,6 +98,7 @@ impl ModelStore {
         self: Arc<Self>,
         name: String,
         models: Vec<ModelFiles>,
+        is_online: bool,
         token: Token,
         progress: watch::Sender<String>,
     ) -> Result<Arc<View>, String> {
@@ -106,50 +110,97 @@ impl ModelStore {
             }
         };
         let cache = self.views.clone();
-        let view = View {
+        let mut view = View {
             name,
             models,
             cache,
             _pin: pin,
+            writable: None,
+            warnings: Vec::new(),
         };
-        let report = |line| drop(progress.send_replace(line));
         for model in &view.models {
-            let target = [&*view.repo_dir(model), &self.blobs];
-            while let Err(failure) = self.downloader.run(model, Some(target), &token, report).await {
-                match failure.missing_bytes {
-                    Some(bytes) if self.free(bytes).await => {}
-                    _ => {
-                        return Err(format!(
-                            "cannot get the model files of {model}: {}",
-                            failure.problem
-                        ));
-                    }
-                }
-            }
+            let result = self
+                .download(model, &view.repo_dir(model), &token, &progress)
+                .await;
+            let pinned =
+                result.map_err(|problem| format!("cannot get the model files of {model}: {problem}"))?;
+            view.warnings.extend(pinned.warnings);
+        }
+        view.link_kernels().await.map_err(|error| error.to_string())?;
+        if is_online {
+            view.add_writable_copy()
+                .await
+                .map_err(|error| error.to_string())?;
         }
         // Only updates the metric.
         self.remove(|_| Ok(())).await;
         Ok(Arc::new(view))
     }
 
-    /// Removes unused files after changes of the topology.
+    /// Completes the directory of a repository. Unused files give way first, but the download may then use the headroom.
+    async fn download(
+        self: &Arc<Self>,
+        model: &ModelFiles,
+        dir: &Path,
+        token: &Token,
+        progress: &watch::Sender<String>,
+    ) -> Result<Pinned, String> {
+        let report = |line| drop(progress.send_replace(line));
+        let target = Some([dir, &self.blobs]);
+        let mut headroom = disk::run(&self.blobs, space::measure)
+            .await
+            .map_or(0, |space| space.headroom());
+        loop {
+            let failure = match self.downloader.run(model, target, headroom, token, report).await {
+                Ok(pinned) => return Ok(pinned),
+                Err(failure) => failure,
+            };
+            match failure.missing_bytes {
+                Some(bytes) if headroom > 0 => {
+                    headroom = 0;
+                    if let Some(required) = self.required() {
+                        self.remove(move |views| views.restore_headroom(bytes, &required))
+                            .await;
+                    }
+                }
+                Some(bytes) if self.free(bytes).await => {}
+                _ => return Err(failure.problem),
+            }
+        }
+    }
+
+    /// Removes unused files after changes of the topology, and when the disk fills up.
     pub(crate) async fn sync_with_topology(self: Arc<Self>, mut topology: watch::Receiver<Arc<Topology>>) {
         self.topology.get_or_init(|| topology.clone());
         topology.mark_changed();
-        while topology.changed().await.is_ok() {
-            tokio::time::sleep(REMOVAL_DELAY).await;
-            let current = topology.borrow().clone();
-            // Before the first topology is known, any view may be required.
-            if current.version > 0 {
-                self.remove(move |views| views.remove_unused(&required_views(&current)))
+        let mut space = SpaceWatch::new(self.blobs.clone());
+        loop {
+            tokio::select! {
+                result = topology.changed() => match result {
+                    Ok(()) => tokio::time::sleep(REMOVAL_DELAY).await,
+                    Err(_) => return,
+                },
+                () = space.shrunk() => {}
+            }
+            if let Some(required) = self.required() {
+                let kept = required.clone();
+                self.remove(move |views| views.remove_unused(&kept)).await;
+                // A separate step, because the space of a view is free only after the removal of its blobs.
+                self.remove(move |views| views.restore_headroom(0, &required))
                     .await;
             }
         }
     }
 
+    /// Returns the views that must stay. `None` before the first topology, because any view may be required.
+    fn required(&self) -> Option<BTreeSet<String>> {
+        let topology = self.topology.get()?.borrow();
+        (topology.version > 0).then(|| required_views(&topology))
+    }
+
     /// Returns whether it has removed views to gain this much space.
     async fn free(self: &Arc<Self>, bytes: u64) -> bool {
-        let Some(required) = self.topology.get().map(|it| required_views(&it.borrow())) else {
+        let Some(required) = self.required() else {
             return false;
         };
         self.remove(move |views| views.free(bytes, &required)).await == Some(true)
@@ -200,5 +251,6 @@ fn required_views(topology: &Topology) -> BTreeSet<String> {
         })
         .filter(|(_, stage)| !stage.model_files.is_empty())
         .map(|(pipeline, stage)| View::name_for(pipeline, &stage.model_files))
+        .flat_map(|name| [View::writable_name(&name), name])
         .collect()
 }

@@ -1,23 +1,32 @@
 //! The directory with the model files of a stage, and the variables that lead libraries to it.
 
-use std::path::PathBuf;
+use std::os::unix::fs::symlink;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::{fs, io};
 
+use futures_util::FutureExt as _;
 use mosec_types::PipelineName;
 use mosec_types::spec::ModelFiles;
 use ring::digest::{SHA256, digest};
 use tokio::process::Command;
 
 use crate::code::cache::{Cache, CachePin};
+use crate::code::{CodeError, disk};
 
 /// Variables of the agent that some libraries prefer to `HF_HUB_CACHE`.
-const OTHER_CACHES: [&str; 5] = [
+const OTHER_CACHES: [&str; 8] = [
+    "HF_KERNELS_CACHE",
     "HUGGINGFACE_HUB_CACHE",
+    "KERNELS_CACHE",
+    "LLAMA_CACHE",
     "PYTORCH_PRETRAINED_BERT_CACHE",
     "PYTORCH_TRANSFORMERS_CACHE",
     "SENTENCE_TRANSFORMERS_HOME",
     "TRANSFORMERS_CACHE",
 ];
+/// llama.cpp has renamed its variable.
+const OFFLINE_VARIABLES: [&str; 3] = ["HF_HUB_OFFLINE", "LLAMA_OFFLINE", "LLAMA_ARG_OFFLINE"];
 
 /// A cache of `huggingface_hub` with only the files of one stage. It stays on the disk until this is dropped.
 pub(crate) struct View {
@@ -25,6 +34,9 @@ pub(crate) struct View {
     pub(super) models: Vec<ModelFiles>,
     pub(super) cache: Arc<Cache>,
     pub(super) _pin: CachePin,
+    /// Keeps the writable copy of a stage that may download other files.
+    pub(super) writable: Option<CachePin>,
+    pub(crate) warnings: Vec<String>,
 }
 
 impl View {
@@ -44,9 +56,52 @@ impl View {
         self.cache.path(&self.name)
     }
 
+    pub(super) fn writable_name(name: &str) -> String {
+        format!("{name}-writable")
+    }
+
+    /// Returns the cache of a stage that may download other files.
+    pub(crate) fn writable_dir(&self) -> Option<PathBuf> {
+        self.writable
+            .as_ref()
+            .map(|_| self.cache.path(&Self::writable_name(&self.name)))
+    }
+
     pub(super) fn repo_dir(&self, model: &ModelFiles) -> PathBuf {
-        self.dir()
-            .join(format!("models--{}", model.repo.replace('/', "--")))
+        let (kind, name) = model.type_and_name();
+        self.dir().join(repo_dir_name(kind, name))
+    }
+
+    /// Provides kernels under both types. The hub first published them as models, and the version of the package
+    /// `kernels` decides where it looks.
+    pub(super) async fn link_kernels(&self) -> Result<(), CodeError> {
+        for (kind, name) in self.models.iter().map(ModelFiles::type_and_name) {
+            let other = match kind {
+                "kernels" => "models",
+                "models" if name.starts_with("kernels-community/") => "kernels",
+                _ => continue,
+            };
+            let original = repo_dir_name(kind, name);
+            let link = move |path: &Path| {
+                symlink(original, path).or_else(|error| path.exists().then_some(()).ok_or(error))
+            };
+            disk::run(&self.dir().join(repo_dir_name(other, name)), link).await?;
+        }
+        Ok(())
+    }
+
+    /// Creates the writable copy of a complete view. The agent never writes to it again, because workers can add links.
+    pub(super) async fn add_writable_copy(&mut self) -> Result<(), CodeError> {
+        let view = self.dir();
+        let create = |copy: PathBuf| {
+            async move { disk::run(&copy, move |copy| link_files(&view, copy, false)).await }.boxed()
+        };
+        self.writable = Some(
+            self.cache
+                .ensure(&Self::writable_name(&self.name), create)
+                .await?,
+        );
+        Ok(())
     }
 
     /// Sets the variables of a worker or an engine.
@@ -54,7 +109,13 @@ impl View {
         for variable in OTHER_CACHES {
             command.env_remove(variable);
         }
-        command.env("HF_HUB_CACHE", self.dir()).env("HF_HUB_OFFLINE", "1");
+        match self.writable_dir() {
+            // The `env` of a replica overrides the second variable.
+            Some(dir) => command.env("HF_HUB_CACHE", dir).env("HF_HUB_OFFLINE", "1"),
+            None => command
+                .env("HF_HUB_CACHE", self.dir())
+                .envs(OFFLINE_VARIABLES.map(|name| (name, "1"))),
+        };
         if let Some(first) = self.models.first() {
             command.env(
                 "MOSEC_MODEL_DIR",
@@ -68,5 +129,31 @@ impl Drop for View {
     /// A rollback needs the files that were used last, even if their workers started long ago.
     fn drop(&mut self) {
         self.cache.record_use(&self.name);
+        if self.writable.is_some() {
+            self.cache.record_use(&Self::writable_name(&self.name));
+        }
     }
+}
+
+fn repo_dir_name(kind: &str, name: &str) -> String {
+    format!("{kind}--{}", name.replace('/', "--"))
+}
+
+/// Recreates a directory with symbolic links to the files of snapshots. Copies the references, which libraries rewrite.
+fn link_files(original: &Path, copy: &Path, is_snapshot: bool) -> io::Result<()> {
+    fs::create_dir(copy)?;
+    for entry in fs::read_dir(original)? {
+        let entry = entry?;
+        let (path, target, kind) = (entry.path(), copy.join(entry.file_name()), entry.file_type()?);
+        if kind.is_dir() {
+            link_files(&path, &target, is_snapshot || entry.file_name() == "snapshots")?;
+        } else if kind.is_symlink() {
+            symlink(fs::read_link(path)?, target)?;
+        } else if is_snapshot {
+            symlink(path, target)?;
+        } else {
+            fs::copy(path, target)?;
+        }
+    }
+    Ok(())
 }

@@ -24,8 +24,12 @@ impl Replica {
             return Ok(None);
         };
         let token = Token::of(&self.stage, self.id, secrets);
-        let (work, progress) = store.prepare(&self.pool.spec.name, models, token);
+        let (work, progress) = store.prepare(&self.pool.spec.name, &self.stage, token);
         let view = report.during_with_line(work, || StartPhase::Downloading, || progress.borrow().clone());
-        view.await.map(Some).map_err(anyhow::Error::msg)
+        let view = view.await.map_err(anyhow::Error::msg)?;
+        for warning in &view.warnings {
+            self.add_message(warning);
+        }
+        Ok(Some(view))
     }
 }

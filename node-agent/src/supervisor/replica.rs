@@ -17,7 +17,7 @@ use crate::agent::Agent;
 use crate::code::{self, CodeError, PreparedCode};
 use crate::isolation::{self, Sandbox};
 use crate::logs::{LogCapture, WorkerLog};
-use crate::model_files::View;
+use crate::model_files::{View, explain_missing_file};
 use crate::pool::Pool;
 use crate::pool::replicas::ReplacementPermit;
 use crate::pool::worker::Worker;
@@ -200,6 +200,9 @@ impl Replica {
             Err(error) => RunEnd::not_ready(format!("{error:#}")),
         };
         end.error = secrets.mask.text(end.error);
+        if models.is_some() {
+            end.error = explain_missing_file(&self.stage, end.error);
+        }
         if sandbox.is_some() {
             end.error = isolation::explain_denial(end.error);
         }
@@ -219,6 +222,7 @@ impl Replica {
         // For errors that the agent does not see, such as those of `forward` or of an engine.
         self.add_message(isolation::HINT);
         let own = prepared.dirs.iter().cloned().chain(secrets.dir().map(Into::into));
+        let own = own.chain(models.and_then(View::writable_dir));
         isolation
             .sandbox(&self.pool.spec.name, own.collect(), models.map(View::dir))
             .await

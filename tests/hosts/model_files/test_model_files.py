@@ -83,7 +83,7 @@ def hub():
 @pytest.fixture(scope="module")
 def shared_node(hub, tmp_path_factory):
     root = tmp_path_factory.mktemp("node")
-    env = {"HF_ENDPOINT": hub.url, "HOME": root, "no_proxy": "*"}
+    env = {"HF_ENDPOINT": hub.url, "HOME": root, "no_proxy": "*", "LLAMA_CACHE": root}
     with Cluster(env=env, inherit=False) as cluster:
         cluster.mosectl("secret", "keygen", root / "key")
         cluster.start_member(1, f"--secrets-key={root}/key")
@@ -197,15 +197,16 @@ def test_the_next_start_repairs_changed_and_deleted_files(node, repo):
     node.deploy("damaged", repo.name)
     root = node.expect("damaged", repo, FILES)
     pid = node.ask("damaged", repo_id=repo.name)["pid"]
-    (root / "model.bin").chmod(0o600)
     (root / "model.bin").write_bytes(WEIGHTS[:-1] + bytes([WEIGHTS[-1] ^ 1]))
-    (root / "model.bin").chmod(0o400)
     (root / "README.md").touch()
+    # Release 0.2.0 has this mode. Transformers 4 copies it, and then cannot replace its copy.
+    (root / "empty").chmod(0o400)
     shutil.rmtree(root / "a b")
     (root.parents[1] / "refs/main").write_text("")
     os.kill(pid, signal.SIGKILL)
     node.expect("damaged", repo, FILES)
     assert (repo.sent["model.bin"], repo.sent["README.md"]) == (2 * len(WEIGHTS), len(FILES["README.md"]))
+    assert {(root / name).stat().st_mode & 0o777 for name in FILES} == {0o600}
 
 
 @pytest.mark.parametrize(
@@ -237,6 +238,43 @@ def test_pinning_reports_a_rate_limit_and_missing_certificates_at_once(node, rep
     assert repo.requests == 1
     monkeypatch.setitem(node.cluster.env, "REQUESTS_CA_BUNDLE", node.root / "missing.pem")
     assert "expected certificates in REQUESTS_CA_BUNDLE" in node.deploy("failing", repo.name, status=1)
+
+
+def test_libraries_find_all_types_of_repositories_and_stay_offline(node, hub, repo):
+    for name in [f"kernels/{repo.name}", f"datasets/{repo.name}", "kernels-community/old"]:
+        hub.repos[name] = Repo(name)
+        hub.repos[name].commit({"name": name.encode()}, "v4")
+    others = [{"repo": name, "revision": "v4"} for name in list(hub.repos)[-3:]]
+    output = node.deploy("types", [{"repo": repo.name, "exclude": ["a b", "modl.bin"]}, *others])
+    assert output.count("warning: stage s: model_files: `exclude` lists") == 1 and "'modl.bin', which" in output
+    node.expect("types", repo, {name: content for name, content in FILES.items() if "/" not in name})
+    for kind in ["kernel", "dataset"]:
+        node.expect("types", repo, {"name": f"{kind}s/{repo.name}".encode()}, repo_type=kind, revision="v4")
+    node.expect("types", Repo("kernels-community/old"), {"name": b"kernels-community/old"}, repo_type="kernel")
+    variables = {"LLAMA_OFFLINE": "1", "LLAMA_ARG_OFFLINE": "1", "LLAMA_CACHE": None}
+    assert node.ask("types", variables=list(variables)) == variables
+
+    with pytest.raises(AssertionError, match="500"):
+        call(f"{node.cluster.url}/types", {"repo_id": repo.name, "local_dir": "copy"})
+    wait_until(lambda: "without `local_dir`" in node.cluster.mosectl("logs", "types"), "the hint")
+    assert "'modl.bin', which" in node.cluster.mosectl("logs", "types")
+
+
+def test_the_error_of_an_engine_in_offline_mode_names_model_files(node, repo):
+    engine = "sh -c 'echo Local$0NotFoundError >&2; exit 1' Entry {port}"
+    assert "a stage with `model_files` is offline" in node.deploy("failing", repo.name, engine=engine, status=1)
+
+
+def test_a_stage_may_download_other_files_without_changing_the_pinned_ones(node, repo):
+    pinned = repo.refs["main"]
+    output = node.deploy("online", {"repo": repo.name, "include": "model.bin"}, env={"HF_HUB_OFFLINE": "0"})
+    assert "libraries load the newest commit" in output
+    repo.commit({"new": b"new"})
+    assert node.ask("online", repo_id=repo.name, filename="new") == {"sum": zlib.crc32(b"new")}
+    copied = node.ask("online", repo_id=repo.name, filename="model.bin", revision=pinned, local_dir="copy")
+    assert copied == {"sum": zlib.crc32(WEIGHTS)} and repo.sent["model.bin"] == len(WEIGHTS)
+    root = Path(node.ask("online", variables=["MOSEC_MODEL_DIR"])["MOSEC_MODEL_DIR"])
+    assert (root.parents[1] / "refs/main").read_text() == pinned
 
 
 def test_a_wrong_list_is_forgotten(node, repo):
@@ -280,7 +318,9 @@ def test_a_pipeline_keeps_its_gpu_until_the_next_one_has_its_files(node, repo):
     (node.root / "token").write_text(repo.token)
     node.cluster.mosectl("secret", "set", "next", "--from-file", node.root / "token")
     repo.faults = ["hold"]
-    deployment = node.deploy_in_background("next", repo.name, gpus=1, env={"HF_TOKEN": {"secret": "next"}})
+    deployment = node.deploy_in_background(
+        "next", repo.name, gpus=1, env={"HUGGING_FACE_HUB_TOKEN": {"secret": "next"}}
+    )
     wait_until(lambda: not repo.faults and "model files on node" in deployment.output, "the download")
     node.wait_for_half()
     assert "makes room" not in node.cluster.mosectl("history", "first", "--scaling")
@@ -338,6 +378,39 @@ def test_a_full_disk_is_reported_unless_unused_files_make_room(node, repo):
     wait_until(lambda: not psutil.Process(node.agent.pid).children(), "the end of all workers")
     node.deploy("second", repo.name)
     node.expect("second", repo, other)
+
+
+def test_unused_files_of_all_caches_leave_a_fifth_of_the_disk_free(node, repo):
+    launcher = ["unshare", "-rm", "sh", "-c", 'mount -t tmpfs -o size=350m disk "$0" && exec "$@"', node.data]
+    if subprocess.run([*launcher, "true"]).returncode:
+        pytest.skip("needs user namespaces")
+    node.restart("--isolation=off", launcher=launcher)
+    disk = Path(f"/proc/{node.agent.pid}/root{node.data}")
+
+    def add_unused(cache):
+        (directory := disk / cache / "old").mkdir()
+        (directory / "file").write_bytes(WEIGHTS)
+        directory.with_suffix(".complete").touch()
+        return directory
+
+    def fill_up_to(free_mib):
+        with (disk / f"filler-{free_mib}").open("wb") as filler:
+            os.posix_fallocate(filler.fileno(), 0, shutil.disk_usage(disk).free - free_mib * MIB)
+
+    view = add_unused("model-files/views")
+    fill_up_to(71)
+    repo.faults = ["hold"]
+    deployment = node.deploy_in_background("used", repo.name)
+    wait_until(lambda: not repo.faults, "the download")
+    assert not view.exists()
+    repo.release.set()
+    deployment.result()
+
+    (disk / "filler-71").unlink()
+    unused = [add_unused(cache) for cache in ["model-files/views", "bundles", "environments", "package-caches"]]
+    fill_up_to(30)
+    wait_until(lambda: not any(map(Path.exists, unused)), "the removal")
+    node.expect("used", repo, FILES)
 
 
 def test_a_large_file_arrives_in_several_ranges(hub, repo, tmp_path, monkeypatch):

@@ -18,7 +18,7 @@ const MAX_TEXT_BYTES: usize = 200;
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ModelFiles {
-    /// Name on the hub, such as `Qwen/Qwen3-8B`.
+    /// Name on the hub, such as `Qwen/Qwen3-8B`. Other types than models have the prefix of their URL, such as `kernels/`.
     pub repo: String,
     /// Branch, tag or commit. `None` means `main`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -38,6 +38,11 @@ impl ModelFiles {
     /// Returns `revision` if it is a whole commit, so that the hub does not have to resolve it.
     pub fn given_commit(&self) -> Option<&str> {
         self.revision.as_deref().filter(|text| is_commit(text))
+    }
+
+    /// Returns the type as the hub's URLs have it, such as `models`, and the name without it.
+    pub fn type_and_name(&self) -> (&str, &str) {
+        split_type(&self.repo)
     }
 
     fn validate(&self, at: &str, problems: &mut Problems) {
@@ -125,6 +130,13 @@ fn is_commit(text: &str) -> bool {
     text.len() == 40 && text.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'))
 }
 
+fn split_type(repo: &str) -> (&str, &str) {
+    match repo.split_once('/') {
+        Some((kind @ ("kernels" | "datasets" | "spaces"), name)) if name.contains('/') => (kind, name),
+        _ => ("models", repo),
+    }
+}
+
 /// The cache writes `--` for the slash, so a name must not contain it.
 fn is_repo(text: &str) -> bool {
     let is_edge = |c: char| c.is_ascii_alphanumeric() || c == '_';
@@ -133,7 +145,7 @@ fn is_repo(text: &str) -> bool {
             && part.ends_with(is_edge)
             && part.chars().all(|c| is_edge(c) || "-.".contains(c))
     };
-    text.splitn(2, '/').all(is_name) && !text.contains("--")
+    split_type(text).1.splitn(2, '/').all(is_name) && !text.contains("--")
 }
 
 fn is_pattern(text: &str) -> bool {
@@ -150,12 +162,49 @@ mod tests {
     use super::*;
 
     #[test]
+    fn only_other_types_than_models_are_hidden_from_earlier_releases() {
+        for (repo, count) in [("a/b", 0), ("datasets/b", 0), ("datasets/a/b", 1)] {
+            let mut stage = crate::StageSpec::new("a", "m", "A");
+            stage.model_files = vec![ModelFiles {
+                repo: repo.into(),
+                ..ModelFiles::default()
+            }];
+            let spec = crate::PipelineSpec::new(
+                "p".parse().unwrap(),
+                crate::spec::PythonSource::default(),
+                vec![stage],
+            );
+            assert_eq!(
+                crate::feature::Feature::names_required_by(&spec).len(),
+                count,
+                "{repo}"
+            );
+        }
+    }
+
+    #[test]
     fn names_that_could_leave_the_cache_or_change_a_url_are_invalid() {
-        for repo in ["gpt2", "Qwen/Qwen2.5-0.5B", "timm/resnet18.a1_in1k"] {
+        for repo in [
+            "gpt2",
+            "Qwen/Qwen2.5-0.5B",
+            "timm/resnet18.a1_in1k",
+            "kernels/a/b",
+        ] {
             assert!(is_repo(repo), "{repo}");
         }
         for repo in [
-            "", "../a", "/a", "a/", "a/b/c", "a--b", "a-/b", "a/b?c", "a/b:Q4", "hf://a/b",
+            "",
+            "../a",
+            "/a",
+            "a/",
+            "a/b/c",
+            "kernels/../a",
+            "spaces/a/b/c",
+            "a--b",
+            "a-/b",
+            "a/b?c",
+            "a/b:Q4",
+            "hf://a/b",
         ] {
             assert!(!is_repo(repo), "{repo}");
         }

@@ -16,8 +16,8 @@ use futures_util::future::{BoxFuture, WeakShared};
 use mosec_files::durable;
 use parking_lot::Mutex;
 
-use super::eviction::{CacheLimits, UnusedDir, select_evicted, select_for_space};
-use super::{CodeError, disk};
+use super::eviction::{CacheLimits, UnusedDir, select_evicted, select_for_headroom, select_for_space};
+use super::{CodeError, disk, space};
 
 /// Suffix of the files that mark complete directories.
 const COMPLETE_SUFFIX: &str = ".complete";
@@ -158,8 +158,32 @@ impl Cache {
 
     /// Removes directories that are neither pinned nor `required`, if that frees `bytes`. Returns whether it does. Blocks.
     pub(crate) fn free(&self, bytes: u64, required: &BTreeSet<String>) -> io::Result<bool> {
+        self.remove_by_gain(required, |unused| select_for_space(unused, bytes))
+    }
+
+    /// Removes such directories until the disk has its headroom, and has gained `at_least` bytes, if possible. Blocks.
+    pub(crate) fn restore_headroom(&self, at_least: u64, required: &BTreeSet<String>) -> io::Result<()> {
+        let space = space::measure(&self.dir)?;
+        let needed = space.missing().max(at_least);
+        if needed > 0 {
+            self.remove_by_gain(required, |unused| {
+                select_for_headroom(unused, needed, space.negligible())
+            })?;
+        }
+        Ok(())
+    }
+
+    /// Like [`Self::remove_selected`], but the size of each directory is the space that its removal gains.
+    fn remove_by_gain(
+        &self,
+        required: &BTreeSet<String>,
+        select: impl FnOnce(Vec<UnusedDir>) -> Vec<String>,
+    ) -> io::Result<bool> {
         let all = self.complete_dirs()?;
         self.remove_selected(required, |mut unused| {
+            if unused.is_empty() {
+                return Vec::new();
+            }
             // A file with several links counts for the directory that is removed last.
             let mut seen = HashSet::new();
             for kept in all
@@ -172,7 +196,7 @@ impl Cache {
             for dir in &mut unused {
                 dir.bytes = size_of_dir(&self.path(&dir.name), &mut seen);
             }
-            select_for_space(unused, bytes)
+            select(unused)
         })
     }
 

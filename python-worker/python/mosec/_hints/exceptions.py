@@ -4,6 +4,7 @@ import contextlib
 import re
 
 from mosec._hints.lookup import by_class
+from mosec._hints.offline import offline_advice
 
 # The attribute that has the status.
 _STATUS = {
@@ -26,7 +27,8 @@ _BY_TEXT = {
 def add_hint(error: BaseException) -> None:
     """Adds the remedy to the notes of an error, if one is known. A program may raise the same object many times."""
     with contextlib.suppress(Exception):  # the user's error has an invalid `__str__` or attribute
-        if (advice := _advice(error)) and (note := f"help: {advice}") not in getattr(error, "__notes__", ()):
+        advice = _advice(error) or offline_advice(error)
+        if advice and (note := f"help: {advice}") not in getattr(error, "__notes__", ()):
             error.add_note(note)
 
 

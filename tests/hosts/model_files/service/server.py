@@ -11,6 +11,8 @@ from mosec import Server, Worker
 
 class Reader(Worker):
     def forward(self, request: dict[str, Any]) -> dict[str, Any]:
+        if "variables" in request:
+            return {name: os.environ.get(name) for name in request["variables"]}
         if "mode" in request:
             try:
                 # The owner of a file may always do this.
@@ -22,6 +24,8 @@ class Reader(Worker):
 
         from huggingface_hub import hf_hub_download, snapshot_download
 
+        if "filename" in request:
+            return {"sum": zlib.crc32(Path(hf_hub_download(**request)).read_bytes())}
         root = Path(snapshot_download(**request))
         names = [str(path.relative_to(root)) for path in root.rglob("*") if path.is_file()]
         files = {name: zlib.crc32(Path(hf_hub_download(filename=name, **request)).read_bytes()) for name in names}
