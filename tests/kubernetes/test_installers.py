@@ -34,6 +34,8 @@ def test_umbrella_chart_can_have_two_clusters(tmp_path: Path) -> None:
     a: {enabled: true, podSecurityContext: {runAsUser: null}, gateway: {resources: {limits: {memory: null}}}}
     b: {enabled: true, fullnameOverride: second}
     """
+    # Helm 3.14 ignores null for a subchart in --values, and Helm 4.2 in this file.
+    (tmp_path / "values.yaml").write_text(values)
     pods = pods_of(render(*OPERATOR, chart=tmp_path, values=values))
     assert len(pods) == 8
     for name, pod in pods.items():
