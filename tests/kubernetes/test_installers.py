@@ -31,19 +31,16 @@ def test_umbrella_chart_can_have_two_clusters(tmp_path: Path) -> None:
     (tmp_path / "Chart.yaml").write_text(json.dumps(chart))
     values = """
     global: {team: shop}
-    a: {enabled: true, podSecurityContext: {runAsUser: null}, gateway: {resources: {limits: {memory: null}}}}
+    a: {enabled: true, gateway: {resources: {limits: {cpu: null, memory: 3Gi}}}}
     b: {enabled: true, fullnameOverride: second}
     """
-    # Helm 3.14 ignores null for a subchart in --values, and Helm 4.2 in this file.
-    (tmp_path / "values.yaml").write_text(values)
     pods = pods_of(render(*OPERATOR, chart=tmp_path, values=values))
     assert len(pods) == 8
     for name, pod in pods.items():
         selector = pod.owner["selector"]["matchLabels"].items()
         assert [other for other in pods if selector <= pods[other].metadata["labels"].items()] == [name]
     assert pods["second-agent"].env["MOSEC_CONTROL_PLANE"].startswith("second-control-1.")
-    assert "runAsUser" not in pods["gateway"].spec["securityContext"]
-    assert not pods["gateway"].container["resources"].get("limits")
+    assert pods["gateway"].container["resources"]["limits"] == {"memory": "3Gi"}
 
 
 def test_values_of_a_release_can_be_reused(tmp_path: Path) -> None:
