@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from typing import Any
 
 from mosec import Response, Server, Worker
-from mosec.mixin import OpenAIEmbeddingsMixin
+from mosec.mixin.openai_worker import OpenAIEmbeddingsMixin
 
 Json = dict[str, Any]
 
