@@ -28,8 +28,8 @@ def test_output_is_always_the_same_and_has_no_secrets() -> None:
     ("image", "policy"),
     [
         ("{}", "Never"),
-        ("{pullPolicy: IfNotPresent}", "Never"),
-        ("{repository: docker.io/mosec/agent, pullPolicy: Always}", "Never"),
+        ("{pullPolicy: IfNotPresent}", "IfNotPresent"),
+        ("{repository: docker.io/mosec/agent}", "Never"),
         ("{repository: 'localhost:5000/mosec/agent'}", "IfNotPresent"),
         ("{repository: team/mosec, pullPolicy: Always}", "Always"),
     ],

@@ -64,12 +64,13 @@ def test_pool_merges_replaces_and_removes_values() -> None:
         env: {A: {valueFrom: {secretKeyRef: {key: b}}}}
         nodeSelector: {disk: ssd}
       replaced:
+        nodeSelector: {}
         dataVolume: {persistentVolumeClaim: {claimName: c}}
         env: {A: {valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}}
       removed:
-        dataVolume: {}
+        dataVolume: null
         env: {A: null}
-        nodeSelector: {}
+        nodeSelector: null
         runtimeClassName: ""
         resources: {limits: {memory: null}}
       deleted: null

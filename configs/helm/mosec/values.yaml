@@ -8,7 +8,7 @@ image:
   repository: mosec/agent
   # Defaults to the version of the chart. May end with a digest, as in 0.3.0@sha256:...
   tag: ""
-  # Defaults to IfNotPresent. The repository above is never pulled, because this project does not own that name in a registry.
+  # Defaults to IfNotPresent, and to Never for the repository above, because this project does not own that name in a registry.
   pullPolicy: ""
   # Names of Secrets.
   pullSecrets: []
@@ -102,7 +102,7 @@ agent:
     requests: {cpu: 250m, memory: 1Gi}
 
 # Further groups of agents by name. Each has the values of `agent`, except for those that it sets. Maps are merged,
-# {} empties one, and null removes a key:
+# and null removes a key:
 #   pools:
 #     a100: {replicas: 4, gpus: 1, nodeSelector: {accelerator: a100}}
 pools: {}

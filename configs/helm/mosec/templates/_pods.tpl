@@ -48,7 +48,7 @@ topologySpreadConstraints:
 {{- /* This project does not own `mosec` on Docker Hub, and the image gets the keys. */}}
 {{- $isForeign := regexMatch `^(([a-z0-9-]+\.)?docker\.io/)?mosec/` $image.repository -}}
 image: {{ print $image.repository ":" $tag | quote }}
-imagePullPolicy: {{ $isForeign | ternary "Never" ($image.pullPolicy | default "IfNotPresent") }}
+imagePullPolicy: {{ $image.pullPolicy | default ($isForeign | ternary "Never" "IfNotPresent") }}
 terminationMessagePolicy: FallbackToLogsOnError
 securityContext:
   allowPrivilegeEscalation: false

@@ -1,7 +1,7 @@
 {{/* Combines and checks values. */}}
 
 {{/*
-Takes two dicts, and changes the first by the second. Maps are merged, unless they are empty, and null removes a key.
+Takes two dicts, and changes the first by the second. Maps are merged, and null removes a key.
 The values of all pods pass through it, because Helm removes only some nulls, and Kubernetes reads a limit of null as 0.
 */}}
 {{- define "mosec.overlay" }}
@@ -11,7 +11,7 @@ The values of all pods pass through it, because Helm removes only some nulls, an
     {{- $_ := unset $target $key }}
   {{- else if kindIs "map" $value }}
     {{- $old := get $target $key }}
-    {{- $merged := and (kindIs "map" $old) (not (empty $value)) | ternary $old dict }}
+    {{- $merged := kindIs "map" $old | ternary $old dict }}
     {{- /* These have exactly one key, which is their type. */}}
     {{- if and $value (has $key (list "dataVolume" "valueFrom")) }}
       {{- $merged = pick $merged (keys $value | sortAlpha | first) }}
