@@ -3,8 +3,8 @@
 import re
 
 import pytest
-from boards import load_boards, load_queries, load_rules, variables
-from labels import known_labels, unknown_labels
+from boards import label_columns, load_boards, load_queries, load_rules, panels, variables
+from labels import aggregations, known_labels, unknown_labels
 
 KNOWN_LABELS = known_labels(list(load_rules()))
 VARIABLE = re.compile(r"label_values\((.+), ([a-z_]+)\)")
@@ -28,6 +28,16 @@ def test_variables_use_existing_labels() -> None:
             [(series, label)] = VARIABLE.findall(variable["query"])
             # Check the label in an aggregation, because `unknown_labels` does not parse `label_values`.
             assert not unknown_labels(f"count by ({label}) ({series})", KNOWN_LABELS), f"{name}: {variable['name']}"
+
+
+def test_queries_of_tables_return_only_the_labels_of_their_columns() -> None:
+    """Grafana adds a column for any other label. Without an aggregation, `__name__` is one of them."""
+    tables = [panel for board in load_boards().values() for panel in panels(board) if panel["type"] == "table"]
+    assert tables
+    for table in tables:
+        for target in table["targets"]:
+            kept = {label for labels, _ in aggregations(target["expr"]) for label in labels}
+            assert kept - {"le"} == set(label_columns(table)), target["expr"]
 
 
 def test_recorded_metrics_have_the_labels_of_their_rules() -> None:

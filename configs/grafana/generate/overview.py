@@ -112,7 +112,7 @@ TRAFFIC = [
             Column("Failed", failed_share(), "percentunit", {0.001: WARNING, 0.01: CRITICAL}, decimals=2),
             Column(
                 "Budget burn, 1 h",
-                'mosec:gateway_error_budget:burn_rate1h{pipeline=~"$pipeline"}',
+                f"max by (pipeline) (mosec:gateway_error_budget:burn_rate1h{PIPELINE})",
                 "none",
                 {1: WARNING, 14.4: CRITICAL},
                 decimals=1,
