@@ -4,8 +4,8 @@
 # and Debian packages are not pinned. For reproducible builds, pass base images by digest
 # (`--build-arg DEBIAN_IMAGE=debian@sha256:...`).
 #
-# The file does not need BuildKit. To build an agent for GPUs, set AGENT_IMAGE to an image with Python 3.11 or later and the
-# CUDA libraries that your services need. The NVIDIA container toolkit provides the driver.
+# The file does not need BuildKit. AGENT_IMAGE may be a CUDA or PyTorch image. Its Python, or else that of its distribution,
+# must be 3.11 or later. The NVIDIA container toolkit provides the driver.
 ARG RUST_IMAGE=rust:1.95-slim-bookworm
 ARG DEBIAN_IMAGE=debian:bookworm-slim
 ARG AGENT_IMAGE=python:3.11-slim-bookworm
@@ -54,10 +54,10 @@ COPY --from=build /out/bin/mosectl /usr/local/bin/
 FROM base AS mosectl
 # New volumes of docker-compose.yml inherit the owner and mode of these directories.
 USER root
-RUN mkdir -p /cluster/ca /cluster/admin /cluster/control-1 /cluster/control-2 /cluster/control-3 /tokens/agent /tokens/gateway \
- && chown -R mosec: /cluster /tokens && chmod -R go= /cluster /tokens
+RUN mkdir -p /cluster/ca /cluster/admin /cluster/control-1 /cluster/control-2 /cluster/control-3 \
+ && chown -R mosec: /cluster && chmod -R go= /cluster
 USER mosec
-COPY configs/compose/ /usr/local/share/mosec/
+COPY configs/compose/init.sh /usr/local/share/mosec/
 ENTRYPOINT ["mosectl"]
 
 FROM base AS control-plane
@@ -71,19 +71,22 @@ EXPOSE 8000/tcp
 ENTRYPOINT ["mosec-gateway"]
 
 FROM ${AGENT_IMAGE} AS agent
+USER root
 # Debian packages that services need in addition to Python packages, such as "libgl1 libglib2.0-0" for OpenCV.
 # docker-compose.gpu.yml adds g++ for Triton and `torch.compile`.
 ARG AGENT_PACKAGES=
-RUN if [ -n "$AGENT_PACKAGES" ]; then \
-      apt-get update && apt-get install -y --no-install-recommends $AGENT_PACKAGES && rm -rf /var/lib/apt/lists/*; \
-    fi
-COPY configs/docker/user.sh /usr/local/share/mosec/
-RUN sh /usr/local/share/mosec/user.sh
+COPY configs/docker/packages.sh /usr/local/share/mosec/
+RUN sh /usr/local/share/mosec/packages.sh $AGENT_PACKAGES
+COPY configs/docker/user.sh configs/compose/tokens.sh /usr/local/share/mosec/
+RUN sh /usr/local/share/mosec/user.sh && install -d -o mosec -g mosec -m 700 /tokens/agent /tokens/gateway
 COPY --from=build /out/wheel/ /tmp/wheel/
-RUN pip install --no-cache-dir /tmp/wheel/*.whl && rm -rf /tmp/wheel
+# Workers use the packages of this Python, such as PyTorch. The wheel has no dependencies, so it replaces none of them.
+RUN PIP_BREAK_SYSTEM_PACKAGES=1 python3 -m pip install --no-cache-dir --no-index /tmp/wheel/*.whl && rm -rf /tmp/wheel
 STOPSIGNAL SIGTERM
 USER mosec
 WORKDIR /var/lib/mosec
+# Fails if only root can use the Python of the base image.
+RUN mosec-node-agent --version
 EXPOSE 7443/udp
 EXPOSE 7443/tcp
 ENTRYPOINT ["mosec-node-agent"]

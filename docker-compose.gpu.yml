@@ -8,18 +8,15 @@ x-gpu: &gpu
   capabilities: [gpu, compute, utility]
 
 x-agent: &agent
-  image: &image mosec/agent:${MOSEC_VERSION:-0.3.0}-gpu
   build:
     context: .
     args:
       AGENT_PACKAGES: g++ ${MOSEC_AGENT_PACKAGES:-}
 
 services:
-  # With this file, the other image of the agents is not built.
-  mosectl:
-    image: *image
   agent-1:
     <<: *agent
+    image: mosec.invalid/agent-1:${MOSEC_VERSION:-0.3.0}-gpu
     deploy:
       resources:
         reservations:
@@ -27,6 +24,7 @@ services:
             - {<<: *gpu, device_ids: ["${MOSEC_AGENT_1_GPU:-0}"]}
   agent-2:
     <<: *agent
+    image: mosec.invalid/agent-2:${MOSEC_VERSION:-0.3.0}-gpu
     deploy:
       resources:
         reservations:

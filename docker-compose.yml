@@ -13,15 +13,20 @@ x-image: &image
   logging:
     options: {max-size: 20m, max-file: "3"}
 
+# For images that are built here. Compose 1.29 and `--pull always` ignore this policy, so their names also start with a
+# domain that cannot exist. Each build has its own name, because concurrent builds of one name can fail. They share layers.
+x-built: &built
+  <<: *image
+  pull_policy: never
+
 # For containers that run one command and exit.
 x-one-off: &one-off
-  <<: *image
+  <<: *built
   restart: "no"
   tmpfs: ["/tmp:exec,size=256m,mode=1777"]
 
 x-control: &control
-  <<: *image
-  image: mosec/control-plane:${MOSEC_VERSION:-0.3.0}
+  <<: *built
   build:
     context: .
     target: control-plane
@@ -44,8 +49,7 @@ x-control: &control
   mem_limit: 512m
 
 x-gateway: &gateway
-  <<: *image
-  image: mosec/gateway:${MOSEC_VERSION:-0.3.0}
+  <<: *built
   build: {context: ., target: gateway, args: *args}
   environment: &join-env
     MOSEC_CONTROL_PLANE: control-1:7400,control-2:7400,control-3:7400
@@ -73,9 +77,8 @@ x-agent-env: &agent-env
   TMPDIR: /scratch
 
 x-agent: &agent
-  <<: *image
-  image: mosec/agent:${MOSEC_VERSION:-0.3.0}
-  build:
+  <<: *built
+  build: &agent-build
     context: .
     target: agent
     args:
@@ -99,7 +102,7 @@ services:
   # Creates the certificate authority, the secrets key and the files for each member's first start. Keeps those that exist.
   init:
     <<: *one-off
-    image: mosec/mosectl:${MOSEC_VERSION:-0.3.0}
+    image: mosec.invalid/init:${MOSEC_VERSION:-0.3.0}
     build: {context: ., target: mosectl, args: *args}
     entrypoint: [sh, /usr/local/share/mosec/init.sh]
     environment: {MOSEC_CLUSTER: "${MOSEC_CLUSTER:-mosec}"}
@@ -114,7 +117,9 @@ services:
   # Creates join tokens, which agents and gateways need until they have joined the cluster.
   tokens:
     <<: *one-off
-    image: mosec/mosectl:${MOSEC_VERSION:-0.3.0}
+    # Every `up` includes this service, so it builds the image for `mosectl`. A build by `run` would write into a backup.
+    image: &tools mosec.invalid/tools:${MOSEC_VERSION:-0.3.0}
+    build: *agent-build
     entrypoint: [sh, /usr/local/share/mosec/tokens.sh]
     environment: &admin-env
       MOSEC_CONTROL_PLANE: control-1:7400,control-2:7400,control-3:7400
@@ -128,33 +133,39 @@ services:
 
   control-1:
     <<: *control
+    image: mosec.invalid/control-1:${MOSEC_VERSION:-0.3.0}
     hostname: control-1
     ports: ["127.0.0.1:7401:7400"]
     volumes: ["control-1-etc:/etc/mosec", "control-1-data:/var/lib/mosec"]
   control-2:
     <<: *control
+    image: mosec.invalid/control-2:${MOSEC_VERSION:-0.3.0}
     hostname: control-2
     ports: ["127.0.0.1:7402:7400"]
     volumes: ["control-2-etc:/etc/mosec", "control-2-data:/var/lib/mosec"]
   control-3:
     <<: *control
+    image: mosec.invalid/control-3:${MOSEC_VERSION:-0.3.0}
     hostname: control-3
     ports: ["127.0.0.1:7403:7400"]
     volumes: ["control-3-etc:/etc/mosec", "control-3-data:/var/lib/mosec"]
 
   gateway-1:
     <<: *gateway
+    image: mosec.invalid/gateway-1:${MOSEC_VERSION:-0.3.0}
     hostname: gateway-1
     ports: ["8000:8000"]
     volumes: ["gateway-1-etc:/etc/mosec", "gateway-1-data:/var/lib/mosec", "gateway-token:/run/mosec:ro"]
   gateway-2:
     <<: *gateway
+    image: mosec.invalid/gateway-2:${MOSEC_VERSION:-0.3.0}
     hostname: gateway-2
     ports: ["8001:8000"]
     volumes: ["gateway-2-etc:/etc/mosec", "gateway-2-data:/var/lib/mosec", "gateway-token:/run/mosec:ro"]
 
   agent-1:
     <<: *agent
+    image: mosec.invalid/agent-1:${MOSEC_VERSION:-0.3.0}
     hostname: agent-1
     environment:
       <<: *agent-env
@@ -162,16 +173,17 @@ services:
     volumes: ["agent-1-etc:/etc/mosec", "agent-1-data:/var/lib/mosec", "agent-token:/run/mosec:ro"]
   agent-2:
     <<: *agent
+    image: mosec.invalid/agent-2:${MOSEC_VERSION:-0.3.0}
     hostname: agent-2
     environment:
       <<: *agent-env
       MOSEC_ADVERTISE: agent-2:7443
     volumes: ["agent-2-etc:/etc/mosec", "agent-2-data:/var/lib/mosec", "agent-token:/run/mosec:ro"]
 
-  # For commands such as `docker-compose run --rm mosectl status`. Uses the agent's image, because `deploy` needs Python.
+  # For commands such as `docker-compose run --rm mosectl status`. Has the Python of the agents, which `deploy` needs.
   mosectl:
     <<: *one-off
-    image: mosec/agent:${MOSEC_VERSION:-0.3.0}
+    image: *tools
     profiles: [tools]
     entrypoint: [mosectl]
     environment: *admin-env

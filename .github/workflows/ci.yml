@@ -40,13 +40,15 @@ jobs:
       - name: Install the programs that tests use
         run: |
           sudo apt-get update
-          sudo apt-get install --yes --no-install-recommends nginx openssl strace groff-base
+          sudo apt-get install --yes --no-install-recommends nginx openssl strace groff-base docker-compose python3-setuptools
           # Some tests create cgroups and network namespaces, so they run as root, in a clone that root does not own.
           sudo git config --system --add safe.directory '*'
       - name: make ${{ matrix.target }}
         env:
           TARGET: ${{ matrix.target }}
           MOSEC_TEST_COMPOSE: docker compose
+          # Programs that are built on the runner need a newer glibc than the images have.
+          MOSEC_ARTIFACTS: source
         run: sudo --preserve-env env "PATH=$PATH" make "$TARGET"
 
   release:

@@ -1,13 +1,15 @@
 """Starts one cluster for all tests, and prints their measurements at the end."""
 
 import os
+import shutil
 import sys
 from collections.abc import Iterator
 from pathlib import Path
 from time import monotonic
 
 import pytest
-from harness import COMPOSE, ROOT, STARTED_SERVICES, Host, compose, is_compose_available, remaining_resources
+from clone import create_clone
+from harness import CLONE, COMPOSE, ROOT, TAG, Host, compose, docker, is_compose_available, remaining_resources
 
 # The tests also use `queries` and `promtool` from this directory.
 sys.path.append(str(ROOT / "tests/observability"))
@@ -28,20 +30,26 @@ def measurements() -> list[str]:
 
 
 @pytest.fixture(scope="session")
-def started(measurements: list[str]) -> Iterator[float]:
+def started(request: pytest.FixtureRequest, measurements: list[str]) -> Iterator[float]:
     """Starts a new cluster and returns its start time. Removes the cluster at the end."""
     if not is_compose_available():
         pytest.skip(f"Docker is not running, or `{' '.join(COMPOSE)}` is not installed")
+    CLONE.mkdir()
+    request.addfinalizer(lambda: shutil.rmtree(CLONE))
+    create_clone()
     measurements.append(f"{' '.join(COMPOSE)} {compose('version', '--short').strip()}")
     compose("down", "--volumes", "--remove-orphans")
+    # As on a new machine, `up` must build the images.
+    if images := docker("images", "--format={{.Repository}}:{{.Tag}}", f"mosec.invalid/*:{TAG}*").split():
+        docker("rmi", "--no-prune", *images)
     start_time = monotonic()
-    compose("build")
+    compose("up", "--no-start")
     # Otherwise, the first syncs of the members wait until gigabytes of images are on the disk.
     os.sync()
     measurements.append(f"images built in {monotonic() - start_time:.0f} s")
     start_time = monotonic()
     try:
-        compose("up", "--detach", *STARTED_SERVICES)
+        compose("up", "--detach")
         yield start_time
     finally:
         compose("down", "--volumes")

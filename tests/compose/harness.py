@@ -6,6 +6,7 @@ import os
 import shutil
 import subprocess
 import sys
+import tempfile
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager
@@ -17,16 +18,32 @@ from typing import Any, TypeVar
 from kit import ROOT, TIMEOUT, Load, WaitTimeout, fetch, wait_until
 
 PROJECT = "mosec-test"
+# Tag of the images, which leaves those of a developer's own cluster alone.
+TAG = "test"
+# The copy of the repository in which Compose runs.
+CLONE = Path(tempfile.gettempdir()) / f"{PROJECT}-{os.getpid()}"
 IN_PROJECT = f"--filter=label=com.docker.compose.project={PROJECT}"
 GATEWAYS = ("http://127.0.0.1:8000", "http://127.0.0.1:8001")
 MEMBERS = "127.0.0.1:7401,127.0.0.1:7402,127.0.0.1:7403"
 PROMETHEUS = "http://127.0.0.1:9090"
 # The Compose command to test: `docker-compose` 1.29 or later, or `docker compose`.
-COMPOSE = tuple(os.environ.get("MOSEC_TEST_COMPOSE", "docker-compose").split())
-# Services to start, besides their dependencies. Grafana is not included, because its image must be downloaded.
-STARTED_SERVICES = ("gateway-1", "gateway-2", "agent-1", "agent-2", "prometheus")
+COMPOSE = tuple(os.environ.get("MOSEC_TEST_COMPOSE", "").split()) or (f"{ROOT}/target/compose-env/bin/docker-compose",)
+# Version 1.29, from Debian 12 or Ubuntu 24.04.
+OLD_COMPOSE = "/usr/bin/docker-compose"
 # Services that exit after they have completed their task.
 RUN_ONCE = {"init", "tokens"}
+# Grafana is not included, because its image must be downloaded.
+SERVICES = {
+    *RUN_ONCE,
+    "control-1",
+    "control-2",
+    "control-3",
+    "gateway-1",
+    "gateway-2",
+    "agent-1",
+    "agent-2",
+    "prometheus",
+}
 
 T = TypeVar("T")
 
@@ -53,9 +70,7 @@ def is_compose_available() -> bool:
 def compose(*args: str) -> str:
     """Runs a Compose command that must succeed. Returns its standard output."""
     command = [*COMPOSE, "--project-name", PROJECT, *args]
-    # The OCR example needs these libraries for OpenCV.
-    build_options = {"MOSEC_ARTIFACTS": "prebuilt", "MOSEC_AGENT_PACKAGES": "libgl1 libglib2.0-0"}
-    result = subprocess.run(command, cwd=ROOT, env=os.environ | build_options, capture_output=True, text=True)
+    result = subprocess.run(command, cwd=CLONE, input="", capture_output=True, text=True)
     assert result.returncode == 0, f"{args}: {result.stdout}{result.stderr}"
     return result.stdout
 
@@ -77,6 +92,11 @@ def is_healthy(service: str, state: dict[str, Any]) -> bool:
     if service in RUN_ONCE:
         return state["Status"] == "exited" and state["ExitCode"] == 0
     return state["Status"] == "running" and state.get("Health", {"Status": "healthy"})["Status"] == "healthy"
+
+
+def all_healthy() -> bool:
+    inspected = containers()
+    return set(inspected) == SERVICES and all(is_healthy(service, item["State"]) for service, item in inspected.items())
 
 
 def remaining_resources() -> list[str]:
@@ -102,7 +122,7 @@ class Host:
         self.environment = {"HOME": str(home), "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
 
     def log_in(self) -> None:
-        token = compose("run", "--rm", "-T", "mosectl", "token", "create", "--role", "deployer", "--name", "ann")
+        token = compose("run", "--rm", "-T", "mosectl", "token", "create", "--role", "deployer", "--name", "tester")
         self.mosectl("login", "--control-plane", MEMBERS, "--token", token.strip())
 
     def start(self, *args: str) -> subprocess.Popen[str]:

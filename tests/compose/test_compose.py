@@ -14,28 +14,28 @@ from typing import Any
 from urllib.parse import urlencode
 
 import pytest
+from clone import FROM_SOURCE
 from harness import (
     GATEWAYS,
     PROJECT,
     PROMETHEUS,
     ROOT,
-    STARTED_SERVICES,
+    SERVICES,
     Host,
     LoadClients,
     RepeatedRequest,
+    all_healthy,
     compose,
     container_id,
     container_logs,
     containers,
     docker,
     eventually,
-    is_healthy,
 )
 from kit import TIMEOUT, fetch, fetch_text
 
 # Maximum time until all services are healthy after `docker-compose up`, in seconds.
 HEALTHY_TIMEOUT = 60
-SERVICES = {"init", "tokens", "control-1", "control-2", "control-3", *STARTED_SERVICES}
 STAGES = ("decode", "find", "recognise")
 
 
@@ -60,11 +60,6 @@ ECHO_REQUEST = RepeatedRequest(
 @pytest.fixture
 def clients(ocr_request: RepeatedRequest) -> LoadClients:
     return LoadClients([ocr_request, ECHO_REQUEST, ECHO_REQUEST])
-
-
-def all_healthy() -> bool:
-    inspected = containers()
-    return set(inspected) == SERVICES and all(is_healthy(service, item["State"]) for service, item in inspected.items())
 
 
 def seconds_to_start(container: dict[str, Any]) -> float:
@@ -109,6 +104,9 @@ def test_worker_cannot_read_the_key_or_the_token_of_its_agent(host: Host, tmp_pa
     host.mosectl("deploy", str(tmp_path))
     denied = ["/etc/mosec/identity/key.pem", "/run/mosec/token", "/var/lib/mosec/lock", "/proc/1/environ"]
     allowed = {"home": "create_in(Path.home())", "tmp": "create_in(Path('/tmp'))"}
+    if not FROM_SOURCE:
+        # vLLM uses FlashInfer if it finds this program of the base image.
+        allowed["nvcc"] = "__import__('subprocess').check_call('nvcc') or None"
     body = json.dumps({path: f"read({path!r})" for path in denied} | allowed).encode()
     expected = dict.fromkeys(denied, "EACCES") | dict.fromkeys(allowed)
 
@@ -299,3 +297,5 @@ def test_pipelines_work_after_all_containers_restart(host: Host, clients: LoadCl
     eventually("both gateways respond correctly again", clients.all_respond_correctly, HEALTHY_TIMEOUT)
     measurements.append(f"OCR works {monotonic() - started:.0f} s after a restart of all containers")
     eventually("everything is ready again", lambda: is_fully_ready(host.status()) and all_healthy())
+    # Later tests are faster without its workers.
+    host.mosectl("delete", "ocr")

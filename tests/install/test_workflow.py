@@ -37,7 +37,7 @@ def test_actionlint_checks_the_shell_commands(tmp_path):
 
 
 def test_shellcheck_accepts_the_scripts_of_a_release():
-    done = lint("shellcheck", *(ROOT / "configs/release").glob("*.sh"))
+    done = lint("shellcheck", *(ROOT / "configs/release").glob("*.sh"), *(ROOT / "configs/docker").glob("*.sh"))
     assert done.returncode == 0, done.stdout + done.stderr
 
 
@@ -48,6 +48,17 @@ def test_the_workflow_calls_targets_of_the_makefile():
     targets = subprocess.check_output(["make", "help"], cwd=ROOT, text=True)
     assert {"check", "test", "test-slow", "release", "images"} <= called
     assert called <= set(re.findall(r"^  ([a-z-]+) ", targets, re.MULTILINE))
+
+
+def test_the_workflow_uses_the_rust_of_the_images():
+    [version] = re.findall(r"RUST_IMAGE=rust:([\d.]+)", (ROOT / "Dockerfile").read_text())
+    action = (ROOT / ".github/actions/set-up/action.yml").read_text()
+    assert re.findall(r"rustup (?:toolchain install|default) (\S+)", action) == [version, version]
+
+
+def test_the_workflow_copies_no_programs_of_the_runner_into_images():
+    step = yaml.safe_load(WORKFLOW.read_text())["jobs"]["tests"]["steps"][-1]
+    assert step["env"]["MOSEC_ARTIFACTS"] == "source"
 
 
 def test_the_workflow_has_no_rights_to_publish():

@@ -1,8 +1,11 @@
 name: Set up
-description: Installs Python, nextest and micromamba, and allows user namespaces. The runner already has Rust.
+description: Installs Rust, Python, nextest and micromamba, and allows user namespaces.
 runs:
   using: composite
   steps:
+    # The version of the Dockerfile. A newer one has new warnings, which `make check` denies.
+    - run: rustup toolchain install 1.95 --profile minimal --component clippy,rustfmt && rustup default 1.95
+      shell: bash
     - uses: actions/setup-python@v6
       with:
         python-version: "3.11"

@@ -1,0 +1,54 @@
+"""Tests the Compose files as the current Compose and version 1.29 read them. This needs no running Docker."""
+
+import subprocess
+from pathlib import Path
+from typing import Any
+
+import pytest
+import yaml
+from harness import COMPOSE, OLD_COMPOSE, ROOT
+
+FILES = ("--file=docker-compose.yml", "--file=docker-compose.gpu.yml")
+Services = dict[str, dict[str, Any]]
+
+
+@pytest.fixture(scope="module", params=[COMPOSE, (OLD_COMPOSE,)], ids=["selected", "1.29"])
+def setups(request: pytest.FixtureRequest) -> list[Services]:
+    """Returns the services with our images, without and with GPUs."""
+    if request.param == (OLD_COMPOSE,) and not Path(OLD_COMPOSE).exists():
+        pytest.skip(f"{OLD_COMPOSE} does not exist: install the package docker-compose")
+    setups = []
+    for files in (FILES[:1], FILES):
+        output = subprocess.check_output([*request.param, *files, "--profile=tools", "config"], cwd=ROOT)
+        services = yaml.load(output, yaml.CSafeLoader)["services"]
+        del services["prometheus"], services["grafana"]
+        setups.append(services)
+    return setups
+
+
+def test_no_registry_can_supply_our_images(setups: list[Services]) -> None:
+    for services in setups:
+        assert {service["image"].split("/")[0] for service in services.values()} == {"mosec.invalid"}
+    assert {service.get("pull_policy") for service in setups[0].values()} == {"never"}
+
+
+def test_each_image_has_one_build(setups: list[Services]) -> None:
+    for services in setups:
+        built = [service["image"] for service in services.values() if "build" in service]
+        assert sorted(built) == sorted({service["image"] for service in services.values()})
+        # `up` with the name of one service runs only its build and those of its dependencies.
+        assert [name for name, service in services.items() if "build" not in service] == ["mosectl"]
+
+
+def test_mosectl_needs_no_gpu_file_after_a_start_with_it(setups: list[Services]) -> None:
+    plain, gpu = setups
+    assert plain["mosectl"]["image"] == gpu["tokens"]["image"]
+
+
+def test_each_agent_gets_a_compiler_and_its_own_gpu(setups: list[Services]) -> None:
+    plain, gpu = setups
+    for number, name in enumerate(["agent-1", "agent-2"]):
+        assert gpu[name]["image"] != plain[name]["image"]
+        assert "g++" in gpu[name]["build"]["args"]["AGENT_PACKAGES"].split()
+        [device] = gpu[name]["deploy"]["resources"]["reservations"]["devices"]
+        assert device["device_ids"] == [str(number)]

@@ -1,0 +1,116 @@
+"""Runs the commands of docs/install-compose.md in a shell. Only `FULL=1` runs those that build images again."""
+
+import json
+import os
+import re
+import shlex
+import subprocess
+import sys
+import tarfile
+from pathlib import Path
+
+import pytest
+from harness import (
+    CLONE,
+    COMPOSE,
+    GATEWAYS,
+    PROJECT,
+    ROOT,
+    all_healthy,
+    compose,
+    container_id,
+    containers,
+    docker,
+    eventually,
+)
+from kit import fetch
+
+pytestmark = pytest.mark.usefixtures("started")
+MOSECTL = "docker-compose run --rm mosectl"
+
+
+def documented_commands(heading: str) -> list[str]:
+    """Returns the commands in a section of the manual, including those in its sentences."""
+    section = (ROOT / "docs/install-compose.md").read_text().split(f"\n## {heading}\n")[1].split("\n## ")[0]
+    matches = re.findall(r"^ *\$ ((?:.*\\\n)*.*)|`(docker-compose [^`]+)`", section, re.MULTILINE)
+    return [block or inline for block, inline in matches]
+
+
+def run(command: str) -> str:
+    """Runs a command that must succeed. Returns its standard output."""
+    environment = os.environ | {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
+    if command.startswith("docker-compose "):
+        command = command.replace("docker-compose", shlex.join([*COMPOSE, "--project-name", PROJECT]), 1)
+    else:
+        environment = {"PATH": environment["PATH"], "HOME": str(CLONE)}
+    result = subprocess.run(command, shell=True, cwd=CLONE, env=environment, input="", capture_output=True, text=True)
+    assert result.returncode == 0, f"{command}: {result.stdout}{result.stderr}"
+    return result.stdout
+
+
+def is_echo_serving() -> bool:
+    return all_healthy() and all(fetch(f"{gateway}/inference", b"1").body == b"1" for gateway in GATEWAYS)
+
+
+def test_first_use() -> None:
+    up, up_by_name, ps, status, deploy, curl, _ = documented_commands("Start the cluster")
+    agent = container_id("agent-1")
+    run(up)
+    run(up_by_name)
+    assert container_id("agent-1") == agent
+    eventually("all services are healthy", all_healthy)
+    assert "healthy" in run(ps)
+    assert "agent-2" in run(status)
+    run(deploy)
+    assert json.loads(run(curl)) == {"hello": 1}
+    run(documented_commands("Common errors")[0])
+
+
+def test_backup_and_restore() -> None:
+    save_keys, back_up, stop, save_data, restore, start = documented_commands("Back up and restore")
+    run(save_keys)
+    with tarfile.open(CLONE / "ca.tar") as archive:
+        assert {"ca/ca-key.pem", "ca/secrets.key"} <= set(archive.getnames())
+    run(back_up)
+    run(f"{MOSECTL} delete echo")
+    run(stop)
+    for member in ("control-1", "control-2", "control-3"):
+        run(save_data.replace("control-1", member))
+        assert tarfile.is_tarfile(CLONE / f"{member}.old.tar")
+        run(restore.replace("control-1", member))
+    run(start)
+    eventually("the deleted pipeline serves again", is_echo_serving)
+    assert "echo" in run(f"{MOSECTL} status")
+
+
+class TestLongForm:
+    __test__ = "MOSEC_TEST_LONG" in os.environ
+
+    def test_mosectl_on_the_host(self) -> None:
+        *commands, client = documented_commands("Use mosectl from the host")
+        for command in commands:
+            run(command)
+            if "node drain" in command:
+                run(command.replace("drain", "uncordon"))
+        run("python examples/ocr/pictures.py pictures && cp pictures/004.png picture.png")
+        assert json.loads((CLONE / "pictures/truth.json").read_text())["004.png"]["lines"][0] in run(client)
+        run("mosectl delete ocr")
+
+    def test_data_survives_down(self) -> None:
+        up, *_, down = documented_commands("Start the cluster")
+        run(down)
+        assert containers() == {}
+        run(up)
+        eventually("the pipeline serves again", is_echo_serving)
+
+    def test_gpu_file_with_a_base_image_without_python(self) -> None:
+        run("echo 'MOSEC_AGENT_IMAGE=debian:bookworm-slim\nMOSEC_AGENT_PACKAGES=' >> .env")
+        select_files, up, list_nodes, *_ = documented_commands("Use GPUs")
+        run(select_files)
+        run(up)
+        eventually("the pipeline serves again", is_echo_serving)
+        assert "agent-2" in run(list_nodes)
+        compile_header = "echo '#include <Python.h>' | g++ $(python3-config --includes) -fsyntax-only -xc++ -"
+        docker("exec", container_id("agent-1"), "sh", "-c", compile_header)
+        compose("up", "--detach", "--scale", "agent-2=0")
+        assert "agent-2" not in containers()
