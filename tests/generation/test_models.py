@@ -6,6 +6,7 @@ import hashlib
 import json
 from collections import Counter
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -55,6 +56,7 @@ class Api:
 def engine(name: str, models: list[str], **settings: Any) -> dict[str, Any]:
     """Returns the manifest of a pipeline with one engine."""
     stage = {"name": "engine", "engine": APP["engine"].replace("app:app", "named_engine:app"), "env": {"NAME": name}}
+    stage |= settings.pop("stage", {})
     routes = [{"path": "/v1", "models": models}]
     return {"pipeline": name, "source": str(SERVICES), "stages": [stage], "routes": routes} | settings
 
@@ -84,7 +86,8 @@ def on_cluster(shared_cluster: Cluster) -> Api:
         {"path": "/v1/chat/completions", "stages": "repeat", "models": "repeat"},
     ]
     workers = {"pipeline": "workers", "source": SERVICES, "stages": stages, "routes": routes}
-    for manifest in [engine("one", [ONE, ALIAS]), engine("two", ["two"], max_request_size="1MiB"), workers]:
+    one = engine("one", [ONE, ALIAS], stage={"include_usage": True})
+    for manifest in [one, engine("two", ["two"], max_request_size="1MiB"), workers]:
         shared_cluster.deploy(manifest | {"keys": "required"})
     api = create_key(shared_cluster, "ann")
     assert api.models() == MODELS
@@ -117,6 +120,10 @@ def test_totals_equal_the_usage_of_the_responses(api: Api) -> None:
         expected["ann", "output", model] += getattr(response.usage, "completion_tokens", 0)
     assert [chunk.usage for chunk in api.chat("two", stream=True)] == [None]
     expected["two",] += 1
+    # This engine has `include_usage`.
+    chunks = [chunk.to_dict() for chunk in api.chat(ONE, stream=True)]
+    assert chunks == [{"model": "one", "choices": [{"delta": {"content": TEXT}}]}]
+    expected.update({("ann", "input", ONE): len(TEXT), ("ann", "output", ONE): len(TEXT.split())})
     assert api.send("/v1/embeddings", b'{"model": "large"}')[0] == 422
     assert api.send("/v1/embeddings", b'{"model": "unknown"}')[0] == 404
     wait_until(lambda: api.usage() == expected, f"the totals {expected}")
@@ -247,3 +254,58 @@ def test_an_engine_gets_models_and_its_gateway_stops_without_a_failed_request(cl
         yield b'"chat"}'
 
     assert api.send("/v1/x", upload())[1]["text"] == "new"
+
+
+def test_stored_responses_and_preflights_find_their_engine(cluster: Cluster, release: Path) -> None:
+    sticky = {"sticky_responses": True, "max_concurrency": 1}
+    routes = [{"path": "/v1", "models": ["chat"]}, {"path": "/plain", "strip": "/plain"}]
+    three = sticky | {"replicas": 3, "spread": {"by": "node"}}
+    cluster.deploy(engine("old", [], pipeline="chat", routes=routes, stage=three))
+    clients = [Api(url).client.responses for url in (*cluster.urls, f"{cluster.url}/plain")]
+
+    def start_chains(replicas: int) -> list[Any]:
+        """Returns a response of each replica."""
+        found = {}
+
+        def has_all() -> bool:
+            for client in clients[:2]:
+                response = client.create(model="chat", input="")
+                found[response.model] = response
+            return len(found) == replicas
+
+        wait_until(has_all, "each replica has responded")
+        return list(found.values())
+
+    def follow(previous: Any, client: Any = clients[0]) -> Any:
+        response = client.create(model="chat", input="", previous_response_id=previous.id)
+        assert (response.model, response.previous_response_id) == (previous.model, previous.id)
+        assert clients[1].retrieve(response.id) == response
+        return response
+
+    def queued() -> float:
+        return read_metric(cluster.url, "mosec_dispatch_in_flight_batches")
+
+    chains = start_chains(3)
+    for busy in chains:
+        release.unlink(missing_ok=True)
+        wait_until(lambda: queued() == 0, "earlier requests have ended")
+        stream = clients[0].create(model="chat", input=str(release), previous_response_id=busy.id, stream=True)
+        with ThreadPoolExecutor() as threads, stream:
+            waiting = threads.submit(follow, next(stream).response)
+            wait_until(lambda: queued() == 2, "the request waits for its replica")
+            for other in (chain for chain in chains if chain is not busy):
+                follow(follow(other, clients[1]), clients[2])
+            release.touch()
+            waiting.result()
+
+    rollout = {"canary": {"weight": "50%"}, "min_healthy_time": 0}
+    cluster.deploy(engine("new", [], pipeline="chat", routes=routes, stage=sticky, rollout=rollout))
+    for chain in start_chains(4):
+        for client in clients:
+            follow(chain, client)
+
+    cluster.deploy(engine("other", ["other"]))
+    for origin, expected in [("http://other", "http://other"), ("http://stranger", None)]:
+        headers = {"origin": origin, "access-control-request-method": "POST"}
+        response = fetch(f"{cluster.url}/v1/chat/completions", None, headers, "OPTIONS")
+        assert response.headers.get("access-control-allow-origin") == expected

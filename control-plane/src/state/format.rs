@@ -60,6 +60,7 @@ pub const SECOND: Format = Format(2);
 pub const THIRD: Format = Format(3);
 /// The fourth format. It adds the `required_features` of pipelines, restarts in place, the list of gateways, and
 /// canaries that stop with their pipeline.
+/// Engines get `include_usage` and `sticky_responses`.
 pub const FOURTH: Format = Format(4);
 
 impl Default for Format {
@@ -156,6 +157,8 @@ pub fn feature_format(feature: Feature) -> Format {
         Feature::Args | Feature::MaxBatchCost | Feature::SplitRequest => THIRD,
         Feature::RequirementFiles | Feature::StartTimeout | Feature::InPlace | Feature::ModelFiles => THIRD,
         Feature::Secrets | Feature::KeyScopes | Feature::Revocation | Feature::Models => THIRD,
+        Feature::IncludeUsage | Feature::StickyResponses => FOURTH,
+        Feature::RepoTypes => FOURTH,
     }
 }
 
@@ -238,6 +241,12 @@ fn stage_format(stage: &StageSpec) -> Format {
         format_if(max_requests.is_some() || max_memory.is_some(), SECOND),
         format_if(max_concurrency.is_some() || engine.is_some(), SECOND),
         format_if(has_rules, THIRD),
+        format_if(
+            engine
+                .as_ref()
+                .is_some_and(|engine| engine.include_usage || engine.sticky_responses),
+            FOURTH,
+        ),
         format_if(
             max_replicas.or(*target_load).is_some(),
             feature_format(Feature::MaxReplicas),

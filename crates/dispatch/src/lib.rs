@@ -29,6 +29,6 @@ pub use policy::targets::TargetId;
 pub use policy::{affinity, batch, credit, retry};
 pub use registry::Registry;
 pub use request::{
-    Outcome, Request, Responder, ResponseSink, Returned, Stream, Tunnel, TunnelStream, crash_check,
+    Outcome, Request, Responder, ResponseSink, Returned, Stream, Tunnel, TunnelStream, crash_check, pin,
 };
 pub use target::{BatchOwner, DispatchedBatch, Target};

@@ -40,6 +40,12 @@ pub enum Feature {
     Priority,
     /// [`StageSpec::model_files`](crate::StageSpec::model_files).
     ModelFiles,
+    /// Kernels, datasets and spaces in `model_files`.
+    RepoTypes,
+    /// [`EngineSpec::include_usage`](crate::spec::EngineSpec::include_usage).
+    IncludeUsage,
+    /// [`EngineSpec::sticky_responses`](crate::spec::EngineSpec::sticky_responses).
+    StickyResponses,
 }
 
 /// Variable of a stage with the features of its class, separated by commas. `class_check.py` sets it.
@@ -52,7 +58,7 @@ impl Feature {
     /// The last feature of 0.2.0. That release must run pipelines with its features, so they are not listed as required.
     const LAST_UNLISTED: Self = Self::ModelFiles;
 
-    const ALL: [Self; 14] = [
+    const ALL: [Self; 17] = [
         Self::Args,
         Self::MaxBatchCost,
         Self::SplitRequest,
@@ -67,6 +73,9 @@ impl Feature {
         Self::IdleTimeout,
         Self::Priority,
         Self::ModelFiles,
+        Self::RepoTypes,
+        Self::IncludeUsage,
+        Self::StickyResponses,
     ];
 
     /// Returns the name in messages between processes, which never changes.
@@ -86,6 +95,9 @@ impl Feature {
             Self::IdleTimeout => "idle_timeout",
             Self::Priority => "priority",
             Self::ModelFiles => "model_files",
+            Self::IncludeUsage => "include_usage",
+            Self::StickyResponses => "sticky_responses",
+            Self::RepoTypes => "model_files with types",
         }
     }
 
@@ -110,6 +122,7 @@ impl Feature {
 
     /// Returns the features that a pipeline needs.
     pub fn needed_by(spec: &PipelineSpec) -> Features {
+        let engines = || spec.stages.iter().filter_map(|stage| stage.engine.as_ref());
         let is_needed = |feature: &Self| match feature {
             Self::Args => spec.stages.iter().any(|stage| stage.args.is_some()),
             Self::RequirementFiles => spec.source.has_requirement_files(),
@@ -121,6 +134,13 @@ impl Feature {
             Self::Secrets => spec.stages.iter().any(|stage| !stage.secrets.is_empty()),
             Self::Models => spec.routes.iter().any(|route| !route.models.is_empty()),
             Self::ModelFiles => spec.stages.iter().any(|stage| !stage.model_files.is_empty()),
+            Self::RepoTypes => spec
+                .stages
+                .iter()
+                .flat_map(|stage| &stage.model_files)
+                .any(|model| model.type_and_name().0 != "models"),
+            Self::IncludeUsage => engines().any(|engine| engine.include_usage),
+            Self::StickyResponses => engines().any(|engine| engine.sticky_responses),
             Self::KeyScopes | Self::Revocation => false,
             Self::MaxBatchCost | Self::SplitRequest => spec
                 .stages

@@ -18,7 +18,7 @@ use crate::options::AllowedOrigin;
 const MAX_AGE: HeaderValue = HeaderValue::from_static("600");
 /// Headers that pages may read. Browsers ignore the `*` if a request has cookies, so the gateway's headers are also named.
 const EXPOSED: HeaderValue =
-    HeaderValue::from_static("x-request-id, retry-after, x-should-retry, server-timing, *");
+    HeaderValue::from_static("x-request-id, retry-after, x-should-retry, server-timing, mosec-hint, *");
 
 /// The access that the origin of a request has.
 #[derive(Debug, PartialEq, Eq)]

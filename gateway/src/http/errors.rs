@@ -1,4 +1,4 @@
-//! Creates the response for an error in the format that its client reads: MOSEC's text or OpenAI's JSON. Pure.
+//! Creates the response for an error in the format that its client reads: MOSEC's text or a vendor's JSON. Pure.
 
 use std::num::NonZeroUsize;
 
@@ -11,7 +11,8 @@ use mosec_types::ErrorCode;
 use mosec_types::error::ClientRetry;
 use serde_json::json;
 
-use super::response::{self, HttpResponse};
+use super::response::{self, HttpResponse, IdHeader};
+use super::{cors, hint};
 use crate::config::Config;
 use crate::routing::route::Route;
 
@@ -31,15 +32,31 @@ pub(crate) enum ErrorFormat {
     Text,
     /// `{"error": {"message", "type", "param", "code"}}`
     OpenAi,
+    /// The same with `"type": "error"`, and with Anthropic's types of errors.
+    Anthropic,
+    /// The same as for OpenAI, with another `message` at the top level.
+    Cohere,
 }
 
 impl ErrorFormat {
     /// Returns the format for a request to a route.
     pub(crate) fn of(route: &Route, headers: &HeaderMap) -> Self {
         if route.is_engine || route.model.is_some() {
-            Self::OpenAi
+            Self::json_for(headers)
         } else {
             Self::of_client(headers)
+        }
+    }
+
+    /// Same as [`Self::of_client`], but never returns [`Self::Text`].
+    pub(crate) fn json_for(headers: &HeaderMap) -> Self {
+        let sdk = headers.get("x-fern-sdk-name");
+        if headers.contains_key("anthropic-version") {
+            Self::Anthropic
+        } else if sdk.is_some_and(|name| name.to_str().is_ok_and(|name| name.contains("cohere"))) {
+            Self::Cohere
+        } else {
+            Self::OpenAi
         }
     }
 
@@ -51,10 +68,9 @@ impl ErrorFormat {
         let names_openai = product
             .windows(6)
             .any(|word| word.eq_ignore_ascii_case(b"openai"));
-        if names_openai || headers.contains_key(X_STAINLESS_LANG) {
-            Self::OpenAi
-        } else {
-            Self::Text
+        match Self::json_for(headers) {
+            Self::OpenAi if !names_openai && !headers.contains_key(X_STAINLESS_LANG) => Self::Text,
+            format => format,
         }
     }
 
@@ -64,29 +80,44 @@ impl ErrorFormat {
             return response;
         }
         let text = response.body().full_bytes().map_or(&[][..], |text| text);
-        *response.body_mut() = Bytes::from(to_json(response.status().as_u16(), code, text)).into();
+        *response.body_mut() = Bytes::from(to_json(self, response.status().as_u16(), code, text)).into();
         response.headers_mut().remove(CONTENT_LENGTH);
+        if self == Self::Anthropic {
+            response.extensions_mut().insert(IdHeader("request-id"));
+        }
         response::with_content_type(response, HeaderValue::from_static("application/json"))
     }
 
     /// Replaces a body that MOSEC leaves empty, unless the client is one of MOSEC.
     fn explain(self, mut response: HttpResponse, code: ErrorCode, text: String) -> HttpResponse {
-        if self == Self::OpenAi {
+        if self != Self::Text {
             *response.body_mut() = Bytes::from(text).into();
         }
         self.apply(response, code.name())
     }
 }
 
-/// Returns an error in OpenAI's format, on one line.
-pub(crate) fn to_json(status: u16, code: &str, text: &[u8]) -> String {
-    let kind = match status {
-        429 => "rate_limit_error",
-        408 | 500.. => "server_error",
+/// Returns an error as JSON, on one line.
+pub(crate) fn to_json(format: ErrorFormat, status: u16, code: &str, text: &[u8]) -> String {
+    let kind = match (format, status) {
+        (_, 429) => "rate_limit_error",
+        (ErrorFormat::Anthropic, 401) => "authentication_error",
+        (ErrorFormat::Anthropic, 403) => "permission_error",
+        (ErrorFormat::Anthropic, 404) => "not_found_error",
+        (ErrorFormat::Anthropic, 408) => "timeout_error",
+        (ErrorFormat::Anthropic, 413) => "request_too_large",
+        (ErrorFormat::Anthropic, 500..) => "api_error",
+        (_, 408 | 500..) => "server_error",
         _ => "invalid_request_error",
     };
     let message = String::from_utf8_lossy(text);
-    json!({"error": {"message": message, "type": kind, "param": null, "code": code}}).to_string()
+    let mut body = json!({"error": {"message": message, "type": kind, "param": null, "code": code}});
+    match format {
+        ErrorFormat::Anthropic => body["type"] = "error".into(),
+        ErrorFormat::Cohere => body["message"] = message.into(),
+        ErrorFormat::Text | ErrorFormat::OpenAi => {}
+    }
+    body.to_string()
 }
 
 /// The error of a request that has no response from a replica of its last stage.
@@ -123,6 +154,9 @@ impl RequestError {
             .text
             .or_else(|| name_limit(code, format, route, config).map(Bytes::from));
         let mut response = text_response(code, text);
+        if let Some(remedy) = hint::of_limit(code, route) {
+            hint::add(&mut response, &remedy);
+        }
         if self.expired_in_queue {
             response
                 .headers_mut()
@@ -131,7 +165,7 @@ impl RequestError {
         match format {
             ErrorFormat::Text if route.is_streaming => for_streaming_route(response, code),
             ErrorFormat::Text => response,
-            ErrorFormat::OpenAi => {
+            _ => {
                 if !allows_retry(code, route, was_queued) {
                     let headers = response.headers_mut();
                     headers.insert(X_SHOULD_RETRY, HeaderValue::from_static("false"));
@@ -231,9 +265,13 @@ fn allows_retry(code: ErrorCode, route: &Route, was_queued: bool) -> bool {
 }
 
 /// Creates the response for a path without a route.
-pub(crate) fn unknown_route<B>(http: &HttpRequest<B>) -> HttpResponse {
+pub(crate) fn unknown_route<B>(http: &HttpRequest<B>, remedy: Option<&str>) -> HttpResponse {
     let code = ErrorCode::UnknownRoute;
-    let text = format!("no route has the path {}: check the base URL", http.uri().path());
+    let text = format!(
+        "no route has the path {}: {}",
+        http.uri().path(),
+        remedy.unwrap_or("check the base URL")
+    );
     ErrorFormat::of_client(http.headers()).explain(text_response(code, None), code, text)
 }
 
@@ -256,6 +294,9 @@ pub(crate) fn method_not_allowed<B>(
     let (path, method) = (http.uri().path(), http.method());
     let text = format!("{path} does not accept {method}: use {}", names.join(" or "));
     let mut response = text_response(ErrorCode::MethodNotAllowed, None);
+    if cors::requested_method(http).is_some() {
+        hint::add(&mut response, hint::OTHER_ORIGIN);
+    }
     let headers = response.headers_mut();
     if let Ok(value) = HeaderValue::try_from(names.join(",")) {
         headers.insert(ALLOW, value);
@@ -316,7 +357,7 @@ mod tests {
     proptest! {
         #[test]
         fn any_text_becomes_one_line_of_json(text in prop::collection::vec(any::<u8>(), 0..40)) {
-            let line = to_json(422, "validation", &text);
+            let line = to_json(ErrorFormat::OpenAi, 422, "validation", &text);
             prop_assert!(!line.contains(['\n', '\r']));
             let parsed: serde_json::Value = serde_json::from_str(&line).unwrap();
             prop_assert_eq!(&parsed["error"]["message"], &*String::from_utf8_lossy(&text));

@@ -3,8 +3,11 @@
 pub(crate) mod compression;
 pub(crate) mod connection_headers;
 pub(crate) mod cors;
+pub(crate) mod edited_body;
 pub(crate) mod errors;
 pub(crate) mod events;
+pub(crate) mod hint;
+pub(crate) mod json;
 pub(crate) mod request_body;
 pub(crate) mod response;
 pub(crate) mod response_body;

@@ -16,6 +16,10 @@ pub(crate) type HttpResponse = Response<ResponseBody>;
 const SERVER_VALUE: HeaderValue = HeaderValue::from_static(concat!("mosec/", env!("CARGO_PKG_VERSION")));
 pub(crate) const X_REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
 
+/// In the extensions of an error: the client reads the ID of its request from this header.
+#[derive(Clone)]
+pub(super) struct IdHeader(pub(super) &'static str);
+
 /// Creates a response with the `server` header. Like MOSEC's texts, it has no content type.
 pub(crate) fn text(status: StatusCode, body: impl Into<Bytes>) -> HttpResponse {
     let mut response = Response::new(body.into().into());
@@ -67,6 +71,9 @@ pub(crate) fn add_request_id(response: &mut HttpResponse, id: RequestId) {
         values.split().freeze()
     });
     if let Ok(value) = HeaderValue::from_maybe_shared(digits) {
+        if let Some(IdHeader(name)) = response.extensions_mut().remove() {
+            response.headers_mut().insert(name, value.clone());
+        }
         response.headers_mut().insert(X_REQUEST_ID, value);
     }
 }
@@ -85,6 +92,15 @@ pub(crate) fn no_data(is_streaming: bool) -> HttpResponse {
 pub(super) fn with_streaming_route_headers(mut response: HttpResponse) -> HttpResponse {
     response.headers_mut().remove(SERVER);
     with_content_type(response, HeaderValue::from_static("application/octet-stream"))
+}
+
+pub(crate) fn has_events(response: &HttpResponse) -> bool {
+    const MIME: &[u8] = b"text/event-stream";
+    let start = response
+        .headers()
+        .get(CONTENT_TYPE)
+        .and_then(|mime| mime.as_bytes().get(..MIME.len()));
+    start.is_some_and(|start| start.eq_ignore_ascii_case(MIME))
 }
 
 /// Returns whether responses with this status never have a body.

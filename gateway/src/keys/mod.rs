@@ -9,7 +9,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
-use hyper::header::{AUTHORIZATION, HeaderValue};
+use hyper::header::{AUTHORIZATION, HeaderName, HeaderValue};
 use hyper::{HeaderMap, Request as HttpRequest};
 use mosec_telemetry::{Counters, Gauges, MetricsRegistry, now_unix_ms};
 use mosec_types::{ApiKey, ErrorCode, KeyHash, KeySet, PipelineName, Rate};
@@ -25,6 +25,13 @@ use crate::access_log;
 /// Name of the error for a key that is limited to other pipelines. It is not an [`ErrorCode`], because no process sends
 /// it to another.
 const KEY_SCOPE: &str = "key_scope";
+
+/// Headers with the keys of OpenAI's and Cohere's clients, of Anthropic's, and of Azure's.
+static KEY_HEADERS: [HeaderName; 3] = [
+    AUTHORIZATION,
+    HeaderName::from_static("x-api-key"),
+    HeaderName::from_static("api-key"),
+];
 
 /// The keys that this gateway accepts, and their use.
 pub(crate) struct Keys {
@@ -44,19 +51,40 @@ struct Table {
 }
 
 impl Table {
-    /// Returns the valid key in a header `authorization`.
-    fn find(&self, header: Option<&HeaderValue>) -> Result<&Arc<KnownKey>, Rejection> {
-        let secret = header.and_then(bearer_token).ok_or(Rejection::Missing)?;
-        let known = self
-            .entries
-            .get(&hash_api_key(secret))
-            .ok_or(Rejection::Unknown)?;
-        access_log::record(|line| line.key = Some(known.name().into()));
-        if known.key.is_expired(now_unix_ms()) {
-            known.state.expired.inc();
-            return Err(Rejection::Expired);
+    /// Returns the first valid key and its header. Some clients send a key for another service in a second header.
+    fn find(&self, headers: &HeaderMap) -> Result<(&Arc<KnownKey>, &'static HeaderName), Rejection> {
+        let (mut rejection, mut expired) = (Rejection::Missing, None);
+        for name in &KEY_HEADERS {
+            let secret = match headers.get(name) {
+                Some(value) if name == AUTHORIZATION => bearer_token(value),
+                value => value
+                    .map(HeaderValue::as_bytes)
+                    .filter(|secret| !secret.is_empty()),
+            };
+            let Some(secret) = secret else { continue };
+            rejection = Rejection::Unknown;
+            if let Some(known) = self.entries.get(&hash_api_key(secret)) {
+                access_log::record(|line| line.key = Some(known.name().into()));
+                if !known.key.is_expired(now_unix_ms()) {
+                    return Ok((known, name));
+                }
+                expired = Some(known);
+            }
         }
-        Ok(known)
+        expired.ok_or(rejection)?.state.expired.inc();
+        Err(Rejection::Expired)
+    }
+
+    fn remove_from(&self, headers: &mut HeaderMap) {
+        let is_known = |value: &HeaderValue| {
+            self.entries
+                .contains_key(&hash_api_key(bearer_token(value).unwrap_or(value.as_bytes())))
+        };
+        for name in &KEY_HEADERS {
+            if headers.get_all(name).iter().any(is_known) {
+                headers.remove(name);
+            }
+        }
     }
 }
 
@@ -200,7 +228,12 @@ impl Keys {
 
     /// Returns the valid key of a request, without applying its limits.
     pub(crate) fn identify(&self, headers: &HeaderMap) -> Result<Arc<KnownKey>, Rejection> {
-        self.table.load().find(headers.get(AUTHORIZATION)).cloned()
+        Ok(self.table.load().find(headers)?.0.clone())
+    }
+
+    /// Removes the headers that have a key of this gateway. Others may be meant for an engine.
+    pub(crate) fn remove_from(&self, headers: &mut HeaderMap) {
+        self.table.load().remove_from(headers);
     }
 
     /// Checks the key of a request to `pipeline`, and removes it, so that workers and engines do not get it. Adds an
@@ -210,9 +243,10 @@ impl Keys {
         http: &mut HttpRequest<B>,
         pipeline: &PipelineName,
     ) -> Result<(), Rejection> {
-        let header = http.headers_mut().remove(AUTHORIZATION);
         let table = self.table.load();
-        let known = table.find(header.as_ref())?;
+        let (known, header) = table.find(http.headers())?;
+        http.headers_mut().remove(header);
+        table.remove_from(http.headers_mut());
         known.check_scope(pipeline)?;
         let KnownKey { key, share, state } = &**known;
         let started = {

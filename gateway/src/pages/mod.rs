@@ -1,6 +1,7 @@
 //! Pages of the gateway itself: health, metrics and the description of the service.
 
 mod health;
+mod not_found;
 mod openapi;
 mod openapi_keys;
 
@@ -48,7 +49,7 @@ fn is_admin_page(http: &HttpRequest<Incoming>) -> bool {
 /// Responds with the page that the request asks for, or with an error if the port for clients has no such page.
 pub(crate) async fn serve(shared: &Shared, http: &HttpRequest<Incoming>) -> HttpResponse {
     if shared.config.http.admin.is_some() && is_admin_page(http) {
-        return errors::unknown_route(http);
+        return not_found::respond(shared, http);
     }
     // Probes and scrapes would fill the log of an idle gateway.
     access_log::record(|line| line.is_omitted = is_admin_page(http) && is_get_or_head(http));
@@ -58,7 +59,7 @@ pub(crate) async fn serve(shared: &Shared, http: &HttpRequest<Incoming>) -> Http
 /// Same as [`serve`], for the admin port.
 pub(crate) async fn serve_admin(shared: &Shared, http: &HttpRequest<Incoming>) -> HttpResponse {
     if !is_admin_page(http) {
-        return errors::unknown_route(http);
+        return errors::unknown_route(http, None);
     }
     respond_with_page(shared, http).await
 }
@@ -102,7 +103,7 @@ async fn create_page(shared: &Shared, http: &HttpRequest<Incoming>) -> HttpRespo
         }
         "/openapi/swagger/" => swagger_page(http.headers()).await,
         _ if !shared.router.has_topology.load(Ordering::Relaxed) => errors::no_routes_yet(http),
-        _ => errors::unknown_route(http),
+        _ => not_found::respond(shared, http),
     }
 }
 

@@ -6,9 +6,10 @@ use bytes::Bytes;
 use hyper::http::request::Parts;
 use hyper::{HeaderMap, Method};
 use mosec_dispatch::{
-    AffinityKey, Outcome, Payload, Request, Responder, ResponseSink, Returned, Stream, Tunnel, crash_check,
+    AffinityKey, Outcome, Payload, Request, Responder, ResponseSink, Returned, Stream, Tunnel, affinity,
+    crash_check, pin,
 };
-use mosec_types::{ErrorCode, RequestId};
+use mosec_types::{ErrorCode, ReplicaId, RequestId};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
@@ -115,6 +116,14 @@ impl ReceivedRequest {
     /// Asks the agent to check the engine if it responds with 500.
     pub(super) fn ask_for_crash_check(&mut self) {
         self.first_lines = [crash_check::REQUEST_LINE, &self.first_lines].concat().into();
+    }
+
+    /// Asks the agent which replica responds. If the route has the replica `wanted`, the request waits for it.
+    pub(super) fn ask_for_replica(&mut self, route: &Route, wanted: Option<ReplicaId>) {
+        let place = route.nodes.iter().find(|(replica, _)| Some(*replica) == wanted);
+        let line = pin::line(place.map(|(replica, node)| (*replica, node)));
+        self.affinity = place.map(|_| affinity::key_of(line.as_bytes())).or(self.affinity);
+        self.first_lines = [&self.first_lines, line.as_bytes()].concat().into();
     }
 
     pub(super) fn deadline(&self, route: &Route) -> Instant {

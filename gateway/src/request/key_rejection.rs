@@ -8,8 +8,8 @@ use mosec_types::RequestId;
 
 use crate::access_log;
 use crate::http::errors::{self, ErrorFormat};
-use crate::http::request_body;
 use crate::http::response::HttpResponse;
+use crate::http::{cors, hint, request_body};
 use crate::keys::Rejection;
 use crate::routing::route::Route;
 
@@ -33,7 +33,11 @@ pub(super) async fn respond(
     access_log::record(|line| line.error = Some(code));
     let format = ErrorFormat::of(route, http.headers());
     request_body::discard_request(&mut http).await;
-    to_response(rejection, format)
+    let mut response = to_response(rejection, format);
+    if cors::requested_method(&http).is_some() {
+        hint::add(&mut response, hint::OTHER_ORIGIN);
+    }
+    response
 }
 
 pub(super) fn to_response(rejection: Rejection, format: ErrorFormat) -> HttpResponse {

@@ -2,6 +2,7 @@
 //! queues it and creates its response. Requests that get a connection to a replica continue in [`engine`] instead.
 //! If routes share the path, [`models`] selects one first.
 
+mod body_work;
 mod complete_response;
 mod count;
 mod early_head;
@@ -13,6 +14,7 @@ mod hold;
 mod key_rejection;
 mod models;
 mod receive;
+mod response_id;
 mod stream;
 
 use std::net::IpAddr;
@@ -75,7 +77,7 @@ async fn route_request(
     let (is_engine, is_head) = (route.is_engine, http.method() == Method::HEAD);
     // With `--cors-origins`, a preflight would not have come this far.
     if cors::requested_method(&http).is_some()
-        && !route.accepts(http.method())
+        && (route.requires_key || !route.accepts(http.method()))
         && let Some(origin) = cors::other_origin(&http)
     {
         shared.failure_log.write_denied_origin(origin);

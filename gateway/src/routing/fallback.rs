@@ -15,7 +15,7 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
 impl Router {
     /// Returns whether each stage of a route has a ready replica now. Unlike health checks, this has no grace period.
-    pub(super) fn can_serve(&self, route: &Route) -> bool {
+    pub(crate) fn can_serve(&self, route: &Route) -> bool {
         let is_unready = |&stage| {
             let key = StageKey {
                 stage,

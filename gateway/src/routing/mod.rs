@@ -105,6 +105,17 @@ impl Router {
         Ok(successor)
     }
 
+    /// Returns the same route in all revisions for which a request needs no further checks.
+    pub(crate) fn revisions_of(&self, route: &Route) -> Vec<Arc<Route>> {
+        let all = self.routes.load().successors(route).unwrap_or_default();
+        let is_checked = |other: &&Arc<Route>| {
+            other.pipeline.name == route.pipeline.name
+                && (route.requires_key || !other.requires_key)
+                && other.unmet_feature.is_none()
+        };
+        all.routes().filter(is_checked).cloned().collect()
+    }
+
     /// Returns an error if the request would be rejected after its body has arrived.
     pub(crate) fn check_admission(&self, route: &Route) -> Result<(), ErrorCode> {
         let dispatcher = self.dispatchers.dispatcher(route.first_stage);

@@ -125,6 +125,15 @@ impl Candidates {
         })
     }
 
+    /// Returns the routes that a name can select, in the same order on all gateways.
+    pub(crate) fn routes(&self) -> Vec<Arc<Route>> {
+        let names = self.0.iter().flat_map(|found| found.shared.named.keys());
+        let selected = names.filter_map(|name| self.find(Some(name)));
+        let mut routes = Vec::from_iter(selected.flat_map(PathRoutes::routes).cloned());
+        routes.sort_by_key(|route| (route.first_stage, route.model.clone()));
+        routes
+    }
+
     pub(crate) fn all_require_a_key(&self) -> bool {
         self.0.iter().all(|found| found.shared.requires_key)
     }

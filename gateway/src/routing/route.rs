@@ -6,9 +6,11 @@ use std::time::Duration;
 use hyper::Method;
 use hyper::header::{HeaderName, HeaderValue};
 use mosec_types::feature::UnmetFeature;
-use mosec_types::spec::{Affinity, Delivery, EngineRules};
+use mosec_types::spec::{Affinity, Delivery, EngineRules, EngineSpec};
 use mosec_types::topology::Deployment;
-use mosec_types::{ErrorCode, PipelineSpec, RouteIndex, RouteSpec, StageIndex, StageKey, StageSpec};
+use mosec_types::{
+    ErrorCode, NodeId, PipelineSpec, ReplicaId, RouteIndex, RouteSpec, StageIndex, StageKey, StageSpec,
+};
 use tokio::time::Instant;
 
 use crate::access_log::RouteNames;
@@ -54,13 +56,15 @@ pub(crate) struct Route {
     pub(crate) max_silence: Duration,
     /// Names of the request headers that the stages need.
     pub(crate) headers: Vec<HeaderName>,
+    /// The replicas of the engine, and their nodes. Empty for workers.
+    pub(crate) nodes: Arc<[(ReplicaId, NodeId)]>,
     pub(crate) metrics: Arc<RevisionMetrics>,
     /// `None` if the route never responds with a stream.
     stream_metrics: Option<StreamMetrics>,
 }
 
 impl Route {
-    fn stages(&self) -> impl Iterator<Item = &StageSpec> {
+    pub(crate) fn stages(&self) -> impl Iterator<Item = &StageSpec> {
         let route = self.pipeline.route(self.index);
         let stages = route.into_iter().flat_map(|route| &route.stages);
         stages.filter_map(|&stage| self.pipeline.stage(stage))
@@ -108,14 +112,21 @@ impl Route {
             .all(|stage| stage.max_concurrency.unwrap_or(stage.max_batch_size) == 1)
     }
 
+    pub(crate) fn engine(&self) -> Option<&EngineSpec> {
+        self.stages().next()?.engine.as_ref()
+    }
+
     pub(crate) fn affinity(&self) -> Option<&Affinity> {
-        self.stages().next()?.engine.as_ref()?.affinity.as_ref()
+        self.engine()?.affinity.as_ref()
+    }
+
+    pub(crate) fn has_sticky_responses(&self) -> bool {
+        self.engine().is_some_and(|engine| engine.sticky_responses)
     }
 
     /// Returns the rules of the route's engine. For workers, all are off.
     pub(crate) fn engine_rules(&self) -> EngineRules {
-        let engine = self.stages().next().and_then(|stage| stage.engine.as_ref());
-        engine.map(|engine| engine.rules).unwrap_or_default()
+        self.engine().map(|engine| engine.rules).unwrap_or_default()
     }
 
     /// Returns the first stage whose timeout has no effect, because the timeout of the pipeline is shorter.
@@ -141,9 +152,10 @@ pub(super) fn routes_of<'a>(
                 .iter()
                 .map(Some)
                 .chain(route.models.is_empty().then_some(None));
-            models.map(move |model| (index, route, model))
+            let nodes = engine_nodes(deployment, route);
+            models.map(move |model| (index, route, model, nodes.clone()))
         })
-        .filter_map(move |(index, route, model)| {
+        .filter_map(move |(index, route, model, nodes)| {
             let last_stage = pipeline.stage(route.last()?)?;
             let first_stage = StageKey {
                 revision: deployment.revision,
@@ -181,10 +193,20 @@ pub(super) fn routes_of<'a>(
                     None => MAX_WORKER_SILENCE,
                 },
                 headers: required_headers(pipeline, route),
+                nodes,
                 metrics: metrics.clone(),
                 stream_metrics: has_streams.then(|| metrics.streams(&route.path)),
             })
         })
+}
+
+fn engine_nodes(deployment: &Deployment, route: &RouteSpec) -> Arc<[(ReplicaId, NodeId)]> {
+    let is_engine = |&stage: &StageIndex| deployment.spec.stage(stage).is_some_and(|it| it.engine.is_some());
+    let Some(stage) = route.first().filter(is_engine) else {
+        return Arc::default();
+    };
+    let placements = deployment.placements.iter().filter(|it| it.stage == stage);
+    placements.map(|it| (it.replica, it.node.clone())).collect()
 }
 
 /// Returns whether a route needs an API key. `protected`: the revisions of its pipeline that require keys.

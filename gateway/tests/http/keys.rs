@@ -93,6 +93,39 @@ async fn counted(gateway: &TestGateway, result: &str) -> f64 {
 }
 
 #[tokio::test]
+async fn keys_are_accepted_and_removed_in_each_header_while_other_values_pass() {
+    let bearer = format!("Bearer {APP}");
+    for policy in [KeyPolicy::Required, KeyPolicy::default()] {
+        let mut spec = protected();
+        spec.keys = policy;
+        spec.routes[0].models = vec!["m".into()];
+        spec.stages[0].request_headers = ["authorization", "x-api-key", "api-key"].map(Into::into).into();
+        let gateway = start_with(keys(""), vec![deployment(1, spec, Phase::Serving)]).await;
+        let mut client = gateway.client(Version::Http1).await;
+        for (headers, expected) in [
+            (
+                [("x-api-key", APP), ("authorization", "Bearer own")],
+                "authorization:Bearer own\n",
+            ),
+            (
+                [("x-api-key", "own"), ("authorization", &bearer)],
+                "x-api-key:own\n",
+            ),
+            ([("x-api-key", OTHER), ("authorization", &bearer)], ""),
+            ([("api-key", APP), ("authorization", APP)], ""),
+        ] {
+            let response = client.request_with("POST", "/inference", &headers, body(r#"{"model":"m"}"#));
+            let worker = async {
+                let (request, _credit) = gateway.next_request().await;
+                assert_eq!(request.headers, expected);
+                crate::harness::respond(request, mosec_types::ErrorCode::Ok, "");
+            };
+            tokio::join!(response, worker);
+        }
+    }
+}
+
+#[tokio::test]
 async fn all_kinds_of_routes_reject_requests_without_a_valid_key() {
     let mut keys = keys("");
     keys.keys[0].expires_at_unix_ms = Some(1);

@@ -91,7 +91,7 @@ impl Pool {
         let (worker, is_suspect) = match state.pick_worker_for_suspect(&self.retry_policy) {
             Some(worker) => (worker, true),
             None => match state.queue.front()?.request.affinity {
-                Some(key) => (state.pick_worker_by_affinity(key)?, false),
+                Some(_) => (state.pick_worker_for_related()?, false),
                 None => (state.pick_worker()?, false),
             },
         };
@@ -173,6 +173,25 @@ impl State {
         let (index, _) = available.min_by_key(|(_, worker)| worker.used_places())?;
         let worker = self.ready.remove(index);
         self.ready.push(worker.clone());
+        Some(worker)
+    }
+
+    /// Picks the worker for the oldest request that does not wait for a certain replica, and moves the request to the front.
+    fn pick_worker_for_related(&mut self) -> Option<Arc<Worker>> {
+        let pinned_worker = |queued: &QueuedRequest| {
+            let replica = queued.request.pin()?.replica;
+            self.open_workers().find(|worker| worker.replica == replica)
+        };
+        let mut workers = self.queue.iter().map(pinned_worker).enumerate();
+        let (index, pinned) =
+            workers.find(|(_, worker)| worker.is_none_or(|worker| worker.has_free_place()))?;
+        let worker = match (pinned.cloned(), self.queue[index].request.affinity) {
+            (Some(worker), _) => worker,
+            (None, Some(key)) => self.pick_worker_by_affinity(key)?,
+            (None, None) => self.pick_worker()?,
+        };
+        let next = self.queue.remove(index)?;
+        self.queue.push_front(next);
         Some(worker)
     }
 

@@ -50,6 +50,7 @@ class Difference:
 
 # Differences that apply to every case.
 GENERAL_DIFFERENCES = (
+    Difference("*header mosec-hint", ABSENT, ANY, "announced: some errors name their remedy", optional=True),
     Difference(
         "*header x-request-id",
         ABSENT,

@@ -32,7 +32,9 @@ if __name__ == "__main__":
     directory = shlex.quote(str(Path(__file__).parent))
     command = f"uvicorn named_engine:app --app-dir {directory} --uds {{socket}} --log-level warning"
     server = Server()
-    server.append_engine(command, models=["Org/one:8b", 'é"\\'], env={"NAME": "one"}, affinity="prompt")
+    server.append_engine(
+        command, models=["Org/one:8b", 'é"\\'], env={"NAME": "one"}, affinity="prompt", include_usage=True
+    )
     server.append_engine(command, models="two", env={"NAME": "two"})
     server.append_worker(Embed, route="/v1/embeddings", models=["small"], args={"size": 1}, public=True)
     server.append_worker(Embed, route="/v1/embeddings", models=["large"], args={"size": 2})

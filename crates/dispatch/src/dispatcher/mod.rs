@@ -315,9 +315,12 @@ impl Dispatcher {
             let Some(oldest) = requests.first() else {
                 continue;
             };
-            let preferred = oldest
-                .affinity
-                .and_then(|key| state.targets.pick_by_affinity(key, |target| target.name()));
+            let preferred = oldest.affinity.and_then(|key| {
+                let pinned = oldest
+                    .pin()
+                    .and_then(|pin| state.targets.find_open(|target| target.name() == pin.node));
+                pinned.or_else(|| state.targets.pick_by_affinity(key, |target| target.name()))
+            });
             let collected = (!is_retry).then(|| {
                 // The time before `oldest` arrived belongs to requests that have expired or were sent earlier.
                 let since = state

@@ -1,6 +1,7 @@
 //! Hot path. A request, and the only way to respond to it.
 
 pub mod crash_check;
+pub mod pin;
 
 use std::time::Duration;
 

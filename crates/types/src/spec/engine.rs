@@ -40,6 +40,12 @@ pub struct EngineSpec {
     pub affinity: Option<Affinity>,
     #[serde(default, skip_serializing_if = "EngineRules::are_off")]
     pub rules: EngineRules,
+    /// Whether gateways ask for the usage of streams whose clients do not, on routes with models.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub include_usage: bool,
+    /// Whether the IDs of stored responses name their replica, so that later requests reach it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub sticky_responses: bool,
 }
 
 /// Rules that release 0.1.0 did not have. They are off in its revisions, and its processes ignore them.
@@ -121,6 +127,8 @@ impl EngineSpec {
             start_timeout: DEFAULT_START_TIMEOUT,
             affinity: None,
             rules: EngineRules::NEW,
+            include_usage: false,
+            sticky_responses: false,
         }
     }
 

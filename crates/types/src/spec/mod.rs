@@ -298,6 +298,7 @@ impl PipelineSpec {
         }
         self.validate_shared_paths(problems);
         self.validate_public_models(problems);
+        self.validate_include_usage(problems);
     }
 
     fn validate_anti_affinity(&self, stage_index: usize, stage: &StageSpec, problems: &mut Problems) {

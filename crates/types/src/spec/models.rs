@@ -5,8 +5,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::{PipelineSpec, Problems, RouteSpec, contains_path};
 use crate::text::first_bytes;
 
-/// Routes with models are at or below this path.
-const BASE_PATH: &str = "/v1";
 /// Path at which gateways list the models.
 pub const MODELS_PATH: &str = "/v1/models";
 /// Maximum length of a model's name. The name of a repository on the Hugging Face Hub has at most 193 bytes.
@@ -52,6 +50,21 @@ impl PipelineSpec {
         }
     }
 
+    /// Checks that `include_usage` has an effect.
+    pub(super) fn validate_include_usage(&self, problems: &mut Problems) {
+        let routes = self.routes.iter().filter(|route| !route.models.is_empty());
+        let counted: BTreeSet<_> = routes
+            .filter_map(|route| Some(usize::from(route.last()?.0)))
+            .collect();
+        for (index, stage) in self.stages.iter().enumerate() {
+            if stage.engine.as_ref().is_some_and(|engine| engine.include_usage) {
+                problems.check(counted.contains(&index), &format!("stages[{index}].include_usage"), || {
+                    "tokens are only counted on routes with `models`: set `models` for a route of this stage".into()
+                });
+            }
+        }
+    }
+
     /// Checks that a path and a model select at most one route.
     pub(super) fn validate_shared_paths(&self, problems: &mut Problems) {
         let (mut paths, mut models) = (BTreeMap::new(), BTreeSet::new());
@@ -92,9 +105,6 @@ impl RouteSpec {
             return;
         }
         let at_path = format!("{at}.path");
-        problems.check(contains_path(BASE_PATH, path), &at_path, || {
-            format!("expected {BASE_PATH} or a path such as {BASE_PATH}/embeddings for a route with `models`, found {path:?}")
-        });
         problems.check(!contains_path(MODELS_PATH, path), &at_path, || {
             format!("{path:?} is reserved for the list of models: choose another path")
         });
@@ -146,7 +156,7 @@ mod tests {
     #[test]
     fn routes_share_a_path_if_their_models_differ() {
         assert_eq!(
-            problem(&[("/v1", &["a", "Q/é:8b"]), ("/v1", &["A"]), ("/v1/x", &["a"])]),
+            problem(&[("/v1", &["a", "Q/é:8b"]), ("/v1", &["A"]), ("/v2/x", &["a"])]),
             ""
         );
         assert!(
@@ -168,7 +178,7 @@ mod tests {
 
     #[test]
     fn invalid_paths_and_names_are_rejected() {
-        for path in ["/inference", "/v10", "/v1/models", "/v1/models/a"] {
+        for path in ["/v1/models", "/v1/models/a"] {
             assert!(problem(&[(path, &["a"])]).starts_with("routes[0].path"), "{path}");
         }
         for name in ["", "a b", "a,b", "a\u{1b}", &"a".repeat(MAX_MODEL_BYTES + 1)] {

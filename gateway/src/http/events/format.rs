@@ -32,8 +32,8 @@ pub(crate) fn write_error(
     text: &[u8],
 ) {
     out.put_slice(b"event: error\n");
-    if format == ErrorFormat::OpenAi {
-        return write_event(out, errors::to_json(status, code.name(), text).as_bytes());
+    if format != ErrorFormat::Text {
+        return write_event(out, errors::to_json(format, status, code.name(), text).as_bytes());
     }
     let reason = match StatusCode::from_u16(status) {
         // MOSEC uses the name from RFC 9110. The library has an older one.

@@ -18,6 +18,7 @@ use tokio::time::Instant;
 use self::body::LateBody;
 use crate::http::errors::ErrorFormat;
 use crate::http::events::{self, KEEP_ALIVE_INTERVAL};
+use crate::http::json::to_standard;
 use crate::http::response::HttpResponse;
 use crate::routing::route::Route;
 
@@ -119,7 +120,9 @@ fn expects_events(hint: Hint, body: &[u8], openapi: Option<&str>) -> bool {
         stream: Option<bool>,
     }
     let is_object = body.trim_ascii_start().starts_with(b"{");
-    let fields: Option<Fields> = is_object.then(|| serde_json::from_slice(body).ok()).flatten();
+    let fields: Option<Fields> = is_object
+        .then(|| serde_json::from_slice(&to_standard(body)).ok())
+        .flatten();
     match (hint, fields) {
         (Hint::Single, _) => false,
         (_, Some(Fields { stream: Some(stream) })) => stream,

@@ -9,9 +9,10 @@ use mosec_dispatch::affinity::key_of;
 use mosec_types::ErrorCode;
 use mosec_types::spec::Affinity;
 use serde::Deserialize;
-use serde::de::{DeserializeOwned, IgnoredAny};
+use serde::de::IgnoredAny;
 
 use super::request_body::ClientBody;
+use crate::http::json::{read, skip, to_standard};
 
 /// Size of the part of a body that is searched for a prompt. The request is not queued until it has arrived.
 const MAX_SCANNED_BYTES: usize = 64 * 1024;
@@ -36,7 +37,7 @@ pub(super) async fn find_key(
         Affinity::Prompt => {
             let read = tokio::time::timeout(SCAN_TIMEOUT, body.read_ahead(MAX_SCANNED_BYTES));
             read.await.unwrap_or(Ok(()))?;
-            find_prompt(&body.copy_start(MAX_SCANNED_BYTES)).map(key_of)
+            find_prompt(&to_standard(&body.copy_start(MAX_SCANNED_BYTES))).map(key_of)
         }
     })
 }
@@ -88,23 +89,6 @@ fn start_of_value(json: &[u8]) -> &[u8] {
     let mut rest = json;
     let length = read(&mut rest).map_or(json.len(), |IgnoredAny| json.len() - rest.len());
     &json[..length.min(TEXT_PREFIX_BYTES)]
-}
-
-/// Removes a character and the whitespace around it from the start of `json`.
-fn skip(json: &mut &[u8], character: u8) -> Option<()> {
-    *json = json
-        .trim_ascii_start()
-        .strip_prefix(&[character])?
-        .trim_ascii_start();
-    Some(())
-}
-
-/// Removes a value from the start of `json`.
-fn read<T: DeserializeOwned>(json: &mut &[u8]) -> Option<T> {
-    let mut values = serde_json::Deserializer::from_slice(json).into_iter();
-    let value = values.next()?.ok()?;
-    *json = &json[values.byte_offset()..];
-    Some(value)
 }
 
 #[cfg(test)]

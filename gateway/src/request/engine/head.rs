@@ -12,6 +12,7 @@ use percent_encoding::percent_decode_str;
 
 use super::forwarded::{self, Source};
 use crate::http::connection_headers::remove_connection_headers;
+use crate::http::json::{Object, to_standard};
 use crate::http::response::X_REQUEST_ID;
 use crate::routing::route::Route;
 
@@ -20,14 +21,9 @@ const MOSEC_STREAM: HeaderName = HeaderName::from_static("mosec-stream");
 
 /// If a body is a JSON object with `"stream": false`, repeats this in a header, because later stages do not get the body.
 pub(super) fn copy_stream_field(body: &[u8], headers: &mut HeaderMap) {
-    #[derive(serde::Deserialize)]
-    struct Fields {
-        stream: bool,
-    }
     let decoded = text::needs_decoding(body).then(|| text::decode_lossy(body));
     let body = decoded.as_ref().map_or(body, String::as_bytes);
-    let is_object = body.trim_ascii_start().starts_with(b"{");
-    if is_object && serde_json::from_slice(body).is_ok_and(|Fields { stream }| !stream) {
+    if Object::parse(&to_standard(body)).and_then(|object| object.get("stream")) == Some(false) {
         headers.insert(MOSEC_STREAM, HeaderValue::from_static("false"));
     }
 }
@@ -217,6 +213,7 @@ mod tests {
             (r#"{"stream": 0}"#, false),
             (r#"{"a": {"stream": false}}"#, false),
             ("\u{feff}{\"stream\": false}", true),
+            (r#"{"a": NaN, "stream": false}"#, true),
             ("[false]", false),
             ("", false),
         ] {

@@ -8,9 +8,11 @@ mod affinity;
 mod exchange;
 mod forwarded;
 mod head;
+pub(super) mod preflight;
 mod repeat;
 mod request_body;
 mod response_body;
+mod sticky;
 mod tunnels;
 mod upgrade;
 mod worker_error;
@@ -41,13 +43,14 @@ use super::count::CountGuard;
 use super::early_head;
 use super::enqueue::ReceivedRequest;
 use super::receive::receive_body;
+use super::response_id::{self, Owner};
 use crate::access_log;
 use crate::http::connection_headers::remove_connection_headers;
 use crate::http::errors::{ErrorFormat, RequestError};
 use crate::http::request_body::ReadBody;
 use crate::http::response::{self, HttpResponse};
 use crate::http::response_body::ResponseBody;
-use crate::http::{server_timing, worker_response};
+use crate::http::{edited_body, hint, server_timing, worker_response};
 use crate::limits::admission::RequestPermit;
 use crate::limits::body_memory::MemoryPermit;
 use crate::routing::route::Route;
@@ -74,7 +77,17 @@ pub(super) async fn handle(
     let format = ErrorFormat::of(&guard.route, http.headers());
     let result = forward(shared, &mut guard.route, id, client, format, http).await;
     match result {
-        Ok(forwarded) => forwarded.into_response(shared, id, started, guard),
+        Ok(forwarded) => {
+            let (owner, remedy) = (forwarded.owner, forwarded.hint);
+            let mut response = forwarded.into_response(shared, id, started, guard);
+            if let Some(remedy) = remedy {
+                hint::add(&mut response, remedy);
+            }
+            match owner {
+                Some(owner) => edited_body::edit(response, owner),
+                None => response,
+            }
+        }
         Err(error) => {
             let (code, latency) = (error.code, started.elapsed());
             let response = if code == ErrorCode::Response {
@@ -103,6 +116,9 @@ struct Forwarded {
     permit: RequestPermit,
     /// Set if the client has asked to use another protocol on its connection.
     upgrade: Option<OnUpgrade>,
+    /// Set if the IDs in the response must name their replica.
+    owner: Option<Owner>,
+    hint: Option<&'static str>,
 }
 
 impl Forwarded {
@@ -150,6 +166,12 @@ async fn forward(
     mut http: HttpRequest<Incoming>,
 ) -> Result<Forwarded, RequestError> {
     let started = Instant::now();
+    let is_stored = route.is_engine && response_id::is_api_path(http.uri().path());
+    let replica = match is_stored {
+        true => Box::pin(sticky::prepare(shared, route, client, &mut http)).await?,
+        false => None,
+    };
+    // The check comes second, because the path may have changed.
     head::check_path(http.uri())?;
     if route.is_engine {
         head::check_headers(http.headers())?;
@@ -206,6 +228,10 @@ async fn forward(
     if let Some(affinity) = route.affinity() {
         request.affinity = affinity::find_key(affinity, &parts.headers, &body).await?;
     }
+    let is_sticky = is_stored && route.has_sticky_responses();
+    if is_sticky {
+        request.ask_for_replica(route, replica);
+    }
     // If a request crashes the model of vLLM, its server responds with 500 before it exits.
     let stage = route.pipeline.stage(route.last_stage).filter(|_| route.is_engine);
     let checks_crash = stage.is_some_and(|stage| repeat::may_reach_last_engine(&parts.headers, stage));
@@ -254,7 +280,7 @@ async fn forward(
     }
     if !route.is_engine
         && let Some(code) = worker_error::take_code(&mut response)
-        && format == ErrorFormat::OpenAi
+        && format != ErrorFormat::Text
     {
         let text = worker_error::read_text(response, code, route.timeout).await;
         route.record_result(code, started.elapsed());
@@ -270,7 +296,21 @@ async fn forward(
         route.metrics.observe_spans(latency, &spans);
     }
     server_timing::add_server_timing(&mut response, &parts.headers, &route.pipeline, &spans, latency);
+    let hint = match response.status() {
+        StatusCode::NOT_FOUND if hint::has_double_version(parts.uri.path()) => Some(hint::DOUBLE_VERSION),
+        status if is_stored => sticky::hint(route, status),
+        _ => None,
+    };
+    if let Some(hint) = hint {
+        shared
+            .failure_log
+            .write_hint("an engine responded with 404", parts.uri.path(), hint);
+    }
     Ok(Forwarded {
+        owner: is_sticky
+            .then(|| sticky::take_owner(route, response.headers_mut()))
+            .flatten(),
+        hint,
         response,
         connection,
         activity,

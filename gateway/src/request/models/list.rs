@@ -20,20 +20,24 @@ use crate::shared::Shared;
 pub(super) fn respond<B>(shared: &Shared, http: &HttpRequest<B>) -> Option<Result<HttpResponse, Refusal>> {
     let (path, table) = (http.uri().path(), shared.router.routes.load());
     let models = &table.models.by_name;
-    if models.is_empty() || !contains_path(MODELS_PATH, path) {
+    // A base URL such as `/team/v1` has a list of its own.
+    let (prefix, path) = path.split_at(path.find(MODELS_PATH)?);
+    let base = format!("{prefix}/v1");
+    let is_listed = |route: &Arc<Route>| prefix.is_empty() || contains_path(&base, &route.path);
+    if !contains_path(MODELS_PATH, path) || !models.values().flatten().any(is_listed) {
         return None;
     }
+    let format = ErrorFormat::json_for(http.headers());
     let methods = [Method::GET, Method::HEAD];
     if !methods.contains(http.method()) {
-        return Some(Ok(errors::method_not_allowed(
-            http,
-            &methods,
-            ErrorFormat::OpenAi,
-        )));
+        return Some(Ok(errors::method_not_allowed(http, &methods, format)));
     }
     let key = shared.keys.identify(http.headers());
-    let is_visible =
-        |routes: &Vec<Arc<Route>>| routes.iter().any(|route| may_use(route, key.as_deref().ok()));
+    let is_visible = |routes: &Vec<Arc<Route>>| {
+        routes
+            .iter()
+            .any(|route| is_listed(route) && may_use(route, key.as_deref().ok()))
+    };
     // Some clients encode the `/` in a name, and others do not.
     let wanted =
         percent_decode_str(path.get(MODELS_PATH.len() + 1..).unwrap_or_default()).decode_utf8_lossy();
@@ -41,10 +45,10 @@ pub(super) fn respond<B>(shared: &Shared, http: &HttpRequest<B>) -> Option<Resul
         Err(rejection) if !models.values().any(is_visible) => Err(Refusal::Key(rejection)),
         _ if wanted.is_empty() => {
             let visible = models.iter().filter(|(_, routes)| is_visible(routes));
-            let data: Value = visible.map(|(name, _)| describe(name)).collect();
-            Ok(to_response(&json!({"object": "list", "data": data})))
+            let names = Vec::from_iter(visible.map(|(name, _)| &**name));
+            Ok(to_response(&describe_all(&names, format)))
         }
-        _ if models.get(&*wanted).is_some_and(is_visible) => Ok(to_response(&describe(&wanted))),
+        _ if models.get(&*wanted).is_some_and(is_visible) => Ok(to_response(&describe(&wanted, format))),
         _ => Err(Refusal::NotFound {
             name: name::shorten(&wanted),
             paths: Vec::new(),
@@ -67,9 +71,34 @@ fn may_use(route: &Route, key: Option<&KnownKey>) -> bool {
     !route.requires_key || key.is_some_and(|key| key.may_use(&route.pipeline.name))
 }
 
-/// Typed clients need all four fields. The topology has no times, and clients must not learn the names of pipelines.
-fn describe(name: &str) -> Value {
-    json!({"id": name, "object": "model", "created": 0, "owned_by": "mosec"})
+fn describe_all(names: &[&str], format: ErrorFormat) -> Value {
+    let data: Value = names.iter().map(|name| describe(name, format)).collect();
+    match format {
+        ErrorFormat::Anthropic => {
+            json!({"object": "list", "data": data, "has_more": false, "first_id": names.first(), "last_id": names.last()})
+        }
+        ErrorFormat::Cohere => json!({"object": "list", "data": data, "models": data}),
+        ErrorFormat::OpenAi | ErrorFormat::Text => json!({"object": "list", "data": data}),
+    }
+}
+
+/// Typed clients need all these fields. The topology has no times, and clients must not learn the names of pipelines.
+fn describe(name: &str, format: ErrorFormat) -> Value {
+    let added: &[_] = match format {
+        ErrorFormat::Anthropic => &[
+            ("type", "model"),
+            ("display_name", name),
+            ("created_at", "1970-01-01T00:00:00Z"),
+            ("lifecycle", "active"),
+        ],
+        ErrorFormat::Cohere => &[("name", name)],
+        ErrorFormat::OpenAi | ErrorFormat::Text => &[],
+    };
+    let mut model = json!({"id": name, "object": "model", "created": 0, "owned_by": "mosec"});
+    for &(field, value) in added {
+        model[field] = value.into();
+    }
+    model
 }
 
 fn to_response(document: &Value) -> HttpResponse {

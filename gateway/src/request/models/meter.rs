@@ -4,35 +4,41 @@ use bytes::Bytes;
 use http_body_util::BodyExt as _;
 use hyper::body::Frame;
 
+use super::include_usage::UsageRemover;
 use super::usage::{Tokens, UsageScanner};
-use crate::http::response::HttpResponse;
+use crate::http::edited_body;
+use crate::http::response::{HttpResponse, has_events};
 use crate::http::response_body::ResponseBody;
 use crate::metrics::tokens::TokenCounters;
 
 /// Counts the tokens of one response.
-pub(in crate::request) struct TokenMeter(TokenCounters);
+pub(in crate::request) struct TokenMeter {
+    pub(super) counters: TokenCounters,
+    /// Set if the gateway has asked for the usage, and the client has not.
+    pub(super) remover: Option<UsageRemover>,
+}
 
 impl TokenMeter {
-    pub(super) fn new(counters: TokenCounters) -> Self {
-        Self(counters)
-    }
-
-    /// Returns the same response. If it is successful, its tokens are counted when its body ends.
+    /// Returns the response for the client. If it is successful, its tokens are counted when its body ends.
     pub(in crate::request) fn watch(self, response: HttpResponse) -> HttpResponse {
         if !response.status().is_success() {
             return response;
         }
         let mut reading = Reading {
-            counters: self.0,
-            scanner: UsageScanner::default(),
+            counters: self.counters,
+            scanner: UsageScanner::new(has_events(&response)),
         };
         reading.scan(response.body().full_bytes());
         let scan = move |frame: &Frame<Bytes>| reading.scan(frame.data_ref());
-        response.map(|body| match body {
+        let response = response.map(|body| match body {
             ResponseBody::Full(_) | ResponseBody::Logged(_) => body,
             ResponseBody::Events(stream) => ResponseBody::Events(Box::pin(stream.inspect_frame(scan))),
             ResponseBody::Engine(stream) => ResponseBody::Engine(Box::pin(stream.inspect_frame(scan))),
-        })
+        });
+        match self.remover {
+            Some(remover) if has_events(&response) => edited_body::edit(response, remover),
+            _ => response,
+        }
     }
 }
 
@@ -52,7 +58,7 @@ impl Reading {
 
 impl Drop for Reading {
     fn drop(&mut self) {
-        let Tokens { input, output } = self.scanner.tokens;
+        let Tokens { input, output } = self.scanner.tokens();
         self.counters.input.inc_by(input.unwrap_or(0).into());
         self.counters.output.inc_by(output.unwrap_or(0).into());
         if input.or(output).is_none() {

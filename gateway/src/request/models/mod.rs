@@ -4,10 +4,13 @@
 //! request then takes the usual steps, and a [`meter`] counts the [`usage`] in its response.
 
 mod form;
+mod include_usage;
 mod list;
 mod meter;
 mod name;
+mod outline;
 mod refusal;
+mod unnamed;
 mod usage;
 
 use std::net::IpAddr;
@@ -15,24 +18,23 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use hyper::body::Incoming;
-use hyper::header::{ACCEPT_ENCODING, AUTHORIZATION, CONTENT_TYPE};
+use hyper::header::{ACCEPT_ENCODING, CONTENT_TYPE};
 use hyper::{Method, Request as HttpRequest};
 use mosec_types::ErrorCode;
 
 pub(super) use self::meter::TokenMeter;
 use self::refusal::Refusal;
+use super::body_work;
 use super::receive::read_early;
-use crate::http::cors;
+use crate::http::errors::ErrorFormat;
 use crate::http::request_body::{ReadBody, discard_request};
 use crate::http::response::{self, HttpResponse};
-use crate::keys::{KnownKey, Rejection};
+use crate::http::{cors, hint};
+use crate::keys::KnownKey;
 use crate::routing::models::Candidates;
 use crate::routing::route::Route;
 use crate::shared::Shared;
 use crate::{access_log, pages};
-
-/// Larger bodies are parsed on another thread, so that they do not delay other connections.
-const MAX_INLINE_BYTES: usize = 128 * 1024;
 
 /// The route of a request, and the meter for its response.
 type Selection = (Arc<Route>, Option<Box<TokenMeter>>);
@@ -48,6 +50,7 @@ pub(super) async fn select(
     http: &mut HttpRequest<Incoming>,
 ) -> Result<Selection, HttpResponse> {
     let candidates = shared.router.routes.load().candidates(http.uri().path());
+    let candidates = candidates.filter(|_| !pages::is_health_check(http));
     let result = match (list::respond(shared, http), candidates) {
         (Some(result), _) => result,
         (None, Some(candidates)) => match select_among(shared, candidates, client, http).await {
@@ -57,9 +60,18 @@ pub(super) async fn select(
         (None, None) => return Err(pages::serve(shared, http).await),
     };
     // With `--cors-origins`, a preflight would not have come this far.
-    if let Some(origin) = cors::requested_method(http).and(cors::other_origin(http)) {
+    let remedy = if let Some(origin) = cors::requested_method(http).and(cors::other_origin(http)) {
         shared.failure_log.write_denied_origin(origin);
-    }
+        Some(hint::OTHER_ORIGIN.into())
+    } else if let Err(Refusal::TooLarge(limit)) = result {
+        let remedy = hint::of_size(limit);
+        shared
+            .failure_log
+            .write_hint(ErrorCode::BodyTooLarge.text(), http.uri().path(), &remedy);
+        Some(remedy)
+    } else {
+        hint::has_double_version(http.uri().path()).then(|| hint::DOUBLE_VERSION.into())
+    };
     let id = shared.new_request_id();
     let mut response = result.unwrap_or_else(|refusal| {
         tracing::debug!(
@@ -68,8 +80,11 @@ pub(super) async fn select(
             "request rejected before it had a model"
         );
         access_log::record(|line| line.error = Some(refusal.name()));
-        refusal.into_response(&shared.config)
+        refusal.into_response(ErrorFormat::json_for(http.headers()), &shared.config)
     });
+    if let Some(remedy) = remedy {
+        hint::add(&mut response, &remedy);
+    }
     response::add_request_id(&mut response, id);
     Err(match *http.method() {
         Method::HEAD => response::without_body(response),
@@ -107,7 +122,13 @@ async fn select_among(
         ErrorCode::BodyTooLarge => Refusal::TooLarge(max_bytes),
         code => Refusal::Gateway(code),
     })?;
-    let name = find_name(http, body.clone()).await;
+    let mut name = find_name(http, body.clone()).await;
+    // A stage could find a name in a body that the gateway cannot read.
+    if matches!(name, Err(Refusal::Name(name::NameError::Missing)))
+        && let Some(model) = Box::pin(unnamed::find_model(shared, &candidates, client, http)).await
+    {
+        name = Ok(model.to_string());
+    }
     // The topology may have changed during the upload, so the route is looked up again.
     let route = shared
         .router
@@ -123,9 +144,7 @@ async fn select_among(
             return Err(Refusal::Key(rejection));
         }
         // A client sends its key to all models. The code of an open one could use it for the others.
-        Ok(_) | Err(Rejection::Expired) if !route.requires_key => {
-            http.headers_mut().remove(AUTHORIZATION);
-        }
+        _ if !route.requires_key => shared.keys.remove_from(http.headers_mut()),
         _ => {}
     }
     if body.len() as u64 > route.pipeline.max_request_bytes {
@@ -137,7 +156,17 @@ async fn select_among(
     http.headers_mut().remove(ACCEPT_ENCODING);
     // Other methods return stored responses, whose tokens were counted before.
     let model = route.model.as_ref().filter(|_| http.method() == Method::POST);
-    let meter = model.map(|model| Box::new(TokenMeter::new(shared.metrics.tokens.of(known_key, model))));
+    let asks_for_usage = model.is_some()
+        && route.engine().is_some_and(|engine| engine.include_usage)
+        && http.uri().path().trim_end_matches('/').ends_with("/completions");
+    let remover = match asks_for_usage {
+        true => body_work::edit(shared, http, include_usage::ask)
+            .await
+            .map_err(Refusal::Gateway)?,
+        false => None,
+    };
+    let counters = model.map(|model| shared.metrics.tokens.of(known_key, model));
+    let meter = counters.map(|counters| Box::new(TokenMeter { counters, remover }));
     Ok((route, meter))
 }
 
@@ -155,14 +184,9 @@ fn rejects_scope(route: &Route, key: Option<&KnownKey>) -> bool {
 
 async fn find_name(http: &HttpRequest<Incoming>, body: Bytes) -> Result<String, Refusal> {
     let (uri, mime) = (http.uri().clone(), http.headers().get(CONTENT_TYPE).cloned());
-    let is_small = body.len() <= MAX_INLINE_BYTES;
-    let find = move || {
+    let find = move |body: &[u8]| {
         let mime = mime.as_ref().and_then(|value| value.to_str().ok());
-        name::find(mime.unwrap_or_default(), &body, uri.query().unwrap_or_default()).map_err(Refusal::Name)
+        name::find(mime.unwrap_or_default(), body, uri.query().unwrap_or_default()).map_err(Refusal::Name)
     };
-    if is_small {
-        return find();
-    }
-    let found = tokio::task::spawn_blocking(find).await;
-    found.unwrap_or(Err(Refusal::Gateway(ErrorCode::Internal)))
+    body_work::run(body, find).await.map_err(Refusal::Gateway)?
 }

@@ -9,6 +9,7 @@ use percent_encoding::percent_decode_str;
 use serde::de::{Deserializer as _, IgnoredAny, MapAccess, Visitor};
 
 use super::form;
+use crate::http::json::{Name, to_standard};
 
 const FIELD: &str = "model";
 
@@ -37,7 +38,8 @@ pub(super) fn find(content_type: &str, body: &[u8], query: &str) -> Result<Strin
         // Any other type may be JSON: `curl -d` calls it a form. After the name, errors are left to the model.
         let decoded = text::needs_decoding(body).then(|| text::decode_lossy(body));
         let json = decoded.as_ref().map_or(body, String::as_bytes);
-        if let Err(error) = serde_json::Deserializer::from_slice(json).deserialize_map(&mut names) {
+        let mut parse = |json: &[u8]| serde_json::Deserializer::from_slice(json).deserialize_map(&mut names);
+        if let Err(error) = parse(json).or_else(|_| parse(&to_standard(json))) {
             problem = NameError::Unreadable(shorten(&error.to_string()));
         }
     }
@@ -87,8 +89,8 @@ impl<'de> Visitor<'de> for &mut Names {
     }
 
     fn visit_map<A: MapAccess<'de>>(self, mut fields: A) -> Result<(), A::Error> {
-        while let Some(field) = fields.next_key::<String>()? {
-            if field == FIELD {
+        while let Some(Name(field)) = fields.next_key()? {
+            if field == FIELD.as_bytes() {
                 self.add(&fields.next_value::<String>()?);
             } else {
                 fields.next_value::<IgnoredAny>()?;
@@ -118,6 +120,10 @@ mod tests {
             (r#"{"mod\u0065l" : "a\/b", "model": "a/b"}"#, ""),
             (r#"{"x":"\ud83d","model":"a/b","y":NaN}"#, ""),
             ("\u{feff} {\"model\":\"a/b\"}", ""),
+            (
+                r#"{"x":[NaN,-Infinity,1e999],"\ud83d":Infinity,"model":"a/b"}"#,
+                "",
+            ),
             (&deep, ""),
             ("", "base_model=c&models=d&model=a%2Fb"),
             ("RIFF", "model=a/b"),
@@ -140,7 +146,10 @@ mod tests {
                 "integer `7`, expected a string at line 1 column 10",
             ),
             (r#"["a"]"#, "expected an object"),
-            (r#"{"model":"a","model":"b"}"#, r#"the models "a" and "b""#),
+            (
+                r#"{"model":"a","x":NaN,"model":"b"}"#,
+                r#"the models "a" and "b""#,
+            ),
         ] {
             let error = find("", body.as_bytes(), "").unwrap_err().to_string();
             assert!(error.contains(expected), "{body}: {error}");

@@ -1,4 +1,4 @@
-//! The errors of requests that have no route yet, in OpenAI's format. Pure.
+//! The errors of requests that have no route yet, as JSON. Pure.
 
 use bytes::Bytes;
 use hyper::StatusCode;
@@ -42,8 +42,7 @@ impl Refusal {
         }
     }
 
-    pub(super) fn into_response(self, config: &Config) -> HttpResponse {
-        let format = ErrorFormat::OpenAi;
+    pub(super) fn into_response(self, format: ErrorFormat, config: &Config) -> HttpResponse {
         let with_code = |code: ErrorCode, text: Option<String>| {
             format.apply(errors::text_response(code, text.map(Bytes::from)), code.name())
         };

@@ -1,12 +1,24 @@
-//! Finds the numbers of tokens in JSON, or in a stream of JSON, that arrives in pieces. Pure, and linear in its size.
-//!
-//! Generated text cannot look like the field `usage`, because JSON escapes its quotes.
+//! Finds the numbers of tokens in a response, in the places where the clients of OpenAI, Anthropic and Cohere read them.
+//! Pure.
 
-use serde::Deserialize;
+use memchr::memmem;
+use serde_json::Value;
 
-const FIELD: &[u8] = b"\"usage\"";
-/// Larger objects are ignored. With all details, that of OpenAI has about 400 bytes.
-const MAX_OBJECT_BYTES: usize = 2048;
+use super::outline::Outlines;
+use crate::http::json;
+
+/// Fields with the response inside an event: of OpenAI and Cohere's v1, of Anthropic, and of Cohere's v2.
+const WRAPPERS: [&str; 3] = ["response", "message", "delta"];
+/// The names are no aliases, because some servers send several.
+const NUMBERS: [&str; 7] = [
+    "prompt_tokens",
+    "input_tokens",
+    "cache_read_input_tokens",
+    "cache_creation_input_tokens",
+    "completion_tokens",
+    "output_tokens",
+    "total_tokens",
+];
 
 /// Numbers of tokens in a response.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -15,99 +27,82 @@ pub(super) struct Tokens {
     pub(super) output: Option<u32>,
 }
 
-#[derive(Default)]
 pub(super) struct UsageScanner {
-    /// The last value of each number, because streams may have running totals, or each number in another event.
-    pub(super) tokens: Tokens,
-    state: State,
-    object: Vec<u8>,
-}
-
-#[derive(Clone, Copy, Default, PartialEq, Eq)]
-enum State {
-    #[default]
-    Searching,
-    AfterBackslash,
-    /// After this number of bytes of [`FIELD`].
-    InField(usize),
-    BeforeColon,
-    BeforeValue,
-    /// Inside this number of braces. The texts in the object are names, which have none.
-    InObject(usize),
+    outlines: Outlines,
+    /// The last value of each of [`NUMBERS`], because streams may have running totals, or each number in another event.
+    numbers: [Option<u32>; NUMBERS.len()],
 }
 
 impl UsageScanner {
-    pub(super) fn scan(&mut self, mut data: &[u8]) {
-        loop {
-            if self.state == State::Searching {
-                data = &data[memchr::memchr2(b'"', b'\\', data).unwrap_or(data.len())..];
-            }
-            let Some((&byte, rest)) = data.split_first() else {
-                return;
-            };
-            self.state = self.next_state(byte);
-            data = rest;
+    pub(super) fn new(has_events: bool) -> Self {
+        Self {
+            outlines: Outlines::new(has_events),
+            numbers: Default::default(),
         }
     }
 
-    fn next_state(&mut self, byte: u8) -> State {
-        match (self.state, byte) {
-            (State::AfterBackslash, _) => State::Searching,
-            (State::InField(length), b'"') if length + 1 == FIELD.len() => State::BeforeColon,
-            (State::InField(length), _) if FIELD.get(length) == Some(&byte) => State::InField(length + 1),
-            (State::BeforeColon | State::BeforeValue, _) if byte.is_ascii_whitespace() => self.state,
-            (State::BeforeColon, b':') => State::BeforeValue,
-            (State::BeforeValue, b'{') => {
-                self.object.clear();
-                self.add_to_object(0, byte)
+    pub(super) fn scan(&mut self, data: &[u8]) {
+        self.outlines.push(data, &mut |outline| {
+            // Most events have no numbers.
+            if memmem::find(outline, b"_tokens").is_some() {
+                read_numbers(&json::to_standard(outline), &mut self.numbers);
             }
-            (State::InObject(depth), _) if self.object.len() < MAX_OBJECT_BYTES => {
-                self.add_to_object(depth, byte)
-            }
-            (_, b'"') => State::InField(1),
-            (_, b'\\') => State::AfterBackslash,
-            _ => State::Searching,
-        }
+        });
     }
 
-    fn add_to_object(&mut self, depth: usize, byte: u8) -> State {
-        self.object.push(byte);
-        let depth = depth + usize::from(byte == b'{') - usize::from(byte == b'}');
-        if depth > 0 {
-            return State::InObject(depth);
+    pub(super) fn tokens(&self) -> Tokens {
+        let [
+            prompt,
+            input,
+            cache_read,
+            cache_creation,
+            completion,
+            output,
+            total,
+        ] = self.numbers;
+        let output = completion.or(output);
+        // In responses of Anthropic, `input_tokens` excludes the cached ones.
+        let input = [input, cache_read, cache_creation]
+            .into_iter()
+            .flatten()
+            .reduce(u32::saturating_add);
+        // Rerankers report only a total.
+        let rest = total.map(|total| total.saturating_sub(output.unwrap_or(0)));
+        Tokens {
+            input: prompt.or(input).or(rest),
+            output,
         }
-        if let Ok(usage) = serde_json::from_slice::<Usage>(&self.object) {
-            let output = usage.completion_tokens.or(usage.output_tokens);
-            // Rerankers report only a total.
-            let rest = usage
-                .total_tokens
-                .map(|total| total.saturating_sub(output.unwrap_or(0)));
-            let cached = [usage.cache_read_input_tokens, usage.cache_creation_input_tokens];
-            let with_cached = |new| cached.into_iter().flatten().fold(new, u32::saturating_add);
-            self.tokens = Tokens {
-                input: usage
-                    .prompt_tokens
-                    .or(usage.input_tokens.map(with_cached))
-                    .or(rest)
-                    .or(self.tokens.input),
-                output: output.or(self.tokens.output),
-            };
-        }
-        State::Searching
     }
 }
 
-/// The names are no aliases, because some servers send both.
-#[derive(Deserialize)]
-struct Usage {
-    prompt_tokens: Option<u32>,
-    input_tokens: Option<u32>,
-    /// In responses of `/v1/messages`, `input_tokens` excludes these two.
-    cache_read_input_tokens: Option<u32>,
-    cache_creation_input_tokens: Option<u32>,
-    completion_tokens: Option<u32>,
-    output_tokens: Option<u32>,
-    total_tokens: Option<u32>,
+fn read_numbers(outline: &[u8], numbers: &mut [Option<u32>]) {
+    let Some(outer) = json::Object::parse(outline) else {
+        return;
+    };
+    for response in WRAPPERS
+        .map(|name| outer.object(name))
+        .into_iter()
+        .flatten()
+        .chain([outer])
+    {
+        let [meta, usage] = ["meta", "usage"].map(|name| response.get::<Value>(name).unwrap_or_default());
+        // Later places win. Cohere bills fewer tokens than its models process.
+        for place in [
+            &meta["billed_units"],
+            &meta["tokens"],
+            &usage["billed_units"],
+            &usage["tokens"],
+            &usage,
+        ] {
+            for (name, number) in NUMBERS.iter().zip(&mut *numbers) {
+                // Cohere's numbers are floats.
+                let found = place[name]
+                    .as_f64()
+                    .filter(|found| (0.0..=u32::MAX.into()).contains(found));
+                *number = found.map(|found| found as u32).or(*number);
+            }
+        }
+    }
 }
 
 #[cfg(test)]
@@ -118,43 +113,60 @@ mod tests {
 
     use super::*;
 
-    fn scan<'a>(pieces: impl IntoIterator<Item = &'a [u8]>) -> (Option<u32>, Option<u32>) {
-        let mut scanner = UsageScanner::default();
-        pieces.into_iter().for_each(|piece| scanner.scan(piece));
-        (scanner.tokens.input, scanner.tokens.output)
+    fn scan(text: &str, has_events: bool, size: usize) -> (Option<u32>, Option<u32>) {
+        let mut scanner = UsageScanner::new(has_events);
+        text.as_bytes().chunks(size).for_each(|piece| scanner.scan(piece));
+        (scanner.tokens().input, scanner.tokens().output)
     }
 
     #[test]
-    fn every_split_gives_the_same_numbers() {
+    fn each_vendor_is_read_in_each_framing() {
         let (both, only_input, none) = ((Some(3), Some(5)), (Some(3), None), (None, None));
         let large = format!(
-            r#"{{"usage":{{"output_tokens":1{:MAX_OBJECT_BYTES$}}}}} {{"usage":{{"input_tokens":3}}}}"#,
-            ""
+            r#"{{"image":"{0}","data":[{0}],"usage":{{"input_tokens":3}}}}"#,
+            " ".repeat(70_000)
         );
-        for (text, expected) in [
+        // A `|` separates the objects of a stream.
+        for (objects, expected) in [
             (
                 r#"{"usage" : {"details":{"prompt_tokens":9},"prompt_tokens":3,"completion_tokens":5}}"#,
                 both,
             ),
             (
-                r#"{"usage":{"prompt_tokens":3,"input_tokens":3,"output_tokens":5}} {"usage":null}"#,
+                r#"{"usage":{"prompt_tokens":3,"input_tokens":3,"output_tokens":5}}|{"usage":null}"#,
                 both,
             ),
             (
-                r#"data: {"usage":{"input_tokens":3,"output_tokens":1}} data: {"usage":{"output_tokens":5}}"#,
+                r#"{"response":{"usage":{"input_tokens":3,"output_tokens":5},"metadata":{"usage":{"input_tokens":9}}}}"#,
                 both,
             ),
             (
-                r#"{"usage":{"prompt_tokens":3,"completion_tokens":null},"tool":{"usage":{"a":1}}}"#,
-                only_input,
-            ),
-            (r#"{"kind":"usage","usage":{"total_tokens":3}}"#, only_input),
-            (
-                r#"{"usage":{"input_tokens":1,"cache_read_input_tokens":2}}"#,
-                only_input,
+                r#"{"message":{"usage":{"input_tokens":1,"cache_read_input_tokens":2}}}|{"usage":{"input_tokens":1,"output_tokens":5}}"#,
+                both,
             ),
             (
-                r#"{"usage":{"prompt_tokens":3,"cache_creation_input_tokens":2}}"#,
+                r#"{"message":{"usage":{"input_tokens":1}}}|{"usage":{"input_tokens":null,"cache_creation_input_tokens":2}}"#,
+                only_input,
+            ),
+            (
+                r#"{"usage":{"input_tokens":3},"content":[{"input":{"usage":{"input_tokens":9}}}]}"#,
+                only_input,
+            ),
+            (
+                r#"{"delta":{"usage":{"tokens":{"input_tokens":3.0,"output_tokens":5.0},"billed_units":{"input_tokens":1}}}}"#,
+                both,
+            ),
+            (
+                r#"{"response":{"meta":{"tokens":{"input_tokens":3,"output_tokens":5}}}}"#,
+                both,
+            ),
+            (r#"{"meta":{"billed_units":{"input_tokens":3}}}"#, only_input),
+            (
+                r#"{"text":"\ud83d","usage":{"note":"}","speed":Infinity,"total_tokens":3}}"#,
+                only_input,
+            ),
+            (
+                r#"{"a":{"b":{"c":{"d":{"e":{"f":"}"}}}}},"usage":{"prompt_tokens":3,"cache_creation_input_tokens":2}}"#,
                 only_input,
             ),
             (&large, only_input),
@@ -162,15 +174,29 @@ mod tests {
                 r#"{"a \"usage":{"prompt_tokens":3},"gpu_usage":{"prompt_tokens":3}}"#,
                 none,
             ),
-            (r#"{"usage":{"type":"duration","seconds":3}}"#, none),
             (
-                r#"{"usage":{"prompt_tokens":-1}} {"usage":{"prompt_tokens":3"#,
+                r#"{"usage":{"type":"duration","seconds":3}}|{"input_tokens":3}"#,
+                none,
+            ),
+            (
+                r#"{"usage":{"prompt_tokens":-1}}|{"usage":{"prompt_tokens":3"#,
                 none,
             ),
         ] {
-            for at in 0..text.len() {
-                let (start, end) = text.as_bytes().split_at(at);
-                assert_eq!(scan([start, end]), expected, "{text} at {at}");
+            for (start, separator, has_events) in [
+                ("", "\n", false),
+                ("", "\n", true),
+                ("[\"{\",", ",", false),
+                ("data: {\"\n\n: {\ndata:", "\r\n\r\nevent: a\r\ndata: ", true),
+            ] {
+                let text = format!("{start}{}", objects.replace('|', separator));
+                for size in [1, 7, text.len()] {
+                    assert_eq!(
+                        scan(&text, has_events, size),
+                        expected,
+                        "{text:.200} in pieces of {size}"
+                    );
+                }
             }
         }
     }
@@ -180,14 +206,15 @@ mod tests {
 
         #[test]
         fn generated_text_is_not_counted(
-            text in r#"("usage":\{"prompt_tokens":1\}|"?usage|[\\"{}:]|.){0,9}"#,
+            text in r#"("usage":\{"prompt_tokens":1\}|"?usage|[\\"{}:\[\]]|.){0,19}"#,
             (input, output) in any::<(u32, u32)>(),
             size in 1..40usize,
         ) {
             let event = json!({"content": text, "usage": null});
-            let last = json!({"a": text, "usage": {"prompt_tokens": input, "completion_tokens": output}, "z": text});
-            let stream = format!("data: {event}\n\ndata: {last:#}\n\ndata: {event}");
-            prop_assert_eq!(scan(stream.as_bytes().chunks(size)), (Some(input), Some(output)));
+            let last = json!({"a": [text], "usage": {"prompt_tokens": input, "completion_tokens": output}, "z": text});
+            let last = format!("{last:#}").replace('\n', "\r\ndata: ");
+            let stream = format!("data: {text}\n\ndata: {last}\n\ndata: {event}");
+            prop_assert_eq!(scan(&stream, true, size), (Some(input), Some(output)));
         }
     }
 }

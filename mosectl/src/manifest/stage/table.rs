@@ -19,7 +19,7 @@ use super::env::{self, Env};
 use super::model_files::{self, Repos};
 use super::setting::{Setting, Shown};
 use crate::manifest::read::{Names, Parts, Share, Size};
-use crate::manifest::schema::Key;
+use crate::manifest::schema::{Key, NUMBER, any_case};
 
 /// All settings, in the order in which they are read.
 pub(crate) static ALL: LazyLock<Vec<Setting>> = LazyLock::new(|| {
@@ -74,6 +74,7 @@ fn basics() -> Vec<Setting> {
             .help("When an incomplete batch starts.")
             .read_for_batches(|stage, batching| stage.batching = batching),
         Key::time("timeout")
+            .above_zero()
             .with("default", "3s")
             .help(
                 "Maximum time of one call of forward. For an engine: longest time without data, 10m by \
@@ -117,7 +118,8 @@ fn basics() -> Vec<Setting> {
 
 /// Resources that each replica reserves. `describe` lists those that are set.
 pub(crate) fn resources() -> Vec<Setting> {
-    let fraction = json!({"type": ["number", "string"], "pattern": "^[0-9.]+m?$", "minimum": 0});
+    let pattern = format!(r"^\s*{NUMBER}\s*m?\s*$");
+    let fraction = json!({"type": ["number", "string"], "pattern": pattern, "minimum": 0});
     vec![
         Key::new("gpus", fraction.clone())
             .with("maximum", MAX_GPUS)
@@ -132,6 +134,7 @@ pub(crate) fn resources() -> Vec<Setting> {
             .read(|stage, Size(bytes)| stage.needs.gpu_memory = bytes)
             .show(|stage| Shown::size(stage.needs.gpu_memory)),
         Key::new("cpus", fraction)
+            .with("maximum", u32::MAX / WHOLE_CPU)
             .with("default", 0)
             .help("Processors that each replica reserves. Not enforced.")
             .read(|stage, Parts::<WHOLE_CPU>(parts)| stage.needs.cpus = parts)
@@ -151,8 +154,7 @@ fn placement() -> Vec<Setting> {
         Key::new("spread", json!({"oneOf": [rule, rules]}))
             .help("Node labels over whose values the replicas are spread, the most important first.")
             .read(|stage, Spreads(rules)| stage.spread = rules),
-        Key::list("anti_affinity", json!({"type": "string", "minLength": 1}))
-            .with("uniqueItems", true)
+        Key::names("anti_affinity", &json!({"type": "string", "minLength": 1}))
             .help("Stages that never run on the same node as this one.")
             .read_into_draft(|draft, Names(names)| draft.anti_affinity = names),
     ]
@@ -200,9 +202,11 @@ pub(crate) fn limits() -> Vec<Setting> {
             .help("Number of requests after which a worker process is replaced.")
             .read(|stage, count| stage.max_requests = Some(count)),
         Key::size("max_memory")
+            .above_zero()
             .help("Private memory above which a worker process is replaced.")
             .read(|stage, Size(bytes)| stage.max_memory = Some(bytes)),
         Key::time("start_timeout")
+            .above_zero()
             .with("default", "30m")
             .help("Maximum time until a worker or an engine is ready.")
             .read(|stage, time| match &mut stage.engine {
@@ -226,7 +230,7 @@ fn engines() -> Vec<Setting> {
             })
             .show(|stage| Some(Shown::plain(&stage.engine.as_ref()?.health))),
         Key::text("affinity")
-            .with("pattern", r"^(prompt|(header|cookie):\S+)$")
+            .with("pattern", any_case("^(prompt|(header|cookie):[^ ]+)$"))
             .help("Sends related requests to the same engine: prompt, header:NAME or cookie:NAME.")
             .read_for_engine(|engine, affinity| engine.affinity = Some(affinity))
             .show(|stage| stage.engine.as_ref()?.affinity.as_ref().map(Shown::plain)),
@@ -253,6 +257,22 @@ fn engines() -> Vec<Setting> {
             )
             .read_for_engine(|engine, redirects| engine.rules.redirect_root = redirects)
             .show(|stage| (!rules(stage)?.redirect_root).then(|| Shown::plain(false))),
+        Key::flag("include_usage")
+            .with("default", false)
+            .help("Whether gateways ask the engine for the usage of all streams, to count their tokens.")
+            .read_for_engine(|engine, is_on| engine.include_usage = is_on)
+            .show(|stage| stage.engine.as_ref()?.include_usage.then(|| Shown::plain(true))),
+        Key::flag("sticky_responses")
+            .with("default", false)
+            .help("Whether previous_response_id reaches the replica that has stored the response.")
+            .read_for_engine(|engine, is_on| engine.sticky_responses = is_on)
+            .show(|stage| {
+                stage
+                    .engine
+                    .as_ref()?
+                    .sticky_responses
+                    .then(|| Shown::plain(true))
+            }),
     ]
 }
 

@@ -1,4 +1,5 @@
 mod input;
+mod scalars;
 mod scaling;
 
 use std::collections::BTreeMap;
@@ -226,6 +227,8 @@ fn an_engine_needs_only_its_command() {
         start_timeout: Duration::from_secs(1800),
         affinity: None,
         rules: EngineRules::NEW,
+        include_usage: false,
+        sticky_responses: false,
     };
     assert_eq!(spec.stages, [StageSpec::with_engine("qwen", engine)]);
     assert_eq!(spec.stages[0].timeout, Duration::from_secs(600));
@@ -253,6 +256,7 @@ stages:
     delivery: retry
     trust_forwarded: true
     redirect_root: false
+    sticky_responses: true
     replicas: 2
     gpus: 1
   - {name: chat, worker: 'server:Chat'}
@@ -270,6 +274,8 @@ routes:
         health: "/ready".into(),
         start_timeout: Duration::from_secs(3600),
         affinity: Some(mosec_types::spec::Affinity::Header("X-User".into())),
+        include_usage: false,
+        sticky_responses: true,
         rules: EngineRules {
             strict_health: true,
             ..EngineRules::default()
@@ -335,6 +341,11 @@ fn mistakes_with_engines_are_reported_with_their_position() {
             ENGINE,
             "    health: ready\n",
             "p.yaml:5:13: stages[0].health: expected a path that starts with '/', found \"ready\"",
+        ),
+        (
+            ENGINE,
+            "    include_usage: true\n",
+            "p.yaml:5:20: stages[0].include_usage: tokens are only counted on routes with `models`",
         ),
         (
             ENGINE,

@@ -6,11 +6,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use mosec_dispatch::retry::FailureCause;
-use mosec_dispatch::{Payload, Request, crash_check};
+use mosec_dispatch::{Payload, Request, crash_check, pin};
 use mosec_types::ErrorCode;
 use tokio::time::{Instant, timeout};
 
 use super::Worker;
+use super::added_header::add_header;
 use super::batch::{BatchPlace, QueuedRequest};
 use super::engine::{ClosedBy, Engine, Input};
 use crate::pool::Pool;
@@ -87,10 +88,14 @@ impl Worker {
         let (tunnel, mut closed) = engine.connect(input.filter(|_| !pool.has_engines())).await?;
         let connected = self.with_request(number, item, |request, _| {
             let checks_crash = request.headers.starts_with(crash_check::REQUEST_LINE);
-            let tunnel = match pool.health_path() {
+            let mut tunnel = match pool.health_path() {
                 Some(path) if checks_crash => engine.clone().report_crash(tunnel, path.into()),
                 _ => tunnel,
             };
+            if request.asks_for_replica() {
+                let replica = Some(self.replica.0.to_string());
+                tunnel = add_header(tunnel, pin::RESPONSE_HEADER, |_| std::future::ready(replica));
+            }
             request.connect(tunnel, Instant::now())
         });
         let Some(first_byte) = connected else {

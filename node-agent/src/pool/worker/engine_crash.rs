@@ -1,17 +1,13 @@
 //! Finds out whether an engine has crashed after one of its requests has failed. The regular health checks, which decide
 //! about a restart, need several seconds for that.
 
-use std::io;
 use std::time::Duration;
 
-use bytes::Bytes;
-use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use http_body_util::BodyExt as _;
 use mosec_dispatch::{Tunnel, crash_check};
-use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, BufReader};
 use tokio::time::{sleep, timeout};
-use tokio_util::io::{ReaderStream, StreamReader};
 
+use super::added_header::add_header;
 use super::engine::Engine;
 
 /// Pause before the first check, in which an engine that exits closes its socket. It doubles with each check.
@@ -20,8 +16,6 @@ const FIRST_PAUSE: Duration = Duration::from_millis(50);
 const MAX_DELAY: Duration = Duration::from_secs(1);
 /// Time for the body of a health check. Some servers log an error if it is not read.
 const BODY_TIMEOUT: Duration = Duration::from_millis(5);
-const MAX_STATUS_LINE_BYTES: u64 = 1024;
-const CHUNK_BYTES: usize = 16 << 10;
 
 impl Engine {
     pub(super) async fn wait_until_healthy(&self, path: &str) {
@@ -51,33 +45,20 @@ impl Engine {
 }
 
 fn mark_crash(tunnel: Tunnel, is_healthy: impl Future<Output = bool> + Send + 'static) -> Tunnel {
-    let (reader, writer) = tokio::io::split(tunnel);
-    let response = stream::once(async move {
-        let (mut reader, mut line) = (BufReader::new(reader), Vec::new());
-        (&mut reader)
-            .take(MAX_STATUS_LINE_BYTES)
-            .read_until(b'\n', &mut line)
-            .await?;
-        let has_failed =
-            line.ends_with(b"\n") && (line.starts_with(b"HTTP/1.1 500") || line.starts_with(b"HTTP/1.0 500"));
-        let header = stream::once(async move {
-            let has_crashed = has_failed && timeout(MAX_DELAY, is_healthy).await == Ok(false);
-            let header = has_crashed.then(|| format!("{}: true\r\n", crash_check::RESPONSE_HEADER));
-            Ok(Bytes::from(header.unwrap_or_default()))
-        });
-        // The status line passes at once, because a request without a response would run again when the engine exits.
-        let start = stream::iter([io::Result::Ok(Bytes::from(line))]).chain(header);
-        io::Result::Ok(start.chain(ReaderStream::with_capacity(reader, CHUNK_BYTES)))
-    });
-    Box::new(tokio::io::join(
-        StreamReader::new(response.try_flatten().boxed()),
-        writer,
-    ))
+    add_header(tunnel, crash_check::RESPONSE_HEADER, move |line| async move {
+        let has_failed = line.starts_with(b"HTTP/1.1 500") || line.starts_with(b"HTTP/1.0 500");
+        (has_failed && timeout(MAX_DELAY, is_healthy).await == Ok(false)).then(|| "true".into())
+    })
 }
 
 #[cfg(test)]
 mod tests {
+    use std::io;
+
+    use tokio::io::AsyncReadExt as _;
+
     use super::*;
+    use crate::pool::worker::added_header::CHUNK_BYTES;
 
     #[tokio::test(start_paused = true)]
     async fn only_a_500_before_a_failed_check_is_marked() {

@@ -3,6 +3,7 @@
 //! [`Worker::submit`] adds a batch to the ring, or gives each of its requests a [`connection`]. [`ring_reader`] reads the
 //! [`responses`].
 
+mod added_header;
 pub(crate) mod batch;
 mod connection;
 pub(crate) mod engine;

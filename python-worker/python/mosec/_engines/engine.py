@@ -17,6 +17,8 @@ _AFFINITY = re.compile(r"prompt|(header|cookie):[\w!#$%&'*+.^`|~-]{1,256}", re.A
 # Used for the names of stages.
 _engine_numbers = itertools.count(1)
 _DELIVERIES = ("retry", "at_most_once")
+# A specification has them only if they are true, because `mosectl` of earlier releases rejects them.
+_OPTIONAL_FLAGS = ("include_usage", "sticky_responses")
 
 
 class _DefaultPath(str):
@@ -49,6 +51,8 @@ class Engine:
     trust_forwarded: bool
     redirect_root: bool
     model_files: ModelFiles | None
+    include_usage: bool
+    sticky_responses: bool
 
     def __post_init__(self) -> None:
         command, health, affinity = self.command, self.health, self.affinity
@@ -78,7 +82,7 @@ class Engine:
         require(is_known, f"delivery must be 'retry' or 'at_most_once' but you give {self.delivery!r}")
         if self.strict_health is None:
             self.strict_health = health is not DEFAULT_HEALTH
-        for setting in ("strict_health", "trust_forwarded", "redirect_root"):
+        for setting in ("strict_health", "trust_forwarded", "redirect_root", *_OPTIONAL_FLAGS):
             value = getattr(self, setting)
             require(isinstance(value, bool), f"{setting} must be True or False but you give {value!r}")
         try:
@@ -96,6 +100,7 @@ class Engine:
                 "health": str(self.health),
                 "start_timeout": round(float(self.start_timeout) * 1000),
                 "affinity": self.affinity,
+                **{flag: True for flag in _OPTIONAL_FLAGS if getattr(self, flag)},
                 "rules": {
                     "strict_health": self.strict_health,
                     "safe_retries": self.delivery is None,

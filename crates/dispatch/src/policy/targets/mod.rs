@@ -255,6 +255,16 @@ impl<T: Clone> Targets<T> {
         affinity::pick(key, candidates)
     }
 
+    /// Returns the target of a pinned request, even if it has no credit. The request then waits there and blocks no others.
+    pub(crate) fn find_open(&self, is_wanted: impl Fn(&T) -> bool) -> Option<TargetId> {
+        let is_open = |entry: &Entry<T>| {
+            entry.window.replicas > 0 && entry.window.limit > 0 && entry.paused_until.is_none()
+        };
+        self.entries
+            .iter()
+            .find_map(|(&id, entry)| (is_open(entry) && is_wanted(&entry.target)).then_some(id))
+    }
+
     /// Records that a batch is sent to a target.
     pub(crate) fn start_batch(&mut self, id: TargetId, requests: usize) {
         self.change(id, |entry| {

@@ -355,6 +355,8 @@ impl From<&EngineSpec> for proto::EngineSpec {
             safe_retries: engine.rules.safe_retries,
             check_forwarded: engine.rules.check_forwarded,
             redirect_root: engine.rules.redirect_root,
+            include_usage: engine.include_usage,
+            sticky_responses: engine.sticky_responses,
         }
     }
 }
@@ -369,6 +371,8 @@ impl TryFrom<proto::EngineSpec> for EngineSpec {
             health: message.health,
             start_timeout: Duration::from_millis(message.start_timeout_ms),
             affinity: affinity.transpose()?,
+            include_usage: message.include_usage,
+            sticky_responses: message.sticky_responses,
             rules: EngineRules {
                 strict_health: message.strict_health,
                 safe_retries: message.safe_retries,

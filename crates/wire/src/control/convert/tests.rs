@@ -49,10 +49,11 @@ prop_compose! {
         start_timeout in millis(),
         affinity in prop::option::of("prompt|(header|cookie):[a-zA-Z-]{1,9}"),
         [strict_health, safe_retries, check_forwarded, redirect_root] in any::<[bool; 4]>(),
+        [include_usage, sticky_responses] in any::<[bool; 2]>(),
     ) -> EngineSpec {
         let rules = EngineRules { strict_health, safe_retries, check_forwarded, redirect_root };
         let affinity = affinity.map(|text| text.try_into().unwrap());
-        EngineSpec { command, health, start_timeout, affinity, rules }
+        EngineSpec { command, health, start_timeout, affinity, rules, include_usage, sticky_responses }
     }
 }
 
@@ -119,7 +120,8 @@ prop_compose! {
         keys in prop_oneof![Just(KeyPolicy::None), Just(KeyPolicy::Required)],
     ) -> PipelineSpec {
         let routes = routes.into_iter().map(|(path, stages, strip, methods)| RouteSpec { public: stages.len() % 2 == 0, models: vec![path.clone(); stages.len() % 3], path, stages, strip, methods }).collect();
-        PipelineSpec { required_features, idle_timeout, max_start_wait, priority, name: PipelineName::new(name).unwrap(), source, stages, routes, timeout, capacity, max_request_bytes, openapi, rollout, drain_timeout, keys }
+        let spec = PipelineSpec { required_features, idle_timeout, max_start_wait, priority, name: PipelineName::new(name).unwrap(), source, stages, routes, timeout, capacity, max_request_bytes, openapi, rollout, drain_timeout, keys };
+        PipelineSpec { required_features: mosec_types::feature::Feature::names_required_by(&spec), ..spec }
     }
 }
 

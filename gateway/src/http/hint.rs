@@ -1,0 +1,60 @@
+//! Names the remedy for an error in a header, because MOSEC's clients may compare the body. Pure.
+
+use hyper::header::{HeaderName, HeaderValue};
+use mosec_types::ErrorCode;
+use percent_encoding::{CONTROLS, utf8_percent_encode};
+
+use super::response::HttpResponse;
+use crate::routing::route::Route;
+
+const MOSEC_HINT: HeaderName = HeaderName::from_static("mosec-hint");
+
+/// For a path with `/v1/v1/`.
+pub(crate) const DOUBLE_VERSION: &str =
+    "the client adds the version to the path: remove /v1 from its base URL";
+pub(crate) const OTHER_ORIGIN: &str =
+    "to let a page of another origin call this path, add its origin to --cors-origins";
+
+pub(crate) fn add(response: &mut HttpResponse, hint: &str) {
+    if let Ok(value) = HeaderValue::try_from(utf8_percent_encode(hint, CONTROLS).to_string()) {
+        response.headers_mut().insert(MOSEC_HINT, value);
+    }
+}
+
+/// Returns whether a client of Anthropic or Cohere has got a base URL for clients of OpenAI.
+pub(crate) fn has_double_version(path: &str) -> bool {
+    path.contains("/v1/v1/") || path.contains("/v1/v2/")
+}
+
+/// Returns the limit that has caused an error, and its setting.
+pub(crate) fn of_limit(code: ErrorCode, route: &Route) -> Option<String> {
+    let (pipeline, timeout) = (&route.pipeline, route.timeout);
+    Some(match code {
+        ErrorCode::BodyTooLarge => of_size(pipeline.max_request_bytes),
+        ErrorCode::DeadlineExceeded if route.is_engine => {
+            format!("the limit is {timeout:?}: raise `timeout` of the engine's stage or of `append_engine`")
+        }
+        ErrorCode::DeadlineExceeded => format!(
+            "the limit is {timeout:?}, including the time in queues: raise --timeout of the script or `timeout` of \
+             the pipeline, or add replicas"
+        ),
+        ErrorCode::ForwardTimeout => {
+            let limits = Vec::from_iter(route.stages().map(|stage| format!("{:?}", stage.timeout)));
+            format!(
+                "the limit for `forward` is {}: raise `timeout` of the stage or of `append_worker`",
+                limits.join(", then ")
+            )
+        }
+        ErrorCode::QueueFull => format!(
+            "the limit is {} waiting requests: add replicas, or raise --capacity of the script or `capacity` of the pipeline",
+            pipeline.capacity
+        ),
+        _ => return None,
+    })
+}
+
+pub(crate) fn of_size(max_bytes: u64) -> String {
+    format!(
+        "the limit is {max_bytes} bytes: raise --max-request-size of the script or `max_request_size` of the pipeline"
+    )
+}

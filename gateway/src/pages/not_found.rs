@@ -1,0 +1,94 @@
+//! Responds to a path without a route, and proposes the path that the client has probably meant.
+
+use bytes::Bytes;
+use hyper::Request as HttpRequest;
+use hyper::header::ACCEPT;
+use mosec_types::spec::MODELS_PATH;
+
+use crate::http::response::{self, HttpResponse};
+use crate::http::{errors, hint};
+use crate::shared::Shared;
+
+const LIST_OF_ROUTES: &str = "/openapi/swagger/ and `mosectl status` list the routes";
+/// Longer paths get no proposal, because it would repeat them.
+const MAX_PATH_BYTES: usize = 256;
+
+pub(super) fn respond<B>(shared: &Shared, http: &HttpRequest<B>) -> HttpResponse {
+    let path = http.uri().path();
+    let proposal = (path.len() <= MAX_PATH_BYTES)
+        .then(|| propose(shared, path))
+        .flatten();
+    // Other paths are not logged, because scanners and browsers request many.
+    if let Some(proposal) = &proposal {
+        shared
+            .failure_log
+            .write_hint("no route has this path", path, proposal);
+    }
+    let mut response = errors::unknown_route(http, proposal.as_deref());
+    let remedy = proposal.as_deref().unwrap_or(LIST_OF_ROUTES);
+    hint::add(&mut response, remedy);
+    // A browser shows no headers.
+    let is_browser = http
+        .headers()
+        .get(ACCEPT)
+        .is_some_and(|types| types.as_bytes().starts_with(b"text/html,application/xhtml"));
+    if is_browser && http.method() == hyper::Method::GET {
+        *response.body_mut() = Bytes::from(format!("no route has this path: {remedy}")).into();
+        return response::as_plain_text(response);
+    }
+    response
+}
+
+fn propose(shared: &Shared, path: &str) -> Option<String> {
+    let table = shared.router.routes.load();
+    let segments = path.split('/').filter(|segment| !segment.is_empty());
+    let clean: String = segments.flat_map(|segment| ["/", segment]).collect();
+    let lower = clean.to_ascii_lowercase();
+    let exists = |path: &String| table.find(path).is_some() || table.candidates(path).is_some();
+    if let Some(similar) = [clean.clone(), format!("{clean}/"), lower.clone()]
+        .into_iter()
+        .find(exists)
+    {
+        return Some(format!("paths must match exactly: use {similar}"));
+    }
+    let port = if shared.config.http.admin.is_some() {
+        " on the port of --admin"
+    } else {
+        ""
+    };
+    Some(match lower.as_str() {
+        "/docs" | "/redoc" | "/swagger" | "/swagger-ui" | "/openapi" => {
+            "the interactive page is at /openapi/swagger/".into()
+        }
+        "/openapi.json" | "/openapi.yaml" | "/swagger.json" | "/docs.json" => {
+            "the OpenAPI document is at /openapi/metadata.json".into()
+        }
+        "/health" | "/healthz" | "/healthcheck" | "/health-check" | "/ping" | "/live" | "/livez"
+        | "/ready" | "/readyz" | "/v2/health/live" | "/v2/health/ready" => {
+            format!("the health check is at /healthz{port}")
+        }
+        "/metrics" => format!("the metrics are at /metrics{port}"),
+        MODELS_PATH if table.models.by_name.is_empty() => {
+            "no route has `models`: set them to get a list of models".into()
+        }
+        _ if hint::has_double_version(&lower) => hint::DOUBLE_VERSION.into(),
+        "/chat/completions"
+        | "/completions"
+        | "/embeddings"
+        | "/responses"
+        | "/models"
+        | "/rerank"
+        | "/audio/speech"
+        | "/audio/transcriptions"
+            if exists(&format!("/v1{lower}")) =>
+        {
+            format!("add /v1 to the base URL: the path is /v1{lower}")
+        }
+        "/predict" | "/predictions" | "/infer" | "/invocations" | "/generate"
+            if exists(&"/inference".into()) =>
+        {
+            "the default route is /inference".into()
+        }
+        _ => return None,
+    })
+}

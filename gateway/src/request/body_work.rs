@@ -1,0 +1,55 @@
+//! Parses and changes the body of a request after it has been read.
+
+use bytes::Bytes;
+use hyper::Request as HttpRequest;
+use hyper::header::CONTENT_LENGTH;
+use mosec_types::ErrorCode;
+
+use crate::http::json::{self, Edit, Object};
+use crate::http::request_body::ReadBody;
+use crate::limits::body_memory::MemoryPermit;
+use crate::shared::Shared;
+
+/// Larger bodies are parsed on another thread, so that they do not delay other connections.
+const MAX_INLINE_BYTES: usize = 128 * 1024;
+
+pub(super) async fn run<T: Send + 'static>(
+    body: Bytes,
+    work: impl FnOnce(&[u8]) -> T + Send + 'static,
+) -> Result<T, ErrorCode> {
+    if body.len() <= MAX_INLINE_BYTES {
+        return Ok(work(&body));
+    }
+    tokio::task::spawn_blocking(move || work(&body))
+        .await
+        .map_err(|_| ErrorCode::Internal)
+}
+
+/// Changes the [`ReadBody`] of a request if it is a JSON object. Returns the second result of `decide`.
+pub(super) async fn edit<B, T: Send + 'static>(
+    shared: &Shared,
+    http: &mut HttpRequest<B>,
+    decide: fn(&Object<'_>) -> Option<(Edit, T)>,
+) -> Result<Option<T>, ErrorCode> {
+    let Some(ReadBody(body)) = http.extensions().get().cloned() else {
+        return Ok(None);
+    };
+    let decided = run(body.clone(), move |body| {
+        decide(&Object::parse(&json::to_standard(body))?)
+    });
+    let Some((edit, result)) = decided.await? else {
+        return Ok(None);
+    };
+    let mut permit = MemoryPermit::default();
+    shared
+        .body_memory
+        .grow(&mut permit, body.len() + edit.1.len())
+        .await?;
+    let edited = run(body, |body| json::apply(body, [edit])).await?;
+    if let Some(length) = http.headers_mut().get_mut(CONTENT_LENGTH) {
+        *length = edited.len().into();
+    }
+    http.extensions_mut()
+        .insert(ReadBody(permit.attach_to(edited.into())));
+    Ok(Some(result))
+}
