@@ -2,7 +2,7 @@
 
 use std::ffi::OsString;
 
-use clap::{ColorChoice, Parser, Subcommand};
+use clap::{ColorChoice, CommandFactory as _, Parser, Subcommand};
 use mosec_telemetry::Program;
 
 use crate::commands::{
@@ -11,7 +11,7 @@ use crate::commands::{
 };
 use crate::connect::GlobalConnection;
 use crate::failure::Result;
-use crate::{old_names, terminal};
+use crate::{old_names, terminal, usage};
 
 /// Run and manage a model-serving cluster.
 #[derive(Debug, Parser)]
@@ -102,9 +102,18 @@ pub fn main(version: &'static str, args: Vec<OsString>) -> u8 {
         version,
         old_names: old_names::FLAGS,
     };
-    let args: Args = match program.parse_args(old_names::with_current_command(args)) {
+    let args = old_names::with_current_command(args);
+    let args: Args = match program.try_parse(&args) {
         Ok(args) => args,
-        Err(code) => return code,
+        Err(mut error) => {
+            let remedy = usage::remedy(&Args::command(), &args, &mut error);
+            // Fails only if the output is closed.
+            let _ = error.print();
+            if let Some(remedy) = remedy {
+                terminal::print_to_stderr(&format!("\n{remedy}\n"));
+            }
+            return u8::try_from(error.exit_code()).unwrap_or(2);
+        }
     };
     terminal::set_colours(args.color);
     match run(args.command) {
@@ -170,8 +179,6 @@ fn block_on(command: impl Future<Output = Result>) -> Result {
 #[cfg(test)]
 mod tests {
     use std::path::PathBuf;
-
-    use clap::CommandFactory as _;
 
     use super::*;
     use crate::failure::Exit;

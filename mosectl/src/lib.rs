@@ -13,7 +13,7 @@
 //! | `report` | Formats the responses of the control plane, without side effects |
 //! | `manifest` | Parses manifests, without side effects |
 //! | `failure` | Errors of commands, and their exit codes |
-//! | `terminal`, `nearest`, `old_names` | Output, suggestions for mistyped words, and names of earlier releases |
+//! | `terminal`, `nearest`, `usage`, `old_names` | Output, suggestions for wrong words and commands, and names of earlier releases |
 
 pub mod cli;
 mod commands;
@@ -30,3 +30,4 @@ mod report;
 #[path = "../../tests/skips/skip.rs"]
 mod skip;
 mod terminal;
+mod usage;

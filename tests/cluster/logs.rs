@@ -53,7 +53,11 @@ async fn worker_logs_are_available_after_crashes_of_the_worker_and_the_leader() 
         })
         .await?;
 
-    let (text, stderr) = fetch_logs(&cluster, &[])?;
+    let (unchanged, hint) = fetch_logs(&cluster, &[])?;
+    assert_contains(&unchanged, &["| {\"timestamp\""]);
+    assert_eq!(hint.matches("`--output text`").count(), 1, "{hint}");
+    let (text, stderr) = fetch_logs(&cluster, &["--output=text"])?;
+    assert!(text.contains("INFO mosec::") && !text.contains("| {"), "{text}");
     let mut position = 0;
     for expected in [
         "* started as process",

@@ -46,6 +46,8 @@ SHARED = {
 }
 # Flags of pip and of engines.
 FOREIGN = {"--daemon", "--extra-index-url", "--find-links", "--hash", "--index-url", "--pre", "--trusted-host"}
+# Flags of kubectl, for which mosectl names its own command.
+FOREIGN |= {"--dry-run", "--to-revision"}
 
 FLAG = r"(?<![\w-])--[a-z][a-z0-9-]*[a-z0-9]"
 COMMAND = re.compile(rf"(`?)(?<![\w/.-])({'|'.join(command_names.PROGRAMS)})((?: (?!-- )[^\s`;,|]+)+)")

@@ -1,6 +1,6 @@
 //! `mosectl deploy`: creates a new revision and waits until it serves.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::Duration;
 
 use mosec_types::{PipelineName, Revision};
@@ -11,6 +11,7 @@ use crate::connect::{Cluster, Connection, connect_for_write, fetch_report};
 use crate::deploy::load::{SpecOptions, load_spec};
 use crate::deploy::{bundle, follow, gateways, identical_revision, prepare, print_warnings, routes};
 use crate::failure::Result;
+use crate::options::file::PipelineFile;
 use crate::options::{Output, parse_timeout};
 
 #[derive(Debug, clap::Args)]
@@ -23,8 +24,8 @@ Examples:
   mosectl deploy server.py --if-changed    in a job that runs for each commit
   mosectl deploy server.py --in-place      if the old and the new model do not both fit")]
 pub(crate) struct Args {
-    /// MOSEC script (server.py), manifest (pipeline.yaml), or a directory that contains one of them.
-    file: PathBuf,
+    #[command(flatten)]
+    file: PipelineFile,
     #[command(flatten)]
     spec: SpecOptions,
     /// Maximum time for workers to become ready in each step of the rollout [default: `start_timeout` of the stages, 30m].
@@ -45,13 +46,13 @@ pub(crate) struct Args {
 pub(crate) async fn run(args: Args) -> Result {
     if args.list_files {
         return bundle::list_files(
-            Path::new(&load_spec(&args.file, &args.spec)?.source.dir),
+            Path::new(&load_spec(args.file.path(), &args.spec)?.source.dir),
             args.output,
         );
     }
     // Load the connection settings first, to report errors in them before the code is inspected, which can take long.
     let cluster = connect_for_write(&args.connection)?;
-    let (spec, packed) = prepare(&cluster, &args.file, &args.spec).await?;
+    let (spec, packed) = prepare(&cluster, args.file.path(), &args.spec).await?;
     let failure = |error| routes::failure(error, "cannot deploy", &spec);
     let plan = match cluster.client.plan(&spec).await {
         Ok(plan) => plan,

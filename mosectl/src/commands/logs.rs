@@ -70,16 +70,17 @@ pub(crate) struct Args {
     /// Start each line with its time.
     #[arg(long, short)]
     timestamps: bool,
-    #[arg(short, long, value_enum, default_value_t)]
-    output: Output,
+    /// Format [default: text, but pipes and files get the JSON entries of loggers unchanged].
+    #[arg(short, long, value_enum)]
+    output: Option<Output>,
     #[command(flatten)]
     connection: Connection,
 }
 
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, ValueEnum)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum Output {
     /// Human-readable text.
-    #[default]
+    #[value(alias = "table")]
     Text,
     /// One JSON object per line, described in docs/mosectl.md.
     Json,
@@ -381,6 +382,8 @@ fn ended_worker_note(entry: &Entry) -> String {
 struct Printer {
     follow: bool,
     json: bool,
+    /// Whether JSON entries are printed unchanged, and the user has not yet been told the alternative.
+    needs_format_hint: bool,
     /// Whether agents leave out the lines of other requests. These lines are not lost.
     has_gaps: bool,
     /// Whether any line has arrived.
@@ -392,16 +395,14 @@ struct Printer {
 
 impl Printer {
     fn new(args: &Args) -> Self {
+        let is_readable = args.output == Some(Output::Text) || std::io::stdout().is_terminal();
         Self {
             follow: args.follow,
-            json: args.output == Output::Json,
+            json: args.output == Some(Output::Json),
+            needs_format_hint: !is_readable && args.output.is_none(),
             has_gaps: args.request.is_some(),
             has_lines: false,
-            style: Style::new(
-                terminal::stdout_has_colours(),
-                args.timestamps,
-                std::io::stdout().is_terminal(),
-            ),
+            style: Style::new(terminal::stdout_has_colours(), args.timestamps, is_readable),
             problems: BTreeMap::new(),
         }
     }
@@ -421,6 +422,16 @@ impl Printer {
         // Writing to a pager may block for long, and the connection must stay alive meanwhile.
         let printed = tokio::task::spawn_blocking(move || terminal::try_print(&text)).await;
         let is_open = printed.context("cannot print")??;
+        if self.needs_format_hint
+            && entries
+                .iter()
+                .any(|entry| mosec_telemetry::json_log_to_text(&entry.text).is_some())
+        {
+            self.needs_format_hint = false;
+            terminal::print_to_stderr(
+                "hint: add `--output text` to get the JSON entries as text, as on a terminal\n",
+            );
+        }
         if self.has_gaps {
             // The only messages of an agent that name a request are those about an ended worker.
             let ends = entries.iter().filter(|entry| entry.stream == "agent");

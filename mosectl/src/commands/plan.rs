@@ -1,7 +1,6 @@
 //! `mosectl plan`: shows what a deployment would change.
 
 use std::collections::BTreeSet;
-use std::path::PathBuf;
 
 use anyhow::{Context as _, anyhow};
 use mosec_types::topology::unreserved_gpu_users;
@@ -15,17 +14,17 @@ use crate::deploy::load::SpecOptions;
 use crate::deploy::{bundle, difference, identical_revision, prepare, print_warnings, routes};
 use crate::failure::{Failure, Result, VERSION_MISMATCH};
 use crate::options::Output;
+use crate::options::file::PipelineFile;
 use crate::report::format::new_table;
 use crate::terminal;
 
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "\
 Examples:
-  mosectl plan -f pipeline.yaml            what would change, and where replicas would go")]
+  mosectl plan pipeline.yaml               what would change, and where replicas would go")]
 pub(crate) struct Args {
-    /// MOSEC script (server.py), manifest (pipeline.yaml), or a directory that contains one of them.
-    #[arg(short, long)]
-    file: PathBuf,
+    #[command(flatten)]
+    file: PipelineFile,
     #[command(flatten)]
     spec: SpecOptions,
     /// Exit with 4 if `deploy --if-changed` would create a revision, and with 0 if not.
@@ -67,7 +66,7 @@ struct ReplicaReport {
 pub(crate) async fn run(args: Args) -> Result {
     let cluster = connect(&args.connection)?;
     // The code is not uploaded. The id of its bundle shows whether it has changed.
-    let (spec, packed) = prepare(&cluster, &args.file, &args.spec).await?;
+    let (spec, packed) = prepare(&cluster, args.file.path(), &args.spec).await?;
     let is_comparable = packed.is_some();
     let plan = cluster
         .client

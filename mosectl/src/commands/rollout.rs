@@ -6,7 +6,9 @@ use mosec_types::{PipelineName, Revision};
 use serde_json::json;
 
 use super::{history, set_weight};
-use crate::connect::{Cluster, Connection, check_scope, connect, connect_for_write, fetch_report};
+use crate::connect::{
+    Cluster, Connection, check_scope, connect, connect_for_write, fetch_pipeline_report, fetch_report,
+};
 use crate::deploy::follow::{self, Ending};
 use crate::deploy::gateways;
 use crate::failure::{Failure, Result, new_call_failure, pipeline_call_failure};
@@ -158,16 +160,8 @@ pub(crate) async fn run(args: Args) -> Result {
 
 async fn status(args: Status) -> Result {
     let cluster = connect(&args.connection)?;
-    let fetch = || async {
-        let report = fetch_report(&cluster).await?;
-        let revisions: Vec<_> = report.revisions_of(&args.pipeline).into_iter().cloned().collect();
-        if revisions.is_empty() {
-            check_scope(&cluster, &args.pipeline).await?;
-            let error = anyhow::anyhow!("there is no pipeline {}", args.pipeline);
-            return Err(Failure::from(error).hint("`mosectl status` lists the pipelines"));
-        }
-        Ok(revisions)
-    };
+    let fetch =
+        || async { Ok::<_, Failure>(fetch_pipeline_report(&cluster, &args.pipeline).await?.pipelines) };
     let render = |revisions: &Vec<RevisionReport>| rollout::render(revisions);
     if !args.exit_code {
         return watch::show(args.watch, args.output, fetch, render).await;

@@ -189,6 +189,18 @@ pub(crate) async fn fetch_report(cluster: &Cluster) -> Result<Report> {
     Ok(report.context(VERSION_MISMATCH)?)
 }
 
+/// Like [`fetch_report`], but leaves out all other pipelines. Fails if the pipeline does not exist.
+pub(crate) async fn fetch_pipeline_report(cluster: &Cluster, name: &PipelineName) -> Result<Report> {
+    let mut report = fetch_report(cluster).await?;
+    report.pipelines.retain(|revision| revision.name == name.as_str());
+    if report.pipelines.is_empty() {
+        check_scope(cluster, name).await?;
+        let error = anyhow::anyhow!("there is no pipeline {name}");
+        return Err(Failure::from(error).hint("`mosectl status` lists the pipelines"));
+    }
+    Ok(report)
+}
+
 /// Like [`connect`], for commands that change the cluster. If several clusters are available and none was selected with
 /// flags, it prints which one is used.
 pub(crate) fn connect_for_write(args: &Connection) -> Result<Cluster> {

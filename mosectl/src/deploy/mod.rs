@@ -11,6 +11,7 @@ pub(crate) mod gateways;
 pub(crate) mod load;
 mod model_files;
 mod nested_routes;
+mod pasted_text;
 mod plain_tokens;
 mod requirements;
 mod resets;
@@ -41,6 +42,7 @@ pub(crate) async fn prepare(
     options: &SpecOptions,
 ) -> Result<(PipelineSpec, Option<Packed>)> {
     let mut spec = load_spec(file, options)?;
+    print_warnings(&pasted_text::warnings(&spec));
     print_to_stderr(&plain_tokens::warnings(&spec));
     keep_existing_name(cluster, file, options, &mut spec).await?;
     features::check(cluster, &spec).await?;

@@ -2,8 +2,8 @@
 
 use mosec_types::rollout::DEFAULT_MIN_REQUESTS;
 use mosec_types::spec::{
-    DEFAULT_CAPACITY, MAX_MODEL_BYTES, MAX_MODELS, MAX_REPLICAS, MAX_REQUIREMENT_BYTES, MAX_REQUIREMENTS,
-    MAX_STAGES,
+    DEFAULT_CAPACITY, MAX_LINK_REQUEST_BYTES, MAX_MODEL_BYTES, MAX_MODELS, MAX_REPLICAS,
+    MAX_REQUIREMENT_BYTES, MAX_REQUIREMENTS, MAX_STAGES,
 };
 use serde_json::{Value, json};
 
@@ -14,6 +14,7 @@ use super::stage;
 pub(crate) fn json_schema() -> String {
     let mut root = map(&pipeline(), &["pipeline", "stages"]);
     root["$schema"] = json!("https://json-schema.org/draft/2020-12/schema");
+    root["dependentRequired"] = json!({"max_start_wait": ["idle_timeout"]});
     root["title"] = json!("Pipeline manifest");
     root["description"] =
         json!("Describes a pipeline for mosectl deploy. docs/manifest.md explains every key.");
@@ -40,7 +41,7 @@ pub(super) fn pipeline() -> Vec<Key> {
         Key::list("routes", map(&route(), &["path"]))
             .with("minItems", 1)
             .with("maxItems", MAX_STAGES),
-        Key::time("timeout").help(
+        Key::time("timeout").above_zero().help(
             "Maximum time from the end of the request body to the response. By default 3s, plus the \
              timeouts of a route's stages if they exceed that.",
         ),
@@ -48,14 +49,18 @@ pub(super) fn pipeline() -> Vec<Key> {
             .with("default", DEFAULT_CAPACITY)
             .help("Maximum number of requests in the queue of each stage."),
         Key::size("max_request_size")
+            .with("maximum", MAX_LINK_REQUEST_BYTES)
+            .above_zero()
             .with("default", "10MiB")
             .help("Maximum size of a request body."),
         Key::time("drain_timeout")
             .with("default", "10m")
             .help("Time for which open requests of an engine continue when its replica stops."),
         Key::time("idle_timeout")
+            .above_zero()
             .help("Time without requests after which the pipeline stops. The next one starts it."),
         Key::time("max_start_wait")
+            .above_zero()
             .with("default", "5m")
             .help("Maximum time that a request waits for the start of a stopped pipeline."),
         Key::count("priority")
@@ -71,27 +76,26 @@ pub(super) fn pipeline() -> Vec<Key> {
 
 pub(super) fn route() -> Vec<Key> {
     let path = |name| Key::text(name).with("pattern", "^/[^?#{}]*$");
-    let model = json!({"type": "string", "minLength": 1, "maxLength": MAX_MODEL_BYTES});
-    let method = json!({"enum": ["GET", "POST", "PUT", "PATCH", "DELETE", "OPTIONS"]});
+    let model = json!({"type": "string", "pattern": r"^[^\s,]+$", "maxLength": MAX_MODEL_BYTES});
+    let methods = ["GET", "POST", "PUT", "PATCH", "DELETE", "OPTIONS"];
+    let word = schema::any_case(&format!("({}|HEAD)", methods.join("|")));
+    let method = json!({"anyOf": [{"enum": methods}, schema::matching(&format!(r"{word}(\s*,\s*{word})*"))]});
     vec![
         path("path").help(
             "Path of the URL, unique in the cluster unless its routes have models. A route with an engine \
              includes all paths below it.",
         ),
-        Key::list("stages", json!({"type": "string"}))
+        Key::names("stages", &json!({"type": "string", "minLength": 1}))
             .with("minItems", 1)
-            .with("uniqueItems", true)
             .help("Names of the stages that a request passes through, in order."),
         path("strip").help("Start of the path that an engine does not get."),
-        Key::list("methods", method)
-            .with("uniqueItems", true)
+        Key::names("methods", &method)
             .help("HTTP methods that the route accepts. GET includes HEAD. The default is only POST."),
         Key::flag("public")
             .with("default", false)
             .help("Whether the route needs no API key, even if the pipeline requires keys."),
-        Key::list("models", model)
+        Key::names("models", &model)
             .with("maxItems", MAX_MODELS)
-            .with("uniqueItems", true)
             .help("Values of a request's field `model` that select this route, at or below /v1."),
     ]
 }
@@ -102,7 +106,7 @@ pub(super) fn rollout() -> Vec<Key> {
             .with("default", "all")
             .help("Maximum number of replicas of each stage that are replaced at a time."),
         Key::time("min_healthy_time").help("Time that new replicas must be ready before the next step."),
-        Key::time("progress_deadline").help(
+        Key::time("progress_deadline").above_zero().help(
             "Maximum time until another replica becomes ready, instead of a maximum time for each step.",
         ),
         Key::new("canary", map(&canary(), &[])),
@@ -116,6 +120,7 @@ pub(super) fn rollout() -> Vec<Key> {
 pub(super) fn canary() -> Vec<Key> {
     vec![
         Key::new("replicas", replica_count())
+            .with("maximum", MAX_REPLICAS)
             .with("default", 1)
             .help("Replicas of each stage."),
         Key::share("weight")
@@ -130,13 +135,16 @@ pub(super) fn canary() -> Vec<Key> {
 }
 
 pub(super) fn header() -> Vec<Key> {
-    vec![Key::text("name"), Key::text("value")]
+    vec![
+        Key::text("name").with("pattern", "^[-0-9A-Za-z!#$%&'*+.^_`|~]+$"),
+        Key::text("value").with("pattern", "^[ -~]+$"),
+    ]
 }
 
 pub(super) fn thresholds() -> Vec<Key> {
     vec![
         Key::share("max_error_rate").help("Maximum share of requests that may fail."),
-        Key::time("max_p99").help(
+        Key::time("max_p99").above_zero().help(
             "Maximum response time of 99 % of the requests. For a stream, the time until its first event.",
         ),
         Key::count("min_requests")
@@ -146,5 +154,5 @@ pub(super) fn thresholds() -> Vec<Key> {
 }
 
 fn replica_count() -> Value {
-    json!({"oneOf": [{"type": "integer", "minimum": 1, "maximum": MAX_REPLICAS}, {"const": "all"}]})
+    json!({"anyOf": [Key::count("replicas").schema, schema::choice(&["all"])]})
 }

@@ -11,6 +11,7 @@ mod rollout;
 mod schema;
 pub(crate) mod stage;
 mod timeout;
+mod unknown_keys;
 mod warnings;
 mod yaml;
 
@@ -60,7 +61,7 @@ impl Manifest {
     }
 
     fn parse_text(text: &str, file: &str, base_dir: &Path) -> Result<Self, ManifestError> {
-        let tree = Node::parse(text)
+        let (tree, syntax_warnings) = Node::parse(text)
             .map_err(|error| ManifestError::single(file, "", error.position, error.message))?;
         if tree.value == Value::Null {
             return Err(ManifestError::single(
@@ -97,7 +98,7 @@ impl Manifest {
                 reader.record(key, position, problem);
             }
         }
-        let warnings = warnings::find(&tree)
+        let warnings = warnings::find(&tree, &syntax_warnings)
             .iter()
             .map(|warning| warning.describe(file))
             .collect();

@@ -8,8 +8,8 @@ use mosec_types::spec::{Affinity, Batching, Delivery};
 use mosec_types::{KeyPolicy, PipelineName, units};
 
 use super::problem::Problem;
+use super::unknown_keys;
 use super::yaml::{Key, Node, Position, Scalar, ScalarKind, Value};
-use crate::nearest::nearest_word;
 use crate::old_names;
 
 /// Number of problems after which no further ones are recorded. Limits the time for a file that is no manifest at all.
@@ -79,11 +79,7 @@ impl Reader {
             if self.is_full() {
                 return None;
             }
-            let expected = format!("expected one of {}", known.join(", "));
-            let message = match nearest_word(&key.text, known.iter().copied()) {
-                Some(word) => format!("unknown key, did you mean {word:?}? ({expected})"),
-                None => format!("unknown key, {expected}"),
-            };
+            let message = unknown_keys::explain(&key.text, &known);
             self.record(join(path, &key.text), key.position, message);
         }
         self.record_duplicates(path, entries);
@@ -394,6 +390,11 @@ impl FromNode for BTreeMap<String, String> {
                 }
                 Value::Scalar(scalar) if !scalar.text.contains('\0') => {
                     map.insert(key.text.clone(), scalar.text.clone());
+                }
+                Value::Null => {
+                    let problem = "expected a string, found nothing: write \"\" for an empty one, and put quotes around \
+                                   `null` and texts with `,`, `#` or `!`";
+                    reader.record(key_path, value.position, problem);
                 }
                 _ => reader
                     .record_unexpected::<()>(&key_path, value, "a string")

@@ -1,5 +1,6 @@
 //! Options that several commands have.
 
+pub(crate) mod file;
 pub(crate) mod stdio;
 pub(crate) mod watch;
 
@@ -19,6 +20,7 @@ use crate::terminal;
 pub(crate) enum Output {
     /// Human-readable text.
     #[default]
+    #[value(alias = "text")]
     Table,
     /// JSON, described in docs/mosectl.md.
     Json,
@@ -32,7 +34,7 @@ impl Output {
         render: impl FnOnce(&T) -> String,
     ) -> Result<String> {
         Ok(match self {
-            Self::Table => render(value),
+            Self::Table => terminal::invisible::escape(&render(value)),
             Self::Json => {
                 let text = with_old_fields(value).and_then(|json| serde_json::to_string_pretty(&json));
                 text.context("cannot write JSON")? + "\n"

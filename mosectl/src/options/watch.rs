@@ -76,7 +76,7 @@ impl<R> ValueFormat<R> {
         R: Fn(&T) -> String,
     {
         match self.output {
-            Output::Table => Ok((self.render)(value)),
+            Output::Table => self.output.format(value, &self.render),
             Output::Json => {
                 let text = with_old_fields(value).and_then(|json| serde_json::to_string(&json));
                 Ok(text.context("cannot write JSON")? + "\n")

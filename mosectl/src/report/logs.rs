@@ -206,22 +206,21 @@ impl Style {
                 self.push_line(&mut text, entry, prefix, '*', &note);
             }
             let mark = if entry.stream == "agent" { '*' } else { '|' };
-            let record = self
-                .records_as_text
-                .then(|| json_log_to_text(&entry.text))
-                .flatten();
-            if let Some(record) = record {
-                for line in record.lines() {
-                    let message = sanitize_output(line, self.colours);
-                    self.push_line(&mut text, entry, prefix, mark, &message);
-                }
-                continue;
-            }
-            let mut message = sanitize_output(&entry.text, self.colours);
+            let record = self.records_as_text.then(|| record_to_text(entry)).flatten();
+            let lines = record
+                .as_ref()
+                .map_or(vec![entry.text.as_str()], |record| record.lines().collect());
+            let lines: Vec<_> = lines
+                .iter()
+                .map(|line| sanitize_output(line, self.colours))
+                .collect();
+            let mut message = lines.join("\n");
             if entry.cut_bytes > 0 {
                 message += &format!(" [{} more bytes]", entry.cut_bytes);
             }
-            self.push_line(&mut text, entry, prefix, mark, &message);
+            for line in message.split('\n') {
+                self.push_line(&mut text, entry, prefix, mark, line);
+            }
         }
         text
     }
@@ -247,6 +246,21 @@ impl Style {
         };
         *text += &format!("{time}\x1b[{colour}m{prefix:<width$} {mark}{RESET} {message}\n");
     }
+}
+
+/// Returns a JSON log record as text. If the agent has cut it off, as it does with long tracebacks, returns its start.
+fn record_to_text(entry: &Entry) -> Option<String> {
+    /// An escaped surrogate pair, inside which the record may end.
+    const MAX_ESCAPE_BYTES: usize = 12;
+    if entry.cut_bytes == 0 {
+        return json_log_to_text(&entry.text);
+    }
+    (0..MAX_ESCAPE_BYTES).find_map(|dropped| {
+        let start = entry.text.get(..entry.text.len().checked_sub(dropped)?)?;
+        [r#""}, "target": ""}"#, r#""}}"#, r#""}"#]
+            .iter()
+            .find_map(|end| json_log_to_text(&format!("{start}{end}")))
+    })
 }
 
 /// Names the worker of an entry, such as `read/1@gpu-3 r12`.
@@ -422,6 +436,18 @@ mod tests {
                 &"stdout".into(),
                 &"2026-11-25T17:35:00.118Z".into()
             )
+        );
+    }
+
+    #[test]
+    fn a_record_that_was_cut_off_is_shown_as_text() {
+        let record = r#"{"timestamp": "T", "level": "ERROR", "fields": {"message": "failed", "exc_info": "Traceback\n  x\u00"#;
+        let mut entries = LogPositions::default().new_entries(output(1, 0, 1, &[record]));
+        entries[0].cut_bytes = 9;
+        let text = Style::new(false, false, true).render(&entries);
+        assert!(
+            text.ends_with("| Traceback\nread/1@gpu-3 r12 |   x [9 more bytes]\n"),
+            "{text}"
         );
     }
 

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use clap::ColorChoice;
 pub(crate) use mosec_types::text::sanitize;
 
+pub(crate) mod invisible;
 mod screen;
 
 pub(crate) use self::screen::{Event, Screen};
@@ -54,12 +55,14 @@ fn has_colours(is_terminal: bool) -> bool {
 
 /// Writes to standard error. Errors are ignored, because they cannot be reported.
 pub(crate) fn print_to_stderr(text: &str) {
-    let _ = std::io::stderr().lock().write_all(text.as_bytes());
+    let _ = std::io::stderr()
+        .lock()
+        .write_all(invisible::escape(text).as_bytes());
 }
 
-/// Like [`try_print`], but ignores whether the reader has closed standard output.
+/// Like [`try_print`], but shows invisible characters, and ignores whether the reader has closed standard output.
 pub(crate) fn print(text: &str) -> std::io::Result<()> {
-    try_print(text).map(drop)
+    try_print(&invisible::escape(text)).map(drop)
 }
 
 /// Writes to standard output. Returns `false` if the reader has closed it, as `head` does.

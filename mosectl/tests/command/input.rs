@@ -18,6 +18,10 @@ fn manifests_tokens_and_certificates_from_windows_are_read() {
     let url = format!("http://{}/", user.control_plane());
     let expected = user.run(&["plan", "-f", "pipeline.yaml"]).out;
     assert!(expected.starts_with("demo: a new pipeline"), "{expected}");
+    fs::write(user.path("pasted.yaml"), MANIFEST.replace("only", "on\u{202e}ly")).unwrap();
+    let pasted = user.run_line("plan pasted.yaml");
+    pasted.assert_exit(0, &["stages[0].name: ", "invisible character"]);
+    assert!(pasted.out.contains(r"on\u202ely"), "{}", pasted.out);
     for (form, name) in ["ann", "bob"].into_iter().enumerate() {
         let save = |path: &str, text: &str| fs::write(user.path(path), &windows_forms(text)[form]).unwrap();
         save("P.YAML", MANIFEST);

@@ -119,6 +119,12 @@ fn commands_that_manage_a_cluster_print_json() {
         run(&user, "rollout status demo --exit-code", 1)[0]["revision"],
         failed["revision"]
     );
+    assert_eq!(
+        run(&user, "status demo --exit-code", 1)["pipelines"][0]["revision"],
+        failed["revision"]
+    );
+    user.run_line("status other")
+        .assert_exit(1, &["there is no pipeline other"]);
     check(&user, &[("delete demo", "/pipeline", json!("demo"))]);
 
     let cluster = run(&user, "status", 0)["cluster"].as_str().unwrap().to_owned();

@@ -14,7 +14,7 @@ use mosec_wire::control::{MAX_SECRET_BYTES, SecretValue};
 use super::prompt;
 use crate::failure::{Failure, Result};
 use crate::options::stdio::is_stdio;
-use crate::terminal::print_to_stderr;
+use crate::terminal::{invisible, print_to_stderr};
 
 /// More than the longest value takes in UTF-32 with CRLF.
 const MAX_INPUT_BYTES: usize = 9 * MAX_SECRET_BYTES;
@@ -51,10 +51,8 @@ impl Source {
         if !self.raw && bytes.len() < MAX_INPUT_BYTES {
             match clean_text(&bytes) {
                 Some(text) => {
-                    if !text.contains('\n') && text.trim() != text {
-                        print_to_stderr(
-                            "warning: the value starts or ends with a space, which is stored too\n",
-                        );
+                    if let Some(extra) = find_extra(&text) {
+                        print_to_stderr(&format!("warning: the value {extra}, which is stored too\n"));
                     }
                     bytes = text.into();
                 }
@@ -99,7 +97,8 @@ fn read_limited(input: impl Read) -> io::Result<Vec<u8>> {
 
 /// Returns text without a byte order mark and with LF as line ends, or `None` for other bytes.
 ///
-/// A single line loses its line end, which a token must not have. Several lines keep it, because OpenSSH needs it in keys.
+/// A single line loses its line end and the blank lines around it, which a token must not have. Several lines keep them,
+/// because OpenSSH needs the line end in keys.
 fn clean_text(bytes: &[u8]) -> Option<String> {
     let text = text::decode_lossy(bytes);
     // Random bytes can be valid UTF-16, but not with mostly ASCII characters.
@@ -109,12 +108,38 @@ fn clean_text(bytes: &[u8]) -> Option<String> {
     if has_controls || !(is_wide || str::from_utf8(bytes).is_ok()) {
         return None;
     }
-    let line = text.trim_end_matches('\n');
-    Some(if line.contains('\n') {
-        text
-    } else {
-        line.to_owned()
+    let mut lines = text.lines().filter(|line| !line.trim().is_empty());
+    Some(match (lines.next(), lines.next()) {
+        (None, _) => text.trim_end_matches('\n').to_owned(),
+        (Some(line), None) => line.to_owned(),
+        _ => text,
     })
+}
+
+/// Describes characters that are probably no part of a token or password.
+fn find_extra(text: &str) -> Option<&'static str> {
+    const QUOTES: [char; 6] = ['"', '\'', '“', '”', '‘', '’'];
+    let is_variable =
+        |name: &str| name.contains('_') && name.chars().all(|c| c.is_ascii_uppercase() || c == '_');
+    if text.trim().contains('\n') {
+        let content: Vec<_> = text
+            .lines()
+            .filter(|line| !line.trim().is_empty() && !line.starts_with('#'))
+            .collect();
+        matches!(content[..], [line] if !line.contains(' ')).then_some("has a comment")
+    } else if text.trim() != text {
+        Some("starts or ends with a space")
+    } else if invisible::find(text).is_some() {
+        Some("has an invisible character")
+    } else if text.starts_with(QUOTES) && text.ends_with(QUOTES) {
+        Some("has a quote at each end")
+    } else {
+        let (name, _) = text
+            .trim_start_matches("export ")
+            .trim_end_matches('=')
+            .split_once('=')?;
+        is_variable(name).then_some("starts with the name of a variable")
+    }
 }
 
 #[cfg(test)]
@@ -140,6 +165,8 @@ mod tests {
     fn only_a_single_line_loses_its_line_end() {
         for (text, expected) in [
             ("hf_abc", "hf_abc"),
+            ("hf_abc\n  \n", "hf_abc"),
+            ("\n\t\nhf_abc\n", "hf_abc"),
             ("hf_abc\n\n", "hf_abc"),
             (" pässword # $x \n", " pässword # $x "),
             ("BEGIN\nabc\nEND\n", "BEGIN\nabc\nEND\n"),
@@ -150,6 +177,29 @@ mod tests {
             }
         }
         assert_eq!(clean_text(b"p\xe4ssword\n"), None);
+    }
+
+    #[test]
+    fn characters_around_a_token_are_noticed() {
+        for text in [
+            "abc ",
+            "abc\u{200b}",
+            "\"abc\"",
+            "export HF_TOKEN=abc",
+            "# mine\nabc\n",
+        ] {
+            assert!(find_extra(text).is_some(), "{text}");
+        }
+        for text in [
+            "abc",
+            "#abc",
+            "A_B==",
+            "host=a user=b",
+            "it's",
+            "BEGIN\nabc\nEND\n",
+        ] {
+            assert_eq!(find_extra(text), None, "{text}");
+        }
     }
 
     proptest! {

@@ -19,7 +19,7 @@ impl FromNode for Args {
 fn to_json(reader: &mut Reader, path: &str, node: &Node) -> String {
     match &node.value {
         Value::Null => "null".into(),
-        Value::Scalar(scalar) => scalar_to_json(scalar).unwrap_or_else(|| {
+        Value::Scalar(scalar) => scalar_to_json(scalar, node.spelling.is_plain).unwrap_or_else(|| {
             reader.record_unexpected::<()>(path, node, "a finite number, or a string in quotes");
             "null".into()
         }),
@@ -39,11 +39,20 @@ fn to_json(reader: &mut Reader, path: &str, node: &Node) -> String {
     }
 }
 
-fn scalar_to_json(Scalar { text, kind }: &Scalar) -> Option<String> {
+fn scalar_to_json(Scalar { text, kind }: &Scalar, is_plain: bool) -> Option<String> {
+    let digits = text.trim_start_matches(['+', '-']);
     match kind {
         ScalarKind::Text => Some(quote(text)),
         ScalarKind::Bool => Some(text.to_ascii_lowercase()),
         ScalarKind::Integer(number) => Some(number.to_string()),
+        // The parser reports whole numbers as floats if they have a leading zero or exceed 64 bits.
+        ScalarKind::Float if is_plain && digits.bytes().all(|byte| byte.is_ascii_digit()) => {
+            Some(match digits.trim_start_matches('0') {
+                "" => "0".into(),
+                digits if text.starts_with('-') => format!("-{digits}"),
+                digits => digits.into(),
+            })
+        }
         ScalarKind::Float => {
             let number = serde_json::Number::from_f64(text.replace('_', "").parse().ok()?)?;
             Some(number.to_string())

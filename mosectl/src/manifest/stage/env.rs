@@ -7,6 +7,7 @@ use mosec_types::spec::SecretUse;
 use serde_json::json;
 
 use crate::manifest::read::{FromNode, Reader, join};
+use crate::manifest::schema::variables;
 use crate::manifest::yaml::{Node, Scalar, ScalarKind, Value};
 
 const SECRET_KEYS: [&str; 2] = ["secret", "secret_file"];
@@ -31,7 +32,7 @@ struct Variables {
 
 /// Returns the JSON Schema of one map of variables.
 pub(super) fn schema() -> serde_json::Value {
-    let name = json!({"type": "string", "pattern": "^[a-z0-9][a-z0-9_-]{0,62}$"});
+    let name = json!({"type": ["string", "integer", "boolean"], "minimum": 0, "pattern": "^[a-z0-9][a-z0-9_-]{0,62}$"});
     let reference = json!({
         "description": "A secret of `mosectl secret set`. With secret_file, the variable has the path of a file with its value.",
         "type": "object",
@@ -40,8 +41,8 @@ pub(super) fn schema() -> serde_json::Value {
         "minProperties": 1,
         "maxProperties": 1,
     });
-    let text = json!({"type": ["string", "number", "boolean", "null"]});
-    json!({"type": "object", "additionalProperties": {"oneOf": [text, reference]}})
+    let text = json!({"type": ["string", "number", "boolean"]});
+    variables(&json!({"oneOf": [text, reference]}))
 }
 
 impl FromNode for Env {

@@ -135,6 +135,7 @@ pub(super) fn schema() -> serde_json::Value {
     stage["oneOf"] = json!([{"required": ["worker"]}, {"required": ["engine"]}]);
     let dependency = |setting: &Setting| Some((setting.key.name, vec![setting.requires?]));
     stage["dependentRequired"] = table::ALL.iter().filter_map(dependency).collect();
+    stage["dependentRequired"]["target_load"] = json!(["max_replicas"]);
     stage
 }
 

@@ -11,13 +11,17 @@ use crate::manifest::yaml::{Node, Value};
 pub(super) struct Repos(pub(super) Vec<ModelFiles>);
 
 pub(super) fn schema() -> serde_json::Value {
-    let repo = json!({"oneOf": [{"type": "string"}, map(&keys(), &["repo"])]});
+    let repo = json!({"oneOf": [{"type": "string", "minLength": 1}, map(&keys(), &["repo"])]});
     json!({"oneOf": [repo, {"type": "array", "maxItems": MAX_MODEL_REPOS, "items": repo}]})
 }
 
 fn keys() -> Vec<Key> {
-    let patterns =
-        json!({"type": ["string", "array"], "maxItems": MAX_FILE_PATTERNS, "items": {"type": "string"}});
+    let patterns = json!({
+        "type": ["string", "array"],
+        "minLength": 1,
+        "maxItems": MAX_FILE_PATTERNS,
+        "items": {"type": "string", "minLength": 1},
+    });
     vec![
         Key::text("repo").help("Name on the Hugging Face Hub."),
         Key::text("revision")

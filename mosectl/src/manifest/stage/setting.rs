@@ -85,6 +85,10 @@ impl Key {
 }
 
 impl Setting {
+    pub(in crate::manifest) fn name(&self) -> &'static str {
+        self.key.name
+    }
+
     /// Sets the function that finds the value. If it returns `None`, the field with the key's name is used.
     pub(super) fn show(self, show: fn(&StageSpec) -> Option<Shown>) -> Self {
         Self { show, ..self }

@@ -1,14 +1,22 @@
 //! Finds values that are valid, but probably not what their author meant.
 
+mod free_values;
+
 use mosec_types::units::parse_number;
 
 use super::problem::{MAX_SHOWN, Problem};
+use super::read::join;
 use super::stage;
-use super::yaml::{Node, Value};
+use super::yaml::{Key, Node, Position, Value};
 
-/// Returns the warnings about a manifest, which may be invalid.
-pub(super) fn find(manifest: &Node) -> Vec<Problem> {
-    let mut found = Vec::new();
+/// Returns the warnings about a manifest, which may be invalid. `syntax`: those of the YAML parser.
+pub(super) fn find(manifest: &Node, syntax: &[(Position, &str)]) -> Vec<Problem> {
+    let without_key = |&(position, message): &(Position, &str)| Problem {
+        position,
+        key: String::new(),
+        message: message.into(),
+    };
+    let mut found: Vec<_> = syntax.iter().take(MAX_SHOWN).map(without_key).collect();
     let mut check = |key: String, node: Option<&Node>, find: &dyn Fn(&Node) -> Option<String>| {
         if found.len() < MAX_SHOWN
             && let Some(node) = node
@@ -39,8 +47,39 @@ pub(super) fn find(manifest: &Node) -> Vec<Problem> {
         }
         check(format!("stages[{index}].env"), get(stage, "env"), &kubernetes_env);
         check(format!("stages[{index}].env"), get(stage, "env"), &env_reference);
+        check(
+            format!("stages[{index}].engine"),
+            get(stage, "engine"),
+            &free_values::changed_text,
+        );
+        for name in ["args", "env", "node_selector"] {
+            let Some(map) = get(stage, name) else { continue };
+            visit_children(&format!("stages[{index}].{name}"), map, &mut |path, key, node| {
+                check(path.into(), Some(node), &|node| {
+                    free_values::invisible(key, node)
+                        .or_else(|| free_values::changed_text(node))
+                        .or_else(|| free_values::final_line_break(node))
+                        .or_else(|| free_values::argument(key, node).filter(|_| name == "args"))
+                });
+            });
+        }
     }
     found
+}
+
+/// Calls `visit` with the path, key and value of everything below `node`.
+fn visit_children(path: &str, node: &Node, visit: &mut impl FnMut(&str, Option<&Key>, &Node)) {
+    let items = items(node)
+        .iter()
+        .enumerate()
+        .map(|(index, item)| (format!("{path}[{index}]"), None, item));
+    let entries = entries(node)
+        .iter()
+        .map(|(key, value)| (join(path, &key.text), Some(key), value));
+    for (path, key, child) in items.chain(entries) {
+        visit(&path, key, child);
+        visit_children(&path, child, visit);
+    }
 }
 
 /// Finds a size without a unit that is below `plausible_bytes`.
@@ -70,25 +109,23 @@ fn kubernetes_env(node: &Node) -> Option<String> {
     ))
 }
 
-/// Finds `$NAME` and `${NAME}`, which shells and Compose replace.
-fn env_reference(node: &Node) -> Option<String> {
+/// Returns whether the value has `$NAME` or `${NAME}`, which shells and Compose replace.
+fn has_variable(value: &str) -> bool {
     let is_name = |text: &str| {
         text.starts_with(|c: char| c.is_ascii_uppercase())
             && text
                 .chars()
                 .all(|c| c.is_ascii_uppercase() || c.is_ascii_digit() || c == '_')
     };
-    let is_reference = |value: &str| {
-        let plain = value
-            .strip_prefix('$')
-            .and_then(|rest| rest.split(['/', ':']).next());
-        plain.is_some_and(is_name) || value.split_once("${").is_some_and(|(_, rest)| rest.contains('}'))
-    };
-    let mut variables = items(node).iter().chain([node]).flat_map(|map| match &map.value {
-        Value::Map(entries) => &entries[..],
-        _ => &[],
-    });
-    let (name, _) = variables.find(|(_, value)| text(value).is_some_and(is_reference))?;
+    let mut names = value
+        .split(':')
+        .filter_map(|part| part.strip_prefix('$')?.split('/').next());
+    names.any(is_name) || value.split_once("${").is_some_and(|(_, rest)| rest.contains('}'))
+}
+
+fn env_reference(node: &Node) -> Option<String> {
+    let mut variables = items(node).iter().chain([node]).flat_map(entries);
+    let (name, _) = variables.find(|(_, value)| text(value).is_some_and(has_variable))?;
     let name = &name.text;
     Some(format!(
         "variables in the value of {name} are not replaced, so workers get it with the `$`: write the value itself, \
@@ -97,12 +134,15 @@ fn env_reference(node: &Node) -> Option<String> {
 }
 
 fn get<'n>(node: &'n Node, name: &str) -> Option<&'n Node> {
+    entries(node)
+        .iter()
+        .find_map(|(key, value)| key.is(name).then_some(value))
+}
+
+fn entries(node: &Node) -> &[(Key, Node)] {
     match &node.value {
-        Value::Map(entries) => entries
-            .iter()
-            .find(|(key, _)| key.is(name))
-            .map(|(_, value)| value),
-        _ => None,
+        Value::Map(entries) => entries,
+        _ => &[],
     }
 }
 

@@ -3,14 +3,21 @@
 //! This allows reporting many problems at once, each with its line, column and full key. A derived deserializer stops
 //! at the first problem and does not know the full key.
 
+mod spelling;
+mod syntax;
+
 use std::fmt;
 
 use serde::Deserialize;
 use serde::de::{Deserializer, MapAccess, SeqAccess, Visitor};
 use serde_saphyr::options::DuplicateKeyPolicy;
-use serde_saphyr::{Location, Spanned, UserMessageFormatter};
+use serde_saphyr::{Location, NonFiniteFloatPolicy, Spanned};
 
+use self::spelling::{Spelling, Spellings, Warning};
+use self::syntax::SyntaxError;
 use crate::old_names;
+
+pub(super) use self::syntax::find_unusual_space;
 
 /// Maximum number of keys and values. More than the largest specification has.
 const MAX_VALUES: usize = 50_000;
@@ -23,6 +30,7 @@ pub(super) type Position = Option<(u64, u64)>;
 pub(super) struct Node {
     pub(super) position: Position,
     pub(super) value: Value,
+    pub(super) spelling: Spelling,
 }
 
 #[derive(Debug, Clone, PartialEq)]
@@ -38,6 +46,7 @@ pub(super) enum Value {
 pub(super) struct Key {
     pub(super) position: Position,
     pub(super) text: String,
+    pub(super) spelling: Spelling,
 }
 
 impl Key {
@@ -62,50 +71,32 @@ pub(super) enum ScalarKind {
     Bool,
 }
 
-/// Syntax error.
-#[derive(Debug, PartialEq, Eq)]
-pub(super) struct SyntaxError {
-    pub(super) position: Position,
-    pub(super) message: String,
-}
-
-/// Returns the line and character of the first space outside ASCII that indents a line or follows a key. Text from web pages
-/// often has no-break spaces there.
-pub(super) fn find_unusual_space(source: &str) -> Option<(usize, char)> {
-    (1..).zip(source.lines()).find_map(|(number, line)| {
-        let content = line.trim_start_matches([' ', '-']);
-        let after_key = content.split_once(':').map_or("", |(_, rest)| rest);
-        let starts = content.chars().take(1).chain(after_key.chars().take(1));
-        let mut spaces = starts.filter(|c| c.is_whitespace() && !c.is_ascii());
-        Some((number, spaces.next()?))
-    })
-}
-
 impl Node {
-    /// Parses one document.
-    pub(super) fn parse(source: &str) -> Result<Self, SyntaxError> {
+    /// Parses one document. Also returns warnings about text that YAML drops or joins.
+    pub(super) fn parse(source: &str) -> Result<(Self, Vec<Warning>), SyntaxError> {
         let options = serde_saphyr::options! {
             with_snippet: false,
             // Only `true` and `false` are booleans. `yes`, `no`, `on` and `off` are strings.
             strict_booleans: true,
+            // A hash such as 12e4567 is a valid variable. Keys that need a number reject it themselves.
+            non_finite_float_policy: NonFiniteFloatPolicy::PassThrough,
             // Keep duplicate keys, so that they are reported together with other problems.
             duplicate_keys: DuplicateKeyPolicy::PassThrough,
             // Many stages may use one anchor. The limit for the number of values also applies to copies.
             budget: serde_saphyr::budget! { enforce_alias_anchor_ratio: false, max_nodes: MAX_VALUES },
         };
         // This skips empty documents, such as the one after a final `---`.
-        let documents = serde_saphyr::from_str_multiple_with_options::<Spanned<Raw>, Vec<_>>(source, options);
-        let documents = documents.map_err(|error| SyntaxError {
-            position: error.location().and_then(|location| to_position(&location)),
-            message: error_message(&error),
-        })?;
-        let mut documents = documents.into_iter().map(|raw| Self::build(raw, source));
+        let documents =
+            serde_saphyr::from_str_multiple_with_options::<Spanned<Raw>, Vec<_>>(source, options)?;
+        let spellings = Spellings::find(source);
+        let mut documents = documents.into_iter().map(|raw| Self::build(raw, &spellings));
         let empty = Self {
             position: None,
             value: Value::Null,
+            spelling: Spelling::default(),
         };
         match (documents.next(), documents.next()) {
-            (first, None) => Ok(first.unwrap_or(empty)),
+            (first, None) => Ok((first.unwrap_or(empty), spellings.warnings)),
             (_, Some(second)) => Err(SyntaxError {
                 position: second.position,
                 message:
@@ -153,7 +144,13 @@ impl Node {
         node
     }
 
-    fn build(raw: Spanned<Raw>, source: &str) -> Self {
+    fn build(raw: Spanned<Raw>, spellings: &Spellings) -> Self {
+        let written = |location: &Location| spellings.scalars.get(&to_position(location));
+        let spelling = |location: &Location| {
+            written(location)
+                .map(|(_, spelling)| *spelling)
+                .unwrap_or_default()
+        };
         let value = match raw.value {
             Raw::Null => Value::Null,
             Raw::Text(text) => Value::Scalar(Scalar {
@@ -161,20 +158,25 @@ impl Node {
                 kind: ScalarKind::Text,
             }),
             Raw::Other(kind, text) => {
-                let text = source_text(&raw.defined, source).map_or(text, str::to_owned);
+                // An environment variable such as `0010` needs all its digits.
+                let text = written(&raw.defined).map_or(text, |(text, _)| text.trim().to_owned());
                 Value::Scalar(Scalar { text, kind })
             }
-            Raw::List(items) => {
-                Value::List(items.into_iter().map(|item| Self::build(item, source)).collect())
-            }
+            Raw::List(items) => Value::List(
+                items
+                    .into_iter()
+                    .map(|item| Self::build(item, spellings))
+                    .collect(),
+            ),
             Raw::Map(entries) => {
                 let entry = |(key, value): (Spanned<String>, _)| {
                     (
                         Key {
                             position: to_position(&key.referenced),
                             text: key.value,
+                            spelling: spelling(&key.defined),
                         },
-                        Self::build(value, source),
+                        Self::build(value, spellings),
                     )
                 };
                 Value::Map(entries.into_iter().map(entry).collect())
@@ -182,6 +184,11 @@ impl Node {
         };
         Self {
             position: to_position(&raw.referenced),
+            spelling: match value {
+                // A map may have the position of its first key.
+                Value::Map(_) => Spelling::default(),
+                _ => spelling(&raw.defined),
+            },
             value,
         }
     }
@@ -206,26 +213,8 @@ impl Value {
     }
 }
 
-/// Returns the text of a plain scalar as written, because an environment variable such as `0010` needs all its digits.
-fn source_text<'s>(location: &Location, source: &'s str) -> Option<&'s str> {
-    let start = usize::try_from(location.span().byte_offset()?).ok()?;
-    let length = usize::try_from(location.span().byte_len()?).ok()?;
-    source
-        .get(start..start.checked_add(length)?)
-        .map(str::trim)
-        .filter(|text| !text.is_empty())
-}
-
 fn to_position(location: &Location) -> Position {
     (location.line() > 0).then(|| (location.line(), location.column()))
-}
-
-fn error_message(error: &serde_saphyr::Error) -> String {
-    use serde_saphyr::MessageFormatter as _;
-    let text = UserMessageFormatter.format_message(error.without_snippet());
-    text.chars()
-        .map(|c| if c.is_control() { ' ' } else { c })
-        .collect()
 }
 
 /// Tree as returned by the parser.
@@ -311,7 +300,7 @@ mod tests {
 
     #[test]
     fn every_value_has_its_position_and_text() {
-        let tree =
+        let (tree, _) =
             Node::parse("a: 0010\nb:\n  - yes\n  - true # a comment\n  - 1.50\n  - ~\n  - 'x y'\n").unwrap();
         let at = |path: &str| {
             let node = tree.closest_node(path);
@@ -329,14 +318,14 @@ mod tests {
 
     #[test]
     fn anchors_and_merge_keys_are_resolved() {
-        let tree = Node::parse("base: &base\n  n: 1\nuse:\n  <<: *base\n  m: 2\n").unwrap();
+        let (tree, _) = Node::parse("base: &base\n  n: 1\nuse:\n  <<: *base\n  m: 2\n").unwrap();
         assert_eq!(tree.closest_node("use.n").value.describe(), "the number 1");
         assert_eq!(tree.closest_node("use.m").value.describe(), "the number 2");
     }
 
     #[test]
     fn duplicate_keys_are_kept() {
-        let keys = |source: &str| match Node::parse(source).unwrap().closest_node("use").value.clone() {
+        let keys = |source: &str| match Node::parse(source).unwrap().0.closest_node("use").value.clone() {
             Value::Map(entries) => entries.into_iter().map(|(key, _)| key.text).collect::<Vec<_>>(),
             other => panic!("{other:?}"),
         };
@@ -363,6 +352,6 @@ mod tests {
 
     #[test]
     fn an_empty_file_is_null() {
-        assert_eq!(Node::parse("# only a comment\n").unwrap().value, Value::Null);
+        assert_eq!(Node::parse("# only a comment\n").unwrap().0.value, Value::Null);
     }
 }
