@@ -7,4 +7,4 @@ mkdir -p /etc/mosec /var/lib/mosec
 chown mosec: /etc/mosec /var/lib/mosec
 chmod 700 /etc/mosec /var/lib/mosec
 # When a container restarts, a tmpfs gets the mode of the directory that it covers.
-mkdir -p -m 1777 /scratch
+install -d -m 1777 /scratch
