@@ -9,12 +9,18 @@ use super::Planner;
 
 /// Returns whether a replica stays only until one with a lower number is ready.
 pub(crate) fn is_substitute(deployment: &Deployment, at: &Placement) -> bool {
-    at.replica.0 > deployment.replica_count(at.stage)
-        && deployment.phase == Phase::Serving
-        && deployment
-            .spec
-            .stage(at.stage)
-            .is_some_and(|it| it.max_replicas.is_none())
+    at.replica.0 > deployment.replica_count(at.stage) && deployment.phase == Phase::Serving
+}
+
+/// Returns whether this is a substitute whose successor already has a place.
+pub(crate) fn is_replaced(deployment: &Deployment, at: &Placement) -> bool {
+    let lower = deployment
+        .placements
+        .iter()
+        .filter(|it| it.stage == at.stage && it.replica < at.replica);
+    is_substitute(deployment, at)
+        && BTreeSet::from_iter(lower.map(|it| it.replica)).len()
+            >= deployment.replica_count(at.stage).max(1) as usize
 }
 
 impl Planner<'_> {

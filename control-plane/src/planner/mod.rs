@@ -74,14 +74,6 @@ pub struct Avoid {
 }
 
 impl Avoid {
-    /// Returns the suspected node that may get one further replica of a stage. Failures on several nodes usually mean a
-    /// broken revision, which must not crowd others on the last node. A failure on this one node fails no rollout.
-    fn node_to_try(&self) -> Option<&NodeId> {
-        self.suspected
-            .first()
-            .filter(|_| self.suspected.len() > 1 && self.failed.is_empty())
-    }
-
     fn feature_obstacle(&self, node: &NodeId) -> Option<Obstacle> {
         let outdated = self.outdated.get(node).copied().map(Obstacle::Outdated);
         outdated.or_else(|| self.unreported.contains(node).then_some(Obstacle::Unreported))
@@ -495,12 +487,11 @@ impl<'a> Planner<'a> {
             let Avoid {
                 failed, suspected, ..
             } = self.input.avoid;
-            let is_tried =
-                replica.0 > 1 && own_replicas == 0 && self.input.avoid.node_to_try() == Some(&node.id);
+            let is_tried = || replica.0 > 1 && own_replicas == 0 && self.may_try(&node.id);
             (
                 (
                     failed.contains(&node.id),
-                    suspected.contains(&node.id) && !is_tried,
+                    suspected.contains(&node.id) && !is_tried(),
                 ),
                 self.layout.evenness(stage, spec, node, share),
                 own_replicas,
@@ -513,6 +504,15 @@ impl<'a> Planner<'a> {
         let nodes = self.input.nodes.values().filter(|node| allowed(node));
         let best = nodes.filter_map(fits).min_by_key(rank);
         best.map(|(node, gpus)| (node.id.clone(), gpus))
+    }
+
+    /// Returns whether a further replica may start on a suspected node. Failures on several nodes usually mean a broken
+    /// revision, which must not crowd others on the last node. Only one node is tried, as that fails no rollout.
+    fn may_try(&self, node: &NodeId) -> bool {
+        let Input { avoid, ready, .. } = self.input;
+        let tries_other =
+            |at: &Placement| at.node != *node && avoid.suspected.contains(&at.node) && !ready.contains(at);
+        avoid.suspected.len() > 1 && avoid.failed.is_empty() && !self.plan.placements.iter().any(tries_other)
     }
 
     fn add_placement(&mut self, placement: Placement, spec: &StageSpec) {

@@ -106,6 +106,17 @@ impl Usage {
         }
     }
 
+    /// Marks the GPUs that no replica uses as full.
+    pub(crate) fn fill_unused_gpus(&mut self, node: &Node) {
+        let usage = self.0.entry(node.id.clone()).or_default();
+        for (number, _) in node.capacity.offered_gpus() {
+            let gpu = usage.gpus.entry(number).or_default();
+            if gpu.share == 0 {
+                gpu.share = WHOLE_GPU;
+            }
+        }
+    }
+
     /// Undoes [`add_all`](Self::add_all).
     pub fn remove_all(&mut self, spec: &PipelineSpec, placements: &[Placement]) {
         for placement in placements {

@@ -10,6 +10,7 @@ use mosec_types::{PipelineName, Revision};
 use super::plan_with_usage;
 use super::room::{self, Candidate};
 use crate::planner::failures::StartFailures;
+use crate::planner::gaps::is_replaced;
 use crate::planner::{Coverage, Plan, Unplaced, Usage};
 use crate::state::{Model, Rollout};
 
@@ -178,7 +179,13 @@ fn lasting_usage(model: &Model, except: Option<&PipelineName>) -> Usage {
     let mut usage = Usage::default();
     for Rollout { deployment, .. } in model.rollouts.values() {
         if deployment.phase.needs_replicas() && Some(&deployment.spec.name) != except {
-            usage.add_all(&deployment.spec, &deployment.placements);
+            for at in deployment
+                .placements
+                .iter()
+                .filter(|at| !is_replaced(deployment, at))
+            {
+                usage.add_all(&deployment.spec, std::slice::from_ref(at));
+            }
         }
     }
     usage

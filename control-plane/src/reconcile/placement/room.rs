@@ -101,6 +101,8 @@ fn extra_replicas<'a>(model: &Model, failures: &StartFailures, rollout: &'a Roll
             } else {
                 working
             };
+            // A replica that closes a gap in the numbers is not an extra one.
+            let peers = peers.min(deployment.replica_count(stage) as usize);
             let (revision, count) = (
                 deployment.revision,
                 peers.saturating_sub(rollout.minimum_of(stage) as usize),

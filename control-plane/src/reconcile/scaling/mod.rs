@@ -1,8 +1,8 @@
 //! Decides which pipelines run, and with how many replicas. Does not read the clock: the caller passes `now`.
 //!
 //! [`Scaler`] keeps what the leader has [`observed`] of each revision. Revisions with a [`need`] are in a [`queue`],
-//! and [`evict`] makes room for them after the nodes [`prepare`] them. [`activity`] ends starts and stops, and [`resize`]
-//! follows the [`size`] that the load of each stage needs.
+//! which asks for their [`outlook`]. [`evict`] makes room for them after the nodes [`prepare`] them. [`activity`] ends
+//! starts and stops, and [`resize`] follows the [`size`] that the load of each stage needs.
 
 mod activity;
 mod cluster;
@@ -10,6 +10,7 @@ mod evict;
 mod explain;
 mod need;
 mod observed;
+mod outlook;
 mod prepare;
 mod queue;
 mod resize;

@@ -7,6 +7,7 @@ use mosec_types::topology::{Activity, Deployment};
 use mosec_types::{NodeId, StageKey};
 
 use super::size::StageSize;
+use crate::planner::occupied::SLOW_STOP;
 use crate::reports::load::{Requests, StageLoad};
 
 /// Minimum time between two changes of the size, and between two searches for free resources.
@@ -81,11 +82,16 @@ impl Observed {
         now: Instant,
     ) {
         if self.activity != deployment.activity {
+            // A long stop that is called off has cost its clients as much as a start.
+            let has_paused =
+                self.activity == Activity::Stopping && self.age(now) > self.start_time.max(SLOW_STOP);
             *self = Self {
                 start_time: self.start_time,
                 demand: self.demand,
                 failed_nodes: std::mem::take(&mut self.failed_nodes),
-                turn_began: self.turn_began.filter(|_| deployment.activity.has_replicas()),
+                turn_began: self
+                    .turn_began
+                    .filter(|_| deployment.activity.has_replicas() && !has_paused),
                 ..Self::new(deployment, version, now)
             };
         }

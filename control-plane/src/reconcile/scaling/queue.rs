@@ -15,16 +15,17 @@ use super::cluster::{Cluster, change_activity};
 use super::evict::Eviction;
 use super::need::{Need, has_service};
 use super::observed::Observed;
+use super::outlook::{Outlook, spare_free_gpus};
 use super::prepare::{Preparation, Unprepared};
+use crate::planner::Usage;
 use crate::planner::occupied::SLOW_STOP;
-use crate::planner::{Plan, Usage};
 use crate::reconcile::WaitReason;
-use crate::reconcile::placement::room::{self, Candidate};
+use crate::reconcile::placement::room::Candidate;
 use crate::reconcile::placement::{Reservation, Reservations};
 use crate::state::{Rollout, ScalingDecision};
 
 /// Maximum number of revisions for which room is made at the same time.
-const MAX_RESERVATIONS: usize = 16;
+pub(super) const MAX_RESERVATIONS: usize = 16;
 /// Time between plans for the revisions further back in the queue. With the limit above, it keeps a long queue cheap.
 const LATE_PLAN_INTERVAL: Duration = Duration::from_secs(2);
 /// Time for which held requests wait for the start of an update, before the stopped revision starts as well.
@@ -216,14 +217,7 @@ impl Round {
             // It would get resources only to give them up.
             return None;
         }
-        let has_stopped_long_ago =
-            |it: &Observed| it.activity == Activity::Stopped && it.age(cluster.now) >= SLOW_STOP;
-        if eviction
-            .observed
-            .get(&deployment.revision)
-            .is_some_and(has_stopped_long_ago)
-            && cluster.has_workers(deployment.revision)
-        {
+        if has_lingering_workers(eviction) {
             // Others would give way long before it can start.
             wait.reason = PREVIOUS_WORKERS.into();
             return None;
@@ -231,36 +225,20 @@ impl Round {
         let usage = self.usage_beside(cluster, rollout);
         for need in Need::of(cluster, rollout) {
             let free = cluster.planner(rollout, &need.size(rollout))(&usage);
-            let deficit = need.deficit(rollout, &free);
-            if deficit > 0 {
-                if self.reserved.places.len() >= MAX_RESERVATIONS {
-                    return None;
-                }
-                let (selected, plan) = self.find_room(eviction, need);
-                let remaining = need.deficit(rollout, &plan);
-                // It waits for the revisions before it instead of starting on a node with an earlier failure.
-                let alone = || Self::default().find_room(eviction, need).1;
-                if (remaining >= deficit || (need == Need::Service && remaining > 0))
-                    && !self.reserved.places.is_empty()
-                    && need.deficit(rollout, &alone()) < remaining.min(deficit)
-                {
-                    return None;
-                }
-                // A rollout may take much longer than another attempt on such a node.
-                let is_too_slow = need == Need::Service
-                    && need.accepts(&free)
-                    && selected.iter().any(|it| cluster.is_in_steps(it.rollout));
-                if remaining < deficit && !is_too_slow {
+            match Outlook::of(self, eviction, need, &free) {
+                Outlook::AfterOthers => return None,
+                Outlook::NoBetter => {}
+                Outlook::Room(selected, plan) => {
+                    let places = spare_free_gpus(eviction, need, later, &usage, &selected, plan);
                     if !selected.is_empty()
-                        && let Some(state) = wait.preparation.request(cluster, rollout, &plan.placements)
+                        && let Some(state) = wait.preparation.request(cluster, rollout, &places)
                     {
                         // Others may use its places in the meantime, but only if they will return them.
+                        let priority = deployment.spec.priority;
                         if eviction.preparation.is_pending(cluster)
-                            && later
-                                .iter()
-                                .any(|(it, _)| would_displace(it, deployment.spec.priority))
+                            && later.iter().any(|(it, _)| would_displace(it, priority))
                         {
-                            self.reserve(deployment, plan.placements, &[]);
+                            self.reserve(deployment, places, &[]);
                         }
                         return wait.await_preparation(rollout, state);
                     }
@@ -268,7 +246,7 @@ impl Round {
                         continue;
                     }
                     wait.reason = describe(&selected);
-                    self.reserve(deployment, plan.placements, &selected);
+                    self.reserve(deployment, places, &selected);
                     return eviction.next_decision(&selected);
                 }
             }
@@ -291,45 +269,8 @@ impl Round {
         None
     }
 
-    /// Returns the replicas that have to give way for the best plan, and this plan.
-    fn find_room<'a>(&self, eviction: &Eviction<'a>, need: Need) -> (Vec<Candidate<'a>>, Plan) {
-        let (cluster, rollout) = (eviction.cluster, eviction.waiting);
-        let spec = &rollout.deployment.spec;
-        // Two pipelines that can both serve would otherwise stop each other in turns.
-        let spares_equals =
-            need == Need::Minimum && spec.idle_timeout.is_some() && !cluster.blocks_drain(rollout);
-        let mut candidates = eviction.candidates(spares_equals);
-        if matches!(need, Need::StepInPlace | Need::Files) {
-            candidates.extend(
-                cluster
-                    .model
-                    .serving(&spec.name)
-                    .map(|it| Candidate::whole(&[it])),
-            );
-        }
-        candidates.retain_mut(|candidate| {
-            candidate
-                .replicas
-                .retain(|(deployment, at)| !self.is_leaving(deployment, at));
-            !candidate.replicas.is_empty()
-        });
-        let mut usage = self.usage_beside(cluster, rollout);
-        for Rollout { deployment, .. } in cluster.model.rollouts.values() {
-            for at in deployment
-                .placements
-                .iter()
-                .filter(|at| self.is_leaving(deployment, at))
-            {
-                usage.remove_all(&deployment.spec, std::slice::from_ref(at));
-            }
-        }
-        let planner = cluster.planner(rollout, &need.size(rollout));
-        let (selected, plan) = room::select(&candidates, &usage, planner, |plan| need.deficit(rollout, plan));
-        (selected.into_iter().cloned().collect(), plan)
-    }
-
     /// Returns whether a replica ends with its revision, or gives way to an earlier one in the queue.
-    fn is_leaving(&self, deployment: &Deployment, at: &Placement) -> bool {
+    pub(super) fn is_leaving(&self, deployment: &Deployment, at: &Placement) -> bool {
         let evicted = self.reserved.evicted.get(&deployment.revision);
         !deployment.phase.needs_replicas() || evicted.is_some_and(|it| it.contains(at))
     }
@@ -362,6 +303,13 @@ impl Round {
             }
         }
     }
+}
+
+/// Returns whether the waiting revision stopped long ago, and still has workers.
+fn has_lingering_workers(eviction: &Eviction<'_>) -> bool {
+    let (cluster, revision) = (eviction.cluster, eviction.waiting.deployment.revision);
+    let is_old = |it: &Observed| it.activity == Activity::Stopped && it.age(cluster.now) >= SLOW_STOP;
+    eviction.observed.get(&revision).is_some_and(is_old) && cluster.has_workers(revision)
 }
 
 /// Returns whether a revision ranks below this priority, but would never return the resources that it gets.

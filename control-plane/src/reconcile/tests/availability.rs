@@ -160,6 +160,10 @@ fn any_replica_can_be_the_one_that_goes() {
     sim.drain("a", true);
     sim.run(1);
     assert_eq!(places(&sim, "p"), ["0/2@b"], "drain");
+    sim.load("p", 1.0, 400);
+    sim.drain("a", false);
+    sim.load("p", 1.0, 15);
+    assert_eq!(places(&sim, "p"), ["0/1@a"], "an autoscaled stage closes the gap");
 
     let mut sim = two_nodes([1, 1], &[always_on("p", 2)]);
     sim.lost_nodes.push(node_id("a"));
@@ -456,12 +460,15 @@ fn a_start_is_unhealthy_only_after_a_crash() {
 
 #[test]
 fn a_broken_deployment_does_not_crowd_other_pipelines_on_one_node() {
-    let mut sim = two_nodes([2, 2], &[]);
-    sim.apply(register(node_with_gpus("c", 2)));
-    for (spec, fails) in [(always_on("broken", 1), true), (always_on("p", 2), false)] {
-        sim.starts_fail = fails;
-        sim.apply(deploy(&spec, 0));
-        sim.run(15);
+    for (is_drained, second) in [(false, "0/2@a"), (true, "0/2@b")] {
+        let mut sim = two_nodes([2, 2], &[]);
+        sim.apply(register(node_with_gpus("c", 2)));
+        for (spec, fails) in [(always_on("broken", 1), true), (always_on("p", 2), false)] {
+            sim.starts_fail = fails;
+            sim.apply(deploy(&spec, 0));
+            sim.run(15);
+            sim.drain("a", is_drained);
+        }
+        assert_eq!(places(&sim, "p"), ["0/1@c", second]);
     }
-    assert_eq!(places(&sim, "p"), ["0/1@c", "0/2@a"]);
 }

@@ -48,7 +48,9 @@ fn a_stop_waits_for_open_requests_and_is_undone_if_the_other_client_leaves() {
     assert_eq!((sim.activity("p"), sim.activity("q")), (Stopping, Stopped));
     sim.load("q", 0.0, 16);
     assert_eq!(sim.activity("p"), Active);
-    sim.load("q", 1.0, 70);
+    sim.load("q", 1.0, 30);
+    assert_eq!(sim.activity("p"), Active, "a new turn follows the long pause");
+    sim.load("q", 1.0, 80);
     assert_eq!(
         sim.activity("q"),
         Active,

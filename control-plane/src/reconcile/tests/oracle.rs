@@ -115,13 +115,6 @@ fn faults(sim: &Simulation, rollout: &Rollout, used: &Use) -> Vec<Fault> {
         .placements
         .iter()
         .any(|at| sim.draining.keys().any(|(_, old)| old.node == at.node));
-    // Higher priorities that take turns reserve the free GPUs for each other.
-    let is_outranked = || {
-        used.unserved.iter().any(|name| {
-            let other = &sim.serving(name).deployment;
-            other.spec.priority > own.spec.priority && other.activity == Activity::Starting
-        })
-    };
     let is_stopped = own.activity == Activity::Stopped && update.is_none();
     let blocks_drain = |at: &Placement| {
         let is_elsewhere = |other: &&Placement| {
@@ -137,10 +130,7 @@ fn faults(sim: &Simulation, rollout: &Rollout, used: &Use) -> Vec<Fault> {
             Fault::DownBesideFreeGpus,
             waits && !others_wait && fits(sim, own, available, is_idle),
         ),
-        (
-            Fault::GetsNoTurn,
-            waits && !is_outranked() && fits(sim, own, available, is_steady),
-        ),
+        (Fault::GetsNoTurn, waits && fits(sim, own, available, is_steady)),
         (
             Fault::HealthyWithoutRoom,
             !responds

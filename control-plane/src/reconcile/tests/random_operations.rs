@@ -42,11 +42,14 @@ fn rare_situations_leave_no_pipeline_down() {
             "a download that keeps failing delays the stop of another pipeline",
         ),
         (2278, "a ready revision waits for a canary without a place"),
+        (4296, "higher priorities that take turns reserve a free GPU"),
+        (6113, "a replica that closes a gap takes a second GPU"),
         (8095, "the only node with the files is always reserved"),
         (
             8417,
             "a start waits for a rollout, beside a node that has recovered",
         ),
+        (8449, "a start that keeps failing calls off each stop"),
     ] {
         assert_eq!(Scenario::new(seed, false).run(), Ok(()), "{situation}");
     }
