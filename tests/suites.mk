@@ -20,8 +20,8 @@ NEXTEST := $(shell $(CARGO) nextest --version >/dev/null 2>&1 && echo $(CARGO) n
 test-slow: test-cluster test-timing test-examples test-compat test-generation test-hosts test-releases test-behavior
 test-slow: test-python-slow test-clients test-models test-loom test-install test-observability ## run the suites that `make test` omits, except Compose and Kubernetes
 
-# These files start clusters, engines or other interpreters.
-SLOW_PYTHON := deploy* engines fatal_requests pythons stream_holding
+# These files start clusters, engines, other interpreters or many servers, or wait for time limits.
+SLOW_PYTHON := deploy* engines fatal_requests own_process pythons stream_* testing worker_process
 without = $(1:%=--ignore-glob='*/test_%.py')
 
 test-python: wheel-dev $(if $(FULL),target/plasma-venv/.wheel-dev) ## test the Python package
@@ -30,12 +30,12 @@ test-python: wheel-dev $(if $(FULL),target/plasma-venv/.wheel-dev) ## test the P
 	$(if $(FULL),target/plasma-venv/bin/$(PYTEST) python-worker/tests/test_mixins.py -k plasma)
 
 test-python-slow: wheel-dev ## test the Python package with clusters, engines and other interpreters
-	$(BIN)/$(PYTEST) $(PARALLEL) 4 $(SLOW_PYTHON:%=python-worker/tests/test_%.py)
+	$(BIN)/$(PYTEST) $(PARALLEL) 6 $(SLOW_PYTHON:%=python-worker/tests/test_%.py)
 
-# Also omits the files that start many servers, wait for time limits, or test the native JSON encoder.
+# Also omits the files that mostly test the Rust code below the package.
 test-python-quick: wheel-dev ## run the quicker tests of the Python package
 	$(BIN)/$(PYTEST) $(PARALLEL) 4 python-worker/tests \
-	  $(call without,$(SLOW_PYTHON) public testing stream_* worker_process openai_errors json)
+	  $(call without,$(SLOW_PYTHON) json monitoring native openai_errors public service start)
 
 test-rust: wheel-dev programs ## run unit, property and conformance tests, and some with real clusters
 ifdef NEXTEST
