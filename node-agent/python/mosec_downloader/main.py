@@ -46,7 +46,7 @@ def _run(request: dict[str, Any]) -> dict[str, object]:
     if getattr(result.exception(), "errno", None) in (errno.ENOSPC, errno.EDQUOT):
         raise DiskFullError(blobs.parent, RESERVED_BYTES)
     result.result()
-    return {"commit": model.commit, "warnings": snapshot.warnings}
+    return {"commit": model.commit, "warnings": snapshot.warnings()}
 
 
 def _pin(hub: Hub, model: Model) -> dict[str, object]:

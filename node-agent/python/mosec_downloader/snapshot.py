@@ -39,7 +39,6 @@ class Snapshot:
         self._hub, self._model, self._directory, self._blobs = hub, model, directory, blobs
         self._root = directory / "snapshots" / model.commit
         self._files: list[File] = []
-        self.warnings: list[str] = []
 
     def ensure(self, headroom: int = 0) -> None:
         """Downloads missing and damaged files. Needs neither the hub nor space if there are none.
@@ -58,6 +57,13 @@ class Snapshot:
         # With `main`, code that names no revision gets the pinned one.
         for name in {"main", self._model.revision} - {self._model.commit}:
             _write(self._directory / "refs" / name, self._model.commit.encode())
+
+    def warnings(self) -> list[str]:
+        """Returns the warnings about patterns. An earlier process may have listed the files."""
+        try:
+            return (self._directory / "warnings.txt").read_text(errors="replace").splitlines()
+        except OSError:
+            return []
 
     def progress(self) -> str:
         """Describes the state of `ensure`. The sizes include the downloads of other processes."""
@@ -94,8 +100,10 @@ class Snapshot:
 
     def _create_list(self) -> list[File]:
         """Saves the list, which also records that the pipeline may read these files."""
-        files, self.warnings = list_files(self._hub, self._model)
+        files, warnings = list_files(self._hub, self._model)
         _for_each(files, self._check_access)
+        if warnings:
+            _write(self._directory / "warnings.txt", "\n".join(warnings).encode())
         _write(self._directory / "files.json", json.dumps(files).encode())
         return files
 

@@ -17,7 +17,7 @@ use crate::agent::Agent;
 use crate::code::{self, CodeError, PreparedCode};
 use crate::isolation::{self, Sandbox};
 use crate::logs::{LogCapture, WorkerLog};
-use crate::model_files::{View, explain_missing_file};
+use crate::model_files::{OFFLINE_HINT, View};
 use crate::pool::Pool;
 use crate::pool::replicas::ReplacementPermit;
 use crate::pool::worker::Worker;
@@ -200,8 +200,9 @@ impl Replica {
             Err(error) => RunEnd::not_ready(format!("{error:#}")),
         };
         end.error = secrets.mask.text(end.error);
-        if models.is_some() {
-            end.error = explain_missing_file(&self.stage, end.error);
+        let is_offline = models.is_some_and(|view| view.writable_dir().is_none());
+        if is_offline && self.stage.engine.is_some() && end.ready_for.is_none() {
+            self.add_message(OFFLINE_HINT);
         }
         if sandbox.is_some() {
             end.error = isolation::explain_denial(end.error);

@@ -260,9 +260,9 @@ def test_libraries_find_all_types_of_repositories_and_stay_offline(node, hub, re
     assert "'modl.bin', which" in node.cluster.mosectl("logs", "types")
 
 
-def test_the_error_of_an_engine_in_offline_mode_names_model_files(node, repo):
-    engine = "sh -c 'echo Local$0NotFoundError >&2; exit 1' Entry {port}"
-    assert "a stage with `model_files` is offline" in node.deploy("failing", repo.name, engine=engine, status=1)
+def test_the_log_of_an_engine_that_fails_in_offline_mode_names_model_files(node, repo):
+    assert "mosectl logs" in node.deploy("failing", repo.name, engine="false {port}", status=1)
+    assert "a stage with `model_files` is offline" in node.cluster.mosectl("logs", "failing")
 
 
 def test_a_stage_may_download_other_files_without_changing_the_pinned_ones(node, repo):
