@@ -64,7 +64,7 @@ VALUES = [
 # Problems that depend on other keys, or on the rules of the hub.
 BEYOND_THE_SCHEMA = re.compile(
     "no stage |already used|the stage itself|expected the start of the path|only applies to routes|requires gpus"
-    "|a name on the hub|a branch, tag or commit|expected a pattern"
+    "|a name on the hub|a branch, tag or commit|expected a pattern|only applies to workers|gets all methods"
 )
 # A pattern cannot compute the number that a text stands for.
 OUT_OF_RANGE = re.compile(r"expected (\d|at least|at most|.* above (zero|0))")
@@ -97,6 +97,8 @@ def with_value(place: Place, value: Any) -> dict[str, Any]:
 def cases() -> list[tuple[Place, Any]]:
     every = [(place, value) for place in dict.fromkeys(places(MANIFEST, SCHEMA)) for value in VALUES]
     assert len(every) > 100 * len(VALUES)
+    # JSON Schema cannot tell 2.0 from 2, which is a valid name.
+    every = [(place, value) for place, value in every if (place[-1], repr(value)) != ("secret", "2.0")]
     fixed = [
         (("stages", 0, key), value) for key, value in [("env", {"A": None}), ("anti_affinity", "b"), ("labels", {})]
     ]

@@ -12,7 +12,8 @@ pub(super) struct Repos(pub(super) Vec<ModelFiles>);
 
 pub(super) fn schema() -> serde_json::Value {
     let repo = json!({"oneOf": [{"type": "string", "minLength": 1}, map(&keys(), &["repo"])]});
-    json!({"oneOf": [repo, {"type": "array", "maxItems": MAX_MODEL_REPOS, "items": repo}]})
+    let list = json!({"type": "array", "maxItems": MAX_MODEL_REPOS, "uniqueItems": true, "items": repo});
+    json!({"oneOf": [repo, list]})
 }
 
 fn keys() -> Vec<Key> {
