@@ -52,7 +52,7 @@ class _Redirects(urllib.request.HTTPRedirectHandler):
         new = super().redirect_request(req, *args, **kwargs)
         if new:
             # Some mirrors leave gated files to the hub itself.
-            is_token = req.get_header("Authorization", "").startswith("Bearer ")
+            is_token = req.get_header("Authorization", "").startswith("Bearer hf_")
             if not (_is_same_server(req.full_url, new.full_url) or (is_token and _origin(new.full_url) == _PUBLIC_HUB)):
                 new.remove_header("Authorization")
             _connection.origin = _origin(new.full_url)

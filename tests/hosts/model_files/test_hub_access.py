@@ -189,9 +189,14 @@ def test_a_disabled_token_is_sent_only_after_a_refusal(get, serve):
 def test_a_redirect_keeps_the_token_only_for_the_hub(get, serve, monkeypatch):
     public, storage = serve(), serve()
     monkeypatch.setattr("mosec_downloader.hub._PUBLIC_HUB", public.url)
-    for target, expected in [("/renamed", "Bearer mine"), (public.url, "Bearer mine"), (storage.url, None)]:
+    for target, token, expected in [
+        ("/renamed", "mine", "Bearer mine"),
+        (public.url, "hf_mine", "Bearer hf_mine"),
+        (public.url, "mine", None),
+        (storage.url, "hf_mine", None),
+    ]:
         mirror = serve("http", (308, {"Location": target}, ""))
-        assert get(mirror.url, HF_TOKEN="mine").get("Authorization") == expected
+        assert get(mirror.url, HF_TOKEN=token).get("Authorization") == expected
 
 
 @pytest.mark.parametrize(
