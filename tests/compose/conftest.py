@@ -37,13 +37,15 @@ def started(request: pytest.FixtureRequest, measurements: list[str]) -> Iterator
     CLONE.mkdir()
     request.addfinalizer(lambda: shutil.rmtree(CLONE))
     create_clone()
-    measurements.append(f"{' '.join(COMPOSE)} {compose('version', '--short').strip()}")
+    version = compose("version", "--short").strip()
+    measurements.append(f"{' '.join(COMPOSE)} {version}")
     compose("down", "--volumes", "--remove-orphans")
     # As on a new machine, `up` must build the images.
     if images := docker("images", "--format={{.Repository}}:{{.Tag}}", f"mosec.invalid/*:{TAG}*").split():
         docker("rmi", "--no-prune", *images)
     start_time = monotonic()
-    compose("up", "--no-start")
+    # With `--no-start`, version 1.29 waits forever for `init` to complete.
+    compose(*(["build"] if version.startswith("1.") else ["up", "--no-start"]))
     # Otherwise, the first syncs of the members wait until gigabytes of images are on the disk.
     os.sync()
     measurements.append(f"images built in {monotonic() - start_time:.0f} s")
