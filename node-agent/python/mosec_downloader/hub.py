@@ -51,7 +51,7 @@ class _Redirects(urllib.request.HTTPRedirectHandler):
     def redirect_request(self, req: urllib.request.Request, *args: Any, **kwargs: Any) -> urllib.request.Request | None:
         new = super().redirect_request(req, *args, **kwargs)
         if new:
-            # Some mirrors leave gated files to the hub itself.
+            # Some mirrors leave gated files to the hub itself, which must not get a mirror's own token.
             is_token = req.get_header("Authorization", "").startswith("Bearer hf_")
             if not (_is_same_server(req.full_url, new.full_url) or (is_token and _origin(new.full_url) == _PUBLIC_HUB)):
                 new.remove_header("Authorization")
