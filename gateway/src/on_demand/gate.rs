@@ -69,6 +69,10 @@ impl Gate {
         may_pass(state.activity).then(|| self.open(&mut state))
     }
 
+    pub(crate) fn activity(&self) -> Activity {
+        self.state.lock().activity
+    }
+
     fn open(self: &Arc<Self>, state: &mut State) -> OpenRequest {
         state.open += 1;
         OpenRequest(self.clone())

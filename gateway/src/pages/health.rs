@@ -3,6 +3,7 @@
 use std::sync::atomic::Ordering;
 
 use hyper::StatusCode;
+use mosec_types::topology::Activity;
 use percent_encoding::percent_decode_str;
 
 use crate::http::response::{self, HttpResponse};
@@ -99,8 +100,17 @@ fn describe_problem(shared: &Shared, route: &Route) -> Option<String> {
     if let Some(feature) = &route.unmet_feature {
         return Some(format!("{path}: {feature}\n"));
     }
+    let activity = shared.router.gates.get(pipeline).map(|gate| gate.activity());
+    if activity == Some(Activity::Failed) {
+        return Some(format!(
+            "{path}: the last start of pipeline {pipeline} has failed: see `mosectl status`\n"
+        ));
+    }
     let stage = shared.router.unready_stage(route)?;
-    Some(format!(
-        "{path}: stage {stage} of pipeline {pipeline} has no ready worker\n"
-    ))
+    Some(match activity {
+        Some(Activity::Stopped) => {
+            format!("{path}: pipeline {pipeline} cannot start: see `mosectl status`\n")
+        }
+        _ => format!("{path}: stage {stage} of pipeline {pipeline} has no ready worker\n"),
+    })
 }

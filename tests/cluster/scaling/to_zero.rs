@@ -89,6 +89,10 @@ async fn each_held_request_gets_a_result_or_the_reason() -> anyhow::Result<()> {
         503,
         "pipeline p failed to start: `mosectl status` shows the reason",
     );
+    client.get("/healthz?route=/p").await?.assert_is(
+        503,
+        "/p: the last start of pipeline p has failed: see `mosectl status`\n",
+    );
     assert_contains(
         &cluster.run_mosectl(&["status"])?,
         &["RuntimeError: the weights are missing"],

@@ -8,6 +8,7 @@ use mosec_types::{StageIndex, StageSpec};
 
 use super::observed::Observed;
 use super::{SAMPLE_INTERVAL, Scaler};
+use crate::planner::{Obstacle, Unplaced};
 use crate::state::{Model, Rollout};
 
 impl Scaler {
@@ -97,6 +98,21 @@ impl Scaler {
         let observed = self.observed.get(&rollout.deployment.revision)?;
         Some(observed.stages.get(usize::from(stage.0))?.need())
     }
+}
+
+/// Explains why a stopped revision would get no place. Names no other pipeline, because limited deployers read this.
+pub(super) fn lack_of_room(rollout: &Rollout, unplaced: &Unplaced) -> String {
+    if !unplaced
+        .reasons
+        .iter()
+        .any(|(_, it)| matches!(it, Obstacle::Full(_)))
+    {
+        return unplaced.to_string();
+    }
+    let priority = rollout.deployment.spec.priority;
+    format!(
+        "{unplaced}; only pipelines with `idle_timeout` and a `priority` of at most {priority} stop for it"
+    )
 }
 
 fn explain_size(

@@ -26,7 +26,6 @@ pub(super) use self::cluster::Cluster;
 use self::observed::Observed;
 use self::prepare::Unprepared;
 use self::queue::Round;
-use crate::planner::Unplaced;
 use crate::reconcile::placement::fit::StartRoom;
 use crate::reconcile::placement::{PlacementTracker, Reservations};
 use crate::reports::load::Loads;
@@ -171,11 +170,15 @@ impl Scaler {
         let mut room = StartRoom::new(model, failures);
         for (revision, observed) in due.into_iter().take(self.room_checks) {
             self.room_checks -= 1;
-            let plan = room.plan(&model.rollouts[revision]);
+            let rollout = &model.rollouts[revision];
+            let plan = room.plan(rollout);
             observed.lack_of_room = match plan.main_obstacle() {
                 // The result can change without a new version.
                 Some(it) if it.awaits_heartbeat() => (observed.lack_of_room.0.take(), model.version - 1),
-                obstacle => (obstacle.map(Unplaced::to_string), model.version),
+                obstacle => (
+                    obstacle.map(|it| explain::lack_of_room(rollout, it)),
+                    model.version,
+                ),
             };
         }
     }

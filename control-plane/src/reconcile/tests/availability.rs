@@ -313,7 +313,8 @@ fn a_pipeline_whose_gpu_is_taken_for_good_is_unhealthy_without_a_request() {
     assert_eq!(sim.outage("p"), None);
     sim.apply(deploy(&always_on("q", 1), 0));
     sim.run(30);
-    let reason = "it cannot start: stage s replica 1 cannot be placed: a has 0 of 1 GPUs free (needed: 1)";
+    let reason = "it cannot start: stage s replica 1 cannot be placed: a has 0 of 1 GPUs free (needed: 1); \
+                  only pipelines with `idle_timeout` and a `priority` of at most 0 stop for it";
     assert_eq!(sim.outage("p").as_deref(), Some(reason));
 }
 
