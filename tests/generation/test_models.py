@@ -124,6 +124,7 @@ def test_totals_equal_the_usage_of_the_responses(api: Api) -> None:
     chunks = [chunk.to_dict() for chunk in api.chat(ONE, stream=True)]
     assert chunks == [{"model": "one", "choices": [{"delta": {"content": TEXT}}]}]
     expected.update({("ann", "input", ONE): len(TEXT), ("ann", "output", ONE): len(TEXT.split())})
+    assert api.send("/v1/messages/count_tokens", b'{"model": "two"}')[0] == 200
     assert api.send("/v1/embeddings", b'{"model": "large"}')[0] == 422
     assert api.send("/v1/embeddings", b'{"model": "unknown"}')[0] == 404
     wait_until(lambda: api.usage() == expected, f"the totals {expected}")
@@ -256,7 +257,7 @@ def test_an_engine_gets_models_and_its_gateway_stops_without_a_failed_request(cl
     assert api.send("/v1/x", upload())[1]["text"] == "new"
 
 
-def test_stored_responses_and_preflights_find_their_engine(cluster: Cluster, release: Path) -> None:
+def test_stored_responses_find_their_engine(cluster: Cluster, release: Path) -> None:
     sticky = {"sticky_responses": True, "max_concurrency": 1}
     routes = [{"path": "/v1", "models": ["chat"]}, {"path": "/plain", "strip": "/plain"}]
     three = sticky | {"replicas": 3, "spread": {"by": "node"}}
@@ -304,8 +305,43 @@ def test_stored_responses_and_preflights_find_their_engine(cluster: Cluster, rel
         for client in clients:
             follow(chain, client)
 
+    cluster.mosectl("rollout", "promote", "chat")
+    api, path = Api(cluster.url), f"/v1/responses/{chains[0].id}"
+    wait_until(lambda: "create the response again" in str(api.send(path)), "the old revision gets no requests")
+    assert api.send(path)[0] == 404
+
+
+def test_only_the_engine_of_its_model_decides_about_a_page(cluster: Cluster) -> None:
+    def stopped() -> set[str]:
+        found = {name: cluster.json("describe", name) for name in ("idle", "own")}
+        return {name for name, each in found.items() if each["revisions"][0]["activity"] == "stopped"}
+
+    def is_allowed(query: str) -> bool:
+        response = fetch(url + query, None, origin | {"access-control-request-method": "POST"}, "OPTIONS")
+        return response.status < 300 and response.headers.get("access-control-allow-origin") == "http://own"
+
+    def post(query: str, model: str, headers: dict[str, str]) -> tuple[int, str | None]:
+        response = fetch(url + query, json.dumps({"model": model}).encode(), origin | headers)
+        assert response.status != 307 or response.headers["access-control-allow-origin"] == "http://own"
+        return response.status, response.headers.get("location")
+
+    url, origin, page = f"{cluster.url}/v1/x", {"origin": "http://own"}, {"sec-fetch-site": "cross-site"}
+    cluster.deploy(engine("idle", ["idle"], idle_timeout="1s"))
+    cluster.deploy(engine("own", ["a&b"], idle_timeout="1s"))
+    wait_until(lambda: stopped() == {"idle", "own"}, "both pipelines have stopped")
+    assert is_allowed("")
+    assert stopped() == {"idle", "own"}
+
     cluster.deploy(engine("other", ["other"]))
-    for origin, expected in [("http://other", "http://other"), ("http://stranger", None)]:
-        headers = {"origin": origin, "access-control-request-method": "POST"}
-        response = fetch(f"{cluster.url}/v1/chat/completions", None, headers, "OPTIONS")
-        assert response.headers.get("access-control-allow-origin") == expected
+    assert is_allowed("")
+    assert post("", "a&b", page) == (307, "?model=a%26b")
+    assert is_allowed("?model=a%26b")
+    assert post("?model=a%26b", "a&b", page) == (200, None)
+    assert "idle" in stopped()
+
+    # The consent of one engine does not lead to another.
+    for browser in [page, {"user-agent": "Mozilla/5.0"}, {"accept-language": "en"}]:
+        assert post("?model=a%26b&v=1", "other", browser) == (307, "?v=1&model=other")
+    assert not is_allowed("?v=1&model=other")
+    for without_cors in [{}, {"sec-fetch-site": "same-origin", "accept-language": "en"}]:
+        assert post("", "other", without_cors) == (200, None)

@@ -8,7 +8,6 @@ mod affinity;
 mod exchange;
 mod forwarded;
 mod head;
-pub(super) mod preflight;
 mod repeat;
 mod request_body;
 mod response_body;

@@ -14,6 +14,7 @@ use crate::metrics::tokens::TokenCounters;
 /// Counts the tokens of one response.
 pub(in crate::request) struct TokenMeter {
     pub(super) counters: TokenCounters,
+    pub(super) expects_usage: bool,
     /// Set if the gateway has asked for the usage, and the client has not.
     pub(super) remover: Option<UsageRemover>,
 }
@@ -26,6 +27,7 @@ impl TokenMeter {
         }
         let mut reading = Reading {
             counters: self.counters,
+            expects_usage: self.expects_usage,
             scanner: UsageScanner::new(has_events(&response)),
         };
         reading.scan(response.body().full_bytes());
@@ -42,9 +44,18 @@ impl TokenMeter {
     }
 }
 
+/// Returns `false` for the paths that only prepare or measure a prompt, because they use no tokens.
+pub(super) fn expects_usage(path: &str) -> bool {
+    !matches!(
+        path.trim_end_matches('/').rsplit('/').next(),
+        Some("count_tokens" | "input_tokens" | "tokenize" | "detokenize" | "apply-template")
+    )
+}
+
 /// Adds its numbers to the counters when it is dropped, and so also after a disconnect.
 struct Reading {
     counters: TokenCounters,
+    expects_usage: bool,
     scanner: UsageScanner,
 }
 
@@ -61,7 +72,7 @@ impl Drop for Reading {
         let Tokens { input, output } = self.scanner.tokens();
         self.counters.input.inc_by(input.unwrap_or(0).into());
         self.counters.output.inc_by(output.unwrap_or(0).into());
-        if input.or(output).is_none() {
+        if self.expects_usage && input.or(output).is_none() {
             self.counters.missing.inc();
         }
     }

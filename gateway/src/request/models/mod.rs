@@ -3,6 +3,7 @@
 //! [`select`] reads the body and finds the [`name`] in it, or responds with the [`list`] of models or a [`refusal`]. The
 //! request then takes the usual steps, and a [`meter`] counts the [`usage`] in its response.
 
+mod browser;
 mod form;
 mod include_usage;
 mod list;
@@ -14,6 +15,7 @@ mod unnamed;
 mod usage;
 
 use std::net::IpAddr;
+use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -43,7 +45,7 @@ type Selection = (Arc<Route>, Option<Box<TokenMeter>>);
 ///
 /// # Errors
 ///
-/// Returns the response if the request is for no pipeline: an error, the list of models, or another page.
+/// Returns the response if the request is for no pipeline: an error, the list of models, a redirect, or another page.
 pub(super) async fn select(
     shared: &Shared,
     client: IpAddr,
@@ -54,7 +56,8 @@ pub(super) async fn select(
     let result = match (list::respond(shared, http), candidates) {
         (Some(result), _) => result,
         (None, Some(candidates)) => match select_among(shared, candidates, client, http).await {
-            Ok(selection) => return Ok(selection),
+            Ok(ControlFlow::Continue(selection)) => return Ok(selection),
+            Ok(ControlFlow::Break(response)) => return Err(response),
             Err(refusal) => Err(refusal),
         },
         (None, None) => return Err(pages::serve(shared, http).await),
@@ -97,7 +100,7 @@ async fn select_among(
     candidates: Candidates,
     client: IpAddr,
     http: &mut HttpRequest<Incoming>,
-) -> Result<Selection, Refusal> {
+) -> Result<ControlFlow<HttpResponse, Selection>, Refusal> {
     let key = shared.keys.identify(http.headers());
     let admitted = match key {
         Err(rejection) if candidates.all_require_a_key() => Err(Refusal::Key(rejection)),
@@ -124,10 +127,9 @@ async fn select_among(
     })?;
     let mut name = find_name(http, body.clone()).await;
     // A stage could find a name in a body that the gateway cannot read.
-    if matches!(name, Err(Refusal::Name(name::NameError::Missing)))
-        && let Some(model) = Box::pin(unnamed::find_model(shared, &candidates, client, http)).await
-    {
-        name = Ok(model.to_string());
+    let is_unnamed = matches!(name, Err(Refusal::Name(name::NameError::Missing)));
+    if is_unnamed {
+        name = unnamed::find_model(&candidates, http.uri().path());
     }
     // The topology may have changed during the upload, so the route is looked up again.
     let route = shared
@@ -135,6 +137,12 @@ async fn select_among(
         .select_model(http.uri().path(), name.as_deref().ok(), http.headers());
     let known_key = key.as_deref().ok();
     let Some(route) = route.filter(|route| !rejects_scope(route, known_key)) else {
+        if is_unnamed
+            && name.is_err()
+            && let Some(response) = browser::accept_preflight(&candidates, http)
+        {
+            return Ok(ControlFlow::Break(response));
+        }
         return Err(list::not_found(shared, name?, known_key));
     };
     access_log::record(|line| line.route = Some(route.names()));
@@ -151,6 +159,13 @@ async fn select_among(
         route.metrics.count_rejection(ErrorCode::BodyTooLarge);
         return Err(Refusal::TooLarge(route.pipeline.max_request_bytes));
     }
+    if !is_unnamed
+        && shared.config.http.cors_origins.is_empty()
+        && let Ok(name) = &name
+        && let Some(response) = browser::redirect(&candidates, http, name)
+    {
+        return Ok(ControlFlow::Break(response));
+    }
     http.extensions_mut().insert(ReadBody(body));
     // The meter cannot read a compressed response.
     http.headers_mut().remove(ACCEPT_ENCODING);
@@ -166,8 +181,15 @@ async fn select_among(
         false => None,
     };
     let counters = model.map(|model| shared.metrics.tokens.of(known_key, model));
-    let meter = counters.map(|counters| Box::new(TokenMeter { counters, remover }));
-    Ok((route, meter))
+    let expects_usage = meter::expects_usage(http.uri().path());
+    let meter = counters.map(|counters| {
+        Box::new(TokenMeter {
+            counters,
+            expects_usage,
+            remover,
+        })
+    });
+    Ok(ControlFlow::Continue((route, meter)))
 }
 
 /// Returns whether the route needs a key, and this one is limited to other pipelines. If so, counts the rejection.

@@ -24,6 +24,8 @@ pub(super) enum Refusal {
         name: String,
         paths: Vec<String>,
     },
+    /// The revision in the ID of a stored response no longer gets requests.
+    ResponseLost,
     Key(Rejection),
     /// The body has more than this number of bytes.
     TooLarge(u64),
@@ -35,7 +37,7 @@ impl Refusal {
     pub(super) fn name(&self) -> &'static str {
         match self {
             Self::Name(_) => MODEL_REQUIRED,
-            Self::NotFound { .. } => MODEL_NOT_FOUND,
+            Self::NotFound { .. } | Self::ResponseLost => MODEL_NOT_FOUND,
             Self::Key(rejection) => rejection.name(),
             Self::TooLarge(_) => ErrorCode::BodyTooLarge.name(),
             Self::Gateway(code) => code.name(),
@@ -61,6 +63,10 @@ impl Refusal {
                         list_some(paths)
                     ),
                 };
+                format.apply(response::text(StatusCode::NOT_FOUND, text), MODEL_NOT_FOUND)
+            }
+            Self::ResponseLost => {
+                let text = "the revision that stored this response no longer serves this path: create the response again";
                 format.apply(response::text(StatusCode::NOT_FOUND, text), MODEL_NOT_FOUND)
             }
             Self::Key(rejection) => key_rejection::to_response(rejection, format),
