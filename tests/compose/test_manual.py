@@ -93,8 +93,6 @@ class TestLongForm:
             if "node drain" in command:
                 run(command.replace("drain", "uncordon"))
             if "--build" in command:
-                # Otherwise, the members wait for the new images when they sync a bundle.
-                os.sync()
                 eventually("all services are healthy", all_healthy)
         run("python examples/ocr/pictures.py pictures && cp pictures/004.png picture.png")
         assert json.loads((CLONE / "pictures/truth.json").read_text())["004.png"]["lines"][0] in run(client)
