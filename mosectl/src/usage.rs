@@ -5,6 +5,10 @@ use std::ffi::OsString;
 use clap::Command;
 use clap::error::{ContextKind, ErrorKind};
 
+/// Advice for an attempt to stop a pipeline by hand.
+pub(crate) const HOW_TO_STOP: &str = "set `idle_timeout` in the manifest to stop a pipeline while it is unused, \
+    or remove it with `mosectl delete PIPELINE`";
+
 /// Commands, and the guesses that follow from our other commands or from `kubectl` and Docker.
 const GUESSES: &[(&str, &[&str])] = &[
     ("mosectl deploy FILE", &["apply", "create", "update"]),
@@ -20,7 +24,7 @@ const GUESSES: &[(&str, &[&str])] = &[
     ("mosectl logs PIPELINE --follow", &["logs -w", "logs --watch"]),
     ("mosectl logs PIPELINE --tail LINES", &["logs -n", "logs --limit"]),
     ("mosectl audit --limit N", &["audit -n", "audit --tail"]),
-    ("mosectl delete PIPELINE", &["remove", "rm", "stop", "undeploy"]),
+    ("mosectl delete PIPELINE", &["remove", "rm", "undeploy"]),
     (
         "mosectl rollback PIPELINE [REVISION]",
         &[
@@ -75,10 +79,14 @@ pub(crate) fn remedy(root: &Command, args: &[OsString], error: &mut clap::Error)
     }
     words.push(&unknown);
     let typed = words.join(" ");
-    if let Some((right, _)) = GUESSES
-        .iter()
-        .find(|(_, guesses)| guesses.contains(&typed.as_str()))
-    {
+    let advice = match typed.as_str() {
+        "stop" | "suspend" => Some(format!("Instead, {HOW_TO_STOP}.")),
+        typed => GUESSES
+            .iter()
+            .find(|(_, guesses)| guesses.contains(&typed))
+            .map(|(right, _)| format!("Did you mean `{right}`?")),
+    };
+    if advice.is_some() {
         for kind in [
             ContextKind::Suggested,
             ContextKind::SuggestedArg,
@@ -86,7 +94,7 @@ pub(crate) fn remedy(root: &Command, args: &[OsString], error: &mut clap::Error)
         ] {
             error.remove(kind);
         }
-        return Some(format!("Did you mean `{right}`?"));
+        return advice;
     }
     if error.kind() == ErrorKind::InvalidSubcommand {
         let names: Vec<_> = command.get_subcommands().map(Command::get_name).collect();

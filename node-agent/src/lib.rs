@@ -43,7 +43,7 @@ pub use host::claim::HostResources;
 pub use host::inherited_env::{InheritedEnv, KEYS_VARIABLE};
 pub use isolation::Isolation;
 pub use logs::LogLimits;
-pub use model_files::{Pinned, allows_other_downloads, find_commit};
+pub use model_files::{Pinned, allows_other_downloads, cache_warnings, find_commit};
 pub use pool::credit_windows::Upstream;
 pub use secrets::{Mask, mask_of_this_worker};
 pub use upstream::server::serve_link;

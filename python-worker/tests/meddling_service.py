@@ -129,6 +129,9 @@ class Tasks(Batches):
 
 
 class Parts(Batches):
+    def __init__(self):
+        sys.stdout = io.TextIOWrapper(sys.stdout.detach())
+
     def forward(self, data):
         yield json.dumps(super().forward(data))
 

@@ -177,6 +177,7 @@ def test_update_does_not_reset_a_scale_or_arguments_silently(cluster: Cluster, t
     options = (script, "--name", "resets", "--route", "/resets")
     cluster.mosectl("deploy", *options, "--", "--timeout", "30000")
     (stage,) = cluster.json("describe", "resets")["spec"]["stages"]
+    assert "set `idle_timeout`" in cluster.run_mosectl("scale", "resets", f"{stage['name']}=0", status=1).stderr
     cluster.mosectl("scale", "resets", f"{stage['name']}=2")
     assert f"~ stages.{stage['name']}.replicas: 2 -> 1" in cluster.mosectl("plan", "-f", *options)
     for command in (["plan", "-f"], ["deploy"]):

@@ -246,3 +246,9 @@ if __name__ == "__main__":
         [variables, variables],
         [variables | {"OWN": "1", "MOSEC_INTERNAL_REDIS_URL": "redis://own"}],
     ]
+
+
+def test_path_in_place_of_a_module_gets_the_right_name(tmp_path: Path, python_path: str) -> None:
+    (tmp_path / "server.py").touch()
+    result = inspect(tmp_path, python_path, "--check", "server.py:W", "./app/main.py:W")[1]
+    assert "write server:W" in str(result["workers"][0]) and "write app.main:W" in str(result["workers"][1])

@@ -61,9 +61,10 @@ def test_timeout_works_after_a_request_has_reset_the_alarm(service: Service) -> 
     assert service.post("/limited", b'"hang"')[::2] == (408, b"mosec timeout error: forward timeout after 1s")
 
 
-def test_server_survives_sigpipe_and_shows_printed_lines(service: Service) -> None:
+@each_route
+def test_server_survives_sigpipe_and_shows_printed_lines(service: Service, route: str) -> None:
     service.process.send_signal(signal.SIGPIPE)
-    line = f"printed by {call(service, 'batches', 'pid')}"
+    line = f"printed by {call(service, route, 'pid')}"
     wait_until(lambda: line in service.output, "the line is flushed")
 
 

@@ -4,12 +4,15 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use mosec_types::PipelineName;
+use mosec_wire::control::ControlError;
 use serde_json::json;
+use tonic::Code;
 
 use crate::connect::{Connection, connect_for_write};
 use crate::deploy::follow;
-use crate::failure::{Result, pipeline_call_failure};
+use crate::failure::{Failure, Result, pipeline_call_failure};
 use crate::options::{Output, parse_timeout};
+use crate::usage::HOW_TO_STOP;
 
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "\
@@ -49,7 +52,14 @@ pub(crate) async fn run(args: Args) -> Result {
     let replicas: BTreeMap<_, _> = args.stages.into_iter().collect();
     let scaled = cluster.client.scale(&args.pipeline, &replicas).await;
     let hint = format!("`mosectl rollout status {}` shows its stages", args.pipeline);
-    scaled.map_err(|error| pipeline_call_failure(error, &hint))?;
+    let has_zero = replicas.values().any(|count| *count == 0);
+    scaled.map_err(|error| match error {
+        ControlError::Rejected {
+            code: Code::InvalidArgument,
+            ..
+        } if has_zero => Failure::from(error).hint(HOW_TO_STOP),
+        _ => pipeline_call_failure(error, &hint),
+    })?;
     let serving = match args.no_wait {
         true => None,
         false => follow::wait_until_scaled(&cluster, &args.pipeline, &replicas, args.timeout).await?,

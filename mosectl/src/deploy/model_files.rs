@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 
 use anyhow::anyhow;
-use mosec_node_agent::{allows_other_downloads, find_commit};
+use mosec_node_agent::{allows_other_downloads, cache_warnings, find_commit};
 use mosec_types::PipelineSpec;
 
 use super::print_warnings;
@@ -24,6 +24,9 @@ pub(super) async fn pin(spec: &mut PipelineSpec, python: &str) -> Result {
                  one, pass it as `revision`, or load $MOSEC_MODEL_DIR"
             )]);
         }
+        for warning in cache_warnings(stage) {
+            print_warnings(&[format!("{at}: {warning}")]);
+        }
         for model in &mut stage.model_files {
             let name = model.to_string();
             if let Some(commit) = model.given_commit() {
@@ -34,6 +37,9 @@ pub(super) async fn pin(spec: &mut PipelineSpec, python: &str) -> Result {
             let pinned = find_commit(python, model)
                 .await
                 .map_err(|problem| Failure::from(anyhow!("{at}: cannot pin {name}: {problem}")).hint(HINT))?;
+            if let Some(problem) = pinned.selection_error {
+                return Err(anyhow!("{at}: {name}: {problem}").into());
+            }
             model.commit = pinned.commit;
             if commits.insert(name.clone(), model.commit.clone()).is_none() {
                 print_to_stderr(&format!(

@@ -145,15 +145,21 @@ pub(crate) fn failure(error: ControlError, context: &'static str, spec: &Pipelin
     let is_taken = |route: &&RouteSpec| text.starts_with(&format!("path {:?} is already used", route.path));
     let failure = Failure::from(anyhow::Error::from(error).context(context));
     match spec.routes.iter().find(is_taken) {
-        Some(route) if !route.models.is_empty() => {
-            failure.hint("to share the path, first deploy the other pipeline with `models` in its route")
-        }
-        Some(route) => failure.hint(format!(
-            "add `--route {}` to serve this pipeline at another path",
-            propose(spec, route)
-        )),
+        Some(route) => failure.hint(conflict_hint(spec, route)),
         None => failure,
     }
+}
+
+fn conflict_hint(spec: &PipelineSpec, route: &RouteSpec) -> String {
+    if !route.models.is_empty() {
+        return "to share the path, first deploy the other pipeline with `models` in its route".into();
+    }
+    let value = propose(spec, route);
+    let mut hint = format!("add `--route {value}` to serve this pipeline at another path");
+    if engine_path(spec, route).is_some() || route.path.split('/').any(|part| part == "v1") {
+        hint += ", or share the path: set `models` in the routes of both pipelines";
+    }
+    hint
 }
 
 /// Returns a value of `--route` that moves `route` to a path with the pipeline's name.
@@ -214,6 +220,19 @@ mod tests {
 
     fn apply(spec: &mut PipelineSpec, value: &str) -> Result {
         value.parse::<RouteChange>().unwrap().apply(spec)
+    }
+
+    #[test]
+    fn a_conflict_on_a_path_for_models_proposes_to_share_it() {
+        for (program, route, expected) in [
+            (ENGINE, "{path: /v1}", true),
+            (WORKER, "{path: /v1/embeddings}", true),
+            (WORKER, "{path: /inference}", false),
+        ] {
+            let spec = pipeline(program, route);
+            let hint = conflict_hint(&spec, &spec.routes[0]);
+            assert_eq!(hint.contains("set `models`"), expected, "{hint}");
+        }
     }
 
     #[test]

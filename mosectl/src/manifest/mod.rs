@@ -3,6 +3,7 @@
 //! Parsing has no side effects. It collects all mistakes with their lines and columns. Callers check later whether the
 //! Python classes exist, and report missing ones with [`Manifest::key_errors`], which adds the lines and columns.
 
+mod advice;
 mod draft;
 mod keys;
 mod problem;
@@ -97,6 +98,9 @@ impl Manifest {
                 let position = tree.closest_node(&key).position;
                 reader.record(key, position, problem);
             }
+        }
+        for problem in &mut reader.problems {
+            advice::add_to(problem, &tree);
         }
         let warnings = warnings::find(&tree, &syntax_warnings)
             .iter()

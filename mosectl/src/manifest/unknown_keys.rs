@@ -37,9 +37,38 @@ const SYNONYMS: &[(&str, &[&str])] = &[
     ("exclude", &["ignore_patterns"]),
 ];
 
+/// Keys of other tools that need more than another name, each with a key of the same map and the advice.
+const REPLACEMENTS: &[(&[&str], &str, &str)] = &[
+    (
+        &["resources", "limits", "ray_actor_options"],
+        "gpus",
+        "set `gpus`, `cpus` and `memory` directly in the stage",
+    ),
+    (
+        &["resources", "accelerator"],
+        "stages",
+        "set `gpus`, `cpus` and `memory` in a stage",
+    ),
+    (
+        &["accelerator", "accelerator_type"],
+        "gpus",
+        "write `gpus: 1` for a GPU, and select nodes with `node_selector`",
+    ),
+    (
+        &["local_dir", "cache_dir"],
+        "repo",
+        "remove it, and load the model by its name or from $MOSEC_MODEL_DIR",
+    ),
+];
+
 /// Returns the problem of `key` in a map that has the keys `known`.
 pub(super) fn explain(key: &str, known: &[&str]) -> String {
     let expected = format!("expected one of {}", known.join(", "));
+    for (keys, neighbor, advice) in REPLACEMENTS {
+        if keys.contains(&key) && known.contains(neighbor) {
+            return format!("unknown key, {advice} ({expected})");
+        }
+    }
     let synonym = SYNONYMS
         .iter()
         .find(|(name, others)| known.contains(name) && others.contains(&key));

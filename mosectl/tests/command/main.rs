@@ -174,6 +174,7 @@ fn failures_have_the_documented_exit_codes() {
         ),
         ("--color never token delete a", 2, "`mosectl token revoke TOKEN`"),
         ("deploy a.py --dry-run", 2, "`mosectl plan FILE`"),
+        ("stop demo", 2, "set `idle_timeout` in the manifest"),
         ("key show", 2, "Commands: create, list, delete"),
         ("key create app", 2, "  mosectl key create --name app\n"),
         ("plan", 2, "  mosectl plan pipeline.yaml"),

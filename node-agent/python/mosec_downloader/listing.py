@@ -1,5 +1,6 @@
 """Finds the commit of a revision, and selects its files."""
 
+import json
 import re
 from collections.abc import Iterator, Sequence
 from difflib import get_close_matches
@@ -7,7 +8,7 @@ from fnmatch import fnmatchcase
 from typing import Any, NamedTuple
 from urllib.parse import quote
 
-from mosec_downloader.errors import DownloadError
+from mosec_downloader.errors import DownloadError, SelectionError
 from mosec_downloader.hub import Hub
 
 # The hub recommends fewer files than this for a repository.
@@ -15,7 +16,7 @@ _MAX_ENTRIES = 100_000
 # Each selected file is checked at each start.
 _MAX_FILES = 10_000
 # The agent reads at most 16 KiB of a result.
-_MAX_WARNINGS, _MAX_WARNING_LENGTH = 4, 300
+_MAX_WARNINGS, _MAX_EXAMPLE_BYTES = 4, 300
 
 
 class File(NamedTuple):
@@ -51,25 +52,48 @@ def find_commit(hub: Hub, model: Model) -> str:
 
 
 def list_files(hub: Hub, model: Model) -> tuple[list[File], list[str]]:
-    """Returns the files that `include` and `exclude` select, and warnings for patterns without a match."""
+    """Returns the files that `include` and `exclude` select, and warnings for patterns that miss files."""
     files = {file.path: file for file in map(_to_file, _entries(hub, model)) if file}
     included = [path for path in files if _matches(path, model.include or ["*"])]
     selected = [files[path] for path in included if not _matches(path, model.exclude)]
-    if not selected:
-        raise DownloadError(f"`include` and `exclude` select no file: choose from files such as {list(files)[:8]}")
     warnings = []
-    for key, patterns in [("include", model.include), ("exclude", model.exclude)]:
+    left_out = [path for path in files if not _matches(path, [*model.include, *model.exclude])]
+    kept = [file.path for file in selected]
+    for key, patterns, others in [("include", model.include, left_out), ("exclude", model.exclude, kept)]:
         for pattern in patterns:
-            if any(_matches(path, [pattern]) for path in files):
-                continue
-            fix = f"choose from files such as {get_close_matches(pattern, files, cutoff=0.3) or list(files)[:8]}"
-            # A pattern may be meant for several repositories, but a name that selects nothing is a mistake.
-            if key == "include" and not set(pattern) & set("*?["):
-                raise DownloadError(f"`include` lists {pattern!r}, which does not exist: {fix}")
-            warnings.append(f"`{key}` lists {pattern!r}, which matches no whole path in {model.repo}: {fix}")
+            start, flat = f"`{key}` lists {pattern!r}, which", pattern.replace("**/", "")
+            if flat != pattern and (missed := [path for path in others if _matches(path, [flat])]):
+                warnings.append(f"{start} misses {_examples(missed)}, because `**/` needs a directory: add {flat!r}")
+            elif not any(_matches(path, [pattern]) for path in files):
+                fix = _fix(pattern, list(files))
+                # A pattern may be meant for several repositories, but a name that selects nothing is a mistake.
+                if key == "include" and not set(pattern) & set("*?["):
+                    raise SelectionError(f"{start} does not exist: {fix}")
+                warnings.append(f"{start} matches no whole path in {model.repo}: {fix}")
+    if not selected:
+        problem = f"`include` and `exclude` select no file: choose from files such as {_examples(list(files))}"
+        raise SelectionError("; ".join([problem, *warnings[:1]]))
     if len(selected) > _MAX_FILES:
-        raise DownloadError(f"expected at most {_MAX_FILES} files, found {len(selected)}: select some with `include`")
-    return selected, [text[:_MAX_WARNING_LENGTH] for text in warnings[:_MAX_WARNINGS]]
+        raise SelectionError(f"expected at most {_MAX_FILES} files, found {len(selected)}: select some with `include`")
+    return selected, warnings[:_MAX_WARNINGS]
+
+
+def _fix(pattern: str, paths: list[str]) -> str:
+    """Returns the advice for a pattern without a match."""
+    if "{" in pattern:
+        return "write a list of patterns without braces"
+    parts = re.findall(r"[^,;|\s]+", pattern)
+    if any(_matches(path, parts) for path in paths):
+        return f"write a list, such as {parts}"
+    return f"choose from files such as {_examples(get_close_matches(pattern, paths, cutoff=0.3) or paths[:3])}"
+
+
+def _examples(paths: list[str]) -> list[str]:
+    """Returns the first paths that fit into a message."""
+    shown = paths[:8]
+    while len(json.dumps(shown)) > _MAX_EXAMPLE_BYTES:
+        shown.remove(max(shown, key=len))
+    return shown
 
 
 def _matches(path: str, patterns: Sequence[str]) -> bool:

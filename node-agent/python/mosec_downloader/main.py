@@ -1,6 +1,5 @@
 """Carries out a request of node-agent/src/model_files/downloader.rs. Each line of the output is a `Message` there."""
 
-import contextlib
 import errno
 import json
 import os
@@ -9,7 +8,7 @@ from concurrent.futures import ThreadPoolExecutor, wait
 from pathlib import Path
 from typing import Any
 
-from mosec_downloader.errors import DownloadError
+from mosec_downloader.errors import DownloadError, SelectionError
 from mosec_downloader.hub import Hub
 from mosec_downloader.listing import Model, find_commit, list_files
 from mosec_downloader.snapshot import DiskFullError, Snapshot
@@ -53,9 +52,12 @@ def _pin(hub: Hub, model: Model) -> dict[str, object]:
     model = model._replace(commit=model.commit or find_commit(hub, model))
     warnings: list[str] = []
     if model.include or model.exclude:
-        # The nodes report errors, because they may have another token.
-        with contextlib.suppress(DownloadError):
+        try:
             warnings = list_files(hub, model)[1]
+        except SelectionError as error:
+            return {"commit": model.commit, "warnings": [], "selection_error": str(error)}
+        except DownloadError:
+            pass  # the nodes report other errors, because they may have another token
     return {"commit": model.commit, "warnings": warnings}
 
 

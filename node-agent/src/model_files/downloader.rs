@@ -66,8 +66,10 @@ enum Message {
 #[derive(Debug, Deserialize)]
 pub struct Pinned {
     pub commit: String,
-    /// Messages about patterns that match no file of this commit.
+    /// Messages about patterns that miss files of this commit.
     pub warnings: Vec<String>,
+    /// A mistake in the patterns with which no replica can start. Only [`find_commit`] sets it.
+    pub selection_error: Option<String>,
 }
 
 #[derive(Deserialize)]

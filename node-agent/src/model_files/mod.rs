@@ -13,6 +13,6 @@ mod view;
 pub(crate) use self::downloader::Token;
 pub use self::downloader::{Pinned, find_commit};
 pub(crate) use self::offline::OFFLINE_HINT;
-pub use self::offline::allows_other_downloads;
+pub use self::offline::{allows_other_downloads, cache_warnings};
 pub(crate) use self::store::ModelStore;
 pub(crate) use self::view::View;

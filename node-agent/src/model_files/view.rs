@@ -11,20 +11,10 @@ use mosec_types::spec::ModelFiles;
 use ring::digest::{SHA256, digest};
 use tokio::process::Command;
 
+use super::offline::OTHER_CACHES;
 use crate::code::cache::{Cache, CachePin};
 use crate::code::{CodeError, disk};
 
-/// Variables of the agent that some libraries prefer to `HF_HUB_CACHE`.
-const OTHER_CACHES: [&str; 8] = [
-    "HF_KERNELS_CACHE",
-    "HUGGINGFACE_HUB_CACHE",
-    "KERNELS_CACHE",
-    "LLAMA_CACHE",
-    "PYTORCH_PRETRAINED_BERT_CACHE",
-    "PYTORCH_TRANSFORMERS_CACHE",
-    "SENTENCE_TRANSFORMERS_HOME",
-    "TRANSFORMERS_CACHE",
-];
 /// llama.cpp has renamed its variable.
 const OFFLINE_VARIABLES: [&str; 3] = ["HF_HUB_OFFLINE", "LLAMA_OFFLINE", "LLAMA_ARG_OFFLINE"];
 

@@ -17,7 +17,7 @@ use crate::agent::Agent;
 use crate::code::{self, CodeError, PreparedCode};
 use crate::isolation::{self, Sandbox};
 use crate::logs::{LogCapture, WorkerLog};
-use crate::model_files::{OFFLINE_HINT, View};
+use crate::model_files::{OFFLINE_HINT, View, cache_warnings};
 use crate::pool::Pool;
 use crate::pool::replicas::ReplacementPermit;
 use crate::pool::worker::Worker;
@@ -203,6 +203,9 @@ impl Replica {
         let is_offline = models.is_some_and(|view| view.writable_dir().is_none());
         if is_offline && self.stage.engine.is_some() && end.ready_for.is_none() {
             self.add_message(OFFLINE_HINT);
+            for warning in cache_warnings(&self.stage) {
+                self.add_message(&warning);
+            }
         }
         if sandbox.is_some() {
             end.error = isolation::explain_denial(end.error);

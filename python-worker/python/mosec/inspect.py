@@ -128,6 +128,10 @@ def check_worker(reference: str, arg_names: Sequence[str] = ()) -> dict[str, Any
     expected = "module:Class with a subclass of mosec.Worker"
     if not module or not name:
         return result | error_result(f"{reference!r} does not name a class", expected=expected)
+    dotted = module.removeprefix("./").removesuffix(".py").replace("/", ".")
+    # A package may have a module named `py`.
+    if dotted != module and ("/" in module or os.path.isfile(module)):
+        return result | error_result(f"{module} is a path, not a module: write {dotted}:{name}", expected=expected)
     try:
         worker = source.load_worker_class(module, name)
     except source.SourceError as error:

@@ -67,6 +67,9 @@ def cluster(root):
         deploy(cluster, root, "first", stage)
         env = dict.fromkeys(["HOME", "TMPDIR", "NUMBA_CACHE_DIR"], "/tmp")
         env["TRITON_CACHE_DIR"] = str(cluster.identity("agent", "agent-1"))
+        (root / "nltk").mkdir()
+        (root / "nltk/words").write_bytes(bytes(100_000))
+        env["NLTK_DATA"] = f"{root}/nltk:{root}/volume"
         deploy(cluster, root, "second", stage | {"env": env})
         yield cluster
 
@@ -89,6 +92,12 @@ def test_directories_in_variables_of_the_agent_and_of_a_stage_are_writable(clust
     for name in ("HF_HOME", "XDG_CACHE_HOME", "XDG_RUNTIME_DIR", "HOME", "TMPDIR", "NUMBA_CACHE_DIR"):
         assert evaluate(cluster, f"create_in({path(name)})", "second") is None, name
     assert evaluate(cluster, f"{path('HOME', '.cache/clip/model')}.read_text()") == "old"
+
+
+def test_nltk_gets_a_writable_copy_without_links(cluster, root):
+    copy, volume = evaluate(cluster, "os.environ['NLTK_DATA']", "second").split(":")
+    assert evaluate(cluster, f"create_in(Path({copy!r}))", "second") is None
+    assert Path(copy, "words").lstat().st_size == 100_000 and volume == f"{root}/volume"
 
 
 def test_shared_and_read_only_directories_stay(cluster, root):

@@ -232,6 +232,32 @@ def test_deploy_reports(node, repo, settings, fault, error):
     assert error in node.deploy("failing", {"repo": repo.name} | settings, status=1)
 
 
+@pytest.mark.parametrize(
+    ("include", "status", "text"),
+    [
+        ("*.nope", 1, "lists '*.nope', which matches no whole path"),
+        ("nope.json", 1, "lists 'nope.json', which does not exist"),
+        ("*.json,*.txt", 1, "write a list, such as ['*.json', '*.txt']"),
+        ("**/*.json", 0, "misses ['config.json'], because `**/` needs a directory: add '*.json'"),
+        (["**/*.json", "config.json"], 0, ""),
+        (["*.json", "n" * 150 + "?"], 0, "nn']\n"),
+    ],
+)
+def test_plan_checks_patterns(node, repo, include, status, text):
+    repo.commit(dict.fromkeys(["config.json", "pooling/config.json", "n" * 200], b"{}"))
+    manifest = node.manifest("planned", {"repo": repo.name, "include": include})
+    output = node.cluster.run_mosectl("plan", manifest, status=status).stderr
+    assert text in output and ("`include`" in output) == bool(text)
+
+
+def test_messages_name_a_variable_that_hides_the_files(node, repo):
+    assert "`env` sets HF_HUB_CACHE" in node.deploy("hidden", repo.name, env={"HF_HUB_CACHE": "other"})
+    node.ask("hidden", variables=["HF_HUB_CACHE"])
+    with pytest.raises(AssertionError, match="500"):
+        call(f"{node.cluster.url}/hidden", {"repo_id": repo.name})
+    wait_until(lambda: "remove HF_HUB_CACHE from" in node.cluster.mosectl("logs", "hidden"), "the hint")
+
+
 def test_pinning_reports_a_rate_limit_and_missing_certificates_at_once(node, repo, monkeypatch):
     repo.rate_limit = 280
     assert "status 429: try again in 280 s" in node.deploy("failing", repo.name, status=1)
@@ -261,8 +287,11 @@ def test_libraries_find_all_types_of_repositories_and_stay_offline(node, hub, re
 
 
 def test_the_log_of_an_engine_that_fails_in_offline_mode_names_model_files(node, repo):
-    assert "mosectl logs" in node.deploy("failing", repo.name, engine="false {port}", status=1)
-    assert "a stage with `model_files` is offline" in node.cluster.mosectl("logs", "failing")
+    assert "mosectl logs" in node.deploy(
+        "failing", repo.name, engine="false {port}", env={"LLAMA_CACHE": "a"}, status=1
+    )
+    logs = node.cluster.mosectl("logs", "failing")
+    assert "a stage with `model_files` is offline" in logs and "`env` sets LLAMA_CACHE" in logs
 
 
 def test_a_stage_may_download_other_files_without_changing_the_pinned_ones(node, repo):

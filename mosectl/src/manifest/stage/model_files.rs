@@ -92,6 +92,11 @@ mod tests {
     fn errors_have_the_line_and_the_value() {
         for (value, expected) in [
             ("hf://a/b", "such as Qwen/Qwen3-8B, found \"hf://a/b\""),
+            ("[a/b@main]", r#"write {repo: "a/b", revision: "main"}"#),
+            ("a/b@v1", r#"revision: "v1"}"#),
+            ("[{repo: a/b@v1}]", r#"revision: "v1"}"#),
+            ("{repo: a/b@v1}", r#"revision: "v1"}"#),
+            ("{repo: a, local_dir: m}", "from $MOSEC_MODEL_DIR"),
             ("[a/b, a/b]", "found \"a/b\" again"),
             (
                 "[{repo: a, revision: ../b}]",

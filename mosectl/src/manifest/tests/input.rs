@@ -213,3 +213,21 @@ fn errors_name_spaces_that_yaml_does_not_know() {
     }
     assert!(!error("unknown: a\u{a0}b").contains("U+00A0"));
 }
+
+#[test]
+fn habits_from_other_tools_get_a_fix() {
+    for (line, fix) in [
+        (
+            "routes: [{path: '/items/{id}'}]",
+            "end the path before the parameter",
+        ),
+        (
+            "    resources: {limits: {cpu: 1}}",
+            "set `gpus`, `cpus` and `memory`",
+        ),
+        ("    accelerator: gpu", "write `gpus: 1`"),
+    ] {
+        let found = problems(&format!("{SMALLEST}{line}\n")).join("\n");
+        assert!(found.contains(fix), "{found}");
+    }
+}

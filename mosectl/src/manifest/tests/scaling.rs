@@ -55,6 +55,14 @@ fn errors_name_the_place_and_the_fix() {
             "idle_timeout: 1m\nmax_start_wait: 2d",
             "max_start_wait: expected 1s to 24h",
         ),
+        (SMALLEST, "idle_timeout: never", "running, remove the key"),
+        (SMALLEST, "idle_timeout: null", "running, remove the key"),
+        (SMALLEST, "    max_replicas: none", "replicas, remove the key"),
+        (
+            SMALLEST,
+            "    replicas: 0\nidle_timeout: 1m",
+            "found 0: write 1, because",
+        ),
         (SMALLEST, "priority: -1", "5:11: priority: expected"),
         (ENGINE, "    max_replicas: 2", "set `max_concurrency`"),
     ] {

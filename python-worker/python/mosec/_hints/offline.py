@@ -3,11 +3,15 @@
 import os
 import traceback
 
-# node-agent/src/model_files/offline.rs has the hint for engines.
+# node-agent/src/model_files/offline.rs has the hint for engines, and the same variables.
 _HINT = (
     "a stage with `model_files` is offline: list each repository, revision and file there (a kernel as "
     "kernels/OWNER/NAME), and load it without `local_dir`, `cache_dir` or `force_download`; or set "
     "HF_HUB_OFFLINE=0 in `env`"
+)
+_CACHES = (
+    "HF_HUB_CACHE HF_KERNELS_CACHE HUGGINGFACE_HUB_CACHE KERNELS_CACHE LLAMA_CACHE PYTORCH_PRETRAINED_BERT_CACHE "
+    "PYTORCH_TRANSFORMERS_CACHE SENTENCE_TRANSFORMERS_HOME TRANSFORMERS_CACHE"
 )
 _SYMPTOMS = ("LocalEntryNotFoundError", "OfflineModeIsEnabled", "offline mode", "does not appear to have a file named")
 
@@ -17,4 +21,9 @@ def offline_advice(error: BaseException) -> str | None:
         return None
     # Includes the causes, because libraries wrap the errors of `huggingface_hub`.
     text = "".join(traceback.format_exception(error, limit=0))
-    return _HINT if any(symptom in text for symptom in _SYMPTOMS) else None
+    if not any(symptom in text for symptom in _SYMPTOMS):
+        return None
+    others = [name for name in _CACHES.split() if name in os.environ and "/model-files/views/" not in os.environ[name]]
+    if others:
+        return f"remove {' and '.join(others)} from `env` and from the code, because `model_files` are in another cache"
+    return _HINT

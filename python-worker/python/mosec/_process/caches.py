@@ -42,20 +42,15 @@ def redirect(home: Path, temp_dir: Path) -> None:
     `home` and `temp_dir` belong to the pipeline.
     """
     for name in _TEMPORARY:
-        if _denied_dir(name):
+        if _denied_dir(os.environ.get(name, "")):
             os.environ[name] = str(temp_dir)
     for name in " ".join(_CACHES.values()).split():
-        if original := _denied_dir(name):
-            try:
-                os.environ[name] = str(_update_copy(original, home))
-            except OSError as error:
-                internal_logger().warning(
-                    "%s=%s is read-only for this pipeline, and cannot be copied: %s", name, original, error
-                )
-            else:
-                internal_logger().info(
-                    "%s is %s, because isolation makes %s read-only", name, os.environ[name], original
-                )
+        if value := os.environ.get(name):
+            os.environ[name] = _writable_dir(name, value, home)
+    # NLTK takes a list of directories, and refuses links that lead out of them.
+    if value := os.environ.get("NLTK_DATA"):
+        parts = [_writable_dir("NLTK_DATA", part, home, use_links=False) for part in value.split(os.pathsep)]
+        os.environ["NLTK_DATA"] = os.pathsep.join(parts)
     # A link would not do, because this cache contains its own path, and `temp_dir` changes.
     os.environ.setdefault("TORCHINDUCTOR_CACHE_DIR", str(home / ".cache/torchinductor"))
     for name in _DOWNLOADS_IN_TEMP_DIR:
@@ -64,9 +59,23 @@ def redirect(home: Path, temp_dir: Path) -> None:
             (temp_dir / name).symlink_to(home / ".cache" / name)
 
 
-def _denied_dir(variable: str) -> Path | None:
+def _writable_dir(name: str, value: str, home: Path, use_links: bool = True) -> str:
+    """Returns the directory `value` of the variable `name`, or its replacement."""
+    if not (original := _denied_dir(value)):
+        return value
+    try:
+        copy = _update_copy(original, home, use_links)
+    except OSError as error:
+        internal_logger().warning(
+            "%s=%s is read-only for this pipeline, and cannot be copied: %s", name, original, error
+        )
+        return value
+    internal_logger().info("%s is %s, because isolation makes %s read-only", name, copy, original)
+    return str(copy)
+
+
+def _denied_dir(value: str) -> Path | None:
     """Returns the directory in a variable, if it needs a replacement."""
-    value = os.environ.get(variable)
     if not value or "://" in value or _MODEL_FILES in value:
         return None
     path = Path(os.path.realpath(os.path.expandvars(os.path.expanduser(value))))
@@ -77,7 +86,7 @@ def _denied_dir(variable: str) -> Path | None:
     return None if can_write(existing) else path
 
 
-def _update_copy(original: Path, home: Path) -> Path:
+def _update_copy(original: Path, home: Path, use_links: bool) -> Path:
     """Returns the directory that replaces `original` for this pipeline."""
     copy = home / ".cache/mosec" / hashlib.sha256(bytes(original)).hexdigest()[:16]
     copy.mkdir(parents=True, exist_ok=True)
@@ -85,5 +94,5 @@ def _update_copy(original: Path, home: Path) -> Path:
     skipped = {Path("/tmp"), Path("/var/tmp"), home.parent}
     with open(copy.with_suffix(".lock"), "w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
-        mirror(original, copy, skipped)
+        mirror(original, copy, skipped, use_links=use_links)
     return copy

@@ -7,7 +7,7 @@ import json
 from collections.abc import Callable
 from typing import Any
 
-from mosec import errors
+from mosec import _streams, errors
 from mosec._process import gpu_errors
 from mosec._requests import signatures, typed
 from mosec._responses.failure import FAILURES
@@ -29,6 +29,7 @@ def instantiate(worker_class: type[Worker], spec: dict[str, Any], step_size: int
     for warning in signatures.unused_hooks(worker_class):
         internal_logger().warning("%s", warning)
     worker = worker_class(**json.loads(stage.get("args", "{}")))
+    _streams.flush_after_each_line()  # `__init__` may have replaced them
     with contextlib.suppress(dataclasses.FrozenInstanceError):
         for name, value in attributes.items():
             setattr(worker, name, value)
@@ -65,6 +66,7 @@ def warm_up(worker: Worker, run_example: Callable[[Any], object], together: bool
         if gpu_errors.find_fatal(error):
             raise
         logger.exception("%s warmup failed: %s", worker_label(worker), errors.summarize(error))
+    _streams.flush_after_each_line()
 
 
 def close_worker(worker: Worker, run_coroutine: Callable[[Any], Any]) -> None:

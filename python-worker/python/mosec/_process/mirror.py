@@ -30,8 +30,13 @@ def can_write(directory: Path) -> bool:
     return True
 
 
-def mirror(original: Path, copy: Path, skipped: Container[Path] = (), max_entries: int = _MAX_ENTRIES) -> None:
-    """Adds the new and changed files of `original` to the directory `copy`, except for unreadable ones."""
+def mirror(
+    original: Path, copy: Path, skipped: Container[Path] = (), max_entries: int = _MAX_ENTRIES, use_links: bool = True
+) -> None:
+    """Adds the new and changed files of `original` to the directory `copy`, except for unreadable ones.
+
+    Without `use_links`, also copies large files and directories.
+    """
     remaining = collections.deque([(original, copy)])
     visited = set()
     while remaining:
@@ -40,9 +45,9 @@ def mirror(original: Path, copy: Path, skipped: Container[Path] = (), max_entrie
             continue
         with contextlib.suppress(PermissionError, FileNotFoundError, FileExistsError):
             names, real = os.listdir(source), source.resolve()
-            is_costly = len(names) > max_entries or source.name in _PACKAGE_CACHES or real in visited
+            is_costly = len(names) > max_entries or source.name in _PACKAGE_CACHES
             # The operator shares a writable directory between pipelines.
-            if not target.exists() and (is_costly or can_write(source)):
+            if not target.exists() and (real in visited or (use_links and (is_costly or can_write(source)))):
                 target.symlink_to(source)
                 continue
             visited.add(real)
@@ -58,7 +63,7 @@ def mirror(original: Path, copy: Path, skipped: Container[Path] = (), max_entrie
                     elif (source / name).is_dir():
                         remaining.append((source / name, target / name))
                     elif (source / name).is_file() and not name.endswith(_UNFINISHED):
-                        _update_file(source / name, target / name)
+                        _update_file(source / name, target / name, use_links)
 
 
 def _is_link_within(path: Path, root: Path) -> bool:
@@ -74,7 +79,7 @@ def _update_link(source: Path, target: Path) -> None:
     target.symlink_to(source.readlink())
 
 
-def _update_file(source: Path, target: Path) -> None:
+def _update_file(source: Path, target: Path, use_links: bool) -> None:
     found = source.stat()
     # Unlike the time of modification, this one also shows a file that rsync or tar has replaced.
     if os.path.lexists(target) and target.lstat().st_mtime_ns > found.st_ctime_ns:
@@ -83,7 +88,7 @@ def _update_file(source: Path, target: Path) -> None:
     # Other replicas may be reading the target.
     new = target.with_name(".mosec-new")
     new.unlink(missing_ok=True)
-    if found.st_size < _MIN_LINKED_BYTES or source.name.endswith(_DATABASES):
+    if not use_links or found.st_size < _MIN_LINKED_BYTES or source.name.endswith(_DATABASES):
         shutil.copyfile(source, new)
         new.chmod(found.st_mode & 0o700 | 0o600)
     else:
