@@ -382,7 +382,7 @@ fn ended_worker_note(entry: &Entry) -> String {
 struct Printer {
     follow: bool,
     json: bool,
-    /// Whether JSON entries are printed unchanged, and the user has not yet been told the alternative.
+    /// Whether JSON entries are printed unchanged, and the hint about text has not been printed yet.
     needs_format_hint: bool,
     /// Whether agents leave out the lines of other requests. These lines are not lost.
     has_gaps: bool,

@@ -4,7 +4,7 @@ use mosec_types::PipelineSpec;
 
 use crate::terminal::invisible;
 
-/// Returns a warning for each name that nobody can type, and for each command that needs a shell.
+/// Returns a warning for each name with an invisible character, and for each command that needs a shell.
 pub(super) fn warnings(spec: &PipelineSpec) -> Vec<String> {
     let mut found = Vec::new();
     let mut names = Vec::new();

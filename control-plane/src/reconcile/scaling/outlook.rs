@@ -11,7 +11,7 @@ use crate::planner::{Plan, Usage};
 use crate::reconcile::placement::room::{self, Candidate};
 use crate::state::Rollout;
 
-/// What a revision can expect beyond the free resources.
+/// The room that a revision can get beyond the free resources.
 pub(super) enum Outlook<'a> {
     /// This plan, after these replicas have given way.
     Room(Vec<Candidate<'a>>, Plan),
