@@ -1,10 +1,21 @@
-"""Plugin for pytest. Adds the last output of each running process to the report of a failed test."""
+"""Plugin for pytest. Selects the long tests, and adds the output of running processes to the report of a failure."""
 
+import os
 from collections.abc import Generator
 
 import pytest
 
 from .process import Process
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    config.addinivalue_line("markers", "long: runs only with MOSEC_TEST_LONG=1, which `make FULL=1` sets")
+
+
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    if "MOSEC_TEST_LONG" not in os.environ:
+        config.hook.pytest_deselected(items=[item for item in items if item.get_closest_marker("long")])
+        items[:] = [item for item in items if not item.get_closest_marker("long")]
 
 
 @pytest.hookimpl(wrapper=True)
