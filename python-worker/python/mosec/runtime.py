@@ -10,12 +10,13 @@ from dataclasses import KW_ONLY, dataclass
 from typing import Any
 
 from mosec import _native, _old_names
+from mosec._engines.engine import Engine
 from mosec._hints import arguments, classes
 from mosec._options import stage as checks
 from mosec._options.model_files import ModelFiles, to_repos
-from mosec._options.stage import ATTEMPTS, GPUS_NOT_SET, Env, from_text, require, require_number
+from mosec._options.stage import ATTEMPTS, CONCURRENCY_NOT_SET, GPUS_NOT_SET, Env, from_text, require, require_number
 from mosec._responses.complete import mime_of
-from mosec._user_code import init_args, source
+from mosec._user_code import callees, init_args, source
 from mosec.args import Options
 from mosec.env import duration
 from mosec.worker import SSEWorker, StepWorker, Worker, header_names, is_async, yields
@@ -24,6 +25,8 @@ _START_METHODS = ("fork", "spawn")
 _BATCHING = ("window", "adaptive")
 _WAIT_UNIT = 'max_wait_time is in whole milliseconds: for 0.05 seconds, write 50 or "50ms"'
 _TIMEOUT_UNIT = 'timeout is a number of seconds, or a text with a unit such as "500ms"'
+# Default of `max_concurrency` for a stage with `calls`, which mostly waits.
+_CALLER_CONCURRENCY = 64
 # One counter for the whole process, so that stage names are unique across routes.
 _stage_numbers = itertools.count(1)
 
@@ -47,10 +50,11 @@ class Runtime:
     batching: str = "window"
     max_requests: int = 0
     max_memory: int | str = 0
-    max_concurrency: int = 1
+    max_concurrency: int = CONCURRENCY_NOT_SET
     _: KW_ONLY
     name: str | None = None
     args: Mapping[str, Any] | None = None
+    calls: "Mapping[str, Runtime | Engine] | None" = None
     gpus: float | str = GPUS_NOT_SET
     gpu_memory: int | str = 0
     cpus: float | str = 0
@@ -81,6 +85,12 @@ class Runtime:
         require(self.batching in _BATCHING, f"batching must be one of {_BATCHING} but you give {self.batching!r}")
         require_number("max_requests", self.max_requests, 0)
         require_number("max_concurrency", self.max_concurrency, 1)
+        self.args = init_args.to_json(self.args)
+        self.calls = callees.checked(self.calls, self.args, (Runtime, Engine))
+        if self.calls:
+            callees.check_caller(worker, self.max_batch_size)
+        if self.max_concurrency is CONCURRENCY_NOT_SET:
+            self.max_concurrency = _CALLER_CONCURRENCY if self.calls else 1
         require_concurrency(worker, self.max_batch_size, self.max_concurrency)
         if self.start_timeout is not None:
             self.start_timeout = checks.seconds("start_timeout", self.start_timeout)
@@ -88,8 +98,7 @@ class Runtime:
         self.needs = checks.resources(self.gpus, self.gpu_memory, self.cpus, self.memory)
         arguments.warn_about_units(memory=self.memory, gpu_memory=self.gpu_memory, max_memory=self.max_memory)
         self.env = checks.env_for_gpus(env, self.num, self.gpus)
-        self.args = init_args.to_json(self.args)
-        init_args.check(worker, self.args)
+        init_args.check(worker, [*self.args, *self.calls])
         self.name = checks.stage_name(self.name, f"{worker.__name__}_{next(_stage_numbers)}")
 
     @property
@@ -97,7 +106,7 @@ class Runtime:
         """Number of requests that one process handles at the same time. `None` if it handles batches."""
         if issubclass(self.worker, StepWorker):
             return self.max_batch_size
-        return self.max_concurrency if self.max_concurrency > 1 or yields(self.worker) else None
+        return self.max_concurrency if self.max_concurrency > 1 or self.calls or yields(self.worker) else None
 
 
 def stage_spec(stage: Runtime, options: Options) -> dict[str, Any]:

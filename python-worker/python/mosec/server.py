@@ -14,7 +14,7 @@ from mosec._modes import debug, dry_run, reload
 from mosec._options import http_flags
 from mosec._options.keys import parse_key_options
 from mosec._options.model_files import ModelFiles
-from mosec._options.stage import GPUS_NOT_SET, Env, select
+from mosec._options.stage import CONCURRENCY_NOT_SET, GPUS_NOT_SET, Env, select
 from mosec._service import set_up
 from mosec._service.daemons import Daemons, Process
 from mosec._service.routes import Routes, engine_paths, to_paths
@@ -66,25 +66,26 @@ class Server:
         start_method: str = "spawn",
         env: Env | None = None,
         timeout: float | str = 0,
-        route: str | list[str] = "/inference",
+        route: str | list[str] | None = "/inference",
         batching: str = "window",
         max_requests: int = 0,
         max_memory: int | str = 0,
-        max_concurrency: int = 1,
+        max_concurrency: int = CONCURRENCY_NOT_SET,
         methods: Sequence[str] | None = None,
         public: bool = False,
         *,
         models: str | Sequence[str] = (),
         name: str | None = None,
         args: Mapping[str, Any] | None = None,
+        calls: Mapping[str, Runtime | Engine] | None = None,
         gpus: float | str = GPUS_NOT_SET,
         gpu_memory: int | str = 0,
         cpus: float | str = 0,
         memory: int | str = 0,
         start_timeout: float | str | None = None,
         model_files: ModelFiles | None = None,
-    ) -> None:
-        """Appends a stage to each route.
+    ) -> Runtime:
+        """Appends a stage to each route, and returns it.
 
         `num`: number of processes. `max_wait_time`: maximum time in ms that a batch waits for more requests; 0 uses
         `--wait`. `timeout`: maximum time of `forward` in s; 0 uses `--timeout`. `env`: environment variables for all
@@ -103,16 +104,21 @@ class Server:
 
         `models`: values of a request's field `model` that select the route, which must be "/v1" or below it. Stages
         with the same path and the same models form one route.
+
+        `calls`: stages that an async `forward` can call. `__init__` gets a `Handle` for each, as a keyword argument.
+        `max_concurrency` is then 64 by default. A stage with `route=None` only gets such calls.
         """
         paths = to_paths(route)
         max_wait_time, timeout = _at_least_zero(max_wait_time), _at_least_zero(timeout)
-        self._routes.append_worker(Runtime(**select(Runtime, locals())), paths, models, methods, public)
+        stage = Runtime(**select(Runtime, locals()))
+        self._routes.append_worker(stage, paths, models, methods, public)
+        return stage
 
     @explain_wrong_arguments
     def append_engine(
         self,
         command: str,
-        route: str | list[str] = "/v1",
+        route: str | list[str] | None = "/v1",
         num: int = 1,
         env: Env | None = None,
         timeout: float | str = 600,
@@ -136,8 +142,8 @@ class Server:
         model_files: ModelFiles | None = None,
         include_usage: bool = False,
         sticky_responses: bool = False,
-    ) -> None:
-        """Serves each route, and all paths below it, with an HTTP server such as vLLM or an ASGI app.
+    ) -> Engine:
+        """Serves each route and all paths below it with an HTTP server such as vLLM or an ASGI app. Returns the stage.
 
         `command`: starts the server, without a shell. `{socket}` is replaced by the path of the Unix socket on which it
         has to listen, and `{port}` by a port on 127.0.0.1. `num`: number of servers. `env`: environment variables for
@@ -153,7 +159,9 @@ class Server:
         response. `append_worker` describes the rest.
         """
         paths = engine_paths(route)
-        self._routes.append_engine(Engine(**select(Engine, locals())), paths, models, public)
+        engine = Engine(**select(Engine, locals()))
+        self._routes.append_engine(engine, paths, models, public)
+        return engine
 
     def register_runtime(
         self,

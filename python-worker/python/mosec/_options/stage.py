@@ -28,6 +28,8 @@ class _Default(int):
 
 #: Default of `gpus`. Like 0, it reserves no GPU. Unlike 0, it does not hide the GPUs.
 GPUS_NOT_SET = _Default(0)
+#: Default of a worker's `max_concurrency`. Unlike 1, it lets a stage with `calls` handle several requests.
+CONCURRENCY_NOT_SET = _Default(1)
 
 
 def select(settings: Any, arguments: Mapping[str, Any]) -> dict[str, Any]:

@@ -5,6 +5,7 @@ from typing import Any, NamedTuple
 
 from mosec._engines.engine import Engine
 from mosec._requests import typed
+from mosec._service import calls
 from mosec._user_code import source
 from mosec.args import Options
 from mosec.runtime import Runtime, request_timeout, stage_spec
@@ -31,13 +32,19 @@ class Routes:
         self._methods: dict[Route, list[str]] = {}
         #: Routes that need no API key.
         self._public: set[Route] = set()
+        #: Stages with `route=None`.
+        self._unrouted: list[calls.Stage] = []
 
     def append_worker(
         self, stage: Runtime, paths: list[str], models: str | Sequence[str], methods: Sequence[str] | None, public: bool
     ) -> None:
-        _check_paths(paths)
+        """`paths`: the result of `to_paths`."""
         self._check_names([stage])
+        if not paths:
+            self._add_unrouted(stage, models=models, methods=methods, public=public)
         routes = self._routes_of(paths, models)
+        for route in routes:
+            calls.check_route(route.path, [*self.workers.get(route, ()), stage])
         if methods is not None:
             self._set_methods(dict.fromkeys(routes, methods))
         self._public.update(routes if public else ())
@@ -47,6 +54,8 @@ class Routes:
     def append_engine(self, engine: Engine, paths: list[str], models: str | Sequence[str], public: bool) -> None:
         """`paths`: the result of `engine_paths`."""
         self._check_names([engine])
+        if not paths:
+            self._add_unrouted(engine, models=models, strip=engine.strip, public=public)
         routes = self._routes_of(paths, models)
         for route in routes:
             if route in self.engines or route in self.workers:
@@ -66,6 +75,7 @@ class Routes:
                     raise TypeError(f"route {path!r}: expected mosec.Runtime objects, found {stage!r}")
             if not stages or len(set(map(id, stages))) != len(stages):
                 raise ValueError(f"route {path!r}: expected at least one stage and no duplicates")
+            calls.check_route(path, stages)
         if unknown := [path for path in methods if path not in routes]:
             raise ValueError(f"expected only routes as the keys of `methods`, found {unknown}")
         if unknown := [path for path in public if path not in routes]:
@@ -76,18 +86,21 @@ class Routes:
         self.workers = {Route(path): list(stages) for path, stages in routes.items()}
 
     def require_any(self) -> None:
+        used = self._used_stages()
+        if unused := [stage.name for stage in self._unrouted if stage not in used]:
+            raise ValueError(f"no request can reach the stage {unused[-1]!r}: give it a route, or add it to `calls`")
         if not (self.workers or self.engines):
             raise AssertionError(
                 "no worker registered\nhelp: use `.append_worker(...)` to register at least one worker"
             )
 
     def stages(self) -> list[Runtime]:
-        """Returns all stages with workers without duplicates, in the order of the routes."""
-        return list({id(stage): stage for stages in self.workers.values() for stage in stages}.values())
+        """Returns all stages with workers without duplicates, in the order of the routes. Called stages follow."""
+        return [stage for stage in self._used_stages() if isinstance(stage, Runtime)]
 
     def spec(self, options: Options, requires_keys: bool) -> dict[str, Any]:
         """Returns the service as a `PipelineSpec` of crates/types/src/spec/mod.rs."""
-        stages, engines = self.stages(), list(dict.fromkeys(self.engines.values()))
+        stages, engines = self.stages(), [stage for stage in self._used_stages() if isinstance(stage, Engine)]
         for first, *_ in self.workers.values():
             typed.check(first.worker, first.max_batch_size > 1)
         indexes = {id(stage): index for index, stage in enumerate([*stages, *engines])}
@@ -99,11 +112,13 @@ class Routes:
             self._route_spec(route) | {"stages": [indexes[id(engine)]], "strip": engine.strip}
             for route, engine in self.engines.items()
         ]
+        specs = [stage_spec(stage, options) for stage in stages] + [engine.spec() for engine in engines]
+        calls.add_to_specs([*stages, *engines], specs)
         timeout = options.timeout
         return {
             "name": "local",
             "source": source.describe_main(),
-            "stages": [stage_spec(stage, options) for stage in stages] + [engine.spec() for engine in engines],
+            "stages": specs,
             "routes": routes,
             "timeout": timeout if options.has_timeout else request_timeout(self.workers.values(), timeout),
             "capacity": options.capacity,
@@ -111,6 +126,16 @@ class Routes:
             "keys": "required" if requires_keys else "none",
             "openapi": self._openapi(),
         }
+
+    def _used_stages(self) -> list[calls.Stage]:
+        """Returns the stages of all routes, and those that they call."""
+        workers = [stage for stages in self.workers.values() for stage in stages]
+        return calls.with_callees([*workers, *self.engines.values()])
+
+    def _add_unrouted(self, stage: calls.Stage, **route_settings: Any) -> None:
+        if names := [name for name, value in route_settings.items() if value]:
+            raise ValueError(f"`{names[0]}` is a setting of a route, but {stage.name!r} has `route=None`: remove it")
+        self._unrouted.append(stage)
 
     def _openapi(self) -> str:
         """Returns the OpenAPI document. If routes share a path, it describes the last one."""
@@ -148,7 +173,7 @@ class Routes:
 
     def _check_names(self, new_stages: Iterable[Runtime | Engine]) -> None:
         stages: dict[str | None, Runtime | Engine] = {}
-        for stage in (*self.stages(), *self.engines.values(), *new_stages):
+        for stage in calls.with_callees([*self._used_stages(), *self._unrouted, *new_stages]):
             if stages.setdefault(stage.name, stage) is not stage:
                 raise ValueError(f"the name {stage.name!r} is already used by another stage: choose a different one")
 
@@ -160,17 +185,20 @@ class Routes:
         self._methods |= checked
 
 
-def to_paths(route: str | list[str]) -> list[str]:
-    return [route] if isinstance(route, str) else list(route)
-
-
-def engine_paths(route: str | list[str]) -> list[str]:
-    """Returns the paths of an engine, after checking them."""
-    paths = to_paths(route)
-    if "/" in paths:
-        raise ValueError("""'/' is reserved: use a prefix, as in route="/app", strip="/app", or list the routes""")
+def to_paths(route: str | list[str] | None) -> list[str]:
+    """Returns the paths of a stage, after checking them."""
+    if route is None:
+        return []
+    paths = [route] if isinstance(route, str) else list(route)
     _check_paths(paths)
     return paths
+
+
+def engine_paths(route: str | list[str] | None) -> list[str]:
+    """Returns the paths of an engine, after checking them."""
+    if route == "/" or (isinstance(route, list | tuple) and "/" in route):
+        raise ValueError("""'/' is reserved: use a prefix, as in route="/app", strip="/app", or list the routes""")
+    return to_paths(route)
 
 
 def _check_paths(paths: list[str]) -> None:

@@ -6,7 +6,7 @@ from collections.abc import Collection, Mapping
 from typing import Any
 
 from mosec._user_code import placeholders
-from mosec.worker import Worker
+from mosec.worker import Worker, is_async
 
 # Also ends the search in a list that contains itself.
 _MAX_DEPTH = 64
@@ -61,7 +61,8 @@ def check(worker: type[Worker], names: Collection[str]) -> None:
         guess = f", did you mean {similar[0]!r}?" if similar else ""
         raise TypeError(f"{method} has no parameter {unknown[0]!r}{guess} (it takes {', '.join(known) or 'none'})")
     if missing := [repr(parameter.name) for parameter in required if parameter.name not in names]:
-        raise TypeError(f"{method} needs a value for {', '.join(missing)}: add it to `args` of the stage")
+        other = ", or to `calls` if it is another stage" if is_async(worker) else ""
+        raise TypeError(f"{method} needs a value for {', '.join(missing)}: add it to `args` of the stage{other}")
 
 
 def _parameters(worker: type[Worker]) -> list[inspect.Parameter] | None:
