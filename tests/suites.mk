@@ -18,10 +18,10 @@ MODEL_EXAMPLES := $(addprefix examples/,chat chat_engine embedding image_classif
 NEXTEST := $(shell $(CARGO) nextest --version >/dev/null 2>&1 && echo $(CARGO) nextest run --workspace)
 
 test-slow: test-cluster test-timing test-examples test-compat test-generation test-hosts test-releases test-behavior
-test-slow: test-python-slow test-clients test-models test-loom test-install test-observability ## run the suites that `make test` omits, except Compose and Kubernetes
+test-slow: test-calls test-python-slow test-clients test-models test-loom test-install test-observability ## run the suites that `make test` omits, except Compose and Kubernetes
 
 # These files start clusters, engines, other interpreters or many servers, or wait for time limits.
-SLOW_PYTHON := deploy* engines fatal_requests own_process pythons stream_* testing worker_process
+SLOW_PYTHON := calls deploy* engines fatal_requests own_process pythons stream_* testing worker_process
 without = $(1:%=--ignore-glob='*/test_%.py')
 
 test-python: wheel-dev $(if $(FULL),target/plasma-venv/.wheel-dev) ## test the Python package
@@ -63,12 +63,15 @@ test-compat: wheel-dev $(REFERENCE)/.installed ## run the same services on MOSEC
 test-generation: wheel-dev ## test engines and generators during failures and updates
 	$(BIN)/$(PYTEST) tests/generation $(if $(FULL),-vv -s --full,$(PARALLEL) 2)
 
+test-calls: wheel-dev ## test calls between stages on two nodes, during failures and updates
+	$(BIN)/$(PYTEST) $(PARALLEL) 2 tests/calls
+
 # The clients get a network with only loopback, because some of them download files by default.
 test-clients: target/clients-venv/.wheel-dev $(LLAMA)/.installed ## test the clients of docs/clients.md with llama.cpp and with workers
 	PATH="$(CURDIR)/$(LLAMA)/bin:$$PATH" unshare --net --map-root-user sh -c \
 	  'ip link set lo up && exec target/clients-venv/bin/$(PYTEST) -p no:langsmith_plugin tests/clients'
 
-test-hosts: wheel-dev $(if $(FULL),target/engines-venv/.wheel-dev,$(TOOLS)/.installed) ## test GPUs, installers, isolation, model files and systemd
+test-hosts: wheel-dev target/seaweedfs-env/.installed $(if $(FULL),target/engines-venv/.wheel-dev,$(TOOLS)/.installed) ## test GPUs, installers, isolation, model files and systemd
 	$(BIN)/$(PYTEST) $(PARALLEL) 2 tests/hosts --ignore=tests/hosts/engines
 	$(if $(FULL),target/engines-venv/bin/$(PYTEST) tests/hosts/engines)
 

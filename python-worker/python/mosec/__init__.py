@@ -8,7 +8,7 @@ fixed names, because MOSEC has them, programs start them or pickles refer to the
 - A script describes and serves its service: `server`, `runtime`, `_service`, `_engines`, `_modes`.
 - Its options: `args`, `env`, `_options`.
 - A worker process starts in `runner`, with `_process` and `_user_code`. It then runs `_batching` or `_independent`.
-- The data of a request: `_requests`, `_results`, `_responses`.
+- The data of a request: `_requests`, `_results`, `_responses`. Its calls to other stages: `_calls`.
 - Messages: `log`, `_streams`, and `_hints` for common mistakes.
 - Commands start in the package `_mosec_commands`, and `mosectl deploy` reads code with `inspect`.
 """
@@ -19,9 +19,10 @@ if sys.version_info < (3, 11):  # the stable ABI supports the buffer protocol si
     raise ImportError("mosec-cluster needs Python 3.11 or later")
 
 from mosec import _old_names
+from mosec._calls.handle import Handle
 from mosec._options.secret import Secret
 from mosec.context import Context
-from mosec.errors import ClientError, DecodingError, EncodingError, HTTPError, ServerError, ValidationError
+from mosec.errors import CallError, ClientError, DecodingError, EncodingError, HTTPError, ServerError, ValidationError
 from mosec.log import get_logger
 from mosec.response import Response
 from mosec.runtime import Runtime
@@ -30,12 +31,14 @@ from mosec.upload import Upload
 from mosec.worker import Done, SSEWorker, StepWorker, Worker
 
 __all__ = [
+    "CallError",
     "ClientError",
     "Context",
     "DecodingError",
     "Done",
     "EncodingError",
     "HTTPError",
+    "Handle",
     "Response",
     "Runtime",
     "SSEWorker",

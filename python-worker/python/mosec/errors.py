@@ -74,6 +74,20 @@ class HTTPError(MosecError):
         return f"status {self.status}: {self.detail}"
 
 
+class CallError(HTTPError):
+    """A call to another stage has failed. If the caller does not catch it, its client gets the status and `detail`."""
+
+    def __init__(
+        self, status: int, detail: Any = None, headers: Mapping[str, Any] | None = None, *, stage: str = ""
+    ) -> None:
+        super().__init__(status, detail, headers)
+        #: Name of the stage that was called.
+        self.stage = stage
+
+    def __str__(self) -> str:
+        return f"the call to {self.stage or 'a stage'} failed with {super().__str__()}"
+
+
 class MosecTimeoutError(BaseException):
     """`forward` exceeded the stage's time limit. Status 408.
 

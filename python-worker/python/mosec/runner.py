@@ -36,6 +36,8 @@ def main() -> int:
     _set_up_output()
     channel, spec_text = _native.Channel.attach()
     spec = json.loads(spec_text)
+    if "calls" in spec:
+        os.set_inheritable(spec["calls"]["fd"], False)
     log.worker_arguments = spec["source"].get("argv", [])
     socket_dir = os.environ.pop("MOSEC_WORKER_SOCKET_DIR", None)  # the channel has read it; user code must not use it
     if (home := os.environ.pop("MOSEC_INTERNAL_HOME", None)) and socket_dir:  # set if the agent isolates pipelines
@@ -66,7 +68,7 @@ def main() -> int:
         worker_class = _load_user_code(spec)
         _streams.flush_after_each_line()  # the script may have opened them again
         class_check.verify(worker_class, spec)
-        if concurrency := stage.get("max_concurrency") or dry_run.concurrency():
+        if concurrency := stage.get("max_concurrency"):
             from mosec._independent import independent
 
             independent.run(channel, worker_class, spec, concurrency)

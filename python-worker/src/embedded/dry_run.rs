@@ -4,14 +4,15 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use bytes::Bytes;
-use mosec_dispatch::{Payload, Request, Responder, StageConfig, Stream};
+use mosec_dispatch::{Outcome, Payload, Request, Responder, ResponseSink, StageConfig, Stream, Tunnel};
 use mosec_telemetry::ServiceMetricsConfig;
-use mosec_types::{PipelineSpec, RequestId, RouteIndex, StageIndex, StageKey};
+use mosec_types::{ErrorCode, PipelineSpec, RequestId, RouteIndex, StageIndex, StageKey};
 use pyo3::exceptions::PyRuntimeError;
 use pyo3::prelude::*;
 use pyo3::types::PyBytes;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::runtime::Runtime;
-use tokio::sync::oneshot;
+use tokio::sync::mpsc;
 use tokio::time::Instant;
 
 use super::node::{LocalNode, REVISION, ShutdownMode};
@@ -37,7 +38,7 @@ struct Service {
     spec: PipelineSpec,
 }
 
-/// An `ErrorCode` number, and the result or the error's text.
+/// An `ErrorCode` number, and the result or the error's text. The result of a stage with connections is an HTTP response.
 type PyResponse<'py> = (u16, Bound<'py, PyBytes>);
 
 #[pymethods]
@@ -131,8 +132,9 @@ impl Service {
         let deadline = Instant::now() + self.spec.timeout;
         let mut receivers = Vec::new();
         for (id, payload) in (1u64..).zip(payloads) {
-            let (sender, receiver) = oneshot::channel();
-            receivers.push(receiver);
+            // A dry run has no retries, so a request has at most one tunnel and one outcome.
+            let (sender, receiver) = mpsc::channel(2);
+            receivers.push(tokio::spawn(receive(RequestId(id), receiver)));
             dispatcher.submit(Request {
                 id: RequestId(id),
                 route,
@@ -145,13 +147,13 @@ impl Service {
                 affinity: None,
                 spans: Vec::new(),
                 stream: Stream::new(self.spec.timeout),
-                responder: Responder::new(sender),
+                responder: Responder::new(Sink(sender)),
             });
         }
         let mut responses = Vec::new();
         for receiver in receivers {
-            let outcome = receiver.await.context("a request was dropped")?;
-            responses.push((outcome.code as u16, outcome.payload.to_bytes()));
+            let (code, payload) = receiver.await?.context("a request was dropped")?;
+            responses.push((code as u16, payload));
         }
         Ok(responses)
     }
@@ -164,6 +166,45 @@ impl Service {
         };
         let stages = 0..u16::try_from(self.spec.stages.len()).unwrap_or(u16::MAX);
         stages.map(|stage| pid_of(StageIndex(stage))).collect()
+    }
+}
+
+enum Event {
+    Connected(Tunnel),
+    Ended(Outcome),
+}
+
+struct Sink(mpsc::Sender<Event>);
+
+impl ResponseSink for Sink {
+    fn respond(self: Box<Self>, outcome: Outcome) {
+        let _ = self.0.try_send(Event::Ended(outcome));
+    }
+
+    fn connect(&self, tunnel: Tunnel) {
+        let _ = self.0.try_send(Event::Connected(tunnel));
+    }
+
+    fn is_wanted(&self) -> bool {
+        !self.0.is_closed()
+    }
+}
+
+/// Returns the response to a request. For a stage with connections, takes the place of the gateway.
+async fn receive(id: RequestId, mut events: mpsc::Receiver<Event>) -> Option<(ErrorCode, Bytes)> {
+    loop {
+        let mut tunnel = match events.recv().await? {
+            Event::Connected(tunnel) => tunnel,
+            Event::Ended(outcome) => return Some((outcome.code, outcome.payload.to_bytes())),
+        };
+        let head = format!("POST / HTTP/1.1\r\nx-request-id: {:016x}\r\n\r\n", id.0);
+        let mut response = Vec::new();
+        // After an error, the response is incomplete, or the outcome has the reason.
+        let _ = tunnel.write_all(head.as_bytes()).await;
+        let _ = tunnel.read_to_end(&mut response).await;
+        if !response.is_empty() {
+            return Some((ErrorCode::Ok, response.into()));
+        }
     }
 }
 

@@ -17,6 +17,12 @@ _BY_TEXT = {
     "Working outside of request context": _REQUEST,
     "'dict' object has no attribute '(json|get_json|body|form|files|headers|args|query_params)'": _REQUEST,
     "Working outside of application context": "a worker has no Flask app: return a value without `jsonify`",
+    "'async for' requires .* got coroutine": "for the parts of a call, write `async for part in handle.stream(item)`",
+    ".{0,80}(async_generator.* can't be|'async_generator' object is not iterable)": "read a stream with `async for`",
+    ".{0,80}('coroutine'|\"coroutine\"|(not|type) coroutine|coroutine found)": "a call has no result yet: add `await`",
+    "'Handle' object has no attribute": "write `await handle(item)`, or `async for part in handle.stream(item)`",
+    r"Handle\.(__call__|stream)\(\)": "a call takes one item: put several values into a tuple or a dictionary",
+    "'(Runtime|Engine)' object is not callable": "add the stage to `calls`, and call the handle that `__init__` gets",
     "Can't get attribute .* on <module '[^']*__(mp_)?main__'|module '__(mp_)?main__' has no attribute": (
         "a pickle needs this name from the script that wrote it: define or import it at the top level of your script, "
         "or with a manifest or in tests, of the worker's module"
@@ -40,7 +46,12 @@ def _advice(error: BaseException) -> str | None:
         return "to set the status, return `mosec.Response(body, status, headers)` instead"
     if type(error).__name__ == "BdbQuit":
         return "to stop at a breakpoint, run `python server.py --debug` in a terminal"
-    if isinstance(error, AttributeError | RuntimeError):
+    if isinstance(error, KeyError) and str(error).startswith("'MOSEC_MODEL_DIR"):
+        return (
+            "only workers of a stage with `model_files` have this variable, so read it in `__init__`; "
+            "a repository of the hub has it only on a cluster"
+        )
+    if isinstance(error, AttributeError | RuntimeError | TypeError):
         return next((advice for pattern, advice in _BY_TEXT.items() if re.match(pattern, str(error))), None)
     invalid = "if the request is invalid, raise `mosec.ValidationError(text)` to respond with 422"
     return by_class(type(error), {"fastapi.RequestValidationError": invalid, "pydantic_core.ValidationError": invalid})

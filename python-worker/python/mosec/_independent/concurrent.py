@@ -22,9 +22,9 @@ from mosec._independent.connection import Exchange, replace_process, serve_reque
 from mosec._independent.time_limit import TimeLimit
 from mosec._modes import debug
 from mosec._process.ending import exit_if_forked
-from mosec._responses.complete import to_response
-from mosec._responses.encoder import ResponseEncoder
+from mosec._responses.complete import Returned
 from mosec._responses.failure import FAILURES
+from mosec._responses.reply_encoder import create_encoder
 from mosec.context import Context
 from mosec.log import current_request_ids, internal_logger
 from mosec.worker import Worker, worker_label
@@ -74,15 +74,18 @@ class ConcurrentLoop:
         #: The task that has blocked the event loop since `_checked_at`.
         self._blocker: asyncio.Task[Any] | None = None
 
-    async def run_example(self, example: Any) -> bytes:
-        """Processes an example, and returns its encoded response."""
-        encoder = ResponseEncoder(self._worker)
-        result = self._forward(example, Context())
+    async def run_example(self, example: Any) -> None:
+        """Processes an example, and encodes its response."""
+        encoder = create_encoder(self._worker)
+        result = self._forward(encoder.begin(example), Context())
         if inspect.isawaitable(result):
             result = await result
         if not isinstance(result, AsyncIterator):
-            return encoder.add(to_response(self._worker, result))
-        return b"".join([encoder.add(part) async for part in result]) + encoder.end()
+            encoder.add(Returned(result))
+            return
+        async for part in result:
+            encoder.add(part)
+        encoder.end()
 
     async def serve(self, channel: Any) -> None:
         """Serves requests until the node agent stops the worker."""
@@ -161,7 +164,7 @@ class ConcurrentLoop:
         if inspect.isawaitable(call.running):
             call.running = await call.running
         if not isinstance(call.running, AsyncIterator):
-            exchange.add(to_response(self._worker, call.running))
+            exchange.add(Returned(call.running))
             return
         async for part in call.running:
             exchange.add(part)

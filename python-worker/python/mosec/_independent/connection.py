@@ -17,10 +17,10 @@ from mosec._process.threads import start_native_thread
 from mosec._requests import typed
 from mosec._responses import failure
 from mosec._responses.complete import Headers, unpack
-from mosec._responses.encoder import ResponseEncoder
+from mosec._responses.reply_encoder import create_encoder
 from mosec.context import Context, RequestState
 from mosec.errors import HTTP_STATUS, INFERENCE, INFERENCE_TEXT, RESPONSE
-from mosec.worker import INGRESS, Worker, decode_without_body, header_names, worker_label
+from mosec.worker import EGRESS, INGRESS, Worker, decode_without_body, header_names, worker_label
 
 # Start of a connection: the flags and the length of the payload that follows.
 _INPUT_HEADER = struct.Struct("<IQ")
@@ -45,6 +45,8 @@ class Input:
     is_from_client: bool
     #: Whether a header asks for all parts in one response.
     is_single: bool
+    #: Whether the response is for another stage instead of a client.
+    is_call: bool = False
 
     def decode(self, worker: Worker, context: Context) -> Any:
         payload = memoryview(self.payload) if worker.zero_copy else bytearray(self.payload)  # as for batches
@@ -63,7 +65,7 @@ class Exchange:
     def __init__(self, state: RequestState, body: Input, worker: Worker, writer: asyncio.StreamWriter) -> None:
         self.state = state
         self.context = Context(state, header_names(type(worker)))
-        self.encoder = ResponseEncoder(worker)
+        self.encoder = create_encoder(worker, body.is_call)
         self.encoder.is_single = True  # until `decode`: no comments before the format is known
         #: Set when the response has ended or the client has disconnected.
         self.closed = asyncio.Event()
@@ -83,8 +85,8 @@ class Exchange:
         """Decodes the request. If it contains `"stream": false`, its client gets all parts in one response."""
         data = self._body.decode(self._worker, self.context)
         is_in_body = self._body.is_from_client and typed.wants_single(self._worker, self._body.payload)
-        self.encoder.is_single = self._body.is_single or is_in_body or typed.is_single(data)
-        return data
+        wants_single = self._body.is_single or is_in_body or typed.is_single(data)
+        return self.encoder.begin(data, wants_single and not self._body.is_call)
 
     @property
     def has_ended(self) -> bool:
@@ -227,7 +229,7 @@ async def _read_request(reader: asyncio.StreamReader, writer: asyncio.StreamWrit
     lines = [line.partition(b":") for line in head.split(b"\r\n")[1:-2]]
     fields = [(name.lower(), value.strip()) for name, _, value in lines]
     headers = dict(fields)
-    body = Input(payload, bool(flags & INGRESS), headers.get(b"mosec-stream") == b"false")
+    body = Input(payload, bool(flags & INGRESS), headers.get(b"mosec-stream") == b"false", not flags & EGRESS)
     writer.transport.set_write_buffer_limits(high=_MAX_UNREAD_BYTES)
     method, target, _ = head.split(b" ", 2)
     fields += [(b"@method", b"GET" if method == b"HEAD" else method), (b"@query", target.partition(b"?")[2])]

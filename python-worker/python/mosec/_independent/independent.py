@@ -2,12 +2,11 @@
 
 import asyncio
 import contextlib
-from collections.abc import Callable, Iterator
+import functools
+from collections.abc import Iterator
 from typing import Any
 
 from mosec import _old_names
-from mosec._batching.batch_loop import BatchLoop
-from mosec._batching.forward import Forward
 from mosec._batching.items import reject_groups
 from mosec._independent.concurrent import ConcurrentLoop
 from mosec._independent.steps import StepLoop
@@ -15,6 +14,7 @@ from mosec._independent.time_limit import TimeLimit
 from mosec._modes import dry_run
 from mosec._process import ending, lifecycle
 from mosec._process.signals import install_signal_handlers
+from mosec._user_code.callees import check_caller
 from mosec.log import internal_logger
 from mosec.runtime import require_concurrency
 from mosec.worker import StepWorker, Worker, is_async, worker_label
@@ -26,6 +26,8 @@ _FORWARD_GRACE = 10_000
 def run(channel: Any, worker_class: type[Worker], spec: dict[str, Any], size: int) -> None:
     """Creates the worker and serves up to `size` requests at the same time, until the node agent stops it."""
     # Stages of manifests have no `Runtime` that checks this.
+    if "calls" in spec:
+        check_caller(worker_class, 1)
     if issubclass(worker_class, StepWorker):
         require_concurrency(worker_class, size, 1)
     else:
@@ -33,9 +35,9 @@ def run(channel: Any, worker_class: type[Worker], spec: dict[str, Any], size: in
     reject_groups(worker_class)
     limit = TimeLimit(channel, spec["stage"]["timeout"] / 1000, spec.get("forward_grace", _FORWARD_GRACE) / 1000)
     if is_async(worker_class):
-        _run_async(channel, lambda: lifecycle.instantiate(worker_class, spec), size, limit)
+        _run_async(channel, worker_class, spec, size, limit)
     else:
-        _run_steps(channel, lambda: lifecycle.instantiate(worker_class, spec, size), size, limit)
+        _run_steps(channel, worker_class, spec, size, limit)
 
 
 @contextlib.contextmanager
@@ -48,65 +50,44 @@ def _event_loop() -> Iterator[asyncio.Runner]:
             raise
 
 
-def _run_async(channel: Any, create_worker: Callable[[], Worker], size: int, limit: TimeLimit) -> None:
-    async def create_in_event_loop() -> Worker:
-        return create_worker()
+def _run_async(channel: Any, worker_class: type[Worker], spec: dict[str, Any], size: int, limit: TimeLimit) -> None:
+    async def create_in_event_loop() -> tuple[Worker, type[ConcurrentLoop]]:
+        if "calls" not in spec:
+            return lifecycle.instantiate(worker_class, spec), ConcurrentLoop
+        from mosec._calls.callee import create_caller
+        from mosec._independent.caller import CallerLoop
 
-    def run_example(example: Any) -> bytes:
-        return event_loop.run(loop.run_example(example))
+        create_worker = functools.partial(lifecycle.instantiate, worker_class, spec, None)
+        return await create_caller(spec, create_worker, limit.restart_process), CallerLoop
 
     with _event_loop() as event_loop:
-        worker = event_loop.run(create_in_event_loop())
-        loop = ConcurrentLoop(worker, size, limit)
+        worker, loop_class = event_loop.run(create_in_event_loop())
+        loop = loop_class(worker, size, limit)
         if size == 1:
             internal_logger().info(
                 "%s other requests wait while `forward` awaits: set `max_concurrency` to serve them at the same time",
                 worker_label(worker),
             )
         if dry_run.is_on():
-            _serve_dry_run(channel, worker, run_example, limit)
-        else:
-            lifecycle.warm_up(worker, run_example)
-            install_signal_handlers(loop.on_alarm)
-            event_loop.run(loop.serve(channel))
+            dry_run.use_example(worker, gets_batches=False)
+        elif "calls" not in spec:  # the callees may still load their models
+            lifecycle.warm_up(worker, lambda example: event_loop.run(loop.run_example(example)))
+        install_signal_handlers(loop.on_alarm)
+        event_loop.run(loop.serve(channel))
         lifecycle.close_worker(worker, event_loop.run)
 
 
-def _run_steps(channel: Any, create_worker: Callable[[], Worker], size: int, limit: TimeLimit) -> None:
-    worker = create_worker()
+def _run_steps(channel: Any, worker_class: type[Worker], spec: dict[str, Any], size: int, limit: TimeLimit) -> None:
+    worker = lifecycle.instantiate(worker_class, spec, size)
     worker.max_batch_size = size
     loop = StepLoop(worker, limit)
     if dry_run.is_on():
-        _serve_dry_run(channel, worker, lambda example: loop.run_examples([example]), limit)
+        dry_run.use_example(worker, gets_batches=False)
     else:
         lifecycle.warm_up(worker, loop.run_examples, together=True)
-        install_signal_handlers(limit.on_alarm)
-        loop.serve(channel)
+    install_signal_handlers(limit.on_alarm)
+    loop.serve(channel)
     lifecycle.close_worker(worker, asyncio.run)
-
-
-def _serve_dry_run(channel: Any, worker: Worker, run_example: Callable[[Any], bytes], limit: TimeLimit) -> None:
-    """Serves batches of one request, because a dry run has no gateway that opens connections."""
-
-    class Adapter(Worker):
-        example, multi_examples = worker.example, worker.multi_examples
-
-        def deserialize_ipc(self, data: bytes) -> Any:
-            return worker.deserialize_ipc(data)
-
-        def forward(self, data: Any) -> bytes:
-            return run_example(data)
-
-        def serialize(self, data: bytes) -> bytes:
-            return data
-
-    adapter = Adapter()
-    adapter.stage, adapter.worker_id = worker.stage, worker.worker_id
-    dry_run.use_example(adapter)
-    loop = BatchLoop(channel, adapter, Forward(adapter), limit.timeout)
-    install_signal_handlers(loop.on_alarm)
-    channel.report_ready()
-    loop.run()
 
 
 _old_names.add_to(__name__)

@@ -14,9 +14,10 @@ from typing import Any
 from mosec._batching.forward import with_context
 from mosec._independent.connection import Exchange, replace_process, serve_requests
 from mosec._independent.time_limit import TimeLimit
-from mosec._responses.complete import to_response
+from mosec._responses.complete import GeneratorResult, Returned
 from mosec._responses.encoder import ResponseEncoder
 from mosec._responses.failure import FAILURES
+from mosec._responses.reply_encoder import create_encoder
 from mosec._results.batch import batch_results
 from mosec.context import Context
 from mosec.log import MAX_IDS, current_request_ids
@@ -30,14 +31,13 @@ class _GeneratorSteps(StepWorker):
     """Presents a synchronous `forward` as steps. Each step returns the next part."""
 
     def __init__(self, worker: Worker) -> None:
-        self._worker = worker
         self._forward = with_context(worker.forward)
 
     def start(self, data: Any, ctx: Any = None) -> Iterator[Any]:
         result = self._forward(data, ctx)
         if isinstance(result, Generator):
             return _with_result(result)
-        return result if isinstance(result, Iterator) else iter([to_response(self._worker, result)])
+        return result if isinstance(result, Iterator) else iter([Returned(result)])
 
     def step(self, states: Sequence[Iterator[Any]]) -> Sequence[Any]:
         return [next(parts, Done()) for parts in states]
@@ -60,7 +60,7 @@ def _with_result(generator: Generator[Any, None, Any]) -> Iterator[Any]:
             has_parts |= part is not None
             yield part
     if result is not None:
-        yield result if has_parts or isinstance(result, (Response, BaseException)) else Response(result)
+        yield result if has_parts or isinstance(result, (Response, BaseException)) else GeneratorResult(result)
 
 
 @dataclass(eq=False)
@@ -97,24 +97,24 @@ class StepLoop:
         self._is_stopped = False
         self._fatal_reason: str | None = None
 
-    def run_examples(self, examples: Sequence[Any]) -> bytes:
-        """Processes examples together, as far as they fit into a batch. Returns the data of their responses."""
-        waiting = deque(examples)
+    def run_examples(self, examples: Sequence[Any]) -> None:
+        """Processes examples together, as far as they fit into a batch, and encodes their responses."""
+        encoders = deque(create_encoder(self._worker) for _ in examples)
+        waiting = deque(encoder.begin(example) for encoder, example in zip(encoders, examples, strict=True))
         states: dict[ResponseEncoder, Any] = {}
-        output = bytearray()
         try:
             while waiting or states:
                 while waiting and len(states) < self._size and (not states or self._steps.can_start(waiting[0])):
-                    states[ResponseEncoder(self._worker)] = self._start(waiting.popleft(), Context())
+                    states[encoders.popleft()] = self._start(waiting.popleft(), Context())
                 for encoder, result in zip(list(states), self._results(list(states.values())), strict=True):
-                    is_last = isinstance(result, Done)
-                    output += encoder.add(result.part) + encoder.end() if is_last else encoder.add(result)
+                    encoder.add(result.part if isinstance(result, Done) else result)
+                    if isinstance(result, Done):
+                        encoder.end()
                     if encoder.has_ended:
                         self._steps.end(states.pop(encoder))
         finally:
             for state in states.values():
                 self._steps.end(state)
-        return output
 
     def serve(self, channel: Any) -> None:
         """Serves requests until the node agent stops the worker."""

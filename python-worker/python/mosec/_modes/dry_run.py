@@ -20,8 +20,6 @@ from mosec.worker import Worker, splits
 
 # Environment variable with the directory for descriptions of the examples. Set only in workers of a dry run.
 _DIRECTORY_VARIABLE = "MOSEC_INTERNAL_DRY_RUN"
-# Environment variable with `max_concurrency` of a stage that gets batches instead of connections during a dry run.
-_CONCURRENCY_VARIABLE = "MOSEC_INTERNAL_DRY_RUN_CONCURRENCY"
 # Timeout in milliseconds: one hour, because the first start may download a model.
 _TIMEOUT = 60 * 60 * 1000
 
@@ -34,12 +32,6 @@ def adapt_spec(spec: dict[str, Any]) -> dict[str, Any]:
     """Returns a copy of the specification with one worker per stage, a long timeout and no retries."""
     changes = {"replicas": 1, "timeout": _TIMEOUT, "delivery": "at_most_once"}
     stages = [stage | changes | {"env": stage["env"][:1]} for stage in spec["stages"]]
-    earlier_stages = {index for route in spec["routes"] for index in route["stages"][:-1]}
-    for index, stage in enumerate(stages):
-        # An earlier stage with connections is invalid. It stays unchanged, so that the dry run rejects it.
-        if stage.get("max_concurrency") and "engine" not in stage and index not in earlier_stages:
-            variable = {_CONCURRENCY_VARIABLE: str(stage.pop("max_concurrency"))}
-            stage["env"] = [variables | variable for variables in stage["env"] or [{}]]
     return spec | {"stages": stages, "timeout": _TIMEOUT}
 
 
@@ -74,27 +66,22 @@ def is_on() -> bool:
     return _DIRECTORY_VARIABLE in os.environ
 
 
-def concurrency() -> int:
-    """Returns the `max_concurrency` that a dry run has removed from this worker's stage, or zero."""
-    return int(os.environ.get(_CONCURRENCY_VARIABLE, 0))
-
-
-def use_example(worker: Worker) -> None:
+def use_example(worker: Worker, gets_batches: bool = True) -> None:
     """Makes a worker use its example instead of decoding requests, and writes a description of the example."""
-    requests = example_requests(worker)
+    requests = example_requests(worker, gets_batches)
     description = {"request": _to_json_value(_example(worker)) if requests else None, "items": len(requests)}
     _description_path(os.environ[_DIRECTORY_VARIABLE], worker.stage).write_text(json.dumps(description))
-    worker.deserialize = lambda data: requests[int(bytes(data))]  # type: ignore[method-assign]
+    vars(worker)["deserialize"] = lambda data: requests[int(bytes(data))]
     if splits(worker):  # the example contains items, not requests
         worker.split_request = None  # type: ignore[attr-defined]
 
 
-def example_requests(worker: Worker) -> Sequence[Any]:
+def example_requests(worker: Worker, gets_batches: bool = True) -> Sequence[Any]:
     """Returns the worker's example as a list of requests. For a batching stage, the example is a batch."""
     example = _example(worker)
     if example is None:
         return []
-    return example if worker.max_batch_size > 1 and isinstance(example, list | tuple) else [example]
+    return example if gets_batches and worker.max_batch_size > 1 and isinstance(example, list | tuple) else [example]
 
 
 def _example(worker: Worker) -> Any:
@@ -120,23 +107,23 @@ def _description_path(directory: str, stage: str) -> Path:
 
 def _run_route(service: _native.DryRun, spec: dict[str, Any], route: int, directory: str) -> None:
     logger = internal_logger()
-    stages = spec["routes"][route]["stages"]
+    stages = list(spec["routes"][route]["stages"])
     example = json.loads(_description_path(directory, spec["stages"][stages[0]]["name"]).read_text())
     if example["items"] == 0:
         logger.info("cannot find the example in the 1st stage worker, skip warmup")
         return
+    has_connections = bool(spec["stages"][stages[-1]].get("max_concurrency"))
+    for stage in stages:  # the list grows
+        stages += sorted(set(spec["stages"][stage].get("calls", {}).values()).difference(stages))
     pids = service.pids()
     cpu_before = {stage: usage.cpu_seconds(pids[stage]) for stage in stages}
     start = time.perf_counter()
     responses = service.send(route, [str(number).encode() for number in range(example["items"])])
     duration = time.perf_counter() - start
     for code, payload in responses:
-        is_success = code == errors.OK
-        if code == errors.RESPONSE:
-            status, _, body = unpack(payload)
-            is_success, payload = status < 400, b"status %d: %b" % (status, body)
-        if not is_success:
-            raise DryRunError(f"endpoint {spec['routes'][route]['path']}: {payload.decode('utf-8', 'replace')}")
+        error = _http_error(payload) if has_connections and code == errors.OK else _error(code, payload)
+        if error is not None:
+            raise DryRunError(f"endpoint {spec['routes'][route]['path']}: {error.decode('utf-8', 'replace')}")
     metrics = [
         {
             "stage": spec["stages"][stage]["name"],
@@ -153,6 +140,24 @@ def _run_route(service: _native.DryRun, spec: dict[str, Any], route: int, direct
         "stage_metrics": metrics,
     }
     logger.info("dry run result: %s", json.dumps(report))
+
+
+def _error(code: int, payload: bytes) -> bytes | None:
+    """Returns the text of a response if it is an error."""
+    if code == errors.RESPONSE:
+        status, _, body = unpack(payload)
+        return None if status < 400 else b"status %d: %b" % (status, body)
+    return None if code == errors.OK else payload
+
+
+def _http_error(response: bytes) -> bytes | None:
+    """Same as `_error`, for the output of a `ResponseEncoder`."""
+    head, _, body = response.partition(b"\r\n\r\n")
+    if (status := int(head.split()[1])) >= 400:
+        return body if b"\r\nmosec-error:" in head else b"status %d: %b" % (status, body)
+    if b"\r\ntransfer-encoding:" in head and not response.endswith(b"\r\n0\r\n\r\n"):
+        return b"the stream failed after it had begun: see the worker's error above"
+    return None
 
 
 _old_names.add_to(__name__)

@@ -8,7 +8,7 @@ import time
 from collections.abc import Iterable, Iterator
 from typing import Any, NoReturn
 
-from mosec.errors import ClientError, HTTPError, ValidationError
+from mosec.errors import CallError, ClientError, HTTPError, ValidationError
 
 # Errors for which `driver_types.h` of CUDA demands a new process, and uncorrectable hardware errors (214 and 220).
 # Each has its number, its names in the runtime and in the driver, and its text. HIP uses the same texts.
@@ -103,8 +103,8 @@ def _library_text(error: BaseException) -> str | None:
         text = str(error.detail if isinstance(error, HTTPError) else error)
         if type(error).__module__.partition(".")[0] in _PACKAGES:
             return text
-        # Errors with a `response` come from HTTP clients, and describe the GPU of another server.
-        if isinstance(error, _ABOUT_DATA) or hasattr(error, "response"):
+        # Errors with a `response` come from HTTP clients. Like a `CallError`, they describe another process.
+        if isinstance(error, (*_ABOUT_DATA, CallError)) or hasattr(error, "response"):
             return None
         is_client_error = isinstance(error, HTTPError) and error.status < 500
         return text if not is_client_error and re.match(_LIBRARY_TEXT, text) else None

@@ -18,7 +18,12 @@ from mosec.worker import Worker, worker_label
 report_warm_up: Callable[[], None] | None = None
 
 
-def instantiate(worker_class: type[Worker], spec: dict[str, Any], step_size: int | None = None) -> Worker:
+def instantiate(
+    worker_class: type[Worker],
+    spec: dict[str, Any],
+    step_size: int | None = None,
+    handles: dict[str, Any] | None = None,
+) -> Worker:
     """Creates a worker and sets its attributes. `step_size`: the `max_batch_size` of a `StepWorker`."""
     stage = spec["stage"]
     attributes = {"worker_id": spec["replica"], "stage": stage["name"], "max_batch_size": stage["max_batch_size"]}
@@ -28,7 +33,7 @@ def instantiate(worker_class: type[Worker], spec: dict[str, Any], step_size: int
             setattr(worker_class, f"_{name}", value)
     for warning in signatures.unused_hooks(worker_class):
         internal_logger().warning("%s", warning)
-    worker = worker_class(**json.loads(stage.get("args", "{}")))
+    worker = worker_class(**json.loads(stage.get("args", "{}")), **handles or {})
     _streams.flush_after_each_line()  # `__init__` may have replaced them
     with contextlib.suppress(dataclasses.FrozenInstanceError):
         for name, value in attributes.items():
@@ -41,6 +46,8 @@ def instantiate(worker_class: type[Worker], spec: dict[str, Any], step_size: int
         # A failed start would also stop the routes that work.
         internal_logger().error("%s %s", worker_label(worker), error)
     typed.install(worker)
+    if spec.get("is_called"):
+        typed.install_for_calls(worker)
     return worker
 
 

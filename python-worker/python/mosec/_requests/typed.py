@@ -59,6 +59,21 @@ def install(worker: Worker) -> None:
         worker.deserialize_query = decoder.decode_query  # type: ignore[method-assign]
 
 
+def install_for_calls(worker: Worker) -> None:
+    """Lets callers send plain values such as dictionaries to a worker that expects a model, as clients do."""
+    try:
+        validator = _create_validator(annotations.request_type(type(worker), worker.max_batch_size > 1))
+    except Exception:  # the type has no model, exists only for type checkers, or cannot be validated
+        return
+    deserialize = worker.deserialize_ipc
+
+    def convert(data: bytes) -> Any:
+        item = deserialize(data)
+        return item if models.is_model(type(item)) else validator.from_form(item)
+
+    vars(worker)["deserialize_ipc"] = convert
+
+
 def _contains_upload(type_: Any) -> bool:
     return type_ is Upload or any(map(_contains_upload, get_args(type_)))
 

@@ -3,6 +3,7 @@
 import functools
 import re
 from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
 from typing import Any
 
 from mosec._results.plain import BINARY
@@ -22,6 +23,17 @@ _FRAMING = ("connection", "content-length", "transfer-encoding")
 
 # Names in lower case, and values. A name may occur several times.
 Headers = Sequence[tuple[str, str]]
+
+
+@dataclass(slots=True)
+class Returned:
+    """A result as the only part of a response. Its encoding depends on whether a client or a caller gets it."""
+
+    value: Any
+
+
+class GeneratorResult(Response):
+    """The value that a generator returns without any part. A client gets it as the body, and a caller as a part."""
 
 
 def pack(worker: Worker, response: Response) -> list[bytes]:
@@ -50,8 +62,13 @@ def pack_head(status: int, headers: Headers) -> bytes:
 def unpack(payload: bytes) -> tuple[int, Headers, bytes]:
     """Returns the status, the headers and the body of a payload with the code `RESPONSE`."""
     head, _, body = payload.partition(b"\n\n")
-    status, *lines = head.decode("latin-1").split("\n")
-    return int(status), [line.partition(":")[::2] for line in lines], body
+    status, _, lines = head.partition(b"\n")
+    return int(status), parse_lines(lines), body
+
+
+def parse_lines(lines: bytes) -> Headers:
+    """Parses headers in the form `name:value`."""
+    return [line.partition(":")[::2] for line in lines.decode("latin-1").split("\n") if line]
 
 
 def to_response(worker: Worker, result: Any) -> Response:
@@ -117,8 +134,15 @@ def json_text(value: Any) -> str:
 
 
 def serialize(worker: Worker, value: Any) -> bytes:
-    payload = worker.serialize(value)
+    return _to_bytes(worker.serialize(value), "serialize")
+
+
+def serialize_ipc(worker: Worker, value: Any) -> bytes:
+    return _to_bytes(worker.serialize_ipc(value), "serialize_ipc")
+
+
+def _to_bytes(payload: Any, method: str) -> bytes:
     try:
-        return bytes(memoryview(payload))
+        return payload if type(payload) is bytes else bytes(memoryview(payload))
     except TypeError:
-        raise EncodingError(f"serialize returned {type(payload).__name__}, expected bytes") from None
+        raise EncodingError(f"{method} returned {type(payload).__name__}, expected bytes") from None

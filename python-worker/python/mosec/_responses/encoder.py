@@ -2,17 +2,18 @@
 
 import json
 import re
+from collections.abc import Callable
 from typing import Any
 
 from mosec._responses import complete
-from mosec._responses.complete import EVENT_STREAM, JSON, STATUSES_WITHOUT_BODY, TEXT, Headers, json_text
+from mosec._responses.complete import EVENT_STREAM, JSON, STATUSES_WITHOUT_BODY, TEXT, Headers, Returned, json_text
 from mosec._results.plain import BINARY
 from mosec.errors import _REASONS, EncodingError
 from mosec.log import internal_logger
 from mosec.response import Response
 from mosec.worker import Worker, worker_label
 
-_JSON_LINES = ("application/x-ndjson", "application/jsonl")
+JSON_LINES = ("application/x-ndjson", "application/jsonl")
 _LINE_ENDS = re.compile("\r\n|\r|\n")
 _LAST_CHUNK = b"0\r\n\r\n"
 # Maximum size of the parts that are kept for a single response.
@@ -21,6 +22,9 @@ _MAX_SINGLE_MIB = 64
 
 class ResponseEncoder:
     """Converts the parts of one response to the bytes that are sent to the client. Not thread-safe."""
+
+    #: Returns further headers, at the time when the response begins.
+    late_headers: Callable[[], Headers] | None = None
 
     def __init__(self, worker: Worker) -> None:
         #: Whether the client gets all parts together, because its request contains `"stream": false`.
@@ -31,8 +35,8 @@ class ResponseEncoder:
         self.has_sent_head = False
         self._worker = worker
         self._mime = complete.mime_of(type(worker))
-        self._is_events = _without_parameters(self._mime) == EVENT_STREAM
-        self._is_lines = _without_parameters(self._mime) in _JSON_LINES
+        self._is_events = without_parameters(self._mime) == EVENT_STREAM
+        self._is_lines = without_parameters(self._mime) in JSON_LINES
         self._has_own_serialize = type(worker).serialize is not Worker.serialize
         self._status = 200
         self._headers: Headers = ()
@@ -42,12 +46,19 @@ class ResponseEncoder:
         self._kept_lines = bytearray()
         self._is_only_text = True
 
+    def begin(self, data: Any, is_single: bool = False) -> Any:
+        """Takes the decoded request, and returns the argument for the worker."""
+        self.is_single = is_single
+        return data
+
     def add(self, part: Any) -> bytes:
         """Adds a part. Returns the data to send now. If the part is an exception, raises it."""
         if part is None or self.has_ended:
             return b""
         if isinstance(part, BaseException):
             raise part
+        if type(part) is Returned:
+            return self._add_result(part)
         if isinstance(part, Response):
             return self._add_response(part)
         self._accepts_response = False
@@ -72,8 +83,7 @@ class ResponseEncoder:
             self._status, self._headers = status, headers
             return self._whole(text.encode(), TEXT)
         error = json.dumps({"error": {"message": text, "code": status}})
-        # The gateway counts the request by this trailer. Clients do not get it.
-        last_chunk = b"0\r\nmosec-status: %d\r\n\r\n" % status
+        last_chunk = failed_last_chunk(status)
         if self._is_events:
             return self._stream(b"event: error\n" + _event(error)) + last_chunk
         if self._is_lines:
@@ -83,6 +93,9 @@ class ResponseEncoder:
     def keep_alive(self) -> bytes:
         """Returns a comment for a stream of events, because proxies close connections without data."""
         return self._stream(b":\n\n") if self._is_events and not (self.is_single or self.has_ended) else b""
+
+    def _add_result(self, result: Returned) -> bytes:
+        return self._add_response(complete.to_response(self._worker, result.value))
 
     def _add_response(self, response: Response) -> bytes:
         status, body = response.status, response.body
@@ -119,7 +132,7 @@ class ResponseEncoder:
             self._kept_bytes += self._encode(part)
         elif isinstance(part, str) or self._is_events or self._is_lines or not self._has_own_serialize:
             self._kept_lines += f"{json_text(part)}\n".encode()
-        elif _without_parameters(self._mime) == JSON:
+        elif without_parameters(self._mime) == JSON:
             self._kept_lines += self._encode(part).replace(b"\n", b"") + b"\n"
         else:
             self._kept_bytes += self._encode(part)
@@ -153,11 +166,18 @@ class ResponseEncoder:
 
     def _head(self, defaults: dict[str, str]) -> bytes:
         self.has_sent_head = True
+        if self.late_headers:
+            self._headers = [*self._headers, *self.late_headers()]
         fields = "".join(f"{name}: {value}\r\n" for name, value in complete.with_defaults(self._headers, defaults))
         return f"HTTP/1.1 {self._status} {_REASONS.get(self._status, '')}\r\n{fields}\r\n".encode("latin-1")
 
 
-def _without_parameters(mime: str) -> str:
+def failed_last_chunk(status: int) -> bytes:
+    """The gateway counts the request by this trailer. Clients do not get it."""
+    return b"0\r\nmosec-status: %d\r\n\r\n" % status
+
+
+def without_parameters(mime: str) -> str:
     return mime.partition(";")[0].strip().lower()
 
 

@@ -5,7 +5,9 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 from mosec._engines.engine import Engine
+from mosec.log import internal_logger
 from mosec.runtime import Runtime
+from mosec.worker import is_default
 
 Stage = Runtime | Engine
 
@@ -37,10 +39,25 @@ def add_to_specs(stages: Sequence[Stage], specs: Sequence[dict[str, Any]]) -> No
     indexes = {stage: index for index, stage in enumerate(stages)}
     for stage in graphlib.TopologicalSorter({stage: _calls(stage).values() for stage in stages}).static_order():
         if calls := _calls(stage):
+            for callee in calls.values():
+                _warn_about_codecs(stage, callee)
             spec = specs[indexes[stage]]
             spec["calls"] = {name: indexes[callee] for name, callee in calls.items()}
             if not stage.timeout:
                 spec["timeout"] += sum(specs[indexes[callee]]["timeout"] for callee in set(calls.values()))
+
+
+def _warn_about_codecs(caller: Stage, callee: Stage) -> None:
+    if isinstance(caller, Runtime) and isinstance(callee, Runtime) and _has_codec(caller) != _has_codec(callee):
+        internal_logger().warning(
+            "%s calls %s, but only one of them has its own `serialize_ipc` and `deserialize_ipc`: use the same in both",
+            caller.name,
+            callee.name,
+        )
+
+
+def _has_codec(stage: Runtime) -> bool:
+    return not (is_default(stage.worker.serialize_ipc) or is_default(stage.worker.deserialize_ipc))
 
 
 def _calls(stage: Stage) -> Mapping[str, Stage]:

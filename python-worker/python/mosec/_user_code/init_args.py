@@ -34,10 +34,9 @@ def _to_json(value: Any, place: str, depth: int) -> Any:
     if isinstance(value, list | tuple):
         return [_to_json(item, f"{place}[{index}]", depth + 1) for index, item in enumerate(value)]
     if not (value is None or isinstance(value, str | int | float)):
-        raise TypeError(
-            f"{place}: expected a JSON value, found the {type(value).__name__} {value!r:.80}: "
-            "pass a string, and create the object in `__init__`"
-        )
+        is_stage = type(value).__module__ in ("mosec.runtime", "mosec._engines.engine")
+        advice = "pass stages in `calls`" if is_stage else "pass a string, and create the object in `__init__`"
+        raise TypeError(f"{place}: expected a JSON value, found the {type(value).__name__} {value!r:.80}: {advice}")
     if isinstance(value, float) and not math.isfinite(value):
         raise ValueError(f"{place}: expected a finite number, found {value}: pass it as a string")
     return value

@@ -1,0 +1,198 @@
+"""Runs the calls of a handle: waits for a slot, sends the item and reads the response."""
+
+import asyncio
+import time
+from collections.abc import AsyncGenerator, Callable, Mapping
+from typing import Any
+
+from mosec import errors
+from mosec._calls import formats, timing
+from mosec._calls.handle import Handle
+from mosec._calls.link import DATA, END, RESULT, TIMING, Call, Frame, Link
+from mosec._calls.scope import Scope, current
+from mosec._calls.slots import Slots
+from mosec._responses.complete import parse_lines, serialize_ipc, unpack
+from mosec.errors import CallError
+from mosec.worker import Worker
+
+# Open calls of one request to one stage. A process has twice as many, so that a fan-out leaves room for other requests.
+_CALLS_PER_REQUEST = 128
+# Maximum size of an item, a result or a part. Same as in node-agent/src/calls/frame.rs.
+_MAX_MIB = 64
+
+
+async def create_caller(
+    spec: dict[str, Any], create_worker: Callable[[dict[str, Handle]], Worker], restart_process: Callable[[str], None]
+) -> Worker:
+    """Creates a worker with its handles. `spec`: the configuration from the agent."""
+    link = Link(restart_process)
+    await link.connect(spec["calls"]["fd"])
+    slots = max(2 * _CALLS_PER_REQUEST, spec["stage"]["max_concurrency"])
+    callees = {name: Callee(link, callee, slots) for name, callee in spec["calls"]["callees"].items()}
+    worker = create_worker({name: Handle(callee) for name, callee in callees.items()})
+    for callee in callees.values():
+        callee.caller = worker
+    return worker
+
+
+class Callee:
+    """A stage that this process calls."""
+
+    #: Its codecs encode the items and decode the results.
+    caller: Worker
+
+    def __init__(self, link: Link, description: dict[str, Any], slots: int) -> None:
+        self.stage: str = description["stage"]
+        self._index: int = description["index"]
+        self._is_engine = description["kind"] == "engine"
+        self._label = timing.label(self._index, self.stage)
+        self._link = link
+        self._slots = Slots(slots)
+
+    def current_scope(self) -> Scope:
+        if (scope := current.get()) is None:
+            raise RuntimeError(
+                f"cannot call the stage {self.stage!r} outside a request, such as in `__init__` or in a thread: "
+                "keep the handle in an attribute, and await the call in `forward`"
+            )
+        if scope.has_ended:
+            raise self._too_late()
+        return scope
+
+    async def call(self, scope: Scope, item: Any, path: str | None, headers: Mapping[str, str] | None) -> Any:
+        self._check_start(scope)
+        if (own_slots := scope.slots.get(self._index)) is None:
+            own_slots = scope.slots[self._index] = Slots(_CALLS_PER_REQUEST)
+        await own_slots.acquire()
+        try:
+            await self._slots.acquire()
+            try:
+                return await self._call_now(scope, item, path, headers)
+            finally:
+                self._slots.release()
+        finally:
+            own_slots.release()
+
+    async def stream(
+        self, scope: Scope, item: Any, path: str | None, headers: Mapping[str, str] | None
+    ) -> AsyncGenerator[Any, None]:
+        """Takes no slot, because the loop over the parts may make further calls."""
+        self._check_start(scope)
+        call = self._open(scope, item, path, headers)
+        try:
+            frame = await self._first_frame(scope, call)
+            if frame[0] == RESULT:
+                yield self._result(frame)
+                return
+            body, size = self._body(scope, frame), 0
+            while (data := await self._next_data(call)) is not None:
+                self._check_result_size(size := size + len(data))
+                for part in body.feed(data):
+                    size = 0
+                    yield part
+            for part in body.end():
+                yield part
+        except CallError as error:
+            error.stage = self.stage
+            raise
+        finally:
+            self._close(scope, call)
+
+    async def _call_now(self, scope: Scope, item: Any, path: str | None, headers: Mapping[str, str] | None) -> Any:
+        call = self._open(scope, item, path, headers)
+        try:
+            frame = await self._first_frame(scope, call)
+            if frame[0] == RESULT:
+                return self._result(frame)
+            body, size = self._body(scope, frame), 0
+            parts: list[Any] = []
+            while (data := await self._next_data(call)) is not None:
+                self._check_result_size(size := size + len(data))
+                parts += body.feed(data)
+            return body.join([*parts, *body.end()])
+        except CallError as error:
+            error.stage = self.stage
+            raise
+        finally:
+            self._close(scope, call)
+
+    def _check_start(self, scope: Scope) -> None:
+        if asyncio.get_running_loop() is not self._link.loop:
+            raise RuntimeError(
+                f"cannot call the stage {self.stage!r} in another event loop: await the call in `forward`, or use "
+                "`asyncio.run_coroutine_threadsafe` with the loop of `forward`"
+            )
+        if scope.has_ended:
+            raise self._too_late()
+
+    def _too_late(self) -> RuntimeError:
+        return RuntimeError(f"cannot call the stage {self.stage!r} after `forward` has ended: await the call before")
+
+    def _open(self, scope: Scope, item: Any, path: str | None, headers: Mapping[str, str] | None) -> Call:
+        if scope.has_ended:  # while the call waited for a slot
+            raise asyncio.CancelledError
+        if self._is_engine:
+            lines, payload = formats.engine_request(item, path, headers)
+        elif path is None and headers is None:
+            lines, payload = b"", serialize_ipc(self.caller, item)
+        else:
+            raise TypeError(f"`path` and `headers` are for engines, but {self.stage!r} is a worker: pass only the item")
+        if len(payload) > _MAX_MIB << 20:
+            text = f"the item of a call has {len(payload)} bytes, but the limit is {_MAX_MIB} MiB: split it"
+            raise CallError(413, text, stage=self.stage)
+        seconds = max(0.0, scope.state.expires_at - time.monotonic())
+        call = self._link.open(self._index, scope.state.number, seconds, scope.lines + lines, payload)
+        scope.calls.add(call)
+        if scope.timing:
+            scope.timing.count(self._label, 1)
+        return call
+
+    def _close(self, scope: Scope, call: Call) -> None:
+        call.close()
+        scope.calls.discard(call)
+        if scope.timing:
+            scope.timing.count(self._label, -1)
+
+    async def _first_frame(self, scope: Scope, call: Call) -> Frame:
+        """Returns the result, or the head of the response."""
+        while (frame := await call.next_frame())[0] == TIMING:
+            if scope.timing:
+                scope.timing.add(frame[3].decode("latin-1"))
+        return frame
+
+    async def _next_data(self, call: Call) -> bytes | None:
+        """Returns the next piece of a body, or `None` at its end."""
+        frame = await call.next_frame()
+        if frame[0] not in (DATA, END):
+            raise _error(frame)
+        return frame[3] if frame[0] == DATA else None
+
+    def _result(self, frame: Frame) -> Any:
+        _, code, _, payload = frame
+        if code == errors.OK:
+            return self._deserialize(payload)
+        if code == errors.RESPONSE:
+            return formats.to_response(*unpack(payload))
+        raise _error(frame)
+
+    def _body(self, scope: Scope, head: Frame) -> formats.Body:
+        status, headers = head[2], parse_lines(head[3])
+        if self._is_engine:
+            return formats.engine_body(status, headers)
+        if scope.timing:
+            scope.timing.add(dict(headers).get("server-timing", ""))
+        return formats.worker_body(status, headers, self._deserialize)
+
+    def _deserialize(self, payload: bytes) -> Any:
+        return self.caller.deserialize_ipc(memoryview(payload) if self.caller.zero_copy else bytearray(payload))
+
+    def _check_result_size(self, size: int) -> None:
+        if size > _MAX_MIB << 20:
+            raise CallError(500, f"the result of a call exceeds {_MAX_MIB} MiB: read it in smaller parts with `stream`")
+
+
+def _error(frame: Frame) -> CallError:
+    _, code, status, text = frame
+    # With the first header, the gateway can convert the text for its client.
+    headers = {"mosec-error": str(code)} | ({"retry-after": "1"} if status == 503 else {})
+    return CallError(status, text.decode("utf-8", "replace"), headers)
