@@ -16,7 +16,11 @@ QUESTION = "Name the capital of France."
 ANSWER = "The capital of France is Paris."
 
 
-@pytest.fixture(scope="module", params=[("server.py", "standalone"), ("pipeline.yaml", "cluster")], ids="-".join)
+@pytest.fixture(
+    scope="module",
+    params=[("server.py", "standalone"), pytest.param(("pipeline.yaml", "cluster"), marks=pytest.mark.long)],
+    ids="-".join,
+)
 def service(request: pytest.FixtureRequest, serve: Callable[..., Any], require_model: Any) -> Iterator[Any]:
     require_model(chat_model.download)
     file, mode = request.param

@@ -21,7 +21,7 @@ def expected(require_hub):
     return {text: model.encode(text) for text in TEXTS}
 
 
-@pytest.fixture(scope="module", params=["standalone", "cluster"])
+@pytest.fixture(scope="module", params=["standalone", pytest.param("cluster", marks=pytest.mark.long)])
 def embeddings(request, serve, expected):
     with serve(SCRIPT, request.param) as service:
         yield openai.OpenAI(base_url=f"{service.url}/v1", api_key="any", max_retries=0).embeddings

@@ -103,7 +103,7 @@ if __name__ == "__main__":
 """
 
 
-@pytest.fixture(params=["embedded", "on a cluster"])
+@pytest.fixture(params=["embedded", pytest.param("on a cluster", marks=pytest.mark.long)])
 def serve(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
     """Provides a function that serves a script with arguments, and returns its URL."""
     monkeypatch.chdir(tmp_path)
