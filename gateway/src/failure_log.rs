@@ -4,13 +4,13 @@ use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::time::Duration;
 
 use hyper::header::HeaderValue;
+use mosec_telemetry::Throttle;
 use mosec_types::text::first_bytes;
 use mosec_types::{ErrorCode, RequestId};
 use tokio::time::Instant;
 
 use crate::access_log;
 use crate::http::hint;
-use crate::limits::log_throttle::Throttle;
 use crate::metrics::traffic::is_service_failure;
 use crate::routing::route::Route;
 

@@ -4,6 +4,7 @@
 //! - [`upstream`] has one task for the link of each upstream, and passes batches to the [`pool`] of their stage.
 //! - [`reconcile`] starts and stops replicas according to the topology. Each replica has a [`supervisor`] task, which runs
 //!   one worker process at a time.
+//! - [`calls`] has one task for each worker that calls other stages, and turns its calls into requests.
 //! - [`code`] provides the bundles and Python environments in which workers run.
 //! - [`model_files`] downloads and verifies the models that stages list.
 //! - [`gpus`] finds the GPUs that the node may use, and notices their loss.
@@ -13,6 +14,7 @@
 //! - [`host`] measures and limits what workers use of the machine.
 
 mod agent;
+mod calls;
 pub mod cli;
 mod cluster;
 mod code;
@@ -43,7 +45,9 @@ pub use host::claim::HostResources;
 pub use host::inherited_env::{InheritedEnv, KEYS_VARIABLE};
 pub use isolation::Isolation;
 pub use logs::LogLimits;
-pub use model_files::{Pinned, allows_other_downloads, cache_warnings, find_commit};
+pub use model_files::{
+    Pinned, allows_other_downloads, cache_warnings, find_pin, local_dir, model_dir_variable,
+};
 pub use pool::credit_windows::Upstream;
 pub use secrets::{Mask, mask_of_this_worker};
 pub use upstream::server::serve_link;

@@ -46,6 +46,8 @@ struct Stages {
     queue_requests: Gauges,
     in_flight: Gauges,
     credits: Gauges,
+    calls: Counters,
+    call_time: Histograms,
     /// Owners of MOSEC's metrics, by the name of the stage. These metrics have no label for the pipeline, so all stages with
     /// this name share them.
     service_owners: Mutex<HashMap<String, Weak<()>>>,
@@ -56,7 +58,7 @@ pub(crate) struct PoolMetrics {
     stages: Arc<Stages>,
     /// The name of the stage.
     stage: String,
-    _owner: Arc<()>,
+    owner: Arc<()>,
     service_owner: Arc<()>,
     is_batched: bool,
     pub(crate) worker_time: Histogram,
@@ -77,6 +79,16 @@ pub(crate) struct WorkerMetrics {
     process_duration: Histogram,
     /// Sizes of batches, and times for which they waited. `None` if the maximum batch size is one.
     batches: Option<(Histogram, Histogram)>,
+}
+
+/// Metrics of the calls from one stage to another. They exist as long as the caller's pool.
+pub(crate) struct CallMetrics {
+    stages: Arc<Stages>,
+    owner: Weak<()>,
+    /// The pipeline, the caller and the callee.
+    labels: [String; 3],
+    successes: IntCounter,
+    time: Histogram,
 }
 
 impl AgentMetrics {
@@ -144,7 +156,7 @@ impl AgentMetrics {
             credits: GaugeShare::of(gauge(&stages.credits)),
             stages: stages.clone(),
             stage: stage.to_owned(),
-            _owner: strong_owner,
+            owner: strong_owner,
             service_owner: stages.service_owner(stage),
             is_batched,
         }
@@ -159,6 +171,10 @@ impl Stages {
             "mosec_agent_worker_seconds",
             "Time that workers take for a batch, including decoding and encoding.",
         );
+        let call_time = HistogramOpts::new(
+            "mosec_agent_call_seconds",
+            "Time from the start of a call to the end of its response, including its wait in queues.",
+        );
         let gauges =
             |name: &str, help: &str| registry.gauges(&format!("mosec_agent_{name}"), help, &STAGE_LABELS);
         let counters = |name, help| registry.counters(name, help, &STAGE_LABELS);
@@ -168,6 +184,12 @@ impl Stages {
                 service.batch_size(registry)?,
                 service.batch_duration(registry)?,
             ],
+            calls: registry.counters(
+                "mosec_agent_calls_total",
+                "Calls of workers to other stages, by HTTP status. A call that is cancelled before its response has 499.",
+                &["pipeline", "stage", "callee", "code"],
+            )?,
+            call_time: registry.histograms(call_time.buckets(seconds.clone()), &["pipeline", "stage", "callee"])?,
             worker_time: registry.histograms(worker_time.buckets(seconds), &STAGE_LABELS)?,
             workers: gauges(
                 "workers",
@@ -234,6 +256,21 @@ impl PoolMetrics {
         }
     }
 
+    /// Returns the metrics of this stage's calls to another one.
+    pub(crate) fn calls(&self, pipeline: &str, callee: &str) -> CallMetrics {
+        let (owner, labels) = (Arc::downgrade(&self.owner), [pipeline, &self.stage, callee]);
+        CallMetrics {
+            successes: self
+                .stages
+                .calls
+                .owned_by(&owner, &[pipeline, &self.stage, callee, "200"]),
+            time: self.stages.call_time.owned_by(&owner, &labels),
+            labels: labels.map(str::to_owned),
+            stages: self.stages.clone(),
+            owner,
+        }
+    }
+
     /// Counts a replica until the guard is dropped.
     pub(crate) fn count_replica(&self) -> GaugeGuard {
         GaugeGuard::new(&self.workers)
@@ -242,6 +279,20 @@ impl PoolMetrics {
     /// Counts a batch of a worker until the guard is dropped.
     pub(crate) fn count_batch(&self) -> GaugeGuard {
         GaugeGuard::new(&self.in_flight)
+    }
+}
+
+impl CallMetrics {
+    pub(crate) fn record(&self, status: u16, took: Duration) {
+        self.time.observe(took.as_secs_f64());
+        if status == 200 {
+            return self.successes.inc();
+        }
+        let ([pipeline, stage, callee], code) = (&self.labels, status.to_string());
+        self.stages
+            .calls
+            .owned_by(&self.owner, &[pipeline, stage, callee, &code])
+            .inc();
     }
 }
 

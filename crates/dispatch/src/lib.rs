@@ -30,5 +30,6 @@ pub use policy::{affinity, batch, credit, retry};
 pub use registry::Registry;
 pub use request::{
     Outcome, Request, Responder, ResponseSink, Returned, Stream, Tunnel, TunnelStream, crash_check, pin,
+    timing,
 };
 pub use target::{BatchOwner, DispatchedBatch, Target};

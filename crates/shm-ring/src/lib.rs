@@ -29,6 +29,8 @@ mod doorbell;
 #[cfg(not(loom))]
 mod family;
 #[cfg(not(loom))]
+mod inherit;
+#[cfg(not(loom))]
 mod segment;
 #[cfg(not(loom))]
 mod worker;
@@ -47,6 +49,7 @@ pub use self::{
     confine::confine,
     doorbell::WaitResult,
     family::Family,
+    inherit::inherit,
     segment::{OutOfBounds, SegmentError, ShmBackend, ShmConfig, remove_stale_segments},
     worker::{
         AttachError, Batch, BatchItem, Next, OnAgentExit, Payload, PendingResponses, Progress, RespondError,

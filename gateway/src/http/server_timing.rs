@@ -1,17 +1,13 @@
 //! Creates the `server-timing` header, which shows where a request spent its time.
 
-use std::fmt::Write as _;
 use std::time::Duration;
 
 use hyper::header::{HeaderName, HeaderValue};
 use hyper::{HeaderMap, Response};
+use mosec_dispatch::timing::{TRACE_HEADER, write_entry, write_spans};
 use mosec_types::{PipelineSpec, Span, SpanKind, StageIndex};
 
-use crate::routing::route::stage_name;
-
 const SERVER_TIMING: HeaderName = HeaderName::from_static("server-timing");
-/// If a request has this header with any value, its response has a `server-timing` header.
-const TRACE_HEADER: &str = "mosec-trace";
 
 /// Adds a `server-timing` header if the request has asked for it.
 pub(crate) fn add_server_timing<B>(
@@ -25,6 +21,22 @@ pub(crate) fn add_server_timing<B>(
         && let Ok(value) = server_timing(pipeline, spans, total).parse()
     {
         response.headers_mut().append(SERVER_TIMING, value);
+    }
+}
+
+/// Joins the lines of the gateway and of a worker with calls in this order, because many clients read only one line.
+pub(crate) fn join_lines(headers: &mut HeaderMap) {
+    let lines = Vec::from_iter(
+        headers
+            .get_all(SERVER_TIMING)
+            .iter()
+            .rev()
+            .map(HeaderValue::as_bytes),
+    );
+    if lines.len() > 1
+        && let Ok(value) = HeaderValue::from_bytes(&lines.join(&b", "[..]))
+    {
+        headers.insert(SERVER_TIMING, value);
     }
 }
 
@@ -46,61 +58,13 @@ fn server_timing(pipeline: &PipelineSpec, spans: &[Span], total: Duration) -> St
     let mut text = String::new();
     write_entry(&mut text, "total", None, total_micros);
     write_entry(&mut text, SpanKind::Gateway.name(), None, gateway.micros);
-    for span in merge(spans) {
-        let name = format!("{}-{}", span.kind.name(), span.stage.0 + 1);
-        let stage = stage_name(pipeline, span.stage);
-        write_entry(&mut text, &name, Some(stage), span.micros);
-    }
+    write_spans(&mut text, pipeline, spans);
     text
-}
-
-/// Adds up the spans of the same kind and stage. Keeps the order in which they first occur.
-fn merge(spans: &[Span]) -> Vec<Span> {
-    let mut merged: Vec<Span> = Vec::new();
-    for span in spans {
-        match merged
-            .iter_mut()
-            .find(|other| other.kind == span.kind && other.stage == span.stage)
-        {
-            Some(other) => other.micros = other.micros.saturating_add(span.micros),
-            None => merged.push(*span),
-        }
-    }
-    merged
-}
-
-fn write_entry(text: &mut String, name: &str, description: Option<&str>, micros: u32) {
-    if !text.is_empty() {
-        text.push_str(", ");
-    }
-    text.push_str(name);
-    if let Some(description) = description {
-        let _ = write!(text, ";desc=\"{}\"", description.replace(['"', '\\'], ""));
-    }
-    let _ = write!(text, ";dur={}.{:03}", micros / 1000, micros % 1000);
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn spans_of_the_same_kind_and_stage_are_merged() {
-        let span = |kind, stage, micros| Span {
-            kind,
-            stage: StageIndex(stage),
-            micros,
-        };
-        let spans = [
-            span(SpanKind::Queue, 0, 5),
-            span(SpanKind::Agent, 0, 1),
-            span(SpanKind::Worker, 0, 7),
-            span(SpanKind::Agent, 0, 2),
-            span(SpanKind::Agent, 1, 4),
-        ];
-        let micros: Vec<_> = merge(&spans).iter().map(|span| span.micros).collect();
-        assert_eq!(micros, [5, 3, 7, 4]);
-    }
 
     #[test]
     fn the_gateway_entry_is_the_time_without_spans() {

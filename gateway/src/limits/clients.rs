@@ -9,13 +9,12 @@ use std::time::Duration;
 use hyper::HeaderMap;
 use hyper::header::HeaderName;
 use ipnet::{IpNet, Ipv6Net};
-use mosec_telemetry::{GaugeGuard, raise_open_file_limit};
+use mosec_telemetry::{GaugeGuard, Throttle, raise_open_file_limit};
 use mosec_types::ErrorCode;
 use prometheus::{IntCounter, IntGauge};
 use tokio::time::Instant;
 
 use super::body_memory::{BodyMemory, MemoryPermit};
-use super::log_throttle::Throttle;
 use super::quota::{Exceeded, Limits, Permit, Quota};
 use crate::config::Config;
 use crate::metrics::Metrics;

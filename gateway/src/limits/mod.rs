@@ -3,5 +3,4 @@
 pub(crate) mod admission;
 pub(crate) mod body_memory;
 pub(crate) mod clients;
-pub(crate) mod log_throttle;
 pub(crate) mod quota;

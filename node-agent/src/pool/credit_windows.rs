@@ -12,7 +12,7 @@ use tokio::sync::watch;
 pub enum Upstream {
     /// Sends to first stages.
     Gateway,
-    /// Sends to later stages.
+    /// Sends to later stages and to callees.
     Agent,
     /// The dispatchers of this process. They may send to any stage.
     Local,
@@ -22,8 +22,10 @@ impl Upstream {
     /// Returns the kind of process that sends requests of this route to this stage. `None` if the route does not include the
     /// stage.
     pub(crate) fn of(spec: &PipelineSpec, route: RouteIndex, stage: StageIndex) -> Option<Self> {
-        let stages = &spec.route(route)?.stages;
-        match stages.iter().position(|&other| other == stage)? {
+        let Some(route) = spec.route(route) else {
+            return (spec.callee_of(route) == Some(stage)).then_some(Self::Agent);
+        };
+        match route.stages.iter().position(|&other| other == stage)? {
             0 => Some(Self::Gateway),
             _ => Some(Self::Agent),
         }
@@ -31,7 +33,10 @@ impl Upstream {
 
     /// Returns whether this kind of process sends requests to this stage.
     pub(crate) fn sends_to(self, spec: &PipelineSpec, stage: StageIndex) -> bool {
-        let mut routes = (0..).take(spec.routes.len()).map(RouteIndex);
+        let mut routes = (0..)
+            .take(spec.routes.len())
+            .map(RouteIndex)
+            .chain([spec.call_route(stage)]);
         routes.any(|route| Self::of(spec, route, stage) == Some(self))
     }
 }
@@ -54,7 +59,7 @@ struct StageWindow {
     window: Window,
     /// Whether the stage is the first one of a route.
     is_for_gateways: bool,
-    /// Whether the stage is a later one of a route.
+    /// Whether the stage is a later one of a route, or a callee.
     is_for_agents: bool,
     /// Whether each credit is for a connection instead of a batch.
     has_connections: bool,

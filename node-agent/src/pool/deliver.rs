@@ -12,10 +12,13 @@ use super::worker::batch::{BatchPlace, QueuedRequest};
 
 impl Pool {
     /// Returns which codecs apply to a request of this route. The first stage decodes the client's data, and the last one
-    /// encodes the response. Between stages, workers use their own format.
+    /// encodes the response. Between stages and in calls, workers use their own format.
     pub(super) fn item_flags(&self, route: RouteIndex) -> u32 {
         let Some(route) = self.spec.route(route) else {
-            return ITEM_INGRESS | ITEM_EGRESS;
+            return self
+                .spec
+                .callee_of(route)
+                .map_or(ITEM_INGRESS | ITEM_EGRESS, |_| 0);
         };
         let mut flags = 0;
         if route.first() == Some(self.stage.stage) {

@@ -67,10 +67,7 @@ pub(crate) async fn follow_topology(
     loop {
         let current = topology.borrow_and_update().clone();
         replicas.apply(&current);
-        if let Some(links) = &mut links {
-            let running = replicas.running.keys().map(|(key, _)| key.revision).collect();
-            links.set_nodes(plan::later_nodes(&current, &replicas.agent.config.node, &running));
-        }
+        replicas.update_links(links.as_mut(), &current);
         tokio::select! {
             changed = topology.changed(), if can_change => can_change = changed.is_ok(),
             Ok(()) = devices.changed() => {}
@@ -81,12 +78,26 @@ pub(crate) async fn follow_topology(
     for running in replicas.running.values() {
         running.shutdown.stop.cancel();
     }
-    while let Some(result) = replicas.tasks.join_next().await {
-        replicas.handle_end(result);
+    // A caller may need minutes to finish its requests, and its callees may move in the meantime.
+    while !replicas.tasks.is_empty() {
+        tokio::select! {
+            Ok(()) = topology.changed() => {
+                let current = topology.borrow_and_update().clone();
+                replicas.update_links(links.as_mut(), &current);
+            }
+            Some(result) = replicas.tasks.join_next() => replicas.handle_end(result),
+        }
     }
 }
 
 impl Replicas {
+    fn update_links(&self, links: Option<&mut Links>, topology: &Topology) {
+        if let Some(links) = links {
+            let running = self.running.keys().map(|(key, _)| key.revision).collect();
+            links.set_nodes(plan::later_nodes(topology, &self.agent.config.node, &running));
+        }
+    }
+
     fn apply(&mut self, topology: &Topology) {
         for key in plan::later_stages(topology) {
             if let Some(deployment) = topology.deployment(key.revision)

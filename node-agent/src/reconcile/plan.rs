@@ -58,7 +58,7 @@ fn placed_replicas(
     placements.collect()
 }
 
-/// Returns all stages that follow another one on a route. Agents send requests only to these stages.
+/// Returns all stages that follow another one on a route, or that are called. Agents send requests only to these stages.
 pub(crate) fn later_stages(topology: &Topology) -> BTreeSet<StageKey> {
     let unfinished = topology
         .deployments
@@ -66,12 +66,7 @@ pub(crate) fn later_stages(topology: &Topology) -> BTreeSet<StageKey> {
         .filter(|deployment| !deployment.is_finished());
     unfinished
         .flat_map(|deployment| {
-            let later = deployment
-                .spec
-                .routes
-                .iter()
-                .flat_map(|route| route.stages.iter().skip(1));
-            later.map(|&stage| StageKey {
+            deployment.spec.edges().map(|(_, stage)| StageKey {
                 revision: deployment.revision,
                 stage,
             })
@@ -91,10 +86,8 @@ pub(crate) fn later_nodes(topology: &Topology, node: &NodeId, running: &BTreeSet
         .iter()
         .filter(|deployment| runs_on_node(deployment))
     {
-        for route in &deployment.spec.routes {
-            for &stage in route.stages.iter().skip(1) {
-                ids.extend(deployment.nodes_of(stage));
-            }
+        for (_, stage) in deployment.spec.edges() {
+            ids.extend(deployment.nodes_of(stage));
         }
     }
     ids.into_iter()
@@ -254,6 +247,18 @@ mod tests {
         );
         let later = later_stages(&topology(deployments));
         assert_eq!(later, BTreeSet::from([key(1, 2), key(1, 3), key(2, 1)]));
+    }
+
+    #[test]
+    fn a_callee_without_a_route_gets_a_dispatcher_and_links() {
+        let mut deployment = deployment(1, Phase::Serving, &[&[0]], &[(0, 1, "a"), (1, 1, "b")]);
+        Arc::make_mut(&mut deployment.spec).stages[0].calls = [("b".into(), StageIndex(1))].into();
+        let topology = topology(vec![deployment]);
+        assert_eq!(later_stages(&topology), BTreeSet::from([key(1, 1)]));
+        assert_eq!(
+            later_nodes(&topology, &node("a"), &BTreeSet::new()),
+            [node_entry("b")]
+        );
     }
 
     #[test]

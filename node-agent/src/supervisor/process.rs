@@ -18,14 +18,15 @@ use serde::Serialize;
 use tokio::process::{Child, ChildStderr, ChildStdout};
 
 use super::exit::{Exit, describe_exit};
+use super::model_files::Models;
 use super::replica::Replica;
 use super::worker_metrics::MetricsSocket;
+use crate::calls::CallsSpec;
 use crate::code::PreparedCode;
 use crate::host::memory_guard::GuardedWorker;
 use crate::host::memory_limit::{MemoryLimit, limit_memory};
 use crate::host::oom::{CHECK_INTERVAL, CgroupMonitor, KillReason};
 use crate::isolation::Sandbox;
-use crate::model_files::View;
 use crate::secrets::{Mask, ProcessSecrets};
 
 /// Variable with the name of the socket to which a worker sends its metrics.
@@ -40,6 +41,8 @@ const MAX_TEMP_DIR_BYTES: usize = 107 - 23 - 37;
 /// Follows the class in a pipeline that needs a [`Feature`]. `runner.py` removes it. The package of an earlier release
 /// would ignore the feature, and fails to load the class instead.
 const CLASS_REMARK: &str = " (needs a newer `mosec` package in this Python interpreter)";
+/// Precedes [`CLASS_REMARK`] for callers and callees, because the package of 0.2.0 removes only that one.
+const CALLS_REMARK: &str = " (`calls` needs a newer `mosec` package in this Python interpreter)";
 
 /// Configuration that a worker process receives.
 #[derive(Serialize)]
@@ -50,6 +53,8 @@ struct WorkerSpec<'a> {
     is_first_stage: bool,
     /// Whether every route begins with the stage, so that no request can succeed without it.
     gets_all_requests: bool,
+    /// Whether another stage calls this one.
+    is_called: bool,
     replica: ReplicaId,
     /// Umask for files that the user's code creates. If `None`, the worker keeps the umask of the agent.
     umask: Option<u32>,
@@ -59,12 +64,21 @@ struct WorkerSpec<'a> {
     threads: Option<u32>,
     /// Always true. Older agents do not know the message.
     reports_warm_up: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    calls: Option<&'a CallsSpec>,
 }
 
 /// Returns the first message for a worker: its configuration as JSON.
-pub(crate) fn worker_spec(source: &PythonSource, replica: &Replica) -> serde_json::Result<String> {
+pub(crate) fn worker_spec(
+    source: &PythonSource,
+    replica: &Replica,
+    calls: Option<&CallsSpec>,
+) -> serde_json::Result<String> {
     let (routes, index) = (&replica.pool.spec.routes, replica.pool.stage.stage);
     let mut stage = StageSpec::clone(&replica.stage);
+    if !stage.calls.is_empty() || replica.pool.spec.is_called(index) {
+        stage.class += CALLS_REMARK;
+    }
     if Feature::needed_by(&replica.pool.spec)
         .into_iter()
         .any(Feature::concerns_workers)
@@ -76,10 +90,12 @@ pub(crate) fn worker_spec(source: &PythonSource, replica: &Replica) -> serde_jso
         stage: &stage,
         is_first_stage: routes.iter().any(|route| route.first() == Some(index)),
         gets_all_requests: routes.iter().all(|route| route.first() == Some(index)),
+        is_called: replica.pool.spec.is_called(index),
         replica: replica.id,
         forward_grace: replica.agent.config.forward_grace.as_millis(),
         threads: replica.thread_count(),
         reports_warm_up: true,
+        calls,
         umask: mosec_telemetry::original_umask(),
     })
 }
@@ -105,17 +121,18 @@ pub(crate) struct Process {
 
 impl Process {
     /// Starts a worker in a new process group. `control`: the worker's end of the control socket, which becomes the standard
-    /// input of the process.
+    /// input of the process. `calls`: its end of the socket for calls, if it has any.
     ///
     /// Because of the group, Ctrl-C in the agent's terminal does not reach the worker. If the agent dies, the control
     /// socket closes, and the worker kills its [`Family`] itself.
     pub(crate) fn start(
         replica: &Replica,
         prepared: &PreparedCode,
-        models: Option<&View>,
+        models: &Models,
         secrets: &ProcessSecrets,
         sandbox: Option<&Sandbox>,
         control: OwnedFd,
+        calls: Option<OwnedFd>,
     ) -> std::io::Result<Self> {
         let source = &prepared.source;
         let python = source.python.as_deref().ok_or(std::io::ErrorKind::NotFound)?;
@@ -126,6 +143,9 @@ impl Process {
             .stdin(Stdio::from(control))
             .process_group(0)
             .kill_on_drop(true);
+        if let Some(calls) = calls {
+            mosec_shm_ring::inherit(command.as_std_mut(), calls);
+        }
         if let Some(sandbox) = sandbox {
             sandbox.apply_to_worker(&mut command);
         }
@@ -138,9 +158,7 @@ impl Process {
         if let Some(bin) = &prepared.bin {
             command.env("PATH", path_starting_with(bin));
         }
-        if let Some(models) = models {
-            models.add_to(&mut command);
-        }
+        models.add_to(&mut command);
         command.envs(replica.gpu_variables());
         if let Some(env) = replica.stage.env_of(replica.id) {
             command.envs(env);

@@ -8,12 +8,14 @@ use mosec_types::{Generation, ReplicaId, StageSpec, StartPhase, WorkerState, wor
 use tokio_util::sync::CancellationToken;
 
 use super::backoff::{BackOff, is_worth_waiting};
+use super::model_files::Models;
 use super::process::{Process, worker_spec};
 use super::progress::StartReport;
 use super::recycle::RecycleLimits;
 use super::run::{RunEnd, StartedProcess};
 use super::setup::Shared;
 use crate::agent::Agent;
+use crate::calls::CallSocket;
 use crate::code::{self, CodeError, PreparedCode};
 use crate::isolation::{self, Sandbox};
 use crate::logs::{LogCapture, WorkerLog};
@@ -31,7 +33,7 @@ pub(crate) struct Replica {
     pub(crate) stage: StageSpec,
     pub(crate) pool: Arc<Pool>,
     /// If `None`, the worker writes to the output of the agent.
-    pub(crate) log: Option<WorkerLog>,
+    pub(crate) log: Option<Arc<WorkerLog>>,
     /// Numbers of the GPUs that are reserved for the replica.
     pub(crate) gpus: Vec<u32>,
     /// Maximum memory of the process, in bytes.
@@ -186,12 +188,12 @@ impl Replica {
             Some(Err(error)) => return RunEnd::not_ready(error),
             None => return RunEnd::not_ready("stopped as requested"),
         };
-        let models = models.as_deref();
-        let sandbox = match self.create_sandbox(&prepared, models, &secrets).await {
+        let view = models.view.as_deref();
+        let sandbox = match self.create_sandbox(&prepared, view, &secrets).await {
             Ok(sandbox) => sandbox,
             Err(error) => return RunEnd::not_ready(CodeError::Isolation(error.to_string())),
         };
-        let mut end = match self.start_process(generation, &prepared, models, &secrets, sandbox.as_ref()) {
+        let mut end = match self.start_process(generation, &prepared, &models, &secrets, sandbox.as_ref()) {
             Ok(started) => {
                 let limits = RecycleLimits::of(&self.stage, self.id, generation);
                 self.supervise_process(started, report, start_permit, replacement, limits, shutdown)
@@ -200,7 +202,7 @@ impl Replica {
             Err(error) => RunEnd::not_ready(format!("{error:#}")),
         };
         end.error = secrets.mask.text(end.error);
-        let is_offline = models.is_some_and(|view| view.writable_dir().is_none());
+        let is_offline = view.is_some_and(View::is_offline);
         if is_offline && self.stage.engine.is_some() && end.ready_for.is_none() {
             self.add_message(OFFLINE_HINT);
             for warning in cache_warnings(&self.stage) {
@@ -237,7 +239,7 @@ impl Replica {
         &self,
         generation: Generation,
         prepared: &PreparedCode,
-        models: Option<&View>,
+        models: &Models,
         secrets: &ProcessSecrets,
         sandbox: Option<&Sandbox>,
     ) -> anyhow::Result<StartedProcess> {
@@ -248,9 +250,12 @@ impl Replica {
             .context("cannot create the pipeline's shared memory")?;
         let (channel, control) = AgentChannel::create(&arena, generation, &ChannelConfig::default())
             .context("cannot create the worker's shared memory")?;
+        let (calls, calls_fd) = CallSocket::open(&self.pool, &self.agent.registry, self.log.as_ref())
+            .context("cannot create the socket for the worker's calls")?
+            .unzip();
         let source = &prepared.source;
-        let mut process =
-            Process::start(self, prepared, models, secrets, sandbox, control).with_context(|| {
+        let mut process = Process::start(self, prepared, models, secrets, sandbox, control, calls_fd)
+            .with_context(|| {
                 let python = source.python.as_deref().unwrap_or(&self.agent.config.python);
                 format!("cannot start {python} in {}", source.dir)
             })?;
@@ -268,7 +273,11 @@ impl Replica {
                 .map(|(stdout, stderr)| LogCapture::pass_on(stdout, stderr)),
         };
         let control = Readable::new(channel.control_fd()).context("cannot watch the worker's socket")?;
-        match channel.send_hello(&worker_spec(source, self)?) {
+        match channel.send_hello(&worker_spec(
+            source,
+            self,
+            calls.as_ref().map(|socket| &socket.spec),
+        )?) {
             // The process has already ended. `supervise_process` finds the reason, which is more useful than this error.
             Err(ControlError::Closed) => {}
             result => result.context("cannot send the worker its configuration")?,
@@ -279,6 +288,7 @@ impl Replica {
             worker: Arc::new(Worker::new(self.id, channel, self.pool.metrics.worker(self.id))),
             control,
             capture,
+            calls,
         })
     }
 }

@@ -15,11 +15,13 @@ use crate::agent::Agent;
 use crate::gpus;
 use crate::host::memory_guard::MemoryGuard;
 use crate::host::oom::Cgroups;
+use crate::model_files::LocalModels;
 
 /// The state that only the supervisors of a node share.
 pub(crate) struct Shared {
     pub(super) cgroups: Cgroups,
     pub(super) memory_guard: Option<Arc<MemoryGuard>>,
+    pub(super) local_models: LocalModels,
     pub(super) start_limiter: StartLimiter,
     pub(crate) metrics_receiver: MetricsReceiver,
     topology: watch::Receiver<Arc<Topology>>,
@@ -30,6 +32,7 @@ impl Shared {
         Arc::new(Self {
             cgroups: Cgroups::default(),
             memory_guard: MemoryGuard::start(agent.workers()),
+            local_models: LocalModels::default(),
             start_limiter: StartLimiter::new(agent.config.max_starts, agent.metrics.waiting_starts.clone()),
             metrics_receiver: MetricsReceiver::default(),
             topology,
@@ -57,7 +60,7 @@ impl Replica {
             log: agent
                 .logs
                 .as_ref()
-                .map(|logs| logs.open((key, id), &spec.name, &stage.name, &config.node)),
+                .map(|logs| Arc::new(logs.open((key, id), &spec.name, &stage.name, &config.node))),
             gpus: placement.map(|at| at.gpus.clone()).unwrap_or_default(),
             // The limit includes the arena, because the kernel counts each of its pages for the process that first writes to it.
             memory_limit: declared.map(|bytes| bytes.saturating_add(config.arena.max_bytes as u64)),

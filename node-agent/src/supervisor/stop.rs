@@ -4,12 +4,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mosec_shm_ring::now_micros;
-use mosec_types::WorkerState;
+use mosec_types::{WorkerState, WorkerStatus};
 use tokio::time::Instant;
 
 use super::exit::Exit;
 use super::process::Process;
 use super::replica::{Replica, ShutdownTokens};
+use crate::pool::Pool;
 use crate::pool::worker::Worker;
 use crate::pool::worker::hang::{ForwardLimits, ForwardState};
 
@@ -38,6 +39,7 @@ impl Replica {
                 .idle_for()
                 .is_none_or(|time| time < self.agent.config.quiet_period)
                 || worker.is_busy(Instant::now())
+                || self.may_get_calls()
             {
                 tokio::time::sleep(BUSY_CHECK_INTERVAL).await;
             }
@@ -73,6 +75,28 @@ impl Replica {
             tracing::debug!(%error, "cannot ask a worker to stop");
         }
         Ok(self.wait_or_kill(process, worker).await)
+    }
+
+    /// Returns whether a worker of this node may still call the stage, directly or through other stages. The stage itself
+    /// looks idle between two calls of a request.
+    pub(crate) fn may_get_calls(&self) -> bool {
+        let (spec, callee) = (&self.pool.spec, self.pool.stage);
+        let is_caller = |worker: &&WorkerStatus| {
+            worker.stage.revision == callee.revision
+                && worker.stage != callee
+                && spec.with_callees(&[worker.stage.stage]).contains(&callee.stage)
+        };
+        let is_active = |worker: &WorkerStatus| {
+            let is_in_use = |pool: Arc<Pool>| {
+                pool.idle_for()
+                    .is_none_or(|time| time < self.agent.config.quiet_period)
+            };
+            // These workers may have left their pool, but still finish requests.
+            matches!(worker.state, WorkerState::Draining | WorkerState::Replacing)
+                || self.agent.pool(worker.stage).is_some_and(is_in_use)
+        };
+        let workers = || self.agent.workers().borrow().clone();
+        spec.is_called(callee.stage) && workers().iter().filter(is_caller).any(is_active)
     }
 
     /// Waits until a process that was asked to stop has ended. Kills it after a timeout, or if its `forward` takes too long.

@@ -1,5 +1,6 @@
 //! Tests of pools and links. They use real rings, but no worker processes: the tests read and write the rings themselves.
 
+mod calls;
 mod cancellations;
 mod connections;
 mod failures;

@@ -114,8 +114,8 @@ impl Dispatcher {
     /// `credit`: the credit of their batch at the earlier stage. Requests beyond the capacity are not rejected, but keep the
     /// credit until the queue is shorter. This slows down the earlier stages, until the first one rejects clients.
     ///
-    /// Stages that may wait for each other pass `None`, because otherwise both could stop. In this case, requests beyond
-    /// twice the capacity are rejected.
+    /// Stages that may wait for each other pass `None`, because otherwise both could stop. Calls have no credit either. In
+    /// this case, requests beyond twice the capacity are rejected.
     pub fn submit_processed(&self, requests: Vec<Request>, credit: Option<&UpstreamCredit>) {
         self.update(|state, actions, _| {
             state.load.count_arrivals(requests.len());

@@ -2,6 +2,7 @@
 
 pub mod crash_check;
 pub mod pin;
+pub mod timing;
 
 use std::time::Duration;
 

@@ -2,6 +2,7 @@
 
 pub(crate) mod format;
 pub(crate) mod pieces;
+pub(crate) mod throttle;
 
 use std::io::IsTerminal as _;
 use std::sync::OnceLock;

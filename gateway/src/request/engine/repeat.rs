@@ -2,32 +2,15 @@
 
 use hyper::header::HeaderValue;
 use hyper::{HeaderMap, Method};
-use mosec_dispatch::crash_check;
+use mosec_dispatch::{crash_check, retry};
 use mosec_types::StageSpec;
 
 use crate::http::errors::X_SHOULD_RETRY;
 
-/// Ends of the paths of OpenAI's API that only run a model. Those with common words include `/v1`, because the paths of
-/// other apps may end in the same way.
-const INFERENCE_PATHS: [&str; 11] = [
-    "/chat/completions",
-    "/v1/completions",
-    "/v1/responses",
-    "/v1/embeddings",
-    "/v1/moderations",
-    "/v1/audio/speech",
-    "/v1/audio/transcriptions",
-    "/v1/audio/translations",
-    "/v1/images/generations",
-    "/v1/images/edits",
-    "/v1/images/variations",
-];
-
 /// Returns whether a request has the same effect if it runs twice. A proxy must not repeat others (RFC 9110, section
 /// 9.2.2).
 pub(super) fn is_harmless(method: &Method, path: &str) -> bool {
-    method.is_idempotent()
-        || (method == Method::POST && INFERENCE_PATHS.iter().any(|end| path.ends_with(end)))
+    method.is_idempotent() || (method == Method::POST && retry::only_runs_model(path))
 }
 
 /// Returns whether the next retry of an `openai` client would reach the last of several engines, if each of its attempts
@@ -39,13 +22,18 @@ pub(super) fn may_reach_last_engine(headers: &HeaderMap, stage: &StageSpec) -> b
     has_several && retries.is_some_and(|retries| retries.saturating_add(2) >= stage.replicas)
 }
 
-/// Tells `openai` clients not to repeat a request whose engine has crashed, unless the response already decides this.
+/// Tells `openai` clients not to repeat a request whose engine has crashed.
 pub(super) fn forbid_retry_after_crash(headers: &mut HeaderMap) {
     if headers.remove(crash_check::RESPONSE_HEADER).is_some() {
-        headers
-            .entry(X_SHOULD_RETRY)
-            .or_insert(HeaderValue::from_static("false"));
+        forbid_retry(headers);
     }
+}
+
+/// Tells `openai` clients not to repeat a request, unless the response already decides this.
+pub(super) fn forbid_retry(headers: &mut HeaderMap) {
+    headers
+        .entry(X_SHOULD_RETRY)
+        .or_insert(HeaderValue::from_static("false"));
 }
 
 #[cfg(test)]

@@ -9,7 +9,7 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::{Buf, Bytes};
-use http_body_util::Empty;
+use http_body_util::Full;
 use hyper::body::Incoming;
 use hyper::client::conn::http1;
 use hyper::header::{ACCEPT, HOST};
@@ -122,13 +122,10 @@ impl Engine {
         path: &str,
     ) -> anyhow::Result<(Response<Incoming>, AbortOnDropHandle<hyper::Result<()>>)> {
         let (tunnel, _) = self.connect(None).await?;
-        let (mut sender, connection) = http1::handshake(TokioIo::new(tunnel)).await?;
-        let connection = AbortOnDropHandle::new(tokio::spawn(connection));
         let request = Request::get(utf8_percent_encode(path, ESCAPED_IN_PATHS).to_string())
             .header(HOST, "localhost")
             .header(ACCEPT, "text/plain");
-        let response = sender.send_request(request.body(Empty::<Bytes>::new())?).await?;
-        Ok((response, connection))
+        Ok(send_request(tunnel, request.body(Full::default())?).await?)
     }
 
     async fn try_connect(&self) -> io::Result<Tunnel> {
@@ -140,6 +137,17 @@ impl Engine {
         stream.set_nodelay(true)?;
         Ok(Box::new(stream))
     }
+}
+
+/// Sends a request, and waits for the head of the response. Also returns the task that receives the body. Dropping it closes
+/// the tunnel.
+pub(crate) async fn send_request(
+    tunnel: Tunnel,
+    request: Request<Full<Bytes>>,
+) -> hyper::Result<(Response<Incoming>, AbortOnDropHandle<hyper::Result<()>>)> {
+    let (mut sender, connection) = http1::handshake(TokioIo::new(tunnel)).await?;
+    let connection = AbortOnDropHandle::new(tokio::spawn(connection));
+    Ok((sender.send_request(request).await?, connection))
 }
 
 /// A connection to an engine.

@@ -19,6 +19,7 @@ use super::progress::StartReport;
 use super::recycle::RecycleLimits;
 use super::replica::{Replica, ShutdownTokens};
 use super::starts::{self, StartPermit};
+use crate::calls::CallSocket;
 use crate::logs::LogCapture;
 use crate::pool::replicas::ReplacementPermit;
 use crate::pool::retries::WorkerGuard;
@@ -35,6 +36,7 @@ pub(super) struct StartedProcess {
     pub(super) worker: Arc<Worker>,
     pub(super) control: Readable,
     pub(super) capture: Option<LogCapture>,
+    pub(super) calls: Option<CallSocket>,
 }
 
 /// How a worker process ended.
@@ -125,11 +127,16 @@ impl<'a> Run<'a> {
         let guard = WorkerGuard::new(pool.clone(), worker.clone());
         let reader = tokio::spawn(read_ring(worker.clone(), pool.clone()));
         let watcher = tokio::spawn(async move { worker.watch_batches(&pool).await });
+        let calls = started.calls.map(|socket| tokio::spawn(socket.serve()));
         Self {
             replica,
             shutdown,
             reader: AbortOnDropHandle::new(reader),
-            tasks: vec![AbortOnDropHandle::new(watcher)],
+            tasks: calls
+                .into_iter()
+                .chain([watcher])
+                .map(AbortOnDropHandle::new)
+                .collect(),
             guard,
             capture: started.capture,
             control: started.control,

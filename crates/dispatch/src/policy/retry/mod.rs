@@ -9,6 +9,22 @@ use tokio::time::Instant;
 pub use crate::request::FailureCause;
 use crate::request::Request;
 
+/// Ends of the paths of OpenAI's API that only run a model. Those with common words include `/v1`, because the paths of
+/// other apps may end in the same way.
+const INFERENCE_PATHS: [&str; 11] = [
+    "/chat/completions",
+    "/v1/completions",
+    "/v1/responses",
+    "/v1/embeddings",
+    "/v1/moderations",
+    "/v1/audio/speech",
+    "/v1/audio/transcriptions",
+    "/v1/audio/translations",
+    "/v1/images/generations",
+    "/v1/images/edits",
+    "/v1/images/variations",
+];
+
 /// How a worker process ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum WorkerEnd {
@@ -60,6 +76,11 @@ pub fn blame(end: WorkerEnd, is_alone: bool, is_suspect: bool) -> Blame {
 /// Each suspect may end its worker. One worker is therefore kept for other requests, unless the node has only one.
 pub fn may_run_suspect(ready: usize, replicas: usize, running: usize) -> bool {
     ready > running + 1 || (ready == 1 && replicas <= 1 && running == 0)
+}
+
+/// Returns whether a `POST` to this path of an engine has the same effect if it runs twice.
+pub fn only_runs_model(path: &str) -> bool {
+    INFERENCE_PATHS.iter().any(|end| path.ends_with(end))
 }
 
 /// Limits for the retries of a stage.

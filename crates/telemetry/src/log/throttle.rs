@@ -5,13 +5,13 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-pub(crate) struct Throttle {
+pub struct Throttle {
     interval: Duration,
     last: Mutex<Option<Instant>>,
 }
 
 impl Throttle {
-    pub(crate) fn new(interval: Duration) -> Self {
+    pub fn new(interval: Duration) -> Self {
         Self {
             interval,
             last: Mutex::new(None),
@@ -19,7 +19,7 @@ impl Throttle {
     }
 
     /// Returns true at most once in each interval.
-    pub(crate) fn is_due(&self, now: Instant) -> bool {
+    pub fn is_due(&self, now: Instant) -> bool {
         let mut last = self.last.lock();
         let is_due = last.is_none_or(|last| now >= last + self.interval);
         if is_due {

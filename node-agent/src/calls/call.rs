@@ -1,0 +1,266 @@
+//! Hot path. One call, from its request to its last reply.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use http_body_util::BodyExt as _;
+use hyper::body::Incoming;
+use mosec_dispatch::{Outcome, Payload, Request, Responder, ResponseSink, Stream, Tunnel, retry, timing};
+use mosec_types::spec::MAX_LINK_REQUEST_BYTES;
+use mosec_types::{ErrorCode, Span, SpanKind};
+use tokio::sync::{Semaphore, mpsc};
+use tokio::time::{Instant, timeout, timeout_at};
+
+use super::callee::{Callee, Kind};
+use super::frame::{NewCall, Reply};
+use super::http;
+use crate::pool::worker::engine::send_request;
+
+/// Maximum size of one `Data` frame, so that a large response does not delay those of other calls.
+const MAX_DATA_BYTES: usize = 64 << 10;
+/// Trailer with the status of a worker's stream that has failed.
+const STATUS_TRAILER: &str = "mosec-status";
+
+/// The way back to the worker.
+pub(super) struct Replies<'a> {
+    pub(super) number: u64,
+    pub(super) sender: &'a mpsc::Sender<(u64, Reply)>,
+    /// Has a permit for each byte of data that the worker still accepts.
+    pub(super) window: Arc<Semaphore>,
+}
+
+impl Replies<'_> {
+    async fn send(&self, reply: Reply) {
+        // The receiver lives as long as the calls.
+        let _ = self.sender.send((self.number, reply)).await;
+    }
+
+    async fn send_data(&self, mut data: Bytes) {
+        while !data.is_empty() {
+            let piece = data.split_to(data.len().min(MAX_DATA_BYTES));
+            if let Ok(permits) = self.window.acquire_many(piece.len() as u32).await {
+                permits.forget();
+            }
+            self.send(Reply::Data(piece)).await;
+        }
+    }
+}
+
+/// A call in progress. Dropping it cancels its request, and records its status.
+pub(super) struct Call<'a> {
+    new: NewCall,
+    callee: &'a Callee,
+    replies: Replies<'a>,
+    /// Has at most a tunnel for each attempt, and the outcome.
+    events: mpsc::UnboundedReceiver<Event>,
+    started: Instant,
+    is_traced: bool,
+    status: u16,
+    code: ErrorCode,
+}
+
+enum Event {
+    Tunnel(Tunnel),
+    /// Boxed, because each channel allocates space for 32 events.
+    Outcome(Box<Outcome>),
+}
+
+struct Sink(mpsc::UnboundedSender<Event>);
+
+// Sending fails if the call has ended.
+impl ResponseSink for Sink {
+    fn respond(self: Box<Self>, outcome: Outcome) {
+        let _ = self.0.send(Event::Outcome(Box::new(outcome)));
+    }
+
+    fn connect(&self, tunnel: Tunnel) {
+        let _ = self.0.send(Event::Tunnel(tunnel));
+    }
+
+    fn is_wanted(&self) -> bool {
+        !self.0.is_closed()
+    }
+}
+
+impl<'a> Call<'a> {
+    /// Also returns the request for the dispatcher of the callee.
+    pub(super) fn new(mut new: NewCall, callee: &'a Callee, replies: Replies<'a>) -> (Self, Request) {
+        let (sender, events) = mpsc::unbounded_channel();
+        let started = Instant::now();
+        let is_traced = new
+            .headers()
+            .any(|(name, _)| name == timing::TRACE_HEADER.as_bytes());
+        // The rest goes through the tunnel.
+        let (headers, payload) = match callee.kind() {
+            Kind::Batches => (std::mem::take(&mut new.lines), std::mem::take(&mut new.payload)),
+            Kind::Connections => (Bytes::new(), std::mem::take(&mut new.payload)),
+            Kind::Engine => Default::default(),
+        };
+        let request = Request {
+            id: new.request,
+            route: callee.caller.spec.call_route(callee.index),
+            deadline: started + new.timeout,
+            arrived: started,
+            headers,
+            payload: Payload::Bytes(payload),
+            losses: 0,
+            traced: is_traced,
+            affinity: None,
+            spans: Vec::new(),
+            stream: Stream::new(new.timeout),
+            responder: Responder::new(Sink(sender)),
+        };
+        let (status, code) = (ErrorCode::Cancelled.http_status(), ErrorCode::Cancelled);
+        (
+            Self {
+                new,
+                callee,
+                replies,
+                events,
+                started,
+                is_traced,
+                status,
+                code,
+            },
+            request,
+        )
+    }
+
+    /// Sends all replies of the call.
+    pub(super) async fn run(mut self) {
+        let last = loop {
+            match timeout_at(self.deadline(), self.events.recv()).await {
+                Ok(Some(Event::Outcome(outcome))) => {
+                    self.send_timing(&outcome.spans).await;
+                    break self.to_result(&outcome);
+                }
+                // The box keeps the futures of calls without a tunnel small.
+                Ok(Some(Event::Tunnel(tunnel))) => {
+                    if let Some(last) = Box::pin(self.exchange(tunnel)).await {
+                        break last;
+                    }
+                }
+                Ok(None) => break Reply::error(ErrorCode::Internal),
+                Err(_) => break Reply::error(ErrorCode::DeadlineExceeded),
+            }
+        };
+        self.events.close();
+        if let Reply::Result(code, payload) = &last {
+            // The payload of a `Response` begins with its status.
+            let own = payload.get(..3).filter(|_| *code == ErrorCode::Response);
+            (self.status, self.code) = (
+                own.and_then(http::parse_status).unwrap_or(code.http_status()),
+                *code,
+            );
+        }
+        self.replies.send(last).await;
+    }
+
+    fn deadline(&self) -> Instant {
+        self.started + self.new.timeout
+    }
+
+    /// Returns the time for which the callee may send nothing. Workers apply their timeout themselves.
+    fn max_silence(&self) -> Duration {
+        match self.callee.kind() {
+            Kind::Engine => self.callee.stage.timeout,
+            Kind::Batches | Kind::Connections => Duration::MAX,
+        }
+    }
+
+    fn to_result(&self, outcome: &Outcome) -> Reply {
+        match (outcome.code, self.callee.kind()) {
+            // The head of the response was incomplete, or an engine has closed the connection.
+            (ErrorCode::Ok, Kind::Connections | Kind::Engine) | (ErrorCode::WorkerCrashed, Kind::Engine) => {
+                Reply::error(ErrorCode::ReplicaLost)
+            }
+            // The limit of links also applies within a node, so that a call does not depend on where its callee runs.
+            _ if outcome.payload.len() as u64 > MAX_LINK_REQUEST_BYTES => {
+                let (name, bytes, limit) = (
+                    &self.callee.stage.name,
+                    outcome.payload.len(),
+                    MAX_LINK_REQUEST_BYTES >> 20,
+                );
+                let text = format!(
+                    "the result of {name} has {bytes} bytes, but a call may return {limit} MiB: yield it in parts"
+                );
+                Reply::Result(ErrorCode::Worker, text.into())
+            }
+            (code, _) => Reply::Result(code, outcome.payload.to_bytes()),
+        }
+    }
+
+    /// Runs one attempt over a tunnel, and returns the last reply. Returns `None` if the replica has failed before its
+    /// response, so that the stage decides about another attempt.
+    async fn exchange(&mut self, tunnel: Tunnel) -> Option<Reply> {
+        let connected = Instant::now();
+        let request = match http::create_request(&self.new) {
+            Ok(request) => request,
+            Err(text) => return Some(Reply::Result(ErrorCode::Worker, text.into())),
+        };
+        let engine = self.callee.stage.engine.as_ref();
+        let may_repeat = engine.is_none_or(|engine| !engine.rules.safe_retries)
+            || retry::only_runs_model(request.uri().path());
+        let time_limit = self.max_silence().min(self.deadline() - connected);
+        let (response, _connection) = match timeout(time_limit, send_request(tunnel, request)).await {
+            Ok(Ok(response)) => response,
+            Ok(Err(_)) if may_repeat => return None,
+            Ok(Err(_)) => return Some(Reply::error(ErrorCode::ReplicaLost)),
+            Err(_) => return Some(Reply::error(ErrorCode::DeadlineExceeded)),
+        };
+        // No other attempt follows, and both may keep a large buffer during a long stream.
+        (self.new.lines, self.new.payload) = Default::default();
+        let spans = [
+            Span::new(SpanKind::Queue, self.callee.index, connected - self.started),
+            Span::new(SpanKind::Worker, self.callee.index, connected.elapsed()),
+        ];
+        self.send_timing(&spans).await;
+        // A caller may stop reading as soon as it has what it needs, so this does not count as a cancellation.
+        (self.status, self.code) = (response.status().as_u16(), ErrorCode::Response);
+        self.replies
+            .send(Reply::Head(self.status, http::to_lines(response.headers())))
+            .await;
+        Some(self.pass_body(response.into_body()).await)
+    }
+
+    /// Sends the data of a response, and returns the last reply.
+    async fn pass_body(&mut self, mut body: Incoming) -> Reply {
+        loop {
+            let frame = match timeout(self.max_silence(), body.frame()).await {
+                Ok(Some(Ok(frame))) => frame,
+                Ok(None) => return Reply::End(Bytes::new()),
+                Ok(Some(Err(_))) => {
+                    let text = format!("the response of {} was interrupted", self.callee.stage.name);
+                    return Reply::Result(ErrorCode::ReplicaLost, text.into());
+                }
+                Err(_) => return Reply::error(ErrorCode::DeadlineExceeded),
+            };
+            if let Some(trailers) = frame.trailers_ref() {
+                let status = trailers
+                    .get(STATUS_TRAILER)
+                    .and_then(|value| http::parse_status(value.as_bytes()));
+                self.status = status.unwrap_or(self.status);
+                return Reply::End(http::to_lines(trailers));
+            }
+            self.replies
+                .send_data(frame.into_data().unwrap_or_default())
+                .await;
+        }
+    }
+
+    async fn send_timing(&self, spans: &[Span]) {
+        if self.is_traced && !spans.is_empty() {
+            let mut text = String::new();
+            timing::write_spans(&mut text, &self.callee.caller.spec, spans);
+            self.replies.send(Reply::Timing(text.into())).await;
+        }
+    }
+}
+
+impl Drop for Call<'_> {
+    fn drop(&mut self) {
+        self.callee
+            .record(self.new.request, self.status, self.code, self.started.elapsed());
+    }
+}
