@@ -186,9 +186,12 @@ services:
     image: *tools
     profiles: [tools]
     entrypoint: [mosectl]
-    environment: *admin-env
+    # A backup with weights does not fit into /tmp. `run --rm` removes the volume for /var/tmp.
+    environment:
+      <<: *admin-env
+      TMPDIR: /var/tmp
     # The identity is writable, so that `mosectl login --renew` works.
-    volumes: ["admin:/etc/mosec/identity", "./examples:/examples:ro"]
+    volumes: ["admin:/etc/mosec/identity", "./examples:/examples:ro", "/var/tmp"]
     working_dir: /examples
 
   prometheus:

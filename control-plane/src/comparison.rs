@@ -27,6 +27,14 @@ pub fn normalize(spec: &PipelineSpec, replicas: &[u32]) -> PipelineSpec {
     let mut spec = spec.clone();
     // They follow from the settings, and a new specification does not have them yet.
     spec.required_features.clear();
+    // `--route` writes the document again, with other blanks and another order of its keys.
+    if let Some(Ok(document)) = spec
+        .openapi
+        .as_deref()
+        .map(serde_json::from_str::<serde_json::Value>)
+    {
+        spec.openapi = Some(document.to_string());
+    }
     spec.routes
         .sort_by_key(|route| (route.path.clone(), route.models.clone()));
     for (stage, &scaled) in spec.stages.iter_mut().zip(replicas) {
@@ -39,7 +47,6 @@ pub fn normalize(spec: &PipelineSpec, replicas: &[u32]) -> PipelineSpec {
         if stage.has_one_env() {
             stage.env.resize_with(1, Default::default);
         }
-        stage.model_files.sort_by_key(|model| model.repo.clone());
         // Python also has numbers and strings that Rust cannot represent. Such arguments are compared as text.
         if let Ok(args) = serde_json::from_str::<serde_json::Value>(stage.args.as_deref().unwrap_or("{}")) {
             stage.args = Some(args.to_string());

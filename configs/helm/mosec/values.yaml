@@ -33,6 +33,7 @@ controlPlane:
   # 1, 3 or 5. The number and `storage` cannot change after the installation.
   members: 3
   storage:
+    # Each member stores the code and the uploaded weights of the last ten revisions of each pipeline.
     size: 10Gi
     # Defaults to the default class of the cluster.
     className: ""

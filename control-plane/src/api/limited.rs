@@ -9,6 +9,7 @@ use tonic::{Request, Status};
 use super::Api;
 use super::pipelines::revisions::parse_pipeline;
 use super::pipelines::spec::parse_spec;
+use super::pipelines::weights;
 use super::refusal::rejection_status;
 use crate::access::scopes::{self, check_pipeline, hide, routes};
 use crate::access::{self, Caller};
@@ -79,6 +80,7 @@ impl Scoped for proto::PlanRequest {
 impl Scoped for proto::DeployRequest {
     async fn check(&mut self, api: &Api, deployer: &Deployer) -> Result<(), Status> {
         let (spec, model) = check_spec(api, &deployer.scope, &self.spec).await?;
+        weights::check_owner(api, &deployer.caller, &deployer.scope, &spec).await?;
         // Workers can read their code, so the ID of a bundle must not be enough to run it.
         let Some(bundle) = spec.source.bundle else {
             return Ok(());

@@ -16,6 +16,7 @@ use std::io::{self, BufReader, Read as _};
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
+use mosec_bundle::weights::FileList;
 use mosec_types::BundleId;
 use ring::digest::{Context, SHA256, SHA256_OUTPUT_LEN};
 use serde::{Deserialize, Serialize};
@@ -28,8 +29,8 @@ const MAGIC: [u8; 8] = *b"msecbkp1";
 const HEAD_BYTES: usize = 9;
 /// Version of the file layout that this build reads and writes.
 const LAYOUT: u32 = 1;
-/// Maximum size of the header. Enough for about ten thousand bundle ids.
-const MAX_HEADER_BYTES: u64 = 1 << 20;
+/// Maximum size of the header. Enough for the IDs of about a million bundles and parts of model files.
+const MAX_HEADER_BYTES: u64 = 64 << 20;
 /// Maximum size of the state. A hundred times the state of the largest cluster that was measured.
 const MAX_STATE_BYTES: u64 = 1 << 30;
 
@@ -193,13 +194,13 @@ pub(super) fn read<E: From<BackupError>>(
         let problem = format!("the state needs bundle {}, which is not listed", unlisted.short());
         return Err(reader.damaged("the header", problem).into());
     }
-    let mut missing = Vec::new();
+    let (list_ids, mut lists, mut missing) = (model.file_lists(), Vec::new(), Vec::new());
     for (number, &id) in (1..).zip(&header.bundles) {
         let part = format!("bundle {} ({number} of {})", id.short(), header.bundles.len());
         let (kind, content) = reader.read_section_of(&[SectionKind::Bundle, SectionKind::Missing], &part)?;
         if kind == SectionKind::Missing {
             let reason = String::from_utf8_lossy(&content).into_owned();
-            missing.push(MissingBundle::new(id, reason, &model));
+            missing.push((id, reason));
             continue;
         }
         let content = Bytes::from(content);
@@ -209,8 +210,23 @@ pub(super) fn read<E: From<BackupError>>(
                 .damaged(&part, format!("the content is that of bundle {}", found.short()))
                 .into());
         }
+        if list_ids.contains(&id) {
+            let list =
+                FileList::decode(&content).map_err(|error| reader.damaged(&part, error.to_string()))?;
+            let parts = BTreeSet::from_iter(list.part_ids());
+            if !parts.is_subset(&listed) {
+                return Err(reader
+                    .damaged(&part, "it needs parts that are not listed".to_owned())
+                    .into());
+            }
+            lists.push((id, parts));
+        }
         bundle(id, content)?;
     }
+    let missing = missing
+        .into_iter()
+        .map(|(id, reason)| MissingBundle::new(id, reason, &model, &lists))
+        .collect();
     let bytes = reader.finish()?;
     Ok(Contents {
         header,

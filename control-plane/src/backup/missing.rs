@@ -1,9 +1,9 @@
-//! Code bundles that a backup lacks, and the revisions that need them.
+//! Code and model files that a backup lacks, and the revisions that need them.
 
 use std::collections::BTreeSet;
 use std::fmt;
 
-use mosec_types::{BundleId, PipelineName, Revision};
+use mosec_types::{BundleId, PipelineName, PipelineSpec, Revision};
 
 use crate::state::Model;
 
@@ -11,6 +11,8 @@ use crate::state::Model;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MissingBundle {
     pub bundle: BundleId,
+    /// Whether it is a list or a part of model files.
+    pub is_model: bool,
     /// The reason that the leader reported.
     pub reason: String,
     /// The revisions that use the bundle, including those that are only kept for a rollback.
@@ -21,7 +23,18 @@ pub struct MissingBundle {
 }
 
 impl MissingBundle {
-    pub(super) fn new(bundle: BundleId, reason: String, model: &Model) -> Self {
+    /// `lists`: the lists of model files in the backup, each with its parts.
+    pub(super) fn new(
+        bundle: BundleId,
+        reason: String,
+        model: &Model,
+        lists: &[(BundleId, BTreeSet<BundleId>)],
+    ) -> Self {
+        let lists = lists.iter().filter(|(_, parts)| parts.contains(&bundle));
+        let lists: BTreeSet<_> = lists.map(|(id, _)| *id).chain([bundle]).collect();
+        let is_user = |spec: &PipelineSpec| {
+            spec.source.bundle == Some(bundle) || !spec.file_lists().is_disjoint(&lists)
+        };
         let logged = model.revision_logs.iter().flat_map(|(name, log)| {
             let records = log.records().iter();
             records.map(move |record| (name, record.revision, &*record.spec))
@@ -31,14 +44,14 @@ impl MissingBundle {
             .clone()
             .filter(|deployment| deployment.phase.needs_replicas());
         let revision_using_bundle = |deployment: &mosec_types::topology::Deployment| {
-            let uses_bundle = deployment.spec.source.bundle == Some(bundle);
-            uses_bundle.then(|| (deployment.spec.name.clone(), deployment.revision))
+            is_user(&deployment.spec).then(|| (deployment.spec.name.clone(), deployment.revision))
         };
         let logged = logged
-            .filter(|(_, _, spec)| spec.source.bundle == Some(bundle))
+            .filter(|(_, _, spec)| is_user(spec))
             .map(|(name, revision, _)| (name.clone(), revision));
         Self {
             bundle,
+            is_model: !model.file_lists().is_disjoint(&lists),
             reason,
             revisions: logged.chain(rollouts.filter_map(revision_using_bundle)).collect(),
             needed_by: running.filter_map(revision_using_bundle).collect(),
@@ -48,7 +61,12 @@ impl MissingBundle {
 
 impl fmt::Display for MissingBundle {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "the code of {} is missing", List(&self.revisions))?;
+        let what = if self.is_model {
+            "a part of the model files"
+        } else {
+            "the code"
+        };
+        write!(f, "{what} of {} is missing", List(&self.revisions))?;
         if !self.needed_by.is_empty() {
             write!(f, " (needed to run {})", List(&self.needed_by))?;
         }

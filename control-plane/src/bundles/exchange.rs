@@ -14,7 +14,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 use tonic::transport::Channel;
 use tonic::{Request, Status};
 
-use super::Bundles;
+use super::{Bundles, Received};
 use crate::raft::MemberId;
 use crate::raft::peers::are_majority;
 
@@ -45,6 +45,11 @@ impl Holders {
         are_majority(membership, &(&self.members | &self.unknown))
     }
 
+    /// Returns whether every member has reported that it has no copy.
+    pub(super) fn is_lost(&self) -> bool {
+        self.members.is_empty() && self.unknown.is_empty()
+    }
+
     /// Returns an error message that lists the members without a copy, with the reasons.
     pub(crate) fn majority_error(
         &self,
@@ -65,7 +70,7 @@ impl Holders {
         )
     }
 
-    fn record(&mut self, member: MemberId, outcome: Result<bool, Status>) {
+    pub(super) fn record(&mut self, member: MemberId, outcome: Result<bool, Status>) {
         match outcome {
             Ok(true) => drop(self.members.insert(member)),
             Ok(false) => drop(self.missing.insert(member, "has no copy".into())),
@@ -84,7 +89,7 @@ impl Bundles {
     }
 
     /// Returns the other members and their addresses.
-    fn others(&self) -> Vec<(MemberId, String)> {
+    pub(super) fn others(&self) -> Vec<(MemberId, String)> {
         self.0.peers.others(self.0.member)
     }
 
@@ -138,10 +143,11 @@ impl Bundles {
 
     /// Sends a bundle of this member to the other members. Returns when all of them have it, or when a majority has
     /// it and the others are slow.
-    pub(crate) async fn replicate(&self, id: BundleId, bytes: &Bytes) -> Holders {
+    pub(crate) async fn replicate(&self, id: BundleId, received: &Received) -> Holders {
+        let Received { bytes, stored } = received;
         let membership = self.membership();
         let mut holders = Holders::default();
-        holders.record(self.0.member, Ok(true));
+        holders.record(self.0.member, stored.clone().map(|()| true));
         for (member, _) in self.others() {
             holders
                 .missing
@@ -172,13 +178,13 @@ impl Bundles {
     }
 
     /// Fetches a bundle from any other member, and stores it.
-    pub(crate) async fn fetch(&self, id: BundleId) -> Result<Bytes, Status> {
+    pub(crate) async fn fetch(&self, id: BundleId) -> Result<Received, Status> {
         let mut failures = Vec::new();
         for (member, address) in self.others() {
             match timeout(BUNDLE_TIMEOUT, self.download(&address, id)).await {
-                Ok(Ok(bytes)) => {
+                Ok(Ok(received)) => {
                     tracing::info!(bundle = %id.short(), member, "fetched a code bundle from another member");
-                    return Ok(bytes);
+                    return Ok(received);
                 }
                 Ok(Err(status)) => failures.push(format!("member {member}: {}", status.message())),
                 Err(_) => failures.push(format!("member {member}: no response within {BUNDLE_TIMEOUT:?}")),
@@ -205,11 +211,21 @@ impl Bundles {
         member: MemberId,
         id: BundleId,
     ) -> Result<bool, Status> {
-        let request = self.member_request(proto::HasBundleRequest { id: id.to_string() });
+        let request = self.member_request(proto::HasBundleRequest {
+            id: id.to_string(),
+            ..Default::default()
+        });
+        Ok(Self::ask(client, request).await?.members.contains(&member))
+    }
+
+    pub(super) async fn ask(
+        client: &mut ControlPlaneClient<Channel>,
+        request: Request<proto::HasBundleRequest>,
+    ) -> Result<proto::HasBundleResponse, Status> {
         let response = timeout(REQUEST_TIMEOUT, client.has_bundle(request)).await;
         let response =
             response.map_err(|_| Status::unavailable(format!("no response within {REQUEST_TIMEOUT:?}")))?;
-        Ok(response?.into_inner().members.contains(&member))
+        Ok(response?.into_inner())
     }
 
     async fn send_bundle(
@@ -228,23 +244,22 @@ impl Bundles {
         client.put_bundle(self.member_request(chunks)).await.map(drop)
     }
 
-    async fn download(&self, address: &str, id: BundleId) -> Result<Bytes, Status> {
+    async fn download(&self, address: &str, id: BundleId) -> Result<Received, Status> {
         let mut client = self.client(address)?;
         let request = self.member_request(proto::GetBundleRequest { id: id.to_string() });
         let chunks = client.get_bundle(request).await?.into_inner();
         let bytes = collect_bundle(chunks, BytesMut::new(), mosec_bundle::MAX_BYTES).await?;
-        self.put(id, bytes.clone()).await?;
-        Ok(bytes)
+        self.put(id, bytes).await
     }
 
-    fn client(&self, address: &str) -> Result<ControlPlaneClient<Channel>, Status> {
+    pub(super) fn client(&self, address: &str) -> Result<ControlPlaneClient<Channel>, Status> {
         let channel = self.0.peers.dedicated_channel(address);
         let channel = channel.map_err(|error| Status::unavailable(error.to_string()))?;
         Ok(ControlPlaneClient::new(channel))
     }
 
     /// Returns a request that the receiving member handles itself, without asking other members.
-    fn member_request<T>(&self, message: T) -> Request<T> {
+    pub(super) fn member_request<T>(&self, message: T) -> Request<T> {
         let mut request = Request::new(message);
         request.metadata_mut().insert(FORWARDED_KEY, self.0.member.into());
         request

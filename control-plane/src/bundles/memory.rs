@@ -1,7 +1,7 @@
 //! Stores bundles in memory, for members without a data directory.
 
 use std::collections::BTreeMap;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use mosec_types::BundleId;
@@ -41,8 +41,11 @@ impl BundleStore for MemoryBundles {
         Ok(self.bundles.lock().iter().map(stored).collect())
     }
 
-    fn remove(&self, id: &BundleId) -> Result<(), StoreError> {
-        self.bundles.lock().remove(id);
-        Ok(())
+    fn remove(&self, id: &BundleId, min_age: Duration) -> Result<bool, StoreError> {
+        let mut bundles = self.bundles.lock();
+        let is_old = bundles
+            .get(id)
+            .is_some_and(|(_, touched)| touched.elapsed() >= min_age);
+        Ok(is_old && bundles.remove(id).is_some())
     }
 }

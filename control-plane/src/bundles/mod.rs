@@ -4,10 +4,13 @@
 //! to the log only if a majority has its bundle, so the bundle survives the same failures as the log. If a member lacks
 //! a bundle because it was unreachable or its file is damaged, it fetches the bundle from another member.
 //! [`reconciler`] does this, and deletes bundles that no revision references.
+//!
+//! The lists and [`parts`] of uploaded model files are stored as bundles too (ADR 63).
 
 mod exchange;
 pub(crate) mod files;
 pub(crate) mod memory;
+mod parts;
 mod plan;
 pub(crate) mod reconciler;
 pub(crate) mod store;
@@ -18,11 +21,13 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
+use mosec_bundle::weights::FileList;
 use mosec_types::BundleId;
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
-use tonic::Status;
+use tonic::{Code, Status};
 
+pub(crate) use self::exchange::Holders;
 use self::store::{BundleStore, StoreError};
 use self::uploads::Uploads;
 use crate::raft::MemberId;
@@ -58,6 +63,13 @@ impl Default for BundleLimits {
     }
 }
 
+/// A bundle whose hash has been verified.
+pub(crate) struct Received {
+    pub(crate) bytes: Bytes,
+    /// An error if the disk is full. The member can still pass the bundle on.
+    pub(crate) stored: Result<(), Status>,
+}
+
 /// The bundles of this member, and access to those of the others. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct Bundles(Arc<Inner>);
@@ -69,6 +81,8 @@ struct Inner {
     peers: Arc<Peers>,
     /// Bundles that are being sent. If many agents request the same bundle, it is in memory only once.
     loaded: Mutex<BTreeMap<BundleId, Weak<Bytes>>>,
+    /// Lists of model files that have been read. The reconciler drops those that no revision references.
+    lists: Mutex<BTreeMap<BundleId, Arc<FileList>>>,
     transfers: Arc<Semaphore>,
     uploads: Uploads,
 }
@@ -86,6 +100,7 @@ impl Bundles {
             member,
             peers,
             loaded: Mutex::default(),
+            lists: Mutex::default(),
             transfers: Arc::new(Semaphore::new(MAX_TRANSFERS)),
             uploads: Uploads::default(),
         }))
@@ -112,8 +127,12 @@ impl Bundles {
     }
 
     /// Verifies a bundle and stores it on this member.
-    pub(crate) async fn put(&self, id: BundleId, bytes: Bytes) -> Result<(), Status> {
-        self.run_blocking(move |store| store.put(&id, &bytes)).await
+    pub(crate) async fn put(&self, id: BundleId, bytes: Bytes) -> Result<Received, Status> {
+        let content = bytes.clone();
+        match self.run_blocking(move |store| store.put(&id, &content)).await {
+            Err(status) if status.code() != Code::ResourceExhausted => Err(status),
+            stored => Ok(Received { bytes, stored }),
+        }
     }
 
     /// Returns whether this member has a bundle. If so, resets the bundle's age, which postpones its deletion.
@@ -140,7 +159,7 @@ impl Bundles {
     pub(crate) async fn get_or_fetch(&self, id: BundleId) -> Result<Arc<Bytes>, Status> {
         match self.load(id).await? {
             Some(bytes) => Ok(bytes),
-            None => self.fetch(id).await.map(Arc::new),
+            None => self.fetch(id).await.map(|received| Arc::new(received.bytes)),
         }
     }
 
@@ -154,6 +173,7 @@ impl Bundles {
         match done {
             Ok(Ok(value)) => Ok(value),
             Ok(Err(error @ StoreError::Hash { .. })) => Err(Status::invalid_argument(error.to_string())),
+            Ok(Err(error @ StoreError::Full { .. })) => Err(Status::resource_exhausted(error.to_string())),
             Ok(Err(StoreError::Io { path, source })) => {
                 let path = path.display();
                 tracing::error!(%path, error = %source, "cannot access a code bundle's file");

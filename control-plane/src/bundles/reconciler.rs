@@ -11,6 +11,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
 use super::Bundles;
+use super::exchange::Holders;
 use super::plan::{Plan, plan};
 use crate::raft::handle::RaftHandle;
 use crate::state::Model;
@@ -35,8 +36,11 @@ impl BundleReconciler {
 
     async fn reconcile_forever(&mut self) {
         loop {
-            let wanted = self.model.borrow_and_update().bundles();
-            if let Err(status) = self.reconcile_once(&wanted).await {
+            let (wanted, lists) = {
+                let model = self.model.borrow_and_update();
+                (model.bundles(), model.file_lists())
+            };
+            if let Err(status) = self.reconcile_once(&wanted, &lists).await {
                 tracing::warn!(error = status.message(), "cannot update the stored code bundles");
             }
             let bundles_changed = async {
@@ -52,20 +56,37 @@ impl BundleReconciler {
         }
     }
 
-    async fn reconcile_once(&self, wanted: &BTreeSet<BundleId>) -> Result<(), Status> {
-        let stored = self.bundles.run_blocking(|store| store.list()).await?;
-        let Plan { fetch, remove } = plan(&stored, wanted, self.bundles.limits().grace);
-        for id in fetch {
-            let _permit = self.bundles.acquire_transfer().await?;
-            if let Err(status) = self.bundles.fetch(id).await {
-                tracing::warn!(bundle = %id.short(), error = status.message(), "cannot fetch a missing code bundle");
+    async fn reconcile_once(
+        &self,
+        wanted: &BTreeSet<BundleId>,
+        lists: &BTreeSet<BundleId>,
+    ) -> Result<(), Status> {
+        let (bundles, grace) = (&self.bundles, self.bundles.limits().grace);
+        bundles.0.lists.lock().retain(|id, _| lists.contains(id));
+        let parts = bundles.parts_of(lists).await;
+        let stored = bundles.run_blocking(|store| store.list()).await?;
+        let Plan { fetch, remove } = plan(&stored, &(wanted | &parts.ids), grace);
+        // Any bundle may be a part of a list that another member provides later.
+        let unread = bundles.find_part_holders(&parts.unread, "").await;
+        // Without contact with the leader, this member may not know the revisions that need these bundles.
+        if self.handle.has_leader_contact() && unread.iter().all(Holders::is_lost) {
+            // Deletions come first, because they may free the space for the missing bundles.
+            for id in remove {
+                if bundles
+                    .run_blocking(move |store| store.remove(&id, grace))
+                    .await?
+                {
+                    tracing::info!(bundle = %id.short(), "deleted a code bundle that no revision references");
+                }
             }
         }
-        // Without contact with the leader, this member may not know the revisions that need these bundles.
-        if self.handle.has_leader_contact() {
-            for id in remove {
-                self.bundles.run_blocking(move |store| store.remove(&id)).await?;
-                tracing::info!(bundle = %id.short(), "deleted a code bundle that no revision references");
+        for id in fetch {
+            let _permit = bundles.acquire_transfer().await?;
+            match bundles.fetch(id).await {
+                Ok(received) => received.stored?,
+                Err(status) => {
+                    tracing::warn!(bundle = %id.short(), error = status.message(), "cannot fetch a missing code bundle");
+                }
             }
         }
         Ok(())

@@ -1,28 +1,34 @@
-//! Remembers which limited deployers have sent which bundles to this member, and have thus shown that they have the code.
+//! Remembers which limited deployers have sent which bundles, and have thus shown that they have the content.
 
-use std::collections::VecDeque;
+use std::collections::BTreeSet;
 
 use mosec_types::BundleId;
 use parking_lot::Mutex;
 
-/// An upload only has to be known until its deployment, which follows at once.
-const MAX_UPLOADS: usize = 1024;
+/// An upload only has to be known until its deployment. This is enough for several of the largest ones at a time.
+const MIN_REMEMBERED: usize = 5 * mosec_bundle::weights::MAX_FILES;
 
-/// The newest uploads, each with the role and name of its user.
+/// The keys of the newest uploads, and of those before them. A full first set replaces the second one.
 #[derive(Default)]
-pub(crate) struct Uploads(Mutex<VecDeque<(String, BundleId)>>);
+pub(crate) struct Uploads(Mutex<[BTreeSet<BundleId>; 2]>);
 
 impl Uploads {
-    pub(crate) fn record(&self, user: String, id: BundleId) {
-        let mut uploads = self.0.lock();
-        if uploads.len() == MAX_UPLOADS {
-            uploads.pop_front();
+    /// `user`: a role and a name.
+    pub(crate) fn record(&self, user: &str, id: BundleId) {
+        let [newest, earlier] = &mut *self.0.lock();
+        if newest.len() == MIN_REMEMBERED {
+            *earlier = std::mem::take(newest);
         }
-        uploads.push_back((user, id));
+        newest.insert(key(user, id));
     }
 
     pub(crate) fn contains(&self, user: &str, id: BundleId) -> bool {
-        let uploads = self.0.lock();
-        uploads.iter().any(|(by, uploaded)| by == user && *uploaded == id)
+        let key = key(user, id);
+        self.0.lock().iter().any(|keys| keys.contains(&key))
     }
+}
+
+/// Returns a hash, which needs less memory than the name of the user.
+fn key(user: &str, id: BundleId) -> BundleId {
+    mosec_bundle::id_of(format!("{id}{user}").as_bytes())
 }

@@ -24,6 +24,7 @@
 use std::fmt;
 
 use mosec_types::feature::Feature;
+use mosec_types::spec::ModelKind;
 use mosec_types::{PipelineSpec, RouteSpec, StageSpec};
 use serde::{Deserialize, Serialize};
 
@@ -60,7 +61,8 @@ pub const SECOND: Format = Format(2);
 pub const THIRD: Format = Format(3);
 /// The fourth format. It adds the `required_features` of pipelines, restarts in place, the list of gateways, and
 /// canaries that stop with their pipeline.
-/// Engines get `include_usage` and `sticky_responses`.
+/// Engines get `include_usage` and `sticky_responses`, and stages get `calls`.
+/// `model_files` get paths and URLs.
 pub const FOURTH: Format = Format(4);
 
 impl Default for Format {
@@ -157,7 +159,8 @@ pub fn feature_format(feature: Feature) -> Format {
         Feature::Args | Feature::MaxBatchCost | Feature::SplitRequest => THIRD,
         Feature::RequirementFiles | Feature::StartTimeout | Feature::InPlace | Feature::ModelFiles => THIRD,
         Feature::Secrets | Feature::KeyScopes | Feature::Revocation | Feature::Models => THIRD,
-        Feature::IncludeUsage | Feature::StickyResponses => FOURTH,
+        Feature::IncludeUsage | Feature::StickyResponses | Feature::Calls => FOURTH,
+        Feature::ModelPaths | Feature::ModelUrls => FOURTH,
         Feature::RepoTypes => FOURTH,
     }
 }
@@ -234,6 +237,7 @@ fn stage_format(stage: &StageSpec) -> Format {
         model_files,
         max_replicas,
         target_load,
+        calls,
     } = stage;
     let has_rules = engine.as_ref().is_some_and(|engine| !engine.rules.are_off());
     let formats = [
@@ -251,10 +255,12 @@ fn stage_format(stage: &StageSpec) -> Format {
             max_replicas.or(*target_load).is_some(),
             feature_format(Feature::MaxReplicas),
         ),
+        format_if(!calls.is_empty(), feature_format(Feature::Calls)),
         format_if(args.is_some(), feature_format(Feature::Args)),
         format_if(start_timeout.is_some(), feature_format(Feature::StartTimeout)),
         format_if(!secrets.is_empty(), feature_format(Feature::Secrets)),
         format_if(!model_files.is_empty(), feature_format(Feature::ModelFiles)),
+        format_if(model_files.iter().any(|it| it.kind() != ModelKind::Hub), FOURTH),
     ];
     formats.into_iter().fold(FIRST, Format::max)
 }

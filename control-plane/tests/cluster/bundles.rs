@@ -36,7 +36,7 @@ pub fn pipeline_with_bundle(name: &str, id: BundleId) -> PipelineSpec {
     spec
 }
 
-fn has_bundle(cluster: &Cluster, member: u64, id: &BundleId) -> bool {
+pub fn has_bundle(cluster: &Cluster, member: u64, id: &BundleId) -> bool {
     cluster.bundle_dir(member).join(id.to_string()).exists()
 }
 

@@ -27,3 +27,4 @@ mod security;
 #[path = "../../../tests/skips/skip.rs"]
 mod skip;
 mod slow_network;
+mod weights;

@@ -54,7 +54,8 @@ impl PackError {
     }
 }
 
-pub(crate) fn format_size(bytes: u64) -> String {
+/// Formats a number of bytes, such as `1.5 MiB`.
+pub fn format_size(bytes: u64) -> String {
     match bytes {
         0..1024 => format!("{bytes} B"),
         1024..1_048_576 => format!("{:.1} KiB", bytes as f64 / 1024.0),

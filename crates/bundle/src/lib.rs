@@ -9,6 +9,8 @@
 //! store or forward a bundle can therefore verify it without decompressing untrusted data. Another
 //! version of zstd may produce another ID for the same directory. The only effect is that the directory is
 //! uploaded again.
+//!
+//! [`weights`] cuts the model files of a project into parts, which are stored like bundles.
 
 mod error;
 mod id;
@@ -17,12 +19,13 @@ mod links;
 mod pack;
 mod select;
 mod unpack;
+pub mod weights;
 
-pub use error::PackError;
+pub use error::{PackError, format_size};
 pub use id::id_of;
 pub use limits::{DEFAULT_MAX_BYTES, IGNORE_FILE, MAX_BYTES, MAX_ENTRIES, MAX_UNPACKED_BYTES};
 pub use links::LinkOutside;
 pub use pack::{Packed, pack, pack_selection};
 pub use select::selection::{LeftOut, Reason, Selection, Warning};
-pub use select::{is_env_file, select};
+pub use select::{is_env_file, select, select_without};
 pub use unpack::{UnpackError, unpack};

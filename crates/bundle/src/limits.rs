@@ -1,6 +1,6 @@
 //! Limits of the size and content of a bundle.
 
-/// Default maximum size of a bundle. Enough for code and small files; services should download large models themselves.
+/// Default maximum size of a bundle. Enough for code and small files; larger models belong in `model_files`.
 pub const DEFAULT_MAX_BYTES: u64 = 64 << 20;
 /// Upper limit for the configurable maximum size, because processes that forward a bundle hold it in memory.
 pub const MAX_BYTES: u64 = 1 << 30;

@@ -46,6 +46,12 @@ pub enum Feature {
     IncludeUsage,
     /// [`EngineSpec::sticky_responses`](crate::spec::EngineSpec::sticky_responses).
     StickyResponses,
+    /// `path` in `model_files`.
+    ModelPaths,
+    /// `url` in `model_files`.
+    ModelUrls,
+    /// [`StageSpec::calls`](crate::StageSpec::calls).
+    Calls,
 }
 
 /// Variable of a stage with the features of its class, separated by commas. `class_check.py` sets it.
@@ -58,7 +64,7 @@ impl Feature {
     /// The last feature of 0.2.0. That release must run pipelines with its features, so they are not listed as required.
     const LAST_UNLISTED: Self = Self::ModelFiles;
 
-    const ALL: [Self; 17] = [
+    const ALL: [Self; 20] = [
         Self::Args,
         Self::MaxBatchCost,
         Self::SplitRequest,
@@ -76,6 +82,9 @@ impl Feature {
         Self::RepoTypes,
         Self::IncludeUsage,
         Self::StickyResponses,
+        Self::ModelPaths,
+        Self::ModelUrls,
+        Self::Calls,
     ];
 
     /// Returns the name in messages between processes, which never changes.
@@ -97,7 +106,10 @@ impl Feature {
             Self::ModelFiles => "model_files",
             Self::IncludeUsage => "include_usage",
             Self::StickyResponses => "sticky_responses",
+            Self::Calls => "calls",
             Self::RepoTypes => "model_files with types",
+            Self::ModelPaths => "model_files with paths",
+            Self::ModelUrls => "model_files with URLs",
         }
     }
 
@@ -105,7 +117,7 @@ impl Feature {
     pub fn concerns_workers(self) -> bool {
         matches!(
             self,
-            Self::Args | Self::MaxBatchCost | Self::SplitRequest | Self::RequirementFiles
+            Self::Args | Self::MaxBatchCost | Self::SplitRequest | Self::RequirementFiles | Self::Calls
         )
     }
 
@@ -135,12 +147,13 @@ impl Feature {
             Self::Models => spec.routes.iter().any(|route| !route.models.is_empty()),
             Self::ModelFiles => spec.stages.iter().any(|stage| !stage.model_files.is_empty()),
             Self::RepoTypes => spec
-                .stages
-                .iter()
-                .flat_map(|stage| &stage.model_files)
+                .model_files()
                 .any(|model| model.type_and_name().0 != "models"),
+            Self::ModelPaths => spec.model_files().any(|model| !model.path.is_empty()),
+            Self::ModelUrls => spec.model_files().any(|model| !model.url.is_empty()),
             Self::IncludeUsage => engines().any(|engine| engine.include_usage),
             Self::StickyResponses => engines().any(|engine| engine.sticky_responses),
+            Self::Calls => spec.calls().next().is_some(),
             Self::KeyScopes | Self::Revocation => false,
             Self::MaxBatchCost | Self::SplitRequest => spec
                 .stages

@@ -1,6 +1,5 @@
 //! `mosectl deploy`: creates a new revision and waits until it serves.
 
-use std::path::Path;
 use std::time::Duration;
 
 use mosec_types::{PipelineName, Revision};
@@ -9,7 +8,7 @@ use mosec_wire::control::proto::PlanResponse;
 
 use crate::connect::{Cluster, Connection, connect_for_write, fetch_report};
 use crate::deploy::load::{SpecOptions, load_spec};
-use crate::deploy::{bundle, follow, gateways, identical_revision, prepare, print_warnings, routes};
+use crate::deploy::{bundle, follow, gateways, identical_revision, prepare, print_warnings, routes, weights};
 use crate::failure::Result;
 use crate::options::file::PipelineFile;
 use crate::options::{Output, parse_timeout};
@@ -45,18 +44,17 @@ pub(crate) struct Args {
 
 pub(crate) async fn run(args: Args) -> Result {
     if args.list_files {
-        return bundle::list_files(
-            Path::new(&load_spec(args.file.path(), &args.spec)?.source.dir),
-            args.output,
-        );
+        return bundle::list_files(&load_spec(args.file.path(), &args.spec)?, args.output);
     }
     // Load the connection settings first, to report errors in them before the code is inspected, which can take long.
     let cluster = connect_for_write(&args.connection)?;
-    let (spec, packed) = prepare(&cluster, args.file.path(), &args.spec).await?;
+    let (spec, packed, models) = prepare(&cluster, args.file.path(), &args.spec).await?;
     let failure = |error| routes::failure(error, "cannot deploy", &spec);
     let plan = match cluster.client.plan(&spec).await {
         Ok(plan) => plan,
         Err(error @ ControlError::Unavailable { .. }) => return Err(failure(error)),
+        // A long upload would be in vain.
+        Err(error) if !models.is_empty() => return Err(failure(error)),
         // The deployment has the same checks, and adds its rejection to the audit trail.
         Err(_) => PlanResponse::default(),
     };
@@ -67,6 +65,7 @@ pub(crate) async fn run(args: Args) -> Result {
         return follow_unchanged(&cluster, &spec.name, revision, &args).await;
     }
     print_warnings(&plan.warnings);
+    weights::upload(&cluster.client, &models, plan.max_bundle_bytes).await?;
     if let Some(packed) = packed {
         bundle::upload(&cluster, packed, plan.max_bundle_bytes).await?;
     }

@@ -66,7 +66,7 @@ struct ReplicaReport {
 pub(crate) async fn run(args: Args) -> Result {
     let cluster = connect(&args.connection)?;
     // The code is not uploaded. The id of its bundle shows whether it has changed.
-    let (spec, packed) = prepare(&cluster, args.file.path(), &args.spec).await?;
+    let (spec, packed, _) = prepare(&cluster, args.file.path(), &args.spec).await?;
     let is_comparable = packed.is_some();
     let plan = cluster
         .client

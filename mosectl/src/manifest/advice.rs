@@ -29,7 +29,7 @@ pub(super) fn add_to(problem: &mut Problem, tree: &Node) {
             message.truncate(message.find(':').unwrap_or(message.len()));
             "write 1, because `idle_timeout` already stops all replicas of an unused pipeline".to_owned()
         }
-        "path" if text.contains('{') => PATH_PARAMETERS.to_owned(),
+        "path" if text.contains('{') && key.starts_with("routes") => PATH_PARAMETERS.to_owned(),
         "repo" => match text.split_once('@') {
             Some((repo, revision)) if !repo.contains(':') => {
                 format!("write {{repo: {repo:?}, revision: {revision:?}}}")

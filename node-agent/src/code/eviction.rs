@@ -22,7 +22,7 @@ pub(crate) struct CacheLimits {
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Space {
     pub(super) total: u64,
-    pub(super) free: u64,
+    pub(crate) free: u64,
 }
 
 impl Space {

@@ -80,7 +80,8 @@ pub(crate) async fn create(
 /// the other members delete them.
 async fn touch_bundles(api: &Api, model: &Model) -> Vec<BundleId> {
     let (mut local, mut missing) = (Vec::new(), Vec::new());
-    for id in model.bundles() {
+    let parts = api.bundles.parts_of(&model.file_lists()).await;
+    for id in &model.bundles() | &parts.ids {
         match api.bundles.touch(id).await {
             Ok(true) => local.push(id),
             // An unusable file counts as missing.

@@ -6,3 +6,4 @@ pub(crate) mod plan;
 pub(crate) mod revisions;
 pub(crate) mod rollouts;
 pub(crate) mod spec;
+pub(crate) mod weights;

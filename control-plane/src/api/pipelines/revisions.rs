@@ -31,13 +31,11 @@ pub(crate) async fn deploy(
     let leads = leader
         .as_ref()
         .is_some_and(|leader| leader.id == api.handle.member);
-    if spec.source.bundle.is_some() && !leads {
+    if (spec.source.bundle.is_some() || !spec.file_lists().is_empty()) && !leads {
         return Err(Failure::NotLeader(leader));
     }
     check_no_former_history(api)?;
-    if let Some(bundle) = spec.source.bundle {
-        bundles::ensure_replicated(api, bundle).await?;
-    }
+    bundles::ensure_replicated(api, &spec).await?;
     let _comparing;
     if request.if_changed {
         _comparing = api.comparison_lock.lock().await;

@@ -18,11 +18,11 @@ pub(crate) fn parse_spec(spec: Option<proto::PipelineSpec>) -> Result<PipelineSp
         )));
     }
     validate(&spec)?;
-    let mut models = spec.stages.iter().flat_map(|stage| &stage.model_files);
-    if let Some(model) = models.find(|model| model.commit.is_empty()) {
+    if let Some(model) = spec.model_files().find(|model| model.pin().is_empty()) {
+        let (key, _) = model.pin_with_key();
         return Err(invalid(
             "model_files",
-            format!("{model} is not pinned: set its `commit`"),
+            format!("{model} is not pinned: set its `{key}`"),
         ));
     }
     check_size(&spec)?;

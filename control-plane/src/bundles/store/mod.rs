@@ -22,6 +22,12 @@ pub enum StoreError {
     Hash { expected: BundleId, found: BundleId },
     #[error("cannot access bundle file {}", path.display())]
     Io { path: PathBuf, source: io::Error },
+    #[error(
+        "the disk of {} is too full, because {reserve_mib} MiB must stay free for the log: enlarge it, delete unused \
+         pipelines, or use `url` for large `model_files`",
+        dir.display()
+    )]
+    Full { dir: PathBuf, reserve_mib: u64 },
 }
 
 /// Stores bundles. Methods block.
@@ -38,8 +44,8 @@ pub(crate) trait BundleStore: Send + Sync + 'static {
     /// Returns the stored bundles, ordered by id.
     fn list(&self) -> Result<Vec<StoredBundle>, StoreError>;
 
-    /// Deletes a bundle, if it exists.
-    fn remove(&self, id: &BundleId) -> Result<(), StoreError>;
+    /// Deletes a bundle if it has at least this age, so that a concurrent `put` or `touch` keeps it. Returns whether it did.
+    fn remove(&self, id: &BundleId, min_age: Duration) -> Result<bool, StoreError>;
 }
 
 /// Returns an error if the content does not match the id.

@@ -57,8 +57,9 @@ fn check_conformance(store: &dyn BundleStore) {
     };
     assert!(age_of(one) < age_of(two), "touching a bundle resets its age");
 
-    store.remove(&one).unwrap();
-    store.remove(&one).unwrap();
+    assert!(!store.remove(&one, Duration::from_secs(3600)).unwrap());
+    assert!(store.remove(&one, Duration::ZERO).unwrap());
+    assert!(!store.remove(&one, Duration::ZERO).unwrap());
     assert_eq!((ids(store), store.read(&one).unwrap()), (vec![two], None));
     let (empty, nothing) = bundle("");
     store.put(&empty, &nothing).unwrap();
@@ -106,6 +107,22 @@ fn a_damaged_file_counts_as_missing() {
             "{damaged:?}"
         );
     }
+}
+
+#[test]
+fn a_bundle_that_is_used_after_the_decision_to_delete_it_stays() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = BundleFiles::open(dir.path()).unwrap();
+    let bundles = ["touched", "sent", "unused"].map(bundle);
+    for (id, bytes) in &bundles {
+        store.put(id, bytes).unwrap();
+        let file = fs::File::open(dir.path().join(id.to_string())).unwrap();
+        file.set_modified(SystemTime::UNIX_EPOCH).unwrap();
+    }
+    store.touch(&bundles[0].0).unwrap();
+    store.put(&bundles[1].0, &bundles[1].1).unwrap();
+    let removed = bundles.map(|(id, _)| store.remove(&id, Duration::from_secs(3600)).unwrap());
+    assert_eq!((removed, ids(&store).len()), ([false, false, true], 2));
 }
 
 #[test]

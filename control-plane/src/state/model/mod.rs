@@ -301,15 +301,22 @@ impl Model {
         })
     }
 
-    /// Returns the bundles of all revisions that run or can be rolled back to.
+    /// Returns the bundles of all revisions that run or can be rolled back to, including their [`Self::file_lists`].
     pub fn bundles(&self) -> BTreeSet<BundleId> {
+        let code = self.kept_specs().filter_map(|spec| spec.source.bundle);
+        code.chain(self.file_lists()).collect()
+    }
+
+    /// Returns the lists of uploaded model files. Only their content names the parts that members must also keep.
+    pub fn file_lists(&self) -> BTreeSet<BundleId> {
+        self.kept_specs().flat_map(PipelineSpec::file_lists).collect()
+    }
+
+    /// Returns the specifications of all revisions that run or can be rolled back to, some of them twice.
+    pub fn kept_specs(&self) -> impl Iterator<Item = &PipelineSpec> {
         let remembered = self.revision_logs.values().flat_map(RevisionLog::records);
-        let specs = remembered.map(|record| &record.spec);
-        let running = self.rollouts.values().map(|rollout| &rollout.deployment.spec);
-        specs
-            .chain(running)
-            .filter_map(|spec| spec.source.bundle)
-            .collect()
+        let running = self.rollouts.values().map(|rollout| &*rollout.deployment.spec);
+        remembered.map(|record| &*record.spec).chain(running)
     }
 
     /// Returns the revisions of a pipeline, oldest first.

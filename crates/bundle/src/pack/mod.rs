@@ -1,6 +1,6 @@
 //! Packs a directory into a bundle.
 
-mod private_keys;
+pub(crate) mod private_keys;
 
 use std::collections::BTreeMap;
 use std::fmt;

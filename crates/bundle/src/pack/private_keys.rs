@@ -11,7 +11,7 @@ use crate::select::ignore_files::read_own_patterns;
 use crate::select::selection::Entry;
 
 /// Maximum size of a file that is searched. A key with a long chain of certificates has less than half of it.
-const MAX_SEARCHED_BYTES: u64 = 64 << 10;
+pub(crate) const MAX_SEARCHED_BYTES: u64 = 64 << 10;
 
 /// Returns an error if a file contains a private key, unless a `!` pattern in the ignore file of `root` matches it.
 ///
@@ -25,16 +25,21 @@ pub(crate) fn check(root: &Path, entries: &BTreeMap<PathBuf, Entry>) -> Result<(
         }
         let full = root.join(path);
         let content = fs::read(&full).map_err(|source| PackError::io(&full, source))?;
-        // The first form finds keys in archives, whose null bytes are no sign of UTF-16.
-        let forms = [
-            String::from_utf8_lossy(&content),
-            text::decode_lossy(&content).into(),
-        ];
-        if forms.iter().any(|text| contains_private_key(text)) {
+        if is_in(&content) {
             return Err(PackError::PrivateKey(path.clone()));
         }
     }
     Ok(())
+}
+
+/// Returns whether the content of a file has a private key, in any encoding.
+pub(crate) fn is_in(content: &[u8]) -> bool {
+    // The first form finds keys in archives, whose null bytes are no sign of UTF-16.
+    let forms = [
+        String::from_utf8_lossy(content),
+        text::decode_lossy(content).into(),
+    ];
+    forms.iter().any(|text| contains_private_key(text))
 }
 
 /// Returns whether a line begins a private key in the PEM format, which OpenSSL and OpenSSH use.

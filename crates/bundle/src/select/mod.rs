@@ -5,9 +5,10 @@ pub(crate) mod ignore_files;
 mod repository;
 pub(crate) mod selection;
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::os::unix::fs::{FileTypeExt as _, PermissionsExt as _};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use crate::error::PackError;
 use crate::links;
@@ -33,6 +34,12 @@ const CA_KEY_FILE: &str = "ca-key.pem";
 ///
 /// Returns an error if the directory cannot be read, or contains something that a bundle cannot contain.
 pub fn select(root: &Path) -> Result<Selection, PackError> {
+    select_without(root, &BTreeSet::new())
+}
+
+/// Like [`select`], without the files and directories of `models`, which are relative to `root`. Python modules in them
+/// stay, because a directory such as `model` often has both weights and code that the service imports.
+pub fn select_without(root: &Path, models: &BTreeSet<PathBuf>) -> Result<Selection, PackError> {
     let metadata = fs::metadata(root).map_err(|source| PackError::io(root, source))?;
     if !metadata.is_dir() {
         return Err(PackError::NotADirectory(root.to_owned()));
@@ -47,6 +54,7 @@ pub fn select(root: &Path) -> Result<Selection, PackError> {
         ..Selection::default()
     };
     add_entries(&resolved, Path::new(""), None, &mut rules, &mut selection)?;
+    selection.leave_out_models(models);
     let targets = selection.entries.iter().filter_map(|(path, entry)| match entry {
         Entry::Link { target } => Some((path.clone(), target.clone())),
         _ => None,
@@ -124,7 +132,7 @@ fn add_entries(
 }
 
 /// Returns the reason to exclude a path that does not depend on ignore files.
-fn built_in_reason(path: &Path, is_dir: bool) -> Option<Reason> {
+pub(crate) fn built_in_reason(path: &Path, is_dir: bool) -> Option<Reason> {
     let name = path.file_name().unwrap_or_default();
     let contains = |file: &str| is_dir && path.join(file).exists();
     let is_compiled = match is_dir {

@@ -1,6 +1,6 @@
 //! The files of a directory that belong in its bundle, and those that were left out.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::path::{Path, PathBuf};
 
@@ -26,6 +26,44 @@ impl Selection {
             .filter(|(_, entry)| **entry != Entry::Directory);
         files.map(|(path, _)| path.as_path())
     }
+
+    /// Leaves out the regular files for whose full path `is_excluded` returns true.
+    pub fn leave_out_files(&mut self, reason: &Reason, is_excluded: impl Fn(&Path) -> bool) {
+        self.entries.retain(|path, entry| {
+            let stays = !matches!(entry, Entry::File { .. }) || !is_excluded(&self.root.join(path));
+            if !stays {
+                let (path, reason) = (path.clone(), reason.clone());
+                self.left_out.push(LeftOut {
+                    path,
+                    is_dir: false,
+                    reason,
+                });
+            }
+            stays
+        });
+    }
+
+    pub(super) fn leave_out_models(&mut self, models: &BTreeSet<PathBuf>) {
+        let is_model = |path: &Path| path.ancestors().any(|path| models.contains(path));
+        let modules = self.entries.iter().filter(|(path, entry)| {
+            matches!(entry, Entry::File { .. })
+                && path.extension().is_some_and(|end| end == "py")
+                && is_model(path)
+        });
+        let kept: BTreeSet<_> = modules
+            .flat_map(|(path, _)| path.ancestors())
+            .map(Path::to_owned)
+            .collect();
+        self.entries
+            .retain(|path, _| !is_model(path) || kept.contains(path));
+        self.left_out.retain(|entry| !is_model(&entry.path));
+        let outermost = models.iter().filter(|path| !path.parent().is_some_and(is_model));
+        self.left_out.extend(outermost.map(|path| LeftOut {
+            path: path.clone(),
+            is_dir: self.root.join(path).is_dir(),
+            reason: Reason::ModelFiles,
+        }));
+    }
 }
 
 /// One entry of a bundle.
@@ -50,11 +88,13 @@ pub enum Reason {
     Mosecignore,
     /// A pattern of Git, in the file with this absolute path.
     Git(PathBuf),
-    /// `.git`, compiled Python files and virtual environments, which other hosts cannot use.
+    /// `.git`, compiled Python files, virtual environments and manifests of scripts, which other hosts cannot use.
     Generated,
     CondaEnvironment,
     /// A directory with certificates and keys of a cluster, which must stay secret.
     Identity,
+    /// A path of `model_files`, which is uploaded separately.
+    ModelFiles,
 }
 
 impl fmt::Display for Reason {
@@ -65,6 +105,7 @@ impl fmt::Display for Reason {
             Self::Generated => f.write_str("only useful on this host"),
             Self::CondaEnvironment => f.write_str("a conda environment"),
             Self::Identity => f.write_str("contains keys of a cluster"),
+            Self::ModelFiles => f.write_str("uploaded as `model_files`"),
         }
     }
 }

@@ -2,18 +2,23 @@
 
 mod notes;
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, anyhow};
 use bytes::Bytes;
-use mosec_bundle::{PackError, Packed};
+use mosec_bundle::{PackError, Packed, Reason, Selection};
 use mosec_types::PipelineSpec;
 use serde_json::json;
 
+use super::weights::Found;
 use crate::connect::Cluster;
 use crate::failure::{Failure, Result};
+use crate::manifest::Manifest;
 use crate::options::Output;
 use crate::terminal::{print_to_stderr, sanitize};
+
+const MODEL_HINT: &str = "upload weights with `model_files: {path: ...}`";
 
 /// Returns the absolute path of the directory with a script's code, and the script's path relative to it.
 ///
@@ -41,12 +46,12 @@ pub(crate) fn locate_script(script: &Path, source: Option<&Path>) -> Result<(Pat
     Ok((dir, script))
 }
 
-/// Packs the source directory of `spec`, and replaces it in `spec` with the bundle's id.
+/// Packs the source directory of `spec` without `models`, and replaces it in `spec` with the bundle's id.
 ///
 /// This blocks the thread, so call it only if no other task has to run at the same time.
-pub(crate) fn pack(spec: &mut PipelineSpec, max_bytes: u64) -> Result<Packed> {
+pub(crate) fn pack(spec: &mut PipelineSpec, models: &BTreeSet<PathBuf>, max_bytes: u64) -> Result<Packed> {
     let dir = PathBuf::from(std::mem::take(&mut spec.source.dir));
-    let selection = mosec_bundle::select(&dir).map_err(|error| pack_failure(&dir, error))?;
+    let selection = select(&dir, models)?;
     print_to_stderr(&notes::summary(&selection));
     let packed =
         mosec_bundle::pack_selection(&selection, max_bytes).map_err(|error| pack_failure(&dir, error))?;
@@ -62,14 +67,39 @@ pub(crate) fn pack(spec: &mut PipelineSpec, max_bytes: u64) -> Result<Packed> {
     Ok(packed)
 }
 
-/// Prints the files that the bundle of `dir` would contain, even if it would be too large.
-pub(crate) fn list_files(dir: &Path, output: Output) -> Result {
-    let selection = mosec_bundle::select(dir).map_err(|error| pack_failure(dir, error))?;
+/// Prints the files that a deployment would upload, even if they would be too large.
+pub(crate) fn list_files(spec: &PipelineSpec, output: Output) -> Result {
+    let (dir, models) = (Path::new(&spec.source.dir), Found::new(spec)?);
+    let selection = select(dir, &models.in_source)?;
     let files: Vec<_> = selection.files().map(|path| path.display().to_string()).collect();
     let lines: String = files.iter().map(|path| format!("{path}\n")).collect();
     output.print(&json!({ "files": files }), &sanitize(&lines))?;
     print_to_stderr(&notes::details(&selection));
+    for (path, name) in models.names() {
+        print_to_stderr(&sanitize(&format!("model file of {path}: {}\n", name.display())));
+    }
     Ok(())
+}
+
+fn select(dir: &Path, models: &BTreeSet<PathBuf>) -> Result<Selection> {
+    let mut selection =
+        mosec_bundle::select_without(dir, models).map_err(|error| pack_failure(dir, error))?;
+    // Otherwise, saving the output of `mosectl manifest` would change the code.
+    selection.leave_out_files(&Reason::Generated, is_manifest_of_script);
+    Ok(selection)
+}
+
+fn is_manifest_of_script(file: &Path) -> bool {
+    let names_script = |text: String| {
+        let parse = || Manifest::parse(&text, "", Path::new("/"));
+        // Parsing all YAML files of a project would be slow.
+        ["pipeline", "stages", "script"]
+            .iter()
+            .all(|key| text.contains(key))
+            && parse().is_ok_and(|manifest| manifest.spec.source.main.is_some())
+    };
+    file.extension().is_some_and(|end| end == "yaml" || end == "yml")
+        && mosec_files::text::read(file).is_ok_and(names_script)
 }
 
 /// Stores a bundle on a majority of the control plane's members. `max_bytes`: the limit of the leader, if it is known.
@@ -92,7 +122,7 @@ pub(crate) fn check_size(size: usize, max_bytes: Option<u64>) -> Result {
         return Ok(());
     };
     let error = anyhow!("the bundle is larger than {max_bytes} bytes, the maximum of the control plane");
-    let mut hint = "exclude files in .mosecignore, and use `model_files` for models".to_owned();
+    let mut hint = format!("exclude files in .mosecignore, {MODEL_HINT}");
     if size as u64 <= mosec_bundle::MAX_BYTES {
         let needed = size.div_ceil(1 << 20);
         hint += &format!(", or start each member with `mosec-control-plane --max-bundle-mib {needed}`");
@@ -102,20 +132,15 @@ pub(crate) fn check_size(size: usize, max_bytes: Option<u64>) -> Result {
 
 fn pack_failure(dir: &Path, error: PackError) -> Failure {
     // The option only limits the compressed size. The other limits are fixed.
-    let exceeds_option = matches!(
-        error,
+    let remedies = match error {
         PackError::TooLarge {
-            state: "compressed",
-            ..
-        }
-    );
+            state: "compressed", ..
+        } => format!("{MODEL_HINT}, increase --max-bundle-size, or "),
+        PackError::TooLarge { .. } => format!("{MODEL_HINT}, or "),
+        _ => String::new(),
+    };
     let failure = Failure::from(anyhow::Error::from(error).context(format!("cannot pack {}", dir.display())));
-    match exceeds_option {
-        true => {
-            failure.hint("increase --max-bundle-size, or use --no-bundle if the nodes already have the code")
-        }
-        false => failure.hint("use --no-bundle if the nodes already have the code"),
-    }
+    failure.hint(remedies + "use --no-bundle if the nodes already have the code")
 }
 
 fn format_size(bytes: usize) -> String {

@@ -74,7 +74,11 @@ fn may_be_expected(entry: &LeftOut) -> bool {
         let name = name.to_string_lossy();
         TOOL_NAMES.contains(&&*name) || TOOL_SUFFIXES.iter().any(|suffix| name.ends_with(suffix))
     });
-    !is_of_tool && !matches!(entry.reason, Reason::Mosecignore | Reason::Generated)
+    !is_of_tool
+        && !matches!(
+            entry.reason,
+            Reason::Mosecignore | Reason::Generated | Reason::ModelFiles
+        )
 }
 
 fn name_of(entry: &LeftOut) -> String {

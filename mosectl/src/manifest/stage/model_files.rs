@@ -7,13 +7,30 @@ use crate::manifest::read::{FromNode, Names, Reader};
 use crate::manifest::schema::{Key, map};
 use crate::manifest::yaml::{Node, Value};
 
-/// A list of repositories, or a single one without brackets.
+/// A list of repositories, paths and URLs, or a single one without brackets.
 pub(super) struct Repos(pub(super) Vec<ModelFiles>);
 
 pub(super) fn schema() -> serde_json::Value {
-    let repo = json!({"oneOf": [{"type": "string", "minLength": 1}, map(&keys(), &["repo"])]});
-    let list = json!({"type": "array", "maxItems": MAX_MODEL_REPOS, "uniqueItems": true, "items": repo});
-    json!({"oneOf": [repo, list]})
+    let keys = keys();
+    let form = |required: &[&str], optional: &[&str]| {
+        let names = [required, optional].concat();
+        map(keys.iter().filter(|key| names.contains(&key.name)), required)
+    };
+    let [mut s3, mut http] = [
+        form(&["url"], &["include", "exclude"]),
+        form(&["url", "sha256"], &[]),
+    ];
+    s3["properties"]["url"]["pattern"] = json!("^s3://");
+    http["properties"]["url"]["pattern"] = json!("^https?://");
+    let entry = json!({"oneOf": [
+        {"type": "string", "minLength": 1},
+        form(&["repo"], &["revision", "include", "exclude"]),
+        form(&["path"], &["include", "exclude"]),
+        s3,
+        http,
+    ]});
+    let list = json!({"type": "array", "maxItems": MAX_MODEL_REPOS, "uniqueItems": true, "items": entry});
+    json!({"oneOf": [entry, list]})
 }
 
 fn keys() -> Vec<Key> {
@@ -25,11 +42,15 @@ fn keys() -> Vec<Key> {
     });
     vec![
         Key::text("repo").help("Name on the Hugging Face Hub."),
+        Key::text("path").help("File or directory to upload, relative to `source`."),
+        Key::text("url").help("s3://BUCKET/PREFIX/, or the HTTPS URL of one file."),
+        Key::text("sha256")
+            .with("pattern", "^[0-9a-fA-F]{64}$")
+            .help("Hash of the file at `url`."),
         Key::text("revision")
             .with("default", "main")
             .help("Branch, tag or commit."),
-        Key::new("include", patterns.clone())
-            .help("Patterns of the files to download. The default is all files."),
+        Key::new("include", patterns.clone()).help("Patterns of the files to use. The default is all files."),
         Key::new("exclude", patterns).help("Patterns of the files to leave out."),
     ]
 }
@@ -58,7 +79,22 @@ impl FromNode for ModelFiles {
                 .map_or(Vec::new(), |Names(list)| list)
         };
         [model.include, model.exclude] = ["include", "exclude"].map(patterns);
-        model.repo = reader.required(&fields, "repo", "a name on the hub, such as Qwen/Qwen3-8B")?;
+        if !fields.contains("path") && !fields.contains("url") {
+            let expected = "a name on the hub, such as Qwen/Qwen3-8B, or the key `path` or `url`";
+            reader.required::<String>(&fields, "repo", expected)?;
+        }
+        for (key, text) in [
+            ("repo", &mut model.repo),
+            ("path", &mut model.path),
+            ("url", &mut model.url),
+            ("sha256", &mut model.sha256),
+        ] {
+            if fields.contains(key) {
+                *text = reader.optional(&fields, key)?;
+            }
+        }
+        // PowerShell prints hashes in upper case.
+        model.sha256.make_ascii_lowercase();
         Some(model)
     }
 }
@@ -89,10 +125,35 @@ mod tests {
     }
 
     #[test]
+    fn paths_and_urls_keep_their_keys_and_order() {
+        let hash = "a".repeat(64);
+        let entries = json!([
+            {"url": "s3://bucket/a b/", "exclude": ["*.pt"]},
+            {"path": "../weights/", "include": ["*.json"]},
+            {"url": "https://example.com/m.onnx?by=a@b", "sha256": hash},
+        ]);
+        let text = entries.to_string().replace(&hash, &hash.to_uppercase()) + "\n  env: {HF_ENDPOINT: b}";
+        let models = read(&text).unwrap();
+        assert_eq!(json!(models), entries);
+        assert_eq!(models[2].to_string(), "https://example.com/m.onnx@aaaaaaaaaaaa");
+    }
+
+    #[test]
     fn errors_have_the_line_and_the_value() {
         for (value, expected) in [
             ("hf://a/b", "such as Qwen/Qwen3-8B, found \"hf://a/b\""),
             ("[a/b@main]", r#"write {repo: "a/b", revision: "main"}"#),
+            ("./weights", "expected {path: ...}, {url: ...} or a name"),
+            ("{include: a}", "or the key `path` or `url`"),
+            ("{path: a, repo: b}", "repo: cannot be combined with `path`"),
+            ("{path: a, revision: b}", "revision: cannot be combined"),
+            ("{path: 's3://a/b'}", "use the key `url`"),
+            ("[{path: a}, {path: a}]", "found \"a\" again"),
+            ("{url: 'file:///a'}", "use the key `path`"),
+            ("{url: 's3:///a'}", "expected s3://BUCKET/PREFIX/"),
+            ("{url: 'https://a:b@c/d'}", "contains a user or password"),
+            ("{url: 'https://a/b'}", "needs the key `sha256`"),
+            ("{url: 'https://a/b', sha256: abc}", "digits, found \"abc\""),
             ("a/b@v1", r#"revision: "v1"}"#),
             ("[{repo: a/b@v1}]", r#"revision: "v1"}"#),
             ("{repo: a/b@v1}", r#"revision: "v1"}"#),

@@ -1,4 +1,4 @@
-//! Uploads and downloads of code bundles.
+//! Uploads and downloads of code bundles, and of the parts of model files, which are stored in the same way.
 
 use std::time::Duration;
 
@@ -25,6 +25,11 @@ impl ControlClient {
         if self.has_bundle(&id).await? {
             return Ok(());
         }
+        self.send_bundle(id, bytes).await
+    }
+
+    /// Like [`Self::put_bundle`], for a bundle that is known to be missing.
+    pub async fn send_bundle(&self, id: BundleId, bytes: Bytes) -> Result<(), ControlError> {
         let limits = (BUNDLE_TIMEOUT, BUNDLE_CALL_TIMEOUT);
         let put = self.call_with(limits, (id, bytes), |mut client, request| async move {
             let (id, bytes) = request.into_inner();
@@ -35,8 +40,25 @@ impl ControlClient {
 
     /// Returns whether a majority of the members has a bundle.
     pub async fn has_bundle(&self, id: &BundleId) -> Result<bool, ControlError> {
-        let request = proto::HasBundleRequest { id: id.to_string() };
+        let request = proto::HasBundleRequest {
+            id: id.to_string(),
+            ..Default::default()
+        };
         Ok(self.call(request).await?.majority)
+    }
+
+    /// Returns the `parts` that this client must upload before it can deploy them. Delays the deletion of the others.
+    pub async fn missing_parts(&self, parts: &[BundleId]) -> Result<Vec<BundleId>, ControlError> {
+        let request = proto::HasBundleRequest {
+            parts: parts.iter().map(BundleId::to_string).collect(),
+            ..Default::default()
+        };
+        let mut stored = self.call(request).await?.stored_parts.into_iter();
+        Ok(parts
+            .iter()
+            .copied()
+            .filter(|_| stored.next() != Some(true))
+            .collect())
     }
 
     /// Downloads a bundle of at most `max_bytes`. Does not verify its hash.
