@@ -1,7 +1,5 @@
 """Compares the answers to OpenAI's client with those of transformers."""
 
-import runpy
-import threading
 from pathlib import Path
 
 import openai
@@ -24,7 +22,7 @@ def expected(require_hub):
     return answer
 
 
-@pytest.fixture(scope="module", params=["standalone", "cluster"])
+@pytest.fixture(scope="module", params=["standalone", pytest.param("cluster", marks=pytest.mark.long)])
 def service(request, serve, expected):
     with serve(SCRIPT, request.param) as running:
         yield running
@@ -41,7 +39,7 @@ def ask(service, client):
 
 def test_streamed_answer_equals_that_of_the_library(ask, expected):
     choices = [chunk.choices[0] for chunk in ask(QUESTION, temperature=0, stream=True)]
-    assert len(choices) > 3 and "".join(choice.delta.content for choice in choices) == expected
+    assert len(choices) > 3 and "".join(choice.delta.content or "" for choice in choices) == expected
     assert [choice.delta.role for choice in choices] == ["assistant"] + [None] * (len(choices) - 1)
     assert [choice.finish_reason for choice in choices] == [None] * (len(choices) - 1) + ["stop"]
 
@@ -57,27 +55,15 @@ def test_client_prints_the_answer(service, expected, run_client):
 
 @pytest.mark.parametrize("stream", [False, True])
 def test_client_shows_the_message_of_an_error(ask, stream):
-    with pytest.raises(openai.UnprocessableEntityError, match="use fewer than 2048"):
+    with pytest.raises(openai.BadRequestError, match="maximum context length is 2048"):
         ask("word " * 3000, stream=stream)
 
 
-def test_model_and_stream_end_each_other(expected):
-    example = runpy.run_path(str(SCRIPT))
-    chat = example["Chat"](MODEL, context=100)
-    request = example["Request"]([example["Message"]("user", QUESTION)], stream=True, temperature=0)
-    steps, is_closed = [], threading.Event()
+def test_sampled_answer_ends_before_a_stop_sequence(ask, expected):
+    answer = ask(QUESTION, temperature=2, top_p=0, stop="tal of")
+    assert answer.choices[0].message.content == expected.partition("tal of")[0] == "The capi"
+    assert answer.usage.completion_tokens == 3 and answer.usage.prompt_tokens > len(QUESTION.split())
 
-    def count(*_):
-        steps.append(len(steps) == 0 or is_closed.wait(60))
 
-    # The runtime closes the generator after a disconnect. The model finishes at most the step that it has begun.
-    with chat.model.register_forward_pre_hook(count):
-        parts = chat.forward(request)
-        next(parts)
-        parts.close()
-        is_closed.set()
-        chat.thread.submit(int).result()
-    assert steps in ([True], [True, True])
-
-    with chat.model.register_forward_pre_hook(lambda *_: 1 / 0), pytest.raises(ZeroDivisionError):
-        list(chat.forward(request))
+def test_example_is_short():
+    assert len(SCRIPT.read_text().splitlines()) <= 35

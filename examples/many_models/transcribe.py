@@ -1,27 +1,22 @@
-"""Serves Whisper from the speech example with the request and response of OpenAI's transcriptions."""
+"""Serves Whisper from the speech example with the model files that the node has downloaded."""
 
 import os
 import sys
 from pathlib import Path
 
-from msgspec import Struct
-
-from mosec import Upload, Worker
+from mosec import Worker
+from mosec.mixin import OpenAITranscriptionMixin, TranscriptionRequest
 
 # The modules of that example import each other without a package name.
 sys.path.append(str(Path(__file__).resolve().parents[1] / "speech"))
 
 
-class Recording(Struct):
-    file: Upload
-
-
-class Transcribe(Worker):
+class Transcribe(OpenAITranscriptionMixin, Worker):
     def __init__(self) -> None:
         from speech import server
 
         os.environ["WHISPER_DIR"] = os.environ["MOSEC_MODEL_DIR"]
         self.whisper = server.Transcribe()
 
-    def forward(self, data: Recording) -> dict[str, str]:
-        return {"text": " ".join(segment["text"] for segment in self.whisper.forward(data.file.read()))}
+    def forward(self, request: TranscriptionRequest):
+        yield from self.whisper.forward(request)

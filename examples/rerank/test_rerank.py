@@ -21,7 +21,7 @@ def expected(require_hub):
     return [model.rank(query, DOCUMENTS, batch_size=1) for query in QUERIES]
 
 
-@pytest.fixture(scope="module", params=["standalone", "cluster"])
+@pytest.fixture(scope="module", params=["standalone", pytest.param("cluster", marks=pytest.mark.long)])
 def rerank(request, serve, post, expected):
     with serve(Path(__file__).with_name("server.py"), request.param) as service:
 
@@ -48,4 +48,4 @@ def test_number_of_results(rerank):
 
 def test_invalid_request_is_rejected(rerank):
     status, message = rerank(query="a", documents=["b", 1])
-    assert status == 422 and "$.documents[1]" in message
+    assert status == 422 and "`documents[1]`" in message

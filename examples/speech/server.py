@@ -2,18 +2,17 @@
 
 import io
 import os
-import struct
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Any
 
 import av
-import msgspec
 import numpy
 from piper import PiperVoice, SynthesisConfig
 from speech_models import download_voice, download_whisper, load_whisper
 
 from mosec import Server, ValidationError, Worker, get_logger
+from mosec.mixin import OpenAISpeechMixin, OpenAITranscriptionMixin, SpeechRequest, TranscriptionRequest
 
 # Silence before each sentence, because the voice adds none.
 PAUSE_SECONDS = 0.2
@@ -23,78 +22,40 @@ WHISPER_RATE = 16_000
 MAX_SECONDS = 600
 # Accepted formats. FFmpeg also knows playlists, which could make it open other files.
 FORMATS = "wav,flac,mp3,ogg,mp4,webm"
-# Size in the header of a WAV file whose length is not known yet.
-UNKNOWN_SIZE = 0xFFFFFFFF
 
 logger = get_logger()
 
 
-class SpeakRequest(msgspec.Struct):
-    """The body of a request to `/speak`."""
-
-    text: Annotated[str, msgspec.Meta(min_length=1, max_length=2000)]
-    stream: bool = True
-
-
-class Speak(Worker):
-    """Sends a WAV file, one sentence at a time."""
-
-    resp_mime_type = "audio/wav"
+class Speak(OpenAISpeechMixin, Worker):
+    supports = ("speed",)
 
     def __init__(self) -> None:
-        super().__init__()
         self.voice = PiperVoice.load(os.environ.get("PIPER_VOICE") or download_voice())
-        # Without noise, the same text always gives the same audio.
-        self.settings = SynthesisConfig(noise_scale=0, noise_w_scale=0)
+        self.sample_rate = self.voice.config.sample_rate
 
-    def forward(self, data: Any) -> Iterator[bytes]:
-        try:
-            request = msgspec.convert(data, SpeakRequest)
-        except msgspec.ValidationError as error:
-            raise ValidationError(str(error)) from error
-        rate = self.voice.config.sample_rate
-        pause = numpy.zeros(int(PAUSE_SECONDS * rate), numpy.int16).tobytes()
-        sentences = (pause + part.audio_int16_bytes for part in self.voice.synthesize(request.text, self.settings))
-        if not request.stream:
-            samples = bytearray()
-            for sentence in sentences:
-                samples += sentence
-                yield b""  # lets a disconnect cancel the request
-            yield wav_header(rate, len(samples)) + samples
-            return
-        yield wav_header(rate)
-        for number, sentence in enumerate(sentences, start=1):
+    def forward(self, request: SpeechRequest) -> Iterator[bytes]:
+        # Without noise, the same text always gives the same audio.
+        settings = SynthesisConfig(length_scale=1 / request.speed, noise_scale=0, noise_w_scale=0)
+        pause = numpy.zeros(int(PAUSE_SECONDS * self.sample_rate), numpy.int16).tobytes()
+        for number, sentence in enumerate(self.voice.synthesize(request.input, settings), start=1):
             try:
-                yield sentence
+                yield pause + sentence.audio_int16_bytes
             except GeneratorExit:
                 logger.info("the request was cancelled at sentence %d", number)
                 raise
 
 
-class Transcribe(Worker):
-    """Gets an audio file, and sends one line of JSON for each segment of speech."""
-
-    resp_mime_type = "application/x-ndjson"
-
+class Transcribe(OpenAITranscriptionMixin, Worker):
     def __init__(self) -> None:
-        super().__init__()
         self.model = load_whisper(Path(os.environ.get("WHISPER_DIR") or download_whisper()))
 
-    def deserialize(self, data: bytes) -> bytes:
-        return data
-
-    def forward(self, data: bytes) -> Iterator[dict[str, Any]]:
-        segments, _ = self.model.transcribe(decode_audio(data), beam_size=1, temperature=0)
-        for segment in segments:
-            yield {"start": round(segment.start, 2), "end": round(segment.end, 2), "text": segment.text.strip()}
-
-
-def wav_header(rate: int, size: int = UNKNOWN_SIZE) -> bytes:
-    """Returns the start of a WAV file with one channel of 16-bit samples. `size`: bytes of all samples."""
-    # Size of this block, PCM, channels, samples per second, bytes per second, bytes per sample, bits per sample
-    layout = struct.pack("<IHHIIHH", 16, 1, 1, rate, 2 * rate, 2, 16)
-    header = b"WAVEfmt " + layout + b"data" + struct.pack("<I", size)
-    return b"RIFF" + struct.pack("<I", min(len(header) + size, UNKNOWN_SIZE)) + header
+    def forward(self, request: TranscriptionRequest) -> Iterator[Any]:
+        if request.language not in (None, *self.model.supported_languages):
+            raise ValidationError(f"expected a code such as en as `language`, found {request.language!r:.50}")
+        options = {"language": request.language, "initial_prompt": request.prompt, "temperature": request.temperature}
+        segments, found = self.model.transcribe(decode_audio(request.file.read()), beam_size=1, **options)
+        request.language, request.duration = found.language, found.duration
+        yield from segments
 
 
 def decode_audio(file: bytes) -> numpy.ndarray:
@@ -111,10 +72,7 @@ def decode_audio(file: bytes) -> numpy.ndarray:
                 frames += resampler.resample(frame)
             frames += resampler.resample(None)
     except av.FFmpegError as error:
-        raise ValidationError(
-            f"cannot decode the body ({error.strerror}): send a file of type {FORMATS} as the whole body, "
-            "not in a form, for example with `curl --data-binary @FILE`"
-        ) from error
+        raise ValidationError(f"cannot decode the file ({error.strerror}): send one of type {FORMATS}") from error
     if not frames:
         raise ValidationError("the file contains no audio")
     return numpy.concatenate([frame.to_ndarray()[0] for frame in frames])
@@ -122,6 +80,6 @@ def decode_audio(file: bytes) -> numpy.ndarray:
 
 if __name__ == "__main__":
     server = Server()
-    server.append_worker(Speak, route="/speak", timeout=120)
-    server.append_worker(Transcribe, route="/transcribe", timeout=120)
+    server.append_worker(Speak, route="/v1/audio/speech", timeout=120)
+    server.append_worker(Transcribe, route="/v1/audio/transcriptions", timeout=120)
     server.run()

@@ -22,7 +22,7 @@ STORY_START = "Once upon a time, there was a cat named"
 STORY_TOKENS = 400
 
 
-@pytest.fixture(scope="module", params=["standalone", "cluster"])
+@pytest.fixture(scope="module", params=["standalone", pytest.param("cluster", marks=pytest.mark.long)])
 def service(request: pytest.FixtureRequest, serve: Callable[..., Any], require_model: Any) -> Iterator[Any]:
     require_model(language_model.download)
     with serve(HERE / "server.py", request.param) as running:

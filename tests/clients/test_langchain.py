@@ -4,6 +4,8 @@ import openai
 import pytest
 from documented import ANSWER, CHAT_TOKENS, HELLO_TOKENS, PROMPT, URL, run_snippet
 from langchain_anthropic import ChatAnthropic
+from langchain_core.exceptions import ContextOverflowError
+from langchain_core.tools import tool
 from langchain_openai import ChatOpenAI, OpenAIEmbeddings
 
 
@@ -42,6 +44,30 @@ def test_stream_with_usage(key, counts):
     answer = first + rest
     assert answer.text == ANSWER
     counts.assert_added(qwen=tokens(answer))
+
+
+@pytest.mark.only("workers")
+@pytest.mark.parametrize("streaming", [False, True])
+def test_mixin_calls_tools_and_reads_their_results(key, counts, streaming):
+    @tool
+    def double(number: int) -> int:
+        """Doubles a number."""
+        return 2 * number
+
+    chat = ChatOpenAI(model="qwen", base_url=f"{URL}/v1", api_key=key, streaming=streaming).bind_tools([double])
+    calls = chat.invoke(PROMPT)
+    counts.assert_added(qwen=tokens(calls))
+    results = [double.invoke(call) for call in calls.tool_calls]
+    assert [result.content for result in results] == ["84", "86", "88"]
+    answer = chat.invoke([PROMPT, calls, *results])
+    assert answer.text == " 89 90 91"
+    counts.assert_added(qwen=tokens(answer))
+
+
+@pytest.mark.only("workers")
+def test_long_chat_has_its_error_class(key):
+    with pytest.raises(ContextOverflowError):
+        ChatOpenAI(model="qwen", base_url=f"{URL}/v1", api_key=key).invoke(PROMPT * 20)
 
 
 @pytest.mark.only("workers")

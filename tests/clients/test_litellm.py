@@ -41,6 +41,12 @@ def test_stream_with_usage(chat, counts):
     counts.assert_added(qwen=tokens(last))
 
 
+@pytest.mark.only("workers")
+def test_long_chat_has_its_error_class(key):
+    with pytest.raises(litellm.ContextWindowExceededError):
+        litellm.completion("openai/qwen", [{"role": "user", "content": " 1" * 100}], api_base=f"{URL}/v1", api_key=key)
+
+
 def test_wrong_key_has_its_error_class(chat):
     with pytest.raises(litellm.AuthenticationError):
         litellm.completion(**chat | {"api_key": "wrong"})

@@ -60,6 +60,10 @@ class Worker(ABC):
     _worker_id: int = 0
     _stage: str = ""
     _max_batch_size: int = 1
+    # Set by the mixins in mixin/_apis: a method that creates the `Reply` for a request, and the schemas of requests and
+    # of responses by content type.
+    _mosec_reply: Any = None
+    _mosec_schemas: Any = None
 
     @abstractmethod
     def forward(self, data: Any) -> Any:
@@ -204,7 +208,9 @@ class StepWorker(Worker):
 
 
 def yields(worker: type[Worker]) -> bool:
-    """Returns whether `forward` yields the parts of its response."""
+    """Returns whether `forward` yields the parts of its response, or a mixin turns its result into parts."""
+    if worker._mosec_reply is not None and not issubclass(worker, StepWorker):
+        return True
     return _forward_is(worker, inspect.isgeneratorfunction) or _forward_is(worker, inspect.isasyncgenfunction)
 
 

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from typing import Any
 
 from mosec import Response, Server, Worker
-from mosec.mixin.openai_worker import OpenAIEmbeddingsMixin
+from mosec.mixin import ChatRequest, OpenAIChatMixin, OpenAIEmbeddingsMixin, RerankMixin, ToolCall
 
 Json = dict[str, Any]
 
@@ -27,21 +27,16 @@ def named_event(name: str, **fields: Any) -> bytes:
     return f"event: {name}\ndata: {json.dumps({'type': name, **fields})}\n\n".encode()
 
 
-class OpenAIChat(Worker):
-    def forward(self, request: Json) -> Iterator[Any]:
-        read, words = generate(request)
-        head = {"id": "1", "created": 1, "model": request["model"], "object": "chat.completion"}
-        usage = {"prompt_tokens": read, "completion_tokens": len(words), "total_tokens": read + len(words)}
-        end = {"index": 0, "finish_reason": "length"}
-        if not request.get("stream"):
-            message = {"role": "assistant", "content": "".join(words)}
-            yield Response(head | {"choices": [end | {"message": message}], "usage": usage})
-            return
-        head["object"] = "chat.completion.chunk"
-        for delta in [{"role": "assistant"}, *({"content": word} for word in words)]:
-            yield head | {"choices": [{"index": 0, "delta": delta}]}
-        yield head | {"choices": [end | {"delta": {}}], "usage": usage}
-        yield "[DONE]"
+class OpenAIChat(OpenAIChatMixin, Worker):
+    supports = ("tools",)
+
+    def forward(self, chat: ChatRequest) -> Iterator[str | ToolCall]:
+        read, words = generate({"messages": chat.messages})
+        chat.fit(read, context=100)
+        if chat.tools and chat.messages[-1]["role"] == "user":
+            yield from (ToolCall(chat.tools[0]["function"]["name"], {"number": int(word)}) for word in words)
+        else:
+            yield from words
 
 
 class AnthropicChat(Worker):
@@ -97,11 +92,12 @@ class CohereEmbed(Worker):
         return {"id": "1", "embeddings": {"float": [[len(text), 0.5] for text in request["texts"]]}, "meta": meta}
 
 
-class CohereRerank(Worker):
-    def forward(self, request: Json) -> Json:
-        results = [{"index": index, "relevance_score": 0.5} for index in range(len(request["documents"]))]
-        read = sum(count_tokens(request["query"], document) for document in request["documents"])
-        return {"results": results, "meta": {"tokens": {"input_tokens": read}}}
+class CohereRerank(RerankMixin, Worker):
+    def forward(self, pair: tuple[str, str]) -> float:
+        return 1 / len(pair[1])
+
+    def count_tokens(self, pairs: list[tuple[str, str]]) -> int:
+        return sum(count_tokens(*pair) for pair in pairs)
 
 
 if __name__ == "__main__":

@@ -1,18 +1,36 @@
-"""Codecs other than JSON and pickle. List a mixin before `Worker` in the base classes.
+"""Other codecs, and the APIs of OpenAI and Cohere. List a mixin before `Worker` in the base classes.
 
 Most mixins need an extra package. For example, `pip install mosec-cluster[msgpack]` installs the package for
 `MsgpackMixin`. If a package is missing, the error message contains the command that installs it.
 """
 
 import importlib
-from typing import Any
+from typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    from mosec.mixin._apis.chat import OpenAIChatMixin as OpenAIChatMixin
+    from mosec.mixin._apis.chat_reply import ToolCall as ToolCall
+    from mosec.mixin._apis.chat_request import ChatRequest as ChatRequest
+    from mosec.mixin._apis.rerank import RerankMixin as RerankMixin
+    from mosec.mixin._apis.speech import OpenAISpeechMixin as OpenAISpeechMixin
+    from mosec.mixin._apis.speech import SpeechRequest as SpeechRequest
+    from mosec.mixin._apis.transcription import OpenAITranscriptionMixin as OpenAITranscriptionMixin
+    from mosec.mixin._apis.transcription import TranscriptionRequest as TranscriptionRequest
 
 _MODULES = {
+    "ChatRequest": "_apis.chat_request",
     "MsgpackMixin": "msgpack_worker",
     "NumBinIPCMixin": "numbin_worker",
+    "OpenAIChatMixin": "_apis.chat",
     "OpenAIEmbeddingsMixin": "openai_worker",
+    "OpenAISpeechMixin": "_apis.speech",
+    "OpenAITranscriptionMixin": "_apis.transcription",
     "PlasmaShmIPCMixin": "plasma_worker",
     "RedisShmIPCMixin": "redis_worker",
+    "RerankMixin": "_apis.rerank",
+    "SpeechRequest": "_apis.speech",
+    "ToolCall": "_apis.chat_reply",
+    "TranscriptionRequest": "_apis.transcription",
     "TypedMsgPackMixin": "typed_worker",
 }
 __all__ = list(_MODULES)

@@ -6,6 +6,7 @@ import struct
 from typing import Any
 
 from mosec.errors import ServerError, ValidationError
+from mosec.mixin._apis.fields import check_characters
 
 _FORMATS = ("float", "base64")
 _TOKENS_HINT = ": send texts, because tokens differ between models. In LangChain, set check_embedding_ctx_length=False"
@@ -58,11 +59,7 @@ def _check_text(text: Any, index: int) -> None:
     if not isinstance(text, str):
         hint = _TOKENS_HINT if isinstance(text, int | list) else ""
         raise ValidationError(f"expected a text as `input[{index}]`, found {text!r:.50}{hint}")
-    # JSON can contain half of a surrogate pair. A tokenizer would then fail, with the texts of other requests.
-    try:
-        text.encode()
-    except UnicodeEncodeError as error:
-        raise ValidationError(f"`input[{index}]` has half of a character at {error.start}: remove it") from None
+    check_characters(text, f"input[{index}]")
 
 
 def _as_list(vector: Any, index: int) -> list[float]:

@@ -1,0 +1,63 @@
+"""Defines `OpenAISpeechMixin`, and reads its requests."""
+
+from dataclasses import dataclass, field
+from typing import Any
+
+from mosec._responses.complete import JSON
+from mosec.mixin._apis import audio, fields
+from mosec.mixin._apis.base import ReplyMixin
+from mosec.mixin._apis.fields import FLAG, TEXT, Json, number, one_of, or_text, record
+
+_SCHEMA = record(
+    "input",
+    input=TEXT | {"minLength": 1, "maxLength": 4096},
+    model=TEXT,
+    voice=or_text(record("id", id=TEXT)),
+    speed=number(0.25, 4),
+    instructions=TEXT,
+    response_format=one_of(*audio.FORMATS),
+    stream=FLAG,
+) | {"examples": [{"input": "Hello"}]}
+# Fields that a response must not ignore, each with the value that asks for nothing.
+_NEUTRAL_VALUES = {"speed": 1, "instructions": "", "stream_format": "audio"}
+
+
+@dataclass
+class SpeechRequest:
+    """A text and its options."""
+
+    input: str
+    model: str = ""
+    voice: str = ""
+    speed: float = 1.0
+    instructions: str = ""
+    #: All fields that the client has set, including unknown ones.
+    body: Json = field(default_factory=dict, repr=False)
+
+
+class OpenAISpeechMixin(ReplyMixin):
+    """Serves speech to the clients of OpenAI's API. Compressed formats need the package `av`.
+
+    `forward` gets a `SpeechRequest`. It yields the samples of one channel: as bytes with 16 bits for each, or as an
+    array of 16-bit integers or of floats from -1 to 1.
+    """
+
+    #: Samples per second of the audio that the worker yields.
+    sample_rate: int = audio.PCM_RATE
+    resp_mime_type = "application/octet-stream"
+
+    _mosec_features = ("speed", "instructions")
+    _mosec_schemas: Any = {JSON: _SCHEMA}, {each.mime: TEXT | {"format": "binary"} for each in audio.FORMATS.values()}
+
+    def _mosec_reply(self, data: Any, may_stream: bool) -> audio.Audio:
+        body = fields.read(data, _SCHEMA)
+        for name, neutral in _NEUTRAL_VALUES.items():
+            if body.get(name, neutral) != neutral and name not in self.supports:
+                raise fields.unsupported(name, body[name])
+        options = fields.pick(body, "input", "model", "voice", "speed", "instructions")
+        if isinstance(options.get("voice"), dict):
+            options["voice"] = options["voice"]["id"]
+        is_stream = may_stream and body.get("stream", True)
+        return audio.Audio(
+            SpeechRequest(body=body, **options), body.get("response_format"), self.sample_rate, is_stream
+        )

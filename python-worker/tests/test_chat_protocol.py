@@ -1,0 +1,140 @@
+"""Tests how `OpenAIChatMixin` reads requests, finds stop sequences and passes on chunks, without a server."""
+
+import contextlib
+import re
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from mosec import ClientError, Runtime, ServerError, ValidationError, Worker
+from mosec.mixin import ChatRequest, OpenAIChatMixin
+from mosec.mixin._apis.chat_reply import ChatReply
+from mosec.mixin._apis.chat_request import FEATURES, SCHEMA, read_chat
+from mosec.mixin._apis.stops import StopFilter
+
+USER = {"role": "user", "content": "Hi"}
+TOOLS = [{"type": "function", "function": {"name": "add"}}]
+IMAGE = {"type": "image_url", "image_url": {"url": "data:,"}}
+TEXTS = st.lists(st.text("ab", max_size=5), max_size=6)
+WORDS = st.sampled_from(["type", "text", "role", "content", "function", "name", "user", "none", "file"])
+VALUES = st.recursive(
+    st.none() | st.booleans() | st.integers() | st.floats() | WORDS,
+    lambda inner: st.lists(inner, max_size=2) | st.dictionaries(WORDS, inner, max_size=3),
+    max_leaves=5,
+)
+
+
+def read(supports=(), **fields):
+    return read_chat({"messages": [USER]} | fields, supports)
+
+
+@settings(derandomize=True, deadline=None, max_examples=400)
+@given(TEXTS, TEXTS)
+def test_text_is_sent_as_soon_as_it_cannot_belong_to_a_stop_sequence(pieces, stops):
+    stop_filter, text, sent = StopFilter(stops), "", ""
+    for piece in pieces:
+        text += piece
+        sent += stop_filter.add(piece)
+        starts = [start for end in range(len(text) + 1) for start in range(end) if text[start:end] in stops]
+        possible = [start for start in range(len(text)) if any(stop.startswith(text[start:]) for stop in stops)]
+        assert (sent, stop_filter.has_stopped) == (text[: (starts or possible or [None])[0]], bool(starts))
+    assert sent + stop_filter.flush() == (sent if stop_filter.has_stopped else text)
+
+
+@settings(derandomize=True, deadline=None, max_examples=200)
+@given(st.sampled_from(list(SCHEMA["properties"])), VALUES)
+def test_any_value_is_rejected_or_can_be_passed_on(name, value):
+    for fields in ({name: value}, {"messages": [USER | {"content": [value]}]}):
+        chat = None
+        with contextlib.suppress(ValidationError):
+            chat = read(FEATURES, **fields)
+        assert chat is None or read_chat(chat.to_request(), FEATURES).to_request() == chat.to_request()
+
+
+def test_messages_suit_chat_templates():
+    parts = [{"type": "text", "text": "a"}, {"type": "text", "text": "b"}]
+    earlier = {"role": "assistant", "content": None, "tool_calls": None, "name": "n"}
+    picture = USER | {"content": [*parts, IMAGE]}
+    assert read(["image_url"], messages=[{"role": "developer", "content": parts}, earlier, picture]).messages == [
+        {"role": "system", "content": "a\nb"},
+        {"role": "assistant", "content": "", "name": "n"},
+        picture,
+    ]
+
+
+def test_values_that_ask_for_nothing_are_accepted_and_not_passed_on():
+    plain = {"messages": [USER], "stream": True, "stream_options": {"include_usage": True}}
+    chat = read(n=1, logprobs=False, tools=[], logit_bias={}, response_format={"type": "text"}, seed=None, top_k=3)
+    assert chat.to_request() == read(tools=TOOLS, tool_choice="none", model="m").to_request() == plain
+    assert read(temperature=1, seed=0).to_request(top_k=3) == plain | {"temperature": 1, "seed": 0, "top_k": 3}
+
+
+@pytest.mark.parametrize(
+    ("fields", "message"),
+    [
+        ({"messages": None}, "a list as `messages`, found nothing"),
+        ({"messages": []}, "a length of at least 1 as `messages`"),
+        ({"messages": [{"role": "user"}]}, "`messages[0].content`"),
+        ({"messages": [USER | {"content": "\ud83d"}]}, "half of a character"),
+        ({"messages": [USER | {"content": [IMAGE]}]}, "does not support 'image_url' as `messages[0].content[0].type`"),
+        ({"tools": TOOLS}, "as `tools`: leave it out"),
+        ({"tool_choice": "required"}, "at least one tool"),
+        ({"response_format": {"type": "json_object"}}, "as `response_format`"),
+        ({"logprobs": True}, "as `logprobs`"),
+        ({"max_tokens": True}, "a whole number as `max_tokens`"),
+        ({"temperature": float("nan")}, "found nan"),
+        ({"stop": "a" * 257}, "at most 256"),
+    ],
+)
+def test_refusal_names_the_field(fields, message):
+    with pytest.raises(ValidationError, match=re.escape(message)):
+        read(**fields)
+
+
+def test_answer_fits_into_the_context():
+    assert [read(max_tokens=limit).fit(7, context=10) for limit in (None, 2, 4)] == [3, 2, 3]
+    with pytest.raises(ClientError, match="is 10 tokens"):
+        read().fit(10, context=10)
+
+
+def test_chunks_of_several_responses_become_one_message():
+    reply = ChatReply(ChatRequest([USER]), is_stream=False)
+    for name in "ab":
+        for delta in [
+            {"role": "assistant", "content": None, "reasoning_content": name},
+            {"tool_calls": [{"index": 0, "id": name, "function": {"name": "add", "arguments": "{"}}]},
+            {"tool_calls": [{"index": 0, "function": {"arguments": "}"}}]},
+        ]:
+            reply.add({"id": name, "choices": [{"delta": delta}], "usage": {"completion_tokens": 1}})
+        reply.add({"id": name, "choices": [{"text": name, "finish_reason": "length"}]})
+        reply.add({"id": name, "choices": [], "usage": {"prompt_tokens": 5, "completion_tokens": 9}})
+    (response,) = reply.end()
+    calls = [{"id": name, "type": "function", "function": {"name": "add", "arguments": "{}"}} for name in "ab"]
+    message = {"role": "assistant", "content": "ab", "reasoning_content": "ab", "tool_calls": calls}
+    assert response["choices"] == [{"index": 0, "message": message, "finish_reason": "length"}]
+    assert response["usage"] == {"prompt_tokens": 10, "completion_tokens": 18, "total_tokens": 28}
+    with pytest.raises(ServerError, match="no memory"):
+        reply.add({"error": {"message": "no memory"}})
+
+
+def test_worker_that_counts_its_tokens_is_not_cut_off():
+    reply = ChatReply(ChatRequest([USER], max_tokens=2, completion_tokens=1), is_stream=False)
+    for letter in "word":
+        reply.add(letter)
+    (choice,) = reply.end()[0]["choices"]
+    assert (choice["message"]["content"], choice["finish_reason"]) == ("word", "stop")
+
+
+class Returns(OpenAIChatMixin, Worker):
+    def forward(self, chat):
+        return "Hello"
+
+
+def test_mistakes_in_a_class_are_reported():
+    with pytest.raises(TypeError, match="list it first"):
+        type("Wrong", (Worker, OpenAIChatMixin), {})
+    with pytest.raises(TypeError, match=r"Wrong\.supports, found \['images'\]"):
+        type("Wrong", (Returns,), {"supports": ["images"]})
+    with pytest.raises(AssertionError, match="or use a StepWorker"):
+        Runtime(Returns, max_batch_size=2)
