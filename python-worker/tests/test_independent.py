@@ -166,6 +166,7 @@ class Async(Worker):
 
     async def forward(self, data):
         yield data * 1000
+        assert "LATE" not in os.environ
 
 class Steps(StepWorker):
     multi_examples = [["b", "c"]]
@@ -193,6 +194,8 @@ def test_dry_run_encodes_all_parts_of_the_examples(tmp_path: Path) -> None:
     with Program(tmp_path, DRY_RUN, "--dry-run", env={"BYTES": "1"}) as program:
         assert program.process.wait(TIMEOUT) == 1
         assert "dry run failed: endpoint /inference: encoding error: set `resp_mime_type`" in program.output
+    with Program(tmp_path, DRY_RUN, "--dry-run", env={"LATE": "1"}) as program:
+        assert "dry run failed: endpoint /inference: the stream failed" in program.result(1)
 
 
 def test_result_of_a_generator_is_the_whole_response_or_its_last_part(service: Service) -> None:
