@@ -7,7 +7,8 @@ use mosec_telemetry::Program;
 
 use crate::commands::{
     audit, backup, ca, cluster, completions, delete, deploy, describe, explain, health, history, identity,
-    key, login, logs, man, node, plan, restore, rollback, rollout, scale, schema, secret, status, token, up,
+    key, login, logs, man, manifest, node, plan, restore, rollback, rollout, scale, schema, secret, status,
+    token, up,
 };
 use crate::connect::GlobalConnection;
 use crate::failure::Result;
@@ -88,6 +89,8 @@ Examples:
     Explain(explain::Args),
     /// Check whether one process is healthy, for health checks of containers and services.
     Health(health::Args),
+    /// Print the manifest of a script, without a cluster.
+    Manifest(manifest::Args),
     /// Print the JSON Schema of manifests, for editors.
     Schema,
     /// Write man pages.
@@ -162,6 +165,7 @@ fn run(command: Command) -> Result {
         Command::Ca(args) => block_on(ca::run(args)),
         Command::Explain(args) => explain::run(args),
         Command::Health(args) => block_on(health::run(args)),
+        Command::Manifest(args) => manifest::run(&args),
         Command::Schema => schema::run(),
         Command::Man(args) => man::run::<Args>(&args),
         Command::Completions(args) => completions::run::<Args>(&args),
@@ -258,6 +262,7 @@ mod tests {
     fn each_command_that_reports_something_has_json_output() {
         let exceptions = [
             ("mosectl up", "runs until it is stopped; `status` reports on it"),
+            ("mosectl manifest", "prints a file for `deploy`"),
             ("mosectl schema", "always prints JSON"),
             ("mosectl man", "only writes files"),
             ("mosectl completions", "prints a script for a shell"),

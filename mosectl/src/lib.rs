@@ -11,7 +11,7 @@
 //! | `connect` | Finds the control plane |
 //! | `local` | The cluster of `mosectl up` |
 //! | `report` | Formats the responses of the control plane, without side effects |
-//! | `manifest` | Parses manifests, without side effects |
+//! | `manifest` | Parses and writes manifests, and reads the settings of scripts, without side effects |
 //! | `failure` | Errors of commands, and their exit codes |
 //! | `terminal`, `nearest`, `usage`, `old_names` | Output, suggestions for wrong words and commands, and names of earlier releases |
 
@@ -31,3 +31,5 @@ mod report;
 mod skip;
 mod terminal;
 mod usage;
+
+pub use self::manifest::settings::read_settings;

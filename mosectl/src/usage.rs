@@ -6,7 +6,7 @@ use clap::Command;
 use clap::error::{ContextKind, ErrorKind};
 
 /// Advice for an attempt to stop a pipeline by hand.
-pub(crate) const HOW_TO_STOP: &str = "set `idle_timeout` in the manifest to stop a pipeline while it is unused, \
+pub(crate) const HOW_TO_STOP: &str = "set `idle_timeout` in the manifest or in Server() to stop a pipeline while it is unused, \
     or remove it with `mosectl delete PIPELINE`";
 
 /// Commands, and the guesses that follow from our other commands or from `kubectl` and Docker.

@@ -1,5 +1,5 @@
 //! The extension `mosec._native`: the `channel` of a worker, the mask for its `secrets`, the `json` encoder, the
-//! `embedded` server, the `commands` and their grammars of `units`.
+//! `embedded` server, the `commands`, their grammars of `units` and their reader of `settings`.
 //!
 //! Contains only the Python bindings. The implementations are in `mosec-shm-ring`, the gateway, the agent and
 //! `mosectl`.
@@ -9,6 +9,7 @@ mod commands;
 mod embedded;
 mod json;
 mod secrets;
+mod settings;
 mod units;
 
 use pyo3::prelude::*;
@@ -33,6 +34,8 @@ mod _native {
     use super::json::indent::indent_json;
     #[pymodule_export]
     use super::secrets::{mask_secrets, remember_secrets};
+    #[pymodule_export]
+    use super::settings::read_settings;
     #[pymodule_export]
     use super::units::{parse_bool, parse_choice, parse_number, parse_parts, parse_size, parse_time};
 

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 from configured_service import Concurrent, Events, Parts, Plain, Steps, Surroundings
-from kit import ROOT, TIMEOUT, Program
+from kit import TIMEOUT, Program
 
 from mosec import Runtime, Server, Worker
 from mosec._engines.engine import Engine
@@ -97,8 +97,11 @@ def test_resources_and_variables_are_part_of_the_specification(server: Server) -
 # Values other than the defaults, for each setting that has an effect on the specification.
 SHARED = {"num": 2, "env": {"A": "b"}, "timeout": 7, "max_concurrency": 2, "name": "b", "gpus": 2, "gpu_memory": 1}
 SHARED |= {"cpus": 1, "memory": 1, "model_files": "a/b"}
-OF_WORKERS = {"worker": Parts, "max_batch_size": 2, "max_wait_time": 7, "batching": "adaptive", "max_requests": 1}
-OF_WORKERS |= {"max_memory": 1, "start_timeout": "1h", "args": {"model": 2}}
+SHARED |= {"replicas": 2, "max_replicas": 4, "target_load": "50%", "attempts": 1, "delivery": "at_most_once"}
+SHARED |= {"node_selector": {"a": "b"}, "spread": {"by": "a"}, "anti_affinity": "other"}
+SHARED |= {"max_requests": 1, "max_memory": 1}
+OF_WORKERS = {"worker": Parts, "max_batch_size": 2, "max_wait_time": 7, "batching": "adaptive", "max_wait": "0s"}
+OF_WORKERS |= {"calls": {"size": Runtime(Surroundings)}, "start_timeout": "1h", "args": {"model": 2}}
 OF_ENGINES = {"command": "b {port}", "strip": "/v1", "health": "/b", "start_timeout": 7, "affinity": "prompt"}
 OF_ENGINES |= {"delivery": "retry", "strict_health": True, "trust_forwarded": True, "redirect_root": False}
 OF_ENGINES |= {"include_usage": True, "sticky_responses": True}
@@ -108,13 +111,14 @@ OF_ENGINES |= {"include_usage": True, "sticky_responses": True}
     ("settings", "append", "base", "values"),
     [
         (Runtime, Server.append_worker, {"worker": Concurrent, "args": {"model": 1}}, SHARED | OF_WORKERS),
-        (Engine, Server.append_engine, {"command": "a {port}"}, SHARED | OF_ENGINES),
+        (Engine, Server.append_engine, {"command": "a {port}", "max_concurrency": 1}, SHARED | OF_ENGINES),
     ],
 )
 @pytest.mark.usefixtures("server")
 def test_every_setting_reaches_the_specification(settings: Any, append: Any, base: Any, values: Any) -> None:
     def spec(**changes: Any) -> Any:
-        append(server := Server(), **base | {"name": "a", "gpus": 1} | changes)
+        append(server := Server(), **base | {"name": "a", "gpus": 1, "max_replicas": 3} | changes)
+        server.append_worker(Surroundings, name="other", route="/other")
         return server._spec()
 
     parameters = inspect.signature(append).parameters
@@ -123,15 +127,6 @@ def test_every_setting_reaches_the_specification(settings: Any, append: Any, bas
     assert [name for name, value in defaults.items() if value not in (parameters[name].default, MISSING)] == []
     assert set(defaults) - {"start_method"} == set(values), "each setting needs a value in this file"
     assert [name for name, value in values.items() if spec(**{name: value}) == spec()] == []
-
-
-def test_scripts_have_the_settings_of_manifests() -> None:
-    schema = json.loads((ROOT / "docs/manifest.schema.json").read_text())
-    keys = set(schema["properties"]["stages"]["items"]["properties"])
-    fields = {field.name for settings in (Runtime, Engine) for field in dataclasses.fields(settings)}
-    with_other_names = {"replicas", "max_wait", "engine"}
-    only_in_manifests = {"node_selector", "attempts", "spread", "anti_affinity", "max_replicas", "target_load"}
-    assert keys - fields == with_other_names | only_in_manifests
 
 
 class Positional(Surroundings):

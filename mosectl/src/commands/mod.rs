@@ -16,6 +16,7 @@ pub(crate) mod key;
 pub(crate) mod login;
 pub(crate) mod logs;
 pub(crate) mod man;
+pub(crate) mod manifest;
 pub(crate) mod node;
 pub(crate) mod plan;
 pub(crate) mod restore;

@@ -4,12 +4,11 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use mosec_control_plane::comparison::normalize;
-use mosec_types::rollout::Thresholds;
-use mosec_types::{PipelineSpec, RolloutSpec, StageIndex, StageSpec};
+use mosec_types::{PipelineSpec, StageIndex, StageSpec};
 use serde_json::{Map, Value, json};
 
-use crate::manifest::stage::setting::{self, Shown};
-use crate::manifest::stage::table;
+use crate::manifest::stage::{setting, table};
+use crate::manifest::values;
 use crate::terminal::sanitize;
 
 /// Maximum length of a value that is shown in full, except for commands and arguments.
@@ -59,20 +58,16 @@ fn to_manifest_keys(spec: &PipelineSpec) -> serde_json::Result<Value> {
             fields.remove(field);
         }
         for (key, shown) in setting::values(&table::ALL, stage) {
-            let value = match shown {
-                Shown::Size(bytes) => format_size(bytes),
-                Shown::Time(time) => format_duration(time),
-                Shown::Plain(value) => value,
-            };
-            fields.insert(key.into(), value);
+            fields.insert(key.into(), values::of_setting(shown, format_duration));
         }
         fields.insert("anti_affinity".into(), names(&stage.anti_affinity));
+        let calls = stage.calls.iter().map(|(handle, callee)| (handle, name(callee)));
+        fields.insert("calls".into(), calls.collect());
         fields.insert("args".into(), args_as_texts(stage));
         let secrets = stage.secrets.iter();
         let secrets = secrets.map(|(variable, used)| (variable, used.to_string()));
         fields.insert("secrets".into(), secrets.collect());
-        let models = stage.model_files.iter().map(|model| (&model.repo, json!(model)));
-        fields.insert("model_files".into(), models.collect());
+        fields.insert("model_files".into(), model_files_by_name(stage));
         if stage.has_one_env() {
             fields.insert("env".into(), json!(stage.env.first().unwrap_or(&BTreeMap::new())));
         }
@@ -82,18 +77,28 @@ fn to_manifest_keys(spec: &PipelineSpec) -> serde_json::Result<Value> {
     }
     if let Some(fields) = value.as_object_mut() {
         fields.remove("max_request_bytes");
-        fields.insert("max_request_size".into(), format_size(spec.max_request_bytes));
-        fields.insert("timeout".into(), format_duration(spec.timeout));
-        for (key, time) in [
-            ("drain_timeout", spec.drain_timeout),
-            ("idle_timeout", spec.idle_timeout),
-            ("max_start_wait", spec.max_start_wait),
-        ] {
-            fields.extend(time.map(|time| (key.to_owned(), format_duration(time))));
+        if let Value::Object(settings) = values::of_pipeline(spec, format_duration) {
+            fields.extend(settings.into_iter().filter(|(_, value)| !value.is_null()));
         }
-        fields.insert("rollout".into(), rollout_to_manifest_keys(&spec.rollout));
     }
     Ok(value)
+}
+
+/// Later entries also have their position, because it decides which variable names their directory.
+fn model_files_by_name(stage: &StageSpec) -> Value {
+    let entries = stage.model_files.iter().enumerate().map(|(index, model)| {
+        let mut fields = json!(model);
+        if index > 0 {
+            fields["position"] = json!(index + 1);
+        }
+        // A query may contain a signature, so only its hash shows a change.
+        if model.url.len() > model.name().len() {
+            fields["url"] = json!(model.name());
+            fields["query_hash"] = json!(mosec_bundle::id_of(model.url.as_bytes()).short());
+        }
+        (model.name(), fields)
+    });
+    entries.collect()
 }
 
 /// Returns each argument of a stage as JSON text, so that it is compared as a whole, and `null` counts as a value.
@@ -115,64 +120,12 @@ fn objects_in<'a>(value: &'a mut Value, key: &str) -> impl Iterator<Item = &'a m
     list.into_iter().flatten().filter_map(Value::as_object_mut)
 }
 
-fn rollout_to_manifest_keys(spec: &RolloutSpec) -> Value {
-    let RolloutSpec {
-        max_parallel,
-        min_healthy_time,
-        progress_deadline,
-        in_place,
-        canary,
-        thresholds:
-            Thresholds {
-                max_errors,
-                max_p99,
-                min_requests,
-            },
-    } = spec;
-    let count = |replicas: u32| match replicas {
-        0 => Value::from("all"),
-        _ => Value::from(replicas),
-    };
-    // Without a canary, return an empty object, so that a new canary is shown with all of its keys.
-    let canary = match canary {
-        Some(canary) => json!({
-            "replicas": count(canary.replicas),
-            "weight": format!("{}%", canary.weight),
-            "header": canary.header,
-            "auto_promote": canary.auto_promote,
-        }),
-        None => json!({}),
-    };
-    json!({
-        "max_parallel": count(*max_parallel),
-        "min_healthy_time": format_duration(*min_healthy_time),
-        "progress_deadline": progress_deadline.map(format_duration),
-        "in_place": in_place,
-        "canary": canary,
-        "thresholds": {
-            "max_error_rate": max_errors.map(|share| format!("{}%", f64::from(share) / 100.0)),
-            "max_p99": max_p99.map(format_duration),
-            "min_requests": min_requests,
-        },
-    })
-}
-
 /// Formats a duration with its unit, such as `10s`.
 fn format_duration(time: Duration) -> Value {
     match time.is_zero() {
         true => Value::from("0s"),
         false => Value::from(format!("{time:?}")),
     }
-}
-
-/// Formats a number of bytes in the largest unit that gives a whole number.
-fn format_size(bytes: u64) -> Value {
-    let units = [("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10)];
-    let unit = units.iter().find(|(_, unit)| bytes.is_multiple_of(*unit));
-    unit.map_or_else(
-        || Value::from(bytes),
-        |(name, unit)| Value::from(format!("{}{name}", bytes / unit)),
-    )
 }
 
 /// Converts the lists of stages and routes to maps by name and path.
@@ -377,6 +330,23 @@ mod tests {
                 "{models:?}"
             );
         }
+    }
+
+    #[test]
+    fn the_order_of_model_files_is_a_change() {
+        let with = |files: &str| {
+            spec(&format!(
+                "  - {{name: a, worker: 'm:A', model_files: [{files}]}}\n"
+            ))
+        };
+        let lines = compare_specs(&with("r, {path: w}"), &with("{path: w}, r")).unwrap();
+        assert_eq!(
+            lines,
+            [
+                "+ stages.a.model_files.r.position: 2",
+                "- stages.a.model_files.w.position: 2"
+            ]
+        );
     }
 
     #[test]

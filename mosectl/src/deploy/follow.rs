@@ -24,7 +24,7 @@ use crate::terminal::{self, Progress};
 /// Interval between status requests. Short enough for a live display, and negligible load for the leader.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const CTRL_C_EXIT_CODE: u8 = 130;
-const MISSING_PACKAGE_HINT: &str = "if the nodes lack a package, add it to `requirements` in a manifest, or install it in the Python of each node";
+const MISSING_PACKAGE_HINT: &str = "if the nodes lack a package, add it to `requirements` in the script or manifest, or install it in the Python of each node";
 
 /// State in which the wait for a rollout has ended.
 #[derive(Debug)]

@@ -1,5 +1,6 @@
 //! Creates a specification from a script or manifest and the options of the command. Needs no cluster.
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
@@ -7,7 +8,7 @@ use mosec_bundle::Packed;
 use mosec_types::{KeyPolicy, PipelineName, PipelineSpec, StageSpec, units};
 
 use super::routes::RouteChange;
-use super::script::{self, InspectedWorker, MissingPackages};
+use super::script::{self, FlagDefaults, InspectedScript, InspectedWorker, MissingPackages};
 use super::{bundle, requirements};
 use crate::failure::{Failure, Result};
 use crate::manifest::Manifest;
@@ -16,7 +17,7 @@ use crate::terminal::{print_to_stderr, sanitize};
 /// Options for creating a pipeline from a file.
 #[derive(Debug, clap::Args)]
 pub(crate) struct SpecOptions {
-    /// Name of the pipeline [default: the name in the manifest, or one derived from the script's path].
+    /// Name of the pipeline [default: `pipeline` of the script or manifest, or one derived from the script's path].
     #[arg(long)]
     pub(super) name: Option<PipelineName>,
     /// Serve the only route, or /inference, at this path. Use OLD=NEW for other routes. Can be repeated.
@@ -27,12 +28,12 @@ pub(crate) struct SpecOptions {
     #[arg(long)]
     check: bool,
     /// Python interpreter for this host and the nodes. It needs mosec-cluster [default: the
-    /// interpreter in the manifest. If there is none, this host uses MOSEC_PYTHON or python3, and each node its own
+    /// interpreter in the script or manifest. If there is none, this host uses MOSEC_PYTHON or python3, and each node its own
     /// default].
     #[arg(long)]
     python: Option<String>,
-    /// Directory with the script's code, which is copied to the nodes and used as working directory [default: the
-    /// script's directory]. For a manifest, set its key `source` instead.
+    /// Directory with the script's code, which is copied to the nodes and used as working directory [default: `source`
+    /// of the script, or its directory]. For a manifest, set its key `source` instead.
     #[arg(long = "source", value_name = "DIR", conflicts_with = "no_bundle")]
     source_dir: Option<PathBuf>,
     /// Packages that the nodes install: a requirements file or a pyproject.toml [default: `requirements` of the script
@@ -42,7 +43,8 @@ pub(crate) struct SpecOptions {
     /// Do not install requirements again only because the content of a URL or Git branch may have changed.
     #[arg(long)]
     no_reinstall: bool,
-    /// Whether requests need an API key: required or none [default: none]. For a manifest, set its key `keys` instead.
+    /// Whether requests need an API key: required or none [default: `keys` of the script, or none]. For a manifest,
+    /// set its key `keys` instead.
     #[arg(long, value_name = "POLICY")]
     pub(super) keys: Option<KeyPolicy>,
     /// If both revisions do not fit, stop the serving one first. Requests get 503 until the new one is ready.
@@ -60,12 +62,12 @@ pub(crate) struct SpecOptions {
 }
 
 impl SpecOptions {
-    /// Packs the code of `spec`, unless `--no-bundle` is set.
-    pub(super) fn pack(&self, spec: &mut PipelineSpec) -> Result<Option<Packed>> {
+    /// Packs the code of `spec` without `models`, unless `--no-bundle` is set.
+    pub(super) fn pack(&self, spec: &mut PipelineSpec, models: &BTreeSet<PathBuf>) -> Result<Option<Packed>> {
         if self.no_bundle {
             return Ok(None);
         }
-        bundle::pack(spec, self.max_bundle_size).map(Some)
+        bundle::pack(spec, models, self.max_bundle_size).map(Some)
     }
 
     /// Sets the requirements that the nodes install. `file`: the one that the script or manifest names.
@@ -90,7 +92,12 @@ impl SpecOptions {
 
     /// Returns the interpreter for this host.
     pub(super) fn local_python(&self, spec: &PipelineSpec) -> String {
-        let chosen = self.python.as_ref().or(spec.source.python.as_ref());
+        // The interpreter that a script names may exist only on the nodes.
+        let is_usable = |python: &&String| spec.source.main.is_none() || script::is_installed(python);
+        let chosen = self
+            .python
+            .as_ref()
+            .or(spec.source.python.as_ref().filter(is_usable));
         chosen.cloned().unwrap_or_else(default_python)
     }
 
@@ -118,7 +125,7 @@ pub(super) fn resolve_file(path: &Path) -> Result<PathBuf> {
     })
 }
 
-pub(super) fn extension_of(file: &Path) -> String {
+pub(crate) fn extension_of(file: &Path) -> String {
     file.extension()
         .unwrap_or_default()
         .to_string_lossy()
@@ -127,8 +134,13 @@ pub(super) fn extension_of(file: &Path) -> String {
 
 /// Reads a script, a manifest or a directory with one of them, and inspects its Python code.
 pub(crate) fn load_spec(path: &Path, args: &SpecOptions) -> Result<PipelineSpec> {
+    Ok(load_with_defaults(path, args)?.0)
+}
+
+/// Like [`load_spec`], but also returns the settings that a script has instead of flags.
+pub(super) fn load_with_defaults(path: &Path, args: &SpecOptions) -> Result<(PipelineSpec, FlagDefaults)> {
     let file = &resolve_file(path)?;
-    let mut spec = match extension_of(file).as_str() {
+    let (mut spec, defaults) = match extension_of(file).as_str() {
         "py" => from_script(file, args)?,
         "yaml" | "yml" if args.source_dir.is_some() => {
             return Err(Failure::usage(
@@ -145,7 +157,7 @@ pub(crate) fn load_spec(path: &Path, args: &SpecOptions) -> Result<PipelineSpec>
                 "arguments after -- are only for scripts: remove them",
             ));
         }
-        "yaml" | "yml" => from_manifest(file, args)?,
+        "yaml" | "yml" => (from_manifest(file, args)?, FlagDefaults::default()),
         _ => {
             let file = file.display();
             return Err(Failure::usage(format!(
@@ -153,6 +165,25 @@ pub(crate) fn load_spec(path: &Path, args: &SpecOptions) -> Result<PipelineSpec>
             )));
         }
     };
+    apply_flags(&mut spec, args)?;
+    Ok((spec, defaults))
+}
+
+/// Like [`load_spec`] for a script, but leaves the requirements as the user has written them.
+pub(crate) fn describe_script(file: &Path, args: &SpecOptions) -> Result<InspectedScript> {
+    let mut found = read_script(file, args)?;
+    let dir = Path::new(&found.spec.source.dir);
+    let file = args
+        .requirements
+        .clone()
+        .or(found.requirements_file.map(PathBuf::from));
+    found.requirements_file = file.map(|file| requirements::below(dir, &file).to_string_lossy().into_owned());
+    apply_flags(&mut found.spec, args)?;
+    Ok(found)
+}
+
+/// Lets the flags override the settings of the file, and checks the result.
+fn apply_flags(spec: &mut PipelineSpec, args: &SpecOptions) -> Result {
     if let Some(name) = &args.name {
         spec.name = name.clone();
     }
@@ -164,7 +195,7 @@ pub(crate) fn load_spec(path: &Path, args: &SpecOptions) -> Result<PipelineSpec>
         spec.source.python = Some(script::absolute_interpreter(python)?);
     }
     for change in &args.routes {
-        change.apply(&mut spec)?;
+        change.apply(spec)?;
     }
     spec.validate_for_cluster().context("the pipeline is not valid")?;
     for stage in spec.stages_with_unused_timeout() {
@@ -174,37 +205,53 @@ pub(crate) fn load_spec(path: &Path, args: &SpecOptions) -> Result<PipelineSpec>
             stage.name, stage.timeout, spec.timeout
         ));
     }
-    Ok(spec)
+    Ok(())
 }
 
-fn from_script(file: &Path, args: &SpecOptions) -> Result<PipelineSpec> {
+fn from_script(file: &Path, args: &SpecOptions) -> Result<(PipelineSpec, FlagDefaults)> {
+    let mut found = read_script(file, args)?;
+    let python = args.local_python(&found.spec);
+    args.resolve_requirements(&mut found.spec, found.requirements_file.as_deref(), &python)
+        .map_err(|problem| anyhow::anyhow!("{}: requirements: {problem}", file.display()))?;
+    Ok((found.spec, found.defaults))
+}
+
+/// Runs a script. If it names another interpreter or source directory, runs it again with these.
+fn read_script(file: &Path, args: &SpecOptions) -> Result<InspectedScript> {
     let python = args.python.clone().unwrap_or_else(default_python);
-    let (mut spec, requirements_file) = if args.no_bundle {
-        script::inspect_script(&python, file, &args.arguments, None, args.missing_packages())?
+    let mut found = run_script(file, &python, args.source_dir.as_deref(), args)?;
+    let chosen_python = args.local_python(&found.spec);
+    let chosen_dir = args.source_dir.clone().or(found.defaults.source.take());
+    if chosen_python != python || chosen_dir != args.source_dir {
+        found = run_script(file, &chosen_python, chosen_dir.as_deref(), args)?;
+    }
+    let derived = script::derive_pipeline_name(&std::path::absolute(file)?);
+    let name = args.name.clone().or(found.defaults.pipeline.clone()).or(derived);
+    found.spec.name = name.ok_or_else(|| {
+        Failure::usage(format!("cannot derive a pipeline name from {}", file.display()))
+            .hint("choose a name with --name")
+    })?;
+    Ok(found)
+}
+
+fn run_script(
+    file: &Path,
+    python: &str,
+    source: Option<&Path>,
+    args: &SpecOptions,
+) -> Result<InspectedScript> {
+    let missing = args.missing_packages();
+    let mut found = if args.no_bundle && source.is_none() {
+        script::inspect_script(python, file, &args.arguments, None, missing)?
     } else {
         // Run the script in the bundle's directory, as on the nodes.
-        let (dir, script) = bundle::locate_script(file, args.source_dir.as_deref())?;
-        let python = script::absolute_interpreter(&python)?;
-        script::inspect_script(
-            &python,
-            &script,
-            &args.arguments,
-            Some(&dir),
-            args.missing_packages(),
-        )?
+        let (dir, script) = bundle::locate_script(file, source)?;
+        let python = script::absolute_interpreter(python)?;
+        script::inspect_script(&python, &script, &args.arguments, Some(&dir), missing)?
     };
-    args.resolve_requirements(&mut spec, requirements_file.as_deref(), &python)
-        .map_err(|problem| anyhow::anyhow!("{}: requirements: {problem}", file.display()))?;
     // Nodes may have their interpreter at another path than this host.
-    spec.source.python = None;
-    if args.name.is_none() {
-        let name = script::derive_pipeline_name(&std::path::absolute(file)?);
-        spec.name = name.ok_or_else(|| {
-            Failure::usage(format!("cannot derive a pipeline name from {}", file.display()))
-                .hint("choose a name with --name")
-        })?;
-    }
-    Ok(spec)
+    found.spec.source.python.clone_from(&found.defaults.python);
+    Ok(found)
 }
 
 fn from_manifest(path: &Path, args: &SpecOptions) -> Result<PipelineSpec> {
@@ -217,8 +264,19 @@ fn from_manifest(path: &Path, args: &SpecOptions) -> Result<PipelineSpec> {
     }
     let python = args.local_python(&manifest.spec);
     let dir = Path::new(&manifest.spec.source.dir);
-    let workers = script::inspect_workers(&python, dir, &manifest.worker_stages(), args.missing_packages())?;
+    let (stages, missing) = (manifest.worker_stages(), args.missing_packages());
     let mut spec = manifest.spec.clone();
+    let workers = match &manifest.spec.source.main {
+        Some(main) if !is_available(dir, main, args) => {
+            let problem = format!(
+                "expected a file in {}, found {main:?}: set `source` to the directory of the code",
+                dir.display()
+            );
+            return Err(manifest.key_errors([("script".to_owned(), problem)]).into());
+        }
+        Some(_) => script::inspect_with_script(&python, &mut spec, &stages, missing)?,
+        None => script::inspect_workers(&python, dir, &stages, missing)?,
+    };
     let mut problems = Vec::new();
     if let Err(problem) = args.resolve_requirements(&mut spec, manifest.requirements_file.as_deref(), &python)
     {
@@ -229,7 +287,10 @@ fn from_manifest(path: &Path, args: &SpecOptions) -> Result<PipelineSpec> {
     let mut working_routes = Vec::from_iter(&spec.routes);
     for ((index, stage), worker) in stages.zip(workers) {
         if let Some(problem) = &worker.call_error {
-            working_routes.retain(|route| route.stages.iter().all(|used| usize::from(used.0) != index));
+            working_routes.retain(|route| {
+                let used = manifest.spec.with_callees(&route.stages);
+                used.iter().all(|used| usize::from(used.0) != index)
+            });
             if working_routes.is_empty() {
                 problems.push((format!("stages[{index}].worker"), problem.clone()));
             } else {
@@ -249,11 +310,24 @@ fn from_manifest(path: &Path, args: &SpecOptions) -> Result<PipelineSpec> {
             problems.push((format!("stages[{index}].{key}"), problem));
         }
     }
+    // Only its class shows whether a stage can be called.
+    let invalid = spec.problems_for_cluster().into_iter();
+    problems.extend(
+        invalid
+            .filter(|it| it.path.ends_with(".calls"))
+            .map(|it| (it.path, it.problem)),
+    );
     if !problems.is_empty() {
         return Err(manifest.key_errors(problems).into());
     }
     spec.timeout = manifest.request_timeout(&spec);
     Ok(spec)
+}
+
+/// Returns whether the nodes will find a script. `dir`: the source directory.
+fn is_available(dir: &Path, script: &str, args: &SpecOptions) -> bool {
+    let is_inside = !script.starts_with('/') && script.split('/').all(|part| part != "..");
+    dir.join(script).is_file() && (is_inside || args.no_bundle)
 }
 
 /// Sets the properties of a stage that depend on its worker class, by the same rules as `append_worker`.
@@ -266,10 +340,17 @@ fn apply_worker(stage: &mut StageSpec, worker: InspectedWorker) -> Result<(), (&
         return Err(("worker", error.to_string()));
     }
     if let Some(problem) = worker.args_error {
-        return Err(("args", problem));
+        let has_only_calls = stage.args.is_none() && !stage.calls.is_empty();
+        return Err((if has_only_calls { "calls" } else { "args" }, problem));
     }
     let (class, batch_size) = (&stage.class, stage.max_batch_size);
     let concurrency = stage.max_concurrency.unwrap_or(1);
+    let is_caller = !stage.calls.is_empty();
+    if is_caller && (worker.steps || worker.streaming || !worker.is_async) {
+        let problem =
+            format!("{class} cannot call stages: inherit from Worker, and define `forward` with `async def`");
+        return Err(("calls", problem));
+    }
     if concurrency > 1 && (worker.steps || worker.streaming || !worker.is_async) {
         let fix = if worker.steps || worker.streaming {
             "set max_batch_size instead"
@@ -294,7 +375,7 @@ fn apply_worker(stage: &mut StageSpec, worker: InspectedWorker) -> Result<(), (&
         // Requests join the steps one by one, so they are not batched before.
         Some(std::mem::replace(&mut stage.max_batch_size, 1))
     } else {
-        (worker.yields || concurrency > 1).then_some(concurrency)
+        (worker.yields || is_caller || concurrency > 1).then_some(concurrency)
     };
     if let Some(mime) = worker.mime {
         stage.mime = mime;

@@ -1,7 +1,7 @@
 //! Turns a script or manifest into a revision, and follows its rollout.
 //!
-//! [`load`] creates the specification, [`prepare`] checks it against the cluster, [`bundle`] uploads the code, and
-//! [`follow`] waits until the revision serves and the [`gateways`] have its routes.
+//! [`load`] creates the specification, [`prepare`] checks it against the cluster, [`bundle`] uploads the code and
+//! [`weights`] the model files. [`follow`] waits until the revision serves and the [`gateways`] have its routes.
 
 pub(crate) mod bundle;
 pub(crate) mod difference;
@@ -18,6 +18,7 @@ mod resets;
 mod rollout_deadline;
 pub(crate) mod routes;
 pub(crate) mod script;
+pub(crate) mod weights;
 
 use std::path::Path;
 
@@ -28,30 +29,34 @@ use mosec_types::topology::{Deployment, Phase};
 use mosec_types::{PipelineName, PipelineSpec, Revision};
 use mosec_wire::control::proto::PlanResponse;
 
-use self::load::{SpecOptions, extension_of, load_spec, resolve_file};
+use self::load::{SpecOptions, extension_of, load_with_defaults, resolve_file};
 use self::routes::PathChanges;
+use self::weights::Weights;
 use crate::connect::{Cluster, check_scope};
 use crate::failure::{Failure, Result};
 use crate::terminal::{print_to_stderr, sanitize};
 
-/// Returns the specification and the code of a new revision, after all checks and warnings that `deploy` and `plan`
+/// Returns the specification, code and weights of a new revision, after all checks and warnings that `deploy` and `plan`
 /// have in common. Changes nothing in the cluster.
 pub(crate) async fn prepare(
     cluster: &Cluster,
     file: &Path,
     options: &SpecOptions,
-) -> Result<(PipelineSpec, Option<Packed>)> {
-    let mut spec = load_spec(file, options)?;
+) -> Result<(PipelineSpec, Option<Packed>, Vec<Weights>)> {
+    let (mut spec, defaults) = load_with_defaults(file, options)?;
     print_warnings(&pasted_text::warnings(&spec));
     print_to_stderr(&plain_tokens::warnings(&spec));
-    keep_existing_name(cluster, file, options, &mut spec).await?;
+    if defaults.pipeline.is_none() {
+        keep_existing_name(cluster, file, options, &mut spec).await?;
+    }
     features::check(cluster, &spec).await?;
     // The interpreter of a manifest may exist only on the nodes.
     let python = Some(options.local_python(&spec))
         .filter(|python| !python.starts_with('/') || Path::new(python).exists());
     let python = python.unwrap_or_else(load::default_python);
     model_files::pin(&mut spec, &python).await?;
-    let packed = options.pack(&mut spec)?;
+    let (found, source) = (weights::Found::new(&spec)?, spec.source.dir.clone());
+    let packed = options.pack(&mut spec, &found.in_source)?;
     let is_script = extension_of(&resolve_file(file)?) == "py";
     let running = running_revisions(cluster).await?;
     print_to_stderr(&nested_routes::warnings(
@@ -65,7 +70,7 @@ pub(crate) async fn prepare(
     if current.is_empty() {
         check_scope(cluster, &spec.name).await?;
     }
-    if is_script && options.keys.is_none() && spec.keys.is_none() {
+    if is_script && options.keys.or(defaults.keys).is_none() && spec.keys.is_none() {
         check_is_open(&spec.name, &current)?;
     }
     let serving = current
@@ -81,7 +86,8 @@ pub(crate) async fn prepare(
             print_to_stderr(&resets::warnings(&revision.spec, goal, &spec));
         }
     }
-    Ok((spec, packed))
+    let weights = found.pin(&mut spec, Path::new(&source))?;
+    Ok((spec, packed, weights))
 }
 
 /// Returns the newest running revision of the pipeline, if it has the code, settings and scale of `spec`.
@@ -123,7 +129,7 @@ async fn running_revisions(cluster: &Cluster) -> Result<Vec<(Deployment, Vec<u32
         .collect())
 }
 
-/// Returns an error if a pipeline requires API keys. A script does not contain this setting, so a forgotten flag
+/// Returns an error if a pipeline requires API keys. If a script does not set `keys`, a forgotten flag
 /// would open the pipeline to all clients.
 fn check_is_open(name: &PipelineName, current: &[Deployment]) -> Result {
     if current.iter().any(|revision| revision.spec.keys.is_required()) {

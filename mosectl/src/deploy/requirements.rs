@@ -78,7 +78,7 @@ pub(crate) fn resolve(spec: &mut PipelineSpec, file: Option<&str>, options: Opti
 }
 
 /// Returns a path relative to `dir` if it is inside, otherwise an absolute one. Either may contain symbolic links.
-fn below(dir: &Path, path: &Path) -> PathBuf {
+pub(super) fn below(dir: &Path, path: &Path) -> PathBuf {
     let path = std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
     let inside = || {
         let parent = path.parent()?.canonicalize().ok()?;

@@ -3,13 +3,15 @@
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::fmt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use anyhow::Context as _;
-use mosec_types::{PipelineName, PipelineSpec, StageSpec};
+use mosec_types::{KeyPolicy, PipelineName, PipelineSpec, StageSpec};
 use serde::Deserialize;
+use serde_json::json;
 
+use super::model_files::variables_for_imports;
 use crate::failure::{Failure, Result};
 
 /// Script names that say nothing about the service. The name of the directory is used instead.
@@ -81,17 +83,46 @@ pub(crate) struct InspectedWorker {
     pub(crate) error: Option<CodeError>,
 }
 
+/// Result of inspecting a script.
+#[derive(Debug)]
+pub(crate) struct InspectedScript {
+    pub(crate) spec: PipelineSpec,
+    /// Absolute, or relative to the source directory. `spec` does not contain its lines yet.
+    pub(crate) requirements_file: Option<String>,
+    /// Names of the stages with a `StepWorker`.
+    pub(crate) step_stages: Vec<String>,
+    pub(super) defaults: FlagDefaults,
+}
+
+/// Arguments of `Server()` that are the defaults of flags. Paths are absolute.
+#[derive(Debug, Default, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct FlagDefaults {
+    pub(super) pipeline: Option<PipelineName>,
+    pub(super) source: Option<PathBuf>,
+    pub(super) python: Option<String>,
+    pub(super) keys: Option<KeyPolicy>,
+}
+
 #[derive(Deserialize)]
 struct Output {
     spec: Option<PipelineSpec>,
     #[serde(skip)]
     requirements_file: Option<String>,
-    workers: Option<Vec<InspectedWorker>>,
+    #[serde(skip)]
+    defaults: Option<FlagDefaults>,
+    #[serde(default)]
+    step_stages: Vec<String>,
+    #[serde(default)]
+    workers: Vec<InspectedWorker>,
+    openapi: Option<String>,
+    /// Variables with which all stages restore the state of a manifest's script.
+    #[serde(default)]
+    variables: BTreeMap<String, String>,
     error: Option<CodeError>,
 }
 
-/// Returns the specification of a MOSEC script, and the absolute path of its requirements file. The name in the
-/// specification is a placeholder, which the caller must replace.
+/// Runs a MOSEC script. The name in its specification is a placeholder, which the caller must replace.
 ///
 /// `dir`: working directory of the script. By default, it is the current directory.
 pub(crate) fn inspect_script(
@@ -100,12 +131,17 @@ pub(crate) fn inspect_script(
     args: &[String],
     dir: Option<&Path>,
     missing: MissingPackages,
-) -> Result<(PipelineSpec, Option<String>)> {
+) -> Result<InspectedScript> {
     let mut arguments = vec![script.as_os_str()];
     arguments.extend(args.iter().map(OsStr::new));
-    let output = run_inspection(python, &arguments, dir, missing)?;
+    let output = run_inspection(python, &arguments, dir, BTreeMap::new(), missing)?;
     match (output.spec, output.error) {
-        (Some(spec), None) => Ok((spec, output.requirements_file)),
+        (Some(spec), None) => Ok(InspectedScript {
+            spec,
+            requirements_file: output.requirements_file,
+            step_stages: output.step_stages,
+            defaults: output.defaults.unwrap_or_default(),
+        }),
         (_, Some(error)) => Err(error.into()),
         (None, None) => Err(version_mismatch(python)),
     }
@@ -122,23 +158,75 @@ pub(crate) fn inspect_workers(
     if workers.is_empty() {
         return Ok(Vec::new());
     }
+    Ok(check_classes(python, dir, workers, &[], missing)?.workers)
+}
+
+/// Like [`inspect_workers`], for a manifest with `script`. Adds the script's variables and an OpenAPI document to `spec`.
+pub(super) fn inspect_with_script(
+    python: &str,
+    spec: &mut PipelineSpec,
+    workers: &[&StageSpec],
+    missing: MissingPackages,
+) -> Result<Vec<InspectedWorker>> {
+    // Other users can read a command line, so it gets neither `env` nor `args`.
+    let stages = spec.stages.iter().map(|stage| {
+        stage
+            .engine
+            .is_none()
+            .then(|| json!([stage.name, stage.module, stage.class, stage.max_batch_size]))
+    });
+    let (source, stages) = (&spec.source, Vec::from_iter(stages));
+    let service = json!({"main": source.main, "argv": source.argv, "stages": stages, "routes": spec.routes});
+    let output = check_classes(
+        python,
+        source.dir.as_ref(),
+        workers,
+        &["--service", &service.to_string()],
+        missing,
+    )?;
+    spec.openapi = output.openapi;
+    for stage in spec.stages.iter_mut().filter(|_| !output.variables.is_empty()) {
+        stage.env.resize_with(stage.replicas as usize, Default::default);
+        for env in &mut stage.env {
+            env.extend(output.variables.clone());
+        }
+    }
+    Ok(output.workers)
+}
+
+fn check_classes(
+    python: &str,
+    dir: &Path,
+    workers: &[&StageSpec],
+    options: &[&str],
+    missing: MissingPackages,
+) -> Result<Output> {
     let classes: Vec<_> = workers
         .iter()
         .map(|stage| format!("{}:{}", stage.module, stage.class))
         .collect();
-    let names = serde_json::Value::from_iter(workers.iter().map(|stage| stage.arg_names())).to_string();
+    let names_of = |stage: &&StageSpec| {
+        let args = stage.arg_names().into_iter().flatten();
+        Vec::from_iter(args.chain(stage.calls.keys().cloned()))
+    };
+    let names = serde_json::Value::from_iter(workers.iter().map(names_of)).to_string();
     let mut arguments = vec![OsStr::new("--check")];
     arguments.extend(classes.iter().map(OsStr::new));
     // The interpreter may have the package of an earlier release, which does not know this option.
-    if workers.iter().any(|stage| stage.args.is_some()) {
+    if workers
+        .iter()
+        .any(|stage| stage.args.is_some() || !stage.calls.is_empty())
+    {
         arguments.extend([OsStr::new("--arg-names"), OsStr::new(&names)]);
     }
     arguments.extend([OsStr::new("--dir"), dir.as_os_str()]);
-    let output = run_inspection(python, &arguments, None, missing)?;
-    match (output.workers, output.error) {
-        (Some(found), None) if found.len() == workers.len() => Ok(found),
-        (_, Some(error)) => Err(error.into()),
-        _ => Err(version_mismatch(python)),
+    arguments.extend(options.iter().map(OsStr::new));
+    let variables = variables_for_imports(dir, workers);
+    let output = run_inspection(python, &arguments, None, variables, missing)?;
+    match output.error {
+        Some(error) => Err(error.into()),
+        None if output.workers.len() == workers.len() => Ok(output),
+        None => Err(version_mismatch(python)),
     }
 }
 
@@ -146,6 +234,7 @@ fn run_inspection(
     python: &str,
     args: &[&OsStr],
     dir: Option<&Path>,
+    variables: BTreeMap<String, PathBuf>,
     missing: MissingPackages,
 ) -> Result<Output> {
     let mut command = Command::new(python);
@@ -158,6 +247,7 @@ fn run_inspection(
         .args(["-Pm", "mosec.inspect"])
         .args((missing == MissingPackages::Replace).then_some("--placeholders"))
         .args(args)
+        .envs(variables)
         .stdin(Stdio::null())
         .stderr(Stdio::inherit())
         .output()
@@ -173,13 +263,13 @@ fn run_inspection(
 
 fn parse_output(json: &[u8]) -> serde_json::Result<Output> {
     let mut output: serde_json::Value = serde_json::from_slice(json)?;
-    // The key is inside the specification, where a `mosectl` of an earlier release rejects it instead of ignoring it.
-    let source = output
-        .pointer_mut("/spec/source")
-        .and_then(|source| source.as_object_mut());
-    let file = source.and_then(|source| source.remove("requirements_file"));
+    // These keys are inside the specification, where a `mosectl` of an earlier release rejects them instead of ignoring them.
+    let mut take = |key: &str| output.pointer_mut("/spec/source")?.as_object_mut()?.remove(key);
     Ok(Output {
-        requirements_file: file.map(serde_json::from_value).transpose()?,
+        requirements_file: take("requirements_file")
+            .map(serde_json::from_value)
+            .transpose()?,
+        defaults: take("flag_defaults").map(serde_json::from_value).transpose()?,
         ..serde_json::from_value(output)?
     })
 }
@@ -192,6 +282,13 @@ fn version_mismatch(python: &str) -> Failure {
 
 fn version_mismatch_message(python: &str) -> String {
     format!("the mosec package of {python} has another version than this mosectl: install the same version")
+}
+
+/// Returns whether this host has an interpreter.
+pub(super) fn is_installed(python: &str) -> bool {
+    // `join` keeps an absolute path.
+    let dirs = std::env::var_os("PATH").unwrap_or_default();
+    std::env::split_paths(&dirs).any(|dir| dir.join(python).is_file())
 }
 
 /// Makes the path of an interpreter absolute. Returns a bare name unchanged, because it is looked up on the PATH.

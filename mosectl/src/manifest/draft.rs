@@ -1,5 +1,6 @@
 //! Reads the keys of a manifest, and converts them to a pipeline specification.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::time::Duration;
 
@@ -9,8 +10,9 @@ use mosec_types::spec::{
 };
 use mosec_types::{KeyPolicy, PipelineName, PipelineSpec, RolloutSpec, StageIndex};
 
-use super::read::{FromNode, Names, Reader, Size, placeholder};
+use super::read::{FromNode, Names, Reader, Size, join, placeholder};
 use super::stage::StageDraft;
+use super::timeout::extend_timeouts_of_callers;
 use super::yaml::{Node, Value};
 use super::{keys, with_plain_blanks};
 use crate::nearest::nearest_word;
@@ -20,6 +22,8 @@ use crate::nearest::nearest_word;
 pub(super) struct Draft {
     pipeline: Option<PipelineName>,
     source: Option<String>,
+    script: Option<String>,
+    script_args: Vec<Argument>,
     python: Option<String>,
     requirements: Option<Requirements>,
     stages: Option<Vec<StageDraft>>,
@@ -34,6 +38,9 @@ pub(super) struct Draft {
     keys: Option<KeyPolicy>,
     rollout: Option<RolloutSpec>,
 }
+
+/// Argument of a script. Numbers and booleans are read as their text in the file.
+struct Argument(String);
 
 enum Requirements {
     /// Path of a file in the source directory.
@@ -56,10 +63,19 @@ impl FromNode for Draft {
         let pipeline = reader.required(&fields, "pipeline", "the pipeline's name");
         let stages = reader.required(&fields, "stages", "a list of stages");
         let source = reader.optional(&fields, "source");
+        if !fields.contains("script") {
+            reader.reject(
+                &fields,
+                &["script_args"],
+                "only applies with `script`: add it, or remove this key",
+            );
+        }
         let python = reader.optional(&fields, "python");
         let requirements = reader.optional(&fields, "requirements");
-        let needs_routes =
-            |stages: &Vec<StageDraft>| stages.len() > 1 && stages.iter().any(StageDraft::has_engine);
+        let needs_routes = |stages: &Vec<StageDraft>| {
+            let route = default_stages(reader, stages);
+            route.len() > 1 && has_engine(stages, &route)
+        };
         let routes = if stages.as_ref().is_some_and(needs_routes) {
             let expected = "a list of routes, because an engine is the only stage of its route";
             reader.required(&fields, "routes", expected)
@@ -75,6 +91,8 @@ impl FromNode for Draft {
         Some(Self {
             pipeline,
             source,
+            script: reader.optional(&fields, "script"),
+            script_args: reader.optional(&fields, "script_args").unwrap_or_default(),
             python,
             requirements,
             stages,
@@ -89,6 +107,15 @@ impl FromNode for Draft {
             keys,
             rollout,
         })
+    }
+}
+
+impl FromNode for Argument {
+    fn read(reader: &mut Reader, path: &str, node: &Node) -> Option<Self> {
+        match &node.value {
+            Value::Scalar(scalar) => Some(Self(scalar.text.clone())),
+            _ => reader.record_unexpected(path, node, "a string"),
+        }
     }
 }
 
@@ -162,23 +189,17 @@ impl Draft {
             return None;
         }
         let names: Vec<_> = stages.iter().map(|stage| stage.name.as_deref()).collect();
-        let all_stages = || {
-            (0u16..)
-                .map(StageIndex)
-                .zip(&names)
-                .map(|(index, _)| index)
-                .collect()
-        };
+        let uncalled = default_stages(reader, &stages);
         let routes = match &self.routes {
             // If there are other stages, the missing routes were already reported.
-            None if stages.iter().any(StageDraft::has_engine) => vec![RouteSpec {
+            None if has_engine(&stages, &uncalled) => vec![RouteSpec {
                 path: DEFAULT_ENGINE_ROUTE.into(),
-                stages: vec![StageIndex(0)],
+                stages: uncalled[..1].to_vec(),
                 ..RouteSpec::default()
             }],
             None => vec![RouteSpec {
                 path: DEFAULT_ROUTE.into(),
-                stages: all_stages(),
+                stages: uncalled,
                 ..RouteSpec::default()
             }],
             Some(routes) => routes
@@ -194,7 +215,7 @@ impl Draft {
                         .clone()
                         .unwrap_or_else(|| format!("/{}", placeholder(index))),
                     stages: match &route.stages {
-                        None => all_stages(),
+                        None => uncalled.clone(),
                         Some(stages) => {
                             let path = format!("routes[{index}].stages");
                             resolve_stages(reader, tree, &path, stages, &names)
@@ -203,15 +224,21 @@ impl Draft {
                 })
                 .collect(),
         };
-        let mut anti_affinity = Vec::new();
+        let mut references = Vec::new();
         for (index, stage) in stages.iter().enumerate() {
             let path = format!("stages[{index}].anti_affinity");
-            anti_affinity.push(resolve_stages(reader, tree, &path, &stage.anti_affinity, &names));
+            let avoided = resolve_stages(reader, tree, &path, &stage.anti_affinity, &names);
+            let calls = stage.calls.iter().filter_map(|(handle, callee)| {
+                let key = join(&format!("stages[{index}].calls"), handle);
+                Some((handle.clone(), resolve_stage(reader, tree, &key, callee, &names)?))
+            });
+            references.push((avoided, BTreeMap::from_iter(calls)));
         }
-        let stages = stages.into_iter().zip(anti_affinity).enumerate();
-        let stages = stages
-            .map(|(index, (stage, others))| stage.into_spec(index, others))
+        let stages = stages.into_iter().zip(references).enumerate();
+        let mut stages: Vec<_> = stages
+            .map(|(index, (stage, (avoided, calls)))| stage.into_spec(index, avoided, calls))
             .collect();
+        extend_timeouts_of_callers(&mut stages, tree);
         let dir = self
             .source
             .map_or_else(|| base_dir.to_owned(), |source| base_dir.join(source));
@@ -224,6 +251,8 @@ impl Draft {
             name: self.pipeline.unwrap_or_else(placeholder_name),
             source: PythonSource {
                 dir: dir.to_string_lossy().into_owned(),
+                main: self.script,
+                argv: self.script_args.into_iter().map(|Argument(text)| text).collect(),
                 python,
                 requirements: match self.requirements {
                     Some(Requirements::Lines(lines)) => lines,
@@ -248,6 +277,33 @@ impl Draft {
             rollout: self.rollout.unwrap_or_default(),
         })
     }
+}
+
+/// Returns the stages of a route that lists none: all stages that are not called.
+///
+/// After a mistake in `calls`, these are unknown. Only the first stage is returned then, which causes no further errors.
+fn default_stages(reader: &Reader, stages: &[StageDraft]) -> Vec<StageIndex> {
+    let names = BTreeSet::from_iter(stages.iter().filter_map(|stage| stage.name.as_ref()));
+    let called = BTreeSet::from_iter(stages.iter().flat_map(|stage| stage.calls.values()));
+    let all = (0..=u16::MAX).map(StageIndex).zip(stages);
+    let uncalled = all.filter(|(_, stage)| stage.name.as_ref().is_none_or(|name| !called.contains(name)));
+    let uncalled = Vec::from_iter(uncalled.map(|(index, _)| index));
+    let has_mistake = reader
+        .problems
+        .iter()
+        .any(|problem| problem.key.contains("].calls"))
+        || !called.is_subset(&names)
+        || (uncalled.is_empty() && !stages.is_empty());
+    if has_mistake {
+        vec![StageIndex(0)]
+    } else {
+        uncalled
+    }
+}
+
+fn has_engine(stages: &[StageDraft], route: &[StageIndex]) -> bool {
+    let mut stages = route.iter().filter_map(|index| stages.get(usize::from(index.0)));
+    stages.any(StageDraft::has_engine)
 }
 
 /// Returns a key that exceeds a limit of specifications, and the problem. Only checks those that are multiplied by
@@ -288,36 +344,41 @@ fn resolve_stages(
     names: &[Option<&str>],
 ) -> Vec<StageIndex> {
     let mut found = Vec::new();
-    // If some names are missing, an unknown name may be one of them.
-    let all_have_names = !names.is_empty() && names.iter().all(Option::is_some);
     for (index, wanted) in wanted.iter().enumerate() {
-        if reader.is_full() {
-            break;
-        }
-        match (0u16..).zip(names).find(|(_, name)| **name == Some(wanted)) {
-            Some((stage, _)) if found.contains(&StageIndex(stage)) => {
-                let key = format!("{path}[{index}]");
-                reader.record(
-                    key.as_str(),
-                    tree.closest_node(&key).position,
-                    format!("the stage {wanted:?} is listed twice"),
-                );
+        let key = format!("{path}[{index}]");
+        match resolve_stage(reader, tree, &key, wanted, names) {
+            Some(stage) if found.contains(&stage) => {
+                let problem = format!("the stage {wanted:?} is listed twice");
+                reader.record(key.as_str(), tree.closest_node(&key).position, problem);
             }
-            Some((stage, _)) => found.push(StageIndex(stage)),
-            None if !all_have_names => {}
-            None => {
-                let key = format!("{path}[{index}]");
-                let known: Vec<_> = names.iter().flatten().copied().collect();
-                let known = known.join(", ");
-                let message = match nearest_word(wanted, names.iter().flatten().copied()) {
-                    Some(name) => {
-                        format!("no stage {wanted:?}, did you mean {name:?}? (the stages are {known})")
-                    }
-                    None => format!("no stage {wanted:?}, expected one of {known}"),
-                };
-                reader.record(key.as_str(), tree.closest_node(&key).position, message);
-            }
+            stage => found.extend(stage),
         }
     }
     found
+}
+
+/// Converts the stage name at `key` to an index. Reports an unknown name.
+fn resolve_stage(
+    reader: &mut Reader,
+    tree: &Node,
+    key: &str,
+    wanted: &str,
+    names: &[Option<&str>],
+) -> Option<StageIndex> {
+    if reader.is_full() {
+        return None;
+    }
+    if let Some((index, _)) = (0u16..).zip(names).find(|(_, name)| **name == Some(wanted)) {
+        return Some(StageIndex(index));
+    }
+    // If some names are missing, an unknown name may be one of them.
+    let names: Option<Vec<_>> = names.iter().copied().collect();
+    let names = names.filter(|names| !names.is_empty())?;
+    let known = names.join(", ");
+    let message = match nearest_word(wanted, names.iter().copied()) {
+        Some(name) => format!("no stage {wanted:?}, did you mean {name:?}? (the stages are {known})"),
+        None => format!("no stage {wanted:?}, expected one of {known}"),
+    };
+    reader.record(key, tree.closest_node(key).position, message);
+    None
 }

@@ -14,7 +14,7 @@ use super::stage;
 pub(crate) fn json_schema() -> String {
     let mut root = map(&pipeline(), &["pipeline", "stages"]);
     root["$schema"] = json!("https://json-schema.org/draft/2020-12/schema");
-    root["dependentRequired"] = json!({"max_start_wait": ["idle_timeout"]});
+    root["dependentRequired"] = json!({"max_start_wait": ["idle_timeout"], "script_args": ["script"]});
     root["title"] = json!("Pipeline manifest");
     root["description"] =
         json!("Describes a pipeline for mosectl deploy. docs/manifest.md explains every key.");
@@ -71,6 +71,10 @@ pub(super) fn pipeline() -> Vec<Key> {
             .with("default", "none")
             .help("Whether requests need an API key."),
         Key::new("rollout", map(&rollout(), &[])).help("How a new revision replaces the previous one."),
+        Key::text("script")
+            .help("Script that workers run first, relative to the source. Its classes are __main__:Class."),
+        Key::list("script_args", json!({"type": ["string", "number", "boolean"]}))
+            .help("Command-line arguments of the script."),
     ]
 }
 

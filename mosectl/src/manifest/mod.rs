@@ -10,10 +10,13 @@ mod problem;
 mod read;
 mod rollout;
 mod schema;
+pub(crate) mod settings;
 pub(crate) mod stage;
 mod timeout;
 mod unknown_keys;
+pub(crate) mod values;
 mod warnings;
+pub(crate) mod write;
 mod yaml;
 
 use std::path::Path;
@@ -23,7 +26,7 @@ use mosec_types::{PipelineSpec, StageSpec};
 
 use self::draft::Draft;
 use self::read::{FromNode as _, Reader};
-use self::yaml::{Node, Value};
+use self::yaml::{Node, Position, Value};
 
 pub(crate) use self::keys::json_schema;
 pub(crate) use self::problem::{ManifestError, Problem};
@@ -77,6 +80,15 @@ impl Manifest {
                 "the value is not UTF-8 but an encoding such as Windows-1252: save the file as UTF-8";
             return Err(ManifestError::single(file, "", position, problem));
         }
+        Self::from_tree(tree, &syntax_warnings, file, base_dir)
+    }
+
+    fn from_tree(
+        tree: Node,
+        syntax_warnings: &[(Position, &str)],
+        file: &str,
+        base_dir: &Path,
+    ) -> Result<Self, ManifestError> {
         let mut reader = Reader::default();
         let draft = Draft::read(&mut reader, "", &tree);
         let requirements_file = draft
@@ -102,7 +114,7 @@ impl Manifest {
         for problem in &mut reader.problems {
             advice::add_to(problem, &tree);
         }
-        let warnings = warnings::find(&tree, &syntax_warnings)
+        let warnings = warnings::find(&tree, syntax_warnings)
             .iter()
             .map(|warning| warning.describe(file))
             .collect();

@@ -151,6 +151,9 @@ def remember_secrets(uses: str) -> None:
 def mask_secrets(data: bytes) -> bytes:
     """Replaces these values by `***`."""
 
+def read_settings(manifest: str) -> str:
+    """Converts a manifest to a specification. Both are JSON. The `ValueError` has a line for each mistake."""
+
 def parse_time(text: str, whole: bool = True) -> float:
     """Parses a time with a unit, and returns seconds. `whole`: whether it must be whole milliseconds.
 

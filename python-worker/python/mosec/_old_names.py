@@ -30,9 +30,11 @@ _MOVED = {
 }
 #: Old and current names of modules.
 MODULES = {f"mosec.{name}": f"mosec.{package}.{name}" for package, names in _MOVED.items() for name in names}
+#: Default of `attempts`.
+ATTEMPTS = 3
 # Names that a module had, as `current` or `old=current`. Current names are relative to `mosec`.
 _NAMES = {
-    "mosec._engines.engine": ["_old_names:require_env"],
+    "mosec._engines.engine": ["_old_names:ATTEMPTS", "_old_names:require_env"],
     "mosec._independent.connection": ["wants_single=_requests.typed:is_single"],
     "mosec._independent.independent": ["runner"],
     "mosec._modes.dry_run": [
@@ -120,9 +122,9 @@ _NAMES = {
         "worker:decode_without_body",
         "worker:header_names",
     ],
-    "mosec.runtime": ["_old_names:require_env"],
+    "mosec.runtime": ["_old_names:ATTEMPTS", "_old_names:require_env"],
     "mosec.server": [
-        "_options.stage:ATTEMPTS",
+        "_old_names:ATTEMPTS",
         "_requests.typed",
         "_responses.complete:mime_of",
         "_service.openapi",

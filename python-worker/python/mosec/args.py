@@ -12,6 +12,7 @@ from typing import Any, NoReturn
 
 from mosec import _old_names, env
 from mosec._options import abbreviations, http_flags
+from mosec._options.stage import Default
 
 _DEFAULT_WAIT = 10
 # Programs that run a service's code and have their own command line: test runners and kernels of notebooks.
@@ -51,10 +52,6 @@ class Options:
     has_timeout: bool = False
 
 
-class _Default(int):
-    """Marks a default value, because the user may also set the same number."""
-
-
 def parse_options(argv: Sequence[str] | None = None) -> Options:
     """Parses the options. An invalid value ends the program with status 2, as in argparse."""
     argv = own_arguments() if argv is None else argv
@@ -68,7 +65,7 @@ def parse_options(argv: Sequence[str] | None = None) -> Options:
     return Options(
         address=values.address,
         port=values.port,
-        timeout=int(values.timeout),
+        timeout=values.timeout,
         forward_grace=values.forward_grace,
         wait=values.wait,
         capacity=values.capacity,
@@ -81,7 +78,7 @@ def parse_options(argv: Sequence[str] | None = None) -> Options:
         path=values.path,
         debugger=debugger,
         http_flags=http_flags.collect(argv),
-        has_timeout=not isinstance(values.timeout, _Default),
+        has_timeout=not isinstance(values.timeout, Default),
     )
 
 
@@ -194,10 +191,10 @@ def _add_options(parser: argparse.ArgumentParser) -> argparse.ArgumentParser:
         parser.add_argument(flag, **settings)
 
     option("--path", metavar="DIR", help="working directory; if it does not exist, it is created and removed on exit")
-    option("--capacity", default=1024, help="maximum queue length of each stage (%(default)s)")
+    option("--capacity", default=Default(1024), help="maximum queue length of each stage (%(default)s)")
     option(
         "--timeout",
-        default=_Default(3000),
+        default=Default(3000),
         help="maximum time for a request, in milliseconds or with a unit (%(default)s, plus longer timeouts of stages)",
     )
     option(
@@ -230,7 +227,7 @@ def _add_options(parser: argparse.ArgumentParser) -> argparse.ArgumentParser:
     )
     option(
         "--max-request-size",
-        default=10 * 1024 * 1024,
+        default=Default(10 * 1024 * 1024),
         help="maximum request body size in bytes or with a unit, after decompression (%(default)s)",
     )
     option("--reload", action="store_true", help="for development: restart when a file of the service changes")

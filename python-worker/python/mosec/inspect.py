@@ -4,6 +4,7 @@
 `python -m mosec.inspect --check module:Class ... [--arg-names JSON] [--dir DIR]` prints {"workers": [...]} with one
 entry per class, and exits with status 1 if an entry is an error. Stdout contains only this JSON object. Warnings and
 output of the script go to stderr.
+With `--service JSON`, the check first runs the `script` of a manifest, and also prints "openapi" and "variables".
 With `--placeholders` as the first argument, both replace missing packages, see `mosec._user_code.placeholders`.
 """
 
@@ -17,12 +18,14 @@ from typing import Any, NoReturn
 
 from mosec import _old_names, _streams, server
 from mosec._hints import exceptions
+from mosec._options.model_files import make_paths_relative
 from mosec._requests import signatures
+from mosec._service import openapi
 from mosec._user_code import class_check, init_args, launch, main_block, placeholders, source
 from mosec._user_code.main_module import stand_in_for_script
 from mosec._user_code.placeholders import error_result
 from mosec.mixin.variables import PLASMA_PATH, REDIS_URL
-from mosec.worker import Worker
+from mosec.worker import StepWorker, Worker
 
 _EXPECTED = "a script that calls Server.run() when it is run"
 
@@ -58,9 +61,12 @@ def inspect_script(argv: Sequence[str]) -> dict[str, Any]:
         return error_result(f"there is no file {path}", file=path, expected=_EXPECTED)
     specs: list[dict[str, Any]] = []
     warnings: list[str] = []
+    step_stages: list[str] = []
 
     def capture(spec: dict[str, Any]) -> NoReturn:
         warnings.extend(_check_signatures(spec))
+        step_stages.extend(stage["name"] for stage in spec["stages"] if _has_steps(stage))
+        make_paths_relative(spec)
         specs.append(_add_variables(spec))
         raise _SpecCaptured
 
@@ -77,10 +83,25 @@ def inspect_script(argv: Sequence[str]) -> dict[str, Any]:
     if not specs:
         expected = f"{_EXPECTED}; for a web app such as FastAPI, write one that uses Server.append_engine()"
         return error_result("never called Server.run()", file=path, expected=expected)
-    spec, code = specs[0], specs[0]["source"]
+    spec = specs[0]
+    _resolve_paths(spec["source"], script_directory)
+    result = {"spec": spec, "warnings": warnings + variables.warnings(spec) + source.directory_warnings()}
+    return result | ({"step_stages": step_stages} if step_stages else {})
+
+
+def _resolve_paths(code: dict[str, Any], script_directory: str) -> None:
+    """Makes the paths among the arguments of `Server()` absolute."""
     if isinstance(code.get("requirements"), str):
         code["requirements_file"] = os.path.join(script_directory, code.pop("requirements"))
-    return {"spec": spec, "warnings": warnings + variables.warnings(spec) + source.directory_warnings()}
+    defaults = code.get("flag_defaults", {})
+    if "source" in defaults:
+        defaults["source"] = os.path.join(script_directory, defaults["source"])
+    if "/" in defaults.get("python", ""):  # nodes look up other names on their PATH
+        defaults["python"] = os.path.join(script_directory, defaults["python"])
+
+
+def _has_steps(stage: dict[str, Any]) -> bool:
+    return "engine" not in stage and issubclass(source.load_worker_class(stage["module"], stage["class"]), StepWorker)
 
 
 def _check_signatures(spec: dict[str, Any]) -> list[str]:
@@ -106,8 +127,7 @@ def _check_signatures(spec: dict[str, Any]) -> list[str]:
 
 def _add_variables(spec: dict[str, Any]) -> dict[str, Any]:
     """Adds environment variables to each stage's `env`: settings of mixins, the interpreter and the class check."""
-    names = (REDIS_URL, PLASMA_PATH, source.SEARCH_PATH, launch.VARIABLE)
-    variables = {name: os.environ[name] for name in names if name in os.environ}
+    variables = _script_variables()
     stages = []
     for stage in spec["stages"]:
         if "engine" not in stage:
@@ -115,6 +135,11 @@ def _add_variables(spec: dict[str, Any]) -> dict[str, Any]:
             stage = source.add_variables(stage, _class_variables(worker))
         stages.append(source.add_variables(stage, variables))
     return spec | {"stages": stages}
+
+
+def _script_variables() -> dict[str, str]:
+    names = (REDIS_URL, PLASMA_PATH, source.SEARCH_PATH, launch.VARIABLE)
+    return {name: os.environ[name] for name in names if name in os.environ}
 
 
 def _class_variables(worker: type[Worker]) -> dict[str, str]:
@@ -164,21 +189,67 @@ def check_worker(reference: str, arg_names: Sequence[str] = ()) -> dict[str, Any
 
 def _check_workers(argv: Sequence[str]) -> dict[str, Any]:
     parser = argparse.ArgumentParser(prog="python -m mosec.inspect")
-    parser.add_argument("--check", nargs="+", required=True, metavar="module:Class")
+    parser.add_argument("--check", nargs="*", required=True, metavar="module:Class")
     parser.add_argument("--arg-names", type=json.loads, metavar="JSON", help="a list of names for each class")
+    parser.add_argument("--service", type=json.loads, metavar="JSON", help="script, stages and routes of a manifest")
     parser.add_argument("--dir", default=".")
     values = parser.parse_args(argv)
     directory = os.path.abspath(values.dir)
     if not os.path.isdir(directory):
         return error_result(f"there is no directory {directory}", expected="the directory of the pipeline's code")
+    if values.service and (error := _run_script_of_manifest(directory, values.service)):
+        return error
     server.intercept = lambda _spec: None
-    source.prepare_process(directory, None, [])
+    if not values.service:
+        source.prepare_process(directory, None, [])
+    variables = _script_variables()
     arg_names = values.arg_names or [()] * len(values.check)
     workers = []
     for reference, names in zip(values.check, arg_names, strict=True):
-        stand_in_for_script(reference.partition(":")[0])
+        if not values.service:
+            stand_in_for_script(reference.partition(":")[0])
         workers.append(check_worker(reference, names))
-    return {"workers": workers, "warnings": [warning for worker in workers for warning in worker.pop("warnings", [])]}
+    result = {"workers": workers, "warnings": [warning for worker in workers for warning in worker.pop("warnings", [])]}
+    if not values.service or any("error" in worker for worker in workers):
+        return result
+    return result | {"openapi": _openapi_of_manifest(values.service), "variables": variables}
+
+
+def _run_script_of_manifest(directory: str, service: dict[str, Any]) -> dict[str, Any] | None:
+    """Runs a script up to `Server.run()` or its end, and ignores its settings. Returns the error if it fails."""
+    specs = []
+
+    def stop(spec: dict[str, Any]) -> NoReturn:
+        specs.append(spec)
+        raise _SpecCaptured
+
+    server.intercept = stop
+    os.chdir(directory)
+    try:
+        source.run_for_deployment(service["main"], service["argv"])
+    except BaseException as error:  # the script may replace `_SpecCaptured` with any error
+        if not specs:
+            return _script_error(service["main"], directory, error)
+    if not specs:
+        source.export_variables()
+    return None
+
+
+def _openapi_of_manifest(service: dict[str, Any]) -> str:
+    """`service`: see `inspect_with_script` in mosectl/src/deploy/script.rs."""
+
+    def load(name: str, module: str, worker: str, max_batch_size: int) -> openapi.ManifestStage:
+        return openapi.ManifestStage(name, source.load_worker_class(module, worker), max_batch_size)
+
+    workers, engines, methods = {}, [], {}
+    for route in service["routes"]:
+        stages = [service["stages"][index] for index in route["stages"]]
+        if stages == [None]:
+            engines.append(route["path"])
+        else:
+            workers[route["path"]] = [load(*stage) for stage in stages]
+            methods[route["path"]] = route.get("methods") or ["POST"]
+    return openapi.generate(workers, engines, methods)
 
 
 def _import_error(module: str, error: BaseException) -> dict[str, Any]:

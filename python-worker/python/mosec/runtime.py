@@ -1,6 +1,5 @@
 """Settings of a stage: its worker class, number of processes, batching and limits."""
 
-import contextlib
 import inspect
 import itertools
 import json
@@ -12,9 +11,11 @@ from typing import Any
 from mosec import _native, _old_names
 from mosec._engines.engine import Engine
 from mosec._hints import arguments, classes
+from mosec._options import settings
 from mosec._options import stage as checks
 from mosec._options.model_files import ModelFiles, to_repos
-from mosec._options.stage import ATTEMPTS, CONCURRENCY_NOT_SET, GPUS_NOT_SET, Env, from_text, require, require_number
+from mosec._options.settings import Delivery, Labels, Spread
+from mosec._options.stage import CONCURRENCY_NOT_SET, GPUS_NOT_SET, NUM_NOT_SET, Env, from_text, require, require_number
 from mosec._responses.complete import mime_of
 from mosec._user_code import callees, init_args, source
 from mosec.args import Options
@@ -22,7 +23,6 @@ from mosec.env import duration
 from mosec.worker import SSEWorker, StepWorker, Worker, header_names, is_async, yields
 
 _START_METHODS = ("fork", "spawn")
-_BATCHING = ("window", "adaptive")
 _WAIT_UNIT = 'max_wait_time is in whole milliseconds: for 0.05 seconds, write 50 or "50ms"'
 _TIMEOUT_UNIT = 'timeout is a number of seconds, or a text with a unit such as "500ms"'
 # Default of `max_concurrency` for a stage with `calls`, which mostly waits.
@@ -38,9 +38,9 @@ class Runtime:
     `Server.append_worker` describes the settings. Times and sizes that are passed as texts become numbers.
     """
 
-    # A new setting also needs a parameter of `append_worker` and a key in `stage_spec`. A test checks both.
+    # A new setting has the name of its key in manifests, and is also a parameter of `append_worker`.
     worker: type[Worker]
-    num: int = 1
+    num: int = NUM_NOT_SET
     max_batch_size: int = 1
     max_wait_time: int | str = 0
     timeout: float | str = 0.0
@@ -61,13 +61,21 @@ class Runtime:
     memory: int | str = 0
     start_timeout: float | str | None = None
     model_files: ModelFiles | None = None
+    replicas: int | None = None
+    max_replicas: int | None = None
+    target_load: str | None = None
+    node_selector: Labels | None = None
+    spread: Spread | Sequence[Spread] | None = None
+    anti_affinity: str | Sequence[str] | None = None
+    attempts: int | None = None
+    delivery: Delivery | None = None
+    max_wait: str | None = None
 
     def __post_init__(self) -> None:
         self.max_wait_time = from_text("maximum wait time", self.max_wait_time, duration)
         self.timeout = timeout = from_text("forward timeout", self.timeout, _native.parse_time)
         self.max_memory = checks.memory_size("max_memory", self.max_memory)
-        with contextlib.suppress(TypeError, ValueError):  # reported below
-            self.batching = _native.parse_choice(self.batching, _BATCHING)
+        self.num = checks.replica_count(self.num, self.replicas)
         worker = self.worker
         is_worker = isinstance(worker, type) and issubclass(worker, Worker)
         require(is_worker, "worker must be inherited from mosec.Worker", classes.advice(worker) or classes.DERIVE)
@@ -82,7 +90,10 @@ class Runtime:
         require(timeout >= 0, "forward timeout must be no less than 0")
         require(self.start_method in _START_METHODS, f"start method must be one of {set(_START_METHODS)}")
         env = checks.env_of_each(self.env, self.num)
-        require(self.batching in _BATCHING, f"batching must be one of {_BATCHING} but you give {self.batching!r}")
+        require(
+            self.max_wait is None or not self.max_wait_time,
+            f"max_wait_time={self.max_wait_time} and max_wait={self.max_wait!r} are one setting: remove one",
+        )
         require_number("max_requests", self.max_requests, 0)
         require_number("max_concurrency", self.max_concurrency, 1)
         self.args = init_args.to_json(self.args)
@@ -100,6 +111,7 @@ class Runtime:
         self.env = checks.env_for_gpus(env, self.num, self.gpus)
         init_args.check(worker, [*self.args, *self.calls])
         self.name = checks.stage_name(self.name, f"{worker.__name__}_{next(_stage_numbers)}")
+        self.batching = _read_settings(self)["batching"]
 
     @property
     def concurrency(self) -> int | None:
@@ -121,28 +133,34 @@ def stage_spec(stage: Runtime, options: Options) -> dict[str, Any]:
         "model_files": stage.model_files,
         "start_timeout": math.ceil(float(stage.start_timeout or 0) * 1000),
     }
+    spec = _read_settings(stage)
+    if stage.max_wait is None:
+        spec["max_wait"] = stage.max_wait_time or options.wait
     return {
-        "name": stage.name,
+        **spec,
         "module": module,
         "class": name,
-        "replicas": int(stage.num),
-        "max_batch_size": 1 if stage.concurrency is not None else int(stage.max_batch_size),
-        "max_concurrency": stage.concurrency,
-        "max_wait": stage.max_wait_time or options.wait,
-        "batching": stage.batching,
         # In whole milliseconds, and at least 1, because a specification with a timeout of zero is invalid.
         "timeout": max(1, _timeout_ms(stage)) if stage.timeout else options.timeout,
         **checks.env_spec(stage.env),
-        "node_selector": {},
-        "delivery": "retry",
-        "attempts": ATTEMPTS,
         "mime": mime,
         "streaming": issubclass(stage.worker, SSEWorker),
         "request_headers": header_names(stage.worker),
-        "max_requests": stage.max_requests or None,
         "max_memory": stage.max_memory or None,
         "needs": stage.needs,
     } | {key: value for key, value in new_keys.items() if value}
+
+
+def _read_settings(stage: Runtime) -> dict[str, Any]:
+    concurrency = stage.concurrency
+    return {"max_concurrency": None, "max_requests": None} | settings.read_stage(
+        Runtime,
+        stage,
+        without=("max_wait_time", "start_method", "args", "calls"),
+        worker=settings.ANY_WORKER,
+        max_batch_size=1 if concurrency else int(stage.max_batch_size),
+        max_concurrency=concurrency,
+    )
 
 
 def request_timeout(routes: Iterable[Sequence[Runtime]], default: int) -> int:
@@ -172,6 +190,8 @@ def require_concurrency(worker: type[Worker], max_batch_size: int, max_concurren
             )
     require(max_concurrency == 1 or is_async(worker), "max_concurrency above 1 needs an `async def forward`")
     if yields(worker) or max_concurrency > 1:
+        if worker._mosec_reply is not None:
+            require(max_batch_size == 1, "this mixin takes single requests: remove max_batch_size, or use a StepWorker")
         require(max_batch_size == 1, "max_batch_size must be 1 if `forward` yields or max_concurrency is above 1")
         require(
             not issubclass(worker, SSEWorker), "an SSEWorker sends events with `send_stream_event`, not with `yield`"

@@ -5,18 +5,20 @@ import json
 import os
 import sys
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any
+from typing import Any, Literal
 
 from mosec import _native, _old_names, args
-from mosec._engines.engine import DEFAULT_HEALTH, Engine
+from mosec._engines.engine import DEFAULT_CONCURRENCY, DEFAULT_HEALTH, Engine
 from mosec._hints.arguments import explain_wrong_arguments
 from mosec._modes import debug, dry_run, reload
 from mosec._options import http_flags
 from mosec._options.keys import parse_key_options
 from mosec._options.model_files import ModelFiles
-from mosec._options.stage import CONCURRENCY_NOT_SET, GPUS_NOT_SET, Env, select
+from mosec._options.settings import Delivery, Labels, Rollout, Spread
+from mosec._options.stage import CONCURRENCY_NOT_SET, GPUS_NOT_SET, NUM_NOT_SET, Env, select
 from mosec._service import set_up
 from mosec._service.daemons import Daemons, Process
+from mosec._service.pipeline import PipelineSettings
 from mosec._service.routes import Routes, engine_paths, to_paths
 from mosec._user_code import class_check, source
 from mosec.log import internal_logger
@@ -40,12 +42,35 @@ class Server:
     """A service. Add workers, then call `run`. Reads options from the command line and the environment."""
 
     @explain_wrong_arguments
-    def __init__(self, *, requirements: str | os.PathLike[str] | Sequence[str] | None = None) -> None:
-        """`requirements`: packages that `mosectl deploy` installs on the nodes. `python server.py` installs nothing.
+    def __init__(
+        self,
+        *,
+        pipeline: str | None = None,
+        source: str | os.PathLike[str] | None = None,
+        python: str | os.PathLike[str] | None = None,
+        requirements: str | os.PathLike[str] | Sequence[str] | None = None,
+        timeout: str | None = None,
+        capacity: int | None = None,
+        max_request_size: int | str | None = None,
+        drain_timeout: str | None = None,
+        idle_timeout: str | None = None,
+        max_start_wait: str | None = None,
+        priority: int | None = None,
+        keys: Literal["required", "none"] | None = None,
+        rollout: Rollout | None = None,
+    ) -> None:
+        """Takes the top-level keys of a manifest. Times need a unit, as in "30s". Paths are relative to the script.
 
-        It is the path of a requirements file or pyproject.toml, relative to the script, or lines such as ["numpy>=2"].
+        `timeout`, `capacity`, `max_request_size`: defaults of the flags with these names. `drain_timeout`: time for
+        which open streams continue when their process stops. `keys`: whether requests need an API key.
+
+        The others apply only to a cluster. `pipeline`: name of the service. `source`: directory to upload. `python`:
+        interpreter on the nodes. `requirements`: packages to install, as a file or as lines such as ["numpy>=2"].
+        `idle_timeout`: time without requests after which all processes stop. `max_start_wait`: time that a request then
+        waits for their start. `priority`: a higher number gets scarce resources first. `rollout`: steps of an update.
         """
-        self._requirements = _checked_requirements(requirements)
+        given = {name: value for name, value in locals().items() if name != "self"}
+        self._pipeline_settings = PipelineSettings(given)
         set_up.open_missing_standard_streams()
         self._options = args.parse_options()
         self._keys = parse_key_options(args.own_arguments())
@@ -60,7 +85,7 @@ class Server:
     def append_worker(
         self,
         worker: type[Worker],
-        num: int = 1,
+        num: int = NUM_NOT_SET,
         max_batch_size: int = 1,
         max_wait_time: int | str = 0,
         start_method: str = "spawn",
@@ -84,6 +109,15 @@ class Server:
         memory: int | str = 0,
         start_timeout: float | str | None = None,
         model_files: ModelFiles | None = None,
+        replicas: int | None = None,
+        max_replicas: int | None = None,
+        target_load: str | None = None,
+        node_selector: Labels | None = None,
+        spread: Spread | Sequence[Spread] | None = None,
+        anti_affinity: str | Sequence[str] | None = None,
+        attempts: int | None = None,
+        delivery: Delivery | None = None,
+        max_wait: str | None = None,
     ) -> Runtime:
         """Appends a stage to each route, and returns it.
 
@@ -107,6 +141,12 @@ class Server:
 
         `calls`: stages that an async `forward` can call. `__init__` gets a `Handle` for each, as a keyword argument.
         `max_concurrency` is then 64 by default. A stage with `route=None` only gets such calls.
+
+        `replicas`, `max_wait` (such as "5ms"): the names of `num` and `max_wait_time` in manifests. `delivery`,
+        `attempts`: whether and how often a request runs if its process fails. The others apply only to a cluster.
+        `max_replicas`: the stage grows up to this number, so that each process has `target_load`, such as "70%".
+        `node_selector`: labels that nodes need. `spread`: labels over whose values the processes are spread.
+        `anti_affinity`: names of stages that must run on other nodes.
         """
         paths = to_paths(route)
         max_wait_time, timeout = _at_least_zero(max_wait_time), _at_least_zero(timeout)
@@ -119,10 +159,10 @@ class Server:
         self,
         command: str,
         route: str | list[str] | None = "/v1",
-        num: int = 1,
+        num: int = NUM_NOT_SET,
         env: Env | None = None,
         timeout: float | str = 600,
-        max_concurrency: int = 256,
+        max_concurrency: int = DEFAULT_CONCURRENCY,
         strip: str = "",
         health: str = DEFAULT_HEALTH,
         start_timeout: float | str = 1800,
@@ -142,6 +182,15 @@ class Server:
         model_files: ModelFiles | None = None,
         include_usage: bool = False,
         sticky_responses: bool = False,
+        replicas: int | None = None,
+        max_replicas: int | None = None,
+        target_load: str | None = None,
+        node_selector: Labels | None = None,
+        spread: Spread | Sequence[Spread] | None = None,
+        anti_affinity: str | Sequence[str] | None = None,
+        attempts: int | None = None,
+        max_requests: int = 0,
+        max_memory: int | str = 0,
     ) -> Engine:
         """Serves each route and all paths below it with an HTTP server such as vLLM or an ASGI app. Returns the stage.
 
@@ -162,6 +211,22 @@ class Server:
         engine = Engine(**select(Engine, locals()))
         self._routes.append_engine(engine, paths, models, public)
         return engine
+
+    def append_route(
+        self,
+        path: str,
+        stages: Sequence[Runtime | Engine],
+        *,
+        strip: str = "",
+        methods: Sequence[str] | None = None,
+        public: bool = False,
+        models: str | Sequence[str] = (),
+    ) -> None:
+        """Adds a route as in a manifest. Use this if routes share a stage, but differ in their settings.
+
+        `stages`: `Runtime`s or results of `append_worker`, or one result of `append_engine`. These describe the rest.
+        """
+        self._routes.append_route(path, stages, strip, methods, public, models)
 
     def register_runtime(
         self,
@@ -206,6 +271,8 @@ class Server:
             self._pass_to_deployment(spec, intercept)
             return
         if not self._options.dry_run:
+            if self._pipeline_settings.requires_keys and not self._keys.are_required:
+                raise RuntimeError('the service has keys="required", but no keys: pass --keys-file, or set MOSEC_KEYS')
             set_up.check_port(self._options.address, self._options.port)
         with set_up.working_directory(self._options) as directory:
             status = self._dry_run(spec, directory) if self._options.dry_run else self._serve_until_stopped(spec)
@@ -219,7 +286,8 @@ class Server:
             stop_handle.stop()
 
     def _spec(self) -> dict[str, Any]:
-        return self._routes.spec(self._options, self._keys.are_required)
+        settings = self._pipeline_settings
+        return self._routes.spec(settings.complete(self._options), self._keys.are_required) | settings.spec()
 
     def _pass_to_deployment(self, spec: dict[str, Any], receive: Callable[[dict[str, Any]], None]) -> None:
         logger = internal_logger()
@@ -227,8 +295,7 @@ class Server:
             logger.warning("daemon %s is not started on the cluster: start it on the nodes yourself", name)
         for flag in http_flags.names_in(args.own_arguments()):
             logger.warning("%s has no effect here: pass it to `mosectl up` or `mosec-gateway`", flag)
-        if self._requirements:
-            spec["source"]["requirements"] = self._requirements
+        self._pipeline_settings.add_for_deployment(spec)
         receive(spec)
 
     def _serve_until_stopped(self, spec: dict[str, Any]) -> int:
@@ -248,7 +315,7 @@ class Server:
             stages[index] = source.add_variables(stages[index], class_check.imported_variables(stage.worker))
             if stage.start_method == "fork":
                 internal_logger().warning("%s: start_method 'fork' is not supported, using 'spawn'", stage.name)
-        spec = spec | {"stages": stages, "drain_timeout": _DRAIN_TIMEOUT}
+        spec = {"drain_timeout": _DRAIN_TIMEOUT} | spec | {"stages": stages}
         config = {"spec": spec, "gateway": self._gateway_options(), "process": process}
         with (
             self._daemons.watching(stop_handle.stop_with_error, GUARD_CHECK_INTERVAL),
@@ -267,17 +334,6 @@ class Server:
     def _gateway_options(self) -> dict[str, Any]:
         """Returns the gateway's options, which are not part of the specification."""
         return {name: getattr(self._options, name) for name in _GATEWAY_OPTIONS} | {"keys_file": self._keys.file}
-
-
-def _checked_requirements(requirements: Any) -> str | list[str]:
-    """Returns the path of a requirements file, or its lines."""
-    if isinstance(requirements, str | os.PathLike):
-        return os.fsdecode(requirements)
-    if requirements is None:
-        return []
-    if not isinstance(requirements, Sequence) or not all(isinstance(line, str) for line in requirements):
-        raise TypeError(f'expected a file or a list such as ["numpy>=2"] as requirements, found {requirements!r}')
-    return list(requirements)
 
 
 def _at_least_zero(value: Any) -> Any:

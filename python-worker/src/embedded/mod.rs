@@ -1,5 +1,6 @@
 //! Runs `python server.py`: gateway and agent in one process, with a fixed topology and without QUIC or Raft.
 
+mod cluster_settings;
 mod dry_run;
 mod gpus;
 mod keys;

@@ -53,6 +53,7 @@ impl LocalNode {
         service: ServiceMetricsConfig,
         forward_grace: Duration,
     ) -> anyhow::Result<Self> {
+        super::cluster_settings::remove(&mut spec);
         super::gpus::assign(&mut spec.stages);
         let metrics = mosec_telemetry::MetricsRegistry::default();
         register_process(&metrics, "server")?;

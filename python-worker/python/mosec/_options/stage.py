@@ -8,8 +8,6 @@ from typing import Any
 from mosec import _native
 from mosec._options.secret import Secret
 
-# Maximum attempts for a request at one stage. Same as `DEFAULT_ATTEMPTS` in crates/types/src/spec/stage.rs.
-ATTEMPTS = 3
 # Same as in crates/types/src/resources.rs.
 _WHOLE_GPU = 100
 _WHOLE_CPU = 1000
@@ -22,14 +20,16 @@ Env = Mapping[str, str | Secret] | Sequence[Mapping[str, str | Secret]]
 _Variables = dict[str, str | Secret]
 
 
-class _Default(int):
+class Default(int):
     """A default value that differs by its identity from the same number as an argument."""
 
 
 #: Default of `gpus`. Like 0, it reserves no GPU. Unlike 0, it does not hide the GPUs.
-GPUS_NOT_SET = _Default(0)
+GPUS_NOT_SET = Default(0)
 #: Default of a worker's `max_concurrency`. Unlike 1, it lets a stage with `calls` handle several requests.
-CONCURRENCY_NOT_SET = _Default(1)
+CONCURRENCY_NOT_SET = Default(1)
+#: Default of `num`. Unlike 1, it does not contradict `replicas`.
+NUM_NOT_SET = Default(1)
 
 
 def select(settings: Any, arguments: Mapping[str, Any]) -> dict[str, Any]:
@@ -43,6 +43,15 @@ def from_text(name: str, value: Any, parse: Callable[[str], float]) -> Any:
         return parse(value) if isinstance(value, str) else value
     except ValueError as error:
         raise AssertionError(f"{name} must be a number or a valid text: {error}, found {value!r}") from None
+
+
+def replica_count(num: int, replicas: int | None) -> int:
+    """Returns the number of processes, which has two names."""
+    if replicas is None:
+        return num
+    require_number("replicas", replicas, 1, 'to stop an unused service, write `Server(idle_timeout="10m")`')
+    require(num is NUM_NOT_SET or num == replicas, f"num={num!r} and replicas={replicas} are one setting: remove one")
+    return replicas
 
 
 def seconds(name: str, value: float | str) -> float:

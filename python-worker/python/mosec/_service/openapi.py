@@ -6,7 +6,7 @@ get an empty schema, which allows any value. Errors here never prevent a service
 
 import json
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 from mosec import _old_names, upload
 from mosec._native import __version__
@@ -34,8 +34,17 @@ _ERRORS = {
 }
 
 
+class ManifestStage(NamedTuple):
+    name: str
+    worker: type[Worker]
+    max_batch_size: int
+
+
+Stage = Runtime | ManifestStage
+
+
 def generate(
-    routes: Mapping[str, Sequence[Runtime]],
+    routes: Mapping[str, Sequence[Stage]],
     engine_routes: Sequence[str] = (),
     methods: Mapping[str, Sequence[str]] | None = None,
 ) -> str:
@@ -57,7 +66,7 @@ def generate(
 
 
 def _build_document(
-    routes: Mapping[str, Sequence[Runtime]],
+    routes: Mapping[str, Sequence[Stage]],
     engine_routes: Sequence[str],
     body_types: Mapping[str, tuple[Any, Any]],
     schemas: Schemas,
@@ -89,8 +98,10 @@ def _build_document(
     }
 
 
-def _request_content(stage: Runtime, schema: dict[str, Any], schemas: Schemas) -> dict[str, Any]:
+def _request_content(stage: Stage, schema: dict[str, Any], schemas: Schemas) -> dict[str, Any]:
     """Describes the body of requests. It is a form if it has files, or if `req_mime_type` says so."""
+    if stage.worker._mosec_schemas and _has_default_codec(stage.worker, "deserialize"):
+        return _contents(stage.worker._mosec_schemas[0])
     type_ = typed.request_type(stage.worker, stage.max_batch_size > 1)
     if type_ is upload.Upload:
         return _content(forms.MULTIPART, _ONE_FILE)
@@ -124,6 +135,8 @@ def _with_query(operation: dict[str, Any], request: dict[str, Any], schemas: Sch
 
 
 def _result_response(worker: type[Worker], schema: dict[str, Any]) -> dict[str, Any]:
+    if worker._mosec_schemas and _has_default_codec(worker, "serialize"):
+        return {"description": "The result.", "content": _contents(worker._mosec_schemas[1])}
     mime = mime_of(worker)
     if not sends_parts(worker):
         return {"description": "The result.", "content": _content(mime, schema)}
@@ -155,7 +168,11 @@ def _content(mime: str, schema: dict[str, Any]) -> dict[str, Any]:
     return {mime: {"schema": _TEXT if mime.startswith("text/") else schema}}
 
 
-def _body_types(stages: Sequence[Runtime]) -> tuple[Any, Any]:
+def _contents(schemas: Mapping[str, Any]) -> dict[str, Any]:
+    return {mime: {"schema": schema} for mime, schema in schemas.items()}
+
+
+def _body_types(stages: Sequence[Stage]) -> tuple[Any, Any]:
     """Returns the types of a route's requests and results. Uses `Any` for workers with their own codecs."""
     first, last = stages[0], stages[-1]
     request: Any = Any
@@ -172,8 +189,10 @@ def _uses(body_types: tuple[Any, Any]) -> list[tuple[Any, str]]:
     return list(zip(body_types, ("validation", "serialization"), strict=True))
 
 
-def _annotated_type(stage: Runtime, read_type: Callable[[type[Worker], bool], Any]) -> Any:
+def _annotated_type(stage: Stage, read_type: Callable[[type[Worker], bool], Any]) -> Any:
     """Returns a type from the annotations of `forward`, or `Any` if it cannot be resolved."""
+    if stage.worker._mosec_schemas:  # the annotations do not describe the bodies
+        return Any
     try:
         return read_type(stage.worker, stage.max_batch_size > 1)
     except Exception as error:  # the name exists only for type checkers, or its module is missing

@@ -4,6 +4,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from mosec._engines.engine import Engine
+from mosec._options import settings
 from mosec._requests import typed
 from mosec._service import calls
 from mosec._user_code import source
@@ -32,6 +33,8 @@ class Routes:
         self._methods: dict[Route, list[str]] = {}
         #: Routes that need no API key.
         self._public: set[Route] = set()
+        #: `strip` of each route with an engine.
+        self._strip: dict[Route, str] = {}
         #: Stages with `route=None`.
         self._unrouted: list[calls.Stage] = []
 
@@ -58,10 +61,37 @@ class Routes:
             self._add_unrouted(engine, models=models, strip=engine.strip, public=public)
         routes = self._routes_of(paths, models)
         for route in routes:
-            if route in self.engines or route in self.workers:
-                raise ValueError(f"the route {route.path!r} is already in use: choose another path, or other `models`")
-            self.engines[route] = engine
+            self._check_free(route)
+            self.engines[route], self._strip[route] = engine, engine.strip
         self._public.update(routes if public else ())
+
+    def append_route(
+        self,
+        path: str,
+        stages: Sequence[calls.Stage],
+        strip: str,
+        methods: Sequence[str] | None,
+        public: bool,
+        models: str | Sequence[str],
+    ) -> None:
+        [route] = self._routes_of(to_paths([path]), models)
+        self._check_free(route)
+        if not isinstance(stages, list | tuple):
+            raise TypeError(f"route {path!r}: expected a list of stages, found {stages!r}")
+        if not isinstance(strip, str) or not isinstance(public, bool):
+            raise TypeError(
+                f"route {path!r}: expected a text as strip and a bool as public, found {strip!r}, {public!r}"
+            )
+        if engine := next((stage for stage in stages if isinstance(stage, Engine)), None):
+            if len(stages) > 1 or methods is not None:
+                raise ValueError(f"route {path!r}: an engine gets all requests: remove other stages and `methods`")
+            self.append_engine(engine, [path], models, public)
+            self._strip[route] = strip
+        elif strip:
+            raise ValueError(f"route {path!r}: `strip` only applies to routes with an engine: remove it")
+        else:
+            for stage in _checked_workers(path, stages):
+                self.append_worker(stage, [path], models, methods, public)
 
     def register(
         self, routes: dict[str, list[Runtime]], methods: Mapping[str, Sequence[str]], public: Sequence[str]
@@ -69,13 +99,7 @@ class Routes:
         if self.workers:
             raise RuntimeError("`register_runtime` can only be registered to an empty mosec server")
         _check_paths(list(routes))
-        for path, stages in routes.items():
-            for stage in stages:
-                if not isinstance(stage, Runtime):
-                    raise TypeError(f"route {path!r}: expected mosec.Runtime objects, found {stage!r}")
-            if not stages or len(set(map(id, stages))) != len(stages):
-                raise ValueError(f"route {path!r}: expected at least one stage and no duplicates")
-            calls.check_route(path, stages)
+        routes = {path: _checked_workers(path, stages) for path, stages in routes.items()}
         if unknown := [path for path in methods if path not in routes]:
             raise ValueError(f"expected only routes as the keys of `methods`, found {unknown}")
         if unknown := [path for path in public if path not in routes]:
@@ -83,7 +107,7 @@ class Routes:
         self._check_names(stage for stages in routes.values() for stage in stages)
         self._public.update(map(Route, public))
         self._set_methods({Route(path): names for path, names in methods.items()})
-        self.workers = {Route(path): list(stages) for path, stages in routes.items()}
+        self.workers = {Route(path): stages for path, stages in routes.items()}
 
     def require_any(self) -> None:
         used = self._used_stages()
@@ -109,11 +133,14 @@ class Routes:
             for route, stages in self.workers.items()
         ]
         routes += [
-            self._route_spec(route) | {"stages": [indexes[id(engine)]], "strip": engine.strip}
+            self._route_spec(route) | {"stages": [indexes[id(engine)]], "strip": self._strip[route]}
             for route, engine in self.engines.items()
         ]
         specs = [stage_spec(stage, options) for stage in stages] + [engine.spec() for engine in engines]
         calls.add_to_specs([*stages, *engines], specs)
+        if any(stage.anti_affinity is not None for stage in self._used_stages()):
+            for spec, others in zip(specs, settings.read_anti_affinity([*stages, *engines]), strict=True):
+                spec["anti_affinity"] = others
         timeout = options.timeout
         return {
             "name": "local",
@@ -171,6 +198,10 @@ class Routes:
         first = self.workers[route][0]
         return {} if typed.request_type(first.worker, first.max_batch_size > 1) is None else {"methods": ["POST"]}
 
+    def _check_free(self, route: Route) -> None:
+        if route in self.engines or route in self.workers:
+            raise ValueError(f"the route {route.path!r} is already in use: choose another path, or other `models`")
+
     def _check_names(self, new_stages: Iterable[Runtime | Engine]) -> None:
         stages: dict[str | None, Runtime | Engine] = {}
         for stage in calls.with_callees([*self._used_stages(), *self._unrouted, *new_stages]):
@@ -211,6 +242,16 @@ def _check_paths(paths: list[str]) -> None:
             raise ValueError(f"'{path}' is reserved, try another one")
         if not isinstance(path, str) or not path.startswith("/") or any(character in path for character in "{}?#"):
             raise ValueError(f"expected a route that starts with '/' and has no '{{', '}}', '?' or '#', found {path!r}")
+
+
+def _checked_workers(path: str, stages: Sequence[Any]) -> list[Runtime]:
+    for stage in stages:
+        if not isinstance(stage, Runtime):
+            raise TypeError(f"route {path!r}: expected mosec.Runtime objects, found {stage!r}")
+    if not stages or len(set(map(id, stages))) != len(stages):
+        raise ValueError(f"route {path!r}: expected at least one stage and no duplicates")
+    calls.check_route(path, stages)
+    return list(stages)
 
 
 def _checked_methods(path: str, methods: Sequence[str]) -> list[str]:

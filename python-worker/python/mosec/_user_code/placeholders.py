@@ -64,7 +64,8 @@ def inspect(read: Callable[[], dict[str, Any]]) -> dict[str, Any]:
         error["expected"] = f"code that can be read without {names}, or these packages on this machine: install them"
     if not _errors(result):
         print(f"not installed here: {names}; the nodes check the real classes (--check imports them)", file=sys.stderr)
-        if "spec" in result and (needed := [name for name in packages if name in _SCHEMA_PACKAGES]):
+        needed = [name for name in packages if name in _SCHEMA_PACKAGES]
+        if needed and ("spec" in result or "openapi" in result):
             print(f"warning: install {', '.join(needed)} here to get types in the OpenAPI document", file=sys.stderr)
     return result
 
@@ -122,7 +123,7 @@ def error_result(
 
 def _settings(result: dict[str, Any]) -> str:
     """Returns the parts of a result that decide how the service runs, as text."""
-    return json.dumps(result["spec"] | {"openapi": None} if "spec" in result else result)
+    return json.dumps(result.get("spec", result) | {"openapi": None})
 
 
 class _Importer:

@@ -1,0 +1,12 @@
+//! Gives Python the reader of manifests, which also checks and converts the settings of scripts.
+
+use pyo3::exceptions::PyValueError;
+use pyo3::prelude::*;
+
+/// Converts a manifest to a specification. Both are JSON. The `ValueError` has a line for each mistake.
+#[pyfunction]
+pub(crate) fn read_settings(manifest: &str) -> PyResult<String> {
+    let invalid = |error: serde_json::Error| PyValueError::new_err(error.to_string());
+    let spec = mosectl::read_settings(&serde_json::from_str(manifest).map_err(invalid)?);
+    serde_json::to_string(&spec.map_err(|lines| PyValueError::new_err(lines.join("\n")))?).map_err(invalid)
+}
