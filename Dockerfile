@@ -79,6 +79,8 @@ COPY configs/docker/packages.sh /usr/local/share/mosec/
 RUN sh /usr/local/share/mosec/packages.sh $AGENT_PACKAGES
 COPY configs/docker/user.sh configs/compose/tokens.sh /usr/local/share/mosec/
 RUN sh /usr/local/share/mosec/user.sh && install -d -o mosec -g mosec -m 700 /tokens/agent /tokens/gateway
+# Only the downloader of model files imports these packages.
+COPY --from=build /out/s3/ /usr/local/share/mosec/s3/
 COPY --from=build /out/wheel/ /tmp/wheel/
 # Workers use the packages of this Python, such as PyTorch. The wheel has no dependencies, so it replaces none of them.
 RUN PIP_BREAK_SYSTEM_PACKAGES=1 python3 -m pip install --no-cache-dir --no-index /tmp/wheel/*.whl && rm -rf /tmp/wheel

@@ -28,6 +28,7 @@ PYTHON_LOCKS = [
     ("test.in", "test.txt", ()),
     ("build.in", "build.txt", TESTED_VERSIONS),
     ("demo.in", "demo.txt", TESTED_VERSIONS),
+    ("s3.in", "s3.txt", TESTED_VERSIONS),
     ("reference.in", "reference.txt", TESTED_VERSIONS),
     ("models.in", "models.txt", TESTED_VERSIONS),
     ("engines.in", "engines.txt", TESTED_VERSIONS),

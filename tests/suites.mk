@@ -13,7 +13,7 @@ endif
 # Most tests wait for other processes, so suites run more tests at a time than small machines have cores.
 PYTEST := python -m pytest -q -rfEs
 PARALLEL := --dist loadfile -n
-MODEL_EXAMPLES := $(addprefix examples/,chat chat_engine embedding image_classification rerank speech steps)
+MODEL_EXAMPLES := $(addprefix examples/,chat chat_engine embedding image_classification rag rerank speech stable_diffusion steps)
 # The profiles in .config/nextest.toml select the Rust tests. Without nextest, `cargo test` runs them.
 NEXTEST := $(shell $(CARGO) nextest --version >/dev/null 2>&1 && echo $(CARGO) nextest run --workspace)
 
@@ -54,8 +54,8 @@ test-timing: wheel-dev programs ## test the promises about time, which needs a q
 test-examples: wheel-dev ## test the examples that download no model
 	$(BIN)/$(PYTEST) $(PARALLEL) 2 examples $(MODEL_EXAMPLES:%=--ignore=%)
 
-test-models: $(MODELS)/.wheel-dev ## test real models and PyTorch programs (installs 6 GB of packages and 1 GB of models)
-	$(MODELS)/bin/$(PYTEST) $(PARALLEL) 2 $(MODEL_EXAMPLES) tests/pytorch
+test-models: $(MODELS)/.wheel-dev $(LLAMA)/.installed ## test real models and PyTorch programs (installs 6 GB of packages and 1 GB of models)
+	PATH="$$PATH:$(CURDIR)/$(LLAMA)/bin" $(MODELS)/bin/$(PYTEST) $(PARALLEL) 2 $(MODEL_EXAMPLES) tests/pytorch
 
 test-compat: wheel-dev $(REFERENCE)/.installed ## run the same services on MOSEC from PyPI and on this project, and compare
 	$(BIN)/$(PYTEST) tests/compat

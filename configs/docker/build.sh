@@ -1,5 +1,5 @@
 #!/bin/sh
-# Builds or copies the programs and the wheel that the images need.
+# Builds or copies the programs, the wheel and the client for S3 that the images need.
 #   build.sh source DIR      build them and write them to DIR
 #   build.sh prebuilt DIR    copy them from dist/image to DIR
 set -eu
@@ -12,6 +12,7 @@ case $artifacts in
     for program in $programs; do cp "target/release/$program" "$out/bin/"; done
     python3 -m venv /venv
     /venv/bin/pip install --quiet --no-cache-dir --no-deps --require-hashes -r requirements/build.txt
+    /venv/bin/pip install --quiet --no-cache-dir --no-deps --require-hashes -r requirements/s3.txt --target "$out/s3"
     /venv/bin/maturin build --release --locked -m python-worker/Cargo.toml --out "$out/wheel"
     ;;
   prebuilt)
@@ -20,6 +21,7 @@ case $artifacts in
       cp "dist/image/$program" "$out/bin/"
     done
     cp dist/image/*.whl "$out/wheel/"
+    cp -R dist/image/s3 "$out/"
     ;;
   *)
     echo "ARTIFACTS: expected source or prebuilt, found $artifacts" >&2

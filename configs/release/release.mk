@@ -23,6 +23,7 @@ images: ## build the container images with Docker; IMAGE_PREFIX and IMAGE_TAG se
 
 image-files: wheel-dev programs ## copy the programs and the wheel without optimizations to dist/image, for the images of tests
 	@rm -rf dist/image && mkdir -p dist/image && cp target/wheel-dev/*.whl dist/image/
+	@$(BIN)/$(PIP_INSTALL) --require-hashes --no-compile -r requirements/s3.txt --target dist/image/s3
 	@for program in mosectl mosec-gateway mosec-node-agent mosec-control-plane; do \
 	  strip -o dist/image/$$program target/debug/$$program; done
 

@@ -36,6 +36,9 @@ if [ $# = 1 ]; then
     # The first command also replaces another build with the same version. The second one adds the dependencies.
     /opt/mosec/bin/pip install --quiet --force-reinstall --no-deps "$1"
     /opt/mosec/bin/pip install --quiet "$1"
+    # A host may have no access to a package index.
+    /opt/mosec/bin/pip install --quiet --disable-pip-version-check --retries 0 "${1}[s3]" 2>/dev/null ||
+        echo "warning: model files in S3 need another package: run /opt/mosec/bin/pip install botocore" >&2
 fi
 
 install -d -m 755 -o root -g root /etc/mosec

@@ -23,6 +23,7 @@ use crate::host::claim::HostResources;
 use crate::host::inherited_env::{InheritedEnv, parse_pattern};
 use crate::isolation::{self, Isolation, Mode};
 use crate::logs::LogLimits;
+use crate::model_files::parse_s3_prefix;
 use crate::{host, old_names, secrets};
 
 /// Label that shows whether a node isolates pipelines. Nodes with `--isolation off` do not get it.
@@ -104,6 +105,10 @@ struct Args {
     /// Maximum size of the unused model files that are kept for rollbacks, in MiB or with a unit.
     #[arg(long = "model-cache-mib", env = "MOSEC_MODEL_CACHE_MIB", value_name = "SIZE", default_value = "200GiB", value_parser = parse_mebibytes)]
     model_cache_bytes: u64,
+    /// Let all pipelines download model files below this URL with the AWS credentials of this node, such as
+    /// s3://models/shared/. Can be repeated.
+    #[arg(long, env = "MOSEC_S3_CREDENTIALS_FOR", value_name = "URL", value_delimiter = ',', value_parser = parse_s3_prefix)]
+    s3_credentials_for: Vec<String>,
     /// Maximum size of the worker logs that are kept for `mosectl logs`, in MiB or with a unit. With 0, none are
     /// kept, and workers write to the output of this process.
     #[arg(long = "log-buffer-mib", env = "MOSEC_LOG_BUFFER_MIB", value_name = "SIZE", default_value = "16", value_parser = parse_mebibytes)]
@@ -202,6 +207,7 @@ fn run(args: Args) -> anyhow::Result<()> {
     config.max_starts = args.max_starts.map_or(config.max_starts, NonZeroUsize::get);
     config.arena.max_bytes = args.arena_bytes.try_into()?;
     config.model_cache_bytes = args.model_cache_bytes;
+    config.s3_credentials_for = args.s3_credentials_for;
     config.log_limits = log_limits(args.log_buffer_bytes.try_into()?);
     config.devices = gpus::declared_or_detected(args.gpus);
     let mut labels = BTreeMap::from_iter(args.labels);

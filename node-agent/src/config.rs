@@ -43,6 +43,8 @@ pub struct Config {
     pub log_limits: Option<LogLimits>,
     /// Maximum size of the model files that no revision uses.
     pub model_cache_bytes: u64,
+    /// Prefixes of the URLs in `model_files` for which the credentials of this node apply. Each ends with a slash.
+    pub s3_credentials_for: Vec<String>,
 }
 
 /// Default of [`Config::forward_grace`]. Most calls of native code take less time.
@@ -67,6 +69,7 @@ impl Config {
             log_limits: None,
             // The previous revision of a model with 70 billion parameters fits.
             model_cache_bytes: 200 << 30,
+            s3_credentials_for: Vec::new(),
         }
     }
 }

@@ -64,6 +64,9 @@ fn command_problem(command: &str) -> Option<String> {
                 .into(),
         );
     }
+    if bare.contains("$MOSEC_MODEL_DIR") {
+        return Some("the command runs without a shell: write {model_dir} for $MOSEC_MODEL_DIR".into());
+    }
     let syntax = words.find_map(|word| {
         let start = ["&&", "|", "&", ";", ">", "2>", "#", "~/"]
             .into_iter()

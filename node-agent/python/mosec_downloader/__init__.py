@@ -1,6 +1,11 @@
-"""Pins and downloads model files. It is part of the agent's executable, and uses only the standard library (ADR 49).
+"""Pins and downloads model files. It is part of the agent's executable, and needs a package only for S3 (ADR 49, 64).
 
-`main` reads the request. `hub` sends HTTP requests with `credentials`, over `connections` that may use `proxies`.
-`listing` selects the files of a commit, `transfer` downloads and verifies one of them, and `snapshot` arranges them as
-`huggingface_hub` expects. All of them raise `errors`.
+`main` reads the request, and creates its `source`:
+
+- a `repository` of the `hub`, with its `credentials`;
+- a `web_file`. Like the hub, it uses the client in `web`, over `connections` that may use `proxies`;
+- `s3_objects`, which come from an `s3_client` and are checked by their `etags`.
+
+`selection` applies the patterns, `transfer` downloads and verifies one file, and `snapshot` arranges the files as
+`huggingface_hub` expects. All of them raise `errors`, some of which lead to `retries`.
 """

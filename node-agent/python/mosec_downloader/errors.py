@@ -9,8 +9,12 @@ class SelectionError(DownloadError):
     """A mistake in `include` or `exclude`, which fails on every node."""
 
 
+class MismatchError(DownloadError):
+    """The content of a file differs from its entry in the list."""
+
+
 class TemporaryError(DownloadError):
-    """An error that another attempt may not have. `pause`: seconds that the hub has asked for."""
+    """An error that another attempt may not have. `pause`: seconds that the server has asked for."""
 
     def __init__(self, text: str, pause: float = 0) -> None:
         super().__init__(text)

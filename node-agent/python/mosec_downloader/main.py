@@ -10,9 +10,13 @@ from typing import Any
 
 from mosec_downloader.errors import DownloadError, SelectionError
 from mosec_downloader.hub import Hub
-from mosec_downloader.listing import Model, find_commit, list_files
+from mosec_downloader.repository import Repository
+from mosec_downloader.s3_client import S3Client, choose_login
+from mosec_downloader.s3_objects import S3Objects
 from mosec_downloader.snapshot import DiskFullError, Snapshot
+from mosec_downloader.source import Model, Source
 from mosec_downloader.transfer import RESERVED_BYTES
+from mosec_downloader.web_file import WebFile
 
 # Seconds between reports. If the agent has ended, the next one fails and ends this process.
 _INTERVAL = 0.25
@@ -34,31 +38,32 @@ def main(request: str) -> None:
 
 def _run(request: dict[str, Any]) -> dict[str, object]:
     """Returns the fields of `Pinned`."""
-    hub, model = Hub(request["uses_login"], is_interactive=not request["target"]), Model(**request["model"])
+    source = _create_source(request)
     if not request["target"]:
-        return _pin(hub, model)
+        try:
+            pin, warnings = source.find_pin()
+        except SelectionError as error:
+            return {"pin": "", "warnings": [], "selection_error": str(error)}
+        return {"pin": pin, "warnings": warnings}
     directory, blobs = map(Path, request["target"])
-    snapshot = Snapshot(hub, model, directory, blobs)
+    snapshot = Snapshot(source, directory, blobs)
     result = ThreadPoolExecutor().submit(snapshot.ensure, request["headroom"])
     while wait([result], _INTERVAL).not_done:
         _send(progress=snapshot.progress())
     if getattr(result.exception(), "errno", None) in (errno.ENOSPC, errno.EDQUOT):
         raise DiskFullError(blobs.parent, RESERVED_BYTES)
     result.result()
-    return {"commit": model.commit, "warnings": snapshot.warnings()}
+    return {"pin": source.pin, "warnings": snapshot.warnings()}
 
 
-def _pin(hub: Hub, model: Model) -> dict[str, object]:
-    model = model._replace(commit=model.commit or find_commit(hub, model))
-    warnings: list[str] = []
-    if model.include or model.exclude:
-        try:
-            warnings = list_files(hub, model)[1]
-        except SelectionError as error:
-            return {"commit": model.commit, "warnings": [], "selection_error": str(error)}
-        except DownloadError:
-            pass  # the nodes report other errors, because they may have another token
-    return {"commit": model.commit, "warnings": warnings}
+def _create_source(request: dict[str, Any]) -> Source:
+    model, is_interactive = Model(**request["model"]), not request["target"]
+    if model.repo:
+        return Repository(Hub(request["uses_login"], is_interactive), model)
+    if not model.url.startswith("s3://"):
+        return WebFile(model, request["owner"], request["variables"])
+    login = choose_login(request["variables"], dict(os.environ), request["permission"])
+    return S3Objects(S3Client(login, is_interactive), model, request["owner"])
 
 
 def _send(**message: object) -> None:

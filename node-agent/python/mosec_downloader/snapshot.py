@@ -1,6 +1,6 @@
-"""The files of one commit, in the layout of the cache of `huggingface_hub`.
+"""The files of one pin, in the layout of the cache of `huggingface_hub`.
 
-Each file is a hard link to a blob, which all snapshots of the repository share. Every step can be interrupted and
+Each file is a hard link to a blob, which other snapshots may share. Every step can be interrupted and
 repeated.
 """
 
@@ -8,19 +8,12 @@ import contextlib
 import hashlib
 import json
 import os
-import re
 import shutil
-from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor, as_completed
 from pathlib import Path
 
-from mosec_downloader.errors import DownloadError
-from mosec_downloader.hub import Hub
-from mosec_downloader.listing import File, Model, list_files
-from mosec_downloader.transfer import RESERVED_BYTES, MismatchError, complete, is_verified
-
-# As many as `huggingface_hub` uses.
-_CONNECTIONS = 8
+from mosec_downloader.errors import DownloadError, MismatchError
+from mosec_downloader.source import File, Source
+from mosec_downloader.transfer import RESERVED_BYTES, complete, for_each, is_verified
 
 
 class DiskFullError(DownloadError):
@@ -33,15 +26,15 @@ class DiskFullError(DownloadError):
 
 
 class Snapshot:
-    """`directory`: that of the repository in the cache."""
+    """`directory`: that of the source in the cache."""
 
-    def __init__(self, hub: Hub, model: Model, directory: Path, blobs: Path) -> None:
-        self._hub, self._model, self._directory, self._blobs = hub, model, directory, blobs
-        self._root = directory / "snapshots" / model.commit
+    def __init__(self, source: Source, directory: Path, blobs: Path) -> None:
+        self._source, self._directory, self._blobs = source, directory, blobs
+        self._root = directory / "snapshots" / source.pin
         self._files: list[File] = []
 
     def ensure(self, headroom: int = 0) -> None:
-        """Downloads missing and damaged files. Needs neither the hub nor space if there are none.
+        """Downloads missing and damaged files. Needs neither the source nor space if there are none.
 
         `headroom`: bytes of the disk that must remain free.
         """
@@ -49,14 +42,13 @@ class Snapshot:
         missing = [file for file in files if not is_verified(self._root / file.path, file)]
         for file in missing:
             self._link(file)
-        needed = sum({file.digest: file.size - self._size(file) for file in missing}.values())
+        needed = sum({self._source.blob_key(file): file.size - self._size(file) for file in missing}.values())
         if needed and (excess := needed + max(headroom, RESERVED_BYTES) - shutil.disk_usage(self._blobs).free) > 0:
             raise DiskFullError(self._blobs.parent, excess)
         self._files = files
-        _for_each(missing, self._complete)
-        # With `main`, code that names no revision gets the pinned one.
-        for name in {"main", self._model.revision} - {self._model.commit}:
-            _write(self._directory / "refs" / name, self._model.commit.encode())
+        for_each(missing, self._complete)
+        for name in self._source.references:
+            _write(self._directory / "refs" / name, self._source.pin.encode())
 
     def warnings(self) -> list[str]:
         """Returns the warnings about patterns. An earlier process may have listed the files."""
@@ -74,8 +66,8 @@ class Snapshot:
         else:
             text = f"verifying {format_size(total)}" if files else "listing the files"
         # The name comes last, because a narrow terminal cuts the line.
-        text += f" from {self._model.repo}"
-        return f"{text}; retrying, because {delay}" if (delay := self._hub.delay) else text
+        text += f" from {self._source.name}"
+        return f"{text}; retrying, because {delay}" if (delay := self._source.retries.delay) else text
 
     def _size(self, file: File) -> int:
         try:
@@ -85,7 +77,7 @@ class Snapshot:
 
     def _complete(self, file: File) -> None:
         try:
-            complete(self._hub, self._model.url(self._hub, file), self._root / file.path, file)
+            complete(self._source, self._root / file.path, file)
         except MismatchError:
             # The list may be wrong, so the next start requests it again. This link is to the blob of the listed hash.
             (self._directory / "files.json").unlink(missing_ok=True)
@@ -94,49 +86,36 @@ class Snapshot:
 
     def _read_list(self) -> list[File]:
         try:
-            return [File(*fields) for fields in json.loads((self._directory / "files.json").read_bytes())]
+            files = [File(*fields) for fields in json.loads((self._directory / "files.json").read_bytes())]
         except (OSError, ValueError, TypeError):
             return []
+        is_right = self._source.pins_sizes or all(is_verified(self._root / file.path, file) for file in files)
+        return files if is_right else []
 
     def _create_list(self) -> list[File]:
         """Saves the list, which also records that the pipeline may read these files."""
-        files, warnings = list_files(self._hub, self._model)
-        _for_each(files, self._check_access)
+        files, warnings = self._source.list_files()
         if warnings:
             _write(self._directory / "warnings.txt", "\n".join(warnings).encode())
         _write(self._directory / "files.json", json.dumps(files).encode())
         return files
 
-    def _check_access(self, file: File) -> None:
-        # The list of a gated repository and some of its files are public, so each file needs a request.
-        self._hub.retry(lambda: self._hub.open(self._model.url(self._hub, file), "0-0" if file.size else "").close())
-        if not re.fullmatch("[0-9a-f]{40}|[0-9a-f]{64}", file.digest):
-            raise DownloadError(f"expected a hash for {file.path!r}, found {file.digest!r:.80}: check HF_ENDPOINT")
-
     def _link(self, file: File) -> None:
-        # The name includes the repository, because the owner of another one could list the hash of a private file.
-        blob = self._blobs / hashlib.sha256(f"{self._model.repo} {file.digest} {file.size}".encode()).hexdigest()
+        blob = self._blobs / hashlib.sha256(self._source.blob_key(file).encode()).hexdigest()
         path = self._root / file.path
         while not path.exists():
             path.parent.mkdir(parents=True, exist_ok=True)
             self._blobs.mkdir(exist_ok=True)
             with contextlib.suppress(FileExistsError):
                 blob.touch(0o600, exist_ok=False)
-            # The agent removes blobs without a link at any time.
-            with contextlib.suppress(FileNotFoundError):
+            # The agent removes blobs without a link at any time, and another server may create the same link.
+            with contextlib.suppress(FileNotFoundError, FileExistsError):
                 path.hardlink_to(blob)
 
 
 def format_size(size: int) -> str:
     unit, name = next((unit, name) for unit, name in [(30, "GiB"), (20, "MiB"), (10, "KiB")] if max(size, 1024) >> unit)
     return f"{size / (1 << unit):.1f} {name}"
-
-
-def _for_each(files: list[File], action: Callable[[File], None]) -> None:
-    """Raises the first error without waiting for the other threads."""
-    threads = ThreadPoolExecutor(_CONNECTIONS)
-    for result in as_completed([threads.submit(action, file) for file in files]):
-        result.result()
 
 
 def _write(path: Path, content: bytes) -> None:

@@ -2,16 +2,18 @@
 
 import errno
 import fcntl
-import hashlib
 import os
 import shutil
 import stat
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor, as_completed
 from pathlib import Path
 
-from mosec_downloader.errors import DownloadError, TemporaryError
-from mosec_downloader.hub import Hub
-from mosec_downloader.listing import File
+from mosec_downloader.errors import MismatchError, TemporaryError
+from mosec_downloader.source import File, Source
 
+# As many as `huggingface_hub` uses.
+_CONNECTIONS = 8
 # Modification time of verified files. Any write changes it, so a start does not have to read them.
 _VERIFIED_TIME = 1_000_000_000
 # Not read-only, because libraries copy files with their mode, and later overwrite the copies.
@@ -24,8 +26,11 @@ _ATTEMPTS = 3
 RESERVED_BYTES = 64 << 20
 
 
-class MismatchError(DownloadError):
-    """The content of a file differs from its entry in the list."""
+def for_each(files: list[File], action: Callable[[File], None]) -> None:
+    """Raises the first error without waiting for the other threads."""
+    threads = ThreadPoolExecutor(_CONNECTIONS)
+    for result in as_completed([threads.submit(action, file) for file in files]):
+        result.result()
 
 
 def is_verified(path: Path, file: File) -> bool:
@@ -36,7 +41,7 @@ def is_verified(path: Path, file: File) -> bool:
     return (found.st_size, found.st_mtime, stat.S_IMODE(found.st_mode)) == (file.size, _VERIFIED_TIME, _MODE)
 
 
-def complete(hub: Hub, url: str, path: Path, file: File) -> None:
+def complete(source: Source, path: Path, file: File) -> None:
     """Gives an existing file its right content. Sends no request if it has this content."""
     path.chmod(_MODE)
     with path.open("rb") as lock:
@@ -45,11 +50,13 @@ def complete(hub: Hub, url: str, path: Path, file: File) -> None:
         if is_verified(path, file):
             return
         attempts = 0
-        while (found := _digest(path, file)) != file.digest:
+        while (found := _digest(source, path, file, is_new=attempts > 0)) != file.digest:
             if attempts == _ATTEMPTS:
-                raise MismatchError(f"{file.path!r} has the hash {found}, not {file.digest}: check mirrors and proxies")
+                raise MismatchError(f"{file.path!r} has the hash {found}, not {file.digest}: {source.mismatch_advice}")
             attempts += 1
-            while hub.retry(lambda: _receive(hub, url, path, file), lambda: _next_byte(path, file)) < file.size:
+            while (
+                source.retries.retry(lambda: _receive(source, path, file), lambda: _next_byte(path, file)) < file.size
+            ):
                 pass
         os.fsync(lock)
         os.utime(path, (_VERIFIED_TIME, _VERIFIED_TIME))
@@ -61,19 +68,19 @@ def _next_byte(path: Path, file: File) -> int:
     return size if size < file.size else 0
 
 
-def _receive(hub: Hub, url: str, path: Path, file: File) -> int:
+def _receive(source: Source, path: Path, file: File) -> int:
     """Appends the next range. Returns the new size."""
     start = _next_byte(path, file)
     end = min(start + _MAX_RANGE, file.size)
-    with hub.open(url, f"{start}-{end - 1}" if end - start < file.size else "") as response, path.open("ab") as output:
-        if response.status != 206:
+    with source.open(file, f"{start}-{end - 1}" if end - start < file.size else "") as body, path.open("ab") as output:
+        if not body.is_range:
             start, end = 0, file.size
         size = output.truncate(start)
-        for chunk in hub.read(response):
+        for chunk in body.chunks:
             size += len(chunk)
             if size > file.size:
                 output.truncate(start)
-                raise MismatchError(f"{file.path!r} has more than its {file.size} bytes: check mirrors and proxies")
+                raise MismatchError(f"{file.path!r} has more than its {file.size} bytes: {source.mismatch_advice}")
             # Other downloads may have taken the space since the start.
             if shutil.disk_usage(path).free < RESERVED_BYTES:
                 raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
@@ -84,10 +91,6 @@ def _receive(hub: Hub, url: str, path: Path, file: File) -> int:
     return size
 
 
-def _digest(path: Path, file: File) -> str | None:
+def _digest(source: Source, path: Path, file: File, is_new: bool) -> str | None:
     """Returns `None` if the size is wrong."""
-    if path.stat().st_size != file.size:
-        return None
-    digest = hashlib.sha256() if len(file.digest) == 64 else hashlib.sha1(b"blob %d\0" % file.size)
-    with path.open("rb") as content:
-        return hashlib.file_digest(content, lambda: digest).hexdigest()
+    return source.digest(path, file, is_new) if path.stat().st_size == file.size else None

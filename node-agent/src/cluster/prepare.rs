@@ -13,7 +13,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use crate::agent::Agent;
 use crate::code::{self, PreparedCode};
-use crate::model_files::{Token, View};
+use crate::model_files::{Access, View};
 
 /// Failures in a row after which the leader learns of the error, as for the start of a replica.
 const MAX_FAILURES: u32 = 3;
@@ -86,7 +86,8 @@ async fn prepare(
     let Some(models) = agent.models.as_ref().filter(|_| !stage.model_files.is_empty()) else {
         return Ok((code, None));
     };
-    let (download, progress) = models.prepare(&spec.name, stage, Token::of(stage, ReplicaId(1), &secrets));
+    let access = Access::of(&spec.name, stage, ReplicaId(1), &secrets);
+    let (download, progress) = models.prepare(&spec.name, stage, access);
     preparations
         .downloads
         .send_modify(|downloads| drop(downloads.insert(key, progress)));

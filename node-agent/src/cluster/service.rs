@@ -160,7 +160,7 @@ impl Service {
             code_dir.join("model-files"),
             agent.metrics.model_cache_bytes.clone(),
         );
-        let models = ModelStore::open(&models_dir, &agent.config, bytes);
+        let models = ModelStore::open(&models_dir, &agent.config, control.clone(), bytes);
         agent.models =
             Some(models.with_context(|| format!("cannot use the directory {}", models_dir.display()))?);
         agent.secrets = Some(secrets);

@@ -1,48 +1,36 @@
 //! Runs the Python program in `node-agent/python/mosec_downloader`.
 //!
-//! Pipelines share its results, so it must get no code and no variable from them except the token.
+//! Pipelines share its results, so it must get no code and nothing else from them except their [`Access`].
 
+use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::Path;
 use std::time::Duration;
 
-use mosec_types::spec::ModelFiles;
-use mosec_types::{ReplicaId, StageSpec};
+use mosec_types::spec::{ModelFiles, ModelKind};
+use mosec_types::{PipelineName, StageSpec};
 use serde::{Deserialize, Serialize};
 
+use super::access::{Access, OLD_TOKEN_VARIABLE, Permission, TOKEN_VARIABLE};
 use crate::code::embedded::{add_program, modules};
 use crate::code::program::run_and_observe;
 use crate::host::inherited_env::InheritedEnv;
-use crate::secrets::{Mask, StageSecrets};
 
-const MODULES: [(&str, &str); 9] = modules!("mosec_downloader": "errors", "credentials", "proxies", "connections", "hub", "listing", "transfer", "snapshot", "main");
-const TOKEN_VARIABLE: &str = "HF_TOKEN";
-/// The earlier name, which the library still reads.
-const OLD_TOKEN_VARIABLE: &str = "HUGGING_FACE_HUB_TOKEN";
+const MODULES: [(&str, &str); 17] = modules!("mosec_downloader":
+    "errors", "retries", "source", "selection", "transfer", "snapshot", "credentials", "proxies", "connections", "web",
+    "hub", "repository", "web_file", "etags", "s3_client", "s3_objects", "main"
+);
 /// Enough for a terabyte at 100 Mbit/s. The program detects stalled connections, and the next run continues its files.
 const TIMEOUT: Duration = Duration::from_secs(24 * 3600);
-
-/// The token of a stage for the hub. If it has none, that of this process applies.
-#[derive(Default)]
-pub(crate) struct Token(Option<Vec<u8>>);
-
-impl Token {
-    pub(crate) fn of(stage: &StageSpec, replica: ReplicaId, secrets: &StageSecrets) -> Self {
-        let plain = |name: &str| Some(stage.env_of(replica)?.get(name)?.as_bytes());
-        let values =
-            [TOKEN_VARIABLE, OLD_TOKEN_VARIABLE].map(|name| secrets.value(name).or_else(|| plain(name)));
-        let values = values.into_iter().flatten().chain(secrets.value("HF_TOKEN_PATH"));
-        // An empty value counts only if there is no other one.
-        Self(values.min_by_key(|value| value.is_empty()).map(Vec::from))
-    }
-}
 
 pub(super) struct Downloader {
     pub(super) python: String,
     pub(super) env: InheritedEnv,
     /// Whether the token of `hf auth login` is the default.
     pub(super) uses_login: bool,
+    /// Prefixes of the URLs that stages may read with the credentials of this process.
+    pub(super) s3_credentials_for: Vec<String>,
 }
 
 #[derive(Serialize)]
@@ -51,6 +39,9 @@ struct Request<'a> {
     target: Option<[&'a Path; 2]>,
     headroom: u64,
     uses_login: bool,
+    owner: Option<&'a PipelineName>,
+    variables: &'a BTreeMap<&'static str, String>,
+    permission: Permission,
 }
 
 /// A line of the program's output.
@@ -62,13 +53,14 @@ enum Message {
     Failed(Failure),
 }
 
-/// The commit of a repository.
-#[derive(Debug, Deserialize)]
+/// The current content of an entry.
+#[derive(Debug, Default, Deserialize)]
 pub struct Pinned {
-    pub commit: String,
-    /// Messages about patterns that miss files of this commit.
+    /// The commit of a repository, or the digest of objects.
+    pub pin: String,
+    /// Messages about patterns that miss files.
     pub warnings: Vec<String>,
-    /// A mistake in the patterns with which no replica can start. Only [`find_commit`] sets it.
+    /// A mistake in the patterns with which no replica can start. Only [`find_pin`] sets it.
     pub selection_error: Option<String>,
 }
 
@@ -89,36 +81,56 @@ impl From<String> for Failure {
     }
 }
 
-/// Asks the hub for the commit of a model's revision, with the variables and the token of this process.
-/// If the model has a commit, only checks its patterns.
+/// Asks the hub or the store for the pin of an entry of `stage`, with the credentials of this process.
+/// If a repository has a commit, only checks its patterns.
 ///
 /// # Errors
 ///
-/// Returns a message if `python` does not run, or if the hub does not provide the revision.
-pub async fn find_commit(python: &str, model: &ModelFiles) -> Result<Pinned, String> {
-    let downloader = Downloader {
-        python: python.into(),
-        env: InheritedEnv::All,
-        uses_login: true,
-    };
-    let result = downloader.run(model, None, 0, &Token::default(), drop).await;
+/// Returns a message if `python` does not run, or if the server does not provide the files.
+pub async fn find_pin(
+    python: &str,
+    pipeline: &PipelineName,
+    stage: &StageSpec,
+    model: &ModelFiles,
+) -> Result<Pinned, String> {
+    let access = Access::of_deployer(pipeline, stage);
+    let result = Downloader::of_user(python)
+        .run(model, None, 0, &access, drop)
+        .await;
     result.map_err(|failure| failure.problem)
 }
 
 impl Downloader {
-    /// Returns the commit. `target`: the directories of the repository and of the blobs. Without it, downloads nothing.
+    /// Returns the downloader of a process that the author of the pipeline has started.
+    pub(super) fn of_user(python: &str) -> Self {
+        Self {
+            python: python.into(),
+            env: InheritedEnv::All,
+            uses_login: true,
+            s3_credentials_for: Vec::new(),
+        }
+    }
+
+    /// Returns the pin. `target`: the directories of the entry and of the blobs. Without it, downloads nothing.
     /// `headroom`: bytes that a download must leave free.
     pub(super) async fn run(
         &self,
         model: &ModelFiles,
         target: Option<[&Path; 2]>,
         headroom: u64,
-        token: &Token,
+        access: &Access,
         on_progress: impl Fn(String),
     ) -> Result<Pinned, Failure> {
         let mut command = self.env.worker(&self.python);
-        // With these flags, Python imports only its standard library, and writes file names as UTF-8.
-        command.args(["-I", "-S", "-Xutf8"]);
+        if model.kind() == ModelKind::S3 {
+            // `permission` decides whether the credentials among them are used.
+            command.envs(std::env::vars_os().filter(|(name, _)| name.as_bytes().starts_with(b"AWS_")));
+        } else {
+            // With these flags, Python imports only its standard library.
+            command.args(["-I", "-S"]);
+        }
+        // For the names of files.
+        command.arg("-Xutf8");
         let uses_login = self.uses_login;
         add_program(
             &mut command,
@@ -128,10 +140,15 @@ impl Downloader {
                 target,
                 headroom,
                 uses_login,
+                owner: access.owner.as_ref(),
+                variables: &access.variables,
+                permission: match self.env {
+                    InheritedEnv::All => Permission::Everything,
+                    InheritedEnv::Listed(_) => Permission::for_url(&model.url, &self.s3_credentials_for),
+                },
             },
         )?;
-        let token = token.0.as_deref();
-        if let Some(token) = token {
+        if let Some(token) = &access.token {
             command.env(TOKEN_VARIABLE, OsStr::from_bytes(token));
             command
                 .env_remove(OLD_TOKEN_VARIABLE)
@@ -139,13 +156,13 @@ impl Downloader {
         } else if let Some(token) = std::env::var_os(OLD_TOKEN_VARIABLE) {
             command.env(OLD_TOKEN_VARIABLE, token);
         }
-        let mask = Mask::new(token);
+        let mask = &access.mask;
         let observe = |output: &[u8]| {
             if let Some(Message::Progress(line)) = last_message(output) {
                 on_progress(mask.text(line));
             }
         };
-        let result = run_and_observe(&mut command, TIMEOUT, &mask, observe).await?;
+        let result = run_and_observe(&mut command, TIMEOUT, mask, observe).await?;
         match last_message(result.stdout.as_bytes()) {
             Some(Message::Done(pinned)) => Ok(pinned),
             Some(Message::Failed(failure)) => Err(Failure {

@@ -1,18 +1,27 @@
 //! Provides the `model_files` of a stage before its replicas start (ADR 49).
 //!
-//! - [`store`] has a view for each list of repositories of a pipeline, and removes unused ones.
+//! - [`store`] has a view for each list of entries of a pipeline, and removes unused ones.
 //! - A [`view`] is a directory that workers use as the cache of `huggingface_hub`.
 //! - [`offline`] decides whether a stage may download other files, and explains the errors of one that may not.
-//! - [`downloader`] runs the program that fills and checks a view. `mosectl` uses it to find commits.
+//! - [`downloader`] runs the program that fills and checks a view. `mosectl` uses it to find pins.
+//! - [`access`] selects the credentials that this program gets.
+//! - [`uploaded`] gets the files of a `path` from the control plane.
+//! - [`local`] replaces the store in `python server.py`.
 
+mod access;
 mod downloader;
+mod local;
 mod offline;
 mod store;
+mod uploaded;
 mod view;
 
-pub(crate) use self::downloader::Token;
-pub use self::downloader::{Pinned, find_commit};
+pub(crate) use self::access::{Access, parse_s3_prefix};
+pub use self::downloader::{Pinned, find_pin};
+pub(crate) use self::local::LocalModels;
+pub use self::local::local_dir;
 pub(crate) use self::offline::OFFLINE_HINT;
 pub use self::offline::{allows_other_downloads, cache_warnings};
 pub(crate) use self::store::ModelStore;
 pub(crate) use self::view::View;
+pub use self::view::model_dir_variable;

@@ -9,14 +9,17 @@ use std::{fs, io};
 use futures_util::FutureExt as _;
 use futures_util::future::{BoxFuture, Shared, WeakShared};
 use mosec_telemetry::saturating_i64;
-use mosec_types::spec::ModelFiles;
+use mosec_types::spec::{ModelFiles, ModelKind};
 use mosec_types::{PipelineName, StageSpec, Topology};
+use mosec_wire::control::ControlClient;
 use parking_lot::Mutex;
 use prometheus::IntGauge;
 use tokio::sync::watch;
 
-use super::downloader::{Downloader, Pinned, Token};
+use super::access::Access;
+use super::downloader::{Downloader, Pinned};
 use super::offline::allows_other_downloads;
+use super::uploaded;
 use super::view::View;
 use crate::code::cache::Cache;
 use crate::code::space::{self, SpaceWatch};
@@ -34,6 +37,7 @@ pub(crate) struct ModelStore {
     views: Arc<Cache>,
     blobs: PathBuf,
     downloader: Downloader,
+    control: ControlClient,
     /// By the name of the view and the revisions, each of which needs a reference in it.
     preparations: Mutex<HashMap<String, (WeakShared<Preparation>, Progress)>>,
     bytes: IntGauge,
@@ -43,7 +47,12 @@ pub(crate) struct ModelStore {
 
 impl ModelStore {
     /// Opens or creates the store in `dir`. `bytes`: receives the size of all files.
-    pub(crate) fn open(dir: &Path, config: &Config, bytes: IntGauge) -> io::Result<Arc<Self>> {
+    pub(crate) fn open(
+        dir: &Path,
+        config: &Config,
+        control: ControlClient,
+        bytes: IntGauge,
+    ) -> io::Result<Arc<Self>> {
         let dir = std::path::absolute(dir)?;
         let limits = CacheLimits {
             count: MAX_UNUSED_VIEWS,
@@ -58,7 +67,9 @@ impl ModelStore {
                 env: config.inherited_env.clone(),
                 // The operator may have hidden this file from pipelines.
                 uses_login: config.isolation.is_none(),
+                s3_credentials_for: config.s3_credentials_for.clone(),
             },
+            control,
             preparations: Mutex::default(),
             bytes,
             topology: OnceLock::new(),
@@ -72,7 +83,7 @@ impl ModelStore {
         self: &Arc<Self>,
         pipeline: &PipelineName,
         stage: &StageSpec,
-        token: Token,
+        access: Access,
     ) -> (Shared<Preparation>, Progress) {
         let (models, is_online) = (&stage.model_files, allows_other_downloads(stage));
         let name = View::name_for(pipeline, models);
@@ -88,7 +99,7 @@ impl ModelStore {
             return (work, progress.clone());
         }
         let (sender, progress) = watch::channel(String::new());
-        let work = self.clone().fill(name, models.clone(), is_online, token, sender);
+        let work = self.clone().fill(name, models.clone(), is_online, access, sender);
         let work = work.boxed().shared();
         preparations.extend(work.downgrade().map(|work| (key, (work, progress.clone()))));
         (work, progress)
@@ -99,7 +110,7 @@ impl ModelStore {
         name: String,
         models: Vec<ModelFiles>,
         is_online: bool,
-        token: Token,
+        access: Access,
         progress: watch::Sender<String>,
     ) -> Result<Arc<View>, String> {
         // The cache keeps the directory from the beginning, so that an interrupted download can continue.
@@ -118,9 +129,9 @@ impl ModelStore {
             writable: None,
             warnings: Vec::new(),
         };
-        for model in &view.models {
+        for (index, model) in view.models.iter().enumerate() {
             let result = self
-                .download(model, &view.repo_dir(model), &token, &progress)
+                .download(model, &view.entry_dir(index, model), &access, &progress)
                 .await;
             let pinned =
                 result.map_err(|problem| format!("cannot get the model files of {model}: {problem}"))?;
@@ -137,12 +148,12 @@ impl ModelStore {
         Ok(Arc::new(view))
     }
 
-    /// Completes the directory of a repository. Unused files give way first, but the download may then use the headroom.
+    /// Completes the directory of an entry. Unused files give way first, but the download may then use the headroom.
     async fn download(
         self: &Arc<Self>,
         model: &ModelFiles,
         dir: &Path,
-        token: &Token,
+        access: &Access,
         progress: &watch::Sender<String>,
     ) -> Result<Pinned, String> {
         let report = |line| drop(progress.send_replace(line));
@@ -151,7 +162,13 @@ impl ModelStore {
             .await
             .map_or(0, |space| space.headroom());
         loop {
-            let failure = match self.downloader.run(model, target, headroom, token, report).await {
+            let result = match model.kind() {
+                ModelKind::Path => uploaded::fetch(&self.control, model, dir, &self.blobs, headroom, report)
+                    .await
+                    .map(|()| Pinned::default()),
+                _ => self.downloader.run(model, target, headroom, access, report).await,
+            };
+            let failure = match result {
                 Ok(pinned) => return Ok(pinned),
                 Err(failure) => failure,
             };

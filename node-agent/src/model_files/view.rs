@@ -7,11 +7,11 @@ use std::{fs, io};
 
 use futures_util::FutureExt as _;
 use mosec_types::PipelineName;
-use mosec_types::spec::ModelFiles;
+use mosec_types::spec::{ModelFiles, ModelKind};
 use ring::digest::{SHA256, digest};
 use tokio::process::Command;
 
-use super::offline::OTHER_CACHES;
+use super::offline::{OTHER_CACHES, uses_hub};
 use crate::code::cache::{Cache, CachePin};
 use crate::code::{CodeError, disk};
 
@@ -32,14 +32,7 @@ pub(crate) struct View {
 impl View {
     /// Returns the name of the directory. It includes the pipeline, because each one must prove its own access.
     pub(super) fn name_for(pipeline: &PipelineName, models: &[ModelFiles]) -> String {
-        let fields = |model: &ModelFiles| {
-            serde_json::json!([model.repo, model.commit, model.include, model.exclude]).to_string()
-        };
-        let text: String = models.iter().map(fields).collect();
-        format!(
-            "{pipeline}-{}",
-            hex::encode(&digest(&SHA256, text.as_bytes()).as_ref()[..16])
-        )
+        format!("{pipeline}-{}", hash_of(models))
     }
 
     pub(crate) fn dir(&self) -> PathBuf {
@@ -57,9 +50,17 @@ impl View {
             .map(|_| self.cache.path(&Self::writable_name(&self.name)))
     }
 
-    pub(super) fn repo_dir(&self, model: &ModelFiles) -> PathBuf {
+    /// Returns whether libraries cannot download from the hub.
+    pub(crate) fn is_offline(&self) -> bool {
+        uses_hub(&self.models) && self.writable.is_none()
+    }
+
+    pub(super) fn entry_dir(&self, index: usize, model: &ModelFiles) -> PathBuf {
         let (kind, name) = model.type_and_name();
-        self.dir().join(repo_dir_name(kind, name))
+        self.dir().join(match model.kind() {
+            ModelKind::Hub => repo_dir_name(kind, name),
+            _ => format!("files--{index}"),
+        })
     }
 
     /// Provides kernels under both types. The hub first published them as models, and the version of the package
@@ -96,6 +97,15 @@ impl View {
 
     /// Sets the variables of a worker or an engine.
     pub(crate) fn add_to(&self, command: &mut Command) {
+        for (index, model) in self.models.iter().enumerate() {
+            command.env(
+                model_dir_variable(index),
+                snapshot_dir(&self.entry_dir(index, model), model),
+            );
+        }
+        if !uses_hub(&self.models) {
+            return;
+        }
         for variable in OTHER_CACHES {
             command.env_remove(variable);
         }
@@ -106,12 +116,6 @@ impl View {
                 .env("HF_HUB_CACHE", self.dir())
                 .envs(OFFLINE_VARIABLES.map(|name| (name, "1"))),
         };
-        if let Some(first) = self.models.first() {
-            command.env(
-                "MOSEC_MODEL_DIR",
-                self.repo_dir(first).join("snapshots").join(&first.commit),
-            );
-        }
     }
 }
 
@@ -123,6 +127,27 @@ impl Drop for View {
             self.cache.record_use(&Self::writable_name(&self.name));
         }
     }
+}
+
+/// Returns the variable with the directory of an entry of `model_files`.
+pub fn model_dir_variable(index: usize) -> String {
+    match index {
+        0 => "MOSEC_MODEL_DIR".into(),
+        _ => format!("MOSEC_MODEL_DIR_{}", index + 1),
+    }
+}
+
+pub(super) fn snapshot_dir(entry_dir: &Path, model: &ModelFiles) -> PathBuf {
+    entry_dir.join("snapshots").join(model.pin())
+}
+
+/// Returns a file name that identifies the files of these entries.
+pub(super) fn hash_of(models: &[ModelFiles]) -> String {
+    let fields = |model: &ModelFiles| {
+        serde_json::json!([model.name(), model.pin(), model.include, model.exclude]).to_string()
+    };
+    let text: String = models.iter().map(fields).collect();
+    hex::encode(&digest(&SHA256, text.as_bytes()).as_ref()[..16])
 }
 
 fn repo_dir_name(kind: &str, name: &str) -> String {

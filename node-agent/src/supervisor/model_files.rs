@@ -1,35 +1,70 @@
 //! Waits for the model files of a replica.
 
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use mosec_types::StartPhase;
+use tokio::process::Command;
 
 use super::progress::StartReport;
 use super::replica::Replica;
-use crate::model_files::{Token, View};
+use crate::model_files::{Access, View, model_dir_variable};
 use crate::secrets::StageSecrets;
 
+/// The model files of a replica.
+#[derive(Default)]
+pub(crate) struct Models {
+    /// `None` if the stage lists no files, or if this agent is not part of a cluster.
+    pub(super) view: Option<Arc<View>>,
+    /// Variables and their directories, if this agent is not part of a cluster.
+    local: Vec<(String, PathBuf)>,
+}
+
+impl Models {
+    /// Sets the variables of a worker or an engine.
+    pub(super) fn add_to(&self, command: &mut Command) {
+        command.envs(self.local.iter().cloned());
+        if let Some(view) = &self.view {
+            view.add_to(command);
+        }
+    }
+}
+
 impl Replica {
-    /// Returns `None` if the stage lists no files, or if this agent is not part of a cluster.
     pub(super) async fn wait_for_model_files(
         &self,
         report: &StartReport<'_>,
         secrets: &StageSecrets,
-    ) -> anyhow::Result<Option<Arc<View>>> {
-        let models = &self.stage.model_files;
-        let Some(store) = self.agent.models.as_ref().filter(|_| !models.is_empty()) else {
-            for model in models.iter().filter(|model| model.revision.is_some()) {
-                tracing::warn!(%model, "only a cluster applies `model_files`, so this worker may load another revision");
-            }
-            return Ok(None);
+    ) -> anyhow::Result<Models> {
+        if self.stage.model_files.is_empty() {
+            return Ok(Models::default());
+        }
+        let access = Access::of(&self.pool.spec.name, &self.stage, self.id, secrets);
+        let Some(store) = &self.agent.models else {
+            return report
+                .during(self.local_models(&access), || StartPhase::Downloading)
+                .await;
         };
-        let token = Token::of(&self.stage, self.id, secrets);
-        let (work, progress) = store.prepare(&self.pool.spec.name, &self.stage, token);
+        let (work, progress) = store.prepare(&self.pool.spec.name, &self.stage, access);
         let view = report.during_with_line(work, || StartPhase::Downloading, || progress.borrow().clone());
         let view = view.await.map_err(anyhow::Error::msg)?;
         for warning in &view.warnings {
             self.add_message(warning);
         }
-        Ok(Some(view))
+        Ok(Models {
+            view: Some(view),
+            local: Vec::new(),
+        })
+    }
+
+    async fn local_models(&self, access: &Access) -> anyhow::Result<Models> {
+        let (source, stage) = (&self.pool.spec.source, &self.stage);
+        let python = source.python.as_ref().unwrap_or(&self.agent.config.python);
+        let (store, mut local) = (&self.shared.local_models, Vec::new());
+        for (index, model) in stage.model_files.iter().enumerate() {
+            let dir = store.provide(&stage.name, model, Path::new(&source.dir), python, access);
+            local.extend(dir.await?.map(|dir| (model_dir_variable(index), dir)));
+        }
+        Ok(Models { view: None, local })
     }
 }

@@ -91,7 +91,7 @@ def get(monkeypatch, tmp_path, certificate):
             monkeypatch.delenv(name)
     monkeypatch.syspath_prepend(ROOT / "node-agent/python")
     module = importlib.import_module("mosec_downloader.hub")
-    monkeypatch.setattr(module, "_PAUSES", ())
+    monkeypatch.setattr("mosec_downloader.retries._PAUSES", ())
 
     def get(url, **variables):
         """Returns the response, or the text of the error."""
@@ -188,7 +188,7 @@ def test_a_disabled_token_is_sent_only_after_a_refusal(get, serve):
 
 def test_a_redirect_keeps_the_token_only_for_the_hub(get, serve, monkeypatch):
     public, storage = serve(), serve()
-    monkeypatch.setattr("mosec_downloader.hub._PUBLIC_HUB", public.url)
+    monkeypatch.setattr("mosec_downloader.web.PUBLIC_HUB", public.url)
     for target, token, expected in [
         ("/renamed", "mine", "Bearer mine"),
         (public.url, "hf_mine", "Bearer hf_mine"),

@@ -446,14 +446,16 @@ def test_a_large_file_arrives_in_several_ranges(hub, repo, tmp_path, monkeypatch
     monkeypatch.syspath_prepend(Path(__file__).parents[3] / "node-agent/python")
     from mosec_downloader import transfer
     from mosec_downloader.hub import Hub
-    from mosec_downloader.listing import Model
+    from mosec_downloader.repository import Repository
     from mosec_downloader.snapshot import Snapshot
+    from mosec_downloader.source import Model
 
     # The real limit is 4 GiB.
     monkeypatch.setattr(transfer, "_MAX_RANGE", MIB - 1)
     monkeypatch.setenv("HF_ENDPOINT", hub.url)
     monkeypatch.setenv("no_proxy", "*")
     model = Model(repo.name, commit=repo.refs["main"])
-    Snapshot(Hub(uses_login=False, is_interactive=False), model, tmp_path / "view", tmp_path / "blobs").ensure()
+    source = Repository(Hub(uses_login=False, is_interactive=False), model)
+    Snapshot(source, tmp_path / "view", tmp_path / "blobs").ensure()
     assert (tmp_path / "view/snapshots" / model.commit / "model.bin").read_bytes() == WEIGHTS
     assert repo.starts == [0, MIB - 1, 2 * MIB - 2]

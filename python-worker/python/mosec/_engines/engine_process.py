@@ -7,6 +7,7 @@ import contextlib
 import http.client
 import os
 import queue
+import re
 import shlex
 import signal
 import socket
@@ -33,6 +34,8 @@ _MAX_ERRORS = 3
 _STOP_TIMEOUT = 3.0
 # The node agent creates this file while the engine sends data to clients (see its `engine_activity.rs`).
 _ACTIVITY_FILE = ".active"
+# `{model_dir}`, `{model_dir_2}` and so on. After `$`, it is a variable of a shell.
+_MODEL_DIR = re.compile(r"(?<!\$)\{(model_dir(?:_[0-9]+)?)\}")
 
 
 def run(channel: Any, spec: dict[str, Any]) -> int:
@@ -80,6 +83,7 @@ class _Address:
         self.command = shlex.split(command)
         for placeholder, value in values.items():
             self.command = [argument.replace(placeholder, value) for argument in self.command]
+        self.command = [_MODEL_DIR.sub(_model_dir, argument) for argument in self.command]
         self.text = f"127.0.0.1:{self._port}" if self._is_tcp else self._socket
 
     def _connect(self, timeout: float) -> socket.socket:
@@ -125,6 +129,10 @@ class _Address:
 def _free_port() -> int:
     with socket.create_server(("127.0.0.1", 0)) as server:
         return int(server.getsockname()[1])
+
+
+def _model_dir(placeholder: re.Match[str]) -> str:
+    return os.environ.get(f"MOSEC_{placeholder[1].upper()}", placeholder[0])
 
 
 def _environment(directory: str) -> dict[str, str]:
