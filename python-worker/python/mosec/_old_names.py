@@ -35,10 +35,13 @@ ATTEMPTS = 3
 # Names that a module had, as `current` or `old=current`. Current names are relative to `mosec`.
 _NAMES = {
     "mosec._engines.engine": ["_old_names:ATTEMPTS", "_old_names:require_env"],
-    "mosec._independent.connection": ["wants_single=_requests.typed:is_single"],
-    "mosec._independent.independent": ["runner"],
+    "mosec._independent.concurrent": ["_responses.complete:to_response", "_responses.encoder:ResponseEncoder"],
+    "mosec._independent.connection": ["_responses.encoder:ResponseEncoder", "wants_single=_requests.typed:is_single"],
+    "mosec._independent.independent": ["_batching.forward:Forward", "runner"],
+    "mosec._independent.steps": ["_responses.complete:to_response"],
     "mosec._modes.dry_run": [
         "_old_names:Service",
+        "_old_names:concurrency",
         "examples=_modes.dry_run:example_requests",
         "prepare=_modes.dry_run:use_example",
         "spec_of=_modes.dry_run:adapt_spec",
@@ -222,6 +225,11 @@ class Service(Protocol):
     def send(self, route: int, payloads: list[bytes]) -> list[tuple[int, bytes]]: ...
     def pids(self) -> list[int | None]: ...
     def stop(self) -> None: ...
+
+
+def concurrency() -> int:
+    """Returns the `max_concurrency` that a dry run has removed from a stage. Stages now keep theirs."""
+    return 0
 
 
 def start(spec: dict[str, Any]) -> tuple[Any, ...]:

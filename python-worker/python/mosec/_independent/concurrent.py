@@ -17,6 +17,7 @@ from pathlib import Path
 from types import FrameType
 from typing import Any
 
+from mosec import _old_names
 from mosec._batching.forward import CLEAN_UP_SECONDS, with_context
 from mosec._independent.connection import Exchange, replace_process, serve_requests
 from mosec._independent.time_limit import TimeLimit
@@ -252,3 +253,6 @@ def _place(frame: FrameType | None) -> str:
     own = [entry for entry in stack if not entry.filename.startswith(("<", *_LIBRARY_DIRECTORIES))]
     entry = (own or stack)[-1]
     return f"{entry.filename}:{entry.lineno}: {entry.line}"
+
+
+_old_names.add_to(__name__)

@@ -11,6 +11,7 @@ from collections.abc import Generator, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any
 
+from mosec import _old_names
 from mosec._batching.forward import with_context
 from mosec._independent.connection import Exchange, replace_process, serve_requests
 from mosec._independent.time_limit import TimeLimit
@@ -243,3 +244,6 @@ class StepLoop:
         await call.exchange.drain()
         call.drain_task = None
         self._changed.set()
+
+
+_old_names.add_to(__name__)
