@@ -146,7 +146,7 @@ def _import_botocore() -> Any:
             return sys.modules["botocore"]
     except ImportError:
         pass
-    raise DownloadError(f"S3 needs botocore 1.31 or later: run `{sys.executable} -m pip install --upgrade botocore`")
+    raise DownloadError(f"S3 needs botocore 1.31 or later: run `{sys.executable} -m pip install -U botocore`")
 
 
 def _first(variables: dict[str, str], names: tuple[str, ...]) -> str | None:
