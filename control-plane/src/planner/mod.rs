@@ -3,7 +3,7 @@
 //! A replica stays on its node as long as the node may run it. Suspect nodes keep their replicas, too, because moving
 //! a replica costs a cold start. New replicas go to nodes that are up, not drained, and have the required labels and
 //! resources. Each stage is spread evenly. Among equally good nodes, the planner prefers those that run neighboring
-//! stages of a route, then those that have its files, and then the node with the fewest replicas.
+//! stages of a route or call, then those that have its files, and then the node with the fewest replicas.
 //!
 //! Replicas are interchangeable: a stage that shrinks keeps those that work, whatever their numbers. The first replica of
 //! each stage has precedence over further ones.
@@ -534,13 +534,12 @@ struct StageToPlace<'a> {
     share: Option<usize>,
 }
 
-/// Returns the stages directly before and after `stage` on any route.
+/// Returns the stages directly before and after `stage` on any route, and its callers and callees.
 fn neighbors(spec: &PipelineSpec, stage: StageIndex) -> BTreeSet<StageIndex> {
-    let pairs = spec.routes.iter().flat_map(|route| route.stages.windows(2));
-    pairs
-        .filter_map(|pair| match *pair {
-            [before, after] if after == stage => Some(before),
-            [before, after] if before == stage => Some(after),
+    spec.edges()
+        .filter_map(|edge| match edge {
+            (before, after) if after == stage => Some(before),
+            (before, after) if before == stage => Some(after),
             _ => None,
         })
         .collect()

@@ -65,6 +65,9 @@ fn stage_with_label(name: &str, replicas: u32, key: &str, value: &str) -> StageS
 fn new_replicas_are_spread_and_neighbors_kept_together() {
     let abc = nodes([up_node("a"), up_node("b"), up_node("c")]);
     let chain = |first, second| pipeline("p", vec![stage("A", first), stage("B", second)]);
+    let mut call = chain(1, 1);
+    call.routes[0].stages.pop();
+    call.stages[0].calls.insert("b".into(), StageIndex(1));
     type Case<'a> = (&'a str, PipelineSpec, &'a [(&'a str, u32)], &'a [&'a str]);
     let cases: &[Case<'_>] = &[
         (
@@ -79,6 +82,7 @@ fn new_replicas_are_spread_and_neighbors_kept_together() {
             &[("a", 5)],
             &["0/1@b", "1/1@b"],
         ),
+        ("beside its caller", call, &[("a", 5)], &["0/1@b", "1/1@b"]),
         (
             "each pair on its own node",
             chain(2, 2),

@@ -1,15 +1,15 @@
 //! Decides how revisions that no longer run lose their replicas. Does not read the clock: the caller passes
 //! `now`.
 //!
-//! Replicas are removed stage by stage. A stage loses its replicas once no earlier stage has any left,
-//! because requests of the earlier stages still pass through it. Within a stage, each node finishes the
+//! Replicas are removed stage by stage. A stage loses its replicas once no earlier stage or caller has any left,
+//! because their requests still pass through it. Within a stage, each node finishes the
 //! requests that it has received.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use mosec_types::topology::{Deployment, Placement};
-use mosec_types::{PipelineSpec, Revision, StageIndex};
+use mosec_types::{Revision, StageIndex};
 
 use super::placement::placement_command;
 use super::view::RevisionView;
@@ -98,23 +98,21 @@ fn remaining_placements(deployment: &Deployment, busy: &BTreeSet<StageIndex>) ->
         .collect();
     let is_in_use = |stage: &StageIndex| placed.contains(stage) || busy.contains(stage);
     let mut removable: BTreeSet<_> = placed.clone();
-    removable.retain(|&stage| !upstream_stages(&deployment.spec, stage).iter().any(is_in_use));
+    removable.retain(|&stage| !deployment.spec.upstream_stages(stage).iter().any(is_in_use));
     // Stages that precede each other on different routes would wait forever. Remove them together once all
-    // other stages are removed.
+    // other stages are removed. Callees stay, because calls have no cycles.
     if removable.is_empty() && busy.is_subset(&placed) {
-        return Vec::new();
+        removable.clone_from(&placed);
+        for (_, callee) in deployment
+            .spec
+            .calls()
+            .filter(|(caller, _)| placed.contains(caller))
+        {
+            removable.remove(&callee);
+        }
     }
     let stays = |placement: &&Placement| !removable.contains(&placement.stage);
     deployment.placements.iter().filter(stays).cloned().collect()
-}
-
-/// Returns the stages that come before `stage` on any route.
-fn upstream_stages(spec: &PipelineSpec, stage: StageIndex) -> BTreeSet<StageIndex> {
-    let upstream = spec.routes.iter().filter_map(|route| {
-        let at = route.stages.iter().position(|&other| other == stage)?;
-        Some(&route.stages[..at])
-    });
-    upstream.flatten().copied().collect()
 }
 
 #[cfg(test)]
@@ -195,6 +193,24 @@ mod tests {
         let rest = retiring_model(&[&[0, 1, 2], &[0, 2, 1]], &[1, 2]);
         assert_eq!(remaining(&rest, &[0, 1, 2]), None);
         assert_eq!(remaining(&rest, &[1, 2]), Some(vec![]));
+    }
+
+    #[test]
+    fn callees_are_removed_after_their_callers() {
+        let remaining = |routes: &[&[u16]], placed: &[u16], busy: &[u16]| {
+            let mut model = retiring_model(routes, placed);
+            let deployment = &mut model.rollouts.get_mut(&Revision(5)).unwrap().deployment;
+            let spec = std::sync::Arc::make_mut(&mut deployment.spec);
+            spec.stages[4].calls.insert("inner".into(), StageIndex(1));
+            spec.stages[1].calls.insert("model".into(), StageIndex(0));
+            remaining(&model, busy)
+        };
+        let routes: &[&[u16]] = &[&[4], &[0]];
+        assert_eq!(remaining(routes, &[0, 1, 4], &[0, 1, 4]), Some(vec![0, 1]));
+        assert_eq!(remaining(routes, &[0, 1], &[0, 1, 4]), None);
+        assert_eq!(remaining(routes, &[0, 1], &[0, 1]), Some(vec![0]));
+        let all = [0, 1, 2, 3, 4];
+        assert_eq!(remaining(&[&[2, 3, 4], &[3, 2]], &all, &all), Some(vec![0, 1]));
     }
 
     #[test]

@@ -14,7 +14,7 @@ use super::route::Route;
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
 impl Router {
-    /// Returns whether each stage of a route has a ready replica now. Unlike health checks, this has no grace period.
+    /// Returns whether each stage and callee of a route has a ready replica now. Unlike health checks, this has no grace period.
     pub(crate) fn can_serve(&self, route: &Route) -> bool {
         let is_unready = |&stage| {
             let key = StageKey {
@@ -23,12 +23,8 @@ impl Router {
             };
             self.unready_stages.contains(key, Duration::ZERO, Instant::now())
         };
-        let (first, spec) = (
-            self.dispatchers.dispatcher(route.first_stage),
-            route.pipeline.route(route.index),
-        );
-        first.is_some_and(|it| it.has_open_window())
-            && spec.is_some_and(|it| !it.stages.iter().skip(1).any(is_unready))
+        let first = self.dispatchers.dispatcher(route.first_stage);
+        first.is_some_and(|it| it.has_open_window()) && !route.needed_stages.iter().skip(1).any(is_unready)
     }
 
     /// Moves the requests that were queued before the loss of the replicas, until this future is dropped.

@@ -126,9 +126,9 @@ impl Router {
         }
     }
 
-    /// Returns the name of the first stage on the route without a ready worker. Requests on this route fail with 503.
+    /// Returns the name of the first stage or callee of the route without a ready worker. Requests on this route fail with 503.
     pub(crate) fn unready_stage<'r>(&self, route: &'r Route) -> Option<&'r str> {
-        let stages = &route.pipeline.route(route.index)?.stages;
+        let stages = &route.needed_stages;
         let unready = stages.iter().find(|&&stage| !self.is_ready(route, stage))?;
         Some(stage_name(&route.pipeline, *unready))
     }

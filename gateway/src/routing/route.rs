@@ -28,6 +28,8 @@ pub(crate) struct Route {
     pub(crate) model: Option<Arc<str>>,
     pub(crate) first_stage: StageKey,
     pub(crate) last_stage: StageIndex,
+    /// The stages of the route in their order, followed by their direct and indirect callees.
+    pub(crate) needed_stages: Arc<[StageIndex]>,
     pub(crate) index: RouteIndex,
     pub(crate) pipeline: Arc<PipelineSpec>,
     /// If set, this gateway refuses all requests of the route.
@@ -70,6 +72,10 @@ impl Route {
         stages.filter_map(|&stage| self.pipeline.stage(stage))
     }
 
+    pub(crate) fn has_calls(&self) -> bool {
+        self.stages().any(|stage| !stage.calls.is_empty())
+    }
+
     /// Returns the names for the access log.
     pub(crate) fn names(&self) -> RouteNames {
         RouteNames {
@@ -108,8 +114,11 @@ impl Route {
 
     /// Returns whether each replica of the route processes one request at a time.
     pub(crate) fn runs_requests_alone(&self) -> bool {
-        self.stages()
-            .all(|stage| stage.max_concurrency.unwrap_or(stage.max_batch_size) == 1)
+        let mut stages = self
+            .needed_stages
+            .iter()
+            .filter_map(|&stage| self.pipeline.stage(stage));
+        stages.all(|stage| stage.max_concurrency.unwrap_or(stage.max_batch_size) == 1)
     }
 
     pub(crate) fn engine(&self) -> Option<&EngineSpec> {
@@ -153,9 +162,10 @@ pub(super) fn routes_of<'a>(
                 .map(Some)
                 .chain(route.models.is_empty().then_some(None));
             let nodes = engine_nodes(deployment, route);
-            models.map(move |model| (index, route, model, nodes.clone()))
+            let needed = needed_stages(pipeline, route);
+            models.map(move |model| (index, route, model, nodes.clone(), needed.clone()))
         })
-        .filter_map(move |(index, route, model, nodes)| {
+        .filter_map(move |(index, route, model, nodes, needed_stages)| {
             let last_stage = pipeline.stage(route.last()?)?;
             let first_stage = StageKey {
                 revision: deployment.revision,
@@ -167,6 +177,7 @@ pub(super) fn routes_of<'a>(
                 model: model.map(|name| name.as_str().into()),
                 first_stage,
                 last_stage: route.last()?,
+                needed_stages,
                 index: RouteIndex(u16::try_from(index).ok()?),
                 pipeline: pipeline.clone(),
                 unmet_feature: pipeline.check_features().err(),
@@ -198,6 +209,14 @@ pub(super) fn routes_of<'a>(
                 stream_metrics: has_streams.then(|| metrics.streams(&route.path)),
             })
         })
+}
+
+fn needed_stages(pipeline: &PipelineSpec, route: &RouteSpec) -> Arc<[StageIndex]> {
+    let mut callees = pipeline.with_callees(&route.stages);
+    for stage in &route.stages {
+        callees.remove(stage);
+    }
+    route.stages.iter().copied().chain(callees).collect()
 }
 
 fn engine_nodes(deployment: &Deployment, route: &RouteSpec) -> Arc<[(ReplicaId, NodeId)]> {

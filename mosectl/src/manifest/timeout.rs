@@ -1,11 +1,13 @@
-//! Derives the timeout of requests from the timeouts of stages.
+//! Derives the timeouts of requests and of callers from the timeouts of stages.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use mosec_types::spec::DEFAULT_TIMEOUT;
-use mosec_types::{PipelineSpec, RouteSpec, StageIndex};
+use mosec_types::{PipelineSpec, RouteSpec, StageIndex, StageSpec};
 
 use super::Manifest;
+use super::yaml::Node;
 
 impl Manifest {
     /// Returns the timeout of the pipeline. `spec`: its specification with the properties of the worker classes.
@@ -32,4 +34,24 @@ impl Manifest {
         let longest = spec.routes.iter().map(sum).max();
         DEFAULT_TIMEOUT.saturating_add(longest.filter(|sum| *sum > DEFAULT_TIMEOUT).unwrap_or_default())
     }
+}
+
+/// Adds the timeouts of its callees to each stage that sets none. Same as in python-worker/python/mosec/_service/calls.py.
+pub(super) fn extend_timeouts_of_callers(stages: &mut [StageSpec], tree: &Node) {
+    let has_default = |index: &usize| !tree.has_key(&format!("stages[{index}]"), "timeout");
+    let mut pending = (0..stages.len()).filter(has_default).collect();
+    for index in 0..stages.len() {
+        final_timeout(stages, index, &mut pending);
+    }
+}
+
+/// Returns the timeout of a stage, after extending it if it is `pending`. This also ends in a cycle.
+fn final_timeout(stages: &mut [StageSpec], index: usize, pending: &mut BTreeSet<usize>) -> Duration {
+    if pending.remove(&index) {
+        for callee in stages[index].callees() {
+            let added = final_timeout(stages, callee.0.into(), pending);
+            stages[index].timeout = stages[index].timeout.saturating_add(added);
+        }
+    }
+    stages[index].timeout
 }

@@ -88,11 +88,12 @@ impl<'a> Cluster<'a> {
         self.placements.coverage(rollout.deployment.revision)
     }
 
-    /// Returns whether each route has a stage without a ready replica.
+    /// Returns whether each route has a stage or callee without a ready replica.
     pub(super) fn is_down(&self, rollout: &'a Rollout) -> bool {
         let unready = self.view(rollout).unready_stages(self.unreachable);
-        let mut routes = rollout.deployment.spec.routes.iter();
-        routes.all(|route| route.stages.iter().any(|stage| unready.contains(stage)))
+        let spec = &rollout.deployment.spec;
+        let mut routes = spec.routes.iter().map(|route| spec.with_callees(&route.stages));
+        !unready.is_empty() && routes.all(|used| unready.iter().any(|stage| used.contains(stage)))
     }
 
     pub(super) fn is_drained(&self, at: &Placement) -> bool {

@@ -1,5 +1,6 @@
 //! Specification of a pipeline: its stages, their workers, and its routes.
 
+mod calls;
 mod engine;
 mod model_files;
 mod models;
@@ -18,11 +19,12 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+pub use self::calls::DEFAULT_CALLER_CONCURRENCY;
 pub use self::engine::{
     Affinity, DEFAULT_ENGINE_CONCURRENCY, DEFAULT_ENGINE_ROUTE, DEFAULT_ENGINE_TIMEOUT, DEFAULT_HEALTH_PATH,
     DEFAULT_START_TIMEOUT, EngineRules, EngineSpec,
 };
-pub use self::model_files::{MAX_FILE_PATTERNS, MAX_MODEL_REPOS, ModelFiles};
+pub use self::model_files::{MAX_FILE_PATTERNS, MAX_MODEL_REPOS, ModelFiles, ModelKind};
 pub use self::models::{MAX_MODEL_BYTES, MAX_MODELS, MODELS_PATH};
 use self::rollout::{MIN_STEP_TIMEOUT, RolloutSpec, optional_millis};
 pub use self::route::{RESERVED_PATHS, RouteIndex, RouteSpec, contains_path};
@@ -186,9 +188,14 @@ impl PipelineSpec {
     }
 
     /// Returns the stages whose own timeout has no effect, because the request's timeout expires first.
+    ///
+    /// Leaves out stages that only get calls, because a call has the deadline of its caller.
     pub fn stages_with_unused_timeout(&self) -> impl Iterator<Item = &StageSpec> {
-        self.stages
-            .iter()
+        (0..=u16::MAX)
+            .map(StageIndex)
+            .zip(&self.stages)
+            .filter(|&(index, _)| self.has_route(index) || !self.is_called(index))
+            .map(|(_, stage)| stage)
             .filter(|stage| stage.exceeds_request_timeout(self.timeout))
     }
 
@@ -279,8 +286,12 @@ impl PipelineSpec {
                     &format!("routes[{index}].stages"),
                     || {
                         format!(
-                            "expected {:?} as the last stage, because it yields, runs in steps or has `max_concurrency`",
-                            stage.name
+                            "expected {:?} as the last stage, because it {}",
+                            stage.name,
+                            match stage.calls.is_empty() {
+                                true => "yields, runs in steps or has `max_concurrency`",
+                                false => "has `calls`: let it call the later stages, too",
+                            }
                         )
                     },
                 );
@@ -296,6 +307,7 @@ impl PipelineSpec {
                 || "does not apply to an engine, which gets all methods: remove it".into(),
             );
         }
+        self.validate_calls(problems);
         self.validate_shared_paths(problems);
         self.validate_public_models(problems);
         self.validate_include_usage(problems);

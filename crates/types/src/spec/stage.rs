@@ -121,6 +121,9 @@ pub struct StageSpec {
     /// Files that a node downloads before it starts a replica.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub model_files: Vec<ModelFiles>,
+    /// Stages that the workers call, by the name under which `__init__` gets their handle.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub calls: BTreeMap<String, StageIndex>,
 }
 
 /// Rule for sending a batch that is not full.
@@ -199,6 +202,7 @@ impl StageSpec {
             max_replicas: None,
             target_load: None,
             model_files: Vec::new(),
+            calls: BTreeMap::new(),
         }
     }
 
@@ -303,7 +307,12 @@ impl StageSpec {
             &format!("{at}.max_batch_size"),
             || {
                 format!(
-                    "expected 1, because requests with `max_concurrency` are not batched, found {}",
+                    "expected 1, because requests with `{}` are not batched, found {}",
+                    if self.calls.is_empty() {
+                        "max_concurrency"
+                    } else {
+                        "calls"
+                    },
                     self.max_batch_size
                 )
             },

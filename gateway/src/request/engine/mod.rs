@@ -277,6 +277,10 @@ async fn forward(
     if checks_crash {
         repeat::forbid_retry_after_crash(response.headers_mut());
     }
+    // The error may be that of a call, and earlier calls of the request have had their effects.
+    if response.status().as_u16() >= 400 && route.has_calls() && route.has_at_most_once_stage() {
+        repeat::forbid_retry(response.headers_mut());
+    }
     if !route.is_engine
         && let Some(code) = worker_error::take_code(&mut response)
         && format != ErrorFormat::Text
@@ -295,6 +299,9 @@ async fn forward(
         route.metrics.observe_spans(latency, &spans);
     }
     server_timing::add_server_timing(&mut response, &parts.headers, &route.pipeline, &spans, latency);
+    if route.has_calls() {
+        server_timing::join_lines(response.headers_mut());
+    }
     let hint = match response.status() {
         StatusCode::NOT_FOUND if hint::has_double_version(parts.uri.path()) => Some(hint::DOUBLE_VERSION),
         status if is_stored => sticky::hint(route, status),
