@@ -94,7 +94,7 @@ def append_worker(*arguments: Any, **named: Any) -> Callable[[], Any]:
         (append_worker(First, route=[]), ValueError, "at least one route"),
         (append_worker(First, route=["/a", "/a"]), ValueError, "each route once"),
         (lambda: Runtime(First, timeout=-1), AssertionError, "forward timeout must be no less than 0"),
-        (append_worker(First, batching="eager"), AssertionError, "batching: expected"),
+        (append_worker(First, batching="eager"), AssertionError, "batching must be one of"),
         (lambda: Runtime(First, max_wait_time=-1), AssertionError, "maximum wait time must be no less than 0"),
         (lambda: Server().register_runtime({"/": [Runtime(First)]}), ValueError, "'/' is reserved"),
         (lambda: Server().register_runtime({"/a": []}), ValueError, "at least one stage"),

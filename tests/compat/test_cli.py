@@ -13,8 +13,10 @@ NOT_A_WORKER = "AssertionError: worker must be inherited from mosec.Worker"
 ADDITIONAL = "announced: additional names after those of MOSEC"
 REASON = "announced: the error contains the reason"
 ADDITIONAL_PARAMETERS = ["batching='window'", "max_requests=0", "max_memory=0", "max_concurrency=1"]
-KEYWORD_PARAMETERS = ["name=None", "args=None", "gpus=0", "gpu_memory=0", "cpus=0", "memory=0", "start_timeout=None"]
-KEYWORD_PARAMETERS += ["model_files=None"]
+KEYWORD_PARAMETERS = ["name=None", "args=None", "calls=None", "gpus=0", "gpu_memory=0", "cpus=0", "memory=0"]
+KEYWORD_PARAMETERS += ["start_timeout=None", "model_files=None", "replicas=None", "max_replicas=None"]
+KEYWORD_PARAMETERS += ["target_load=None", "node_selector=None", "spread=None", "anti_affinity=None", "attempts=None"]
+KEYWORD_PARAMETERS += ["delivery=None", "max_wait=None"]
 
 
 @case(
@@ -41,7 +43,17 @@ KEYWORD_PARAMETERS += ["model_files=None"]
         Difference("api / all", ANY, lambda names: "Context" in names, ADDITIONAL),
         *(
             Difference(f"api / bases / {name}", ABSENT, ANY, ADDITIONAL)
-            for name in ("Context", "Done", "HTTPError", "Response", "Secret", "StepWorker", "Upload")
+            for name in (
+                "CallError",
+                "Context",
+                "Done",
+                "HTTPError",
+                "Handle",
+                "Response",
+                "Secret",
+                "StepWorker",
+                "Upload",
+            )
         ),
         *(
             Difference(f"api / parameters / {name}", ANY, lambda names, new=new: names[-len(new) :] == new, ADDITIONAL)

@@ -1,5 +1,6 @@
 """Settings of a stage: its worker class, number of processes, batching and limits."""
 
+import contextlib
 import inspect
 import itertools
 import json
@@ -23,6 +24,7 @@ from mosec.env import duration
 from mosec.worker import SSEWorker, StepWorker, Worker, header_names, is_async, yields
 
 _START_METHODS = ("fork", "spawn")
+_BATCHING = ("window", "adaptive")
 _WAIT_UNIT = 'max_wait_time is in whole milliseconds: for 0.05 seconds, write 50 or "50ms"'
 _TIMEOUT_UNIT = 'timeout is a number of seconds, or a text with a unit such as "500ms"'
 # Default of `max_concurrency` for a stage with `calls`, which mostly waits.
@@ -76,6 +78,8 @@ class Runtime:
         self.timeout = timeout = from_text("forward timeout", self.timeout, _native.parse_time)
         self.max_memory = checks.memory_size("max_memory", self.max_memory)
         self.num = checks.replica_count(self.num, self.replicas)
+        with contextlib.suppress(TypeError, ValueError):  # reported below
+            self.batching = _native.parse_choice(self.batching, _BATCHING)
         worker = self.worker
         is_worker = isinstance(worker, type) and issubclass(worker, Worker)
         require(is_worker, "worker must be inherited from mosec.Worker", classes.advice(worker) or classes.DERIVE)
@@ -94,6 +98,7 @@ class Runtime:
             self.max_wait is None or not self.max_wait_time,
             f"max_wait_time={self.max_wait_time} and max_wait={self.max_wait!r} are one setting: remove one",
         )
+        require(self.batching in _BATCHING, f"batching must be one of {_BATCHING} but you give {self.batching!r}")
         require_number("max_requests", self.max_requests, 0)
         require_number("max_concurrency", self.max_concurrency, 1)
         self.args = init_args.to_json(self.args)
@@ -111,7 +116,7 @@ class Runtime:
         self.env = checks.env_for_gpus(env, self.num, self.gpus)
         init_args.check(worker, [*self.args, *self.calls])
         self.name = checks.stage_name(self.name, f"{worker.__name__}_{next(_stage_numbers)}")
-        self.batching = _read_settings(self)["batching"]
+        _read_settings(self)  # reports mistakes at the line that creates the stage
 
     @property
     def concurrency(self) -> int | None:

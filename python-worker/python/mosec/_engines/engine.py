@@ -1,12 +1,14 @@
 """Settings of an engine: an HTTP server that serves a route instead of a worker class."""
 
+import contextlib
 import itertools
+import re
 import shlex
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from mosec import _old_names
+from mosec import _native, _old_names
 from mosec._hints import arguments
 from mosec._options import settings
 from mosec._options import stage as checks
@@ -15,6 +17,8 @@ from mosec._options.settings import Labels, Spread
 from mosec._options.stage import Env, require, require_number
 
 _PLACEHOLDERS = ("{socket}", "{port}")
+_AFFINITY = re.compile(r"prompt|(header|cookie):[\w!#$%&'*+.^`|~-]{1,256}", re.ASCII | re.IGNORECASE)
+_DELIVERIES = ("retry", "at_most_once")
 # Used for the names of stages.
 _engine_numbers = itertools.count(1)
 
@@ -64,7 +68,8 @@ class Engine:
     max_memory: int | str
 
     def __post_init__(self) -> None:
-        command = self.command
+        # Programs may compare the texts of these errors. New settings need no check here (ADR 62).
+        command, health, affinity = self.command, self.health, self.affinity
         self.num = checks.replica_count(self.num, self.replicas)
         self.max_memory = checks.memory_size("max_memory", self.max_memory)
         arguments.warn_about_units(memory=self.memory, gpu_memory=self.gpu_memory, max_memory=self.max_memory)
@@ -76,11 +81,28 @@ class Engine:
             f"command must contain {{socket}} or {{port}}, which is where requests are sent: {command!r}",
         )
         require_number("engine number", self.num, 1)
+        require_number("max_concurrency", self.max_concurrency, 1)
         require_number("max_requests", self.max_requests, 0)
         self.env = checks.env_for_gpus(checks.env_of_each(self.env, self.num), self.num, self.gpus)
         self.timeout = checks.seconds("timeout", self.timeout)
         self.start_timeout = checks.seconds("start_timeout", self.start_timeout)
         require(isinstance(self.strip, str), f"strip must be a string but you give {type(self.strip)}")
+        is_path = isinstance(health, str) and health.startswith("/")
+        require(is_path, f"health must be a path that starts with '/' but you give {health!r}")
+        require(
+            affinity is None or (isinstance(affinity, str) and bool(_AFFINITY.fullmatch(affinity))),
+            f"affinity must be 'prompt', 'header:NAME' or 'cookie:NAME' but you give {affinity!r}",
+        )
+        if isinstance(self.delivery, str):
+            with contextlib.suppress(ValueError):
+                self.delivery = _native.parse_choice(self.delivery, _DELIVERIES)
+        is_known = self.delivery is None or self.delivery in _DELIVERIES
+        require(is_known, f"delivery must be 'retry' or 'at_most_once' but you give {self.delivery!r}")
+        if self.strict_health is None:
+            self.strict_health = health is not DEFAULT_HEALTH
+        for setting in ("strict_health", "trust_forwarded", "redirect_root", "include_usage", "sticky_responses"):
+            value = getattr(self, setting)
+            require(isinstance(value, bool), f"{setting} must be True or False but you give {value!r}")
         try:
             program = shlex.split(command)[0].rpartition("/")[2]
         except ValueError as error:
@@ -95,8 +117,8 @@ class Engine:
             self,
             without=("command", "strip"),
             engine=self.command,
-            health=None if self.health is DEFAULT_HEALTH else self.health,
-            max_concurrency=None if self.max_concurrency is DEFAULT_CONCURRENCY else self.max_concurrency,
+            # `max_replicas` requires this key. Its value is checked when the service starts.
+            max_concurrency=None if self.max_concurrency is DEFAULT_CONCURRENCY else 1,
         )
         spec["engine"]["start_timeout"] = round(float(self.start_timeout) * 1000)
         return spec | {
@@ -105,6 +127,7 @@ class Engine:
             # `mosectl` of earlier releases rejects this key.
             **({"model_files": self.model_files} if self.model_files else {}),
             "needs": self.needs,
+            "max_concurrency": self.max_concurrency,
             "max_memory": self.max_memory or None,
         }
 
