@@ -60,9 +60,12 @@ def memory(process, field="VmHWM"):
 def run_measured(cluster, *arguments):
     """Returns the output of `mosectl`, and its peak memory."""
     command, peaks = cluster.start_mosectl(*arguments), []
-    cluster.wait_until(
-        lambda: peaks.append(memory(command)) or command.process.poll() is not None, "mosectl", timeout=900
-    )
+
+    def has_ended():
+        peaks.append(memory(command))
+        return command.process.poll() is not None
+
+    cluster.wait_until(has_ended, "the end of mosectl", timeout=900, pause=0.05)
     return command.result(), max(peaks)
 
 

@@ -38,7 +38,7 @@ pub(crate) async fn upload(client: &ControlClient, all: &[Weights], max_bytes: O
     send_missing(client, &pieces, &names).await.map_err(|error| {
         Failure::from(error.context("cannot upload the model files")).hint(match max_bytes {
             Some(..PART_BYTES) => format!(
-                "start each member with `--max-bundle-mib {}` or more",
+                "start each member with `mosec-control-plane --max-bundle-mib {}` or more",
                 PART_BYTES >> 20
             ),
             _ => "the next deployment continues this upload, if it follows within an hour".into(),
