@@ -130,8 +130,7 @@ def test_examples_run_in_the_warm_up_and_in_a_dry_run(service, tmp_path):
     wait_until(lambda: all(line in service.output for line in lines[:-1]), "the warm-up")
     assert "warmup failed" not in service.output
     with Program(tmp_path, SCRIPT, "--dry-run") as program:
-        assert program.wait() == 0
-        assert program.output.count("dry run result") == len([*MODELS, "Transcribe"])
+        assert program.result().count("dry run result") == len([*MODELS, "Transcribe"])
 
 
 def test_documented_chat(tmp_path):

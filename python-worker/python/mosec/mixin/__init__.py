@@ -16,6 +16,7 @@ if TYPE_CHECKING:
     from mosec.mixin._apis.speech import SpeechRequest as SpeechRequest
     from mosec.mixin._apis.transcription import OpenAITranscriptionMixin as OpenAITranscriptionMixin
     from mosec.mixin._apis.transcription import TranscriptionRequest as TranscriptionRequest
+    from mosec.mixin.openai_worker import OpenAIEmbeddingsMixin as OpenAIEmbeddingsMixin
 
 _MODULES = {
     "ChatRequest": "_apis.chat_request",
