@@ -2,6 +2,7 @@
 
 import os
 import sys
+from collections.abc import Iterator
 from pathlib import Path
 
 from mosec import Worker
@@ -18,5 +19,5 @@ class Transcribe(OpenAITranscriptionMixin, Worker):
         os.environ["WHISPER_DIR"] = os.environ["MOSEC_MODEL_DIR"]
         self.whisper = server.Transcribe()
 
-    def forward(self, request: TranscriptionRequest):
+    def forward(self, request: TranscriptionRequest) -> Iterator[object]:
         yield from self.whisper.forward(request)
