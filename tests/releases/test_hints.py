@@ -38,6 +38,7 @@ SHARED = {
     ("control-plane/src/state", "--pipelines"): ["mosectl secret set"],
     ("control-plane/src", "--in-place"): DEPLOY + RESTART,
     ("mosectl/src/commands/health", "--admin"): DAEMONS,
+    ("mosectl/src/commands/manifest.rs", "--timeout"): [SCRIPT],
     ("mosectl/src/commands/up.rs", "--keys"): DEPLOY,
     ("mosectl/src/connect", "--ca-dir"): ["mosec-control-plane"],
     ("mosectl/src/manifest", "--worker-env"): ["mosec-node-agent"],

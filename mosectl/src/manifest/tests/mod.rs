@@ -1,3 +1,4 @@
+mod calls;
 mod input;
 mod scalars;
 mod scaling;
@@ -60,6 +61,7 @@ fn defaults_are_those_of_mosec() {
         start_timeout: None,
         max_replicas: None,
         target_load: None,
+        calls: BTreeMap::new(),
         secrets: Default::default(),
         model_files: Vec::new(),
     };
@@ -506,7 +508,7 @@ fn each_mistake_is_reported_with_its_position() {
         ),
         (
             "    gpu: 2\n",
-            "p.yaml:5:5: stages[0].gpu: unknown key, did you mean \"gpus\"? (expected one of name, worker, args, engine,",
+            "p.yaml:5:5: stages[0].gpu: unknown key, did you mean \"gpus\"? (expected one of name, worker, args, calls,",
         ),
         (
             "    gpus: 1.5\n",
