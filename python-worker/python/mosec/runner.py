@@ -27,8 +27,9 @@ from mosec._user_code import class_check, launch, source
 from mosec.log import add_request_ids_to_other_loggers, internal_logger
 from mosec.worker import Worker, is_async, is_default, worker_label
 
-# Same as `CLASS_REMARK` in node-agent/src/supervisor/process.rs.
+# Same as `CLASS_REMARK` and `CALLS_REMARK` in node-agent/src/supervisor/process.rs.
 _CLASS_REMARK = " (needs a newer `mosec` package in this Python interpreter)"
+_CALLS_REMARK = " (`calls` needs a newer `mosec` package in this Python interpreter)"
 
 
 def main() -> int:
@@ -120,7 +121,8 @@ def _load_user_code(spec: dict[str, Any]) -> type[Worker]:
     launch.become_child(spec["replica"], state.get("start_method"))
     with default_threads(spec.get("threads")):
         source.run_in_worker(code, state, stage["module"])
-        worker_class = source.load_worker_class(stage["module"], stage["class"].removesuffix(_CLASS_REMARK))
+        class_name = stage["class"].removesuffix(_CLASS_REMARK).removesuffix(_CALLS_REMARK)
+        worker_class = source.load_worker_class(stage["module"], class_name)
     # A codec of the user may use cloudpickle, and the next stage must get its own classes, not copies.
     if "__mp_main__" in sys.modules and is_default(worker_class.serialize_ipc):
         script_by_value.register()

@@ -9,7 +9,7 @@ pub(crate) mod table;
 use std::collections::BTreeMap;
 
 use mosec_types::resources::VISIBLE_DEVICES;
-use mosec_types::spec::{EngineSpec, MAX_REPLICAS, Spread};
+use mosec_types::spec::{DEFAULT_CALLER_CONCURRENCY, EngineSpec, MAX_REPLICAS, Spread};
 use mosec_types::{StageIndex, StageSpec};
 use serde_json::json;
 
@@ -24,6 +24,8 @@ pub(super) struct StageDraft {
     spec: StageSpec,
     pub(super) name: Option<String>,
     pub(super) anti_affinity: Vec<String>,
+    /// The name of the stage for each handle.
+    pub(super) calls: BTreeMap<String, String>,
     env: Option<PlainEnv>,
     /// Whether the stage has `gpus: 0`. Without the key, it sees all GPUs of its node.
     hides_gpus: bool,
@@ -44,6 +46,7 @@ impl FromNode for StageDraft {
             name: reader.required(&fields, "name", "the stage's name"),
             spec: read_program(reader, &fields),
             anti_affinity: Vec::new(),
+            calls: BTreeMap::new(),
             env: None,
             hides_gpus: false,
         };
@@ -107,8 +110,13 @@ impl StageDraft {
         each * self.spec.replicas.min(MAX_REPLICAS) as usize
     }
 
-    /// `anti_affinity`: indices of the stages that this stage avoids.
-    pub(super) fn into_spec(self, index: usize, anti_affinity: Vec<StageIndex>) -> StageSpec {
+    /// `anti_affinity` and `calls` have the indices of the stages that these keys name.
+    pub(super) fn into_spec(
+        self,
+        index: usize,
+        anti_affinity: Vec<StageIndex>,
+        calls: BTreeMap<String, StageIndex>,
+    ) -> StageSpec {
         // Limit the copies, because a number of replicas above the maximum is only rejected later.
         let for_each_replica = |map| vec![map; self.spec.replicas.min(MAX_REPLICAS) as usize];
         let mut env = match self.env {
@@ -120,10 +128,13 @@ impl StageDraft {
         for variables in env.iter_mut().filter(|_| self.hides_gpus) {
             variables.entry(VISIBLE_DEVICES.into()).or_default();
         }
+        let default_concurrency = (!calls.is_empty()).then_some(DEFAULT_CALLER_CONCURRENCY);
         StageSpec {
             name: self.name.unwrap_or_else(|| placeholder(index)),
             env,
             anti_affinity,
+            calls,
+            max_concurrency: self.spec.max_concurrency.or(default_concurrency),
             ..self.spec
         }
     }

@@ -47,6 +47,9 @@ fn basics() -> Vec<Setting> {
         Key::new("args", json!({"type": "object"}))
             .help("Keyword arguments for __init__ of the worker class, as JSON values.")
             .read(|stage, Args(args)| stage.args = args),
+        Key::new("calls", texts.clone())
+            .help("Stages that the worker calls, by the argument of __init__ that gets the handle.")
+            .read_into_draft(|draft, calls| draft.calls = calls),
         Key::text("engine")
             .with("pattern", r"\{(socket|port)\}")
             .help(
@@ -195,7 +198,7 @@ pub(crate) fn limits() -> Vec<Setting> {
             .with("maximum", MAX_CONCURRENCY)
             .help(
                 "Maximum number of requests that one replica has at the same time. The default is 1 for \
-                 workers and 256 for engines.",
+                 workers, 64 with calls, and 256 for engines.",
             )
             .read(|stage, count| stage.max_concurrency = Some(count)),
         Key::count("max_requests")

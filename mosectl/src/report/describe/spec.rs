@@ -95,8 +95,14 @@ pub(super) fn format_settings(spec: &PipelineSpec) -> String {
     }
     for stage in &spec.stages {
         for model in &stage.model_files {
-            let line = format!("{}: {}  commit {}", stage.name, model.repo, model.commit);
+            let (key, pin) = model.pin_with_key();
+            let line = format!("{}: {}  {key} {pin}", stage.name, model.name());
             let _ = writeln!(text, "files     {}", sanitize(&line));
+        }
+        for (handle, &callee) in &stage.calls {
+            let callee = spec.stage(callee).map_or("?", |callee| &callee.name);
+            let line = format!("{}: {callee} as {handle}", stage.name);
+            let _ = writeln!(text, "calls     {}", sanitize(&line));
         }
         if let Some(args) = &stage.args {
             let _ = writeln!(text, "args      {}", sanitize(&format!("{}: {args}", stage.name)));

@@ -204,6 +204,7 @@ impl From<&StageSpec> for proto::StageSpec {
             target_load,
             secrets,
             model_files,
+            calls,
         } = stage.clone();
         let delivery = match delivery {
             Delivery::Retry => proto::Delivery::Retry,
@@ -240,6 +241,10 @@ impl From<&StageSpec> for proto::StageSpec {
             max_replicas,
             target_load,
             model_files: model_files.into_iter().map(Into::into).collect(),
+            calls: calls
+                .into_iter()
+                .map(|(name, stage)| (name, stage.0.into()))
+                .collect(),
             secrets: secrets.into_iter().map(secret_to_proto).collect(),
             engine: engine.as_ref().map(Into::into),
             max_concurrency,
@@ -285,6 +290,8 @@ impl TryFrom<proto::StageSpec> for StageSpec {
         };
         let anti_affinity = message.anti_affinity.into_iter();
         let anti_affinity = anti_affinity.map(|number| to_stage_index("anti_affinity", number));
+        let calls = message.calls.into_iter();
+        let calls = calls.map(|(name, number)| to_stage_index("calls", number).map(|stage| (name, stage)));
         let class = message.class.strip_suffix(ARGS_REMARK);
         let class = class.filter(|_| message.args.is_some()).map(str::to_owned);
         Ok(Self {
@@ -307,6 +314,7 @@ impl TryFrom<proto::StageSpec> for StageSpec {
             batching,
             spread: message.spread.into_iter().map(Into::into).collect(),
             anti_affinity: anti_affinity.collect::<Result<_, _>>()?,
+            calls: calls.collect::<Result<_, _>>()?,
             max_requests: message.max_requests,
             max_memory: message.max_memory,
             start_timeout: message.start_timeout_ms.map(Duration::from_millis),
@@ -324,6 +332,10 @@ impl From<ModelFiles> for proto::ModelFiles {
     fn from(model: ModelFiles) -> Self {
         Self {
             repo: model.repo,
+            path: model.path,
+            url: model.url,
+            sha256: model.sha256,
+            digest: model.digest,
             revision: model.revision,
             commit: model.commit,
             include: model.include,
@@ -336,6 +348,10 @@ impl From<proto::ModelFiles> for ModelFiles {
     fn from(message: proto::ModelFiles) -> Self {
         Self {
             repo: message.repo,
+            path: message.path,
+            url: message.url,
+            sha256: message.sha256,
+            digest: message.digest,
             revision: message.revision,
             commit: message.commit,
             include: message.include,
