@@ -1,0 +1,109 @@
+"""Failures of callees, callers, nodes and the control plane."""
+
+import os
+import signal
+
+import pytest
+from calls.support import ADD, CALLEES, ENGINE, PARTS, Hold, Pipeline, caller, on_node, result
+from kit import Cluster, fetch, wait_until
+
+TWO = {"replicas": 2}
+
+
+@pytest.fixture(scope="module")
+def star(shared_cluster: Cluster) -> Pipeline:
+    """One caller, with two replicas of each kind of callee."""
+    pipeline = Pipeline(shared_cluster)
+    pipeline.deploy(caller(*CALLEES), ADD | TWO, PARTS | TWO, ENGINE | TWO)
+    return pipeline
+
+
+@pytest.mark.parametrize("callee", CALLEES)
+def test_call_runs_again_if_its_callee_is_killed(star: Pipeline, callee: str, hold: Hold) -> None:
+    with star.load(**CALLEES[callee]) as load:
+        load.wait_for_responses(2)
+        request = star.send(hold=hold, **CALLEES[callee])
+        os.kill(hold.wait_for_process(), signal.SIGKILL)
+        hold.release()
+        assert (result(request)["n"], len(hold.entries())) == (1, 2)
+        load.wait_for_responses(5)
+
+
+def test_killed_caller_cancels_its_calls_and_a_retry_repeats_them(star: Pipeline, hold: Hold) -> None:
+    pid = star.call()["caller"]
+    with star.load() as load:
+        request = star.send(to="parts", hold=hold)
+        hold.wait_for_process()
+        os.kill(pid, signal.SIGKILL)
+        hold.wait_for("cancelled")
+        hold.release()
+        assert (result(request)["n"], len(hold.entries())) == (1, 2)
+        load.wait_for_responses(5)
+
+
+@pytest.mark.parametrize("callee", ["parts", "engine"])
+def test_stream_that_has_begun_raises_an_error(star: Pipeline, callee: str, hold: Hold) -> None:
+    request = star.send(do="stream", hold_stream=hold, **CALLEES[callee])
+    hold.wait_for("received")
+    os.kill(hold.wait_for_process(), signal.SIGKILL)
+    assert result(request)["parts"] == [1]
+    assert result(request)["status"] >= 500
+
+
+def test_call_to_an_engine_is_not_repeated_unless_it_is_harmless(star: Pipeline, hold: Hold) -> None:
+    request = star.send(to="engine", path="/orders", hold=hold)
+    os.kill(hold.wait_for_process(), signal.SIGKILL)
+    hold.release()
+    assert request.result().status >= 500
+    assert len(hold.entries()) == 1
+
+
+@pytest.mark.parametrize("victim", ["add", pytest.param("parts", marks=pytest.mark.long), "top"])
+def test_no_request_fails_if_a_node_is_killed(pipeline: Pipeline, victim: str, hold: Hold) -> None:
+    callee = PARTS if victim == "parts" else ADD
+    # Only the victim runs on the second node.
+    stages = [stage | (TWO if stage["name"] == victim else on_node(1)) for stage in (caller(callee["name"]), callee)]
+    slots = {"max_batch_size": 1, "max_concurrency": 1}
+    pipeline.deploy(*(stage | slots if stage["name"] == victim else stage for stage in stages))
+    with pipeline.load() as load:
+        load.wait_for_responses(2)
+        place = {"pause" if victim == "top" else "hold": hold}
+        requests = [pipeline.send(do="loop", rounds=2, **place) for _ in range(20)]
+        load.wait_until(lambda: len(set(hold.entries())) == 2, "a held request on each node")
+        pipeline.cluster.kill("agent-2")
+        hold.release()
+        assert {result(request)["n"] for request in requests} == {2}
+        load.wait_for_responses(5)
+
+
+def test_callee_without_a_replica_makes_the_route_unhealthy(pipeline: Pipeline) -> None:
+    pipeline.deploy(caller("inner") | on_node(1), caller("add", name="inner") | on_node(1), ADD | on_node(2))
+    cluster = pipeline.cluster
+    health = f"{cluster.url}/healthz?route=/test"
+    assert fetch(health).status == 200
+    cluster.stop("agent-2")
+    assert pipeline.send().result().status == 503
+    wait_until(lambda: b"stage add of pipeline test has no ready" in fetch(health).body, "an unhealthy route")
+    assert pipeline.revisions()[0]["outage"] == "stage add has no ready worker"
+    cluster.start_agent(2)
+    wait_until(lambda: fetch(health).status == pipeline.send().result().status == 200, "a healthy route")
+
+
+def test_full_queue_rejects_calls_and_others_need_no_control_plane(pipeline: Pipeline, hold: Hold) -> None:
+    pipeline.deploy(caller("add") | on_node(1), ADD | {"max_batch_size": 1} | on_node(2), capacity=8)
+    assert pipeline.send(do="fan_out", count=100, hold=hold).result().status == 429
+    hold.release()
+    wait_until(lambda: pipeline.send().result().status == 200, "room in the queue")
+    with pipeline.load() as load:
+        pipeline.cluster.kill("member-1")
+        load.wait_for_responses(20)
+
+
+def test_at_most_once_also_forbids_a_retry_by_the_client(shared_cluster: Cluster, hold: Hold) -> None:
+    pipeline, once = Pipeline(shared_cluster, "once"), {"delivery": "at_most_once"}
+    pipeline.deploy(caller("add") | once, ADD | once)
+    request = pipeline.send(hold=hold)
+    os.kill(hold.wait_for_process(), signal.SIGKILL)
+    hold.release()
+    assert request.result().status >= 500
+    assert (request.result().headers["x-should-retry"], len(hold.entries())) == ("false", 1)
