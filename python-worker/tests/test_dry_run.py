@@ -7,6 +7,7 @@ from types import MappingProxyType
 from typing import Any
 
 import pytest
+from kit import Program
 
 from mosec import Worker
 from mosec._modes import dry_run, usage
@@ -75,3 +76,39 @@ def test_resource_usage_is_read_from_the_process() -> None:
     assert usage.cpu_seconds(os.getpid()) > 0 and usage._cpu_seconds_in_ticks(os.getpid()) >= 0
     assert usage.max_rss_bytes(os.getpid()) > 1024 * 1024
     assert (usage.cpu_seconds(None), usage.max_rss_bytes(None)) == (0, 0)
+
+
+SPLITTING_CALLEE = """
+from mosec import Server, Worker
+
+class Lengths(Worker):
+    example = ["a", "bb"]
+
+    def split_request(self, request):
+        return request["texts"]
+
+    def forward(self, texts):
+        return [len(text.encode()) for text in texts]
+
+    def join_results(self, request, lengths):
+        return dict(zip(request["texts"], lengths))
+
+class Caller(Worker):
+    example = {"texts": ["ccc", "d"]}
+
+    def __init__(self, lengths):
+        self.lengths = lengths
+
+    async def forward(self, data):
+        assert await self.lengths(data) == {"ccc": 3, "d": 1}
+
+if __name__ == "__main__":
+    server = Server()
+    server.append_worker(Caller, calls={"lengths": server.append_worker(Lengths, max_batch_size=4, route="/lengths")})
+    server.run()
+"""
+
+
+def test_callee_splits_calls_but_not_its_example(tmp_path: Path) -> None:
+    with Program(tmp_path, SPLITTING_CALLEE, "--dry-run") as program:
+        assert program.result().count("dry run result") == 2

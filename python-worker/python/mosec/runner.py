@@ -137,7 +137,7 @@ def _create_worker(worker_class: type[Worker], spec: dict[str, Any]) -> tuple[Wo
         worker, event_loop = instantiate(worker_class, spec), None
     forward = Forward(worker, event_loop)
     if dry_run.is_on():
-        dry_run.use_example(worker)
+        dry_run.use_example(worker, is_called=spec.get("is_called", False))
     else:
         warm_up(worker, forward.warm_up)
     return worker, forward

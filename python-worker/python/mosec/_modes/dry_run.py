@@ -66,14 +66,30 @@ def is_on() -> bool:
     return _DIRECTORY_VARIABLE in os.environ
 
 
-def use_example(worker: Worker, gets_batches: bool = True) -> None:
+def use_example(worker: Worker, gets_batches: bool = True, is_called: bool = False) -> None:
     """Makes a worker use its example instead of decoding requests, and writes a description of the example."""
     requests = example_requests(worker, gets_batches)
     description = {"request": _to_json_value(_example(worker)) if requests else None, "items": len(requests)}
     _description_path(os.environ[_DIRECTORY_VARIABLE], worker.stage).write_text(json.dumps(description))
     vars(worker)["deserialize"] = lambda data: requests[int(bytes(data))]
-    if splits(worker):  # the example contains items, not requests
+    # The example of a worker that splits requests contains items. Its callers still send whole requests.
+    if splits(worker) and is_called:
+        _split_only_calls(worker, requests)
+    elif splits(worker):
         worker.split_request = None  # type: ignore[attr-defined]
+
+
+class _ExampleItems(list[Any]):
+    """A request that is already split."""
+
+
+def _split_only_calls(worker: Any, items: Sequence[Any]) -> None:
+    split, join = worker.split_request, worker.join_results
+    vars(worker).update(
+        deserialize=lambda data: _ExampleItems([items[int(bytes(data))]]),
+        split_request=lambda request: request if type(request) is _ExampleItems else split(request),
+        join_results=lambda request, results: results[0] if type(request) is _ExampleItems else join(request, results),
+    )
 
 
 def example_requests(worker: Worker, gets_batches: bool = True) -> Sequence[Any]:
