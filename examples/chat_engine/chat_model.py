@@ -1,5 +1,6 @@
 """Downloads SmolLM2 and converts it to GGUF, the file format of llama.cpp."""
 
+import argparse
 import json
 from pathlib import Path
 
@@ -59,3 +60,10 @@ def add_tokenizer(writer: gguf.GGUFWriter, directory: Path) -> None:
     writer.add_token_list(tokens)
     writer.add_token_types([gguf.TokenType.CONTROL if token in special else gguf.TokenType.NORMAL for token in tokens])
     gguf.SpecialVocab(directory, load_merges=True).add_to_gguf(writer)  # includes the chat template
+
+
+if __name__ == "__main__":
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("target", type=Path, help="GGUF file to write")
+    options = parser.parse_args()
+    convert(download(), options.target)

@@ -53,6 +53,7 @@ def cluster(home):
         yield cluster
 
 
+@pytest.mark.long  # examples/rag also downloads models in isolated workers
 def test_worker_downloads_a_model_and_uses_a_data_loader(cluster, home, tmp_path, require_hub):  # noqa: F811
     require_hub(MODEL)
     shutil.copy(ROOT / "examples/image_classification/server.py", tmp_path)

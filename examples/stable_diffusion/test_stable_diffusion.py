@@ -1,0 +1,102 @@
+"""Compares the images of the service with those of diffusers. The pipeline is real, but has tiny random weights."""
+
+import io
+import string
+from pathlib import Path
+
+import numpy
+import pytest
+from kit import Program
+from msgspec import msgpack
+from PIL import Image
+
+SCRIPT = Path(__file__).with_name("server.py")
+STEPS = 2
+# Pairs differ only in the prompt or only in the seed. The last prompt is longer than the model reads.
+REQUESTS = [("a red fox", 1), ("a red fox", 2), ("café in 東京", 1), ("very " * 300, 2**32 - 1)]
+
+
+@pytest.fixture(scope="module")
+def pipeline():
+    import torch
+    from diffusers import AutoencoderKL, DDIMScheduler, StableDiffusionPipeline, UNet2DConditionModel
+    from transformers import CLIPTextConfig, CLIPTextModel, CLIPTokenizer
+
+    torch.manual_seed(0)
+    tokens = ["<|startoftext|>", "<|endoftext|>", *string.ascii_lowercase]
+    sizes = {"hidden_size": 16, "intermediate_size": 16, "num_hidden_layers": 1, "num_attention_heads": 2}
+    return StableDiffusionPipeline(
+        tokenizer=CLIPTokenizer({token: index for index, token in enumerate(tokens)}, [], model_max_length=77),
+        text_encoder=CLIPTextModel(CLIPTextConfig(vocab_size=len(tokens), bos_token_id=0, eos_token_id=1, **sizes)),
+        unet=UNet2DConditionModel(
+            sample_size=16,
+            block_out_channels=[32],
+            down_block_types=["CrossAttnDownBlock2D"],
+            up_block_types=["CrossAttnUpBlock2D"],
+            cross_attention_dim=16,
+        ),
+        vae=AutoencoderKL(),
+        scheduler=DDIMScheduler(steps_offset=1, clip_sample=False),
+        safety_checker=None,
+        feature_extractor=None,
+        requires_safety_checker=False,
+    )
+
+
+@pytest.fixture(scope="module")
+def expected(pipeline):
+    import torch
+
+    files = [io.BytesIO() for _ in REQUESTS]
+    for file, (prompt, seed) in zip(files, REQUESTS, strict=True):
+        (image,) = pipeline(prompt, generator=torch.manual_seed(seed), num_inference_steps=STEPS).images
+        image.save(file, "JPEG", quality=90)
+    return [file.getvalue() for file in files]
+
+
+@pytest.fixture(scope="module")
+def env(pipeline, tmp_path_factory):
+    weights = tmp_path_factory.mktemp("weights")
+    pipeline.save_pretrained(weights)
+    return {"DIFFUSION_WEIGHTS": weights, "DIFFUSION_STEPS": STEPS}
+
+
+@pytest.fixture(scope="module", params=[pytest.param("standalone", marks=pytest.mark.long), "cluster"])
+def service(request, serve, env):
+    with serve(SCRIPT, request.param, env=env) as running:
+        yield running
+
+
+def matches(image, others):
+    """Returns the indexes of the images that equal `image`, except for rounding."""
+    first, *rest = (numpy.asarray(Image.open(io.BytesIO(data), formats=["JPEG"]), float) for data in [image, *others])
+    return [index for index, pixels in enumerate(rest) if abs(pixels - first).mean() < 1]
+
+
+def test_concurrent_prompts_get_the_images_of_the_library(service, client, expected, map_concurrently):
+    images = map_concurrently(lambda request: client.draw(service.url, *request), REQUESTS * 2)
+    assert [matches(image, expected) for image in images] == [[0], [1], [2], [3]] * 2
+
+
+def test_prompt_without_a_seed_gets_a_new_image(service, client):
+    assert not matches(client.draw(service.url, "a red fox"), [client.draw(service.url, "a red fox")])
+
+
+def test_client_writes_the_file(service, run_client, expected, tmp_path):
+    run_client(service.url, "a red fox", "--seed=2", "--output", tmp_path / "fox.jpg")
+    assert matches((tmp_path / "fox.jpg").read_bytes(), expected) == [1]
+
+
+@pytest.mark.parametrize(
+    ("data", "message"),
+    [({}, "`prompt`"), (["a fox"], "got `array`"), ({"prompt": "a", "seed": -1}, "$.seed"), ({"size": 9}, "`size`")],
+)
+def test_invalid_request_is_rejected(service, post, data, message):
+    status, _, body = post(f"{service.url}/inference", msgpack.encode(data))
+    assert status == 422 and message in body.decode()
+
+
+@pytest.mark.long
+def test_dry_run_draws_the_example(env, tmp_path):
+    with Program(tmp_path, SCRIPT, "--dry-run", env=env) as program:
+        assert "a lighthouse at dawn" in program.result()
