@@ -8,7 +8,6 @@ import asyncio
 import math
 import os
 import signal
-import subprocess
 import sys
 from itertools import accumulate
 from pathlib import Path
@@ -16,6 +15,7 @@ from pathlib import Path
 from autoscaling_load import NEEDED_REPLICAS, Record, Step, measure_all
 from autoscaling_plot import draw
 from autoscaling_servers import start_cluster, start_ray
+from offline import leave_network
 
 PICTURE = Path(__file__).resolve().parents[1] / "target/autoscaling.png"
 
@@ -27,14 +27,10 @@ def main() -> int:
     parser.add_argument("--after", type=int, default=150, help="seconds of low load after the step")
     parser.add_argument("--seed", type=int, default=1, help="selects the times of the requests")
     parser.add_argument("--picture", type=Path, default=PICTURE, help="file to write")
-    parser.add_argument("--in-namespace", action="store_true", help=argparse.SUPPRESS)
     options = parser.parse_args()
     if min(options.before, options.during, options.after) < 5:
         parser.error("each phase must last at least 5 seconds")
-    if not options.in_namespace:
-        # Ray tries to reach other hosts, so the run gets a network with only loopback.
-        os.execvp("unshare", ["unshare", "--net", "--map-root-user", sys.executable, *sys.argv, "--in-namespace"])
-    subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
+    leave_network()
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     os.environ.setdefault("MOSEC_LOG_LEVEL", "warning")
 

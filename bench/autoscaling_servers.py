@@ -2,7 +2,6 @@
 
 import asyncio
 import contextlib
-import os
 import tempfile
 from collections.abc import Iterator
 from pathlib import Path
@@ -11,6 +10,7 @@ from typing import Any
 from autoscaling_load import TIMEOUT_SECONDS, Server
 from autoscaling_model import Model
 from cluster import running
+from offline import prepare_for_ray
 
 HERE = Path(__file__).resolve().parent
 MIN_REPLICAS = 1
@@ -45,8 +45,7 @@ class RayModel:
 
 @contextlib.contextmanager
 def start_ray() -> Iterator[Server]:
-    # Ray reads these during its import. The second makes it use loopback, also on Linux.
-    os.environ.update(RAY_USAGE_STATS_ENABLED="0", RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER="0")
+    prepare_for_ray()
     import ray
     from ray import serve
 

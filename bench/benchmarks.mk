@@ -12,6 +12,10 @@ bench-model: $(MODELS)/.wheel $(REFERENCE)/.installed ## compare a real model al
 bench-autoscaling: target/autoscaling-venv/.wheel ## compare autoscaling with Ray Serve (needs unshare and ip)
 	target/autoscaling-venv/bin/python bench/autoscaling.py
 
+# The script moves into a network namespace with only loopback before it starts Ray.
+bench-calls: $(if $(MEASURE),,install-wheel) target/autoscaling-venv/.installed ## compare calls between stages with Ray Serve's handles (needs wrk, unshare and ip)
+	PYTHONPATH=bench $(PYTHON) bench/calls/compare.py --ray target/autoscaling-venv $(or $(MEASURE),$(VENV)) $(CALLS_ARGS)
+
 bench-release: dist/release/SHA256SUMS wheel ## compare the speed of the wheels of `make release` and `make wheel` (needs wrk)
 	PYTHONPATH=bench $(PYTHON) tests/wheels/compare.py dist/*.whl dist/release/*_$$(uname -m).whl $(COMPARE_ARGS)
 

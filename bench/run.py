@@ -39,6 +39,8 @@ PARTS = {
     "/bin/mosec\0": "gateway",  # MOSEC
     "mosec.runner": "worker",
     "multiprocessing.spawn": "worker",  # MOSEC
+    "ray::ServeReplica": "worker",
+    "/haproxy\0": "gateway",  # Ray Serve
 }
 TICKS_PER_SECOND = os.sysconf("SC_CLK_TCK")
 START_TIMEOUT = 300.0
@@ -151,27 +153,41 @@ def main() -> int:
         for service in options.services:
             workload = WORKLOADS[service]
             loads = options.connections or (QUICK[service][0] if options.quick else workload.connections)
-            servers = commands(options, service)
-            names = list(servers)
-            for name in names[number % len(names) :] + names[: number % len(names)]:
-                title = f"round {number + 1} {service} {name}"
-                try:
-                    with RunningServer(servers[name], workload) as server:
-                        server.wait_until_ready()
-                        server.check_responses()
-                        for connections in loads:
-                            run_wrk(server, connections, options.warm_up)
-                            sample = measure(server, connections, options.seconds)
-                            samples.setdefault((service, connections, name), []).append(sample)
-                            print(f"{title} c={connections}: {sample}", file=sys.stderr)
-                except ServerError as error:  # continue, because a run takes long
-                    has_errors = True
-                    print(f"{title}: {error}", file=sys.stderr)
+            has_errors |= not run_round(samples, number, service, workload, loads, commands(options, service), options)
         if options.json:
             options.json.write_text(to_json(samples))
     for service in options.services:
         print(f"### {service}\n\n{format_table(samples, service)}\n")
     return 1 if has_errors else 0
+
+
+def run_round(
+    samples: Samples,
+    number: int,
+    service: str,
+    workload: Workload,
+    loads: tuple[int, ...],
+    servers: dict[str, str],
+    options: argparse.Namespace,
+) -> bool:
+    """Adds samples of each server, and returns whether all servers have worked. Each round begins with another one."""
+    is_complete = True
+    names = list(servers)
+    for name in names[number % len(names) :] + names[: number % len(names)]:
+        title = f"round {number + 1} {service} {name}"
+        try:
+            with RunningServer(servers[name], workload) as server:
+                server.wait_until_ready()
+                server.check_responses()
+                for connections in loads:
+                    run_wrk(server, connections, options.warm_up)
+                    sample = measure(server, connections, options.seconds)
+                    samples.setdefault((service, connections, name), []).append(sample)
+                    print(f"{title} c={connections}: {sample}", file=sys.stderr)
+        except ServerError as error:  # continue, because a run takes long
+            is_complete = False
+            print(f"{title}: {error}", file=sys.stderr)
+    return is_complete
 
 
 def parse_arguments() -> argparse.Namespace:
@@ -365,7 +381,7 @@ def session_processes(session: int) -> list[Process]:
 
 def post(url: str, body: bytes) -> bytes:
     request = urllib.request.Request(url, body, {"content-type": "application/json"})
-    with urllib.request.urlopen(request, timeout=10) as response:
+    with urllib.request.urlopen(request, timeout=60) as response:
         return response.read()
 
 

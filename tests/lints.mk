@@ -12,7 +12,7 @@ check-python: $(VENV)/.test ## run Ruff and mypy
 	$(BIN)/mypy --config-file python-worker/pyproject.toml
 	MYPYPATH=python-worker/python:tests $(MYPY)/tools --follow-imports=silent $(TYPED)
 	MYPYPATH=python-worker/python:tests $(MYPY)/scripts $(WITHOUT_PACKAGES) \
-	  configs/release/*.py configs/helm/mosec/files/*.py examples/automation/service/*.py bench/autoscaling*.py \
+	  configs/release/*.py configs/helm/mosec/files/*.py examples/automation/service/*.py bench/autoscaling*.py bench/offline.py bench/calls/*.py \
 	  tests/clients/services/*.py
 	MYPYPATH=python-worker/python:examples $(MYPY)/scripts $(WITHOUT_PACKAGES) --explicit-package-bases examples/many_models
 

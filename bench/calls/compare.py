@@ -1,0 +1,91 @@
+"""Compares calls between stages with the handles of Ray Serve, for a chain of three calls and a fan-out of 100.
+
+Exits with 1 if a server or a request fails.
+"""
+
+import argparse
+import json
+import os
+import shlex
+import shutil
+import signal
+import sys
+from functools import partial
+from pathlib import Path
+
+from offline import leave_network
+from patterns import expected
+from run import ROOT, Samples, Workload, format_table, median, run_round
+
+CONNECTIONS = {"chain": (1, 32), "fan-out": (1, 4)}
+RAY_FLAGS = {"Ray Serve": "", "Ray Serve, batches": "--batches", "Ray Serve, actor calls": "--actor-calls"}
+
+
+def main() -> int:
+    options = parse_arguments()
+    leave_network()
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    samples: Samples = {}
+    is_complete = True
+    for number in range(options.rounds):
+        for pattern in options.patterns:
+            loads = CONNECTIONS[pattern]
+            workload = Workload("bench/calls/service.py", loads, partial(request, pattern))
+            is_complete &= run_round(samples, number, pattern, workload, loads, commands(options), options)
+    for pattern in options.patterns:
+        print(f"### {pattern}\n\n{format_table(samples, pattern)}\n")
+        if is_complete:
+            print_best_rates(samples, pattern, list(commands(options)))
+    return int(not is_complete or any(sample.failed for rounds in samples.values() for sample in rounds))
+
+
+def parse_arguments() -> argparse.Namespace:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("builds", metavar="VENV", type=Path, nargs="+", help="environment with a wheel of this project")
+    parser.add_argument("--ray", metavar="VENV", type=Path, required=True, help="environment with Ray Serve")
+    parser.add_argument("--patterns", nargs="+", choices=CONNECTIONS, default=list(CONNECTIONS))
+    parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument("--seconds", type=int, default=5, help="length of each measurement")
+    parser.add_argument("--warm-up", type=int, default=1, help="seconds of load before each measurement")
+    options = parser.parse_args()
+    pythons = [os.path.realpath(venv / "bin/python") for venv in [options.ray, *options.builds]]
+    for program in ["wrk", "unshare", "ip", *pythons]:
+        if not shutil.which(program):
+            parser.error(f"{program} is missing: install it")
+    if len(set(pythons)) > 1:
+        parser.error(f"the environments use {' and '.join(pythons)}, whose speeds may differ: create all with one")
+    return options
+
+
+def request(pattern: str, number: int) -> tuple[bytes, object]:
+    body = {"pattern": pattern, "number": number}
+    return json.dumps(body).encode(), expected(body)
+
+
+def commands(options: argparse.Namespace) -> dict[str, str]:
+    def python(venv: Path, *arguments: object) -> str:
+        return shlex.join(map(str, [venv.absolute() / "bin/python", *arguments, "--port", "{port}"]))
+
+    ray = python(options.ray, ROOT / "bench/calls/ray_service.py")
+    servers = {name: f"{ray} {flags}" for name, flags in RAY_FLAGS.items()}
+    for venv in options.builds:
+        suffix = f", {venv}" if len(options.builds) > 1 else ""
+        servers[f"embedded{suffix}"] = python(venv, "{script}")
+        servers[f"cluster{suffix}"] = python(venv, ROOT / "bench/cluster.py", "{script}")
+    return servers
+
+
+def print_best_rates(samples: Samples, pattern: str, names: list[str]) -> None:
+    """Compares each server at its best number of connections with the fastest form of Ray Serve."""
+    best = {name: max(median(samples[pattern, load, name], "rate") for load in CONNECTIONS[pattern]) for name in names}
+    ray = max(RAY_FLAGS, key=lambda name: best[name])
+    for name in names:
+        if name not in RAY_FLAGS and best[ray]:
+            print(
+                f"- {name}: {best[name]:,.1f} requests/s, {best[name] / best[ray]:.1f}x the {best[ray]:,.1f} of {ray}"
+            )
+    print()
+
+
+if __name__ == "__main__":
+    sys.exit(main())
