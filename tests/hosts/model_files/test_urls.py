@@ -208,11 +208,12 @@ def test_the_credentials_of_a_node_apply_only_to_allowed_urls_at_its_endpoint(cl
 
 def test_an_engine_gets_a_file_of_a_web_server(cluster, web):
     repo, model = web
-    repo.faults = ["", "cut"]
+    # Requests for the size take one fault, or two if the disk is so full that the agent first tries to free space.
+    repo.faults = ["cut"] * 3
     engine = f"{sys.executable} -m http.server -b 127.0.0.1 -d {{model_dir}} {{port}}"
     cluster.mosectl("secret", "set", "web", input="Bearer web-token")
     cluster.deploy(cluster.manifest("web", model, engine=engine, env={"MODEL_FILES_AUTHORIZATION": {"secret": "web"}}))
-    assert fetch(f"{cluster.url}/web/my%20model.bin").body == PART and repo.starts[-1] == len(PART) // 2
+    assert fetch(f"{cluster.url}/web/my%20model.bin").body == PART and len(PART) // 2 in repo.starts
 
     # Neither the cached file nor the node's token for the hub helps another pipeline.
     repo.token = "hf_node"
