@@ -91,6 +91,8 @@ class Workload:
     path: str = "/inference"
     # Additional measurement with a feature that MOSEC does not have: its name and environment variable.
     variant: tuple[str, str] | None = None
+    # Number of different requests whose responses are checked before a measurement.
+    checks: int = 200
 
 
 ADAPTIVE = ("adaptive", "BATCHING=adaptive")
@@ -309,7 +311,7 @@ class RunningServer:
             time.sleep(0.05)
 
     def check_responses(self) -> None:
-        """Sends 200 different requests, 16 at a time, and checks that each gets its own response."""
+        """Sends different requests, 16 at a time, and checks that each gets its own response."""
 
         def check(number: int) -> int:
             body, expected = self._workload.request(number)
@@ -323,7 +325,7 @@ class RunningServer:
             return len(response)
 
         with ThreadPoolExecutor(16) as threads:
-            self.response_bytes, *_ = threads.map(check, range(200))
+            self.response_bytes, *_ = threads.map(check, range(self._workload.checks))
 
     def cpu_seconds(self) -> Counter[str]:
         """Returns the CPU time in user and system mode by part of the server."""

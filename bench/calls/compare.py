@@ -30,7 +30,7 @@ def main() -> int:
     for number in range(options.rounds):
         for pattern in options.patterns:
             loads = CONNECTIONS[pattern]
-            workload = Workload("bench/calls/service.py", loads, partial(request, pattern))
+            workload = Workload("bench/calls/service.py", loads, partial(request, pattern), checks=16)
             is_complete &= run_round(samples, number, pattern, workload, loads, commands(options), options)
     for pattern in options.patterns:
         print(f"### {pattern}\n\n{format_table(samples, pattern)}\n")
