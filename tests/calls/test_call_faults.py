@@ -20,7 +20,8 @@ def star(shared_cluster: Cluster) -> Pipeline:
 
 @pytest.mark.parametrize("callee", CALLEES)
 def test_call_runs_again_if_its_callee_is_killed(star: Pipeline, callee: str, hold: Hold) -> None:
-    with star.load(**CALLEES[callee]) as load:
+    # An engine that is killed between the head and the body of a response fails its call.
+    with star.load(to="add" if callee == "engine" else callee) as load:
         load.wait_for_responses(2)
         request = star.send(hold=hold, **CALLEES[callee])
         os.kill(hold.wait_for_process(), signal.SIGKILL)
@@ -48,6 +49,13 @@ def test_stream_that_has_begun_raises_an_error(star: Pipeline, callee: str, hold
     os.kill(hold.wait_for_process(), signal.SIGKILL)
     assert result(request)["parts"] == [1]
     assert result(request)["status"] >= 500
+
+
+def test_awaited_call_runs_again_after_its_first_part(star: Pipeline, hold: Hold) -> None:
+    request = star.send(to="parts", hold_stream=hold)
+    os.kill(hold.wait_for_process(), signal.SIGKILL)
+    hold.release()
+    assert (result(request)["n"], len(hold.entries())) == (1, 2)
 
 
 def test_call_to_an_engine_is_not_repeated_unless_it_is_harmless(star: Pipeline, hold: Hold) -> None:

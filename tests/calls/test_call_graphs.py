@@ -50,6 +50,7 @@ def test_one_server_timing_header_has_all_stages(diamond: Pipeline) -> None:
     assert "server-timing" not in fetch(diamond.url, body).headers
 
 
+@pytest.mark.long
 def test_fan_out_fills_batches_and_lets_other_requests_pass(star: Pipeline) -> None:
     large = star.send(do="fan_out", count=10_000)
     others = []

@@ -28,7 +28,9 @@ async def create_caller(
     link = Link(restart_process)
     await link.connect(spec["calls"]["fd"])
     slots = max(2 * _CALLS_PER_REQUEST, spec["stage"]["max_concurrency"])
-    callees = {name: Callee(link, callee, slots) for name, callee in spec["calls"]["callees"].items()}
+    # If a request may run again, so may its calls: a caller has `at_most_once` if a callee has it.
+    attempts = spec["stage"]["attempts"] if spec["stage"]["delivery"] == "retry" else 1
+    callees = {name: Callee(link, callee, slots, attempts) for name, callee in spec["calls"]["callees"].items()}
     worker = create_worker({name: Handle(callee) for name, callee in callees.items()})
     for callee in callees.values():
         callee.caller = worker
@@ -41,11 +43,12 @@ class Callee:
     #: Its codecs encode the items and decode the results.
     caller: Worker
 
-    def __init__(self, link: Link, description: dict[str, Any], slots: int) -> None:
+    def __init__(self, link: Link, description: dict[str, Any], slots: int, attempts: int) -> None:
         self.stage: str = description["stage"]
         self._index: int = description["index"]
         self._is_engine = description["kind"] == "engine"
         self._label = timing.label(self._index, self.stage)
+        self._attempts = 1 if self._is_engine else attempts
         self._link = link
         self._slots = Slots(slots)
 
@@ -98,7 +101,9 @@ class Callee:
         finally:
             self._close(scope, call)
 
-    async def _call_now(self, scope: Scope, item: Any, path: str | None, headers: Mapping[str, str] | None) -> Any:
+    async def _call_now(
+        self, scope: Scope, item: Any, path: str | None, headers: Mapping[str, str] | None, attempt: int = 1
+    ) -> Any:
         call = self._open(scope, item, path, headers)
         try:
             frame = await self._first_frame(scope, call)
@@ -106,15 +111,20 @@ class Callee:
                 return self._result(frame)
             body, size = self._body(scope, frame), 0
             parts: list[Any] = []
-            while (data := await self._next_data(call)) is not None:
-                self._check_result_size(size := size + len(data))
-                parts += body.feed(data)
-            return body.join([*parts, *body.end()])
+            while (frame := await call.next_frame())[0] == DATA:
+                self._check_result_size(size := size + len(frame[3]))
+                parts += body.feed(frame[3])
+            if frame[0] == END:
+                return body.join([*parts, *body.end()])
+            if frame[2] != 503 or attempt >= self._attempts:
+                raise _error(frame)
         except CallError as error:
             error.stage = self.stage
             raise
         finally:
             self._close(scope, call)
+        # The replica was lost during its response. The agent does not retry then, but `forward` has seen no part yet.
+        return await self._call_now(scope, item, path, headers, attempt + 1)
 
     def _check_start(self, scope: Scope) -> None:
         if asyncio.get_running_loop() is not self._link.loop:
