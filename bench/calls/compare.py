@@ -45,7 +45,7 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument("--ray", metavar="VENV", type=Path, required=True, help="environment with Ray Serve")
     parser.add_argument("--patterns", nargs="+", choices=CONNECTIONS, default=list(CONNECTIONS))
     parser.add_argument("--rounds", type=int, default=3)
-    parser.add_argument("--seconds", type=int, default=5, help="length of each measurement")
+    parser.add_argument("--seconds", type=int, default=10, help="length of each measurement")
     parser.add_argument("--warm-up", type=int, default=1, help="seconds of load before each measurement")
     options = parser.parse_args()
     pythons = [os.path.realpath(venv / "bin/python") for venv in [options.ray, *options.builds]]
