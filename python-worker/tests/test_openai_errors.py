@@ -89,7 +89,7 @@ def test_wrong_key_is_explained(service: Service, path: str) -> None:
 
 
 def test_wrong_path_and_method_are_explained(service: Service) -> None:
-    with pytest.raises(openai.NotFoundError, match="no route has the path /embeddings: add /v1 to the base URL"):
+    with pytest.raises(openai.NotFoundError, match="no route has the path /embeddings: check the base URL; add /v1"):
         embed(connect(service, ""), "good")
     message = "/v1/chat/completions does not accept GET: use POST"
     assert error_of(connect(service).chat.completions.list) == (405, "method_not_allowed", message)

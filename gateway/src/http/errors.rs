@@ -267,11 +267,9 @@ fn allows_retry(code: ErrorCode, route: &Route, was_queued: bool) -> bool {
 /// Creates the response for a path without a route.
 pub(crate) fn unknown_route<B>(http: &HttpRequest<B>, remedy: Option<&str>) -> HttpResponse {
     let code = ErrorCode::UnknownRoute;
-    let text = format!(
-        "no route has the path {}: {}",
-        http.uri().path(),
-        remedy.unwrap_or("check the base URL")
-    );
+    let path = http.uri().path();
+    let remedy = remedy.map(|text| format!("; {text}")).unwrap_or_default();
+    let text = format!("no route has the path {path}: check the base URL{remedy}");
     ErrorFormat::of_client(http.headers()).explain(text_response(code, None), code, text)
 }
 
