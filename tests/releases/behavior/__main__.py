@@ -50,12 +50,7 @@ def main() -> int:
             if tests := [name for name in selected if is_within(name, suite)]:
                 outcomes |= run_suite(source, suite, [*tests, *(f"--ignore={path}" for path in left_out)])
 
-    entries = [entry for name in DIFFERENCES if commit.startswith(name) for entry in DIFFERENCES[name]]
-    listed = [
-        Difference(**entry | {"test": test})
-        for entry in entries
-        for test in ([entry["test"]] if isinstance(entry["test"], str) else entry["test"])
-    ]
+    listed = [Difference(**entry) for name in DIFFERENCES if commit.startswith(name) for entry in DIFFERENCES[name]]
     differences = [entry for entry in listed if not is_within(entry.test, *left_out)]
     problems = list(find_problems(outcomes, selected, differences, SELECTION["may_skip"]))
     for name, reason in left_out.items():
