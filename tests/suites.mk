@@ -45,8 +45,11 @@ else
 	$(if $(PACKAGE),,$(CARGO) test --workspace --test cluster -- retries:: rollbacks leader_crash:: power_loss::)
 endif
 
+# Each of these repeats another test with more members, pipelines or operations.
+LONG_RUST := five_busy_pipelines|histories_of_five_members|^soak::|updates_if_every_agent_runs_all_stages
+
 test-cluster: wheel-dev programs ## test simulated and real clusters, with failures and restarts under load
-	$(if $(NEXTEST),$(NEXTEST) --profile cluster,$(CARGO) test --workspace --test '*')
+	$(if $(NEXTEST),$(NEXTEST) --profile cluster $(if $(FULL),,-E 'not test(/$(LONG_RUST)/)'),$(CARGO) test --workspace --test '*')
 
 test-timing: wheel-dev programs ## test the promises about time, which needs a quiet machine
 	$(if $(NEXTEST),$(NEXTEST) --profile timing,@echo "== without nextest, test-cluster includes these tests")
@@ -78,7 +81,7 @@ test-releases: old-wheels ## test the names and data of all releases, and an upg
 test-behavior: wheel-dev $(if $(FULL),$(REFERENCE)/.installed $(TOOLS)/.installed) ## run the examples and black-box tests of the newest release, or of RELEASE=COMMIT, with this code
 	MOSEC_COMPAT_REFERENCE=$(abspath $(REFERENCE))/bin/python $(BIN)/python tests/releases/behavior $(RELEASE) $(if $(FULL),--full)
 
-test-install: wheel-dev target/linters-env/.installed | target/install ## install the last commit from Git and from the source distribution, and lint the workflow
+test-install: wheel-dev target/linters-env/.installed | $(if $(FULL),target/install) ## check the source distribution and the workflow; FULL=1 installs from source
 	$(BIN)/$(PYTEST) tests/install
 
 test-observability: wheel-dev ## test alerts, rules and dashboards
@@ -97,9 +100,9 @@ test-images: $(VENV)/.test target/compose-env/.installed ## let Compose build th
 test-kubernetes: wheel-dev ## test the Helm chart in the cluster that KUBECONFIG names
 	$(BIN)/$(PYTEST) tests/kubernetes $(if $(FULL),--full)
 
-# No test runs the first release, because its links are not compatible.
+# No test runs the first release, because its links are not compatible. Only long tests run the second one.
 old-wheels: wheel-dev | target/releases/build ## build the releases that test-releases runs
-	$(BIN)/python tests/releases/builder.py $(filter-out c9e560e,$(notdir $(wildcard tests/releases/data/*)))
+	$(BIN)/python tests/releases/builder.py $(filter-out c9e560e $(if $(FULL),,1f2839e9),$(notdir $(wildcard tests/releases/data/*)))
 
 # Builds of other sources start with a copy of the libraries that `wheel-dev` has compiled.
 target/releases/build target/install: | wheel-dev

@@ -83,9 +83,8 @@ def test_backup_and_restore() -> None:
     assert "echo" in run(f"{MOSECTL} status")
 
 
+@pytest.mark.long
 class TestLongForm:
-    __test__ = "MOSEC_TEST_LONG" in os.environ
-
     def test_mosectl_on_the_host(self) -> None:
         *commands, client = documented_commands("Use mosectl from the host")
         for command in commands:

@@ -34,17 +34,22 @@ def forget_crates(pattern):
 
 
 def source_distribution(clone):
-    (clone / "admin.token").write_text("ignored by Git")
     run("make", "sdist", f"VENV={ROOT / '.venv'}", f"--assume-old={ROOT / '.venv/.build'}", cwd=clone)
     (archive,) = (clone / "dist").glob("*.tar.gz")
-    with tarfile.open(archive) as files:
-        assert not [name for name in files.getnames() if name.endswith("admin.token")]
-        packed = {file.name.partition("/")[2]: files.extractfile(file).read() for file in files if file.isfile()}
-    sources = run("git", "ls-files", "*.rs", "*.proto", "*.py", "Cargo.lock", cwd=clone).splitlines()
-    assert [name for name in sources if packed.get(name) != (clone / name).read_bytes()] == []
     return str(archive)
 
 
+def test_the_source_distribution_has_all_sources_and_no_ignored_file(tmp_path):
+    run("git", "clone", "--quiet", ROOT, tmp_path)
+    (tmp_path / "admin.token").write_text("ignored by Git")
+    with tarfile.open(source_distribution(tmp_path)) as files:
+        assert not [name for name in files.getnames() if name.endswith("admin.token")]
+        packed = {file.name.partition("/")[2]: files.extractfile(file).read() for file in files if file.isfile()}
+    sources = run("git", "ls-files", "*.rs", "*.proto", "*.py", "Cargo.lock", cwd=tmp_path).splitlines()
+    assert [name for name in sources if packed.get(name) != (tmp_path / name).read_bytes()] == []
+
+
+@pytest.mark.long
 @pytest.mark.parametrize("source", [lambda clone: f"git+file://{clone}", source_distribution], ids=["git", "sdist"])
 def test_pip_installs_the_package_and_all_commands(tmp_path, source):
     clone, venv = tmp_path / "clone", tmp_path / "venv"

@@ -10,6 +10,8 @@ from kit import PROGRAMS, fetch
 from release import DATA, Release
 from release_cluster import ReleaseCluster
 
+pytestmark = pytest.mark.long
+
 SERVICE = """
 from mosec import Server, Worker
 
