@@ -31,7 +31,7 @@ STEPS = [
     ),
     # Downloads proceed while Cargo compiles.
     Step("downloads", f"{MAKE} target/{{reference-venv,models-venv,linters-env}}/.installed", ("environments",)),
-    Step("install-clients", f"{MAKE} target/{{clients-venv,llama-env}}/.installed", ("downloads",)),
+    Step("install-clients", f"{MAKE} target/{{clients-venv,llama-env,seaweedfs-env}}/.installed", ("downloads",)),
     Step("install-prometheus", "make .venv/.test && .venv/bin/python tests/observability/promtool.py", ("downloads",)),
     Step("install-docker", ".ci/docker", ("packages",)),
     Step("install-kubernetes", ".ci/kubernetes --install", ("install-docker", "downloads")),
@@ -52,6 +52,7 @@ STEPS = [
     suite("test-models"),
     suite("test-observability"),
     suite("test-generation"),
+    suite("test-calls"),
     suite("test-clients"),
     suite("test-releases", "old-wheels"),
     suite("test-examples"),

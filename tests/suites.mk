@@ -21,7 +21,8 @@ test-slow: test-cluster test-timing test-examples test-compat test-generation te
 test-slow: test-calls test-python-slow test-clients test-models test-loom test-install test-observability ## run the suites that `make test` omits, except Compose and Kubernetes
 
 # These files start clusters, engines, other interpreters or many servers, or wait for time limits.
-SLOW_PYTHON := calls deploy* engines fatal_requests own_process pythons stream_* testing worker_process
+SLOW_PYTHON := api_mixins calls deploy* engines fatal_requests model_files_argument monitoring own_process public pythons \
+  script_settings start stream_* testing worker_process
 without = $(1:%=--ignore-glob='*/test_%.py')
 
 test-python: wheel-dev $(if $(FULL),target/plasma-venv/.wheel-dev) ## test the Python package
@@ -35,7 +36,7 @@ test-python-slow: wheel-dev ## test the Python package with clusters, engines an
 # Also omits the files that mostly test the Rust code below the package.
 test-python-quick: wheel-dev ## run the quicker tests of the Python package
 	$(BIN)/$(PYTEST) $(PARALLEL) 4 python-worker/tests \
-	  $(call without,$(SLOW_PYTHON) json monitoring native openai_errors public service start)
+	  $(call without,$(SLOW_PYTHON) json native openai_errors service)
 
 test-rust: wheel-dev programs ## run unit, property and conformance tests, and some with real clusters
 ifdef NEXTEST
@@ -97,7 +98,7 @@ test-compose: image-files target/compose-env/.installed ## test the cluster of d
 	$(BIN)/$(PYTEST) tests/compose
 	$(if $(FULL),MOSEC_TEST_COMPOSE=/usr/bin/docker-compose $(BIN)/$(PYTEST) tests/compose)
 
-test-images: $(VENV)/.test target/compose-env/.installed ## let Compose build the images from source, and serve with them (about 20 minutes)
+test-images: $(VENV)/.test target/compose-env/.installed ## let Compose build the images from source, and serve with them (slow)
 	MOSEC_ARTIFACTS=source $(BIN)/$(PYTEST) tests/compose -k 'healthy_within or first_use or backup_and_restore'
 
 test-kubernetes: wheel-dev ## test the Helm chart in the cluster that KUBECONFIG names

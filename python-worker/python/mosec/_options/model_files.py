@@ -32,7 +32,9 @@ def make_paths_relative(spec: dict[str, Any]) -> None:
 
 def _to_entry(given: Any) -> dict[str, Any]:
     keys = given if isinstance(given, Mapping) else {"path" if isinstance(given, os.PathLike) else "repo": given}
-    entry = {key: _to_list(value) if key in _LISTS else value for key, value in keys.items() if value is not None}
+    entry: dict[str, Any] = {
+        key: _to_list(value) if key in _LISTS else value for key, value in keys.items() if value is not None
+    }
     require(
         len(entry.keys() & _SOURCES) == 1,
         f"each entry of model_files must have the key 'repo', 'path' or 'url', and only one, but you give {given!r}",
