@@ -20,8 +20,7 @@ def star(shared_cluster: Cluster) -> Pipeline:
 
 @pytest.mark.parametrize("callee", CALLEES)
 def test_call_runs_again_if_its_callee_is_killed(star: Pipeline, callee: str, hold: Hold) -> None:
-    # An engine that is killed between the head and the body of a response fails its call.
-    with star.load(to="add" if callee == "engine" else callee) as load:
+    with star.load(**CALLEES[callee]) as load:
         load.wait_for_responses(2)
         request = star.send(hold=hold, **CALLEES[callee])
         os.kill(hold.wait_for_process(), signal.SIGKILL)
@@ -51,8 +50,18 @@ def test_stream_that_has_begun_raises_an_error(star: Pipeline, callee: str, hold
     assert result(request)["status"] >= 500
 
 
-def test_awaited_call_runs_again_after_its_first_part(star: Pipeline, hold: Hold) -> None:
-    request = star.send(to="parts", hold_stream=hold)
+@pytest.mark.parametrize("callee", ["parts", "engine"])
+def test_forward_runs_again_if_a_stream_breaks_before_the_response(star: Pipeline, callee: str, hold: Hold) -> None:
+    request = star.send(do="stream", hold_stream=hold, uncaught=True, **CALLEES[callee])
+    hold.wait_for("received")
+    os.kill(hold.wait_for_process(), signal.SIGKILL)
+    hold.release()
+    assert (result(request), len(hold.entries())) == ({"parts": [1]}, 2)
+
+
+@pytest.mark.parametrize("callee", ["parts", "engine"])
+def test_awaited_call_runs_again_after_its_first_part(star: Pipeline, callee: str, hold: Hold) -> None:
+    request = star.send(hold_stream=hold, **CALLEES[callee])
     os.kill(hold.wait_for_process(), signal.SIGKILL)
     hold.release()
     assert (result(request)["n"], len(hold.entries())) == (1, 2)
@@ -64,6 +73,15 @@ def test_call_to_an_engine_is_not_repeated_unless_it_is_harmless(star: Pipeline,
     hold.release()
     assert request.result().status >= 500
     assert len(hold.entries()) == 1
+
+
+def test_request_that_breaks_two_streams_is_not_repeated(pipeline: Pipeline, hold: Hold) -> None:
+    pipeline.deploy(caller("parts"), PARTS | TWO)
+    request = pipeline.send(do="stream", hold_stream=hold, uncaught=True)
+    os.kill(first := hold.wait_for_process(), signal.SIGKILL)
+    (second,) = wait_until(lambda: set(hold.entries()) - {first}, "the second attempt")
+    os.kill(second, signal.SIGKILL)
+    assert (request.result().status, request.result().headers["x-should-retry"]) == (503, "false")
 
 
 @pytest.mark.parametrize("victim", ["add", pytest.param("parts", marks=pytest.mark.long), "top"])

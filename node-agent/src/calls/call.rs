@@ -221,18 +221,23 @@ impl<'a> Call<'a> {
         self.replies
             .send(Reply::Head(self.status, http::to_lines(response.headers())))
             .await;
-        Some(self.pass_body(response.into_body()).await)
+        Some(self.pass_body(response.into_body(), may_repeat).await)
     }
 
     /// Sends the data of a response, and returns the last reply.
-    async fn pass_body(&mut self, mut body: Incoming) -> Reply {
+    async fn pass_body(&mut self, mut body: Incoming, may_repeat: bool) -> Reply {
         loop {
             let frame = match timeout(self.max_silence(), body.frame()).await {
                 Ok(Some(Ok(frame))) => frame,
                 Ok(None) => return Reply::End(Bytes::new()),
                 Ok(Some(Err(_))) => {
                     let text = format!("the response of {} was interrupted", self.callee.stage.name);
-                    return Reply::Result(ErrorCode::ReplicaLost, text.into());
+                    (self.status, self.code) = (ErrorCode::ReplicaLost.http_status(), ErrorCode::ReplicaLost);
+                    return if may_repeat {
+                        Reply::Interrupted(text.into())
+                    } else {
+                        Reply::Result(self.code, text.into())
+                    };
                 }
                 Err(_) => return Reply::error(ErrorCode::DeadlineExceeded),
             };

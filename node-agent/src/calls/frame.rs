@@ -101,7 +101,7 @@ pub(super) fn decode(buffer: &mut BytesMut) -> Result<Option<(u64, Command)>, In
     Ok(Some((number, command)))
 }
 
-/// A frame for a worker. A call gets `Result`, or `Head`, any number of `Data`, and then `End` or a `Result` with an error.
+/// A frame for a worker. A call gets `Result`, or `Head`, any number of `Data`, and then `End` or an error.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Reply {
     /// The result of a callee with batches, or the text of an error. The value of the frame is the status of the code.
@@ -113,6 +113,8 @@ pub(crate) enum Reply {
     End(Bytes),
     /// Entries for `server-timing`. This frame comes first, if the call has the header `mosec-trace`.
     Timing(Bytes),
+    /// The replica was lost during its response, and the call may run again. Otherwise the same as a `Result` with this error.
+    Interrupted(Bytes),
 }
 
 impl Reply {
@@ -129,6 +131,10 @@ impl Reply {
             Self::Data(body) => (3, 0, 0, body),
             Self::End(body) => (4, 0, 0, body),
             Self::Timing(body) => (5, 0, 0, body),
+            Self::Interrupted(body) => {
+                let code = ErrorCode::ReplicaLost;
+                (6, code.to_wire() as u8, code.http_status(), body)
+            }
         };
         (header(body.len(), kind, code, value, number), body)
     }

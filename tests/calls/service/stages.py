@@ -84,5 +84,7 @@ class Caller(Worker):
                 parts.append(part["n"])
                 Path(item["hold_stream"], "received").touch()
         except CallError as error:
+            if "uncaught" in item:
+                raise
             return {"parts": parts, "status": error.status}
         return {"parts": parts}

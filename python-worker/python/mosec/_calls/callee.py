@@ -8,7 +8,7 @@ from typing import Any
 from mosec import errors
 from mosec._calls import formats, timing
 from mosec._calls.handle import Handle
-from mosec._calls.link import DATA, END, RESULT, TIMING, Call, Frame, Link
+from mosec._calls.link import DATA, END, INTERRUPTED, RESULT, TIMING, Call, Frame, Link
 from mosec._calls.scope import Scope, current
 from mosec._calls.slots import Slots
 from mosec._responses.complete import parse_lines, serialize_ipc, unpack
@@ -21,6 +21,10 @@ _CALLS_PER_REQUEST = 128
 _MAX_MIB = 64
 
 
+class InterruptedCallError(CallError):
+    """The callee was lost during its response. The call may run again, but only once, because it may be the cause."""
+
+
 async def create_caller(
     spec: dict[str, Any], create_worker: Callable[[dict[str, Handle]], Worker], restart_process: Callable[[str], None]
 ) -> Worker:
@@ -29,8 +33,8 @@ async def create_caller(
     await link.connect(spec["calls"]["fd"])
     slots = max(2 * _CALLS_PER_REQUEST, spec["stage"]["max_concurrency"])
     # If a request may run again, so may its calls: a caller has `at_most_once` if a callee has it.
-    attempts = spec["stage"]["attempts"] if spec["stage"]["delivery"] == "retry" else 1
-    callees = {name: Callee(link, callee, slots, attempts) for name, callee in spec["calls"]["callees"].items()}
+    may_repeat = spec["stage"]["delivery"] == "retry" and spec["stage"]["attempts"] > 1
+    callees = {name: Callee(link, callee, slots, may_repeat) for name, callee in spec["calls"]["callees"].items()}
     worker = create_worker({name: Handle(callee) for name, callee in callees.items()})
     for callee in callees.values():
         callee.caller = worker
@@ -43,12 +47,12 @@ class Callee:
     #: Its codecs encode the items and decode the results.
     caller: Worker
 
-    def __init__(self, link: Link, description: dict[str, Any], slots: int, attempts: int) -> None:
+    def __init__(self, link: Link, description: dict[str, Any], slots: int, may_repeat: bool) -> None:
         self.stage: str = description["stage"]
         self._index: int = description["index"]
         self._is_engine = description["kind"] == "engine"
         self._label = timing.label(self._index, self.stage)
-        self._attempts = 1 if self._is_engine else attempts
+        self._may_repeat = may_repeat
         self._link = link
         self._slots = Slots(slots)
 
@@ -70,7 +74,9 @@ class Callee:
         try:
             await self._slots.acquire()
             try:
-                return await self._call_now(scope, item, path, headers)
+                return await self._call_now(scope, item, path, headers, not scope.is_repetition)
+            except InterruptedCallError:  # `forward` has seen no part yet
+                return await self._call_now(scope, item, path, headers, False)
             finally:
                 self._slots.release()
         finally:
@@ -88,7 +94,7 @@ class Callee:
                 yield self._result(frame)
                 return
             body, size = self._body(scope, frame), 0
-            while (data := await self._next_data(call)) is not None:
+            while (data := await self._next_data(call, not scope.is_repetition)) is not None:
                 self._check_result_size(size := size + len(data))
                 for part in body.feed(data):
                     size = 0
@@ -102,7 +108,7 @@ class Callee:
             self._close(scope, call)
 
     async def _call_now(
-        self, scope: Scope, item: Any, path: str | None, headers: Mapping[str, str] | None, attempt: int = 1
+        self, scope: Scope, item: Any, path: str | None, headers: Mapping[str, str] | None, is_first: bool
     ) -> Any:
         call = self._open(scope, item, path, headers)
         try:
@@ -111,20 +117,15 @@ class Callee:
                 return self._result(frame)
             body, size = self._body(scope, frame), 0
             parts: list[Any] = []
-            while (frame := await call.next_frame())[0] == DATA:
-                self._check_result_size(size := size + len(frame[3]))
-                parts += body.feed(frame[3])
-            if frame[0] == END:
-                return body.join([*parts, *body.end()])
-            if frame[2] != 503 or attempt >= self._attempts:
-                raise _error(frame)
+            while (data := await self._next_data(call, is_first)) is not None:
+                self._check_result_size(size := size + len(data))
+                parts += body.feed(data)
+            return body.join([*parts, *body.end()])
         except CallError as error:
             error.stage = self.stage
             raise
         finally:
             self._close(scope, call)
-        # The replica was lost during its response. The agent does not retry then, but `forward` has seen no part yet.
-        return await self._call_now(scope, item, path, headers, attempt + 1)
 
     def _check_start(self, scope: Scope) -> None:
         if asyncio.get_running_loop() is not self._link.loop:
@@ -170,9 +171,11 @@ class Callee:
                 scope.timing.add(frame[3].decode("latin-1"))
         return frame
 
-    async def _next_data(self, call: Call) -> bytes | None:
-        """Returns the next piece of a body, or `None` at its end."""
+    async def _next_data(self, call: Call, is_first: bool) -> bytes | None:
+        """Returns the next piece of a body, or `None` at its end. `is_first`: the call was not interrupted before."""
         frame = await call.next_frame()
+        if frame[0] == INTERRUPTED and self._may_repeat:
+            raise _error(frame, InterruptedCallError) if is_first else _error(frame, is_final=True)
         if frame[0] not in (DATA, END):
             raise _error(frame)
         return frame[3] if frame[0] == DATA else None
@@ -201,8 +204,10 @@ class Callee:
             raise CallError(500, f"the result of a call exceeds {_MAX_MIB} MiB: read it in smaller parts with `stream`")
 
 
-def _error(frame: Frame) -> CallError:
+def _error(frame: Frame, kind: type[CallError] = CallError, is_final: bool = False) -> CallError:
     _, code, status, text = frame
     # With the first header, the gateway can convert the text for its client.
-    headers = {"mosec-error": str(code)} | ({"retry-after": "1"} if status == 503 else {})
-    return CallError(status, text.decode("utf-8", "replace"), headers)
+    headers = {"mosec-error": str(code)}
+    if status == 503:
+        headers |= {"x-should-retry": "false"} if is_final else {"retry-after": "1"}
+    return kind(status, text.decode("utf-8", "replace"), headers)

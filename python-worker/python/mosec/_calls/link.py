@@ -14,7 +14,7 @@ _CALL_START = struct.Struct("<QII")
 _MAX_TIMEOUT_MS = 2**32 - 1
 # Kinds of frames to the agent, and from it.
 _CALL, _CANCEL, _READ = 1, 2, 3
-RESULT, HEAD, DATA, END, TIMING = 1, 2, 3, 4, 5
+RESULT, HEAD, DATA, END, TIMING, INTERRUPTED = 1, 2, 3, 4, 5, 6
 # Read data is confirmed in steps of this size. The agent sends four times as much in advance.
 _CONFIRM_BYTES = 256 * 1024
 
@@ -105,7 +105,7 @@ class Link(asyncio.Protocol):
                 if body + size > len(view):
                     break
                 start = body + size
-                call = self._calls.pop(number, None) if kind in (RESULT, END) else self._calls.get(number)
+                call = self._calls.pop(number, None) if kind in (RESULT, END, INTERRUPTED) else self._calls.get(number)
                 if call is not None:
                     call.add((kind, code, value, bytes(view[body:start])))
         del self._input[:start]

@@ -17,8 +17,10 @@ _MAX_TRACE_LINES = 8
 class Scope:
     """The calls of one request. Applies to the task that creates it, and to the tasks that this one starts."""
 
-    def __init__(self, state: RequestState, encoder: ResponseEncoder) -> None:
+    def __init__(self, state: RequestState, encoder: ResponseEncoder, is_repetition: bool = False) -> None:
         self.state = state
+        #: Whether `forward` runs again after an interrupted call.
+        self.is_repetition = is_repetition
         self.has_ended = False
         self.calls: set[Call] = set()
         #: By the index of the callee.

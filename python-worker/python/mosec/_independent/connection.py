@@ -111,6 +111,14 @@ class Exchange:
         with self._lock:
             self._output += self.encoder.fail(status, body.decode(), headers)
 
+    def restart(self) -> bool:
+        """Drops the parts that were added. Returns false if that is too late."""
+        with self._lock:
+            if self.has_ended or self.encoder.has_sent_head:
+                return False
+            self.encoder = create_encoder(self._worker, self._body.is_call)
+            return True
+
     def abort_stream(self) -> None:
         """Ends a stream that has begun with an error. Other requests get no response, so that they run again."""
         with self._lock:
