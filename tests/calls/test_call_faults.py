@@ -78,8 +78,11 @@ def test_call_to_an_engine_is_not_repeated_unless_it_is_harmless(star: Pipeline,
 def test_request_that_breaks_two_streams_is_not_repeated(pipeline: Pipeline, hold: Hold) -> None:
     pipeline.deploy(caller("parts"), PARTS | TWO)
     request = pipeline.send(do="stream", hold_stream=hold, uncaught=True)
+    hold.wait_for("received")
+    os.remove(f"{hold}/received")
     os.kill(first := hold.wait_for_process(), signal.SIGKILL)
     (second,) = wait_until(lambda: set(hold.entries()) - {first}, "the second attempt")
+    hold.wait_for("received")
     os.kill(second, signal.SIGKILL)
     assert (request.result().status, request.result().headers["x-should-retry"]) == (503, "false")
 
