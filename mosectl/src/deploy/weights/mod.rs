@@ -1,4 +1,4 @@
-//! Finds and pins the `model_files` that have a `path`. [`upload`] sends them to the control plane (ADR 63).
+//! Finds and pins the `model_files` that have a `path`. [`upload()`] sends them to the control plane (ADR 63).
 
 mod upload;
 
