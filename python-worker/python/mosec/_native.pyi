@@ -22,6 +22,7 @@ __all__ = [
     "parse_time",
     "remember_secrets",
     "run_program",
+    "read_settings",
     "serve",
 ]
 
