@@ -57,7 +57,8 @@ STEPS = [
     suite("test-releases", "old-wheels"),
     suite("test-examples"),
     suite("test-behavior"),
-    Step("save", ".ci/cache save || echo '== the next run compiles the dependencies again'", ("test-loom",)),
+    # It writes gigabytes, which would delay the logs of the clusters in other steps.
+    Step("save", ".ci/cache save || echo '== the next run compiles the dependencies again'", ("test-loom",), share=100),
     Step("test-timing", f"{MAKE} test-timing", ("save",), share=100),
 ]
 
