@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from mosec import ClientError, Runtime, ServerError, ValidationError, Worker
+from mosec import ClientError, Runtime, Server, ServerError, ValidationError, Worker
 from mosec.mixin import ChatRequest, OpenAIChatMixin
 from mosec.mixin._apis.chat_reply import ChatReply
 from mosec.mixin._apis.chat_request import FEATURES, SCHEMA, read_chat
@@ -23,6 +23,11 @@ VALUES = st.recursive(
     lambda inner: st.lists(inner, max_size=2) | st.dictionaries(WORDS, inner, max_size=3),
     max_leaves=5,
 )
+
+
+class Greet(OpenAIChatMixin, Worker):
+    def forward(self, chat):
+        yield "Hello"
 
 
 def read(supports=(), **fields):
@@ -138,3 +143,20 @@ def test_mistakes_in_a_class_are_reported():
         type("Wrong", (Returns,), {"supports": ["images"]})
     with pytest.raises(AssertionError, match="or use a StepWorker"):
         Runtime(Returns, max_batch_size=2)
+
+
+def test_a_caller_passes_on_its_chat_and_returns_the_awaited_chunks():
+    callee = OpenAIChatMixin()._mosec_reply(read(), True)
+    assert callee.request.messages == [USER]
+    chunks = [*callee.add("one"), *callee.add(" two"), *callee.add(" three"), *callee.end()]
+    caller = ChatReply(read(stop=" two"), False)
+    caller.add(chunks)
+    assert caller.end()[0]["choices"][0]["message"]["content"] == "one"
+
+
+@pytest.mark.parametrize(("route", "warns"), [("/inference", True), ("/v1", True), ("/v1/chat/completions", False)])
+def test_a_route_that_clients_cannot_reach_causes_a_warning(route, warns, log_records):
+    server = Server()
+    server.append_worker(Greet, route=route)
+    server._spec()
+    assert any("set route='/v1/chat/completions'" in record.getMessage() for record in log_records) == warns

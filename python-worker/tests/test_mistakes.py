@@ -30,6 +30,7 @@ Records = list[logging.LogRecord]
         (raise_in_forward(fastapi.exceptions.RequestValidationError([])), "mosec.ValidationError("),
         (lambda _: werkzeug.exceptions.abort(403), "mosec.HTTPError(403, detail)"),
         (lambda request: request.json(), "gets the decoded body"),
+        (lambda _: float([0.5]), "set `max_batch_size` above 1"),
         (lambda _: pickle.loads(b"c__main__\nAbsent\n."), "a pickle needs this name"),
     ],
 )
@@ -122,3 +123,10 @@ def test_script_that_ignores_warnings_learns_that_it_has_no_keys(monkeypatch: py
     with warnings.catch_warnings(record=True, action="ignore") as caught:
         Server()
     assert "does not turn on API keys" in str(caught[0].message) and caught[0].filename == __file__
+
+
+@pytest.mark.parametrize(("path", "has_hint"), [("weights/absent", True), ("/models/absent", False)])
+def test_file_outside_the_model_directory_has_a_hint(path, has_hint, monkeypatch, log_records):
+    monkeypatch.setenv("MOSEC_MODEL_DIR", "/models")
+    run_item(make_worker(lambda data: io.FileIO(data)), path)
+    assert ("MOSEC_MODEL_DIR" in log_records[-1].getMessage()) == has_hint

@@ -1,6 +1,7 @@
 """Hints for exceptions of user code."""
 
 import contextlib
+import os
 import re
 
 from mosec._hints.lookup import by_class
@@ -23,6 +24,7 @@ _BY_TEXT = {
     "'Handle' object has no attribute": "write `await handle(item)`, or `async for part in handle.stream(item)`",
     r"Handle\.(__call__|stream)\(\)": "a call takes one item: put several values into a tuple or a dictionary",
     "'(Runtime|Engine)' object is not callable": "add the stage to `calls`, and call the handle that `__init__` gets",
+    r"float\(\) argument .* not 'list'": "if `forward` expects a list of items, set `max_batch_size` above 1",
     "Can't get attribute .* on <module '[^']*__(mp_)?main__'|module '__(mp_)?main__' has no attribute": (
         "a pickle needs this name from the script that wrote it: define or import it at the top level of your script, "
         "or with a manifest or in tests, of the worker's module"
@@ -49,8 +51,11 @@ def _advice(error: BaseException) -> str | None:
     if isinstance(error, KeyError) and str(error).startswith("'MOSEC_MODEL_DIR"):
         return (
             "only workers of a stage with `model_files` have this variable, so read it in `__init__`; "
-            "a repository of the hub has it only on a cluster"
+            "a repository of the hub has it only on a cluster; for files of your own, write {'path': 'weights'}"
         )
+    models = os.environ.get("MOSEC_MODEL_DIR")
+    if models and isinstance(error, FileNotFoundError) and not str(error.filename or models).startswith(models):
+        return "if this file is one of `model_files`, open it in the directory os.environ['MOSEC_MODEL_DIR']"
     if isinstance(error, AttributeError | RuntimeError | TypeError):
         return next((advice for pattern, advice in _BY_TEXT.items() if re.match(pattern, str(error))), None)
     invalid = "if the request is invalid, raise `mosec.ValidationError(text)` to respond with 422"

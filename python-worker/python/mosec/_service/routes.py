@@ -9,6 +9,7 @@ from mosec._requests import typed
 from mosec._service import calls
 from mosec._user_code import source
 from mosec.args import Options
+from mosec.log import internal_logger
 from mosec.runtime import Runtime, request_timeout, stage_spec
 
 _RESERVED = ("/", "/metrics", "/openapi", "/openapi/metadata.json", "/openapi/swagger", "/openapi/swagger/")
@@ -127,6 +128,7 @@ class Routes:
         stages, engines = self.stages(), [stage for stage in self._used_stages() if isinstance(stage, Engine)]
         for first, *_ in self.workers.values():
             typed.check(first.worker, first.max_batch_size > 1)
+        self._warn_about_default_paths()
         indexes = {id(stage): index for index, stage in enumerate([*stages, *engines])}
         routes: list[dict[str, Any]] = [
             self._route_spec(route) | {"stages": [indexes[id(stage)] for stage in stages]} | self._methods_spec(route)
@@ -153,6 +155,12 @@ class Routes:
             "keys": "required" if requires_keys else "none",
             "openapi": self._openapi(),
         }
+
+    def _warn_about_default_paths(self) -> None:
+        for route, (*_, last) in self.workers.items():
+            if route.path in ("/inference", "/v1") and (usual := getattr(last.worker, "_mosec_route", None)):
+                text = "OpenAI's clients cannot reach %s at %s: set route=%r"
+                internal_logger().warning(text, last.name, route.path, usual)
 
     def _used_stages(self) -> list[calls.Stage]:
         """Returns the stages of all routes, and those that they call."""

@@ -18,8 +18,11 @@ class OpenAIChatMixin(ReplyMixin):
     resp_mime_type = EVENT_STREAM
 
     _mosec_features = chat_request.FEATURES
+    _mosec_route = "/v1/chat/completions"
     _mosec_schemas: Any = {JSON: chat_request.SCHEMA}, {JSON: chat_reply.SCHEMA, EVENT_STREAM: TEXT}
 
     def _mosec_reply(self, data: Any, may_stream: bool) -> chat_reply.ChatReply:
+        if isinstance(data, chat_request.ChatRequest):  # a caller passes on its own chat
+            data = data.to_request()
         chat = chat_request.read_chat(data, self.supports)
         return chat_reply.ChatReply(chat, may_stream and chat.body.get("stream", False))

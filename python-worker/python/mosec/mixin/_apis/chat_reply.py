@@ -76,6 +76,8 @@ class ChatReply(Reply):
             part = part.model_dump(exclude_none=True)
         if isinstance(part, str):
             return self._send(self._add_text(part))
+        if isinstance(part, list):  # the result of a call that has waited for a stream
+            return [chunk for each in part if not self.is_complete for chunk in self.add(each)]
         if isinstance(part, ToolCall):
             self._pieces += 1
             if not self.request.parallel_tool_calls:

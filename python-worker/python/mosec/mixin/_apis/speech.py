@@ -47,6 +47,7 @@ class OpenAISpeechMixin(ReplyMixin):
     resp_mime_type = "application/octet-stream"
 
     _mosec_features = ("speed", "instructions")
+    _mosec_route = "/v1/audio/speech"
     _mosec_schemas: Any = {JSON: _SCHEMA}, {each.mime: TEXT | {"format": "binary"} for each in audio.FORMATS.values()}
 
     def _mosec_reply(self, data: Any, may_stream: bool) -> audio.Audio:

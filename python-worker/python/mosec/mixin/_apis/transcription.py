@@ -51,6 +51,7 @@ class OpenAITranscriptionMixin(ReplyMixin):
     resp_mime_type = JSON
 
     _mosec_features = ("word_timestamps",)
+    _mosec_route = "/v1/audio/transcriptions"
     _mosec_schemas: Any = (
         {forms.MULTIPART: record("file", file=upload.SCHEMA, **_OPTIONS)},
         {JSON: record("text", text=TEXT), "text/plain": TEXT, "text/vtt": TEXT, EVENT_STREAM: TEXT},
