@@ -5,6 +5,7 @@ import logging
 
 from mosec import _native, errors
 from mosec._hints.exceptions import add_hint
+from mosec._hints.ipc import codec_advice
 from mosec._responses.complete import pack_error
 from mosec.errors import HTTPError, MosecError, MosecTimeoutError
 from mosec.log import internal_logger
@@ -30,11 +31,14 @@ def report(error: BaseException, label: str, request_ids: str) -> tuple[int, byt
             code, text, error = errors.INFERENCE, "", invalid
     add_hint(error)
     is_server_error = error.status >= 500 if isinstance(error, HTTPError) else code in errors.SERVER_ERRORS
+    message = errors.add_cause(text or errors.summarize(error), error)
+    if advice := codec_advice(error):  # not a note, because a `DecodingError` is logged without its traceback
+        message += f"; help: {advice}"
     internal_logger().log(
         logging.ERROR if is_server_error else logging.INFO,
         "%s %s",
         label,
-        errors.add_cause(text or errors.summarize(error), error),
+        message,
         exc_info=error if is_server_error else None,
         extra={"request_id": request_ids},
     )
