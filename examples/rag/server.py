@@ -1,3 +1,4 @@
+import glob
 import os
 from pathlib import Path
 
@@ -24,7 +25,7 @@ class Search(Worker):
     def __init__(self) -> None:
         from sentence_transformers import SentenceTransformer
 
-        files = sorted(Path(os.environ["MOSEC_MODEL_DIR"]).rglob("[!.~]*"))  # no hidden files or lock files
+        files = map(Path, sorted(glob.glob(glob.escape(os.environ["MOSEC_MODEL_DIR"]) + "/**/[!.~]*", recursive=True)))
         texts = [read(file) for file in files if file.suffix.lower() in (".txt", ".md", ".pdf", ".docx")]
         self.passages = [passage for text in texts for passage in TextSplitter(400).chunks(text)]
         assert self.passages, "found no text: put .txt, .md, .pdf or .docx files into `documents`"
@@ -51,8 +52,7 @@ class Answer(OpenAIChatMixin, Worker):
         self.example = {"messages": [{"role": "user", "content": "When does the office open?"}], "max_tokens": 8}
 
     async def forward(self, chat: ChatRequest):
-        question = chat.messages[-1]["content"]
-        passages = await self.search(question)
+        passages = await self.search(question := chat.messages[-1]["content"])
         ranking = await self.rerank({"query": question, "documents": passages, "top_n": 3})
         context = "\n\n".join(passages[match["index"]] for match in reversed(ranking["results"]))
         chat.messages[-1]["content"] = f"{context}\n\nUse the text above to answer this question: {question}"

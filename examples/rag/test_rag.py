@@ -62,7 +62,8 @@ def script(tmp_path_factory, require_hub):
     write_docx(folder / "Our dog.docx", "The name of the office dog is Biscuit.")
     write_pdf(folder / "printer.pdf", "The printer is in room 212.")
     (folder / "empty.md").touch()
-    for name in (".DS_Store", "._printer.pdf", "~$ur dog.docx", "Thumbs.db", "photo.jpg"):
+    (folder / ".trash").mkdir()
+    for name in (".DS_Store", ".trash/old.pdf", "._printer.pdf", "~$ur dog.docx", "Thumbs.db", "photo.jpg"):
         (folder / name).write_bytes(bytes(range(256)))
     # With more passages than a search returns, a wrong search loses the facts.
     for number in range(40):
