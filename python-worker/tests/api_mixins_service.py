@@ -77,11 +77,21 @@ class Caller(Chat, Worker):
             report_end(self, chat)
 
 
+class Forgets(OpenAIChatMixin, Worker):
+    def __init__(self, llm):
+        self.llm = llm
+
+    async def forward(self, chat):
+        await self.llm(chat)
+
+
 class Transcribe(OpenAITranscriptionMixin, Worker):
     supports = ("word_timestamps",)
     example = {"file": b"the example"}  # noqa: RUF012
 
     def forward(self, request):
+        if request.prompt in (results := {"forget": None, "silence": iter(())}):
+            return results[request.prompt]
         if request.prompt:
             return f"{request.prompt} {request.temperature}"
         words = [{"start": 0, "end": 1, "word": " a"}]
@@ -93,12 +103,12 @@ class Transcribe(OpenAITranscriptionMixin, Worker):
 
 class Speak(OpenAISpeechMixin, Worker):
     def forward(self, request):
-        yield from (letter.encode() for letter in request.input)
+        return None if request.input == "forget" else (letter.encode() for letter in request.input)
 
 
 class Rerank(RerankMixin, Worker):
     def forward(self, pairs):
-        return [float(document) for _, document in pairs]
+        return [None if document == "forget" else float(document) for _, document in pairs]
 
 
 if __name__ == "__main__":
@@ -107,6 +117,7 @@ if __name__ == "__main__":
     server.append_worker(Async, route=chat, models=["Async"], max_concurrency=4)
     steps = server.append_worker(Steps, route=chat, models=["Steps"], max_batch_size=4)
     server.append_worker(Caller, route=chat, models=["Caller"], calls={"llm": steps})
+    server.append_worker(Forgets, route=chat, models=["Forgets"], calls={"llm": steps})
     server.append_worker(Transcribe, route="/v1/audio/transcriptions", models=["m"])
     server.append_worker(Speak, route="/v1/audio/speech")
     server.append_worker(Rerank, route="/v1/rerank", max_batch_size=4)

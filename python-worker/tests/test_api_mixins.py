@@ -14,6 +14,9 @@ from kit import ROOT, Program, Service, wait_until
 from openai.types.audio import Transcription, TranscriptionVerbose
 from openai.types.chat import ChatCompletion, ChatCompletionChunk
 
+from mosec import EncodingError
+from mosec.mixin import OpenAISpeechMixin, OpenAITranscriptionMixin
+
 SCRIPT = Path(__file__).with_name("api_mixins_service.py")
 TOOLS = [{"type": "function", "function": {"name": "add"}}]
 MODELS = ["Sync", "Async", "Steps", "Caller"]
@@ -222,3 +225,30 @@ def test_ranking(client):
     for documents, message in [([1], r"documents\[0\]"), (["1"] * 3000, "more than 2048"), (["nan"], "is nan")]:
         with pytest.raises(openai.APIStatusError, match=message):
             rank(documents)
+
+
+@pytest.mark.parametrize("stream", [False, True])
+def test_forgotten_return_is_an_error(client, stream):
+    for send in (
+        lambda: create(client, "Forgets", "a", stream=stream),
+        lambda: transcribe(client, prompt="forget", stream=stream),
+        lambda: client.audio.speech.create(model="m", voice="v", input="forget", extra_body={"stream": stream}),
+        lambda: client.post("/rerank", body={"query": "q", "documents": ["forget"]}, cast_to=object),
+    ):
+        with pytest.raises(openai.InternalServerError, match=r"returned None.*add a `return`"):
+            send()
+    assert transcribe(client, prompt="silence").text == ""
+
+
+@pytest.mark.parametrize(("texts", "separator"), [(["안녕.", "좋은", "아침"], " "), (["你好。", "早上", "好"], "")])
+def test_segments_are_joined_as_their_language_requires(texts, separator):
+    reply = OpenAITranscriptionMixin()._mosec_reply({"file": b""}, False)
+    reply.add([{"start": 0, "end": 1, "text": text} for text in texts])
+    assert reply.end() == [{"text": separator.join(texts)}]
+
+
+def test_wav_file_is_not_played_as_samples():
+    first, second = (OpenAISpeechMixin()._mosec_reply({"input": "a", "response_format": "wav"}, True) for _ in range(2))
+    (file,) = first.add(b"abcd")
+    with pytest.raises(EncodingError, match="found a WAV file"):
+        second.add(file)

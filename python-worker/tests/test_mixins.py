@@ -169,3 +169,10 @@ def test_missing_package_error_names_the_package(python_path: str, name: str, mo
     last = done.stderr.splitlines()[-1]
     assert done.returncode == 1
     assert last.startswith(f"ImportError: {name} needs the ") and last.removesuffix("'").endswith(requirement), last
+
+
+def test_import_of_all_mixins_needs_no_package(python_path: str) -> None:
+    missing = dict.fromkeys(["msgpack", "msgspec", "numbin", "redis", "pyarrow", "av", "python_multipart", "numpy"])
+    code = f"import sys\nsys.modules.update({missing})\nfrom mosec.mixin import *\nMsgpackMixin, TypedMsgPackMixin"
+    done = run_python("-c", code, env=os.environ | {"PYTHONPATH": python_path})
+    assert done.returncode == 0, done.stderr

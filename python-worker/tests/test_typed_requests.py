@@ -21,7 +21,7 @@ from mosec import DecodingError, EncodingError, Runtime, Server, Upload, Validat
 from mosec._process import lifecycle
 from mosec._requests import typed
 from mosec._user_code import class_check
-from mosec.mixin import MsgpackMixin
+from mosec.mixin import MsgpackMixin, TypedMsgPackMixin
 
 Item = TypeVar("Item")
 
@@ -115,6 +115,48 @@ def test_whole_numbers_are_integers_as_in_the_schema(line: type) -> None:
             create(line).deserialize(b'{"count": %b}' % number)
     with pytest.raises(ValidationError, match="out of range"):
         create(Line).deserialize(b'{"count": 2.0, "other": 1e999}')
+
+
+@pytest.mark.parametrize("batch", [1, 4])
+@pytest.mark.parametrize(
+    ("annotation", "bases"),
+    [
+        (Annotated[list[Line], msgspec.Meta(max_length=1)], ()),
+        (Annotated[list[dict], msgspec.Meta(max_length=1)], ()),
+        (Annotated[list[dict], msgspec.Meta(max_length=1)], (TypedMsgPackMixin,)),
+        (Annotated[list[PydanticLine], pydantic.Field(max_length=1)], ()),
+        (Annotated[list[dict], pydantic.Field(max_length=1)], ()),
+        (pydantic.conlist(dict, max_length=1), ()),
+    ],
+)
+def test_constraints_outside_of_models_apply(annotation: Any, bases: tuple[type, ...], batch: int) -> None:
+    worker = create(Annotated[list[annotation], "a batch"] if batch > 1 else annotation, *bases, batch=batch)
+    encode = msgspec.msgpack.encode if bases else msgspec.json.encode
+    assert len(worker.deserialize(encode([{"count": 1}]))) == 1
+    with pytest.raises(ValidationError, match=r"length <= 1|at most 1 item"):
+        worker.deserialize(encode([{"count": 1}] * 2))
+    request, _ = body_contents(validated_document({"/a": [Runtime(type(worker), max_batch_size=batch)]}), "/a")
+    assert request[worker.req_mime_type]["schema"]["maxItems"] == 1
+
+
+@pytest.mark.parametrize("note", ["a", msgspec.Meta(description="a"), pydantic.Field(description="a")])
+def test_description_does_not_turn_on_validation(note: Any) -> None:
+    assert create(Annotated[int, note]).deserialize(b"[]") == []
+
+
+@pytest.mark.parametrize(
+    ("type_", "constraint", "bases"),
+    [
+        (list[Line], msgspec.Meta(ge=1), ()),
+        (list[Line], pydantic.Field(max_length=1), ()),
+        (list[int], pydantic.Field(max_length=1), (TypedMsgPackMixin,)),
+        (Upload, pydantic.Field(max_length=1), ()),
+    ],
+)
+def test_unusable_constraint_causes_a_warning(type_: Any, constraint: Any, bases: Any, log_records: Any) -> None:
+    typed.check(worker_class(Annotated[type_, constraint], *bases), batching=False)
+    (record,) = log_records
+    assert record.getMessage().startswith("Typed ignores the constraints in")
 
 
 def test_number_of_errors_in_a_response_is_limited() -> None:

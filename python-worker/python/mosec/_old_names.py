@@ -55,7 +55,12 @@ _NAMES = {
         "of_request=_requests.annotations:request_type",
         "of_result=_requests.annotations:result_type",
     ],
-    "mosec._requests.typed": ["response"],
+    "mosec._requests.typed": [
+        "_requests.annotations",
+        "_requests.validators:PydanticValidator",
+        "_requests.validators:StructValidator",
+        "response",
+    ],
     "mosec._results.models": [
         "_old_names:encode",
         "_old_names:to_builtins",

@@ -77,13 +77,12 @@ class Runtime:
         self.max_wait_time = from_text("maximum wait time", self.max_wait_time, duration)
         self.timeout = timeout = from_text("forward timeout", self.timeout, _native.parse_time)
         self.max_memory = checks.memory_size("max_memory", self.max_memory)
-        self.num = checks.replica_count(self.num, self.replicas)
+        self.num = checks.replica_count(self.num, self.replicas, "worker number")
         with contextlib.suppress(TypeError, ValueError):  # reported below
             self.batching = _native.parse_choice(self.batching, _BATCHING)
         worker = self.worker
         is_worker = isinstance(worker, type) and issubclass(worker, Worker)
         require(is_worker, "worker must be inherited from mosec.Worker", classes.advice(worker) or classes.DERIVE)
-        require_number("worker number", self.num, 1)
         require_number("maximum batch size", self.max_batch_size, 1)
         require_number("maximum wait time", self.max_wait_time, 0, _WAIT_UNIT)
         require(

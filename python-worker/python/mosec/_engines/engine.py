@@ -70,7 +70,7 @@ class Engine:
     def __post_init__(self) -> None:
         # Programs may compare the texts of these errors. New settings need no check here (ADR 62).
         command, health, affinity = self.command, self.health, self.affinity
-        self.num = checks.replica_count(self.num, self.replicas)
+        self.num = checks.replica_count(self.num, self.replicas, "engine number")
         self.max_memory = checks.memory_size("max_memory", self.max_memory)
         arguments.warn_about_units(memory=self.memory, gpu_memory=self.gpu_memory, max_memory=self.max_memory)
         self.model_files = to_repos(self.model_files)
@@ -80,7 +80,6 @@ class Engine:
             any(placeholder in command for placeholder in _PLACEHOLDERS),
             f"command must contain {{socket}} or {{port}}, which is where requests are sent: {command!r}",
         )
-        require_number("engine number", self.num, 1)
         require_number("max_concurrency", self.max_concurrency, 1)
         require_number("max_requests", self.max_requests, 0)
         self.env = checks.env_for_gpus(checks.env_of_each(self.env, self.num), self.num, self.gpus)

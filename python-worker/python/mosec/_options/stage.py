@@ -14,6 +14,7 @@ _WHOLE_CPU = 1000
 _MAX_GPUS = 32
 # Same as in `StageSpec::validate` of crates/types/src/spec/stage.rs.
 _MAX_NAME_BYTES = 200
+_SCALE_TO_ZERO = 'write 1, and `Server(idle_timeout="10m")` to stop all processes on a cluster while they are unused'
 
 #: Environment variables of a stage: one dictionary for all processes, or one for each.
 Env = Mapping[str, str | Secret] | Sequence[Mapping[str, str | Secret]]
@@ -45,13 +46,13 @@ def from_text(name: str, value: Any, parse: Callable[[str], float]) -> Any:
         raise AssertionError(f"{name} must be a number or a valid text: {error}, found {value!r}") from None
 
 
-def replica_count(num: int, replicas: int | None) -> int:
-    """Returns the number of processes, which has two names."""
-    if replicas is None:
-        return num
-    require_number("replicas", replicas, 1, 'to stop an unused service, write `Server(idle_timeout="10m")`')
-    require(num is NUM_NOT_SET or num == replicas, f"num={num!r} and replicas={replicas} are one setting: remove one")
-    return replicas
+def replica_count(num: int, replicas: int | None, label: str) -> int:
+    """Returns the number of processes, which has two names. `label`: the name of `num` in errors."""
+    name, count = (label, num) if replicas is None else ("replicas", replicas)
+    require(count != 0 or not isinstance(count, int), f"{name} must be no less than 1", _SCALE_TO_ZERO)
+    require_number(name, count, 1)
+    require(num is NUM_NOT_SET or num == count, f"num={num!r} and replicas={replicas} are one setting: remove one")
+    return count
 
 
 def seconds(name: str, value: float | str) -> float:

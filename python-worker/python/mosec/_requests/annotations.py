@@ -8,6 +8,7 @@ from types import NoneType, UnionType
 from typing import Any, Union, get_args, get_origin, get_type_hints
 
 from mosec import _old_names
+from mosec._results.models import without_metadata
 from mosec.response import Response
 from mosec.worker import StepWorker, Worker, splits, yields
 
@@ -15,11 +16,11 @@ _BATCHES = (list, abc.Sequence, abc.Collection, abc.Iterable)
 _ITERATORS = (abc.Iterable, abc.Iterator, abc.Generator, abc.AsyncIterable, abc.AsyncIterator, abc.AsyncGenerator)
 
 
-def request_type(worker: type[Worker], batching: bool) -> Any:
+def request_type(worker: type[Worker], batching: bool, with_metadata: bool = False) -> Any:
     """Returns the type of one request, or `Any` if it is not annotated.
 
     With `batching`, `forward` gets lists, so `list[T]` yields `T`. Raises an error if the annotation cannot be
-    resolved.
+    resolved. `with_metadata`: keeps `Annotated`.
     """
     name = "forward"
     if issubclass(worker, StepWorker):
@@ -30,7 +31,7 @@ def request_type(worker: type[Worker], batching: bool) -> Any:
     parameters = list(inspect.signature(method).parameters)
     if not isinstance(inspect.getattr_static(worker, name), staticmethod | classmethod):
         parameters = parameters[1:]
-    return _item_type(_resolve(method, parameters[0]), batching) if parameters else Any
+    return _item_type(_resolve(method, parameters[0], with_metadata), batching) if parameters else Any
 
 
 def result_type(worker: type[Worker], batching: bool) -> Any:
@@ -52,27 +53,28 @@ def _without(annotation: Any, excluded: tuple[type, ...]) -> Any:
     return functools.reduce(operator.or_, sent) if sent else Any
 
 
-def _resolve(method: Any, name: str) -> Any:
+def _resolve(method: Any, name: str, with_metadata: bool = False) -> Any:
     """Returns one annotation of a method, or `Any` if it does not exist.
 
     If the annotations cannot be resolved together, resolves only this one. Others may name types that are imported only
     for type checkers.
     """
     try:
-        return get_type_hints(method).get(name, Any)
+        return get_type_hints(method, include_extras=with_metadata).get(name, Any)
     except Exception:
         function = inspect.unwrap(method)
 
         def stub() -> None: ...
 
         stub.__annotations__ = {key: hint for key, hint in function.__annotations__.items() if key == name}
-        return get_type_hints(stub, getattr(function, "__globals__", {})).get(name, Any)
+        return get_type_hints(stub, getattr(function, "__globals__", {}), include_extras=with_metadata).get(name, Any)
 
 
 def _item_type(annotation: Any, batching: bool) -> Any:
     """Returns `T` for the annotation `list[T]` of a batching stage, and other annotations unchanged."""
-    items = get_args(annotation)
-    return items[0] if batching and get_origin(annotation) in _BATCHES and items else annotation
+    batch = without_metadata(annotation)
+    items = get_args(batch)
+    return items[0] if batching and get_origin(batch) in _BATCHES and items else annotation
 
 
 _old_names.add_to(__name__)

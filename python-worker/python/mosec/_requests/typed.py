@@ -1,4 +1,4 @@
-"""Converts requests to the annotated type of `forward`, if this type contains a model or is `Upload` (ADR 23)."""
+"""Converts requests to the annotated type of `forward`, if it has a model or a constraint, or is `Upload` (ADR 23)."""
 
 import functools
 import json
@@ -9,8 +9,8 @@ from types import NoneType, UnionType
 from typing import Any, Literal, Union, get_args, get_origin, is_typeddict
 
 from mosec import _old_names
-from mosec._requests import annotations, forms
-from mosec._requests.validators import PydanticValidator, StructValidator
+from mosec._requests import constraints, forms
+from mosec._requests.constraints import Validator, contains_upload, create_validator, validators_for
 from mosec._results import models
 from mosec.context import Query
 from mosec.errors import DecodingError, ValidationError
@@ -24,24 +24,24 @@ _ARRAY_LIKE = (str, bytes, Any, object, Literal, *_LISTS)
 _ELEMENT_NAME = re.compile(r"([^\[\]]+)\[([^\[\]]*)\]")
 
 
-def request_type(worker: type[Worker], batching: bool) -> Any:
+def request_type(worker: type[Worker], batching: bool, warn: bool = False) -> Any:
     """Returns the type to which requests are converted, or `None` if the worker gets the result of `deserialize`."""
     if not is_default(worker.deserialize):
         return None
     try:
-        type_ = annotations.request_type(worker, batching)
+        type_ = constraints.request_type(worker, batching, warn)
     except Exception:  # the name exists only for type checkers; the OpenAPI document logs a warning
         return None
-    return type_ if _contains_upload(type_) or models.find_model(type_) is not None else None
+    return type_ if contains_upload(type_) or validators_for(type_) or models.find_model(type_) is not None else None
 
 
 def check(worker: type[Worker], batching: bool) -> None:
     """Raises an error if the first stage of a route has a type to which requests cannot be converted."""
     worker._check_request_type(batching)
-    type_ = request_type(worker, batching)
+    type_ = request_type(worker, batching, warn=True)
     if type_ is not None and type_ is not Upload:
         try:
-            _create_validator(type_)
+            create_validator(type_)
         except Exception as error:
             raise TypeError(f"{worker.__qualname__} cannot convert requests to {type_!r}: {error}") from error
 
@@ -62,7 +62,7 @@ def install(worker: Worker) -> None:
 def install_for_calls(worker: Worker) -> None:
     """Lets callers send plain values such as dictionaries to a worker that expects a model, as clients do."""
     try:
-        validator = _create_validator(annotations.request_type(type(worker), worker.max_batch_size > 1))
+        validator = create_validator(constraints.request_type(type(worker), worker.max_batch_size > 1))
     except Exception:  # the type has no model, exists only for type checkers, or cannot be validated
         return
     deserialize = worker.deserialize_ipc
@@ -72,10 +72,6 @@ def install_for_calls(worker: Worker) -> None:
         return item if models.is_model(type(item)) else validator.from_form(item)
 
     vars(worker)["deserialize_ipc"] = convert
-
-
-def _contains_upload(type_: Any) -> bool:
-    return type_ is Upload or any(map(_contains_upload, get_args(type_)))
 
 
 def is_single(data: Any) -> bool:
@@ -155,13 +151,6 @@ def _options(type_: Any) -> tuple[Any, ...]:
     return (type_,)
 
 
-def _create_validator(type_: Any) -> StructValidator | PydanticValidator:
-    model = models.find_model(type_)
-    if model is None:
-        raise TypeError("use `data: Upload` for one file, or make this type a field of a Struct or a pydantic model")
-    return StructValidator(type_) if models.is_struct(model) else PydanticValidator(type_)
-
-
 class _Decoder:
     """Converts JSON, forms and queries to one type."""
 
@@ -170,9 +159,9 @@ class _Decoder:
         self._fields = form_fields(type_)
 
     @functools.cached_property
-    def _validator(self) -> StructValidator | PydanticValidator:
+    def _validator(self) -> Validator:
         """Created for the first request, because later stages can have types that JSON cannot represent."""
-        return _create_validator(self._type)
+        return create_validator(self._type)
 
     def __call__(self, data: bytes) -> Any:
         if self._type is Upload:

@@ -8,6 +8,7 @@ from mosec._responses.call_encoder import CallEncoder
 from mosec._responses.complete import EVENT_STREAM, JSON, GeneratorResult, Headers, Returned, json_text
 from mosec._responses.encoder import ResponseEncoder
 from mosec._responses.reply import Reply
+from mosec.errors import EncodingError
 from mosec.response import Response
 from mosec.worker import Worker
 
@@ -34,6 +35,8 @@ class _ReplyEncoder(ResponseEncoder):
         value = part.value if isinstance(part, Returned) else part.body if is_result else part
         if self.has_ended or isinstance(value, Response | BaseException):
             return super().add(part)
+        if is_result and value is None:  # a generator may have no parts, for example for a silent recording
+            raise EncodingError("`forward` returned None: add a `return` or a `yield`")
         parts = [] if value is None else self._reply.add(value)
         return self._finish(parts) if is_result or self._reply.is_complete else self._send(parts)
 

@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 
 from mosec import _old_names, upload
 from mosec._native import __version__
-from mosec._requests import annotations, forms, typed
+from mosec._requests import annotations, constraints, forms, typed
 from mosec._responses.complete import mime_of
 from mosec._service.schemas import ANY_VALUE, COMPONENTS, Schemas
 from mosec.log import internal_logger
@@ -178,7 +178,7 @@ def _body_types(stages: Sequence[Stage]) -> tuple[Any, Any]:
     request: Any = Any
     result: Any = Any
     if _has_default_codec(first.worker, "deserialize"):
-        request = _annotated_type(first, annotations.request_type)
+        request = _annotated_type(first, constraints.request_type)
     if _has_default_codec(last.worker, "serialize"):
         result = _annotated_type(last, annotations.result_type)
     return request, result

@@ -4,6 +4,8 @@ from functools import partial
 from typing import Any
 
 from mosec import upload
+from mosec._requests.constraints import validators_for
+from mosec._requests.validators import PydanticValidator
 from mosec._results import models
 from mosec._user_code import placeholders
 
@@ -20,8 +22,8 @@ class Schemas:
         self.components: dict[str, Any] = {}
         # A list, because some types are not hashable, such as `Annotated` with a list.
         self._known: list[tuple[Any, dict[str, Any]]] = []
-        self._add_with_msgspec([type_ for type_, _ in uses if not _has_pydantic_model(type_)])
-        self._add_with_pydantic([use for use in uses if _has_pydantic_model(use[0])])
+        self._add_with_msgspec([type_ for type_, _ in uses if not _needs_pydantic(type_)])
+        self._add_with_pydantic([use for use in uses if _needs_pydantic(use[0])])
 
     def schema_of(self, use: tuple[Any, str]) -> dict[str, Any]:
         return next((schema for known, schema in self._known if known in (use, use[0])), ANY_VALUE)
@@ -63,8 +65,8 @@ class Schemas:
             self._known.append((type_, schema))
 
 
-def _has_pydantic_model(type_: Any) -> bool:
-    return models.is_pydantic(models.find_model(type_))
+def _needs_pydantic(type_: Any) -> bool:
+    return models.is_pydantic(models.find_model(type_)) or PydanticValidator in validators_for(type_)
 
 
 def _describe_with_pydantic(uses: list[tuple[Any, str]]) -> tuple[list[dict[str, Any]], dict[str, Any]]:

@@ -111,7 +111,10 @@ def _import_av() -> Any:
 
 def _to_bytes(part: Any) -> bytes:
     if isinstance(part, bytes | bytearray | memoryview):
-        return bytes(part)
+        data = bytes(part)
+        if (data[:4], data[8:12]) == (b"RIFF", b"WAVE"):
+            raise EncodingError("expected samples, found a WAV file: yield its frames, and set `sample_rate`")
+        return data
     if hasattr(part, "detach"):  # a tensor of PyTorch
         part = (part.float() if part.is_floating_point() else part).detach().cpu().numpy()
     if not hasattr(part, "dtype"):

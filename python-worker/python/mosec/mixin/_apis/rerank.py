@@ -52,6 +52,8 @@ class RerankMixin:
         return _pairs(body)
 
     def join_results(self, request: Any, scores: list[Any]) -> Json:
+        if any(score is None for score in scores):
+            raise ServerError("`forward` returned None as a score: add a `return`")
         pairs = _pairs(request)
         results: list[Json] = []
         for index, score in enumerate(map(float, scores)):

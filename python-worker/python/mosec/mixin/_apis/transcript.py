@@ -87,8 +87,9 @@ def _read_timed(part: Any, name: str) -> Json:
 
 
 def _needs_space(pair: str) -> bool:
-    """Returns whether two characters need a space between them. Chinese and Japanese have none."""
-    return not any(each.isspace() or unicodedata.east_asian_width(each) in ("W", "F") for each in pair)
+    """Returns whether two characters need a space between them. Chinese and Japanese have none, unlike Korean."""
+    others = (each for each in pair if not unicodedata.name(each, "").startswith("HANGUL"))
+    return not any(each.isspace() or unicodedata.east_asian_width(each) in ("W", "F") for each in others)
 
 
 def _subtitles(segments: list[Json], is_vtt: bool) -> str:
