@@ -171,6 +171,8 @@ impl Stages {
             "mosec_agent_worker_seconds",
             "Time that workers take for a batch, including decoding and encoding.",
         );
+        // A call may last as long as the stream of a language model (7 min).
+        let call_seconds = prometheus::exponential_buckets(0.00005, 2.0, 24)?;
         let call_time = HistogramOpts::new(
             "mosec_agent_call_seconds",
             "Time from the start of a call to the end of its response, including its wait in queues.",
@@ -189,7 +191,7 @@ impl Stages {
                 "Calls of workers to other stages, by HTTP status. A call that is cancelled before its response has 499.",
                 &["pipeline", "stage", "callee", "code"],
             )?,
-            call_time: registry.histograms(call_time.buckets(seconds.clone()), &["pipeline", "stage", "callee"])?,
+            call_time: registry.histograms(call_time.buckets(call_seconds), &["pipeline", "stage", "callee"])?,
             worker_time: registry.histograms(worker_time.buckets(seconds), &STAGE_LABELS)?,
             workers: gauges(
                 "workers",

@@ -23,7 +23,10 @@ PIPELINES = [
     },
     {
         "pipeline": "chat",
-        "stages": [{"name": "chat", "worker": "stages:Chat"}],
+        "stages": [
+            {"name": "chat", "worker": "stages:Chat", "calls": {"split": "split"}},
+            {"name": "split", "worker": "stages:Split"},
+        ],
         "routes": [{"path": "/v1/chat/completions", "models": ["chat"], "stages": ["chat"]}],
     },
     {

@@ -19,6 +19,7 @@ from prometheus import PrometheusClient, Series
 MAY_BE_EMPTY = {
     r"_(pipeline_activity|stage_(needed|wanted)_replicas|held_requests|start_wait_seconds)": "no pipeline scales",
     r"mosec_gateway_(tokens|usage_missing)_total": "only routes with models count tokens",
+    r"mosec_agent_call": "no stage calls another",
     r"mosec_agent_gpu_": "no GPU",
     r'code=~"4\.\.\|5\.\."': "nothing failed",
     r"mosec_gateway_stream": "no streams",

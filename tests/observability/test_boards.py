@@ -95,6 +95,14 @@ def test_components_add_up_to_the_mean_latency(tmp_path: Path, panel: str) -> No
     check_sum(tmp_path, query, series, mean)
 
 
+@pytest.mark.parametrize(("codes", "share"), [((200,), 0), ((200, 422, 499, 429, 503), 0.4)])
+def test_invalid_and_cancelled_calls_are_not_failures(tmp_path: Path, codes: tuple[int, ...], share: float) -> None:
+    [query] = [query for query in QUERIES if query.panel == "Failed calls"]
+    labels = 'pipeline="ocr", stage="find", callee="read"'
+    series = [{"series": f'mosec_agent_calls_total{{{labels}, code="{code}"}}', "values": "0+60x10"} for code in codes]
+    check_sum(tmp_path, query, series, share)
+
+
 @pytest.mark.parametrize("query", [query for query in QUERIES if query.panel == "Worker utilization"], ids=describe)
 @pytest.mark.parametrize(
     ("busy_seconds", "in_flight", "expected"),

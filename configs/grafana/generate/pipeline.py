@@ -63,6 +63,7 @@ def dashboard():
             "Traffic": TRAFFIC,
             "Latency": LATENCY,
             "Streams": STREAMS,
+            "Calls between stages": CALLS,
             "Batches": BATCHES,
             "Queue": QUEUE,
             "Workers": WORKERS,
@@ -238,6 +239,35 @@ STREAMS = [
         "s",
         *quantiles("mosec_gateway_stream_seconds", BY_ROUTE, PIPELINE, ROUTE_NAME),
         width=6,
+    ),
+]
+
+BY_CALLEE = "pipeline, stage, callee"
+CALL_NAME = STAGE_NAME + " to {{callee}}"
+CALL_RATE = rate("mosec_agent_calls_total", BY_CALLEE, STAGE)
+FAILED_IN_STAGE = '{pipeline=~"$pipeline",stage=~"$stage",code=~"5..|408|429"}'
+CALLS = [
+    graph(
+        "Calls by code",
+        "Completed calls per second that the selected stages made, by HTTP status. Cancelled calls have 499.",
+        "reqps",
+        Query(rate("mosec_agent_calls_total", f"{BY_CALLEE}, code", STAGE), CALL_NAME + " {{code}}"),
+        stacked=True,
+    ),
+    graph(
+        "Failed calls",
+        "Share of calls that failed with 5xx, 408 or 429, including those whose caller handled the error.",
+        "percentunit",
+        Query(
+            ratio(or_zero(rate("mosec_agent_calls_total", BY_CALLEE, FAILED_IN_STAGE), CALL_RATE), CALL_RATE),
+            CALL_NAME,
+        ),
+    ),
+    graph(
+        "Call duration",
+        "Time from the start of a call to the end of its response or stream, including the wait in the queue.",
+        "s",
+        *quantiles("mosec_agent_call_seconds", BY_CALLEE, STAGE, CALL_NAME),
     ),
 ]
 

@@ -16,7 +16,11 @@ class Count(Worker):
 
 
 class Chat(Worker):
-    def forward(self, request):
-        yield {"choices": [{"delta": {"content": "hello"}}]}
+    def __init__(self, split):
+        self.split = split
+
+    async def forward(self, request):
+        for word in await self.split({"text": "hello"}):
+            yield {"choices": [{"delta": {"content": word}}]}
         if "stream_options" in request:
             yield {"choices": [], "usage": {"prompt_tokens": 2, "completion_tokens": 1}}
