@@ -42,6 +42,8 @@ pub(crate) struct Route {
     pub(crate) has_events: bool,
     /// Whether requests get a connection to a replica, instead of being part of a batch.
     pub(crate) has_connections: bool,
+    /// Whether the last stage calls other stages. Earlier stages cannot.
+    pub(crate) has_calls: bool,
     /// Whether an engine serves the route and all paths below it.
     pub(crate) is_engine: bool,
     /// Methods that the route accepts, unless it has an engine.
@@ -70,10 +72,6 @@ impl Route {
         let route = self.pipeline.route(self.index);
         let stages = route.into_iter().flat_map(|route| &route.stages);
         stages.filter_map(|&stage| self.pipeline.stage(stage))
-    }
-
-    pub(crate) fn has_calls(&self) -> bool {
-        self.stages().any(|stage| !stage.calls.is_empty())
     }
 
     /// Returns the names for the access log.
@@ -187,6 +185,7 @@ pub(super) fn routes_of<'a>(
                     && last_stage.engine.is_none()
                     && last_stage.mime.starts_with("text/event-stream"),
                 has_connections: last_stage.max_concurrency.is_some(),
+                has_calls: !last_stage.calls.is_empty(),
                 is_engine: last_stage.engine.is_some(),
                 methods: methods_of(route),
                 skips_empty_posts: route.methods.is_empty(),

@@ -167,5 +167,5 @@ def _keys(stage: dict[str, str]) -> dict[str, str]:
     if keys and (missing := [name for name in _KEYS[:2] if name.lower() not in keys]):
         raise DownloadError(f"the keys of the stage are incomplete: set {' and '.join(missing)} too")
     if not all(value.isascii() and value.isprintable() for value in keys.values()):
-        raise DownloadError("a key of the stage has line breaks or special characters: set it to the key alone")
+        raise DownloadError("a key of the stage has line breaks or special characters: set it to only the key")
     return keys

@@ -61,7 +61,7 @@ class Source(ABC):
 
     @abstractmethod
     def blob_key(self, file: File) -> str:
-        """Files with the same key share their content, so only those who may read it must be able to get the key."""
+        """Files with the same key share their content, so getting the key must require permission to read it."""
 
     @abstractmethod
     def open(self, file: File, byte_range: str) -> AbstractContextManager[Body]:

@@ -1,4 +1,4 @@
-//! Removes the settings that need a control plane, so that a script for a cluster also runs alone.
+//! Removes the settings that need a control plane, so that a script for a cluster also runs without one.
 
 use std::collections::BTreeSet;
 use std::mem::take;

@@ -278,7 +278,7 @@ async fn forward(
         repeat::forbid_retry_after_crash(response.headers_mut());
     }
     // The error may be that of a call, and earlier calls of the request have had their effects.
-    if response.status().as_u16() >= 400 && route.has_calls() && route.has_at_most_once_stage() {
+    if response.status().as_u16() >= 400 && route.has_calls && route.has_at_most_once_stage() {
         repeat::forbid_retry(response.headers_mut());
     }
     if !route.is_engine
@@ -299,7 +299,7 @@ async fn forward(
         route.metrics.observe_spans(latency, &spans);
     }
     server_timing::add_server_timing(&mut response, &parts.headers, &route.pipeline, &spans, latency);
-    if route.has_calls() {
+    if route.has_calls {
         server_timing::join_lines(response.headers_mut());
     }
     let hint = match response.status() {

@@ -22,14 +22,14 @@ pub(super) fn may_reach_last_engine(headers: &HeaderMap, stage: &StageSpec) -> b
     has_several && retries.is_some_and(|retries| retries.saturating_add(2) >= stage.replicas)
 }
 
-/// Tells `openai` clients not to repeat a request whose engine has crashed.
+/// Prevents `openai` clients from repeating a request whose engine has crashed.
 pub(super) fn forbid_retry_after_crash(headers: &mut HeaderMap) {
     if headers.remove(crash_check::RESPONSE_HEADER).is_some() {
         forbid_retry(headers);
     }
 }
 
-/// Tells `openai` clients not to repeat a request, unless the response already decides this.
+/// Prevents `openai` clients from repeating a request, unless the response already decides this.
 pub(super) fn forbid_retry(headers: &mut HeaderMap) {
     headers
         .entry(X_SHOULD_RETRY)

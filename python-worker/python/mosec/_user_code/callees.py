@@ -7,7 +7,7 @@ from mosec.worker import SSEWorker, Worker, is_async
 
 
 def checked(calls: Any, arg_names: Collection[str], stage_types: tuple[type, ...]) -> dict[str, Any]:
-    """Returns a copy of `calls`. Its stages exist before their caller, so calls alone cannot form a cycle."""
+    """Returns a copy of `calls`. Its stages exist before their caller, so no cycle consists only of calls."""
     if calls is None:
         return {}
     if not isinstance(calls, Mapping):
