@@ -93,6 +93,8 @@ pub(super) struct ReceivedRequest {
     /// Number of replicas that failed while they had the request.
     losses: u8,
     pub(super) affinity: Option<AffinityKey>,
+    /// Whether only one replica can serve the request.
+    pub(super) is_pinned: bool,
 }
 
 impl ReceivedRequest {
@@ -110,6 +112,7 @@ impl ReceivedRequest {
             was_queued: false,
             losses: 0,
             affinity: None,
+            is_pinned: false,
         }
     }
 
@@ -122,6 +125,7 @@ impl ReceivedRequest {
     pub(super) fn ask_for_replica(&mut self, route: &Route, wanted: Option<ReplicaId>) {
         let place = route.nodes.iter().find(|(replica, _)| Some(*replica) == wanted);
         let line = pin::line(place.map(|(replica, node)| (*replica, node)));
+        self.is_pinned = place.is_some();
         self.affinity = place.map(|_| affinity::key_of(line.as_bytes())).or(self.affinity);
         self.first_lines = [&self.first_lines, line.as_bytes()].concat().into();
     }

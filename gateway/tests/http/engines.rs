@@ -6,14 +6,15 @@ use http_body_util::BodyExt as _;
 use mosec_dispatch::Request;
 use mosec_gateway::Config;
 use mosec_types::spec::EngineSpec;
-use mosec_types::{PipelineSpec, RouteSpec, StageIndex, StageSpec};
+use mosec_types::topology::{Phase, Placement};
+use mosec_types::{PipelineSpec, ReplicaId, RouteSpec, StageIndex, StageSpec};
 use tokio::io::{AsyncWriteExt as _, DuplexStream, duplex};
 use tokio::net::TcpStream;
 use tokio::time::Instant;
 
 use crate::client::{Version, body, connect_with_window};
 use crate::harness::{
-    Credit, TestGateway, advance_clock, config_with, eventually, key, serving, spec, topology,
+    Credit, TestGateway, advance_clock, config_with, deployment, eventually, key, serving, spec, topology,
     wait_until_stopped, within,
 };
 use crate::raw_client::{assert_starts_with, connect_and_send, get_root, read_to_end, read_until};
@@ -349,4 +350,42 @@ async fn the_route_of_an_engine_has_no_operation_in_the_openapi_document() {
         route["description"].is_string() && route["post"].is_null(),
         "{route}"
     );
+}
+
+#[tokio::test]
+async fn requests_that_wait_for_their_own_replica_are_no_load_for_autoscaling() {
+    let mut engine = EngineSpec::new("serve {socket}");
+    engine.sticky_responses = true;
+    let spec = PipelineSpec {
+        stages: vec![StageSpec {
+            max_replicas: Some(9),
+            ..StageSpec::with_engine("engine", engine)
+        }],
+        routes: vec![RouteSpec {
+            path: "/v1".into(),
+            stages: vec![StageIndex(0)],
+            ..RouteSpec::default()
+        }],
+        timeout: LONG_PAUSE,
+        ..spec()
+    };
+    let mut placed = deployment(1, spec, Phase::Serving);
+    placed.placements = vec![Placement {
+        stage: StageIndex(0),
+        replica: ReplicaId(1),
+        node: "a".parse().unwrap(),
+        gpus: Vec::new(),
+    }];
+    let gateway = TestGateway::with_config(Config::default(), topology(1, vec![placed])).await;
+    gateway.add_replica(key(1, 0)).await;
+    let pinned = b"GET /v1/responses/resp_a-mosec-1-0-1 HTTP/1.1\r\nhost: x\r\n\r\n";
+    let _served = open_stream(&gateway, pinned, STREAM_HEAD).await;
+    let _waiting = [
+        connect_and_send(&gateway, pinned).await,
+        connect_and_send(&gateway, REQUEST).await,
+    ];
+    gateway.wait_until_in_flight(3).await;
+    gateway.registry.sample_loads();
+    advance_clock(Duration::from_secs(20)).await;
+    assert_eq!(format!("{:.0}", gateway.registry.sample_loads()[0].open), "2");
 }

@@ -1,5 +1,7 @@
 //! Follows the stops and starts of a stage, and reports its load.
 
+use std::sync::Arc;
+
 use mosec_types::load::QueueLoad;
 use mosec_types::topology::Deployment;
 use tokio::time::Instant;
@@ -24,11 +26,21 @@ impl Dispatcher {
         }
     }
 
+    /// Leaves one request out of the load until the result is dropped, because it waits for a certain replica. Further
+    /// replicas could not take it.
+    #[must_use]
+    pub fn begin_pinned_wait(&self) -> impl Send + use<> {
+        self.state.lock().pinned_waits.clone()
+    }
+
     /// Updates the averages of the load. Returns them if the stage has `max_replicas` and recent requests.
     pub(crate) fn sample_load(&self, now: Instant) -> Option<QueueLoad> {
         let mut state = self.config.is_autoscaled.then(|| self.state.lock())?;
         let (queued, in_flight) = (state.queue.len(), state.targets.total().in_flight);
-        state.load.sample(queued + in_flight, now);
+        let pinned = Arc::strong_count(&state.pinned_waits) - 1;
+        state
+            .load
+            .sample((queued + in_flight).saturating_sub(pinned), now);
         (state.load.arrivals + state.load.open >= MIN_LOAD).then(|| QueueLoad {
             stage: self.config.key,
             arrivals: state.load.arrivals,

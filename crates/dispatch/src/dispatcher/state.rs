@@ -35,6 +35,8 @@ pub(super) struct State {
     /// Whether the pipeline is stopped or starting. Gateways hold its requests, and the grace period begins afterwards.
     pub(super) awaits_start: bool,
     pub(super) load: LoadMeter,
+    /// Has one more reference for each request that waits for a certain replica, here or at a target.
+    pub(super) pinned_waits: Arc<()>,
 }
 
 /// Actions that follow from a change of the state.

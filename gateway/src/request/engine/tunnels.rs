@@ -52,6 +52,15 @@ impl Tunnels {
                     _ => return Err(ErrorCode::Draining.into()),
                 },
             };
+            let begin_wait = || {
+                Some(
+                    router
+                        .dispatchers
+                        .dispatcher(route.first_stage)?
+                        .begin_pinned_wait(),
+                )
+            };
+            let _pinned_wait = request.is_pinned.then(begin_wait);
             let outcome = match timeout_at(request.deadline(route), receiver.recv()).await {
                 Ok(Some(Ok(tunnel))) => return Ok(tunnel),
                 Ok(Some(Err(outcome))) => outcome,
