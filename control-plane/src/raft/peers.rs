@@ -61,11 +61,15 @@ impl Peers {
     /// Returns the newest membership in the Raft log, even if it is not committed yet. If the log has none,
     /// returns the configured members.
     pub fn membership(&self) -> Membership<MemberId, BasicNode> {
+        self.read_membership(Membership::clone)
+    }
+
+    fn read_membership<T>(&self, read: impl FnOnce(&Membership<MemberId, BasicNode>) -> T) -> T {
         if let Some(raft) = self.raft.get() {
             let raft = raft.borrow();
             let logged = raft.membership_config.membership();
             if logged.voter_ids().next().is_some() {
-                return logged.clone();
+                return read(logged);
             }
         }
         let nodes: BTreeMap<_, _> = self
@@ -73,7 +77,7 @@ impl Peers {
             .iter()
             .map(|(&member, address)| (member, BasicNode::new(address)))
             .collect();
-        Membership::new(vec![nodes.keys().copied().collect()], nodes)
+        read(&Membership::new(vec![nodes.keys().copied().collect()], nodes))
     }
 
     /// Returns the configured address of a member.
@@ -115,7 +119,8 @@ impl Peers {
 
     /// Returns the addresses of all members.
     pub fn addresses(&self) -> Vec<String> {
-        self.all().into_iter().map(|(_, address)| address).collect()
+        let address = |(&member, node): (&MemberId, &BasicNode)| self.address(member, &node.addr).to_owned();
+        self.read_membership(|membership| membership.nodes().map(address).collect())
     }
 
     /// Returns a shared channel to a member. `logged` is its address in the Raft log.

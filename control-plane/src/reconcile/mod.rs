@@ -20,7 +20,7 @@ use std::time::Instant;
 use mosec_types::feature::Features;
 use mosec_types::load::LoadReport;
 use mosec_types::traffic::Counts;
-use mosec_types::{HistoryId, Incarnation, NodeId, Revision, Unreachable, WorkerStatus};
+use mosec_types::{HistoryId, Incarnation, NodeId, Revision, StageKey, Unreachable, WorkerStatus};
 use mosec_wire::control::proto::AuthorityReport;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -211,6 +211,15 @@ pub struct GatewayReport {
     pub metrics: Option<MetricsEndpoint>,
 }
 
+/// An agent's report.
+pub(crate) struct Heartbeat {
+    pub(crate) incarnation: Incarnation,
+    pub(crate) workers: Vec<WorkerStatus>,
+    pub(crate) settings: AgentSettings,
+    pub(crate) unreachable: Vec<Unreachable>,
+    pub(crate) load: LoadReport,
+}
+
 /// The leader's memory, shared between the control loop and the API.
 #[derive(Default)]
 pub struct SharedLeaderState {
@@ -282,35 +291,34 @@ impl SharedLeaderState {
         true
     }
 
-    /// Records the nodes that a process cannot reach. Does nothing if this member does not lead. `process`
-    /// identifies the process, and `reporter` is its name for display.
-    pub fn record_unreachable(&self, process: &str, reporter: &str, nodes: Vec<Unreachable>) {
-        if let Some(leader_state) = self.leader_state.lock().as_mut() {
-            leader_state
-                .unreachable
-                .record_report(process, reporter, nodes, Instant::now());
-        }
-    }
-
-    /// Renews a node's lease after a heartbeat. Returns `None` if this member does not lead.
-    pub fn renew_lease(
+    /// Renews a node's lease, and records its reports. Returns the stages that it should prepare, or `None` if this member
+    /// does not lead.
+    pub(crate) fn record_heartbeat(
         &self,
         model: &Model,
         node: &NodeId,
-        incarnation: Incarnation,
-        workers: Vec<WorkerStatus>,
-        settings: AgentSettings,
-    ) -> Option<Result<(), LeaseError>> {
+        heartbeat: Heartbeat,
+    ) -> Option<Result<Vec<StageKey>, LeaseError>> {
         let mut leader_state = self.leader_state.lock();
-        let leases = &mut leader_state.as_mut()?.leases;
-        let renewed = leases.renew(model.nodes.get(node), incarnation, workers, Instant::now());
-        if renewed.is_ok() {
-            leases.set_settings(node, settings);
-        }
-        if renewed == Ok(true) {
-            self.wake.notify_one();
-        }
-        Some(renewed.map(drop))
+        let (state, now) = (leader_state.as_mut()?, Instant::now());
+        let renewed = state.leases.renew(
+            model.nodes.get(node),
+            heartbeat.incarnation,
+            heartbeat.workers,
+            now,
+        );
+        Some(renewed.map(|has_changed| {
+            state.leases.set_settings(node, heartbeat.settings);
+            let from = format!("agent/{node}");
+            state
+                .unreachable
+                .record_report(&from, &from, heartbeat.unreachable, now);
+            state.loads.record_agent(node, heartbeat.load, now);
+            if has_changed {
+                self.wake.notify_one();
+            }
+            state.scaler.stages_to_prepare(node)
+        }))
     }
 }
 

@@ -1,11 +1,9 @@
 //! Heartbeat streams. Each heartbeat renews a lease in the leader's memory. Other members redirect the node
 //! to the leader.
 
-use std::time::Instant;
-
 use futures_util::{StreamExt as _, stream};
 use mosec_types::feature::Feature;
-use mosec_types::{Incarnation, NodeId, WorkerStatus};
+use mosec_types::{Incarnation, NodeId, StageKey, WorkerStatus};
 use mosec_wire::control::proto;
 use mosec_wire::control::proto::heartbeat_reply::Reply;
 use tokio::sync::watch;
@@ -15,6 +13,7 @@ use super::traffic;
 use crate::access;
 use crate::api::address::valid_address;
 use crate::api::{Api, ReplyStream, invalid};
+use crate::reconcile::Heartbeat;
 use crate::reports::lease::{AgentSettings, LeaseError};
 
 /// Responds to heartbeats until one is rejected, the node disconnects, its certificate expires, or this process stops.
@@ -60,7 +59,8 @@ impl HeartbeatResponder {
                 // A client requests worker logs. Repeat the last response and add the request.
                 Ok(()) = self.log_requests.changed() => {
                     if let Some((node, seq)) = &self.accepted {
-                        let ack = self.api.acknowledge(node, *seq);
+                        let stages = self.api.leadership.read(|state| state.scaler.stages_to_prepare(node));
+                        let ack = self.api.acknowledge(node, *seq, stages.unwrap_or_default());
                         if !ack.logs.is_empty() {
                             return Some(Ok(Reply::Ack(ack)));
                         }
@@ -81,12 +81,11 @@ impl HeartbeatResponder {
 }
 
 impl Api {
-    fn acknowledge(&self, node: &NodeId, seq: u64) -> proto::HeartbeatAck {
-        let stages = self.leadership.read(|state| state.scaler.stages_to_prepare(node));
+    fn acknowledge(&self, node: &NodeId, seq: u64, prepare: Vec<StageKey>) -> proto::HeartbeatAck {
         proto::HeartbeatAck {
             seq,
             logs: self.relay.pending_requests(node),
-            prepare: stages.into_iter().flatten().map(Into::into).collect(),
+            prepare: prepare.into_iter().map(Into::into).collect(),
         }
     }
 
@@ -113,12 +112,10 @@ impl Api {
         let leads = self.handle.leading_term().is_some();
         let renewed = leads.then(|| {
             let model = self.model.borrow().clone();
-            self.leadership.renew_lease(
-                &model,
-                node,
-                Incarnation(heartbeat.incarnation),
+            let report = Heartbeat {
+                incarnation: Incarnation(heartbeat.incarnation),
                 workers,
-                AgentSettings {
+                settings: AgentSettings {
                     missing_features: Feature::missing_in(&heartbeat.features),
                     metrics_address: valid_address(heartbeat.metrics_address),
                     leaves_on_stop: heartbeat.leaves_on_stop,
@@ -126,17 +123,13 @@ impl Api {
                     downloads,
                     stopping_gpus: heartbeat.stopping_gpus,
                 },
-            )
+                unreachable,
+                load: (&heartbeat.load.unwrap_or_default()).into(),
+            };
+            self.leadership.record_heartbeat(&model, node, report)
         });
         Ok(match renewed.flatten() {
-            Some(Ok(())) => {
-                let from = format!("agent/{node}");
-                self.leadership.record_unreachable(&from, &from, unreachable);
-                let load = (&heartbeat.load.unwrap_or_default()).into();
-                self.leadership
-                    .modify(|state| state.loads.record_agent(node, load, Instant::now()));
-                Reply::Ack(self.acknowledge(node, heartbeat.seq))
-            }
+            Some(Ok(prepare)) => Reply::Ack(self.acknowledge(node, heartbeat.seq, prepare)),
             Some(Err(LeaseError::NotRegistered)) => {
                 Reply::Refused(proto::HeartbeatRefusal::NotRegistered.into())
             }

@@ -116,10 +116,9 @@ impl Watcher {
                     members,
                 });
             }
-            let (shutdown, shutting_down) =
-                (self.api.shutdown.clone(), || Status::unavailable("shutting down"));
+            let shutting_down = || Status::unavailable("shutting down");
             tokio::select! {
-                () = shutdown.cancelled() => return Err(shutting_down()),
+                () = self.api.shutdown.cancelled() => return Err(shutting_down()),
                 changed = self.changed.changed() => changed.map_err(|_| shutting_down())?,
                 () = tokio::time::sleep(CHECK_INTERVAL) => {
                     if let Some(update) = self.check().await? {

@@ -1,6 +1,7 @@
 //! Leases of nodes, in the leader's memory. Does not read the clock: the caller passes `now`.
 
 use std::cell::LazyCell;
+use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
@@ -76,6 +77,18 @@ pub struct AgentSettings {
 }
 
 impl Lease {
+    fn new(incarnation: Incarnation, granted: Instant) -> Self {
+        Self {
+            incarnation,
+            last_heartbeat: None,
+            granted,
+            workers: Vec::new(),
+            settings: AgentSettings::default(),
+            failures: BTreeMap::new(),
+            stopping_since: BTreeMap::new(),
+        }
+    }
+
     fn occupied(&self, now: Instant) -> Option<Occupied> {
         let mut shares = self.settings.stopping_gpus.clone();
         shares.retain(|gpu, _| {
@@ -170,30 +183,26 @@ impl Leases {
                     .zip(&workers)
                     .all(|(known, now)| known.equals_except_usage(now))
         };
-        let has_changed = node.health != NodeHealth::Up || !self.get(node).is_some_and(is_same);
-        let previous = self.leases.remove(&node.id);
-        let previous = previous.filter(|lease| lease.incarnation == incarnation);
-        let (mut failures, stopping_since) = previous
-            .map(|lease| (lease.failures, lease.stopping_since))
-            .unwrap_or_default();
-        failures.retain(|_, last| is_recent(*last, now));
+        let mut has_changed = node.health != NodeHealth::Up;
+        let lease = match self.leases.entry(node.id.clone()) {
+            Entry::Occupied(known) if known.get().incarnation == incarnation => known.into_mut(),
+            entry => {
+                has_changed = true;
+                let new = || Lease::new(incarnation, now);
+                entry.and_modify(|lease| *lease = new()).or_insert_with(new)
+            }
+        };
+        has_changed |= !is_same(lease);
+        lease.failures.retain(|_, last| is_recent(*last, now));
         for worker in workers.iter().filter(is_stuck) {
             let revision = worker.stage.revision;
-            if failures.insert(revision, now).is_none() {
+            if lease.failures.insert(revision, now).is_none() {
                 let node = &node.id;
                 tracing::warn!(%node, %revision, "workers fail to start on this node; it is the last choice for new replicas");
             }
         }
-        let lease = Lease {
-            incarnation,
-            last_heartbeat: Some(now),
-            granted: now,
-            workers,
-            settings: AgentSettings::default(),
-            failures,
-            stopping_since,
-        };
-        self.leases.insert(node.id.clone(), lease);
+        (lease.last_heartbeat, lease.granted) = (Some(now), now);
+        (lease.workers, lease.settings) = (workers, AgentSettings::default());
         Ok(has_changed)
     }
 
@@ -227,18 +236,15 @@ impl Leases {
 
     /// Starts leases for newly registered nodes, and removes those of unknown nodes.
     pub fn observe(&mut self, nodes: &BTreeMap<NodeId, Node>, now: Instant) {
+        // Nodes rarely change, and one pass is much cheaper than two searches for each of them.
+        let known = self.leases.iter().map(|(id, lease)| (id, lease.incarnation));
+        if known.eq(nodes.iter().map(|(id, node)| (id, node.incarnation))) {
+            return;
+        }
         self.leases.retain(|id, _| nodes.contains_key(id));
         for node in nodes.values() {
             if self.get(node).is_none() {
-                let lease = Lease {
-                    incarnation: node.incarnation,
-                    last_heartbeat: None,
-                    granted: now,
-                    workers: Vec::new(),
-                    settings: AgentSettings::default(),
-                    failures: BTreeMap::new(),
-                    stopping_since: BTreeMap::new(),
-                };
+                let lease = Lease::new(node.incarnation, now);
                 self.leases.insert(node.id.clone(), lease);
             }
         }
@@ -299,15 +305,20 @@ impl Leases {
 
     /// Returns commands that store which agents leave when they stop.
     pub fn temporary_marks(&self, model: &Model) -> Vec<Command> {
-        let is_unmarked = |node: &&Node| {
-            !model.temporary_nodes.contains(&node.id)
-                && self.get(node).is_some_and(|lease| lease.settings.leaves_on_stop)
+        let unmarked = |(id, lease): (&NodeId, &Lease)| {
+            if !lease.settings.leaves_on_stop || model.temporary_nodes.contains(id) {
+                return None;
+            }
+            model
+                .nodes
+                .get(id)
+                .filter(|it| it.incarnation == lease.incarnation)
         };
         let mark = |node: &Node| Command::MarkTemporary {
             node: node.id.clone(),
             incarnation: node.incarnation,
         };
-        let marks = model.nodes.values().filter(is_unmarked).map(mark);
+        let marks = self.leases.iter().filter_map(unmarked).map(mark);
         marks.filter(|mark| mark.format() <= model.format).collect()
     }
 
