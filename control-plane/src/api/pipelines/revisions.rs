@@ -134,12 +134,17 @@ pub(crate) async fn list(
         .get(&pipeline)
         .into_iter()
         .flat_map(|log| log.iter());
+    let stage_names = |revision| {
+        let stages = log.find(revision).into_iter().flat_map(|it| &it.spec.stages);
+        stages.map(|it| it.name.clone()).collect()
+    };
     let scaling = decisions.map(|decision| proto::ScalingDecision {
         revision: decision.revision.0,
         activity: decision.activity.name().into(),
         replicas: decision.replicas.clone(),
         reason: decision.reason.clone(),
         at_unix_ms: decision.at_unix_ms,
+        stages: stage_names(decision.revision),
     });
     Ok(proto::HistoryResponse {
         revisions,

@@ -48,6 +48,19 @@ pub(crate) struct DecisionReport {
     /// For each stage.
     replicas: Vec<u32>,
     reason: String,
+    #[serde(skip)]
+    stages: Vec<String>,
+}
+
+impl DecisionReport {
+    /// Formats the sizes, such as `decode=1,find=2`. A single stage needs no name.
+    fn replicas_cell(&self) -> String {
+        let size = |(index, count): (usize, &u32)| match self.stages.get(index) {
+            Some(name) if self.stages.len() > 1 => format!("{}={count}", sanitize(name)),
+            _ => count.to_string(),
+        };
+        Vec::from_iter(self.replicas.iter().enumerate().map(size)).join(",")
+    }
 }
 
 impl From<proto::ScalingDecision> for DecisionReport {
@@ -58,6 +71,7 @@ impl From<proto::ScalingDecision> for DecisionReport {
             activity: decision.activity,
             replicas: decision.replicas,
             reason: decision.reason,
+            stages: decision.stages,
         }
     }
 }
@@ -69,12 +83,11 @@ pub(crate) fn render_history(decisions: &[DecisionReport], names: &PipelineNames
     }
     let mut table = new_table(&["TIME", "REVISION", "ACTIVITY", "REPLICAS", "REASON"]);
     for decision in decisions {
-        let replicas: Vec<_> = decision.replicas.iter().map(u32::to_string).collect();
         table.add_row([
             decision.at.clone(),
             decision.revision.to_string(),
             sanitize(&decision.activity),
-            replicas.join(","),
+            decision.replicas_cell(),
             format_reason(&decision.reason, names),
         ]);
     }
@@ -103,6 +116,24 @@ fn format_reason(reason: &str, names: &PipelineNames<'_>) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_sizes_of_several_stages_have_names() {
+        for (stages, replicas, expected) in [
+            (vec!["a".into(), "b".into()], vec![1, 2], " a=1,b=2 "),
+            (vec!["a".into()], vec![3], " 3 "),
+            (vec![], vec![1, 2], " 1,2 "),
+        ] {
+            let decision = proto::ScalingDecision {
+                stages,
+                replicas,
+                reason: "load".into(),
+                ..Default::default()
+            };
+            let text = render_history(&[decision.into()], &PipelineNames::new());
+            assert!(text.contains(expected), "{text}");
+        }
+    }
 
     #[test]
     fn reasons_name_the_pipelines_that_the_user_may_see() {
