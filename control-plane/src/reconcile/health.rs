@@ -25,12 +25,16 @@ pub(super) fn outages(
 ) -> BTreeMap<Revision, Outage> {
     let outage = |rollout: &Rollout| {
         let deployment = &rollout.deployment;
-        if deployment.activity.awaits_start() {
-            let reason = scaler.start_problem(model, rollout, now)?;
+        if !deployment.activity.is_active()
+            && let Some(reason) = scaler.start_problem(model, rollout, now)
+        {
             return Some(Outage {
                 stages: deployment.stages().map(|(index, _)| index).collect(),
                 reason,
             });
+        }
+        if deployment.activity.awaits_start() {
+            return None;
         }
         let stages = view_of(model, leases, rollout, now).unready_stages(unreachable);
         let reason = format!(

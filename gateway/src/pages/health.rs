@@ -111,6 +111,9 @@ fn describe_problem(shared: &Shared, route: &Route) -> Option<String> {
         Some(Activity::Stopped) => {
             format!("{path}: pipeline {pipeline} cannot start: see `mosectl status`\n")
         }
+        Some(Activity::Stopping) => {
+            format!("{path}: pipeline {pipeline} is still stopping: see `mosectl status`\n")
+        }
         _ => format!("{path}: stage {stage} of pipeline {pipeline} has no ready worker\n"),
     })
 }

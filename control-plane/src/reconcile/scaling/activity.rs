@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use mosec_types::PipelineSpec;
 use mosec_types::spec::DEFAULT_MAX_START_WAIT;
-use mosec_types::topology::{Activity, Phase};
+use mosec_types::topology::{Activity, Node, Phase};
 
 use super::cluster::{Cluster, change_activity};
 use super::observed::Observed;
@@ -67,7 +67,9 @@ pub(super) fn follow_start(
             ),
             Coverage::Stuck => (Activity::Failed, view.start_failure()?),
         },
-        Activity::Failed if age >= RETRY_DELAY => (Activity::Stopped, "its last start failed".into()),
+        Activity::Failed if age >= RETRY_DELAY || has_new_agent(cluster, rollout, observed) => {
+            (Activity::Stopped, "its last start failed".into())
+        }
         _ => return None,
     };
     Some(change_activity(rollout, activity, &reason))
@@ -78,6 +80,17 @@ fn has_other_node(cluster: &Cluster<'_>, rollout: &Rollout, observed: &Observed)
     let mut room = StartRoom::new(cluster.model, cluster.placements.failures());
     cluster.failed_nodes(rollout.deployment.revision) != observed.failed_nodes
         && room.plan(rollout).coverage == Coverage::Complete
+}
+
+/// Returns whether the next start would use an agent that has joined or restarted since the failure.
+fn has_new_agent(cluster: &Cluster<'_>, rollout: &Rollout, observed: &Observed) -> bool {
+    let (nodes, known) = (&cluster.model.nodes, observed.agents_at_failure.as_ref());
+    let is_new = |node: &Node| known.is_some_and(|it| it.get(&node.id) != Some(&node.incarnation));
+    if !nodes.values().any(is_new) {
+        return false;
+    }
+    let plan = StartRoom::new(cluster.model, cluster.placements.failures()).plan(rollout);
+    plan.coverage == Coverage::Complete && plan.placements.iter().any(|at| is_new(&nodes[&at.node]))
 }
 
 /// Decides the next step of a stop. `must_stop`: whether another pipeline waits for the resources.

@@ -56,7 +56,7 @@ impl Scaler {
         )
     }
 
-    /// Returns why requests fail or would fail, for a revision that awaits its start.
+    /// Returns why requests fail or would fail, for a revision that is not active.
     pub(crate) fn start_problem(&self, model: &Model, rollout: &Rollout, now: Instant) -> Option<String> {
         let deployment = &rollout.deployment;
         let observed = self.observed.get(&deployment.revision)?;
@@ -73,6 +73,12 @@ impl Scaler {
             }
             (Activity::Stopped, Some(obstacle)) if has_no_update() => {
                 Some(format!("it cannot start: {obstacle}"))
+            }
+            // Before a request asks for the next attempt, it is healthy. Otherwise, a load balancer would never send one.
+            (activity, _)
+                if observed.has_failed && (activity == Activity::Starting || observed.demand.is_some()) =>
+            {
+                Some("its last start has failed, and the next one is not ready yet".into())
             }
             _ => (now > observed.demand?.since + limit)
                 .then(|| format!("it has not started within {limit:?} (`max_start_wait`)")),

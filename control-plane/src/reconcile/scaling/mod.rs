@@ -106,6 +106,9 @@ impl Scaler {
                 loads.requests(&deployment.spec.name, now),
                 now,
             );
+            if deployment.activity == Activity::Failed {
+                observed.observe_failure(&model.nodes);
+            }
             if let Some(samples) = &samples {
                 observed.observe_load(deployment, samples, now);
             }

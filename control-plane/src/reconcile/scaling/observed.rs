@@ -1,10 +1,10 @@
 //! The leader's observations of one serving revision that scales.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::{Duration, Instant};
 
-use mosec_types::topology::{Activity, Deployment};
-use mosec_types::{NodeId, StageKey};
+use mosec_types::topology::{Activity, Deployment, Node};
+use mosec_types::{Incarnation, NodeId, StageKey};
 
 use super::size::StageSize;
 use crate::planner::occupied::SLOW_STOP;
@@ -39,6 +39,10 @@ pub(super) struct Observed {
     pub(super) demand: Option<Demand>,
     /// The nodes on which it had failed before its current start.
     pub(super) failed_nodes: BTreeSet<NodeId>,
+    /// Whether a start has failed since it last served.
+    pub(super) has_failed: bool,
+    /// The agents at the time of the failure, while it is [`Activity::Failed`].
+    pub(super) agents_at_failure: Option<BTreeMap<NodeId, Incarnation>>,
     /// When it first served after its last stop.
     pub(super) turn_began: Option<Instant>,
     /// Why the stopped revision would get no place, and the version of the state for which this was checked.
@@ -64,6 +68,8 @@ impl Observed {
             last_progress: now,
             demand: None,
             failed_nodes: BTreeSet::new(),
+            has_failed: false,
+            agents_at_failure: None,
             turn_began: None,
             lack_of_room: (None, 0),
             start_time: Duration::ZERO,
@@ -88,6 +94,7 @@ impl Observed {
             *self = Self {
                 start_time: self.start_time,
                 demand: self.demand,
+                has_failed: self.has_failed && deployment.activity.awaits_start(),
                 failed_nodes: std::mem::take(&mut self.failed_nodes),
                 turn_began: self
                     .turn_began
@@ -112,6 +119,12 @@ impl Observed {
         } else {
             requests.last_used
         });
+    }
+
+    pub(super) fn observe_failure(&mut self, nodes: &BTreeMap<NodeId, Node>) {
+        let agents = || nodes.values().map(|it| (it.id.clone(), it.incarnation)).collect();
+        self.agents_at_failure.get_or_insert_with(agents);
+        self.has_failed = true;
     }
 
     fn next_demand(&self, now: Instant) -> Option<Demand> {

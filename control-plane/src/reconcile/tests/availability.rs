@@ -447,7 +447,7 @@ fn an_update_that_is_too_large_names_the_remedy() {
 }
 
 #[test]
-fn a_start_is_unhealthy_only_after_a_crash() {
+fn a_start_is_unhealthy_after_a_crash_but_not_after_a_stop() {
     let mut sim = Simulation::new(1, &[on_demand("p", 1)]);
     sim.load("p", 1.0, 5);
     assert_eq!((sim.activity("p"), sim.outage("p")), (Starting, None));
@@ -457,6 +457,55 @@ fn a_start_is_unhealthy_only_after_a_crash() {
     assert!(sim.activity("p") == Starting && sim.outage("p").is_some());
     sim.run(10);
     assert_eq!(sim.outage("p"), None);
+}
+
+#[test]
+fn the_attempt_after_a_failed_start_is_unhealthy_until_it_serves() {
+    let mut sim = Simulation::new(1, &[on_demand("p", 1)]);
+    sim.starts_fail = true;
+    sim.load("p", 1.0, 2);
+    assert!(sim.activity("p") == Failed && sim.outage("p").is_some());
+    sim.starts_fail = false;
+    sim.load("p", 0.0, 31);
+    assert_eq!((sim.activity("p"), sim.outage("p")), (Stopped, None));
+    sim.load("p", 1.0, 5);
+    assert!(sim.activity("p") == Starting && sim.outage("p").is_some());
+    sim.run(10);
+    assert_eq!((sim.responds("p"), sim.outage("p")), (true, None));
+    sim.load("p", 0.0, 70);
+    sim.load("p", 1.0, 5);
+    assert_eq!((sim.activity("p"), sim.outage("p")), (Starting, None));
+}
+
+#[test]
+fn a_suitable_new_agent_ends_the_pause_after_a_failed_start() {
+    for (name, gpus, expected) in [("a", 1, Stopped), ("b", 1, Stopped), ("b", 0, Failed)] {
+        let mut sim = Simulation::new(1, &[on_demand("p", 1)]);
+        sim.starts_fail = true;
+        sim.load("p", 1.0, 2);
+        sim.load("p", 0.0, 16);
+        let mut node = node_with_gpus(name, gpus);
+        node.incarnation = Incarnation(2);
+        sim.apply(register(node));
+        sim.run(2);
+        assert_eq!(sim.activity("p"), expected, "{name} with {gpus} GPUs");
+        assert_eq!(sim.outage("p").is_some(), expected == Failed);
+    }
+}
+
+#[test]
+fn a_stop_that_outlasts_held_requests_is_unhealthy() {
+    let mut spec = on_demand("p", 1);
+    spec.max_start_wait = Some(Duration::from_secs(20));
+    spec.timeout = Duration::from_secs(300);
+    let mut sim = Simulation::new(1, &[spec, on_demand("q", 1)]);
+    sim.load("p", 1.0, 60);
+    sim.clients("p").streams = 1;
+    sim.load("q", 1.0, 10);
+    assert_eq!((sim.activity("p"), sim.outage("p")), (Stopping, None));
+    sim.run(15);
+    assert_eq!(sim.activity("p"), Stopping);
+    assert!(sim.outage("p").unwrap().contains("`max_start_wait`"));
 }
 
 #[test]

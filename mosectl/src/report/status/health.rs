@@ -53,7 +53,7 @@ fn revision_problems(revision: &RevisionReport) -> Vec<String> {
     if revision.activity == Some(Activity::Failed) {
         return vec!["its last start has failed".into()];
     }
-    if revision.awaits_start() {
+    if revision.awaits_start() || revision.start_problem().is_some() {
         return Vec::from_iter(revision.outage.clone());
     }
     let stages = revision.stages.iter().filter_map(|stage| {
@@ -159,6 +159,11 @@ mod tests {
             it.pipelines[0].outage = Some("it cannot start".into());
         };
         check(without_room, "ocr revision 9: it cannot start");
+        let slow_stop = |it: &mut Report| {
+            it.pipelines[0].activity = Some(Activity::Stopping);
+            it.pipelines[0].outage = Some("it has not started".into());
+        };
+        check(slow_stop, "ocr revision 9: it has not started");
         let unreachable = |it: &mut Report| {
             let found = UnreachableReport::new("a", Default::default());
             it.pipelines[0].unreachable.push(found);

@@ -406,6 +406,13 @@ impl RevisionReport {
         self.activity.is_some_and(Activity::awaits_start)
     }
 
+    /// Returns why its requests fail, if they wait for a start.
+    fn start_problem(&self) -> Option<&str> {
+        self.outage
+            .as_deref()
+            .filter(|_| self.activity.is_some_and(|it| !it.is_active()))
+    }
+
     /// Formats the number of ready replicas of each stage, such as `decode 1/1  find 0/2`.
     pub(crate) fn readiness(&self) -> String {
         let stage = |stage: &StageReport| format!("{} {}/{}", stage.name, stage.ready, stage.replicas);

@@ -41,10 +41,17 @@ pub(crate) fn render(report: &Report) -> String {
     {
         let _ = writeln!(text, "\nwarning: {warning}");
     }
-    for revision in &report.pipelines {
+    for revision in failed_last(&report.pipelines) {
         append_details(&mut text, revision);
     }
     text
+}
+
+/// Moves the failed revisions of each pipeline behind the others, so that its first row shows its present state.
+fn failed_last(revisions: &[RevisionReport]) -> Vec<&RevisionReport> {
+    let mut sorted = Vec::from_iter(revisions);
+    sorted.sort_by_key(|&it| (&it.name, it.phase == "failed"));
+    sorted
 }
 
 /// Warns of running gateways and agents whose build does not support all settings of pipelines.
@@ -81,7 +88,7 @@ fn pipeline_table(report: &Report) -> Table {
     let mut table = new_table(&[
         "PIPELINE", "REVISION", "PHASE", "WEIGHT", "READY", "ROUTES", "REASON",
     ]);
-    for revision in &report.pipelines {
+    for revision in failed_last(&report.pipelines) {
         let models = match revision.models.as_slice() {
             [] => String::new(),
             models => format!(" (models {})", list_some(models)),
@@ -115,7 +122,7 @@ pub(crate) fn replica_table(revisions: &[RevisionReport]) -> Table {
         "LAST ERROR",
     ];
     let mut table = new_table(&header);
-    for revision in revisions {
+    for revision in failed_last(revisions) {
         for replica in &revision.replicas {
             let [cpu, memory] = replica.usage();
             table.add_row([
@@ -201,7 +208,7 @@ fn append_details(text: &mut String, revision: &RevisionReport) {
             "\n{name} revision {number} failed to start, so its requests fail with 503:\n{}",
             indent(reason)
         );
-    } else if let Some(outage) = revision.outage.as_ref().filter(|_| revision.awaits_start()) {
+    } else if let Some(outage) = revision.start_problem() {
         let _ = writeln!(
             text,
             "\n{name} revision {number} is unavailable, so its requests wait, and get 503 after `max_start_wait`:\n{}",

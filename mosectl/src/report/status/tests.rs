@@ -450,3 +450,17 @@ fn a_worker_without_a_placement_is_leaving_while_its_node_may_only_pause() {
         assert_eq!(report.nodes[0].leaving, leaving, "after {last_contact_ms} ms");
     }
 }
+
+#[test]
+fn only_the_table_lists_an_old_failed_revision_after_the_serving_one() {
+    let mut response = response();
+    response
+        .deployments
+        .push(deployment("asr", 7, Phase::Serving, vec![]));
+    let report = Report::try_from(response).unwrap();
+    assert_eq!(report.pipelines[0].revision, 5);
+    let text = table::render(&report);
+    let rows = text.lines().skip_while(|it| !it.starts_with("asr")).take(3);
+    let revisions = Vec::from_iter(rows.filter_map(|it| it.split_whitespace().nth(1)));
+    assert_eq!(revisions, ["7", "5", "9"]);
+}
