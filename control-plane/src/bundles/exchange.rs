@@ -4,8 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use futures_util::future::ready;
-use futures_util::stream::{FuturesUnordered, StreamExt as _, TryStreamExt as _};
+use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use mosec_types::BundleId;
 use mosec_wire::control::proto::control_plane_client::ControlPlaneClient;
 use mosec_wire::control::{BUNDLE_TIMEOUT, FORWARDED_KEY, bundle_chunks, collect_bundle, proto};
@@ -20,8 +19,6 @@ use crate::raft::peers::are_majority;
 
 /// Timeout for asking another member which bundles it has. Less than a client's timeout for one attempt.
 const REQUEST_TIMEOUT: Duration = Duration::from_millis(1500);
-/// Maximum number of concurrent requests to one member.
-const MAX_CONCURRENT_REQUESTS: usize = 16;
 /// How long to wait for the other members after a majority has a bundle. Slower members fetch it themselves later.
 const SLOW_MEMBER_GRACE: Duration = Duration::from_secs(1);
 
@@ -110,37 +107,6 @@ impl Bundles {
         holders
     }
 
-    /// Returns the number of `wanted` bundles that a member lacks but could fetch.
-    ///
-    /// A new member only becomes a voter when this number is zero. Bundles that no member has do not count, because the
-    /// new member could never fetch them. Such bundles can exist after `mosectl cluster accept`.
-    pub(crate) async fn count_missing(
-        &self,
-        member: MemberId,
-        address: &str,
-        wanted: &BTreeSet<BundleId>,
-    ) -> Result<usize, Status> {
-        let client = self.client(address)?;
-        let requests = futures_util::stream::iter(wanted.iter().copied()).map(|id| {
-            let mut client = client.clone();
-            async move {
-                let has_bundle = match member == self.0.member {
-                    true => self.touch(id).await?,
-                    false => self.query_bundle(&mut client, member, id).await?,
-                };
-                Ok::<_, Status>((!has_bundle).then_some(id))
-            }
-        });
-        let missing = requests
-            .buffer_unordered(MAX_CONCURRENT_REQUESTS)
-            .try_filter_map(|id| ready(Ok(id)));
-        let missing: Vec<_> = missing.try_collect().await?;
-        let available = futures_util::stream::iter(missing)
-            .map(|id| async move { !self.find_holders(id).await.members.is_empty() })
-            .buffer_unordered(MAX_CONCURRENT_REQUESTS);
-        Ok(available.filter(|available| ready(*available)).count().await)
-    }
-
     /// Sends a bundle of this member to the other members. Returns when all of them have it, or when a majority has
     /// it and the others are slow.
     pub(crate) async fn replicate(&self, id: BundleId, received: &Received) -> Holders {
@@ -205,7 +171,7 @@ impl Bundles {
         self.query_bundle(&mut self.client(address)?, member, id).await
     }
 
-    async fn query_bundle(
+    pub(super) async fn query_bundle(
         &self,
         client: &mut ControlPlaneClient<Channel>,
         member: MemberId,

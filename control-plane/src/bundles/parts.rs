@@ -4,14 +4,18 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use futures_util::future::{join, join_all};
+use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
 use mosec_bundle::weights::{FileList, MAX_FILES};
 use mosec_types::BundleId;
 use mosec_wire::control::proto::{HasBundleRequest, HasBundleResponse};
-use tonic::Status;
+use tonic::{Code, Status};
 
 use super::Bundles;
 use super::exchange::Holders;
 use crate::raft::MemberId;
+
+/// Maximum number of concurrent requests to one member.
+const MAX_CONCURRENT_REQUESTS: usize = 16;
 
 /// The content of some lists.
 #[derive(Default)]
@@ -73,7 +77,7 @@ impl Bundles {
         let mut all = Vec::new();
         for ids in ids.chunks(Self::MAX_REQUESTED_PARTS) {
             let others = self.others().into_iter().map(|(member, address)| async move {
-                (member, self.query_parts(&address, ids, uploader).await)
+                (member, self.query_parts(member, &address, ids, uploader).await)
             });
             let (local, mut responses) = join(self.local_parts(ids, ""), join_all(others)).await;
             responses.push((self.0.member, local));
@@ -96,19 +100,22 @@ impl Bundles {
         all
     }
 
-    /// Like [`Self::count_missing`], for the parts of `lists`.
-    pub(crate) async fn count_missing_parts(
+    /// Returns the number of `wanted` bundles that a member lacks but could fetch.
+    ///
+    /// A new member only becomes a voter when this number is zero. Bundles that no member has do not count, because the
+    /// new member could never fetch them. Such bundles can exist after `mosectl cluster accept`.
+    pub(crate) async fn count_missing(
         &self,
         member: MemberId,
         address: &str,
-        lists: &BTreeSet<BundleId>,
+        wanted: BTreeSet<BundleId>,
     ) -> Result<usize, Status> {
-        let ids = Vec::from_iter(self.parts_of(lists).await.ids);
+        let ids = Vec::from_iter(wanted);
         let mut missing = Vec::new();
         for ids in ids.chunks(Self::MAX_REQUESTED_PARTS) {
             let response = match member == self.0.member {
                 true => self.local_parts(ids, "").await?,
-                false => self.query_parts(address, ids, "").await?,
+                false => self.query_parts(member, address, ids, "").await?,
             };
             let mut stored = response.stored_parts.into_iter();
             missing.extend(ids.iter().filter(|_| stored.next() != Some(true)));
@@ -119,6 +126,7 @@ impl Bundles {
 
     async fn query_parts(
         &self,
+        member: MemberId,
         address: &str,
         ids: &[BundleId],
         uploader: &str,
@@ -128,6 +136,20 @@ impl Bundles {
             uploader: uploader.to_owned(),
             ..Default::default()
         });
-        Self::ask(&mut self.client(address)?, request).await
+        let mut client = self.client(address)?;
+        match Self::ask(&mut client, request).await {
+            // Members of earlier releases miss the `id`, and need a request for each bundle.
+            Err(status) if status.code() == Code::InvalidArgument => {
+                let requests = stream::iter(ids.to_vec()).map(|id| {
+                    let mut client = client.clone();
+                    async move { self.query_bundle(&mut client, member, id).await }
+                });
+                Ok(HasBundleResponse {
+                    stored_parts: requests.buffered(MAX_CONCURRENT_REQUESTS).try_collect().await?,
+                    ..Default::default()
+                })
+            }
+            result => result,
+        }
     }
 }

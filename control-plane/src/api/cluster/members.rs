@@ -34,13 +34,9 @@ pub(crate) struct MissingBundles {
 impl BundleStatus for MissingBundles {
     async fn missing_bundles(&self, member: MemberId, address: &str) -> Result<usize, String> {
         let model = self.model.borrow().clone();
-        let (wanted, lists) = (model.bundles(), model.file_lists());
-        let missing = tokio::try_join!(
-            self.bundles.count_missing(member, address, &wanted),
-            self.bundles.count_missing_parts(member, address, &lists)
-        );
-        let (bundles, parts) = missing.map_err(|status| status.message().to_owned())?;
-        Ok(bundles + parts)
+        let wanted = &self.bundles.parts_of(&model.file_lists()).await.ids | &model.bundles();
+        let missing = self.bundles.count_missing(member, address, wanted).await;
+        missing.map_err(|status| status.message().to_owned())
     }
 }
 
