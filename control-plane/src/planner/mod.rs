@@ -2,8 +2,9 @@
 //!
 //! A replica stays on its node as long as the node may run it. Suspect nodes keep their replicas, too, because moving
 //! a replica costs a cold start. New replicas go to nodes that are up, not drained, and have the required labels and
-//! resources. Each stage is spread evenly. Among equally good nodes, the planner prefers those that run neighboring
-//! stages of a route or call, then those that have its files, and then the node with the fewest replicas.
+//! resources. Each stage is spread evenly. Among equally good nodes, the planner prefers those that have its model
+//! files, then those that run neighboring stages of a route or call, then those that have run the pipeline, and then the
+//! node with the fewest replicas.
 //!
 //! Replicas are interchangeable: a stage that shrinks keeps those that work, whatever their numbers. The first replica of
 //! each stage has precedence over further ones.
@@ -53,6 +54,8 @@ pub struct Input<'a> {
     pub avoid: &'a Avoid,
     /// Nodes that probably have the files of the revision.
     pub warm_nodes: &'a BTreeSet<NodeId>,
+    /// Nodes that probably have the model files of each stage, or have run it beside a stage with such files.
+    pub stage_nodes: &'a BTreeMap<StageIndex, BTreeSet<NodeId>>,
 }
 
 /// Nodes and placements where workers recently could not start, or will not start.
@@ -478,7 +481,9 @@ impl<'a> Planner<'a> {
                 .or_else(|| self.layout.blocking_constraint(stage, spec, replica, node));
             obstacle.is_none().then_some((node, gpus))
         };
+        let earlier_nodes = self.input.stage_nodes.get(&stage);
         let rank = |(node, _): &(&Node, Vec<u32>)| {
+            let is_new = earlier_nodes.is_none_or(|nodes| !nodes.contains(&node.id));
             let own_replicas = self.layout.count(stage, &node.id);
             let neighbors = target.neighbors.iter();
             let neighbor_replicas: u32 = neighbors.map(|&stage| self.layout.count(stage, &node.id)).sum();
@@ -495,7 +500,10 @@ impl<'a> Planner<'a> {
                 ),
                 self.layout.evenness(stage, spec, node, share),
                 own_replicas,
+                // A download is slow, and fails if the source has changed.
+                is_new && !spec.model_files.is_empty(),
                 std::cmp::Reverse(attraction),
+                is_new,
                 !self.input.warm_nodes.contains(&node.id),
                 self.usage.replica_count(&node.id),
             )

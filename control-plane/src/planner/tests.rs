@@ -20,6 +20,7 @@ fn plan_serving(
 ) -> Plan {
     let deployment = rollout(5, spec, Phase::Serving, current.to_vec()).deployment;
     plan(Input {
+        stage_nodes: &Default::default(),
         warm_nodes: &Default::default(),
         deployment: &deployment,
         goal: &deployment.replica_counts(),

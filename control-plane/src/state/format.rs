@@ -62,7 +62,7 @@ pub const THIRD: Format = Format(3);
 /// The fourth format. It adds the `required_features` of pipelines, restarts in place, the list of gateways, and
 /// canaries that stop with their pipeline.
 /// Engines get `include_usage` and `sticky_responses`, and stages get `calls`.
-/// `model_files` get paths and URLs.
+/// `model_files` get paths and URLs, and the revision log gets `stage_nodes`.
 pub const FOURTH: Format = Format(4);
 
 impl Default for Format {

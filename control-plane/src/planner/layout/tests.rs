@@ -29,6 +29,7 @@ fn plan_scaled_pipeline(
 ) -> Plan {
     let ready = current.iter().filter(|place| !starting.contains(place));
     plan(Input {
+        stage_nodes: &Default::default(),
         warm_nodes: &Default::default(),
         deployment: &Deployment {
             replicas: goal.to_vec(),

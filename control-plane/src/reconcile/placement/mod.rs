@@ -59,6 +59,7 @@ pub(super) fn plan_with_usage(
         ready,
         avoid,
         warm_nodes: &rollout.warm_nodes,
+        stage_nodes: &model.stage_nodes(&rollout.deployment),
     })
 }
 

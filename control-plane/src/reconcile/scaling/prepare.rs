@@ -32,6 +32,7 @@ impl Preparation {
         let deployment = &rollout.deployment;
         let (spec, revision) = (&deployment.spec, deployment.revision);
         let failed = cluster.failed_nodes(revision);
+        let stage_nodes = cluster.model.stage_nodes(deployment);
         let limit = rollout
             .time_limit()
             .filter(|_| deployment.phase.is_rollout())
@@ -46,7 +47,10 @@ impl Preparation {
                 },
             );
             let has_run = deployment.phase == Phase::Serving
-                && rollout.warm_nodes.contains(node)
+                && stage_nodes
+                    .get(&at.stage)
+                    .unwrap_or(&rollout.warm_nodes)
+                    .contains(node)
                 && !failed.contains(node);
             if has_run || (spec.source.requirements.is_empty() && stage.model_files.is_empty()) {
                 return None;

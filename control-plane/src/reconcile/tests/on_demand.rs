@@ -1,13 +1,14 @@
 use std::time::Duration;
 
 use mosec_types::PipelineSpec;
+use mosec_types::spec::ModelFiles;
 use mosec_types::topology::Activity::{Active, Failed, Starting, Stopped, Stopping};
 use mosec_types::topology::Phase;
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 
 use super::simulation::{START_TIME, Simulation, on_demand};
-use crate::fixtures::{deploy, node_id, node_with_gpus, origin, register, with_canary};
+use crate::fixtures::{deploy, gpu_stage, node_id, node_with_gpus, origin, pipeline, register, with_canary};
 use crate::state::{Command, commands_to_adopt};
 
 fn explanation(sim: &Simulation, name: &str) -> String {
@@ -79,6 +80,49 @@ fn starts_and_updates_return_to_the_node_that_has_the_files() {
     sim.apply(deploy(&on_demand("p", 1), 0));
     sim.run(2);
     assert_eq!(nodes(&sim), [node_id("a")]);
+}
+
+#[test]
+fn a_rollback_returns_each_stage_to_the_node_that_has_its_files() {
+    let version = |number: u32| {
+        let mut spec = pipeline("p", ["plain", "s", "t"].map(|name| gpu_stage(name, 1)).into());
+        for stage in &mut spec.stages[1..] {
+            stage.model_files = vec![ModelFiles {
+                repo: format!("{}-{number}", stage.name),
+                ..Default::default()
+            }];
+        }
+        spec
+    };
+    let nodes = |sim: &mut Simulation| {
+        sim.run(120);
+        Vec::from_iter(
+            sim.serving("p")
+                .deployment
+                .placements
+                .iter()
+                .map(|at| at.node.clone()),
+        )
+    };
+    let mut sim = Simulation::new(2, &[]);
+    sim.apply(register(node_with_gpus("b", 1)));
+    sim.apply(deploy(&version(1), 0));
+    assert_eq!(nodes(&mut sim), ["a", "a", "b"].map(node_id));
+    sim.apply(register(node_with_gpus("c", 6)));
+    sim.apply(deploy(&version(2), 0));
+    assert_eq!(nodes(&mut sim), ["c", "c", "c"].map(node_id));
+    // The last stage would now fit beside its neighbor.
+    sim.apply(register(node_with_gpus("a", 3)));
+    sim.change_leader();
+    sim.apply(Command::Rollback {
+        pipeline: "p".parse().unwrap(),
+        to: None,
+        healthy_deadline_ms: 0,
+        origin: origin(),
+        skip_canary: true,
+        is_limited: false,
+    });
+    assert_eq!(nodes(&mut sim), ["a", "a", "b"].map(node_id));
 }
 
 #[test]

@@ -122,6 +122,7 @@ fn execute(model: &mut Model, version: u64, command: Command) -> Reply {
                 spec,
                 origin,
                 rollback_of: None,
+                stage_nodes: Arc::default(),
                 outcome: Outcome::Starting,
             },
             Start {
@@ -145,6 +146,7 @@ fn execute(model: &mut Model, version: u64, command: Command) -> Reply {
                 spec: target.spec,
                 origin,
                 rollback_of: Some(target.revision),
+                stage_nodes: Arc::default(),
                 outcome: Outcome::Starting,
             };
             let start = Start {
@@ -168,6 +170,7 @@ fn execute(model: &mut Model, version: u64, command: Command) -> Reply {
                 spec,
                 origin,
                 rollback_of: None,
+                stage_nodes: Arc::default(),
                 outcome: Outcome::Starting,
             };
             let start = Start {

@@ -93,6 +93,9 @@ pub(super) fn deploy(model: &mut Model, record: RevisionRecord, start: Start) ->
         }
     }
     remove_old_revisions(model, &spec.name);
+    if let Some(serving) = model.serving(&spec.name) {
+        model.record_stage_nodes(serving.deployment.revision);
+    }
     let scale = match model.serving(&spec.name) {
         Some(serving) if keeps_scale => rollouts::scale_for(serving, &spec),
         _ => BTreeMap::new(),
@@ -249,6 +252,7 @@ pub(super) fn set_phase(model: &mut Model, revision: Revision, phase: Phase) -> 
             };
             retire(model, &pipeline, replaced);
             record_phase(model, &pipeline, revision, &Phase::Serving);
+            model.record_stage_nodes(revision);
         }
     }
     remove_old_revisions(model, &pipeline);

@@ -12,6 +12,9 @@ use crate::state::model::Model;
 use crate::state::model::scaling::ScalingDecision;
 
 pub(super) fn autoscale(model: &mut Model, decision: ScalingDecision, based_on: u64) -> Effect {
+    if model.version == based_on {
+        model.record_stage_nodes(decision.revision);
+    }
     let found = model.rollouts.get_mut(&decision.revision);
     let Some(serving) = found.filter(|it| model.version == based_on && it.deployment.phase == Phase::Serving)
     else {

@@ -56,6 +56,7 @@ fn check_deployed(name: &str, before: &Model, spec: &PipelineSpec, edit: impl Fn
         spec: Arc::new(spec.clone()),
         origin: origin(),
         rollback_of: None,
+        stage_nodes: Arc::default(),
         outcome: Outcome::Starting,
     };
     let reply = Reply::Deployed { revision };

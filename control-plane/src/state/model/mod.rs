@@ -6,6 +6,7 @@ pub mod keys;
 pub mod revision_log;
 pub mod scaling;
 pub mod secrets;
+pub mod stage_nodes;
 pub mod tokens;
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -8,6 +8,7 @@ use mosec_types::{PipelineSpec, Revision};
 use serde::{Deserialize, Serialize};
 
 use super::audit::Origin;
+use super::stage_nodes::StageNodes;
 
 /// Number of recent revisions that a pipeline keeps, and maximum number of its different specifications. Limits the memory
 /// for specifications, and the disk space for code.
@@ -22,6 +23,9 @@ pub struct RevisionRecord {
     /// For a rollback, the revision whose specification it uses.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rollback_of: Option<Revision>,
+    /// Nodes on which the stages have served. Empty unless the revision has `model_files`.
+    #[serde(default, skip_serializing_if = "StageNodes::is_empty")]
+    pub stage_nodes: Arc<StageNodes>,
     pub outcome: Outcome,
 }
 
@@ -87,6 +91,10 @@ impl RevisionLog {
         self.0.iter().find(|record| record.revision == revision)
     }
 
+    pub(super) fn find_mut(&mut self, revision: Revision) -> Option<&mut RevisionRecord> {
+        self.0.iter_mut().find(|record| record.revision == revision)
+    }
+
     /// Returns the revision that served before the current one.
     pub fn previously_serving(&self) -> Option<&RevisionRecord> {
         let served = |record: &&RevisionRecord| matches!(record.outcome, Outcome::Replaced { .. });
@@ -149,7 +157,7 @@ impl RevisionLog {
 
     /// Records that a newer revision replaced this one during its rollout.
     pub(crate) fn supersede(&mut self, revision: Revision, by: Revision) {
-        if let Some(record) = self.0.iter_mut().find(|record| record.revision == revision) {
+        if let Some(record) = self.find_mut(revision) {
             record.outcome = Outcome::Superseded { by };
         }
     }
@@ -182,6 +190,7 @@ mod tests {
             spec: Arc::new(pipeline("p", vec![stage("A", 1)])),
             origin: Origin::default(),
             rollback_of: None,
+            stage_nodes: Arc::default(),
             outcome: Outcome::Starting,
         }
     }

@@ -91,6 +91,7 @@ pub(super) fn adopt(model: &mut Model, mut rollout: Rollout, origin: Origin) -> 
         spec: spec.clone(),
         origin,
         rollback_of: None,
+        stage_nodes: Default::default(),
         outcome,
     };
     let log = model.revision_logs.entry(spec.name.clone()).or_default();
