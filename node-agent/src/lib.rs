@@ -46,7 +46,7 @@ pub use host::inherited_env::{InheritedEnv, KEYS_VARIABLE};
 pub use isolation::Isolation;
 pub use logs::LogLimits;
 pub use model_files::{
-    Pinned, allows_other_downloads, cache_warnings, find_pin, local_dir, model_dir_variable,
+    Pinned, allows_other_downloads, cache_warnings, find_pin, local_dir, model_dir_variable, path_warning,
 };
 pub use pool::credit_windows::Upstream;
 pub use secrets::{Mask, mask_of_this_worker};

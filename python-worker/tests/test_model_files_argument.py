@@ -50,10 +50,20 @@ def test_paths_are_found_from_any_working_directory(tmp_path: Path) -> None:
 
 
 def test_a_script_that_reads_the_variable_too_early_gets_a_hint(tmp_path: Path) -> None:
-    (tmp_path / "server.py").write_text("import os; os.environ['MOSEC_MODEL_DIR']")
+    (tmp_path / "server.py").write_text("import os, mosec; os.environ['MOSEC_MODEL_DIR']")
     with Sandbox() as sandbox:
         failed = sandbox.run(sys.executable, "-m", "mosec.inspect", tmp_path / "server.py", status=1)
+        alone = sandbox.run(sys.executable, tmp_path / "server.py", status=1)
     assert "read it in `__init__`" in failed.stdout
+    assert "read it in `__init__`" in alone.stderr.splitlines()[-1]
+
+
+def test_a_directory_that_is_given_as_a_repository_gets_a_hint(tmp_path: Path) -> None:
+    (tmp_path / "a").mkdir()
+    (tmp_path / "server.py").write_text(SCRIPT.replace('{"path": "a"}', '"a"'))
+    with Sandbox() as sandbox:
+        failed = sandbox.run(sys.executable, tmp_path / "server.py", "--dry-run", status=1)
+    assert 'write {"path": "a"}' in (failed.stdout + failed.stderr).replace("\\", "")
 
 
 @pytest.mark.parametrize("value", ["a/b", ["a/b"], {"repo": "a/b"}, ({"repo": "a/b", "revision": None},)])

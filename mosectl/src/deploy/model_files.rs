@@ -4,11 +4,14 @@ use std::collections::{BTreeMap, HashMap};
 use std::path::{Path, PathBuf};
 
 use anyhow::anyhow;
-use mosec_node_agent::{allows_other_downloads, cache_warnings, find_pin, local_dir, model_dir_variable};
+use mosec_node_agent::{
+    allows_other_downloads, cache_warnings, find_pin, local_dir, model_dir_variable, path_warning,
+};
 use mosec_types::spec::ModelKind;
 use mosec_types::{PipelineSpec, StageSpec};
 
 use super::print_warnings;
+use super::script::is_installed;
 use crate::failure::{Failure, Result};
 use crate::terminal::{print_to_stderr, sanitize};
 
@@ -16,6 +19,8 @@ const HUB_HINT: &str = "mosectl uses HF_TOKEN and HF_ENDPOINT of this host. It n
      Other repositories than models need a prefix: kernels/, datasets/ or spaces/";
 const S3_HINT: &str = "mosectl cannot read secrets, so it lists the objects with the AWS credentials of this host. \
      If this host reaches the store at another address than the nodes, set AWS_ENDPOINT_URL_S3";
+const NO_PYTHON_HINT: &str = "mosectl needs Python 3.11 or later for this, and botocore for S3: set MOSEC_PYTHON, or run \
+     mosectl in the image of the agents, as `docker-compose run mosectl` and the admin pod of the Helm chart do";
 
 /// Sets the commit of each repository, and the digest of each URL of S3. Stages with the same branch get the same commit.
 pub(super) async fn pin(spec: &mut PipelineSpec, python: &str) -> Result {
@@ -33,15 +38,19 @@ pub(super) async fn pin(spec: &mut PipelineSpec, python: &str) -> Result {
         }
         let mut models = stage.model_files.clone();
         for model in &mut models {
+            if let Some(warning) = path_warning(&spec.source, model) {
+                print_warnings(&[format!("{at}: {warning}")]);
+            }
             let name = model.to_string();
             if let Some(commit) = model.given_commit() {
                 model.commit = commit.to_owned();
                 continue;
             }
             let hint = match model.kind() {
+                ModelKind::Path | ModelKind::Http => continue,
+                _ if !is_installed(python) => NO_PYTHON_HINT,
                 ModelKind::Hub => HUB_HINT,
                 ModelKind::S3 => S3_HINT,
-                ModelKind::Path | ModelKind::Http => continue,
             };
             model.commit = commits.get(&name).cloned().unwrap_or_default();
             let pinned = find_pin(python, &spec.name, stage, model)

@@ -1,8 +1,10 @@
 """One file on a web server, which its SHA-256 pins."""
 
+import contextlib
 import re
 import string
-from contextlib import AbstractContextManager
+from collections.abc import Iterator
+from http.client import HTTPResponse
 from urllib.parse import quote, unquote, urlsplit
 
 from mosec_downloader.errors import DownloadError
@@ -25,6 +27,8 @@ class WebFile(Source):
         # The query may have a signature.
         self.name, self.pin = model.url.partition("?")[0], model.sha256
         self._client = self.retries = WebClient(self._url, is_interactive=False, authorization=authorization)
+        #: The response that gave the size, until the download reads its body.
+        self._unread: HTTPResponse | None = None
 
     def list_files(self) -> tuple[list[File], list[str]]:
         name = unquote(urlsplit(self._url).path).rpartition("/")[2]
@@ -34,12 +38,22 @@ class WebFile(Source):
         # Anyone can name a hash, so it proves no access.
         return f"web:{self._owner} {file.digest}"
 
-    def open(self, file: File, byte_range: str) -> AbstractContextManager[Body]:
-        return self._client.open_body(self._url, byte_range)
+    @contextlib.contextmanager
+    def open(self, file: File, byte_range: str) -> Iterator[Body]:
+        if response := self._unread:
+            self._unread = None
+            with response:
+                if not byte_range or byte_range.startswith("0-"):
+                    yield Body(False, self._client.read(response))
+                    return
+        with self._client.open_body(self._url, byte_range) as body:
+            yield body
 
     def _size(self) -> int:
         # A URL with a signature does not allow HEAD.
-        with self._client.open(self._url) as response:
-            if response.length is not None:
-                return response.length
+        response = self._client.open(self._url)
+        if response.length is not None:
+            self._unread = response
+            return response.length
+        with response:
             return sum(map(len, self._client.read(response)))

@@ -1,37 +1,46 @@
 //! The model files of `python server.py`. Paths stay where they are, and libraries download from the hub themselves.
-//!
-//! Files from URLs are in the user's cache. Nothing removes them, because other servers may be using them.
 
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, anyhow, bail};
-use mosec_types::spec::{ModelFiles, ModelKind};
+use mosec_types::spec::{ModelFiles, ModelKind, PythonSource};
 
 use super::access::Access;
 use super::downloader::Downloader;
+use super::user_cache::{ViewLock, cache_dir};
 use super::view::{hash_of, snapshot_dir};
+use crate::code::disk;
 
 /// Time between log lines about a download.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Remembers the directory of each URL, so that all replicas of a stage and their restarts get the same files.
 #[derive(Default)]
-pub(crate) struct LocalModels(tokio::sync::Mutex<HashMap<(String, String), PathBuf>>);
+pub(crate) struct LocalModels(tokio::sync::Mutex<HashMap<(String, String), Download>>);
+
+struct Download {
+    dir: PathBuf,
+    _lock: Option<ViewLock>,
+}
 
 impl LocalModels {
-    /// Returns the directory of an entry, or `None` for a repository. `base`: the directory of the code.
+    /// Returns the directory of an entry, or `None` for a repository.
     pub(crate) async fn provide(
         &self,
         stage: &str,
         model: &ModelFiles,
-        base: &Path,
+        source: &PythonSource,
         python: &str,
         access: &Access,
     ) -> anyhow::Result<Option<PathBuf>> {
+        let base = Path::new(&source.dir);
         match model.kind() {
             ModelKind::Hub => {
+                if let Some(warning) = path_warning(source, model) {
+                    tracing::warn!(target: "mosec", "stage {stage}: model_files: {warning}");
+                }
                 if model.revision.is_some() {
                     tracing::warn!(%model, "only a cluster applies `model_files`, so this worker may load another revision");
                 }
@@ -47,13 +56,13 @@ impl LocalModels {
             ModelKind::S3 | ModelKind::Http => {
                 let key = (stage.to_owned(), hash_of(std::slice::from_ref(model)));
                 let mut dirs = self.0.lock().await;
-                if let Some(dir) = dirs.get(&key) {
-                    return Ok(Some(dir.clone()));
+                if let Some(files) = dirs.get(&key) {
+                    return Ok(Some(files.dir.clone()));
                 }
-                let dir = download(model.clone(), python, access).await;
-                let dir = dir.map_err(|error| anyhow!("cannot get the model files of {model}: {error}"))?;
-                dirs.insert(key, dir.clone());
-                Ok(Some(dir))
+                let files = download(model.clone(), python, access).await;
+                let files =
+                    files.map_err(|error| anyhow!("cannot get the model files of {model}: {error}"))?;
+                Ok(Some(dirs.entry(key).or_insert(files).dir.clone()))
             }
         }
     }
@@ -68,7 +77,17 @@ pub fn local_dir(base: &Path, model: &ModelFiles) -> Option<PathBuf> {
     Some(path)
 }
 
-async fn download(mut model: ModelFiles, python: &str, access: &Access) -> anyhow::Result<PathBuf> {
+/// Returns a warning if the name of a repository is also a path in the directory of the code, or beside the script.
+pub fn path_warning(source: &PythonSource, model: &ModelFiles) -> Option<String> {
+    let (name, base) = (&model.repo, Path::new(&source.dir));
+    let is_beside = |script: &String| base.join(script).with_file_name(name).exists();
+    let is_path = || base.join(name).exists() || source.main.as_ref().is_some_and(is_beside);
+    (model.kind() == ModelKind::Hub && is_path()).then(|| {
+        format!("{name:?} names a repository of the hub: for the files of this project, write {{\"path\": {name:?}}}")
+    })
+}
+
+async fn download(mut model: ModelFiles, python: &str, access: &Access) -> anyhow::Result<Download> {
     let downloader = Downloader::of_user(python);
     if model.pin().is_empty() {
         let pinned = downloader.run(&model, None, 0, access, drop).await;
@@ -80,6 +99,11 @@ async fn download(mut model: ModelFiles, python: &str, access: &Access) -> anyho
     }
     let cache = cache_dir().context("there is no home directory: set XDG_CACHE_HOME")?;
     let dir = cache.join("views").join(hash_of(std::slice::from_ref(&model)));
+    let view = dir.clone();
+    // A read-only cache may have the files. Otherwise, the downloader reports the error.
+    let lock = disk::run(&cache, move |cache| ViewLock::acquire(cache, &view))
+        .await
+        .ok();
     let logged_at = parking_lot::Mutex::new(Instant::now());
     let log = |progress: String| {
         let mut logged_at = logged_at.lock();
@@ -94,13 +118,8 @@ async fn download(mut model: ModelFiles, python: &str, access: &Access) -> anyho
     for warning in result.map_err(|failure| anyhow!(failure.problem))?.warnings {
         tracing::warn!(target: "mosec", "model_files: {warning}");
     }
-    Ok(snapshot_dir(&dir, &model))
-}
-
-fn cache_dir() -> Option<PathBuf> {
-    let configured = std::env::var_os("XDG_CACHE_HOME").map(PathBuf::from);
-    let base = configured
-        .filter(|dir| dir.is_absolute())
-        .or_else(|| Some(std::env::home_dir()?.join(".cache")))?;
-    Some(base.join("mosec/model-files"))
+    Ok(Download {
+        dir: snapshot_dir(&dir, &model),
+        _lock: lock,
+    })
 }

@@ -6,7 +6,7 @@
 //! - [`downloader`] runs the program that fills and checks a view. `mosectl` uses it to find pins.
 //! - [`access`] selects the credentials that this program gets.
 //! - [`uploaded`] gets the files of a `path` from the control plane.
-//! - [`local`] replaces the store in `python server.py`.
+//! - [`local`] replaces the store in `python server.py`, and keeps its downloads in the [`user_cache`].
 
 mod access;
 mod downloader;
@@ -14,12 +14,13 @@ mod local;
 mod offline;
 mod store;
 mod uploaded;
+mod user_cache;
 mod view;
 
 pub(crate) use self::access::{Access, parse_s3_prefix};
 pub use self::downloader::{Pinned, find_pin};
 pub(crate) use self::local::LocalModels;
-pub use self::local::local_dir;
+pub use self::local::{local_dir, path_warning};
 pub(crate) use self::offline::OFFLINE_HINT;
 pub use self::offline::{allows_other_downloads, cache_warnings};
 pub(crate) use self::store::ModelStore;

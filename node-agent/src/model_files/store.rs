@@ -231,27 +231,30 @@ impl ModelStore {
         let store = self.clone();
         let task = tokio::task::spawn_blocking(move || {
             let result = removal(&store.views);
-            store.remove_unused_blobs().and(result)
+            store
+                .bytes
+                .set(saturating_i64(remove_unused_blobs(&store.blobs)?));
+            result
         });
         let result = task.await.unwrap_or_else(|panic| Err(panic.into()));
         result
             .inspect_err(|error| tracing::warn!(%error, "cannot remove unused model files"))
             .ok()
     }
+}
 
-    fn remove_unused_blobs(&self) -> io::Result<()> {
-        let mut bytes = 0;
-        for entry in fs::read_dir(&self.blobs)?.flatten() {
-            // Another thread may remove the same blob.
-            if let Ok(metadata) = entry.metadata()
-                && (metadata.nlink() > 1 || fs::remove_file(entry.path()).is_err())
-            {
-                bytes += metadata.len();
-            }
+/// Returns the size of the remaining blobs.
+pub(super) fn remove_unused_blobs(dir: &Path) -> io::Result<u64> {
+    let mut bytes = 0;
+    for entry in fs::read_dir(dir)?.flatten() {
+        // Another thread may remove the same blob.
+        if let Ok(metadata) = entry.metadata()
+            && (metadata.nlink() > 1 || fs::remove_file(entry.path()).is_err())
+        {
+            bytes += metadata.len();
         }
-        self.bytes.set(saturating_i64(bytes));
-        Ok(())
     }
+    Ok(bytes)
 }
 
 /// Returns the names of the views of all revisions that may get a replica.

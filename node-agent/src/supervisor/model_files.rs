@@ -1,6 +1,6 @@
 //! Waits for the model files of a replica.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use mosec_types::StartPhase;
@@ -62,7 +62,7 @@ impl Replica {
         let python = source.python.as_ref().unwrap_or(&self.agent.config.python);
         let (store, mut local) = (&self.shared.local_models, Vec::new());
         for (index, model) in stage.model_files.iter().enumerate() {
-            let dir = store.provide(&stage.name, model, Path::new(&source.dir), python, access);
+            let dir = store.provide(&stage.name, model, source, python, access);
             local.extend(dir.await?.map(|dir| (model_dir_variable(index), dir)));
         }
         Ok(Models { view: None, local })

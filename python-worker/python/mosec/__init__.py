@@ -13,6 +13,7 @@ fixed names, because MOSEC has them, programs start them or pickles refer to the
 - Commands start in the package `_mosec_commands`, and `mosectl deploy` reads code with `inspect`.
 """
 
+import atexit as _atexit
 import sys
 
 if sys.version_info < (3, 11):  # the stable ABI supports the buffer protocol since 3.11  # noqa: UP036 - pip's own check can be bypassed
@@ -20,6 +21,7 @@ if sys.version_info < (3, 11):  # the stable ABI supports the buffer protocol si
 
 from mosec import _old_names
 from mosec._calls.handle import Handle
+from mosec._hints.exceptions import explain_exit as _explain_exit
 from mosec._options.secret import Secret
 from mosec.context import Context
 from mosec.errors import CallError, ClientError, DecodingError, EncodingError, HTTPError, ServerError, ValidationError
@@ -52,5 +54,6 @@ __all__ = [
     "get_logger",
 ]
 
+_atexit.register(_explain_exit)
 sys.meta_path.append(_old_names.ModuleFinder())
 globals()["__getattr__"] = _old_names.module_attribute  # hidden from type checkers, which would accept any name

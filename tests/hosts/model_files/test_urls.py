@@ -208,7 +208,7 @@ def test_the_credentials_of_a_node_apply_only_to_allowed_urls_at_its_endpoint(cl
 
 def test_an_engine_gets_a_file_of_a_web_server(cluster, web):
     repo, model = web
-    # Requests for the size take one fault, or two if the disk is so full that the agent first tries to free space.
+    # The first request gives only the size if the disk is so full that the agent first tries to free space.
     repo.faults = ["cut"] * 3
     engine = f"{sys.executable} -m http.server -b 127.0.0.1 -d {{model_dir}} {{port}}"
     cluster.mosectl("secret", "set", "web", input="Bearer web-token")
@@ -227,6 +227,13 @@ def test_a_module_can_read_the_variable_during_the_check(cluster, tmp_path):
     line = "(Path(os.environ['MOSEC_MODEL_DIR']) / 'config').read_text()"
     (tmp_path / "sums.py").write_text((SERVICE / "sums.py").read_text() + line)
     cluster.mosectl("plan", "--check", "-f", cluster.manifest("checked", {"path": "weights"}, tmp_path))
+
+
+def test_mosectl_names_the_remedy_for_a_missing_python_and_for_a_directory_as_a_repository(cluster, tmp_path):
+    (tmp_path / "weights").mkdir()
+    for model, remedy in [({"url": "s3://models/a/"}, "the image of the agents"), ("weights", '{"path": "weights"}')]:
+        manifest = cluster.manifest("unpinned", model, tmp_path, engine="serve {port}")
+        assert remedy in cluster.run_mosectl("plan", "-f", manifest, env={"MOSEC_PYTHON": "absent"}, status=1).stderr
 
 
 def test_a_standalone_server_downloads_once(store, web, tmp_path):
@@ -291,9 +298,19 @@ def test_downloader_gives_no_cached_file_for_its_hash_alone(web, download):
         download(model, owner="b")
 
 
+def test_downloader_requests_a_file_once_and_continues_an_earlier_download(web, download):
+    repo, model = web
+    repo.token = ""
+    assert download(model) == download(model) == {"my model.bin": PART} and repo.starts == [0]
+    repo.faults = ["cut", 404]
+    with pytest.raises(Exception, match="status 404"):
+        download(model, owner="b")
+    assert download(model, owner="b") == {"my model.bin": PART} and repo.starts[-1] == len(PART) // 2
+
+
 def test_downloader_forgets_the_size_of_a_wrong_file(web, download):
     repo, model = web
-    repo.token, repo.faults = "", ["", "cut", 404]
+    repo.token, repo.faults = "", ["cut", 404]
     repo.commit({"my model.bin": PART * 3})
     with pytest.raises(Exception, match="status 404"):
         download(model)

@@ -3,6 +3,7 @@
 import contextlib
 import os
 import re
+import sys
 
 from mosec._hints.lookup import by_class
 from mosec._hints.offline import offline_advice
@@ -14,6 +15,10 @@ _STATUS = {
     "bentoml.BentoMLException": "error_code",
 }
 _REQUEST = "`forward` gets the decoded body as its argument; add a parameter `ctx` for the headers and the query"
+_MODEL_DIR = (
+    "only workers of a stage with `model_files` have this variable, so read it in `__init__`; "
+    "a repository of the hub has it only on a cluster; for files of your own, write {'path': 'weights'}"
+)
 _BY_TEXT = {
     "Working outside of request context": _REQUEST,
     "'dict' object has no attribute '(json|get_json|body|form|files|headers|args|query_params)'": _REQUEST,
@@ -40,6 +45,20 @@ def add_hint(error: BaseException) -> None:
             error.add_note(note)
 
 
+def explain_exit() -> None:
+    """Prints the remedy if a script has failed because it reads `MOSEC_MODEL_DIR` before any worker exists.
+
+    It runs at the exit, because `sys.excepthook` belongs to the program.
+    """
+    error = getattr(sys, "last_value", None)
+    if _lacks_model_dir(error) and not hasattr(error, "__notes__"):
+        print(f"help: {_MODEL_DIR}", file=sys.stderr)
+
+
+def _lacks_model_dir(error: object) -> bool:
+    return isinstance(error, KeyError) and str(error).startswith("'MOSEC_MODEL_DIR")
+
+
 def _advice(error: BaseException) -> str | None:
     if attribute := by_class(type(error), _STATUS):
         status = int(getattr(error, attribute) or 0)
@@ -48,11 +67,8 @@ def _advice(error: BaseException) -> str | None:
         return "to set the status, return `mosec.Response(body, status, headers)` instead"
     if type(error).__name__ == "BdbQuit":
         return "to stop at a breakpoint, run `python server.py --debug` in a terminal"
-    if isinstance(error, KeyError) and str(error).startswith("'MOSEC_MODEL_DIR"):
-        return (
-            "only workers of a stage with `model_files` have this variable, so read it in `__init__`; "
-            "a repository of the hub has it only on a cluster; for files of your own, write {'path': 'weights'}"
-        )
+    if _lacks_model_dir(error):
+        return _MODEL_DIR
     models = os.environ.get("MOSEC_MODEL_DIR")
     if models and isinstance(error, FileNotFoundError) and not str(error.filename or models).startswith(models):
         return "if this file is one of `model_files`, open it in the directory os.environ['MOSEC_MODEL_DIR']"

@@ -1,0 +1,100 @@
+//! The files that `python server.py` has downloaded. All servers of a user share them, so locks show which are in use.
+
+use std::fs::{self, File};
+use std::io;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime};
+
+use super::store::remove_unused_blobs;
+
+/// Long enough that a project keeps its files over a vacation.
+const MAX_UNUSED_TIME: Duration = Duration::from_secs(30 * 24 * 3600);
+
+/// Keeps a view until it is dropped. The modification time of the locked file is that of the last use.
+pub(super) struct ViewLock(File);
+
+impl ViewLock {
+    /// Creates the directory `view` in the `views` of `cache`. If it is new, removes old ones. Blocks.
+    pub(super) fn acquire(cache: &Path, view: &Path) -> io::Result<Self> {
+        fs::create_dir_all(cache.join("blobs"))?;
+        // Otherwise, another server could remove the view before it is locked.
+        let whole = open_lock(cache)?;
+        whole.lock()?;
+        let is_new = !view.exists();
+        fs::create_dir_all(view)?;
+        let file = open_lock(view)?;
+        file.lock_shared()?;
+        file.set_modified(SystemTime::now())?;
+        if is_new && let Err(error) = remove_old_views(cache) {
+            tracing::warn!(%error, cache = %cache.display(), "cannot remove unused model files");
+        }
+        Ok(Self(file))
+    }
+}
+
+impl Drop for ViewLock {
+    fn drop(&mut self) {
+        // After an error, the time of the start remains.
+        let _ = self.0.set_modified(SystemTime::now());
+    }
+}
+
+pub(super) fn cache_dir() -> Option<PathBuf> {
+    let configured = std::env::var_os("XDG_CACHE_HOME").map(PathBuf::from);
+    let base = configured
+        .filter(|dir| dir.is_absolute())
+        .or_else(|| Some(std::env::home_dir()?.join(".cache")))?;
+    Some(base.join("mosec/model-files"))
+}
+
+fn remove_old_views(cache: &Path) -> io::Result<()> {
+    let is_unused = |view: &Path| -> io::Result<bool> {
+        let file = open_lock(view)?;
+        let age = file.metadata()?.modified()?.elapsed().unwrap_or_default();
+        Ok(age > MAX_UNUSED_TIME && file.try_lock().is_ok())
+    };
+    for entry in fs::read_dir(cache.join("views"))? {
+        let view = entry?.path();
+        if is_unused(&view).unwrap_or(false) {
+            fs::remove_dir_all(view)?;
+        }
+    }
+    remove_unused_blobs(&cache.join("blobs")).map(drop)
+}
+
+/// NFS needs both kinds of access for both kinds of locks.
+fn open_lock(dir: &Path) -> io::Result<File> {
+    File::options()
+        .read(true)
+        .append(true)
+        .create(true)
+        .open(dir.join("lock"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_new_view_removes_old_ones_that_no_server_uses() {
+        let cache = tempfile::tempdir().unwrap();
+        let view = |name: &str| cache.path().join("views").join(name);
+        let blob = |name: &str| cache.path().join("blobs").join(name);
+        let acquire = |name: &str| ViewLock::acquire(cache.path(), &view(name)).unwrap();
+        let names = ["old", "running", "stopped", "recent"];
+        for name in names {
+            drop(acquire(name));
+            fs::write(blob(name), name).unwrap();
+            fs::hard_link(blob(name), view(name).join("file")).unwrap();
+        }
+        let (_running, stopped) = (acquire("running"), acquire("stopped"));
+        for name in &names[..3] {
+            let long_ago = SystemTime::now() - 2 * MAX_UNUSED_TIME;
+            open_lock(&view(name)).unwrap().set_modified(long_ago).unwrap();
+        }
+        drop((stopped, acquire("recent")));
+        assert!(blob("old").exists(), "the next stage may need it");
+        drop(acquire("new"));
+        assert_eq!(names.map(|name| blob(name).exists()), [false, true, true, true]);
+    }
+}
