@@ -53,9 +53,9 @@ def test_a_script_that_reads_the_variable_too_early_gets_a_hint(tmp_path: Path) 
     (tmp_path / "server.py").write_text("import os, mosec; os.environ['MOSEC_MODEL_DIR']")
     with Sandbox() as sandbox:
         failed = sandbox.run(sys.executable, "-m", "mosec.inspect", tmp_path / "server.py", status=1)
-        alone = sandbox.run(sys.executable, tmp_path / "server.py", status=1)
+        local = sandbox.run(sys.executable, tmp_path / "server.py", status=1)
     assert "read it in `__init__`" in failed.stdout
-    assert "read it in `__init__`" in alone.stderr.splitlines()[-1]
+    assert "read it in `__init__`" in local.stderr.splitlines()[-1]
 
 
 def test_a_directory_that_is_given_as_a_repository_gets_a_hint(tmp_path: Path) -> None:

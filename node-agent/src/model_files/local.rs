@@ -1,4 +1,4 @@
-//! The model files of `python server.py`. Paths stay where they are, and libraries download from the hub themselves.
+//! The model files of `python server.py`. Paths are used in place, and libraries download from the hub themselves.
 
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};

@@ -239,8 +239,8 @@ def test_mosectl_names_the_remedy_for_a_missing_python_and_for_a_directory_as_a_
 def test_a_standalone_server_downloads_once(store, web, tmp_path):
     repo, model = web
     repo.token = ""
-    files = {"a": store.put("alone/a", PART)}
-    entries, env = json.dumps([{"url": "s3://models/alone"}, model]), TEAM_KEYS | {"XDG_CACHE_HOME": tmp_path}
+    files = {"a": store.put("local/a", PART)}
+    entries, env = json.dumps([{"url": "s3://models/local"}, model]), TEAM_KEYS | {"XDG_CACHE_HOME": tmp_path}
     for _ in range(2):
         with Service(tmp_path, SERVICE / "sums.py", entries, env=env) as service:
             assert call(f"{service.url}/inference", "MOSEC_MODEL_DIR")["files"] == files
