@@ -51,7 +51,7 @@ def test_values_of_a_release_can_be_reused(tmp_path: Path) -> None:
     chart = shutil.copytree(CHART, tmp_path / "new")
     shutil.copy(released / "values.yaml", chart)
     before, after = render(chart=released), render(chart=chart)
-    assert after == render("--set=image.repository=mosec/agent") and before.keys() <= after.keys()
+    assert after == render() and before.keys() <= after.keys()
     for name, pod in pods_of(before).items():
         for immutable in ("selector", "serviceName", "podManagementPolicy", "volumeClaimTemplates"):
             assert pod.owner.get(immutable) == pods_of(after)[name].owner.get(immutable)

@@ -29,8 +29,6 @@ def test_output_is_always_the_same_and_has_no_secrets() -> None:
     [
         ("{}", "Never"),
         ("{pullPolicy: IfNotPresent}", "IfNotPresent"),
-        ("{repository: mosec.invalid/agent}", "Never"),
-        ("{repository: mosec/agent}", "Never"),
         ("{repository: docker.io/mosec/agent}", "Never"),
         ("{repository: 'localhost:5000/mosec/agent'}", "IfNotPresent"),
         ("{repository: team/mosec, pullPolicy: Always}", "Always"),

@@ -5,11 +5,10 @@ fullnameOverride: ""
 
 # All pods run this image: the target `agent` of the Dockerfile. It is not published, so build it first.
 image:
-  # Defaults to mosec.invalid/agent, which no registry can supply. An upgrade keeps mosec/agent, the default of 0.2.0.
-  repository: ""
+  repository: mosec/agent
   # Defaults to the version of the chart. May end with a digest, as in 0.3.0@sha256:...
   tag: ""
-  # Defaults to IfNotPresent, and to Never for both names above, because this project publishes no image.
+  # Defaults to IfNotPresent, and to Never for the repository above, because this project does not own that name in a registry.
   pullPolicy: ""
   # Names of Secrets.
   pullSecrets: []

@@ -41,37 +41,14 @@ topologySpreadConstraints:
   {{- end }}
 {{- end }}
 
-{{/*
-The repository of the image. Takes the root. The default has a domain that cannot exist, because the image gets the keys,
-and admission plugins such as AlwaysPullImages override the policy Never. The nodes of an installation may have the image
-only under the name of 0.2.0, so it keeps that name, unless its pod shows that the policy is overridden.
-*/}}
-{{- define "mosec.repository" }}
-{{- $repository := .Values.image.repository }}
-{{- if not $repository }}
-  {{- $name := print (include "mosec.name" .) "-control" }}
-  {{- range $wanted := lookup "apps/v1" "StatefulSet" .Release.Namespace $name | dig "spec" "template" "spec" "containers" list }}
-    {{- if hasPrefix "mosec/agent:" .image }}
-      {{- range lookup "v1" "Pod" $.Release.Namespace (print $name "-1") | dig "spec" "containers" (list .) }}
-        {{- if and (eq .name $wanted.name) (eq .imagePullPolicy $wanted.imagePullPolicy) }}
-          {{- $repository = "mosec/agent" }}
-        {{- end }}
-      {{- end }}
-    {{- end }}
-  {{- end }}
-{{- end }}
-{{- $repository | default "mosec.invalid/agent" }}
-{{- end }}
-
 {{/* The image and the privileges of each container. */}}
 {{- define "mosec.container" -}}
 {{- $image := .root.Values.image }}
 {{- $tag := coalesce (include "mosec.text" .values.imageTag) (include "mosec.text" $image.tag) .root.Chart.AppVersion }}
-{{- $repository := include "mosec.repository" .root }}
-{{- /* This project does not own `mosec` in the default registry. On other hosts, that name can belong to the user. */}}
-{{- $isLocal := regexMatch `^(([a-z0-9-]+\.)?docker\.io/)?mosec(\.invalid)?/` $repository -}}
-image: {{ print $repository ":" $tag | quote }}
-imagePullPolicy: {{ $image.pullPolicy | default ($isLocal | ternary "Never" "IfNotPresent") }}
+{{- /* This project does not own `mosec` on Docker Hub, and the image gets the keys. */}}
+{{- $isForeign := regexMatch `^(([a-z0-9-]+\.)?docker\.io/)?mosec/` $image.repository -}}
+image: {{ print $image.repository ":" $tag | quote }}
+imagePullPolicy: {{ $image.pullPolicy | default ($isForeign | ternary "Never" "IfNotPresent") }}
 terminationMessagePolicy: FallbackToLogsOnError
 securityContext:
   allowPrivilegeEscalation: false
