@@ -173,6 +173,6 @@ def test_missing_package_error_names_the_package(python_path: str, name: str, mo
 
 def test_import_of_all_mixins_needs_no_package(python_path: str) -> None:
     missing = dict.fromkeys(["msgpack", "msgspec", "numbin", "redis", "pyarrow", "av", "python_multipart", "numpy"])
-    code = f"import sys\nsys.modules.update({missing})\nfrom mosec.mixin import *\nMsgpackMixin, TypedMsgPackMixin"
+    code = f"import sys\nsys.modules.update({missing})\nfrom mosec.mixin import *\nOpenAIChatMixin, RedisShmIPCMixin"
     done = run_python("-c", code, env=os.environ | {"PYTHONPATH": python_path})
     assert done.returncode == 0, done.stderr

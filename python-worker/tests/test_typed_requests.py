@@ -122,11 +122,9 @@ def test_whole_numbers_are_integers_as_in_the_schema(line: type) -> None:
     ("annotation", "bases"),
     [
         (Annotated[list[Line], msgspec.Meta(max_length=1)], ()),
-        (Annotated[list[dict], msgspec.Meta(max_length=1)], ()),
         (Annotated[list[dict], msgspec.Meta(max_length=1)], (TypedMsgPackMixin,)),
         (Annotated[list[PydanticLine], pydantic.Field(max_length=1)], ()),
-        (Annotated[list[dict], pydantic.Field(max_length=1)], ()),
-        (pydantic.conlist(dict, max_length=1), ()),
+        (pydantic.conlist(PydanticLine, max_length=1), ()),
     ],
 )
 def test_constraints_outside_of_models_apply(annotation: Any, bases: tuple[type, ...], batch: int) -> None:
@@ -139,14 +137,16 @@ def test_constraints_outside_of_models_apply(annotation: Any, bases: tuple[type,
     assert request[worker.req_mime_type]["schema"]["maxItems"] == 1
 
 
-@pytest.mark.parametrize("note", ["a", msgspec.Meta(description="a"), pydantic.Field(description="a")])
-def test_description_does_not_turn_on_validation(note: Any) -> None:
+@pytest.mark.parametrize("note", ["a", msgspec.Meta(description="a"), pydantic.Field(ge=1)])
+def test_metadata_without_a_model_does_not_turn_on_validation(note: Any) -> None:
     assert create(Annotated[int, note]).deserialize(b"[]") == []
 
 
 @pytest.mark.parametrize(
     ("type_", "constraint", "bases"),
     [
+        (list[dict], msgspec.Meta(max_length=1), ()),
+        (list[dict], pydantic.Field(max_length=1), ()),
         (list[Line], msgspec.Meta(ge=1), ()),
         (list[Line], pydantic.Field(max_length=1), ()),
         (list[int], pydantic.Field(max_length=1), (TypedMsgPackMixin,)),

@@ -27,8 +27,12 @@ def request_type(worker: type[Worker], batching: bool, warn: bool = False) -> An
             return type_
         except Exception as error:
             if warn:
-                internal_logger().warning("%s ignores the constraints in %r: %s", worker.__qualname__, type_, error)
+                warn_ignored(worker, type_, str(error))
     return annotations.request_type(worker, batching)
+
+
+def warn_ignored(worker: type[Worker], type_: Any, remedy: str) -> None:
+    internal_logger().warning("%s ignores the constraints in %r: %s", worker.__qualname__, type_, remedy)
 
 
 def create_validator(type_: Any) -> Validator:

@@ -1,4 +1,4 @@
-"""Converts requests to the annotated type of `forward`, if it has a model or a constraint, or is `Upload` (ADR 23)."""
+"""Converts requests to the annotated type of `forward`, if this type contains a model or is `Upload` (ADR 23)."""
 
 import functools
 import json
@@ -32,7 +32,11 @@ def request_type(worker: type[Worker], batching: bool, warn: bool = False) -> An
         type_ = constraints.request_type(worker, batching, warn)
     except Exception:  # the name exists only for type checkers; the OpenAPI document logs a warning
         return None
-    return type_ if contains_upload(type_) or validators_for(type_) or models.find_model(type_) is not None else None
+    if contains_upload(type_) or models.find_model(type_) is not None:
+        return type_
+    if warn and validators_for(type_):
+        constraints.warn_ignored(worker, type_, "make this type a field of a Struct or a pydantic model")
+    return None
 
 
 def check(worker: type[Worker], batching: bool) -> None:
@@ -62,8 +66,11 @@ def install(worker: Worker) -> None:
 def install_for_calls(worker: Worker) -> None:
     """Lets callers send plain values such as dictionaries to a worker that expects a model, as clients do."""
     try:
-        validator = create_validator(constraints.request_type(type(worker), worker.max_batch_size > 1))
-    except Exception:  # the type has no model, exists only for type checkers, or cannot be validated
+        type_ = constraints.request_type(type(worker), worker.max_batch_size > 1)
+        if models.find_model(type_) is None:
+            return
+        validator = create_validator(type_)
+    except Exception:  # the type exists only for type checkers, or cannot be validated
         return
     deserialize = worker.deserialize_ipc
 

@@ -4,7 +4,8 @@ Most mixins need an extra package. For example, `pip install mosec-cluster[msgpa
 `MsgpackMixin`. If a package is missing, the error message contains the command that installs it.
 """
 
-import importlib
+import importlib.util
+import sys
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
@@ -34,7 +35,15 @@ _MODULES = {
     "TranscriptionRequest": "_apis.transcription",
     "TypedMsgPackMixin": "typed_worker",
 }
-__all__ = list(_MODULES)
+# Importing these mixins fails without their packages, so `import *` then omits them.
+_PACKAGES = {"MsgpackMixin": "msgpack", "TypedMsgPackMixin": "msgspec"}
+
+
+def _is_installed(package: str) -> bool:
+    return bool(sys.modules.get(package) or importlib.util.find_spec(package))
+
+
+__all__ = [name for name in _MODULES if name not in _PACKAGES or _is_installed(_PACKAGES[name])]
 
 
 def __getattr__(name: str) -> Any:

@@ -1,14 +1,14 @@
 """MessagePack requests and responses. Needs the package `msgpack`."""
 
-import contextlib
 from typing import Any
 
 from mosec._results import plain
 from mosec.errors import DecodingError, EncodingError
-from mosec.mixin.optional import require
 
-with contextlib.suppress(ImportError):  # reported when a class uses the mixin
+try:
     import msgpack
+except ImportError as error:
+    raise ImportError("MsgpackMixin needs the package msgpack: pip install msgpack") from error
 
 
 def _pack(data: Any) -> bytes:
@@ -25,10 +25,6 @@ class MsgpackMixin:
 
     resp_mime_type = "application/msgpack"
     req_mime_type = "application/msgpack"
-
-    def __init_subclass__(cls, **arguments: Any) -> None:
-        super().__init_subclass__(**arguments)
-        require("msgpack", "MsgpackMixin", "msgpack")
 
     def deserialize(self, data: bytes) -> Any:
         try:

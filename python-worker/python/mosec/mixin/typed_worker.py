@@ -1,22 +1,20 @@
 """MessagePack requests that are validated against the annotation of `forward`. Needs the package `msgspec`."""
 
-import contextlib
+import functools
 from typing import Any
 
 from mosec._requests import constraints
 from mosec._requests.validators import PydanticValidator
 from mosec._results import plain
 from mosec.errors import DecodingError, ValidationError
-from mosec.log import internal_logger
-from mosec.mixin.optional import require
 from mosec.worker import Worker
 
-with contextlib.suppress(ImportError):  # reported when a class uses the mixin
+try:
     import msgspec
+except ImportError as error:
+    raise ImportError("TypedMsgPackMixin needs the package msgspec: pip install msgspec") from error
 
-
-def _encode(data: Any) -> bytes:
-    return msgspec.msgpack.encode(data, enc_hook=plain.simplify)
+_encode = functools.partial(msgspec.msgpack.encode, enc_hook=plain.simplify)
 
 
 class TypedMsgPackMixin(Worker):
@@ -30,10 +28,6 @@ class TypedMsgPackMixin(Worker):
 
     _decoder: Any = None
 
-    def __init_subclass__(cls, **arguments: Any) -> None:
-        super().__init_subclass__(**arguments)
-        require("msgspec", "TypedMsgPackMixin", "msgspec")
-
     @classmethod
     def _make_decoder(cls, batching: bool) -> Any:
         return msgspec.msgpack.Decoder(constraints.request_type(cls, batching))
@@ -42,7 +36,7 @@ class TypedMsgPackMixin(Worker):
     def _check_request_type(cls, batching: bool) -> None:
         type_ = constraints.request_type(cls, batching, warn=True)
         if PydanticValidator in constraints.validators_for(type_):
-            internal_logger().warning("%s ignores the constraints in %r: use msgspec.Meta", cls.__qualname__, type_)
+            constraints.warn_ignored(cls, type_, "use msgspec.Meta")
         cls._make_decoder(batching)
 
     def deserialize(self, data: bytes) -> Any:
