@@ -65,6 +65,7 @@ def test_worker_downloads_a_model_and_uses_a_data_loader(cluster, home, tmp_path
     assert list(home.glob("mosec-pipelines/images/.cache/huggingface/hub/*/snapshots/*/model.safetensors"))
 
 
+@pytest.mark.long
 def test_two_pipelines_load_one_download_by_its_name(cluster, home, tmp_path, require_hub):  # noqa: F811
     require_hub(TEXT_MODEL)
     (tmp_path / "texts.py").write_text(TEXT_SERVICE)

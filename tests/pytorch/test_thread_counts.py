@@ -48,6 +48,7 @@ if __name__ == "__main__":
 """
 
 
+@pytest.mark.long
 def test_replicas_share_the_processors_unless_the_user_decides(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     assert len(PROCESSORS) == 2, "this test needs two processors"
     for name in VARIABLES:
