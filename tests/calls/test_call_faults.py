@@ -118,6 +118,18 @@ def test_callee_without_a_replica_makes_the_route_unhealthy(pipeline: Pipeline) 
     wait_until(lambda: fetch(health).status == pipeline.send().result().status == 200, "a healthy route")
 
 
+@pytest.mark.long
+def test_health_does_not_blame_the_caller_while_its_callee_restarts(pipeline: Pipeline, tmp_path) -> None:
+    pipeline.deploy(caller("add"), ADD | {"args": {"hold_start": str(tmp_path)}}, idle_timeout="1h")
+    (tmp_path / "slow").touch()
+    (replica,) = [each for each in pipeline.revisions()[0]["replicas"] if each["stage"] == "add"]
+    os.kill(replica["pid"], signal.SIGKILL)
+    health = f"{pipeline.cluster.url}/healthz?route=/test"
+    wait_until(lambda: fetch(health).status == 503, "an unhealthy route")
+    assert fetch(health).body == b"/test: pipeline test is not ready yet: see `mosectl status`\n"
+    assert pipeline.revisions()[0]["outage"] == "stage add has lost its last ready replica"
+
+
 def test_full_queue_rejects_calls_and_others_need_no_control_plane(pipeline: Pipeline, hold: Hold) -> None:
     pipeline.deploy(caller("add") | on_node(1), ADD | {"max_batch_size": 1} | on_node(2), capacity=8)
     assert pipeline.send(do="fan_out", count=100, hold=hold).result().status == 429

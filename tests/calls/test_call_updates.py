@@ -115,3 +115,5 @@ def test_only_the_slow_callee_grows(pipeline: Pipeline) -> None:
         load.wait_until(lambda: len(pipeline.ready("add")) == 2, "a second replica", pause=0.5)
         load.wait_for_responses(5)
         assert [stage["replicas"] for stage in pipeline.revisions()[0]["stages"]] == [1, 2, 1]
+        note = pipeline.cluster.run_mosectl("scale", "test", "add=1").stderr
+        assert "stage add scales with its load, and its minimum is now 1" in note

@@ -111,6 +111,10 @@ fn describe_problem(shared: &Shared, route: &Route) -> Option<String> {
         Some(Activity::Stopped) => {
             format!("{path}: pipeline {pipeline} cannot start: see `mosectl status`\n")
         }
+        // The control plane reports all stages, because requests are held until each one is ready.
+        Some(Activity::Starting) => {
+            format!("{path}: pipeline {pipeline} is not ready yet: see `mosectl status`\n")
+        }
         Some(Activity::Stopping) => {
             format!("{path}: pipeline {pipeline} is still stopping: see `mosectl status`\n")
         }

@@ -183,7 +183,7 @@ async fn wait_until_drained(cluster: &Cluster, node: &NodeId, timeout: Duration)
                 return Ok(report);
             }
             progress.show(&format!(
-                "{} replicas are left: {}",
+                "replicas left: {}, such as {}",
                 remaining.len(),
                 remaining[0]
             ));

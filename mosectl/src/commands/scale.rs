@@ -12,6 +12,7 @@ use crate::connect::{Connection, connect_for_write};
 use crate::deploy::follow;
 use crate::failure::{Failure, Result, pipeline_call_failure};
 use crate::options::{Output, parse_timeout};
+use crate::terminal::{print_to_stderr, sanitize};
 use crate::usage::HOW_TO_STOP;
 
 #[derive(Debug, clap::Args)]
@@ -70,6 +71,16 @@ pub(crate) async fn run(args: Args) -> Result {
         json!({"name": name, "replicas": count, "ready": ready})
     };
     let stages: Vec<_> = replicas.iter().map(stage).collect();
+    for stage in serving.iter().flat_map(|serving| &serving.stages) {
+        if let Some(minimum) = replicas.get(&stage.name)
+            && stage.size_reason.is_some()
+        {
+            let name = sanitize(&stage.name);
+            print_to_stderr(&format!(
+                "note: stage {name} scales with its load, and its minimum is now {minimum}\n"
+            ));
+        }
+    }
     let text = serving.map(|serving| format!("{}: {}\n", args.pipeline, serving.progress()));
     let report = json!({"pipeline": args.pipeline, "stages": stages});
     args.output.print(&report, &text.unwrap_or_default())

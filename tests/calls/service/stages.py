@@ -2,6 +2,7 @@
 
 import asyncio
 import os
+import threading
 import time
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -26,6 +27,10 @@ async def hold(directory: str | None) -> None:
 
 class Add(Worker):
     """A callee with batches."""
+
+    def __init__(self, hold_start: str | None = None) -> None:
+        if hold_start and os.path.exists(f"{hold_start}/slow"):
+            threading.Event().wait()
 
     async def forward(self, data: Any, ctx: Any) -> Any:
         if isinstance(data, dict):

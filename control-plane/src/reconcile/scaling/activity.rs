@@ -39,9 +39,11 @@ pub(super) fn follow_start(
                 && !rollout.deployment.replicas.contains(&0)
                 && cluster.is_down(rollout) =>
         {
+            let unready = view.unready_stages(cluster.unreachable);
+            let stage = &spec.stage(*unready.first()?)?.name;
             (
                 Activity::Starting,
-                "a stage has lost its last ready replica".into(),
+                format!("stage {stage} has lost its last ready replica"),
             )
         }
         Activity::Starting if view.can_serve() && !awaits_canary() => {

@@ -25,7 +25,7 @@ pub(in crate::reconcile) struct Cluster<'a> {
     pub(super) loads: &'a Loads,
     pub(super) placements: &'a PlacementTracker,
     pub(super) now: Instant,
-    unreachable: &'a BTreeSet<&'a NodeId>,
+    pub(super) unreachable: &'a BTreeSet<&'a NodeId>,
     rolling_out: BTreeMap<&'a PipelineName, &'a Rollout>,
 }
 

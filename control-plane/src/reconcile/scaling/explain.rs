@@ -69,7 +69,8 @@ impl Scaler {
         match (deployment.activity, &observed.lack_of_room.0) {
             (Activity::Failed, _) => Some("its last start has failed".into()),
             (Activity::Starting, _) if observed.turn_began.is_some() => {
-                Some("a stage has lost its last ready replica".into())
+                let cause = model.last_scaling(rollout).map(|it| it.reason.as_str());
+                Some(cause.unwrap_or("a stage has lost its last ready replica").into())
             }
             (Activity::Stopped, Some(obstacle)) if has_no_update() => {
                 Some(format!("it cannot start: {obstacle}"))

@@ -454,7 +454,11 @@ fn a_start_is_unhealthy_after_a_crash_but_not_after_a_stop() {
     sim.run(10);
     sim.crash_newest_worker();
     sim.run(2);
-    assert!(sim.activity("p") == Starting && sim.outage("p").is_some());
+    assert_eq!(sim.activity("p"), Starting);
+    assert_eq!(
+        sim.outage("p").unwrap(),
+        "stage s has lost its last ready replica"
+    );
     sim.run(10);
     assert_eq!(sim.outage("p"), None);
 }

@@ -1,6 +1,6 @@
 //! Sends the parts of model files that the control plane lacks. A later run thus continues an interrupted one.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, anyhow};
@@ -51,20 +51,19 @@ async fn send_missing(
     pieces: &BTreeMap<BundleId, Piece<'_>>,
     names: &str,
 ) -> anyhow::Result<()> {
-    let (ids, action) = (
-        Vec::from_iter(pieces.keys().copied()),
-        format!("uploading {names}"),
-    );
+    let (ids, mut changed) = (Vec::from_iter(pieces.keys().copied()), BTreeSet::new());
     let size_of = |ids: &[BundleId]| ids.iter().map(|id| pieces[id].size()).sum::<u64>();
     let (size, mut sent, mut progress) = (size_of(&ids), 0, Progress::new());
     // A member that fails can take some copies with it, but not in each round.
     let (mut fewest, mut setbacks) = (usize::MAX, 0);
     while setbacks < 3 {
         let missing = client.missing_parts(&ids).await?;
+        changed.extend(missing.iter().map(|id| pieces[id].name()));
+        let uploaded = Vec::from_iter(changed.iter().copied()).join(", ");
         if missing.is_empty() {
             progress.print_line(&match sent {
                 0 => format!("the cluster already has {names}"),
-                _ => format!("uploaded {} of {names}", format_size(sent)),
+                _ => format!("uploaded {} of {uploaded}", format_size(sent)),
             });
             return Ok(());
         }
@@ -73,7 +72,7 @@ async fn send_missing(
         let (mut done, start, mut transfers) = (size - size_of(&missing), Instant::now(), JoinSet::new());
         let mut missing = missing.into_iter().take_while(|_| start.elapsed() < ROUND);
         loop {
-            show(&mut progress, &action, done, size);
+            show(&mut progress, &format!("uploading {uploaded}"), done, size);
             for id in missing.by_ref().take(MAX_TRANSFERS - transfers.len()) {
                 let (client, bytes, size) = (client.clone(), pieces[&id].read()?, pieces[&id].size());
                 transfers.spawn(async move { client.send_bundle(id, bytes.into()).await.map(|()| size) });
@@ -97,6 +96,11 @@ enum Piece<'a> {
 }
 
 impl Piece<'_> {
+    fn name(&self) -> &str {
+        let (Self::List(weights) | Self::Part(weights, ..)) = self;
+        &weights.name
+    }
+
     /// Returns the bytes that count for the progress.
     fn size(&self) -> u64 {
         match self {
