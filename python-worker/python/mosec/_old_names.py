@@ -101,6 +101,7 @@ _NAMES = {
         "worker:sends_parts",
         "worker:worker_label",
     ],
+    "mosec.mixin.typed_worker": ["_requests.annotations"],
     "mosec.runner": [
         "Loop=_batching.batch_loop:BatchLoop",
         "Stream=_batching.events:EventSender",

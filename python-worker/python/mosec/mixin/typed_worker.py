@@ -3,6 +3,7 @@
 import functools
 from typing import Any
 
+from mosec import _old_names
 from mosec._requests import constraints
 from mosec._requests.validators import PydanticValidator
 from mosec._results import plain
@@ -51,3 +52,6 @@ class TypedMsgPackMixin(Worker):
 
     def serialize(self, data: Any) -> bytes:
         return plain.encode_binary(_encode, data, (msgspec.Raw, msgspec.msgpack.Ext))
+
+
+_old_names.add_to(__name__)
