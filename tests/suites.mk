@@ -53,6 +53,7 @@ test-cluster: wheel-dev programs ## test simulated and real clusters, with failu
 	$(if $(NEXTEST),$(NEXTEST) --profile cluster $(if $(FULL),,-E 'not test(/$(LONG_RUST)/)'),$(CARGO) test --workspace --test '*')
 
 test-timing: wheel-dev programs ## test the promises about time, which needs a quiet machine
+	sync  # The logs of the members would wait for the disk while it writes the files of earlier commands.
 	$(if $(NEXTEST),$(NEXTEST) --profile timing,@echo "== without nextest, test-cluster includes these tests")
 
 test-examples: wheel-dev ## test the examples that download no model
