@@ -370,6 +370,16 @@ impl AgentChannel {
         if descriptor.body == Body::Release {
             return Ok(state.release(batch)?);
         }
+        if let Body::Turn(report) = descriptor.body {
+            out.push(BatchResponse {
+                batch,
+                items: Vec::new(),
+                worker_nanos: 0,
+                done: false,
+                turn: Some(report),
+            });
+            return Ok(());
+        }
         let in_flight = state
             .batches
             .get_mut(&batch)
@@ -391,7 +401,11 @@ impl AgentChannel {
                 in_flight.set_held(true);
                 return Ok(());
             }
-            Body::Batch { .. } | Body::Grant { .. } | Body::AllocFailed { .. } | Body::Release => {
+            Body::Batch { .. }
+            | Body::Grant { .. }
+            | Body::AllocFailed { .. }
+            | Body::Release
+            | Body::Turn(_) => {
                 return Err(ProtocolViolation::UnexpectedKind.into());
             }
         };
@@ -405,6 +419,7 @@ impl AgentChannel {
             items,
             worker_nanos,
             done,
+            turn: None,
         });
         Ok(())
     }
