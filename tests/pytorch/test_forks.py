@@ -35,6 +35,9 @@ def test_forks_keep_the_settings_of_the_module(tmp_path, count):
     with Template(tmp_path, code, threads=1) as template:
         template.assert_ready()
         assert template.evaluate("compute() == result and threads()", threads=2) == [count, 2, 2]
+        # NNPACK uses the pool that `set_num_threads` has started.
+        convolve = "torch._nnpack_spatial_convolution(torch.ones(16, 8, 8, 8), torch.ones(8, 8, 3, 3), None, [0, 0])"
+        assert template.evaluate(f"not torch._nnpack_available() or {convolve}.mean().round().item() == 72", threads=1)
         assert template.evaluate("torch.rand(4).equal(torch.rand(4, generator=torch.Generator().manual_seed(7)))")
 
 

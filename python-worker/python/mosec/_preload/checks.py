@@ -22,14 +22,14 @@ _SHARED_MEMORY = ("/dev/shm/sem.", "/dev/zero")
 _KINDS = {"socket": "a socket", "pipe": "a pipe", "anon_inode": "an event loop or a similar descriptor"}
 
 
-def refusal(own_files: set[str]) -> str | None:
+def refusal(own_files: set[str], harmless_threads: set[int]) -> str | None:
     """Returns why this process must not fork. `own_files`: the result of `open_files` before user code ran."""
     if _has_child():
         return "the preloaded code has started a process, which all workers would share: start it in `__init__`"
     # The trial comes second, because it can hang while another thread uses OpenBLAS.
     if not (threads := _lasting(_python_threads)):
         _fork_for_trial()
-        threads = _lasting(_native_threads)
+        threads = _lasting(lambda: _native_threads(harmless_threads))
     if threads:
         return (
             f"the preloaded code has started threads ({', '.join(sorted(threads))}), which a fork would lose: "
@@ -88,17 +88,17 @@ def _lasting(find_threads: Callable[[], set[str]]) -> set[str]:
 
 def _python_threads() -> set[str]:
     # `threading` also lists native threads that have once called it, even after their end.
-    others = _other_thread_ids()
+    others = other_thread_ids()
     return {thread.name for thread in threading.enumerate() if thread.native_id in others}
 
 
-def _native_threads() -> set[str]:
+def _native_threads(ignored: set[int]) -> set[str]:
     names = set()
-    for thread in _other_thread_ids():
+    for thread in other_thread_ids() - ignored:
         with contextlib.suppress(FileNotFoundError, ProcessLookupError):
             names.add(Path(f"/proc/self/task/{thread}/comm").read_text(errors="replace").strip())
     return names - {_HARMLESS_THREAD}
 
 
-def _other_thread_ids() -> set[int]:
+def other_thread_ids() -> set[int]:
     return set(map(int, os.listdir("/proc/self/task"))) - {int(os.readlink("/proc/self"))}

@@ -48,8 +48,7 @@ def run(load: Callable[[dict[str, Any]], type[Worker]]) -> Fork:
         with libraries.prepared_for_forks(), GpuCheck(spec) as gpus:
             worker_class = load(spec)
             init_imports.run(worker_class)
-            pools.pause()
-        if reason := gpus.refusal() or checks.refusal(own_files):
+        if reason := gpus.refusal() or checks.refusal(own_files, pools.replaceable):
             server.end(type="refused", reason=reason)
         seeds.save()
     except BaseException as error:

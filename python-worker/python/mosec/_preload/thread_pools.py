@@ -6,6 +6,7 @@ from pathlib import Path
 from types import ModuleType
 
 from mosec._preload import libraries
+from mosec._preload.checks import other_thread_ids
 from mosec._preload.observe import after_import, before_call
 from mosec._process import threads
 
@@ -19,23 +20,16 @@ class ThreadPools:
     """Create this before user code runs. `count`: the agent's number for the template."""
 
     def __init__(self, count: int | None) -> None:
+        #: Ids of the threads that `torch.set_num_threads` starts for QNNPACK. PyTorch replaces them in a fork.
+        self.replaceable: set[int] = set()
         self._count = count
         self._is_torch_configured = False
-        self._torch_count: int | None = None
         self._variable_changes = 0
         after_import("torch", self._watch_torch)
         before_call(os, "putenv", self._record_variable)
 
-    def pause(self) -> None:
-        """Call this in the template. Ends the threads that `torch.set_num_threads` starts besides those of OpenMP."""
-        if self._is_torch_configured:
-            self._torch_count = sys.modules["torch"].get_num_threads()
-            sys.modules["torch"].set_num_threads(1)
-
     def resize(self, count: int | None) -> None:
         """Call this in a fork. Changes the pools whose size the user has not chosen."""
-        if self._torch_count:
-            sys.modules["torch"].set_num_threads(self._torch_count)
         processors = len(os.sched_getaffinity(0))
         old = new = self._count or processors
         if count != self._count and self._is_variable_default():
@@ -58,10 +52,14 @@ class ThreadPools:
             torch.set_num_threads(chosen or min(new, _physical_cores() or new))
 
     def _watch_torch(self, module: ModuleType) -> None:
-        def record(*_values: object) -> None:
-            self._is_torch_configured = True
+        if set_count := getattr(module, "set_num_threads", None):
 
-        if hasattr(module, "set_num_threads"):
+            def record(count: int) -> None:
+                earlier = other_thread_ids()
+                set_count(count)
+                self.replaceable |= other_thread_ids() - earlier
+                self._is_torch_configured = True
+
             before_call(module, "set_num_threads", record)
 
     def _record_variable(self, name: str | bytes, _value: object) -> None:
