@@ -59,7 +59,7 @@ if __name__ == "__main__":
     server.run()
 """
 WORKER_TESTS = (
-    "api_mixins calls cancellation dry_run fatal_requests generator_pipelines gpu_errors groups independent "
+    "api_mixins calls cancellation dry_run generator_pipelines gpu_errors groups independent "
     "own_process secrets service steps stream stream_timeouts testing views web worker_metrics worker_process"
 )
 
