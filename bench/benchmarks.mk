@@ -25,6 +25,9 @@ bench-gateways: $(if $(MEASURE),,install-wheel) ## compare the batches with one 
 bench-starts: $(if $(MEASURE),,$(MODELS)/.wheel) target/autoscaling-venv/.installed ## measure starts and memory with `preload`, beside Ray Serve (needs unshare and ip)
 	PYTHONPATH=bench:tests $(or $(MEASURE),$(MODELS))/bin/python bench/starts/starts.py --ray target/autoscaling-venv $(STARTS_ARGS)
 
+bench-link: $(if $(MEASURE),,install-wheel) $(REFERENCE)/.installed ## count the packets, system calls and wake-ups of a request (needs wrk and strace)
+	$(PYTHON) bench/request_cost.py --mosec $(REFERENCE)/bin/python $(addsuffix /bin/python,$(or $(MEASURE),$(VENV))) $(LINK_ARGS)
+
 bench-release: dist/release/SHA256SUMS wheel ## compare the speed of the wheels of `make release` and `make wheel` (needs wrk)
 	PYTHONPATH=bench $(PYTHON) tests/wheels/compare.py dist/*.whl dist/release/*_$$(uname -m).whl $(COMPARE_ARGS)
 

@@ -12,7 +12,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError, TryLockError};
 use std::time::Duration;
 
 use mosec_shm_ring::{
-    Batch, BatchItem, ITEM_INGRESS, Next, Payload, PendingResponses, Progress, RespondError, Response,
+    Batch, ITEM_INGRESS, Next, Payload, PendingResponses, Progress, RespondError, Response,
     SOCKET_DIR_VARIABLE, SkippedItems, TurnReport, WaitResult, WorkerChannel, now_nanos,
 };
 use mosec_types::ErrorCode;
@@ -362,11 +362,30 @@ impl Channel {
             let payload = if views_enabled || is_large_result {
                 self.to_memoryview(py, batch, index)?.into_any()
             } else {
-                copy_to_bytearray(py, item)?.into_any()
+                self.to_bytearray(py, batch, index)?.into_any()
             };
             Ok((item.flags, payload))
         });
         Ok((batch.id, items.collect::<PyResult<_>>()?))
+    }
+
+    /// Copies a payload into a bytearray, as in MOSEC, because user code may modify it.
+    fn to_bytearray<'py>(
+        &self,
+        py: Python<'py>,
+        batch: &Batch,
+        index: usize,
+    ) -> PyResult<Bound<'py, PyByteArray>> {
+        let item = &batch.items[index];
+        if item.len() >= MIN_VIEW_BYTES
+            && let Some(view) = self.inner.view(batch, index)
+        {
+            // `new_with` would first fill the memory with zeros.
+            return PyByteArray::from(View::memoryview(py, view)?.as_any());
+        }
+        PyByteArray::new_with(py, item.len(), |target| {
+            item.copy_to(target).map_err(runtime_error)
+        })
     }
 
     /// Returns a view of a payload. Copies the payload if it is small or if views already use too much memory.
@@ -451,13 +470,6 @@ impl<'py> PyPayload<'py> {
             }
         }
     }
-}
-
-/// Copies a payload into a bytearray, as in MOSEC, because user code may modify it.
-fn copy_to_bytearray<'py>(py: Python<'py>, item: &BatchItem) -> PyResult<Bound<'py, PyByteArray>> {
-    PyByteArray::new_with(py, item.len(), |target| {
-        item.copy_to(target).map_err(runtime_error)
-    })
 }
 
 /// Returns the stage's `timeout` from the specification that the node agent sends.
