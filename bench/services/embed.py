@@ -21,7 +21,7 @@ class Embed(Worker):
         return vectors
 
     def cost(self, text: str) -> int:
-        return len(self.model.tokenizer.encode(text, truncation=True))
+        return len(text) // 3
 
     def forward(self, texts: list[str]) -> Any:
         return self.model.encode(texts)

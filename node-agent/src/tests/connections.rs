@@ -43,8 +43,7 @@ async fn after_memory_has_run_out_each_suspect_has_a_worker_for_itself() {
         windows[0].1,
         Some(Window {
             replicas: 1,
-            limit: 0,
-            offer: None
+            limit: 0
         })
     );
     second.end(WorkerEnd::OutOfMemory);

@@ -80,7 +80,6 @@ impl TestLink {
         });
         self.send_frame(Frame::Batch(Batch {
             number: self.last_batch,
-            part: None,
             stage,
             items: items.collect(),
         }));

@@ -93,15 +93,7 @@ impl Bench {
     }
 
     pub(crate) fn window(&self, replicas: u32, limit: u32) {
-        self.add_target(
-            TargetId(0),
-            &self.target,
-            Window {
-                replicas,
-                limit,
-                offer: None,
-            },
-        );
+        self.add_target(TargetId(0), &self.target, Window { replicas, limit });
     }
 
     fn add_target(&self, id: TargetId, target: &Arc<Kept>, window: Window) {
@@ -130,11 +122,7 @@ impl Bench {
 }
 
 pub(crate) fn window(replicas: u32, limit: u32) -> Window {
-    Window {
-        replicas,
-        limit,
-        offer: None,
-    }
+    Window { replicas, limit }
 }
 
 pub(crate) fn request(id: u64, responder: impl ResponseSink + 'static) -> Request {

@@ -4,6 +4,5 @@ pub mod affinity;
 pub mod batch;
 pub mod credit;
 pub(crate) mod load;
-pub mod parts;
 pub mod retry;
 pub(crate) mod targets;

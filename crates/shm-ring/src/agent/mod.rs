@@ -281,6 +281,7 @@ impl AgentChannel {
         let mut state = self.state.lock();
         if std::mem::take(&mut state.is_waiting) {
             state.responses.end_wait();
+            self.agent_doorbell.clear();
         }
         for (batch, bytes) in std::mem::take(&mut state.waiting_for_memory) {
             self.grant_memory(&mut state, batch, bytes)?;
@@ -308,8 +309,8 @@ impl AgentChannel {
         state.is_waiting
     }
 
-    /// Returns the agent's doorbell. It rings when there are responses after [`AgentChannel::announce_wait`], or memory
-    /// for which the worker has asked. It is never reset, because [`Readable`](crate::Readable) reports each ring.
+    /// Returns the agent's doorbell. It becomes readable when there are responses after
+    /// [`AgentChannel::announce_wait`], or memory for which the worker has asked.
     pub fn doorbell_fd(&self) -> BorrowedFd<'_> {
         self.agent_doorbell.fd()
     }
@@ -369,16 +370,6 @@ impl AgentChannel {
         if descriptor.body == Body::Release {
             return Ok(state.release(batch)?);
         }
-        if let Body::Turn(report) = descriptor.body {
-            out.push(BatchResponse {
-                batch,
-                items: Vec::new(),
-                worker_nanos: 0,
-                done: false,
-                turn: Some(report),
-            });
-            return Ok(());
-        }
         let in_flight = state
             .batches
             .get_mut(&batch)
@@ -400,11 +391,7 @@ impl AgentChannel {
                 in_flight.set_held(true);
                 return Ok(());
             }
-            Body::Batch { .. }
-            | Body::Grant { .. }
-            | Body::AllocFailed { .. }
-            | Body::Release
-            | Body::Turn(_) => {
+            Body::Batch { .. } | Body::Grant { .. } | Body::AllocFailed { .. } | Body::Release => {
                 return Err(ProtocolViolation::UnexpectedKind.into());
             }
         };
@@ -418,7 +405,6 @@ impl AgentChannel {
             items,
             worker_nanos,
             done,
-            turn: None,
         });
         Ok(())
     }

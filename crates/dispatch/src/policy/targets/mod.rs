@@ -1,18 +1,15 @@
 //! Hot path. The targets of one dispatcher, and the choice between them. Callers pass the time and the random numbers.
 //!
 //! Each operation takes the same time for any number of targets, except for the choice by affinity and the search for an
-//! open or starting window, or for an offer.
+//! open or starting window.
 
-mod offers;
-
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use mosec_wire::{AffinityKey, Window};
 use rustc_hash::FxHashMap;
 use tokio::time::Instant;
 
-use self::offers::{OfferKey, Parts};
 use crate::policy::affinity::{self, Candidate};
 use crate::policy::batch::Availability;
 use crate::policy::credit::STARTING;
@@ -52,8 +49,6 @@ pub(crate) struct Targets<T> {
     /// The targets that may receive a batch now, by [`Rank`].
     available: [Vec<TargetId>; RANKS],
     local: Option<TargetId>,
-    /// The targets that accept parts, best first.
-    offers: BTreeSet<OfferKey>,
     /// Targets that get no batches until a certain time, in the order in which they were paused.
     paused: VecDeque<(Instant, TargetId)>,
     total: Load,
@@ -77,7 +72,6 @@ struct Entry<T> {
     window: Window,
     /// Number of requests of each batch in flight, oldest first.
     batch_sizes: VecDeque<usize>,
-    parts: Parts,
     paused_until: Option<Instant>,
     has_reported_idle: bool,
     /// Rank and index in [`Targets::available`].
@@ -86,10 +80,7 @@ struct Entry<T> {
 
 impl<T> Entry<T> {
     fn load(&self) -> Load {
-        let (replicas, in_flight) = (
-            self.window.replicas as usize,
-            self.batch_sizes.len() + self.parts.batches,
-        );
+        let (replicas, in_flight) = (self.window.replicas as usize, self.batch_sizes.len());
         let can_receive = replicas > 0 && self.paused_until.is_none();
         let limit = if can_receive {
             self.window.limit as usize
@@ -100,11 +91,7 @@ impl<T> Entry<T> {
             replicas,
             in_flight,
             credits: limit.saturating_sub(in_flight),
-            sent_ahead: self
-                .batch_sizes
-                .iter()
-                .skip(replicas.saturating_sub(self.parts.batches))
-                .sum(),
+            sent_ahead: self.batch_sizes.iter().skip(replicas).sum(),
         }
     }
 
@@ -137,7 +124,6 @@ impl<T> Default for Targets<T> {
             entries: FxHashMap::default(),
             available: Default::default(),
             local: None,
-            offers: BTreeSet::new(),
             paused: VecDeque::new(),
             total: Load::default(),
         }
@@ -149,14 +135,11 @@ impl<T: Clone> Targets<T> {
     pub(crate) fn set(&mut self, id: TargetId, target: T, is_local: bool, window: Window) {
         if is_local {
             self.local = Some(id);
-        } else if self.local == Some(id) {
-            self.local = None;
         }
         self.entries.entry(id).or_insert_with(|| Entry {
             target,
             window: Window::default(),
             batch_sizes: VecDeque::new(),
-            parts: Parts::default(),
             paused_until: None,
             has_reported_idle: false,
             position: None,
@@ -169,9 +152,7 @@ impl<T: Clone> Targets<T> {
         self.change(id, |entry| {
             entry.window = Window::default();
             entry.batch_sizes.clear();
-            entry.parts.batches = 0;
         });
-        self.offers.retain(|&(.., other)| other != id);
         self.entries.remove(&id);
         self.local = self.local.filter(|local| *local != id);
     }
@@ -288,7 +269,6 @@ impl<T: Clone> Targets<T> {
     pub(crate) fn start_batch(&mut self, id: TargetId, requests: usize) {
         self.change(id, |entry| {
             entry.batch_sizes.push_back(requests);
-            entry.parts.was_returned = false;
             entry.has_reported_idle = false;
         });
     }

@@ -9,7 +9,7 @@
 //! | 8 | 8 | number of the batch | `Batch`, `Responses`, `Cancel`, `Credit` |
 //! | 16 | 8 | revision | `Batch`, `Window`, `Idle` |
 //! | 24 | 2 | stage | `Batch`, `Window`, `Idle` |
-//! | 26 | 2 | part or offer (`extension.rs`), 0 with the ALPN name `mosec/1` | `Batch`, `Window` |
+//! | 26 | 2 | reserved, 0 | none |
 //! | 28 | 4 | bytes of the body | all |
 //!
 //! Unused fields are 0. The bodies are:
@@ -30,7 +30,6 @@
 //! fields. Another version needs its own [ALPN](crate::link::transport::ALPN) name, offered before the current one, so that both ends
 //! agree on the newest version that they have (ADR 28).
 
-mod extension;
 mod fields;
 #[cfg(test)]
 mod tests;
@@ -248,7 +247,7 @@ impl Frame {
         buffer.put(&batch.to_le_bytes());
         buffer.put(&stage.revision.0.to_le_bytes());
         buffer.put(&stage.stage.0.to_le_bytes());
-        buffer.put(&extension::encode(self).to_le_bytes());
+        buffer.put(&[0; 2]);
         buffer.put(&(body_bytes as u32).to_le_bytes());
         match self {
             Self::Batch(batch) => encode_items(&batch.items, buffer),
@@ -318,7 +317,6 @@ pub struct Header {
     items: usize,
     batch: u64,
     pub(crate) stage: StageKey,
-    extension: u16,
 }
 
 impl Header {
@@ -340,11 +338,11 @@ impl Header {
             revision: Revision(fields.u64()?),
             stage: StageIndex(fields.u16()?),
         };
-        let (extension, body_bytes) = (fields.u16()?, fields.u32()? as usize);
+        let (reserved, body_bytes) = (fields.u16()?, fields.u32()? as usize);
         let is_unused_field_set = (!kind.has_items() && items != 0)
             || (!kind.has_batch() && batch != 0)
             || (!kind.has_stage() && (stage.revision.0, stage.stage.0) != (0, 0));
-        if is_unused_field_set || !extension::is_valid(kind, extension) {
+        if is_unused_field_set || reserved != 0 {
             return Err(FrameError::InvalidField);
         }
         if kind.has_items() && items == 0 {
@@ -376,7 +374,6 @@ impl Header {
             items,
             batch,
             stage,
-            extension,
         })
     }
 
@@ -434,7 +431,6 @@ impl Header {
                 window: Window {
                     replicas: fields.u32()?,
                     limit: fields.u32()?,
-                    offer: extension::offer(self.extension),
                 },
             },
             Kind::Idle => Frame::Idle { stage: self.stage },
@@ -449,7 +445,6 @@ impl Header {
             number: self.batch,
             stage: self.stage,
             items: decode_items(self.items, body, slices)?,
-            part: extension::part(self.extension),
         }))
     }
 }

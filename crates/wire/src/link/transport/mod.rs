@@ -17,7 +17,6 @@ mod connector;
 mod large_frame;
 mod listener;
 mod loopback;
-mod packets;
 mod peer_exit;
 mod reader;
 mod socket;
