@@ -9,12 +9,24 @@ bench: $(VENV)/.test install-wheel $(REFERENCE)/.installed ## compare performanc
 bench-model: $(MODELS)/.wheel $(REFERENCE)/.installed ## compare a real model alone, behind this project, MOSEC and LitServe
 	$(MODELS)/bin/python bench/embeddings.py single --litserve $(MODELS)/bin/python --mosec $(REFERENCE)/bin/python
 
+bench-queries: $(MODELS)/.wheel ## measure queries beside a long list, with a real model
+	$(MODELS)/bin/python bench/embeddings.py queries
+
 bench-autoscaling: target/autoscaling-venv/.wheel ## compare autoscaling with Ray Serve (needs unshare and ip)
 	target/autoscaling-venv/bin/python bench/autoscaling.py
 
 # The script moves into a network namespace with only loopback before it starts Ray.
 bench-calls: $(if $(MEASURE),,install-wheel) target/autoscaling-venv/.installed ## compare calls between stages with Ray Serve's handles (needs wrk, unshare and ip)
 	PYTHONPATH=bench $(PYTHON) bench/calls/compare.py --ray target/autoscaling-venv $(or $(MEASURE),$(VENV)) $(CALLS_ARGS)
+
+bench-gateways: $(if $(MEASURE),,install-wheel) ## compare the batches with one gateway and with several (needs wrk)
+	$(or $(MEASURE),$(VENV))/bin/python bench/gateways.py $(GATEWAYS_ARGS)
+
+bench-starts: $(if $(MEASURE),,$(MODELS)/.wheel) target/autoscaling-venv/.installed ## measure starts and memory with `preload`, beside Ray Serve (needs unshare and ip)
+	PYTHONPATH=bench:tests $(or $(MEASURE),$(MODELS))/bin/python bench/starts/starts.py --ray target/autoscaling-venv $(STARTS_ARGS)
+
+bench-link: $(if $(MEASURE),,install-wheel) $(REFERENCE)/.installed ## count the packets, system calls and wake-ups of a request (needs wrk and strace)
+	$(PYTHON) bench/request_cost.py --mosec $(REFERENCE)/bin/python $(addsuffix /bin/python,$(or $(MEASURE),$(VENV))) $(LINK_ARGS)
 
 bench-release: dist/release/SHA256SUMS wheel ## compare the speed of the wheels of `make release` and `make wheel` (needs wrk)
 	PYTHONPATH=bench $(PYTHON) tests/wheels/compare.py dist/*.whl dist/release/*_$$(uname -m).whl $(COMPARE_ARGS)

@@ -17,7 +17,7 @@ import sys
 import sysconfig
 import time
 from collections import defaultdict
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor, wait
 from typing import Any
 
 import numpy
@@ -29,6 +29,8 @@ CLIENTS = 32
 SINGLE_TEXTS = 320
 # Few clients send the lists, so that they arrive at different times and not all in one batch.
 LISTS, LIST_CLIENTS, MAX_LIST = 8, 4, 200
+# One client sends queries beside one list, and pauses for this many seconds after each response.
+BULK_TEXTS, QUERY_PAUSE = 400, 0.5
 # Padding and the order of additions change the last digits of a vector.
 TOLERANCE = 1e-4
 # The model alone and the peers run with each of these batch sizes, and the best one counts.
@@ -59,6 +61,9 @@ def main() -> int:
             server.wait_until_ready()
             send_all(server.port, warm_up, CLIENTS)
         model.encode([text for [text] in warm_up])
+        if options.load == "queries":
+            print(compare_queries(servers, model, options))
+            return 0
         for number in range(options.rounds):
             requests = create_requests(options.load, seed=number)
             texts = [text for request in requests for text in request]
@@ -76,12 +81,52 @@ def main() -> int:
     return 0
 
 
+def compare_queries(servers: list[tuple[str, RunningServer]], model: Any, options: argparse.Namespace) -> str:
+    """Measures a list and queries, each alone and beside the other. Returns a table with the medians of the rounds."""
+    texts = random.Random(0).choices(paragraphs(), k=options.list_size)
+    queries = [[text] for text in random.Random(0).sample([text for text in paragraphs() if len(text) <= 80], 10)]
+    expected = model.encode(texts, batch_size=min(options.model_batch_sizes))
+    expected_of = {text: model.encode([text]) for [text] in queries}
+
+    def ask(port: int, query: list[str]) -> float:
+        body, seconds = send(port, query)
+        check([body], [query], expected_of[query[0]])
+        return seconds * 1000
+
+    def run_list(port: int, has_queries: bool) -> tuple[float, list[float]]:
+        with ThreadPoolExecutor(1) as thread:
+            response, waits = thread.submit(send, port, texts), list[float]()
+            while has_queries and not (wait([response], QUERY_PAUSE).done and waits):
+                waits.append(ask(port, queries[len(waits) % len(queries)]))
+            body, seconds = response.result()
+        check([body], [texts], expected)
+        return len(texts) / seconds, waits
+
+    rounds = defaultdict(list)
+    for number in range(options.rounds):
+        for name, server in servers:
+            alone = statistics.median(ask(server.port, query) for query in queries)
+            runs = {mixed: run_list(server.port, mixed) for mixed in (number % 2 == 1, number % 2 == 0)}
+            (rate, _), (mixed_rate, waits) = runs[False], runs[True]
+            rounds[name].append((alone, statistics.median(waits), max(waits), rate, mixed_rate / rate))
+    lines = [
+        "| Server | Query alone, ms | Beside the list, p50 ms | Slowest, ms | List alone, texts/s | Share it keeps |",
+        "|---|--:|--:|--:|--:|--:|",
+    ]
+    for name, values in rounds.items():
+        medians = map(statistics.median, zip(*values, strict=True))
+        lines.append("| {} | {:,.0f} | {:,.0f} | {:,.0f} | {:.1f} | {:.2f} |".format(name, *medians))
+    return "\n".join(lines)
+
+
 def parse_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("load", choices=["single", "lists", "threads"])
+    parser.add_argument("load", choices=["single", "lists", "queries", "threads"])
     parser.add_argument("--mosec", metavar="PYTHON", help="Python interpreter with MOSEC from PyPI")
     parser.add_argument("--litserve", metavar="PYTHON", help="Python interpreter with LitServe")
     parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument("--servers", nargs="+", choices=["embedded", "cluster"], default=["embedded", "cluster"])
+    parser.add_argument("--list-size", type=int, default=BULK_TEXTS, help="texts in the list of the load `queries`")
     parser.add_argument("--model-batch-sizes", type=int, nargs="+", default=MODEL_BATCH_SIZES)
     parser.add_argument("--peer-batch-sizes", type=int, nargs="+", default=PEER_BATCH_SIZES)
     return parser.parse_args()
@@ -96,7 +141,7 @@ def commands(options: argparse.Namespace) -> dict[str, str]:
             "two workers, threads for all processors": f"env WORKERS=2 OMP_NUM_THREADS={all_threads()} {embedded}",
         }
     cluster = shlex.join([sys.executable, str(ROOT / "bench/cluster.py"), "{script}", "--port={port}"])
-    servers = {"embedded": embedded, "cluster": cluster}
+    servers = {name: {"embedded": embedded, "cluster": cluster}[name] for name in options.servers}
     for peer in ["mosec", "litserve"]:
         for size in options.peer_batch_sizes if getattr(options, peer) else ():
             servers[f"{peer}, batches of {size}"] = peer_command(options, peer, f"BATCH_SIZE={size}")
@@ -120,13 +165,18 @@ def all_threads() -> int:
     return torch.get_num_threads()
 
 
-def create_requests(load: str, seed: int) -> list[list[str]]:
-    """Returns requests with random paragraphs of Python's manual."""
+@functools.cache
+def paragraphs() -> list[str]:
+    """Returns the paragraphs of Python's manual."""
     pages = pydoc_data.topics.topics.values()
-    paragraphs = sorted({" ".join(part.split()) for page in pages for part in page.split("\n\n")} - {""})
+    return sorted({" ".join(part.split()) for page in pages for part in page.split("\n\n")} - {""})
+
+
+def create_requests(load: str, seed: int) -> list[list[str]]:
+    """Returns requests with random paragraphs."""
     generator = random.Random(seed)
     sizes = [generator.randint(1, MAX_LIST) for _ in range(LISTS)] if load == "lists" else [1] * SINGLE_TEXTS
-    return [generator.choices(paragraphs, k=size) for size in sizes]
+    return [generator.choices(paragraphs(), k=size) for size in sizes]
 
 
 def send_all(port: int, requests: list[list[str]], clients: int) -> list[tuple[bytes, float]]:

@@ -1,22 +1,31 @@
 """Compares the batches of workers if one gateway, or several gateways, receive the same load.
 
 Several gateways should not lead to smaller batches, because a model needs about the same time for each of them.
+The steady load keeps all workers busy. The burst reaches idle workers, and fits into one batch.
 """
 
 import argparse
 import shlex
+import socket
 import statistics
 import sys
+import time
 import urllib.request
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import NamedTuple
 
-from cluster import AGENT_ADDRESS
-from run import RunningServer, Workload, metric, run_wrk, small_object
+from cluster import AGENT_ADDRESS, running
+from run import ROOT, RunningServer, Workload, metric, post, run_wrk, small_object
+
+sys.path.append(str(ROOT / "tests"))
+import kit  # noqa: E402
 
 WORKLOAD = Workload("bench/services/workers.py", (), small_object)
 # Number of workers of this service.
 WORKERS = 4
+# `max_batch_size` of services/burst.py.
+BURST_CLIENTS = 16
 
 
 class Result(NamedTuple):
@@ -32,7 +41,43 @@ def main() -> int:
     parser.add_argument("--connections", type=int, default=256, help="connections to all gateways together")
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--seconds", type=float, default=5.0)
+    parser.add_argument("--bursts", type=int, default=10)
+    parser.add_argument("--only", choices=["burst", "steady"])
     options = parser.parse_args()
+    if options.only != "steady":
+        print("| gateways | requests per batch | burst | lone request |\n|--:|--:|--:|--:|")
+        for gateways in sorted({1, 2, options.gateways}):
+            size, burst, lone = measure_bursts(gateways, options.bursts)
+            print(f"| {gateways} | {size:.1f} | {burst * 1000:.0f} ms | {lone * 1000:.0f} ms |")
+        print()
+    if options.only != "burst":
+        compare_steady_load(options)
+    return 0
+
+
+def measure_bursts(gateways: int, bursts: int) -> tuple[float, float, float]:
+    """Returns the mean size of the batches, and the median seconds of a burst and of a lone request."""
+    with socket.create_server(("127.0.0.1", 0)) as probe:
+        port = probe.getsockname()[1]
+    with running(port, gateways) as cluster, ThreadPoolExecutor(BURST_CLIENTS) as pool:
+        cluster.deploy(ROOT / "bench/services/burst.py", cwd=None)
+
+        def ask(client: int) -> int:
+            return int(post(f"http://127.0.0.{client % gateways + 1}:{port}/inference", b"1"))
+
+        def send(clients: int) -> tuple[list[int], float]:
+            start = time.perf_counter()
+            return list(pool.map(ask, range(clients))), time.perf_counter() - start
+
+        kit.wait_until(lambda: send(BURST_CLIENTS), "responses of all gateways", ignore=(OSError,))
+        results = [(*send(BURST_CLIENTS), send(1)[1]) for _ in range(bursts)]
+    sizes, burst, lone = zip(*results, strict=True)
+    # Each request reports the size of its batch, so the harmonic mean is the mean over batches.
+    size = statistics.harmonic_mean([size for batch in sizes for size in batch])
+    return size, statistics.median(burst), statistics.median(lone)
+
+
+def compare_steady_load(options: argparse.Namespace) -> None:
     rounds: dict[int, list[Result]] = {1: [], options.gateways: []}
     for _ in range(options.rounds):
         for gateways, results in rounds.items():
@@ -43,7 +88,6 @@ def main() -> int:
     for gateways, results in rounds.items():
         busy = statistics.median(busy for _, busy in results)
         print(f"| {gateways} | {sizes[gateways]:.1f} ({sizes[gateways] / sizes[1]:.2f}x) | {busy:.0%} |")
-    return 0
 
 
 def measure(gateways: int, connections: int, seconds: float) -> Result:

@@ -330,14 +330,14 @@ class RunningServer:
     def cpu_seconds(self) -> Counter[str]:
         """Returns the CPU time in user and system mode by part of the server."""
         seconds: Counter[str] = Counter()
-        for process in self._processes():
+        for process in self.processes():
             seconds[process.part] += process.cpu
         return seconds
 
     def memory(self) -> float:
         """Returns the memory of all processes in MiB. Shared memory counts once."""
         kib = 0
-        for process in self._processes():
+        for process in self.processes():
             with contextlib.suppress(OSError):  # the process has exited
                 text = Path(f"/proc/{process.pid}/smaps_rollup").read_text()
                 kib += sum(map(int, re.findall(r"^Pss:\s+(\d+)", text, re.MULTILINE)))
@@ -350,7 +350,7 @@ class RunningServer:
             return metric(response.read().decode(), "mosec_link_sent_packets_total")
         return 0
 
-    def _processes(self) -> list[Process]:
+    def processes(self) -> list[Process]:
         return session_processes(self._process.pid)
 
     def _stop(self) -> None:
@@ -359,7 +359,7 @@ class RunningServer:
             self._process.wait(STOP_TIMEOUT)
         except subprocess.TimeoutExpired:
             print(f"{shlex.join(self._command)} did not stop in {STOP_TIMEOUT} s", file=sys.stderr)
-        for process in self._processes():
+        for process in self.processes():
             with contextlib.suppress(ProcessLookupError):
                 os.kill(process.pid, signal.SIGKILL)
         self._process.wait()

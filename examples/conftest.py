@@ -5,6 +5,7 @@ import importlib.util
 import shutil
 import subprocess
 import sys
+import tempfile
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -14,6 +15,7 @@ from typing import Any, NamedTuple
 import kit
 import pytest
 from kit import TIMEOUT, Cluster, fetch, wait_until
+from kit.preload import with_preload
 
 # Tests run in parallel, and the threads of PyTorch waste a busy processor while they wait for each other.
 ONE_THREAD = {"OMP_NUM_THREADS": "1"}
@@ -71,6 +73,27 @@ def serve(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFacto
         return deploy(request.getfixturevalue("cluster"), script, options, env or {})
 
     return run
+
+
+@pytest.fixture
+def compare_preload(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Callable[..., None]:
+    """Checks that `ask(url)` has the same result with and without `preload`, and that all stages run in forks.
+
+    Workers have two threads, because a fork can break their pool. The forks begin with an empty cache of the hub.
+    """
+
+    def compare(ask: Callable[[str], Any], stages: int = 1, script: Path | None = None, **variables: Any) -> None:
+        results = []
+        with tempfile.TemporaryDirectory() as cache:
+            for is_on in (True, False):
+                directory = tmp_path_factory.mktemp("preload")
+                env = with_preload(directory, is_on) | variables | {"OMP_NUM_THREADS": "2", "HF_HOME": cache}
+                with run_standalone(directory, script or request.path.with_name("server.py"), (), env) as service:
+                    results.append(ask(service.url))
+                    assert len(list(directory.glob("fork-*"))) == stages * is_on, service.output()
+        assert results[0] and results[0] == results[1]
+
+    return compare
 
 
 @pytest.fixture(scope="session")

@@ -21,7 +21,7 @@ class Embed(Worker):
         return vectors
 
     def cost(self, text: str) -> int:
-        return len(text) // 3
+        return len(self.model.tokenizer.encode(text, truncation=True))
 
     def forward(self, texts: list[str]) -> Any:
         return self.model.encode(texts)

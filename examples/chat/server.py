@@ -31,5 +31,5 @@ class Chat(OpenAIChatMixin, Worker):
 if __name__ == "__main__":
     server = Server(requirements="requirements.txt")
     args = {"model": "HuggingFaceTB/SmolLM2-135M-Instruct"}  # or a directory
-    server.append_worker(Chat, args=args, timeout=120, route="/v1/chat/completions")
+    server.append_worker(Chat, args=args, timeout=120, preload=True, route="/v1/chat/completions")
     server.run()

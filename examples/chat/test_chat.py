@@ -67,3 +67,9 @@ def test_sampled_answer_ends_before_a_stop_sequence(ask, expected):
 
 def test_example_is_short():
     assert len(SCRIPT.read_text().splitlines()) <= 35
+
+
+@pytest.mark.long
+def test_preload_does_not_change_results(compare_preload, require_hub, run_client):
+    require_hub(MODEL)
+    compare_preload(lambda url: run_client(url, QUESTION))

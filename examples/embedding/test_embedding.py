@@ -6,6 +6,7 @@ from pathlib import Path
 import numpy
 import openai
 import pytest
+from kit import call
 
 SCRIPT = Path(__file__).with_name("server.py")
 MODEL = "sentence-transformers/all-MiniLM-L6-v2"
@@ -74,3 +75,9 @@ def test_client_shows_the_message_of_an_error(embeddings, options, message):
     with pytest.raises(openai.UnprocessableEntityError, match=message) as raised:
         embeddings.create(model="any", **options)
     assert message in raised.value.body["message"]
+
+
+@pytest.mark.long
+def test_preload_does_not_change_results(compare_preload, require_hub):
+    require_hub(MODEL)
+    compare_preload(lambda url: call(f"{url}/v1/embeddings", {"model": "any", "input": TEXTS}))

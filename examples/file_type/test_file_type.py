@@ -6,6 +6,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from kit import fetch_text
 
 pytest.importorskip("magika", reason="examples/file_type/requirements.txt is not installed")
 HERE = Path(__file__).parent
@@ -23,3 +24,8 @@ def test_file_types_are_detected(
     assert types == ["python", "markdown", "yaml", "empty"]
     # Very short files are classified by rules, not by the model.
     assert (status, mime, json.loads(body)["type"]) == (200, "application/json", "txt")
+
+
+@pytest.mark.long
+def test_preload_does_not_change_results(compare_preload):
+    compare_preload(lambda url: fetch_text(f"{url}/file-type", Path(__file__).read_bytes()))

@@ -66,3 +66,10 @@ def test_invalid_images_are_rejected(classify, photos):
     ]:
         response = classify(file)
         assert response.status_code == 422 and message in response.text
+
+
+@pytest.mark.long
+def test_preload_does_not_change_results(compare_preload, require_hub, photos):
+    require_hub(MODEL)
+    files = {"file": png(photos[0])}
+    compare_preload(lambda url: requests.post(f"{url}/classify", files=files, timeout=120).json()[:5], stages=2)

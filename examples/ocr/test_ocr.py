@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from kit import fetch_text
 
 pytest.importorskip("rapidocr_onnxruntime", reason="examples/ocr/requirements.txt is not installed")
 HERE = Path(__file__).parent
@@ -41,3 +42,9 @@ def test_demo_rejects_a_port_that_is_in_use() -> None:
         completed = subprocess.run(command, capture_output=True, text=True, timeout=120)
     assert completed.returncode == 1
     assert f"port {port} is not available" in completed.stderr
+
+
+@pytest.mark.long
+def test_preload_does_not_change_results(compare_preload, tmp_path):
+    run("pictures.py", tmp_path, "--count", "2")
+    compare_preload(lambda url: fetch_text(f"{url}/ocr", (tmp_path / "001.png").read_bytes()), stages=3)

@@ -61,9 +61,9 @@ class Answer(OpenAIChatMixin, Worker):
 
 
 if __name__ == "__main__":
-    server = Server(requirements="requirements.txt")
-    search = Runtime(Search, name="search", model_files={"path": "documents"}, max_batch_size=32, timeout=60)
-    rerank = Runtime(Rerank, name="rerank", max_batch_size=8, timeout=60)
+    server, common = Server(requirements="requirements.txt"), {"timeout": 60, "preload": True}
+    search = Runtime(Search, name="search", model_files={"path": "documents"}, max_batch_size=32, **common)
+    rerank = Runtime(Rerank, name="rerank", max_batch_size=8, **common)
     command = "llama-server --model {model_dir}/model.gguf --host {socket} --ctx-size 8192"
     llm = server.append_engine(command, name="llm", model_files={"path": "model.gguf"}, route=None)
     server.append_worker(Answer, calls={"search": search, "rerank": rerank, "llm": llm}, route="/v1/chat/completions")

@@ -132,3 +132,8 @@ def test_client_gets_errors_of_the_engine(url, client):
 def test_dry_run_answers_the_example(script, tmp_path):
     with Program(tmp_path, script, "--dry-run", env=ONE_THREAD) as program:
         assert QUESTION in program.result()
+
+
+@pytest.mark.long
+def test_preload_does_not_change_results(compare_preload, script, client):
+    compare_preload(lambda url: list(client.ask(url, QUESTION, max_tokens=16)), stages=3, script=script, **ONE_THREAD)

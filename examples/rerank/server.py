@@ -20,5 +20,5 @@ class Rerank(RerankMixin, Worker):
 if __name__ == "__main__":
     server = Server(requirements="requirements.txt")
     args = {"model": "cross-encoder/ms-marco-MiniLM-L6-v2"}  # or a directory
-    server.append_worker(Rerank, args=args, max_batch_size=64, timeout=120, route="/v1/rerank")
+    server.append_worker(Rerank, args=args, max_batch_size=64, timeout=120, preload=True, route="/v1/rerank")
     server.run()

@@ -4,6 +4,7 @@ import json
 from pathlib import Path
 
 import pytest
+from kit import call
 
 MODEL = "cross-encoder/ms-marco-MiniLM-L6-v2"
 # Each query is answered by the document at the same position.
@@ -49,3 +50,9 @@ def test_number_of_results(rerank):
 def test_invalid_request_is_rejected(rerank):
     status, message = rerank(query="a", documents=["b", 1])
     assert status == 422 and "`documents[1]`" in message
+
+
+@pytest.mark.long
+def test_preload_does_not_change_results(compare_preload, require_hub):
+    require_hub(MODEL)
+    compare_preload(lambda url: call(f"{url}/v1/rerank", {"query": QUERIES[0], "documents": DOCUMENTS})["results"])

@@ -47,6 +47,8 @@ class Speak(OpenAISpeechMixin, Worker):
 
 class Transcribe(OpenAITranscriptionMixin, Worker):
     def __init__(self) -> None:
+        import ctranslate2.specs  # noqa: F401 `load_whisper` needs it, and here it is preloaded
+
         self.model = load_whisper(Path(os.environ.get("WHISPER_DIR") or download_whisper()))
 
     def forward(self, request: TranscriptionRequest) -> Iterator[Any]:
@@ -80,6 +82,6 @@ def decode_audio(file: bytes) -> numpy.ndarray:
 
 if __name__ == "__main__":
     server = Server()
-    server.append_worker(Speak, route="/v1/audio/speech", timeout=120)
-    server.append_worker(Transcribe, route="/v1/audio/transcriptions", timeout=120)
+    server.append_worker(Speak, route="/v1/audio/speech", timeout=120, preload=True)
+    server.append_worker(Transcribe, route="/v1/audio/transcriptions", timeout=120, preload=True)
     server.run()

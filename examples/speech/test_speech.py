@@ -107,3 +107,13 @@ def test_each_format_keeps_the_pitch_and_length_of_a_tone(name: str, rate: int, 
 def test_invalid_request_is_rejected(audio: Any, options: dict[str, Any], message: str) -> None:
     with pytest.raises(openai.UnprocessableEntityError, match=message):
         audio.transcriptions.create(model="any", **options)
+
+
+@pytest.mark.long
+def test_preload_does_not_change_results(compare_preload, require_model, run_client, tmp_path):
+    def ask(url):
+        run_client(url, "speak", TEXT, file := tmp_path / "speech.wav")
+        return file.read_bytes(), run_client(url, "transcribe", file)
+
+    require_model(speech_models.download_voice)
+    compare_preload(ask, stages=2)

@@ -59,5 +59,6 @@ if __name__ == "__main__":
         max_batch_size=4,
         max_wait_time=100,
         timeout=1800,  # A CPU needs minutes for a batch.
+        preload=True,
     )
     server.run()

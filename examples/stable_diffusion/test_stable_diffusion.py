@@ -100,3 +100,12 @@ def test_invalid_request_is_rejected(service, post, data, message):
 def test_dry_run_draws_the_example(env, tmp_path):
     with Program(tmp_path, SCRIPT, "--dry-run", env=env) as program:
         assert "a lighthouse at dawn" in program.result()
+
+
+@pytest.mark.long
+def test_preload_does_not_change_results(compare_preload, env, post):
+    def draw(url):
+        status, _, image = post(f"{url}/inference", msgpack.encode({"prompt": "a red fox", "seed": 1}))
+        return status == 200 and image
+
+    compare_preload(draw, **env)

@@ -87,5 +87,5 @@ class Generate(StepWorker):
 if __name__ == "__main__":
     server = Server()
     # Threads of NumPy wait for each other in loops, so more than one is slow on a busy machine.
-    server.append_worker(Generate, max_batch_size=8, timeout=120, env=[{"OPENBLAS_NUM_THREADS": "1"}])
+    server.append_worker(Generate, max_batch_size=8, timeout=120, preload=True, env=[{"OPENBLAS_NUM_THREADS": "1"}])
     server.run()

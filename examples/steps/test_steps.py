@@ -117,3 +117,9 @@ def test_leaving_request_disturbs_no_other(story: Callable[..., Any]) -> None:
 def test_invalid_request_is_rejected(service: Any, post: Callable[..., Any], data: Any, message: str) -> None:
     status, _, text = post(f"{service.url}/inference", json.dumps(data).encode())
     assert status == 422 and message in text.decode(), text
+
+
+@pytest.mark.long
+def test_preload_does_not_change_results(compare_preload, require_model, client):
+    require_model(language_model.download)
+    compare_preload(lambda url: list(client.generate(url, QUESTION, max_tokens=3, logits=True)))

@@ -10,6 +10,7 @@ use mosec_shm_ring::{Arena, ArenaStats, SegmentError};
 use mosec_telemetry::{MetricsRegistry, raise_open_file_limit};
 use mosec_types::load::LoadReport;
 use mosec_types::{PipelineSpec, StageKey, WorkerStatus};
+use mosec_wire::control::proto::TemplateStatus;
 use mosec_wire::link::transport::Arenas;
 use parking_lot::RwLock;
 use tokio::sync::watch;
@@ -43,6 +44,7 @@ pub struct Agent {
     pub(crate) devices: watch::Sender<Vec<Device>>,
     /// The hundredths of each GPU that stopping replicas still use.
     pub(crate) stopping_gpus: watch::Sender<BTreeMap<u32, u32>>,
+    pub(crate) templates: watch::Sender<Vec<TemplateStatus>>,
     pub(crate) gpu_metrics: GpuMetrics,
     pub(crate) usage_metrics: Arc<UsageMetrics>,
     /// Prepares code bundles. If `None`, the agent only runs code from directories of this host.
@@ -84,6 +86,7 @@ impl Agent {
         Ok(Self {
             devices: watch::Sender::new(config.devices.clone()),
             stopping_gpus: watch::Sender::default(),
+            templates: watch::Sender::default(),
             config: Arc::new(config),
             arena,
             registry,

@@ -105,6 +105,10 @@ struct Args {
     /// Maximum size of the unused model files that are kept for rollbacks, in MiB or with a unit.
     #[arg(long = "model-cache-mib", env = "MOSEC_MODEL_CACHE_MIB", value_name = "SIZE", default_value = "200GiB", value_parser = parse_mebibytes)]
     model_cache_bytes: u64,
+    /// Maximum memory that stages with `preload` keep while they have no replica here, in MiB or with a unit
+    /// [default: a quarter of the node's memory].
+    #[arg(long = "template-mib", env = "MOSEC_TEMPLATE_MIB", value_name = "SIZE", value_parser = parse_mebibytes)]
+    template_bytes: Option<u64>,
     /// Let all pipelines download model files below this URL with the AWS credentials of this node, such as
     /// s3://models/shared/. Can be repeated.
     #[arg(long, env = "MOSEC_S3_CREDENTIALS_FOR", value_name = "URL", value_delimiter = ',', value_parser = parse_s3_prefix)]
@@ -207,6 +211,7 @@ fn run(args: Args) -> anyhow::Result<()> {
     config.max_starts = args.max_starts.map_or(config.max_starts, NonZeroUsize::get);
     config.arena.max_bytes = args.arena_bytes.try_into()?;
     config.model_cache_bytes = args.model_cache_bytes;
+    config.template_bytes = args.template_bytes;
     config.s3_credentials_for = args.s3_credentials_for;
     config.log_limits = log_limits(args.log_buffer_bytes.try_into()?);
     config.devices = gpus::declared_or_detected(args.gpus);

@@ -43,6 +43,8 @@ pub struct Config {
     pub log_limits: Option<LogLimits>,
     /// Maximum size of the model files that no revision uses.
     pub model_cache_bytes: u64,
+    /// Maximum memory of the templates without replicas. `None`: a quarter of the node's memory.
+    pub template_bytes: Option<u64>,
     /// Prefixes of the URLs in `model_files` for which the credentials of this node apply. Each ends with a slash.
     pub s3_credentials_for: Vec<String>,
 }
@@ -69,6 +71,7 @@ impl Config {
             log_limits: None,
             // The previous revision of a model with 70 billion parameters fits.
             model_cache_bytes: 200 << 30,
+            template_bytes: None,
             s3_credentials_for: Vec::new(),
         }
     }

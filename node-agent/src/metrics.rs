@@ -216,7 +216,7 @@ impl Stages {
             )?,
             queue_requests: gauges(
                 "queue_requests",
-                "Requests that wait on this node because all workers of the stage are busy.",
+                "Requests that wait on this node for a worker of the stage, or for their batch to fill.",
             )?,
             in_flight: gauges(
                 "in_flight_batches",

@@ -47,6 +47,7 @@ OF_WORKERS = {
     "max_batch_size": [1, 8],
     "max_wait": ["0s", "5ms"],
     "batching": ["window", "adaptive"],
+    "preload": FLAGS,
 }
 OF_ENGINES = {
     "engine": ["serve {port}", """serve {socket} --config '{"a": 1}'"""],

@@ -6,6 +6,7 @@ import math
 import time
 import weakref
 from concurrent.futures import ThreadPoolExecutor
+from unittest.mock import Mock
 
 import numpy
 import pytest
@@ -15,10 +16,11 @@ from hypothesis import strategies as st
 from kit import TIMEOUT, Program, Service, wait_until
 from test_loop import INFERENCE, make_worker, run_batch, run_batches, run_loop
 
-from mosec import Response, ValidationError, errors
+from mosec import Context, Response, ValidationError, errors
 from mosec._batching.batch_loop import BatchLoop
 from mosec._batching.forward import Forward
-from mosec._batching.groups import form_groups
+from mosec._batching.groups import PADDING_SHARE, ItemQueue
+from mosec._batching.open_batches import OpenBatches, OpenLimits, OpenRequest
 from mosec._batching.out_of_memory import is_out_of_memory
 from mosec.log import internal_logger
 
@@ -44,21 +46,59 @@ def upper(calls):
     return forward
 
 
+COSTS_OF_BATCH = st.lists(st.lists(st.integers(0, 40), min_size=1, max_size=12), max_size=4)
+
+
 @settings(derandomize=True, deadline=None)
-@given(st.lists(st.lists(st.integers(0, 40), max_size=12), max_size=8), st.integers(1, 9), st.integers(1, 60))
-def test_groups_keep_their_limits_and_contain_each_item_once(costs, max_size, max_cost):
-    groups = form_groups(costs, max_size, max_cost)
-    items = [(request, index) for request, row in enumerate(costs) for index in range(len(row))]
-    assert sorted(item for group in groups for item in group) == items
-    ranges = sorted(sorted(costs[request][index] for request, index in group) for group in groups)
-    for group in ranges:
-        assert len(group) == 1 or (len(group) <= max_size and len(group) * group[-1] <= max_cost)
-    ranges = sorted((group[0], group[-1]) for group in ranges)
-    assert all(earlier[1] <= later[0] for earlier, later in zip(ranges, ranges[1:], strict=False))
-    if items:
-        cheapest = min((request for request, _ in items), key=lambda request: sum(costs[request]))
-        has_cheapest = [any(request == cheapest for request, _ in group) for group in groups]
-        assert has_cheapest == sorted(has_cheapest, reverse=True)
+@given(st.lists(COSTS_OF_BATCH, max_size=8), st.sets(st.integers(0, 7)), st.integers(1, 9), st.integers(1, 200))
+def test_groups_keep_their_limits_contain_each_item_once_and_serve_short_and_old_requests(
+    arrivals, separate, max_size, max_cost
+):
+    queue, waiting, short, passed_over = ItemQueue(max_size, max_cost), set(), {}, set()
+    queue.separate = dict.fromkeys(separate, max_size)
+    for turn in range(len(arrivals) + sum(len(costs) for batch in arrivals for costs in batch)):
+        for position, costs in enumerate(arrivals[turn] if turn < len(arrivals) else []):
+            queue.add((turn, position), costs)
+            waiting |= {(cost, (turn, position), index) for index, cost in enumerate(costs)}
+            short[turn, position] = len(costs) <= max_size and sum(costs) <= max_cost
+        if not waiting:
+            continue
+        queue.take(group := queue.next_group())
+        costs, batches = [cost for cost, _, _ in group], {key[0] for _, key, _ in group}
+        assert len(set(group)) == len(group) and set(group) <= waiting
+        assert len(group) == 1 or (len(group) <= max_size and len(group) * max(costs) <= max_cost)
+        assert len(group) * max(costs) - sum(costs) <= sum(max(cost, max_cost * PADDING_SHARE) for cost in costs)
+        assert len(batches) == 1 or not batches & separate
+        # Neither the oldest batch nor the short requests wait for two groups in a row.
+        missed = {"oldest"} if min(key[0] for _, key, _ in waiting) not in batches else set()
+        if any(short[key] for _, key, _ in waiting) and not any(short[key] for _, key, _ in group):
+            missed.add("short")
+        assert not missed & passed_over
+        waiting, passed_over = waiting - set(group), missed
+    assert not waiting
+
+
+def test_the_cheapest_list_of_a_batch_finishes_first_and_equal_lists_run_in_order():
+    queue, keys = ItemQueue(2, math.inf), []
+    for key, length in {(0, 0): 6, (0, 1): 4, (1, 0): 6}.items():
+        queue.add(key, [1] * length)
+    for _ in range(8):
+        queue.take(group := queue.next_group())
+        keys += {key for _, key, _ in group}
+    assert keys == [(0, 1)] * 2 + [(0, 0)] * 3 + [(1, 0)] * 3
+
+
+@pytest.mark.parametrize(
+    "items, limits, expected",
+    [(9, OpenLimits(5, 1000), 5), (9, OpenLimits(5, 20), 2), (1, OpenLimits(5, 1000), 3), (9, None, 0)],
+    ids=["requests", "bytes", "single items", "older agent"],
+)
+def test_a_worker_takes_batches_up_to_its_limits(items, limits, expected):
+    batches = OpenBatches(Mock(), 3, limits)
+    while batches.poll():
+        number = len(batches.batches)
+        batches.add(number, [OpenRequest((number, 0), Context(), BOTH, bytes(10), items=[0] * items)])
+    assert len(batches.batches) == expected
 
 
 def test_forward_gets_items_of_similar_cost_and_clients_their_own_results():
@@ -215,7 +255,7 @@ def test_groups_keep_their_size_after_an_item_that_fails_alone():
         return texts
 
     assert values(run_batch(make_worker(forward, 4, **LISTS), ["huge"], ["a"] * 7)) == [INFERENCE, ["a"] * 7]
-    assert sizes == [4, 2, 1, 1, 2, 4]
+    assert sizes == [4, 2, 1, 4, 3]
 
 
 @settings(derandomize=True, deadline=None, max_examples=15)

@@ -44,6 +44,7 @@ def test_each_key_of_a_stage_or_route_is_a_parameter() -> None:
         "engine",
         "args",
         "calls",
+        "preload",
     }
     from_other_stages = {"name", "anti_affinity", "calls"}
     assert {*OF_STAGES, *OF_WORKERS, *OF_ENGINES, *from_other_stages} == set(stage["properties"])

@@ -1,4 +1,4 @@
-//! Tests the health of gateways in `mosectl status` and in their endpoint `/healthz`.
+//! Tests the health of gateways in `mosectl status` and in their endpoint `/healthz`, and their common batches.
 
 use std::time::Duration;
 
@@ -12,6 +12,30 @@ async fn wait_for_health(cluster: &Cluster, health: &[&str]) -> anyhow::Result<S
     let description = format!("the gateways are {expected:?}");
     let matches = |status: &Status| status.gateways() == expected;
     cluster.wait_for_status(&description, TIMEOUT, matches).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn gateways_fill_one_batch_together() -> anyhow::Result<()> {
+    let cluster = Cluster::start(Options::minimal().with_gateways(3)).await?;
+    cluster.deploy(&format!(
+        "pipeline: size\nsource: {}\ntimeout: 60s\nstages:\n  \
+         - {{name: size, worker: \"batch_size:Size\", max_batch_size: 3, max_wait: 50s}}\n",
+        services().display(),
+    ))?;
+    let ask = async |gateway| {
+        let client = cluster.client(gateway);
+        eventually("the gateway responds", TIMEOUT, || async {
+            let response = client.post("/inference", "1").await.ok()?;
+            (response.status == 200).then(|| response.text())
+        })
+        .await
+    };
+    for _ in 0..3 {
+        let (first, second, third) = tokio::try_join!(ask(0), ask(1), ask(2))?;
+        assert_eq!([first, second, third], ["3"; 3]);
+    }
+    cluster.clean_up();
+    Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]

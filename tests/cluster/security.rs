@@ -70,6 +70,7 @@ async fn agents_reject_batches_that_the_role_of_the_sender_does_not_allow() -> a
         let mut link = connector.connect(cluster.agent_address("a"), None).await?;
         let batch = Batch {
             number: 1,
+            part: None,
             stage: StageKey {
                 revision,
                 stage: StageIndex(stage),

@@ -202,22 +202,26 @@ def test_a_pipeline_scales_only_after_all_processes_are_upgraded(cluster: MixedC
     cluster.wait_for_model("default")
 
 
-def test_calls_are_refused_by_an_agent_or_a_package_of_the_second_release(cluster: MixedCluster):
+def test_calls_and_preload_are_refused_by_an_agent_or_a_package_of_the_second_release(cluster: MixedCluster):
     old = builder.install("2dce8139")
     cluster.write("chosen/caller.py", SERVICE.replace("def forward", "async def forward"))
     caller = {"name": "caller", "worker": "caller:Model", "calls": {"model": "callee"}}
     manifest = {"pipeline": "chosen", "stages": [caller, {"name": "callee", "worker": "server:Model"}]}
     cluster.write("chosen/calls.yaml", json.dumps(manifest))
     deploy = ("deploy", "chosen/calls.yaml")
+    stages = [{"name": "model", "worker": "server:Model", "preload": True}]
+    cluster.write("chosen/preload.yaml", json.dumps(manifest | {"stages": stages}))
     cluster.launch("member-1")
     cluster.wait_for_members()
     cluster.wait_for_format(4)
     cluster.launch("node-1", programs=old)
     cluster.wait_for_outdated("node-1")
     assert "uses `calls`, which the build of agent node-1" in cluster.refusal(*deploy)
+    assert "uses `preload`, which the build of agent node-1" in cluster.refusal("deploy", "chosen/preload.yaml")
     cluster.launch("node-1", env={"MOSEC_PYTHON": old / "python"})
     cluster.wait_for_outdated()
     assert "`calls` needs a newer `mosec` package" in cluster.refusal(*deploy)
+    assert "`preload` needs a newer `mosec` package" in cluster.refusal("deploy", "chosen/preload.yaml")
 
 
 def test_an_old_gateway_never_responds_with_another_model(cluster: MixedCluster):

@@ -183,7 +183,7 @@ BATCHES = [
     ),
     graph(
         "Agent queue",
-        "Requests that wait in the agent because all workers are busy.",
+        "Requests that wait in the agent for a worker, or for their batch to fill.",
         "none",
         Query(sum_by_stage("mosec_agent_queue_requests"), STAGE_NAME),
         links=LINK_TO_PIPELINE,

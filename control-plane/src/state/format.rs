@@ -61,7 +61,7 @@ pub const SECOND: Format = Format(2);
 pub const THIRD: Format = Format(3);
 /// The fourth format. It adds the `required_features` of pipelines, restarts in place, the list of gateways, and
 /// canaries that stop with their pipeline.
-/// Engines get `include_usage` and `sticky_responses`, and stages get `calls`.
+/// Engines get `include_usage` and `sticky_responses`, and stages get `calls` and `preload`.
 /// `model_files` get paths and URLs, and the revision log gets `stage_nodes`.
 pub const FOURTH: Format = Format(4);
 
@@ -161,7 +161,7 @@ pub fn feature_format(feature: Feature) -> Format {
         Feature::Secrets | Feature::KeyScopes | Feature::Revocation | Feature::Models => THIRD,
         Feature::IncludeUsage | Feature::StickyResponses | Feature::Calls => FOURTH,
         Feature::ModelPaths | Feature::ModelUrls => FOURTH,
-        Feature::RepoTypes => FOURTH,
+        Feature::RepoTypes | Feature::Preload => FOURTH,
     }
 }
 
@@ -238,6 +238,7 @@ fn stage_format(stage: &StageSpec) -> Format {
         max_replicas,
         target_load,
         calls,
+        preload,
     } = stage;
     let has_rules = engine.as_ref().is_some_and(|engine| !engine.rules.are_off());
     let formats = [
@@ -256,6 +257,7 @@ fn stage_format(stage: &StageSpec) -> Format {
             feature_format(Feature::MaxReplicas),
         ),
         format_if(!calls.is_empty(), feature_format(Feature::Calls)),
+        format_if(*preload, feature_format(Feature::Preload)),
         format_if(args.is_some(), feature_format(Feature::Args)),
         format_if(start_timeout.is_some(), feature_format(Feature::StartTimeout)),
         format_if(!secrets.is_empty(), feature_format(Feature::Secrets)),

@@ -151,6 +151,7 @@ fn start_agent(
             metrics_address: None,
             preparations: Default::default(),
             stopping_gpus: Default::default(),
+            templates: Default::default(),
             leaves_on_stop: false,
             node: registration,
             load: {

@@ -32,6 +32,7 @@ impl Agent {
             metrics_address: None,
             preparations: Default::default(),
             stopping_gpus: Default::default(),
+            templates: Default::default(),
             leaves_on_stop: false,
             load: Arc::new(Default::default),
             node: Registration {

@@ -23,10 +23,11 @@ pub use dispatcher::config::StageConfig;
 pub use dispatcher::queue::UpstreamCredit;
 pub use link::links::{Connect, Links};
 pub use metrics::DispatchMetrics;
-pub use mosec_wire::{AffinityKey, Payload, Window};
+pub use metrics::stage::BatchMetrics;
+pub use mosec_wire::{AffinityKey, Offer, Part, Payload, Window};
 pub use outage::Outages;
 pub use policy::targets::TargetId;
-pub use policy::{affinity, batch, credit, retry};
+pub use policy::{affinity, batch, credit, parts, retry};
 pub use registry::Registry;
 pub use request::{
     Outcome, Request, Responder, ResponseSink, Returned, Stream, Tunnel, TunnelStream, crash_check, pin,

@@ -14,6 +14,7 @@ use tokio::time::Instant;
 use crate::dispatcher::Dispatcher;
 use crate::dispatcher::config::StageConfig;
 use crate::metrics::DispatchMetrics;
+use crate::metrics::stage::BatchMetrics;
 use crate::policy::credit::STARTING;
 use crate::policy::targets::TargetId;
 use crate::target::Target;
@@ -54,6 +55,11 @@ impl Registry {
 
     pub(crate) fn metrics(&self) -> &DispatchMetrics {
         &self.metrics
+    }
+
+    /// Returns the metrics for the batches that a node forms of parts.
+    pub fn batch_metrics(&self, pipeline: &str, stage: &str) -> BatchMetrics {
+        self.metrics.stages.batches(&[pipeline, stage])
     }
 
     pub fn dispatcher(&self, stage: StageKey) -> Option<Arc<Dispatcher>> {

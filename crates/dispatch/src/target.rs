@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mosec_types::StageKey;
+use mosec_wire::Part;
 
 use crate::request::{FailureCause, Request};
 
@@ -18,7 +19,8 @@ pub trait Target: Send + Sync {
         ""
     }
 
-    /// Returns whether the workers are on this node. Payloads in shared memory need not be copied for them.
+    /// Returns whether the target is preferred because its workers are on this node. Payloads in shared memory need not be
+    /// copied for them. The result may change with each window.
     fn is_local(&self) -> bool {
         false
     }
@@ -31,6 +33,8 @@ pub struct DispatchedBatch {
     pub owner: Arc<dyn BatchOwner>,
     /// Time for which the batch waited for further requests while a replica was free. `None` if it is not known.
     pub collected: Option<Duration>,
+    /// Set if the target should wait for requests of other upstreams.
+    pub part: Option<Part>,
 }
 
 /// The queue that has sent a batch, and that used one of the target's credits for it.
@@ -43,6 +47,11 @@ pub trait BatchOwner: Send + Sync {
     /// Returns whether another target would run a request if a silent link returned it now.
     fn can_run_elsewhere(&self, _request: &Request) -> bool {
         false
+    }
+
+    /// Identifies the link over which the batch has arrived. `None` if the queue is in this process.
+    fn link(&self) -> Option<usize> {
+        None
     }
 
     /// Reports that a replica of the target has become idle. Only called if the target has several upstreams. A single one

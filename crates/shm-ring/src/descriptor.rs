@@ -14,6 +14,9 @@
 //! | 19 `Fail`        | code |                             |                 | item      | nanoseconds |
 //! | 20 `Hold`        |      |                             |                 |           |             |
 //! | 21 `Release`     |      |                             |                 |           |             |
+//! | 22 `Begin`       |      |                             |                 | items     | nanoseconds |
+//! | 23 `Join`        |      |                             |                 | items     |             |
+//! | 24 `SetAside`    |      |                             |                 |           |             |
 //!
 //! Memory is described by a **region**: segment, offset and length, 4 bytes each.
 //!
@@ -22,7 +25,7 @@
 //! | Bytes  | Name      | Meaning                                                                                 |
 //! |--------|-----------|-----------------------------------------------------------------------------------------|
 //! | 0..12  | payload   | region                                                                                  |
-//! | 12..16 | flags     | [`ITEM_INGRESS`], [`ITEM_EGRESS`]                                                       |
+//! | 12..16 | flags     | [`ITEM_INGRESS`], [`ITEM_EGRESS`], [`ITEM_ALONE`]                                       |
 //! | 16..24 | deadline  | on the clock of [`crate::now_micros`]; zero: none. The agent may change it later        |
 //! | 24..32 | request   | ID of the request                                                                       |
 //! | 32..36 | cancelled | not zero if the response is no longer needed. The agent may set it later                |
@@ -34,10 +37,14 @@
 //! A **response table** has a row of 16 bytes for each response: item (4 bytes), code (2), flags (2; bit 0: last
 //! response of the item), offset of the payload from the start of the table (4), length of the payload (4).
 
+use crate::turn::TurnReport;
+
 /// Flag of an item that comes directly from a client. The worker decodes it with `deserialize`.
 pub const ITEM_INGRESS: u32 = 1;
 /// Flag of an item whose response goes directly to a client. The worker encodes the response with `serialize`.
 pub const ITEM_EGRESS: u32 = 2;
+/// Flag of an item that may have ended another worker. It shares no call of `forward` with other batches.
+pub const ITEM_ALONE: u32 = 4;
 
 pub(crate) const DESCRIPTOR_BYTES: usize = 64;
 pub(crate) const ITEM_ENTRY_BYTES: usize = 48;
@@ -92,6 +99,8 @@ pub(crate) enum Body {
     Hold,
     /// From the worker: it no longer uses payloads of this batch.
     Release,
+    /// From the worker, if it switches between batches.
+    Turn(TurnReport),
 }
 
 const BATCH: u16 = 1;
@@ -102,6 +111,9 @@ const ALLOC: u16 = 18;
 const FAIL: u16 = 19;
 const HOLD: u16 = 20;
 const RELEASE: u16 = 21;
+const BEGIN: u16 = 22;
+const JOIN: u16 = 23;
+const SET_ASIDE: u16 = 24;
 
 impl Descriptor {
     pub(crate) fn encode(&self) -> Words {
@@ -145,6 +157,19 @@ impl Descriptor {
             }
             Body::Hold => HOLD,
             Body::Release => RELEASE,
+            Body::Turn(TurnReport::Begin {
+                items,
+                previous_nanos,
+            }) => {
+                put_u32(&mut bytes, 40, items);
+                put_u64(&mut bytes, 48, previous_nanos);
+                BEGIN
+            }
+            Body::Turn(TurnReport::Join { items }) => {
+                put_u32(&mut bytes, 40, items);
+                JOIN
+            }
+            Body::Turn(TurnReport::SetAside) => SET_ASIDE,
         };
         put_u16(&mut bytes, 0, kind);
         words_of(&bytes)
@@ -177,6 +202,14 @@ impl Descriptor {
             },
             HOLD => Body::Hold,
             RELEASE => Body::Release,
+            BEGIN => Body::Turn(TurnReport::Begin {
+                items: u32_at(&bytes, 40),
+                previous_nanos: number,
+            }),
+            JOIN => Body::Turn(TurnReport::Join {
+                items: u32_at(&bytes, 40),
+            }),
+            SET_ASIDE => Body::Turn(TurnReport::SetAside),
             _ => return None,
         };
         Some(Self {
@@ -340,6 +373,12 @@ mod tests {
             any::<(u32, u16, u64)>().prop_map(|(item, code, nanos)| Body::Fail { item, code, nanos }),
             Just(Body::Hold),
             Just(Body::Release),
+            any::<(u32, u64)>().prop_map(|(items, previous_nanos)| Body::Turn(TurnReport::Begin {
+                items,
+                previous_nanos
+            })),
+            any::<u32>().prop_map(|items| Body::Turn(TurnReport::Join { items })),
+            Just(Body::Turn(TurnReport::SetAside)),
         ]
     }
 

@@ -40,7 +40,7 @@ impl Doorbell {
     }
 
     /// Resets the doorbell, so that the next wait does not end because of earlier rings.
-    pub(crate) fn clear(&self) {
+    fn clear(&self) {
         let mut count = [0; 8];
         let _ = rustix::io::retry_on_intr(|| rustix::io::read(&self.0, &mut count));
     }

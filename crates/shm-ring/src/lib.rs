@@ -13,6 +13,7 @@
 
 mod descriptor;
 mod ring;
+mod turn;
 
 #[cfg(not(loom))]
 mod agent;
@@ -35,8 +36,9 @@ mod segment;
 #[cfg(not(loom))]
 mod worker;
 
-pub use self::descriptor::{ITEM_EGRESS, ITEM_INGRESS};
+pub use self::descriptor::{ITEM_ALONE, ITEM_EGRESS, ITEM_INGRESS};
 pub use self::ring::CorruptRing;
+pub use self::turn::TurnReport;
 #[cfg(not(loom))]
 pub use self::{
     agent::{

@@ -51,6 +51,8 @@ fn next_responses(agent: &AgentChannel) -> Vec<BatchResponse> {
         }
         if agent.announce_wait() {
             wait_readable(agent.doorbell_fd());
+            // Unlike an agent, `poll` would report the same ring again.
+            rustix::io::read(agent.doorbell_fd(), &mut [0; 8]).expect("the doorbell has rung");
         }
     }
 }

@@ -180,7 +180,7 @@ fn skipped_items_are_the_expired_and_cancelled_ones() {
         ErrorCode::Cancelled.to_wire(),
     );
     assert_eq!(responses, [(1, expired), (3, expired), (4, cancelled)]);
-    assert!(skipped.of_batch(8).is_empty() && !skipped.of_batch(7).is_empty());
+    assert_eq!((skipped.batch(), skipped.is_empty()), (7, false));
     assert!(
         SkippedItems::find(&batch, 0).contains(4)
             && SkippedItems::find(&batch, u64::MAX).responses().len() == 5

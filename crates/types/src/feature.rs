@@ -52,6 +52,8 @@ pub enum Feature {
     ModelUrls,
     /// [`StageSpec::calls`](crate::StageSpec::calls).
     Calls,
+    /// [`StageSpec::preload`](crate::StageSpec::preload).
+    Preload,
 }
 
 /// Variable of a stage with the features of its class, separated by commas. `class_check.py` sets it.
@@ -64,7 +66,7 @@ impl Feature {
     /// The last feature of 0.2.0. That release must run pipelines with its features, so they are not listed as required.
     const LAST_UNLISTED: Self = Self::ModelFiles;
 
-    const ALL: [Self; 20] = [
+    const ALL: [Self; 21] = [
         Self::Args,
         Self::MaxBatchCost,
         Self::SplitRequest,
@@ -85,6 +87,7 @@ impl Feature {
         Self::ModelPaths,
         Self::ModelUrls,
         Self::Calls,
+        Self::Preload,
     ];
 
     /// Returns the name in messages between processes, which never changes.
@@ -107,6 +110,7 @@ impl Feature {
             Self::IncludeUsage => "include_usage",
             Self::StickyResponses => "sticky_responses",
             Self::Calls => "calls",
+            Self::Preload => "preload",
             Self::RepoTypes => "model_files with types",
             Self::ModelPaths => "model_files with paths",
             Self::ModelUrls => "model_files with URLs",
@@ -154,6 +158,7 @@ impl Feature {
             Self::IncludeUsage => engines().any(|engine| engine.include_usage),
             Self::StickyResponses => engines().any(|engine| engine.sticky_responses),
             Self::Calls => spec.calls().next().is_some(),
+            Self::Preload => spec.stages.iter().any(|stage| stage.preload),
             Self::KeyScopes | Self::Revocation => false,
             Self::MaxBatchCost | Self::SplitRequest => spec
                 .stages

@@ -67,6 +67,7 @@ pub(crate) fn samples() -> Vec<Frame> {
     vec![
         Frame::Batch(Batch {
             number: BATCH,
+            part: None,
             stage: STAGE,
             items: items(),
         }),
@@ -88,6 +89,7 @@ pub(crate) fn samples() -> Vec<Frame> {
             window: Window {
                 replicas: 0x4142_4344,
                 limit: 0x4546_4748,
+                offer: None,
             },
         },
         Frame::Drain,

@@ -5,4 +5,6 @@ pub mod link;
 pub mod port;
 pub mod tls;
 
-pub use link::{AffinityKey, Batch, Disposition, Item, ItemResponse, LinkError, LinkStats, Payload, Window};
+pub use link::{
+    AffinityKey, Batch, Disposition, Item, ItemResponse, LinkError, LinkStats, Offer, Part, Payload, Window,
+};

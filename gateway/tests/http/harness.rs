@@ -30,6 +30,7 @@ const IN_FLIGHT: &str = "mosec_service_remaining_task";
 pub(crate) const ONE_REPLICA: Window = Window {
     replicas: 1,
     limit: 1,
+    offer: None,
 };
 
 /// Awaits `future` for at most [`TIMEOUT`]. `what` names its result for the panic message.

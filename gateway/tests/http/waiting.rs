@@ -18,6 +18,7 @@ use crate::raw_client::{assert_contains, assert_starts_with, connect_and_send, r
 const BUSY: Window = Window {
     replicas: 1,
     limit: 0,
+    offer: None,
 };
 const TIMEOUT: Duration = Duration::from_secs(100);
 const HEAD_AFTER: Duration = Duration::from_secs(15);

@@ -16,6 +16,8 @@ from mosec_installer.inputs import RUNTIME_NAMES, Inputs, InstallError, package_
 # If an index does not respond, the error must appear before the deployment times out, even after three attempts to
 # start a worker. The node's own values take precedence.
 _RETRY_LIMITS = {"PIP_RETRIES": "1", "UV_HTTP_RETRIES": "1"}
+# pip does this by default. Workers that cannot save bytecode would compile their libraries at each start.
+_BYTECODE = {"UV_COMPILE_BYTECODE": "1"}
 # The output must be plain and complete, and packages must go into the environment.
 _FIXED_VARIABLES = {"PIP_QUIET": "0", "PIP_USER": "0", "NO_COLOR": "1", "UV_NO_WRAP": "1"}
 _BUILD_MESSAGE = re.compile(r"^\s*(?:Building (?:wheel|editable) for|Running setup\.py \w+ for|Built) (\S+)", re.M)
@@ -48,7 +50,7 @@ class Installer:
         self.built: set[str] = set()
         self._files = 0
         (work / "tmp").mkdir()
-        defaults = _RETRY_LIMITS | ({f"{tool.upper()}_CACHE_DIR": str(cache / tool)} if cache else {})
+        defaults = _RETRY_LIMITS | _BYTECODE | ({f"{tool.upper()}_CACHE_DIR": str(cache / tool)} if cache else {})
         node = dict(os.environ) | ({} if self.is_uv else self.indexes.for_pip())
         # pip keeps all downloads in TMPDIR until it has installed them, and /tmp is often small.
         self._variables = defaults | node | dict(variables) | _FIXED_VARIABLES | {"TMPDIR": str(work / "tmp")}

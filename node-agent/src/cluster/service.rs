@@ -276,6 +276,7 @@ impl Service {
                 leaves_on_stop: departure.is_some(),
                 preparations: Default::default(),
                 stopping_gpus: agent.stopping_gpus.clone(),
+                templates: agent.templates.clone(),
             };
             let prepare = prepare_stages(agent.clone(), topology.clone(), heartbeats.preparations.clone());
             tasks.spawn(stop.clone().run_until_cancelled_owned(prepare));

@@ -22,8 +22,8 @@ pub(crate) use self::device_files::create_device_files;
 use self::driver::Fault;
 pub(crate) use self::metrics::GpuMetrics;
 pub(crate) use self::monitor::start_monitor;
-pub(crate) use self::naming::devices_of_worker;
 pub use self::naming::worker_variables;
+pub(crate) use self::naming::{DEVICE_ORDER, devices_of_worker};
 use self::visible::Limits;
 
 /// A GPU of this host. Its position in the list of a node is its number, and does not change while the agent runs.

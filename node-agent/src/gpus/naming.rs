@@ -7,7 +7,7 @@ use mosec_types::resources::VISIBLE_DEVICES;
 use super::Device;
 use super::driver::Fault;
 
-pub(super) const DEVICE_ORDER: &str = "CUDA_DEVICE_ORDER";
+pub(crate) const DEVICE_ORDER: &str = "CUDA_DEVICE_ORDER";
 pub(super) const BUS_ORDER: &str = "PCI_BUS_ID";
 /// Variable of a stage that selects the form of the names: `uuid` or `number`.
 const NAME_FORM: &str = "MOSEC_GPU_IDS";

@@ -100,7 +100,7 @@ fn group_and_ticks(stat: &str) -> Option<(u32, u64)> {
 }
 
 /// Returns the private memory in `/proc/PID/status`.
-pub(super) fn private_bytes(status: &str) -> u64 {
+pub(crate) fn private_bytes(status: &str) -> u64 {
     let line = status.lines().find_map(|line| line.strip_prefix("RssAnon:"));
     let kib = line.and_then(|line| line.trim().strip_suffix(" kB")?.parse::<u64>().ok());
     kib.unwrap_or(0) * 1024

@@ -177,8 +177,8 @@ impl Isolation {
                 user_base: std::env::var_os("PYTHONUSERBASE")
                     .unwrap_or_else(|| inner.agent_home.join(".local").into()),
                 home,
-                socket_dir: temp_dir.join(inner.temp_dirs.next_name()),
                 temp_dir,
+                node: inner,
             })
         };
         tokio::task::spawn_blocking(create).await?
@@ -191,13 +191,17 @@ pub(crate) struct Sandbox {
     home: PathBuf,
     /// Directory of the pipeline for temporary files and sockets. The pipeline cannot replace it with a link.
     pub(crate) temp_dir: PathBuf,
-    /// A new path in `temp_dir`, for the directory of one process.
-    pub(crate) socket_dir: PathBuf,
+    node: Arc<Inner>,
     /// Directory of `pip install --user` for the agent's user, where `mosec` itself may be.
     user_base: OsString,
 }
 
 impl Sandbox {
+    /// Returns a new path in `temp_dir`, for the directory of one process.
+    pub(crate) fn next_socket_dir(&self) -> PathBuf {
+        self.temp_dir.join(self.node.temp_dirs.next_name())
+    }
+
     /// Confines a worker or an engine.
     pub(crate) fn apply_to_worker(&self, command: &mut Command) {
         self.apply(command)

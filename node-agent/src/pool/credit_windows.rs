@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use mosec_dispatch::{Window, credit};
+use mosec_dispatch::{Window, credit, parts};
 use mosec_types::{PipelineSpec, RouteIndex, StageIndex, StageKey};
 use tokio::sync::watch;
 
@@ -50,6 +50,8 @@ struct State {
     stages: BTreeMap<StageKey, StageWindow>,
     /// Number of connected upstreams, by [`Upstream`].
     upstreams: [usize; 3],
+    /// Number of [`ExtraCredit`]s by stage and link.
+    extra_credits: BTreeMap<(StageKey, Option<usize>), u32>,
 }
 
 /// The window of a stage, and its possible senders. These can be both gateways and agents, because the stage's position
@@ -69,8 +71,17 @@ struct StageWindow {
 pub(crate) struct UpstreamWindows {
     windows: Windows,
     upstream: Upstream,
+    /// As in [`BatchOwner::link`](mosec_dispatch::BatchOwner::link).
+    link: Option<usize>,
     changes: watch::Receiver<State>,
     reported: BTreeMap<StageKey, Window>,
+    gets_offers: bool,
+}
+
+/// Widens the window of one upstream by an idle replica, until it is dropped (ADR 67).
+pub(crate) struct ExtraCredit {
+    windows: Windows,
+    key: (StageKey, Option<usize>),
 }
 
 impl Windows {
@@ -92,6 +103,20 @@ impl Windows {
             .send_if_modified(|state| state.stages.remove(&key).is_some());
     }
 
+    pub(crate) fn add_credit(&self, stage: StageKey, link: Option<usize>) -> ExtraCredit {
+        let key = (stage, link);
+        self.0
+            .send_modify(|state| *state.extra_credits.entry(key).or_default() += 1);
+        ExtraCredit {
+            windows: self.clone(),
+            key,
+        }
+    }
+
+    pub(crate) fn has_extra_credit(&self, stage: StageKey, link: Option<usize>) -> bool {
+        self.0.borrow().extra_credits.contains_key(&(stage, link))
+    }
+
     /// Adds an upstream.
     pub(crate) fn subscribe(&self, upstream: Upstream) -> UpstreamWindows {
         self.0
@@ -101,8 +126,10 @@ impl Windows {
         UpstreamWindows {
             windows: self.clone(),
             upstream,
+            link: None,
             changes,
             reported: BTreeMap::new(),
+            gets_offers: true,
         }
     }
 
@@ -115,6 +142,17 @@ impl Windows {
 }
 
 impl State {
+    /// Returns whether a stage has a number of upstreams for which parts are useful.
+    fn offers_parts(&self, key: StageKey, stage: StageWindow) -> bool {
+        // This process sends to the stage only if it runs another stage of the revision.
+        let at = |stage| StageKey {
+            stage: StageIndex(stage),
+            ..key
+        };
+        let is_only_stage = self.stages.range(at(0)..=at(u16::MAX)).count() == 1;
+        parts::is_offered_to(self.upstream_count(stage) - usize::from(stage.is_for_agents && is_only_stage))
+    }
+
     /// Returns the share of a window that one upstream of this kind gets.
     fn share(&self, stage: StageWindow, upstream: Upstream) -> Window {
         let is_allowed = match upstream {
@@ -143,6 +181,17 @@ impl State {
 }
 
 impl UpstreamWindows {
+    /// Sets the link whose extra credits the windows include.
+    pub(crate) fn of_link(mut self, link: usize) -> Self {
+        self.link = Some(link);
+        self
+    }
+
+    /// Leaves out the offers, because the upstream cannot decode them.
+    pub(crate) fn hide_offers(&mut self) {
+        self.gets_offers = false;
+    }
+
     /// Waits for a change, and returns the windows that differ from the last ones. Those of removed stages are `None`. The
     /// first call returns all windows.
     ///
@@ -154,8 +203,24 @@ impl UpstreamWindows {
         let _ = self.changes.changed().await;
         let state = self.changes.borrow_and_update();
         let shares = state.stages.iter();
-        let shares = shares.map(|(key, stage)| (*key, state.share(*stage, self.upstream)));
-        let shares: BTreeMap<_, _> = shares.collect();
+        let shares = shares.map(|(&key, &stage)| {
+            let share = state.share(stage, self.upstream);
+            let offer = share
+                .offer
+                .filter(|_| self.gets_offers && state.offers_parts(key, stage));
+            (key, Window { offer, ..share })
+        });
+        let mut shares: BTreeMap<_, _> = shares.collect();
+        for ((key, _), count) in state.extra_credits.iter().filter(|(key, _)| key.1 == self.link) {
+            // A closed window stays closed.
+            if let Some(share) = shares
+                .get_mut(key)
+                .filter(|share| share.replicas > 0 && share.limit > 0)
+            {
+                share.replicas += count;
+                share.limit += count;
+            }
+        }
         drop(state);
         let old = std::mem::replace(&mut self.reported, shares);
         let removed = old.keys().filter(|key| !self.reported.contains_key(key));
@@ -165,6 +230,16 @@ impl UpstreamWindows {
             .map(|key| (*key, None))
             .chain(changed.map(|(key, window)| (*key, Some(*window))))
             .collect()
+    }
+}
+
+impl Drop for ExtraCredit {
+    fn drop(&mut self) {
+        self.windows.0.send_modify(|state| {
+            if let Some(count @ 2..) = state.extra_credits.remove(&self.key) {
+                state.extra_credits.insert(self.key, count - 1);
+            }
+        });
     }
 }
 
@@ -194,6 +269,7 @@ mod tests {
         Window {
             replicas: limit / 2,
             limit,
+            offer: None,
         }
     }
 
@@ -210,7 +286,11 @@ mod tests {
         let mut spec = Arc::unwrap_or_clone(topology(1, 1).deployments.remove(0).spec);
         spec.stages[0].max_concurrency = Some(8);
         let windows = Windows::default();
-        let window = |replicas| Window { replicas, limit: 8 };
+        let window = |replicas| Window {
+            replicas,
+            limit: 8,
+            offer: None,
+        };
         windows.set(key(1, 0), &spec, window(8));
         let [mut gateway, _other] = [Upstream::Gateway; 2].map(|upstream| windows.subscribe(upstream));
         assert_eq!(changes(&mut gateway), [(0, Some(window(4)))]);

@@ -7,6 +7,7 @@ mod backpressure;
 pub(crate) mod credit_windows;
 mod deliver;
 mod load;
+mod parts;
 pub(crate) mod queue;
 pub(crate) mod replicas;
 pub(crate) mod retries;
@@ -47,6 +48,8 @@ pub(crate) struct Pool {
     limits: Limits,
     retry_policy: RetryPolicy,
     windows: Windows,
+    /// `None` if the workers get single requests.
+    parts: Option<parts::Parts>,
     /// Duration of the longest warm-up batch of the latest process. The first successful batch ends the warm-up. `None` if it
     /// is not known.
     pub(crate) warm_up: Mutex<Option<Duration>>,
@@ -65,6 +68,7 @@ struct State {
     /// `queue`.
     suspects: VecDeque<QueuedRequest>,
     running_suspects: usize,
+    collecting: parts::Collecting,
     /// Set while a worker with connections runs suspects.
     isolated: Option<IsolatedWorker>,
     /// Replicas that have a supervisor, and whether each is expected to be ready soon. Those whose last start failed may
@@ -98,6 +102,7 @@ impl Pool {
             limits: Limits::of(stage),
             retry_policy: RetryPolicy::of(spec, key.stage)?,
             windows: windows.clone(),
+            parts: parts::Parts::of(stage),
             warm_up: Mutex::default(),
             measurements: spec.scales().then(Mutex::default),
             state: Mutex::default(),
@@ -159,6 +164,7 @@ impl Pool {
         // Upstreams send requests to other nodes or keep them, but do not reject them.
         let opens_soon = state.is_replacing || ready > 0;
         let window = Window {
+            offer: self.next_offer(state),
             replicas: replicas.max(opens_soon.into()),
             limit: state.open_workers().map(|worker| worker.depth()).sum(),
         };

@@ -1,7 +1,8 @@
 //! Hot path. Queues the requests of a stage, and sends them to its workers in batches.
 //!
 //! All requests wait in one queue, whichever upstream sent them. When a worker has capacity, it gets the oldest requests as
-//! one batch. Small batches of several upstreams therefore merge while all workers are busy.
+//! one batch. Small batches of several upstreams therefore merge while all workers are busy. [Parts](super::parts) also
+//! merge while a worker is idle.
 
 use std::cell::LazyCell;
 use std::collections::VecDeque;
@@ -33,17 +34,20 @@ impl Target for PoolTarget {
     }
 
     fn is_local(&self) -> bool {
-        true
+        // Workers that set lists aside always accept more, so other nodes would get none.
+        !self.0.windows.has_extra_credit(self.0.stage, None)
     }
 }
 
 impl Pool {
-    /// Queues the requests of an upstream. If a worker has capacity, they are sent to it immediately and as one batch.
+    /// Queues the requests of an upstream. If a worker has capacity, they are sent to it immediately and as one batch,
+    /// unless they are a part.
     fn enqueue(self: &Arc<Self>, batch: DispatchedBatch) {
         let DispatchedBatch {
             requests,
             owner,
             collected,
+            part,
             ..
         } = batch;
         let next = {
@@ -56,13 +60,15 @@ impl Pool {
             }
             self.metrics.queue_requests.add(requests.len() as i64);
             // If a worker failed while it had a request, upstreams send the request again in a batch of its own.
-            let runs_alone = matches!(&requests[..], [request] if request.losses > 0);
+            let runs_alone = part.is_none() && matches!(&requests[..], [request] if request.losses > 0);
+            let part = part.and_then(|part| self.accept_part(part, &mut state));
             let requests = requests.into_iter().map(|request| QueuedRequest {
                 request,
                 owner: owner.clone(),
                 runs_alone,
                 ran_out_of_memory: false,
                 collected,
+                part,
             });
             state.queue.extend(requests);
             self.next_batch(&mut state)
@@ -83,6 +89,7 @@ impl Pool {
         {
             next = self.next_batch(&mut self.state.lock());
         }
+        self.follow_workers();
     }
 
     /// Removes the next batch from the queue, and reserves a place for it. `None` if no worker has capacity or no request
@@ -90,6 +97,7 @@ impl Pool {
     fn next_batch(self: &Arc<Self>, state: &mut State) -> Option<(BatchPlace, Vec<QueuedRequest>)> {
         let (worker, is_suspect) = match state.pick_worker_for_suspect(&self.retry_policy) {
             Some(worker) => (worker, true),
+            None if state.queue.front()?.part.is_some() && self.holds_parts(state) => return None,
             None => match state.queue.front()?.request.affinity {
                 Some(_) => (state.pick_worker_for_related()?, false),
                 None => (state.pick_worker()?, false),
@@ -101,7 +109,9 @@ impl Pool {
             self.publish_window_of(state);
             state.suspects.drain(..1).collect()
         } else {
-            state.take_batch(self.limits)
+            let mut requests = state.take_batch(self.limits);
+            self.record_parts(&mut requests, state);
+            requests
         };
         self.metrics.queue_requests.sub(requests.len() as i64);
         Some((place, requests))
@@ -170,7 +180,8 @@ impl State {
             .filter(|(_, worker)| worker.has_free_place())
             .filter(|(_, worker)| !self.is_isolated(worker))
             .filter(|(_, worker)| worker.used_places() == 0 || !worker.is_slow(*now));
-        let (index, _) = available.min_by_key(|(_, worker)| worker.used_places())?;
+        let (index, _) =
+            available.min_by_key(|(_, worker)| (worker.used_places(), worker.batches_aside()))?;
         let worker = self.ready.remove(index);
         self.ready.push(worker.clone());
         Some(worker)

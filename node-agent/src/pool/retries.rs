@@ -43,25 +43,29 @@ impl Pool {
     /// Retries the requests of a worker that has ended. `end` is `None` if the process may still run.
     fn retry_batches(self: &Arc<Self>, worker: &Arc<Worker>, end: Option<WorkerEnd>) {
         self.remove_worker(worker);
-        // A worker runs its batches one after the other. If the process has ended, only the oldest batch can have started.
         let may_still_run = end.is_none();
         let end = end.unwrap_or(WorkerEnd::Killed);
         let mut batches = worker.take_batches();
         let has_one_batch = batches.len() == 1;
+        // Only the batches of the last turn can have ended the process.
+        let is_turn_shared = batches.iter().filter(|batch| batch.turns.is_running()).count() > 1;
         let mut retries = Vec::new();
-        for (index, batch) in batches.iter_mut().enumerate() {
+        for batch in &mut batches {
             let (is_alone, is_suspect) = (batch.requests.len() == 1, batch.place.is_suspect());
             let mut requests = batch.take_requests();
             if requests.is_empty() {
                 continue;
             }
-            let may_have_started = index == 0 || may_still_run;
             let (cause, blame) = if worker.has_connections() {
                 // All requests of the worker run at the same time, and those that have begun may already have left it.
                 let is_alone = worker.depth() == 1 || (is_suspect && has_one_batch);
                 (FailureCause::Worker, retry::blame(end, is_alone, is_suspect))
-            } else if may_have_started {
+            } else if batch.turns.is_running() && is_turn_shared && end != WorkerEnd::Killed {
+                (FailureCause::Worker, Blame::Suspects)
+            } else if batch.turns.is_running() || may_still_run {
                 (FailureCause::Worker, retry::blame(end, is_alone, is_suspect))
+            } else if batch.turns.has_started && !self.may_retry() {
+                (FailureCause::Worker, Blame::Nobody)
             } else if is_suspect {
                 (FailureCause::Rejected, Blame::Suspects)
             } else {
@@ -167,6 +171,7 @@ impl Pool {
                 decision => {
                     queued.runs_alone |= decision == RetryDecision::RetryAlone;
                     queued.collected = None;
+                    queued.part = None;
                     retries.push(queued);
                 }
             }

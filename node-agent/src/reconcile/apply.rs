@@ -88,6 +88,7 @@ pub(crate) async fn follow_topology(
             Some(result) = replicas.tasks.join_next() => replicas.handle_end(result),
         }
     }
+    replicas.shared.templates.end_all().await;
 }
 
 impl Replicas {
@@ -118,6 +119,14 @@ impl Replicas {
         });
         let running: BTreeSet<ReplicaKey> = self.running.keys().copied().collect();
         let plan = plan::plan(topology, &self.agent.config.node, &running);
+        let used = running
+            .iter()
+            .chain(&plan.start)
+            .map(|&(stage, _)| stage)
+            .collect();
+        self.shared
+            .templates
+            .end_unneeded(topology, &self.agent.config, &used);
         for key in plan.stop {
             // `handle_end` removes the entry when the supervisor has ended.
             if let Some(running) = self.running.get(&key) {

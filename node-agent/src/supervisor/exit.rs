@@ -42,6 +42,15 @@ pub(super) fn describe_exit(
     Exit { text, end }
 }
 
+/// Describes the end of a fork whose template could not report it. It counts as killed, so no request is blamed.
+pub(super) fn describe_lost_status((reason, end): (String, WorkerEnd)) -> Exit {
+    let text = match end {
+        WorkerEnd::OutOfMemory => format!("the process ended, {reason}"),
+        _ => "the process ended, and its template has not reported how".into(),
+    };
+    Exit { text, end }
+}
+
 /// Describes how an engine ended. `report`: the text from `engine_process.py`, which is the same in all releases.
 pub(super) fn describe_engine_failure(
     report: String,

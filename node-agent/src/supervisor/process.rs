@@ -1,13 +1,15 @@
-//! Starts one worker process, and waits for its end.
+//! Starts or forks one process, and waits for its end.
 
 use std::ffi::OsString;
 use std::io::IsTerminal as _;
 use std::os::fd::OwnedFd;
+use std::os::unix::process::ExitStatusExt as _;
 use std::path::{Path, PathBuf};
-use std::process::Stdio;
+use std::process::{ExitStatus, Stdio};
 use std::sync::{Arc, Once};
 use std::time::{Duration, Instant};
 
+use anyhow::Context as _;
 use mosec_dispatch::retry::WorkerEnd;
 use mosec_shm_ring::{Family, SOCKET_DIR_VARIABLE};
 use mosec_types::feature::Feature;
@@ -15,24 +17,27 @@ use mosec_types::spec::PythonSource;
 use mosec_types::{ReplicaId, StageSpec};
 use rustix::process::Pid;
 use serde::Serialize;
-use tokio::process::{Child, ChildStderr, ChildStdout};
+use tokio::process::{Child, ChildStderr, ChildStdout, Command};
 
-use super::exit::{Exit, describe_exit};
-use super::model_files::Models;
+use super::exit::{Exit, describe_exit, describe_lost_status};
+use super::inputs::Inputs;
 use super::replica::Replica;
+use super::template::{Fork, Template};
 use super::worker_metrics::MetricsSocket;
 use crate::calls::CallsSpec;
-use crate::code::PreparedCode;
-use crate::host::memory_guard::GuardedWorker;
+use crate::host::memory_guard::{GuardedWorker, Rank};
 use crate::host::memory_limit::{MemoryLimit, limit_memory};
 use crate::host::oom::{CHECK_INTERVAL, CgroupMonitor, KillReason};
-use crate::isolation::Sandbox;
-use crate::secrets::{Mask, ProcessSecrets};
+use crate::logs::LogCapture;
+use crate::pool::worker::turns::OpenLimits;
+use crate::secrets::Mask;
 
 /// Variable with the name of the socket to which a worker sends its metrics.
 const METRICS_SOCKET: &str = "MOSEC_WORKER_METRICS_SOCKET";
 /// Variable that makes a worker log text instead of JSON, although its output is a pipe. Same as in `log.py`.
 const READABLE_LOGS: &str = "MOSEC_INTERNAL_READABLE_LOGS";
+/// Variable that makes `runner.py` run a template instead of a worker.
+const TEMPLATE: &str = "MOSEC_INTERNAL_TEMPLATE";
 
 /// Maximum length of the path in which directories for sockets are created. The path of a Unix socket has at most 107 bytes.
 /// The directory adds 23, and vLLM adds 37 for a name that is a UUID.
@@ -43,6 +48,8 @@ const MAX_TEMP_DIR_BYTES: usize = 107 - 23 - 37;
 const CLASS_REMARK: &str = " (needs a newer `mosec` package in this Python interpreter)";
 /// Precedes [`CLASS_REMARK`] for callers and callees, because the package of 0.2.0 removes only that one.
 const CALLS_REMARK: &str = " (`calls` needs a newer `mosec` package in this Python interpreter)";
+/// Precedes both for a stage with `preload`.
+const PRELOAD_REMARK: &str = " (`preload` needs a newer `mosec` package in this Python interpreter)";
 
 /// Configuration that a worker process receives.
 #[derive(Serialize)]
@@ -64,6 +71,11 @@ struct WorkerSpec<'a> {
     threads: Option<u32>,
     /// Always true. Older agents do not know the message.
     reports_warm_up: bool,
+    /// Permits the worker to switch between batches, which older agents cannot follow.
+    open_limits: OpenLimits,
+    /// Whether the forks of a template may get different GPUs. Only with `preload`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    several_gpus: Option<bool>,
     #[serde(skip_serializing_if = "Option::is_none")]
     calls: Option<&'a CallsSpec>,
 }
@@ -76,6 +88,9 @@ pub(crate) fn worker_spec(
 ) -> serde_json::Result<String> {
     let (routes, index) = (&replica.pool.spec.routes, replica.pool.stage.stage);
     let mut stage = StageSpec::clone(&replica.stage);
+    if stage.preload {
+        stage.class += PRELOAD_REMARK;
+    }
     if !stage.calls.is_empty() || replica.pool.spec.is_called(index) {
         stage.class += CALLS_REMARK;
     }
@@ -95,14 +110,36 @@ pub(crate) fn worker_spec(
         forward_grace: replica.agent.config.forward_grace.as_millis(),
         threads: replica.thread_count(),
         reports_warm_up: true,
+        open_limits: OpenLimits::new(replica.pool.spec.capacity, replica.agent.config.arena.max_bytes),
+        several_gpus: stage
+            .preload
+            .then(|| replica.agent.config.devices.len() > 1 || !stage.has_one_env()),
         calls,
         umask: mosec_telemetry::original_umask(),
     })
 }
 
-/// A worker process and its child processes. Dropping this kills all of them.
+/// The means by which the agent waits for a process and kills it.
+enum Handle {
+    Spawned(Child),
+    Forked(Fork),
+}
+
+impl Handle {
+    /// Returns `None` if the status is lost. This method is cancel safe.
+    async fn wait(&mut self) -> std::io::Result<Option<ExitStatus>> {
+        match self {
+            Self::Spawned(child) => child.wait().await.map(Some),
+            Self::Forked(fork) => fork.wait().await,
+        }
+    }
+}
+
+/// A worker or a template, and its child processes. Dropping this kills all of them.
 pub(crate) struct Process {
-    child: Child,
+    handle: Handle,
+    /// Set if the agent reads the output, until it begins to.
+    pipes: Option<(ChildStdout, ChildStderr)>,
     pid: Option<u32>,
     /// `None` if all processes have ended.
     family: Option<Family>,
@@ -114,7 +151,7 @@ pub(crate) struct Process {
     /// Directory that the process creates if it accepts connections. It also contains the temporary files of an engine.
     socket_dir: PathBuf,
     _metrics_socket: Option<MetricsSocket>,
-    is_killed_by_agent: bool,
+    pub(super) is_killed_by_agent: bool,
     /// Hides its secrets.
     pub(super) mask: Mask,
 }
@@ -125,57 +162,110 @@ impl Process {
     ///
     /// Because of the group, Ctrl-C in the agent's terminal does not reach the worker. If the agent dies, the control
     /// socket closes, and the worker kills its [`Family`] itself.
-    pub(crate) fn start(
+    pub(super) fn start(
         replica: &Replica,
-        prepared: &PreparedCode,
-        models: &Models,
-        secrets: &ProcessSecrets,
-        sandbox: Option<&Sandbox>,
+        inputs: &Inputs,
         control: OwnedFd,
         calls: Option<OwnedFd>,
-    ) -> std::io::Result<Self> {
-        let source = &prepared.source;
-        let python = source.python.as_deref().ok_or(std::io::ErrorKind::NotFound)?;
-        let mut command = replica.agent.config.inherited_env.worker(python);
-        command
-            .args(["-P", "-m", "mosec.runner"])
-            .current_dir(&source.dir)
-            .stdin(Stdio::from(control))
-            .process_group(0)
-            .kill_on_drop(true);
+    ) -> anyhow::Result<Self> {
+        let mut command = runner_command(replica, inputs, control);
         if let Some(calls) = calls {
             mosec_shm_ring::inherit(command.as_std_mut(), calls);
         }
-        if let Some(sandbox) = sandbox {
-            sandbox.apply_to_worker(&mut command);
-        }
-        if replica.log.is_some() || !replica.stage.secrets.is_empty() {
-            command.stdout(Stdio::piped()).stderr(Stdio::piped());
-            if replica.log.is_none() && std::io::stderr().is_terminal() {
-                command.env(READABLE_LOGS, "1");
-            }
-        }
-        if let Some(bin) = &prepared.bin {
-            command.env("PATH", path_starting_with(bin));
-        }
-        models.add_to(&mut command);
-        command.envs(replica.gpu_variables());
-        if let Some(env) = replica.stage.env_of(replica.id) {
-            command.envs(env);
-        }
-        secrets.add_to(&mut command);
-        let own_temp_dir = sandbox.map(|sandbox| sandbox.temp_dir.as_path());
-        let socket_dir = match sandbox {
-            Some(sandbox) => sandbox.socket_dir.clone(),
-            None => socket_parent(replica).join(format!("mosec-{:016x}", rand::random::<u64>())),
-        };
-        command.env(SOCKET_DIR_VARIABLE, &socket_dir);
-        let metrics_socket = open_metrics_socket(replica, own_temp_dir, &secrets.mask);
+        let metrics_socket = open_metrics_socket(replica, inputs);
         if let Some(socket) = &metrics_socket {
             command.env(METRICS_SOCKET, &socket.name);
         }
-        let child = command.spawn()?;
-        let pid = child.id();
+        Self::spawn(replica, inputs, command, metrics_socket)
+    }
+
+    /// Starts a template in the same way.
+    pub(super) fn start_template(
+        replica: &Replica,
+        inputs: &Inputs,
+        socket: OwnedFd,
+    ) -> anyhow::Result<Self> {
+        let mut command = runner_command(replica, inputs, socket);
+        command.env(TEMPLATE, "1");
+        Self::spawn(replica, inputs, command, None)
+    }
+
+    /// Like [`Process::start`], but `template` forks the worker.
+    pub(super) async fn fork(
+        replica: &Replica,
+        template: &Arc<Template>,
+        control: OwnedFd,
+        calls: Option<OwnedFd>,
+    ) -> anyhow::Result<Self> {
+        let inputs = &template.inputs;
+        let (socket_dir, metrics_socket) = (
+            new_socket_dir(replica, inputs),
+            open_metrics_socket(replica, inputs),
+        );
+        let mut env = template.changed_variables(replica);
+        env.insert(SOCKET_DIR_VARIABLE, Some(socket_dir.to_string_lossy().into()));
+        env.insert(
+            METRICS_SOCKET,
+            metrics_socket.as_ref().map(|socket| socket.name.clone()),
+        );
+        let (mut fds, mut pipes) = (vec![("control", control)], None);
+        if reads_output(replica) {
+            let mut pipe = |name| {
+                let (reader, writer) = std::io::pipe()?;
+                fds.push((name, writer.into()));
+                anyhow::Ok(OwnedFd::from(reader))
+            };
+            pipes = Some((
+                ChildStdout::from_std(pipe("stdout")?.into())?,
+                ChildStderr::from_std(pipe("stderr")?.into())?,
+            ));
+        }
+        fds.extend(calls.map(|fd| ("calls", fd)));
+        let handle = Handle::Forked(template.fork(env, fds).await?);
+        Ok(Self::adopt(
+            replica,
+            inputs,
+            handle,
+            pipes,
+            socket_dir,
+            metrics_socket,
+        ))
+    }
+
+    fn spawn(
+        replica: &Replica,
+        inputs: &Inputs,
+        mut command: Command,
+        metrics_socket: Option<MetricsSocket>,
+    ) -> anyhow::Result<Self> {
+        let socket_dir = new_socket_dir(replica, inputs);
+        let child = command.env(SOCKET_DIR_VARIABLE, &socket_dir).spawn();
+        let (python, dir) = (command.as_std().get_program().display(), &inputs.code.source.dir);
+        let mut child = child.with_context(|| format!("cannot start {python} in {dir}"))?;
+        let pipes = child.stdout.take().zip(child.stderr.take());
+        Ok(Self::adopt(
+            replica,
+            inputs,
+            Handle::Spawned(child),
+            pipes,
+            socket_dir,
+            metrics_socket,
+        ))
+    }
+
+    /// Gives a new process its own mark and memory limit. A fork thereby leaves the family of its template.
+    fn adopt(
+        replica: &Replica,
+        inputs: &Inputs,
+        handle: Handle,
+        pipes: Option<(ChildStdout, ChildStderr)>,
+        socket_dir: PathBuf,
+        metrics_socket: Option<MetricsSocket>,
+    ) -> Self {
+        let pid = match &handle {
+            Handle::Spawned(child) => child.id(),
+            Handle::Forked(fork) => Some(fork.pid),
+        };
         // The worker runs no code of the user before it has its configuration.
         let family = pid.and_then(mark_family);
         // The limit comes first, because it moves the process to another cgroup.
@@ -186,8 +276,9 @@ impl Process {
         let cgroup = pid.and_then(|pid| replica.shared.cgroups.monitor(pid, own_dir));
         let guard = replica.shared.memory_guard.as_ref();
         let guarded = guard.and_then(|guard| Some(guard.add(pid?, family?)));
-        Ok(Self {
-            child,
+        Self {
+            handle,
+            pipes,
             pid,
             family,
             cgroup,
@@ -196,13 +287,29 @@ impl Process {
             socket_dir,
             _metrics_socket: metrics_socket,
             is_killed_by_agent: false,
-            mask: secrets.mask.clone(),
+            mask: inputs.secrets.mask.clone(),
+        }
+    }
+
+    /// Starts to read the output into the log of `replica`. Returns `None` if the process shares the agent's output.
+    pub(super) fn capture_output(&mut self, replica: &Replica) -> Option<LogCapture> {
+        let (stdout, stderr) = self.pipes.take()?;
+        let (stdout, stderr) = (self.mask.reader(stdout), self.mask.reader(stderr));
+        Some(match &replica.log {
+            Some(log) => log.capture(Some(stdout), Some(stderr)),
+            None => LogCapture::pass_on(stdout, stderr),
         })
     }
 
-    /// Returns the standard output and standard error, if the agent reads them. Only the first call returns them.
-    pub(crate) fn take_pipes(&mut self) -> (Option<ChildStdout>, Option<ChildStderr>) {
-        (self.child.stdout.take(), self.child.stderr.take())
+    pub(super) fn is_fork(&self) -> bool {
+        matches!(self.handle, Handle::Forked(_))
+    }
+
+    /// Sets how early the process ends if the memory of the container runs out.
+    pub(super) fn set_rank(&self, rank: Rank) {
+        if let Some(guarded) = &self.guarded {
+            guarded.set_rank(rank);
+        }
     }
 
     pub(crate) fn pid(&self) -> Option<u32> {
@@ -220,7 +327,7 @@ impl Process {
                 cgroup.record_kills(Instant::now());
             }
             tokio::select! {
-                status = self.child.wait() => break status,
+                status = self.handle.wait() => break status,
                 () = tokio::time::sleep(CHECK_INTERVAL), if self.cgroup.is_some() => {}
             }
         };
@@ -231,7 +338,11 @@ impl Process {
             };
         }
         match status {
-            Ok(status) => describe_exit(status, || self.explain_kill()),
+            Ok(Some(status)) => describe_exit(status, || self.explain_kill()),
+            Ok(None) if self.is_killed_by_agent => {
+                describe_exit(ExitStatus::from_raw(9), || self.explain_kill())
+            }
+            Ok(None) => describe_lost_status(self.explain_kill()),
             Err(error) => Exit {
                 text: format!("cannot wait for the process: {error}"),
                 end: WorkerEnd::Killed,
@@ -255,8 +366,11 @@ impl Process {
     /// Kills the worker itself. [`Process::stop_others`] ends the processes that it has started.
     pub(crate) fn kill(&mut self) {
         self.is_killed_by_agent = true;
-        // This fails if the process has already ended.
-        let _ = self.child.start_kill();
+        match &mut self.handle {
+            // This fails if the process has already ended.
+            Handle::Spawned(child) => drop(child.start_kill()),
+            Handle::Forked(fork) => fork.kill(),
+        }
     }
 
     /// Stops the processes that the worker has left, and kills them after `grace`. Waits for their end, because the next
@@ -301,6 +415,50 @@ impl Drop for Process {
     }
 }
 
+/// Returns the command for a worker or a template. `socket` becomes its standard input.
+fn runner_command(replica: &Replica, inputs: &Inputs, socket: OwnedFd) -> Command {
+    let (source, config) = (&inputs.code.source, &replica.agent.config);
+    let mut command = config
+        .inherited_env
+        .worker(source.python.as_ref().unwrap_or(&config.python));
+    command
+        .args(["-P", "-m", "mosec.runner"])
+        .current_dir(&source.dir)
+        .stdin(Stdio::from(socket))
+        .process_group(0)
+        .kill_on_drop(true);
+    if let Some(sandbox) = &inputs.sandbox {
+        sandbox.apply_to_worker(&mut command);
+    }
+    if reads_output(replica) {
+        command.stdout(Stdio::piped()).stderr(Stdio::piped());
+        if replica.log.is_none() && std::io::stderr().is_terminal() {
+            command.env(READABLE_LOGS, "1");
+        }
+    }
+    if let Some(bin) = &inputs.code.bin {
+        command.env("PATH", path_starting_with(bin));
+    }
+    inputs.models.add_to(&mut command);
+    command.envs(replica.gpu_variables());
+    if let Some(env) = replica.stage.env_of(replica.id) {
+        command.envs(env);
+    }
+    inputs.secrets.add_to(&mut command);
+    command
+}
+
+fn reads_output(replica: &Replica) -> bool {
+    replica.log.is_some() || !replica.stage.secrets.is_empty()
+}
+
+fn new_socket_dir(replica: &Replica, inputs: &Inputs) -> PathBuf {
+    match &inputs.sandbox {
+        Some(sandbox) => sandbox.next_socket_dir(),
+        None => socket_parent(replica).join(format!("mosec-{:016x}", rand::random::<u64>())),
+    }
+}
+
 /// Marks a worker that has just started, so that its processes can be found if they leave its group.
 fn mark_family(pid: u32) -> Option<Family> {
     static LOG_ONCE: Once = Once::new();
@@ -325,12 +483,16 @@ fn socket_parent(replica: &Replica) -> PathBuf {
 }
 
 /// Returns `None` for an engine, whose metrics are read over HTTP, and if the socket cannot be opened.
-fn open_metrics_socket(replica: &Replica, dir: Option<&Path>, mask: &Mask) -> Option<MetricsSocket> {
+fn open_metrics_socket(replica: &Replica, inputs: &Inputs) -> Option<MetricsSocket> {
     if replica.stage.engine.is_some() {
         return None;
     }
     let log_error = |error| tracing::warn!(%error, "cannot open the socket for the metrics of a worker");
-    let socket = replica.shared.metrics_receiver.listen(replica, dir, mask.clone());
+    let dir = inputs.sandbox.as_ref().map(|sandbox| sandbox.temp_dir.as_path());
+    let socket = replica
+        .shared
+        .metrics_receiver
+        .listen(replica, dir, inputs.secrets.mask.clone());
     socket.map_err(log_error).ok()
 }
 

@@ -8,24 +8,22 @@ use mosec_types::{Generation, ReplicaId, StageSpec, StartPhase, WorkerState, wor
 use tokio_util::sync::CancellationToken;
 
 use super::backoff::{BackOff, is_worth_waiting};
-use super::model_files::Models;
+use super::inputs::Inputs;
 use super::process::{Process, worker_spec};
 use super::progress::StartReport;
 use super::recycle::RecycleLimits;
 use super::run::{RunEnd, StartedProcess};
 use super::setup::Shared;
+use super::template::{Origin, Suspicion, Template};
 use crate::agent::Agent;
 use crate::calls::CallSocket;
-use crate::code::{self, CodeError, PreparedCode};
-use crate::isolation::{self, Sandbox};
-use crate::logs::{LogCapture, WorkerLog};
-use crate::model_files::{OFFLINE_HINT, View, cache_warnings};
+use crate::logs::WorkerLog;
 use crate::pool::Pool;
 use crate::pool::replicas::ReplacementPermit;
 use crate::pool::worker::Worker;
-use crate::secrets::ProcessSecrets;
 
 /// Configuration of one replica.
+#[derive(Clone)]
 pub(crate) struct Replica {
     pub(crate) agent: Agent,
     pub(super) shared: Arc<Shared>,
@@ -72,13 +70,14 @@ pub(crate) async fn supervise(replica: Replica, shutdown: ShutdownTokens) {
     let mut replacement = None;
     let mut last_error = String::new();
     let mut has_failed = false;
+    let mut suspicion = None;
     while !stop.is_cancelled() {
         generation.0 = generation.0.wrapping_add(1);
         if std::mem::take(&mut has_failed) {
             replica.pool.metrics.restarts.inc();
         }
         let mut end = replica
-            .run_process(generation, &shutdown, replacement.take())
+            .run_process(generation, &shutdown, replacement.take(), suspicion.take())
             .await;
         replacement = end.replacement.take();
         let is_planned = stop.is_cancelled() || (replacement.is_some() && !end.is_broken);
@@ -86,6 +85,12 @@ pub(crate) async fn supervise(replica: Replica, shutdown: ShutdownTokens) {
             replica.add_message(&end.with_request_ids(format!("ended: {}", end.error)));
         }
         if is_planned {
+            continue;
+        }
+        suspicion = end.suspicion.take();
+        // The start has failed only if it also fails without a template.
+        if let Some(Suspicion::FailedStart(error)) = &suspicion {
+            replica.add_message(&format!("starts again without its template: {error}"));
             continue;
         }
         has_failed = true;
@@ -149,11 +154,13 @@ impl Replica {
     }
 
     /// Runs one process from its start until it has ended. `replacement`: set if requests wait for it.
+    /// `suspicion`: set if it must not be a fork.
     async fn run_process(
         &self,
         generation: Generation,
         shutdown: &ShutdownTokens,
         replacement: Option<ReplacementPermit>,
+        suspicion: Option<Suspicion>,
     ) -> RunEnd {
         self.update(|status| {
             status.state = match replacement {
@@ -163,85 +170,42 @@ impl Replica {
             status.pid = None;
         });
         let report = StartReport::begin(&self.agent.board, self.pool.stage, self.id);
-        let prepare = async {
-            let spec = &self.pool.spec;
-            let store = self
-                .agent
-                .code
-                .as_ref()
-                .map(|store| store.of_pipeline(&spec.name));
-            let store = store.as_ref();
-            let secrets = self.wait_for_secrets(&report).await?;
-            let prepared = code::prepare(store, spec, &self.agent.config.python, &secrets);
-            let prepared = report
-                .during(prepared, || code::preparation_phase(store, &spec.source))
-                .await?;
-            let models = self.wait_for_model_files(&report, &secrets).await?;
-            let permit = self.shared.start_limiter.acquire(&self.pool);
-            let permit = report.during(permit, || StartPhase::Waiting).await;
-            anyhow::Ok((prepared, models, secrets.for_process()?, permit))
+        let start = async {
+            loop {
+                let Origin {
+                    inputs,
+                    template,
+                    is_reused,
+                } = self.find_origin(&report, suspicion.is_none()).await?;
+                let permit = self.shared.start_limiter.acquire(&self.pool);
+                let permit = report.during(permit, || StartPhase::Waiting).await;
+                let error = match self.start_process(generation, &inputs, template.as_ref()).await {
+                    Ok(started) => return Ok((started, inputs, permit)),
+                    Err(error) => format!("{error:#}"),
+                };
+                if !template.is_some_and(|template| template.has_ended()) {
+                    return Err(self.explain_end(RunEnd::not_ready(error), &inputs));
+                } else if !is_reused {
+                    return Err(Suspicion::failed_start(error));
+                }
+            }
         };
-        // `prepared`, `models` and `secrets` keep their directories until the process has ended.
-        let (prepared, models, secrets, start_permit) = match shutdown.stop.run_until_cancelled(prepare).await
-        {
-            Some(Ok(prepared)) => prepared,
-            Some(Err(error)) => return RunEnd::not_ready(error),
+        let (started, inputs, start_permit) = match shutdown.stop.run_until_cancelled(start).await {
+            Some(Ok(started)) => started,
+            Some(Err(end)) => return end,
             None => return RunEnd::not_ready("stopped as requested"),
         };
-        let view = models.view.as_deref();
-        let sandbox = match self.create_sandbox(&prepared, view, &secrets).await {
-            Ok(sandbox) => sandbox,
-            Err(error) => return RunEnd::not_ready(CodeError::Isolation(error.to_string())),
-        };
-        let mut end = match self.start_process(generation, &prepared, &models, &secrets, sandbox.as_ref()) {
-            Ok(started) => {
-                let limits = RecycleLimits::of(&self.stage, self.id, generation);
-                self.supervise_process(started, report, start_permit, replacement, limits, shutdown)
-                    .await
-            }
-            Err(error) => RunEnd::not_ready(format!("{error:#}")),
-        };
-        end.error = secrets.mask.text(end.error);
-        let is_offline = view.is_some_and(View::is_offline);
-        if is_offline && self.stage.engine.is_some() && end.ready_for.is_none() {
-            self.add_message(OFFLINE_HINT);
-            for warning in cache_warnings(&self.stage) {
-                self.add_message(&warning);
-            }
-        }
-        if sandbox.is_some() {
-            end.error = isolation::explain_denial(end.error);
-        }
-        end
+        let _check = suspicion.map(|suspicion| suspicion.check(self, &started.worker));
+        let limits = RecycleLimits::of(&self.stage, self.id, generation);
+        let end = self.supervise_process(started, report, start_permit, replacement, limits, shutdown);
+        self.explain_end(end.await, &inputs)
     }
 
-    /// Returns the sandbox for the next process. `None` if the agent does not isolate pipelines.
-    async fn create_sandbox(
-        &self,
-        prepared: &PreparedCode,
-        models: Option<&View>,
-        secrets: &ProcessSecrets,
-    ) -> std::io::Result<Option<Sandbox>> {
-        let Some(isolation) = &self.agent.config.isolation else {
-            return Ok(None);
-        };
-        // For errors that the agent does not see, such as those of `forward` or of an engine.
-        self.add_message(isolation::HINT);
-        let own = prepared.dirs.iter().cloned().chain(secrets.dir().map(Into::into));
-        let own = own.chain(models.and_then(View::writable_dir));
-        isolation
-            .sandbox(&self.pool.spec.name, own.collect(), models.map(View::dir))
-            .await
-            .map(Some)
-    }
-
-    fn start_process(
+    async fn start_process(
         &self,
         generation: Generation,
-        prepared: &PreparedCode,
-        models: &Models,
-        secrets: &ProcessSecrets,
-        sandbox: Option<&Sandbox>,
+        inputs: &Inputs,
+        template: Option<&Arc<Template>>,
     ) -> anyhow::Result<StartedProcess> {
         use anyhow::Context as _;
         let arena = self
@@ -253,25 +217,17 @@ impl Replica {
         let (calls, calls_fd) = CallSocket::open(&self.pool, &self.agent.registry, self.log.as_ref())
             .context("cannot create the socket for the worker's calls")?
             .unzip();
-        let source = &prepared.source;
-        let mut process = Process::start(self, prepared, models, secrets, sandbox, control, calls_fd)
-            .with_context(|| {
-                let python = source.python.as_deref().unwrap_or(&self.agent.config.python);
-                format!("cannot start {python} in {}", source.dir)
-            })?;
-        let (stdout, stderr) = process.take_pipes();
+        let source = &inputs.code.source;
+        let mut process = match template {
+            Some(template) => Process::fork(self, template, control, calls_fd).await?,
+            None => Process::start(self, inputs, control, calls_fd)?,
+        };
+        let origin = template.map_or("", |_| ", a fork of the template");
         self.add_message(&format!(
-            "started as process {}",
+            "started as process {}{origin}",
             process.pid().unwrap_or_default()
         ));
-        let stdout = stdout.map(|pipe| secrets.mask.reader(pipe));
-        let stderr = stderr.map(|pipe| secrets.mask.reader(pipe));
-        let capture = match &self.log {
-            Some(log) => Some(log.capture(stdout, stderr)),
-            None => stdout
-                .zip(stderr)
-                .map(|(stdout, stderr)| LogCapture::pass_on(stdout, stderr)),
-        };
+        let capture = process.capture_output(self);
         let control = Readable::new(channel.control_fd()).context("cannot watch the worker's socket")?;
         match channel.send_hello(&worker_spec(
             source,

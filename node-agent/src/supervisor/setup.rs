@@ -9,6 +9,7 @@ use tokio::sync::watch;
 
 use super::replica::Replica;
 use super::starts::StartLimiter;
+use super::template::Templates;
 use super::threads::thread_count;
 use super::worker_metrics::MetricsReceiver;
 use crate::agent::Agent;
@@ -24,6 +25,7 @@ pub(crate) struct Shared {
     pub(super) local_models: LocalModels,
     pub(super) start_limiter: StartLimiter,
     pub(crate) metrics_receiver: MetricsReceiver,
+    pub(crate) templates: Templates,
     topology: watch::Receiver<Arc<Topology>>,
 }
 
@@ -35,6 +37,7 @@ impl Shared {
             local_models: LocalModels::default(),
             start_limiter: StartLimiter::new(agent.config.max_starts, agent.metrics.waiting_starts.clone()),
             metrics_receiver: MetricsReceiver::default(),
+            templates: Templates::new(agent.templates.clone()),
             topology,
         })
     }

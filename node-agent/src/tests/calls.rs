@@ -55,6 +55,7 @@ impl Bench {
             Window {
                 replicas: 1,
                 limit: 1,
+                offer: None,
             },
         );
         let (served, socket) = CallSocket::open(&caller, &node.registry, None).unwrap().unwrap();

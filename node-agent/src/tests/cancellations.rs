@@ -93,6 +93,7 @@ async fn a_worker_that_ends_while_a_batch_is_copied_returns_the_requests() {
         runs_alone: false,
         ran_out_of_memory: false,
         collected: None,
+        part: None,
     }];
     let place = BatchPlace::reserve(worker.worker.clone(), pool.clone(), false);
     let prepared = worker.worker.prepare(&requests, &pool).unwrap();

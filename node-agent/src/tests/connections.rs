@@ -43,7 +43,8 @@ async fn after_memory_has_run_out_each_suspect_has_a_worker_for_itself() {
         windows[0].1,
         Some(Window {
             replicas: 1,
-            limit: 0
+            limit: 0,
+            offer: None
         })
     );
     second.end(WorkerEnd::OutOfMemory);

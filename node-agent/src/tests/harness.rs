@@ -13,7 +13,7 @@ use mosec_dispatch::{
 };
 use mosec_shm_ring::{
     AgentChannel, ArenaConfig, Batch, ChannelConfig, OnAgentExit, Payload as RingPayload, Response,
-    ShmBackend, ShmConfig, WorkerChannel,
+    ShmBackend, ShmConfig, TurnReport, WorkerChannel,
 };
 use mosec_types::spec::PythonSource;
 use mosec_types::topology::{Deployment, Node, NodeHealth, Phase};
@@ -262,6 +262,12 @@ impl TestWorker {
         self.read_ring();
     }
 
+    /// Sends a report about a batch. The agent has read it when this returns.
+    pub(super) fn report_turn(&self, batch: &Batch, report: TurnReport) {
+        self.channel.try_report_turn(batch.id, report).unwrap();
+        self.read_ring();
+    }
+
     /// Sends an event of one request.
     pub(super) fn send_event(&self, batch: &Batch, item: u32, text: &str) {
         self.send_events(batch, item, &[text]);
@@ -403,6 +409,7 @@ impl TestUpstream {
             requests,
             owner: self.new_owner(),
             collected: None,
+            part: None,
         };
         PoolTarget(pool.clone()).send(batch);
     }

@@ -27,7 +27,14 @@ impl Target for RecordingTarget {
 /// Adds a target to a stage. `depth`: credits for each of its replicas.
 fn add_target(node: &TestNode, stage: u16, target: Arc<dyn Target>, replicas: u32, depth: usize) {
     let limit = replicas * depth as u32;
-    let (stage, window) = (key(1, stage), Window { replicas, limit });
+    let (stage, window) = (
+        key(1, stage),
+        Window {
+            replicas,
+            limit,
+            offer: None,
+        },
+    );
     node.registry.set_window(stage, TargetId::new(), &target, window);
 }
 

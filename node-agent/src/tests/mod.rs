@@ -7,9 +7,11 @@ mod failures;
 mod harness;
 mod later_stages;
 mod metrics;
+mod parts;
 mod pool;
 mod server;
 mod stream;
+mod turns;
 mod upstream;
 
 pub(crate) use harness::{TestNode, key, node_entry, spec_with_routes, topology, within};

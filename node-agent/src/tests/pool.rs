@@ -428,6 +428,7 @@ async fn a_worker_that_reports_twice_that_it_is_ready_is_counted_once() {
     let window = Window {
         replicas: 1,
         limit: DEPTH as u32,
+        offer: None,
     };
     let windows = node.agent.windows.subscribe(Upstream::Local).next().await;
     assert_eq!(windows, [(key(1, 0), Some(window))]);

@@ -80,6 +80,7 @@ impl TestLink {
         });
         self.send_frame(Frame::Batch(Batch {
             number: self.last_batch,
+            part: None,
             stage,
             items: items.collect(),
         }));

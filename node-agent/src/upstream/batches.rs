@@ -64,6 +64,11 @@ pub(super) struct IncomingBatch {
 }
 
 impl IncomingBatches {
+    /// Returns a number that no other link has while this link or one of its batches exists.
+    pub(super) fn link(self: &Arc<Self>) -> usize {
+        Arc::as_ptr(self).addr()
+    }
+
     pub(super) fn add(
         self: &Arc<Self>,
         number: u64,
@@ -185,6 +190,10 @@ impl BatchOwner for RemoteOwner {
         for request in requests {
             request.return_to_sender(cause, code);
         }
+    }
+
+    fn link(&self) -> Option<usize> {
+        Some(self.0.batches.link())
     }
 
     fn report_idle(&self) {

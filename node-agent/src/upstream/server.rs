@@ -52,8 +52,11 @@ pub async fn serve_link(
     let _end_timer = stop.clone().drop_guard();
     tokio::spawn(drain_when_outdated(outdated.clone(), stop.clone()));
     receiver.use_arena(agent.arenas());
-    let mut windows = agent.windows.subscribe(upstream);
     let batches = Arc::<IncomingBatches>::default();
+    let mut windows = agent.windows.subscribe(upstream).of_link(batches.link());
+    if !sender.supports_parts() {
+        windows.hide_offers();
+    }
     let mut has_warned = false;
     let mut is_draining = false;
     // Until this time, batches may arrive that the upstream sent before it received the `Drain` frame.
@@ -172,7 +175,12 @@ fn handle_batch(
     batches: &Arc<IncomingBatches>,
     sender: &FrameSender,
 ) {
-    let Batch { number, stage, items } = batch;
+    let Batch {
+        number,
+        stage,
+        items,
+        part,
+    } = batch;
     let now = Instant::now();
     let incoming = batches.add(number, stage, items.len(), sender.clone());
     let event_timeout = pool.as_ref().map_or(Duration::ZERO, |pool| pool.spec.timeout);
@@ -204,6 +212,7 @@ fn handle_batch(
             owner: Arc::new(RemoteOwner(incoming)),
             // Upstreams do not report how long they have waited for further requests.
             collected: None,
+            part,
         }),
         // The upstream has an older or newer topology than this agent, or the link is outdated.
         None => requests

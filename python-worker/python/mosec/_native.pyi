@@ -64,6 +64,15 @@ class Channel:
         `memoryview`s.
         """
 
+    def poll_batch(self, seconds: float) -> tuple[int, list[tuple[int, Any]]] | None:
+        """Like `next_batch`, while other batches are unfinished. Returns `None` if none arrives in time."""
+
+    def begin_turn(self, batches: list[tuple[int, int]]) -> None:
+        """Reports the batches for which user code runs from now on, each with its number of items in the call."""
+
+    def set_aside(self, batch: int) -> None:
+        """Asks for another batch although this one is not finished."""
+
     def respond(
         self, batch: int, codes: list[int], payloads: list[Buffer | list[Buffer]], indexes: list[int] | None = None
     ) -> None:

@@ -1,6 +1,7 @@
 """Main function of a worker process: loads the user's class and runs batches until the node agent stops it.
 
-The node agent starts it as `python -m mosec.runner`, with the channel as standard input.
+The node agent starts it as `python -m mosec.runner`, with the channel as standard input. With `preload`, it starts
+a template in the same way, whose forks continue as workers.
 """
 
 import faulthandler
@@ -14,7 +15,7 @@ from typing import Any
 from mosec import _native, _old_names, _streams, log, server
 from mosec._batching.batch_loop import BatchLoop
 from mosec._batching.forward import Forward
-from mosec._hints import exceptions
+from mosec._hints import exceptions, imports
 from mosec._modes import debug, dry_run
 from mosec._options import http_flags
 from mosec._process import allocator, ending, lifecycle, script_by_value
@@ -27,24 +28,27 @@ from mosec._user_code import class_check, launch, source
 from mosec.log import add_request_ids_to_other_loggers, internal_logger
 from mosec.worker import Worker, is_async, is_default, worker_label
 
-# Same as `CLASS_REMARK` and `CALLS_REMARK` in node-agent/src/supervisor/process.rs.
+# Same as the remarks in node-agent/src/supervisor.
 _CLASS_REMARK = " (needs a newer `mosec` package in this Python interpreter)"
 _CALLS_REMARK = " (`calls` needs a newer `mosec` package in this Python interpreter)"
+_PRELOAD_REMARK = " (`preload` needs a newer `mosec` package in this Python interpreter)"
 
 
 def main() -> int:
     """Loads and warms up the worker, then runs batches until the node agent stops it. Returns the exit status."""
     _set_up_output()
+    fork = None
+    if os.environ.pop("MOSEC_INTERNAL_TEMPLATE", None):
+        from mosec._preload import template
+
+        fork = template.run(_load_in_template)
     channel, spec_text = _native.Channel.attach()
     spec = json.loads(spec_text)
     if "calls" in spec:
+        if fork:
+            spec["calls"]["fd"] = fork.calls
         os.set_inheritable(spec["calls"]["fd"], False)
-    log.worker_arguments = spec["source"].get("argv", [])
-    socket_dir = os.environ.pop("MOSEC_WORKER_SOCKET_DIR", None)  # the channel has read it; user code must not use it
-    if (home := os.environ.pop("MOSEC_INTERNAL_HOME", None)) and socket_dir:  # set if the agent isolates pipelines
-        from mosec._process import caches
-
-        caches.redirect(Path(home), Path(socket_dir).parent)
+    socket_dir = _set_up_environment(spec)
     stage = spec["stage"]
     needs_socket = stage.get("engine") is not None or stage.get("max_concurrency")
     if needs_socket and socket_dir and not os.access(parent := os.path.dirname(socket_dir), os.W_OK | os.X_OK):
@@ -54,11 +58,10 @@ def main() -> int:
         from mosec._engines import engine_process
 
         return engine_process.run(channel, spec)
-    if "secrets" in stage:
-        _native.remember_secrets(json.dumps(stage["secrets"]))
-    _keep_lines_whole(log.worker_arguments)
-    allocator.keep_freed_memory()
-    add_request_ids_to_other_loggers()
+    if not fork:
+        _set_up_interpreter(stage)
+    if spec["replica"] == 1 and (fork or not stage.get("preload")):
+        imports.measure(is_fork=bool(fork))
     export_metrics()
     if spec.get("reports_warm_up"):
         lifecycle.report_warm_up = channel.report_warm_up
@@ -66,9 +69,7 @@ def main() -> int:
     try:
         if debug.is_on():
             debug.attach_terminal()
-        worker_class = _load_user_code(spec)
-        _streams.flush_after_each_line()  # the script may have opened them again
-        class_check.verify(worker_class, spec)
+        worker_class = fork.become_replica(spec) if fork else _load_class(spec)
         if concurrency := stage.get("max_concurrency"):
             from mosec._independent import independent
 
@@ -83,13 +84,11 @@ def main() -> int:
     except BaseException as error:  # report any error to the node agent, including SystemExit
         if os.getpid() != pid:  # a process that user code has forked
             raise
-        exceptions.add_hint(error)
-        # `mosectl status` shows only the last line.
-        channel.report_failed_start(log.format_traceback(error).replace("\nhelp: ", "; help: "))
+        channel.report_failed_start(exceptions.describe_failed_start(error))
         return 1
     internal_logger().info("%s socket connected to the node agent", worker_label(worker))
     channel.report_ready()
-    loop.run()
+    loop.run(spec.get("open_limits"))
     close_worker(worker, forward.run_coroutine)
     forward.close()
     return 0
@@ -102,12 +101,50 @@ def _set_up_output() -> None:
     faulthandler.enable(_streams.stderr())
 
 
+def _set_up_environment(spec: dict[str, Any]) -> str | None:
+    """Applies and removes the variables of the agent. Returns the directory for the sockets of this process."""
+    log.worker_arguments = spec["source"].get("argv", [])
+    socket_dir = os.environ.pop("MOSEC_WORKER_SOCKET_DIR", None)  # the channel has read it; user code must not use it
+    if (home := os.environ.pop("MOSEC_INTERNAL_HOME", None)) and socket_dir:  # set if the agent isolates pipelines
+        from mosec._process import caches
+
+        caches.redirect(Path(home), Path(socket_dir).parent)
+    return socket_dir
+
+
+def _set_up_interpreter(stage: dict[str, Any]) -> None:
+    """Makes the changes that must precede user code. Forks inherit them."""
+    if "secrets" in stage:
+        _native.remember_secrets(json.dumps(stage["secrets"]))
+    _keep_lines_whole(log.worker_arguments or [])
+    allocator.keep_freed_memory()
+    add_request_ids_to_other_loggers()
+
+
 def _keep_lines_whole(argv: list[str]) -> None:
     """With `python -u`, `print` writes a line in several parts. A line of the access log could come between them."""
     streams = [stream for stream in (sys.stdout, sys.stderr) if isinstance(stream, io.TextIOWrapper)]
     if any(stream.write_through for stream in streams) and http_flags.has_access_log(argv):
         for stream in streams:
             stream.reconfigure(write_through=False)
+
+
+def _load_in_template(spec: dict[str, Any]) -> type[Worker]:
+    _set_up_environment(spec)
+    _set_up_interpreter(spec["stage"])
+    return _load_class(spec)
+
+
+def _load_class(spec: dict[str, Any]) -> type[Worker]:
+    """Loads and checks the worker class, and calls its `preload` if the stage has this setting."""
+    worker_class = _load_user_code(spec)
+    _streams.flush_after_each_line()  # the script may have opened them again
+    class_check.verify(worker_class, spec)
+    if spec["stage"].get("preload"):
+        from mosec._preload import class_method
+
+        class_method.call(worker_class, spec["stage"])
+    return worker_class
 
 
 def _load_user_code(spec: dict[str, Any]) -> type[Worker]:
@@ -122,7 +159,7 @@ def _load_user_code(spec: dict[str, Any]) -> type[Worker]:
     with default_threads(spec.get("threads")):
         source.run_in_worker(code, state, stage["module"])
         class_name = stage["class"].removesuffix(_CLASS_REMARK).removesuffix(_CALLS_REMARK)
-        worker_class = source.load_worker_class(stage["module"], class_name)
+        worker_class = source.load_worker_class(stage["module"], class_name.removesuffix(_PRELOAD_REMARK))
     # A codec of the user may use cloudpickle, and the next stage must get its own classes, not copies.
     if "__mp_main__" in sys.modules and is_default(worker_class.serialize_ipc):
         script_by_value.register()

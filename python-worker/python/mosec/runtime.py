@@ -72,6 +72,7 @@ class Runtime:
     attempts: int | None = None
     delivery: Delivery | None = None
     max_wait: str | None = None
+    preload: bool | None = None
 
     def __post_init__(self) -> None:
         self.max_wait_time = from_text("maximum wait time", self.max_wait_time, duration)

@@ -118,6 +118,7 @@ class Server:
         attempts: int | None = None,
         delivery: Delivery | None = None,
         max_wait: str | None = None,
+        preload: bool | None = None,
     ) -> Runtime:
         """Appends a stage to each route, and returns it.
 
@@ -135,6 +136,7 @@ class Server:
         `python server.py` also runs without them. If you pass `gpus=0`, the processes see no GPU.
         `start_timeout`: time in s after which a process that is not ready is killed. Values in `env` may be `Secret`s.
         `model_files`: repositories on the Hugging Face Hub that a cluster pins and downloads, as in a manifest.
+        `preload`: import the module once and fork the processes from there, so that later starts are fast.
 
         `models`: values of a request's field `model` that select the route, which must be "/v1" or below it. Stages
         with the same path and the same models form one route.

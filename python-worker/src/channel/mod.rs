@@ -12,8 +12,8 @@ use std::sync::{Mutex, MutexGuard, PoisonError, TryLockError};
 use std::time::Duration;
 
 use mosec_shm_ring::{
-    Batch, BatchItem, ITEM_INGRESS, Next, Payload, PendingResponses, Progress, RespondError, Response,
-    SOCKET_DIR_VARIABLE, SkippedItems, WaitResult, WorkerChannel, now_nanos,
+    Batch, ITEM_INGRESS, Next, Payload, PendingResponses, Progress, RespondError, Response,
+    SOCKET_DIR_VARIABLE, SkippedItems, TurnReport, WaitResult, WorkerChannel, now_nanos,
 };
 use mosec_types::ErrorCode;
 use mosec_types::text::with_causes;
@@ -32,10 +32,10 @@ use crate::secrets::mask_text;
 pub(crate) struct Channel {
     inner: WorkerChannel,
     watchdog: Watchdog,
-    /// Time at which the current batch was received, in nanoseconds.
+    /// Time at which the current batch was received or the current turn began, in nanoseconds.
     received_at: AtomicU64,
-    /// Expired and cancelled items of the current batch, which Python does not get.
-    skipped: Mutex<SkippedItems>,
+    /// Expired and cancelled items of the unfinished batches, which Python does not get.
+    skipped: Mutex<Vec<SkippedItems>>,
     /// Held while responses or events are sent. If two threads waited for space at the same time, one could
     /// miss its wake-up.
     send_lock: Mutex<()>,
@@ -123,19 +123,49 @@ impl Channel {
         while let Some(batch) = self.receive(py)? {
             let now = now_nanos();
             self.received_at.store(now, Ordering::Relaxed);
-            let skipped = SkippedItems::find(&batch, now / 1000);
-            if skipped.is_empty() {
-                return self.to_python(py, &batch, |_| true).map(Some);
+            if let Some(batch) = self.skip_expired(py, &batch, now)? {
+                return Ok(Some(batch));
             }
-            self.send(py, batch.id, skipped.responses())?;
-            if skipped.includes_all(&batch) {
-                continue;
-            }
-            let remaining = self.to_python(py, &batch, |item| !skipped.contains(item));
-            *self.skipped() = skipped;
-            return remaining.map(Some);
         }
         Ok(None)
+    }
+
+    /// Like `next_batch`, while other batches are unfinished. Returns `None` if none arrives in time.
+    fn poll_batch<'py>(&self, py: Python<'py>, seconds: f64) -> PyResult<Option<PyBatch<'py>>> {
+        let timeout = Duration::try_from_secs_f64(seconds).map_err(runtime_error)?;
+        let mut received = self.inner.try_next().map_err(runtime_error)?;
+        if received.is_none()
+            && !timeout.is_zero()
+            && let Next::Batch(batch) = py
+                .detach(|| self.inner.next(Some(timeout)))
+                .map_err(runtime_error)?
+        {
+            received = Some(batch);
+        }
+        received.map_or(Ok(None), |batch| self.skip_expired(py, &batch, now_nanos()))
+    }
+
+    /// Reports the batches for which user code runs from now on, each with its number of items in the call. Only allowed
+    /// if the worker's specification has `open_limits`.
+    fn begin_turn(&self, py: Python<'_>, batches: Vec<(u64, u32)>) -> PyResult<()> {
+        let now = now_nanos();
+        let previous_nanos = now.saturating_sub(self.received_at.swap(now, Ordering::Relaxed));
+        for (index, (batch, items)) in batches.into_iter().enumerate() {
+            let report = match index {
+                0 => TurnReport::Begin {
+                    items,
+                    previous_nanos,
+                },
+                _ => TurnReport::Join { items },
+            };
+            self.report_turn(py, batch, report)?;
+        }
+        Ok(())
+    }
+
+    /// Asks for another batch although this one is not finished. Has the same condition as `begin_turn`.
+    fn set_aside(&self, py: Python<'_>, batch: u64) -> PyResult<()> {
+        self.report_turn(py, batch, TurnReport::SetAside)
     }
 
     /// Sends responses to the items of a batch at `indexes`, or else to all in order: `ErrorCode` numbers, and results
@@ -165,7 +195,7 @@ impl Channel {
             .map(|payload| move |target: &mut [u8]| payload.copy_to(py, target))
             .collect();
         // Keep the value in the mutex, because another thread may still need it to send an event.
-        let skipped = self.skipped().of_batch(batch);
+        let skipped = self.skipped_of(batch);
         let index = |number: u32| {
             indexes
                 .as_ref()
@@ -193,7 +223,7 @@ impl Channel {
 
     /// Sends an event for one item. Does nothing if the item has expired or was cancelled.
     fn send_event(&self, py: Python<'_>, batch: u64, index: u32, text: &str) -> PyResult<()> {
-        let item = self.skipped().position_in_batch(batch, index);
+        let item = self.skipped_of(batch).position_in_batch(batch, index);
         if self.inner.is_finished_or_cancelled(batch, item) {
             return Ok(());
         }
@@ -208,7 +238,7 @@ impl Channel {
 
     /// Returns the state of one item of a batch.
     fn request_state(&self, batch: u64, index: u32) -> PyResult<RequestState> {
-        let item = self.skipped().position_in_batch(batch, index);
+        let item = self.skipped_of(batch).position_in_batch(batch, index);
         let watch = self.inner.watch(batch, item);
         let watch =
             watch.ok_or_else(|| PyIndexError::new_err(format!("batch {batch} has no open item {index}")))?;
@@ -242,6 +272,28 @@ impl Channel {
         Ok(received)
     }
 
+    /// Sends the errors of expired and cancelled items. Returns the others, if there are any.
+    fn skip_expired<'py>(
+        &self,
+        py: Python<'py>,
+        batch: &Batch,
+        now_nanos: u64,
+    ) -> PyResult<Option<PyBatch<'py>>> {
+        let skipped = SkippedItems::find(batch, now_nanos / 1000);
+        if skipped.is_empty() {
+            return self.to_python(py, batch, |_| true).map(Some);
+        }
+        self.send(py, batch.id, skipped.responses())?;
+        if skipped.includes_all(batch) {
+            return Ok(None);
+        }
+        let remaining = self.to_python(py, batch, |item| !skipped.contains(item));
+        let mut all = self.skipped();
+        all.retain(|other| self.inner.is_open(other.batch()));
+        all.push(skipped);
+        remaining.map(Some)
+    }
+
     /// Sends responses or events. Ignores events for streams that have ended.
     fn send(&self, py: Python<'_>, batch: u64, responses: Vec<Response<'_>>) -> PyResult<()> {
         let _guard = self.lock_sending(py);
@@ -258,10 +310,24 @@ impl Channel {
                 }
                 Err(error) => return Err(runtime_error(error)),
             }
-            if py.detach(|| self.inner.wait(None)).map_err(runtime_error)? == WaitResult::Interrupted {
-                py.check_signals()?;
-            }
+            self.wait(py)?;
         }
+    }
+
+    fn report_turn(&self, py: Python<'_>, batch: u64, report: TurnReport) -> PyResult<()> {
+        let _guard = self.lock_sending(py);
+        while self.inner.try_report_turn(batch, report).map_err(runtime_error)? == Progress::Wait {
+            self.wait(py)?;
+        }
+        Ok(())
+    }
+
+    /// Waits for a free slot or for memory.
+    fn wait(&self, py: Python<'_>) -> PyResult<()> {
+        if py.detach(|| self.inner.wait(None)).map_err(runtime_error)? == WaitResult::Interrupted {
+            py.check_signals()?;
+        }
+        Ok(())
     }
 
     /// Locks `send_lock`. Waits without the interpreter lock, because the thread that holds `send_lock` may
@@ -296,11 +362,30 @@ impl Channel {
             let payload = if views_enabled || is_large_result {
                 self.to_memoryview(py, batch, index)?.into_any()
             } else {
-                copy_to_bytearray(py, item)?.into_any()
+                self.to_bytearray(py, batch, index)?.into_any()
             };
             Ok((item.flags, payload))
         });
         Ok((batch.id, items.collect::<PyResult<_>>()?))
+    }
+
+    /// Copies a payload into a bytearray, as in MOSEC, because user code may modify it.
+    fn to_bytearray<'py>(
+        &self,
+        py: Python<'py>,
+        batch: &Batch,
+        index: usize,
+    ) -> PyResult<Bound<'py, PyByteArray>> {
+        let item = &batch.items[index];
+        if item.len() >= MIN_VIEW_BYTES
+            && let Some(view) = self.inner.view(batch, index)
+        {
+            // `new_with` would first fill the memory with zeros.
+            return PyByteArray::from(View::memoryview(py, view)?.as_any());
+        }
+        PyByteArray::new_with(py, item.len(), |target| {
+            item.copy_to(target).map_err(runtime_error)
+        })
     }
 
     /// Returns a view of a payload. Copies the payload if it is small or if views already use too much memory.
@@ -321,7 +406,15 @@ impl Channel {
         PyMemoryView::from(copy.as_any())
     }
 
-    fn skipped(&self) -> MutexGuard<'_, SkippedItems> {
+    fn skipped_of(&self, batch: u64) -> SkippedItems {
+        let all = self.skipped();
+        all.iter()
+            .find(|skipped| skipped.batch() == batch)
+            .cloned()
+            .unwrap_or_default()
+    }
+
+    fn skipped(&self) -> MutexGuard<'_, Vec<SkippedItems>> {
         self.skipped.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -377,13 +470,6 @@ impl<'py> PyPayload<'py> {
             }
         }
     }
-}
-
-/// Copies a payload into a bytearray, as in MOSEC, because user code may modify it.
-fn copy_to_bytearray<'py>(py: Python<'py>, item: &BatchItem) -> PyResult<Bound<'py, PyByteArray>> {
-    PyByteArray::new_with(py, item.len(), |target| {
-        item.copy_to(target).map_err(runtime_error)
-    })
 }
 
 /// Returns the stage's `timeout` from the specification that the node agent sends.

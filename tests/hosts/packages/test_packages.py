@@ -161,6 +161,13 @@ def test_requirements_with_includes_and_a_local_wheel(node, tmp_path):
     assert node.deploy(tmp_path, flag)[0]["local"] == "changed"
 
 
+@pytest.mark.parametrize("node", ["uv"], indirect=True)
+def test_modules_have_bytecode_before_a_worker_imports_them(node, tmp_path):
+    write_wheel(tmp_path / "vendor", "unused", module="unused.py")
+    _, environment = node.deploy_manifest(tmp_path, ["vendor/unused-1-py3-none-any.whl"])
+    assert list(Path(f"{node.cluster.env['PYTHONPYCACHEPREFIX']}{environment}").rglob("unused.*.pyc"))
+
+
 def test_pyproject_with_uv_lock(node, indexes, tmp_path):
     project = tmp_path / "project"
     text = PROJECT.format(special=indexes.url("special")) + BUILD_SYSTEM

@@ -141,6 +141,9 @@ fn node_status(
             .map(|lease| names(&lease.settings.missing_features))
             .unwrap_or_default(),
         last_contact_ms: last_heartbeat.map(elapsed_ms),
+        templates: lease
+            .map(|lease| lease.settings.templates.clone())
+            .unwrap_or_default(),
         workers: lease
             .map(|lease| lease.workers.iter().map(Into::into).collect())
             .unwrap_or_default(),

@@ -122,6 +122,7 @@ impl Api {
                     prepared: heartbeat.prepares.then_some(prepared),
                     downloads,
                     stopping_gpus: heartbeat.stopping_gpus,
+                    templates: heartbeat.templates,
                 },
                 unreachable,
                 load: (&heartbeat.load.unwrap_or_default()).into(),

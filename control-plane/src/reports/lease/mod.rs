@@ -74,6 +74,8 @@ pub struct AgentSettings {
     pub downloads: BTreeMap<StageKey, String>,
     /// The hundredths of each GPU that stopping replicas still use.
     pub stopping_gpus: BTreeMap<u32, u32>,
+    /// Only passed on to clients.
+    pub templates: Vec<mosec_wire::control::proto::TemplateStatus>,
 }
 
 impl Lease {

@@ -5,12 +5,13 @@
 //! time: the waiting time of batches, deadlines, and pauses of targets.
 
 pub(crate) mod config;
+mod parts;
 pub(crate) mod queue;
 mod scaling;
 mod sent_batch;
 mod state;
 
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -22,7 +23,6 @@ use tokio::time::Instant;
 
 use self::config::StageConfig;
 use self::queue::UpstreamCredit;
-use self::sent_batch::SentBatch;
 use self::state::{DeferredActions, State};
 use crate::metrics::stage::{StageMetrics, StageSnapshot};
 use crate::metrics::{DispatchMetrics, Snapshot};
@@ -184,7 +184,10 @@ impl Dispatcher {
 
     /// Adds a target or changes its window. A window without replicas does not affect the batches in flight.
     pub(crate) fn set_target(&self, id: TargetId, target: &Arc<dyn Target>, window: Window) {
-        self.change_targets(|state| state.targets.set(id, target.clone(), target.is_local(), window));
+        self.change_targets(|state| {
+            state.targets.set(id, target.clone(), target.is_local(), window);
+            state.targets.update_offer(id, target.name(), self.config.key);
+        });
     }
 
     /// Sends no further batches to a target.
@@ -283,6 +286,9 @@ impl Dispatcher {
         }
         let mut due = None;
         while !state.queue.is_empty() {
+            if state.targets.has_offers() && self.form_part(state, actions, now) {
+                continue;
+            }
             let availability = state.targets.availability();
             if availability != Availability::Idle {
                 // From now on, the batch waits for a replica. Further requests may join it, but do not delay it.
@@ -329,6 +335,9 @@ impl Dispatcher {
                     .map(|since| since.max(oldest.arrived));
                 since.map_or(Duration::ZERO, |since| now.saturating_duration_since(since))
             });
+            if let Some(collected) = collected {
+                self.metrics.batches.record_wait(collected);
+            }
             self.record_waits(&mut requests, now, collected);
             let picked = preferred.or_else(|| state.targets.pick(rand::random()));
             let Some((id, target)) = picked.and_then(|id| Some((id, state.targets.get(id)?.clone()))) else {
@@ -337,23 +346,19 @@ impl Dispatcher {
             };
             let load = state.targets.load(id);
             state.targets.start_batch(id, requests.len());
-            let owner = Arc::new(SentBatch {
-                dispatcher: self.this.clone(),
-                target: id,
-                sent: now,
-                size: requests.len(),
-                load,
-                has_failures: AtomicBool::new(false),
-                is_credit_returned: AtomicBool::new(false),
-            });
-            self.open_batches.fetch_add(1, Ordering::Relaxed);
-            self.metrics.batches.inc();
-            self.metrics.batch_size.observe(requests.len() as f64);
+            if state.targets.has_offers() {
+                state
+                    .throttle
+                    .record_batch(requests.len(), self.config.limits, now);
+            }
+            let owner = self.open_batch(id, requests.len(), load, None, now);
+            self.metrics.batches.record_size(requests.len());
             let batch = DispatchedBatch {
                 stage: self.config.key,
                 requests,
                 owner,
                 collected,
+                part: None,
             };
             actions.batches.push((target, batch));
         }
@@ -369,9 +374,6 @@ impl Dispatcher {
 
     /// Records how long the requests of a batch have waited. `batch_wait`: see [`DispatchedBatch::collected`].
     fn record_waits(&self, batch: &mut [Request], now: Instant, batch_wait: Option<Duration>) {
-        if let Some(batch_wait) = batch_wait {
-            self.metrics.batch_wait.observe(batch_wait.as_secs_f64());
-        }
         for request in batch {
             let waited = now.saturating_duration_since(request.arrived);
             self.metrics.queue_wait.observe(waited.as_secs_f64());

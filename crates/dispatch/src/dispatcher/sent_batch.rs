@@ -1,10 +1,11 @@
 //! Hot path. A batch that a target has, and the way back of its credit and of requests without a response.
 
-use std::sync::Weak;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use mosec_types::{ErrorCode, SpanKind};
+use mosec_wire::Part;
 use tokio::time::Instant;
 
 use super::Dispatcher;
@@ -19,23 +20,24 @@ use crate::target::BatchOwner;
 const REJECTION_PAUSE: Duration = Duration::from_millis(20);
 
 pub(super) struct SentBatch {
-    pub(super) dispatcher: Weak<Dispatcher>,
-    pub(super) target: TargetId,
-    pub(super) sent: Instant,
+    dispatcher: Weak<Dispatcher>,
+    target: TargetId,
+    sent: Instant,
     /// Number of requests.
-    pub(super) size: usize,
+    size: usize,
+    is_part: bool,
     /// Load of the target when the batch was sent.
-    pub(super) load: Load,
+    load: Load,
     /// Whether the target has returned requests. If so, the duration of the batch is not measured.
-    pub(super) has_failures: AtomicBool,
-    pub(super) is_credit_returned: AtomicBool,
+    has_failures: AtomicBool,
+    is_credit_returned: AtomicBool,
 }
 
 impl BatchOwner for SentBatch {
     fn return_requests(&self, requests: Vec<Request>, cause: FailureCause) {
         self.has_failures.store(true, Ordering::Relaxed);
         match self.dispatcher.upgrade() {
-            Some(dispatcher) => dispatcher.take_back(requests, self.target, cause),
+            Some(dispatcher) => dispatcher.take_back(requests, self, cause),
             None => requests
                 .into_iter()
                 .for_each(|request| request.fail(ErrorCode::Draining)),
@@ -78,6 +80,28 @@ impl Drop for SentBatch {
 }
 
 impl Dispatcher {
+    /// Returns the owner of a batch or part that is sent now. `load`: the load of the target before it.
+    pub(super) fn open_batch(
+        &self,
+        target: TargetId,
+        size: usize,
+        load: Load,
+        part: Option<Part>,
+        now: Instant,
+    ) -> Arc<SentBatch> {
+        self.open_batches.fetch_add(1, Ordering::Relaxed);
+        Arc::new(SentBatch {
+            dispatcher: self.this.clone(),
+            target,
+            sent: now,
+            size,
+            is_part: part.is_some(),
+            load,
+            has_failures: AtomicBool::new(false),
+            is_credit_returned: AtomicBool::new(false),
+        })
+    }
+
     /// Removes a batch from those in flight. Records its duration, unless its target has returned requests.
     fn finish_batch(&self, batch: &SentBatch) {
         self.update(|state, _, now| {
@@ -85,12 +109,18 @@ impl Dispatcher {
                 let elapsed = now.saturating_duration_since(batch.sent);
                 state.batch_time.observe(credit::time_of_one(elapsed, batch.load));
             }
-            state.targets.finish_batch(batch.target, batch.size);
+            if batch.is_part {
+                state
+                    .targets
+                    .finish_part(batch.target, batch.size, self.config.limits.max_requests);
+            } else {
+                state.targets.finish_batch(batch.target, batch.size);
+            }
         });
     }
 
     /// Retries, migrates or fails requests that a target has returned.
-    fn take_back(&self, requests: Vec<Request>, target: TargetId, cause: FailureCause) {
+    fn take_back(&self, requests: Vec<Request>, batch: &SentBatch, cause: FailureCause) {
         self.update(|state, actions, now| {
             let (mut together, mut retries) = (Vec::new(), 0);
             for mut request in requests {
@@ -99,12 +129,16 @@ impl Dispatcher {
                     actions.failed.push((request, code));
                     continue;
                 }
-                if request.traced {
+                // The node had no worker for the part, so its requests continue to wait here.
+                let keeps_waiting = batch.is_part && request.losses == 0;
+                if request.traced && !keeps_waiting {
                     // The time at the target counts as time in the queue, so that the spans add up to the total time.
                     let elapsed = now.saturating_duration_since(request.arrived);
                     self.add_span(&mut request, SpanKind::Queue, elapsed);
                 }
-                request.arrived = now;
+                if !keeps_waiting {
+                    request.arrived = now;
+                }
                 if state.is_draining() && can_migrate(&request, now) {
                     actions.migrated.push(request);
                     continue;
@@ -116,6 +150,10 @@ impl Dispatcher {
                 retries += 1;
                 if decision == RetryDecision::RetryAlone {
                     state.queue.retries.push_back(vec![request]);
+                } else if keeps_waiting || (batch.is_part && cause == FailureCause::Link) {
+                    // As retries, the parts of one batch would run one after the other.
+                    state.throttle.record_return(self.config.limits, now);
+                    state.queue.put_back(request);
                 } else {
                     together.push(request);
                 }
@@ -123,8 +161,10 @@ impl Dispatcher {
             if !together.is_empty() {
                 state.queue.retries.push_back(together);
             }
-            if cause == FailureCause::Rejected {
-                state.targets.pause(target, now + REJECTION_PAUSE);
+            if cause == FailureCause::Rejected && batch.is_part {
+                state.targets.record_returned_part(batch.target);
+            } else if cause == FailureCause::Rejected {
+                state.targets.pause(batch.target, now + REJECTION_PAUSE);
             } else {
                 self.metrics.retries.inc_by(retries);
             }

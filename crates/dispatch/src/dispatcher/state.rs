@@ -9,6 +9,7 @@ use tokio::time::Instant;
 use crate::dispatcher::queue::{Queue, UpstreamCredit};
 use crate::policy::credit::BatchTime;
 use crate::policy::load::LoadMeter;
+use crate::policy::parts::Throttle;
 use crate::policy::targets::Targets;
 use crate::request::{FailureCause, Request};
 use crate::target::{DispatchedBatch, Target};
@@ -19,6 +20,7 @@ pub(super) struct State {
     pub(super) targets: Targets<Arc<dyn Target>>,
     /// When the next batch started to wait for further requests although a replica was idle.
     pub(super) collecting_since: Option<Instant>,
+    pub(super) throttle: Throttle,
     /// Duration of the batches, as measured here.
     pub(super) batch_time: BatchTime,
     /// Last time at which a replica was ready.

@@ -93,7 +93,15 @@ impl Bench {
     }
 
     pub(crate) fn window(&self, replicas: u32, limit: u32) {
-        self.add_target(TargetId(0), &self.target, Window { replicas, limit });
+        self.add_target(
+            TargetId(0),
+            &self.target,
+            Window {
+                replicas,
+                limit,
+                offer: None,
+            },
+        );
     }
 
     fn add_target(&self, id: TargetId, target: &Arc<Kept>, window: Window) {
@@ -122,7 +130,11 @@ impl Bench {
 }
 
 pub(crate) fn window(replicas: u32, limit: u32) -> Window {
-    Window { replicas, limit }
+    Window {
+        replicas,
+        limit,
+        offer: None,
+    }
 }
 
 pub(crate) fn request(id: u64, responder: impl ResponseSink + 'static) -> Request {

@@ -277,6 +277,7 @@ impl Target for Link {
             stage,
             requests,
             owner,
+            part,
             ..
         } = batch;
         let now = Instant::now();
@@ -299,7 +300,12 @@ impl Target for Link {
             batches.open.insert(number, open);
             number
         };
-        let frame = Frame::Batch(Batch { number, stage, items });
+        let frame = Frame::Batch(Batch {
+            number,
+            stage,
+            items,
+            part,
+        });
         if let Err(error) = self.sender.send(frame) {
             // The batch is too large for any link, so another node is no alternative.
             tracing::debug!(%stage, %error, "cannot send a batch");

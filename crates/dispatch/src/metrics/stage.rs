@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
+use std::time::Duration;
 
 use mosec_telemetry::{Counters, Histograms, Kind, MetricsRegistry, ReadMetric};
 use mosec_types::ErrorCode;
@@ -170,9 +171,7 @@ impl Families {
         let metrics = StageMetrics {
             rejections,
             queue_wait: histogram(&self.queue_wait),
-            batch_wait: histogram(&self.batch_wait),
-            batches: counter(&self.batches),
-            batch_size: histogram(&self.batch_size),
+            batches: self.batches(&[pipeline, stage]),
             retries: counter(&self.retries),
             migrated: counter(&self.migrated),
             _owner: owner,
@@ -182,14 +181,42 @@ impl Families {
         dispatchers.push((labels, dispatcher));
         metrics
     }
+
+    pub(crate) fn batches(&self, labels: &[&str; 2]) -> BatchMetrics {
+        let owner = Arc::new(());
+        let weak_owner = Arc::downgrade(&owner);
+        BatchMetrics {
+            count: self.batches.owned_by(&weak_owner, labels),
+            size: self.batch_size.owned_by(&weak_owner, labels),
+            wait: self.batch_wait.owned_by(&weak_owner, labels),
+            _owner: owner,
+        }
+    }
+}
+
+/// Metrics of the batches that a dispatcher forms, or that a node forms of parts.
+pub struct BatchMetrics {
+    count: IntCounter,
+    size: Histogram,
+    wait: Histogram,
+    _owner: Arc<()>,
+}
+
+impl BatchMetrics {
+    pub fn record_size(&self, requests: usize) {
+        self.count.inc();
+        self.size.observe(requests as f64);
+    }
+
+    pub fn record_wait(&self, time: Duration) {
+        self.wait.observe(time.as_secs_f64());
+    }
 }
 
 /// Metrics of one dispatcher.
 pub(crate) struct StageMetrics {
     pub(crate) queue_wait: Histogram,
-    pub(crate) batch_wait: Histogram,
-    pub(crate) batches: IntCounter,
-    pub(crate) batch_size: Histogram,
+    pub(crate) batches: BatchMetrics,
     pub(crate) retries: IntCounter,
     pub(crate) migrated: IntCounter,
     rejections: [(ErrorCode, IntCounter); REJECTIONS.len()],

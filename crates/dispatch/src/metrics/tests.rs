@@ -54,7 +54,15 @@ impl Bench {
 
     fn window(&self, dispatcher: &Dispatcher, replicas: u32, limit: u32) {
         let target: Arc<dyn Target> = self.target.clone();
-        dispatcher.set_target(TargetId(0), &target, Window { replicas, limit });
+        dispatcher.set_target(
+            TargetId(0),
+            &target,
+            Window {
+                replicas,
+                limit,
+                offer: None,
+            },
+        );
     }
 
     fn page(&self) -> String {

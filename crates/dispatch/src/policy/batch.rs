@@ -69,7 +69,7 @@ pub(crate) enum Availability {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Decision {
+pub enum Decision {
     /// Send a batch of the oldest requests now.
     Send,
     /// Decide again at this time, or when a request arrives or a credit returns.
@@ -110,7 +110,7 @@ pub(crate) fn decide(queue: QueueView, limits: Limits, availability: Availabilit
 ///
 /// Some replica becomes idle within the duration of a batch, so a longer wait has no use. The batch also has to finish
 /// before the nearest deadline of its requests.
-fn latest_start(queue: QueueView, limits: Limits, oldest: Instant) -> Instant {
+pub(super) fn latest_start(queue: QueueView, limits: Limits, oldest: Instant) -> Instant {
     let wait = queue
         .batch_time
         .map_or(limits.max_wait, |time| time.min(limits.max_wait));

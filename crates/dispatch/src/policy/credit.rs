@@ -29,6 +29,7 @@ const MAX_PREFETCHED_BATCH_TIME: Duration = Duration::from_millis(50);
 pub const STARTING: Window = Window {
     replicas: 0,
     limit: 1,
+    offer: None,
 };
 
 /// Returns how many batches one replica may have: the running one and those that are prefetched.
@@ -80,6 +81,7 @@ pub fn share(window: Window, upstreams: usize) -> Window {
     Window {
         replicas: window.replicas.div_ceil(upstreams) + additional,
         limit: window.limit.div_ceil(upstreams) + additional,
+        offer: window.offer,
     }
 }
 
@@ -91,6 +93,7 @@ pub fn share_of_connections(window: Window, upstreams: usize) -> Window {
     Window {
         replicas: window.replicas.div_ceil(upstreams),
         limit: window.limit,
+        offer: window.offer,
     }
 }
 
@@ -172,7 +175,11 @@ mod tests {
 
     #[test]
     fn each_upstream_has_an_equal_share_and_at_least_one_credit() {
-        let window = |replicas, limit| Window { replicas, limit };
+        let window = |replicas, limit| Window {
+            replicas,
+            limit,
+            offer: None,
+        };
         for (all, upstreams, each) in [
             (window(0, 0), 0, window(0, 0)),
             (window(2, 4), 0, window(2, 4)),

@@ -4,5 +4,6 @@ pub mod affinity;
 pub mod batch;
 pub mod credit;
 pub(crate) mod load;
+pub mod parts;
 pub mod retry;
 pub(crate) mod targets;

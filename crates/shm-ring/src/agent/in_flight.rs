@@ -9,6 +9,7 @@ use crate::descriptor::{
     ITEM_CANCELLED_OFFSET, ITEM_DEADLINE_OFFSET, ITEM_ENTRY_BYTES, RESPONSE_ENTRY_BYTES, Region,
     ResponseEntry,
 };
+use crate::turn::TurnReport;
 
 /// An invalid descriptor or response table from a worker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -37,10 +38,12 @@ pub enum ProtocolViolation {
 pub struct BatchResponse {
     pub batch: u64,
     pub items: Vec<ResponseItem>,
-    /// Time since the worker received the batch, as measured by the worker.
+    /// Time since the worker received the batch or began its current turn, as measured by the worker.
     pub worker_nanos: u64,
     /// Whether all items of the batch now have their last response.
     pub done: bool,
+    /// Set if the worker has sent a report instead of responses. Its batch is not checked.
+    pub turn: Option<TurnReport>,
 }
 
 /// The response to one item, or an event of its stream.

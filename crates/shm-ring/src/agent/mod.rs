@@ -281,7 +281,6 @@ impl AgentChannel {
         let mut state = self.state.lock();
         if std::mem::take(&mut state.is_waiting) {
             state.responses.end_wait();
-            self.agent_doorbell.clear();
         }
         for (batch, bytes) in std::mem::take(&mut state.waiting_for_memory) {
             self.grant_memory(&mut state, batch, bytes)?;
@@ -309,8 +308,8 @@ impl AgentChannel {
         state.is_waiting
     }
 
-    /// Returns the agent's doorbell. It becomes readable when there are responses after
-    /// [`AgentChannel::announce_wait`], or memory for which the worker has asked.
+    /// Returns the agent's doorbell. It rings when there are responses after [`AgentChannel::announce_wait`], or memory
+    /// for which the worker has asked. It is never reset, because [`Readable`](crate::Readable) reports each ring.
     pub fn doorbell_fd(&self) -> BorrowedFd<'_> {
         self.agent_doorbell.fd()
     }
@@ -370,6 +369,16 @@ impl AgentChannel {
         if descriptor.body == Body::Release {
             return Ok(state.release(batch)?);
         }
+        if let Body::Turn(report) = descriptor.body {
+            out.push(BatchResponse {
+                batch,
+                items: Vec::new(),
+                worker_nanos: 0,
+                done: false,
+                turn: Some(report),
+            });
+            return Ok(());
+        }
         let in_flight = state
             .batches
             .get_mut(&batch)
@@ -391,7 +400,11 @@ impl AgentChannel {
                 in_flight.set_held(true);
                 return Ok(());
             }
-            Body::Batch { .. } | Body::Grant { .. } | Body::AllocFailed { .. } | Body::Release => {
+            Body::Batch { .. }
+            | Body::Grant { .. }
+            | Body::AllocFailed { .. }
+            | Body::Release
+            | Body::Turn(_) => {
                 return Err(ProtocolViolation::UnexpectedKind.into());
             }
         };
@@ -405,6 +418,7 @@ impl AgentChannel {
             items,
             worker_nanos,
             done,
+            turn: None,
         });
         Ok(())
     }

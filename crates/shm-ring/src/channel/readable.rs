@@ -2,10 +2,11 @@
 
 use std::io;
 use std::os::fd::{BorrowedFd, OwnedFd};
+use std::task::{Context, Poll};
 
-use tokio::io::unix::AsyncFd;
+use tokio::io::unix::{AsyncFd, AsyncFdReadyGuard};
 
-/// Waits until a doorbell rings or a control socket has a message.
+/// Waits until a doorbell rings or a socket has a message.
 ///
 /// Each ring of the doorbell and each message ends the wait, even if earlier ones have not been read
 /// (edge-triggered). Callers therefore do not have to reset a doorbell. They first check the response ring or the
@@ -37,5 +38,10 @@ impl Readable {
     pub async fn wait(&self) -> io::Result<()> {
         self.0.readable().await?.clear_ready();
         Ok(())
+    }
+
+    /// Like [`Readable::wait`], but stays ready until the caller clears the result.
+    pub fn poll(&self, cx: &mut Context<'_>) -> Poll<io::Result<AsyncFdReadyGuard<'_, OwnedFd>>> {
+        self.0.poll_read_ready(cx)
     }
 }

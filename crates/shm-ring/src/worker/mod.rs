@@ -191,6 +191,11 @@ impl WorkerChannel {
         }
     }
 
+    /// Returns whether a batch was received and is not finished.
+    pub fn is_open(&self, batch: u64) -> bool {
+        self.state.lock().running.contains_key(&batch)
+    }
+
     /// Returns the current state of an item. Returns `None` if the item does not exist or already has its last
     /// response.
     pub fn watch(&self, batch: u64, item: u32) -> Option<Watch> {
@@ -285,7 +290,12 @@ impl WorkerChannel {
                 let running = state.running.get_mut(&id).ok_or(WorkerError::InvalidDescriptor)?;
                 running.on_alloc_failed(bytes);
             }
-            Body::Responses { .. } | Body::Alloc { .. } | Body::Fail { .. } | Body::Hold | Body::Release => {
+            Body::Responses { .. }
+            | Body::Alloc { .. }
+            | Body::Fail { .. }
+            | Body::Hold
+            | Body::Release
+            | Body::Turn(_) => {
                 return Err(WorkerError::InvalidDescriptor);
             }
         }

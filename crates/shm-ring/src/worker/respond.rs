@@ -10,6 +10,7 @@ use super::running::RunningBatch;
 use super::{State, WorkerChannel, WorkerError};
 use crate::descriptor::{Body, Descriptor, PAYLOAD_ALIGN, RESPONSE_ENTRY_BYTES};
 use crate::ring::CorruptRing;
+use crate::turn::TurnReport;
 
 /// Errors from sending responses.
 #[derive(Debug, thiserror::Error)]
@@ -174,6 +175,21 @@ impl WorkerChannel {
             state.running.insert(pending.batch, running);
         }
         progress
+    }
+
+    /// Sends a report about a batch if this is possible without waiting.
+    pub fn try_report_turn(&self, batch: u64, report: TurnReport) -> Result<Progress, WorkerError> {
+        if self.shared.has_agent_exited() {
+            return Err(WorkerError::AgentExited);
+        }
+        let state = &mut *self.state.lock();
+        if !self.has_free_slot(state)? {
+            // The wait would end immediately if a batch stayed in the ring.
+            self.read_ring(state)?;
+            return Ok(Progress::Wait);
+        }
+        self.push(state, batch, Body::Turn(report))?;
+        Ok(Progress::Sent)
     }
 
     fn try_send_for(

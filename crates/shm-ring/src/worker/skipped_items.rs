@@ -5,7 +5,7 @@ use mosec_types::ErrorCode;
 use super::{Batch, Payload, Response};
 
 /// The items of a batch that expired or were cancelled before the batch started.
-#[derive(Debug, Default)]
+#[derive(Debug, Default, Clone)]
 pub struct SkippedItems {
     batch: u64,
     /// Positions in the batch, in ascending order, and the error for each item.
@@ -37,14 +37,8 @@ impl SkippedItems {
         self.items.is_empty()
     }
 
-    /// Returns a copy if these are items of `batch`. Otherwise, returns an empty value.
-    pub fn of_batch(&self, batch: u64) -> Self {
-        let items = if self.batch == batch {
-            self.items.clone()
-        } else {
-            Vec::new()
-        };
-        Self { batch, items }
+    pub fn batch(&self) -> u64 {
+        self.batch
     }
 
     /// Returns whether all items of the batch are skipped.

@@ -450,6 +450,10 @@ mod tests {
             ("stages[0].attempts", |s| s.stages[0].attempts = 0),
             ("stages[0].max_requests", |s| s.stages[0].max_requests = Some(0)),
             ("stages[0].args", |s| s.stages[0].args = Some("[1]".into())),
+            ("stages[0].preload", |s| {
+                s.stages[0].env = vec![Default::default(), [("A".into(), "1".into())].into()];
+                (s.stages[0].replicas, s.stages[0].preload) = (2, true);
+            }),
             ("stages[0].max_memory", |s| s.stages[0].max_memory = Some(0)),
             ("stages[0].spread[0].by", |s| {
                 s.stages[0].spread = vec![spread_by("", None)]

@@ -14,7 +14,7 @@ use super::secrets::SecretUse;
 use super::spread::{self, Spread};
 use super::{Problems, millis};
 use crate::id::{ReplicaId, StageIndex};
-use crate::resources::ResourceRequirements;
+use crate::resources::{ResourceRequirements, VISIBLE_DEVICES};
 use crate::units::parse_choice;
 
 /// Maximum number of replicas of one stage.
@@ -124,6 +124,9 @@ pub struct StageSpec {
     /// Stages that the workers call, by the name under which `__init__` gets their handle.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub calls: BTreeMap<String, StageIndex>,
+    /// Whether a node imports the module once, in a template process, and forks the workers from it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub preload: bool,
 }
 
 /// Rule for sending a batch that is not full.
@@ -203,6 +206,7 @@ impl StageSpec {
             target_load: None,
             model_files: Vec::new(),
             calls: BTreeMap::new(),
+            preload: false,
         }
     }
 
@@ -244,6 +248,23 @@ impl StageSpec {
     /// than `env` has entries.
     pub fn has_one_env(&self) -> bool {
         self.env.windows(2).all(|pair| pair[0] == pair[1])
+    }
+
+    fn validate_preload(&self, at: &str, problems: &mut Problems) {
+        problems.check(self.engine.is_none(), at, || {
+            "only applies to workers, because an engine is a program of its own: remove it".into()
+        });
+        let differing = self.env.windows(2).find_map(|pair| {
+            let mut names = pair.iter().flat_map(BTreeMap::keys);
+            names.find(|&name| name != VISIBLE_DEVICES && pair[0].get(name) != pair[1].get(name))
+        });
+        problems.check(differing.is_none(), at, || {
+            format!(
+                "the replicas share their imports, so their `env` may differ only in {VISIBLE_DEVICES}, but it \
+                 differs in {}: choose this value by `worker_id`, or remove `preload`",
+                differing.map_or("", String::as_str)
+            )
+        });
     }
 
     pub(super) fn validate(&self, at: &str, problems: &mut Problems) {
@@ -354,6 +375,9 @@ impl StageSpec {
             &format!("{at}.start_timeout"),
             || "expected a time above zero, found 0".into(),
         );
+        if self.preload {
+            self.validate_preload(&format!("{at}.preload"), problems);
+        }
         self.validate_secrets(at, problems);
         self.validate_scaling(at, problems);
         let sets =

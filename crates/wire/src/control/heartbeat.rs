@@ -73,6 +73,7 @@ pub struct Heartbeats {
     pub preparations: Preparations,
     /// The hundredths of each GPU, by its number, that stopping replicas still use.
     pub stopping_gpus: watch::Sender<BTreeMap<u32, u32>>,
+    pub templates: watch::Sender<Vec<proto::TemplateStatus>>,
 }
 
 /// The stages whose code, packages and model files a node gets before it has a replica of them.
@@ -225,6 +226,7 @@ impl ControlClient {
             leaves_on_stop,
             preparations,
             stopping_gpus,
+            templates,
         } = heartbeats;
         let interval = *interval;
         let timeout = interval * TIMEOUT_INTERVALS;
@@ -241,6 +243,7 @@ impl ControlClient {
             let request = proto::HeartbeatRequest {
                 prepares: true,
                 prepared: preparations.report(),
+                templates: templates.borrow().clone(),
                 stopping_gpus,
                 metrics_address: metrics_address.clone(),
                 leaves_on_stop: *leaves_on_stop,

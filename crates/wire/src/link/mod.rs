@@ -23,6 +23,33 @@ pub struct Batch {
     pub number: u64,
     pub stage: StageKey,
     pub items: Vec<Item>,
+    /// Only set if the node has made an [`Offer`].
+    pub part: Option<Part>,
+}
+
+/// Marks requests that are sent early, so that the node can fill a batch with those of other upstreams (ADR 68).
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Part {
+    /// Time for which the requests may still wait, from 0 to [`Part::MAX_WAIT`].
+    pub wait: u16,
+    /// Whether the node should return the requests if it has no idle worker, because the upstream has other nodes.
+    pub is_returnable: bool,
+}
+
+impl Part {
+    /// The value of `wait` that stands for the stage's `max_wait`.
+    pub const MAX_WAIT: u16 = (1 << 14) - 1;
+}
+
+/// The state of a node that accepts [parts](Part) for a stage, best first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Offer {
+    /// An idle worker waits for the rest of a batch.
+    Collecting,
+    /// A worker may be idle.
+    Open,
+    /// The node would return the parts that are returnable.
+    Busy,
 }
 
 /// One request of a batch. Responses refer to it by its position.
@@ -121,6 +148,8 @@ pub struct Window {
     pub replicas: u32,
     /// Maximum number of batches in flight. Each of them uses one credit.
     pub limit: u32,
+    /// `None` if the node accepts no parts.
+    pub offer: Option<Offer>,
 }
 
 /// Reason for the end of a link.

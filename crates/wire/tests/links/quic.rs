@@ -262,6 +262,20 @@ async fn malformed_frames_end_the_link() {
 }
 
 #[tokio::test]
+async fn only_upstreams_with_the_newer_protocol_name_support_parts() {
+    bounded(async {
+        assert!(quic_pair(Settings::default()).await.agent.sender.supports_parts());
+        let ca = ClusterCa::create().unwrap();
+        let listener = QuicListener::bind(loopback(), agent_config(&ca)).unwrap();
+        let address = listener.local_addr().unwrap().to_string();
+        let tls = client_config(ca.issue(Role::Gateway, "edge").unwrap(), ALPN).unwrap();
+        let (_upstream, agent) = tokio::join!(raw_connect(tls, &address), listener.accept());
+        assert!(!agent.unwrap().sender.supports_parts());
+    })
+    .await;
+}
+
+#[tokio::test]
 async fn large_payloads_are_stored_in_the_arena_while_half_of_it_is_free() {
     bounded(async {
         check_payloads_in_arena(quic_pair(Settings::default()).await).await;

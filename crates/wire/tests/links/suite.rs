@@ -88,6 +88,7 @@ async fn frames_arrive_unchanged_and_in_order(mut pair: Pair) {
         let window = Window {
             replicas: 1,
             limit: number as u32,
+            offer: None,
         };
         [
             responses(number, payloads(number)),

@@ -177,7 +177,7 @@ pub(in crate::manifest) fn spread() -> Vec<Key> {
     ]
 }
 
-/// Limits of the replicas. `describe` lists those that are set.
+/// Limits of the replicas, and how they start. `describe` lists those that are set.
 pub(crate) fn limits() -> Vec<Setting> {
     vec![
         Key::count("max_replicas")
@@ -217,6 +217,10 @@ pub(crate) fn limits() -> Vec<Setting> {
                 None => stage.start_timeout = Some(time),
             })
             .show(|stage| Some(Shown::Time(stage.engine.as_ref()?.start_timeout))),
+        Key::flag("preload")
+            .with("default", false)
+            .help("Whether a node imports the module of the worker once, and forks its processes from there.")
+            .read(|stage, is_on| stage.preload = is_on),
     ]
 }
 

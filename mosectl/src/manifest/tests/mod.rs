@@ -59,6 +59,7 @@ fn defaults_are_those_of_mosec() {
         max_requests: None,
         max_memory: None,
         start_timeout: None,
+        preload: false,
         max_replicas: None,
         target_load: None,
         calls: BTreeMap::new(),

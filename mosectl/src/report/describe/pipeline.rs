@@ -11,6 +11,7 @@ use serde_json::Value;
 use super::{latest_events, spec};
 use crate::report::audit::{self, AuditReport};
 use crate::report::history::{self, DeploymentReport};
+use crate::report::status::templates::template_table;
 use crate::report::status::{Report, RevisionReport, UnreachableReport, table};
 use crate::report::{Watchable, rollout};
 
@@ -99,9 +100,13 @@ impl PipelineDescription {
             text.push('\n');
         }
         let _ = write!(text, "\n{}", rollout::render(&self.revisions));
-        let replicas = table::replica_table(&self.revisions);
-        if !replicas.is_empty() {
-            let _ = writeln!(text, "\n{}", replicas.trim_fmt());
+        for processes in [
+            table::replica_table(&self.revisions),
+            template_table(&self.revisions),
+        ] {
+            if !processes.is_empty() {
+                let _ = writeln!(text, "\n{}", processes.trim_fmt());
+            }
         }
         for found in self.unreachable() {
             let _ = writeln!(text, "\n{}", found.to_line());

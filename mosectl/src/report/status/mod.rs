@@ -6,6 +6,7 @@ pub(crate) mod health;
 pub(crate) mod scaling;
 mod start;
 pub(crate) mod table;
+pub(crate) mod templates;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -18,6 +19,7 @@ use mosec_wire::link::transport::MAX_PAUSE;
 use serde::Serialize;
 
 use self::start::StartReport;
+use self::templates::TemplateReport;
 use super::Watchable;
 use super::format::{dash, format_size, summarize_error};
 use super::former_history::{self, FormerHistoryReport};
@@ -145,6 +147,8 @@ pub(crate) struct RevisionReport {
     pub(crate) models: Vec<String>,
     pub(crate) stages: Vec<StageReport>,
     pub(crate) replicas: Vec<ReplicaReport>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(crate) templates: Vec<TemplateReport>,
     /// Replicas that cannot be placed, with the reasons.
     pub(crate) unplaced: Vec<String>,
     /// Warnings about its stages that can use the reserved GPUs of others.
@@ -478,6 +482,7 @@ impl UnreachableReport {
 struct ReportedNode {
     report: NodeReport,
     workers: Vec<WorkerStatus>,
+    templates: Vec<proto::TemplateStatus>,
 }
 
 fn reported_node(status: proto::NodeStatus) -> Option<Result<ReportedNode, ConvertError>> {
@@ -521,6 +526,7 @@ fn reported_node(status: proto::NodeStatus) -> Option<Result<ReportedNode, Conve
                 build: node.build,
             },
             workers,
+            templates: status.templates,
         }
     }))
 }
@@ -605,6 +611,7 @@ fn revision_report(
     let may_stop = spec.idle_timeout.is_some() && deployment.phase == Phase::Serving;
     RevisionReport {
         unreachable: unreachable.collect(),
+        templates: templates::reports(deployment, nodes),
         name: spec.name.to_string(),
         revision: deployment.revision.0,
         phase: deployment.phase.name(),

@@ -8,6 +8,7 @@ use mosec_types::StartPhase;
 use mosec_types::text::list_some;
 use mosec_types::topology::Activity;
 
+use super::templates::template_table;
 use super::{Report, RevisionReport, scaling};
 use crate::report::format::{dash, indent, new_table, summarize_error};
 use crate::report::former_history;
@@ -29,6 +30,7 @@ pub(crate) fn render(report: &Report) -> String {
     append_section(&mut text, pipeline_table(report), "no pipelines");
     append_section(&mut text, scaling::status_table(&report.pipelines), "");
     append_section(&mut text, replica_table(&report.pipelines), "");
+    append_section(&mut text, template_table(&report.pipelines), "");
     append_section(&mut text, node_table(report), "no nodes");
     append_node_problems(&mut text, &report.nodes);
     append_section(&mut text, gateway_table(report), "");

@@ -17,6 +17,7 @@ use rustix::process::{Pid, Signal, kill_process_group};
 use tokio::sync::watch;
 
 use self::container::Container;
+pub(crate) use self::policy::Rank;
 use self::policy::{MAX_INTERVAL, MIN_INTERVAL, Memory, Trend, WorkerSize};
 use super::usage::private_bytes;
 
@@ -38,6 +39,7 @@ pub(crate) struct GuardedWorker {
     pid: u32,
     family: Family,
     kill_reason: OnceLock<String>,
+    rank: Mutex<Rank>,
 }
 
 impl MemoryGuard {
@@ -65,6 +67,7 @@ impl MemoryGuard {
             pid,
             family,
             kill_reason: OnceLock::new(),
+            rank: Mutex::new(Rank::Worker),
         });
         let mut workers = self.workers.lock();
         workers.retain(|other| other.strong_count() > 0);
@@ -124,11 +127,19 @@ impl MemoryGuard {
         let earlier_bytes = earlier
             .and_then(|status| status.usage)
             .map_or(0, |usage| usage.memory_bytes);
-        WorkerSize { bytes, earlier_bytes }
+        WorkerSize {
+            bytes,
+            earlier_bytes,
+            rank: *worker.rank.lock(),
+        }
     }
 }
 
 impl GuardedWorker {
+    pub(crate) fn set_rank(&self, rank: Rank) {
+        *self.rank.lock() = rank;
+    }
+
     /// Returns the error for the worker's status, if the guard has killed it.
     pub(crate) fn kill_reason(&self) -> Option<String> {
         self.kill_reason.get().cloned()

@@ -33,6 +33,17 @@ pub(super) struct WorkerSize {
     pub(super) bytes: u64,
     /// A few seconds ago.
     pub(super) earlier_bytes: u64,
+    pub(super) rank: Rank,
+}
+
+/// Processes of a later rank end first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Rank {
+    /// Its forks would keep its memory.
+    TemplateWithForks,
+    Worker,
+    /// Its end fails no request.
+    UnusedTemplate,
 }
 
 /// The free bytes at the checks within the reaction time, and at the one before. Oldest first.
@@ -69,7 +80,13 @@ pub(super) fn check_interval(memory: Memory) -> Duration {
 /// growing one would fill its memory, too.
 pub(super) fn pick_victim<T>(workers: impl Iterator<Item = (T, WorkerSize)>) -> Option<(T, WorkerSize)> {
     let running = workers.filter(|(_, size)| size.bytes > 0);
-    running.max_by_key(|(_, size)| (size.bytes >= size.earlier_bytes + MIN_GROWTH_BYTES, size.bytes))
+    running.max_by_key(|(_, size)| {
+        (
+            size.rank,
+            size.bytes >= size.earlier_bytes + MIN_GROWTH_BYTES,
+            size.bytes,
+        )
+    })
 }
 
 #[cfg(test)]
@@ -117,11 +134,34 @@ mod tests {
     }
 
     #[test]
+    fn an_unused_template_ends_first_and_one_with_forks_last() {
+        let mut processes = vec![
+            (Rank::TemplateWithForks, 900),
+            (Rank::Worker, 10),
+            (Rank::UnusedTemplate, 1),
+        ];
+        while !processes.is_empty() {
+            let sizes = processes.iter().map(|&(rank, mib)| {
+                (
+                    (rank, mib),
+                    WorkerSize {
+                        bytes: mib << 20,
+                        earlier_bytes: 0,
+                        rank,
+                    },
+                )
+            });
+            assert_eq!(pick_victim(sizes).map(|(victim, _)| victim), processes.pop());
+        }
+    }
+
+    #[test]
     fn a_steady_worker_ends_only_if_none_grows() {
         let pick = |sizes: &[(u64, u64)]| {
             let sizes = sizes.iter().map(|(earlier, now)| WorkerSize {
                 bytes: now << 20,
                 earlier_bytes: earlier << 20,
+                rank: Rank::Worker,
             });
             pick_victim(sizes.enumerate()).map(|(index, _)| index)
         };

@@ -7,10 +7,14 @@ use std::time::Duration;
 use mosec_dispatch::{BatchOwner, Request};
 use mosec_telemetry::GaugeGuard;
 use mosec_types::{Span, SpanKind, StageIndex};
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::pool::Pool;
+use crate::pool::credit_windows::ExtraCredit;
+use crate::pool::parts::HeldPart;
 use crate::pool::worker::Worker;
+use crate::pool::worker::turns::Turns;
 
 /// Shorter times are those of a request that has found a free worker. They get no span of their own.
 const MIN_WAIT: Duration = Duration::from_micros(100);
@@ -26,6 +30,8 @@ pub(crate) struct QueuedRequest {
     pub(crate) ran_out_of_memory: bool,
     /// As in [`DispatchedBatch::collected`](mosec_dispatch::DispatchedBatch::collected).
     pub(crate) collected: Option<Duration>,
+    /// Set if the request waits here for those of other upstreams.
+    pub(crate) part: Option<HeldPart>,
 }
 
 impl QueuedRequest {
@@ -80,6 +86,7 @@ pub(crate) struct WorkerBatch {
     pub(crate) requests: Vec<Option<QueuedRequest>>,
     pub(crate) place: Arc<BatchPlace>,
     pub(crate) sent: Instant,
+    pub(crate) turns: Turns,
     /// Counts the batch until the worker has finished it. Its place may be in use for longer.
     pub(crate) _in_flight: GaugeGuard,
 }
@@ -101,6 +108,10 @@ pub(crate) struct BatchPlace {
     /// Empty until the batch is in the ring.
     pub(crate) owners: Vec<Arc<dyn BatchOwner>>,
     is_suspect: AtomicBool,
+    /// Whether another batch may use the place until this one is finished.
+    is_aside: AtomicBool,
+    /// Let each owner send another batch while this one is set aside.
+    extra_credits: Mutex<Vec<ExtraCredit>>,
 }
 
 impl BatchPlace {
@@ -112,11 +123,36 @@ impl BatchPlace {
             pool,
             owners: Vec::new(),
             is_suspect: AtomicBool::new(is_suspect),
+            is_aside: AtomicBool::new(false),
+            extra_credits: Mutex::default(),
+        }
+    }
+
+    /// Lets another batch use the place. The owners keep their credits in use, because these show the load of the node.
+    pub(super) fn set_aside(&self) {
+        if self.is_aside.swap(true, Ordering::Relaxed) {
+            return;
+        }
+        self.worker.batches_aside.fetch_add(1, Ordering::Relaxed);
+        self.worker.used_places.fetch_sub(1, Ordering::Relaxed);
+        let links = self.owners.iter().map(|owner| owner.link());
+        let credits = links.map(|link| self.pool.windows.add_credit(self.pool.stage, link));
+        *self.extra_credits.lock() = credits.collect();
+    }
+
+    /// Uses a place again if the batch was set aside, so that a full queue of the next stage slows down this one.
+    pub(super) fn take_back(&self) {
+        if self.is_aside.load(Ordering::Relaxed) {
+            self.is_aside.store(false, Ordering::Relaxed);
+            self.worker.used_places.fetch_add(1, Ordering::Relaxed);
+            self.worker.batches_aside.fetch_sub(1, Ordering::Relaxed);
+            self.extra_credits.lock().clear();
         }
     }
 
     /// Returns the credits before the batch is finished.
     pub(crate) fn return_credits(&self) {
+        self.extra_credits.lock().clear();
         for owner in &self.owners {
             owner.return_credit();
         }
@@ -138,6 +174,7 @@ impl BatchPlace {
 
 impl Drop for BatchPlace {
     fn drop(&mut self) {
+        self.take_back();
         self.worker.used_places.fetch_sub(1, Ordering::Relaxed);
         self.end_suspect();
         let Some(owner) = self.owners.first() else {
@@ -148,7 +185,10 @@ impl Drop for BatchPlace {
         // Requests that already wait here come before those that the owners send when their credits return.
         self.pool.send_queue();
         // If all upstreams knew about the idle worker, all would send it a batch.
-        if self.worker.used_places() == 0 && self.pool.has_several_upstreams() {
+        if self.worker.used_places() == 0
+            && self.worker.batches_aside() == 0
+            && self.pool.has_several_upstreams()
+        {
             owner.report_idle();
         }
     }

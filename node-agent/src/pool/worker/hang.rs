@@ -1,7 +1,7 @@
 //! Decides when a worker whose `forward` does not end is replaced. Pure.
 //!
 //! At its timeout, the worker process interrupts a `forward` itself. This does not work in native code, so the agent also
-//! checks how long a batch runs.
+//! checks how long a batch runs. If the worker switches between batches, it checks each turn.
 
 use std::time::Duration;
 
@@ -26,7 +26,7 @@ pub(crate) struct ForwardLimits {
 /// The batch that a worker runs.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct RunningBatch {
-    /// When the batch started, as a value of [`now_micros`](mosec_shm_ring::now_micros).
+    /// When the batch or its current turn started, as a value of [`now_micros`](mosec_shm_ring::now_micros).
     pub(crate) since_micros: u64,
     /// Whether no batch of the process was successful yet.
     pub(crate) is_warming_up: bool,

@@ -1,7 +1,7 @@
 //! Hot path. A worker process from the agent's view: its ring, and the batches that it has.
 //!
 //! [`Worker::submit`] adds a batch to the ring, or gives each of its requests a [`connection`]. [`ring_reader`] reads the
-//! [`responses`].
+//! [`responses`], and the reports about [`turns`].
 
 mod added_header;
 pub(crate) mod batch;
@@ -12,6 +12,7 @@ mod engine_crash;
 pub(crate) mod hang;
 mod responses;
 pub(crate) mod ring_reader;
+pub(crate) mod turns;
 mod watch;
 
 use std::collections::VecDeque;
@@ -21,7 +22,9 @@ use std::time::Duration;
 
 use mosec_dispatch::credit::{self, BatchTime};
 use mosec_dispatch::{BatchOwner, Payload};
-use mosec_shm_ring::{AgentChannel, ItemPayload, PreparedBatch, RequestItem, SubmitError, now_micros};
+use mosec_shm_ring::{
+    AgentChannel, ITEM_ALONE, ItemPayload, PreparedBatch, RequestItem, SubmitError, now_micros,
+};
 use mosec_types::ReplicaId;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -32,11 +35,15 @@ use self::batch::{BatchPlace, QueuedRequest, WorkerBatch};
 use self::engine::Engine;
 use self::hang::RunningBatch;
 use self::responses::MIN_RESPONSE_BYTES;
+use self::turns::Turns;
 use crate::metrics::WorkerMetrics;
 use crate::pool::Pool;
 
 /// Maximum number of request ids in the message about an ended worker. They take a quarter of the longest log line.
 const MAX_LOGGED_IDS: usize = 240;
+
+/// Maximum memory for the responses of a batch that joins others, because each would keep it until it is finished.
+const MAX_RESPONSE_BYTES_BESIDE_OTHERS: usize = 32 << 10;
 
 /// A worker process and its ring.
 pub(crate) struct Worker {
@@ -53,6 +60,8 @@ pub(crate) struct Worker {
     ended: CancellationToken,
     /// Number of places in the ring that are in use or reserved, see [`BatchPlace`].
     used_places: AtomicU32,
+    /// Number of unfinished batches that have given up their places.
+    batches_aside: AtomicU32,
     /// Maximum number of batches in the ring. Zero while the worker is stuck.
     depth: AtomicU32,
     /// When the running batch becomes slow, as a value of [`now_micros`]. [`u64::MAX`] without a batch.
@@ -64,8 +73,10 @@ pub(crate) struct Worker {
 
 struct State {
     next_number: u64,
-    /// The batches in the ring, oldest first. The worker runs them one after the other.
+    /// The batches in the ring, oldest first. The worker starts them in this order.
     batches: VecDeque<WorkerBatch>,
+    /// Number of items from all batches in the current turn.
+    turn_items: u32,
     /// `None` without a batch.
     running: Option<RunningBatch>,
     /// Whether [`Worker::watch_batches`] checks the batches regularly.
@@ -90,11 +101,13 @@ impl Worker {
             refused: CancellationToken::new(),
             ended: CancellationToken::new(),
             used_places: AtomicU32::new(0),
+            batches_aside: AtomicU32::new(0),
             depth: AtomicU32::new(credit::depth(None, 0)),
             slow_at: AtomicU64::new(u64::MAX),
             state: Mutex::new(State {
                 next_number: 0,
                 batches: VecDeque::new(),
+                turn_items: 0,
                 running: None,
                 is_watched: false,
                 batch_time: BatchTime::default(),
@@ -148,10 +161,10 @@ impl Worker {
 
     /// Returns whether the worker has a batch whose responses are still needed, or is about to get one.
     pub(crate) fn is_busy(&self, now: Instant) -> bool {
-        if self.used_places() == 0 {
+        let state = self.state.lock();
+        if self.used_places() == 0 && state.batches.is_empty() {
             return false;
         }
-        let state = self.state.lock();
         let mut waiting = state.batches.iter().flat_map(|batch| &batch.requests).flatten();
         // If there is no batch, the used place is reserved for the next one, or the next stage has not accepted all results.
         state.batches.is_empty() || waiting.any(|queued| queued.request.is_live(now))
@@ -167,20 +180,27 @@ impl Worker {
         if self.has_connections() {
             return Ok(None);
         }
-        let response_bytes = self.state.lock().response_bytes;
+        let mut response_bytes = self.state.lock().response_bytes;
+        if self.batches_aside() > 0 {
+            response_bytes = response_bytes.min(MAX_RESPONSE_BYTES_BESIDE_OTHERS);
+        }
         let (now, now_micros) = (Instant::now(), now_micros());
         let items: Vec<_> = requests
             .iter()
-            .map(|QueuedRequest { request, .. }| RequestItem {
-                flags: pool.item_flags(request.route),
-                deadline_micros: deadline_micros(request.deadline, now, now_micros),
-                request_id: request.id.0,
-                headers: &request.headers,
-                payload: match &request.payload {
-                    Payload::Bytes(bytes) => ItemPayload::Bytes(bytes),
-                    Payload::Slice(slice) => ItemPayload::Slice(slice),
+            .map(
+                |QueuedRequest {
+                     request, runs_alone, ..
+                 }| RequestItem {
+                    flags: pool.item_flags(request.route) | if *runs_alone { ITEM_ALONE } else { 0 },
+                    deadline_micros: deadline_micros(request.deadline, now, now_micros),
+                    request_id: request.id.0,
+                    headers: &request.headers,
+                    payload: match &request.payload {
+                        Payload::Bytes(bytes) => ItemPayload::Bytes(bytes),
+                        Payload::Slice(slice) => ItemPayload::Slice(slice),
+                    },
                 },
-            })
+            )
             .collect();
         self.channel.prepare(&items, response_bytes).map(Some)
     }
@@ -227,6 +247,7 @@ impl Worker {
                 _in_flight: place.pool.metrics.count_batch(),
                 place: Arc::new(place),
                 sent,
+                turns: Turns::default(),
             };
             state.batches.push_back(batch);
             if let Some((engine, pool)) = connections {
@@ -238,7 +259,7 @@ impl Worker {
                 }
             } else {
                 if state.running.is_none() {
-                    self.start_oldest(&mut state);
+                    self.start_running(&mut state);
                 }
                 if !std::mem::replace(&mut state.is_watched, true) {
                     self.check_soon();
@@ -249,8 +270,9 @@ impl Worker {
         Ok(())
     }
 
-    /// Records that the oldest batch starts now, if there is one.
-    fn start_oldest(&self, state: &mut State) {
+    /// Records that a turn starts now, if there is a batch.
+    fn start_running(&self, state: &mut State) {
+        state.begin_unreported_turn();
         let since_micros = now_micros();
         state.running = (!state.batches.is_empty()).then(|| RunningBatch {
             since_micros,
@@ -286,12 +308,13 @@ impl Worker {
         taken.collect()
     }
 
-    /// Returns the ids of the unfinished requests that the process may have started, separated by commas.
+    /// Returns the ids of the unfinished requests that the process may be running, separated by commas.
     pub(crate) fn started_request_ids(&self) -> Option<String> {
         let state = self.state.lock();
-        // Batches in the ring run one after the other, and connections at the same time.
-        let started = if self.has_connections() { usize::MAX } else { 1 };
-        let batches = state.batches.iter().take(started);
+        let batches = state
+            .batches
+            .iter()
+            .filter(|batch| self.has_connections() || batch.turns.is_running());
         let requests = batches
             .flat_map(|batch| &batch.requests)
             .flatten()

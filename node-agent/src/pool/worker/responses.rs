@@ -34,15 +34,17 @@ impl Worker {
             .map(|item| Payload::Bytes(item.payload.to_bytes()))
             .collect();
         let mut events = events.into_iter();
-        let worker_time = Duration::from_nanos(response.worker_nanos);
+        let turn_time = Duration::from_nanos(response.worker_nanos);
         let mut results = Vec::with_capacity(response.items.len());
         let mut state = self.state.lock();
+        let turn_items = state.turn_items;
         let mut batches = state.batches.iter_mut().enumerate();
         let Some((index, batch)) = batches.find(|(_, batch)| batch.number == response.batch) else {
             tracing::warn!(replica = %self.replica, batch = response.batch, "response for an unknown batch");
             return;
         };
         let (place, round_trip) = (batch.place.clone(), batch.sent.elapsed());
+        let turns = batch.turns.after(turn_time, turn_items);
         let mut items = response.items.into_iter().peekable();
         while let Some(item) = items.next() {
             let event = if item.last { None } else { events.next() };
@@ -79,18 +81,19 @@ impl Worker {
         state.response_count += results.len() as u64;
         let (mut finished, mut has_new_depth) = (None, false);
         if response.done {
+            place.take_back();
             finished = state.batches.remove(index);
             if let Some(batch) = finished.as_ref().filter(|_| state.warm_up.is_none()) {
-                pool.record_batch(batch.requests.len(), worker_time);
+                pool.record_batch(batch.requests.len(), turns.share);
             }
-            has_new_depth = self.record_end(&mut state, pool, &results, worker_time);
+            has_new_depth = self.record_end(&mut state, pool, &results, turns.share);
         }
         drop(state);
         if has_new_depth {
             pool.publish_window();
         }
         for (queued, _) in &mut results {
-            queued.add_worker_spans(pool.stage.stage, round_trip, running, worker_time);
+            queued.add_worker_spans(pool.stage.stage, round_trip, running, turns.time);
         }
         pool.deliver(results, &place);
         // A worker that finishes a batch without a response to each request has a defect.
@@ -100,7 +103,7 @@ impl Worker {
         }
     }
 
-    /// Records the end of the running batch. `results`: its last results. Returns whether `depth` has changed.
+    /// Records the end of a batch. `results`: its last results. Returns whether `depth` has changed.
     fn record_end(
         &self,
         state: &mut State,
@@ -122,7 +125,7 @@ impl Worker {
         }
         state.response_bytes = next_response_bytes(state.response_bytes, results);
         state.batch_time.observe(worker_time);
-        self.start_oldest(state);
+        self.start_running(state);
         // A failure of this node ends prefetched requests that must not run again, so their size does not add more.
         let batch_bytes = results
             .iter()

@@ -46,7 +46,13 @@ pub(crate) fn handle_responses(worker: &Worker, pool: &Pool) -> Result<bool, Cha
     // A stream may have many small events. Those that have arrived by now are handled together.
     let mut responses = responses.into_iter().peekable();
     while let Some(mut response) = responses.next() {
-        while let Some(next) = responses.next_if(|next| !response.done && next.batch == response.batch) {
+        if let Some(report) = response.turn {
+            worker.on_turn_report(pool, response.batch, report);
+            continue;
+        }
+        while let Some(next) =
+            responses.next_if(|next| !response.done && next.turn.is_none() && next.batch == response.batch)
+        {
             response.items.extend(next.items);
             (response.done, response.worker_nanos) = (next.done, next.worker_nanos);
         }

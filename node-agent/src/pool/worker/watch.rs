@@ -74,11 +74,14 @@ impl Worker {
         state.is_stuck(now_micros) && self.depth.swap(0, Ordering::Relaxed) > 0
     }
 
-    /// Takes back the requests that wait behind the oldest batch, oldest first. The process skips them, and their places
+    /// Takes back the requests of batches that have not started, oldest first. The process skips them, and their places
     /// stay in use until then.
     pub(crate) fn take_waiting(&self) -> Vec<(Vec<QueuedRequest>, Arc<BatchPlace>)> {
         let (mut taken, mut cancelled) = (Vec::new(), Vec::new());
-        for batch in self.state.lock().batches.iter_mut().skip(1) {
+        for batch in &mut self.state.lock().batches {
+            if batch.turns.has_started {
+                continue;
+            }
             cancelled.extend((0..).zip(&batch.requests).map(|(item, _)| (batch.number, item)));
             let requests = batch.take_requests();
             if !requests.is_empty() {

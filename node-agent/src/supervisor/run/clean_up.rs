@@ -8,6 +8,7 @@ use mosec_shm_ring::WorkerEvent;
 use super::{Run, RunEnd};
 use crate::pool::worker::ring_reader::drain_ring;
 use crate::supervisor::exit::{Exit, describe_engine_failure};
+use crate::supervisor::template::Suspicion;
 
 /// Time between SIGTERM and SIGKILL for the processes that a worker leaves after a request to stop.
 const STOP_GRACE: Duration = Duration::from_secs(4);
@@ -19,6 +20,7 @@ impl Run<'_> {
     pub(super) async fn clean_up(mut self, exit: Exit) -> RunEnd {
         self.withdraw();
         let exit = self.explain(exit);
+        let suspicion = self.suspect_fork(&exit);
         let (pool, worker, grace) = (&self.replica.pool, &self.worker, self.grace());
         drop(self.tasks);
         self.reader.abort();
@@ -44,6 +46,21 @@ impl Run<'_> {
             request_ids,
             replacement: self.replacement,
             is_broken: self.is_broken,
+            suspicion,
+        }
+    }
+
+    /// Returns a suspicion if the process is a fork that has never worked, although nothing else has killed it.
+    fn suspect_fork(&self, exit: &Exit) -> Option<Suspicion> {
+        if !self.process.is_fork() {
+            None
+        } else if self.ready_at.is_none() {
+            let has_failed = exit.end == WorkerEnd::Crashed || self.process.is_killed_by_agent;
+            has_failed.then(|| Suspicion::FailedStart(self.process.mask.text(exit.text.clone())))
+        } else if let Some(call) = &self.first_call {
+            call.has_just_expired(self.replica).then_some(Suspicion::HungCall)
+        } else {
+            (exit.end == WorkerEnd::Hung && self.worker.response_count() == 0).then_some(Suspicion::HungCall)
         }
     }
 

@@ -19,6 +19,7 @@ use super::progress::StartReport;
 use super::recycle::RecycleLimits;
 use super::replica::{Replica, ShutdownTokens};
 use super::starts::{self, StartPermit};
+use super::template::{FirstCall, Suspicion};
 use crate::calls::CallSocket;
 use crate::logs::LogCapture;
 use crate::pool::replicas::ReplacementPermit;
@@ -49,6 +50,8 @@ pub(super) struct RunEnd {
     pub(super) replacement: Option<ReplacementPermit>,
     /// Whether the process has asked for its replacement, for example after a CUDA error.
     pub(super) is_broken: bool,
+    /// Set if `preload` may have caused the failure.
+    pub(super) suspicion: Option<Suspicion>,
 }
 
 impl RunEnd {
@@ -60,6 +63,7 @@ impl RunEnd {
             request_ids: None,
             replacement: None,
             is_broken: false,
+            suspicion: None,
         }
     }
 
@@ -119,6 +123,8 @@ struct Run<'a> {
     is_broken: bool,
     /// The requests that a broken worker has started.
     started_ids: Option<Vec<u64>>,
+    /// Only for a fork with connections.
+    first_call: Option<FirstCall>,
 }
 
 impl<'a> Run<'a> {
@@ -128,8 +134,10 @@ impl<'a> Run<'a> {
         let reader = tokio::spawn(read_ring(worker.clone(), pool.clone()));
         let watcher = tokio::spawn(async move { worker.watch_batches(&pool).await });
         let calls = started.calls.map(|socket| tokio::spawn(socket.serve()));
+        let is_watched = started.process.is_fork() && replica.stage.max_concurrency.is_some();
         Self {
             replica,
+            first_call: is_watched.then(|| FirstCall::watch(started.worker.clone())),
             shutdown,
             reader: AbortOnDropHandle::new(reader),
             tasks: calls

@@ -1,6 +1,6 @@
 """Hot path. Takes batches from the channel, decodes their items, calls `forward` and sends the results.
 
-`forward` runs in the main thread, one batch at a time. A native thread watches the time limit and sends SIGALRM if
+`forward` runs in the main thread, one call at a time. A native thread watches the time limit and sends SIGALRM if
 `forward` exceeds it. The channel skips requests that have expired or were cancelled.
 """
 
@@ -14,8 +14,9 @@ from typing import Any
 from mosec import errors
 from mosec._batching.events import EventSender
 from mosec._batching.forward import Forward
-from mosec._batching.grouped_batch import GroupedBatch
+from mosec._batching.grouped_batch import GroupedBatches
 from mosec._batching.items import needs_groups
+from mosec._batching.open_batches import OpenLimits
 from mosec._batching.out_of_memory import is_out_of_memory
 from mosec._batching.result_encoder import ResultEncoder
 from mosec._process import gpu_errors
@@ -45,7 +46,7 @@ class BatchLoop:
         """`may_repeat`: whether `forward` may get an item again after it has run out of memory."""
         self._channel = channel
         # The clients of an `SSEWorker` would get its events twice.
-        self._may_repeat = may_repeat and not isinstance(worker, SSEWorker)
+        self.may_repeat = may_repeat and not isinstance(worker, SSEWorker)
         self._needs_groups = needs_groups(worker)
         self._label = worker_label(worker)
         self._batching = worker.max_batch_size > 1
@@ -59,28 +60,30 @@ class BatchLoop:
         self._forward_started = channel.forward_started
         self._forward_ended = channel.forward_ended
         self._header_names = frozenset(header_names(type(worker)))
-        self._timeout = timeout
+        self.timeout = timeout
         # The running batch, and the positions in it of the items for which user code runs.
-        self._batch = 0
+        self.batch = 0
         self.positions: Sequence[int] = ()
+        # Set while groups run, because their items may belong to several batches.
+        self.contexts: list[Context] | None = None
         self._started_at = 0.0
-        self._batch_started_at = 0.0
         self._is_forward_running = False
-        # The positions of each call of `forward_group` in the running batch.
-        self._calls: list[Sequence[int]] = []
+        # The positions that `forward` has got in the running batch, if it runs without groups.
+        self._forwarded: Sequence[int] = ()
         # Set after an error that leaves the GPU unusable. The process is replaced after its next responses.
-        self._fatal_reason: str | None = None
+        self.fatal_reason: str | None = None
         self._event_sender: EventSender | None = None
         if isinstance(worker, SSEWorker):
             self._event_sender = EventSender(channel)
             worker._send_event = self._event_sender.send
 
-    def run(self) -> None:
-        """Runs batches until the node agent stops the worker."""
-        token = current_request_ids.set(lambda: ",".join(self._request_ids(self.positions[:MAX_IDS])))
+    def run(self, open_limits: Mapping[str, int] | None = None) -> None:
+        """Runs batches until the node agent stops the worker. `open_limits`: set if batches may overtake others."""
+        token = current_request_ids.set(lambda: ",".join(self._current_ids(MAX_IDS)))
         try:
             if self._needs_groups:
-                self._run_grouped_batches()
+                limits = OpenLimits(open_limits["requests"], open_limits["bytes"]) if open_limits else None
+                self._run_grouped_batches(limits)
             else:
                 self._run_batches()
         finally:
@@ -90,12 +93,12 @@ class BatchLoop:
         next_batch, respond, batching = self._channel.next_batch, self._channel.respond, self._batching
         while (received := next_batch()) is not None:
             batch, items = received
-            self._batch = batch
+            self.batch = batch
             # Drop all references to payloads before `respond`, so that their shared memory can be released with the
             # response.
             del received
             if batching:
-                self._calls.clear()
+                self._forwarded = ()
                 results = self._run_batch(items)
                 del items
                 self.respond_to(results)
@@ -104,46 +107,45 @@ class BatchLoop:
                 code, payload = self._run_item((0,), *items.pop())
                 respond(batch, [code], [payload])
                 del payload
-                if self._fatal_reason:
-                    gpu_errors.replace_process(self._channel, self._fatal_reason, ())
+                if self.fatal_reason:
+                    gpu_errors.replace_process(self._channel, self.fatal_reason, ())
             else:
                 results = {}
-                while items and not self._fatal_reason:
+                while items and not self.fatal_reason:
                     position = len(results)
                     results[position] = self._run_item((position,), *items.pop(0))
                 self.respond_to(results)
                 del results
 
-    def _run_grouped_batches(self) -> None:
+    def _run_grouped_batches(self, limits: OpenLimits | None) -> None:
         while (received := self._channel.next_batch()) is not None:
-            self._batch, self._batch_started_at = received[0], time.monotonic()
-            self._calls.clear()
-            batch = GroupedBatch(self, dict(enumerate(received[1])), {})
+            batches = GroupedBatches(self, self._channel, self.worker.max_batch_size, limits)
+            batches.add(received[0], enumerate(received[1]))
             del received
-            self.respond_to(batch.run(self.worker.max_batch_size))
-            del batch
+            batches.run()
 
     def respond_to(self, responses: Responses) -> None:
         """Responds to some or all requests of the running batch. Does not return after a fatal error."""
-        if self._fatal_reason:
-            self._replace_process(self._fatal_reason, responses)
-        self._send(responses)
+        if self.fatal_reason:
+            self._replace_process(self.fatal_reason, responses)
+        if responses:
+            self._send(responses)
 
     def _replace_process(self, reason: str, responses: Responses) -> None:
         if final := {position: response for position, response in responses.items() if response is not _NO_RESPONSE}:
             self._send(final)
-        started = self._request_ids([position for call in self._calls for position in call])
+        started = self._request_ids(self._forwarded)
         gpu_errors.replace_process(self._channel, reason, [int(id_, 16) for id_ in started])
 
     def _send(self, responses: Responses) -> None:
         codes, payloads = zip(*responses.values(), strict=True)
-        self._channel.respond(self._batch, list(codes), list(payloads), list(responses))
+        self._channel.respond(self.batch, list(codes), list(payloads), list(responses))
 
     def on_alarm(self, _signum: int, _frame: Any) -> bool:
         """Raises an error in a `forward` that exceeds its time limit. For other alarms, returns whether it runs."""
-        if self._is_forward_running and time.monotonic() - self._started_at >= self._timeout:
+        if self._is_forward_running and time.monotonic() - self._started_at >= self.timeout:
             self._is_forward_running = False
-            error = self._timeout_error()
+            error = self.timeout_error()
             self._forward.interrupt(error)
             raise error
         return self._is_forward_running
@@ -170,7 +172,8 @@ class BatchLoop:
         if not positions:
             return responses
         self.positions = positions
-        self._batch_started_at = time.monotonic()
+        if not self.fatal_reason:
+            self._forwarded = positions
         try:
             results = self.forward_group(inputs)
         except FAILURES as error:
@@ -181,8 +184,12 @@ class BatchLoop:
             # Only outside the handler does the error release the memory of the failed call.
             del inputs
             gc.collect()
-            batch = GroupedBatch(self, {position: items[position] for position in positions}, responses)
-            return batch.run((len(positions) + 1) // 2)
+            self.respond_to(responses)
+            halves = GroupedBatches(self, self._channel, (len(positions) + 1) // 2)
+            ran_for = time.monotonic() - self._started_at
+            halves.add(self.batch, ((position, items[position]) for position in positions), ran_for)
+            halves.run()
+            return {}
         self.positions = current
         for position, result in zip(positions, results, strict=True):
             current[0] = position
@@ -194,12 +201,8 @@ class BatchLoop:
 
     def forward_group(self, inputs: list[Any]) -> list[Any]:
         """Calls `forward` with the items at `positions`. Returns one result for each."""
-        if self._fatal_reason:
-            raise RuntimeError(self._fatal_reason)
-        # The node agent replaces a worker whose batch takes much longer than the timeout.
-        if time.monotonic() - self._batch_started_at >= self._timeout:
-            raise MosecTimeoutError(f"{self._timeout_error()} for all calls of one batch")
-        self._calls.append(tuple(self.positions))
+        if self.fatal_reason:
+            raise RuntimeError(self.fatal_reason)
         if not self._batching:
             return [self._timed_forward(inputs[0])]
         results = self._timed_forward(inputs)
@@ -209,7 +212,7 @@ class BatchLoop:
 
     def should_halve(self, error: BaseException) -> bool:
         """Returns whether the items at `positions` run again in two halves after this error, and logs it if so."""
-        if not (self._may_repeat and len(self.positions) > 1 and is_out_of_memory(error)):
+        if not (self.may_repeat and len(self.positions) > 1 and is_out_of_memory(error)):
             return False
         internal_logger().warning(
             "%s forward ran out of memory with %d items, and runs them in halves: lower max_batch_size or "
@@ -220,15 +223,24 @@ class BatchLoop:
         )
         return True
 
-    def _timeout_error(self) -> MosecTimeoutError:
-        return MosecTimeoutError(f"forward timeout after {self._timeout:g}s")
+    def report_shared_error(self, error: BaseException) -> None:
+        """Logs the error of a call with items of several batches, which then run again separately."""
+        self.fatal_reason = gpu_errors.find_fatal(error)
+        internal_logger().warning(
+            "%s forward failed with items of several batches, and runs them separately (%s)",
+            self._label,
+            errors.summarize(error),
+        )
+
+    def timeout_error(self) -> MosecTimeoutError:
+        return MosecTimeoutError(f"forward timeout after {self.timeout:g}s")
 
     def _timed_forward(self, data: Any) -> Any:
         """Calls `forward` with a time limit."""
         ctx = self._ctx_argument() if self._forward.takes_context else None
         event_sender = self._event_sender
         if event_sender is not None:
-            event_sender.batch = self._batch, self.positions
+            event_sender.batch = self.batch, self.positions
         reclaim_signals()
         self._started_at = time.monotonic()
         self._forward_started()
@@ -243,20 +255,20 @@ class BatchLoop:
                 event_sender.batch = None
 
     def _ctx_argument(self) -> Any:
-        contexts = [self.context(position) for position in self.positions]
+        contexts = self.contexts or [self.context(self.batch, position) for position in self.positions]
         return contexts if self._batching else contexts[0]
 
-    def context(self, position: int) -> Context:
-        return Context(self._channel.request_state(self._batch, position), self._header_names)
+    def context(self, batch: int, position: int) -> Context:
+        return Context(self._channel.request_state(batch, position), self._header_names)
 
     def decode_for_batch(self, flags: int, data: Any) -> Any:
         """Decodes a copy if a half of the batch may need the payload again, because user code may modify it."""
-        return self.decode(flags, data[:] if self._may_repeat and self._batching else data)
+        return self.decode(flags, data[:] if self.may_repeat and self._batching else data)
 
     def decode(self, flags: int, data: Any) -> Any:
         if flags & INGRESS:
             if not data:
-                return decode_without_body(self.worker, data, self.context(self.positions[0]))
+                return decode_without_body(self.worker, data, self.context(self.batch, self.positions[0]))
             return self.worker.deserialize(data)
         # Large results of the previous stage are views of shared memory. The default codec copies the data out of it.
         # Other codecs get a copy that they may modify, as in MOSEC, unless the class sets `zero_copy`.
@@ -270,16 +282,22 @@ class BatchLoop:
 
     def error_response(self, error: BaseException) -> tuple[int, bytes]:
         """Logs an error of the requests at `positions`, and returns their response."""
-        if not self._fatal_reason:
-            self._fatal_reason = gpu_errors.find_fatal(error)
-        elif not (self._calls and set(self.positions) <= set(self._calls[-1])):
+        if not self.fatal_reason:
+            self.fatal_reason = gpu_errors.find_fatal(error)
+        elif self.contexts is None and not set(self.positions) <= set(self._forwarded):
             return _NO_RESPONSE  # the fatal error belongs to another call
-        return failure.report(error, self._label, ",".join(self._request_ids(self.positions)))
+        return failure.report(error, self._label, ",".join(self._current_ids()))
+
+    def _current_ids(self, limit: int | None = None) -> list[str]:
+        """Returns the ids of the requests for which user code runs."""
+        if self.contexts is None:
+            return self._request_ids(self.positions[:limit])
+        return list(dict.fromkeys(context.request_id for context in self.contexts[:limit]))
 
     def _request_ids(self, positions: Sequence[int]) -> list[str]:
         """Returns the ids of these requests. Clients get them in the header `x-request-id`."""
         ids = []
         for position in dict.fromkeys(positions):
             with contextlib.suppress(IndexError):  # the item has ended, such as the stream of a slow client
-                ids.append(self.context(position).request_id)
+                ids.append(self.context(self.batch, position).request_id)
         return ids

@@ -1,122 +1,116 @@
-"""Runs one batch in several calls of `forward`, and responds to each request as soon as its items are finished."""
+"""Runs batches in several calls of `forward`, and responds to each request as soon as its items are finished."""
 
 import gc
 import math
-from collections import deque
-from dataclasses import dataclass, field
+import time
+from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any
 
 from mosec._batching import items
-from mosec._batching.groups import Item, form_groups
+from mosec._batching.groups import Item, ItemQueue
+from mosec._batching.open_batches import OpenBatches, OpenLimits, OpenRequest, Received
 from mosec._batching.out_of_memory import is_out_of_memory
+from mosec._process import gpu_errors
 from mosec._responses.failure import FAILURES
+from mosec.errors import MosecTimeoutError
 from mosec.response import Response
 
 if TYPE_CHECKING:
-    from mosec._batching.batch_loop import BatchLoop, Responses
+    from mosec._batching.batch_loop import BatchLoop
 
 # `DeadlineExceeded` of crates/types/src/error.rs. If the client has disconnected, the gateway drops the response.
 _EXPIRED = 6, b"inference timeout"
+# `ITEM_ALONE` of crates/shm-ring/src/descriptor.rs.
+_ALONE = 4
 
 
-@dataclass(slots=True)
-class _Request:
-    #: Position in the batch.
-    position: int
-    flags: int
-    payload: Any
-    data: Any = None
-    items: list[Any] = field(default_factory=list)
-    #: Results so far, by the index of their item.
-    results: dict[int, Any] = field(default_factory=dict)
-    is_finished: bool = False
+class GroupedBatches:
+    """Runs one batch, and those that arrive before the worker is idle again."""
 
+    def __init__(self, loop: "BatchLoop", channel: Any, max_size: int, limits: OpenLimits | None = None) -> None:
+        """`forward` gets up to `max_size` items at a time. Without `limits`, no further batches are taken."""
+        self._loop, self._channel, self._worker, self._max_size = loop, channel, loop.worker, max_size
+        self._open = OpenBatches(channel, max_size, limits)
+        self._queue = ItemQueue(max_size, self._worker.max_batch_cost or math.inf)
 
-class GroupedBatch:
-    """The requests of one batch, and their responses that were not sent yet."""
+    def add(self, number: int, payloads: Iterable[tuple[int, tuple[int, Any]]], ran_for: float | None = None) -> None:
+        """Adds a batch. `payloads`: positions with flags and payloads. `ran_for`: seconds of a call that has failed."""
+        requests = [
+            OpenRequest((number, position), self._loop.context(number, position), *payload)
+            for position, payload in payloads
+        ]
+        self._open.add(number, requests)
+        self._open.batches[number].seconds = ran_for or 0.0
+        # After an error in a shared group, only a repetition shows which batch has caused it.
+        if not self._loop.may_repeat or requests[0].flags & _ALONE:
+            self._queue.separate[number] = self._max_size
+        for request in requests:
+            request.has_started = ran_for is not None
+            self._prepare(request)
 
-    def __init__(self, loop: "BatchLoop", payloads: dict[int, tuple[int, Any]], responses: "Responses") -> None:
-        """`payloads`: flags and payloads by position. `responses`: those of other requests of the batch."""
-        self._loop = loop
-        self._worker = loop.worker
-        self._requests = [_Request(position, *payload) for position, payload in payloads.items()]
-        self._responses = responses
-
-    def run(self, max_size: int) -> "Responses":
-        """Calls `forward` with up to `max_size` items at a time. Returns the last responses, which are not sent yet."""
-        costs = [self._prepare(request) for request in self._requests]
-        groups = deque(form_groups(costs, max_size, self._worker.max_batch_cost or math.inf))
-        finished: list[list[Item]] = []
-        too_large = math.inf  # the size of the last group that did not fit into memory
-        while groups:
-            if not (group := self._still_needed(groups.popleft())):
+    def run(self) -> None:
+        """Returns when all requests have their responses. Does not return after a fatal error."""
+        may_take = False
+        while self._respond():
+            # One batch for each group, because a flood of invalid requests must not stop the others.
+            if may_take and self._add_received(self._open.poll()):
+                may_take = False
                 continue
-            if len(group) >= too_large:
-                half = len(group) // 2
-                groups.extendleft([group[half:], group[:half]])
+            group = self._queue.next_group()
+            if (seconds := self._open.set_aside(group)) and self._add_received(self._open.poll(seconds)):
                 continue
-            if self._responses:
-                self._loop.respond_to(self._responses)
-                self._responses.clear()
-            if self._run_group(group):
-                finished.append(group)
-                continue
-            # Cycles can keep the frames of the error alive, and with them the tensors of the failed call.
-            gc.collect()
-            # If an item fails alone, it was the cause, and groups without it may be as large as before.
-            too_large = len(group) if len(group) > 1 else math.inf
-            groups.appendleft(group)
-            if restarted := self._restore_items(group):
-                groups += [[item for item in done if item[0] in restarted] for done in finished]
-                finished = [[item for item in done if item[0] not in restarted] for done in finished]
-        return self._responses
+            self._run_group(group)
+            may_take = True
+        self._loop.contexts = None
 
-    def _restore_items(self, group: list[Item]) -> set[int]:
-        """Decodes the requests again whose items a failed call may have modified. Returns their indexes.
+    def _add_received(self, received: Received | None) -> bool:
+        if received is not None:
+            self.add(received[0], enumerate(received[1]))
+        return received is not None
 
-        All their items must run again, because `join_results` may rely on what `forward` has stored in them.
-        """
-        restarted = set()
-        for number in dict.fromkeys(number for number, _ in group):
-            request = self._requests[number]
-            if not all(map(items.is_immutable, request.items)):
-                request.results = {}
-                self._prepare(request)
-                restarted.add(number)
-        return restarted
+    def _respond(self) -> bool:
+        """Ends requests that must not continue, and sends all responses. Returns whether requests are left."""
+        requests = self._open.requests.values()
+        for request in [request for request in requests if request.context.cancelled()]:
+            self._finish(request, _EXPIRED)
+        for number in [number for number, batch in self._open.batches.items() if batch.seconds >= self._loop.timeout]:
+            error = MosecTimeoutError(f"{self._loop.timeout_error()} for all calls of one batch")
+            self._fail([request for request in requests if request.key[0] == number], error)
+        self._open.send_responses()
+        if reason := self._loop.fatal_reason:
+            started = [int(request.context.request_id, 16) for request in requests if request.has_started]
+            gpu_errors.replace_process(self._channel, reason, started)
+        return bool(requests)
 
-    def _prepare(self, request: _Request) -> list[float]:
-        """Decodes and splits a request. Returns the costs of its items."""
-        self._loop.positions = (request.position,)
+    def _prepare(self, request: OpenRequest) -> None:
+        """Decodes and splits a request, and queues its items."""
+        if self._loop.fatal_reason:
+            return
+        self._select([request])
         try:
             request.data = self._loop.decode_for_batch(request.flags, request.payload)
-            request.items = items.split(self._worker, request.data)
-            costs = items.costs(self._worker, request.items, len(request.payload))
+            request.items, request.results = items.split(self._worker, request.data), {}
+            self._queue.add(request.key, items.costs(self._worker, request.items, len(request.payload)))
         except FAILURES as error:
             self._fail([request], error)
-            return []
-        self._finish_if_complete(request)
-        return costs
+        else:
+            self._finish_if_complete(request)
 
-    def _still_needed(self, group: list[Item]) -> list[Item]:
-        """Ends requests that have expired or were cancelled. Returns the items of the other unfinished requests."""
-        for request in self._requests_of(group):
-            if self._loop.context(request.position).cancelled():
-                self._finish(request, _EXPIRED)
-        return [item for item in group if not self._requests[item[0]].is_finished]
-
-    def _run_group(self, group: list[Item]) -> bool:
-        """Calls `forward`. Returns false if it ran out of memory. The requests that are not finished then run again."""
-        self._loop.positions = [self._requests[number].position for number, _ in group]
+    def _run_group(self, group: list[Item]) -> None:
         try:
-            results = self._loop.forward_group([self._requests[number].items[index] for number, index in group])
+            results = self._forward(group)
         except FAILURES as error:
-            if not self._loop.should_halve(error):
-                self._fail(self._requests_of(group), error)
-            return not is_out_of_memory(error)
-        for (number, index), result in zip(group, results, strict=True):
-            request = self._requests[number]
-            if request.is_finished:
+            needs_collection, results = is_out_of_memory(error), None
+            self._handle_failure(group, error)
+        if results is None:
+            # Cycles can keep the frames of the error alive, and with them the tensors of the failed call.
+            if needs_collection:
+                gc.collect()
+            self._restore_items(group)
+            return
+        self._queue.take(group)
+        for (_, key, index), result in zip(group, results, strict=True):
+            if (request := self._open.requests.get(key)) is None:
                 continue
             if isinstance(result, FAILURES):
                 self._fail([request], result)
@@ -125,17 +119,61 @@ class GroupedBatch:
             else:
                 request.results[index] = result
                 self._finish_if_complete(request)
-        return True
 
-    def _requests_of(self, group: list[Item]) -> list[_Request]:
+    def _forward(self, group: list[Item]) -> list[Any]:
+        requests, numbers = [self._open.requests[key] for _, key, _ in group], [key[0] for _, key, _ in group]
+        for request in requests:
+            request.has_started = True
+        self._select(requests)
+        self._open.begin_turn(numbers)
+        started_at = time.monotonic()
+        try:
+            return self._loop.forward_group([self._open.requests[key].items[index] for _, key, index in group])
+        finally:
+            self._open.add_time(numbers, time.monotonic() - started_at)
+
+    def _handle_failure(self, group: list[Item], error: BaseException) -> None:
+        """Fails the requests of a group, or arranges that its items run again in other groups."""
+        numbers, half = {key[0] for _, key, _ in group}, (len(group) + 1) // 2
+        if is_out_of_memory(error):
+            # If an item fails alone, it was the cause, and groups without it may be as large as before.
+            self._queue.separate.update(dict.fromkeys(numbers, half if len(group) > 1 else self._max_size))
+        if self._loop.should_halve(error):
+            return
+        if len(numbers) == 1:
+            self._queue.take(group)
+            self._fail(self._requests_of(group), error)
+            return
+        # A list meets many other requests, and must not fail with one of them. This happens once for each batch.
+        self._loop.report_shared_error(error)
+        for number in numbers:
+            self._queue.separate[number] = self._max_size
+            self._open.batches[number].seconds = 0.0
+
+    def _restore_items(self, group: list[Item]) -> None:
+        """Decodes the requests again whose items a failed call may have modified.
+
+        All their items must run again, because `join_results` may rely on what `forward` has stored in them.
+        """
+        for request in self._requests_of(group):
+            if not all(map(items.is_immutable, request.items)):
+                self._prepare(request)
+
+    def _requests_of(self, group: list[Item]) -> list[OpenRequest]:
         """Returns the unfinished requests that have items in a group."""
-        requests = (self._requests[number] for number in dict.fromkeys(number for number, _ in group))
-        return [request for request in requests if not request.is_finished]
+        keys = dict.fromkeys(key for _, key, _ in group)
+        return [self._open.requests[key] for key in keys if key in self._open.requests]
 
-    def _finish_if_complete(self, request: _Request) -> None:
+    def _select(self, requests: list[OpenRequest]) -> None:
+        """Sets the requests to which logs, contexts and events refer."""
+        self._loop.batch = requests[0].key[0]
+        self._loop.positions = [request.key[1] for request in requests]
+        self._loop.contexts = [request.context for request in requests]
+
+    def _finish_if_complete(self, request: OpenRequest) -> None:
         if len(request.results) < len(request.items):
             return
-        self._loop.positions = (request.position,)
+        self._select([request])
         try:
             results = [request.results[index] for index in range(len(request.items))]
             result = items.join(self._worker, request.data, results)
@@ -144,21 +182,21 @@ class GroupedBatch:
         else:
             self._encode(request, result)
 
-    def _encode(self, request: _Request, result: Any) -> None:
-        self._loop.positions = (request.position,)
+    def _encode(self, request: OpenRequest, result: Any) -> None:
+        self._select([request])
         try:
             self._finish(request, self._loop.encoder.encode(request.flags, result))
         except FAILURES as error:
             self._fail([request], error)
 
-    def _fail(self, requests: list[_Request], error: BaseException) -> None:
-        self._loop.positions = [request.position for request in requests]
+    def _fail(self, requests: list[OpenRequest], error: BaseException) -> None:
+        self._select(requests)
         response = self._loop.error_response(error)
         for request in requests:
             self._finish(request, response)
 
-    def _finish(self, request: _Request, response: tuple[int, Any]) -> None:
-        self._responses[request.position] = response
-        request.is_finished = True
-        # Results may occupy the memory of a GPU, and payloads shared memory.
-        request.payload, request.data, request.items, request.results = None, None, [], {}
+    def _finish(self, request: OpenRequest, response: tuple[int, Any]) -> None:
+        self._open.finish(request, response)
+        self._queue.discard(request.key)
+        if request.key[0] not in self._open.batches:
+            self._queue.separate.pop(request.key[0], None)

@@ -1,28 +1,138 @@
-"""Decides which items of a batch share a call of `forward`, and the order of these calls. Pure."""
+"""Decides which items share a call of `forward`, and the order of these calls (ADR 67). Pure."""
 
-from collections.abc import Sequence
+import bisect
+from collections import deque
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+from operator import itemgetter
 
-#: The index of a request, and the index of an item in this request.
-Item = tuple[int, int]
+#: The number of a batch, and the position of a request in it.
+Key = tuple[int, int]
+#: The cost of an item, its request, and its index in this request.
+Item = tuple[float, Key, int]
+
+# Padding that costs about as much as another call of `forward`, as a share of `max_cost`.
+PADDING_SHARE = 1 / 16
+# Limits the search for items that fill a group, as a multiple of its maximum size.
+_MAX_CANDIDATES = 4
+
+_cost = itemgetter(0)
 
 
-def form_groups(costs: Sequence[Sequence[float]], max_size: int, max_cost: float) -> list[list[Item]]:
-    """Returns groups of items with similar costs, in the order in which they run. Takes O(n log n) for n items.
+@dataclass(slots=True)
+class _Request:
+    batch: int
+    #: The items without a result, cheapest first, and the sum of their costs.
+    items: list[Item]
+    cost: float
+    #: Whether the whole request was at most the work of one group.
+    is_short: bool
 
-    `costs`: the cost of each item, by request. The size of a group times its highest cost is at most `max_cost`, except
-    that an item above this limit runs alone. Groups with items of the cheapest request come first, so that a short
-    request does not wait for a long list.
+    def rank(self) -> tuple[float, ...]:
+        """Short requests come first, by arrival. Lists follow by their remaining work."""
+        return (0, self.batch, self.cost) if self.is_short else (1, self.cost, len(self.items))
+
+
+class ItemQueue:
+    """The items that wait for `forward`.
+
+    Each group is formed around one request: that with the best rank, or one of the oldest batch if the previous group
+    was not. So a list delays a short request by one group, and the oldest batch gets at least every second group.
     """
-    ranks = {request: rank for rank, request in enumerate(_cheapest_first(costs))}
-    items = [(cost, ranks[request], request, index) for request in ranks for index, cost in enumerate(costs[request])]
-    groups: list[list[Item]] = []
-    for cost, _, request, index in sorted(items):
-        if groups and len(groups[-1]) < max_size and (len(groups[-1]) + 1) * cost <= max_cost:
-            groups[-1].append((request, index))
-        else:
-            groups.append([(request, index)])
-    return sorted(groups, key=lambda group: min(ranks[request] for request, _ in group))
+
+    def __init__(self, max_size: int, max_cost: float) -> None:
+        """The size of a group times its highest cost is at most `max_cost`. An item above this limit runs alone."""
+        self._max_size, self._max_cost = max_size, max_cost
+        self._requests: dict[Key, _Request] = {}
+        self._is_turn_of_oldest = False
+        #: Batches that share no group with others, and the maximum size of their groups.
+        self.separate: dict[int, int] = {}
+
+    def add(self, key: Key, costs: Sequence[float]) -> None:
+        """Adds the items of a request, or replaces them."""
+        if items := sorted((cost, key, index) for index, cost in enumerate(costs)):
+            total = sum(costs)
+            is_short = len(items) <= self._max_size and total <= self._max_cost
+            self._requests[key] = _Request(key[0], items, total, is_short)
+
+    def discard(self, key: Key) -> None:
+        self._requests.pop(key, None)
+
+    def next_group(self) -> list[Item]:
+        """Returns the items to run next, cheapest first. They stay in the queue, which must not be empty."""
+        first = self._first()
+        others = sorted(self._requests.values(), key=_Request.rank)
+        if first.batch in self.separate:
+            others = [other for other in others if other.batch == first.batch]
+        elif self.separate:
+            others = [other for other in others if other.batch not in self.separate]
+        group = _Group(first.items, self.separate.get(first.batch, self._max_size), self._max_cost)
+        group.fill(other.items for other in others if other.is_short)
+        group.fill(other.items for other in others if not other.is_short)
+        return sorted(group.items, key=_cost)
+
+    def take(self, group: list[Item]) -> None:
+        """Removes the result of `next_group`."""
+        self._is_turn_of_oldest = self._first().batch != min(self._requests)[0]
+        for item in group:
+            request = self._requests[item[1]]
+            del request.items[bisect.bisect_left(request.items, item)]
+            request.cost -= item[0]
+            if not request.items:
+                del self._requests[item[1]]
+
+    def _first(self) -> _Request:
+        if self._is_turn_of_oldest:
+            return min(self._requests.values(), key=lambda request: (request.batch, request.rank()))
+        return min(self._requests.values(), key=_Request.rank)
 
 
-def _cheapest_first(costs: Sequence[Sequence[float]]) -> list[int]:
-    return sorted(range(len(costs)), key=lambda request: sum(costs[request]))
+class _Group:
+    """Collects items that need little padding. All lists of items are sorted by cost."""
+
+    def __init__(self, own: list[Item], max_size: int, max_cost: float) -> None:
+        """Begins with the cheapest items of one request."""
+        self._max_size, self._max_cost, self._max_padding = max_size, max_cost, max_cost * PADDING_SHARE
+        #: An ordered set.
+        self.items = {own[0]: None}
+        self._highest = own[0][0]
+        padding = 0.0
+        for item in own[1:max_size]:
+            padding += self._added_padding(item)
+            if padding > self._max_padding or not self._try_add(item):
+                break
+
+    def fill(self, requests: Iterable[list[Item]]) -> None:
+        """Adds the items with the nearest costs. Among equal ones, it prefers those of earlier requests."""
+        if not self._has_room(self._highest):
+            return
+        candidates: list[Item] = []
+        for items in requests:
+            middle = bisect.bisect_left(items, self._highest, key=_cost)
+            nearest = items[max(middle - self._max_size, 0) : middle + self._max_size]
+            candidates += [item for item in nearest if item not in self.items]
+            if len(candidates) >= _MAX_CANDIDATES * self._max_size:
+                break
+        candidates.sort(key=self._added_padding)
+        cheaper = deque(item for item in candidates if item[0] <= self._highest)
+        dearer = deque(item for item in candidates if item[0] > self._highest)
+        while cheaper or dearer:
+            is_cheaper = not dearer or (cheaper and self._added_padding(cheaper[0]) <= self._added_padding(dearer[0]))
+            side = cheaper if is_cheaper else dearer
+            if not self._try_add(side.popleft()):
+                side.clear()
+
+    def _added_padding(self, item: Item) -> float:
+        excess = item[0] - self._highest
+        return excess * len(self.items) if excess > 0 else -excess
+
+    def _has_room(self, highest: float) -> bool:
+        return len(self.items) < self._max_size and (len(self.items) + 1) * highest <= self._max_cost
+
+    def _try_add(self, item: Item) -> bool:
+        highest = max(self._highest, item[0])
+        if not self._has_room(highest) or self._added_padding(item) > max(self._max_padding, item[0]):
+            return False
+        self.items[item] = None
+        self._highest = highest
+        return True

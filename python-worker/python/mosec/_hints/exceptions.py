@@ -1,12 +1,14 @@
 """Hints for exceptions of user code."""
 
 import contextlib
+import inspect
 import os
 import re
 import sys
 
 from mosec._hints.lookup import by_class
 from mosec._hints.offline import offline_advice
+from mosec.log import format_traceback
 
 # The attribute that has the status.
 _STATUS = {
@@ -37,6 +39,12 @@ _BY_TEXT = {
 }
 
 
+def describe_failed_start(error: BaseException) -> str:
+    """Returns the traceback with the hint in its last line, because `mosectl status` shows only that line."""
+    add_hint(error)
+    return format_traceback(error).replace("\nhelp: ", "; help: ")
+
+
 def add_hint(error: BaseException) -> None:
     """Adds the remedy to the notes of an error, if one is known. A program may raise the same object many times."""
     with contextlib.suppress(Exception):  # the user's error has an invalid `__str__` or attribute
@@ -59,6 +67,11 @@ def _lacks_model_dir(error: object) -> bool:
     return isinstance(error, KeyError) and str(error).startswith("'MOSEC_MODEL_DIR")
 
 
+def _is_set_by_preload(error: AttributeError) -> bool:
+    method = inspect.getattr_static(error.obj, "preload", None)
+    return isinstance(method, classmethod) and error.name in method.__func__.__code__.co_names
+
+
 def _advice(error: BaseException) -> str | None:
     if attribute := by_class(type(error), _STATUS):
         status = int(getattr(error, attribute) or 0)
@@ -72,6 +85,8 @@ def _advice(error: BaseException) -> str | None:
     models = os.environ.get("MOSEC_MODEL_DIR")
     if models and isinstance(error, FileNotFoundError) and not str(error.filename or models).startswith(models):
         return "if this file is one of `model_files`, open it in the directory os.environ['MOSEC_MODEL_DIR']"
+    if isinstance(error, AttributeError) and _is_set_by_preload(error):
+        return "the class method `preload` runs only if the stage has `preload=True` (`preload: true` in a manifest)"
     if isinstance(error, AttributeError | RuntimeError | TypeError):
         return next((advice for pattern, advice in _BY_TEXT.items() if re.match(pattern, str(error))), None)
     invalid = "if the request is invalid, raise `mosec.ValidationError(text)` to respond with 422"

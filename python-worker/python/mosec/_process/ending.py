@@ -45,6 +45,12 @@ def run_and_exit(main: Callable[[], int]) -> NoReturn:
     sys.exit(status)
 
 
+def adopt_fork() -> None:
+    """Makes this fork of a template a worker process."""
+    global _worker_pid, _is_forked
+    _worker_pid, _is_forked = os.getpid(), False
+
+
 def begin(status: int, has_failed: bool) -> None:
     """Limits the remaining time of this process. Only the first call has an effect."""
     global _worker_pid

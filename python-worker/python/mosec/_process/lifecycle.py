@@ -8,6 +8,7 @@ from collections.abc import Callable
 from typing import Any
 
 from mosec import _streams, errors
+from mosec._hints import imports
 from mosec._process import gpu_errors
 from mosec._requests import signatures, typed
 from mosec._responses.failure import FAILURES
@@ -35,6 +36,7 @@ def instantiate(
         internal_logger().warning("%s", warning)
     worker = worker_class(**json.loads(stage.get("args", "{}")), **handles or {})
     _streams.flush_after_each_line()  # `__init__` may have replaced them
+    imports.report()
     with contextlib.suppress(dataclasses.FrozenInstanceError):
         for name, value in attributes.items():
             setattr(worker, name, value)
@@ -74,6 +76,7 @@ def warm_up(worker: Worker, run_example: Callable[[Any], object], together: bool
             raise
         logger.exception("%s warmup failed: %s", worker_label(worker), errors.summarize(error))
     _streams.flush_after_each_line()
+    imports.report()
 
 
 def close_worker(worker: Worker, run_coroutine: Callable[[Any], Any]) -> None:

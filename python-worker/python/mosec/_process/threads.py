@@ -9,12 +9,14 @@ from mosec._process.import_hook import before_import
 
 # PyTorch, MKL, OpenBLAS, BLIS and numexpr read this variable if their own is not set. Setting `MKL_NUM_THREADS`, too,
 # would override a script that sets only this one.
-_VARIABLE = "OMP_NUM_THREADS"
+VARIABLE = "OMP_NUM_THREADS"
 # Numerical libraries import one of these packages before they read the variable.
 _PACKAGES = ("numpy", "torch")
 
 #: Starts a thread that may block in native code. Saved before user code runs, because gevent replaces the function.
 start_native_thread = _thread.start_new_thread
+#: Whether `default_threads` has set the variable.
+has_set_default = False
 
 
 @contextlib.contextmanager
@@ -23,13 +25,25 @@ def default_threads(count: int | None) -> Iterator[None]:
 
     The variable is set as late as possible, so that `os.environ.setdefault` at the top of a script has its effect.
     """
-    # With all processors of the host, the libraries know better: PyTorch counts only physical cores.
-    is_limited = count is not None and count < (os.cpu_count() or 1)
 
     def set_default() -> None:
-        if is_limited and not os.environ.get(_VARIABLE):
-            os.environ[_VARIABLE] = str(count)
+        global has_set_default
+        if _is_limited(count) and not os.environ.get(VARIABLE):
+            os.environ[VARIABLE], has_set_default = str(count), True
 
     before_import(_PACKAGES, set_default)
     yield
     set_default()
+    count = None  # a fork may import the packages later, and has its own default
+
+
+def replace_default(count: int | None) -> None:
+    """Sets the default of a fork, for the libraries that its template has not loaded."""
+    os.environ.pop(VARIABLE, None)
+    if _is_limited(count):
+        os.environ[VARIABLE] = str(count)
+
+
+def _is_limited(count: int | None) -> bool:
+    # With all processors of the host, the libraries know better: PyTorch counts only physical cores.
+    return count is not None and count < (os.cpu_count() or 1)

@@ -96,6 +96,21 @@ impl Queue {
         self.waiting.push_back(Waiting { request, credit });
     }
 
+    /// Puts a request back at the position of its arrival.
+    pub(crate) fn put_back(&mut self, request: Request) {
+        self.ids = None;
+        let index = self
+            .waiting
+            .partition_point(|waiting| waiting.request.arrived <= request.arrived);
+        self.waiting.insert(
+            index,
+            Waiting {
+                request,
+                credit: None,
+            },
+        );
+    }
+
     /// Removes the next batch.
     pub(crate) fn take_batch(&mut self, limits: Limits, credits: &mut Vec<UpstreamCredit>) -> Vec<Request> {
         let sizes = self.waiting.iter().map(|waiting| waiting.request.size());

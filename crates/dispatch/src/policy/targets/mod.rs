@@ -1,15 +1,18 @@
 //! Hot path. The targets of one dispatcher, and the choice between them. Callers pass the time and the random numbers.
 //!
 //! Each operation takes the same time for any number of targets, except for the choice by affinity and the search for an
-//! open or starting window.
+//! open or starting window, or for an offer.
 
-use std::collections::VecDeque;
+mod offers;
+
+use std::collections::{BTreeSet, VecDeque};
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use mosec_wire::{AffinityKey, Window};
 use rustc_hash::FxHashMap;
 use tokio::time::Instant;
 
+use self::offers::{OfferKey, Parts};
 use crate::policy::affinity::{self, Candidate};
 use crate::policy::batch::Availability;
 use crate::policy::credit::STARTING;
@@ -49,6 +52,8 @@ pub(crate) struct Targets<T> {
     /// The targets that may receive a batch now, by [`Rank`].
     available: [Vec<TargetId>; RANKS],
     local: Option<TargetId>,
+    /// The targets that accept parts, best first.
+    offers: BTreeSet<OfferKey>,
     /// Targets that get no batches until a certain time, in the order in which they were paused.
     paused: VecDeque<(Instant, TargetId)>,
     total: Load,
@@ -72,6 +77,7 @@ struct Entry<T> {
     window: Window,
     /// Number of requests of each batch in flight, oldest first.
     batch_sizes: VecDeque<usize>,
+    parts: Parts,
     paused_until: Option<Instant>,
     has_reported_idle: bool,
     /// Rank and index in [`Targets::available`].
@@ -80,7 +86,10 @@ struct Entry<T> {
 
 impl<T> Entry<T> {
     fn load(&self) -> Load {
-        let (replicas, in_flight) = (self.window.replicas as usize, self.batch_sizes.len());
+        let (replicas, in_flight) = (
+            self.window.replicas as usize,
+            self.batch_sizes.len() + self.parts.batches,
+        );
         let can_receive = replicas > 0 && self.paused_until.is_none();
         let limit = if can_receive {
             self.window.limit as usize
@@ -91,7 +100,11 @@ impl<T> Entry<T> {
             replicas,
             in_flight,
             credits: limit.saturating_sub(in_flight),
-            sent_ahead: self.batch_sizes.iter().skip(replicas).sum(),
+            sent_ahead: self
+                .batch_sizes
+                .iter()
+                .skip(replicas.saturating_sub(self.parts.batches))
+                .sum(),
         }
     }
 
@@ -124,6 +137,7 @@ impl<T> Default for Targets<T> {
             entries: FxHashMap::default(),
             available: Default::default(),
             local: None,
+            offers: BTreeSet::new(),
             paused: VecDeque::new(),
             total: Load::default(),
         }
@@ -135,11 +149,14 @@ impl<T: Clone> Targets<T> {
     pub(crate) fn set(&mut self, id: TargetId, target: T, is_local: bool, window: Window) {
         if is_local {
             self.local = Some(id);
+        } else if self.local == Some(id) {
+            self.local = None;
         }
         self.entries.entry(id).or_insert_with(|| Entry {
             target,
             window: Window::default(),
             batch_sizes: VecDeque::new(),
+            parts: Parts::default(),
             paused_until: None,
             has_reported_idle: false,
             position: None,
@@ -152,7 +169,9 @@ impl<T: Clone> Targets<T> {
         self.change(id, |entry| {
             entry.window = Window::default();
             entry.batch_sizes.clear();
+            entry.parts.batches = 0;
         });
+        self.offers.retain(|&(.., other)| other != id);
         self.entries.remove(&id);
         self.local = self.local.filter(|local| *local != id);
     }
@@ -269,6 +288,7 @@ impl<T: Clone> Targets<T> {
     pub(crate) fn start_batch(&mut self, id: TargetId, requests: usize) {
         self.change(id, |entry| {
             entry.batch_sizes.push_back(requests);
+            entry.parts.was_returned = false;
             entry.has_reported_idle = false;
         });
     }

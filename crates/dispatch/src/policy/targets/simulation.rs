@@ -114,6 +114,7 @@ fn simulate(gateways: usize, choice: Choice, load: LoadAt) -> Report {
     let window = Window {
         replicas: 1,
         limit: credit::depth(Some(BATCH_TIME), 0),
+        offer: None,
     };
     let window = credit::share(window, gateways);
     let ids: Vec<_> = (0..NODES as u64).map(TargetId).collect();
@@ -320,6 +321,7 @@ fn cost_of_a_choice() {
         let window = Window {
             replicas: 2,
             limit: 4,
+            offer: None,
         };
         (0..nodes).for_each(|id| targets.set(TargetId(id), (), false, window));
         let mut rng = StdRng::seed_from_u64(1);

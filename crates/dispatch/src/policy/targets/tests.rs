@@ -17,7 +17,16 @@ const DRAWS: [[u32; 3]; 4] = [[0, 0, 1], [1, 0, 1], [7, 9, 64], [u32::MAX, u32::
 fn targets<const N: usize>(loads: [(TargetId, u32, u32, usize); N]) -> Targets<()> {
     let mut targets = Targets::default();
     for (id, replicas, limit, in_flight) in loads {
-        targets.set(id, (), false, Window { replicas, limit });
+        targets.set(
+            id,
+            (),
+            false,
+            Window {
+                replicas,
+                limit,
+                offer: None,
+            },
+        );
         (0..in_flight).for_each(|_| targets.start_batch(id, 1));
     }
     targets
@@ -119,7 +128,7 @@ enum Change {
 
 fn change() -> impl Strategy<Value = Change> {
     prop_oneof![
-        3 => (0u32..4, 0u32..6).prop_map(|(replicas, limit)| Change::Set(Window { replicas, limit })),
+        3 => (0u32..4, 0u32..6).prop_map(|(replicas, limit)| Change::Set(Window { replicas, limit, offer: None })),
         1 => Just(Change::Remove),
         1 => Just(Change::Close),
         6 => (1usize..5).prop_map(Change::Start),

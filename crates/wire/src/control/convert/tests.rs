@@ -74,7 +74,7 @@ prop_compose! {
         (max_wait, timeout) in (millis(), millis()),
         (env, node_selector, secrets) in (vec(map(), 0..3), map(), vec(("[A-Z]{1,4}", "[a-z]{1,4}", any::<bool>()), 0..3)),
         delivery in prop_oneof![Just(Delivery::Retry), Just(Delivery::AtMostOnce)],
-        (streaming, model_files) in (any::<bool>(), vec(model_files(), 0..3)),
+        (streaming, preload, model_files) in (any::<bool>(), any::<bool>(), vec(model_files(), 0..3)),
         batching in prop_oneof![Just(Batching::Window), Just(Batching::Adaptive)],
         request_headers in vec("[a-z-]{1,8}", 0..3),
         (gpus, gpu_memory, cpus, memory) in any::<(u32, u64, u32, u64)>(),
@@ -85,7 +85,7 @@ prop_compose! {
     ) -> StageSpec {
         let secret = |(variable, name, as_file): (_, String, _)| (variable, mosec_types::spec::SecretUse { name: name.parse().unwrap(), as_file });
         let secrets = secrets.into_iter().map(secret).collect();
-        StageSpec { calls: calls.into_iter().collect(), max_replicas, target_load, name, module, class, replicas, max_batch_size, max_wait, timeout, env, node_selector, delivery, attempts, mime, streaming, batching, request_headers, needs: ResourceRequirements { gpus, gpu_memory, cpus, memory }, spread, anti_affinity, max_requests, max_memory, engine, max_concurrency, args, start_timeout, secrets, model_files }
+        StageSpec { calls: calls.into_iter().collect(), max_replicas, target_load, name, module, class, replicas, max_batch_size, max_wait, timeout, env, node_selector, delivery, attempts, mime, streaming, batching, request_headers, needs: ResourceRequirements { gpus, gpu_memory, cpus, memory }, spread, anti_affinity, max_requests, max_memory, engine, max_concurrency, args, start_timeout, secrets, model_files, preload }
     }
 }
 

@@ -9,7 +9,7 @@
 //! | 8 | 8 | number of the batch | `Batch`, `Responses`, `Cancel`, `Credit` |
 //! | 16 | 8 | revision | `Batch`, `Window`, `Idle` |
 //! | 24 | 2 | stage | `Batch`, `Window`, `Idle` |
-//! | 26 | 2 | reserved, 0 | none |
+//! | 26 | 2 | part or offer (`extension.rs`), 0 with the ALPN name `mosec/1` | `Batch`, `Window` |
 //! | 28 | 4 | bytes of the body | all |
 //!
 //! Unused fields are 0. The bodies are:
@@ -30,6 +30,7 @@
 //! fields. Another version needs its own [ALPN](crate::link::transport::ALPN) name, offered before the current one, so that both ends
 //! agree on the newest version that they have (ADR 28).
 
+mod extension;
 mod fields;
 #[cfg(test)]
 mod tests;
@@ -247,7 +248,7 @@ impl Frame {
         buffer.put(&batch.to_le_bytes());
         buffer.put(&stage.revision.0.to_le_bytes());
         buffer.put(&stage.stage.0.to_le_bytes());
-        buffer.put(&[0; 2]);
+        buffer.put(&extension::encode(self).to_le_bytes());
         buffer.put(&(body_bytes as u32).to_le_bytes());
         match self {
             Self::Batch(batch) => encode_items(&batch.items, buffer),
@@ -317,6 +318,7 @@ pub struct Header {
     items: usize,
     batch: u64,
     pub(crate) stage: StageKey,
+    extension: u16,
 }
 
 impl Header {
@@ -338,11 +340,11 @@ impl Header {
             revision: Revision(fields.u64()?),
             stage: StageIndex(fields.u16()?),
         };
-        let (reserved, body_bytes) = (fields.u16()?, fields.u32()? as usize);
+        let (extension, body_bytes) = (fields.u16()?, fields.u32()? as usize);
         let is_unused_field_set = (!kind.has_items() && items != 0)
             || (!kind.has_batch() && batch != 0)
             || (!kind.has_stage() && (stage.revision.0, stage.stage.0) != (0, 0));
-        if is_unused_field_set || reserved != 0 {
+        if is_unused_field_set || !extension::is_valid(kind, extension) {
             return Err(FrameError::InvalidField);
         }
         if kind.has_items() && items == 0 {
@@ -374,6 +376,7 @@ impl Header {
             items,
             batch,
             stage,
+            extension,
         })
     }
 
@@ -431,6 +434,7 @@ impl Header {
                 window: Window {
                     replicas: fields.u32()?,
                     limit: fields.u32()?,
+                    offer: extension::offer(self.extension),
                 },
             },
             Kind::Idle => Frame::Idle { stage: self.stage },
@@ -445,6 +449,7 @@ impl Header {
             number: self.batch,
             stage: self.stage,
             items: decode_items(self.items, body, slices)?,
+            part: extension::part(self.extension),
         }))
     }
 }

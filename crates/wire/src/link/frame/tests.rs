@@ -3,6 +3,7 @@ use proptest::prelude::*;
 use proptest::sample::{Index, select};
 
 use super::*;
+use crate::link::{Offer, Part};
 
 const LIMIT: usize = 1024 * 1024;
 
@@ -61,8 +62,24 @@ prop_compose! {
 }
 
 fn frame() -> impl Strategy<Value = Frame> {
-    let batch = (any::<u64>(), stage(), vec(item(), 1..8))
-        .prop_map(|(number, stage, items)| Frame::Batch(Batch { number, stage, items }));
+    let part =
+        (0..=Part::MAX_WAIT, any::<bool>()).prop_map(|(wait, is_returnable)| Part { wait, is_returnable });
+    let offer = prop::sample::select(vec![
+        None,
+        Some(Offer::Collecting),
+        Some(Offer::Open),
+        Some(Offer::Busy),
+    ]);
+    let batch = (any::<u64>(), stage(), vec(item(), 1..8), prop::option::of(part)).prop_map(
+        |(number, stage, items, part)| {
+            Frame::Batch(Batch {
+                number,
+                stage,
+                items,
+                part,
+            })
+        },
+    );
     let responses = (any::<u64>(), vec(response(), 1..8))
         .prop_map(|(batch, responses)| Frame::Responses { batch, responses });
     let cancel =
@@ -72,9 +89,15 @@ fn frame() -> impl Strategy<Value = Frame> {
         node: NodeId::new(name).unwrap(),
         incarnation: Incarnation(incarnation),
     });
-    let window = (stage(), any::<u32>(), any::<u32>()).prop_map(|(stage, replicas, limit)| Frame::Window {
-        stage,
-        window: Window { replicas, limit },
+    let window = (stage(), any::<u32>(), any::<u32>(), offer).prop_map(|(stage, replicas, limit, offer)| {
+        Frame::Window {
+            stage,
+            window: Window {
+                replicas,
+                limit,
+                offer,
+            },
+        }
     });
     let idle = stage().prop_map(|stage| Frame::Idle { stage });
     prop_oneof![
@@ -225,6 +248,7 @@ fn request(headers: &'static [u8], payload: Bytes) -> Item {
 
 fn batch(items: Vec<Item>) -> Frame {
     Frame::Batch(Batch {
+        part: None,
         number: 0x0807_0605_0403_0201,
         stage: StageKey {
             revision: Revision(9),

@@ -20,6 +20,8 @@ use crate::tls::{self, Identity, LiveIdentity, Role};
 /// Name of the protocol for TLS. It does not depend on the version of the frames, so that peers with different versions can
 /// connect and report the difference.
 pub const ALPN: &[u8] = b"mosec/1";
+/// Name of the protocol with offers and parts (ADR 68). QUIC connections prefer it to [`ALPN`].
+pub(super) const ALPN_WITH_PARTS: &[u8] = b"mosec/2";
 
 /// Maximum size of unread data on one stream, and so the memory that a client of an engine uses if it reads slowly. With a
 /// round trip of 0.5 ms, this permits 1 GB/s.
@@ -195,7 +197,8 @@ pub(super) fn server_configs(
     config: &ListenerConfig,
     receive_buffer_bytes: usize,
 ) -> Result<PeerConfigs<Arc<quinn::ServerConfig>>, SetupError> {
-    let tls = tls::server_config(&config.identity, &config.allowed, ALPN)?;
+    let mut tls = tls::server_config(&config.identity, &config.allowed, ALPN)?;
+    tls.alpn_protocols.insert(0, ALPN_WITH_PARTS.to_vec());
     let crypto = Arc::new(QuicServerConfig::try_from(tls).map_err(invalid_setting)?);
     Ok(transports(receive_buffer_bytes)?.map(|mut transport| {
         transport.max_concurrent_bidi_streams(VarInt::from_u32(0));
@@ -210,7 +213,8 @@ pub(super) fn client_configs(
     identity: LiveIdentity,
     receive_buffer_bytes: usize,
 ) -> Result<PeerConfigs<quinn::ClientConfig>, SetupError> {
-    let tls = tls::client_config(identity, ALPN)?;
+    let mut tls = tls::client_config(identity, ALPN)?;
+    tls.alpn_protocols.insert(0, ALPN_WITH_PARTS.to_vec());
     let crypto = Arc::new(QuicClientConfig::try_from(tls).map_err(invalid_setting)?);
     Ok(transports(receive_buffer_bytes)?.map(|mut transport| {
         transport.max_concurrent_bidi_streams(VarInt::from_u32(1 + MAX_TUNNELS)); // the common stream and tunnels

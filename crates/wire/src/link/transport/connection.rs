@@ -19,7 +19,7 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
 use super::close_code::{CloseCode, close, link_error};
-use super::config::{MAX_INLINE_BYTES, WRITE_TIMEOUT};
+use super::config::{ALPN_WITH_PARTS, MAX_INLINE_BYTES, WRITE_TIMEOUT};
 use super::large_frame::{Arenas, read_only_frame};
 use super::peer_exit;
 use super::reader::{FrameReader, ReadError};
@@ -151,6 +151,15 @@ impl FrameSender {
             self.queue.changed.notify_one();
         }
         Ok(())
+    }
+
+    /// Returns whether the peer can decode offers and parts. Releases up to 0.2.0 cannot.
+    pub fn supports_parts(&self) -> bool {
+        self.quic.as_ref().is_none_or(|quic| {
+            quic.handshake_data()
+                .and_then(|data| data.downcast::<quinn::crypto::rustls::HandshakeData>().ok())
+                .is_some_and(|data| data.protocol.as_deref() == Some(ALPN_WITH_PARTS))
+        })
     }
 
     /// Ends the link after all frames have been sent.

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use mosec_types::NodeId;
-use quinn::{ConnectionError, Endpoint, EndpointConfig, TokioRuntime};
+use quinn::{ConnectionError, Endpoint, EndpointConfig};
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 
@@ -14,7 +14,7 @@ use super::config::{ALPN, PeerConfigs, Settings, client_configs, is_loopback, se
 use super::connection::ConnectionParts;
 use super::reader::{FrameReader, ReadError};
 use super::trust::LinkTrust;
-use super::{Connection, SetupError, socket, tcp};
+use super::{Connection, SetupError, packets, socket, tcp};
 use crate::link::LinkError;
 use crate::link::frame::{Frame, FrameError, Kind, VERSION};
 use crate::tls::{self, LiveIdentity, PeerIdentity, Role};
@@ -41,7 +41,7 @@ impl QuicConnector {
         let receive_buffer_bytes = socket::receive_buffer_bytes(&socket).map_err(socket_error)?;
         let mut config = EndpointConfig::default();
         set_max_packet_size(&mut config)?;
-        let endpoint = Endpoint::new(config, None, socket, Arc::new(TokioRuntime)).map_err(socket_error)?;
+        let endpoint = packets::endpoint(config, None, socket).map_err(socket_error)?;
         let identity = identity.into();
         let tls = tls::client_config(&identity, ALPN)?;
         Ok(Self {

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt as _, StreamExt};
-use quinn::{Endpoint, TokioRuntime};
+use quinn::Endpoint;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Mutex;
 use tokio::time::{sleep, timeout};
@@ -21,7 +21,7 @@ use super::reader::FrameReader;
 use super::socket::receive_buffer_bytes;
 use super::tcp::{LinkTcp, LinksWithoutTcp};
 use super::trust::LinkTrust;
-use super::{Connection, LinkSocket, SetupError, peer_exit};
+use super::{Connection, LinkSocket, SetupError, packets, peer_exit};
 use crate::link::BoxFuture;
 use crate::link::frame::{Frame, FrameError};
 use crate::tls;
@@ -61,13 +61,8 @@ impl QuicListener {
         let configs = server_configs(&config, receive_buffer_bytes)?;
         let endpoint_config = config.reset_secret.endpoint_config()?;
         let server_config = configs.for_peer(address).as_ref().clone();
-        let endpoint = Endpoint::new(
-            endpoint_config,
-            Some(server_config),
-            socket,
-            Arc::new(TokioRuntime),
-        )
-        .map_err(socket_error)?;
+        let endpoint =
+            packets::endpoint(endpoint_config, Some(server_config), socket).map_err(socket_error)?;
         let tcp = tcp.listen();
         let tls = tls::server_config(&config.identity, &config.allowed, ALPN)?;
         Ok(Self {

@@ -17,6 +17,7 @@ mod connector;
 mod large_frame;
 mod listener;
 mod loopback;
+mod packets;
 mod peer_exit;
 mod reader;
 mod socket;

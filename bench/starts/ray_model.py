@@ -1,0 +1,62 @@
+"""The worker of service/model.py on Ray Serve, with settings for a quick start from zero."""
+
+import argparse
+import contextlib
+import os
+import tempfile
+import threading
+from typing import Any
+
+from offline import prepare_for_ray
+
+AUTOSCALING = {
+    "min_replicas": 0,
+    "max_replicas": 1,
+    "upscale_delay_s": 0,
+    "downscale_delay_s": 1,
+    "metrics_interval_s": 0.2,
+    "look_back_period_s": 0.5,
+}
+
+
+class Embed:
+    def __init__(self, model: str) -> None:
+        from sentence_transformers import SentenceTransformer
+
+        self.model = SentenceTransformer(model, device="cpu")
+
+    async def __call__(self, request: Any) -> dict[str, object]:
+        return {"pid": os.getpid(), "vector": self.model.encode(await request.json()).tolist()}
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("model")
+    parser.add_argument("--port", type=int, required=True)
+    parser.add_argument("--spare", action="store_true", help="let Ray's idle processes import the libraries")
+    options = parser.parse_args()
+    prepare_for_ray()
+    os.environ.update(
+        RAY_SERVE_CONTROL_LOOP_INTERVAL_S="0.05",
+        RAY_SERVE_HANDLE_AUTOSCALING_METRIC_PUSH_INTERVAL_S="0.2",
+        RAY_SERVE_REPLICA_AUTOSCALING_METRIC_PUSH_INTERVAL_S="0.2",
+        RAY_SERVE_PROXY_READY_CHECK_TIMEOUT_S="120",  # for the start on a small machine
+        RAY_task_events_report_interval_ms="0",  # only the dashboard needs these events
+    )
+    if options.spare:
+        os.environ.update(RAY_preload_python_modules="ray.serve,sentence_transformers")
+    import ray
+    from ray import serve
+
+    with tempfile.TemporaryDirectory(dir="/tmp", ignore_cleanup_errors=True) as logs, contextlib.ExitStack() as cleanup:
+        cleanup.callback(ray.shutdown)
+        ray.init("local", include_dashboard=False, log_to_driver=False, _temp_dir=logs)
+        serve.start(http_options={"host": "127.0.0.1", "port": options.port})
+        deployment = serve.deployment(autoscaling_config=AUTOSCALING, graceful_shutdown_wait_loop_s=0.1)
+        serve.run(deployment(Embed).bind(options.model))
+        print("accepts requests", flush=True)
+        threading.Event().wait()  # Ray turns SIGTERM into SystemExit
+
+
+if __name__ == "__main__":
+    main()

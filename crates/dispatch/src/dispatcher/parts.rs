@@ -1,0 +1,61 @@
+//! Hot path. Sends an incomplete batch early to a node that fills it with the requests of other upstreams.
+
+use mosec_types::ErrorCode;
+use tokio::time::Instant;
+
+use super::Dispatcher;
+use super::state::{DeferredActions, State};
+use crate::policy::batch::{Availability, Limits};
+use crate::policy::parts;
+use crate::target::DispatchedBatch;
+
+impl Dispatcher {
+    /// Forms a part of the oldest requests. Returns false if they stay in the queue.
+    pub(super) fn form_part(&self, state: &mut State, actions: &mut DeferredActions, now: Instant) -> bool {
+        let limits = self.config.limits;
+        let is_full = state.queue.used() >= limits.max_requests;
+        if !state.queue.retries.is_empty() || (is_full && state.targets.availability() != Availability::Full)
+        {
+            return false;
+        }
+        // Earlier parts are still completed, because they would otherwise keep their credit for all of `max_wait`.
+        let only_completes = !state.throttle.permits(now);
+        let Some(picked) = state.targets.pick_for_part(limits.max_requests, only_completes) else {
+            return false;
+        };
+        let view = state.queue.view(limits, state.batch_time.mean());
+        let part = parts::decide_part(view, limits, picked.has_other_nodes, now);
+        let Some(target) = part.and(state.targets.get(picked.id)).cloned() else {
+            return false;
+        };
+        let fitting = Limits {
+            max_requests: picked.room,
+            ..limits
+        };
+        let mut requests = state.queue.take_batch(fitting, &mut actions.credits);
+        let expired = requests.extract_if(.., |request| !request.is_live(now));
+        actions
+            .failed
+            .extend(expired.map(|request| (request, ErrorCode::DeadlineExceeded)));
+        if requests.is_empty() {
+            return true;
+        }
+        let collected = state
+            .collecting_since
+            .take()
+            .map(|since| now.saturating_duration_since(since));
+        self.record_waits(&mut requests, now, collected);
+        let (size, load) = (requests.len(), state.targets.load(picked.id));
+        let unfinished = state.targets.start_part(picked.id, size, limits.max_requests);
+        state.throttle.record_part(size, unfinished, limits, now);
+        let batch = DispatchedBatch {
+            stage: self.config.key,
+            requests,
+            owner: self.open_batch(picked.id, size, load, part, now),
+            collected: None,
+            part,
+        };
+        actions.batches.push((target, batch));
+        true
+    }
+}

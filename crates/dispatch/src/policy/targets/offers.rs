@@ -1,0 +1,130 @@
+//! Hot path. Picks the target of a part, and counts parts against credits.
+
+use mosec_types::StageKey;
+use mosec_wire::Offer;
+
+use super::{Entry, Rank, TargetId, Targets};
+use crate::policy::affinity;
+
+/// Sorts offers. The number is a hash of the node's name and the stage, so all upstreams prefer the same node.
+pub(super) type OfferKey = (Offer, u32, TargetId);
+
+/// The unfinished parts at one target.
+#[derive(Default)]
+pub(super) struct Parts {
+    key: Option<OfferKey>,
+    requests: usize,
+    /// Number of batches that the requests would fill. Each uses a credit.
+    pub(super) batches: usize,
+    /// Whether the target has returned a part since its last window or batch.
+    pub(super) was_returned: bool,
+}
+
+/// The target of the next part.
+pub(crate) struct PartTarget {
+    pub(crate) id: TargetId,
+    /// Maximum number of requests in the part.
+    pub(crate) room: usize,
+    pub(crate) has_other_nodes: bool,
+}
+
+impl<T: Clone> Targets<T> {
+    /// Applies the offer in the window that was just set.
+    pub(crate) fn update_offer(&mut self, id: TargetId, node: &str, stage: StageKey) {
+        let Some(entry) = self.entries.get_mut(&id) else {
+            return;
+        };
+        let offer = entry.window.offer;
+        let key = offer.map(|offer| {
+            let name = [
+                node.as_bytes(),
+                &stage.revision.0.to_le_bytes(),
+                &stage.stage.0.to_le_bytes(),
+            ];
+            (offer, affinity::key_of(&name.concat()).0.get(), id)
+        });
+        if let Some(old) = std::mem::replace(&mut entry.parts.key, key) {
+            self.offers.remove(&old);
+        }
+        self.offers.extend(key);
+        entry.parts.was_returned = false;
+        self.change(id, |entry| entry.has_reported_idle &= offer != Some(Offer::Busy));
+    }
+
+    pub(crate) fn has_offers(&self) -> bool {
+        !self.offers.is_empty()
+    }
+
+    /// Picks the first target with an idle worker, or the only target. As for batches, the local one is preferred.
+    ///
+    /// `only_completes`: whether the part must fit into a credit that earlier parts already use.
+    pub(crate) fn pick_for_part(&self, batch_size: usize, only_completes: bool) -> Option<PartTarget> {
+        let check = |id| {
+            let entry = self.entries.get(&id)?;
+            let has_other_nodes = self.total.replicas > entry.window.replicas as usize;
+            let is_open = entry.window.offer? != Offer::Busy || !has_other_nodes;
+            let room = entry.room(batch_size, only_completes);
+            (is_open && room > 0).then_some(PartTarget {
+                id,
+                room,
+                has_other_nodes,
+            })
+        };
+        let local = self.local.and_then(|id| self.entries.get(&id));
+        let is_idle = |entry: &Entry<T>| entry.rank().is_some_and(|rank| rank != Rank::Busy);
+        if local.is_some_and(|local| local.window.offer.is_none() && is_idle(local)) {
+            return None;
+        }
+        let offers = self.offers.iter().enumerate();
+        let offers = offers.take_while(|&(index, &(offer, ..))| index == 0 || offer != Offer::Busy);
+        self.local
+            .into_iter()
+            .chain(offers.map(|(_, &(.., id))| id))
+            .find_map(check)
+    }
+
+    /// Records that a part is sent to a target. Returns the number of requests in all of its parts.
+    pub(crate) fn start_part(&mut self, id: TargetId, requests: usize, batch_size: usize) -> usize {
+        let mut unfinished = 0;
+        self.change(id, |entry| {
+            entry.parts.requests += requests;
+            entry.parts.batches = entry.parts.requests.div_ceil(batch_size);
+            entry.has_reported_idle = false;
+            unfinished = entry.parts.requests;
+        });
+        unfinished
+    }
+
+    pub(crate) fn finish_part(&mut self, id: TargetId, requests: usize, batch_size: usize) {
+        self.change(id, |entry| {
+            entry.parts.requests = entry.parts.requests.saturating_sub(requests);
+            entry.parts.batches = entry.parts.requests.div_ceil(batch_size);
+        });
+    }
+
+    /// Sends no parts to a target until its next window or batch.
+    pub(crate) fn record_returned_part(&mut self, id: TargetId) {
+        self.change(id, |entry| entry.parts.was_returned = true);
+    }
+}
+
+impl<T> Entry<T> {
+    /// Returns how many requests the target may get in parts. Only whole batches use the credits for prefetching.
+    fn room(&self, batch_size: usize, only_completes: bool) -> usize {
+        // Whole batches take earlier parts along. Further parts would only split them.
+        let has_whole_batches = only_completes && !self.batch_sizes.is_empty();
+        if has_whole_batches || self.parts.was_returned || self.paused_until.is_some() {
+            return 0;
+        }
+        let credits = self.window.replicas.min(self.window.limit) as usize;
+        let credits = credits.saturating_sub(self.batch_sizes.len());
+        let batches = if only_completes {
+            credits.min(self.parts.batches)
+        } else {
+            credits
+        };
+        batches
+            .saturating_mul(batch_size)
+            .saturating_sub(self.parts.requests)
+    }
+}

@@ -1,0 +1,136 @@
+//! Hot path. Follows a worker that switches between its batches, so that short requests overtake long lists (ADR 67).
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use mosec_dispatch::credit;
+use mosec_shm_ring::{TurnReport, now_micros};
+use serde::Serialize;
+
+use super::{State, Worker};
+use crate::pool::Pool;
+
+/// The worker looks at each of its requests between two groups, which should take well below a millisecond.
+const MAX_OPEN_REQUESTS: u32 = 256;
+/// The payloads of one worker may use one of this many parts of the arena: 64 MiB by default.
+const ARENA_PARTS: usize = 16;
+
+/// A worker takes no further batch while it has this many requests, or this many bytes of payloads.
+#[derive(Serialize)]
+pub(crate) struct OpenLimits {
+    requests: u32,
+    bytes: usize,
+}
+
+impl OpenLimits {
+    /// `capacity`: that of the stage's queue. `arena_bytes`: maximum size of the shared memory.
+    pub(crate) fn new(capacity: u32, arena_bytes: usize) -> Self {
+        Self {
+            requests: capacity.min(MAX_OPEN_REQUESTS),
+            bytes: arena_bytes / ARENA_PARTS,
+        }
+    }
+}
+
+/// The part of one batch in the turns of its worker.
+#[derive(Default, Clone, Copy)]
+pub(crate) struct Turns {
+    /// Whether user code may have run for the batch.
+    pub(crate) has_started: bool,
+    /// Its number of items in the current turn.
+    items: u32,
+    /// Duration of its earlier turns.
+    pub(super) time: Duration,
+    /// The same, but each turn is divided among its batches. The shares of all batches add up to the worker's busy time.
+    pub(super) share: Duration,
+}
+
+impl Turns {
+    /// Returns whether user code runs for the batch now.
+    pub(crate) fn is_running(&self) -> bool {
+        self.items > 0
+    }
+
+    /// Returns the state after the current turn, which has this duration and this number of items from all batches.
+    pub(super) fn after(mut self, duration: Duration, all_items: u32) -> Self {
+        let items = std::mem::take(&mut self.items);
+        if items > 0 {
+            let share = if items < all_items {
+                duration / all_items * items
+            } else {
+                duration
+            };
+            self.time = self.time.saturating_add(duration);
+            self.share = self.share.saturating_add(share);
+        }
+        self
+    }
+}
+
+impl State {
+    /// Gives the turn to the oldest batch, unless the worker has started it and therefore reports its turns.
+    pub(super) fn begin_unreported_turn(&mut self) {
+        if let Some(oldest) = self.batches.front_mut().filter(|batch| !batch.turns.has_started) {
+            (oldest.turns.has_started, oldest.turns.items, self.turn_items) = (true, 1, 1);
+        }
+    }
+
+    fn join_turn(&mut self, number: u64, items: u32) {
+        self.turn_items = self.turn_items.saturating_add(items);
+        if let Some(batch) = self.batches.iter_mut().find(|batch| batch.number == number) {
+            (batch.turns.has_started, batch.turns.items) = (true, items);
+        }
+    }
+}
+
+impl Worker {
+    /// Returns the number of unfinished batches that use no place in the ring.
+    pub(crate) fn batches_aside(&self) -> u32 {
+        self.batches_aside.load(Ordering::Relaxed)
+    }
+
+    /// Handles a report about a batch. The batch may be finished, for example if its stream has failed.
+    pub(super) fn on_turn_report(&self, pool: &Pool, number: u64, report: TurnReport) {
+        match report {
+            TurnReport::Begin {
+                items,
+                previous_nanos,
+            } => self.begin_turn(pool, number, items, Duration::from_nanos(previous_nanos)),
+            TurnReport::Join { items } => self.state.lock().join_turn(number, items),
+            TurnReport::SetAside => {
+                if let Some(pool) = self.set_aside(number) {
+                    pool.send_queue();
+                }
+            }
+        }
+    }
+
+    fn begin_turn(&self, pool: &Pool, number: u64, items: u32, previous: Duration) {
+        let mut state = self.state.lock();
+        let all_items = std::mem::take(&mut state.turn_items);
+        for batch in &mut state.batches {
+            batch.turns = batch.turns.after(previous, all_items);
+        }
+        if let (Some(longest), Some(running)) = (state.warm_up, state.running) {
+            state.warm_up = Some(longest.max(running.runs_for(now_micros())));
+        }
+        state.join_turn(number, items);
+        self.start_running(&mut state);
+        // A worker that was closed because of a slow turn is no longer stuck.
+        if self.depth() == 0 {
+            self.depth
+                .store(credit::depth(state.batch_time.mean(), 0), Ordering::Relaxed);
+            drop(state);
+            pool.publish_window();
+        }
+    }
+
+    /// Frees the place of a batch. Returns the pool that can use it.
+    fn set_aside(&self, number: u64) -> Option<Arc<Pool>> {
+        let state = self.state.lock();
+        let place = &state.batches.iter().find(|batch| batch.number == number)?.place;
+        place.set_aside();
+        Some(place.pool.clone())
+    }
+}

@@ -1,0 +1,84 @@
+//! Collects everything that a process needs before it starts.
+
+use std::sync::Arc;
+
+use super::model_files::Models;
+use super::progress::StartReport;
+use super::replica::Replica;
+use super::run::RunEnd;
+use crate::code::{self, CodeError, PreparedCode};
+use crate::isolation::{self, Sandbox};
+use crate::model_files::{OFFLINE_HINT, View, cache_warnings};
+use crate::secrets::ProcessSecrets;
+
+/// The files and limits of a process and its forks. Their directories stay until this is dropped.
+pub(super) struct Inputs {
+    pub(super) code: PreparedCode,
+    pub(super) models: Models,
+    pub(super) secrets: ProcessSecrets,
+    /// `None` if the agent does not isolate pipelines.
+    pub(super) sandbox: Option<Sandbox>,
+}
+
+impl Replica {
+    pub(super) async fn prepare(&self, report: &StartReport<'_>) -> anyhow::Result<Arc<Inputs>> {
+        let secrets = &self.wait_for_secrets(report).await?;
+        let spec = &self.pool.spec;
+        let store = self
+            .agent
+            .code
+            .as_ref()
+            .map(|store| store.of_pipeline(&spec.name));
+        let store = store.as_ref();
+        let code = code::prepare(store, spec, &self.agent.config.python, secrets);
+        let code = report
+            .during(code, || code::preparation_phase(store, &spec.source))
+            .await?;
+        let models = self.wait_for_model_files(report, secrets).await?;
+        let secrets = secrets.for_process()?;
+        let sandbox = self.create_sandbox(&code, models.view.as_deref(), &secrets).await;
+        let sandbox = sandbox.map_err(|error| CodeError::Isolation(error.to_string()))?;
+        Ok(Arc::new(Inputs {
+            code,
+            models,
+            secrets,
+            sandbox,
+        }))
+    }
+
+    /// Returns the sandbox for the next process. `None` if the agent does not isolate pipelines.
+    async fn create_sandbox(
+        &self,
+        prepared: &PreparedCode,
+        models: Option<&View>,
+        secrets: &ProcessSecrets,
+    ) -> std::io::Result<Option<Sandbox>> {
+        let Some(isolation) = &self.agent.config.isolation else {
+            return Ok(None);
+        };
+        // For errors that the agent does not see, such as those of `forward` or of an engine.
+        self.add_message(isolation::HINT);
+        let own = prepared.dirs.iter().cloned().chain(secrets.dir().map(Into::into));
+        let own = own.chain(models.and_then(View::writable_dir));
+        isolation
+            .sandbox(&self.pool.spec.name, own.collect(), models.map(View::dir))
+            .await
+            .map(Some)
+    }
+
+    /// Hides the secrets in the error of a process, and adds hints.
+    pub(super) fn explain_end(&self, mut end: RunEnd, inputs: &Inputs) -> RunEnd {
+        end.error = inputs.secrets.mask.text(end.error);
+        let is_offline = inputs.models.view.as_deref().is_some_and(View::is_offline);
+        if is_offline && self.stage.engine.is_some() && end.ready_for.is_none() {
+            self.add_message(OFFLINE_HINT);
+            for warning in cache_warnings(&self.stage) {
+                self.add_message(&warning);
+            }
+        }
+        if inputs.sandbox.is_some() {
+            end.error = isolation::explain_denial(end.error);
+        }
+        end
+    }
+}

@@ -1,0 +1,107 @@
+//! Watches and kills a worker that is the child of a template, and not of the agent.
+
+use std::io;
+use std::os::fd::{AsFd as _, OwnedFd};
+use std::process::ExitStatus;
+use std::sync::Arc;
+use std::time::Duration;
+
+use mosec_shm_ring::Readable;
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::process::{Pid, PidfdFlags, Signal, getpid, pidfd_open, pidfd_send_signal};
+use tokio::sync::watch;
+use tokio::time::{Instant, timeout_at};
+
+use super::serve::Template;
+
+/// Time for a template to report the status of a fork that has ended. The requests of the fork wait during this time.
+const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Receives the exit status of a fork from its template.
+pub(super) type Status = watch::Receiver<Option<ExitStatus>>;
+
+/// A forked process.
+pub(in crate::supervisor) struct Fork {
+    pub(in crate::supervisor) pid: u32,
+    pidfd: OwnedFd,
+    readable: Readable,
+    status: Status,
+    ended_at: Option<Instant>,
+    _template: Arc<Template>,
+}
+
+impl Fork {
+    pub(super) fn new(template: Arc<Template>, pid: u32, pidfd: OwnedFd, status: Status) -> io::Result<Self> {
+        Ok(Self {
+            pid,
+            readable: Readable::new(pidfd.as_fd())?,
+            pidfd,
+            status,
+            ended_at: None,
+            _template: template,
+        })
+    }
+
+    /// Waits for the end. Returns `None` if the template does not report the status. This method is cancel safe.
+    pub(in crate::supervisor) async fn wait(&mut self) -> io::Result<Option<ExitStatus>> {
+        while !self.has_ended()? {
+            self.readable.wait().await?;
+        }
+        let deadline = *self.ended_at.get_or_insert_with(Instant::now) + STATUS_TIMEOUT;
+        let status = timeout_at(deadline, self.status.wait_for(Option::is_some)).await;
+        Ok(status.ok().and_then(|status| *status.ok()?))
+    }
+
+    pub(in crate::supervisor) fn kill(&self) {
+        // This fails if the process has already ended.
+        let _ = pidfd_send_signal(&self.pidfd, Signal::KILL);
+    }
+
+    fn has_ended(&self) -> io::Result<bool> {
+        let mut fds = [PollFd::new(&self.pidfd, PollFlags::IN)];
+        Ok(rustix::io::retry_on_intr(|| poll(&mut fds, Some(&Timespec::default())))? > 0)
+    }
+}
+
+/// Returns the reason if this host cannot watch forks.
+pub(super) fn check_support() -> Result<(), String> {
+    pidfd_open(getpid(), PidfdFlags::empty()).map(drop).map_err(|error| {
+        format!("cannot call pidfd_open ({error}): use Linux 5.3 or later, and allow the call in the container")
+    })
+}
+
+/// Returns a pidfd for a child of `parent`. A template runs code of the user, so it must not make the agent kill any other
+/// process.
+pub(super) fn open_child(pid: u32, parent: u32) -> io::Result<OwnedFd> {
+    let id = pid
+        .try_into()
+        .ok()
+        .and_then(Pid::from_raw)
+        .ok_or(io::ErrorKind::InvalidData)?;
+    let pidfd = pidfd_open(id, PidfdFlags::empty())?;
+    if !read_status(pid).contains(&format!("\nPPid:\t{parent}\n")) {
+        return Err(io::Error::other(format!(
+            "process {pid} is no child of the template"
+        )));
+    }
+    Ok(pidfd)
+}
+
+/// Returns `/proc/PID/status`, or an empty text if the process has ended.
+pub(super) fn read_status(pid: u32) -> String {
+    String::from_utf8_lossy(&std::fs::read(format!("/proc/{pid}/status")).unwrap_or_default()).into_owned()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_children_of_the_template_are_accepted() {
+        let (own, parent) = (std::process::id(), std::os::unix::process::parent_id());
+        assert!(open_child(own, parent).is_ok());
+        for pid in [own, 0, u32::MAX] {
+            assert!(open_child(pid, own).is_err(), "{pid}");
+        }
+    }
+}

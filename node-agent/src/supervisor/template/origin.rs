@@ -1,0 +1,80 @@
+//! Decides whether the next process of a replica is a fork, and waits for its template.
+
+use std::sync::Arc;
+
+use mosec_types::StartPhase;
+
+use super::load::{LoadError, Progress};
+use super::serve::Template;
+use super::suspicion::Suspicion;
+use crate::supervisor::inputs::Inputs;
+use crate::supervisor::progress::{INTERVAL, StartReport};
+use crate::supervisor::replica::Replica;
+use crate::supervisor::run::RunEnd;
+
+/// Where a process comes from.
+pub(in crate::supervisor) struct Origin {
+    pub(in crate::supervisor) inputs: Arc<Inputs>,
+    /// `None` for a new interpreter.
+    pub(in crate::supervisor) template: Option<Arc<Template>>,
+    /// Whether the template was ready before this start.
+    pub(in crate::supervisor) is_reused: bool,
+}
+
+impl Replica {
+    /// Prepares the next process. A template that is ready has kept its files, so they are not checked again.
+    pub(in crate::supervisor) async fn find_origin(
+        &self,
+        report: &StartReport<'_>,
+        may_fork: bool,
+    ) -> Result<Origin, RunEnd> {
+        let fork_of = |template: Arc<Template>, is_reused| Origin {
+            inputs: template.inputs.clone(),
+            template: Some(template),
+            is_reused,
+        };
+        let may_fork = may_fork && self.stage.preload;
+        if may_fork && let Some(template) = self.shared.templates.get(self.pool.stage) {
+            return Ok(fork_of(template, true));
+        }
+        let inputs = self.prepare(report).await.map_err(RunEnd::not_ready)?;
+        if may_fork {
+            match self.wait_for_template(report, &inputs).await {
+                Ok(template) => return Ok(fork_of(template, false)),
+                Err(LoadError::Refused(_)) => {}
+                Err(LoadError::Failed(error)) => {
+                    return Err(self.explain_end(RunEnd::not_ready(error), &inputs));
+                }
+                Err(LoadError::Crashed(error)) => return Err(Suspicion::failed_start(error)),
+            }
+        }
+        Ok(Origin {
+            inputs,
+            template: None,
+            is_reused: false,
+        })
+    }
+
+    /// Until the template is ready, the status of the replica shows its process.
+    async fn wait_for_template(
+        &self,
+        report: &StartReport<'_>,
+        inputs: &Arc<Inputs>,
+    ) -> Result<Arc<Template>, LoadError> {
+        let (mut loading, progress) = self.shared.templates.load(self, inputs);
+        let mut shown = None;
+        loop {
+            if let Ok(result) = tokio::time::timeout(INTERVAL, &mut loading).await {
+                return result;
+            }
+            let Progress { pid, last_line } = progress.borrow().clone();
+            if std::mem::replace(&mut shown, pid) != pid {
+                self.update(|status| status.pid = pid);
+            }
+            report.publish(
+                pid.map_or(StartPhase::Waiting, |_| StartPhase::Loading),
+                last_line,
+            );
+        }
+    }
+}

@@ -1,0 +1,190 @@
+//! A template that is ready: the handle for replicas, and the task that owns its process.
+
+use std::collections::HashMap;
+use std::io;
+use std::os::fd::OwnedFd;
+use std::os::unix::process::ExitStatusExt as _;
+use std::process::ExitStatus;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::Context as _;
+use mosec_types::resources::VISIBLE_DEVICES;
+use tokio::sync::{mpsc, oneshot, watch};
+use tokio::time::{Instant, sleep_until};
+
+use super::fork::{Fork, Status, open_child, read_status};
+use super::socket::{Descriptors, Message, Socket, Variables};
+use crate::gpus::DEVICE_ORDER;
+use crate::host::memory_guard::Rank;
+use crate::host::usage::private_bytes;
+use crate::logs::LogCapture;
+use crate::supervisor::inputs::Inputs;
+use crate::supervisor::process::Process;
+use crate::supervisor::replica::Replica;
+
+/// A fork takes about 10 ms for each GiB of the template.
+const FORK_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// A template that is ready. Dropping this ends its process.
+pub(in crate::supervisor) struct Template {
+    pub(in crate::supervisor) inputs: Arc<Inputs>,
+    pub(super) pid: u32,
+    /// Private memory after its imports.
+    pub(super) bytes: u64,
+    gpu_variables: Variables,
+    requests: mpsc::Sender<Request>,
+}
+
+struct Request {
+    env: Variables,
+    fds: Descriptors,
+    reply: Reply,
+}
+
+/// Gets the id of a fork, its pidfd, and its future status.
+type Reply = oneshot::Sender<(u32, OwnedFd, Status)>;
+
+impl Template {
+    pub(in crate::supervisor) async fn fork(
+        self: &Arc<Self>,
+        env: Variables,
+        fds: Descriptors,
+    ) -> anyhow::Result<Fork> {
+        let (reply, forked) = oneshot::channel();
+        // An error drops `reply`.
+        let _ = self.requests.send(Request { env, fds, reply }).await;
+        let Ok((pid, pidfd, status)) = forked.await else {
+            self.requests.closed().await;
+            anyhow::bail!("the template has not forked a worker");
+        };
+        Fork::new(self.clone(), pid, pidfd, status).context("cannot watch the forked worker")
+    }
+
+    pub(in crate::supervisor) fn has_ended(&self) -> bool {
+        self.requests.is_closed()
+    }
+
+    /// Returns the variables in which `replica` differs from the one that has started the template.
+    pub(in crate::supervisor) fn changed_variables(&self, replica: &Replica) -> Variables {
+        let mut variables = gpu_variables(replica);
+        variables.retain(|name, value| self.gpu_variables.get(name) != Some(value));
+        variables
+    }
+}
+
+/// The process of a template. Dropping this kills it, but not its forks.
+pub(super) struct TemplateProcess {
+    pub(super) process: Process,
+    pub(super) socket: Socket,
+    pub(super) capture: Option<LogCapture>,
+    inputs: Arc<Inputs>,
+    gpu_variables: Variables,
+}
+
+impl TemplateProcess {
+    pub(super) fn start(replica: &Replica, inputs: Arc<Inputs>) -> anyhow::Result<Self> {
+        let (socket, other_end) = Socket::pair().context("cannot create the socket for the template")?;
+        let mut process = Process::start_template(replica, &inputs, other_end)?;
+        Ok(Self {
+            capture: process.capture_output(replica),
+            gpu_variables: gpu_variables(replica),
+            process,
+            socket,
+            inputs,
+        })
+    }
+
+    /// Starts the task for a process that has reported that it is ready.
+    pub(super) fn serve(mut self, replica: &Replica) -> Arc<Template> {
+        // The task handles one request at a time.
+        let (requests, receiver) = mpsc::channel(1);
+        let pid = self.process.pid().unwrap_or_default();
+        let template = Template {
+            inputs: self.inputs.clone(),
+            pid,
+            bytes: private_bytes(&read_status(pid)),
+            gpu_variables: self.gpu_variables.clone(),
+            requests,
+        };
+        let (shared, stage, pipeline) = (
+            Arc::downgrade(&replica.shared),
+            replica.pool.stage,
+            replica.pool.spec.name.clone(),
+        );
+        replica.shared.templates.tasks.spawn(async move {
+            if let Err(error) = self.fork_workers(pid, receiver).await {
+                tracing::warn!(%pipeline, %stage, pid, %error, "template failed; the next start creates a new one");
+            }
+            if let Some(shared) = shared.upgrade() {
+                shared.templates.remove_ended();
+            }
+            self.end().await;
+        });
+        Arc::new(template)
+    }
+
+    /// Handles requests and exit statuses, until the [`Template`] is dropped.
+    async fn fork_workers(&mut self, own_pid: u32, mut requests: mpsc::Receiver<Request>) -> io::Result<()> {
+        let mut forks = HashMap::new();
+        let (mut pending, mut deadline) = (None::<Reply>, Instant::now());
+        loop {
+            self.process.set_rank(if forks.is_empty() {
+                Rank::UnusedTemplate
+            } else {
+                Rank::TemplateWithForks
+            });
+            tokio::select! {
+                request = requests.recv(), if pending.is_none() => {
+                    let Some(Request { env, fds, reply }) = request else { return Ok(()) };
+                    self.socket.request_fork(&env, fds)?;
+                    (pending, deadline) = (Some(reply), Instant::now() + FORK_TIMEOUT);
+                }
+                message = self.socket.receive() => match message? {
+                    Message::Forked { pid } => {
+                        let reply = pending.take().ok_or(io::ErrorKind::InvalidData)?;
+                        // If the replica has stopped waiting, the fork ends because its control socket is closed.
+                        if !reply.is_closed() {
+                            let (sender, status) = watch::channel(None);
+                            let _ = reply.send((pid, open_child(pid, own_pid)?, status));
+                            forks.insert(pid, sender);
+                        }
+                    }
+                    Message::Ended { pid, status } => if let Some(sender) = forks.remove(&pid) {
+                        sender.send_replace(Some(ExitStatus::from_raw(status)));
+                    },
+                    _ => return Err(io::ErrorKind::InvalidData.into()),
+                },
+                () = sleep_until(deadline), if pending.is_some() => {
+                    return Err(io::Error::other(format!("no fork within {FORK_TIMEOUT:?}")));
+                }
+                exit = self.process.wait() => return Err(io::Error::other(exit.text)),
+            }
+        }
+    }
+
+    /// Kills the template and the processes that its module has started, and reads the rest of their output.
+    pub(super) async fn end(mut self) {
+        self.process.kill();
+        self.process.stop_others(Duration::ZERO).await;
+        self.process.remove_socket_dir().await;
+        if let Some(capture) = self.capture {
+            capture.finish().await;
+        }
+    }
+}
+
+/// Returns the variables for GPUs that a new process of `replica` would have.
+fn gpu_variables(replica: &Replica) -> Variables {
+    let assigned: HashMap<_, _> = replica.gpu_variables().into_iter().collect();
+    let value = |name: &str| {
+        let of_stage = replica.stage.env_of(replica.id).and_then(|env| env.get(name));
+        of_stage
+            .or(assigned.get(name))
+            .cloned()
+            .or_else(|| std::env::var(name).ok())
+    };
+    [VISIBLE_DEVICES, DEVICE_ORDER]
+        .map(|name| (name, value(name)))
+        .into()
+}
