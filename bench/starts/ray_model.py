@@ -17,6 +17,8 @@ AUTOSCALING = {
     "metrics_interval_s": 0.2,
     "look_back_period_s": 0.5,
 }
+# The controller and the proxy each take an idle process, and one more is a reserve.
+OTHER_PROCESSES = 3
 
 
 class Embed:
@@ -33,7 +35,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("model")
     parser.add_argument("--port", type=int, required=True)
-    parser.add_argument("--spare", action="store_true", help="let Ray's idle processes import the libraries")
+    parser.add_argument("--spares", type=int, default=0, help="idle processes that import the libraries in advance")
     options = parser.parse_args()
     prepare_for_ray()
     os.environ.update(
@@ -43,14 +45,19 @@ def main() -> None:
         RAY_SERVE_PROXY_READY_CHECK_TIMEOUT_S="120",  # for the start on a small machine
         RAY_task_events_report_interval_ms="0",  # only the dashboard needs these events
     )
-    if options.spare:
-        os.environ.update(RAY_preload_python_modules="ray.serve,sentence_transformers")
+    cpus = None
+    if options.spares:
+        # Ray begins with an idle process for each CPU, and does not replace those that actors take.
+        cpus = options.spares + OTHER_PROCESSES
+        os.environ.update(
+            RAY_preload_python_modules="ray.serve,sentence_transformers", RAY_num_workers_soft_limit=str(cpus)
+        )
     import ray
     from ray import serve
 
     with tempfile.TemporaryDirectory(dir="/tmp", ignore_cleanup_errors=True) as logs, contextlib.ExitStack() as cleanup:
         cleanup.callback(ray.shutdown)
-        ray.init("local", include_dashboard=False, log_to_driver=False, _temp_dir=logs)
+        ray.init("local", num_cpus=cpus, include_dashboard=False, log_to_driver=False, _temp_dir=logs)
         serve.start(http_options={"host": "127.0.0.1", "port": options.port})
         deployment = serve.deployment(autoscaling_config=AUTOSCALING, graceful_shutdown_wait_loop_s=0.1)
         serve.run(deployment(Embed).bind(options.model))

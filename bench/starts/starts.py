@@ -60,7 +60,7 @@ class Case:
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--ray", metavar="VENV", type=Path, help="environment with Ray Serve")
-    parser.add_argument("--spare", action="store_true", help="let Ray's idle processes import the libraries")
+    parser.add_argument("--spare", action="store_true", help="give Ray an idle process with the imports for each round")
     parser.add_argument("--rounds", type=int, default=3, help="0 measures only the memory")
     parser.add_argument("--no-memory", action="store_true")
     options = parser.parse_args()
@@ -90,12 +90,12 @@ def deploy(cluster: Cluster, form: str, replicas: int = 1, **settings: str) -> s
     return f"{cluster.url}/{form}"
 
 
-def start_ray(cluster: Cluster, venv: Path, has_spare: bool) -> str:
+def start_ray(cluster: Cluster, venv: Path, spares: int) -> str:
     """Returns the URL. Ray gets the files of the same libraries, after its own packages."""
     paths = [HERE.parent, *venv.glob("lib/python*/site-packages"), Path(psutil.__file__).parents[1]]
-    command = [venv / "bin/python", HERE / "ray_model.py", MODEL, f"--port={RAY_PORT}", *["--spare"] * has_spare]
+    command = [venv / "bin/python", HERE / "ray_model.py", MODEL, f"--port={RAY_PORT}", f"--spares={spares}"]
     ray = cluster.spawn("ray", *command, env={"PYTHONPATH": os.pathsep.join(map(str, paths))}, start_new_session=True)
-    ray.wait_until(lambda: "accepts requests" in ray.output, "Ray Serve")
+    ray.wait_until(lambda: "accepts requests" in ray.output, "Ray Serve", timeout=300)
     return f"http://127.0.0.1:{RAY_PORT}/"
 
 
@@ -108,13 +108,16 @@ def measure_starts(options: argparse.Namespace) -> dict[str, Case]:
         for pid in worker_pids(cluster):
             wait_for_stop(pid)
         if options.ray:
-            urls["Ray Serve"] = start_ray(cluster, options.ray.absolute(), options.spare)
+            urls["Ray Serve"] = start_ray(cluster, options.ray.absolute(), options.spare * options.rounds)
         for number in range(options.rounds):
             for name in reversed(urls) if number % 2 else urls:
                 wait_until(are_servers_idle, "idle servers")
+                existing = psutil.pids()
                 pid = cases.setdefault(f"{name}, from zero", Case()).measure(urls[name])
                 if name in FORMS:
                     pid = cases.setdefault(f"{name}, after kill -9", Case()).measure(urls[name], kill=pid)
+                else:
+                    print(f"{name} used {'an idle' if pid in existing else 'a new'} process.", file=sys.stderr)
                 wait_for_stop(pid)
     return cases
 
