@@ -55,6 +55,7 @@ class Caller(Worker):
 if __name__ == "__main__":
     server = Server()
     settings: Any = {"max_batch_size": 4, "timeout": int(os.environ.get("FORWARD_SECONDS", "60"))}
+    settings["num"] = int(os.environ.get("WORKERS", "1"))
     lists = Runtime(Lists, delivery=os.environ.get("DELIVERY", "retry"), **settings)
     routes = {"/first": [lists]}
     if "ONE_STAGE" not in os.environ:

@@ -19,7 +19,7 @@ ITEMS = 2000
 class Lists(contextlib.ExitStack):
     """Sends lists that take 15 s each, unless `finish` is called. Cancels them at the end of the `with` block."""
 
-    def __init__(self, directory, urls, route="/first"):
+    def __init__(self, directory, urls, route="/first", groups=2):
         super().__init__()
         self.file, self.connections = directory / "list", []
         self.file.write_bytes(b"")
@@ -27,7 +27,7 @@ class Lists(contextlib.ExitStack):
             connection = HTTPConnection(url.removeprefix("http://"), timeout=TIMEOUT)
             self.connections.append(self.enter_context(contextlib.closing(connection)))
             connection.request("POST", route, json.dumps([str(self.file)] * ITEMS))
-        self.wait_for_groups(2)
+        self.wait_for_groups(groups)
 
     def groups(self):
         return self.file.stat().st_size
@@ -97,13 +97,29 @@ def test_times_of_requests_do_not_include_the_turns_of_others(service, tmp_path)
     assert sum(map(float, waits)) >= 9 * 30, "nine groups of the list ran between its own ten"
 
 
-def test_a_started_list_does_not_run_again_with_at_most_once(tmp_path):
+def test_a_query_cannot_end_a_list_with_at_most_once(tmp_path):
     env = {"DELIVERY": "at_most_once", "ONE_STAGE": 1}
     with Service(tmp_path, SCRIPT, env=env) as service, Lists(tmp_path, [service.url]) as lists:
-        assert service.post("/first", b'["raise"]').status == 500
-        lists.wait_for_groups(2)
-        assert service.post("/first", b'["crash"]').status == 500
-        assert lists.connections[0].getresponse().status == 500
+        query = lists.enter_context(contextlib.closing(HTTPConnection("127.0.0.1", service.port, timeout=TIMEOUT)))
+        query.request("POST", "/first", b'["crash"]')
+        lists.wait_for_groups(10)
+        lists.finish()
+        assert query.getresponse().status == 500
+        assert lists.groups() == ITEMS / 4
+
+
+def test_a_waiting_list_moves_to_a_worker_that_has_become_idle(tmp_path):
+    with Service(tmp_path, SCRIPT, env={"ONE_STAGE": 1, "WORKERS": 2}) as service, contextlib.ExitStack() as stack:
+        wait_until(lambda: service.output.count("socket connected") == 2, "both workers")
+        for name in "abc":
+            (tmp_path / name).mkdir()
+        first, second = (stack.enter_context(Lists(tmp_path / name, [service.url])) for name in "ab")
+        # Workers take turns, so this list waits behind the first one.
+        third = stack.enter_context(Lists(tmp_path / "c", [service.url], groups=0))
+        first.wait_for_groups(10)
+        second.finish()
+        third.finish()
+        assert first.groups() < third.groups() == ITEMS / 4
 
 
 def test_a_stop_waits_for_a_list_that_was_set_aside(tmp_path):

@@ -158,9 +158,7 @@ impl Pool {
 impl State {
     fn offer(&self) -> Offer {
         // All upstreams prefer the same open node. If workers with lists counted, it would get all further lists.
-        let has_unused_worker = self
-            .open_workers()
-            .any(|worker| worker.used_places() + worker.batches_aside() == 0 && worker.has_free_place());
+        let has_unused_worker = self.open_workers().any(|worker| worker.is_unused());
         match (has_unused_worker, self.queue.is_empty()) {
             (false, _) => Offer::Busy,
             (true, true) => Offer::Open,

@@ -64,8 +64,6 @@ impl Pool {
                 (FailureCause::Worker, Blame::Suspects)
             } else if batch.turns.is_running() || may_still_run {
                 (FailureCause::Worker, retry::blame(end, is_alone, is_suspect))
-            } else if batch.turns.has_started && !self.may_retry() {
-                (FailureCause::Worker, Blame::Nobody)
             } else if is_suspect {
                 (FailureCause::Rejected, Blame::Suspects)
             } else {
@@ -129,6 +127,23 @@ impl Pool {
         self.send_queue();
         // The worker still has to finish or skip its batches, but upstreams can already send others.
         worker.return_credits();
+    }
+
+    /// Gives each unused worker one of the batches that wait behind the lists of `worker`.
+    pub(crate) fn move_lists(self: &Arc<Self>, worker: &Worker, now: Instant) {
+        if worker.batches_aside() == 0 {
+            return;
+        }
+        let unused = self
+            .state
+            .lock()
+            .open_workers()
+            .filter(|other| other.is_unused())
+            .count();
+        for batch in std::iter::from_fn(|| worker.take_waiting_list(now)).take(unused) {
+            self.requeue_unstarted(vec![batch]);
+            self.send_queue();
+        }
     }
 
     /// Queues requests again that were taken from a worker before it started them. This does not count as an attempt.

@@ -72,7 +72,7 @@ struct WorkerSpec<'a> {
     /// Always true. Older agents do not know the message.
     reports_warm_up: bool,
     /// Permits the worker to switch between batches, which older agents cannot follow.
-    open_limits: OpenLimits,
+    open_limits: Option<OpenLimits>,
     /// Whether the forks of a template may get different GPUs. Only with `preload`.
     #[serde(skip_serializing_if = "Option::is_none")]
     several_gpus: Option<bool>,
@@ -110,7 +110,7 @@ pub(crate) fn worker_spec(
         forward_grace: replica.agent.config.forward_grace.as_millis(),
         threads: replica.thread_count(),
         reports_warm_up: true,
-        open_limits: OpenLimits::new(replica.pool.spec.capacity, replica.agent.config.arena.max_bytes),
+        open_limits: OpenLimits::of(&replica.pool, replica.agent.config.arena.max_bytes),
         several_gpus: stage
             .preload
             .then(|| replica.agent.config.devices.len() > 1 || !stage.has_one_env()),

@@ -1,6 +1,7 @@
 //! Workers that switch between several batches.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use mosec_dispatch::Target as _;
@@ -13,6 +14,7 @@ use super::harness::{TestNode, TestUpstream, TestWorker, key, response_code, top
 use super::pool::{OK, pool_with_worker};
 use crate::pool::credit_windows::{Upstream, UpstreamWindows};
 use crate::pool::queue::PoolTarget;
+use crate::pool::worker::turns::OpenLimits;
 
 const SECOND: u64 = 1_000_000_000;
 
@@ -64,6 +66,35 @@ async fn an_idle_worker_comes_before_one_with_a_list() {
     for _ in 0..3 {
         let _outcomes = upstream.send(&pool, 0, &["query"]);
         idle.respond_to_next(&[(0, OK, "")]);
+    }
+}
+
+#[tokio::test]
+async fn lists_without_a_call_move_to_an_unused_worker_one_at_a_time() {
+    let (node, pool, busy, upstream) = pool_with_worker();
+    let mut lists = ["a", "b", "c", "d"].map(|text| (upstream.send(&pool, 0, &[text]), take_list(&busy)));
+    busy.report_turn(&lists[1].1, begin(4, 0));
+    busy.report_turn(&lists[0].1, begin(4, 0));
+    let (other, later) = (node.add_worker(&pool), Instant::now() + Duration::from_secs(1));
+    for list in &mut lists[2..] {
+        pool.move_lists(&busy.worker, later);
+        pool.move_lists(&busy.worker, later);
+        assert_eq!(other.worker.used_places(), 1);
+        other.respond_to_next(&[(0, OK, "")]);
+        assert_eq!(response_code(&mut list.0[0]), OK);
+    }
+    pool.move_lists(&busy.worker, later);
+    assert_eq!((other.worker.used_places(), pool.metrics.retries.get()), (0, 0));
+}
+
+#[tokio::test]
+async fn a_worker_leaves_lists_for_other_replicas() {
+    for (batch_size, max_replicas, expected) in [(4, None, 256), (4, Some(2), 32), (64, Some(2), 128)] {
+        let mut topology = topology(1, 1024);
+        let stage = &mut Arc::make_mut(&mut topology.deployments[0].spec).stages[0];
+        (stage.replicas, stage.max_replicas, stage.max_batch_size) = (1, max_replicas, batch_size);
+        let pool = TestNode::new().pool_of(&topology, key(1, 0));
+        assert_eq!(OpenLimits::of(&pool, 1 << 30).unwrap().requests, expected);
     }
 }
 

@@ -92,6 +92,11 @@ pub(crate) struct WorkerBatch {
 }
 
 impl WorkerBatch {
+    /// Returns the batch's number and the position of each of its items.
+    pub(super) fn item_ids(&self) -> impl Iterator<Item = (u64, u32)> {
+        (0..).zip(&self.requests).map(|(item, _)| (self.number, item))
+    }
+
     /// Removes the requests that have no response yet.
     pub(crate) fn take_requests(&mut self) -> Vec<QueuedRequest> {
         self.requests.iter_mut().filter_map(Option::take).collect()

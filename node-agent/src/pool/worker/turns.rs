@@ -7,29 +7,43 @@ use std::time::Duration;
 use mosec_dispatch::credit;
 use mosec_shm_ring::{TurnReport, now_micros};
 use serde::Serialize;
+use tokio::time::Instant;
 
+use super::batch::{BatchPlace, QueuedRequest};
 use super::{State, Worker};
 use crate::pool::Pool;
 
 /// The worker looks at each of its requests between two groups, which should take well below a millisecond.
-const MAX_OPEN_REQUESTS: u32 = 256;
+const MAX_OPEN_REQUESTS: usize = 256;
+/// Lists cannot move to other nodes. If a stage has several replicas, each takes two batches, but at least this many requests.
+const MIN_OPEN_REQUESTS: usize = 32;
+/// A batch that has waited for less time is likely to begin while it is moved, and its first group would then run twice.
+const MIN_WAIT_BEFORE_MOVE: Duration = Duration::from_secs(1);
 /// The payloads of one worker may use one of this many parts of the arena: 64 MiB by default.
 const ARENA_PARTS: usize = 16;
 
 /// A worker takes no further batch while it has this many requests, or this many bytes of payloads.
 #[derive(Serialize)]
 pub(crate) struct OpenLimits {
-    requests: u32,
+    pub(crate) requests: usize,
     bytes: usize,
 }
 
 impl OpenLimits {
-    /// `capacity`: that of the stage's queue. `arena_bytes`: maximum size of the shared memory.
-    pub(crate) fn new(capacity: u32, arena_bytes: usize) -> Self {
-        Self {
-            requests: capacity.min(MAX_OPEN_REQUESTS),
+    /// `None` if requests must not run twice, because a crash would then fail all lists of the worker.
+    ///
+    /// `arena_bytes`: maximum size of the shared memory.
+    pub(crate) fn of(pool: &Pool, arena_bytes: usize) -> Option<Self> {
+        let stage = pool.spec.stage(pool.stage.stage)?;
+        let requests = if stage.max_replicas.unwrap_or(stage.replicas) > 1 {
+            (2 * pool.limits.max_requests).clamp(MIN_OPEN_REQUESTS, MAX_OPEN_REQUESTS)
+        } else {
+            MAX_OPEN_REQUESTS
+        };
+        pool.may_retry().then_some(Self {
+            requests: requests.min(pool.spec.capacity as usize),
             bytes: arena_bytes / ARENA_PARTS,
-        }
+        })
     }
 }
 
@@ -38,6 +52,8 @@ impl OpenLimits {
 pub(crate) struct Turns {
     /// Whether user code may have run for the batch.
     pub(crate) has_started: bool,
+    /// Whether it has had only one turn, in which the worker has decoded it.
+    is_only_decoded: bool,
     /// Its number of items in the current turn.
     items: u32,
     /// Duration of its earlier turns.
@@ -79,6 +95,7 @@ impl State {
     fn join_turn(&mut self, number: u64, items: u32) {
         self.turn_items = self.turn_items.saturating_add(items);
         if let Some(batch) = self.batches.iter_mut().find(|batch| batch.number == number) {
+            batch.turns.is_only_decoded = !batch.turns.has_started;
             (batch.turns.has_started, batch.turns.items) = (true, items);
         }
     }
@@ -88,6 +105,27 @@ impl Worker {
     /// Returns the number of unfinished batches that use no place in the ring.
     pub(crate) fn batches_aside(&self) -> u32 {
         self.batches_aside.load(Ordering::Relaxed)
+    }
+
+    /// Returns whether the worker accepts batches, and has none.
+    pub(crate) fn is_unused(&self) -> bool {
+        self.used_places() + self.batches_aside() == 0 && self.has_free_place()
+    }
+
+    /// Takes back the oldest batch that has waited behind lists without a call of `forward`. The process skips it.
+    pub(crate) fn take_waiting_list(&self, now: Instant) -> Option<(Vec<QueuedRequest>, Arc<BatchPlace>)> {
+        let mut state = self.state.lock();
+        let batch = state.batches.iter_mut().find(|batch| {
+            batch.turns.is_only_decoded
+                && !batch.turns.is_running()
+                && batch.sent + MIN_WAIT_BEFORE_MOVE <= now
+        })?;
+        batch.turns.is_only_decoded = false;
+        let cancelled: Vec<_> = batch.item_ids().collect();
+        let taken = (batch.take_requests(), batch.place.clone());
+        drop(state);
+        self.channel.cancel(cancelled);
+        Some(taken)
     }
 
     /// Handles a report about a batch. The batch may be finished, for example if its stream has failed.

@@ -32,6 +32,7 @@ impl Worker {
                     break;
                 }
                 pool.move_waiting(self, now_micros());
+                pool.move_lists(self, Instant::now());
             }
         }
     }
@@ -82,7 +83,7 @@ impl Worker {
             if batch.turns.has_started {
                 continue;
             }
-            cancelled.extend((0..).zip(&batch.requests).map(|(item, _)| (batch.number, item)));
+            cancelled.extend(batch.item_ids());
             let requests = batch.take_requests();
             if !requests.is_empty() {
                 taken.push((requests, batch.place.clone()));
