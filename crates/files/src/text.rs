@@ -41,6 +41,11 @@ pub fn read_lossy(path: &Path) -> io::Result<String> {
     Ok(decode_lossy(&read_bytes(path)?))
 }
 
+/// Like [`read`], for bytes in memory of any size, in a format without comments.
+pub fn decode_data(bytes: &[u8]) -> io::Result<String> {
+    decode(bytes, CodePage::Rejected).map_err(io::Error::other)
+}
+
 /// Like [`read_lossy`], for bytes in memory.
 pub fn decode_lossy(bytes: &[u8]) -> String {
     normalize(&to_unicode(bytes, CodePage::Windows1252).0)
@@ -54,6 +59,7 @@ pub fn needs_decoding(bytes: &[u8]) -> bool {
 /// Treatment of bytes that are not UTF-8.
 #[derive(Clone, Copy)]
 enum CodePage {
+    Rejected,
     InComments,
     Windows1252,
 }
@@ -152,7 +158,7 @@ fn from_utf8(bytes: &[u8], code_page: CodePage) -> (String, Option<DecodeError>)
                 text.push(UNREADABLE);
                 text.extend(matches!(last, b'\n' | b'\r').then_some(char::from(*last)));
             }
-            (&[byte, ..], CodePage::InComments) => {
+            (&[byte, ..], CodePage::Rejected | CodePage::InComments) => {
                 let line = last_line(&text);
                 return (text, Some(DecodeError::CodePage { line, byte }));
             }

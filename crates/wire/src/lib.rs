@@ -1,6 +1,8 @@
-//! Communication between processes: frames and links of the data plane, the control plane's protobuf API, and TLS.
+//! Communication between processes: frames and links of the data plane, the control plane's protobuf API, TLS, and
+//! an HTTP client.
 
 pub mod control;
+pub mod http;
 pub mod link;
 pub mod port;
 pub mod tls;

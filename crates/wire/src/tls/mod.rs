@@ -32,6 +32,7 @@ pub use certificate::{Certificate, Claims, Lineage};
 pub use files::load_or_create_secret;
 pub use fingerprint::Fingerprint;
 pub use handshake::limited_stream::LimitedStream;
+pub(crate) use handshake::provider;
 pub use handshake::{client_config, joining_config, server_config, server_config_with_optional_client_auth};
 pub use identity::Identity;
 pub use identity::authorities::Authorities;

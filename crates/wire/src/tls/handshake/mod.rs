@@ -106,7 +106,7 @@ pub fn joining_config(fingerprint: Fingerprint, alpn: &[u8]) -> Result<ClientCon
     deprecated,
     reason = "ring has no post-quantum key exchange, but only needs a C compiler to build"
 )]
-pub(in crate::tls) fn provider() -> Arc<CryptoProvider> {
+pub(crate) fn provider() -> Arc<CryptoProvider> {
     let mut provider = rustls::crypto::ring::default_provider();
     // Encryption is the largest cost of a link, and AES-128 needs 10 rounds instead of 14. The keys of the handshake have
     // no more than 128 bits of strength either. Servers follow the order of the client.

@@ -1,19 +1,14 @@
 //! `mosectl health`: checks whether one process is healthy, for health checks of containers and services.
 
-mod tls;
-
 use std::time::Duration;
 
 use anyhow::{Context as _, anyhow, bail};
 use bytes::Bytes;
-use http_body_util::{BodyExt as _, Empty, Limited};
-use hyper::header::HOST;
+use http_body_util::{BodyExt as _, Limited};
 use hyper::{Request, StatusCode};
-use hyper_util::rt::TokioIo;
 use mosec_wire::control::parse_address;
+use mosec_wire::http::{Client, Trust};
 use serde_json::json;
-use tokio::net::TcpStream;
-use tokio_util::either::Either;
 
 use crate::failure::Result;
 use crate::options::Output;
@@ -84,27 +79,19 @@ fn require_success(status: StatusCode, text: String) -> anyhow::Result<String> {
 }
 
 async fn get(address: &str, path: &str) -> anyhow::Result<(StatusCode, String)> {
-    match send(address, path, false).await? {
+    match send("http", address, path).await? {
         // A gateway with TLS responds to plain HTTP with this status.
-        (StatusCode::UPGRADE_REQUIRED, _) => send(address, path, true).await,
+        (StatusCode::UPGRADE_REQUIRED, _) => send("https", address, path).await,
         response => Ok(response),
     }
 }
 
-async fn send(address: &str, path: &str, uses_tls: bool) -> anyhow::Result<(StatusCode, String)> {
-    let stream = TcpStream::connect(address).await?;
-    let stream = if uses_tls {
-        Either::Right(tls::connect(stream).await?)
-    } else {
-        Either::Left(stream)
-    };
-    let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
-    // The task ends after the response, or with this process.
-    tokio::spawn(connection);
-    let request = Request::get(path)
-        .header(HOST, address)
-        .body(Empty::<Bytes>::new())?;
-    let response = sender.send_request(request).await?;
+async fn send(scheme: &str, address: &str, path: &str) -> anyhow::Result<(StatusCode, String)> {
+    // Checks use an address such as 127.0.0.1 instead of the name in the certificate, and send no secrets.
+    let client = Client::new(&Trust::Any)?;
+    let request = Request::get(format!("{scheme}://{address}{path}")).body(Bytes::new())?;
+    let response = client.send(request).await;
+    let response = response.map_err(|error| anyhow!("{}", anyhow::Error::new(error).root_cause()))?;
     let status = response.status();
     let body = Limited::new(response.into_body(), MAX_RESPONSE_BYTES)
         .collect()
