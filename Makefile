@@ -5,7 +5,7 @@ CARGO ?= cargo
 VENV := .venv
 BIN := $(VENV)/bin
 
-include requirements/environments.mk tests/suites.mk tests/lints.mk bench/benchmarks.mk configs/release/release.mk
+include requirements/environments.mk web/web.mk tests/suites.mk tests/lints.mk bench/benchmarks.mk configs/release/release.mk
 
 .DEFAULT_GOAL := help
 # Each target with a description is a command, and not a file.
@@ -33,7 +33,7 @@ else
 	@$(MAKE) --no-print-directory check-rust test-rust PACKAGE=$$(sed -n '0,/^name = "\(.*\)"/s//\1/p' "$(DIR)/Cargo.toml")
 endif
 
-check: check-python check-rust check-rustdoc check-dependencies ## run all lints
+check: check-python check-rust check-rustdoc check-dependencies check-web ## run all lints
 
 wheel: $(VENV)/.build ## build an optimized wheel for this machine in dist/
 	@rm -f dist/*.whl
@@ -56,4 +56,4 @@ dashboards: $(VENV)/.test ## generate configs/grafana/dashboards, and copy them 
 	cp -r configs/grafana/dashboards configs/prometheus/rules configs/helm/mosec/files
 
 clean: ## remove all build output
-	rm -rf target dist $(VENV)
+	rm -rf target dist $(VENV) web/node_modules

@@ -23,6 +23,7 @@ STEPS = [
     # Lints.
     Step("check-rust", f"{MAKE} check-rust check-rustdoc", ("restore",)),
     Step("check-python", f"{MAKE} check-python", ("environments",)),
+    Step("check-web", f"{MAKE} check-web", ("packages",)),
     Step("check-dependencies", f"{MAKE} check-dependencies", ("environments",)),
     Step(
         "check-advisories",

@@ -1,0 +1,4 @@
+import { Header } from "../shared/Header";
+import { mount } from "../shared/mount";
+
+mount(<Header name="Console" />);
