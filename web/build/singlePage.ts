@@ -25,19 +25,24 @@ export function singlePage(name: string, policy: string[]): Plugin[] {
     renderChunk(_code, chunk) {
       modules = chunk.moduleIds;
     },
-    generateBundle(_options, bundle) {
-      const page = bundle["index.html"];
-      if (page?.type !== "asset") this.error("the build has no index.html");
-      const licenses = notice(`${name}.html.gz`, modules);
-      // The licenses require that each copy contains them.
-      const html = `${withPolicy(page.source.toString(), policy)}<!--\n${licenses.replaceAll("-->", "->")}-->\n`;
-      const source = gzipSync(Buffer.from(html), { level: 9, mtime: 0 });
-      if (source.length > MAX_BYTES) {
-        this.error(`${name}.html.gz has ${source.length} bytes, more than ${MAX_BYTES}: use smaller packages`);
-      }
-      delete bundle["index.html"];
-      this.emitFile({ type: "asset", fileName: `${name}.html.gz`, source });
-      this.emitFile({ type: "asset", fileName: `${name}.NOTICE`, source: licenses });
+    generateBundle: {
+      order: "post",
+      handler(_options, bundle) {
+        const page = bundle["index.html"];
+        if (page?.type !== "asset" || Object.keys(bundle).length > 1) {
+          this.error(`expected only index.html, but found ${Object.keys(bundle).join(", ")}`);
+        }
+        const licenses = notice(`${name}.html.gz`, modules);
+        // The licenses require that each copy contains them.
+        const html = `${withPolicy(page.source.toString(), policy)}<!--\n${licenses.replaceAll("-->", "->")}-->\n`;
+        const source = gzipSync(Buffer.from(html), { level: 9, mtime: 0 });
+        if (source.length > MAX_BYTES) {
+          this.error(`${name}.html.gz has ${source.length} bytes, more than ${MAX_BYTES}: use smaller packages`);
+        }
+        delete bundle["index.html"];
+        this.emitFile({ type: "asset", fileName: `${name}.html.gz`, source });
+        this.emitFile({ type: "asset", fileName: `${name}.NOTICE`, source: licenses });
+      },
     },
   };
   return [{ ...viteSingleFile(), apply: "build" }, compress];
