@@ -71,6 +71,9 @@ def main() -> int:
                 start = time.perf_counter()
                 expected = model.encode(texts, batch_size=size)  # sorts the texts by length
                 record(f"model alone, batches of {size}", texts, start)
+                start = time.perf_counter()
+                encode_by_tokens(model, texts, size)
+                record(f"model alone, sorted by tokens, batches of {size}", texts, start)
             for name, server in servers[number % len(servers) :] + servers[: number % len(servers)]:
                 start = time.perf_counter()
                 responses = send_all(server.port, requests, LIST_CLIENTS if options.load == "lists" else CLIENTS)
@@ -79,6 +82,13 @@ def main() -> int:
                 latencies[name] += [seconds for _, seconds in responses]
     print(format_table(rates, latencies))
     return 0
+
+
+def encode_by_tokens(model: Any, texts: list[str], size: int) -> None:
+    """Needs less padding than `encode`, which sorts by characters."""
+    ordered = sorted(texts, key=lambda text: len(model.tokenizer.encode(text, truncation=True)))
+    for start in range(0, len(ordered), size):
+        model.encode(ordered[start : start + size], batch_size=size)
 
 
 def compare_queries(servers: list[tuple[str, RunningServer]], model: Any, options: argparse.Namespace) -> str:
