@@ -49,6 +49,7 @@ RUN sh /usr/local/share/mosec/user.sh
 STOPSIGNAL SIGTERM
 USER mosec
 WORKDIR /var/lib/mosec
+COPY --from=build /out/certs/ /etc/ssl/certs/
 COPY --from=build /out/bin/mosectl /usr/local/bin/
 
 FROM base AS mosectl
@@ -57,7 +58,7 @@ USER root
 RUN mkdir -p /cluster/ca /cluster/admin /cluster/control-1 /cluster/control-2 /cluster/control-3 \
  && chown -R mosec: /cluster && chmod -R go= /cluster
 USER mosec
-COPY configs/compose/init.sh /usr/local/share/mosec/
+COPY configs/compose/init.sh configs/compose/console-login.sh /usr/local/share/mosec/
 ENTRYPOINT ["mosectl"]
 
 FROM base AS control-plane

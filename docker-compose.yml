@@ -1,4 +1,4 @@
-# A cluster on one host: three control-plane members, two gateways, two agents, Prometheus and Grafana.
+# A cluster on one host: three control-plane members, two gateways, two agents, a console, Prometheus and Grafana.
 #   docker-compose up -d
 #   docker-compose run --rm mosectl status
 # See docs/install-compose.md. This file contains no secrets: the certificate authority, certificates and tokens are created in
@@ -56,6 +56,8 @@ x-gateway: &gateway
     MOSEC_IDENTITY: /etc/mosec/identity
     MOSEC_DATA_DIR: /var/lib/mosec
     MOSEC_JOIN_TOKEN: "@/run/mosec/token"
+    # Traces are off while this is empty. See docs/traces.md.
+    MOSEC_OTLP_ENDPOINT: ${MOSEC_OTLP_ENDPOINT:-}
   depends_on:
     tokens: {condition: service_completed_successfully}
   healthcheck:
@@ -194,6 +196,42 @@ services:
     volumes: ["admin:/etc/mosec/identity", "./examples:/examples:ro", "/var/tmp"]
     working_dir: /examples
 
+  # Creates the identity of the console, which therefore never sees that of the admin.
+  console-login:
+    <<: *one-off
+    image: mosec.invalid/console-login:${MOSEC_VERSION:-0.3.0}
+    build: {context: ., target: mosectl, args: *args}
+    entrypoint: [sh, /usr/local/share/mosec/console-login.sh]
+    environment:
+      <<: *admin-env
+      MOSEC_IDENTITY: /cluster/admin
+    depends_on:
+      tokens: {condition: service_completed_successfully}
+    volumes: ["admin:/cluster/admin:ro", "console-etc:/etc/mosec"]
+
+  console:
+    <<: *built
+    image: mosec.invalid/console:${MOSEC_VERSION:-0.3.0}
+    build: {context: ., target: mosectl, args: *args}
+    command:
+      - console
+      - --listen=0.0.0.0:7480
+      - --renew
+      - --gateway=http://127.0.0.1:8000
+      - --link-command=docker-compose exec console mosectl console --print-link $$(docker-compose port console 7480)
+    environment:
+      <<: *admin-env
+      MOSEC_CONSOLE_TOKEN_FILE: /etc/mosec/token
+    # By default, Docker chooses a free port, because a taken one would fail `up`.
+    ports: ["127.0.0.1:${MOSEC_CONSOLE_PORT:-}:7480"]
+    depends_on:
+      console-login: {condition: service_completed_successfully}
+    healthcheck:
+      <<: *health
+      test: [CMD, mosectl, health, "127.0.0.1:7480"]
+    volumes: ["console-etc:/etc/mosec"]
+    mem_limit: 512m
+
   prometheus:
     <<: *image
     image: prom/prometheus:v3.5.0
@@ -260,5 +298,6 @@ volumes:
   agent-1-data:
   agent-2-etc:
   agent-2-data:
+  console-etc:
   prometheus:
   grafana:

@@ -36,6 +36,7 @@ PYTHON_LOCKS = [
     ("autoscaling.in", "autoscaling.txt", TESTED_VERSIONS),
     ("release.in", "release.txt", TESTED_VERSIONS),
     ("plasma.in", "plasma.txt", ()),
+    ("phoenix.in", "phoenix.txt", ()),
     ("tools.in", "tools.txt", ()),
     ("../examples/chat_engine/requirements.txt", "../examples/chat_engine/requirements.lock", FOR_NODES),
     ("../examples/ocr/requirements.txt", "../examples/ocr/requirements.lock", FOR_NODES),

@@ -13,12 +13,12 @@ endif
 # Most tests wait for other processes, so suites run more tests at a time than small machines have cores.
 PYTEST := python -m pytest -q -rfEs
 PARALLEL := --dist loadfile -n
-MODEL_EXAMPLES := $(addprefix examples/,chat chat_engine embedding image_classification rag rerank speech stable_diffusion steps)
+MODEL_EXAMPLES := $(addprefix examples/,chat chat_engine embedding image_classification many_models rag rerank speech stable_diffusion steps)
 # The profiles in .config/nextest.toml select the Rust tests. Without nextest, `cargo test` runs them.
 NEXTEST := $(shell $(CARGO) nextest --version >/dev/null 2>&1 && echo $(CARGO) nextest run --workspace)
 
 test-slow: test-cluster test-timing test-examples test-compat test-generation test-hosts test-releases test-behavior
-test-slow: test-calls test-python-slow test-clients test-models test-loom test-install test-observability ## run the suites that `make test` omits, except Compose and Kubernetes
+test-slow: test-web test-calls test-python-slow test-clients test-models test-loom test-install test-observability ## run the suites that `make test` omits, except Compose and Kubernetes
 
 # These files start clusters, engines, other interpreters or many servers, or wait for time limits.
 SLOW_PYTHON := api_mixins calls deploy* engines fatal_requests model_files_argument monitoring own_process public pythons \
@@ -59,7 +59,7 @@ test-timing: wheel-dev programs ## test the promises about time, which needs a q
 test-examples: wheel-dev ## test the examples that download no model
 	$(BIN)/$(PYTEST) $(PARALLEL) 2 examples $(MODEL_EXAMPLES:%=--ignore=%)
 
-test-models: $(MODELS)/.wheel-dev $(LLAMA)/.installed ## test real models and PyTorch programs (installs 6 GB of packages and 1 GB of models)
+test-models: $(MODELS)/.wheel-dev $(LLAMA)/.installed $(if $(FULL),target/phoenix-venv/.installed) ## test real models and PyTorch programs (installs 6 GB of packages and 1 GB of models)
 	PATH="$$PATH:$(CURDIR)/$(LLAMA)/bin" $(MODELS)/bin/$(PYTEST) $(PARALLEL) 2 $(MODEL_EXAMPLES) tests/pytorch
 
 test-compat: wheel-dev $(REFERENCE)/.installed ## run the same services on MOSEC from PyPI and on this project, and compare
@@ -68,8 +68,8 @@ test-compat: wheel-dev $(REFERENCE)/.installed ## run the same services on MOSEC
 test-generation: wheel-dev ## test engines and generators during failures and updates
 	$(BIN)/$(PYTEST) tests/generation $(if $(FULL),-vv -s --full,$(PARALLEL) 2)
 
-test-calls: wheel-dev ## test calls between stages on two nodes, during failures and updates
-	$(BIN)/$(PYTEST) $(PARALLEL) 2 tests/calls
+test-calls: wheel-dev ## test calls between stages on two nodes, during failures and updates, and traces
+	$(BIN)/$(PYTEST) $(PARALLEL) 2 tests/calls tests/traces
 
 # The clients get a network with only loopback, because some of them download files by default.
 test-clients: target/clients-venv/.wheel-dev $(LLAMA)/.installed ## test the clients of docs/clients.md with llama.cpp and with workers
@@ -91,6 +91,12 @@ test-install: wheel-dev target/linters-env/.installed | $(if $(FULL),target/inst
 
 test-observability: wheel-dev ## test alerts, rules and dashboards
 	$(BIN)/$(PYTEST) $(PARALLEL) 2 tests/observability
+
+test-web: wheel-dev web/node_modules/.installed $(if $(FULL),$(MODELS)/.wheel-dev) ## test the playground and the console in Chromium
+	$(BIN)/$(PYTEST) $(PARALLEL) 2 tests/web
+
+screenshots: wheel-dev $(MODELS)/.wheel-dev ## take the screenshots in docs/img, with Chromium and real models
+	PYTHONPATH=tests $(BIN)/python tests/web/screenshots.py
 
 test-loom: ## model-check the shared-memory ring
 	RUSTFLAGS="--cfg loom" $(CARGO) test -p mosec-shm-ring --lib --release --target-dir target/loom -- $(if $(FULL),--include-ignored) loom

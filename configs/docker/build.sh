@@ -6,6 +6,10 @@ set -eu
 artifacts=$1
 out=$2
 programs="mosectl mosec-gateway mosec-node-agent mosec-control-plane"
+# Debian's slim image has no public authorities, which gateways need for a receiver of traces with HTTPS.
+authorities=/etc/ssl/certs/ca-certificates.crt
+mkdir -p "$out/certs"
+[ ! -f "$authorities" ] || cp "$authorities" "$out/certs/"
 case $artifacts in
   source)
     cargo build --release --locked -p mosectl -p mosec-gateway -p mosec-node-agent -p mosec-control-plane

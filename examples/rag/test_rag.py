@@ -1,5 +1,7 @@
 """Asks for facts that only the documents contain, with real models and OpenAI's client."""
 
+import contextlib
+import json
 import os
 import runpy
 import shutil
@@ -10,7 +12,7 @@ from pathlib import Path
 
 import openai
 import pytest
-from kit import Cluster, Program
+from kit import ROOT, Cluster, Program, Sandbox, fetch_text, free_address, wait_until
 from pypdf import PdfWriter
 from pypdf.generic import DictionaryObject, NameObject, StreamObject
 
@@ -78,7 +80,13 @@ def url(request, serve, script):
         with serve(script, "standalone", env=ONE_THREAD) as service:
             yield service.url
         return
-    with Cluster(env=ONE_THREAD) as cluster:
+    with on_two_nodes(script) as url:
+        yield url
+
+
+@contextlib.contextmanager
+def on_two_nodes(script, **env):
+    with Cluster(env=ONE_THREAD | env) as cluster:
         cluster.start(agents=0)
         for number in (1, 2):
             home = cluster.directory / f"home-{number}"
@@ -126,6 +134,42 @@ def test_client_gets_errors_of_the_engine(url, client):
     with pytest.raises(openai.BadRequestError) as raised:
         client.connect(url).chat.completions.create(model="any", messages=messages, stream=True)
     assert "context size" in raised.value.body["message"]
+
+
+@pytest.fixture
+def phoenix():
+    """Returns the URL of a real receiver of traces, which contacts no other host."""
+    host, port = free_address().split(":")
+    with Sandbox() as sandbox:
+        settings = {"HOST": host, "PORT": port, "GRPC_PORT": 0, "WORKING_DIR": sandbox.directory}
+        settings |= {"ALLOW_EXTERNAL_RESOURCES": False, "TELEMETRY_ENABLED": False, "DISABLE_AGENT_ASSISTANT": True}
+        settings["ALLOWED_SANDBOX_PROVIDERS"] = "NONE"
+        env = {f"PHOENIX_{name}": value for name, value in settings.items()}
+        sandbox.spawn("phoenix", ROOT / "target/phoenix-venv/bin/phoenix", "serve", env=env)
+        url = f"http://{host}:{port}"
+        sandbox.wait_until(lambda: fetch_text(f"{url}/healthz"), "the start of Phoenix", ignore=(OSError,))
+        yield url
+
+
+@pytest.mark.long
+def test_phoenix_shows_one_trace_across_two_nodes(phoenix, script, client):
+    root = "POST /v1/chat/completions"
+    parents = {"Answer_3 worker": root} | {f"call {name}": root for name in CALLEES}
+    parents |= {f"{name} {step}": f"call {name}" for name in CALLEES for step in ("queue", "worker")}
+
+    def complete_trace():
+        spans = json.loads(fetch_text(f"{phoenix}/v1/projects/default/spans"))["data"]
+        return spans if {span["name"] for span in spans} >= {root, *parents} else None
+
+    with on_two_nodes(script, MOSEC_OTLP_ENDPOINT=phoenix) as url:
+        assert FACTS[QUESTION] in "".join(client.ask(url, QUESTION, max_tokens=16))
+        spans = wait_until(complete_trace, "all spans")
+    assert len({span["context"]["trace_id"] for span in spans}) == 1
+    names = {span["context"]["span_id"]: span["name"] for span in spans}
+    assert {span["name"]: names.get(span["parent_id"]) for span in spans}.items() >= parents.items()
+    nodes = {span["name"]: span["attributes"].get("mosec.node") for span in spans}
+    for name in CALLEES:
+        assert {nodes[f"call {name}"], nodes[f"{name} worker"]} == {"agent-1", "agent-2"}
 
 
 @pytest.mark.long

@@ -6,6 +6,7 @@ use std::num::NonZeroUsize;
 use std::path::PathBuf;
 
 use clap::Parser;
+use mosec_telemetry::traces::TraceOptions;
 use mosec_telemetry::{Program, ServiceMetricsConfig, create_runtime, stop_on_signal};
 use mosec_types::units::{parse_mebibytes, parse_number};
 use mosec_wire::control::{JoinTarget, host_name, load_or_join, parse_address};
@@ -72,6 +73,8 @@ struct Args {
     log_level: String,
     #[command(flatten)]
     http: HttpOptions,
+    #[command(flatten)]
+    traces: TraceOptions,
 }
 
 /// Parses a port. `variable`: the value of `MOSEC_PORT`.
@@ -103,6 +106,7 @@ fn run(args: Args) -> anyhow::Result<()> {
         address: args.address,
         port: args.port,
         http: args.http,
+        tracer: args.traces.start(runtime.handle())?,
         data_dir: args.data_dir,
         service_metrics: ServiceMetricsConfig {
             namespace: args.namespace,
@@ -129,6 +133,7 @@ fn run(args: Args) -> anyhow::Result<()> {
         let stop = stop_on_signal()?;
         let service = Service::new(ports, config, args.control_plane, identity, Some(args.identity))?;
         tracing::info!(address = %service.local_addr()?, "http service is running");
+        tracing::info!(url = %service.playground_url()?, "try it in the playground");
         service.run(stop).await
     })
 }

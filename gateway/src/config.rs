@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mosec_telemetry::ServiceMetricsConfig;
+use mosec_telemetry::traces::Tracer;
 
 use crate::options::HttpOptions;
 
@@ -20,6 +21,10 @@ pub struct Config {
     pub http: HttpOptions,
     /// File or pipe for the access log. If `None`, it goes to standard output.
     pub access_log_output: Option<Arc<File>>,
+    /// `None` if traces are off.
+    pub tracer: Option<Tracer>,
+    /// Whether the gateway is part of `python server.py`, and not of a cluster.
+    pub is_script: bool,
     /// Directory for the last topology, so that the gateway can start without the control plane. If `None`,
     /// the topology is not saved.
     pub data_dir: Option<PathBuf>,
@@ -73,6 +78,8 @@ impl Default for Config {
             port: 8000,
             http: HttpOptions::default(),
             access_log_output: None,
+            tracer: None,
+            is_script: false,
             data_dir: None,
             service_metrics: ServiceMetricsConfig::default(),
             compression: false,

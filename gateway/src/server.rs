@@ -23,6 +23,7 @@ use crate::listen::accept::accept_connections;
 use crate::listen::admin;
 use crate::listen::port::{Ports, listen};
 use crate::listen::tls::Tls;
+use crate::pages::playground;
 use crate::routing::topology;
 use crate::shared::Shared;
 
@@ -64,6 +65,11 @@ impl Gateway {
 
     pub fn local_addr(&self) -> io::Result<SocketAddr> {
         self.listener.local_addr()
+    }
+
+    /// Returns the URL of the playground for a browser on this host.
+    pub fn playground_url(&self) -> io::Result<String> {
+        Ok(playground::url(self.local_addr()?, self.tls.is_some()))
     }
 
     /// Returns the address of the admin port, if there is one.
@@ -173,6 +179,9 @@ impl Gateway {
         }
         if let Some(log) = &self.shared.access_log {
             log.flush().await;
+        }
+        if let Some(tracer) = &self.shared.config.tracer {
+            tracer.flush().await;
         }
         topology_task.await.context("the topology watcher failed")
     }

@@ -31,7 +31,7 @@ pub(crate) struct Shared {
     pub(crate) process_metrics: MetricsRegistry,
     next_request_id: AtomicU64,
     pub(crate) failure_log: FailureLog,
-    /// `None` if it is off.
+    /// `None` if both the log and traces are off.
     pub(crate) access_log: Option<AccessLog>,
     pub(crate) body_memory: BodyMemory,
     /// The part of `body_memory` for requests that wait for a start, so that running pipelines keep most of it.
@@ -57,8 +57,9 @@ impl Shared {
             )
         };
         let access_log = config.http.access_log.then(start_log).transpose();
+        let access_log = access_log.context("cannot start the access log")?;
         Ok(Self {
-            access_log: access_log.context("cannot start the access log")?,
+            access_log: access_log.or_else(|| config.tracer.is_some().then(AccessLog::without_output)),
             admission: Admission::new(metrics.requests_in_flight.clone()),
             clients: Clients::new(&config, &metrics),
             keys: Keys::new(&metrics.registry)?,

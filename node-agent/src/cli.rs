@@ -10,6 +10,7 @@ use std::time::Duration;
 use anyhow::Context as _;
 use clap::Parser;
 use mosec_shm_ring::ShmBackend;
+use mosec_telemetry::traces::TraceOptions;
 use mosec_telemetry::{Program, create_runtime, stop_on_signal};
 use mosec_types::units::{parse_duration, parse_mebibytes, parse_number};
 use mosec_types::{Gpu, NodeId};
@@ -127,6 +128,8 @@ struct Args {
     /// Log level (debug, info, warning or error), or a filter such as `mosec=debug`.
     #[arg(long, env = "MOSEC_LOG_LEVEL", default_value = "info")]
     log_level: String,
+    #[command(flatten)]
+    traces: TraceOptions,
 }
 
 fn parse_label(text: &str) -> Result<(String, String), String> {
@@ -191,6 +194,7 @@ fn isolation_settings(args: &Args) -> anyhow::Result<Option<isolation::Settings>
 fn run(args: Args) -> anyhow::Result<()> {
     let isolation = isolation_settings(&args)?;
     let runtime = create_runtime(args.threads)?;
+    let tracer = args.traces.start(runtime.handle())?;
     // This comes before joining the cluster. If a port is in use, the token is therefore not used up.
     let host_resources = HostResources::acquire(args.listen, args.advertise, args.admin, args.data_dir);
     let host_resources = runtime.block_on(host_resources)?;
@@ -206,6 +210,7 @@ fn run(args: Args) -> anyhow::Result<()> {
     let identity = runtime.block_on(load_or_join(&target, args.join_token.as_deref()))?;
     let mut config = Config::new(NodeId::new(identity.name())?);
     config.python = args.python;
+    config.tracer.clone_from(&tracer);
     config.inherited_env = InheritedEnv::Listed(args.worker_env);
     config.forward_grace = args.forward_grace;
     config.max_starts = args.max_starts.map_or(config.max_starts, NonZeroUsize::get);
@@ -242,7 +247,11 @@ fn run(args: Args) -> anyhow::Result<()> {
         let stop = stop_on_signal()?;
         let service = service::Service::build(options).await?;
         tracing::info!(address = service.address(), "node agent is running");
-        service.with_leave_timeout(args.leave_on_stop).run(stop).await
+        let result = service.with_leave_timeout(args.leave_on_stop).run(stop).await;
+        if let Some(tracer) = tracer {
+            tracer.flush().await;
+        }
+        result
     })
 }
 

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use mosec_shm_ring::ArenaConfig;
 use mosec_telemetry::ServiceMetricsConfig;
+use mosec_telemetry::traces::Tracer;
 use mosec_types::NodeId;
 
 use crate::gpus::Device;
@@ -47,6 +48,8 @@ pub struct Config {
     pub template_bytes: Option<u64>,
     /// Prefixes of the URLs in `model_files` for which the credentials of this node apply. Each ends with a slash.
     pub s3_credentials_for: Vec<String>,
+    /// Exports a span for each call. `None` if traces are off.
+    pub tracer: Option<Tracer>,
 }
 
 /// Default of [`Config::forward_grace`]. Most calls of native code take less time.
@@ -73,6 +76,7 @@ impl Config {
             model_cache_bytes: 200 << 30,
             template_bytes: None,
             s3_credentials_for: Vec::new(),
+            tracer: None,
         }
     }
 }

@@ -1,6 +1,7 @@
 """Starts clusters and servers for tests and benchmarks. tests/README.md has an example.
 
-The kit runs in several virtual environments, so it uses only the standard library. Only `plugin` imports pytest.
+The kit runs in several virtual environments, so it uses only the standard library. Only `plugin` imports pytest,
+only `browser` Selenium, and only `otlp` OpenTelemetry.
 """
 
 from .addresses import HOST, free_address, free_port

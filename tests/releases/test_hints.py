@@ -42,6 +42,7 @@ SHARED = {
     ("mosectl/src/commands/up.rs", "--keys"): DEPLOY,
     ("mosectl/src/connect", "--ca-dir"): ["mosec-control-plane"],
     ("mosectl/src/manifest", "--worker-env"): ["mosec-node-agent"],
+    ("python-worker/python/mosec/_options", "--otlp-endpoint"): ["mosec-gateway"],
     ("python-worker/python/mosec/_user_code", "--check"): DEPLOY,
     ("python-worker/python/mosec/_user_code", "--source"): DEPLOY,
 }

@@ -17,6 +17,7 @@ mod policy;
 mod registry;
 mod request;
 mod target;
+mod traces;
 
 pub use dispatcher::Dispatcher;
 pub use dispatcher::config::StageConfig;
@@ -34,3 +35,4 @@ pub use request::{
     timing,
 };
 pub use target::{BatchOwner, DispatchedBatch, Target};
+pub use traces::TracedStages;

@@ -1,10 +1,11 @@
-//! Startup, logging, metrics and the admin endpoint for all processes.
+//! Startup, logging, metrics, traces and the admin endpoint for all processes.
 
 mod admin;
 mod clock;
 mod log;
 mod metrics;
 mod startup;
+pub mod traces;
 
 pub use admin::Admin;
 pub use clock::now_unix_ms;

@@ -1,12 +1,15 @@
 //! The content of a line of the access log, and its JSON. Pure.
 
 use std::net::IpAddr;
+use std::ops::Range;
 use std::time::Duration;
 
 use hyper::{Method, Uri};
+use mosec_telemetry::traces::OpenSpan;
 use mosec_types::{ErrorCode, RequestId, Revision, Span, SpanKind};
 use percent_encoding::{CONTROLS, percent_encode};
 use serde::Serialize;
+use tokio::time::Instant;
 
 /// Maximum sizes of texts. They keep a line below 4 KiB, which a pipe accepts in one piece.
 const MAX_METHOD_BYTES: usize = 32;
@@ -14,9 +17,9 @@ const MAX_TEXT_BYTES: usize = 256;
 
 /// The facts about one request. Each is `None` until a step of the request knows it.
 pub(crate) struct Line {
-    client: IpAddr,
-    method: Option<String>,
-    path: Option<String>,
+    pub(super) client: IpAddr,
+    pub(super) method: Option<String>,
+    pub(super) path: Option<String>,
     pub(crate) request_id: Option<RequestId>,
     /// Name of the API key.
     pub(crate) key: Option<String>,
@@ -27,12 +30,16 @@ pub(crate) struct Line {
     pub(crate) counted_status: Option<u16>,
     pub(crate) error: Option<&'static str>,
     /// Time of the wait for a stopped pipeline.
-    pub(crate) start: Option<Duration>,
+    pub(crate) start: Option<Range<Instant>>,
     queue: Option<Duration>,
     worker: Option<Duration>,
     pub(crate) first_byte: Option<Duration>,
     pub(crate) request_bytes: Option<u64>,
     pub(crate) response_bytes: u64,
+    pub(crate) input_tokens: Option<u32>,
+    pub(crate) output_tokens: Option<u32>,
+    /// Set if traces are on.
+    pub(crate) span: Option<OpenSpan>,
     /// Whether the request gets no line.
     pub(crate) is_omitted: bool,
 }
@@ -63,6 +70,9 @@ impl Line {
             first_byte: None,
             request_bytes: None,
             response_bytes: 0,
+            input_tokens: None,
+            output_tokens: None,
+            span: None,
             is_omitted: false,
         }
     }
@@ -88,14 +98,23 @@ impl Line {
         self.worker = sum(&[SpanKind::Worker]);
     }
 
+    pub(super) fn status(&self) -> u16 {
+        let status = self.counted_status.or(self.sent_status);
+        status.unwrap_or(ErrorCode::Cancelled.http_status())
+    }
+
     /// Returns the line with its line feed. It has the keys of all other JSON logs.
     pub(super) fn to_json(&self, timestamp: &str, total: Duration) -> Vec<u8> {
         let route = self.route.as_ref();
         let short = |text| shorten(text, MAX_TEXT_BYTES);
-        let status = self.counted_status.or(self.sent_status);
         let fields = Fields {
             message: "request",
             request_id: self.request_id.map(|id| id.to_hex()),
+            trace_id: self
+                .span
+                .as_ref()
+                .filter(|span| span.is_sampled())
+                .map(OpenSpan::trace_id),
             client: self.client,
             key: self.key.as_deref().map(short),
             method: self.method.as_deref(),
@@ -104,10 +123,10 @@ impl Line {
             model: route.and_then(|route| route.model.as_deref()).map(short),
             pipeline: route.map(|route| route.pipeline.as_str()),
             revision: route.map(|route| route.revision.to_string()),
-            status: status.unwrap_or(ErrorCode::Cancelled.http_status()),
+            status: self.status(),
             sent_status: self.sent_status,
             error: self.error,
-            start_ms: self.start.map(millis),
+            start_ms: self.start.as_ref().map(|time| millis(time.end - time.start)),
             queue_ms: self.queue.map(millis),
             worker_ms: self.worker.map(millis),
             first_byte_ms: self.first_byte.map(millis),
@@ -141,6 +160,8 @@ struct Record<'a> {
 struct Fields<'a> {
     message: &'a str,
     request_id: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    trace_id: Option<String>,
     client: IpAddr,
     key: Option<&'a str>,
     method: Option<&'a str>,
@@ -162,7 +183,7 @@ struct Fields<'a> {
     response_bytes: u64,
 }
 
-fn millis(time: Duration) -> f64 {
+pub(super) fn millis(time: Duration) -> f64 {
     time.as_micros() as f64 / 1000.0
 }
 

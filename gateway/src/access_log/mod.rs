@@ -2,9 +2,11 @@
 //!
 //! The steps of a request call [`record`] to add what they know to its [`Entry`]. They find the entry in a task-local
 //! variable, so their futures and arguments do not grow. When the entry is dropped, its line goes to the [`output`].
+//! Requests also have an entry if traces are on, and the same facts then become their [`span`].
 
 mod line;
 mod output;
+mod span;
 
 use std::fs::File;
 use std::io;
@@ -24,7 +26,7 @@ use self::output::Output;
 /// Maximum size of the lines that wait for the output: about 8000 lines. As many may be in the write call.
 const BUFFER_BYTES: usize = 4 << 20;
 
-/// Whether this process has an access log. If not, [`record`] does not even look for an entry.
+/// Whether this process has an access log or traces. If not, [`record`] does not even look for an entry.
 static EXISTS: AtomicBool = AtomicBool::new(false);
 
 tokio::task_local! {
@@ -33,7 +35,7 @@ tokio::task_local! {
 
 /// The access log of a gateway. Clones share it.
 #[derive(Clone)]
-pub(crate) struct AccessLog(Arc<Output>);
+pub(crate) struct AccessLog(Option<Arc<Output>>);
 
 impl AccessLog {
     /// Starts a log in `file`, or in standard output. `dropped` counts the lines that cannot be written.
@@ -44,7 +46,13 @@ impl AccessLog {
             // The lock of `Stdout` keeps these lines apart from those of an agent in the same process.
             None => Output::start(io::stdout(), BUFFER_BYTES, dropped),
         };
-        Ok(Self(Arc::new(output?)))
+        Ok(Self(Some(Arc::new(output?))))
+    }
+
+    /// Returns a log whose entries only serve traces.
+    pub(crate) fn without_output() -> Self {
+        EXISTS.store(true, Ordering::Relaxed);
+        Self(None)
     }
 
     /// Creates the entry of a request that has just arrived.
@@ -65,7 +73,7 @@ impl AccessLog {
 
     /// Waits for a limited time until all lines are written.
     pub(crate) async fn flush(&self) {
-        let output = self.0.clone();
+        let Some(output) = self.0.clone() else { return };
         // This fails only if the runtime stops. Dropping the output then flushes it.
         let _ = tokio::task::spawn_blocking(move || output.flush()).await;
     }
@@ -75,7 +83,7 @@ impl AccessLog {
 pub(crate) struct Entry {
     line: Mutex<Line>,
     started: Instant,
-    output: Arc<Output>,
+    output: Option<Arc<Output>>,
 }
 
 impl Entry {
@@ -102,10 +110,13 @@ impl Entry {
 impl Drop for Entry {
     fn drop(&mut self) {
         let (total, line) = (self.elapsed(), self.line.get_mut());
-        if !line.is_omitted {
-            self.output
-                .push(&line.to_json(&mosec_telemetry::log_timestamp(), total));
+        if line.is_omitted {
+            return;
         }
+        if let Some(output) = &self.output {
+            output.push(&line.to_json(&mosec_telemetry::log_timestamp(), total));
+        }
+        span::end(line, self.started..self.started + total);
     }
 }
 

@@ -130,9 +130,9 @@ fn respond_with_log(
     shared: Arc<Shared>,
     guard: ActiveRequest,
     client: IpAddr,
-    http: hyper::Request<Incoming>,
+    mut http: hyper::Request<Incoming>,
 ) -> BoxFuture<'static, Responded> {
-    let entry = logged::begin(&shared, client, &http);
+    let entry = logged::begin(&shared, client, &mut http);
     let response = respond(shared, guard, client, http);
     match entry {
         Some(entry) => Box::pin(logged::follow(entry, response)),

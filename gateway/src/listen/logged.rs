@@ -1,4 +1,4 @@
-//! Follows a request and its response for the access log. Without the log, requests never get here.
+//! Follows a request and its response for the access log and for traces. Without both, requests never get here.
 
 use std::convert::Infallible;
 use std::net::IpAddr;
@@ -18,8 +18,8 @@ use crate::shared::Shared;
 
 pub(super) type Responded = Result<Response<CountedBody>, Infallible>;
 
-/// Creates the entry of a request, if there is an access log.
-pub(super) fn begin(shared: &Shared, peer: IpAddr, http: &Request<Incoming>) -> Option<Arc<Entry>> {
+/// Creates the entry of a request, and begins its span if traces are on.
+pub(super) fn begin(shared: &Shared, peer: IpAddr, http: &mut Request<Incoming>) -> Option<Arc<Entry>> {
     let log = shared.access_log.as_ref()?;
     let forwarded = shared
         .clients
@@ -27,6 +27,9 @@ pub(super) fn begin(shared: &Shared, peer: IpAddr, http: &Request<Incoming>) -> 
         .unwrap_or_default();
     let mut line = Line::of_request(*forwarded.first().unwrap_or(&peer), http.method(), http.uri());
     line.request_bytes = http.body().size_hint().exact();
+    if let Some(tracer) = &shared.config.tracer {
+        line.span = Some(tracer.begin_request(http.headers_mut()));
+    }
     Some(log.begin(line))
 }
 

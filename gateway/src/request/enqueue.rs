@@ -6,14 +6,15 @@ use bytes::Bytes;
 use hyper::http::request::Parts;
 use hyper::{HeaderMap, Method};
 use mosec_dispatch::{
-    AffinityKey, Outcome, Payload, Request, Responder, ResponseSink, Returned, Stream, Tunnel, affinity,
-    crash_check, pin,
+    AffinityKey, Outcome, Payload, Request, Responder, ResponseSink, Returned, Stream, TracedStages, Tunnel,
+    affinity, crash_check, pin,
 };
 use mosec_types::{ErrorCode, ReplicaId, RequestId};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
 use super::headers;
+use crate::access_log;
 use crate::http::errors::ErrorFormat;
 use crate::http::events::{self, EventStream};
 use crate::on_demand::gate::OpenRequest;
@@ -38,7 +39,7 @@ pub(super) fn enqueue(
     loop {
         let headers = headers::collect(&received.first_lines, &route.headers, http_headers)?;
         let (responder, response) = PendingResponse::new(route, http_headers, received);
-        let request = Request {
+        let mut request = Request {
             id: received.id,
             route: route.index,
             deadline: received.deadline(route),
@@ -53,6 +54,11 @@ pub(super) fn enqueue(
             stream: Stream::new(route.pipeline.timeout),
             responder,
         };
+        access_log::record(|line| {
+            if let Some(span) = &line.span {
+                request.add_to_trace(span, traced_stages(route));
+            }
+        });
         let dispatcher = router.dispatchers.dispatcher(route.first_stage);
         let rejected = match &dispatcher {
             None => Some((request, ErrorCode::NoReplica)),
@@ -73,6 +79,15 @@ pub(super) fn enqueue(
         let successor = router.select_successor(route, &received.method, http_headers);
         *route = successor.inspect_err(|&code| count_rejection(route, code))?;
         is_last_attempt = true;
+    }
+}
+
+fn traced_stages(route: &Route) -> TracedStages {
+    TracedStages {
+        pipeline: route.pipeline.clone(),
+        first: route.first_stage.stage,
+        last: route.last_stage,
+        own_node: None,
     }
 }
 

@@ -89,7 +89,7 @@ async fn hold(
     let open = wait(shared, gate, route).await;
     early_head::set_waiting(http.extensions(), None);
     let waited = began.elapsed();
-    access_log::record(|line| line.start = Some(waited));
+    access_log::record(|line| line.start = Some(began..began + waited));
     http.extensions_mut().insert(Arc::new(open?));
     gate.waits.observe(waited.as_secs_f64());
     Ok((

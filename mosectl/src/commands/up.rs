@@ -1,18 +1,24 @@
 //! `mosectl up`: runs a whole cluster in this process.
 
+use std::io::IsTerminal as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::Context as _;
 use mosec_control_plane::Keyring;
+use mosec_telemetry::traces::TraceOptions;
 use mosec_telemetry::{LogFormat, init_logging, stop_on_signal};
 use mosec_types::topology::NodeHealth;
 use mosec_types::units::parse_number;
 use mosec_wire::control::{ClientConfig, ControlClient};
 use tokio::time::{Instant, sleep};
+use tokio_util::task::AbortOnDropHandle;
 
+use crate::connect::connect_to_local;
 use crate::connect::context::{Context, ContextDir, PublishedContext};
 use crate::connect::login::LoginDir;
+use crate::console::token::Token;
+use crate::console::{self, Console};
 use crate::deploy::script;
 use crate::failure::{Failure, Result};
 use crate::local::{LocalCluster, Options};
@@ -60,6 +66,8 @@ pub(crate) struct Args {
     log_level: String,
     #[command(flatten)]
     http: mosec_gateway::HttpOptions,
+    #[command(flatten)]
+    traces: TraceOptions,
 }
 
 fn parse_agents(text: &str) -> Result<u16, &'static str> {
@@ -78,6 +86,7 @@ pub(crate) fn run(args: Args) -> Result {
         data_dir,
         http,
         secrets_key,
+        traces,
         ..
     } = args;
     let python = script::working_interpreter(&python)?;
@@ -102,6 +111,7 @@ pub(crate) fn run(args: Args) -> Result {
         python,
         data_dir,
         keyring,
+        traces,
     };
     let runtime = tokio::runtime::Runtime::new()?;
     let result = runtime.block_on(serve(&options, temp_dir.is_some()));
@@ -152,6 +162,11 @@ async fn serve(options: &Options, is_temporary: bool) -> Result {
         pid: std::process::id(),
     };
     print_to_stderr(&format!("control plane on {}\n", cluster.control_plane_address()));
+    print_to_stderr(&format!(
+        "playground on {}{}\n",
+        cluster.url(),
+        mosec_gateway::PLAYGROUND_PATH
+    ));
     if let Some(address) = cluster.admin_address()? {
         print_to_stderr(&format!("metrics and health checks on http://{address}\n"));
     }
@@ -161,6 +176,14 @@ async fn serve(options: &Options, is_temporary: bool) -> Result {
     let ready = tokio::select! {
         ended = &mut running => return Ok(ended??),
         ready = wait_until_ready(&client, options.agents) => ready,
+    };
+    // The link gives the rights of an admin, so it must not reach logs or scripts.
+    let is_interactive = std::io::stdout().is_terminal() && std::io::stderr().is_terminal();
+    let _console = if is_interactive && ready.is_ok() {
+        let warn = |failure| print_to_stderr(&format!("warning: there is no console: {failure}\n"));
+        start_console(&context).await.map_err(warn).ok()
+    } else {
+        None
     };
     let published = match ready {
         Ok(report) => announce(&report, &context),
@@ -178,6 +201,16 @@ async fn serve(options: &Options, is_temporary: bool) -> Result {
     let ended = running.await;
     published?;
     Ok(ended??)
+}
+
+/// Prints the link of a console, which runs until the result is dropped.
+async fn start_console(context: &Context) -> Result<AbortOnDropHandle<()>> {
+    let (cluster, token) = (connect_to_local(context)?, Token::random());
+    let (listener, url) = console::listen(console::DEFAULT_ADDRESS).await?;
+    print_to_stderr(&format!("console on {}\n", token.link(&url)));
+    Ok(AbortOnDropHandle::new(tokio::spawn(
+        Console::new(cluster, token).run(listener),
+    )))
 }
 
 fn start_failure(error: anyhow::Error) -> Failure {

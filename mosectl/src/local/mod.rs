@@ -20,6 +20,7 @@ use mosec_control_plane::{
 };
 use mosec_files::durable;
 use mosec_node_agent::{HostResources, host};
+use mosec_telemetry::traces::TraceOptions;
 use mosec_types::{Capacity, NodeId};
 use mosec_wire::tls::{Identity, Role};
 use tokio::net::TcpListener;
@@ -41,6 +42,7 @@ pub(crate) struct Options {
     pub(crate) address: String,
     pub(crate) port: u16,
     pub(crate) http: mosec_gateway::HttpOptions,
+    pub(crate) traces: TraceOptions,
     /// Number of node agents, named `node-1` and so on.
     pub(crate) agents: u16,
     /// If empty, the GPUs are detected.
@@ -85,10 +87,12 @@ impl LocalCluster {
             .context("cannot listen on loopback")?;
         let control_plane_addresses = vec![listener.local_addr()?.to_string()];
 
+        let tracer = options.traces.start(&tokio::runtime::Handle::current())?;
         let config = mosec_gateway::Config {
             address: options.address.clone(),
             port: options.port,
             http: options.http.clone(),
+            tracer: tracer.clone(),
             ..Default::default()
         };
         let gateway = identity(Role::Gateway, "gateway")?;
@@ -109,6 +113,7 @@ impl LocalCluster {
                 .filter(|(index, _)| is_assigned(*index));
             config.devices = devices.map(|(_, device)| device.clone()).collect();
             config.python.clone_from(&options.python);
+            config.tracer.clone_from(&tracer);
             // Workers inherit all variables, because the user who starts the cluster also wrote the code that it runs.
             config.inherited_env = mosec_node_agent::InheritedEnv::All;
             config.log_limits = Some(mosec_node_agent::LogLimits::default());

@@ -15,6 +15,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 use super::callee::{Callee, Kind};
 use super::frame::{NewCall, Reply};
 use super::http;
+use super::trace::{CallSpan, CallTracer};
 use crate::pool::worker::engine::send_request;
 
 /// Maximum size of one `Data` frame, so that a large response does not delay those of other calls.
@@ -56,6 +57,7 @@ pub(super) struct Call<'a> {
     events: mpsc::UnboundedReceiver<Event>,
     started: Instant,
     is_traced: bool,
+    span: Option<Box<CallSpan>>,
     status: u16,
     code: ErrorCode,
 }
@@ -85,19 +87,25 @@ impl ResponseSink for Sink {
 
 impl<'a> Call<'a> {
     /// Also returns the request for the dispatcher of the callee.
-    pub(super) fn new(mut new: NewCall, callee: &'a Callee, replies: Replies<'a>) -> (Self, Request) {
+    pub(super) fn new(
+        mut new: NewCall,
+        callee: &'a Callee,
+        replies: Replies<'a>,
+        tracer: Option<&CallTracer>,
+    ) -> (Self, Request) {
         let (sender, events) = mpsc::unbounded_channel();
         let started = Instant::now();
         let is_traced = new
             .headers()
             .any(|(name, _)| name == timing::TRACE_HEADER.as_bytes());
+        let span = tracer.and_then(|tracer| tracer.begin(&mut new));
         // The rest goes through the tunnel.
         let (headers, payload) = match callee.kind() {
             Kind::Batches => (std::mem::take(&mut new.lines), std::mem::take(&mut new.payload)),
             Kind::Connections => (Bytes::new(), std::mem::take(&mut new.payload)),
             Kind::Engine => Default::default(),
         };
-        let request = Request {
+        let mut request = Request {
             id: new.request,
             route: callee.caller.spec.call_route(callee.index),
             deadline: started + new.timeout,
@@ -111,6 +119,9 @@ impl<'a> Call<'a> {
             stream: Stream::new(new.timeout),
             responder: Responder::new(Sink(sender)),
         };
+        if let Some(span) = &span {
+            span.follow(&mut request, callee);
+        }
         let (status, code) = (ErrorCode::Cancelled.http_status(), ErrorCode::Cancelled);
         (
             Self {
@@ -120,6 +131,7 @@ impl<'a> Call<'a> {
                 events,
                 started,
                 is_traced,
+                span,
                 status,
                 code,
             },
@@ -267,5 +279,8 @@ impl Drop for Call<'_> {
     fn drop(&mut self) {
         self.callee
             .record(self.new.request, self.status, self.code, self.started.elapsed());
+        if let Some(span) = self.span.take() {
+            span.end(self.callee, self.status, self.code, self.started..Instant::now());
+        }
     }
 }

@@ -9,5 +9,6 @@ mod callee;
 pub(crate) mod frame;
 mod http;
 mod socket;
+mod trace;
 
 pub(crate) use self::socket::{CallSocket, CallsSpec};

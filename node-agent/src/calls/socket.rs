@@ -20,6 +20,8 @@ use tokio::sync::{Semaphore, mpsc};
 use super::call::{Call, Replies};
 use super::callee::{Callee, Kind};
 use super::frame::{self, Command, READ_AHEAD_BYTES, Reply};
+use super::trace::CallTracer;
+use crate::config::Config;
 use crate::logs::WorkerLog;
 use crate::pool::Pool;
 
@@ -56,6 +58,7 @@ struct Caller {
     registry: Registry,
     /// The only stages that the worker may call.
     callees: BTreeMap<StageIndex, Callee>,
+    tracer: Option<CallTracer>,
 }
 
 /// The means by which the worker controls a call.
@@ -70,6 +73,7 @@ impl CallSocket {
     pub(crate) fn open(
         pool: &Arc<Pool>,
         registry: &Registry,
+        config: &Config,
         log: Option<&Arc<WorkerLog>>,
     ) -> io::Result<Option<(Self, OwnedFd)>> {
         let Some(stage) = pool
@@ -98,6 +102,10 @@ impl CallSocket {
                 key: pool.stage,
                 registry: registry.clone(),
                 callees,
+                tracer: config.tracer.clone().map(|tracer| CallTracer {
+                    tracer,
+                    node: config.node.clone(),
+                }),
             },
         };
         Ok(Some((socket, of_worker.into())))
@@ -157,7 +165,7 @@ impl Caller {
                             sender,
                             window: window.clone(),
                         };
-                        let (call, request) = Call::new(new, callee, replies);
+                        let (call, request) = Call::new(new, callee, replies, self.tracer.as_ref());
                         requests.entry(callee.index).or_default().push(request);
                         // After the task's budget, each ready call would be polled in vain. `sender` limits their work.
                         let (call, abort) = abortable(tokio::task::unconstrained(call.run()));

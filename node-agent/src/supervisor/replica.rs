@@ -90,6 +90,11 @@ pub(crate) async fn supervise(replica: Replica, shutdown: ShutdownTokens) {
         suspicion = end.suspicion.take();
         // The start has failed only if it also fails without a template.
         if let Some(Suspicion::FailedStart(error)) = &suspicion {
+            let error = if error.lines().last() == last_error.lines().last() {
+                worker::without_traceback(error)
+            } else {
+                error.as_str().into()
+            };
             replica.add_message(&format!("starts again without its template: {error}"));
             continue;
         }
@@ -214,9 +219,14 @@ impl Replica {
             .context("cannot create the pipeline's shared memory")?;
         let (channel, control) = AgentChannel::create(&arena, generation, &ChannelConfig::default())
             .context("cannot create the worker's shared memory")?;
-        let (calls, calls_fd) = CallSocket::open(&self.pool, &self.agent.registry, self.log.as_ref())
-            .context("cannot create the socket for the worker's calls")?
-            .unzip();
+        let (calls, calls_fd) = CallSocket::open(
+            &self.pool,
+            &self.agent.registry,
+            &self.agent.config,
+            self.log.as_ref(),
+        )
+        .context("cannot create the socket for the worker's calls")?
+        .unzip();
         let source = &inputs.code.source;
         let mut process = match template {
             Some(template) => Process::fork(self, template, control, calls_fd).await?,

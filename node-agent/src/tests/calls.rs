@@ -58,7 +58,10 @@ impl Bench {
                 offer: None,
             },
         );
-        let (served, socket) = CallSocket::open(&caller, &node.registry, None).unwrap().unwrap();
+        let config = crate::Config::new(mosec_types::NodeId::new("node").unwrap());
+        let (served, socket) = CallSocket::open(&caller, &node.registry, &config, None)
+            .unwrap()
+            .unwrap();
         tokio::spawn(served.serve());
         let socket = std::os::unix::net::UnixStream::from(socket);
         socket.set_nonblocking(true).unwrap();

@@ -7,6 +7,7 @@ from types import MappingProxyType
 from typing import Any
 from urllib.parse import parse_qsl
 
+from mosec import _traces
 from mosec._old_names import context_arguments
 
 
@@ -88,6 +89,11 @@ class Context:
         if self._headers is None:
             self._headers = MappingProxyType(_parse_headers(self._state.headers(), self._header_names))
         return self._headers
+
+    @property
+    def traceparent(self) -> str | None:
+        """The request's span in the format of W3C's header `traceparent`, or `None` if traces are off."""
+        return _traces.fields(self._state.headers()).get("traceparent")
 
     @property
     def deadline(self) -> float:

@@ -113,7 +113,7 @@ impl Running {
         let (forward_grace, spec) = (config.forward_grace(), config.spec);
         let runtime = build_runtime()?;
         let node = runtime.block_on(async {
-            LocalNode::start(spec.clone(), ServiceMetricsConfig::default(), forward_grace)
+            LocalNode::start(spec.clone(), ServiceMetricsConfig::default(), forward_grace, None)
         })?;
         Ok(Self {
             runtime,

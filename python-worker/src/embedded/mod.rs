@@ -13,10 +13,11 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use mosec_gateway::{Gateway, HttpOptions, Ports};
+use mosec_telemetry::traces::TraceOptions;
 use mosec_telemetry::{LogFormat, ServiceMetricsConfig, init_logging};
 use mosec_types::PipelineSpec;
 use serde::Deserialize;
-use tokio::runtime::Runtime;
+use tokio::runtime::{Handle, Runtime};
 use tokio_util::sync::CancellationToken;
 
 pub(crate) use self::dry_run::DryRun;
@@ -143,6 +144,8 @@ async fn run_server(config: ServeConfig, stop: &StopHandle) -> anyhow::Result<()
         config.spec.clone(),
         config.service_metrics(),
         config.forward_grace(),
+        // Scripts have no flag for this, because those with spans of their own often have one with the same name.
+        TraceOptions::from_environment().start(&Handle::current())?,
     )?;
     if let Some(keys) = keys {
         node.set_keys(keys);
@@ -175,8 +178,13 @@ async fn serve_until(
         result = stopped.as_mut() => return result,
     }
     let (registry, metrics) = (node.registry.clone(), node.metrics.clone());
-    let gateway = Gateway::new(ports, gateway_config(config)?, registry, metrics)?;
+    let settings = mosec_gateway::Config {
+        tracer: node.tracer.clone(),
+        ..gateway_config(config)?
+    };
+    let gateway = Gateway::new(ports, settings, registry, metrics)?;
     tracing::info!(target: "mosec", addr = %gateway.local_addr()?, "http service is running");
+    tracing::info!(target: "mosec", url = %gateway.playground_url()?, "try it in the playground");
     let _ = open_port.set(gateway.local_addr()?.port());
     let gateway_stop = CancellationToken::new();
     let mut gateway = tokio::spawn(gateway.run(node.topology(), None, gateway_stop.clone()));
@@ -196,6 +204,7 @@ fn gateway_config(config: &ServeConfig) -> anyhow::Result<mosec_gateway::Config>
         http: HttpOptions::from_flags(&config.gateway.http_flags)?,
         service_metrics: config.service_metrics(),
         compression: config.gateway.compression,
+        is_script: true,
         // As in MOSEC, the service's timeout also limits the shutdown.
         drain_timeout: config.spec.timeout,
         ..Default::default()

@@ -7,6 +7,7 @@ use std::time::Duration;
 use anyhow::Context as _;
 use mosec_dispatch::{DispatchMetrics, Registry};
 use mosec_node_agent::Agent;
+use mosec_telemetry::traces::Tracer;
 use mosec_telemetry::{ServiceMetricsConfig, register_process};
 use mosec_types::topology::{Deployment, Node, NodeHealth, Phase, Placement};
 use mosec_types::worker::without_traceback;
@@ -26,6 +27,7 @@ pub(super) const REVISION: Revision = Revision(1);
 pub(super) struct LocalNode {
     pub(super) registry: Registry,
     pub(super) metrics: mosec_telemetry::MetricsRegistry,
+    pub(super) tracer: Option<Tracer>,
     /// Current state of the workers.
     pub(super) workers: watch::Receiver<Vec<WorkerStatus>>,
     /// Number of replicas of each stage.
@@ -52,6 +54,7 @@ impl LocalNode {
         mut spec: PipelineSpec,
         service: ServiceMetricsConfig,
         forward_grace: Duration,
+        tracer: Option<Tracer>,
     ) -> anyhow::Result<Self> {
         super::cluster_settings::remove(&mut spec);
         super::gpus::assign(&mut spec.stages);
@@ -64,6 +67,7 @@ impl LocalNode {
         // Workers inherit all environment variables, as in the original MOSEC.
         config.inherited_env = mosec_node_agent::InheritedEnv::All;
         config.forward_grace = forward_grace;
+        config.tracer.clone_from(&tracer);
         // The gateway in this process stops first, so the agent need not wait for further batches.
         config.quiet_period = Duration::ZERO;
         config.drain_timeout = spec.timeout;
@@ -81,6 +85,7 @@ impl LocalNode {
         Ok(Self {
             registry,
             metrics,
+            tracer,
             workers,
             replicas,
             topology,

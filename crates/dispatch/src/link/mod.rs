@@ -108,6 +108,7 @@ impl Link {
                     Disposition::Final => {
                         if request.traced {
                             add_spans(&mut request, &response.spans, batch.sent);
+                            request.responder.set_node(&self.node);
                         }
                         answered.push((request, response.code, response.payload));
                     }

@@ -7,7 +7,7 @@ pub mod timing;
 use std::time::Duration;
 
 use bytes::Bytes;
-use mosec_types::{ErrorCode, RequestId, Span, spec::RouteIndex};
+use mosec_types::{ErrorCode, NodeId, RequestId, Span, spec::RouteIndex};
 use mosec_wire::{AffinityKey, Payload};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::Instant;
@@ -208,6 +208,9 @@ pub trait ResponseSink: Send + Sync {
     /// Receives a connection to a replica, once for each attempt. Closes it by default.
     fn connect(&self, _tunnel: Tunnel) {}
 
+    /// Receives the name of the node whose response follows, if the request records spans and has used a link.
+    fn set_node(&self, _node: &NodeId) {}
+
     /// Returns whether the response is still needed.
     fn is_wanted(&self) -> bool;
 
@@ -230,6 +233,19 @@ impl Responder {
     fn respond(mut self, outcome: Outcome) {
         if let Some(sink) = self.0.take() {
             sink.respond(outcome);
+        }
+    }
+
+    /// Puts another sink in front of the current one.
+    pub(crate) fn wrap<S: ResponseSink + 'static>(&mut self, wrap: impl FnOnce(Box<dyn ResponseSink>) -> S) {
+        if let Some(sink) = self.0.take() {
+            self.0 = Some(Box::new(wrap(sink)));
+        }
+    }
+
+    pub(crate) fn set_node(&self, node: &NodeId) {
+        if let Some(sink) = &self.0 {
+            sink.set_node(node);
         }
     }
 

@@ -1,18 +1,23 @@
 //! Counts the tokens of a response while it passes to the client.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use http_body_util::BodyExt as _;
 use hyper::body::Frame;
 
 use super::include_usage::UsageRemover;
 use super::usage::{Tokens, UsageScanner};
+use crate::access_log;
 use crate::http::edited_body;
 use crate::http::response::{HttpResponse, has_events};
 use crate::http::response_body::ResponseBody;
+use crate::metrics::revision::RevisionMetrics;
 use crate::metrics::tokens::TokenCounters;
 
 /// Counts the tokens of one response.
 pub(in crate::request) struct TokenMeter {
+    pub(super) revision: Arc<RevisionMetrics>,
     pub(super) counters: TokenCounters,
     pub(super) expects_usage: bool,
     /// Set if the gateway has asked for the usage, and the client has not.
@@ -26,6 +31,7 @@ impl TokenMeter {
             return response;
         }
         let mut reading = Reading {
+            revision: self.revision,
             counters: self.counters,
             expects_usage: self.expects_usage,
             scanner: UsageScanner::new(has_events(&response)),
@@ -54,6 +60,7 @@ pub(super) fn expects_usage(path: &str) -> bool {
 
 /// Adds its numbers to the counters when it is dropped, and so also after a disconnect.
 struct Reading {
+    revision: Arc<RevisionMetrics>,
     counters: TokenCounters,
     expects_usage: bool,
     scanner: UsageScanner,
@@ -70,8 +77,12 @@ impl Reading {
 impl Drop for Reading {
     fn drop(&mut self) {
         let Tokens { input, output } = self.scanner.tokens();
+        access_log::record(|line| (line.input_tokens, line.output_tokens) = (input, output));
         self.counters.input.inc_by(input.unwrap_or(0).into());
         self.counters.output.inc_by(output.unwrap_or(0).into());
+        self.revision
+            .recent
+            .count_tokens(input.unwrap_or(0).into(), output.unwrap_or(0).into());
         if self.expects_usage && input.or(output).is_none() {
             self.counters.missing.inc();
         }

@@ -7,11 +7,11 @@
 import contextlib
 import gc
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from types import MethodType
 from typing import Any
 
-from mosec import errors
+from mosec import _traces, errors
 from mosec._batching.events import EventSender
 from mosec._batching.forward import Forward
 from mosec._batching.grouped_batch import GroupedBatches
@@ -21,6 +21,7 @@ from mosec._batching.out_of_memory import is_out_of_memory
 from mosec._batching.result_encoder import ResultEncoder
 from mosec._process import gpu_errors
 from mosec._process.ending import exit_if_forked
+from mosec._process.import_hook import before_import
 from mosec._process.signals import reclaim_signals
 from mosec._responses import failure
 from mosec._responses.failure import FAILURES
@@ -51,7 +52,7 @@ class BatchLoop:
         self._label = worker_label(worker)
         self._batching = worker.max_batch_size > 1
         self._forward = forward
-        self._call = forward.call
+        self._call: Callable[[Any, Any], Any] = forward.call
         # Look up codecs for each item, as MOSEC does, because user code may replace them.
         self.worker = worker
         self.encoder = ResultEncoder(worker)
@@ -79,6 +80,7 @@ class BatchLoop:
 
     def run(self, open_limits: Mapping[str, int] | None = None) -> None:
         """Runs batches until the node agent stops the worker. `open_limits`: set if batches may overtake others."""
+        before_import(("opentelemetry",), self._follow_traces)
         token = current_request_ids.set(lambda: ",".join(self._current_ids(MAX_IDS)))
         try:
             if self._needs_groups:
@@ -253,6 +255,17 @@ class BatchLoop:
             self._forward_ended()
             if event_sender is not None:
                 event_sender.batch = None
+
+    def _follow_traces(self) -> None:
+        self._call = self._call_in_trace
+
+    def _call_in_trace(self, data: Any, ctx: Any) -> Any:
+        states = [context._state for context in self.contexts or ()]
+        for position in () if states else self.positions:
+            with contextlib.suppress(IndexError):  # the item has ended
+                states.append(self._channel.request_state(self.batch, position))
+        with _traces.in_batch(f"{type(self.worker).__name__}.forward", [state.headers() for state in states]):
+            return self._forward.call(data, ctx)
 
     def _ctx_argument(self) -> Any:
         contexts = self.contexts or [self.context(self.batch, position) for position in self.positions]

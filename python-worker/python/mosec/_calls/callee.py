@@ -5,7 +5,7 @@ import time
 from collections.abc import AsyncGenerator, Callable, Mapping
 from typing import Any
 
-from mosec import errors
+from mosec import _traces, errors
 from mosec._calls import formats, timing
 from mosec._calls.handle import Handle
 from mosec._calls.link import DATA, END, INTERRUPTED, RESULT, TIMING, Call, Frame, Link
@@ -152,7 +152,9 @@ class Callee:
             text = f"the item of a call has {len(payload)} bytes, but the limit is {_MAX_MIB} MiB: split it"
             raise CallError(413, text, stage=self.stage)
         seconds = max(0.0, scope.state.expires_at - time.monotonic())
-        call = self._link.open(self._index, scope.state.number, seconds, scope.lines + lines, payload)
+        if scope.lines:
+            lines = _traces.with_current_span(scope.lines) + lines
+        call = self._link.open(self._index, scope.state.number, seconds, lines, payload)
         scope.calls.add(call)
         if scope.timing:
             scope.timing.count(self._label, 1)

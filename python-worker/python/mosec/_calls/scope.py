@@ -9,7 +9,7 @@ from mosec._calls.timing import Timing
 from mosec._responses.encoder import ResponseEncoder
 from mosec.context import RequestState
 
-_TRACE_CONTEXT = re.compile(rb"\n(trace(?:parent|state):[^\n]{0,512})(?=\n)")
+_TRACE_CONTEXT = re.compile(rb"\n((?:traceparent|tracestate|mosec-traced):[^\n]{0,512})(?=\n)")
 # Further lines are dropped, so that a client cannot make the headers of a call too large.
 _MAX_TRACE_LINES = 8
 

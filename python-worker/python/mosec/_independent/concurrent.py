@@ -17,7 +17,7 @@ from pathlib import Path
 from types import FrameType
 from typing import Any
 
-from mosec import _old_names
+from mosec import _old_names, _traces
 from mosec._batching.forward import CLEAN_UP_SECONDS, with_context
 from mosec._independent.connection import Exchange, replace_process, serve_requests
 from mosec._independent.time_limit import TimeLimit
@@ -142,6 +142,7 @@ class ConcurrentLoop:
         _is_in_request.set(True)
         context = call.exchange.context  # tasks that outlive the request must not keep its payload
         current_request_ids.set(lambda: context.request_id)
+        _traces.enter_task(call.exchange.state.header_lines)
         async with self._slots:
             call.has_started = True
             try:

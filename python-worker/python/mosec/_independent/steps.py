@@ -11,7 +11,7 @@ from collections.abc import Generator, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from mosec import _old_names
+from mosec import _old_names, _traces
 from mosec._batching.forward import with_context
 from mosec._independent.connection import Exchange, replace_process, serve_requests
 from mosec._independent.time_limit import TimeLimit
@@ -73,6 +73,7 @@ class _Call:
     state: Any = None
     #: Set while the client has too much unread data.
     drain_task: asyncio.Task[None] | None = None
+    trace: _traces.Suspended | None = None
 
 
 class StepLoop:
@@ -96,6 +97,7 @@ class StepLoop:
         self._current: list[_Call] = []
         self._changed = threading.Event()
         self._is_stopped = False
+        self._has_traces = False
         self._fatal_reason: str | None = None
 
     def run_examples(self, examples: Sequence[Any]) -> None:
@@ -140,6 +142,8 @@ class StepLoop:
                 return
             if call.exchange.has_ended:
                 continue
+            if parent := _traces.extract(call.exchange.state.header_lines):
+                call.trace, self._has_traces = _traces.Suspended(parent), True
             with self._user_code([call]):
                 if call.data is _NOT_DECODED:
                     call.data = call.exchange.decode()
@@ -185,7 +189,11 @@ class StepLoop:
                 deadline = self._limit.start()
                 for call in calls:
                     call.exchange.state.expires_at = deadline
-                yield
+                if self._has_traces and (traces := [call.trace for call in calls if call.trace]):
+                    with _traces.resume(traces):
+                        yield
+                else:
+                    yield
             finally:
                 self._limit.stop()
         except FAILURES as error:

@@ -7,6 +7,7 @@ They have their own parser, which accepts no abbreviations. In MOSEC's parser, t
 import argparse
 import os
 import re
+import sys
 import warnings
 from collections.abc import Sequence
 
@@ -38,8 +39,12 @@ _SIMILAR_FLAGS = {
 def collect(argv: Sequence[str]) -> tuple[str, ...]:
     """Returns the settings of the command line and the environment, each in the form `--name=value`."""
     # This is only a warning, because the script may have such a flag of its own.
-    for name in _SIMILAR_FLAGS.keys() & {argument.partition("=")[0] for argument in argv}:
+    given = {argument.partition("=")[0] for argument in argv}
+    for name in _SIMILAR_FLAGS.keys() & given:
         warnings.warn(f"the server ignores {name}: use {_SIMILAR_FLAGS[name]}", RuntimeWarning, 5)
+    if "--otlp-endpoint" in given and "MOSEC_OTLP_ENDPOINT" not in os.environ:
+        # A warning could become an error, and earlier releases have accepted this flag of a script.
+        print("note: the server ignores --otlp-endpoint: set MOSEC_OTLP_ENDPOINT for its traces", file=sys.stderr)
     if any(not _is_bool(value) for value in _parse_all(argv)["access-log"]):
         warnings.warn("the server ignores --access-log with this value: use --access-log=true", RuntimeWarning, 5)
     flags = []
@@ -83,7 +88,8 @@ def _parse(argv: Sequence[str]) -> dict[str, list[str]]:
 
 def format_help() -> str:
     keys = ("FILE", "file with the API keys that requests need; MOSEC_KEYS can contain the keys instead")
-    return _parser(_FLAGS | {"keys-file": keys}).format_help()
+    traces = "To send OpenTelemetry traces, set MOSEC_OTLP_ENDPOINT, such as http://localhost:4318."
+    return f"{_parser(_FLAGS | {'keys-file': keys}).format_help()}\n{traces}\n"
 
 
 def _parser(flags: dict[str, tuple[str, str]]) -> argparse.ArgumentParser:

@@ -9,6 +9,7 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
+from mosec._preload import exporters
 from mosec._preload.libraries import mapped_files
 
 # Seconds for threads that are about to end. Pools do not always wait for theirs.
@@ -26,10 +27,11 @@ def refusal(own_files: set[str], harmless_threads: set[int]) -> str | None:
     """Returns why this process must not fork. `own_files`: the result of `open_files` before user code ran."""
     if _has_child():
         return "the preloaded code has started a process, which all workers would share: start it in `__init__`"
+    restarting = exporters.flush()
     # The trial comes second, because it can hang while another thread uses OpenBLAS.
-    if not (threads := _lasting(_python_threads)):
+    if not (threads := _lasting(lambda: _python_threads(restarting))):
         _fork_for_trial()
-        threads = _lasting(lambda: _native_threads(harmless_threads))
+        threads = _lasting(lambda: _native_threads(harmless_threads | restarting))
     if threads:
         return (
             f"the preloaded code has started threads ({', '.join(sorted(threads))}), which a fork would lose: "
@@ -86,9 +88,9 @@ def _lasting(find_threads: Callable[[], set[str]]) -> set[str]:
     return names
 
 
-def _python_threads() -> set[str]:
+def _python_threads(ignored: set[int]) -> set[str]:
     # `threading` also lists native threads that have once called it, even after their end.
-    others = other_thread_ids()
+    others = other_thread_ids() - ignored
     return {thread.name for thread in threading.enumerate() if thread.native_id in others}
 
 
