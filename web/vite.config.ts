@@ -8,20 +8,20 @@ const PAGES = {
   console: {
     crate: "mosectl",
     base: "/",
-    proxied: "^/api/[^.]*(\\?|$)",
-    server: "http://127.0.0.1:8080",
+    proxied: "^/api/",
+    server: "http://127.0.0.1:7480",
     policy: ["img-src data:"],
   },
   playground: {
     crate: "gateway",
     base: "/openapi/playground/",
-    proxied: "^/(?!openapi/playground/)",
+    proxied: "^/(?!openapi/playground/(?!models.json))",
     server: "http://127.0.0.1:8000",
     policy: ["img-src data: blob:", "media-src data: blob:"],
   },
 };
 
-export default defineConfig(({ mode }) => {
+export default defineConfig(({ command, mode }) => {
   if (mode !== "console" && mode !== "playground") {
     throw new Error(`--mode ${mode} is not a page: use console or playground`);
   }
@@ -30,7 +30,7 @@ export default defineConfig(({ mode }) => {
     root: resolve(import.meta.dirname, "src", mode),
     base: page.base,
     cacheDir: resolve(import.meta.dirname, "node_modules/.vite", mode),
-    plugins: [react(), singlePage(mode, page.policy)],
+    plugins: [react(), command === "build" && singlePage(mode, page.policy)],
     build: { outDir: resolve(import.meta.dirname, "..", page.crate, "assets"), emptyOutDir: false },
     server: { host: "127.0.0.1", proxy: { [page.proxied]: process.env.MOSEC_URL ?? page.server } },
   };

@@ -1,7 +1,7 @@
 // Unlike Node's zlib, fflate writes the same bytes on every processor and in every version of Node.
 import { gzipSync } from "fflate";
 import { createHash } from "node:crypto";
-import type { Plugin } from "vite";
+import type { Plugin, PluginOption } from "vite";
 import { viteSingleFile } from "vite-plugin-singlefile";
 import { notice } from "./notice.ts";
 
@@ -16,11 +16,10 @@ const POLICY = [
 ];
 
 /** Writes `NAME.html.gz` with all scripts and styles, and `NAME.NOTICE` with the licenses of its packages. */
-export function singlePage(name: string, policy: string[]): Plugin[] {
+export function singlePage(name: string, policy: string[]): PluginOption {
   let modules: string[] = [];
   const compress: Plugin = {
     name: "single-page",
-    apply: "build",
     enforce: "post",
     renderChunk(_code, chunk) {
       modules = chunk.moduleIds;
@@ -45,7 +44,7 @@ export function singlePage(name: string, policy: string[]): Plugin[] {
       },
     },
   };
-  return [{ ...viteSingleFile(), apply: "build" }, compress];
+  return [viteSingleFile(), compress];
 }
 
 /** Adds a content security policy that allows only the scripts that the page has now. */

@@ -1,4 +1,9 @@
-import { Header } from "../shared/Header";
 import { mount } from "../shared/mount";
+import "./app.css";
+import "./widgets/widgets.css";
+import { App } from "./App";
+import { takeTokenFromAddress } from "./data/token";
 
-mount(<Header name="Console" />);
+addEventListener("hashchange", takeTokenFromAddress);
+takeTokenFromAddress();
+mount(<App />);

@@ -1,0 +1,108 @@
+// The changes that buttons make, each with the command that does the same.
+import { nodePath, pipelinePath } from "../data/client";
+import type { Revision, Stage } from "../data/reports";
+
+export interface Action {
+  label: string;
+  title: string;
+  effect: string;
+  needs: "can_deploy" | "can_drain";
+  path: string;
+  fields?: { label: string; value: number; min: number; max?: number }[];
+  /** Takes the value of each field. Returns nothing if they would change nothing. */
+  plan: (values: number[]) => { command: string; body: object } | undefined;
+}
+
+type Target = Pick<Revision, "name" | "revision">;
+
+function mosectl(...words: (string | number)[]): string {
+  const quote = (word: string) => (/^[\w%+=:,./-]+$/.test(word) ? word : `'${word.replaceAll("'", "'\\''")}'`);
+  return ["mosectl", ...words.map(String).map(quote)].join(" ");
+}
+
+const onPipeline = (name: string, verb: string) =>
+  ({ needs: "can_deploy", path: `${pipelinePath(name)}/${verb}` }) as const;
+
+const onNode = (name: string, verb: string) =>
+  ({
+    needs: "can_drain",
+    path: `${nodePath(name)}/${verb}`,
+    plan: () => ({ command: mosectl("node", verb, name), body: {} }),
+  }) as const;
+
+export const promote = ({ name, revision }: Target): Action => ({
+  ...onPipeline(name, "promote"),
+  label: "Promote",
+  title: `Promote revision ${revision} of ${name}`,
+  effect: "It replaces the serving revision, and then receives all requests.",
+  plan: () => ({ command: mosectl("rollout", "promote", name, "--revision", revision), body: { revision } }),
+});
+
+export const abort = ({ name, revision }: Target): Action => ({
+  ...onPipeline(name, "abort"),
+  label: "Abort",
+  title: `Abort revision ${revision} of ${name}`,
+  effect: "Its replicas stop. If an earlier revision is serving, it receives all requests again.",
+  plan: () => ({ command: mosectl("rollout", "abort", name, "--revision", revision), body: { revision } }),
+});
+
+export const setWeight = ({ name, revision }: Target, current: number): Action => ({
+  ...onPipeline(name, "weight"),
+  label: "Set weight",
+  title: `Set the weight of revision ${revision} of ${name}`,
+  effect: "The canary receives this share of the requests, and the serving revision receives the rest.",
+  fields: [{ label: "Percent of the requests", value: current, min: 0, max: 100 }],
+  plan: ([weight = current]) => ({
+    command: mosectl("rollout", "set-weight", name, `${weight}%`, "--revision", revision),
+    body: { revision, weight },
+  }),
+});
+
+export const restart = (name: string): Action => ({
+  ...onPipeline(name, "restart"),
+  label: "Restart",
+  title: `Restart ${name}`,
+  effect: "A normal rollout replaces all workers. They get the newest values of their secrets.",
+  plan: () => ({ command: mosectl("rollout", "restart", name), body: {} }),
+});
+
+export const rollBack = ({ name, revision }: Target): Action => ({
+  ...onPipeline(name, "rollback"),
+  label: "Roll back",
+  title: `Roll ${name} back to revision ${revision}`,
+  effect: "Its code and settings are deployed again, as a new revision.",
+  plan: () => ({ command: mosectl("rollback", name, revision), body: { revision } }),
+});
+
+export const scale = (name: string, stages: Pick<Stage, "name" | "goal">[]): Action => ({
+  ...onPipeline(name, "scale"),
+  label: "Scale",
+  title: `Scale ${name}`,
+  effect: "Set the number of replicas of each stage. For a stage with `max_replicas`, this is the minimum.",
+  fields: stages.map((stage) => ({ label: stage.name, value: stage.goal, min: 1 })),
+  plan(values) {
+    // Another user may have scaled the other stages since the dialog opened.
+    const changed = stages.flatMap((stage, index) =>
+      values[index] === stage.goal ? [] : [[stage.name, values[index]] as const],
+    );
+    if (changed.length === 0) return undefined;
+    return {
+      command: mosectl("scale", name, ...changed.map((pair) => pair.join("="))),
+      body: { replicas: Object.fromEntries(changed) },
+    };
+  },
+});
+
+export const drain = (name: string): Action => ({
+  ...onNode(name, "drain"),
+  label: "Drain",
+  title: `Drain ${name}`,
+  effect: "Its replicas move to other nodes and finish their requests. The node gets no new replicas.",
+});
+
+export const uncordon = (name: string): Action => ({
+  ...onNode(name, "uncordon"),
+  label: "Uncordon",
+  title: `Uncordon ${name}`,
+  effect: "The node can get replicas again.",
+});

@@ -1,0 +1,150 @@
+// The fields of the JSON of `mosectl` that the page reads. docs/mosectl.md describes them.
+
+/** Null if it is unknown, which is different from zero. */
+export type Figure = number | null;
+
+export interface Advice {
+  stage: string;
+  problem: string;
+  remedy: string;
+  command: string | null;
+}
+
+export type StageLoad = Record<
+  "rate" | "latency_ms" | "queue_ms" | "window_ms" | "work_ms" | "queue" | "batch" | "busy",
+  Figure
+>;
+
+export interface Stage {
+  name: string;
+  replicas: number;
+  goal: number;
+  ready: number;
+  size_reason?: string;
+  load: StageLoad | null;
+}
+
+export interface Replica {
+  stage: string;
+  replica: number;
+  node: string;
+  gpus: number[];
+  state: string;
+  restarts: number;
+  last_error: string | null;
+  start: { phase: string; seconds: number; last_line: string } | null;
+  memory: Figure;
+  cpu_percent: Figure;
+}
+
+export interface PlacedReplica extends Replica {
+  pipeline: string;
+  revision: number;
+}
+
+export interface Revision {
+  name: string;
+  revision: number;
+  phase: string;
+  activity?: string;
+  activity_reason?: string;
+  weight: number;
+  reason: string | null;
+  stages: Stage[];
+  replicas: Replica[];
+  unplaced: string[];
+  waits_for: string | null;
+  traffic: { requests: number; errors: number };
+  load: Record<"rate" | "p50_ms" | "p99_ms", Figure> | null;
+  advice: Advice | null;
+}
+
+export interface StageSpec {
+  name: string;
+  calls?: Record<string, number>;
+}
+
+export interface Spec {
+  stages: StageSpec[];
+  routes: { path: string; stages: number[] }[];
+}
+
+export interface Deployment {
+  revision: number;
+  outcome: string;
+  reason: string | null;
+  rollback_of: number | null;
+  by: string | null;
+  at: string;
+}
+
+export interface Pipeline {
+  name: string;
+  revision: number | null;
+  spec: Spec | null;
+  revisions: Revision[];
+  history: Deployment[];
+  events: AuditRecord[];
+}
+
+export interface Decision {
+  at: string;
+  revision: number;
+  activity: string;
+  replicas: number[];
+  reason: string;
+}
+
+export interface Node {
+  name: string;
+  health: string;
+  address: string;
+  labels: Record<string, string>;
+  draining: boolean;
+  replicas: number;
+  leaving: number;
+  gpus: string[];
+  gpu_numbers: number[];
+  unusable_gpus: { number: number; reason: string }[];
+  gpu_use: { number: number; busy: Figure; memory_used: Figure; memory: Figure }[];
+  unreachable: { from: string; cause: string }[];
+  cpus: number;
+  memory: number;
+  build: string | null;
+}
+
+export interface NodeDescription {
+  node: Node;
+  replicas: PlacedReplica[];
+  events: AuditRecord[];
+}
+
+export interface AuditRecord {
+  entry: number;
+  at: string;
+  by: string | null;
+  action: string;
+  rejection: string | null;
+}
+
+export interface ApiKey {
+  name: string;
+  state: string;
+  rate: string | null;
+  parallel: Figure;
+  pipelines: string[] | null;
+  expires: string | null;
+  created_by: string | null;
+}
+
+export interface LogEntry {
+  at: string;
+  node: string;
+  pipeline: string;
+  revision: number;
+  stage: string;
+  replica: number;
+  stream: string;
+  cut_bytes: number;
+  lost: number;
+}

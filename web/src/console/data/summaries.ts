@@ -1,0 +1,66 @@
+// The responses that mosectl/src/console builds only for this page.
+import type { Advice, Figure, Node } from "./reports";
+
+export interface Session {
+  name: string;
+  role: string;
+  pipelines: string | null;
+  can_deploy: boolean;
+  can_drain: boolean;
+  gateway: string | null;
+}
+
+export interface PipelineRow {
+  name: string;
+  revision: number;
+  phase: string;
+  activity: string | null;
+  healthy: boolean;
+  ready: number;
+  replicas: number;
+  routes: string[];
+  models: string[];
+  rollout: { revision: number; phase: string; weight: number; waits_for_promotion: boolean } | null;
+  rate: Figure;
+  error_rate: Figure;
+  p99_ms: Figure;
+  advice: Advice | null;
+}
+
+export interface Overview {
+  age_ms: number;
+  /** The time between samples. It grows if the leader is slow, so views that ask the leader also use it. */
+  interval_ms: number;
+  /** Why there is no newer sample. */
+  error: string | null;
+  cluster: string;
+  members: { id: number; address: string; leader: boolean; health: string }[];
+  gateways: { name: string; health: string; build: string }[];
+  nodes: Node[];
+  problems: { pipeline: string | null; text: string }[];
+  pipelines: PipelineRow[];
+}
+
+export interface GpuUser {
+  node: string;
+  gpu: number;
+  pipeline: string;
+  revision: number;
+  stage: string;
+  replica: number;
+  state: string;
+}
+
+export type Metric =
+  | "rate"
+  | "error_rate"
+  | "rejection_rate"
+  | "token_rate"
+  | "p50_ms"
+  | "p99_ms"
+  | "queue"
+  | "ready"
+  | "cpu_percent"
+  | "memory";
+
+export type Samples = { at: number[] } & Record<Metric, Figure[]>;

@@ -1,0 +1,41 @@
+import type { ReactNode } from "react";
+import { Card, Notice } from "../../shared/components";
+import { ActionButton } from "../actions/ActionButton";
+import { drain, uncordon } from "../actions/actions";
+import type { Node } from "../data/reports";
+import type { GpuUser } from "../data/summaries";
+import { count, MISSING, size } from "../text/format";
+import { Facts } from "../widgets/small";
+import { State } from "../widgets/State";
+import { Gpus } from "./Gpus";
+
+export const labelsOf = (node: Node) => Object.entries(node.labels).map((pair) => pair.join("="));
+
+export function NodeCard({ title, node, users }: { title: ReactNode; node: Node; users: GpuUser[] }) {
+  const heading = (
+    <span className="row">
+      {title}
+      <State name={node.health} />
+      {node.draining && <State name={node.replicas + node.leaving > 0 ? "draining" : "drained"} />}
+    </span>
+  );
+  const facts = {
+    Replicas: node.replicas,
+    CPUs: count(node.cpus || null),
+    Memory: size(node.memory || null),
+    Address: node.address,
+    Version: node.build ?? MISSING,
+    Labels: labelsOf(node).join(", ") || MISSING,
+  };
+  return (
+    <Card title={heading} actions={<ActionButton action={(node.draining ? uncordon : drain)(node.name)} />}>
+      <Facts facts={facts} />
+      {node.unreachable.map(({ from, cause }) => (
+        <Notice key={from} tone="warn" title={`${from} cannot reach this node`}>
+          {cause}
+        </Notice>
+      ))}
+      <Gpus node={node} users={users} />
+    </Card>
+  );
+}

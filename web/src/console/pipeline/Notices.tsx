@@ -1,0 +1,80 @@
+import { Code } from "../../shared/Code";
+import { Notice } from "../../shared/components";
+import { useCluster } from "../data/cluster";
+import type { Advice, Pipeline, Revision } from "../data/reports";
+import { href } from "../data/route";
+import { withoutName } from "../overview/findings";
+import { capitalize, rate } from "../text/format";
+import { Prose } from "../text/Prose";
+import { useLimit } from "../widgets/useLimit";
+
+/** The problems of a pipeline with their causes, and its advice. */
+export function Notices({ pipeline: { name, revisions } }: { pipeline: Pipeline }) {
+  const { problems, pipelines } = useCluster().overview;
+  const current = revisions.filter((each) => each === revisions.at(-1) || !["failed", "retiring"].includes(each.phase));
+  // The cause of a failed revision follows in full.
+  const lines = problems
+    .filter((each) => each.pipeline === name)
+    .map(({ text }) => withoutName(text, name))
+    .filter((line) => !/^revision \d+ has failed/.test(line));
+  const [shown, more] = useLimit([...new Set([...lines, ...current.flatMap((each) => each.unplaced)])], 5);
+  const errors = pipelines.find((row) => row.name === name)?.error_rate ?? 0;
+  return (
+    <>
+      {shown.length > 0 && (
+        <Notice tone="warn">
+          {shown.map((line) => (
+            <p key={line}>
+              <Prose>{capitalize(line)}</Prose>
+            </p>
+          ))}
+          {more}
+        </Notice>
+      )}
+      {errors > 0 && (
+        <Notice tone="bad" isAlert={false}>
+          Requests fail at {rate(errors)}. <a href={href("logs", { pipeline: name })}>Show the logs</a>
+        </Notice>
+      )}
+      {current.map((revision) => (
+        <Cause key={revision.revision} revision={revision} />
+      ))}
+      {current.map(({ revision, advice }) => advice && <AdviceNotice key={revision} advice={advice} />)}
+    </>
+  );
+}
+
+/** Explains why a revision, or one of its replicas, does not run. */
+function Cause({ revision: { name, revision, reason, activity, activity_reason, replicas } }: { revision: Revision }) {
+  const failure = (title: string, error: string) => (
+    <Notice tone="bad" title={title} isAlert={false}>
+      <Code>{error.trim()}</Code>
+      <a href={href("logs", { pipeline: name, revision: String(revision) })}>Logs of revision {revision}</a>
+    </Notice>
+  );
+  const broken = replicas.find(({ state, last_error }) => last_error && ["back-off", "starting"].includes(state));
+  if (reason) return failure(`Revision ${revision} has failed`, reason);
+  if (activity === "failed" && activity_reason) return failure("The last start has failed", activity_reason);
+  if (broken?.last_error)
+    return failure(`A replica of ${broken.stage} has failed on ${broken.node}`, broken.last_error);
+  if (!activity || activity === "active") return null;
+  return (
+    <Notice title={`Revision ${revision} is ${activity}`}>
+      {activity_reason && (
+        <p>
+          <Prose>{capitalize(activity_reason)}</Prose>
+        </p>
+      )}
+      {activity === "stopped" && <p className="muted">The next request starts it.</p>}
+    </Notice>
+  );
+}
+
+function AdviceNotice({ advice: { problem, remedy, command } }: { advice: Advice }) {
+  return (
+    <Notice tone="info" title={<Prose>{capitalize(problem)}</Prose>}>
+      <Prose>{capitalize(remedy)}</Prose>
+      {command && <Code>{command}</Code>}
+    </Notice>
+  );
+}

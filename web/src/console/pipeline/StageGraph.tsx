@@ -1,0 +1,115 @@
+import { useMemo, useSyncExternalStore } from "react";
+import { Badge, Card } from "../../shared/components";
+import type { Revision, Spec, Stage } from "../data/reports";
+import { duration, rate, share, tenths } from "../text/format";
+import { Facts, Meter } from "../widgets/small";
+import { curve, MAX_PATHS, place, type Box, type Layout } from "./layout";
+
+const NARROW = matchMedia("(max-width: 760px)");
+
+export function StageGraph({ spec, revision }: { spec: Spec; revision: Revision }) {
+  const direction = useSyncExternalStore(subscribe, () => (NARROW.matches ? "TB" : "LR"));
+  const layout = useMemo(() => place(spec, direction), [spec, direction]);
+  const legend = (
+    <div className="legend">
+      {layout.edges.some((edge) => edge.isCall) && <span>Dashed arrows are calls.</span>}
+      <span>Revision {revision.revision}, last 5 seconds</span>
+    </div>
+  );
+  return (
+    <Card title="Stages" actions={legend}>
+      <p className="sr-only">{describe(spec)}</p>
+      <div className="graph" role="group" aria-label="Graph of the stages" tabIndex={0}>
+        <div style={{ width: layout.width, height: layout.height }}>
+          <Arrows layout={layout} />
+          {layout.entries.map(({ paths, box }, index) => (
+            <div key={index} className="entry mono" style={box} title={paths.join("\n")}>
+              {paths.slice(0, MAX_PATHS).map((path) => (
+                <p key={path} className="clip">
+                  {path}
+                </p>
+              ))}
+              {paths.length > MAX_PATHS && <p>{paths.length - MAX_PATHS} more</p>}
+            </div>
+          ))}
+          {revision.stages.map((stage, index) => (
+            <StageBox
+              key={stage.name}
+              stage={stage}
+              box={layout.stages[index]}
+              isLimit={revision.advice?.stage === stage.name}
+            />
+          ))}
+        </div>
+      </div>
+      {revision.stages.map(
+        ({ name, size_reason }) =>
+          size_reason && (
+            <p key={name} className="muted small">
+              Autoscaling of {name}: {size_reason}
+            </p>
+          ),
+      )}
+    </Card>
+  );
+}
+
+function Arrows({ layout }: { layout: Layout }) {
+  return (
+    <svg width={layout.width} height={layout.height} aria-hidden>
+      <marker id="arrow" viewBox="0 0 8 8" refX={8} refY={4} markerWidth={6} markerHeight={6} orient="auto">
+        <path d="M0,0 8,4 0,8z" />
+      </marker>
+      {layout.edges.map(({ isCall, points }, index) => (
+        <path key={index} className={isCall ? "edge call" : "edge"} d={curve(points)} markerEnd="url(#arrow)" />
+      ))}
+    </svg>
+  );
+}
+
+function StageBox({
+  stage: { name, ready, replicas, load },
+  box,
+  isLimit,
+}: {
+  stage: Stage;
+  box?: Box;
+  isLimit: boolean;
+}) {
+  const tone = ready < replicas ? "warn" : "good";
+  return (
+    <div className={isLimit ? "stage limit" : "stage"} style={box}>
+      <div className="row">
+        <h3 className="clip" title={name}>
+          {name}
+        </h3>
+        <Badge tone={replicas ? tone : "plain"}>
+          {ready}/{replicas} ready
+        </Badge>
+      </div>
+      <Facts
+        facts={{
+          Rate: rate(load?.rate),
+          Latency: duration(load?.latency_ms),
+          Queue: tenths(load?.queue),
+          Batch: tenths(load?.batch),
+        }}
+      />
+      <Meter label="Busy" share={load?.busy ?? 0} text={share(load?.busy)} />
+    </div>
+  );
+}
+
+/** Says the same as the arrows, for screen readers. */
+function describe({ routes, stages }: Spec): string {
+  const names = (indexes: number[]) => indexes.map((index) => stages[index]?.name).join(", ");
+  return [
+    ...routes.map((route) => `${route.path} passes ${names(route.stages)}.`),
+    ...stages.flatMap(({ name, calls }) => (calls ? `${name} calls ${names(Object.values(calls))}.` : [])),
+  ].join(" ");
+}
+
+function subscribe(listener: () => void) {
+  NARROW.addEventListener("change", listener);
+  return () => NARROW.removeEventListener("change", listener);
+}

@@ -1,0 +1,74 @@
+import { Card, Empty } from "../../shared/components";
+import type { Spec, Stage } from "../data/reports";
+import { duration } from "../text/format";
+import { Swatch } from "../widgets/small";
+import { figure, Table, type Column } from "../widgets/Table";
+
+const PARTS = [
+  { field: "queue_ms", label: "Queue", color: "queue" },
+  { field: "window_ms", label: "Batch window", color: "batch" },
+  { field: "work_ms", label: "Work", color: "worker" },
+] as const;
+
+export function TimeBars({ spec, stages }: { spec: Spec; stages: Stage[] }) {
+  const longest = Math.max(...stages.map(({ load }) => load?.latency_ms ?? 0));
+  if (longest === 0) {
+    return (
+      <Card title="Where the time goes">
+        {stages.some(({ load, ready }) => ready > 0 && !load) ? (
+          <Empty title="No figures yet">
+            They arrive a few seconds after a start. Gateways and agents of earlier releases send none.
+          </Empty>
+        ) : (
+          <Empty title="No request has finished in the last 5 seconds">
+            <p>
+              Send some requests, for example with <code>mosectl bench</code>.
+            </p>
+          </Empty>
+        )}
+      </Card>
+    );
+  }
+  const isCaller = (stage: Stage) => spec.stages.some(({ name, calls }) => name === stage.name && calls);
+  const columns: Column<Stage>[] = [
+    {
+      title: "Stage",
+      cell: (stage) => (
+        <>
+          {stage.name} {isCaller(stage) && <span className="muted small">with its calls</span>}
+        </>
+      ),
+    },
+    { title: "Mean time of a request", cell: (stage) => <Bar stage={stage} longest={longest} /> },
+    ...PARTS.map(({ field, label }) => figure<Stage>(label, duration, ({ load }) => load?.[field])),
+    figure("Total", duration, ({ load }) => load?.latency_ms),
+  ];
+  const legend = (
+    <div className="legend">
+      {PARTS.map(({ label, color }) => (
+        <span key={label}>
+          <Swatch color={color} />
+          {label}
+        </span>
+      ))}
+    </div>
+  );
+  return (
+    <Card title="Where the time goes" actions={legend}>
+      <Table label="Times of the stages" rows={stages} columns={columns} />
+    </Card>
+  );
+}
+
+function Bar({ stage: { load }, longest }: { stage: Stage; longest: number }) {
+  return (
+    <div className="track time-bar">
+      {PARTS.map(({ field, color }) => (
+        <span
+          key={field}
+          style={{ width: `${(100 * (load?.[field] ?? 0)) / longest}%`, background: `var(--${color})` }}
+        />
+      ))}
+    </div>
+  );
+}
