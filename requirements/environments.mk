@@ -19,7 +19,7 @@ lock: $(TOOLS)/.installed ## update the lock files after a change to requirement
 update: $(TOOLS)/.installed ## upgrade every dependency, list the changes and run the tests
 	@$(TOOLS)/bin/python requirements/lock.py --upgrade >target/updated.txt
 	@cat target/updated.txt
-	@$(MAKE) --no-print-directory check test test-slow || { echo "== failed with these changes:"; cat target/updated.txt; exit 1; }
+	@$(MAKE) --no-print-directory web check test test-slow || { echo "== failed with these changes:"; cat target/updated.txt; exit 1; }
 
 # .venv grows in three steps. It needs only pip, which builds source packages with the locked setuptools.
 $(VENV)/.test: $(VENV)/.demo

@@ -15,7 +15,7 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[1]
 PYTHON = ROOT / "requirements"
-NPM = ROOT / "tests/observability"
+NPM_LOCKS = [ROOT / "tests/observability/package-lock.json", ROOT / "web/package-lock.json"]
 UV = str(Path(sys.executable).with_name("uv"))
 # By itself, uv looks for settings only beside and above pyproject.toml.
 SETTINGS = ("--config-file", "uv.toml")
@@ -41,7 +41,7 @@ PYTHON_LOCKS = [
     ("../examples/chat_engine/requirements.txt", "../examples/chat_engine/requirements.lock", FOR_NODES),
     ("../examples/ocr/requirements.txt", "../examples/ocr/requirements.lock", FOR_NODES),
 ]
-LOCKS = [*((PYTHON / lock).resolve() for _, lock, _ in PYTHON_LOCKS), ROOT / "Cargo.lock", NPM / "package-lock.json"]
+LOCKS = [*((PYTHON / lock).resolve() for _, lock, _ in PYTHON_LOCKS), ROOT / "Cargo.lock", *NPM_LOCKS]
 
 
 def write_locks(upgrade: bool) -> None:
@@ -52,7 +52,8 @@ def write_locks(upgrade: bool) -> None:
     subprocess.run(["cargo", "update", "--quiet", *([] if upgrade else ["--workspace"])], cwd=ROOT, check=True)
     if shutil.which("npm"):
         command = ["npm", "update" if upgrade else "install", "--silent", "--package-lock-only", "--ignore-scripts"]
-        subprocess.run(command, cwd=NPM, check=True)
+        for npm_lock in NPM_LOCKS:
+            subprocess.run(command, cwd=npm_lock.parent, check=True)
     else:
         print("npm is not installed: package-lock.json was not updated", file=sys.stderr)
 
