@@ -6,9 +6,9 @@ use clap::{ColorChoice, CommandFactory as _, Parser, Subcommand};
 use mosec_telemetry::Program;
 
 use crate::commands::{
-    audit, backup, ca, cluster, completions, delete, deploy, describe, explain, health, history, identity,
-    key, login, logs, man, manifest, node, plan, restore, rollback, rollout, scale, schema, secret, status,
-    token, up,
+    audit, backup, bench, ca, cluster, completions, console, delete, deploy, describe, explain, health,
+    history, identity, key, login, logs, man, manifest, node, plan, restore, rollback, rollout, scale,
+    schema, secret, status, token, up,
 };
 use crate::connect::GlobalConnection;
 use crate::failure::Result;
@@ -55,10 +55,14 @@ Examples:
     History(history::Args),
     /// Show pipelines, replicas, nodes and the control plane.
     Status(status::Args),
+    /// Show the cluster in a browser, with charts, logs and rollouts.
+    Console(console::Args),
     /// Show details of a pipeline or node.
     Describe(describe::Args),
     /// Show the worker logs of a pipeline, and why workers exited.
     Logs(logs::Args),
+    /// Send sample requests at rising concurrency, and show the rate, the latency and where the time goes.
+    Bench(bench::Args),
     /// Delete a pipeline.
     Delete(delete::Args),
     /// List changes to the cluster, who made them, and when.
@@ -148,8 +152,10 @@ fn run(command: Command) -> Result {
         Command::Rollback(args) => block_on(rollback::run(args)),
         Command::History(args) => block_on(history::run(args)),
         Command::Status(args) => block_on(status::run(args)),
+        Command::Console(args) => block_on(console::run(args)),
         Command::Describe(args) => block_on(describe::run(args)),
         Command::Logs(args) => block_on(logs::run(args)),
+        Command::Bench(args) => bench::run(args),
         Command::Delete(args) => block_on(delete::run(args)),
         Command::Audit(args) => block_on(audit::run(args)),
         Command::Token(args) => block_on(token::run(args)),
@@ -262,6 +268,7 @@ mod tests {
     fn each_command_that_reports_something_has_json_output() {
         let exceptions = [
             ("mosectl up", "runs until it is stopped; `status` reports on it"),
+            ("mosectl console", "runs until it is stopped"),
             ("mosectl manifest", "prints a file for `deploy`"),
             ("mosectl schema", "always prints JSON"),
             ("mosectl man", "only writes files"),

@@ -88,6 +88,19 @@ impl Failure {
         Self::new(Exit::Usage, anyhow::anyhow!("{message}"))
     }
 
+    pub(crate) fn not_found(message: String) -> Self {
+        let code = Code::NotFound;
+        ControlError::Rejected { code, message }.into()
+    }
+
+    /// Returns the code with which the control plane has rejected a call.
+    pub(crate) fn rejection(&self) -> Option<Code> {
+        self.error.chain().find_map(|cause| match cause.downcast_ref() {
+            Some(ControlError::Rejected { code, .. }) => Some(*code),
+            _ => None,
+        })
+    }
+
     /// Adds a hint, unless there already is one, because the first hint is closer to the cause.
     pub(crate) fn hint(mut self, hint: impl Into<String>) -> Self {
         self.hint.get_or_insert_with(|| hint.into());

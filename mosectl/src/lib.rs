@@ -6,20 +6,30 @@
 //! |---|---|
 //! | [`cli`] | Parses the arguments, runs a command, and returns its exit code |
 //! | `commands` | One module for each command |
+//! | `console` | Serves the page of `mosectl console` and its API |
+//! | `fetch` | Fetches the reports that both a command and the console show |
+//! | `bench` | The load test of `mosectl bench` |
 //! | `deploy` | Turns a script or manifest into a revision, and follows its rollout |
 //! | `options` | Options of several commands, such as `--output` and `--watch` |
 //! | `connect` | Finds the control plane |
 //! | `local` | The cluster of `mosectl up` |
 //! | `report` | Formats the responses of the control plane, without side effects |
+//! | `advice` | Names the stage that limits a pipeline, and the setting that helps, without side effects |
 //! | `manifest` | Parses and writes manifests, and reads the settings of scripts, without side effects |
+//! | `json_lines` | Splits a file of JSON lines into its values |
 //! | `failure` | Errors of commands, and their exit codes |
 //! | `terminal`, `nearest`, `usage`, `old_names` | Output, suggestions for wrong words and commands, and names of earlier releases |
 
+mod advice;
+mod bench;
 pub mod cli;
 mod commands;
 mod connect;
+mod console;
 mod deploy;
 mod failure;
+mod fetch;
+mod json_lines;
 mod local;
 mod manifest;
 mod nearest;

@@ -31,7 +31,7 @@ COMPOSE = tuple(os.environ.get("MOSEC_TEST_COMPOSE", "").split()) or (f"{ROOT}/t
 # Version 1.29, from Debian 12 or Ubuntu 24.04.
 OLD_COMPOSE = "/usr/bin/docker-compose"
 # Services that exit after they have completed their task.
-RUN_ONCE = {"init", "tokens"}
+RUN_ONCE = {"init", "tokens", "console-login"}
 # Grafana is not included, because its image must be downloaded.
 SERVICES = {
     *RUN_ONCE,
@@ -42,6 +42,7 @@ SERVICES = {
     "gateway-2",
     "agent-1",
     "agent-2",
+    "console",
     "prometheus",
 }
 

@@ -20,6 +20,7 @@ from harness import (
     PROJECT,
     PROMETHEUS,
     ROOT,
+    RUN_ONCE,
     SERVICES,
     Host,
     LoadClients,
@@ -77,7 +78,7 @@ def test_all_services_are_healthy_within_a_minute(started: float, measurements: 
     for name, image in {item["Config"]["Image"]: item["Image"] for item in inspected.values()}.items():
         size = json.loads(docker("image", "inspect", image))[0]["Size"]
         measurements.append(f"image {name}: {size / 1e6:.0f} MB")
-    for service in sorted(SERVICES - {"init", "tokens", "prometheus"}):
+    for service in sorted(SERVICES - RUN_ONCE - {"console", "prometheus"}):
         measurements.append(f"{service} runs {seconds_to_start(inspected[service]):.1f} s after its container started")
 
     def all_scraped() -> bool:

@@ -19,11 +19,14 @@ from harness import (
     all_healthy,
     compose,
     container_id,
+    container_logs,
     containers,
     docker,
     eventually,
 )
-from kit import fetch
+from kit import fetch, wait_until
+from kit.browser import IS_INSTALLED, NOT_INSTALLED, Page, chromium
+from kit.console import ConsoleApi
 
 pytestmark = pytest.mark.usefixtures("started")
 MOSECTL = "docker-compose run --rm mosectl"
@@ -40,7 +43,7 @@ def run(command: str) -> str:
     """Runs a command that must succeed. Returns its standard output."""
     environment = os.environ | {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
     if command.startswith("docker-compose "):
-        command = command.replace("docker-compose", shlex.join([*COMPOSE, "--project-name", PROJECT]), 1)
+        command = command.replace("docker-compose ", shlex.join([*COMPOSE, "--project-name", PROJECT]) + " ")
     else:
         environment = {"PATH": environment["PATH"], "HOME": str(CLONE)}
     result = subprocess.run(command, shell=True, cwd=CLONE, env=environment, input="", capture_output=True, text=True)
@@ -64,6 +67,30 @@ def test_first_use() -> None:
     run(deploy)
     assert json.loads(run(curl)) == {"hello": 1}
     run(documented_commands("Common errors")[0])
+
+
+def find_console() -> ConsoleApi:
+    return ConsoleApi(run(documented_commands("Open the console")[0]))
+
+
+@pytest.mark.skipif(not IS_INSTALLED, reason=NOT_INSTALLED)
+def test_console_opens_in_a_browser() -> None:
+    console = find_console()
+    with chromium() as driver:
+        page = Page(driver)
+        page.open(f"http://{console.address}/")
+        page.find("body", "mosectl console --print-link $(docker-compose port console 7480)")
+        page.open(console.link)
+        page.find("a", "echo")
+        page.assert_clean()
+
+
+def test_console_is_a_viewer_on_any_free_port_and_keeps_its_token_private() -> None:
+    console, container = find_console(), containers()["console"]
+    assert "viewer/mosec-console" in console.call("pipelines/echo/restart", {}, 403)["error"]
+    assert container["HostConfig"]["PortBindings"] == {"7480/tcp": [{"HostIp": "127.0.0.1", "HostPort": ""}]}
+    assert [mount["Name"] for mount in container["Mounts"]] == [f"{PROJECT}_console-etc"]
+    assert console.token not in container_logs(container["Id"])
 
 
 def test_backup_and_restore() -> None:
@@ -103,6 +130,22 @@ class TestLongForm:
         assert containers() == {}
         run(up)
         eventually("the pipeline serves again", is_echo_serving)
+
+    def test_console_gets_a_new_token(self) -> None:
+        old = find_console()
+        for command in documented_commands("Open the console")[1:]:
+            run(command)
+        eventually("all services are healthy", all_healthy)
+        new = find_console()
+        assert new.call("whoami") and fetch(f"{new.address}/api/whoami", headers=old.headers).status == 401
+
+    def test_console_joins_old_volumes_after_the_authority_was_replaced(self) -> None:
+        rotate = "mosectl ca rotate --dir /tmp/ca -o json && mosectl ca rotate --finish --force"
+        assert "console" not in compose("run", "--rm", "-T", "--entrypoint=sh", "mosectl", "-c", rotate)
+        compose("rm", "--stop", "--force", "console", "console-login")
+        docker("volume", "rm", f"{PROJECT}_console-etc")
+        compose("up", "--detach")
+        wait_until(lambda: find_console().call("overview")["pipelines"], "the console works", ignore=(AssertionError,))
 
     def test_gpu_file_with_a_base_image_without_python(self) -> None:
         run("echo 'MOSEC_AGENT_IMAGE=debian:bookworm-slim\nMOSEC_AGENT_PACKAGES=' >> .env")

@@ -4,6 +4,8 @@ import json
 import time
 
 import pytest
+from kit.browser import IS_INSTALLED, NOT_INSTALLED, Page, chromium
+from kit.console import ConsoleApi
 from kube import Namespace, Release, documented_commands
 from load import without_failed_requests
 
@@ -27,7 +29,7 @@ def release(namespace: Namespace, measurements: list[str]) -> Release:
 
 def test_pods_start_without_a_crash(release: Release) -> None:
     pods = release.pods().values()
-    assert [status["restartCount"] for pod in pods for status in pod["status"]["containerStatuses"]] == [0] * 9
+    assert [status["restartCount"] for pod in pods for status in pod["status"]["containerStatuses"]] == [0] * 10
 
 
 def test_scripts_of_users_reach_neither_kubernetes_nor_the_keys(release: Release) -> None:
@@ -35,6 +37,20 @@ def test_scripts_of_users_reach_neither_kubernetes_nor_the_keys(release: Release
     [container] = [container for container in pod["spec"]["containers"] if container["name"] == "mosectl"]
     assert [mount["name"] for mount in container["volumeMounts"]] == ["identity", "work", "tmp"]
     assert sorted(release.admin("ls", "/etc/mosec/identity").split()) == ["ca.pem", "cert.pem", "key.pem"]
+
+
+@pytest.mark.skipif(not IS_INSTALLED, reason=NOT_INSTALLED)
+def test_console_opens_in_a_browser_as_a_viewer(release: Release) -> None:
+    forward, print_link = documented_commands("Open the console")
+    assert forward == "kubectl port-forward service/mosec-console 7480 &"
+    with release.namespace.forward("service/mosec-console", 7480) as port, chromium() as driver:
+        console = ConsoleApi(release.namespace.shell(print_link.replace(":7480", f":{port}")))
+        assert "viewer/mosec-console" in console.call("pipelines/echo/restart", {}, 403)["error"]
+        page = Page(driver)
+        page.open(console.link)
+        page.find("a", "echo")
+        page.assert_clean()
+    assert console.token not in release.namespace.run("kubectl", "logs", "deploy/mosec-admin", "--all-containers")
 
 
 def test_each_daemon_is_a_target_with_the_name_of_its_pod(release: Release) -> None:
@@ -46,7 +62,7 @@ def test_each_daemon_is_a_target_with_the_name_of_its_pod(release: Release) -> N
     }
     assert targets.keys() == release.pods().keys() - release.pods("admin").keys()
     names = {identity["name"].partition("/")[2] for identity in release.report("identity", "list")}
-    assert targets.keys() == names - {"admin"}
+    assert targets.keys() == names - {"admin", "mosec-console"}
     scrape = "import sys, urllib.request as r; print(sum(b'mosec_' in r.urlopen(url).read() for url in sys.argv[1:]))"
     assert int(release.admin("python3", "-c", scrape, *targets.values())) == 7
 

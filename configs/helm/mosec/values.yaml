@@ -114,6 +114,16 @@ admin:
     requests: {cpu: 10m, memory: 64Mi}
     limits: {memory: 1Gi}
 
+# Shows the cluster in a browser. It is a container of the admin pod, with its own Service. See docs/console.md.
+console:
+  enabled: true
+  # viewer, deployer or admin. Everyone who has the link acts with this role.
+  role: viewer
+  # URL at which browsers reach the gateways, for links to the playground, such as https://models.example.com.
+  gatewayUrl: ""
+  # Defaults to requests of 10m and 64Mi, and a limit of 1Gi.
+  resources: {}
+
 monitoring:
   # true, false, or auto: only if the cluster has the resource types of the Prometheus Operator.
   serviceMonitor: auto

@@ -1,12 +1,10 @@
 //! `mosectl describe`: shows details of a pipeline or node.
 
-use anyhow::{Context as _, anyhow};
 use mosec_types::{NodeId, PipelineName};
-use mosec_wire::control::ControlError;
-use tonic::Code;
 
-use crate::connect::{Cluster, Connection, connect};
-use crate::failure::{Failure, Result, VERSION_MISMATCH};
+use crate::connect::{Connection, connect};
+use crate::failure::{Failure, Result};
+use crate::fetch::describe::{fetch_node, fetch_pipeline};
 use crate::options::Output;
 use crate::options::watch::{self, Watch};
 use crate::report::describe::{NodeDescription, PipelineDescription};
@@ -90,36 +88,8 @@ async fn describe_pipeline(name: &PipelineName, options: ViewOptions) -> Result 
     watch::show(options.watch, options.output, fetch, PipelineDescription::render).await
 }
 
-async fn fetch_pipeline(cluster: &Cluster, name: &PipelineName) -> Result<PipelineDescription> {
-    let not_found = || {
-        let error = anyhow!("there is no pipeline {name}");
-        Failure::from(error).hint("`mosectl status` lists the pipelines")
-    };
-    let history = match cluster.client.history(name).await {
-        Ok(history) => history,
-        Err(ControlError::Rejected {
-            code: Code::NotFound, ..
-        }) => return Err(not_found()),
-        Err(error) => return Err(error.into()),
-    };
-    let status = cluster.client.status().await.context("cannot get the status")?;
-    let audit = cluster.client.audit(None).await?;
-    let description = PipelineDescription::new(name, status, history, audit).context(VERSION_MISMATCH)?;
-    description.ok_or_else(not_found)
-}
-
 async fn describe_node(name: &NodeId, options: ViewOptions) -> Result {
     let cluster = connect(&options.connection)?;
     let fetch = || fetch_node(&cluster, name);
     watch::show(options.watch, options.output, fetch, NodeDescription::render).await
-}
-
-async fn fetch_node(cluster: &Cluster, name: &NodeId) -> Result<NodeDescription> {
-    let status = cluster.client.status().await.context("cannot get the status")?;
-    let audit = cluster.client.audit(None).await?;
-    let description = NodeDescription::new(name, status, audit).context(VERSION_MISMATCH)?;
-    description.ok_or_else(|| {
-        let error = anyhow!("there is no node {name}");
-        Failure::from(error).hint("`mosectl node list` lists the nodes")
-    })
 }

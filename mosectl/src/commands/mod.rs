@@ -2,9 +2,11 @@
 
 pub(crate) mod audit;
 pub(crate) mod backup;
+pub(crate) mod bench;
 pub(crate) mod ca;
 pub(crate) mod cluster;
 pub(crate) mod completions;
+pub(crate) mod console;
 pub(crate) mod delete;
 pub(crate) mod deploy;
 pub(crate) mod describe;

@@ -31,10 +31,19 @@ impl StoredIdentity {
     pub(crate) fn dir(&self) -> &Path {
         &self.dir
     }
-}
 
-impl Drop for StoredIdentity {
-    fn drop(&mut self) {
+    /// Continues with the certificate in the directory, if another command has renewed or reissued it.
+    pub(crate) fn reload(&self) {
+        self.remove_former_authority();
+        if let Ok(stored) = Identity::load(&self.dir)
+            && stored != *self.current()
+        {
+            // Fails for another user, role or cluster. A running command does not follow such a login.
+            self.live.replace(stored).ok();
+        }
+    }
+
+    fn remove_former_authority(&self) {
         // Otherwise, the key of the old authority could still pass for a member. Another command may have replaced the
         // identity meanwhile.
         if let Some(identity) = self.live.without_former_authority()
@@ -43,5 +52,11 @@ impl Drop for StoredIdentity {
             // The directory may be read-only. The identity works in both cases.
             identity.save_authorities(&self.dir).ok();
         }
+    }
+}
+
+impl Drop for StoredIdentity {
+    fn drop(&mut self) {
+        self.remove_former_authority();
     }
 }

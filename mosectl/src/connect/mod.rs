@@ -214,6 +214,20 @@ pub(crate) fn connect_for_write(args: &Connection) -> Result<Cluster> {
 /// Creates a client. It connects on the first call.
 pub(crate) fn connect(args: &Connection) -> Result<Cluster> {
     let target = choose_target(args, || Ok(ContextDir::for_current_user().find()?), last_login)?;
+    connect_to(target)
+}
+
+/// Creates a client for the cluster of a `mosectl up`.
+pub(crate) fn connect_to_local(context: &Context) -> Result<Cluster> {
+    connect_to(Target {
+        control_plane: context.control_plane.clone(),
+        identity: context.identity.clone(),
+        gateway: Some(context.gateway.clone()),
+        notice: None,
+    })
+}
+
+fn connect_to(target: Target) -> Result<Cluster> {
     let identity = StoredIdentity::load(target.identity)?;
     let mut config = ClientConfig::live(target.control_plane, Some(identity.live().clone()));
     config.call_timeout = CALL_TIMEOUT;

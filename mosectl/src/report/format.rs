@@ -31,7 +31,7 @@ pub(crate) fn indent(text: &str) -> String {
 }
 
 /// Returns the most useful line of an error: the last line of a traceback, or else the first line.
-pub(super) fn summarize_error(error: &str) -> String {
+pub(crate) fn summarize_error(error: &str) -> String {
     let mut lines = error.lines().map(str::trim).filter(|line| !line.is_empty());
     let line = match error.contains("Traceback (most recent call last)") {
         true => lines.next_back(),

@@ -38,6 +38,29 @@ pub(crate) struct Entry {
     at_unix_ms: u64,
 }
 
+impl Entry {
+    /// Returns the text for a reader. With `records_as_text`, a JSON log record may become several lines.
+    pub(crate) fn message(&self, records_as_text: bool, colours: bool) -> String {
+        let record = records_as_text.then(|| record_to_text(self)).flatten();
+        let lines = record
+            .as_ref()
+            .map_or(vec![self.text.as_str()], |record| record.lines().collect());
+        let lines: Vec<_> = lines.iter().map(|line| sanitize_output(line, colours)).collect();
+        let mut message = lines.join("\n");
+        if self.cut_bytes > 0 {
+            message += &format!(" [{} more bytes]", self.cut_bytes);
+        }
+        message
+    }
+}
+
+/// Describes a node that returns no logs.
+pub(crate) fn node_problem(node: &str, problem: &str) -> String {
+    sanitize(&format!(
+        "node {node} {problem}: its worker logs are missing here"
+    ))
+}
+
 /// Identifies a worker by its node, revision, stage and replica.
 type WorkerKey = (String, u64, u32, u32);
 
@@ -206,18 +229,7 @@ impl Style {
                 self.push_line(&mut text, entry, prefix, '*', &note);
             }
             let mark = if entry.stream == "agent" { '*' } else { '|' };
-            let record = self.records_as_text.then(|| record_to_text(entry)).flatten();
-            let lines = record
-                .as_ref()
-                .map_or(vec![entry.text.as_str()], |record| record.lines().collect());
-            let lines: Vec<_> = lines
-                .iter()
-                .map(|line| sanitize_output(line, self.colours))
-                .collect();
-            let mut message = lines.join("\n");
-            if entry.cut_bytes > 0 {
-                message += &format!(" [{} more bytes]", entry.cut_bytes);
-            }
+            let message = entry.message(self.records_as_text, self.colours);
             for line in message.split('\n') {
                 self.push_line(&mut text, entry, prefix, mark, line);
             }

@@ -1,6 +1,6 @@
-"""Creates the Secrets of a release and the identity of its admin pod, and keeps them valid.
+"""Creates the Secrets of a release and the identities of its admin pod, and keeps them valid.
 
-Usage: keep_secrets.py NAME NAMESPACE
+Usage: keep_secrets.py NAME NAMESPACE [ROLE_OF_CONSOLE]
 
 The Secret NAME-keys has the certificate authority and the secrets key, and is never changed. NAME-tokens has the join
 tokens, which are replaced if the control plane no longer accepts them.
@@ -22,11 +22,12 @@ from pathlib import Path
 from typing import Any
 
 ACCOUNT = Path("/run/account")
+CONSOLE_IDENTITY = "/etc/console/identity"
 KEY_FILES = ("ca.pem", "ca-key.pem", "secrets.key")
 ROLES = ("agent", "gateway")
 CHECK_SECONDS = 30
 RETRY_SECONDS = 2
-# The identity is valid for a year.
+# An identity is valid for a year.
 REISSUE_SECONDS = 30 * 24 * 60 * 60
 
 
@@ -78,7 +79,7 @@ class Secrets:
             raise SetupError(f"cannot reach Kubernetes at {self._url}: {error}") from error
 
 
-def main(name: str, namespace: str) -> None:
+def main(name: str, namespace: str, console_role: str = "") -> None:
     # Process 1 ignores signals without a handler.
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))
     secrets = Secrets(namespace)
@@ -88,7 +89,9 @@ def main(name: str, namespace: str) -> None:
         try:
             keys = load_or_create_keys(secrets, name)
             if keys["ca.pem"] != issuer or time.monotonic() - issued_at > REISSUE_SECONDS:
-                issue_identity(keys)
+                issue_identity(keys, "admin", "admin", os.environ["MOSEC_IDENTITY"])
+                if console_role:
+                    issue_identity(keys, console_role, "mosec-console", CONSOLE_IDENTITY)
                 issuer, issued_at = keys["ca.pem"], time.monotonic()
                 unsaved.clear()
             replace_invalid_tokens(secrets, name, hashlib.sha256(issuer.encode()).hexdigest(), unsaved)
@@ -118,12 +121,11 @@ def load_or_create_keys(secrets: Secrets, name: str) -> dict[str, str]:
     return keys
 
 
-def issue_identity(keys: dict[str, str]) -> None:
+def issue_identity(keys: dict[str, str], role: str, name: str, out: str) -> None:
     with tempfile.TemporaryDirectory() as directory:
         for file in ("ca.pem", "ca-key.pem"):
             Path(directory, file).write_text(keys[file])
-        out = os.environ["MOSEC_IDENTITY"]
-        mosectl("ca", "issue", "--dir", directory, "--role", "admin", "--name", "admin", "--out", out, "--replace")
+        mosectl("ca", "issue", "--dir", directory, "--role", role, "--name", name, "--out", out, "--replace")
 
 
 def replace_invalid_tokens(secrets: Secrets, name: str, authority: str, unsaved: dict[str, str]) -> None:

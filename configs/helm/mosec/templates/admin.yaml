@@ -3,6 +3,7 @@
 - {name: work, mount: {mountPath: /work}, source: {emptyDir: {}}}
 - {name: tmp, mount: {mountPath: /tmp}, source: {emptyDir: {}}}
 - {name: keys, source: {emptyDir: {medium: Memory}}}
+- {name: console, source: {emptyDir: {medium: Memory}}}
 - {name: script, source: {configMap: {name: {{ include "mosec.name" . }}-admin}}}
 - name: account
   source:
@@ -16,6 +17,7 @@
 {{- $name := include "mosec.name" . }}
 {{- $values := dict }}
 {{- include "mosec.overlay" (list $values .Values.admin) }}
+{{- $console := include "mosec.consoleValues" . | fromYaml }}
 {{- $script := .Files.Get "files/keep_secrets.py" }}
 {{- $selector := include "mosec.selector" . | fromYaml | merge (dict "app.kubernetes.io/component" "admin") }}
 {{- $volumes := include "mosec.adminVolumes" . | fromYamlArray }}
@@ -86,6 +88,9 @@ spec:
         - name: secrets
           {{- include "mosec.container" $pod | nindent 10 }}
           command: [python3, -u, /opt/chart/keep_secrets.py, {{ quote $name }}, {{ quote .Release.Namespace }}]
+          {{- if $console.enabled }}
+          args: [{{ $console.role }}]
+          {{- end }}
           env:
             {{- include "mosec.env" (list $env dict) | trim | nindent 12 }}
           resources:
@@ -93,7 +98,22 @@ spec:
             limits: {memory: 256Mi}
           volumeMounts:
             - {name: identity, mountPath: /etc/mosec}
+            - {name: console, mountPath: /etc/console}
             - {name: keys, mountPath: /tmp}
             - {name: script, mountPath: /opt/chart, readOnly: true}
             - {name: account, mountPath: /run/account, readOnly: true}
+        {{- if $console.enabled }}
+        - {{ include "mosec.consoleContainer" (dict "root" . "place" "console" "values" $console) | indent 10 | trim }}
+        {{- end }}
       {{- include "mosec.volumes" $pod | nindent 6 }}
+{{- if $console.enabled }}
+---
+apiVersion: v1
+kind: Service
+metadata:
+  {{- include "mosec.metadata" (list . "-console") | nindent 2 }}
+spec:
+  selector: {{ toJson $selector }}
+  ports:
+    - {name: http, port: 7480, targetPort: console}
+{{- end }}

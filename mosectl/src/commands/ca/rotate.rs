@@ -7,9 +7,11 @@ use anyhow::Context as _;
 use mosec_types::text::list_some;
 use mosec_wire::tls::ClusterCa;
 use serde_json::json;
+use tokio::time::{Instant, sleep};
 
 use crate::connect::steps::repeat_until_done;
 use crate::connect::{Cluster, Connection, connect_for_write};
+use crate::console::identity as console;
 use crate::failure::{Failure, Result};
 use crate::options::{Output, parse_timeout};
 use crate::terminal::sanitize;
@@ -65,10 +67,7 @@ async fn start(cluster: &Cluster, dir: &Path, timeout: Duration, output: Output)
     };
     repeat_until_done(step, timeout, async || continue_hint()).await?;
     renew_own_identity(cluster).await?;
-    let identities = cluster.client.identities().await?.into_iter();
-    let behind =
-        identities.filter(|known| known.state == "old CA" && !known.account.starts_with("control-plane/"));
-    let behind: Vec<_> = behind.map(|known| sanitize(&known.account)).collect();
+    let behind = accounts_behind(cluster).await?;
     let mut text =
         "the new CA signs, and the running gateways and agents have renewed their certificates\n".to_owned();
     if !behind.is_empty() {
@@ -81,6 +80,22 @@ async fn start(cluster: &Cluster, dir: &Path, timeout: Duration, output: Output)
         &json!({"authority": authority, "finished": false, "not_renewed": behind}),
         &text,
     )
+}
+
+/// Returns the accounts that still have the old authority. The console of Compose or Helm renews by itself, and gets some
+/// time for that, so that `--finish` can follow at once.
+async fn accounts_behind(cluster: &Cluster) -> Result<Vec<String>> {
+    let deadline = Instant::now() + 5 * console::CHECK_INTERVAL;
+    loop {
+        let identities = cluster.client.identities().await?.into_iter();
+        let behind = identities
+            .filter(|known| known.state == "old CA" && !known.account.starts_with("control-plane/"));
+        let behind: Vec<_> = behind.map(|known| sanitize(&known.account)).collect();
+        if behind.iter().all(|account| account != console::ACCOUNT) || Instant::now() >= deadline {
+            return Ok(behind);
+        }
+        sleep(console::CHECK_INTERVAL / 10).await;
+    }
 }
 
 async fn finish(cluster: &Cluster, force: bool, timeout: Duration, output: Output) -> Result {

@@ -6,6 +6,15 @@ use super::{Report, RevisionReport, UnreachableReport};
 
 /// Returns the reasons why the cluster is not healthy.
 pub(crate) fn cluster_problems(report: &Report) -> Vec<String> {
+    let mut problems = process_problems(report);
+    let pipelines = report.pipelines.chunk_by(|a, b| a.name == b.name);
+    let is_deleted = |revisions: &[RevisionReport]| revisions.iter().all(|it| it.phase == "retiring");
+    problems.extend(pipelines.filter(|it| !is_deleted(it)).flat_map(pipeline_problems));
+    problems
+}
+
+/// Returns the problems of members, nodes and gateways.
+pub(crate) fn process_problems(report: &Report) -> Vec<String> {
     let mut problems = Vec::new();
     for member in report.members.iter().filter(|member| member.health != "up") {
         problems.push(format!("member {} is {}", member.id, member.health));
@@ -28,9 +37,6 @@ pub(crate) fn cluster_problems(report: &Report) -> Vec<String> {
             former.history
         ));
     }
-    let pipelines = report.pipelines.chunk_by(|a, b| a.name == b.name);
-    let is_deleted = |revisions: &[RevisionReport]| revisions.iter().all(|it| it.phase == "retiring");
-    problems.extend(pipelines.filter(|it| !is_deleted(it)).flat_map(pipeline_problems));
     problems
 }
 
