@@ -19,6 +19,9 @@ bench-autoscaling: target/autoscaling-venv/.wheel ## compare autoscaling with Ra
 bench-calls: $(if $(MEASURE),,install-wheel) target/autoscaling-venv/.installed ## compare calls between stages with Ray Serve's handles (needs wrk, unshare and ip)
 	PYTHONPATH=bench $(PYTHON) bench/calls/compare.py --ray target/autoscaling-venv $(or $(MEASURE),$(VENV)) $(CALLS_ARGS)
 
+bench-advice: $(if $(MEASURE),,install-wheel) ## plant four problems, and measure the effect of the advice of `mosectl status` (needs wrk)
+	$(or $(MEASURE),$(VENV))/bin/python bench/advice.py
+
 bench-gateways: $(if $(MEASURE),,install-wheel) ## compare the batches with one gateway and with several (needs wrk)
 	$(or $(MEASURE),$(VENV))/bin/python bench/gateways.py $(GATEWAYS_ARGS)
 

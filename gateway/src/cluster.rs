@@ -3,13 +3,14 @@
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
 use mosec_dispatch::{DispatchMetrics, Links, Outages, Registry};
 use mosec_telemetry::{MetricsRegistry, register_identity, register_process};
 use mosec_types::load::LoadReport;
 use mosec_types::reach::MAX_UNREACHABLE;
+use mosec_types::recent::Recent;
 use mosec_types::traffic::Counts;
 use mosec_types::{Revision, StageKey};
 use mosec_wire::control::{ClientConfig, ControlClient, GatewayReport, TopologyCache, renew_periodically};
@@ -92,6 +93,10 @@ impl Service {
         self.gateway.local_addr()
     }
 
+    pub(crate) fn playground_url(&self) -> std::io::Result<String> {
+        self.gateway.playground_url()
+    }
+
     /// Returns a registry whose metrics are part of the gateway's page.
     pub fn metrics(&self) -> &MetricsRegistry {
         &self.metrics
@@ -172,6 +177,7 @@ async fn report_periodically(
             metrics_use_tls: metrics_port.uses_tls,
             load: &LoadReport {
                 queues: dispatchers.sample_loads(),
+                recent: Some(sample_recent(&shared)),
                 ..gates.report()
             },
         };
@@ -207,4 +213,14 @@ async fn report_periodically(
     }
     // Without this report, the control plane would list the gateway as unreachable.
     let _ = tokio::time::timeout(LAST_REPORT_TIMEOUT, send_report(true)).await;
+}
+
+fn sample_recent(shared: &Shared) -> Recent {
+    let (routes, now) = (shared.router.routes.load(), Instant::now());
+    let revisions = routes.revisions.values();
+    Recent {
+        stages: shared.router.dispatchers.sample_recent(),
+        revisions: revisions.filter_map(|it| it.metrics.sample_recent(now)).collect(),
+        ..Recent::default()
+    }
 }

@@ -9,11 +9,13 @@ use mosec_dispatch::Registry;
 use mosec_shm_ring::{Arena, ArenaStats, SegmentError};
 use mosec_telemetry::{MetricsRegistry, raise_open_file_limit};
 use mosec_types::load::LoadReport;
+use mosec_types::recent::Recent;
 use mosec_types::{PipelineSpec, StageKey, WorkerStatus};
 use mosec_wire::control::proto::TemplateStatus;
 use mosec_wire::link::transport::Arenas;
 use parking_lot::RwLock;
 use tokio::sync::watch;
+use tokio::time::Instant;
 
 use crate::code::CodeStore;
 use crate::config::Config;
@@ -45,6 +47,8 @@ pub struct Agent {
     /// The hundredths of each GPU that stopping replicas still use.
     pub(crate) stopping_gpus: watch::Sender<BTreeMap<u32, u32>>,
     pub(crate) templates: watch::Sender<Vec<TemplateStatus>>,
+    /// The CPUs that further workers could use. `None` until they are measured.
+    pub(crate) idle_cpus: watch::Sender<Option<f64>>,
     pub(crate) gpu_metrics: GpuMetrics,
     pub(crate) usage_metrics: Arc<UsageMetrics>,
     /// Prepares code bundles. If `None`, the agent only runs code from directories of this host.
@@ -87,6 +91,7 @@ impl Agent {
             devices: watch::Sender::new(config.devices.clone()),
             stopping_gpus: watch::Sender::default(),
             templates: watch::Sender::default(),
+            idle_cpus: watch::Sender::default(),
             config: Arc::new(config),
             arena,
             registry,
@@ -174,7 +179,23 @@ impl Agent {
         LoadReport {
             queues: self.registry.sample_loads(),
             pools: self.pools().iter().filter_map(|pool| pool.load()).collect(),
+            recent: Some(self.sample_recent()),
             ..LoadReport::default()
+        }
+    }
+
+    fn sample_recent(&self) -> Recent {
+        let (mut stages, now) = (self.registry.sample_recent(), Instant::now());
+        stages.extend(
+            self.pools()
+                .iter()
+                .filter_map(|pool| Some((pool.stage, pool.sample_recent(now)?))),
+        );
+        Recent {
+            stages,
+            revisions: Vec::new(),
+            gpus: self.gpu_metrics.latest(),
+            idle_cpus: *self.idle_cpus.borrow(),
         }
     }
 

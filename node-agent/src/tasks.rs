@@ -6,16 +6,17 @@ use std::time::Duration;
 
 use mosec_dispatch::{Links, Target, TargetId};
 use mosec_telemetry::saturating_i64;
-use mosec_types::{StageKey, Topology};
+use mosec_types::{StageKey, Topology, recent};
 use mosec_wire::link::BoxFuture;
 use tokio::sync::watch;
-use tokio::time::Instant;
+use tokio::time::{Instant, MissedTickBehavior};
 use tokio_util::sync::CancellationToken;
 
 use crate::agent::Agent;
 use crate::code;
 use crate::gpus;
-use crate::host::usage::{MEASURE_INTERVAL, Meter};
+use crate::host::IdleMeter;
+use crate::host::usage::{Meter, SCHEDULE_STEP, Schedule};
 use crate::pool::credit_windows::Upstream;
 use crate::pool::queue::PoolTarget;
 use crate::reconcile;
@@ -112,12 +113,18 @@ impl Agent {
 
     /// Regularly measures the resource usage of workers, for the control plane and the metrics.
     async fn measure_workers(self) {
-        let mut tick = tokio::time::interval(MEASURE_INTERVAL);
+        let mut tick = tokio::time::interval(SCHEDULE_STEP);
+        tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let (mut schedule, mut idle) = (Schedule::default(), IdleMeter::default());
+        let own_cpus = std::thread::available_parallelism().map_or(f64::MAX, |cpus| cpus.get() as f64);
         let mut meter = Meter::default();
         // Processes for which a warning was logged.
         let mut warned = BTreeSet::new();
         loop {
             tick.tick().await;
+            if !schedule.is_due(self.active_stages()) {
+                continue;
+            }
             let workers = self.workers().borrow().clone();
             let groups = workers.iter().filter_map(|worker| worker.pid).collect();
             let measured = tokio::task::spawn_blocking(move || {
@@ -129,6 +136,14 @@ impl Agent {
                 return;
             };
             meter = returned_meter;
+            // A container may reach its limit although the host has idle CPUs.
+            let used: f64 = measured
+                .values()
+                .map(|one| f64::from(one.usage.cpu_percent) / 100.0)
+                .sum();
+            let unused = (own_cpus - used).max(0.0);
+            self.idle_cpus
+                .send_replace(idle.measure().map(|cpus| cpus.min(unused)));
             self.board
                 .set_usage(&measured.iter().map(|(&pid, one)| (pid, one.usage)).collect());
             warned.retain(|pid| measured.contains_key(pid));
@@ -147,6 +162,13 @@ impl Agent {
             });
             self.usage_metrics.set(running);
         }
+    }
+
+    /// Returns the stages with recent requests.
+    fn active_stages(&self) -> BTreeSet<StageKey> {
+        let mut pools = self.pools();
+        pools.retain(|pool| pool.idle_for().is_none_or(|time| time < recent::PERIOD));
+        pools.iter().map(|pool| pool.stage).collect()
     }
 
     /// Removes expired requests, old worker logs and old readings of GPUs.

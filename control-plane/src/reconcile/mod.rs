@@ -63,7 +63,7 @@ pub struct LeaderState {
 }
 
 impl LeaderState {
-    fn begin(term: u64, timing: LeaseTiming, model: &Model, now: Instant) -> Self {
+    pub(crate) fn begin(term: u64, timing: LeaseTiming, model: &Model, now: Instant) -> Self {
         let leases = Leases::take_over(timing, &model.nodes, now);
         Self {
             term,

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::time::{Duration, Instant};
 
 use mosec_types::load::LoadReport;
+use mosec_types::recent::Recent;
 use mosec_types::{NodeId, PipelineName, StageKey};
 
 /// Three missed reports, as for the lease of a node.
@@ -73,6 +74,21 @@ impl Loads {
         self.agents.retain(|_, (at, _)| now < *at + FORGET_AFTER);
     }
 
+    /// Returns the rates of a gateway, unless it is silent or has an earlier release.
+    pub(crate) fn recent_of_gateway(&self, run: &str, now: Instant) -> Option<&Recent> {
+        current_rates(self.gateways.get(run)?, now)
+    }
+
+    /// Like [`Self::recent_of_gateway`], for an agent.
+    pub(crate) fn recent_of_node(&self, node: &NodeId, now: Instant) -> Option<&Recent> {
+        current_rates(self.agents.get(node)?, now)
+    }
+
+    pub(crate) fn all_recent(&self, now: Instant) -> impl Iterator<Item = &Recent> {
+        let reports = self.gateways.values().chain(self.agents.values());
+        reports.filter_map(move |report| current_rates(report, now))
+    }
+
     pub(crate) fn has_silent_gateway(&self, now: Instant) -> bool {
         self.gateways.values().any(|(at, _)| now >= *at + SILENT_AFTER)
     }
@@ -138,4 +154,8 @@ impl Loads {
         }
         stages
     }
+}
+
+fn current_rates((at, report): &(Instant, LoadReport), now: Instant) -> Option<&Recent> {
+    report.recent.as_ref().filter(|_| now < *at + SILENT_AFTER)
 }

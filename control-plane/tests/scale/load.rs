@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mosec_types::load::{LoadReport, PoolLoad, QueueLoad};
+use mosec_types::recent::{Recent, ResponseRates, RevisionRates, StageWork};
 use mosec_types::{Revision, StageIndex, StageKey, Topology, WorkerStatus};
 use mosec_wire::control::{ControlClient, GatewayReport};
 use tokio::sync::watch;
@@ -25,6 +26,28 @@ fn queue(revision: Revision, stage: u16, arrivals: f64) -> QueueLoad {
     }
 }
 
+/// The work of one replica.
+const WORK: StageWork = StageWork {
+    requests: RATE,
+    batches: RATE,
+    busy: RATE * COST,
+    work: RATE * COST,
+    wait: 0.1,
+    window: 0.0,
+    queued: 0.1,
+};
+
+fn rates(revision: Revision) -> RevisionRates {
+    RevisionRates {
+        revision,
+        responses: ResponseRates {
+            requests: RATE,
+            ..ResponseRates::default()
+        },
+        latencies: (260..280).map(|bucket| (bucket, 0.2)).collect(),
+    }
+}
+
 /// Returns a pool for each worker, and a queue for each that sends its results to the second stage.
 pub(crate) fn of_agent(workers: &[WorkerStatus]) -> LoadReport {
     let pool = |worker: &WorkerStatus| PoolLoad {
@@ -42,6 +65,10 @@ pub(crate) fn of_agent(workers: &[WorkerStatus]) -> LoadReport {
             .map(|worker| queue(worker.stage.revision, 1, RATE))
             .collect(),
         pools: workers.iter().map(pool).collect(),
+        recent: Some(Recent {
+            stages: workers.iter().map(|worker| (worker.stage, WORK)).collect(),
+            ..Recent::default()
+        }),
         ..LoadReport::default()
     }
 }
@@ -62,6 +89,10 @@ pub(crate) async fn report_as_gateway(
         let load = LoadReport {
             queues: queues.collect(),
             topology_version: current.version,
+            recent: Some(Recent {
+                revisions: current.deployments.iter().map(|it| rates(it.revision)).collect(),
+                ..Recent::default()
+            }),
             ..LoadReport::default()
         };
         let report = GatewayReport {

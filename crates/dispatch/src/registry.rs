@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mosec_types::load::QueueLoad;
+use mosec_types::recent::StageWork;
 use mosec_types::{ErrorCode, StageKey};
 use mosec_wire::Window;
 use parking_lot::RwLock;
@@ -176,6 +177,15 @@ impl Registry {
             .dispatchers
             .values()
             .filter_map(|dispatcher| dispatcher.sample_load(now))
+            .collect()
+    }
+
+    /// Returns the recent waits of all stages that are not idle. It takes samples, like [`Self::sample_loads`].
+    pub fn sample_recent(&self) -> Vec<(StageKey, StageWork)> {
+        let (inner, now) = (self.inner.read(), Instant::now());
+        let dispatchers = inner.dispatchers.iter();
+        dispatchers
+            .filter_map(|(&key, it)| Some((key, it.sample_recent(now)?)))
             .collect()
     }
 

@@ -1,6 +1,7 @@
 //! Metrics of a gateway: those that MOSEC defines for the whole service, and those of the gateway itself.
 
 pub(crate) mod port;
+pub(crate) mod recent;
 pub(crate) mod revision;
 pub(crate) mod stream;
 pub(crate) mod tokens;

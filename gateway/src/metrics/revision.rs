@@ -6,13 +6,15 @@
 use std::collections::HashMap;
 use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, OnceLock, Weak};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use mosec_telemetry::{Counters, Histograms, MetricsRegistry};
+use mosec_types::recent::RevisionRates;
 use mosec_types::topology::Deployment;
 use mosec_types::{ErrorCode, PipelineSpec, Revision, RouteIndex, Span, SpanKind, Topology};
 use prometheus::{Histogram, HistogramOpts, IntCounter};
 
+use super::recent::RevisionMeter;
 use super::stream::{StreamFamilies, StreamMetrics};
 use super::traffic::Traffic;
 
@@ -93,6 +95,7 @@ impl Families {
 /// Metrics of one revision. Caches those that most requests need.
 pub(crate) struct RevisionMetrics {
     pub(crate) traffic: Traffic,
+    pub(crate) recent: RevisionMeter,
     /// Number of requests that were divided between this revision and newer ones.
     pub(crate) shared_requests: AtomicU64,
     families: Arc<Families>,
@@ -173,6 +176,7 @@ impl OwnedMetrics {
         }
         let metrics = RevisionMetrics {
             traffic: Traffic::default(),
+            recent: RevisionMeter::default(),
             shared_requests: AtomicU64::new(0),
             successful: pipeline
                 .routes
@@ -245,6 +249,7 @@ impl RevisionMetrics {
 
     /// Like [`Self::count_rejection`], with the name of the error.
     pub(crate) fn count_rejection_named(&self, reason: &str) {
+        self.traffic.count_rejection();
         let labels = [self.pipeline.name.as_str(), reason];
         let rejected = &self.families.rejected;
         rejected.owned_by(&self.pipeline_owner, &labels).inc();
@@ -253,6 +258,12 @@ impl RevisionMetrics {
     /// Records the latency of a successful request. The latency of a stream is the time to its first part.
     pub(crate) fn observe_latency(&self, latency: Duration) {
         self.latency.observe(latency.as_secs_f64());
+        self.recent.record_latency(latency);
+    }
+
+    /// Returns the recent rates, or `None` if the revision is idle.
+    pub(crate) fn sample_recent(&self, now: Instant) -> Option<RevisionRates> {
+        self.recent.sample(self.revision, &self.traffic, now)
     }
 
     /// Records the spans of a request. Spans of the same kind and stage are added up, because a request has

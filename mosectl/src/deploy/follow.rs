@@ -226,7 +226,7 @@ fn close_limit(found: &RevisionReport, timeout: Option<Duration>, elapsed: Durat
 }
 
 /// State of a revision during or after its rollout.
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Debug, PartialEq)]
 enum Outcome {
     Serving(RevisionReport),
     Failed {

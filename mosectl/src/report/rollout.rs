@@ -64,6 +64,7 @@ impl RevisionReport {
                 replicas,
                 goal,
                 size_reason,
+                load: _,
             } = stage;
             if replicas == goal || (size_reason.is_some() && replicas > goal) {
                 format!("{name} {ready}/{replicas}")

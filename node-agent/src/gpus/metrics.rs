@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use mosec_telemetry::{Kind, LabeledMetric, MetricsRegistry};
+use mosec_types::recent::GpuUse;
 use parking_lot::Mutex;
 use prometheus::{Gauge, Opts};
 
@@ -37,6 +38,7 @@ pub(crate) struct GpuMetrics {
     /// When a GPU was last read. `None` if there are no values. This is one time for all GPUs, because a GPU that hangs also
     /// blocks the reading of others.
     last_read: Arc<Mutex<Option<Instant>>>,
+    latest: Arc<Mutex<Vec<GpuUse>>>,
 }
 
 impl GpuMetrics {
@@ -59,6 +61,7 @@ impl GpuMetrics {
                 "Whether the GPU has failed and gets no replicas (1) or not (0).",
             )?,
             last_read: Arc::default(),
+            latest: Arc::default(),
         })
     }
 
@@ -81,17 +84,31 @@ impl GpuMetrics {
 
     /// Sets the metrics of the node's own GPUs from the driver's list.
     pub(super) fn update(&self, devices: &[Device], found: &[Found], now: Instant) {
+        let mut latest = Vec::new();
         for (number, device) in devices.iter().enumerate().filter(|(_, device)| device.is_own()) {
             let entry = match device.id.parse::<usize>() {
                 Ok(index) => found.get(index),
                 Err(_) => found.iter().find(|one| one.uuid.as_ref() == Some(&device.id)),
             };
+            let reading = entry.map(|one| one.reading).unwrap_or_default();
+            latest.push(GpuUse {
+                number: number as u32,
+                busy: reading.utilization,
+                memory_used: reading.memory_used_bytes.map(|bytes| bytes as u64),
+                memory: reading.memory_bytes.map(|bytes| bytes as u64),
+            });
             let number = number.to_string();
-            self.set(&number, entry.map(|one| one.reading).unwrap_or_default());
+            self.set(&number, reading);
             let is_lost = matches!(device.gpu, Err(Fault::Lost(_) | Fault::Unreadable(_)));
             self.lost.with_label_values(&[&number]).set(is_lost.into());
         }
         *self.last_read.lock() = Some(now);
+        *self.latest.lock() = latest;
+    }
+
+    /// Returns the last readings, unless they are too old.
+    pub(crate) fn latest(&self) -> Vec<GpuUse> {
+        self.latest.lock().clone()
     }
 
     /// Removes all measurements if the last reading is too old.
@@ -101,6 +118,7 @@ impl GpuMetrics {
         if last_read.take_if(is_old).is_none() {
             return;
         }
+        self.latest.lock().clear();
         for gauge in [
             &self.utilization,
             &self.memory_used,

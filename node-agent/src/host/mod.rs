@@ -2,6 +2,7 @@
 
 mod cgroup;
 pub(crate) mod claim;
+mod idle;
 pub(crate) mod inherited_env;
 pub(crate) mod memory_guard;
 pub(crate) mod memory_limit;
@@ -14,6 +15,7 @@ use mosec_types::Capacity;
 use mosec_types::resources::WHOLE_CPU;
 
 use self::cgroup::{V1, V2};
+pub use self::idle::IdleMeter;
 
 /// Returns the processors and memory that this process may use, without GPUs.
 pub fn capacity() -> Capacity {

@@ -5,14 +5,38 @@ use std::fs;
 use std::time::{Duration, Instant};
 
 use mosec_telemetry::{Gauges, Kind, LabeledMetric, MetricsRegistry, saturating_i64};
-use mosec_types::WorkerUsage;
+use mosec_types::{StageKey, WorkerUsage};
 use parking_lot::Mutex;
 use prometheus::{Counter, Opts};
 
-/// Time between measurements. One takes about 20 µs for each process of the host, of which there may be thousands.
-pub(crate) const MEASURE_INTERVAL: Duration = Duration::from_secs(5);
+/// Steps between measurements. One takes about 20 µs for each process of the host, of which there may be thousands.
+const USUAL_STEPS: u32 = 5;
+/// Time between two questions to the [`Schedule`].
+pub(crate) const SCHEDULE_STEP: Duration = Duration::from_secs(1);
 /// Unit of processor times in `/proc`: `USER_HZ`, the same on all systems that this agent runs on.
-const TICKS_PER_SECOND: u64 = 100;
+pub(super) const TICKS_PER_SECOND: u64 = 100;
+
+/// Decides when workers are measured. If a stage gets requests after a pause, its last measurement shows an idle worker.
+/// Two early ones then replace it, of which the second covers only the time with requests.
+#[derive(Default)]
+pub(crate) struct Schedule {
+    active: BTreeSet<StageKey>,
+    steps_left: u32,
+}
+
+impl Schedule {
+    /// `active`: the stages with recent requests.
+    pub(crate) fn is_due(&mut self, active: BTreeSet<StageKey>) -> bool {
+        let has_new_load = !active.is_subset(&self.active);
+        let is_due = has_new_load || self.steps_left == 0;
+        self.active = active;
+        self.steps_left = match has_new_load {
+            true => 0,
+            false => self.steps_left.checked_sub(1).unwrap_or(USUAL_STEPS - 1),
+        };
+        is_due
+    }
+}
 
 /// Resources that the processes of one group use. Each worker has its own process group, whose ID is the worker's process
 /// ID.
@@ -25,8 +49,9 @@ struct Total {
 /// Measures workers regularly. Calculates their processor usage from the difference to the last measurement.
 #[derive(Default)]
 pub(crate) struct Meter {
-    /// By process group: time of the last measurement, and the processor time until then.
-    last: BTreeMap<u32, (Instant, u64)>,
+    /// By process group: the processor time until the last measurement.
+    last: BTreeMap<u32, u64>,
+    measured_at: Option<Instant>,
 }
 
 /// Resources that a worker and its child processes use.
@@ -44,8 +69,11 @@ impl Meter {
     }
 
     fn compare(&mut self, totals: BTreeMap<u32, Total>, now: Instant) -> BTreeMap<u32, Measured> {
+        let since = self.measured_at.replace(now);
         let measured = totals.iter().map(|(&group, total)| {
-            let (since, ticks) = self.last.get(&group).copied().unwrap_or((now, total.cpu_ticks));
+            // A new process has used all its time since the last measurement.
+            let ticks = self.last.get(&group).copied().unwrap_or(0);
+            let (since, ticks) = since.map_or((now, total.cpu_ticks), |since| (since, ticks));
             // The total decreases if a child process ends and its parent does not wait for it.
             let cpu_seconds = total.cpu_ticks.saturating_sub(ticks) as f64 / TICKS_PER_SECOND as f64;
             let elapsed = now.saturating_duration_since(since).as_secs_f64();
@@ -63,7 +91,7 @@ impl Meter {
         let measured = measured.collect();
         self.last = totals
             .into_iter()
-            .map(|(group, total)| (group, (now, total.cpu_ticks)))
+            .map(|(group, total)| (group, total.cpu_ticks))
             .collect();
         measured
     }
@@ -192,6 +220,29 @@ mod tests {
         assert_eq!(measure(0, 500), (0, 0.0), "this is the first measurement");
         assert_eq!(measure(2, 800), (150, 3.0));
         assert_eq!(measure(3, 700), (0, 0.0), "a child process has ended");
+    }
+
+    #[test]
+    fn a_new_busy_worker_is_not_reported_as_idle() {
+        let (mut meter, began) = (Meter::default(), Instant::now());
+        meter.compare(BTreeMap::new(), began);
+        let total = Total {
+            memory_bytes: 1,
+            cpu_ticks: 400,
+        };
+        let measured = meter.compare([(7, total)].into(), began + Duration::from_secs(5));
+        assert_eq!(measured[&7].usage.cpu_percent, 80);
+    }
+
+    #[test]
+    fn workers_are_measured_early_when_their_load_begins() {
+        let stage = StageKey {
+            revision: mosec_types::Revision(1),
+            stage: mosec_types::StageIndex(0),
+        };
+        let mut schedule = Schedule::default();
+        let due = (0..15).filter(|&step| schedule.is_due((step >= 7).then_some(stage).into_iter().collect()));
+        assert_eq!(Vec::from_iter(due), [0, 5, 7, 8, 13]);
     }
 
     #[test]

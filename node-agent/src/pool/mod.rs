@@ -22,6 +22,7 @@ use mosec_dispatch::batch::Limits;
 use mosec_dispatch::retry::RetryPolicy;
 use mosec_dispatch::{Registry, Window, credit};
 use mosec_shm_ring::Arena;
+use mosec_types::recent::StageMeter;
 use mosec_types::spec::Delivery;
 use mosec_types::{PipelineSpec, ReplicaId, StageIndex, StageKey};
 use parking_lot::Mutex;
@@ -55,6 +56,8 @@ pub(crate) struct Pool {
     pub(crate) warm_up: Mutex<Option<Duration>>,
     /// `None` if the pipeline does not scale.
     measurements: Option<Mutex<load::Measurements>>,
+    /// No other lock is taken while this one is held.
+    recent: Mutex<StageMeter>,
     state: Mutex<State>,
 }
 
@@ -105,6 +108,7 @@ impl Pool {
             parts: parts::Parts::of(stage),
             warm_up: Mutex::default(),
             measurements: spec.scales().then(Mutex::default),
+            recent: Mutex::default(),
             state: Mutex::default(),
         }))
     }

@@ -111,7 +111,7 @@ impl Pool {
         };
         let now = Instant::now();
         let since = state.collecting.since.take().unwrap_or(now);
-        let (mut size, mut longest) = (0, Duration::ZERO);
+        let (mut size, mut longest, mut total) = (0, Duration::ZERO, Duration::ZERO);
         for queued in batch.iter_mut().filter(|queued| queued.part.is_some()) {
             let request = &mut queued.request;
             let waited = now.saturating_duration_since(since.max(request.arrived));
@@ -122,11 +122,13 @@ impl Pool {
                 request.arrived += waited;
             }
             queued.collected = Some(waited);
+            total += waited;
             (size, longest) = (size + 1, longest.max(waited));
         }
         if size > 0 {
             metrics.record_size(size);
             metrics.record_wait(longest);
+            self.recent.lock().totals.window += total.as_secs_f64();
         }
     }
 

@@ -52,7 +52,8 @@ impl Pool {
         } = batch;
         let next = {
             let mut state = self.state.lock();
-            state.last_arrival = Some(Instant::now());
+            let queued_at = Instant::now();
+            state.last_arrival = Some(queued_at);
             let max_queued = self.limits.max_requests.saturating_mul(MAX_QUEUED_BATCHES);
             if state.ready.is_empty() || state.queue.len() + requests.len() > max_queued {
                 drop(state);
@@ -67,6 +68,7 @@ impl Pool {
                 owner: owner.clone(),
                 runs_alone,
                 ran_out_of_memory: false,
+                queued_at,
                 collected,
                 part,
             });

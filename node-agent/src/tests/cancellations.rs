@@ -88,6 +88,7 @@ async fn a_worker_that_ends_while_a_batch_is_copied_returns_the_requests() {
     let (_node, pool, worker, upstream) = pool_with_worker();
     let (request, mut outcome) = request(0, Bytes::from_static(b"a"));
     let requests = vec![QueuedRequest {
+        queued_at: tokio::time::Instant::now(),
         request,
         owner: upstream.new_owner(),
         runs_alone: false,

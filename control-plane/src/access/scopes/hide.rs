@@ -28,8 +28,28 @@ pub(crate) fn in_status(scope: &Scope, status: &mut proto::StatusResponse) {
     };
     deployments.retain(|status| own_revision(status).is_some());
     let revisions: BTreeSet<_> = deployments.iter().filter_map(own_revision).collect();
-    for node in nodes {
-        node.workers.retain(|worker| revisions.contains(&worker.revision));
+    let placements = deployments
+        .iter()
+        .flat_map(|it| &it.deployment)
+        .flat_map(|it| &it.placements);
+    let own_gpus: BTreeSet<_> = placements
+        .flat_map(|at| at.gpus.iter().map(|&gpu| (at.node.as_str(), gpu)))
+        .collect();
+    for status in nodes {
+        let proto::NodeStatus {
+            node,
+            workers,
+            templates,
+            gpu_use,
+            last_contact_ms: _,
+            unreachable: _,
+            unreachable_from: _,
+            missing_features: _,
+        } = status;
+        let name = node.as_ref().map_or("", |node| &node.id);
+        workers.retain(|worker| revisions.contains(&worker.revision));
+        templates.retain(|it| it.stage.is_some_and(|stage| revisions.contains(&stage.revision)));
+        gpu_use.retain(|gpu| own_gpus.contains(&(name, gpu.number)));
     }
     for history in former {
         history.pipelines.retain(|name| contains(scope, name));
@@ -164,6 +184,41 @@ mod tests {
             in_audit(&scope, limit, &mut records);
             assert_eq!(records, expected);
         }
+    }
+
+    #[test]
+    fn the_status_keeps_only_the_gpus_and_templates_of_own_pipelines() {
+        let status = |pipelines: &[(&str, u32)]| {
+            let mut node = proto::NodeStatus::default();
+            node.node.get_or_insert_default().id = "a".into();
+            let mut status = proto::StatusResponse::default();
+            for &(name, number) in pipelines {
+                let revision = number.into();
+                node.gpu_use.push(proto::GpuUse {
+                    number,
+                    ..Default::default()
+                });
+                node.templates.push(proto::TemplateStatus {
+                    stage: Some(proto::StageRef { revision, stage: 0 }),
+                    ..Default::default()
+                });
+                let mut own = proto::DeploymentStatus::default();
+                let deployment = own.deployment.get_or_insert_default();
+                deployment.revision = revision;
+                deployment.spec.get_or_insert_default().name = name.into();
+                deployment.placements.push(proto::Placement {
+                    node: "a".into(),
+                    gpus: vec![number],
+                    ..Default::default()
+                });
+                status.deployments.push(own);
+            }
+            status.nodes.push(node);
+            status
+        };
+        let mut all = status(&[("own", 1), ("other", 2)]);
+        in_status(&"own".parse().unwrap(), &mut all);
+        assert_eq!(all, status(&[("own", 1)]));
     }
 
     #[test]

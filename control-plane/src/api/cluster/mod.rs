@@ -3,6 +3,7 @@
 pub(crate) mod audit;
 pub(crate) mod backup;
 pub(crate) mod history;
+mod load;
 pub(crate) mod members;
 pub(crate) mod nodes;
 mod status;

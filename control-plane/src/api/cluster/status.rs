@@ -9,12 +9,12 @@ use mosec_types::units::to_millis;
 use mosec_wire::control::proto;
 
 use super::history;
+use super::load::Sums;
 use crate::api::Api;
 use crate::reconcile::health::Outage;
 use crate::reconcile::placement::{is_placed, plan_rollout};
 use crate::reconcile::{LeaderState, WaitReason};
 use crate::reports::gateways::Gateway;
-use crate::reports::lease::Leases;
 use crate::reports::reach::UnreachableReport;
 use crate::state::{Model, Rollout};
 
@@ -32,17 +32,20 @@ pub(crate) fn build(api: &Api) -> proto::StatusResponse {
         let unreachable = unreachable.unwrap_or_default();
         let status = |node: &Node| {
             let found = unreachable.get(&node.id).map(Vec::as_slice);
-            node_status(
-                node,
-                leader_state.map(|leader_state| &leader_state.leases),
-                found.unwrap_or_default(),
-            )
+            node_status(node, leader_state, found.unwrap_or_default())
         };
         model.nodes.values().map(status).collect()
     };
     let outages = api
         .leadership
         .read(|leader_state| leader_state.outages(&model, Instant::now()))
+        .unwrap_or_default();
+    let sums = api
+        .leadership
+        .read(|it| Sums::collect(&model, it, Instant::now()));
+    let mut loads = sums
+        .flatten()
+        .map(|sums| sums.into_loads(&model))
         .unwrap_or_default();
     let metrics = api.handle.raft.metrics();
     let metrics = metrics.borrow();
@@ -71,9 +74,12 @@ pub(crate) fn build(api: &Api) -> proto::StatusResponse {
             .values()
             .map(|rollout| {
                 let outage = outages.get(&rollout.deployment.revision);
-                api.leadership
+                let status = api
+                    .leadership
                     .read(|leader_state| deployment_status(&model, rollout, outage, Some(leader_state)))
-                    .unwrap_or_else(|| deployment_status(&model, rollout, outage, None))
+                    .unwrap_or_else(|| deployment_status(&model, rollout, outage, None));
+                let load = loads.remove(&rollout.deployment.revision);
+                proto::DeploymentStatus { load, ..status }
             })
             .collect(),
         members: metrics.membership_config.nodes().map(member).collect(),
@@ -122,10 +128,11 @@ fn names(features: &Features) -> Vec<String> {
 
 fn node_status(
     node: &Node,
-    leases: Option<&Leases>,
+    leader_state: Option<&LeaderState>,
     unreachable: &[UnreachableReport<'_>],
 ) -> proto::NodeStatus {
-    let lease = leases.and_then(|leases| leases.get(node));
+    let lease = leader_state.and_then(|it| it.leases.get(node));
+    let recent = leader_state.and_then(|it| it.loads.recent_of_node(&node.id, Instant::now()));
     let last_heartbeat = lease.and_then(|lease| lease.last_heartbeat);
     let current_reports = || unreachable.iter().filter(|found| found.is_about(node));
     let to_message = |found: &UnreachableReport<'_>| proto::UnreachableFrom {
@@ -137,6 +144,7 @@ fn node_status(
         unreachable: current_reports().take(MAX_REPORTERS).map(to_message).collect(),
         unreachable_from: current_reports().count().try_into().unwrap_or(u32::MAX),
         node: Some(node.into()),
+        gpu_use: recent.iter().flat_map(|it| &it.gpus).map(Into::into).collect(),
         missing_features: lease
             .map(|lease| names(&lease.settings.missing_features))
             .unwrap_or_default(),
@@ -188,6 +196,7 @@ fn deployment_status(
         }),
         unplaced,
         goal: rollout.minimum(),
+        load: None,
         outage: outage.map(|it| it.reason.clone()),
         activity_reason: scaler.and_then(|scaler| scaler.explain_activity(model, rollout, Instant::now())),
         size_reasons: scaler

@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use mosec_types::topology::{Activity, Deployment, NodeHealth, Phase};
-use mosec_types::{PipelineName, Revision};
+use mosec_types::{NodeId, PipelineName, Revision, StageIndex};
 
 use super::plan_with_usage;
 use super::room::{self, Candidate};
@@ -171,6 +171,39 @@ impl<'a> StartRoom<'a> {
         stopped.deployment.placements.clear();
         let plan = planner(model, failures, &stopped, &vec![1; spec.stages.len()]);
         room::select(extras, usage, plan, |plan| plan.coverage).1
+    }
+}
+
+/// The room for further replicas of running revisions.
+pub(crate) struct GrowthRoom<'a> {
+    model: &'a Model,
+    failures: &'a StartFailures,
+    /// Calculated when it is first needed.
+    usage: Option<Usage>,
+}
+
+impl<'a> GrowthRoom<'a> {
+    pub(crate) fn new(model: &'a Model, failures: &'a StartFailures) -> Self {
+        Self {
+            model,
+            failures,
+            usage: None,
+        }
+    }
+
+    /// Returns the node of each replica that a stage would gain if it asked for `more`.
+    pub(crate) fn nodes(&mut self, rollout: &Rollout, stage: StageIndex, more: u32) -> Vec<NodeId> {
+        let deployment = &rollout.deployment;
+        let count = |(index, _)| deployment.replica_count(index) + if index == stage { more } else { 0 };
+        let size = Vec::from_iter(deployment.stages().map(count));
+        let mut own = deployment.placements.clone();
+        own.retain(|at| !is_replaced(deployment, at));
+        let usage = self.usage.get_or_insert_with(|| lasting_usage(self.model, None));
+        usage.remove_all(&deployment.spec, &own);
+        let mut new = planner(self.model, self.failures, rollout, &size)(usage).placements;
+        usage.add_all(&deployment.spec, &own);
+        new.retain(|at| at.stage == stage && deployment.placements.binary_search(at).is_err());
+        new.into_iter().map(|at| at.node).collect()
     }
 }
 

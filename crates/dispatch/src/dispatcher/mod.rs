@@ -338,7 +338,7 @@ impl Dispatcher {
             if let Some(collected) = collected {
                 self.metrics.batches.record_wait(collected);
             }
-            self.record_waits(&mut requests, now, collected);
+            self.record_waits(state, &mut requests, now, collected);
             let picked = preferred.or_else(|| state.targets.pick(rand::random()));
             let Some((id, target)) = picked.and_then(|id| Some((id, state.targets.get(id)?.clone()))) else {
                 state.queue.retries.push_front(requests);
@@ -373,13 +373,21 @@ impl Dispatcher {
     }
 
     /// Records how long the requests of a batch have waited. `batch_wait`: see [`DispatchedBatch::collected`].
-    fn record_waits(&self, batch: &mut [Request], now: Instant, batch_wait: Option<Duration>) {
+    fn record_waits(
+        &self,
+        state: &mut State,
+        batch: &mut [Request],
+        now: Instant,
+        batch_wait: Option<Duration>,
+    ) {
         for request in batch {
             let waited = now.saturating_duration_since(request.arrived);
             self.metrics.queue_wait.observe(waited.as_secs_f64());
+            // The newest requests arrived while the batch already waited.
+            let batch_wait = batch_wait.unwrap_or_default().min(waited);
+            state.recent.totals.wait += waited.as_secs_f64();
+            state.recent.totals.window += batch_wait.as_secs_f64();
             if request.traced {
-                // The newest requests arrived while the batch already waited.
-                let batch_wait = batch_wait.unwrap_or_default().min(waited);
                 self.add_span(request, SpanKind::Queue, waited - batch_wait);
                 if !batch_wait.is_zero() {
                     self.add_span(request, SpanKind::Batch, batch_wait);

@@ -44,7 +44,7 @@ impl Dispatcher {
             .collecting_since
             .take()
             .map(|since| now.saturating_duration_since(since));
-        self.record_waits(&mut requests, now, collected);
+        self.record_waits(state, &mut requests, now, collected);
         let (size, load) = (requests.len(), state.targets.load(picked.id));
         let unfinished = state.targets.start_part(picked.id, size, limits.max_requests);
         state.throttle.record_part(size, unfinished, limits, now);

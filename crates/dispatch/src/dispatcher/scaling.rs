@@ -1,8 +1,10 @@
 //! Follows the stops and starts of a stage, and reports its load.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use mosec_types::load::QueueLoad;
+use mosec_types::recent::StageWork;
 use mosec_types::topology::Deployment;
 use tokio::time::Instant;
 
@@ -31,6 +33,13 @@ impl Dispatcher {
     #[must_use]
     pub fn begin_pinned_wait(&self) -> impl Send + use<> {
         self.state.lock().pinned_waits.clone()
+    }
+
+    /// Returns the recent waits in this queue, if there were any.
+    pub(crate) fn sample_recent(&self, now: Instant) -> Option<StageWork> {
+        let mut state = self.state.lock();
+        let queued = state.queue.len();
+        state.recent.sample(queued, Duration::ZERO, now.into_std())
     }
 
     /// Updates the averages of the load. Returns them if the stage has `max_replicas` and recent requests.

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mosec_types::ErrorCode;
+use mosec_types::recent::StageMeter;
 use tokio::time::Instant;
 
 use crate::dispatcher::queue::{Queue, UpstreamCredit};
@@ -37,6 +38,7 @@ pub(super) struct State {
     /// Whether the pipeline is stopped or starting. Gateways hold its requests, and the grace period begins afterwards.
     pub(super) awaits_start: bool,
     pub(super) load: LoadMeter,
+    pub(super) recent: StageMeter,
     /// Has one more reference for each request that waits for a certain replica, here or at a target.
     pub(super) pinned_waits: Arc<()>,
 }

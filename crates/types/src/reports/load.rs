@@ -1,8 +1,9 @@
-//! The load of pipelines that scale. Each report is complete in itself, so a lost one or a new leader does no harm.
+//! The load of pipelines. Each report is complete in itself, so a lost one or a new leader does no harm.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use super::recent::Recent;
 use crate::id::{PipelineName, StageKey};
 
 /// The measurements of one gateway or agent.
@@ -15,6 +16,8 @@ pub struct LoadReport {
     pub pipelines: BTreeMap<PipelineName, PipelineUse>,
     /// Only from gateways: the version of the topology that was applied before `pipelines` were counted.
     pub topology_version: u64,
+    /// `None` for processes of earlier releases.
+    pub recent: Option<Recent>,
 }
 
 /// The requests that one process sends to a stage with `max_replicas`.

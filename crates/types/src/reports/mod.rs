@@ -1,6 +1,8 @@
 //! Reports of gateways and node agents to the control plane.
 
+pub mod latency;
 pub mod load;
 pub mod reach;
+pub mod recent;
 pub mod traffic;
 pub mod worker;

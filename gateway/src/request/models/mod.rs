@@ -184,6 +184,7 @@ async fn select_among(
     let expects_usage = meter::expects_usage(http.uri().path());
     let meter = counters.map(|counters| {
         Box::new(TokenMeter {
+            revision: route.metrics.clone(),
             counters,
             expects_usage,
             remover,

@@ -11,6 +11,7 @@ use serde_json::Value;
 use super::{latest_events, spec};
 use crate::report::audit::{self, AuditReport};
 use crate::report::history::{self, DeploymentReport};
+use crate::report::status::load_table::append_load;
 use crate::report::status::templates::template_table;
 use crate::report::status::{Report, RevisionReport, UnreachableReport, table};
 use crate::report::{Watchable, rollout};
@@ -100,6 +101,11 @@ impl PipelineDescription {
             text.push('\n');
         }
         let _ = write!(text, "\n{}", rollout::render(&self.revisions));
+        let counts_slow = |it: &RevisionReport| it.rollout.thresholds.max_p99.is_some();
+        if self.revisions.iter().any(|it| it.traffic.requests > 0) && !self.revisions.iter().any(counts_slow)
+        {
+            text += "\nnote: SLOW stays 0, because the rollout sets no `max_p99`\n";
+        }
         for processes in [
             table::replica_table(&self.revisions),
             template_table(&self.revisions),
@@ -108,6 +114,7 @@ impl PipelineDescription {
                 let _ = writeln!(text, "\n{}", processes.trim_fmt());
             }
         }
+        append_load(&mut text, &self.revisions);
         for found in self.unreachable() {
             let _ = writeln!(text, "\n{}", found.to_line());
         }

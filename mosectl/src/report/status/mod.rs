@@ -3,6 +3,8 @@
 //! Scripts parse this as JSON, so do not remove or rename fields.
 
 pub(crate) mod health;
+pub(crate) mod load;
+pub(crate) mod load_table;
 pub(crate) mod scaling;
 mod start;
 pub(crate) mod table;
@@ -18,11 +20,13 @@ use mosec_wire::control::{ConvertError, proto};
 use mosec_wire::link::transport::MAX_PAUSE;
 use serde::Serialize;
 
+use self::load::{GpuUseReport, RevisionLoad};
 use self::start::StartReport;
 use self::templates::TemplateReport;
 use super::Watchable;
 use super::format::{dash, format_size, summarize_error};
 use super::former_history::{self, FormerHistoryReport};
+use crate::advice::{Advice, StageLoad};
 use crate::terminal::sanitize;
 
 /// State of a replica that its node has not reported yet, although the node is up.
@@ -99,6 +103,8 @@ pub(crate) struct NodeReport {
     pub(crate) gpu_numbers: Vec<u32>,
     /// Its GPUs that are lost or cannot run replicas for another reason.
     pub(crate) unusable_gpus: Vec<UnusableGpu>,
+    /// The latest readings of its GPUs.
+    pub(crate) gpu_use: Vec<GpuUseReport>,
     /// Number of CPUs; zero if unknown.
     pub(crate) cpus: f64,
     /// Memory in bytes; zero if unknown.
@@ -124,7 +130,7 @@ pub(crate) struct UnreachableReport {
 }
 
 /// Revision of a pipeline.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Serialize)]
 pub(crate) struct RevisionReport {
     pub(crate) name: String,
     pub(crate) revision: u64,
@@ -172,6 +178,10 @@ pub(crate) struct RevisionReport {
     /// Nodes of its replicas that are unreachable for other processes.
     pub(crate) unreachable: Vec<UnreachableReport>,
     pub(crate) traffic: TrafficReport,
+    /// Null if a gateway does not report it.
+    pub(crate) load: Option<RevisionLoad>,
+    /// Null unless a stage limits the revision.
+    pub(crate) advice: Option<Advice>,
 }
 
 /// Requests of a revision that gateways have reported to this leader.
@@ -183,7 +193,7 @@ pub(crate) struct TrafficReport {
     pub(crate) slow: u64,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Serialize)]
 pub(crate) struct StageReport {
     pub(crate) name: String,
     /// Desired number of replicas now.
@@ -194,6 +204,8 @@ pub(crate) struct StageReport {
     /// Why a stage with `max_replicas` has its size.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) size_reason: Option<String>,
+    /// Null if a gateway or a node of the revision does not report it.
+    pub(crate) load: Option<StageLoad>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
@@ -242,11 +254,23 @@ impl TryFrom<proto::StatusResponse> for Report {
             .into_iter()
             .filter_map(reported_node)
             .collect::<Result<Vec<_>, _>>()?;
-        let (mut deployments, mut pipelines) = (Vec::new(), Vec::new());
+        let (mut deployments, mut pipelines, mut loads) = (Vec::new(), Vec::new(), Vec::new());
         for mut status in response.deployments {
             if let Some(deployment) = status.deployment.take().map(Deployment::try_from).transpose()? {
+                loads.push(status.load.take());
                 pipelines.push(revision_report(&deployment, status, &nodes));
                 deployments.push(deployment);
+            }
+        }
+        let rollouts = BTreeSet::from_iter(
+            deployments
+                .iter()
+                .filter(|it| it.phase.is_rollout())
+                .map(|it| &it.spec.name),
+        );
+        for ((report, Deployment { spec, .. }), load) in pipelines.iter_mut().zip(&deployments).zip(loads) {
+            if let Some(load) = load {
+                report.set_load(spec, &load, rollouts.contains(&spec.name));
             }
         }
         for user in unreserved_gpu_users(&deployments) {
@@ -329,6 +353,7 @@ impl Watchable for GatewayReport {
 impl Watchable for NodeReport {
     fn without_volatile_fields(&self) -> Self {
         Self {
+            gpu_use: Vec::new(),
             last_contact_ms: self.last_contact_ms.map(|_| 0),
             ..self.clone()
         }
@@ -339,6 +364,9 @@ impl Watchable for RevisionReport {
     fn without_volatile_fields(&self) -> Self {
         Self {
             replicas: self.replicas.without_volatile_fields(),
+            stages: self.stages.iter().map(StageReport::without_load).collect(),
+            load: None,
+            advice: None,
             ..self.clone()
         }
     }
@@ -520,6 +548,7 @@ fn reported_node(status: proto::NodeStatus) -> Option<Result<ReportedNode, Conve
                     .map(|(_, gpu)| gpu.model.clone())
                     .collect(),
                 gpu_numbers: node.capacity.offered_gpus().map(|(number, _)| number).collect(),
+                gpu_use: status.gpu_use.iter().map(Into::into).collect(),
                 unusable_gpus: node.capacity.unusable_gpus,
                 cpus: f64::from(node.capacity.cpus) / f64::from(WHOLE_CPU),
                 memory: node.capacity.memory,
@@ -594,6 +623,7 @@ fn revision_report(
             .copied()
             .unwrap_or(stage.replicas),
         ready: ready(&stage.name),
+        load: None,
         size_reason: status
             .size_reasons
             .get(usize::from(index.0))
@@ -626,6 +656,8 @@ fn revision_report(
         activity: (may_stop || !deployment.activity.is_active()).then_some(deployment.activity),
         activity_reason: status.activity_reason,
         outage: status.outage,
+        load: None,
+        advice: None,
         unplaced: status.unplaced,
         gpu_warnings: BTreeSet::new(),
         waits_for: Some(status.waits_for).filter(|text| !text.is_empty()),

@@ -398,8 +398,8 @@ fn the_status_is_formatted_as_json() {
         "reason": null,
         "routes": ["/ocr"],
         "stages": [
-            {"name": "decode", "replicas": 1, "goal": 1, "ready": 1},
-            {"name": "find", "replicas": 2, "goal": 2, "ready": 0},
+            {"name": "decode", "replicas": 1, "goal": 1, "ready": 1, "load": null},
+            {"name": "find", "replicas": 2, "goal": 2, "ready": 0, "load": null},
         ],
         "replicas": [
             {
@@ -421,6 +421,8 @@ fn the_status_is_formatted_as_json() {
         "unplaced": ["stage find replica 3 cannot be placed: b is suspect"],
         "unreachable": [],
         "weight": 0,
+        "load": null,
+        "advice": null,
         "waits_for": null,
         "waits_for_promotion": false,
         "waits_for_requests": false,
@@ -431,7 +433,7 @@ fn the_status_is_formatted_as_json() {
         "name": "a", "health": "up", "address": "127.0.0.1:7443", "incarnation": 17,
         "labels": {"gpu": "h200"}, "last_contact_ms": 420, "draining": false, "replicas": 2, "leaving": 0,
         "gpus": [], "gpu_numbers": [], "unusable_gpus": [], "cpus": 0.0, "memory": 0, "build": "0.1.0", "missing_features": [],
-        "unreachable": [], "unreachable_from": 0,
+        "unreachable": [], "unreachable_from": 0, "gpu_use": [],
     });
     assert_eq!(json["nodes"][0], node);
     let member = serde_json::json!({"id": 1, "address": "127.0.0.1:7400", "leader": true, "matched": 12, "last_contact_ms": null, "health": "up"});
@@ -463,4 +465,39 @@ fn only_the_table_lists_an_old_failed_revision_after_the_serving_one() {
     let rows = text.lines().skip_while(|it| !it.starts_with("asr")).take(3);
     let revisions = Vec::from_iter(rows.filter_map(|it| it.split_whitespace().nth(1)));
     assert_eq!(revisions, ["7", "5", "9"]);
+}
+
+#[test]
+fn the_load_is_shown_but_is_not_a_change() {
+    let work = proto::StageWork {
+        requests: 200.0,
+        batches: 50.0,
+        busy: 0.5,
+        work: 2.0,
+        wait: 3.0,
+        window: 1.0,
+        queued: 3.0,
+    };
+    let stages = [Some(work), None].map(|work| proto::StageLoad {
+        work,
+        ..Default::default()
+    });
+    for (stages, row) in [
+        (stages.to_vec(), "decode 200/s 25ms 10ms 3 4 50%"),
+        (Vec::new(), "decode - - - - - -"),
+    ] {
+        let mut response = response();
+        response.deployments[0].load = Some(proto::RevisionLoad {
+            p99_seconds: Some(1.5),
+            stages,
+            ..Default::default()
+        });
+        let loaded = Report::try_from(response).unwrap();
+        let text = Vec::from_iter(table::render(&loaded).split_whitespace()).join(" ");
+        assert!(text.contains(row) && text.contains("- 1.5s"), "{text}");
+        assert_eq!(
+            loaded.without_volatile_fields(),
+            report().without_volatile_fields()
+        );
+    }
 }

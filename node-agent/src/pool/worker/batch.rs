@@ -28,6 +28,8 @@ pub(crate) struct QueuedRequest {
     pub(crate) runs_alone: bool,
     /// Whether a worker of this node ran out of memory while it had the request.
     pub(crate) ran_out_of_memory: bool,
+    /// When the request entered the queue of this node.
+    pub(crate) queued_at: Instant,
     /// As in [`DispatchedBatch::collected`](mosec_dispatch::DispatchedBatch::collected).
     pub(crate) collected: Option<Duration>,
     /// Set if the request waits here for those of other upstreams.
@@ -86,6 +88,8 @@ pub(crate) struct WorkerBatch {
     pub(crate) requests: Vec<Option<QueuedRequest>>,
     pub(crate) place: Arc<BatchPlace>,
     pub(crate) sent: Instant,
+    /// Sum of the times of its requests in the queue of this node.
+    pub(super) waited: Duration,
     pub(crate) turns: Turns,
     /// Counts the batch until the worker has finished it. Its place may be in use for longer.
     pub(crate) _in_flight: GaugeGuard,

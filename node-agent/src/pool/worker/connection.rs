@@ -136,6 +136,7 @@ impl Worker {
             let index = state.batches.iter().position(|batch| batch.number == number)?;
             let batch = &mut state.batches[index];
             let (queued, place) = (batch.requests[item].take()?, batch.place.clone());
+            batch.record_connection(queued.queued_at);
             let is_finished = batch.requests.iter().all(Option::is_none);
             let finished = is_finished.then(|| state.batches.remove(index));
             state.response_count += 1;

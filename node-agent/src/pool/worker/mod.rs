@@ -10,6 +10,7 @@ pub(crate) mod engine;
 pub(crate) mod engine_activity;
 mod engine_crash;
 pub(crate) mod hang;
+mod recent;
 mod responses;
 pub(crate) mod ring_reader;
 pub(crate) mod turns;
@@ -155,6 +156,11 @@ impl Worker {
         self.state.lock().response_count
     }
 
+    /// Returns whether no batch of the process was successful yet.
+    pub(crate) fn is_warming_up(&self) -> bool {
+        self.state.lock().warm_up.is_some()
+    }
+
     pub(crate) fn running_batch(&self) -> Option<RunningBatch> {
         self.state.lock().running
     }
@@ -236,9 +242,10 @@ impl Worker {
             }
             state.next_number += 1;
             place.owners = owners(&requests);
-            let sent = Instant::now();
+            let (sent, mut waited) = (Instant::now(), Duration::ZERO);
             let requests = requests.into_iter().map(|mut queued| {
                 queued.add_agent_span(stage, sent);
+                waited += sent.saturating_duration_since(queued.queued_at);
                 Some(queued)
             });
             let batch = WorkerBatch {
@@ -247,6 +254,7 @@ impl Worker {
                 _in_flight: place.pool.metrics.count_batch(),
                 place: Arc::new(place),
                 sent,
+                waited,
                 turns: Turns::default(),
             };
             state.batches.push_back(batch);

@@ -82,6 +82,7 @@ impl Worker {
         let (mut finished, mut has_new_depth) = (None, false);
         if response.done {
             place.take_back();
+            state.batches[index].record_work(round_trip, turns);
             finished = state.batches.remove(index);
             if let Some(batch) = finished.as_ref().filter(|_| state.warm_up.is_none()) {
                 pool.record_batch(batch.requests.len(), turns.share);

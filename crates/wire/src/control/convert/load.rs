@@ -38,6 +38,7 @@ impl From<&LoadReport> for proto::LoadReport {
             pools: report.pools.iter().map(pool).collect(),
             pipelines: report.pipelines.iter().map(pipeline).collect(),
             topology_version: report.topology_version,
+            recent: report.recent.as_ref().map(Into::into),
         }
     }
 }
@@ -77,6 +78,7 @@ impl From<&proto::LoadReport> for LoadReport {
             pools: message.pools.iter().filter_map(pool).collect(),
             pipelines: message.pipelines.iter().filter_map(pipeline).collect(),
             topology_version: message.topology_version,
+            recent: message.recent.as_ref().map(Into::into),
         }
     }
 }
@@ -134,6 +136,7 @@ mod tests {
             }],
             pipelines: [("p".parse().unwrap(), used)].into(),
             topology_version: 9,
+            recent: Some(Default::default()),
         };
         let mut message = proto::LoadReport::from(&report);
         for arrivals in [f64::NAN, f64::INFINITY, -1.0] {

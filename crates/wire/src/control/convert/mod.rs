@@ -7,6 +7,7 @@ mod delta;
 mod key;
 mod load;
 mod reach;
+mod recent;
 mod resources;
 mod rollout;
 mod spec;

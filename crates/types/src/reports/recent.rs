@@ -1,0 +1,176 @@
+//! The work of the last seconds, for `mosectl status` (ADR 70). Reports contain rates, which the leader only adds up.
+
+use std::collections::VecDeque;
+use std::time::{Duration, Instant};
+
+use crate::id::{Revision, StageKey};
+
+/// The time that the rates cover. It is short enough to follow a load test.
+pub const PERIOD: Duration = Duration::from_secs(5);
+/// Limits the number of samples of a process that reports ahead of its interval.
+const MIN_SAMPLE_GAP: Duration = Duration::from_millis(500);
+
+/// The rates of one process. Idle stages and revisions are left out.
+#[derive(Debug, Clone, PartialEq, Default)]
+pub struct Recent {
+    pub stages: Vec<(StageKey, StageWork)>,
+    /// Only from gateways.
+    pub revisions: Vec<RevisionRates>,
+    /// Only from agents, like `idle_cpus`.
+    pub gpus: Vec<GpuUse>,
+    pub idle_cpus: Option<f64>,
+}
+
+/// The work of a stage: totals within a process, and their growth per second in reports. Times are in seconds.
+#[derive(Debug, Clone, Copy, PartialEq, Default)]
+pub struct StageWork {
+    /// Requests that replicas have finished.
+    pub requests: f64,
+    /// Zero with `max_concurrency`.
+    pub batches: f64,
+    /// Time of replicas, or of their slots with `max_concurrency`. Includes unfinished work.
+    pub busy: f64,
+    /// Time of finished requests in replicas.
+    pub work: f64,
+    /// Time of requests before a replica started them.
+    pub wait: f64,
+    /// The part of `wait` in which a replica was free, and the batch waited for more requests.
+    pub window: f64,
+    /// Like `wait`, but from samples of the queue, so it includes requests that still wait or have expired.
+    pub queued: f64,
+}
+
+impl StageWork {
+    /// Combines each field with that of `other`.
+    #[inline]
+    #[must_use]
+    pub fn zip(self, other: Self, combine: impl Fn(f64, f64) -> f64) -> Self {
+        Self {
+            requests: combine(self.requests, other.requests),
+            batches: combine(self.batches, other.batches),
+            busy: combine(self.busy, other.busy),
+            work: combine(self.work, other.work),
+            wait: combine(self.wait, other.wait),
+            window: combine(self.window, other.window),
+            queued: combine(self.queued, other.queued),
+        }
+    }
+}
+
+impl std::ops::AddAssign for StageWork {
+    #[inline]
+    fn add_assign(&mut self, other: Self) {
+        *self = self.zip(other, |a, b| a + b);
+    }
+}
+
+/// The responses of a revision per second.
+#[derive(Debug, Clone, Copy, PartialEq, Default)]
+pub struct ResponseRates {
+    /// Includes errors, but not rejections.
+    pub requests: f64,
+    pub errors: f64,
+    /// Requests that were rejected, for example because of a full queue or their API key.
+    pub rejections: f64,
+    pub input_tokens: f64,
+    pub output_tokens: f64,
+}
+
+impl std::ops::AddAssign for ResponseRates {
+    fn add_assign(&mut self, other: Self) {
+        self.requests += other.requests;
+        self.errors += other.errors;
+        self.rejections += other.rejections;
+        self.input_tokens += other.input_tokens;
+        self.output_tokens += other.output_tokens;
+    }
+}
+
+#[derive(Debug, Clone, PartialEq)]
+pub struct RevisionRates {
+    pub revision: Revision,
+    pub responses: ResponseRates,
+    /// Successful requests per second in the used buckets of [`crate::latency`].
+    pub latencies: Vec<(u32, f32)>,
+}
+
+/// The latest reading of a GPU. Values that its driver does not report are `None`.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub struct GpuUse {
+    pub number: u32,
+    /// From 0 to 1.
+    pub busy: Option<f64>,
+    /// In bytes, like `memory`.
+    pub memory_used: Option<u64>,
+    pub memory: Option<u64>,
+}
+
+/// The values that totals had during the last [`PERIOD`].
+#[derive(Debug, Default)]
+pub struct Samples<T>(VecDeque<(Instant, T)>);
+
+impl<T: Clone> Samples<T> {
+    /// Adds a sample. Returns the one at the start of the period and its age in seconds, unless it is too new for a rate.
+    pub fn add(&mut self, totals: &T, now: Instant) -> Option<(&T, f64)> {
+        let age = |(at, _): &(Instant, T)| now.saturating_duration_since(*at);
+        if self.0.back().is_none_or(|last| age(last) >= MIN_SAMPLE_GAP) {
+            self.0.push_back((now, totals.clone()));
+        }
+        while self
+            .0
+            .get(1)
+            .is_some_and(|next| age(next) > PERIOD - MIN_SAMPLE_GAP)
+        {
+            self.0.pop_front();
+        }
+        let first = self.0.front().filter(|first| age(first) >= MIN_SAMPLE_GAP)?;
+        Some((&first.1, age(first).as_secs_f64()))
+    }
+}
+
+/// Turns the totals of a stage into rates.
+#[derive(Debug, Default)]
+pub struct StageMeter {
+    pub totals: StageWork,
+    samples: Samples<StageWork>,
+    sampled: Option<Instant>,
+}
+
+impl StageMeter {
+    /// Returns the rates, or `None` if the stage is idle. `unfinished`: the busy time that is not in the totals yet.
+    pub fn sample(&mut self, queued: usize, unfinished: Duration, now: Instant) -> Option<StageWork> {
+        let elapsed = now.saturating_duration_since(self.sampled.replace(now).unwrap_or(now));
+        self.totals.queued += queued as f64 * elapsed.as_secs_f64();
+        let mut totals = self.totals;
+        totals.busy += unfinished.as_secs_f64();
+        let (&first, seconds) = self.samples.add(&totals, now)?;
+        // The unfinished work of a replica ends with its process.
+        let rates = totals.zip(first, |last, first| (last - first).max(0.0) / seconds);
+        (rates != StageWork::default()).then_some(rates)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    proptest! {
+        #[test]
+        fn rates_do_not_depend_on_the_times_of_reports(gaps in prop::collection::vec(0..2000u64, 0..100)) {
+            let (mut meter, start) = (StageMeter::default(), Instant::now());
+            prop_assert_eq!(meter.sample(3, Duration::ZERO, start), None);
+            let mut elapsed = Duration::ZERO;
+            for gap in std::iter::once(500).chain(gaps) {
+                elapsed += Duration::from_millis(gap);
+                meter.totals.requests = 100.0 * elapsed.as_secs_f64();
+                let it = meter.sample(3, 2 * elapsed, start + elapsed).unwrap();
+                prop_assert_eq!(format!("{:.2} {:.2} {:.2}", it.requests, it.queued, it.busy), "100.00 3.00 2.00");
+                prop_assert!(meter.samples.0.len() <= 11);
+            }
+            let idle = [1, 6].map(|seconds| meter.sample(0, Duration::ZERO, start + elapsed + Duration::from_secs(seconds)));
+            prop_assert_eq!(idle[1], None);
+        }
+    }
+}

@@ -1,0 +1,122 @@
+//! Hot path. Measures the recent rates and latencies of a revision for `mosectl status` (ADR 70).
+
+use std::sync::OnceLock;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicU32, AtomicU64};
+use std::time::{Duration, Instant};
+
+use mosec_types::recent::{ResponseRates, RevisionRates, Samples};
+use mosec_types::{Revision, latency};
+use parking_lot::Mutex;
+
+use super::traffic::Traffic;
+
+#[derive(Default)]
+pub(crate) struct RevisionMeter {
+    /// Created by the first request. The buckets of the Prometheus metric are too wide for percentiles.
+    latencies: OnceLock<Box<[AtomicU32]>>,
+    input_tokens: AtomicU64,
+    output_tokens: AtomicU64,
+    samples: Mutex<Samples<Totals>>,
+}
+
+#[derive(Clone, Default, PartialEq)]
+struct Totals {
+    /// In the order of the fields of [`ResponseRates`].
+    counts: [u64; 5],
+    /// The numbers and counts of the used buckets.
+    latencies: Vec<(u32, u32)>,
+}
+
+impl RevisionMeter {
+    pub(super) fn record_latency(&self, time: Duration) {
+        let create = || (0..latency::BUCKETS).map(|_| AtomicU32::new(0)).collect();
+        self.latencies.get_or_init(create)[latency::bucket_of(time) as usize].fetch_add(1, Relaxed);
+    }
+
+    pub(crate) fn count_tokens(&self, input: u64, output: u64) {
+        self.input_tokens.fetch_add(input, Relaxed);
+        self.output_tokens.fetch_add(output, Relaxed);
+    }
+
+    /// Returns the rates, or `None` if the revision is idle.
+    pub(super) fn sample(
+        &self,
+        revision: Revision,
+        traffic: &Traffic,
+        now: Instant,
+    ) -> Option<RevisionRates> {
+        let last = self.totals(traffic);
+        let mut samples = self.samples.lock();
+        let (first, seconds) = samples.add(&last, now).filter(|(first, _)| **first != last)?;
+        let [requests, errors, rejections, input_tokens, output_tokens] =
+            std::array::from_fn(|at| last.counts[at].wrapping_sub(first.counts[at]) as f64 / seconds);
+        let growth = |&(bucket, count): &(u32, u32)| {
+            let found = first.latencies.binary_search_by_key(&bucket, |it| it.0);
+            let added = count.wrapping_sub(found.map_or(0, |at| first.latencies[at].1));
+            (added > 0).then_some((bucket, added as f32 / seconds as f32))
+        };
+        Some(RevisionRates {
+            revision,
+            responses: ResponseRates {
+                requests,
+                errors,
+                rejections,
+                input_tokens,
+                output_tokens,
+            },
+            latencies: last.latencies.iter().filter_map(growth).collect(),
+        })
+    }
+
+    fn totals(&self, traffic: &Traffic) -> Totals {
+        let counts = traffic.counts();
+        let (input, output) = (self.input_tokens.load(Relaxed), self.output_tokens.load(Relaxed));
+        let buckets = self
+            .latencies
+            .get()
+            .into_iter()
+            .flatten()
+            .map(|count| count.load(Relaxed));
+        Totals {
+            counts: [
+                counts.requests,
+                counts.errors,
+                traffic.rejections(),
+                input,
+                output,
+            ],
+            latencies: (0..).zip(buckets).filter(|it| it.1 > 0).collect(),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_requests_of_the_last_seconds_are_reported() {
+        let (meter, start) = (RevisionMeter::default(), Instant::now());
+        let sample = |seconds| {
+            meter.sample(
+                Revision(1),
+                &Traffic::default(),
+                start + Duration::from_secs(seconds),
+            )
+        };
+        let (short, long) = (Duration::from_millis(10), Duration::from_secs(1));
+        meter.record_latency(short);
+        meter.record_latency(long);
+        assert_eq!(sample(0), None);
+        meter.record_latency(short);
+        meter.count_tokens(10, 20);
+        let rates = sample(5).unwrap();
+        assert_eq!(rates.latencies, [(latency::bucket_of(short), 0.2)]);
+        assert_eq!(
+            (rates.responses.input_tokens, rates.responses.output_tokens),
+            (2.0, 4.0)
+        );
+        assert_eq!(sample(10), None);
+    }
+}

@@ -1,0 +1,115 @@
+//! Finds the stage that limits a pipeline.
+
+use mosec_types::spec::{Batching, DEFAULT_ENGINE_CONCURRENCY, DEFAULT_WAIT};
+
+use super::stage::Stage;
+
+/// Share of a capacity from which it counts as used up. Autoscaling aims at 70 %, which is healthy.
+pub(super) const FULL: f64 = 0.85;
+/// Shorter queues add less than this share to the latency.
+const MIN_WAITING_SHARE: f64 = 0.2;
+/// Batches with room take all waiting requests. A queue of this many batches shows that they have none.
+const MIN_WAITING_BATCHES: f64 = 2.0;
+/// Number of requests in one busy process from which most of their time is a wait for each other.
+const CROWD: f64 = 4.0;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Limit {
+    /// All replicas are busy.
+    Capacity,
+    /// Requests have a slot, but wait for the CPU of their Python process.
+    Process,
+    /// Callers wait for an engine that accepts all requests, so its queue is not visible.
+    Engine,
+    /// Batches wait for more requests.
+    Window,
+}
+
+/// Returns the limit at which most requests wait.
+pub(super) fn find<'s, 'a>(stages: &'s [Stage<'a>]) -> Option<(&'s Stage<'a>, Limit)> {
+    let running = stages.iter().map(Stage::running).sum();
+    let limited = stages
+        .iter()
+        .filter_map(|stage| Some((stage, own_limit(stage, running)?)));
+    let mut found = limited.max_by(|a, b| a.0.load.queue.total_cmp(&b.0.load.queue))?;
+    // A chain of calls is shorter than the list of stages.
+    for _ in stages {
+        match limiting_callee(stages, found.0) {
+            Some(callee) if found.1 == Limit::Capacity => found = callee,
+            _ => break,
+        }
+    }
+    Some(found)
+}
+
+/// `running`: the requests in replicas with which the wait for batches is compared.
+fn own_limit(stage: &Stage<'_>, running: f64) -> Option<Limit> {
+    if stage.ready == 0 {
+        None
+    } else if is_saturated(stage) {
+        Some(Limit::Capacity)
+    } else if is_crowded(stage) {
+        Some(Limit::Process)
+    } else {
+        has_long_window(stage, running).then_some(Limit::Window)
+    }
+}
+
+/// A queue alone proves nothing, because a stage also has one while the next stage accepts no results.
+fn is_saturated(stage: &Stage<'_>) -> bool {
+    let (waiting, running) = (stage.waiting(), stage.running());
+    let is_busy = stage.load.busy.is_some_and(|busy| busy >= FULL);
+    (stage.fill() >= FULL && waiting >= (MIN_WAITING_SHARE * running).max(0.5))
+        || (is_busy && waiting >= MIN_WAITING_BATCHES * running)
+}
+
+fn is_crowded(stage: &Stage<'_>) -> bool {
+    let spec = stage.spec;
+    // A process that waits for its GPU also uses a whole CPU.
+    spec.max_concurrency.is_some()
+        && spec.engine.is_none()
+        && spec.needs.gpus == 0
+        && stage.cpus_per_replica().is_some_and(|cpus| cpus >= FULL)
+        && stage.running() >= CROWD * f64::from(stage.ready)
+}
+
+/// The default window is never reported, and neither is the wait of a few single requests.
+fn has_long_window(stage: &Stage<'_>, running: f64) -> bool {
+    let Stage { spec, load, .. } = stage;
+    spec.batching == Batching::Window
+        && spec.max_wait > DEFAULT_WAIT
+        && load
+            .window_ms
+            .is_some_and(|time| time > DEFAULT_WAIT.as_secs_f64() * 1000.0)
+        && stage.collecting() >= (running / 2.0).max(0.25)
+}
+
+/// Returns a callee that could not take more calls. Its caller is busy only because it waits.
+fn limiting_callee<'s, 'a>(stages: &'s [Stage<'a>], caller: &Stage<'_>) -> Option<(&'s Stage<'a>, Limit)> {
+    let limit = |callee: &Stage<'_>| {
+        let hides_queue = callee.spec.engine.is_some() && callee.slots() == DEFAULT_ENGINE_CONCURRENCY;
+        own_limit(callee, caller.running())
+            .or((callee.fill() >= FULL).then_some(Limit::Capacity))
+            .or((hides_queue && callee.running() >= caller.running() / 2.0).then_some(Limit::Engine))
+    };
+    let mut callees = Vec::from_iter(caller.spec.calls.values());
+    let (mut next, mut limited) = (0, Vec::new());
+    while let Some(callee) = callees
+        .get(next)
+        .and_then(|index| stages.get(usize::from(index.0)))
+    {
+        limited.extend(limit(callee).map(|limit| (callee, limit)));
+        let further = Vec::from_iter(
+            callee
+                .spec
+                .calls
+                .values()
+                .filter(|index| !callees.contains(index)),
+        );
+        callees.extend(further);
+        next += 1;
+    }
+    limited
+        .into_iter()
+        .max_by(|a, b| a.0.load.queue.total_cmp(&b.0.load.queue))
+}

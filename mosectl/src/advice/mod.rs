@@ -1,0 +1,174 @@
+//! Names the stage that limits a pipeline, and the setting that would help (ADR 70). Pure.
+//!
+//! [`limit`] finds the stage, [`remedy`] chooses the change, and this module puts both into words.
+
+mod limit;
+mod remedy;
+mod stage;
+
+use std::fmt;
+
+use serde::Serialize;
+
+use self::limit::Limit;
+use self::remedy::Remedy;
+pub(crate) use self::stage::{Stage, StageLoad};
+use crate::terminal::sanitize;
+
+/// The place where a pipeline runs.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Place<'a> {
+    Script,
+    Cluster { pipeline: &'a str, has_rollout: bool },
+}
+
+/// Scripts parse this as JSON, so do not remove or rename fields.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub(crate) struct Advice {
+    pub(crate) stage: String,
+    pub(crate) problem: String,
+    pub(crate) remedy: String,
+    /// The key of the stage to change, if a known value helps.
+    pub(crate) setting: Option<&'static str>,
+    pub(crate) value: Option<String>,
+    pub(crate) command: Option<String>,
+}
+
+/// Returns `None` for a healthy or idle pipeline. `stages` has the order of the specification.
+pub(crate) fn advise(stages: &[Stage<'_>], place: Place<'_>) -> Option<Advice> {
+    let (stage, limit) = limit::find(stages)?;
+    let remedy = remedy::choose(
+        stage,
+        limit,
+        matches!(
+            place,
+            Place::Cluster {
+                has_rollout: true,
+                ..
+            }
+        ),
+    );
+    let change = setting_of(remedy, place);
+    let instruction = change
+        .as_ref()
+        .map(|(key, value)| format!("Set `{key}` to {value}"));
+    let (setting, value) = change.unzip();
+    let command = match (remedy, place) {
+        (Remedy::Replicas(count), Place::Cluster { pipeline, .. }) if stage.spec.has_one_env() => {
+            Some(scale_command(pipeline, &stage.spec.name, count))
+        }
+        _ => None,
+    };
+    Some(Advice {
+        stage: stage.spec.name.clone(),
+        problem: format!(
+            "Stage {} limits the pipeline: {}.",
+            stage.spec.name,
+            evidence(stage, limit)
+        ),
+        remedy: instruction.unwrap_or_default() + explanation(stage, remedy),
+        setting,
+        value,
+        command,
+    })
+}
+
+impl fmt::Display for Advice {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        writeln!(f, "{}\n{}", sanitize(&self.problem), self.remedy)?;
+        self.command
+            .iter()
+            .try_for_each(|command| writeln!(f, "    {}", sanitize(command)))
+    }
+}
+
+fn evidence(stage: &Stage<'_>, limit: Limit) -> String {
+    let (load, running) = (&stage.load, stage.running());
+    match limit {
+        Limit::Capacity => {
+            let state = match (stage.spec.max_concurrency, stage.slots(), stage.ready) {
+                (Some(2..), slots, _) => format!("the {slots} slots of each replica are in use"),
+                (None, size @ 2.., _) if stage.fill() >= limit::FULL => {
+                    format!("its batches of {size} are full")
+                }
+                (_, _, 1) => "its only replica is busy".into(),
+                (_, _, ready) => format!("its {ready} replicas are busy"),
+            };
+            match stage.waiting().round() as u64 {
+                0 => format!("{state}, and its callers wait"),
+                1 => format!("{state}, and 1 request waits"),
+                waiting => format!("{state}, and {waiting} requests wait"),
+            }
+        }
+        Limit::Process => format!("each process uses a whole CPU, for which {running:.0} requests compete"),
+        Limit::Engine => format!("its callers wait for {running:.0} requests inside the engine"),
+        Limit::Window => {
+            let [window, work] = [load.window_ms, load.work_ms].map(Option::unwrap_or_default);
+            format!("requests wait {window:.0} ms for their batch to fill, which then takes {work:.1} ms")
+        }
+    }
+}
+
+fn setting_of(remedy: Remedy, place: Place<'_>) -> Option<(&'static str, String)> {
+    Some(match remedy {
+        Remedy::Replicas(count) if place == Place::Script => ("num", count.to_string()),
+        Remedy::Replicas(count) => ("replicas", count.to_string()),
+        Remedy::MaxReplicas(count) => ("max_replicas", count.to_string()),
+        Remedy::BatchSize(size) => ("max_batch_size", size.to_string()),
+        Remedy::Concurrency(slots) => ("max_concurrency", slots.to_string()),
+        Remedy::AdaptiveBatching => ("batching", "adaptive".into()),
+        _ => return None,
+    })
+}
+
+/// Returns the text after the new value, or the whole text if no setting changes.
+fn explanation(stage: &Stage<'_>, remedy: Remedy) -> &'static str {
+    let may_lack_cpus = stage.cpus.is_none() && stage.idle_cpus.is_some_and(|idle| idle < remedy::FEW_CPUS);
+    match remedy {
+        Remedy::Replicas(_) if !stage.spec.has_one_env() => {
+            ", and add an entry to `env` for each new replica."
+        }
+        Remedy::Replicas(_) | Remedy::MaxReplicas(_) if may_lack_cpus => {
+            " only if the stage mostly waits, for example for a GPU. Otherwise add CPUs, because this host has no idle one."
+        }
+        Remedy::Replicas(_) | Remedy::MaxReplicas(_) if stage.spec.engine.is_some() => {
+            ". If the engine can serve more requests at once, raise `max_concurrency` instead."
+        }
+        Remedy::Replicas(_) | Remedy::MaxReplicas(_) => ".",
+        Remedy::BatchSize(_) => ". If the rate does not rise, add replicas instead.",
+        Remedy::Concurrency(slots) if slots < stage.slots() => {
+            " (`max_batch_size` for a StepWorker), so that autoscaling sees the load."
+        }
+        Remedy::Concurrency(_) => {
+            " (`max_batch_size` for a StepWorker). If the rate does not rise, add replicas instead."
+        }
+        Remedy::AdaptiveBatching => ", so that a free replica starts at once.",
+        Remedy::DeclareCapacity => {
+            "Set its `max_concurrency` to the number of requests that the engine serves at once, so that its queue becomes visible."
+        }
+        Remedy::AddCpus => "Add CPUs or a host, because too few CPUs are idle for another replica.",
+        Remedy::AddNode => "Add a node or free its resources, because no node has room for another replica.",
+        Remedy::AwaitReplicas => {
+            "Some of its replicas are not ready: wait for them, or look at their errors."
+        }
+        Remedy::AwaitAutoscaling => "Autoscaling adds replicas if the load lasts.",
+        Remedy::FinishRollout => {
+            "Finish or abort the rollout first, because it divides the replicas and requests between revisions."
+        }
+    }
+}
+
+/// The name of a stage may contain any character.
+fn scale_command(pipeline: &str, stage: &str, count: u32) -> String {
+    let is_plain = |it: char| it.is_ascii_alphanumeric() || "_-.".contains(it);
+    if stage.chars().all(is_plain) && !stage.starts_with('-') {
+        return format!("mosectl scale {pipeline} {stage}={count}");
+    }
+    format!(
+        "mosectl scale {pipeline} -- '{}={count}'",
+        stage.replace('\'', r"'\''")
+    )
+}
+
+#[cfg(test)]
+mod tests;

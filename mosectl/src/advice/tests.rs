@@ -1,0 +1,238 @@
+use std::time::Duration;
+
+use mosec_types::{StageIndex, StageSpec};
+use proptest::prelude::*;
+
+use super::*;
+
+const CLUSTER: Place<'_> = Place::Cluster {
+    pipeline: "p",
+    has_rollout: false,
+};
+
+fn worker(name: &str, change: impl FnOnce(&mut StageSpec)) -> StageSpec {
+    let mut spec = StageSpec::new(name, "m", "C");
+    change(&mut spec);
+    spec
+}
+
+fn engine() -> StageSpec {
+    let engine = serde_json::json!({"command": "serve", "health": "/health", "start_timeout": 1000});
+    StageSpec::with_engine("llm", serde_json::from_value(engine).unwrap())
+}
+
+/// Returns a stage with two replicas of 10 ms, and these numbers of requests.
+fn stage(spec: &StageSpec, running: f64, waiting: f64) -> Stage<'_> {
+    Stage::new(
+        spec,
+        2,
+        StageLoad::from_times(100.0 * running, 10.0 * waiting / running, 0.0, 10.0),
+    )
+}
+
+#[track_caller]
+fn expect(stages: &[Stage<'_>], name: &str, remedy: &str) {
+    let advice = advise(stages, CLUSTER).unwrap();
+    assert!(advice.stage == name && advice.remedy.contains(remedy), "{advice}");
+}
+
+#[test]
+fn a_saturated_stage_gets_replicas_in_the_words_of_its_place() {
+    let spec = worker("a", |_| ());
+    let stages = [stage(&spec, 2.0, 30.0)];
+    assert_eq!(
+        advise(&stages, CLUSTER).unwrap().to_string(),
+        "Stage a limits the pipeline: its 2 replicas are busy, and 30 requests wait.\nSet `replicas` to 4.\n    mosectl scale p a=4\n"
+    );
+    let script = advise(&stages, Place::Script).unwrap();
+    assert_eq!((script.setting, script.command), (Some("num"), None));
+    let rollout = advise(
+        &stages,
+        Place::Cluster {
+            pipeline: "p",
+            has_rollout: true,
+        },
+    )
+    .unwrap();
+    assert_eq!((rollout.setting, rollout.command), (None, None));
+    assert_eq!(
+        scale_command("p", "it's $x", 2),
+        r"mosectl scale p -- 'it'\''s $x=2'"
+    );
+    let pinned = worker("a", |it| {
+        it.env = vec![[("GPU".into(), "0".into())].into(), [].into()]
+    });
+    assert_eq!(
+        advise(&[stage(&pinned, 2.0, 30.0)], CLUSTER).unwrap().command,
+        None
+    );
+}
+
+#[test]
+fn healthy_and_idle_stages_get_no_advice() {
+    let (plain, batched) = (worker("a", |_| ()), worker("a", |it| it.max_batch_size = 32));
+    let batches_with_room = StageLoad {
+        busy: Some(1.0),
+        batch: Some(4.0),
+        ..stage(&batched, 8.0, 8.0).load
+    };
+    for stage in [
+        Stage::new(&plain, 2, StageLoad::default()),
+        stage(&plain, 1.4, 1.0),
+        stage(&plain, 2.0, 0.1),
+        Stage::new(&batched, 2, batches_with_room),
+        Stage::new(&batched, 1, StageLoad::from_times(80.0, 0.0, 11.0, 1.0)),
+    ] {
+        assert_eq!(advise(&[stage], CLUSTER), None, "{stage:?}");
+    }
+}
+
+#[test]
+fn requests_that_outlast_the_period_count() {
+    let load = StageLoad {
+        busy: Some(1.0),
+        queue: 3.0,
+        ..StageLoad::default()
+    };
+    expect(
+        &[Stage::new(&worker("a", |_| ()), 1, load)],
+        "a",
+        "`replicas` to 2",
+    );
+}
+
+#[test]
+fn batches_grow_only_as_far_as_they_fill_and_stay_in_time() {
+    let mut spec = worker("a", |it| it.max_batch_size = 4);
+    expect(&[stage(&spec, 8.0, 100.0)], "a", "`max_batch_size` to 16");
+    expect(&[stage(&spec, 8.0, 8.0)], "a", "`max_batch_size` to 8");
+    spec.timeout = Duration::from_millis(30);
+    expect(&[stage(&spec, 8.0, 100.0)], "a", "`replicas`");
+}
+
+#[test]
+fn a_window_matters_only_if_it_is_a_large_part_of_the_latency() {
+    let spec = worker("a", |it| {
+        (it.max_batch_size, it.max_wait) = (8, Duration::from_millis(100))
+    });
+    let window = Stage::new(&spec, 1, StageLoad::from_times(10.0, 0.0, 100.0, 5.0));
+    expect(&[window], "a", "`batching` to adaptive");
+    assert_eq!(advise(&[window, stage(&engine(), 50.0, 0.0)], CLUSTER), None);
+}
+
+#[test]
+fn a_stage_that_waits_for_the_next_one_is_not_named() {
+    let [a, b] = ["a", "b"].map(|name| worker(name, |_| ()));
+    expect(&[stage(&a, 0.2, 900.0), stage(&b, 2.0, 50.0)], "b", "`replicas`");
+}
+
+#[test]
+fn a_caller_is_named_only_if_its_callees_have_room() {
+    let calling = |name, callee| {
+        worker(name, |it| {
+            (it.max_concurrency, it.calls) = (Some(8), [("x".into(), StageIndex(callee))].into())
+        })
+    };
+    let (a, b, c) = (calling("a", 1), calling("b", 2), worker("c", |_| ()));
+    let caller = stage(&a, 16.0, 500.0);
+    expect(&[caller, stage(&c, 2.0, 14.0)], "c", "`replicas` to 4");
+    expect(&[caller, stage(&c, 2.0, 0.0)], "c", "`replicas` to 3");
+    expect(
+        &[caller, stage(&b, 10.0, 0.0), stage(&c, 2.0, 8.0)],
+        "c",
+        "`replicas`",
+    );
+    expect(&[caller, stage(&engine(), 15.0, 0.0)], "llm", "becomes visible");
+    expect(&[caller, stage(&c, 0.2, 0.0)], "a", "`max_concurrency` to 32");
+}
+
+#[test]
+fn only_workers_with_spare_cpu_get_more_slots() {
+    let mut spec = worker("a", |it| it.max_concurrency = Some(64));
+    let check = |spec: &StageSpec, running, waiting, cpus, remedy| {
+        expect(
+            &[Stage {
+                cpus: Some(cpus),
+                ..stage(spec, running, waiting)
+            }],
+            &spec.name,
+            remedy,
+        );
+    };
+    check(&spec, 128.0, 100.0, 0.0, "`max_concurrency` to 128");
+    check(&spec, 128.0, 100.0, 1.9, "`replicas` to 4");
+    check(&spec, 32.0, 0.0, 1.9, "`replicas` to 4");
+    check(&engine(), 512.0, 200.0, 0.1, "`replicas` to 3");
+    spec.max_replicas = Some(8);
+    check(&spec, 32.0, 0.0, 1.9, "`max_concurrency` to 8");
+}
+
+#[test]
+fn replicas_need_room_and_cpus() {
+    let spec = worker("a", |_| ());
+    let busy = stage(&spec, 2.0, 30.0);
+    for (room, cpus, idle, remedy) in [
+        (0, 2.0, 8.0, "no node has room"),
+        (1, 2.0, 8.0, "to 3"),
+        (2, 2.0, 0.1, "Add CPUs"),
+        (2, 2.0, 0.9, "to 3"),
+        (2, 0.02, 0.0, "to 4"),
+    ] {
+        expect(
+            &[Stage {
+                room: Some(room),
+                cpus: Some(cpus),
+                idle_cpus: Some(idle),
+                ..busy
+            }],
+            "a",
+            remedy,
+        );
+    }
+    expect(&[Stage { replicas: 4, ..busy }], "a", "not ready");
+    expect(
+        &[Stage {
+            idle_cpus: Some(0.0),
+            ..busy
+        }],
+        "a",
+        "to 4 only if the stage mostly waits",
+    );
+}
+
+#[test]
+fn an_autoscaled_stage_needs_a_change_only_at_its_maximum() {
+    for (max, remedy) in [(2, "`max_replicas` to 4"), (3, "Autoscaling adds")] {
+        expect(
+            &[stage(&worker("a", |it| it.max_replicas = Some(max)), 2.0, 30.0)],
+            "a",
+            remedy,
+        );
+    }
+}
+
+proptest! {
+    /// A fixed number of clients uses a stage whose time does not depend on its load.
+    #[test]
+    fn following_the_advice_ends_with_a_short_queue_and_little_waste(clients in 1..2000u32, slots in 1..40u32, is_async: bool) {
+        let mut spec = worker("a", |it| if is_async { it.max_concurrency = Some(slots) } else { it.max_batch_size = slots });
+        let mut previous = 0;
+        loop {
+            let capacity = spec.replicas * spec.max_concurrency.unwrap_or(spec.max_batch_size);
+            prop_assert!(capacity > previous && capacity <= slots.max(2 * clients));
+            previous = capacity;
+            let running = clients.min(capacity);
+            let load = stage(&spec, running.into(), (clients - running).into()).load;
+            let Some(advice) = advise(&[Stage::new(&spec, spec.replicas, load)], CLUSTER) else {
+                prop_assert!(4 * (clients - running) <= running);
+                break;
+            };
+            let value = advice.value.unwrap().parse().unwrap();
+            match advice.setting.unwrap() {
+                "replicas" => spec.replicas = value,
+                "max_batch_size" => spec.max_batch_size = value,
+                _ => spec.max_concurrency = Some(value),
+            }
+        }
+    }
+}

@@ -1,0 +1,121 @@
+//! The load of the last seconds in the status. Scripts parse this as JSON, so do not remove or rename fields.
+
+use mosec_types::recent::{ResponseRates, StageWork};
+use mosec_types::{PipelineSpec, StageSpec};
+use mosec_wire::control::proto;
+use serde::Serialize;
+
+use super::{RevisionReport, StageReport};
+use crate::advice::{Place, Stage, StageLoad, advise};
+
+/// The responses of a revision. All but the times are per second.
+#[derive(Debug, Clone, Copy, PartialEq, Default, Serialize)]
+pub(crate) struct RevisionLoad {
+    /// Includes errors, but not rejections.
+    pub(crate) rate: f64,
+    pub(crate) errors: f64,
+    pub(crate) rejections: f64,
+    pub(crate) input_tokens: f64,
+    pub(crate) output_tokens: f64,
+    /// Latency of successful requests, or of the first part of a stream.
+    pub(crate) p50_ms: Option<f64>,
+    pub(crate) p99_ms: Option<f64>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Serialize)]
+pub(crate) struct GpuUseReport {
+    pub(crate) number: u32,
+    /// From 0 to 1.
+    pub(crate) busy: Option<f64>,
+    /// In bytes, like `memory`.
+    pub(crate) memory_used: Option<u64>,
+    pub(crate) memory: Option<u64>,
+}
+
+impl From<&proto::GpuUse> for GpuUseReport {
+    fn from(gpu: &proto::GpuUse) -> Self {
+        Self {
+            number: gpu.number,
+            busy: gpu.busy.map(|share| rounded(share.into())),
+            memory_used: gpu.memory_used,
+            memory: gpu.memory,
+        }
+    }
+}
+
+impl From<&proto::RevisionLoad> for RevisionLoad {
+    fn from(load: &proto::RevisionLoad) -> Self {
+        let rates = ResponseRates::from(load.responses.unwrap_or_default());
+        Self {
+            rate: rounded(rates.requests),
+            errors: rounded(rates.errors),
+            rejections: rounded(rates.rejections),
+            input_tokens: rounded(rates.input_tokens),
+            output_tokens: rounded(rates.output_tokens),
+            p50_ms: load.p50_seconds.map(|time| rounded(time * 1000.0)),
+            p99_ms: load.p99_seconds.map(|time| rounded(time * 1000.0)),
+        }
+    }
+}
+
+impl RevisionReport {
+    /// Sets the load of the revision and of its stages, and the advice that follows from it.
+    pub(super) fn set_load(&mut self, spec: &PipelineSpec, load: &proto::RevisionLoad, has_rollout: bool) {
+        self.load = Some(load.into());
+        let mut stages = Vec::new();
+        for ((report, spec), measured) in self.stages.iter_mut().zip(&spec.stages).zip(&load.stages) {
+            let load = stage_load(measured.work.unwrap_or_default().into(), spec, report.ready);
+            report.load = Some(load);
+            let replicas = self
+                .replicas
+                .iter()
+                .filter(|it| it.stage == spec.name && it.is_available);
+            stages.push(Stage {
+                ready: report.ready,
+                cpus: replicas.map(|it| Some(f64::from(it.cpu_percent?) / 100.0)).sum(),
+                idle_cpus: measured.idle_cpus,
+                room: measured.room,
+                ..Stage::new(spec, report.replicas, load)
+            });
+        }
+        let pipeline = &self.name;
+        self.advice = advise(
+            &stages,
+            Place::Cluster {
+                pipeline,
+                has_rollout,
+            },
+        )
+        .filter(|_| self.weight > 0);
+    }
+}
+
+impl StageReport {
+    pub(super) fn without_load(&self) -> Self {
+        Self {
+            load: None,
+            ..self.clone()
+        }
+    }
+}
+
+fn stage_load(work: StageWork, spec: &StageSpec, ready: u32) -> StageLoad {
+    let ratio = |sum: f64, count: f64| (count > 0.0).then(|| rounded(sum / count));
+    let mean_ms = |seconds: f64| ratio(seconds * 1000.0, work.requests);
+    let slots = f64::from(ready) * f64::from(spec.max_concurrency.unwrap_or(1));
+    let queue = (work.wait - work.window).max(0.0);
+    StageLoad {
+        rate: rounded(work.requests),
+        latency_ms: mean_ms(queue + work.window + work.work),
+        queue_ms: mean_ms(queue),
+        window_ms: mean_ms(work.window),
+        work_ms: mean_ms(work.work),
+        queue: rounded(work.queued),
+        batch: ratio(work.requests, work.batches),
+        busy: ratio(work.busy.min(slots), slots),
+    }
+}
+
+fn rounded(number: f64) -> f64 {
+    (number * 1000.0).round() / 1000.0
+}

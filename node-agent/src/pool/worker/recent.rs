@@ -1,0 +1,76 @@
+//! Hot path. Measures the recent work of a stage for `mosectl status` (ADR 70).
+
+use std::time::Duration;
+
+use mosec_shm_ring::now_micros;
+use mosec_types::recent::StageWork;
+use tokio::time::Instant;
+
+use super::Worker;
+use super::batch::WorkerBatch;
+use super::turns::Turns;
+use crate::pool::Pool;
+
+impl Pool {
+    /// Returns the rates of the stage on this node, or `None` if it is idle.
+    pub(crate) fn sample_recent(&self, now: Instant) -> Option<StageWork> {
+        let (mut queued, workers) = {
+            let state = self.state.lock();
+            (state.queue.len() + state.suspects.len(), state.ready.clone())
+        };
+        let mut unfinished = Duration::ZERO;
+        for worker in workers {
+            let (waiting, busy) = worker.unfinished_work(now);
+            queued += waiting;
+            unfinished += busy;
+        }
+        self.recent.lock().sample(queued, unfinished, now.into_std())
+    }
+}
+
+impl Worker {
+    /// Returns the number of requests that wait in the ring, and the time that unfinished ones have used.
+    fn unfinished_work(&self, now: Instant) -> (usize, Duration) {
+        let state = self.state.lock();
+        let batches = || state.batches.iter();
+        let open = |batch: &WorkerBatch| batch.requests.iter().flatten().count();
+        if self.has_connections() {
+            let times = batches().map(|batch| now.saturating_duration_since(batch.sent) * open(batch) as u32);
+            return (0, times.sum());
+        }
+        let waiting = batches().filter(|batch| !batch.turns.is_running()).map(open);
+        let turn = state.running.map(|running| running.runs_for(now_micros()));
+        (
+            waiting.sum(),
+            batches().map(|batch| batch.turns.share).chain(turn).sum(),
+        )
+    }
+}
+
+impl WorkerBatch {
+    /// Records that the worker has finished this batch.
+    pub(super) fn record_work(&self, round_trip: Duration, turns: Turns) {
+        let requests = self.requests.len() as f64;
+        let in_ring = round_trip.saturating_sub(turns.time).as_secs_f64();
+        self.place.pool.recent.lock().totals += StageWork {
+            requests,
+            batches: 1.0,
+            busy: turns.share.as_secs_f64(),
+            work: requests * turns.time.as_secs_f64(),
+            wait: self.waited.as_secs_f64() + requests * in_ring,
+            ..StageWork::default()
+        };
+    }
+
+    /// Records that the connection of one request has ended.
+    pub(super) fn record_connection(&self, queued_at: Instant) {
+        let work = self.sent.elapsed().as_secs_f64();
+        self.place.pool.recent.lock().totals += StageWork {
+            requests: 1.0,
+            busy: work,
+            work,
+            wait: self.sent.saturating_duration_since(queued_at).as_secs_f64(),
+            ..StageWork::default()
+        };
+    }
+}

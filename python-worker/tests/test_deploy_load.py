@@ -1,0 +1,100 @@
+"""Tests the load and the advice of `mosectl status`, with two gateways and two nodes.
+
+A fixed number of clients gives a fixed number of open requests, however slow the machine is.
+"""
+
+import shlex
+from functools import partial
+from pathlib import Path
+
+import kit
+import pytest
+
+SERVICES = Path(__file__).parents[2] / "tests/services"
+MODEL = {"name": "model", "worker": "timed:Model", "args": {"millis": 200}}
+CALLER = {"name": "caller", "worker": "timed:Caller", "calls": {"model": "model"}, "max_concurrency": 2}
+CLIENTS = 8
+# The stages of each pipeline, and the remedy for its stage `model`.
+PROBLEMS = {
+    "few": ([MODEL | {"replicas": 2}], "`replicas` to 4"),
+    "later": ([MODEL | {"name": "first", "args": {"millis": 0}}, MODEL], "`replicas` to 2"),
+    "small": ([MODEL | {"max_batch_size": 2}], "`max_batch_size` to"),
+    "window": ([MODEL | {"max_batch_size": 32, "max_wait": "1s"}], "`batching` to adaptive"),
+    "slots": ([MODEL | {"worker": "timed:Remote", "max_concurrency": 2}], "`max_concurrency` to 8"),
+    "callee": ([CALLER, MODEL], "`replicas` to 2"),
+    "capped": ([MODEL | {"max_replicas": 1}], "`max_replicas` to 2"),
+    "gpu": ([MODEL | {"gpus": 1}], "no node has room"),
+}
+
+
+@pytest.fixture
+def cluster():
+    with kit.Cluster() as cluster:
+        cluster.start(gateways=2)
+        cluster.start_agent(2, "--gpu=fake:24GiB")
+        cluster.wait_until_ready()
+        yield cluster
+
+
+def deploy(cluster, name, stages, **keys):
+    route = ["caller"] if CALLER in stages else [stage["name"] for stage in stages]
+    routes = [{"path": f"/{name}", "stages": route}]
+    cluster.deploy({"name": name, "source": SERVICES, "stages": stages, "routes": routes, "timeout": "60s", **keys})
+
+
+def clients(cluster, name):
+    return [partial(kit.fetch, f"{url}/{name}", b"1") for url in cluster.urls] * (CLIENTS // 2)
+
+
+def wait_for(cluster, name, condition):
+    """Returns the newest revision of a pipeline as soon as it meets the condition."""
+
+    def check():
+        revision = cluster.json("status", name)["pipelines"][-1]
+        assert revision["stages"][0]["load"] and condition(revision), revision
+        return revision
+
+    return cluster.wait_until(check, f"the load of {name}", ignore=(AssertionError,), pause=0.2)
+
+
+def advises(remedy):
+    return lambda it: it["advice"] and it["advice"]["stage"] == "model" and remedy in it["advice"]["remedy"]
+
+
+def counts_all_clients(revision):
+    """By Little's law, the rate times the latency is the number of open requests."""
+    whole, stage = revision["load"], revision["stages"][0]["load"]
+    counts = [whole["rate"] * (whole["p50_ms"] or 0), stage["rate"] * (stage["latency_ms"] or 0)]
+    return counts == pytest.approx([1000 * CLIENTS] * 2, rel=0.25)
+
+
+def test_each_problem_is_named(cluster):
+    for name, (stages, _) in PROBLEMS.items():
+        deploy(cluster, name, stages)
+    deploy(cluster, "healthy", [MODEL | {"worker": "timed:Remote", "max_concurrency": 32}])
+    idle = wait_for(cluster, "few", bool)
+    assert (idle["load"]["rate"], idle["load"]["p99_ms"], idle["advice"]) == (0, None, None)
+    assert "BUSY" not in cluster.mosectl("status")
+
+    with kit.Load(*(client for name in [*PROBLEMS, "healthy"] for client in clients(cluster, name)), pause=0):
+        found = {name: wait_for(cluster, name, advises(remedy)) for name, (_, remedy) in PROBLEMS.items()}
+        assert 1.5 < found["small"]["stages"][0]["load"]["batch"] <= 2
+        for name in ["few", "small", "window", "slots"]:
+            wait_for(cluster, name, counts_all_clients)
+        assert wait_for(cluster, "healthy", counts_all_clients)["advice"] is None
+        command = found["later"]["advice"]["command"]
+        cluster.wait_until(lambda: command in cluster.mosectl("status"), "advice in the status")
+        cluster.wait_until(lambda: command in cluster.mosectl("describe", "later"), "advice in the description")
+        assert "SLOW stays 0" in cluster.mosectl("describe", "later")
+        assert "model 2/2" in cluster.mosectl(*shlex.split(command)[1:])
+
+
+def test_a_canary_has_its_own_figures_until_the_load_ends(cluster):
+    rollout = {"canary": {"replicas": 1, "weight": "50%"}, "min_healthy_time": "0s"}
+    deploy(cluster, "p", [MODEL | {"args": {"millis": 0}}], rollout=rollout)
+    deploy(cluster, "p", [MODEL], rollout=rollout, capacity=2)
+    with kit.Load(*clients(cluster, "p")):
+        canary = wait_for(cluster, "p", lambda it: it["load"]["rejections"] and advises("abort the rollout")(it))
+    assert canary["stages"][0]["load"]["work_ms"] >= 200
+    assert canary["load"]["errors"] == 0
+    wait_for(cluster, "p", lambda it: it["load"]["rate"] == it["stages"][0]["load"]["busy"] == 0 and not it["advice"])
