@@ -9,19 +9,19 @@ use mosec_types::{PipelineSpec, Span, SpanKind, StageIndex};
 
 const SERVER_TIMING: HeaderName = HeaderName::from_static("server-timing");
 
-/// Adds a `server-timing` header if the request has asked for it.
+/// Adds a `server-timing` header if the request has asked for it, and returns whether it has.
 pub(crate) fn add_server_timing<B>(
     response: &mut Response<B>,
     request_headers: &HeaderMap,
     pipeline: &PipelineSpec,
     spans: &[Span],
     total: Duration,
-) {
-    if request_headers.contains_key(TRACE_HEADER)
-        && let Ok(value) = server_timing(pipeline, spans, total).parse()
-    {
+) -> bool {
+    let is_wanted = request_headers.contains_key(TRACE_HEADER);
+    if is_wanted && let Ok(value) = server_timing(pipeline, spans, total).parse() {
         response.headers_mut().append(SERVER_TIMING, value);
     }
+    is_wanted
 }
 
 /// Joins the lines of the gateway and of a worker with calls in this order, because many clients read only one line.

@@ -69,12 +69,14 @@ pub(super) fn create_response(
         shared.observe_latency(route, latency);
         route.metrics.observe_spans(latency, &outcome.spans);
     }
-    server_timing::add_server_timing(
+    if server_timing::add_server_timing(
         &mut response,
         http_headers,
         &route.pipeline,
         &outcome.spans,
         latency,
-    );
+    ) {
+        super::route_settings::add(&mut response, http_headers, route, &shared.config);
+    }
     response
 }

@@ -15,6 +15,7 @@ mod key_rejection;
 mod models;
 mod receive;
 mod response_id;
+pub(crate) mod route_settings;
 mod stream;
 
 use std::net::IpAddr;

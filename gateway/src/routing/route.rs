@@ -14,6 +14,7 @@ use mosec_types::{
 use tokio::time::Instant;
 
 use crate::access_log::RouteNames;
+use crate::keys::KnownKey;
 use crate::metrics::revision::RevisionMetrics;
 use crate::metrics::stream::{StreamMeter, StreamMetrics};
 
@@ -62,12 +63,21 @@ pub(crate) struct Route {
     pub(crate) headers: Vec<HeaderName>,
     /// The replicas of the engine, and their nodes. Empty for workers.
     pub(crate) nodes: Arc<[(ReplicaId, NodeId)]>,
+    /// The desired number of replicas of each stage of the pipeline.
+    pub(crate) replicas: Vec<u32>,
+    /// Whether another revision gets a share of the requests.
+    pub(crate) has_rollout: bool,
     pub(crate) metrics: Arc<RevisionMetrics>,
     /// `None` if the route never responds with a stream.
     stream_metrics: Option<StreamMetrics>,
 }
 
 impl Route {
+    /// Returns whether a client with this key, or without a valid one, may use the route.
+    pub(crate) fn is_open_to(&self, key: Option<&KnownKey>) -> bool {
+        !self.requires_key || key.is_some_and(|key| key.may_use(&self.pipeline.name))
+    }
+
     pub(crate) fn stages(&self) -> impl Iterator<Item = &StageSpec> {
         let route = self.pipeline.route(self.index);
         let stages = route.into_iter().flat_map(|route| &route.stages);
@@ -204,6 +214,8 @@ pub(super) fn routes_of<'a>(
                 },
                 headers: required_headers(pipeline, route),
                 nodes,
+                replicas: deployment.replica_counts(),
+                has_rollout: deployment.weight < 100,
                 metrics: metrics.clone(),
                 stream_metrics: has_streams.then(|| metrics.streams(&route.path)),
             })

@@ -298,7 +298,9 @@ async fn forward(
     if response.status().is_success() {
         route.metrics.observe_spans(latency, &spans);
     }
-    server_timing::add_server_timing(&mut response, &parts.headers, &route.pipeline, &spans, latency);
+    if server_timing::add_server_timing(&mut response, &parts.headers, &route.pipeline, &spans, latency) {
+        super::route_settings::add(&mut response, &parts.headers, route, &shared.config);
+    }
     if route.has_calls {
         server_timing::join_lines(response.headers_mut());
     }

@@ -1,0 +1,117 @@
+//! Gets the advice of `mosectl status` from the times and settings that a client can see.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use mosec_gateway::StageSettings;
+use mosec_types::StageSpec;
+use mosec_types::spec::EngineSpec;
+use serde::Serialize;
+
+use super::level::Level;
+use crate::advice::{Advice, Place, Stage, StageLoad, advise};
+
+#[derive(Debug, Serialize)]
+pub(super) struct Finding {
+    pub(super) concurrency: u32,
+    #[serde(flatten)]
+    pub(super) advice: Advice,
+}
+
+/// Examines the lowest level, where batches wait longest, and the highest. The error says why there is no result.
+pub(super) fn find(levels: &[Level]) -> Result<Vec<Finding>, &'static str> {
+    let mut complete = levels
+        .iter()
+        .filter(|level| !level.interrupted && level.latency.is_some());
+    let (mut findings, mut obstacle) = (Vec::<Finding>::new(), None);
+    for level in [complete.next(), complete.next_back()].into_iter().flatten() {
+        let result = examine(level);
+        obstacle = result.as_ref().err().copied();
+        if let Ok(Some(advice)) = result {
+            findings.retain(|it| it.advice.stage != advice.stage || it.advice.setting != advice.setting);
+            findings.push(Finding {
+                concurrency: level.concurrency,
+                advice,
+            });
+        }
+    }
+    obstacle.filter(|_| findings.is_empty()).map_or(Ok(findings), Err)
+}
+
+fn examine(level: &Level) -> Result<Option<Advice>, &'static str> {
+    if level.timing.is_empty() {
+        return Err("the responses have no server-timing header");
+    }
+    let settings = level
+        .settings
+        .as_ref()
+        .ok_or("the server does not show its settings to clients")?;
+    if level.settings_differ {
+        return Err("the replicas or settings differed between requests");
+    }
+    let specs: Vec<_> = settings.stages.iter().map(to_spec).collect();
+    let loads: Vec<_> = settings
+        .stages
+        .iter()
+        .map(|stage| load_of(stage, level))
+        .collect();
+    let stages = Vec::from_iter(specs.iter().zip(&loads).map(|(spec, load)| Stage {
+        idle_cpus: level.idle_cpus,
+        ..Stage::new(spec, spec.replicas, load.unwrap_or_default())
+    }));
+    let place = match &settings.pipeline {
+        Some(name) => Place::Cluster {
+            pipeline: name.as_str(),
+            has_rollout: settings.has_rollout,
+        },
+        None => Place::Script,
+    };
+    match advise(&stages, place) {
+        None if loads.contains(&None) => Err("responses do not show the load of all stages"),
+        advice => Ok(advice),
+    }
+}
+
+/// A callee reports only its longest call of each request, so its load may be higher, but is never lower.
+fn load_of(stage: &StageSettings, level: &Level) -> Option<StageLoad> {
+    // A caller may be full only because it waits for such a callee.
+    if stage.has_calls {
+        return None;
+    }
+    let name = stage.name.replace(['"', '\\'], "");
+    let time = |kind, stage: Option<&str>| {
+        let mut parts = level.timing.iter();
+        parts
+            .find(|part| part.name.starts_with(kind) && part.stage.as_deref() == stage)
+            .map(|part| part.ms)
+    };
+    let [queue, window, work, call] =
+        ["queue-", "batch-", "worker-", "call-"].map(|kind| time(kind, Some(&name)));
+    // A stream keeps its slot until it ends.
+    let stream = time("stream", None).filter(|_| stage.max_concurrency.is_some() && call.is_none());
+    Some(StageLoad::from_times(
+        level.rate,
+        queue.unwrap_or(0.0),
+        window.unwrap_or(0.0),
+        work? + stream.unwrap_or(0.0),
+    ))
+}
+
+/// The advice only asks whether there is an engine and whether environments differ, so their contents are left empty.
+fn to_spec(stage: &StageSettings) -> StageSpec {
+    StageSpec {
+        replicas: stage.replicas,
+        max_replicas: stage.max_replicas,
+        max_batch_size: stage.max_batch_size,
+        max_concurrency: stage.max_concurrency,
+        max_wait: Duration::from_millis(stage.max_wait_ms),
+        batching: stage.batching,
+        timeout: Duration::from_millis(stage.timeout_ms),
+        engine: stage.is_engine.then(|| EngineSpec::new("")),
+        env: match stage.has_one_env {
+            true => Vec::new(),
+            false => vec![BTreeMap::new(), BTreeMap::from([Default::default()])],
+        },
+        ..StageSpec::new(stage.name.as_str(), "", "")
+    }
+}
