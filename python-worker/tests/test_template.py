@@ -111,10 +111,14 @@ def test_random_numbers_differ_unless_the_module_sets_a_seed(tmp_path, code, is_
         assert len({*first, *second}) == 4
 
 
+def two_of_eight_processors(directory, code=""):
+    (directory / "sitecustomize.py").write_text("import os; os.cpu_count = lambda: 8")
+    return Template(directory, f"NAME = 'OMP_NUM_THREADS'\n{code}", env={"PYTHONPATH": directory}, threads=2)
+
+
 @pytest.mark.parametrize(("code", "expected"), [("", ["1", "2", None]), ("os.environ[NAME] = '2'", ["2"] * 3)])
 def test_fork_gets_its_own_default_for_threads(tmp_path, code, expected):
-    code = f"os.cpu_count = lambda: 8; NAME = 'OMP_NUM_THREADS'\n{code}"
-    with Template(tmp_path, code, threads=2) as template:
+    with two_of_eight_processors(tmp_path, code) as template:
         template.assert_ready()
         assert [template.evaluate("os.getenv(NAME)", threads=count) for count in (1, 2, 8)] == expected
 
@@ -138,3 +142,11 @@ def test_template_that_still_loads_ends_with_its_agent(tmp_path):
         template.socket.close()
         assert template.process.wait(TIMEOUT) == -signal.SIGKILL
         wait_until(lambda: not is_running(child), "the end of the child")
+
+
+@pytest.mark.parametrize(("count", "expected"), [(2, "2"), (8, None)])
+def test_late_import_restores_only_a_default_that_still_applies(tmp_path, count, expected):
+    with two_of_eight_processors(tmp_path) as template:
+        template.assert_ready()
+        code = "(os.environ.pop(NAME, None), __import__('numpy')) and os.getenv(NAME)"
+        assert template.evaluate(code, threads=count) == expected

@@ -161,10 +161,42 @@ def test_workers_start_as_usual_after_a_refusal(cluster, fault, reason):
 def test_a_hang_in_the_first_call_refuses_the_template(cluster, worker, concurrency):
     settings = {"worker": f"preloaded:{worker}", "max_concurrency": concurrency, "timeout": "1s"}
     pipeline = Pipeline(cluster, f"hang-{concurrency}", **settings).deploy()
-    os.kill(pipeline.call()["pid"], signal.SIGKILL)  # the agent now knows how long a first call takes
+    assert fetch(pipeline.url, b'"invalid"').status == 500
     found = wait_until(lambda: pipeline.call("hang"), "a response", ignore=(AssertionError,))
     assert found["pid"] == found["importer"]
     assert "hung in its first call" in pipeline.refusal()
+
+
+@long
+def test_a_fork_may_compute_for_long_in_its_first_call(cluster):
+    pipeline = Pipeline(cluster, "compiles", timeout="1s").deploy()
+    fetch(pipeline.url, b'{"compile": 14}')
+    worker = wait_until(pipeline.call, "a response", ignore=(AssertionError,))
+    assert worker["pid"] != worker["importer"] and pipeline.status()["replicas"][0]["restarts"] == 0
+
+
+@long
+def test_a_hang_in_the_start_of_a_fork_refuses_the_template(cluster):
+    pipeline = Pipeline(cluster, "stalled", env={"FAULT": "fork hangs"})
+    cluster.deploy(pipeline.manifest, "--timeout=3m", timeout=200)
+    assert pipeline.call()["preloaded"] and "did nothing for 60s" in pipeline.refusal()
+
+
+def test_forks_return_after_an_error_that_does_not_repeat(cluster):
+    pipeline = Pipeline(cluster, "once", env={"FAULT": "fails once"}).deploy()
+    assert "the hub is down" in pipeline.refusal()
+
+    def start_fork():
+        worker = pipeline.replace(pipeline.call())
+        return worker["pid"] != worker["importer"]
+
+    wait_until(start_fork, "a fork", pause=2)  # quicker kills would count as a crash loop
+    wait_until(lambda: pipeline.status()["templates"][0]["pid"], "the new template", ignore=(KeyError,))
+
+
+def test_an_import_that_fails_only_in_the_template_does_not_fail_the_stage(cluster):
+    pipeline = Pipeline(cluster, "loop", worker="preloaded:LoopProbe").deploy()
+    assert pipeline.call()["preloaded"] and "no running event loop" in pipeline.refusal()
 
 
 @pytest.mark.parametrize(
@@ -194,6 +226,19 @@ def test_a_template_survives_an_idle_stop_and_ends_with_its_pipeline(cluster):
     assert are_siblings(first, pipeline.call("secrets"))
     cluster.mosectl("delete", "idle")
     wait_for_end(first["importer"])
+
+
+@long
+def test_a_new_value_of_a_secret_ends_the_template_of_a_stopped_pipeline(cluster):
+    cluster.mosectl("secret", "set", "changing", input=SECRET)
+    pipeline = Pipeline(
+        cluster, "changing", {"idle_timeout": "1s"}, env=SECRETS | {"FILE": {"secret_file": "changing"}}
+    )
+    wait_for_end((first := pipeline.deploy().call("secrets"))["pid"])
+    cluster.mosectl("secret", "set", "changing", "--rollout", input=SECRET * 2)
+    wait_for_end(first["importer"])
+    wait_until(lambda: not Path(first["file"]).exists(), "the removal of the old value")
+    assert pipeline.call("secrets")["length"] == 2 * len(SECRET)
 
 
 @long

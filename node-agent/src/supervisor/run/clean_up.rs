@@ -60,7 +60,7 @@ impl Run<'_> {
         } else if let Some(call) = &self.first_call {
             call.has_just_expired(self.replica).then_some(Suspicion::HungCall)
         } else {
-            (exit.end == WorkerEnd::Hung && self.worker.response_count() == 0).then_some(Suspicion::HungCall)
+            (exit.end == WorkerEnd::Hung && self.worker.is_warming_up()).then_some(Suspicion::HungCall)
         }
     }
 

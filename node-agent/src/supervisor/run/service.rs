@@ -14,6 +14,7 @@ use crate::supervisor::exit::Exit;
 use crate::supervisor::recycle::{self, RecycleLimits};
 use crate::supervisor::replica::Replica;
 use crate::supervisor::stop::STOP_TIMEOUT;
+use crate::supervisor::template::stall;
 
 /// Interval of the checks whether a worker has reached a limit.
 const LIMITS_INTERVAL: Duration = Duration::from_millis(200);
@@ -31,7 +32,9 @@ impl Run<'_> {
             // The process has usually ended, and the reason is more useful.
             tokio::time::sleep(STOP_TIMEOUT).await;
         };
-        tokio::pin!(hung, refused);
+        let is_watched = self.process.is_fork() && !worker.has_connections();
+        let stalled = stall::in_first_batch(self.process.pid().filter(|_| is_watched), replica, &worker);
+        tokio::pin!(hung, stalled, refused);
         let mut limit_check = tokio::time::interval(LIMITS_INTERVAL);
         loop {
             tokio::select! {
@@ -42,6 +45,11 @@ impl Run<'_> {
                     }
                 }
                 ran_for = &mut hung => return self.kill_hung(ran_for).await,
+                text = &mut stalled => {
+                    replica.pool.metrics.hung.inc();
+                    self.kill().await;
+                    return Exit { text, end: WorkerEnd::Hung };
+                }
                 _ = limit_check.tick(), if limits.are_set() => {
                     if let Some((reason, permit)) = replica.check_limits(&worker, limits, ready_at - self.started_at, ready_at) {
                         return self.replace(&reason, permit).await;

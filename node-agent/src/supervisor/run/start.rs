@@ -19,6 +19,7 @@ use crate::supervisor::process::Process;
 use crate::supervisor::progress::{self, StartReport};
 use crate::supervisor::replica::Replica;
 use crate::supervisor::starts::{self, StartPermit};
+use crate::supervisor::template::stall;
 
 impl Run<'_> {
     /// Waits until the worker is ready, and adds it to the pool. The permits are dropped then, or when they expire.
@@ -40,6 +41,8 @@ impl Run<'_> {
         let (mut phase, mut report_due) = (StartPhase::Loading, tokio::time::interval(progress::INTERVAL));
         let start_timeout = replica.stage.start_timeout.unwrap_or(Duration::MAX);
         let mut is_late = std::pin::pin!(tokio::time::sleep(start_timeout));
+        let is_watched = self.process.is_fork() && replica.stage.start_timeout.is_none();
+        let mut stalled = std::pin::pin!(stall::in_start(self.process.pid().filter(|_| is_watched)));
         loop {
             tokio::select! {
                 exit = self.process.wait() => return Err(exit),
@@ -52,6 +55,7 @@ impl Run<'_> {
                 _ = report_due.tick() => {
                     report.publish(phase, self.capture.as_ref().map(LogCapture::last_line).unwrap_or_default());
                 }
+                text = &mut stalled => return Err(Exit { text, ..self.kill().await }),
                 () = &mut is_late => {
                     let text = format!("the worker was still {} after {start_timeout:?}: raise `start_timeout`", phase.name());
                     return Err(Exit { text, ..self.kill().await });

@@ -23,9 +23,9 @@ use crate::supervisor::stop::STOP_TIMEOUT;
 pub(super) enum LoadError {
     /// A fork would not be safe.
     Refused(String),
-    /// A worker would have failed in the same way.
+    /// It has reached a limit or could not be started, as a worker would have.
     Failed(String),
-    /// The process has ended without a report, as it does with the package of an earlier release.
+    /// It has raised an error or ended. A worker may still start, because it runs its imports and downloads differently.
     Crashed(String),
 }
 
@@ -65,7 +65,7 @@ pub(super) async fn load(
                 message = template.socket.receive() => match message {
                     Ok(Message::Ready) => return Ok(()),
                     Ok(Message::Refused { reason }) => return Err(LoadError::Refused(reason)),
-                    Ok(Message::Failed { traceback }) => return Err(LoadError::Failed(traceback)),
+                    Ok(Message::Failed { traceback }) => return Err(LoadError::Crashed(traceback)),
                     _ => match timeout(STOP_TIMEOUT, template.process.wait()).await {
                         Ok(exit) => break exit,
                         Err(_) => return Err(LoadError::Crashed("the template has sent no valid report".into())),

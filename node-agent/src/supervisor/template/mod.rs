@@ -11,6 +11,7 @@ mod origin;
 mod registry;
 mod serve;
 mod socket;
+pub(super) mod stall;
 mod suspicion;
 
 pub(super) use self::fork::Fork;

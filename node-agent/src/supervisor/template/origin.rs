@@ -45,7 +45,9 @@ impl Replica {
                 Err(LoadError::Failed(error)) => {
                     return Err(self.explain_end(RunEnd::not_ready(error), &inputs));
                 }
-                Err(LoadError::Crashed(error)) => return Err(Suspicion::failed_start(error)),
+                Err(LoadError::Crashed(error)) => {
+                    return Err(Suspicion::failed_start(inputs.secrets.mask.text(error)));
+                }
             }
         }
         Ok(Origin {

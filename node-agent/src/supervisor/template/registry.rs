@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use futures_util::FutureExt as _;
 use futures_util::future::{BoxFuture, Shared, WeakShared, ready};
@@ -21,6 +21,11 @@ use crate::supervisor::replica::Replica;
 
 /// Each heartbeat repeats the reason for a refusal.
 const MAX_REASON_CHARS: usize = 500;
+/// Time without a template after its first failure, which may have had another cause, such as a server that was down.
+const FIRST_PAUSE: Duration = Duration::from_secs(5);
+/// The pause grows quickly, because each further failure delays a start or fails a batch.
+const PAUSE_FACTOR: u32 = 8;
+const MAX_PAUSE: Duration = Duration::from_secs(24 * 3600);
 
 type Loading = BoxFuture<'static, Result<Arc<Template>, LoadError>>;
 
@@ -36,6 +41,8 @@ struct Entry {
     state: State,
     /// `None` while the stage has a replica on this node.
     unused_since: Option<Instant>,
+    /// Duration of the last refusal after a failure.
+    pause: Duration,
 }
 
 #[derive(Default)]
@@ -44,7 +51,8 @@ enum State {
     Absent,
     Loading(WeakShared<Loading>, watch::Receiver<Progress>),
     Ready(Arc<Template>),
-    Refused(String),
+    /// Has the reason, and the time from which a start may try a new template.
+    Refused(String, Option<Instant>),
 }
 
 impl Templates {
@@ -79,7 +87,9 @@ impl Templates {
         let (sender, progress) = watch::channel(Progress::default());
         let work = match state {
             State::Ready(template) if !template.has_ended() => ready(Ok(template.clone())).boxed().shared(),
-            State::Refused(reason) => ready(Err(LoadError::Refused(reason.clone()))).boxed().shared(),
+            State::Refused(reason, until) if until.is_none_or(|until| Instant::now() < until) => {
+                ready(Err(LoadError::Refused(reason.clone()))).boxed().shared()
+            }
             _ => {
                 let work = load_and_record(replica.clone(), inputs.clone(), sender)
                     .boxed()
@@ -93,11 +103,22 @@ impl Templates {
         (work, progress)
     }
 
-    /// Makes all further workers of the replica's stage start without a template.
-    pub(super) fn refuse(&self, replica: &Replica, reason: &str) {
+    /// Refuses the template of the replica's stage after a failure, for a longer time after each one.
+    pub(super) fn refuse_for_now(&self, replica: &Replica, reason: &str) {
+        let pause = self
+            .entries
+            .lock()
+            .entry(replica.pool.stage)
+            .or_default()
+            .next_pause();
+        self.refuse(replica, reason, Some(Instant::now() + pause));
+    }
+
+    /// Makes further workers of the replica's stage start without a template.
+    fn refuse(&self, replica: &Replica, reason: &str, until: Option<Instant>) {
         let reason: String = reason.replace('\n', " ").chars().take(MAX_REASON_CHARS).collect();
         let (pipeline, stage, name) = (&replica.pool.spec.name, replica.pool.stage, &replica.stage.name);
-        if self.set_state(stage, State::Refused(reason.clone())) {
+        if self.set_state(stage, State::Refused(reason.clone(), until)) {
             tracing::warn!(%pipeline, %stage, name, reason, "the stage starts without `preload`");
             replica.add_message(&format!("the stage starts without `preload`: {reason}"));
         }
@@ -143,11 +164,11 @@ impl Templates {
         self.tasks.wait().await;
     }
 
-    /// Returns false if the template was refused before, which is final.
+    /// Returns false if the template is refused. Only [`Templates::load`] ends that state.
     fn set_state(&self, key: StageKey, state: State) -> bool {
         self.change(|entries| {
             let entry = entries.entry(key).or_default();
-            let may_change = !matches!(entry.state, State::Refused(_));
+            let may_change = !matches!(entry.state, State::Refused(..));
             if may_change {
                 entry.state = state;
             }
@@ -165,6 +186,14 @@ impl Templates {
 }
 
 impl Entry {
+    /// The failures of several replicas with the same template count once.
+    fn next_pause(&mut self) -> Duration {
+        if !matches!(self.state, State::Refused(..)) {
+            self.pause = (self.pause * PAUSE_FACTOR).clamp(FIRST_PAUSE, MAX_PAUSE);
+        }
+        self.pause
+    }
+
     fn template(&self) -> Option<&Arc<Template>> {
         match &self.state {
             State::Ready(template) if !template.has_ended() => Some(template),
@@ -174,7 +203,7 @@ impl Entry {
 
     fn status(&self, key: StageKey) -> Option<TemplateStatus> {
         let (template, refusal) = match &self.state {
-            State::Refused(reason) => (None, Some(reason.clone())),
+            State::Refused(reason, _) => (None, Some(reason.clone())),
             _ => (Some(self.template()?), None),
         };
         Some(TemplateStatus {
@@ -194,7 +223,7 @@ async fn load_and_record(
     let result = load(&replica, inputs.clone(), &progress).await;
     let templates = &replica.shared.templates;
     if let Err(LoadError::Refused(reason)) = &result {
-        templates.refuse(&replica, &inputs.secrets.mask.text(reason.clone()));
+        templates.refuse(&replica, &inputs.secrets.mask.text(reason.clone()), None);
     } else {
         templates.set_state(
             replica.pool.stage,
@@ -202,4 +231,20 @@ async fn load_and_record(
         );
     }
     result
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_pause_grows_once_for_each_template_that_fails() {
+        let mut entry = Entry::default();
+        for seconds in [5, 40, 320, 2560, 20_480, 86_400, 86_400] {
+            for state in [State::Absent, State::Refused(String::new(), None)] {
+                entry.state = state;
+                assert_eq!(entry.next_pause().as_secs(), seconds);
+            }
+        }
+    }
 }

@@ -51,7 +51,7 @@ impl Suspicion {
                         .wait_for(|all| all.iter().any(is_ready))
                         .await;
                     format!(
-                        "did not start ({:.300})",
+                        "the template or its fork did not start ({:.300})",
                         error.trim_end().lines().last().unwrap_or_default()
                     )
                 }
@@ -63,12 +63,13 @@ impl Suspicion {
                     if worker.has_connections() {
                         tokio::time::sleep(hang_times(&replica).end).await;
                     }
-                    "hung in its first call".into()
+                    "a fork hung in its first call".into()
                 }
             };
-            let reason =
-                format!("a fork {failure}, but a new process works: move more of the setup into `__init__`");
-            replica.shared.templates.refuse(&replica, &reason);
+            let reason = format!(
+                "{failure}, but a new process works: if this repeats, move more of the setup into `__init__`"
+            );
+            replica.shared.templates.refuse_for_now(&replica, &reason);
         }))
     }
 }

@@ -17,6 +17,8 @@ _PACKAGES = ("numpy", "torch")
 start_native_thread = _thread.start_new_thread
 #: Whether `default_threads` has set the variable.
 has_set_default = False
+# Whether this process is a fork with its own default.
+_is_replaced = False
 
 
 @contextlib.contextmanager
@@ -25,20 +27,22 @@ def default_threads(count: int | None) -> Iterator[None]:
 
     The variable is set as late as possible, so that `os.environ.setdefault` at the top of a script has its effect.
     """
+    is_limited = _is_limited(count)
 
     def set_default() -> None:
         global has_set_default
-        if _is_limited(count) and not os.environ.get(VARIABLE):
+        if is_limited and not _is_replaced and not os.environ.get(VARIABLE):
             os.environ[VARIABLE], has_set_default = str(count), True
 
     before_import(_PACKAGES, set_default)
     yield
     set_default()
-    count = None  # a fork may import the packages later, and has its own default
 
 
 def replace_default(count: int | None) -> None:
     """Sets the default of a fork, for the libraries that its template has not loaded."""
+    global _is_replaced
+    _is_replaced = True
     os.environ.pop(VARIABLE, None)
     if _is_limited(count):
         os.environ[VARIABLE] = str(count)

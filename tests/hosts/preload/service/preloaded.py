@@ -4,6 +4,7 @@ import ctypes
 import os
 import signal
 import subprocess
+import time
 from pathlib import Path
 
 from mosec import Worker
@@ -36,6 +37,11 @@ class Probe(Worker):
     def __init__(self):
         if (FAULT == "fork fails" and is_fork()) or FAULT == "init fails":
             raise ValueError("no device")
+        if FAULT == "fork hangs" and is_fork():
+            hang()
+        if FAULT == "fails once" and not (mark := Path.home() / "failed").exists():
+            mark.touch()
+            raise ConnectionError("the hub is down")
 
     def forward(self, request):
         found = {"pid": os.getpid(), "importer": IMPORTER, "id": self.worker_id, "preloaded": self.preloaded}
@@ -47,6 +53,13 @@ class Probe(Worker):
                 found |= {"file": os.environ["FILE"], "length": len(Path(os.environ["FILE"]).read_text())}
             case "hang" if is_fork():
                 hang()
+            case "invalid":
+                raise ValueError("invalid")
+            case {"compile": seconds}:
+                mask, end = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals()), time.monotonic() + seconds
+                while time.monotonic() < end:
+                    pass
+                signal.pthread_sigmask(signal.SIG_SETMASK, mask)
             case "cuda":
                 raise RuntimeError("CUDA error: device-side assert triggered")
             case {"read": path}:
@@ -60,6 +73,11 @@ class Probe(Worker):
 class AsyncProbe(Probe):
     async def forward(self, request):
         return Probe.forward(self, request)
+
+
+class LoopProbe(AsyncProbe):
+    def __init__(self):
+        import needs_loop  # noqa: F401
 
 
 class Caller(Worker):
