@@ -15,13 +15,44 @@ const MIN_VARIANCE: f64 = 0.05;
 #[derive(Default)]
 pub(super) struct Measurements {
     batches: BatchTimes,
+    /// Only the batches that were set aside, and then ran to their end.
+    lists: BatchTimes,
     start_time: Duration,
+}
+
+// Under overload, lists wait or expire while short requests finish. Finished work alone would never show a load above 1.
+impl Measurements {
+    fn add_list(&mut self, n: f64, mut t: f64, is_complete: bool) {
+        if is_complete {
+            self.lists.add(n, t);
+        } else if let Some([_, usual_n, _, usual_t, _]) = self.lists.means() {
+            t = t.max(n * usual_t / usual_n);
+        }
+        self.batches.add(n, t);
+    }
+
+    fn cost(&self, max_size: f64, unfinished_lists: u32) -> Option<f64> {
+        let mut batches = self.batches;
+        if let Some([_, n, _, t, _]) = self.lists.means() {
+            (0..unfinished_lists).for_each(|_| batches.add(n, t));
+        }
+        batches.cost(max_size)
+    }
 }
 
 impl Pool {
     pub(super) fn record_batch(&self, size: usize, time: Duration) {
         if let Some(measurements) = &self.measurements {
             measurements.lock().batches.add(size as f64, time.as_secs_f64());
+        }
+    }
+
+    /// Records a batch that was set aside. `is_complete`: whether it has neither expired nor been cancelled.
+    pub(super) fn record_list(&self, size: usize, time: Duration, is_complete: bool) {
+        if let Some(measurements) = &self.measurements {
+            measurements
+                .lock()
+                .add_list(size as f64, time.as_secs_f64(), is_complete);
         }
     }
 
@@ -35,12 +66,17 @@ impl Pool {
     pub(crate) fn load(&self) -> Option<PoolLoad> {
         let measurements = self.measurements.as_ref()?;
         let idle_for = self.idle_for().unwrap_or_default();
-        let ready = self.state.lock().ready.len();
+        let state = self.state.lock();
+        let (ready, lists) = (
+            state.ready.len(),
+            state.ready.iter().map(|worker| worker.batches_aside()).sum(),
+        );
+        drop(state);
         let measurements = measurements.lock();
         Some(PoolLoad {
             stage: self.stage,
             ready: ready.try_into().unwrap_or(u32::MAX),
-            cost: measurements.batches.cost(self.limits.max_requests as f64),
+            cost: measurements.cost(self.limits.max_requests as f64, lists),
             start_time: measurements.start_time,
             idle_for: (idle_for != Duration::MAX).then_some(idle_for),
         })
@@ -48,7 +84,7 @@ impl Pool {
 }
 
 /// Weighted sums over recent batches of size `n` and time `t`: 1, n, n², t and n·t.
-#[derive(Default)]
+#[derive(Default, Clone, Copy)]
 struct BatchTimes([f64; 5]);
 
 impl BatchTimes {
@@ -59,12 +95,16 @@ impl BatchTimes {
         }
     }
 
+    fn means(&self) -> Option<[f64; 5]> {
+        let count = self.0[0];
+        (count > 0.0).then(|| self.0.map(|sum| sum / count))
+    }
+
     /// Returns the seconds for each request in a larger batch, which a worker gets if it has more load.
     ///
     /// Fits the line `t = fixed + each × n` by least squares, and extends it to at most twice the usual size.
     fn cost(&self, max_size: f64) -> Option<f64> {
-        let count = Some(self.0[0]).filter(|&count| count > 0.0)?;
-        let [_, n, nn, t, nt] = self.0.map(|sum| sum / count);
+        let [_, n, nn, t, nt] = self.means()?;
         let variance = nn - n * n;
         if variance < MIN_VARIANCE {
             return Some(t / n);
@@ -78,6 +118,16 @@ impl BatchTimes {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn lists_that_wait_or_expire_cost_as_much_as_finished_ones() {
+        let mut measurements = Measurements::default();
+        measurements.add_list(1.0, 0.3, true);
+        measurements.add_list(1.0, 0.1, false);
+        (0..4).for_each(|_| measurements.batches.add(1.0, 0.0));
+        let cost = |lists| format!("{:.2}", measurements.cost(8.0, lists).unwrap());
+        assert_eq!([cost(0), cost(2)], ["0.10", "0.15"]);
+    }
 
     #[test]
     fn cost_is_that_of_a_fully_used_worker() {

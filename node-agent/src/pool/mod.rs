@@ -71,6 +71,8 @@ struct State {
     /// `queue`.
     suspects: VecDeque<QueuedRequest>,
     running_suspects: usize,
+    /// Whether the workers split requests into items.
+    has_lists: bool,
     collecting: parts::Collecting,
     /// Set while a worker with connections runs suspects.
     isolated: Option<IsolatedWorker>,
@@ -95,6 +97,7 @@ impl Pool {
         windows: &Windows,
     ) -> Option<Arc<Self>> {
         let stage = spec.stage(key.stage)?;
+        let retry_policy = RetryPolicy::of(spec, key.stage)?;
         Some(Arc::new(Self {
             stage: key,
             spec: spec.clone(),
@@ -103,9 +106,9 @@ impl Pool {
             awaited_stages: awaited_stages(spec, key.stage),
             metrics: metrics.pool(spec.name.as_str(), &stage.name, stage.max_batch_size > 1),
             limits: Limits::of(stage),
-            retry_policy: RetryPolicy::of(spec, key.stage)?,
             windows: windows.clone(),
-            parts: parts::Parts::of(stage),
+            parts: parts::Parts::of(stage, &retry_policy),
+            retry_policy,
             warm_up: Mutex::default(),
             measurements: spec.scales().then(Mutex::default),
             recent: Mutex::default(),
@@ -131,6 +134,11 @@ impl Pool {
     /// Returns whether requests may run again after a failure.
     fn may_retry(&self) -> bool {
         self.retry_policy.delivery == Delivery::Retry
+    }
+
+    /// Divides each further batch among the unused workers, because one request may be the work of many batches.
+    pub(crate) fn expect_lists(&self) {
+        self.state.lock().has_lists = true;
     }
 
     pub(crate) fn has_ready(&self) -> bool {

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use mosec_dispatch::batch::Decision;
-use mosec_dispatch::retry::FailureCause;
+use mosec_dispatch::retry::{FailureCause, RetryPolicy};
 use mosec_dispatch::{BatchMetrics, Offer, Part, parts};
 use mosec_types::{Span, SpanKind, StageSpec};
 use parking_lot::Mutex;
@@ -25,8 +25,8 @@ pub(super) struct Parts {
 }
 
 impl Parts {
-    pub(super) fn of(stage: &StageSpec) -> Option<Self> {
-        parts::applies_to(stage).then(Self::default)
+    pub(super) fn of(stage: &StageSpec, retries: &RetryPolicy) -> Option<Self> {
+        parts::applies_to(stage, retries).then(Self::default)
     }
 }
 

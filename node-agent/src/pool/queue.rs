@@ -169,6 +169,10 @@ impl Pool {
 }
 
 impl State {
+    pub(super) fn unused_workers(&self) -> usize {
+        self.open_workers().filter(|worker| worker.is_unused()).count()
+    }
+
     /// Picks the worker with the fewest batches. If there are several, it is the one that got its last batch the longest
     /// time ago.
     ///
@@ -226,7 +230,11 @@ impl State {
         let can_join = |queued: &&QueuedRequest| !oldest_runs_alone && !queued.runs_alone;
         let others = self.queue.iter().skip(1).take_while(can_join);
         let candidates = self.queue.front().into_iter().chain(others);
-        let count = batch::fitting(candidates.map(|queued| queued.request.size()), limits);
+        let mut count = batch::fitting(candidates.map(|queued| queued.request.size()), limits);
+        if self.has_lists {
+            // The worker for this batch already counts as used.
+            count = count.min(self.queue.len().div_ceil(1 + self.unused_workers()));
+        }
         self.queue.drain(..count).collect()
     }
 }

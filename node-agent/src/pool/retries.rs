@@ -134,12 +134,7 @@ impl Pool {
         if worker.batches_aside() == 0 {
             return;
         }
-        let unused = self
-            .state
-            .lock()
-            .open_workers()
-            .filter(|other| other.is_unused())
-            .count();
+        let unused = self.state.lock().unused_workers();
         for batch in std::iter::from_fn(|| worker.take_waiting_list(now)).take(unused) {
             self.requeue_unstarted(vec![batch]);
             self.send_queue();

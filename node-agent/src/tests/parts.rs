@@ -185,3 +185,26 @@ async fn enough_clients_never_wait_for_max_wait_however_they_are_distributed() {
         }
     }
 }
+
+#[test]
+fn requests_wait_at_their_upstream_if_the_failure_of_a_node_would_end_them() {
+    use mosec_dispatch::parts::applies_to;
+    use mosec_dispatch::retry::RetryPolicy;
+    use mosec_types::spec::Delivery::{AtMostOnce, Retry};
+
+    let mut spec = Arc::unwrap_or_clone(topology(1, 16).deployments.remove(0).spec);
+    for (own, later, attempts, expected) in [
+        (Retry, Retry, 2, true),
+        (Retry, Retry, 1, false),
+        (AtMostOnce, Retry, 2, false),
+        (Retry, AtMostOnce, 2, false),
+    ] {
+        (
+            spec.stages[0].delivery,
+            spec.stages[1].delivery,
+            spec.stages[0].attempts,
+        ) = (own, later, attempts);
+        let retries = RetryPolicy::of(&spec, key(1, 0).stage).unwrap();
+        assert_eq!(applies_to(&spec.stages[0], &retries), expected);
+    }
+}

@@ -88,6 +88,17 @@ async fn lists_without_a_call_move_to_an_unused_worker_one_at_a_time() {
 }
 
 #[tokio::test]
+async fn unused_workers_share_a_batch_of_lists() {
+    let (node, pool, first, upstream) = pool_with_worker();
+    let second = node.add_worker(&pool);
+    pool.expect_lists();
+    let _outcomes = upstream.send(&pool, 0, &["a", "b", "c"]);
+    let mut batches = [&first, &second].map(|worker| worker.next_texts().unwrap().concat());
+    batches.sort();
+    assert_eq!(batches, ["ab", "c"]);
+}
+
+#[tokio::test]
 async fn a_worker_leaves_lists_for_other_replicas() {
     for (batch_size, max_replicas, expected) in [(4, None, 256), (4, Some(2), 32), (64, Some(2), 128)] {
         let mut topology = topology(1, 1024);

@@ -42,6 +42,9 @@ class Channel:
     def report_warm_up(self) -> None:
         """Reports that the worker runs its examples."""
 
+    def report_splitting(self) -> None:
+        """Reports that the worker splits its requests into items."""
+
     def report_ready(self) -> None:
         """Reports that the worker accepts batches."""
 

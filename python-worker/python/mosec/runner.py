@@ -26,7 +26,7 @@ from mosec._process.signals import install_signal_handlers
 from mosec._process.threads import default_threads
 from mosec._user_code import class_check, launch, source
 from mosec.log import add_request_ids_to_other_loggers, internal_logger
-from mosec.worker import Worker, is_async, is_default, worker_label
+from mosec.worker import Worker, is_async, is_default, splits, worker_label
 
 # Same as the remarks in node-agent/src/supervisor.
 _CLASS_REMARK = " (needs a newer `mosec` package in this Python interpreter)"
@@ -87,6 +87,8 @@ def main() -> int:
         channel.report_failed_start(exceptions.describe_failed_start(error))
         return 1
     internal_logger().info("%s socket connected to the node agent", worker_label(worker))
+    if spec.get("open_limits") and splits(worker):
+        channel.report_splitting()
     channel.report_ready()
     loop.run(spec.get("open_limits"))
     close_worker(worker, forward.run_coroutine)

@@ -86,6 +86,11 @@ impl Channel {
         self.inner.report_warm_up().map_err(runtime_error)
     }
 
+    /// Reports that the worker splits its requests into items. Only allowed if its specification has `open_limits`.
+    fn report_splitting(&self) -> PyResult<()> {
+        self.inner.report_splitting().map_err(runtime_error)
+    }
+
     /// Reports that the worker accepts batches.
     fn report_ready(&self) -> PyResult<()> {
         self.inner.report_ready().map_err(runtime_error)

@@ -6,11 +6,12 @@
 use std::time::Duration;
 
 use mosec_types::StageSpec;
-use mosec_types::spec::Batching;
+use mosec_types::spec::{Batching, Delivery};
 use mosec_wire::Part;
 use tokio::time::Instant;
 
 use super::batch::{self, Decision, Limits, QueueView};
+use super::retry::RetryPolicy;
 
 /// A node may send three windows to each upstream for each batch. With more upstreams, this would cost too much.
 const MAX_UPSTREAMS: usize = 16;
@@ -22,9 +23,11 @@ const MIN_BATCH_TIME: Duration = Duration::from_millis(5);
 /// Minimum time without parts after a full batch. Under high load, requests arrive in waves with shorter gaps than this.
 const MIN_STOP_TIME: Duration = Duration::from_millis(100);
 
-/// Returns whether the workers of a stage get batches of several requests.
-pub fn applies_to(stage: &StageSpec) -> bool {
-    stage.max_batch_size > 1 && stage.max_concurrency.is_none()
+/// Returns whether the workers of a stage get batches of several requests, which survive the failure of a node.
+pub fn applies_to(stage: &StageSpec, retries: &RetryPolicy) -> bool {
+    let survives =
+        retries.delivery == Delivery::Retry && retries.attempts > 1 && !retries.once_later.contains(&true);
+    stage.max_batch_size > 1 && stage.max_concurrency.is_none() && survives
 }
 
 /// Returns whether a node accepts parts if a stage has this number of upstreams.

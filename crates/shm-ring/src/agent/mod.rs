@@ -99,6 +99,8 @@ pub enum ChannelError {
 pub enum WorkerEvent {
     /// The worker runs its examples.
     WarmingUp,
+    /// The worker splits its requests into items. This precedes [`WorkerEvent::Ready`].
+    SplitsRequests,
     /// The worker accepts batches.
     Ready,
     /// The engine that the process has started accepts connections. `address`: path of a Unix socket, or `host:port`.
@@ -324,6 +326,7 @@ impl AgentChannel {
         match self.control.recv() {
             Ok(datagram) => Ok(Some(match datagram.message()? {
                 WorkerMessage::WarmingUp => WorkerEvent::WarmingUp,
+                WorkerMessage::SplitsRequests => WorkerEvent::SplitsRequests,
                 WorkerMessage::Ready => WorkerEvent::Ready,
                 WorkerMessage::EngineReady { address } => WorkerEvent::EngineReady { address },
                 WorkerMessage::Failed { traceback } => WorkerEvent::Failed { traceback },

@@ -82,6 +82,8 @@ pub(crate) struct HelloVersion {
 pub(crate) enum WorkerMessage {
     /// Only sent if the worker's specification asks for it, because older agents kill a worker that sends it.
     WarmingUp,
+    /// Only sent if the specification permits overtaking, for the same reason.
+    SplitsRequests,
     Ready,
     /// The process is an engine that accepts connections at `address`.
     EngineReady {

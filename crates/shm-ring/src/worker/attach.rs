@@ -129,6 +129,11 @@ impl WorkerChannel {
         self.shared.control.send(&WorkerMessage::WarmingUp, &[])
     }
 
+    /// Reports that the worker splits its requests into items.
+    pub fn report_splitting(&self) -> Result<(), ControlError> {
+        self.shared.control.send(&WorkerMessage::SplitsRequests, &[])
+    }
+
     /// Reports that the worker accepts batches.
     pub fn report_ready(&self) -> Result<(), ControlError> {
         self.shared.control.send(&WorkerMessage::Ready, &[])

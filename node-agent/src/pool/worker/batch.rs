@@ -149,9 +149,13 @@ impl BatchPlace {
         *self.extra_credits.lock() = credits.collect();
     }
 
+    pub(super) fn is_aside(&self) -> bool {
+        self.is_aside.load(Ordering::Relaxed)
+    }
+
     /// Uses a place again if the batch was set aside, so that a full queue of the next stage slows down this one.
     pub(super) fn take_back(&self) {
-        if self.is_aside.load(Ordering::Relaxed) {
+        if self.is_aside() {
             self.is_aside.store(false, Ordering::Relaxed);
             self.worker.used_places.fetch_add(1, Ordering::Relaxed);
             self.worker.batches_aside.fetch_sub(1, Ordering::Relaxed);

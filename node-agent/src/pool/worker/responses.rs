@@ -8,6 +8,7 @@ use mosec_dispatch::credit;
 use mosec_shm_ring::{BatchResponse, ResponseItem, now_micros};
 use mosec_types::ErrorCode;
 use tokio::time::Instant;
+use tokio::time::Instant;
 
 use super::batch::QueuedRequest;
 use super::{State, Worker, deadline_micros};
@@ -81,11 +82,21 @@ impl Worker {
         state.response_count += results.len() as u64;
         let (mut finished, mut has_new_depth) = (None, false);
         if response.done {
+            let is_list = place.is_aside();
             place.take_back();
             state.batches[index].record_work(round_trip, turns);
             finished = state.batches.remove(index);
             if let Some(batch) = finished.as_ref().filter(|_| state.warm_up.is_none()) {
-                pool.record_batch(batch.requests.len(), turns.share);
+                // A list without results has moved to another worker.
+                if !is_list {
+                    pool.record_batch(batch.requests.len(), turns.share);
+                } else if let Some((last, _)) = results.last() {
+                    pool.record_list(
+                        batch.requests.len(),
+                        turns.share,
+                        last.request.is_live(Instant::now()),
+                    );
+                }
             }
             has_new_depth = self.record_end(&mut state, pool, &results, turns.share);
         }

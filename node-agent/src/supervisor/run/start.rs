@@ -50,6 +50,7 @@ impl Run<'_> {
                     Ok(WorkerEvent::Ready) => break,
                     Ok(WorkerEvent::EngineReady { address }) => break self.use_engine(address).await?,
                     Ok(WorkerEvent::WarmingUp) => phase = StartPhase::WarmingUp,
+                    Ok(WorkerEvent::SplitsRequests) => replica.pool.expect_lists(),
                     event => self.handle_failure(event).await?,
                 },
                 _ = report_due.tick() => {

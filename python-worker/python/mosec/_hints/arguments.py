@@ -34,6 +34,7 @@ _SETTINGS = {
     "`gpus` and `cpus` of the stage": "accelerator device devices num_gpus num_cpus resources ray_actor_options",
     "`args` of `append_worker`": "kwargs init_args init_kwargs user_config",
     "`yield` in `forward`": "stream",
+    "an attribute of the worker class with this name": "max_batch_cost max_request_items zero_copy resp_mime_type",
 }
 
 

@@ -86,7 +86,10 @@ def _advice(error: BaseException) -> str | None:
     if models and isinstance(error, FileNotFoundError) and not str(error.filename or models).startswith(models):
         return "if this file is one of `model_files`, open it in the directory os.environ['MOSEC_MODEL_DIR']"
     if isinstance(error, AttributeError) and _is_set_by_preload(error):
-        return "the class method `preload` runs only if the stage has `preload=True` (`preload: true` in a manifest)"
+        return (
+            "the class method `preload` runs only if the stage has `preload=True` (`preload: true` in a manifest), "
+            "and `args` for all of its parameters"
+        )
     if isinstance(error, AttributeError | RuntimeError | TypeError):
         return next((advice for pattern, advice in _BY_TEXT.items() if re.match(pattern, str(error))), None)
     invalid = "if the request is invalid, raise `mosec.ValidationError(text)` to respond with 422"
