@@ -80,12 +80,12 @@ def url(request, serve, script):
         with serve(script, "standalone", env=ONE_THREAD) as service:
             yield service.url
         return
-    with on_two_nodes(script) as url:
+    with on_two_nodes(script, installs="MOSEC_TEST_LONG" in os.environ) as url:
         yield url
 
 
 @contextlib.contextmanager
-def on_two_nodes(script, **env):
+def on_two_nodes(script, installs=False, **env):
     with Cluster(env=ONE_THREAD | env) as cluster:
         cluster.start(agents=0)
         for number in (1, 2):
@@ -95,7 +95,7 @@ def on_two_nodes(script, **env):
         cluster.wait_until_ready()
         # Keeps the caller apart from its callees, so that each call goes to the other node.
         code = script.read_text().replace("calls=", f"anti_affinity={CALLEES}, calls=")
-        if "MOSEC_TEST_LONG" not in os.environ:  # the interpreter of the nodes already has the packages
+        if not installs:  # the interpreter of the nodes already has the packages
             code = code.replace('requirements="requirements.txt"', "")
         apart = script.with_name("apart.py")
         apart.write_text(code)

@@ -38,7 +38,7 @@ def test_script_and_workers_send_their_last_spans_at_exit(tmp_path, receiver):
 
 
 def test_local_cluster_shows_the_wait_for_a_start(tmp_path, receiver):
-    (tmp_path / "server.py").write_text(ECHO.replace("Server()", "Server(idle_timeout=1)"))
+    (tmp_path / "server.py").write_text(ECHO.replace("Server()", "Server(idle_timeout='1s')"))
     with Cluster(env={"OTEL_BSP_SCHEDULE_DELAY": 50}) as cluster:
         cluster.up(f"--otlp-endpoint={receiver.url}/v1/traces")
         cluster.deploy(tmp_path / "server.py", "--name=echo")

@@ -58,7 +58,9 @@ impl Timeline {
             match steps.last_mut() {
                 // A request gets its first span when it leaves the queue.
                 None => steps.push(Step::new(self.first, SpanKind::Queue, self.queued..now)),
-                Some(step) if code == ErrorCode::Worker => step.error = Some(code),
+                Some(step) if step.kind == SpanKind::Worker && is_from_worker(code) => {
+                    step.error = Some(code)
+                }
                 Some(_) => {}
             }
             return steps;
@@ -86,6 +88,14 @@ impl Timeline {
             }
         })
     }
+}
+
+/// Returns whether user code has failed. Other errors, such as a full queue, may come from a stage that has no span.
+fn is_from_worker(code: ErrorCode) -> bool {
+    matches!(
+        code,
+        ErrorCode::Worker | ErrorCode::Inference | ErrorCode::ForwardTimeout
+    )
 }
 
 /// Lets the spans follow each other within `time`. Transport becomes a gap, and waits in successive queues become one step.

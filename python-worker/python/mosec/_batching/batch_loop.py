@@ -264,7 +264,9 @@ class BatchLoop:
         for position in () if states else self.positions:
             with contextlib.suppress(IndexError):  # the item has ended
                 states.append(self._channel.request_state(self.batch, position))
-        with _traces.in_batch(f"{type(self.worker).__name__}.forward", [state.headers() for state in states]):
+        if not (requests := [lines for state in states if (lines := state.headers())]):
+            return self._forward.call(data, ctx)
+        with _traces.in_batch(f"{type(self.worker).__name__}.forward", requests):
             return self._forward.call(data, ctx)
 
     def _ctx_argument(self) -> Any:
