@@ -22,8 +22,14 @@ bench-calls: $(if $(MEASURE),,install-wheel) target/autoscaling-venv/.installed 
 bench-advice: $(if $(MEASURE),,install-wheel) ## plant four problems, and measure the effect of the advice of `mosectl status` (needs wrk)
 	$(or $(MEASURE),$(VENV))/bin/python bench/advice.py
 
+bench-console: $(VENV)/.test $(if $(MEASURE),,install-wheel) ## measure how soon the console is usable with 1,000 pipelines (needs Chromium)
+	PYTHONPATH=tests:tests/web $(BIN)/python bench/console_overview.py $(or $(MEASURE),$(VENV)) $(CONSOLE_ARGS)
+
 bench-gateways: $(if $(MEASURE),,install-wheel) ## compare the batches with one gateway and with several (needs wrk)
 	$(or $(MEASURE),$(VENV))/bin/python bench/gateways.py $(GATEWAYS_ARGS)
+
+bench-agreement: $(if $(MEASURE),,install-wheel) ## check that the console, `status` and `mosectl bench` agree with wrk (needs wrk)
+	$(or $(MEASURE),$(VENV))/bin/python bench/agreement.py $(AGREEMENT_ARGS)
 
 bench-starts: $(if $(MEASURE),,$(MODELS)/.wheel) target/autoscaling-venv/.installed ## measure starts and memory with `preload`, beside Ray Serve (needs unshare and ip)
 	PYTHONPATH=bench:tests $(or $(MEASURE),$(MODELS))/bin/python bench/starts/starts.py --ray target/autoscaling-venv $(STARTS_ARGS)

@@ -1,0 +1,242 @@
+"""Uses the console of a real cluster in a browser."""
+
+from collections.abc import Iterator
+
+import pytest
+from console_steps import CANARY, pipeline, stage, start_console
+from kit import Cluster, Load, call, fetch, wait_until
+from kit.browser import Page
+from selenium.webdriver import Keys
+
+MARKUP = "<s>x</s>"
+PIPELINES = [
+    pipeline("talk", stage(MARKUP, "Logger", gpus=1)),
+    pipeline("search", stage("answer", "Caller", calls={"embed": "both", "rerank": "both"}), stage("both")),
+]
+
+
+@pytest.fixture(scope="module")
+def cluster() -> Iterator[Cluster]:
+    with Cluster() as cluster:
+        cluster.start_member()
+        cluster.start_agent(1, f"--gpu={MARKUP}:24GiB", "--gpu=L4:24GiB")
+        cluster.start_gateway()
+        cluster.wait_until_ready()
+        for manifest in PIPELINES:
+            cluster.deploy(manifest)
+        yield cluster
+
+
+@pytest.fixture(scope="module")
+def link(cluster: Cluster) -> str:
+    return start_console(cluster)
+
+
+def deploy_versions(cluster: Cluster, name: str, *labels: str) -> int:
+    """Deploys revisions that respond with their label, and returns the last one. Each update is a canary."""
+    for label in labels:
+        cluster.deploy(pipeline(name, stage("model", args={"label": label}), rollout=CANARY))
+    return cluster.json("history", name)[-1]["revision"]
+
+
+def confirm(page: Page, command: str) -> None:
+    assert page.find("dialog pre", command).text == command
+    page.click("", "dialog [type=submit]:enabled")
+
+
+def assert_usable(page: Page) -> None:
+    """Checks a view in both themes, its width on a phone, and that `MARKUP` has not become an element."""
+    page.find("main:not(:has([aria-busy]))")
+    page.assert_accessible()
+    page.resize(360, 740)
+    wait_until(lambda: page.run("return document.documentElement.scrollWidth") <= 360, "a page that fits a phone")
+    page.resize(1280, 800)
+    assert not page.find_all("s")
+
+
+def test_nothing_is_shown_without_the_token(page: Page, cluster: Cluster) -> None:
+    link = start_console(cluster)
+    address, token = link.split("#token=")
+    page.open(f"{address}#/nodes")
+    page.fill("Link or token", "wrong")
+    page.click("Sign in")
+    page.find("[role=alert]", "The token is not valid")
+    assert "agent-1" not in page.find("body").text
+    assert_usable(page)
+
+    page.fill("Link or token", link)
+    page.click("Sign in")
+    page.find("a", "agent-1")
+    page.click("Access")
+    page.click("Sign out")
+    page.find("h1", "Sign in")
+    assert token not in page.run("return JSON.stringify(localStorage)")
+
+    page.driver.get(link)
+    page.find("h1", "Overview")
+    assert token not in page.driver.current_url
+    page.driver.refresh()
+    page.find("h1", "Overview")
+
+
+def test_the_overview_leads_to_the_traceback_of_a_failed_start(page: Page, cluster: Cluster, link: str) -> None:
+    cluster.deploy(pipeline("speech", stage("voice", args={"weights": MARKUP})), status=1)
+    error = f"FileNotFoundError: [Errno 2] No such file or directory: '{MARKUP}'"
+    page.open(link)
+    page.find(".findings a", error)
+    assert_usable(page)
+    page.click(error)
+    assert 'models.py", line' in page.find(".notice pre", error).text
+    assert_usable(page)
+    page.click("Logs of revision")
+    page.find("[role=log]", error)
+    assert_usable(page)
+
+
+def test_a_viewer_sees_a_canary_and_an_admin_promotes_it(page: Page, cluster: Cluster, link: str) -> None:
+    revision = deploy_versions(cluster, "translate", "old", "new")
+    page.open(start_console(cluster, f"--identity={cluster.identity('viewer', 'guest')}"))
+    page.click("waits for promotion")
+    page.find("h2", f"Rollout of revision {revision}")
+    page.find("header", "read only")
+    actions = {"Promote", "Abort", "Set weight", "Scale", "Restart"}
+    assert actions.isdisjoint(button.text for button in page.find_all("button"))
+    page.click("Nodes")
+    assert "Drain" not in page.find("main", "agent-1").text
+
+    page.open(link)
+    page.click("waits for promotion")
+    page.find("button:enabled", "Promote")
+    assert actions.issubset(button.text for button in page.find_all("button"))
+    assert_usable(page)
+    page.find("button:enabled", "Promote").send_keys(Keys.ENTER)
+    page.find("dialog")
+    assert_usable(page)
+    assert cluster.json("history", "translate")[-1]["outcome"] == "canary"
+    confirm(page, f"mosectl rollout promote translate --revision {revision}")
+    page.find("body:not(:has(dialog))")
+    page.click("History")
+    page.find("tr", "replaced")
+    assert_usable(page)
+    cluster.wait_until(lambda: {call(f"{cluster.url}/translate", 1) for _ in range(20)} == {"new"}, "the new code")
+
+
+def test_markup_in_names_and_logs_stays_text(page: Page, cluster: Cluster, link: str) -> None:
+    page.open(link)
+    page.click("Nodes")
+    assert MARKUP in page.find(".gpu", "talk").text
+    assert_usable(page)
+    page.click("agent-1")
+    page.find("td", MARKUP)
+    assert_usable(page)
+    page.click("talk")
+    page.find(".stage h3", MARKUP)
+    page.click("Logs", "td a")
+    page.find(".badge", "live")
+    call(f"{cluster.url}/talk", MARKUP)
+    page.find("[role=log]", f"received {MARKUP}")
+    assert not page.find_all("s")
+
+    response = fetch(f"{cluster.url}/talk", b'"other"')
+    page.field("Request ID").send_keys(response.headers["x-request-id"], Keys.ENTER)
+    page.find("[role=log] > :only-child", "received other")
+
+
+def test_the_graph_has_calls_and_figures(page: Page, cluster: Cluster, link: str) -> None:
+    with Load(lambda: call(f"{cluster.url}/search", "query")):
+        page.open(link)
+        page.fill("Find a pipeline", "/sear")
+        page.click("search", "tr:only-child a")
+        assert "1/1 ready" in page.find(".stage", " ms").text
+        assert (len(page.find_all(".edge")), len(page.find_all(".edge.call"))) == (2, 1)
+        page.find("tr:has(.time-bar)", "with its calls")
+        page.find("canvas")
+        assert_usable(page)
+
+
+def test_access_lists_keys_and_changes(page: Page, cluster: Cluster, link: str) -> None:
+    cluster.mosectl("key", "create", "--name=shop")
+    page.open(link)
+    page.click("Access")
+    page.find("[aria-label='API keys'] td", "shop")
+    assert "operator" in page.find("[aria-label=Changes] tr", "shop").text
+    assert_usable(page)
+
+
+@pytest.mark.long
+def test_a_confirmation_never_applies_to_a_newer_revision(page: Page, cluster: Cluster, link: str) -> None:
+    chosen = deploy_versions(cluster, "race", "first", "second")
+    page.open(link)
+    page.click("race", "td a")
+    page.click("Promote")
+    page.find("h2", f"Rollout of revision {deploy_versions(cluster, 'race', 'third')}")
+    confirm(page, f"mosectl rollout promote race --revision {chosen}")
+    page.find("dialog [role=alert]")
+    assert cluster.json("history", "race")[-1]["outcome"] == "canary"
+    cluster.mosectl("rollout", "abort", "race")
+
+
+@pytest.mark.long
+def test_each_button_has_its_effect(page: Page, cluster: Cluster, link: str) -> None:
+    def press(button: str, command: str, *field: str) -> None:
+        page.click(button, "button:enabled")
+        if field:
+            page.fill(*field)
+        confirm(page, f"mosectl {command}")
+        page.find("body:not(:has(dialog))")
+
+    first, second = (deploy_versions(cluster, "rank", label) for label in ("first", "second"))
+    page.open(link)
+    page.click("rank", "td a")
+    press("Set weight", f"rollout set-weight rank 35% --revision {second}", "Percent of the requests", "35")
+    page.find(".badge", "canary 35%")
+    press("Abort", f"rollout abort rank --revision {second}")
+    page.find(".notice", "abort")
+    press("Scale", "scale rank model=2", "model", "2")
+    page.find(".stage", "2/2 ready")
+    cluster.deploy(pipeline("rank", stage("model")))
+    page.click("History")
+    press("Roll back", f"rollback rank {first}")
+    page.find("tr", f"rollback to {first}")
+    page.click("Overview")
+    page.click("search", "td a")
+    press("Restart", "rollout restart search")
+    assert len(cluster.json("history", "search")) == 2
+    page.click("Nodes")
+    press("Drain", "node drain agent-1")
+    press("Uncordon", "node uncordon agent-1")
+    assert not cluster.status()["nodes"][0]["draining"]
+
+
+@pytest.mark.long
+def test_advice_marks_its_stage_and_can_be_applied(page: Page, cluster: Cluster, link: str) -> None:
+    cluster.deploy(pipeline("ocr", stage("decode"), stage("find", args={"ms": 50})))
+    with Load(*[lambda: call(f"{cluster.url}/ocr", 1)] * 8, pause=0):
+        page.open(link)
+        page.click("Advice")
+        page.find(".stage.limit", "find")
+        page.find(".notice pre", "mosectl scale ocr find=")
+        assert_usable(page)
+        page.click("Apply")
+        replicas = int(page.field("find").get_property("value"))
+        confirm(page, f"mosectl scale ocr find={replicas}")
+        page.find(".stage", f"{replicas}/{replicas} ready")
+    page.find(".card:has(.time-bar)", "From earlier requests")
+
+
+@pytest.mark.long
+def test_without_a_leader_the_last_state_stays_and_buttons_are_disabled(page: Page) -> None:
+    with Cluster() as cluster:
+        cluster.start()
+        page.open(start_console(cluster))
+        page.find(".empty", "No pipelines yet")
+        assert_usable(page)
+        page.click("Nodes")
+        page.find("button:enabled", "Drain")
+        cluster.kill("member-1")
+        page.find(".notice", "This is the last known state, from")
+        page.find("button:disabled", "Drain")
+        assert_usable(page)
+        cluster.start_member()
+        page.find("button:enabled", "Drain")
+    page.find(".notice", "The console does not respond")
