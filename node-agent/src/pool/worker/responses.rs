@@ -8,7 +8,6 @@ use mosec_dispatch::credit;
 use mosec_shm_ring::{BatchResponse, ResponseItem, now_micros};
 use mosec_types::ErrorCode;
 use tokio::time::Instant;
-use tokio::time::Instant;
 
 use super::batch::QueuedRequest;
 use super::{State, Worker, deadline_micros};
