@@ -18,7 +18,9 @@ pub(crate) fn add_server_timing<B>(
     total: Duration,
 ) -> bool {
     let is_wanted = request_headers.contains_key(TRACE_HEADER);
-    if is_wanted && let Ok(value) = server_timing(pipeline, spans, total).parse() {
+    // `parse` would reject the names of stages that are not ASCII.
+    if is_wanted && let Ok(value) = HeaderValue::from_bytes(server_timing(pipeline, spans, total).as_bytes())
+    {
         response.headers_mut().append(SERVER_TIMING, value);
     }
     is_wanted
