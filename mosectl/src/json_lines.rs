@@ -30,7 +30,10 @@ pub(crate) fn parse(file: &[u8], limit: usize) -> anyhow::Result<Vec<Record>> {
             );
         }
         if let Err(error) = value {
-            bail!("the value that starts on line {line} is not JSON: {error}");
+            bail!(
+                "the value that starts on line {line} is not JSON: {error}{}",
+                explain(&text, &error)
+            );
         }
         end = values.byte_offset();
         let json = text.slice(start..end);
@@ -38,6 +41,27 @@ pub(crate) fn parse(file: &[u8], limit: usize) -> anyhow::Result<Vec<Record>> {
         line += line_breaks(&text[start..end]);
     }
     Ok(records)
+}
+
+/// Returns the fix for text that other programs take for JSON.
+fn explain(text: &[u8], error: &serde_json::Error) -> &'static str {
+    let line = text
+        .split(|&byte| byte == b'\n')
+        .nth(error.line().saturating_sub(1));
+    match line
+        .and_then(|line| line.get(error.column().saturating_sub(1)..))
+        .unwrap_or_default()
+    {
+        _ if error.is_eof() => "",
+        [b'#' | b'/', ..] => ": remove the comment",
+        [b'`', ..] => ": remove the lines with ```",
+        [b'\'', ..] => ": use double quotes",
+        [b'}' | b']', ..] => ": look for a comma or a missing value before the bracket",
+        rest if rest.starts_with(b"NaN") || rest.starts_with(b"Inf") => {
+            ": replace NaN and Infinity by numbers or null"
+        }
+        _ => "",
+    }
 }
 
 #[cfg(test)]
@@ -72,6 +96,9 @@ mod tests {
         for (file, expected) in [
             (&b"{}\n{\"a\": 1\n{}"[..], "starts on line 2"),
             (b"{}\n{},\n{}", "line 2 continues"),
+            (b"{}\n[NaN]", "line 2 column 2: replace NaN"),
+            (b"// a\n{}", "remove the comment"),
+            (b"{\"a\": 1,}", "look for a comma"),
             (b"1 2", "line 1 continues"),
             (b"{}\n\"a #caf\xe9\"", "line 2 has the byte 0xE9"),
         ] {

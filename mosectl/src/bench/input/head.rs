@@ -63,7 +63,9 @@ pub(super) fn read_headers(flags: &[String]) -> Result<HeaderMap> {
 fn add(headers: &mut HeaderMap, line: &str, place: &str) -> Result {
     let added = line.split_once(':').and_then(|(name, value)| {
         let name: HeaderName = name.trim().parse().ok()?;
-        headers.try_append(name, value.trim().parse().ok()?).ok()
+        headers
+            .try_append(name, HeaderValue::from_bytes(value.trim().as_bytes()).ok()?)
+            .ok()
     });
     let problem =
         || format!("{place} is not valid: expected NAME: VALUE, such as \"Authorization: Bearer KEY\"");

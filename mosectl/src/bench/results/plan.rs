@@ -13,7 +13,7 @@ const MAX_AUTOMATIC_CLIENTS: u32 = 1024;
 /// A figure has grown if it is this many times as high. Smaller differences may be noise.
 pub(super) const GROWTH: f64 = 1.1;
 /// Rates above this share of the highest count as equal to it.
-const EQUAL_RATE: f64 = 0.97;
+const EQUAL_RATE: f64 = 0.95;
 /// Levels between the last one that met the limits and the first one that did not.
 const MAX_REFINEMENTS: usize = 2;
 

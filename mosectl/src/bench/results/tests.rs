@@ -161,7 +161,9 @@ fn the_report_divides_the_latency_and_names_its_doubts() {
             ..Success::default()
         };
         let header = format!("total;dur=10, {queue}, worker-1;desc=\"a, é;\";dur=6");
-        success.headers.insert("server-timing", header.parse().unwrap());
+        success
+            .headers
+            .insert("server-timing", header.as_bytes().try_into().unwrap());
         tally.add_success(&success, &timing::entries_of(&success), DURATION);
     }
     let level = Level {
