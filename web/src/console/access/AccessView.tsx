@@ -64,7 +64,7 @@ export function AccessView() {
               <Table label="API keys" rows={rows} columns={KEYS} />
             ) : (
               <Empty title="No API keys">
-                A key identifies a client, and can limit its rate.<Code>mosectl key create my-app</Code>
+                A key identifies a client, and can limit its rate.<Code>mosectl key create --name app</Code>
               </Empty>
             )
           }

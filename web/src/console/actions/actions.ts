@@ -1,6 +1,6 @@
 // The changes that buttons make, each with the command that does the same.
 import { nodePath, pipelinePath } from "../data/client";
-import type { Revision, Stage } from "../data/reports";
+import type { Advice, Revision, Stage } from "../data/reports";
 
 export interface Action {
   label: string;
@@ -74,12 +74,16 @@ export const rollBack = ({ name, revision }: Target): Action => ({
   plan: () => ({ command: mosectl("rollback", name, revision), body: { revision } }),
 });
 
-export const scale = (name: string, stages: Pick<Stage, "name" | "goal">[]): Action => ({
+export const scale = (name: string, stages: Pick<Stage, "name" | "goal">[], advice?: Advice): Action => ({
   ...onPipeline(name, "scale"),
-  label: "Scale",
+  label: advice ? "Apply" : "Scale",
   title: `Scale ${name}`,
   effect: "Set the number of replicas of each stage. For a stage with `max_replicas`, this is the minimum.",
-  fields: stages.map((stage) => ({ label: stage.name, value: stage.goal, min: 1 })),
+  fields: stages.map((stage) => ({
+    label: stage.name,
+    value: stage.name === advice?.stage ? Number(advice.value) : stage.goal,
+    min: 1,
+  })),
   plan(values) {
     // Another user may have scaled the other stages since the dialog opened.
     const changed = stages.flatMap((stage, index) =>

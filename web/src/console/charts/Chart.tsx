@@ -27,7 +27,12 @@ export function Chart({ spec, samples, first }: { spec: ChartSpec; samples: Samp
   }, [spec]);
 
   useEffect(() => {
-    plot.current?.setData([samples.at.slice(first), ...spec.lines.map(({ metric }) => samples[metric].slice(first))]);
+    const columns = spec.lines.map(({ metric }) => samples[metric].slice(first));
+    // A red line for zero errors would look like a problem.
+    const drawn = columns.map((values, index) =>
+      index === 0 || values.some(Boolean) ? values : values.map(() => null),
+    );
+    plot.current?.setData([samples.at.slice(first), ...drawn]);
   }, [spec, samples, first]);
 
   const index = typeof pointer === "number" ? first + pointer : -1;

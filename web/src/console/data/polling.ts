@@ -1,3 +1,4 @@
+import { useCallback, useEffect, useRef } from "react";
 import useSWR from "swr";
 import { request, type ApiError } from "./client";
 
@@ -10,8 +11,13 @@ export interface Polled<T> {
 
 /** Repeats a request while the page is visible. During an outage, returns the last response with the error. */
 export function usePolled<T>(path: string, intervalMs = 2000): Polled<T> {
+  // SWR restarts its timer if the option changes, so an interval that keeps changing would never end.
+  const interval = useRef(intervalMs);
+  useEffect(() => {
+    interval.current = intervalMs;
+  }, [intervalMs]);
   const { data, error } = useSWR<T, ApiError>(path, () => request<T>(path), {
-    refreshInterval: intervalMs,
+    refreshInterval: useCallback(() => interval.current, []),
     dedupingInterval: 500,
     focusThrottleInterval: 0,
     // Loopback also works on a laptop without a network.

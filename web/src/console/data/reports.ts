@@ -7,6 +7,8 @@ export interface Advice {
   stage: string;
   problem: string;
   remedy: string;
+  setting: string | null;
+  value: string | null;
   command: string | null;
 }
 

@@ -20,7 +20,13 @@ export interface PipelineRow {
   replicas: number;
   routes: string[];
   models: string[];
-  rollout: { revision: number; phase: string; weight: number; waits_for_promotion: boolean } | null;
+  rollout: {
+    revision: number;
+    phase: string;
+    weight: number;
+    waits_for: string | null;
+    waits_for_promotion: boolean;
+  } | null;
   rate: Figure;
   error_rate: Figure;
   p99_ms: Figure;

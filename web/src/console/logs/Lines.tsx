@@ -8,6 +8,9 @@ import { Search } from "../widgets/small";
 import { MAX_LINES, type Line } from "./log";
 import { useLog } from "./useLog";
 
+/** Drawing all lines of a busy worker would make the page slow. */
+const DRAWN_LINES = 500;
+
 export function Lines({ path }: { path: string }) {
   const [isPaused, setPaused] = useState(false);
   const [search, setSearch] = useState("");
@@ -60,6 +63,7 @@ export function Lines({ path }: { path: string }) {
 function Scroller({ lines }: { lines: Line[] }) {
   const box = useRef<HTMLDivElement>(null);
   const isAtEnd = useRef(true);
+  const [limit, setLimit] = useState(DRAWN_LINES);
   useLayoutEffect(() => {
     if (isAtEnd.current) box.current?.scrollTo(0, box.current.scrollHeight);
   }, [lines]);
@@ -75,7 +79,12 @@ function Scroller({ lines }: { lines: Line[] }) {
         isAtEnd.current = scrollHeight - scrollTop - clientHeight < 40;
       }}
     >
-      {lines.map((line) => (
+      {lines.length > limit && (
+        <button type="button" className="quiet" onClick={() => setLimit(MAX_LINES)}>
+          Show {plural(lines.length - limit, "earlier line")}
+        </button>
+      )}
+      {lines.slice(-limit).map((line) => (
         <Row key={line.id} line={line} />
       ))}
     </div>

@@ -23,7 +23,9 @@ export function Gpus({ node, users }: { node: Node; users: GpuUser[] }) {
 }
 
 function Gpu({ node, number, users }: { node: Node; number: number; users: GpuUser[] }) {
-  const isLimited = useCluster().session.pipelines !== null;
+  const { session, overview } = useCluster();
+  const updateOf = (revision: number) =>
+    overview.pipelines.find(({ rollout }) => rollout?.revision === revision)?.rollout;
   const { busy, memory, memory_used: used } = node.gpu_use.find((gpu) => gpu.number === number) ?? {};
   const fault = node.unusable_gpus.find((gpu) => gpu.number === number);
   return (
@@ -47,11 +49,11 @@ function Gpu({ node, number, users }: { node: Node; number: number; users: GpuUs
             {stage} {replica}
           </span>
           <span className="end">
-            <State name={state} />
+            <State name={state === "ready" ? (updateOf(revision)?.phase ?? state) : state} />
           </span>
         </div>
       ))}
-      {users.length === 0 && !fault && <p className="muted">{isLimited ? "None of your pipelines" : "Free"}</p>}
+      {users.length === 0 && !fault && <p className="muted">{session.pipelines ? "None of your pipelines" : "Free"}</p>}
     </div>
   );
 }

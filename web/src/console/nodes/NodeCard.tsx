@@ -4,7 +4,7 @@ import { ActionButton } from "../actions/ActionButton";
 import { drain, uncordon } from "../actions/actions";
 import type { Node } from "../data/reports";
 import type { GpuUser } from "../data/summaries";
-import { count, MISSING, size } from "../text/format";
+import { count, size } from "../text/format";
 import { Facts } from "../widgets/small";
 import { State } from "../widgets/State";
 import { Gpus } from "./Gpus";
@@ -24,8 +24,8 @@ export function NodeCard({ title, node, users }: { title: ReactNode; node: Node;
     CPUs: count(node.cpus || null),
     Memory: size(node.memory || null),
     Address: node.address,
-    Version: node.build ?? MISSING,
-    Labels: labelsOf(node).join(", ") || MISSING,
+    Version: node.build,
+    Labels: labelsOf(node).join(", ") || null,
   };
   return (
     <Card title={heading} actions={<ActionButton action={(node.draining ? uncordon : drain)(node.name)} />}>

@@ -19,13 +19,13 @@ export function Attention() {
     <Card title="Needs attention">
       <div className="findings">
         {shown.map(({ kind, tone, pipeline, lines }) => (
-          <a key={kind + (pipeline ?? "")} href={href(pipeline ? pipelinePath(pipeline) : "nodes")}>
+          <a key={[kind, tone, pipeline].join()} href={href(pipeline ? pipelinePath(pipeline) : "nodes")}>
             <Badge tone={tone}>{kind}</Badge>
             <strong>{pipeline ?? "Cluster"}</strong>
             <div>
               {lines.slice(0, MAX_LINES).map((line, index) => (
                 <p key={index}>
-                  <Prose>{capitalize(line)}</Prose>
+                  <Prose>{capitalize(line).replace(/(?<=\w)\.$/, "")}</Prose>
                 </p>
               ))}
               {lines.length > MAX_LINES && <p className="muted">and {count(lines.length - MAX_LINES)} more</p>}

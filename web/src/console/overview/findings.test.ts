@@ -4,17 +4,19 @@ import { findings } from "./findings";
 
 test("problems of the cluster come first, and a healthy pipeline has no finding", () => {
   const pipelines = [
+    { name: "aborted", healthy: true },
     { name: "healthy", error_rate: 0, rollout: { waits_for_promotion: false } },
     { name: "canary", rollout: { waits_for_promotion: true } },
     { name: "slow", advice: { problem: "busy", remedy: "scale" } },
     { name: "raising", error_rate: 0.2 },
   ] as unknown as PipelineRow[];
   const problems = [
+    { pipeline: "aborted", text: "aborted revision 2 has failed" },
     { pipeline: "ocr", text: "ocr: no revision is serving" },
     { pipeline: null, text: "node a is down" },
     { pipeline: "ocr", text: "ocr revision 3 has failed" },
   ];
   const found = findings({ pipelines, problems });
-  expect(found.map(({ pipeline }) => pipeline)).toEqual([null, "ocr", "raising", "slow", "canary"]);
+  expect(found.map(({ pipeline }) => pipeline)).toEqual([null, "ocr", "raising", "aborted", "slow", "canary"]);
   expect(found[1]?.lines).toEqual(["no revision is serving", "revision 3 has failed"]);
 });

@@ -1,9 +1,11 @@
 import type { Tone } from "../../shared/components";
-import type { Overview } from "../data/summaries";
+import type { Overview, PipelineRow } from "../data/summaries";
 import { rate } from "../text/format";
 
+const URGENCY: Tone[] = ["bad", "warn", "info"];
+
 export interface Finding {
-  kind: "Problem" | "Errors" | "Canary" | "Advice";
+  kind: "Problem" | "Errors" | "Rollout" | "Advice";
   tone: Tone;
   /** Null for the cluster itself. */
   pipeline: string | null;
@@ -16,21 +18,30 @@ export function findings({ problems, pipelines }: Pick<Overview, "problems" | "p
   for (const { pipeline, text } of problems) {
     grouped.set(pipeline, [...(grouped.get(pipeline) ?? []), withoutName(text, pipeline)]);
   }
+  const rows = new Map<string | null, PipelineRow>(pipelines.map((row) => [row.name, row]));
+  const all = [
+    ...[...grouped].flatMap(([pipeline, lines]) => {
+      const row = rows.get(pipeline);
+      // Clients notice neither a first start, nor a failed update of a healthy pipeline.
+      if (row?.phase === "starting")
+        return finding("Rollout", "warn", pipeline, [`revision ${row.revision} is starting, and does not serve yet`]);
+      return row?.healthy ? finding("Rollout", "warn", pipeline, lines) : finding("Problem", "bad", pipeline, lines);
+    }),
+    ...pipelines.flatMap(observations),
+  ];
+  return URGENCY.flatMap((tone) => all.filter((each) => each.tone === tone));
+}
+
+function observations({ name, error_rate: errors, advice, rollout }: PipelineRow): Finding[] {
+  const condition = rollout?.waits_for_promotion ? "promotion" : rollout?.waits_for;
+  const progress =
+    rollout && condition
+      ? [`revision ${rollout.revision} has ${rollout.weight}% of the requests, and waits for ${condition}`]
+      : [];
   return [
-    ...[...grouped].flatMap(([pipeline, lines]) => finding("Problem", "bad", pipeline, lines)),
-    ...pipelines.flatMap(({ name, error_rate: errors, rate: all }) =>
-      errors ? finding("Errors", "bad", name, [`requests fail at ${rate(errors)}, of ${rate(all)} in total`]) : [],
-    ),
-    ...pipelines.flatMap(({ name, advice }) =>
-      advice ? finding("Advice", "warn", name, [advice.problem, advice.remedy]) : [],
-    ),
-    ...pipelines.flatMap(({ name, rollout }) =>
-      rollout?.waits_for_promotion
-        ? finding("Canary", "info", name, [
-            `revision ${rollout.revision} has ${rollout.weight}% of the requests, and waits for promotion`,
-          ])
-        : [],
-    ),
+    ...finding("Errors", "bad", name, errors ? [`requests fail at ${rate(errors)}`] : []),
+    ...finding("Advice", "warn", name, advice ? [advice.problem, advice.remedy] : []),
+    ...finding("Rollout", "info", name, progress),
   ];
 }
 

@@ -1,16 +1,16 @@
-import { Code } from "../../shared/Code";
 import { Card, Empty } from "../../shared/components";
 import { ActionButton } from "../actions/ActionButton";
 import { rollBack } from "../actions/actions";
 import { pipelinePath } from "../data/client";
 import { SLOW_MS, usePolled } from "../data/polling";
 import type { Decision, Deployment, Pipeline } from "../data/reports";
-import { date, MISSING, summarize } from "../text/format";
+import { date, MISSING } from "../text/format";
 import { Prose } from "../text/Prose";
 import { Audit } from "../widgets/Audit";
 import { Loaded } from "../widgets/Loaded";
 import { State } from "../widgets/State";
 import { Table, type Column } from "../widgets/Table";
+import { Reason } from "./Reason";
 
 const DECISIONS: Column<Decision>[] = [
   { title: "Time", cell: (row) => date(row.at) },
@@ -67,15 +67,5 @@ export function History({ pipeline: { name, history, events } }: { pipeline: Pip
         <Audit records={events} />
       </Card>
     </>
-  );
-}
-
-function Reason({ text }: { text: string }) {
-  if (!text.includes("\n")) return <Prose>{text}</Prose>;
-  return (
-    <details>
-      <summary>{summarize(text)}</summary>
-      <Code>{text}</Code>
-    </details>
   );
 }

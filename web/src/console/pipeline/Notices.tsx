@@ -1,12 +1,15 @@
 import { Code } from "../../shared/Code";
 import { Notice } from "../../shared/components";
+import { ActionButton } from "../actions/ActionButton";
+import { scale } from "../actions/actions";
 import { useCluster } from "../data/cluster";
-import type { Advice, Pipeline, Revision } from "../data/reports";
+import type { Pipeline, Revision } from "../data/reports";
 import { href } from "../data/route";
 import { withoutName } from "../overview/findings";
-import { capitalize, rate } from "../text/format";
+import { capitalize, rate, summarize } from "../text/format";
 import { Prose } from "../text/Prose";
 import { useLimit } from "../widgets/useLimit";
+import { Reason } from "./Reason";
 
 /** The problems of a pipeline with their causes, and its advice. */
 export function Notices({ pipeline: { name, revisions } }: { pipeline: Pipeline }) {
@@ -39,7 +42,9 @@ export function Notices({ pipeline: { name, revisions } }: { pipeline: Pipeline 
       {current.map((revision) => (
         <Cause key={revision.revision} revision={revision} />
       ))}
-      {current.map(({ revision, advice }) => advice && <AdviceNotice key={revision} advice={advice} />)}
+      {current.map((revision) => (
+        <AdviceNotice key={revision.revision} revision={revision} />
+      ))}
     </>
   );
 }
@@ -48,7 +53,10 @@ export function Notices({ pipeline: { name, revisions } }: { pipeline: Pipeline 
 function Cause({ revision: { name, revision, reason, activity, activity_reason, replicas } }: { revision: Revision }) {
   const failure = (title: string, error: string) => (
     <Notice tone="bad" title={title} isAlert={false}>
-      <Code>{error.trim()}</Code>
+      <p>
+        <Prose>{summarize(error)}</Prose>
+      </p>
+      {error.trim().includes("\n") && <Code>{error.trim()}</Code>}
       <a href={href("logs", { pipeline: name, revision: String(revision) })}>Logs of revision {revision}</a>
     </Notice>
   );
@@ -60,21 +68,23 @@ function Cause({ revision: { name, revision, reason, activity, activity_reason, 
   if (!activity || activity === "active") return null;
   return (
     <Notice title={`Revision ${revision} is ${activity}`}>
-      {activity_reason && (
-        <p>
-          <Prose>{capitalize(activity_reason)}</Prose>
-        </p>
-      )}
-      {activity === "stopped" && <p className="muted">The next request starts it.</p>}
+      {activity_reason && <Reason text={capitalize(activity_reason)} />}
     </Notice>
   );
 }
 
-function AdviceNotice({ advice: { problem, remedy, command } }: { advice: Advice }) {
+function AdviceNotice({ revision: { name, stages, advice } }: { revision: Revision }) {
+  if (!advice) return null;
+  const { problem, remedy, setting, command } = advice;
   return (
     <Notice tone="info" title={<Prose>{capitalize(problem)}</Prose>}>
       <Prose>{capitalize(remedy)}</Prose>
-      {command && <Code>{command}</Code>}
+      {command && (
+        <div className="row remedy">
+          <Code>{command}</Code>
+          {setting === "replicas" && <ActionButton action={scale(name, stages, advice)} className="primary" />}
+        </div>
+      )}
     </Notice>
   );
 }

@@ -86,7 +86,7 @@ function Status({ pipeline }: { pipeline: Pipeline }) {
       {spec && shown && <StageGraph spec={spec} revision={shown} />}
       {spec && shown?.phase === "serving" && (
         <>
-          <TimeBars spec={spec} stages={shown.stages} />
+          <TimeBars key={shown.revision} spec={spec} current={shown.stages} />
           <Charts path={`${pipelinePath(name)}/samples`} specs={PIPELINE_CHARTS} />
         </>
       )}

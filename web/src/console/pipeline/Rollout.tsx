@@ -43,7 +43,7 @@ export function Rollout({ revisions }: { revisions: Revision[] }) {
     <Card title={`Rollout of revision ${next.revision}`} actions={buttons}>
       {next.waits_for && (
         <p className="muted">
-          It waits for <Prose>{next.waits_for}</Prose>.
+          It waits for <Prose>{next.waits_for.replace(/mosectl .*/, "`$&`")}</Prose>
         </p>
       )}
       <Table

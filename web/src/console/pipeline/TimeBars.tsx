@@ -1,3 +1,4 @@
+import { useState } from "react";
 import { Card, Empty } from "../../shared/components";
 import type { Spec, Stage } from "../data/reports";
 import { duration } from "../text/format";
@@ -10,8 +11,13 @@ const PARTS = [
   { field: "work_ms", label: "Work", color: "worker" },
 ] as const;
 
-export function TimeBars({ spec, stages }: { spec: Spec; stages: Stage[] }) {
-  const longest = Math.max(...stages.map(({ load }) => load?.latency_ms ?? 0));
+const longestOf = (stages: Stage[]) => Math.max(...stages.map(({ load }) => load?.latency_ms ?? 0));
+
+/** Keeps the last times while the pipeline is idle, so that those of a single request can be read. */
+export function TimeBars({ spec, current }: { spec: Spec; current: Stage[] }) {
+  const [stages, setStages] = useState(current);
+  if (stages !== current && (longestOf(current) > 0 || longestOf(stages) === 0)) setStages(current);
+  const longest = longestOf(stages);
   if (longest === 0) {
     return (
       <Card title="Where the time goes">
@@ -45,6 +51,7 @@ export function TimeBars({ spec, stages }: { spec: Spec; stages: Stage[] }) {
   ];
   const legend = (
     <div className="legend">
+      {stages !== current && <strong>From earlier requests</strong>}
       {PARTS.map(({ label, color }) => (
         <span key={label}>
           <Swatch color={color} />

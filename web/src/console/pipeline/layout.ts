@@ -2,7 +2,8 @@ import { Graph, layout } from "@dagrejs/dagre";
 import type { Spec } from "../data/reports";
 
 export const MAX_PATHS = 4;
-const STAGE = { width: 236, height: 128 };
+/** Two of the narrow boxes fit side by side on a phone. */
+const STAGE = { LR: { width: 236, height: 128 }, TB: { width: 146, height: 188 } };
 /** Sizes in pixels of the text in the box of a route. */
 const TEXT = { letter: 7.8, line: 20, padding: 14 };
 
@@ -11,11 +12,14 @@ interface Point {
   y: number;
 }
 
-export interface Box {
-  left: number;
-  top: number;
+interface Size {
   width: number;
   height: number;
+}
+
+export interface Box extends Size {
+  left: number;
+  top: number;
 }
 
 export interface Layout {
@@ -33,7 +37,7 @@ export function place(spec: Spec, direction: "LR" | "TB"): Layout {
   graph.setGraph(whole);
   const edges = new Map<string, Layout["edges"][number]>();
   // `layout` writes its results into the objects that the graph holds.
-  const add = (id: string, size: typeof STAGE) => {
+  const add = (id: string, size: Size) => {
     const node = { ...size, x: 0, y: 0 };
     graph.setNode(id, node);
     return node;
@@ -44,7 +48,7 @@ export function place(spec: Spec, direction: "LR" | "TB"): Layout {
     graph.setEdge(String(from), String(to), edge, name);
   };
 
-  const stages = spec.stages.map((_stage, index) => add(String(index), STAGE));
+  const stages = spec.stages.map((_stage, index) => add(String(index), STAGE[direction]));
   const groups = new Map<string, string[]>();
   for (const route of spec.routes) {
     const id = `route ${route.stages.join()}`;
@@ -52,7 +56,9 @@ export function place(spec: Spec, direction: "LR" | "TB"): Layout {
     route.stages.forEach((stage, step) => connect(route.stages[step - 1] ?? id, stage, false));
   }
   spec.stages.forEach(({ calls = {} }, caller) =>
-    Object.values(calls).forEach((callee) => connect(caller, callee, true)),
+    Object.values(calls)
+      .sort((a, b) => b - a)
+      .forEach((callee) => connect(caller, callee, true)),
   );
   const entries = [...groups].map(([id, paths]) => ({ paths, node: add(id, entrySize(paths)) }));
 
@@ -79,11 +85,11 @@ export function curve(points: Point[]): string {
 function entrySize(paths: string[]) {
   const letters = Math.max(8, ...paths.map((path) => path.length));
   return {
-    width: Math.min(letters * TEXT.letter + 2 * TEXT.padding, STAGE.width),
+    width: Math.min(letters * TEXT.letter + 2 * TEXT.padding, STAGE.LR.width),
     height: Math.min(paths.length, MAX_PATHS + 1) * TEXT.line + TEXT.padding,
   };
 }
 
-function toBox({ x, y, width, height }: Point & typeof STAGE): Box {
+function toBox({ x, y, width, height }: Point & Size): Box {
   return { left: x - width / 2, top: y - height / 2, width, height };
 }

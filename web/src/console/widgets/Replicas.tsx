@@ -24,7 +24,7 @@ export function Replicas({ rows, linkTo }: { rows: PlacedReplica[]; linkTo: keyo
     PLACES[linkTo],
     { title: "Revision", cell: (row) => row.revision },
     { title: "State", className: "wrap", cell: (row) => <ReplicaState row={row} /> },
-    { title: "GPUs", cell: (row) => row.gpus.join(", ") || MISSING },
+    { title: "Device", cell: (row) => (row.gpus.length > 0 ? `GPU ${row.gpus.join(", ")}` : MISSING) },
     figure("CPU", percent, (row) => row.cpu_percent),
     figure("Memory", size, (row) => row.memory),
     figure("Restarts", count, (row) => row.restarts),
