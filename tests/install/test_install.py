@@ -45,7 +45,7 @@ def test_the_source_distribution_has_all_sources_and_no_ignored_file(tmp_path):
     with tarfile.open(source_distribution(tmp_path)) as files:
         assert not [name for name in files.getnames() if name.endswith("admin.token")]
         packed = {file.name.partition("/")[2]: files.extractfile(file).read() for file in files if file.isfile()}
-    sources = run("git", "ls-files", "*.rs", "*.proto", "*.py", "Cargo.lock", cwd=tmp_path).splitlines()
+    sources = run("git", "ls-files", "*.rs", "*.proto", "*.py", "*/assets/*", "Cargo.lock", cwd=tmp_path).splitlines()
     assert [name for name in sources if packed.get(name) != (tmp_path / name).read_bytes()] == []
 
 
