@@ -56,6 +56,7 @@ STEPS = [
     suite("test-calls"),
     suite("test-clients"),
     suite("test-releases", "old-wheels"),
+    suite("test-web", "check-web"),
     suite("test-examples"),
     suite("test-behavior"),
     # It writes gigabytes, which would delay the logs of the clusters in other steps.

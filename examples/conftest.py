@@ -2,7 +2,6 @@
 
 import contextlib
 import importlib.util
-import shutil
 import subprocess
 import sys
 import tempfile
@@ -19,7 +18,6 @@ from kit.preload import with_preload
 
 # Tests run in parallel, and the threads of PyTorch waste a busy processor while they wait for each other.
 ONE_THREAD = {"OMP_NUM_THREADS": "1"}
-BROWSER, DRIVER = shutil.which("chromium"), shutil.which("chromedriver")
 
 
 class Service(NamedTuple):
@@ -153,28 +151,13 @@ def post() -> Callable[..., tuple[int, str | None, bytes]]:
 
 
 @pytest.fixture(scope="module")
-def browser(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Any]:
+def browser() -> Iterator[Any]:
     """Starts Chromium without a window, and returns its Selenium driver."""
-    webdriver = pytest.importorskip("selenium.webdriver", reason="selenium is not installed")
-    if BROWSER is None or DRIVER is None:
-        pytest.skip("chromium and chromedriver are not installed")
-    options = webdriver.ChromeOptions()
-    options.binary_location = BROWSER
-    profile = tmp_path_factory.mktemp("profile")
-    for argument in (
-        "--headless",
-        "--no-sandbox",
-        "--disable-gpu",
-        "--no-first-run",
-        "--disable-background-networking",
-        "--disable-component-update",
-        "--disable-sync",
-        f"--user-data-dir={profile}",
-    ):
-        options.add_argument(argument)
-    driver = webdriver.Chrome(options=options, service=webdriver.ChromeService(DRIVER))
-    yield driver
-    driver.quit()
+    browsers = pytest.importorskip("kit.browser", reason="selenium is not installed")
+    if not browsers.IS_INSTALLED:
+        pytest.skip(browsers.NOT_INSTALLED)
+    with browsers.chromium() as driver:
+        yield driver
 
 
 @pytest.fixture

@@ -81,7 +81,7 @@ def run_demo(directory: Path, options: argparse.Namespace) -> int:
         recognize(url, image, expected_lines)
         if options.once:
             return 0
-        print_next_steps(url, directory)
+        print_next_steps(url, directory, image)
         print_step("running until Ctrl-C")
         return cluster.wait()
     finally:
@@ -162,12 +162,14 @@ def parse_entry(entry: str) -> tuple[str, str, float]:
     return name, values.get("desc", "").strip('"'), float(values["dur"])
 
 
-def print_next_steps(url: str, directory: Path) -> None:
+def print_next_steps(url: str, directory: Path, image: Path) -> None:
     print("\nsend your own image from another terminal:")
     print(f"    curl --data-binary @image.png {url}/ocr")
     print("    (add -i -H 'mosec-trace: 1' to see the latency by component)")
     print("show the status of the cluster:")
-    print(f"    XDG_RUNTIME_DIR={directory} {COMMANDS / 'mosectl'} status\n", flush=True)
+    print(f"    XDG_RUNTIME_DIR={directory} {COMMANDS / 'mosectl'} status")
+    print(f"try it in a browser, with a screenshot or with {image}:")
+    print(f"    {url}/openapi/playground/\n", flush=True)
 
 
 if __name__ == "__main__":

@@ -1,25 +1,13 @@
 """Calls the models from a page of another origin in Chromium."""
 
 import json
-import os
-import shutil
 
 import pytest
 from counting_model import CountingModel
 from documented import ANSWER, CHAT_TOKENS, MESSAGES, ORIGIN, URL, snippet
 from kit import Cluster, Sandbox, fetch, wait_until
-from selenium import webdriver
+from kit.browser import IS_INSTALLED, NOT_INSTALLED, chromium
 
-FLAGS = [
-    "--headless",
-    "--disable-gpu",
-    "--no-first-run",
-    "--disable-background-networking",
-    "--disable-component-update",
-    "--disable-sync",
-    "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE localhost, EXCLUDE 127.0.0.1",
-    *(["--no-sandbox"] if os.geteuid() == 0 else []),
-]
 POST = """
 const [url, headers, body] = arguments;
 return fetch(url, {method: "POST", headers, body}).then((response) => response.text());
@@ -29,13 +17,9 @@ return fetch(url, {method: "POST", headers, body}).then((response) => response.t
 @pytest.fixture(scope="session")
 def browser():
     """Serves the documented page at `ORIGIN`, and returns the driver of a browser."""
-    program, driver = shutil.which("chromium"), shutil.which("chromedriver")
-    if not (program and driver):
-        pytest.skip("chromium and chromedriver are not installed")
-    options = webdriver.ChromeOptions()
-    options.binary_location = program
-    options.arguments.extend(FLAGS)
-    with Sandbox() as site, webdriver.Chrome(options=options, service=webdriver.ChromeService(driver)) as browser:
+    if not IS_INSTALLED:
+        pytest.skip(NOT_INSTALLED)
+    with Sandbox() as site, chromium() as browser:
         (site.directory / "index.html").write_text(snippet("Browser"))
         site.spawn("site", "python", "-m", "http.server", "--bind=127.0.0.1", 5173)
         site.wait_until(lambda: fetch(ORIGIN), "the page", ignore=(OSError,))

@@ -1,33 +1,31 @@
-//! Pages of the gateway itself: health, metrics and the description of the service.
+//! Pages of the gateway itself: health, metrics, the description of the service and the playground.
 
+mod embedded;
+mod etag;
 mod health;
 mod not_found;
 mod openapi;
 mod openapi_keys;
+pub(crate) mod playground;
 
-use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::sync::atomic::Ordering;
 
-use bytes::Bytes;
 use hyper::body::Incoming;
-use hyper::header::{CONTENT_ENCODING, ETAG, HeaderValue, IF_NONE_MATCH, LOCATION, VARY};
-use hyper::{HeaderMap, Method, Request as HttpRequest, StatusCode};
+use hyper::header::{HeaderValue, LOCATION};
+use hyper::{Method, Request as HttpRequest, StatusCode};
 use mosec_types::ErrorCode;
-use tokio::sync::OnceCell;
 
+use self::embedded::EmbeddedPage;
+use self::etag::with_etag;
 use self::openapi_keys::describe_keys;
+use self::playground::PLAYGROUND_PATH;
 use crate::access_log;
-use crate::http::compression::{self, ContentCoding};
 use crate::http::errors::{self, ErrorFormat};
 use crate::http::response::{self, HttpResponse};
 use crate::shared::Shared;
 
-/// A page with Swagger UI, compressed with gzip. Created by `assets/make_swagger_page.py`.
-const SWAGGER_GZIP: &[u8] = include_bytes!("../../assets/swagger.html.gz");
-/// Maximum size of the decompressed page. Its actual size is about 1.9 MB.
-const MAX_SWAGGER_BYTES: usize = 4 << 20;
-/// The decompressed page. Created when a client that does not accept gzip first requests it.
-static SWAGGER: OnceCell<Bytes> = OnceCell::const_new();
+/// A page with Swagger UI. Created by `assets/make_swagger_page.py`.
+static SWAGGER: EmbeddedPage = EmbeddedPage::new(include_bytes!("../../assets/swagger.html.gz"));
 
 /// Path of the health page. A pipeline may have a route with this path, if it does not accept GET.
 const HEALTH: &str = "/healthz";
@@ -75,7 +73,15 @@ async fn respond_with_page(shared: &Shared, http: &HttpRequest<Incoming>) -> Htt
 async fn create_page(shared: &Shared, http: &HttpRequest<Incoming>) -> HttpResponse {
     let path = http.uri().path();
     match path {
-        "/" | HEALTH | "/metrics" | "/openapi/metadata.json" | "/openapi/swagger" | "/openapi/swagger/"
+        "/"
+        | HEALTH
+        | "/metrics"
+        | "/openapi/metadata.json"
+        | "/openapi/swagger"
+        | "/openapi/swagger/"
+        | "/openapi/playground"
+        | PLAYGROUND_PATH
+        | playground::MODELS
             if !is_get_or_head(http) =>
         {
             errors::method_not_allowed(
@@ -95,13 +101,12 @@ async fn create_page(shared: &Shared, http: &HttpRequest<Incoming>) -> HttpRespo
             let document = describe_keys(openapi::create_document(routes.pipelines()), routes.pipelines());
             with_etag(http.headers(), response::document(document, "application/json"))
         }
-        "/openapi/swagger" => {
-            let mut response = response::empty(StatusCode::TEMPORARY_REDIRECT);
-            let target = HeaderValue::from_static("/openapi/swagger/");
-            response.headers_mut().insert(LOCATION, target);
-            response
-        }
-        "/openapi/swagger/" => swagger_page(http.headers()).await,
+        "/openapi/swagger" => redirect("/openapi/swagger/"),
+        "/openapi/swagger/" => SWAGGER.respond(http.headers()).await,
+        // A relative target keeps the prefix of a proxy.
+        "/openapi/playground" => redirect("playground/"),
+        PLAYGROUND_PATH => playground::page(http.headers()).await,
+        playground::MODELS => playground::models(shared, http.headers()),
         _ if !shared.router.has_topology.load(Ordering::Relaxed) => errors::no_routes_yet(http),
         _ => not_found::respond(shared, http),
     }
@@ -113,48 +118,10 @@ fn metrics_page(shared: &Shared) -> HttpResponse {
     response::with_content_type(response::text(StatusCode::OK, text), content_type)
 }
 
-async fn swagger_page(headers: &HeaderMap) -> HttpResponse {
-    let mut response = if ContentCoding::Gzip.is_accepted(headers) {
-        let mut response = response::document(SWAGGER_GZIP, "text/html");
-        let coding = HeaderValue::from_static("gzip");
-        response.headers_mut().insert(CONTENT_ENCODING, coding);
-        response
-    } else {
-        match SWAGGER.get_or_try_init(decompress_swagger).await {
-            Ok(page) => response::document(page.clone(), "text/html"),
-            Err(code) => return errors::text_response(code, None),
-        }
-    };
-    let vary = HeaderValue::from_static("accept-encoding");
-    response.headers_mut().insert(VARY, vary);
-    with_etag(headers, response)
-}
-
-/// Decompresses the page on another thread, because it takes some milliseconds.
-async fn decompress_swagger() -> Result<Bytes, ErrorCode> {
-    let decompress = || compression::decompress(ContentCoding::Gzip, SWAGGER_GZIP, MAX_SWAGGER_BYTES);
-    let result = tokio::task::spawn_blocking(decompress).await;
-    result.map_err(|_| ErrorCode::Internal)?
-}
-
-/// Adds a tag for the content. If the client already has this content, responds with status 304 and no body.
-fn with_etag(headers: &HeaderMap, mut response: HttpResponse) -> HttpResponse {
-    let Some(content) = response.body().full_bytes() else {
-        return response;
-    };
-    let mut hasher = DefaultHasher::new();
-    content.hash(&mut hasher);
-    let tag = format!("\"{:016x}\"", hasher.finish());
-    let client_tags = headers.get_all(IF_NONE_MATCH).into_iter();
-    let is_known = client_tags
-        .filter_map(|value| value.to_str().ok())
-        .flat_map(|value| value.split(','))
-        .any(|known| known.trim().trim_start_matches("W/") == tag || known.trim() == "*");
-    if is_known {
-        response = response::empty(StatusCode::NOT_MODIFIED);
-    }
-    if let Ok(tag) = HeaderValue::from_str(&tag) {
-        response.headers_mut().insert(ETAG, tag);
-    }
+fn redirect(target: &'static str) -> HttpResponse {
+    let mut response = response::empty(StatusCode::TEMPORARY_REDIRECT);
+    response
+        .headers_mut()
+        .insert(LOCATION, HeaderValue::from_static(target));
     response
 }

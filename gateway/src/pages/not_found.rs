@@ -5,6 +5,7 @@ use hyper::Request as HttpRequest;
 use hyper::header::ACCEPT;
 use mosec_types::spec::MODELS_PATH;
 
+use super::playground::PLAYGROUND_PATH;
 use crate::http::response::{self, HttpResponse};
 use crate::http::{errors, hint};
 use crate::shared::Shared;
@@ -60,6 +61,7 @@ fn propose(shared: &Shared, path: &str) -> Option<String> {
         "/docs" | "/redoc" | "/swagger" | "/swagger-ui" | "/openapi" => {
             "the interactive page is at /openapi/swagger/".into()
         }
+        "/playground" | "/ui" => format!("the playground is at {PLAYGROUND_PATH}"),
         "/openapi.json" | "/openapi.yaml" | "/swagger.json" | "/docs.json" => {
             "the OpenAPI document is at /openapi/metadata.json".into()
         }

@@ -1,9 +1,9 @@
-//! The OpenAPI document, the Swagger page and the health page.
+//! The OpenAPI document, the Swagger page, the playground and the health page.
 
 use std::io::Read as _;
 use std::sync::Arc;
 
-use mosec_gateway::Config;
+use mosec_gateway::{Config, PLAYGROUND_PATH};
 use mosec_types::ErrorCode;
 use mosec_wire::Window;
 
@@ -73,6 +73,20 @@ async fn the_swagger_page_does_not_refer_to_other_files() {
         .get_with(SWAGGER, &[("accept-encoding", "gzip"), ("if-none-match", tag)])
         .await;
     assert_eq!(unchanged.status, 304);
+}
+
+#[tokio::test]
+async fn the_playground_is_served_unless_a_route_has_its_path() {
+    let gateway = TestGateway::start(spec()).await;
+    let redirect = gateway.get(Version::Http1, "/openapi/playground").await;
+    redirect.assert_header("location", Some("playground/"));
+    let page = gateway.get(Version::Http1, PLAYGROUND_PATH).await;
+    page.assert_header("content-type", Some("text/html"));
+    page.assert_header("content-security-policy", Some("frame-ancestors 'none'"));
+
+    let gateway = TestGateway::start(spec_with(|spec| spec.routes[0].path = PLAYGROUND_PATH.into())).await;
+    let of_route = gateway.get(Version::Http1, PLAYGROUND_PATH).await;
+    of_route.assert_header("allow", Some("POST"));
 }
 
 #[tokio::test]

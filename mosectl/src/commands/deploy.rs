@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use mosec_gateway::PLAYGROUND_PATH;
 use mosec_types::{PipelineName, Revision};
 use mosec_wire::control::ControlError;
 use mosec_wire::control::proto::PlanResponse;
@@ -12,6 +13,7 @@ use crate::deploy::{bundle, follow, gateways, identical_revision, prepare, print
 use crate::failure::Result;
 use crate::options::file::PipelineFile;
 use crate::options::{Output, parse_timeout};
+use crate::terminal::print_to_stderr;
 
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "\
@@ -80,7 +82,14 @@ pub(crate) async fn run(args: Args) -> Result {
     }
     let mut ending = follow::wait_until_serving(&cluster, &spec.name, revision, args.timeout).await?;
     ending.report.warnings = plan.warnings;
-    ending.print(&cluster, args.output).await
+    ending.print(&cluster, args.output).await?;
+    if matches!(args.output, Output::Table) {
+        print_to_stderr(&match &cluster.gateway {
+            Some(gateway) => format!("try it at {gateway}{PLAYGROUND_PATH}\n"),
+            None => format!("try it at {PLAYGROUND_PATH} of a gateway\n"),
+        });
+    }
+    Ok(())
 }
 
 /// Reports a revision that `--if-changed` has found, and waits for it if it is still being rolled out.

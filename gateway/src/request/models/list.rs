@@ -36,7 +36,7 @@ pub(super) fn respond<B>(shared: &Shared, http: &HttpRequest<B>) -> Option<Resul
     let is_visible = |routes: &Vec<Arc<Route>>| {
         routes
             .iter()
-            .any(|route| is_listed(route) && may_use(route, key.as_deref().ok()))
+            .any(|route| is_listed(route) && route.is_open_to(key.as_deref().ok()))
     };
     // Some clients encode the `/` in a name, and others do not.
     let wanted =
@@ -61,14 +61,10 @@ pub(super) fn not_found(shared: &Shared, name: String, key: Option<&KnownKey>) -
     let table = shared.router.routes.load();
     let routes = table.models.by_name.get(&*name).into_iter().flatten();
     let paths = routes
-        .filter(|route| may_use(route, key))
+        .filter(|route| route.is_open_to(key))
         .map(|route| route.path.clone())
         .collect();
     Refusal::NotFound { name, paths }
-}
-
-fn may_use(route: &Route, key: Option<&KnownKey>) -> bool {
-    !route.requires_key || key.is_some_and(|key| key.may_use(&route.pipeline.name))
 }
 
 fn describe_all(names: &[&str], format: ErrorFormat) -> Value {

@@ -81,11 +81,14 @@ def _build_document(
     paths: dict[str, Any] = _gateway_paths() | dict.fromkeys(engine_routes, _ENGINE)
     for path, stages in routes.items():
         request, result = map(schemas.schema_of, _uses(body_types[path]))
-        operation = {
+        operation: dict[str, Any] = {
             "summary": ", ".join(stage.worker.__name__ for stage in stages),
             "requestBody": {"required": True, "content": _request_content(stages[0], request, schemas)},
             "responses": {"200": _result_response(stages[-1].worker, result)} | errors,
         }
+        if not _has_default_codec(stages[0].worker, "deserialize"):
+            # The playground then offers a file first. Another content type would change generated clients.
+            operation["x-mosec-raw-body"] = True
         paths[path] = {
             method.lower(): operation if method in _METHODS_WITH_BODY else _with_query(operation, request, schemas)
             for method in methods.get(path, ["POST"])

@@ -1,0 +1,78 @@
+//! Serves the playground, whose source is in `web/src/playground`.
+
+use std::collections::BTreeMap;
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+
+use hyper::HeaderMap;
+use hyper::header::{CACHE_CONTROL, CONTENT_SECURITY_POLICY, HeaderValue};
+use serde_json::json;
+
+use super::embedded::EmbeddedPage;
+use crate::http::response::{self, HttpResponse};
+use crate::shared::Shared;
+
+/// Path of the page on which users try the routes. A route with this path replaces the page.
+pub const PLAYGROUND_PATH: &str = "/openapi/playground/";
+/// Only for the page, so its format may change.
+pub(super) const MODELS: &str = "/openapi/playground/models.json";
+
+/// Created by `make web`.
+static PAGE: EmbeddedPage = EmbeddedPage::new(include_bytes!("../../assets/playground.html.gz"));
+
+pub(super) async fn page(headers: &HeaderMap) -> HttpResponse {
+    let mut response = PAGE.respond(headers).await;
+    // The page contains the rest of its policy. Browsers accept this rule only in a header.
+    let policy = HeaderValue::from_static("frame-ancestors 'none'");
+    response.headers_mut().insert(CONTENT_SECURITY_POLICY, policy);
+    response
+}
+
+/// Lists the models that the client may use, for each path with models.
+///
+/// `/v1/models` has no paths, and may belong to an engine, which the request would start.
+pub(super) fn models(shared: &Shared, headers: &HeaderMap) -> HttpResponse {
+    let (table, key) = (shared.router.routes.load(), shared.keys.identify(headers));
+    let mut by_path = BTreeMap::<&str, Vec<&str>>::new();
+    for (name, routes) in &table.models.by_name {
+        for route in routes {
+            let names = by_path.entry(&route.path).or_default();
+            if route.is_open_to(key.as_deref().ok()) {
+                names.push(name);
+            }
+        }
+    }
+    let mut response = response::document(json!(by_path).to_string(), "application/json");
+    response
+        .headers_mut()
+        .insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
+    response
+}
+
+/// Returns the URL for a browser on the same host. Browsers refuse wildcard addresses.
+pub(crate) fn url(mut address: SocketAddr, has_tls: bool) -> String {
+    if address.ip().is_unspecified() {
+        address.set_ip(match address {
+            SocketAddr::V4(_) => Ipv4Addr::LOCALHOST.into(),
+            SocketAddr::V6(_) => Ipv6Addr::LOCALHOST.into(),
+        });
+    }
+    let scheme = if has_tls { "https" } else { "http" };
+    format!("{scheme}://{address}{PLAYGROUND_PATH}")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_url_has_no_wildcard_address() {
+        for (address, has_tls, origin) in [
+            ("0.0.0.0:80", false, "http://127.0.0.1:80"),
+            ("[::]:80", false, "http://[::1]:80"),
+            ("127.0.0.2:443", true, "https://127.0.0.2:443"),
+        ] {
+            let expected = format!("{origin}/openapi/playground/");
+            assert_eq!(url(address.parse().unwrap(), has_tls), expected);
+        }
+    }
+}

@@ -1,0 +1,43 @@
+"""Steps in the playground that tests and screenshots share."""
+
+import sys
+from pathlib import Path
+
+from kit import ROOT, Service, wait_until
+from kit.browser import Keys, Page
+
+PLAYGROUND = "/openapi/playground/"
+MODELS_PYTHON = ROOT / "target/models-venv/bin/python"
+
+
+def example(directory: Path, name: str, has_model: bool = False) -> Service:
+    python = MODELS_PYTHON if has_model else sys.executable
+    return Service(directory, ROOT / "examples" / name / "server.py", python=python, env={"OMP_NUM_THREADS": 1})
+
+
+def attach(page: Page, label: str, file: Path) -> None:
+    page.field(label).send_keys(str(file))
+
+
+def send(page: Page, status: int = 200) -> None:
+    page.click("Send")
+    assert page.find("[role=status]:not([data-state=running])").text.startswith(str(status)), page.find("main").text
+
+
+def result(page: Page) -> str:
+    return str(page.find(".result").get_property("textContent"))
+
+
+def ask(page: Page, question: str, state: str = "complete") -> str:
+    """Returns the answer with its figures."""
+    page.fill("Message", question)
+    page.field("Message").send_keys(Keys.ENTER)
+    return page.find(f".answer:last-child[data-state={state}]").text
+
+
+def play(page: Page) -> float:
+    """Plays the start of the result, and returns its duration in seconds."""
+    audio = page.find("audio[aria-label^=Result]")
+    page.run("return arguments[0].play()", audio)
+    wait_until(lambda: page.run("return arguments[0].currentTime > 0", audio), "the audio plays")
+    return float(page.run("arguments[0].pause(); return arguments[0].duration", audio))

@@ -1,0 +1,107 @@
+// The fields of a form, and the value that their inputs stand for.
+import { isNumber, LosslessNumber, parse } from "lossless-json";
+import { choicesOf, exampleOf, resolve, sample, type Schema } from "../routes/schema";
+import { at, entriesOf, listOf, messageOf, textAt, write } from "../values/value";
+
+export interface Field {
+  name: string;
+  kind: "text" | "lines" | "number" | "choice" | "file" | "files" | "json";
+  isRequired: boolean;
+  /** The type and range, in words. */
+  hint: string;
+  description: string;
+  choices: unknown[];
+  initial: string;
+  placeholder: string;
+}
+
+export type Input = string | File[];
+export type Inputs = ReadonlyMap<string, Input>;
+
+const HINTS = {
+  text: "text",
+  lines: "one text per line",
+  number: "number",
+  choice: "",
+  file: "",
+  files: "several files",
+  json: "JSON",
+};
+const LIMITS = { minimum: "≥", exclusiveMinimum: ">", maximum: "≤", exclusiveMaximum: "<" };
+
+export const plain = (value: unknown) => (typeof value === "string" ? value : write(value));
+
+export function fieldsOf(parent: Schema, document: unknown): Field[] {
+  return entriesOf(parent.properties).map(([name, unresolved]) => {
+    const schema = resolve(unresolved, document);
+    const kind = kindOf(schema, resolve(schema.items, document));
+    const isRequired = listOf(parent.required).includes(name);
+    const example = at(exampleOf(parent), name) ?? (isRequired ? sample(schema, document) : undefined);
+    const limits = Object.entries(LIMITS)
+      .filter(([key]) => key in schema)
+      .map(([key, sign]) => `${sign} ${write(schema[key])}`);
+    return {
+      name,
+      kind,
+      isRequired,
+      hint: [schema.type === "integer" ? "integer" : HINTS[kind], ...limits, isRequired ? "" : "optional"]
+        .filter(Boolean)
+        .join(", "),
+      description: textAt(schema, "description"),
+      choices: choicesOf(schema),
+      initial: toInput(kind, example),
+      placeholder: toInput(
+        kind === "choice" ? "text" : kind,
+        schema.default ?? (kind === "json" ? sample(schema, document) : undefined),
+      ),
+    };
+  });
+}
+
+/** Leaves out optional fields that are empty, so that the defaults of the server apply. */
+export function valueOf(fields: Field[], inputs: Inputs): Record<string, unknown> {
+  return Object.fromEntries(
+    fields.flatMap((field) => {
+      const input = inputs.get(field.name) ?? field.initial;
+      try {
+        return input.length || field.isRequired ? [[field.name, fromInput(field, input)]] : [];
+      } catch (error) {
+        throw new Error(`${field.name}: ${messageOf(error)}`, { cause: error });
+      }
+    }),
+  );
+}
+
+function kindOf(schema: Schema, items: Schema): Field["kind"] {
+  // Without `contentMediaType`, "binary" is the `bytes` of pydantic, which is plain text in JSON.
+  const isFile = (each: Schema) =>
+    (each.format === "binary" && "contentMediaType" in each) ||
+    each.contentEncoding === "base64" ||
+    each.format === "base64";
+  if (isFile(schema)) return "file";
+  if (isFile(items)) return "files";
+  if (choicesOf(schema).length) return "choice";
+  if (schema.type === "string") return "text";
+  if (schema.type === "integer" || schema.type === "number") return "number";
+  return items.type === "string" ? "lines" : "json";
+}
+
+function toInput(kind: Field["kind"], value: unknown): string {
+  if (value === undefined || kind === "file" || kind === "files") return "";
+  if (kind === "lines") return listOf(value).map(plain).join("\n");
+  return kind === "text" ? plain(value) : write(value);
+}
+
+function fromInput({ kind }: Field, input: Input): unknown {
+  if (kind.startsWith("file") && !input.length) throw new Error("choose a file.");
+  if (typeof input !== "string") return kind === "file" ? input[0] : input;
+  if (kind === "text") return input;
+  if (kind === "lines") return input.split("\n").filter(Boolean);
+  return kind === "number" ? parseNumber(input) : parse(input);
+}
+
+function parseNumber(input: string): LosslessNumber {
+  const digits = input.trim().replace(/^(-?)\./, "$10.");
+  if (!isNumber(digits)) throw new Error(`expected a number such as 2 or 0.5, found "${input}".`);
+  return new LosslessNumber(digits);
+}
