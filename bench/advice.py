@@ -80,7 +80,7 @@ def run(cluster: kit.Cluster, name: str, case: Case) -> bool:
 
 def deploy(cluster: kit.Cluster, name: str, stages: list[dict[str, Any]]) -> None:
     routes = [{"path": f"/{name}", "stages": [each["name"] for each in stages]}]
-    manifest = {"name": name, "source": ROOT / "tests/services", "stages": stages, "routes": routes}
+    manifest = {"pipeline": name, "source": ROOT / "tests/services", "stages": stages, "routes": routes}
     cluster.deploy(manifest | {"rollout": {"min_healthy_time": "0s"}})
 
 

@@ -39,7 +39,7 @@ def cluster():
 def deploy(cluster, name, stages, **keys):
     route = ["caller"] if CALLER in stages else [stage["name"] for stage in stages]
     routes = [{"path": f"/{name}", "stages": route}]
-    cluster.deploy({"name": name, "source": SERVICES, "stages": stages, "routes": routes, "timeout": "60s", **keys})
+    cluster.deploy({"pipeline": name, "source": SERVICES, "stages": stages, "routes": routes, "timeout": "60s", **keys})
 
 
 def clients(cluster, name):
@@ -93,7 +93,7 @@ def test_a_canary_has_its_own_figures_until_the_load_ends(cluster):
     rollout = {"canary": {"replicas": 1, "weight": "50%"}, "min_healthy_time": "0s"}
     deploy(cluster, "p", [MODEL | {"args": {"millis": 0}}], rollout=rollout)
     deploy(cluster, "p", [MODEL], rollout=rollout, capacity=2)
-    with kit.Load(*clients(cluster, "p")):
+    with kit.Load(*clients(cluster, "p") * 2):
         canary = wait_for(cluster, "p", lambda it: it["load"]["rejections"] and advises("abort the rollout")(it))
     assert canary["stages"][0]["load"]["work_ms"] >= 200
     assert canary["load"]["errors"] == 0

@@ -9,12 +9,14 @@ use mosec_types::recent::{ResponseRates, RevisionRates, Samples};
 use mosec_types::{Revision, latency};
 use parking_lot::Mutex;
 
-use super::traffic::Traffic;
-
 #[derive(Default)]
 pub(crate) struct RevisionMeter {
     /// Created by the first request. The buckets of the Prometheus metric are too wide for percentiles.
     latencies: OnceLock<Box<[AtomicU32]>>,
+    errors: AtomicU64,
+    rejections: AtomicU64,
+    /// Responses with any other status than 200.
+    others: AtomicU64,
     input_tokens: AtomicU64,
     output_tokens: AtomicU64,
     samples: Mutex<Samples<Totals>>,
@@ -34,19 +36,24 @@ impl RevisionMeter {
         self.latencies.get_or_init(create)[latency::bucket_of(time) as usize].fetch_add(1, Relaxed);
     }
 
+    /// Counts a request that has not ended with 200.
+    pub(super) fn count_status(&self, status: u16) {
+        let count = match status {
+            429 => &self.rejections,
+            408 | 500.. => &self.errors,
+            _ => &self.others,
+        };
+        count.fetch_add(1, Relaxed);
+    }
+
     pub(crate) fn count_tokens(&self, input: u64, output: u64) {
         self.input_tokens.fetch_add(input, Relaxed);
         self.output_tokens.fetch_add(output, Relaxed);
     }
 
-    /// Returns the rates, or `None` if the revision is idle.
-    pub(super) fn sample(
-        &self,
-        revision: Revision,
-        traffic: &Traffic,
-        now: Instant,
-    ) -> Option<RevisionRates> {
-        let last = self.totals(traffic);
+    /// Returns the rates, or `None` if the revision is idle. `successes`: all responses with 200 so far.
+    pub(super) fn sample(&self, revision: Revision, successes: u64, now: Instant) -> Option<RevisionRates> {
+        let last = self.totals(successes);
         let mut samples = self.samples.lock();
         let (first, seconds) = samples.add(&last, now).filter(|(first, _)| **first != last)?;
         let [requests, errors, rejections, input_tokens, output_tokens] =
@@ -69,8 +76,9 @@ impl RevisionMeter {
         })
     }
 
-    fn totals(&self, traffic: &Traffic) -> Totals {
-        let counts = traffic.counts();
+    fn totals(&self, successes: u64) -> Totals {
+        let errors = self.errors.load(Relaxed);
+        let requests = successes + errors + self.others.load(Relaxed);
         let (input, output) = (self.input_tokens.load(Relaxed), self.output_tokens.load(Relaxed));
         let buckets = self
             .latencies
@@ -79,13 +87,7 @@ impl RevisionMeter {
             .flatten()
             .map(|count| count.load(Relaxed));
         Totals {
-            counts: [
-                counts.requests,
-                counts.errors,
-                traffic.rejections(),
-                input,
-                output,
-            ],
+            counts: [requests, errors, self.rejections.load(Relaxed), input, output],
             latencies: (0..).zip(buckets).filter(|it| it.1 > 0).collect(),
         }
     }
@@ -98,20 +100,19 @@ mod tests {
     #[test]
     fn only_the_requests_of_the_last_seconds_are_reported() {
         let (meter, start) = (RevisionMeter::default(), Instant::now());
-        let sample = |seconds| {
-            meter.sample(
-                Revision(1),
-                &Traffic::default(),
-                start + Duration::from_secs(seconds),
-            )
-        };
+        let sample = |seconds| meter.sample(Revision(1), 7, start + Duration::from_secs(seconds));
         let (short, long) = (Duration::from_millis(10), Duration::from_secs(1));
         meter.record_latency(short);
         meter.record_latency(long);
         assert_eq!(sample(0), None);
         meter.record_latency(short);
         meter.count_tokens(10, 20);
+        for status in [201, 422, 408, 503, 429] {
+            meter.count_status(status);
+        }
         let rates = sample(5).unwrap();
+        let it = rates.responses;
+        assert_eq!([it.requests, it.errors, it.rejections], [0.8, 0.4, 0.2]);
         assert_eq!(rates.latencies, [(latency::bucket_of(short), 0.2)]);
         assert_eq!(
             (rates.responses.input_tokens, rates.responses.output_tokens),

@@ -211,6 +211,7 @@ impl RevisionMetrics {
         match self.successful.get(usize::from(route.0)) {
             Some(counter) if status == 200 => counter.inc(),
             _ => {
+                self.recent.count_status(status);
                 let (revision, status) = (self.revision.to_string(), status.to_string());
                 let labels = [self.pipeline.name.as_str(), &revision, self.path(route), &status];
                 self.families.requests.owned_by(&self.owner, &labels).inc();
@@ -249,7 +250,6 @@ impl RevisionMetrics {
 
     /// Like [`Self::count_rejection`], with the name of the error.
     pub(crate) fn count_rejection_named(&self, reason: &str) {
-        self.traffic.count_rejection();
         let labels = [self.pipeline.name.as_str(), reason];
         let rejected = &self.families.rejected;
         rejected.owned_by(&self.pipeline_owner, &labels).inc();
@@ -263,7 +263,8 @@ impl RevisionMetrics {
 
     /// Returns the recent rates, or `None` if the revision is idle.
     pub(crate) fn sample_recent(&self, now: Instant) -> Option<RevisionRates> {
-        self.recent.sample(self.revision, &self.traffic, now)
+        let successes = self.successful.iter().map(IntCounter::get).sum();
+        self.recent.sample(self.revision, successes, now)
     }
 
     /// Records the spans of a request. Spans of the same kind and stage are added up, because a request has

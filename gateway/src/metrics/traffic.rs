@@ -12,18 +12,16 @@ pub(crate) struct Traffic {
     requests: AtomicU64,
     errors: AtomicU64,
     slow: AtomicU64,
-    rejections: AtomicU64,
 }
 
 impl Traffic {
     /// Counts a request with a response. `latency` is the time from the head of the request to the response,
     /// or to the first part of a stream.
     ///
-    /// Requests that were rejected because of overload or shutdown are counted apart. They say nothing about the
+    /// Requests that were rejected because of overload or shutdown are ignored. They say nothing about the
     /// revision, and would reduce its error rate.
     pub(crate) fn record(&self, pipeline: &PipelineSpec, code: ErrorCode, latency: Duration) {
         if is_overload_or_shutdown(code) {
-            self.count_rejection();
             return;
         }
         self.requests.fetch_add(1, Ordering::Relaxed);
@@ -34,14 +32,6 @@ impl Traffic {
         if max_latency.is_some_and(|max| latency > max) {
             self.slow.fetch_add(1, Ordering::Relaxed);
         }
-    }
-
-    pub(super) fn count_rejection(&self) {
-        self.rejections.fetch_add(1, Ordering::Relaxed);
-    }
-
-    pub(super) fn rejections(&self) -> u64 {
-        self.rejections.load(Ordering::Relaxed)
     }
 
     pub(crate) fn counts(&self) -> Counts {
