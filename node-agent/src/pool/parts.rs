@@ -52,13 +52,17 @@ impl Pool {
     /// Returns the offer for the window that is published now.
     pub(super) fn next_offer(&self, state: &State) -> Option<Offer> {
         let parts = self.parts.as_ref()?;
-        let offer = if parts.has_other_nodes.load(Ordering::Relaxed) {
+        let has_other_nodes = parts.has_other_nodes.load(Ordering::Relaxed);
+        let offer = if has_other_nodes {
             state.offer()
         } else {
             Offer::Open
         };
         *parts.published.lock() = Some(offer);
-        (!state.ready.is_empty()).then_some(offer)
+        // Parts would gather the lists of all upstreams at one node, while the others stay idle.
+        let replicas = self.spec.stage(self.stage.stage)?.replicas as usize;
+        let spreads_lists = state.has_lists && (has_other_nodes || replicas > state.replicas.len());
+        (!state.ready.is_empty() && !spreads_lists).then_some(offer)
     }
 
     /// Returns `None` if the stage has no use for parts.

@@ -99,6 +99,22 @@ async fn unused_workers_share_a_batch_of_lists() {
 }
 
 #[tokio::test]
+async fn a_node_does_not_gather_lists_that_other_nodes_could_run() {
+    for has_lists in [false, true] {
+        let (node, mut topology) = (TestNode::new(), topology(1, 16));
+        Arc::make_mut(&mut topology.deployments[0].spec).stages[0].replicas = 2;
+        let pool = node.pool_of(&topology, key(1, 0));
+        if has_lists {
+            pool.expect_lists();
+        }
+        let _worker = node.add_worker(&pool);
+        let [mut gateway, _other] = [Upstream::Gateway; 2].map(|kind| node.agent.windows.subscribe(kind));
+        let window = gateway.next().await.remove(0).1.unwrap();
+        assert_eq!(window.offer.is_none(), has_lists);
+    }
+}
+
+#[tokio::test]
 async fn a_worker_leaves_lists_for_other_replicas() {
     for (batch_size, max_replicas, expected) in [(4, None, 256), (4, Some(2), 32), (64, Some(2), 128)] {
         let mut topology = topology(1, 1024);
