@@ -9,22 +9,38 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from console_steps import start_console
-from kit import Cluster
+from kit import Cluster, Process
 from kit.browser import Page, chromium
 
 LIMIT_SECONDS = 2
+PARALLEL_DEPLOYMENTS = 6
 STEPS = ["the list is drawn", "a search has found the last pipeline", "its graph is drawn"]
 DRAWN = "return new Promise((done) => requestAnimationFrame(() => setTimeout(done)))"
 
 
-def deploy_unplaced(cluster: Cluster, name: str) -> None:
-    """Deploys a pipeline that waits for a node, so that it has a problem but no process."""
+def deploy_unplaced(cluster: Cluster, names: list[str]) -> None:
+    """Deploys pipelines that wait for a node, so that each needs attention but has no process."""
+    (cluster.directory / "code").mkdir()
     stage = {"name": "model", "engine": "llama-server --port {port}", "node_selector": {"pool": "missing"}}
-    manifest = {"pipeline": name, "stages": [stage], "routes": [{"path": f"/{name}", "stages": ["model"]}]}
-    file = cluster.directory / f"{name}.yaml"
-    file.write_text(json.dumps(manifest | {"source": "code"}))
-    with cluster.start_mosectl("deploy", file) as command:
-        command.wait_until(lambda: "is accepted" in command.output, f"a revision of {name}")
+    running: list[Process] = []
+
+    def end_accepted() -> int:
+        for command in list(running):
+            command.assert_running()
+            if "is accepted" in command.output:
+                command.kill()
+                running.remove(command)
+        return len(running)
+
+    for number, name in enumerate(names, 1):
+        routes = [{"path": f"/{name}", "stages": ["model"]}]
+        file = cluster.directory / f"{name}.yaml"
+        file.write_text(json.dumps({"pipeline": name, "source": "code", "stages": [stage], "routes": routes}))
+        running.append(cluster.start_mosectl("deploy", file))
+        cluster.wait_until(lambda: end_accepted() < PARALLEL_DEPLOYMENTS, "an accepted deployment")
+        if number % 100 == 0:
+            print(f"deploying pipeline {number} of {len(names)}", file=sys.stderr)
+    cluster.wait_until(lambda: end_accepted() == 0, "the last deployments")
 
 
 def visit(page: Page, link: str, names: list[str]) -> Iterator[float]:
@@ -54,11 +70,11 @@ def main() -> None:
     names = [f"model-{number:05}" for number in range(options.pipelines)]
     rounds = []
     with Cluster(programs=options.venv.resolve() / "bin") as cluster:
-        cluster.start()
-        (cluster.directory / "code").mkdir()
-        print(f"deploying {len(names)} pipelines", file=sys.stderr)
-        for name in names:
-            deploy_unplaced(cluster, name)
+        cluster.start(agents=0, gateways=0)
+        deploy_unplaced(cluster, names)
+        cluster.start_agent()
+        cluster.start_gateway()
+        cluster.wait_until_ready()
         link = start_console(cluster)
         for _ in range(options.rounds):
             with chromium() as driver:
