@@ -145,7 +145,9 @@ class TestLongForm:
         compose("rm", "--stop", "--force", "console", "console-login")
         docker("volume", "rm", f"{PROJECT}_console-etc")
         compose("up", "--detach")
-        wait_until(lambda: find_console().call("overview")["pipelines"], "the console works", ignore=(AssertionError,))
+        wait_until(
+            lambda: find_console().call("overview")["pipelines"], "the console works", ignore=(AssertionError, OSError)
+        )
 
     def test_gpu_file_with_a_base_image_without_python(self) -> None:
         run("echo 'MOSEC_AGENT_IMAGE=debian:bookworm-slim\nMOSEC_AGENT_PACKAGES=' >> .env")
