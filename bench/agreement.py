@@ -96,9 +96,8 @@ def run_bench(cluster: kit.Cluster, url: str, clients: int) -> Figures:
 
 def read_chart(link: str, start: float, end: float) -> list[Figures]:
     address, token = link.split("#token=")
-    chart = json.load(
-        kit.fetch(f"{address}api/pipelines/{PIPELINE}/samples", None, {"authorization": f"Bearer {token}"})
-    )
+    response = kit.fetch(f"{address}api/pipelines/{PIPELINE}/samples", None, {"authorization": f"Bearer {token}"})
+    chart = json.loads(response.body)
     points = zip(chart["at"], *(chart[name] for name in Figures._fields), strict=True)
     found = [Figures(*values) for at, *values in points if start <= at <= end]
     assert found, f"the console has no sample between {start} and {end}: {chart}"
