@@ -14,14 +14,16 @@ export function useExchange(key: string) {
     const { signal } = controller;
     current.current?.abort();
     current.current = controller;
-    async function start() {
+    async function start(markSent: () => void) {
       const { url, method, headers, body } = await prepare(signal);
+      const encoded = body && (await encodeBody(body));
+      markSent();
       return fetch(url, {
         method,
         signal,
         cache: "no-store",
         headers: [...headers, ...keyHeaders(key), ["mosec-trace", "1"]],
-        body: body && (await encodeBody(body)),
+        body: encoded,
       });
     }
     return receive(start, signal, (state) => {

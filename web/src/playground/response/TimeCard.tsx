@@ -3,6 +3,7 @@ import { duration } from "../values/units";
 import type { Exchange } from "./exchange";
 import { bar, barsOf, SEGMENTS, type Bar, type Segment } from "./timing";
 
+const NOTICEABLE_MILLIS = 100;
 const NAMES = Object.keys(SEGMENTS) as Segment[];
 
 export function TimeCard({ exchange }: { exchange?: Exchange }) {
@@ -13,6 +14,7 @@ export function TimeCard({ exchange }: { exchange?: Exchange }) {
     exchange.parts.length > 0 ||
     !["content-length", "content-encoding"].some((name) => exchange.head?.headers.has(name));
   if (isStream) bars.push(bar("Stream", "worker", exchange.elapsed - exchange.headAt));
+  if (exchange.sentAt > NOTICEABLE_MILLIS) bars.unshift(bar("Preparation", "other", exchange.sentAt));
   const known = bars.reduce((sum, each) => sum + (each.isNested ? 0 : each.millis), 0);
   bars.push(bar("Network, browser", "other", Math.max(0, exchange.elapsed - known)));
   const longest = Math.max(...bars.map(({ millis }) => millis));

@@ -9,6 +9,8 @@ export interface Exchange {
   state: "running" | "complete" | "stopped" | "broken";
   elapsed: number;
   head?: Pick<Response, "ok" | "status" | "statusText" | "headers">;
+  /** Until then, the page has encoded the body or asked an engine for its models. */
+  sentAt: number;
   headAt: number;
   mime: string;
   bytes: number;
@@ -27,18 +29,27 @@ const MAX_BYTES = 200e6;
 
 /** Calls `report` at the start, periodically, and at the end. Never fails. */
 export async function receive(
-  start: () => Promise<Response>,
+  start: (markSent: () => void) => Promise<Response>,
   signal: AbortSignal,
   report: (exchange: Exchange) => void,
 ): Promise<Exchange> {
-  const exchange: Exchange = { state: "running", elapsed: 0, headAt: 0, mime: "", bytes: 0, text: "", parts: [] };
+  const exchange: Exchange = {
+    state: "running",
+    elapsed: 0,
+    sentAt: 0,
+    headAt: 0,
+    mime: "",
+    bytes: 0,
+    text: "",
+    parts: [],
+  };
   const chunks: BlobPart[] = [];
   const began = performance.now();
   const now = () => performance.now() - began;
   const timer = setInterval(() => report({ ...exchange, elapsed: now() }), REPORT_MILLIS);
   report({ ...exchange });
   try {
-    await read(await start(), exchange, chunks, now);
+    await read(await start(() => (exchange.sentAt = now())), exchange, chunks, now);
     exchange.state = "complete";
   } catch (error) {
     exchange.state = signal.aborted ? "stopped" : "broken";
