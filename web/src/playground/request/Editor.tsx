@@ -23,6 +23,12 @@ export function Editor({ endpoint, draft, edit }: Props) {
           onChange={(inputs) => edit({ inputs, json: undefined })}
         />
       )}
+      {draft.mode === "JSON" && endpoint.isUndescribed && !endpoint.schema.properties && (
+        <>
+          <FileInput label="File" files={[]} onChange={([file]) => edit({ mode: "File", file })} />
+          <p className="muted">Or write JSON:</p>
+        </>
+      )}
       {draft.mode === "JSON" && <JsonEditor endpoint={endpoint} draft={draft} edit={edit} />}
       {draft.mode === "Text" && (
         <textarea
@@ -96,6 +102,12 @@ function JsonEditor({ endpoint, draft, edit }: Props) {
         <p className="muted small">
           This route has no schema. To get a form, annotate the request of <code>forward</code> with a type of msgspec
           or pydantic.
+          {endpoint.isUndescribed && (
+            <>
+              {" "}
+              Then deploy the script, or name it as <code>script</code> in the manifest.
+            </>
+          )}
         </p>
       )}
     </>

@@ -2,7 +2,7 @@ import { useRef, useState, type KeyboardEvent } from "react";
 import { Card, Notice } from "../../shared/components";
 import { ResponseCard } from "../response/ResponseCard";
 import { TimeCard } from "../response/TimeCard";
-import { hasBody, knownSchema, METHODS, type Endpoint } from "../routes/endpoints";
+import { hasBody, knownSchema, knownType, METHODS, type Endpoint } from "../routes/endpoints";
 import { ModelChoice } from "../routes/ModelChoice";
 import { isMsgpack } from "../values/media";
 import { attempt, messageOf } from "../values/value";
@@ -23,7 +23,12 @@ export function RequestView({ route, apiKey, isVisible }: { route: Endpoint; api
   const { exchange, isRunning, send, stop } = useExchange(apiKey);
   const results = useRef<HTMLDivElement>(null);
   const endpoint = target
-    ? { ...route, ...target, schema: (hasBody(target.method) && knownSchema(target.path)) || {} }
+    ? {
+        ...route,
+        ...target,
+        requestType: knownType(target.path) ?? "application/json",
+        schema: (hasBody(target.method) && knownSchema(target.path)) || {},
+      }
     : route;
   const modes = modesOf(endpoint);
   const draft = {

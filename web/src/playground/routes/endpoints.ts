@@ -1,5 +1,5 @@
 // Turns the OpenAPI document into the entries of the page.
-import { mimeOf } from "../values/media";
+import { isMsgpack, mimeOf } from "../values/media";
 import { at, entriesOf, listOf, textAt } from "../values/value";
 import { resolve, type Schema } from "./schema";
 
@@ -17,6 +17,8 @@ export interface Endpoint {
   document: unknown;
   /** Whether the worker has its own `deserialize`. */
   isRaw: boolean;
+  /** Whether the gateway knows nothing about the request, as for a manifest without `script`. */
+  isUndescribed: boolean;
   needsKey: boolean;
   /** The models that the key may use, if the route has `models`. */
   models?: string[];
@@ -26,6 +28,8 @@ export interface Endpoint {
 
 export const METHODS = ["POST", "GET", "PUT", "PATCH", "DELETE"];
 const CHAT = "/chat/completions";
+const TRANSCRIPTIONS = "/v1/audio/transcriptions";
+const FILE = { type: "string", format: "binary", contentMediaType: "application/octet-stream" };
 const TEXT = { type: "string" };
 const TEXTS = { type: "array", items: TEXT };
 /** Requests of well-known APIs by the end of their path, for routes without a schema. */
@@ -44,6 +48,8 @@ const KNOWN: [string, Schema][] = [
       example: { prompt: "Once upon a time", max_tokens: 32 },
     },
   ],
+  ["/v1/audio/speech", { properties: { model: TEXT, input: TEXT, voice: TEXT }, required: ["input"] }],
+  [TRANSCRIPTIONS, { properties: { model: TEXT, file: FILE, language: TEXT }, required: ["file"] }],
   ["/v1/embeddings", { properties: { model: TEXT, input: TEXTS }, required: ["input"] }],
   ["/v1/rerank", { properties: { model: TEXT, query: TEXT, documents: TEXTS }, required: ["query", "documents"] }],
 ];
@@ -52,6 +58,10 @@ export const hasBody = (method: string) => ["POST", "PUT", "PATCH"].includes(met
 
 export function knownSchema(path: string): Schema | undefined {
   return KNOWN.find(([end]) => path.endsWith(end))?.[1];
+}
+
+export function knownType(path: string): string | undefined {
+  return path.endsWith(TRANSCRIPTIONS) ? "multipart/form-data" : undefined;
 }
 
 /** `models` has the names for each path. */
@@ -89,6 +99,9 @@ function ofEngine(route: string): Endpoint[] {
 function describe(method: string, path: string, operation: unknown, document: unknown): Endpoint {
   const [requestType, content] = entriesOf(at(operation, "requestBody", "content"))[0] ?? ["application/json", {}];
   const schema = hasBody(method) ? resolve(at(content, "schema"), document, true) : querySchema(operation);
+  const responseType = mimeOf(entriesOf(at(operation, "responses", "200", "content"))[0]?.[0] ?? "application/json");
+  // See `describe_routes` in gateway/src/pages/openapi.rs.
+  const isUndescribed = textAt(operation, "summary").startsWith("Inference by ");
   return {
     id: path,
     kind: "worker",
@@ -96,8 +109,11 @@ function describe(method: string, path: string, operation: unknown, document: un
     path,
     document,
     summary: textAt(operation, "summary"),
-    requestType: mimeOf(requestType),
-    responseType: mimeOf(entriesOf(at(operation, "responses", "200", "content"))[0]?.[0] ?? "application/json"),
+    requestType:
+      (schema.properties ? undefined : knownType(path)) ??
+      (isUndescribed && isMsgpack(responseType) ? responseType : mimeOf(requestType)),
+    responseType,
+    isUndescribed,
     schema: schema.properties ? schema : (knownSchema(path) ?? schema),
     isRaw: at(operation, "x-mosec-raw-body") === true,
     needsKey: listOf(at(operation, "security")).length > 0,
