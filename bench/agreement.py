@@ -70,7 +70,7 @@ def measure(clients: int, rounds: int) -> dict[str, list[Figures]]:
             load = cluster.status()["pipelines"][0]["load"]
             readings["wrk"].append(wrk.result())
             readings["status"].append(Figures(*(load[name] for name in Figures._fields)))
-            readings["console"] += read_chart(link, start + SETTLING_SECONDS, start + WRK_SECONDS - 1)
+            readings["console"].append(median(read_chart(link, start + SETTLING_SECONDS, start + WRK_SECONDS - 1)))
             halves = list(pool.map(lambda url: run_bench(cluster, url, clients), urls))
             # Percentiles cannot be merged, but those of all requests lie between those of the gateways.
             readings["bench"].append(median(halves)._replace(rate=sum(half.rate for half in halves)))
