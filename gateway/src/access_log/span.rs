@@ -22,10 +22,9 @@ pub(super) fn end(line: &mut Line, time: Range<Instant>) {
         });
     }
     // Receivers group spans by name, so a client must not be able to invent names.
-    let method = match line.method.as_deref() {
-        Some(known @ ("GET" | "HEAD" | "POST" | "PUT" | "PATCH" | "DELETE" | "OPTIONS")) => known,
-        _ => "HTTP",
-    };
+    let known = ["GET", "HEAD", "POST", "PUT", "PATCH", "DELETE", "OPTIONS"];
+    let method = line.method.as_deref().filter(|method| known.contains(method));
+    let method = method.unwrap_or("HTTP");
     let status = line.status();
     // The server itself responds with 408 if it is too slow.
     let has_failed = matches!(status, 408 | 500..);
