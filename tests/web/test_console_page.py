@@ -135,6 +135,7 @@ def test_markup_in_names_and_logs_stays_text(page: Page, cluster: Cluster, link:
     page.find(".badge", "live")
     call(f"{cluster.url}/talk", MARKUP)
     page.find("[role=log]", f"received {MARKUP}")
+    assert page.find("[role=log] pre", "socket connected").text.startswith("INFO socket connected")
     assert not page.find_all("s")
 
     response = fetch(f"{cluster.url}/talk", b'"other"')
@@ -210,11 +211,14 @@ def test_each_button_has_its_effect(page: Page, cluster: Cluster, link: str) -> 
 
 @pytest.mark.long
 def test_advice_marks_its_stage_and_can_be_applied(page: Page, cluster: Cluster, link: str) -> None:
-    cluster.deploy(pipeline("ocr", stage("decode"), stage("find", args={"ms": 50})))
+    early = [stage(f"decode{index}") for index in range(5)]
+    cluster.deploy(pipeline("ocr", *early, stage("find", args={"ms": 50})))
     with Load(*[lambda: call(f"{cluster.url}/ocr", 1)] * 8, pause=0):
         page.open(link)
         page.click("Advice")
-        page.find(".stage.limit", "find")
+        limit = page.find(".stage.limit", "find")
+        is_in_view = "return arguments[0].getBoundingClientRect().right < innerWidth"
+        wait_until(lambda: page.run(is_in_view, limit), "the graph scrolls to the stage")
         page.find(".notice pre", "mosectl scale ocr find=")
         assert_usable(page)
         page.click("Apply")

@@ -95,6 +95,7 @@ def test_typed_form(page, visit, run_code, tmp_path):
     visit("/typed")
     page.fill("item", f"{AWKWARD}\nline 2")
     page.fill("seed", str(SEED))
+    page.find("details p", "address.next: object")
     page.click("4 optional fields")
     page.field("gift").send_keys("false")
     page.fill("notes", "a\nb")
@@ -136,11 +137,11 @@ def test_errors_name_their_cause(page, visit, service):
 
 def test_uploads(page, visit, run_code, picture):
     visit("/uploads")
-    page.fill("note", AWKWARD)
+    page.fill("note", f"{AWKWARD}\nline 2")
     attach(page, "files", picture)
     attach(page, "files", picture)
     send(page)
-    expected = [AWKWARD, *[picture.read_bytes().hex()] * 2]
+    expected = [f"{AWKWARD}\nline 2", *[picture.read_bytes().hex()] * 2]
     assert json.loads(result(page)) == json.loads(run_code("curl")) == json.loads(run_code("Python")) == expected
 
 

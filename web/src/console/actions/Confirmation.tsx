@@ -55,6 +55,11 @@ export function Confirmation({ action, onAccepted, onClose }: Props) {
       >
         <h2>{action.title}</h2>
         <Prose>{action.effect}</Prose>
+        {action.warning && (
+          <Notice tone="warn">
+            <Prose>{action.warning}</Prose>
+          </Notice>
+        )}
         {action.fields?.map(({ label, value, min, max }, index) => (
           <label key={label} className="row">
             {label}

@@ -1,5 +1,5 @@
 import { expect, test } from "vitest";
-import { scale } from "./actions";
+import { promote, scale } from "./actions";
 
 test("scaling sends only the changed stages, and quotes their names", () => {
   const { plan } = scale("ocr", [
@@ -8,4 +8,14 @@ test("scaling sends only the changed stages, and quotes their names", () => {
   ]);
   expect(plan([2, 1])).toBeUndefined();
   expect(plan([2, 3])).toEqual({ command: "mosectl scale ocr 'it'\\''s $x=3'", body: { replicas: { "it's $x": 3 } } });
+});
+
+test("a promotion warns only of the stages that lose replicas", () => {
+  const sizes = (goals: Record<string, number>) => Object.entries(goals).map(([name, goal]) => ({ name, goal }));
+  const next = { name: "ocr", revision: 2, stages: sizes({ added: 1, read: 2, find: 1, same: 2, more: 3 }) };
+  expect(promote(next, next.stages).warning).toBeUndefined();
+  expect(promote(next, sizes({ find: 2, read: 4, same: 2, more: 1, removed: 5 })).warning).toBe(
+    "This revision has fewer replicas: find goes from 2 to 1, read goes from 4 to 2. " +
+      "To keep them, first run `mosectl scale ocr find=2 read=4`.",
+  );
 });

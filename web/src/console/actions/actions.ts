@@ -6,6 +6,7 @@ export interface Action {
   label: string;
   title: string;
   effect: string;
+  warning?: string;
   needs: "can_deploy" | "can_drain";
   path: string;
   fields?: { label: string; value: number; min: number; max?: number }[];
@@ -14,6 +15,7 @@ export interface Action {
 }
 
 type Target = Pick<Revision, "name" | "revision">;
+type Size = Pick<Stage, "name" | "goal">;
 
 function mosectl(...words: (string | number)[]): string {
   const quote = (word: string) => (/^[\w%+=:,./-]+$/.test(word) ? word : `'${word.replaceAll("'", "'\\''")}'`);
@@ -30,11 +32,25 @@ const onNode = (name: string, verb: string) =>
     plan: () => ({ command: mosectl("node", verb, name), body: {} }),
   }) as const;
 
-export const promote = ({ name, revision }: Target): Action => ({
+/** A deployment takes its numbers from the file, so it can undo `scale`. */
+function fewerReplicas(name: string, serving: Size[], next: Size[]): string | undefined {
+  const smaller = serving.flatMap((old) =>
+    next
+      .filter((stage) => stage.name === old.name && stage.goal < old.goal)
+      .map((stage) => ({ ...stage, before: old.goal })),
+  );
+  if (smaller.length === 0) return undefined;
+  const changes = smaller.map((stage) => `${stage.name} goes from ${stage.before} to ${stage.goal}`);
+  const command = mosectl("scale", name, ...smaller.map((stage) => `${stage.name}=${stage.before}`));
+  return `This revision has fewer replicas: ${changes.join(", ")}. To keep them, first run \`${command}\`.`;
+}
+
+export const promote = ({ name, revision, stages }: Target & { stages: Size[] }, serving: Size[]): Action => ({
   ...onPipeline(name, "promote"),
   label: "Promote",
   title: `Promote revision ${revision} of ${name}`,
   effect: "It replaces the serving revision, and then receives all requests.",
+  warning: fewerReplicas(name, serving, stages),
   plan: () => ({ command: mosectl("rollout", "promote", name, "--revision", revision), body: { revision } }),
 });
 
@@ -70,15 +86,19 @@ export const rollBack = ({ name, revision }: Target): Action => ({
   ...onPipeline(name, "rollback"),
   label: "Roll back",
   title: `Roll ${name} back to revision ${revision}`,
-  effect: "Its code and settings are deployed again, as a new revision.",
+  effect:
+    "Its code and settings are deployed again, as a new revision. " +
+    "Stages that you have scaled keep their number of replicas, and the others get the number of that revision.",
   plan: () => ({ command: mosectl("rollback", name, revision), body: { revision } }),
 });
 
-export const scale = (name: string, stages: Pick<Stage, "name" | "goal">[], advice?: Advice): Action => ({
+export const scale = (name: string, stages: Size[], advice?: Advice): Action => ({
   ...onPipeline(name, "scale"),
   label: advice ? "Apply" : "Scale",
   title: `Scale ${name}`,
-  effect: "Set the number of replicas of each stage. For a stage with `max_replicas`, this is the minimum.",
+  effect:
+    "Set the number of replicas of each stage. For a stage with `max_replicas`, this is the minimum. " +
+    "Put the number into your script or manifest too, because the next deployment uses the number in that file.",
   fields: stages.map((stage) => ({
     label: stage.name,
     value: stage.name === advice?.stage ? Number(advice.value) : stage.goal,

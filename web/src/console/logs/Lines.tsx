@@ -5,7 +5,7 @@ import { Badge, Card, Empty, Notice } from "../../shared/components";
 import { clock, matches, plural, size } from "../text/format";
 import { Prose } from "../text/Prose";
 import { Search } from "../widgets/small";
-import { MAX_LINES, type Line } from "./log";
+import { MAX_LINES, shorten, type Line } from "./log";
 import { useLog } from "./useLog";
 
 /** Drawing all lines of a busy worker would make the page slow. */
@@ -92,16 +92,17 @@ function Scroller({ lines }: { lines: Line[] }) {
 }
 
 const Row = memo(function Row({ line }: { line: Line }) {
-  const isError = /^(ERROR|CRITICAL|Traceback|[\w.]+(Error|Exception):)/m.test(line.display);
+  const { text, source } = shorten(line);
+  const isError = /^(ERROR|CRITICAL|Traceback|[\w.]+(Error|Exception):)/m.test(text);
   return (
     <div className={isError ? "bad" : line.stream === "agent" ? "plain" : undefined}>
       <time title={line.at}>{clock(line.at)}</time>
       <span className="clip" title={`${line.stage} of ${line.pipeline}, revision ${line.revision}, on ${line.node}`}>
         {line.stage} {line.replica}
       </span>
-      <pre>
+      <pre title={source}>
         {line.lost > 0 && <Badge tone="warn">{plural(line.lost, "earlier line")} lost</Badge>}
-        {line.display}
+        {text}
         {line.cut_bytes > 0 && <Badge tone="warn">{size(line.cut_bytes)} cut off</Badge>}
       </pre>
     </div>

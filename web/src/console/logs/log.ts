@@ -36,6 +36,21 @@ export function append(log: Log, messages: Message[]): Log {
   };
 }
 
+/** The time, level and source of a record of MOSEC's logger. Its text format adds the process id. */
+const RECORD_START = /^\d{4}-\d\d-\d\dT[\d:.]+Z +([A-Z]+) (\S+::\S+) (?:\[\d+\]: )?/;
+
+/** Separates a record from its source, and removes the time and stage, which have their own columns. */
+export function shorten({ display, stage, replica }: Pick<Line, "display" | "stage" | "replica">): {
+  text: string;
+  source?: string;
+} {
+  const [start, level = "", source] = RECORD_START.exec(display) ?? [];
+  if (!start) return { text: display };
+  const message = display.slice(start.length);
+  const worker = `<${stage}|${replica}> `;
+  return { text: `${level} ${message.startsWith(worker) ? message.slice(worker.length) : message}`, source };
+}
+
 /** Yields the complete messages of each chunk. */
 export async function* readMessages(response: Response): AsyncGenerator<Message[]> {
   if (!response.body) return;

@@ -2,6 +2,7 @@ import { useState } from "react";
 import { Code } from "../../shared/Code";
 import { Card, Empty } from "../../shared/components";
 import { useCluster } from "../data/cluster";
+import { served } from "../data/rows";
 import type { PipelineRow } from "../data/summaries";
 import { duration, matches, rate } from "../text/format";
 import { PipelineLink, Search } from "../widgets/small";
@@ -11,10 +12,19 @@ import { figure, Table, type Column } from "../widgets/Table";
 const COLUMNS: Column<PipelineRow>[] = [
   { title: "Pipeline", cell: (row) => <PipelineLink name={row.name} /> },
   { title: "State", cell: (row) => <PipelineState row={row} /> },
-  { title: "Serves", className: "wrap", cell: (row) => <code className="muted">{served(row)}</code> },
+  {
+    title: "Serves",
+    className: "wrap",
+    cell: (row) => (
+      <code className="muted" title={[...row.models, ...row.routes].join("\n")}>
+        {served(row)}
+      </code>
+    ),
+  },
   { title: "Ready", className: "right", cell: (row) => `${row.ready}/${row.replicas}`, rank: (row) => row.ready },
   figure("Requests", rate, (row) => row.rate),
   figure("Errors", rate, (row) => row.error_rate),
+  figure("4xx", rate, (row) => row.client_error_rate),
   figure("p99", duration, (row) => row.p99_ms),
 ];
 
@@ -44,9 +54,4 @@ export function Pipelines() {
       )}
     </Card>
   );
-}
-
-function served({ models, routes }: PipelineRow): string {
-  const names = models.length > 0 ? models : routes;
-  return names.slice(0, 2).join(", ") + (names.length > 2 ? ` +${names.length - 2}` : "");
 }

@@ -20,3 +20,11 @@ test("problems of the cluster come first, and a healthy pipeline has no finding"
   expect(found.map(({ pipeline }) => pipeline)).toEqual([null, "ocr", "raising", "aborted", "slow", "canary"]);
   expect(found[1]?.lines).toEqual(["no revision is serving", "revision 3 has failed"]);
 });
+
+test("a pipeline is listed if most of its requests get 4xx", () => {
+  const pipelines = [
+    { name: "few", rate: 10, client_error_rate: 1 },
+    { name: "most", rate: 10, client_error_rate: 9 },
+  ] as unknown as PipelineRow[];
+  expect(findings({ pipelines, problems: [] }).map(({ pipeline }) => pipeline)).toEqual(["most"]);
+});

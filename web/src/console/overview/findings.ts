@@ -27,6 +27,7 @@ export function findings({ problems, pipelines }: Pick<Overview, "problems" | "p
         return finding("Rollout", "warn", pipeline, [`revision ${row.revision} is starting, and does not serve yet`]);
       return row?.healthy ? finding("Rollout", "warn", pipeline, lines) : finding("Problem", "bad", pipeline, lines);
     }),
+    ...pipelines.flatMap(clientErrors),
     ...pipelines.flatMap(observations),
   ];
   return URGENCY.flatMap((tone) => all.filter((each) => each.tone === tone));
@@ -43,6 +44,14 @@ function observations({ name, error_rate: errors, advice, rollout }: PipelineRow
     ...finding("Advice", "warn", name, advice ? [advice.problem, advice.remedy] : []),
     ...finding("Rollout", "info", name, progress),
   ];
+}
+
+/** A few invalid requests are normal. If most are, a deploy may have changed what the pipeline accepts. */
+function clientErrors({ name, rate: all, client_error_rate: invalid }: PipelineRow): Finding[] {
+  if (!all || !invalid || invalid <= all / 2) return [];
+  return finding("Errors", "warn", name, [
+    `most requests get a 4xx status (${rate(invalid)}): check that clients send what the pipeline expects`,
+  ]);
 }
 
 function finding(kind: Finding["kind"], tone: Tone, pipeline: string | null, lines: string[]): Finding[] {

@@ -9,6 +9,7 @@ import { useCluster } from "../data/cluster";
 import { usePolled } from "../data/polling";
 import type { Pipeline } from "../data/reports";
 import { href } from "../data/route";
+import { withCurrentState } from "../data/rows";
 import { Loaded } from "../widgets/Loaded";
 import { Replicas } from "../widgets/Replicas";
 import { Title } from "../widgets/small";
@@ -39,7 +40,7 @@ export function PipelineView({ name, showsHistory }: { name: string; showsHistor
   return (
     <>
       <Title text={name}>
-        {row && <PipelineState row={row} />}
+        {row && <PipelineState row={withCurrentState(row, polled.data?.revisions ?? [])} />}
         <nav className="tabs end" aria-label="Pipeline">
           <a href={href(path)} aria-current={!showsHistory && "page"}>
             Status

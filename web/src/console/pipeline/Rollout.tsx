@@ -28,13 +28,14 @@ const COLUMNS: Column<Revision>[] = [
 export function Rollout({ revisions }: { revisions: Revision[] }) {
   const next = revisions.findLast(({ phase }) => ["starting", "canary", "rolling"].includes(phase));
   if (!next) return null;
+  const serving = revisions.find(({ phase }) => phase === "serving");
   const buttons = (
     <>
       <ActionButton action={abort(next)} className="danger" />
       {next.phase === "canary" && (
         <>
           <ActionButton action={setWeight(next, next.weight)} />
-          <ActionButton action={promote(next)} className="primary" />
+          <ActionButton action={promote(next, serving?.stages ?? [])} className="primary" />
         </>
       )}
     </>
@@ -46,11 +47,7 @@ export function Rollout({ revisions }: { revisions: Revision[] }) {
           It waits for <Prose>{next.waits_for.replace(/mosectl .*/, "`$&`")}</Prose>
         </p>
       )}
-      <Table
-        label="Revisions"
-        rows={revisions.filter((each) => each === next || each.phase === "serving")}
-        columns={COLUMNS}
-      />
+      <Table label="Revisions" rows={revisions.filter((each) => each === next || each === serving)} columns={COLUMNS} />
     </Card>
   );
 }

@@ -1,7 +1,7 @@
-import { useMemo, useSyncExternalStore } from "react";
+import { useEffect, useMemo, useRef, useSyncExternalStore } from "react";
 import { Badge, Card } from "../../shared/components";
 import type { Revision, Spec, Stage } from "../data/reports";
-import { duration, rate, share, tenths } from "../text/format";
+import { duration, plural, rate, share, tenths } from "../text/format";
 import { Facts, Meter } from "../widgets/small";
 import { curve, MAX_PATHS, place, type Box, type Layout } from "./layout";
 
@@ -10,16 +10,23 @@ const NARROW = matchMedia("(max-width: 760px)");
 export function StageGraph({ spec, revision }: { spec: Spec; revision: Revision }) {
   const direction = useSyncExternalStore(subscribe, () => (NARROW.matches ? "TB" : "LR"));
   const layout = useMemo(() => place(spec, direction), [spec, direction]);
+  const frame = useRef<HTMLDivElement>(null);
+  const limit = revision.advice?.stage;
+  useEffect(() => {
+    if (frame.current) centerLimit(frame.current);
+  }, [limit, direction]);
   const legend = (
     <div className="legend">
       {layout.edges.some((edge) => edge.isCall) && <span>Dashed arrows are calls.</span>}
-      <span>Revision {revision.revision}, last 5 seconds</span>
+      <span>
+        {plural(spec.stages.length, "stage")} of revision {revision.revision}, last 5 seconds
+      </span>
     </div>
   );
   return (
     <Card title="Stages" actions={legend}>
       <p className="sr-only">{describe(spec)}</p>
-      <div className="graph" role="group" aria-label="Graph of the stages" tabIndex={0}>
+      <div ref={frame} className="graph" role="group" aria-label="Graph of the stages" tabIndex={0}>
         <div style={{ width: layout.width, height: layout.height }}>
           <Arrows layout={layout} />
           {layout.entries.map(({ paths, box }, index) => (
@@ -33,12 +40,7 @@ export function StageGraph({ spec, revision }: { spec: Spec; revision: Revision 
             </div>
           ))}
           {revision.stages.map((stage, index) => (
-            <StageBox
-              key={stage.name}
-              stage={stage}
-              box={layout.stages[index]}
-              isLimit={revision.advice?.stage === stage.name}
-            />
+            <StageBox key={stage.name} stage={stage} box={layout.stages[index]} isLimit={stage.name === limit} />
           ))}
         </div>
       </div>
@@ -51,6 +53,16 @@ export function StageGraph({ spec, revision }: { spec: Spec; revision: Revision 
           ),
       )}
     </Card>
+  );
+}
+
+/** Scrolls a large graph to the stage that limits it. `scrollIntoView` would also move the page. */
+function centerLimit(frame: HTMLElement) {
+  const stage = frame.querySelector<HTMLElement>(".limit");
+  if (!stage) return;
+  frame.scrollTo(
+    stage.offsetLeft - (frame.clientWidth - stage.offsetWidth) / 2,
+    stage.offsetTop - (frame.clientHeight - stage.offsetHeight) / 2,
   );
 }
 

@@ -8,10 +8,14 @@ import { figure, Table, type Column } from "../widgets/Table";
 const PARTS = [
   { field: "queue_ms", label: "Queue", color: "queue" },
   { field: "window_ms", label: "Batch window", color: "batch" },
-  { field: "work_ms", label: "Work", color: "worker" },
+  { field: "work_ms", label: "Worker", color: "worker" },
 ] as const;
 
-const longestOf = (stages: Stage[]) => Math.max(...stages.map(({ load }) => load?.latency_ms ?? 0));
+/** In a longer table, the stages with the most time come first. */
+const MAX_IN_ORDER = 6;
+
+const timeOf = ({ load }: Stage) => load?.latency_ms ?? 0;
+const longestOf = (stages: Stage[]) => Math.max(...stages.map(timeOf));
 
 /** Keeps the last times while the pipeline is idle, so that those of a single request can be read. */
 export function TimeBars({ spec, current }: { spec: Spec; current: Stage[] }) {
@@ -49,6 +53,7 @@ export function TimeBars({ spec, current }: { spec: Spec; current: Stage[] }) {
     ...PARTS.map(({ field, label }) => figure<Stage>(label, duration, ({ load }) => load?.[field])),
     figure("Total", duration, ({ load }) => load?.latency_ms),
   ];
+  const rows = stages.length > MAX_IN_ORDER ? stages.toSorted((a, b) => timeOf(b) - timeOf(a)) : stages;
   const legend = (
     <div className="legend">
       {stages !== current && <strong>From earlier requests</strong>}
@@ -62,7 +67,7 @@ export function TimeBars({ spec, current }: { spec: Spec; current: Stage[] }) {
   );
   return (
     <Card title="Where the time goes" actions={legend}>
-      <Table label="Times of the stages" rows={stages} columns={columns} />
+      <Table label="Times of the stages" rows={rows} columns={columns} />
     </Card>
   );
 }

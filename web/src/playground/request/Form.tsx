@@ -5,6 +5,8 @@ import { FileInput } from "./FileInput";
 
 /** If a form has more optional fields, they are folded. */
 const MAX_OPTIONAL = 3;
+/** If a nested object has more fields, their list is folded. */
+const MAX_MEMBERS = 6;
 
 export function Form({
   fields,
@@ -48,7 +50,7 @@ interface RowProps {
 
 function Row(props: RowProps) {
   const id = useId();
-  const { name, hint, description } = props.field;
+  const { name, hint, description, members } = props.field;
   return (
     <div className="field">
       <div className="row">
@@ -61,6 +63,16 @@ function Row(props: RowProps) {
       <p id={`${id}text`} className="muted small" hidden={!description}>
         {description}
       </p>
+      {members.length > 0 && (
+        <details className="muted small" open={members.length <= MAX_MEMBERS}>
+          <summary>Fields of {name}</summary>
+          {members.map((member) => (
+            <p key={member.path}>
+              <code>{name + member.path}</code>: {member.hint}
+            </p>
+          ))}
+        </details>
+      )}
     </div>
   );
 }

@@ -34,12 +34,25 @@ export async function encodeBody(body: Body): Promise<BodyInit> {
       return encode(mapLeaves(await withContents(body.value, (bytes) => bytes), toNative), {
         useBigInt64: true,
       }).slice();
-    case "multipart": {
-      const form = new FormData();
-      for (const [name, value] of body.parts) form.append(name, value);
-      return form;
-    }
+    case "multipart":
+      return toMultipart(body.parts);
   }
+}
+
+/** `FormData` would change each line break of a text to CRLF. */
+function toMultipart(parts: [string, string | File][]): Blob {
+  const boundary = crypto.getRandomValues(new Uint32Array(4)).join("-");
+  const quote = (name: string) => `"${name.replace(/["\r\n]/g, encodeURIComponent)}"`;
+  const describe = ({ name, type }: File) =>
+    `; filename=${quote(name)}\r\nContent-Type: ${type || "application/octet-stream"}`;
+  const chunks = parts.flatMap(([name, value]) => [
+    `--${boundary}\r\nContent-Disposition: form-data; name=${quote(name)}`,
+    value instanceof File ? describe(value) : "",
+    "\r\n\r\n",
+    value,
+    "\r\n",
+  ]);
+  return new Blob([...chunks, `--${boundary}--\r\n`], { type: `multipart/form-data; boundary=${boundary}` });
 }
 
 async function withContents(value: unknown, convert: (bytes: Uint8Array) => unknown): Promise<unknown> {

@@ -2,6 +2,7 @@
 import { isNumber, LosslessNumber, parse } from "lossless-json";
 import { choicesOf, exampleOf, resolve, sample, type Schema } from "../routes/schema";
 import { at, entriesOf, listOf, messageOf, textAt, write } from "../values/value";
+import { limitsOf, membersOf, typeOf, type Member } from "./hints";
 
 export interface Field {
   name: string;
@@ -10,6 +11,7 @@ export interface Field {
   /** The type and range, in words. */
   hint: string;
   description: string;
+  members: Member[];
   choices: unknown[];
   initial: string;
   placeholder: string;
@@ -18,16 +20,7 @@ export interface Field {
 export type Input = string | File[];
 export type Inputs = ReadonlyMap<string, Input>;
 
-const HINTS = {
-  text: "text",
-  lines: "one text per line",
-  number: "number",
-  choice: "",
-  file: "",
-  files: "several files",
-  json: "JSON",
-};
-const LIMITS = { minimum: "≥", exclusiveMinimum: ">", maximum: "≤", exclusiveMaximum: "<" };
+const HINTS: Partial<Record<Field["kind"], string>> = { choice: "", file: "", files: "several files", json: "JSON" };
 
 export const plain = (value: unknown) => (typeof value === "string" ? value : write(value));
 
@@ -37,17 +30,15 @@ export function fieldsOf(parent: Schema, document: unknown): Field[] {
     const kind = kindOf(schema, resolve(schema.items, document));
     const isRequired = listOf(parent.required).includes(name);
     const example = at(exampleOf(parent), name) ?? (isRequired ? sample(schema, document) : undefined);
-    const limits = Object.entries(LIMITS)
-      .filter(([key]) => key in schema)
-      .map(([key, sign]) => `${sign} ${write(schema[key])}`);
+    const type =
+      kind === "lines" ? `one ${typeOf(schema.items, document)} per line` : (HINTS[kind] ?? typeOf(schema, document));
     return {
       name,
       kind,
       isRequired,
-      hint: [schema.type === "integer" ? "integer" : HINTS[kind], ...limits, isRequired ? "" : "optional"]
-        .filter(Boolean)
-        .join(", "),
+      hint: [type, ...limitsOf(schema), isRequired ? "" : "optional"].filter(Boolean).join(", "),
       description: textAt(schema, "description"),
+      members: membersOf(schema, document),
       choices: choicesOf(schema),
       initial: toInput(kind, example),
       placeholder: toInput(

@@ -1,0 +1,27 @@
+import { expect, test } from "vitest";
+import { fieldsOf } from "./fields";
+
+const optional = (schema: object) => ({ anyOf: [schema, { type: "null" }] });
+
+test("a hint names the format of a text", () => {
+  const day = optional({ type: "string", format: "date" });
+  const ids = { type: "array", items: { type: "string", format: "uuid" } };
+  const fields = fieldsOf({ properties: { day, ids, note: { type: "string" } }, required: ["ids", "note"] }, {});
+  expect(fields.map(({ hint }) => hint)).toEqual(["date (2030-12-31), optional", "one uuid per line", "text"]);
+});
+
+test("nested objects list all their fields, also if they contain themselves", () => {
+  const box = optional({ $ref: "#/Box" });
+  const properties = {
+    size: { type: "integer", minimum: 1 },
+    color: { enum: ["red", "blue"], default: "blue" },
+    tags: { type: "array", items: { properties: { box } } },
+  };
+  const [field] = fieldsOf({ properties: { box } }, { Box: { type: "object", properties, required: ["size"] } });
+  expect(field?.members).toEqual([
+    { path: ".size", hint: "integer, ≥ 1" },
+    { path: ".color", hint: '"red" or "blue", default "blue"' },
+    { path: ".tags", hint: "array, optional" },
+    { path: ".tags[].box", hint: "object, optional" },
+  ]);
+});
