@@ -14,6 +14,7 @@ pub(crate) struct RevisionMeter {
     /// Created by the first request. The buckets of the Prometheus metric are too wide for percentiles.
     latencies: OnceLock<Box<[AtomicU32]>>,
     errors: AtomicU64,
+    client_errors: AtomicU64,
     rejections: AtomicU64,
     /// Responses with any other status than 200.
     others: AtomicU64,
@@ -25,7 +26,7 @@ pub(crate) struct RevisionMeter {
 #[derive(Clone, Default, PartialEq)]
 struct Totals {
     /// In the order of the fields of [`ResponseRates`].
-    counts: [u64; 5],
+    counts: [u64; 6],
     /// The numbers and counts of the used buckets.
     latencies: Vec<(u32, u32)>,
 }
@@ -41,6 +42,8 @@ impl RevisionMeter {
         let count = match status {
             429 => &self.rejections,
             408 | 500.. => &self.errors,
+            // 499 means that the client has left.
+            400..=498 => &self.client_errors,
             _ => &self.others,
         };
         count.fetch_add(1, Relaxed);
@@ -56,8 +59,14 @@ impl RevisionMeter {
         let last = self.totals(successes);
         let mut samples = self.samples.lock();
         let (first, seconds) = samples.add(&last, now).filter(|(first, _)| **first != last)?;
-        let [requests, errors, rejections, input_tokens, output_tokens] =
-            std::array::from_fn(|at| last.counts[at].wrapping_sub(first.counts[at]) as f64 / seconds);
+        let [
+            requests,
+            errors,
+            client_errors,
+            rejections,
+            input_tokens,
+            output_tokens,
+        ] = std::array::from_fn(|at| last.counts[at].wrapping_sub(first.counts[at]) as f64 / seconds);
         let growth = |&(bucket, count): &(u32, u32)| {
             let found = first.latencies.binary_search_by_key(&bucket, |it| it.0);
             let added = count.wrapping_sub(found.map_or(0, |at| first.latencies[at].1));
@@ -68,6 +77,7 @@ impl RevisionMeter {
             responses: ResponseRates {
                 requests,
                 errors,
+                client_errors,
                 rejections,
                 input_tokens,
                 output_tokens,
@@ -78,7 +88,8 @@ impl RevisionMeter {
 
     fn totals(&self, successes: u64) -> Totals {
         let errors = self.errors.load(Relaxed);
-        let requests = successes + errors + self.others.load(Relaxed);
+        let client_errors = self.client_errors.load(Relaxed);
+        let requests = successes + errors + client_errors + self.others.load(Relaxed);
         let (input, output) = (self.input_tokens.load(Relaxed), self.output_tokens.load(Relaxed));
         let buckets = self
             .latencies
@@ -87,7 +98,14 @@ impl RevisionMeter {
             .flatten()
             .map(|count| count.load(Relaxed));
         Totals {
-            counts: [requests, errors, self.rejections.load(Relaxed), input, output],
+            counts: [
+                requests,
+                errors,
+                client_errors,
+                self.rejections.load(Relaxed),
+                input,
+                output,
+            ],
             latencies: (0..).zip(buckets).filter(|it| it.1 > 0).collect(),
         }
     }
@@ -107,12 +125,13 @@ mod tests {
         assert_eq!(sample(0), None);
         meter.record_latency(short);
         meter.count_tokens(10, 20);
-        for status in [201, 422, 408, 503, 429] {
+        for status in [201, 499, 422, 408, 503, 429] {
             meter.count_status(status);
         }
         let rates = sample(5).unwrap();
         let it = rates.responses;
-        assert_eq!([it.requests, it.errors, it.rejections], [0.8, 0.4, 0.2]);
+        assert_eq!([it.requests, it.errors, it.rejections], [1.0, 0.4, 0.2]);
+        assert_eq!(it.client_errors, 0.2);
         assert_eq!(rates.latencies, [(latency::bucket_of(short), 0.2)]);
         assert_eq!(
             (rates.responses.input_tokens, rates.responses.output_tokens),

@@ -70,6 +70,8 @@ pub struct ResponseRates {
     /// Includes errors, but not rejections.
     pub requests: f64,
     pub errors: f64,
+    /// Responses with 4xx that are neither errors nor rejections.
+    pub client_errors: f64,
     /// Requests that were rejected, for example because of a full queue or their API key.
     pub rejections: f64,
     pub input_tokens: f64,
@@ -80,6 +82,7 @@ impl std::ops::AddAssign for ResponseRates {
     fn add_assign(&mut self, other: Self) {
         self.requests += other.requests;
         self.errors += other.errors;
+        self.client_errors += other.client_errors;
         self.rejections += other.rejections;
         self.input_tokens += other.input_tokens;
         self.output_tokens += other.output_tokens;

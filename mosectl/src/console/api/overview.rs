@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use crate::advice::Advice;
 use crate::console::sampler::Snapshot;
-use crate::console::sampler::figures::{error_rate, p99_ms, rate};
+use crate::console::sampler::figures::{client_error_rate, error_rate, p99_ms, rate};
 use crate::report::format::summarize_error;
 use crate::report::status::{GatewayReport, MemberReport, NodeReport, Report, RevisionReport, health};
 
@@ -47,6 +47,7 @@ struct Row<'a> {
     rollout: Option<Value>,
     rate: Option<f64>,
     error_rate: Option<f64>,
+    client_error_rate: Option<f64>,
     p99_ms: Option<f64>,
     advice: Option<&'a Advice>,
 }
@@ -126,6 +127,7 @@ fn row(revisions: &[RevisionReport]) -> Option<Row<'_>> {
             .map(rollout),
         rate: rate(revisions),
         error_rate: error_rate(revisions),
+        client_error_rate: client_error_rate(revisions),
         p99_ms: p99_ms(revisions),
         advice: shown.advice.as_ref(),
     })

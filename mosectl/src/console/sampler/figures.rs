@@ -36,6 +36,10 @@ pub(crate) fn error_rate(revisions: &[RevisionReport]) -> Option<f64> {
     sum(loads(revisions).map(|load| load.errors))
 }
 
+pub(crate) fn client_error_rate(revisions: &[RevisionReport]) -> Option<f64> {
+    sum(loads(revisions).map(|load| load.client_errors))
+}
+
 pub(crate) fn p99_ms(revisions: &[RevisionReport]) -> Option<f64> {
     percentile(revisions, |load| load.p99_ms)
 }

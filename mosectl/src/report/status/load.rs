@@ -14,6 +14,7 @@ pub(crate) struct RevisionLoad {
     /// Includes errors, but not rejections.
     pub(crate) rate: f64,
     pub(crate) errors: f64,
+    pub(crate) client_errors: f64,
     pub(crate) rejections: f64,
     pub(crate) input_tokens: f64,
     pub(crate) output_tokens: f64,
@@ -49,6 +50,7 @@ impl From<&proto::RevisionLoad> for RevisionLoad {
         Self {
             rate: rounded(rates.requests),
             errors: rounded(rates.errors),
+            client_errors: rounded(rates.client_errors),
             rejections: rounded(rates.rejections),
             input_tokens: rounded(rates.input_tokens),
             output_tokens: rounded(rates.output_tokens),

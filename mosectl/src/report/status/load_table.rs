@@ -45,7 +45,7 @@ fn is_active(revision: &RevisionReport) -> bool {
 
 fn response_table(revisions: &[&RevisionReport]) -> Table {
     let mut table = new_table(&[
-        "PIPELINE", "REVISION", "RATE", "ERRORS", "REJECTED", "P50", "P99", "TOKENS",
+        "PIPELINE", "REVISION", "RATE", "ERRORS", "4XX", "REJECTED", "P50", "P99", "TOKENS",
     ]);
     for revision in revisions {
         let load = revision.load.unwrap_or_default();
@@ -54,6 +54,7 @@ fn response_table(revisions: &[&RevisionReport]) -> Table {
             revision.revision.to_string(),
             rate(load.rate),
             rate(load.errors),
+            rate(load.client_errors),
             rate(load.rejections),
             time(load.p50_ms),
             time(load.p99_ms),

@@ -95,6 +95,7 @@ impl From<ResponseRates> for proto::ResponseRates {
         Self {
             requests: rates.requests as f32,
             errors: rates.errors as f32,
+            client_errors: rates.client_errors as f32,
             rejections: rates.rejections as f32,
             input_tokens: rates.input_tokens as f32,
             output_tokens: rates.output_tokens as f32,
@@ -107,6 +108,7 @@ impl From<proto::ResponseRates> for ResponseRates {
         Self {
             requests: valid(message.requests).into(),
             errors: valid(message.errors).into(),
+            client_errors: valid(message.client_errors).into(),
             rejections: valid(message.rejections).into(),
             input_tokens: valid(message.input_tokens).into(),
             output_tokens: valid(message.output_tokens).into(),
@@ -139,6 +141,7 @@ mod tests {
         let responses = ResponseRates {
             requests: 0.5,
             errors: 1.5,
+            client_errors: 5.5,
             rejections: 2.5,
             input_tokens: 3.5,
             output_tokens: 4.5,
