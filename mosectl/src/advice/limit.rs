@@ -19,6 +19,8 @@ pub(super) enum Limit {
     Capacity,
     /// Requests have a slot, but wait for the CPU of their Python process.
     Process,
+    /// Requests have a slot, but run one after another.
+    Turns,
     /// Callers wait for an engine that accepts all requests, so its queue is not visible.
     Engine,
     /// Batches wait for more requests.
@@ -31,7 +33,10 @@ pub(super) fn find<'s, 'a>(stages: &'s [Stage<'a>]) -> Option<(&'s Stage<'a>, Li
     let limited = stages
         .iter()
         .filter_map(|stage| Some((stage, own_limit(stage, running)?)));
-    let mut found = limited.max_by(|a, b| a.0.load.queue.total_cmp(&b.0.load.queue))?;
+    let mut found = unexplained_queue(stages)
+        .into_iter()
+        .chain(limited)
+        .max_by(|a, b| a.0.load.queue.total_cmp(&b.0.load.queue))?;
     // A chain of calls is shorter than the list of stages.
     for _ in stages {
         match limiting_callee(stages, found.0) {
@@ -42,10 +47,30 @@ pub(super) fn find<'s, 'a>(stages: &'s [Stage<'a>]) -> Option<(&'s Stage<'a>, Li
     Some(found)
 }
 
+/// The times of requests understate the work on lists and parallel calls. Without a busy share, the last long queue
+/// therefore counts as proof, because no later stage can be its cause.
+fn unexplained_queue<'s, 'a>(stages: &'s [Stage<'a>]) -> Option<(&'s Stage<'a>, Limit)> {
+    let last = stages
+        .iter()
+        .rfind(|stage| is_saturated(stage) || has_long_queue(stage))?;
+    (last.load.busy.is_none() && last.ready > 0).then_some((last, Limit::Capacity))
+}
+
+fn has_long_queue(stage: &Stage<'_>) -> bool {
+    stage.waiting() >= (MIN_WAITING_BATCHES * stage.running()).max(1.0)
+}
+
+/// Returns whether batches take no more requests although they seem to have room. Items or calls fill them.
+pub(super) fn has_hidden_items(stage: &Stage<'_>) -> bool {
+    stage.spec.max_concurrency.is_none() && stage.slots() > 1 && stage.fill() < FULL && has_long_queue(stage)
+}
+
 /// `running`: the requests in replicas with which the wait for batches is compared.
 fn own_limit(stage: &Stage<'_>, running: f64) -> Option<Limit> {
     if stage.ready == 0 {
         None
+    } else if stage.takes_turns && stage.running() >= 2.0 * f64::from(stage.ready) {
+        Some(Limit::Turns)
     } else if is_saturated(stage) {
         Some(Limit::Capacity)
     } else if is_crowded(stage) {

@@ -66,7 +66,7 @@ pub(crate) fn advise(stages: &[Stage<'_>], place: Place<'_>) -> Option<Advice> {
             stage.spec.name,
             evidence(stage, limit)
         ),
-        remedy: instruction.unwrap_or_default() + explanation(stage, remedy),
+        remedy: instruction.unwrap_or_default() + explanation(stage, remedy) + alternative(stage, remedy),
         setting,
         value,
         command,
@@ -101,6 +101,7 @@ fn evidence(stage: &Stage<'_>, limit: Limit) -> String {
             }
         }
         Limit::Process => format!("each process uses a whole CPU, for which {running:.0} requests compete"),
+        Limit::Turns => format!("its {running:.0} requests take turns instead of running at the same time"),
         Limit::Engine => format!("its callers wait for {running:.0} requests inside the engine"),
         Limit::Window => {
             let [window, work] = [load.window_ms, load.work_ms].map(Option::unwrap_or_default);
@@ -135,12 +136,18 @@ fn explanation(stage: &Stage<'_>, remedy: Remedy) -> &'static str {
             ". If the engine can serve more requests at once, raise `max_concurrency` instead."
         }
         Remedy::Replicas(_) | Remedy::MaxReplicas(_) => ".",
+        Remedy::BatchSize(_) if limit::has_hidden_items(stage) => {
+            ", because each item of a list and each call counts. If the rate does not rise, raise `max_batch_cost` if it is set, or add replicas."
+        }
         Remedy::BatchSize(_) => ". If the rate does not rise, add replicas instead.",
         Remedy::Concurrency(slots) if slots < stage.slots() => {
             " (`max_batch_size` for a StepWorker), so that autoscaling sees the load."
         }
         Remedy::Concurrency(_) => {
-            " (`max_batch_size` for a StepWorker). If the rate does not rise, add replicas instead."
+            " (`max_batch_size` for a StepWorker). If the rate does not rise, do not raise it again: move calls that block the event loop to `asyncio.to_thread`, or add replicas."
+        }
+        Remedy::Unblock => {
+            "Move calls that block the event loop to `asyncio.to_thread`. If there are none, add replicas, or speed up the service that it awaits."
         }
         Remedy::AdaptiveBatching => ", so that a free replica starts at once.",
         Remedy::DeclareCapacity => {
@@ -155,6 +162,31 @@ fn explanation(stage: &Stage<'_>, remedy: Remedy) -> &'static str {
         Remedy::FinishRollout => {
             "Finish or abort the rollout first, because it divides the replicas and requests between revisions."
         }
+    }
+}
+
+/// Returns a change that is cheaper than replicas, but depends on code that the settings do not show.
+fn alternative(stage: &Stage<'_>, remedy: Remedy) -> &'static str {
+    let needs_replicas = matches!(
+        remedy,
+        Remedy::Replicas(_)
+            | Remedy::MaxReplicas(_)
+            | Remedy::AddCpus
+            | Remedy::AddNode
+            | Remedy::AwaitAutoscaling
+    );
+    if !needs_replicas || stage.spec.engine.is_some() {
+        ""
+    } else if limit::has_hidden_items(stage) {
+        " If requests contain lists, a larger `max_batch_size` may also help."
+    } else if stage.slots() == 1
+        && stage
+            .cpus_per_replica()
+            .is_none_or(|cpus| cpus < limit::FULL / 2.0)
+    {
+        " If `forward` is an `async def`, set `max_concurrency` to 16 instead."
+    } else {
+        ""
     }
 }
 

@@ -2,7 +2,7 @@
 
 use mosec_types::spec::{MAX_CONCURRENCY, MAX_REPLICAS};
 
-use super::limit::{FULL, Limit};
+use super::limit::{FULL, Limit, has_hidden_items};
 use super::stage::Stage;
 
 /// Most models gain little from larger batches, and may run out of memory.
@@ -20,6 +20,7 @@ pub(super) enum Remedy {
     Concurrency(u32),
     AdaptiveBatching,
     DeclareCapacity,
+    Unblock,
     AddCpus,
     AddNode,
     AwaitReplicas,
@@ -31,6 +32,7 @@ pub(super) fn choose(stage: &Stage<'_>, limit: Limit, has_rollout: bool) -> Reme
     match limit {
         Limit::Window => Remedy::AdaptiveBatching,
         Limit::Engine => Remedy::DeclareCapacity,
+        Limit::Turns => Remedy::Unblock,
         _ if has_rollout => Remedy::FinishRollout,
         _ if stage.ready < stage.replicas && stage.room != Some(0) => Remedy::AwaitReplicas,
         // Autoscaling counts slots, so it sees this load only if there are fewer.
@@ -57,9 +59,14 @@ fn larger_batches(stage: &Stage<'_>) -> Option<Remedy> {
     // The batch has to stay well within its timeout, even if its time grows with its size.
     let in_time = stage.spec.timeout.as_secs_f64() * 1000.0 / 4.0 / stage.load.work_ms?;
     // A batch that cannot fill would wait for `max_wait`.
-    let factor = (stage.demand() / FULL).min(in_time).min(MAX_FACTOR) as u32;
+    let fillable = match has_hidden_items(stage) {
+        true => 1.0 + stage.waiting() / stage.running(),
+        false if stage.fill() >= FULL => stage.demand() / FULL,
+        false => return None,
+    };
+    let factor = fillable.min(in_time).min(MAX_FACTOR) as u32;
     let larger = size.saturating_mul(factor).min(LARGE_BATCH);
-    (size > 1 && larger > size && stage.fill() >= FULL).then_some(Remedy::BatchSize(larger))
+    (size > 1 && larger > size).then_some(Remedy::BatchSize(larger))
 }
 
 /// The value of an engine describes its capacity, and a worker with 1 may not be async.

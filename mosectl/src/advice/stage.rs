@@ -53,6 +53,8 @@ pub(crate) struct Stage<'a> {
     pub(crate) idle_cpus: Option<f64>,
     /// Number of further replicas that can be placed.
     pub(crate) room: Option<u32>,
+    /// Whether more requests in a replica are known to make each one slower, without raising the rate.
+    pub(crate) takes_turns: bool,
 }
 
 impl<'a> Stage<'a> {
@@ -65,6 +67,7 @@ impl<'a> Stage<'a> {
             cpus: None,
             idle_cpus: None,
             room: None,
+            takes_turns: false,
         }
     }
 

@@ -42,7 +42,7 @@ fn a_saturated_stage_gets_replicas_in_the_words_of_its_place() {
     let stages = [stage(&spec, 2.0, 30.0)];
     assert_eq!(
         advise(&stages, CLUSTER).unwrap().to_string(),
-        "Stage a limits the pipeline: its 2 replicas are busy, and 30 requests wait.\nSet `replicas` to 4.\n    mosectl scale p a=4\n"
+        "Stage a limits the pipeline: its 2 replicas are busy, and 30 requests wait.\nSet `replicas` to 4. If `forward` is an `async def`, set `max_concurrency` to 16 instead.\n    mosectl scale p a=4\n"
     );
     let script = advise(&stages, Place::Script).unwrap();
     assert_eq!((script.setting, script.command), (Some("num"), None));
@@ -209,6 +209,49 @@ fn an_autoscaled_stage_needs_a_change_only_at_its_maximum() {
             remedy,
         );
     }
+}
+
+#[test]
+fn lists_fill_batches_that_have_few_requests() {
+    let (lists, plain) = (worker("a", |it| it.max_batch_size = 4), worker("b", |_| ()));
+    let times = StageLoad::from_times(12.0, 1080.0, 0.0, 108.0);
+    for load in [
+        times,
+        StageLoad {
+            busy: Some(1.0),
+            batch: Some(1.0),
+            ..times
+        },
+    ] {
+        expect(&[Stage::new(&lists, 1, load)], "a", "`max_batch_size` to 16");
+    }
+    expect(
+        &[Stage::new(&lists, 1, times), stage(&plain, 2.0, 1.0)],
+        "b",
+        "`replicas`",
+    );
+}
+
+#[test]
+fn async_code_is_mentioned_only_for_workers_that_wait() {
+    let (plain, concurrent) = (
+        worker("a", |_| ()),
+        worker("a", |it| it.max_concurrency = Some(4)),
+    );
+    for (cpus, is_mentioned) in [(0.02, true), (1.9, false)] {
+        let stages = [Stage {
+            cpus: Some(cpus),
+            ..stage(&plain, 2.0, 30.0)
+        }];
+        assert_eq!(
+            advise(&stages, CLUSTER)
+                .unwrap()
+                .remedy
+                .contains("`max_concurrency`"),
+            is_mentioned
+        );
+    }
+    expect(&[stage(&concurrent, 8.0, 30.0)], "a", "block the event loop");
 }
 
 proptest! {

@@ -11,6 +11,10 @@ use serde::Serialize;
 use super::level::Level;
 use crate::advice::{Advice, Place, Stage, StageLoad, advise};
 
+/// Requests take turns if their work takes this many times as long as at a lower level with about the same rate.
+const SLOWDOWN: f64 = 1.7;
+const SAME_RATE: f64 = 1.2;
+
 #[derive(Debug, Serialize)]
 pub(super) struct Finding {
     pub(super) concurrency: u32,
@@ -25,7 +29,7 @@ pub(super) fn find(levels: &[Level]) -> Result<Vec<Finding>, &'static str> {
         .filter(|level| !level.interrupted && level.latency.is_some());
     let (mut findings, mut obstacle) = (Vec::<Finding>::new(), None);
     for level in [complete.next(), complete.next_back()].into_iter().flatten() {
-        let result = examine(level);
+        let result = examine(level, levels);
         obstacle = result.as_ref().err().copied();
         if let Ok(Some(advice)) = result {
             findings.retain(|it| it.advice.stage != advice.stage || it.advice.setting != advice.setting);
@@ -38,7 +42,7 @@ pub(super) fn find(levels: &[Level]) -> Result<Vec<Finding>, &'static str> {
     obstacle.filter(|_| findings.is_empty()).map_or(Ok(findings), Err)
 }
 
-fn examine(level: &Level) -> Result<Option<Advice>, &'static str> {
+fn examine(level: &Level, levels: &[Level]) -> Result<Option<Advice>, &'static str> {
     if level.timing.is_empty() {
         return Err("the responses have no server-timing header");
     }
@@ -50,15 +54,18 @@ fn examine(level: &Level) -> Result<Option<Advice>, &'static str> {
         return Err("the replicas or settings differed between requests");
     }
     let specs: Vec<_> = settings.stages.iter().map(to_spec).collect();
-    let loads: Vec<_> = settings
-        .stages
-        .iter()
-        .map(|stage| load_of(stage, level))
-        .collect();
-    let stages = Vec::from_iter(specs.iter().zip(&loads).map(|(spec, load)| Stage {
-        idle_cpus: level.idle_cpus,
-        ..Stage::new(spec, spec.replicas, load.unwrap_or_default())
-    }));
+    let stages = |has_calls: bool| {
+        let selected = settings
+            .stages
+            .iter()
+            .zip(&specs)
+            .filter(|(it, _)| it.has_calls == has_calls);
+        Vec::from_iter(selected.map(|(it, spec)| Stage {
+            idle_cpus: level.idle_cpus,
+            takes_turns: levels.iter().any(|lower| takes_turns(it, lower, level)),
+            ..Stage::new(spec, spec.replicas, load_of(it, level).unwrap_or_default())
+        }))
+    };
     let place = match &settings.pipeline {
         Some(name) => Place::Cluster {
             pipeline: name.as_str(),
@@ -66,18 +73,33 @@ fn examine(level: &Level) -> Result<Option<Advice>, &'static str> {
         },
         None => Place::Script,
     };
-    match advise(&stages, place) {
-        None if loads.contains(&None) => Err("responses do not show the load of all stages"),
+    // A caller may be full only because it waits for a callee, so callers come last.
+    let for_caller = || {
+        let mut advice = advise(&stages(true), place)?;
+        advice.remedy += " If calls take most of its time, the called stage may be the limit.";
+        Some(advice)
+    };
+    let is_hidden = |stage: &StageSettings| stage.has_calls || load_of(stage, level).is_none();
+    match advise(&stages(false), place).or_else(for_caller) {
+        None if settings.stages.iter().any(is_hidden) => Err("responses do not show the load of all stages"),
         advice => Ok(advice),
     }
 }
 
+fn takes_turns(stage: &StageSettings, lower: &Level, level: &Level) -> bool {
+    let work = |level| load_of(stage, level)?.work_ms;
+    matches!(stage.max_concurrency, Some(2..))
+        && !stage.is_engine
+        && !stage.has_calls
+        && lower.concurrency < level.concurrency
+        && level.rate < lower.rate * SAME_RATE
+        && work(lower)
+            .zip(work(level))
+            .is_some_and(|(before, now)| now > before * SLOWDOWN)
+}
+
 /// A callee reports only its longest call of each request, so its load may be higher, but is never lower.
 fn load_of(stage: &StageSettings, level: &Level) -> Option<StageLoad> {
-    // A caller may be full only because it waits for such a callee.
-    if stage.has_calls {
-        return None;
-    }
     let name = stage.name.replace(['"', '\\'], "");
     let time = |kind, stage: Option<&str>| {
         let mut parts = level.timing.iter();

@@ -9,7 +9,7 @@ const DEFAULT_TIMEOUT: Duration = Duration::from_secs(60);
 /// The default of `max_start_wait`.
 const START_TIMEOUT: Duration = Duration::from_secs(300);
 /// The default `capacity` of a pipeline.
-const MAX_AUTOMATIC_CLIENTS: u32 = 1024;
+pub(super) const MAX_AUTOMATIC_CLIENTS: u32 = 1024;
 /// A figure has grown if it is this many times as high. Smaller differences may be noise.
 pub(super) const GROWTH: f64 = 1.1;
 /// Rates above this share of the highest count as equal to it.

@@ -5,7 +5,7 @@ use serde::Serialize;
 use super::bottleneck::{self, Finding};
 use super::level::{Level, VALUES_FOR_P99};
 use super::outcome::millis;
-use super::plan::{GROWTH, Plan};
+use super::plan::{GROWTH, MAX_AUTOMATIC_CLIENTS, Plan};
 use super::words::{count, time};
 
 /// Above this share, responses wait noticeably for the threads of this process.
@@ -25,15 +25,17 @@ impl Report {
     pub(crate) fn new(mut levels: Vec<Level>, plan: &Plan) -> Self {
         levels.sort_by_key(|level| level.concurrency);
         let advice = bottleneck::find(&levels);
+        let best = plan.best(&levels);
         let notes = [
+            best.and_then(|best| before_scaling(best, advice.as_deref().unwrap_or_default())),
             few_responses(&levels),
             busy_client(&levels),
             still_growing(&levels, plan),
-            advice.as_ref().err().map(|reason| format!("There is no advice, because {reason}. On a cluster, run `mosectl status` during the test.")),
+            advice.as_ref().err().map(|reason| no_advice(reason, &levels)),
         ];
         Self {
             max_p99_ms: plan.max_p99.map(millis),
-            best: plan.best(&levels).cloned(),
+            best: best.cloned(),
             advice: advice.unwrap_or_default(),
             notes: notes.into_iter().flatten().collect(),
             levels,
@@ -62,6 +64,31 @@ impl Report {
     }
 }
 
+fn no_advice(reason: &str, levels: &[Level]) -> String {
+    let mut settings = levels.iter().filter_map(|level| level.settings.as_ref());
+    let remedy = match settings.any(|it| it.pipeline.is_none()) {
+        true => "Look for the largest mean time, or try more clients",
+        false => "On a cluster, run `mosectl status` during the test",
+    };
+    format!("There is no advice, because {reason}. {remedy}.")
+}
+
+/// A level is usually shorter than the delay of autoscaling and the start of a replica.
+fn before_scaling(best: &Level, findings: &[Finding]) -> Option<String> {
+    let settings = best.settings.as_ref().filter(|it| it.pipeline.is_some())?;
+    let may_limit = |name: &str| findings.last().is_none_or(|it| it.advice.stage == name);
+    settings.stages.iter().find_map(|stage| {
+let max = stage.max_replicas.filter(|&max| stage.replicas < max && may_limit(&stage.name))?;
+let slots = stage.max_concurrency.unwrap_or(stage.max_batch_size);
+let clients = max.saturating_mul(slots).saturating_mul(2).min(MAX_AUTOMATIC_CLIENTS);
+Some(format!(
+"Autoscaling may raise the highest load: it was measured when stage {} had {} of up to {max} replicas. \
+             To give them time to start, use `-c {clients},{clients} --duration 30s` or longer.",
+stage.name, stage.replicas
+))
+})
+}
+
 fn few_responses(levels: &[Level]) -> Option<String> {
     let short = levels
         .iter()
@@ -83,13 +110,12 @@ fn busy_client(levels: &[Level]) -> Option<String> {
 }
 
 fn still_growing(levels: &[Level], plan: &Plan) -> Option<String> {
-    let [.., previous, last] = levels else {
-        return None;
-    };
+    let (last, earlier) = levels.split_last()?;
+    let highest = earlier.iter().map(|level| level.rate).reduce(f64::max)?;
     let remedy = match last.concurrency * 2 > plan.max_clients {
         true => "Raise `ulimit -n` to permit more",
         false => "Try more with --concurrency",
     };
-    (plan.concurrency.is_empty() && plan.accepts(last) && last.rate > previous.rate * GROWTH)
+    (plan.concurrency.is_empty() && plan.accepts(last) && last.rate > highest * GROWTH)
         .then(|| format!("The rate still grew at {} clients. {remedy}.", last.concurrency))
 }

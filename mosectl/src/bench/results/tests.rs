@@ -3,6 +3,7 @@ use std::time::Duration;
 use hyper::StatusCode;
 use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
+use serde_json::{Value, json};
 
 use super::level::{Level, Tally, Times};
 use super::outcome::{Cause, Fault, Streamed, Success};
@@ -198,7 +199,7 @@ fn advice_counts_whole_streams_and_fits_the_place() {
     let advice = |pipelines: [Option<&str>; 2], has_calls: bool| {
         let mut tally = Tally::new(DURATION);
         for pipeline in pipelines.repeat(25) {
-            let settings = serde_json::json!({"pipeline": pipeline, "has_rollout": false, "stages": [{
+            let settings = json!({"pipeline": pipeline, "has_rollout": false, "stages": [{
                 "name": "a", "replicas": 1, "max_batch_size": 1, "max_concurrency": 1, "max_wait_ms": 10, "timeout_ms": 3000,
                 "batching": "window", "is_engine": false, "has_calls": has_calls, "has_one_env": true,
             }]});
@@ -226,5 +227,87 @@ fn advice_counts_whole_streams_and_fits_the_place() {
         "mosectl scale p a=2"
     );
     assert_eq!(advice([Some("p"), Some("q")], false), None);
-    assert_eq!(advice([None; 2], true), None);
+    assert!(
+        advice([None; 2], true)
+            .unwrap()
+            .remedy
+            .contains("the called stage may be the limit")
+    );
+}
+
+/// Returns a level of a cluster. Each stage has its other settings, and its times in the queue and in the worker.
+fn level(concurrency: u32, rate: f64, stages: &[(Value, f64, f64)]) -> Level {
+    let (mut settings, mut timing) = (Vec::new(), Vec::new());
+    for ((changes, queue, work), name) in stages.iter().zip(["a", "b"]) {
+        let mut stage = json!({
+            "name": name, "replicas": 1, "max_batch_size": 1, "max_wait_ms": 10, "timeout_ms": 3000,
+            "batching": "window", "is_engine": false, "has_calls": false, "has_one_env": true,
+        });
+        stage
+            .as_object_mut()
+            .unwrap()
+            .extend(changes.as_object().unwrap().clone());
+        settings.push(stage);
+        timing.extend(
+            [("queue-1", *queue), ("worker-1", *work)].map(|(kind, ms)| timing::Part {
+                name: kind.into(),
+                stage: Some(name.into()),
+                ms,
+            }),
+        );
+    }
+    let settings = json!({"pipeline": "p", "has_rollout": false, "stages": settings});
+    Level {
+        concurrency,
+        rate,
+        timing,
+        settings: serde_json::from_value(settings).unwrap(),
+        ..tally([1]).to_level(DURATION)
+    }
+}
+
+fn says(levels: impl Into<Vec<Level>>, words: &str) -> bool {
+    text::render(&Report::new(levels.into(), &plan(None))).contains(words)
+}
+
+#[test]
+fn a_recovery_after_a_dip_is_no_growth() {
+    let levels = |last| [(1, 6.58), (2, 5.76), (4, last)].map(|(clients, rate)| level(clients, rate, &[]));
+    assert!(!says(levels(6.79), "still grew"));
+    assert!(says(levels(8.0), "still grew"));
+}
+
+#[test]
+fn a_callee_with_a_long_queue_is_named_before_its_caller() {
+    let caller = (json!({"has_calls": true, "max_concurrency": 16}), 5000.0, 1400.0);
+    assert!(says(
+        [level(70, 11.0, &[caller, (json!({}), 1340.0, 30.0)])],
+        "Stage b limits"
+    ));
+}
+
+#[test]
+fn a_blocked_event_loop_gets_no_more_slots() {
+    let at =
+        |clients, rate, queue, work| level(clients, rate, &[(json!({"max_concurrency": 4}), queue, work)]);
+    let alone = || at(1, 20.0, 0.0, 50.0);
+    assert!(says([alone(), at(4, 20.0, 0.0, 200.0)], "take turns"));
+    assert!(says([alone(), at(16, 20.0, 600.0, 200.0)], "take turns"));
+    assert!(says(
+        [alone(), at(16, 80.0, 150.0, 50.0)],
+        "`max_concurrency` to 16"
+    ));
+}
+
+#[test]
+fn a_result_before_autoscaling_says_so() {
+    let levels = |replicas: u32| {
+        [level(
+            4,
+            9.6,
+            &[(json!({"replicas": replicas, "max_replicas": 2}), 300.0, 100.0)],
+        )]
+    };
+    assert!(says(levels(1), "had 1 of up to 2 replicas"));
+    assert!(!says(levels(2), "Autoscaling may"));
 }

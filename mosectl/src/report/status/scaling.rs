@@ -79,7 +79,7 @@ impl From<proto::ScalingDecision> for DecisionReport {
 /// Formats the decisions as a table, the newest last.
 pub(crate) fn render_history(decisions: &[DecisionReport], names: &PipelineNames<'_>) -> String {
     if decisions.is_empty() {
-        return "no decisions: only pipelines with `idle_timeout` or `max_replicas` scale\n".into();
+        return "no decisions yet: they appear when `idle_timeout` or `max_replicas` changes the number of replicas\n".into();
     }
     let mut table = new_table(&["TIME", "REVISION", "ACTIVITY", "REPLICAS", "REASON"]);
     for decision in decisions {
