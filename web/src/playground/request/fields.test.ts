@@ -3,11 +3,11 @@ import { fieldsOf } from "./fields";
 
 const optional = (schema: object) => ({ anyOf: [schema, { type: "null" }] });
 
-test("a hint names the format of a text", () => {
+test("a hint names the format of a text, and required fields come first", () => {
   const day = optional({ type: "string", format: "date" });
   const ids = { type: "array", items: { type: "string", format: "uuid" } };
-  const fields = fieldsOf({ properties: { day, ids, note: { type: "string" } }, required: ["ids", "note"] }, {});
-  expect(fields.map(({ hint }) => hint)).toEqual(["date (2030-12-31), optional", "one uuid per line", "text"]);
+  const fields = fieldsOf({ properties: { day, ids, note: { type: "string" } }, required: ["note", "ids"] }, {});
+  expect(fields.map(({ hint }) => hint)).toEqual(["text", "one uuid per line", "date (2030-12-31), optional"]);
 });
 
 test("nested objects list all their fields, also if they contain themselves", () => {

@@ -24,11 +24,15 @@ const HINTS: Partial<Record<Field["kind"], string>> = { choice: "", file: "", fi
 
 export const plain = (value: unknown) => (typeof value === "string" ? value : write(value));
 
+/** Required fields come first, in their declared order. A gateway with several pipelines sorts `properties` by name. */
 export function fieldsOf(parent: Schema, document: unknown): Field[] {
-  return entriesOf(parent.properties).map(([name, unresolved]) => {
+  const required = listOf(parent.required);
+  const rank = (name: string) => (required.includes(name) ? required.indexOf(name) : required.length);
+  const properties = entriesOf(parent.properties).sort(([a], [b]) => rank(a) - rank(b));
+  return properties.map(([name, unresolved]) => {
     const schema = resolve(unresolved, document);
     const kind = kindOf(schema, resolve(schema.items, document));
-    const isRequired = listOf(parent.required).includes(name);
+    const isRequired = required.includes(name);
     const example = at(exampleOf(parent), name) ?? (isRequired ? sample(schema, document) : undefined);
     const type =
       kind === "lines" ? `one ${typeOf(schema.items, document)} per line` : (HINTS[kind] ?? typeOf(schema, document));
