@@ -78,7 +78,8 @@ fn timing_table(report: &Report) -> Option<String> {
     let timed = Vec::from_iter(report.levels.iter().filter(|level| !level.timing.is_empty()));
     let best = report.best.as_ref().filter(|level| !level.timing.is_empty());
     let mut levels = vec![*timed.first()?, best.unwrap_or(timed[0]), *timed.last()?];
-    levels.dedup_by_key(|level| level.concurrency);
+    // A level that was repeated after autoscaling has another rate.
+    levels.dedup_by_key(|level| (level.concurrency, level.rate.to_bits()));
     let mut rows = IndexMap::<_, Vec<f64>>::new();
     for (column, level) in levels.iter().enumerate() {
         for part in &level.timing {

@@ -47,6 +47,8 @@ struct Row<'a> {
     rollout: Option<Value>,
     rate: Option<f64>,
     error_rate: Option<f64>,
+    /// Left out for the many pipelines without such responses.
+    #[serde(skip_serializing_if = "Option::is_none")]
     client_error_rate: Option<f64>,
     p99_ms: Option<f64>,
     advice: Option<&'a Advice>,
@@ -127,7 +129,7 @@ fn row(revisions: &[RevisionReport]) -> Option<Row<'_>> {
             .map(rollout),
         rate: rate(revisions),
         error_rate: error_rate(revisions),
-        client_error_rate: client_error_rate(revisions),
+        client_error_rate: client_error_rate(revisions).filter(|&rate| rate > 0.0),
         p99_ms: p99_ms(revisions),
         advice: shown.advice.as_ref(),
     })
