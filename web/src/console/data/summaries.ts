@@ -29,7 +29,7 @@ export interface PipelineRow {
   } | null;
   rate: Figure;
   error_rate: Figure;
-  client_error_rate: Figure;
+  client_error_rate?: number;
   p99_ms: Figure;
   advice: Advice | null;
 }
