@@ -235,7 +235,10 @@ impl State {
             // The worker for this batch already counts as used.
             count = count.min(self.queue.len().div_ceil(1 + self.unused_workers()));
         }
-        self.queue.drain(..count).collect()
+        // `collect` would allocate room for at least four requests.
+        let mut batch = Vec::with_capacity(count);
+        batch.extend(self.queue.drain(..count));
+        batch
     }
 }
 

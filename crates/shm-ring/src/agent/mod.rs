@@ -13,7 +13,6 @@
 mod in_flight;
 mod prepare;
 
-use std::collections::HashMap;
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::fs::FileExt;
@@ -21,6 +20,7 @@ use std::sync::Arc;
 
 use mosec_types::Generation;
 use parking_lot::Mutex;
+use rustc_hash::FxHashMap;
 use rustix::fs::MemfdFlags;
 use rustix::io::Errno;
 
@@ -133,10 +133,10 @@ pub struct AgentChannel {
 struct State {
     requests: Producer<SharedRing>,
     responses: Consumer<SharedRing>,
-    batches: HashMap<u64, InFlightBatch>,
+    batches: FxHashMap<u64, InFlightBatch>,
     /// Payloads of finished batches that the worker still uses. The worker limits their size, see
     /// `WorkerChannel::view`.
-    held: HashMap<u64, HeldPayloads>,
+    held: FxHashMap<u64, HeldPayloads>,
     /// Batches that need more memory for responses, each with the requested size. They wait until the arena has grown.
     waiting_for_memory: Vec<(u64, u64)>,
     /// Number of arena segments that were sent to the worker. `None` before `Hello`.
@@ -169,8 +169,8 @@ impl AgentChannel {
         let state = State {
             requests: Producer::new(requests, ring_slots),
             responses: Consumer::new(responses, ring_slots),
-            batches: HashMap::new(),
-            held: HashMap::new(),
+            batches: FxHashMap::default(),
+            held: FxHashMap::default(),
             waiting_for_memory: Vec::new(),
             sent_segments: None,
             is_waiting: false,

@@ -85,6 +85,7 @@ struct Entry<T> {
 }
 
 impl<T> Entry<T> {
+    #[inline(always)] // Most callers need only some fields, and the sum is the expensive one.
     fn load(&self) -> Load {
         let (replicas, in_flight) = (
             self.window.replicas as usize,
