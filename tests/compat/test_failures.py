@@ -157,7 +157,8 @@ def test_crashed_worker_is_replaced_by_one_with_the_same_id(run: Run) -> None:
 
 def is_shutting_down(response: str) -> bool:
     """Returns whether the service is shutting down. Its port may already be closed when the request arrives."""
-    return response in ("503 gracefully shutting down", "refused ")
+    # MOSEC may also exit between accepting the connection and responding.
+    return response in ("503 gracefully shutting down", "refused ", "closed ")
 
 
 @case(
