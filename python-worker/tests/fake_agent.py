@@ -58,7 +58,7 @@ class Template(Process):
             return json.loads(file.readline())
 
     def assert_ready(self) -> None:
-        assert (message := self.receive()) == {"type": "ready"}, message
+        assert (message := self.receive())["type"] == "ready", message
 
     def evaluate(
         self, expression: str, env: Mapping[str, Any] = {}, fds: Mapping[str, Any] = {}, status: int = 0, **spec: Any

@@ -139,3 +139,17 @@ def test_forks_pass_the_tests_of_workers(tmp_path, name):
     done = subprocess.run(command, cwd=ROOT, env=os.environ | with_preload(tmp_path), capture_output=True, text=True)
     assert done.returncode == 0, done.stdout
     assert list(tmp_path.glob("fork-*")), "no worker was a fork"
+
+
+def test_a_temporary_directory_of_the_module_is_deleted_at_the_end(tmp_path):
+    script = tmp_path / "unpacks.py"
+    script.write_text(
+        "import tempfile\nFILES = tempfile.TemporaryDirectory()\n"
+        + SCRIPT.replace("return self.loader", "return FILES.name, self.loader")
+    )
+    with Service(tmp_path, script) as service:
+        directory, is_fork = call(service.url + "/inference", 1)
+        assert is_fork and Path(directory).is_dir()
+        service.process.terminate()
+        service.result()
+        assert not Path(directory).exists()

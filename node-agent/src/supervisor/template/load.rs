@@ -63,7 +63,7 @@ pub(super) async fn load(
                 // A report may be followed by the end of the process.
                 biased;
                 message = template.socket.receive() => match message {
-                    Ok(Message::Ready) => return Ok(()),
+                    Ok(Message::Ready { directories }) => return Ok(directories),
                     Ok(Message::Refused { reason }) => return Err(LoadError::Refused(reason)),
                     Ok(Message::Failed { traceback }) => return Err(LoadError::Crashed(traceback)),
                     _ => match timeout(STOP_TIMEOUT, template.process.wait()).await {
@@ -89,14 +89,17 @@ pub(super) async fn load(
             "the template was still loading after {start_timeout:?}: raise `start_timeout`"
         )))
     };
-    if let Err(error) = timeout(start_timeout, wait).await.unwrap_or_else(late) {
-        template.end().await;
-        return Err(error);
-    }
+    let directories = match timeout(start_timeout, wait).await.unwrap_or_else(late) {
+        Ok(directories) => directories,
+        Err(error) => {
+            template.end().await;
+            return Err(error);
+        }
+    };
     replica.add_message(&format!(
         "the template has loaded in {:.1}s",
         started_at.elapsed().as_secs_f64()
     ));
     tracing::info!(stage = %replica.pool.stage, pid, "template is ready");
-    Ok(template.serve(replica))
+    Ok(template.serve(replica, directories))
 }

@@ -4,6 +4,7 @@
 //! [`load`] one together. A task then [`serve`]s it: it sends each request for a [`fork`] over the [`socket`].
 //! A template ends when the registry and all forks have dropped it, for example after its [`eviction`] or a [`suspicion`].
 
+mod directories;
 mod eviction;
 mod fork;
 mod load;

@@ -4,6 +4,7 @@ use std::collections::HashMap;
 use std::io;
 use std::os::fd::OwnedFd;
 use std::os::unix::process::ExitStatusExt as _;
+use std::path::PathBuf;
 use std::process::ExitStatus;
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,6 +14,7 @@ use mosec_types::resources::VISIBLE_DEVICES;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep_until};
 
+use super::directories::Directories;
 use super::fork::{Fork, Status, open_child, read_status};
 use super::socket::{Descriptors, Message, Socket, Variables};
 use crate::gpus::DEVICE_ORDER;
@@ -34,6 +36,7 @@ pub(in crate::supervisor) struct Template {
     pub(super) bytes: u64,
     gpu_variables: Variables,
     requests: mpsc::Sender<Request>,
+    _directories: Directories,
 }
 
 struct Request {
@@ -96,16 +99,18 @@ impl TemplateProcess {
     }
 
     /// Starts the task for a process that has reported that it is ready.
-    pub(super) fn serve(mut self, replica: &Replica) -> Arc<Template> {
+    pub(super) fn serve(mut self, replica: &Replica, directories: Vec<PathBuf>) -> Arc<Template> {
         // The task handles one request at a time.
         let (requests, receiver) = mpsc::channel(1);
         let pid = self.process.pid().unwrap_or_default();
+        let only_in = self.inputs.sandbox.as_ref().map(|sandbox| sandbox.temp_dir());
         let template = Template {
             inputs: self.inputs.clone(),
             pid,
             bytes: private_bytes(&read_status(pid)),
             gpu_variables: self.gpu_variables.clone(),
             requests,
+            _directories: Directories::new(directories, only_in),
         };
         let (shared, stage, pipeline) = (
             Arc::downgrade(&replica.shared),

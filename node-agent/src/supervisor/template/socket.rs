@@ -27,7 +27,10 @@ pub(super) type Descriptors = Vec<(&'static str, OwnedFd)>;
 #[derive(Debug, Deserialize)]
 #[serde(tag = "type", rename_all = "snake_case")]
 pub(super) enum Message {
-    Ready,
+    Ready {
+        /// The temporary directories of the module.
+        directories: Vec<std::path::PathBuf>,
+    },
     /// A fork would not be safe.
     Refused {
         reason: String,

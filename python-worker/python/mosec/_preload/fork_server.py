@@ -54,12 +54,12 @@ class ForkServer:
         self._receive()
         _exit()
 
-    def serve(self) -> int | None:
+    def serve(self, directories: list[str]) -> int | None:
         """Forks a worker for each request. Returns only in the workers, with their descriptor for calls."""
         handler = set_handler(signal.SIGCHLD, lambda *_: None)
         wakeup = signal.set_wakeup_fd(self._signal_writer, warn_on_full_buffer=False)
         mask = signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGCHLD])
-        self._finish_loading(type="ready")
+        self._finish_loading(type="ready", directories=directories)
         variables, received = self._fork_workers()
         signal.pthread_sigmask(signal.SIG_SETMASK, mask)
         signal.set_wakeup_fd(wakeup)
@@ -73,7 +73,7 @@ class ForkServer:
         self._replace_descriptors(received)
         return calls
 
-    def _finish_loading(self, **message: str) -> None:
+    def _finish_loading(self, **message: object) -> None:
         # Each fork would write buffered output again.
         _streams.flush()
         ctypes.CDLL(None).fflush(None)

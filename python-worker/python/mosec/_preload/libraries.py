@@ -46,7 +46,7 @@ def prepared_for_forks() -> Iterator[None]:
 
 def _release_resources() -> None:
     """Some steps use private names. If one fails with another version of its library, `checks` finds the resource."""
-    for step in (_reset_tqdm, _close_hub, gc.collect, _stop_resource_tracker, _keep_directories, _stop_openmp):
+    for step in (_reset_tqdm, _close_hub, gc.collect, _stop_resource_tracker, _stop_openmp):
         try:
             step()
         except Exception as error:
@@ -94,12 +94,16 @@ def _stop_resource_tracker() -> None:
         module._resource_tracker._stop()
 
 
-def _keep_directories() -> None:
-    """The first worker that exits would delete each `TemporaryDirectory` of the module, which others still use."""
+def detach_directories() -> list[str]:
+    """Returns each `TemporaryDirectory` for the agent to delete. Otherwise, the first worker that exits would do so."""
+    paths = []
     finalizers: Any = weakref.finalize
-    for finalizer in list(finalizers._registry):
+    for finalizer in list(getattr(finalizers, "_registry", ())):
         if (state := finalizer.peek()) and isinstance(state[0], tempfile.TemporaryDirectory):
             finalizer.detach()
+            if state[3].get("delete", True):
+                paths.append(os.path.abspath(os.fsdecode(state[0].name)))
+    return paths
 
 
 def _stop_openmp() -> None:

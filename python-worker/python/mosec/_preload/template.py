@@ -56,6 +56,6 @@ def run(load: Callable[[dict[str, Any]], type[Worker]]) -> Fork:
             raise
         server.end(type="failed", traceback=exceptions.describe_failed_start(error))
     gc.freeze()  # a collection in a worker would write to all objects, and so copy their pages
-    calls = server.serve()
+    calls = server.serve(libraries.detach_directories())
     ending.adopt_fork()
     return Fork(worker_class, seeds, pools, calls)
