@@ -197,10 +197,6 @@ pub(crate) struct Sandbox {
 }
 
 impl Sandbox {
-    pub(crate) fn temp_dir(&self) -> &Path {
-        &self.temp_dir
-    }
-
     /// Returns a new path in `temp_dir`, for the directory of one process.
     pub(crate) fn next_socket_dir(&self) -> PathBuf {
         self.temp_dir.join(self.node.temp_dirs.next_name())

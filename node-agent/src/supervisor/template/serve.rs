@@ -103,7 +103,7 @@ impl TemplateProcess {
         // The task handles one request at a time.
         let (requests, receiver) = mpsc::channel(1);
         let pid = self.process.pid().unwrap_or_default();
-        let only_in = self.inputs.sandbox.as_ref().map(|sandbox| sandbox.temp_dir());
+        let only_in = self.inputs.sandbox.as_ref().map(|sandbox| &*sandbox.temp_dir);
         let template = Template {
             inputs: self.inputs.clone(),
             pid,
