@@ -24,7 +24,7 @@ const COLUMNS: Column<PipelineRow>[] = [
   { title: "Ready", className: "right", cell: (row) => `${row.ready}/${row.replicas}`, rank: (row) => row.ready },
   figure("Requests", rate, (row) => row.rate),
   figure("Errors", rate, (row) => row.error_rate),
-  figure("4xx", rate, (row) => row.client_error_rate),
+  figure("4xx", rate, (row) => row.client_error_rate ?? (typeof row.rate === "number" ? 0 : null)),
   figure("p99", duration, (row) => row.p99_ms),
 ];
 
