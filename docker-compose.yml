@@ -1,7 +1,7 @@
 # A cluster on one host: three control-plane members, two gateways, two agents, a console, Prometheus and Grafana.
 #   docker-compose up -d
 #   docker-compose run --rm mosectl status
-# See docs/install-compose.md. This file contains no secrets: the certificate authority, certificates and tokens are created in
+# See docs/guides/install-compose.md. This file contains no secrets: the certificate authority, certificates and tokens are created in
 # volumes.
 
 x-image: &image
@@ -56,7 +56,7 @@ x-gateway: &gateway
     MOSEC_IDENTITY: /etc/mosec/identity
     MOSEC_DATA_DIR: /var/lib/mosec
     MOSEC_JOIN_TOKEN: "@/run/mosec/token"
-    # Traces are off while this is empty. See docs/traces.md.
+    # Traces are off while this is empty. See docs/guides/traces.md.
     MOSEC_OTLP_ENDPOINT: ${MOSEC_OTLP_ENDPOINT:-}
   depends_on:
     tokens: {condition: service_completed_successfully}

@@ -66,7 +66,7 @@ target/%-venv/.wheel: target/%-venv/.installed wheel
 	@$(UV_INSTALL) --python $(@D) --no-cache --reinstall dist/*.whl
 
 define create-conda
-	@command -v micromamba >/dev/null || { echo "$(@D) needs micromamba on the PATH: install it, see docs/releases.md" >&2; exit 1; }
+	@command -v micromamba >/dev/null || { echo "$(@D) needs micromamba on the PATH: install it, see docs/guides/releases.md" >&2; exit 1; }
 	@echo "== installing $(@D) from conda-forge"
 	@rm -rf $(@D)
 	@micromamba create --quiet --yes --override-channels --channel conda-forge --prefix "$(CURDIR)/$(@D)" $(1)

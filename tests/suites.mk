@@ -72,7 +72,7 @@ test-calls: wheel-dev ## test calls between stages on two nodes, during failures
 	$(BIN)/$(PYTEST) $(PARALLEL) 2 tests/calls tests/traces
 
 # The clients get a network with only loopback, because some of them download files by default.
-test-clients: target/clients-venv/.wheel-dev $(LLAMA)/.installed ## test the clients of docs/clients.md with llama.cpp and with workers
+test-clients: target/clients-venv/.wheel-dev $(LLAMA)/.installed ## test the clients of docs/guides/clients.md with llama.cpp and with workers
 	PATH="$(CURDIR)/$(LLAMA)/bin:$$PATH" unshare --net --map-root-user sh -c \
 	  'ip link set lo up && exec target/clients-venv/bin/$(PYTEST) -p no:langsmith_plugin tests/clients'
 

@@ -2,7 +2,7 @@ global:
   scrape_interval: 5s
   evaluation_interval: 5s
 
-# docs/monitor.md explains the alerts. To send notifications, add an `alerting` section with your Alertmanagers.
+# docs/guides/monitor.md explains the alerts. To send notifications, add an `alerting` section with your Alertmanagers.
 rule_files:
   - rules/*.yml
 

@@ -1,4 +1,4 @@
-# Builds and tests the files of a release. docs/releases.md explains them.
+# Builds and tests the files of a release. docs/guides/releases.md explains them.
 
 # Targets of the Dockerfile that `make images` builds, their names, and other options of `docker build`.
 IMAGES ?= control-plane gateway agent mosectl

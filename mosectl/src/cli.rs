@@ -1,4 +1,4 @@
-//! The `mosectl` command: parses arguments and returns the exit codes listed in `docs/mosectl.md`.
+//! The `mosectl` command: parses arguments and returns the exit codes listed in `docs/reference/mosectl.md`.
 
 use std::ffi::OsString;
 

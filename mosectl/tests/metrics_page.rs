@@ -1,4 +1,4 @@
-//! Checks that `docs/metrics.md` matches the metrics in the code. `MOSEC_WRITE_DOCS=1` updates the page.
+//! Checks that `docs/reference/metrics.md` matches the metrics in the code. `MOSEC_WRITE_DOCS=1` updates the page.
 #![allow(clippy::unwrap_used)] // Clippy does not recognize helper functions of tests.
 
 use std::collections::HashSet;
@@ -40,7 +40,7 @@ const PROCESSES: [Process; 4] = [
 const HEAD: &str = "\
 # Metrics
 
-This page lists the Prometheus metrics of each process. To collect and display them, see [Monitor a cluster](monitor.md). To check that a process
+This page lists the Prometheus metrics of each process. To collect and display them, see [Monitor a cluster](../guides/monitor.md). To check that a process
 provides them, run `curl http://HOST:PORT/metrics`.
 
 A metric without a value is left out of the response. Metrics of a pipeline disappear when its last revision is removed, except
@@ -53,7 +53,7 @@ This page is generated from the code with `MOSEC_WRITE_DOCS=1 cargo test -p mose
 const TAIL: &str = "
 ## Workers
 
-An agent includes the metrics that its workers have in the default registry of `prometheus_client`. See [Add your own metrics](monitor.md#add-your-own-metrics).
+An agent includes the metrics that its workers have in the default registry of `prometheus_client`. See [Add your own metrics](../guides/monitor.md#add-your-own-metrics).
 
 | Subject | Rule |
 |---|---|
@@ -69,7 +69,7 @@ An agent includes the metrics that its workers have in the default registry of `
 
 ## Engines
 
-An agent reads `/metrics` of each of its [engines](engines.md) every 5 seconds, and includes the result in its own page. llama.cpp needs `--metrics`.
+An agent reads `/metrics` of each of its [engines](../guides/engines.md) every 5 seconds, and includes the result in its own page. llama.cpp needs `--metrics`.
 
 | Subject | Rule |
 |---|---|
@@ -123,14 +123,14 @@ fn families(process: &Process) -> Vec<MetricDescription> {
 
 #[test]
 fn the_page_matches_the_code() {
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/metrics.md");
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/reference/metrics.md");
     if std::env::var_os("MOSEC_WRITE_DOCS").is_some() {
         std::fs::write(path, render_page()).unwrap();
     }
     let committed = std::fs::read_to_string(path).unwrap_or_default();
     assert!(
         committed == render_page(),
-        "docs/metrics.md is outdated: run `MOSEC_WRITE_DOCS=1 cargo test -p mosectl --test metrics_page`"
+        "docs/reference/metrics.md is outdated: run `MOSEC_WRITE_DOCS=1 cargo test -p mosectl --test metrics_page`"
     );
 }
 

@@ -137,7 +137,7 @@ def test_examples_run_in_the_warm_up_and_in_a_dry_run(service, tmp_path):
 
 
 def test_documented_chat(tmp_path):
-    script = re.search(r"```python\n(.*?)```", (ROOT / "docs/openai.md").read_text(), re.DOTALL)[1]
+    script = re.search(r"```python\n(.*?)```", (ROOT / "docs/guides/openai.md").read_text(), re.DOTALL)[1]
     with Service(tmp_path, script) as service:
         client = openai.OpenAI(base_url=f"{service.url}/v1", api_key="none")
         assert create(client, "shout", "Hello world").choices[0].message.content == "HELLO WORLD "

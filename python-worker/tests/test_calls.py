@@ -202,6 +202,6 @@ def test_call_ends_at_the_timeout_of_its_caller() -> None:
 
 
 def test_example_of_the_manual_works(tmp_path: Path) -> None:
-    script = (ROOT / "docs/calls.md").read_text().split("```python\n")[1].partition("```")[0]
+    script = (ROOT / "docs/guides/calls.md").read_text().split("```python\n")[1].partition("```")[0]
     with Service(tmp_path, script) as service:
         assert call(f"{service.url}/inference", {"query": "red fox", "texts": ["a dog", "a fox"]}) == "a fox"

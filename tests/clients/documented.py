@@ -1,4 +1,4 @@
-"""The code in docs/clients.md, and its results with a model that counts."""
+"""The code in docs/guides/clients.md, and its results with a model that counts."""
 
 import re
 import textwrap
@@ -20,8 +20,8 @@ HELLO_TOKENS = (5, 0)
 
 def snippet(heading: str) -> str:
     """Returns the first block of code after a heading."""
-    found = re.search(rf"\n## {heading}\n.*?```\w+\n(.*?)```", (ROOT / "docs/clients.md").read_text(), re.DOTALL)
-    assert found, f"docs/clients.md has no code after the heading {heading!r}"
+    found = re.search(rf"\n## {heading}\n.*?```\w+\n(.*?)```", (ROOT / "docs/guides/clients.md").read_text(), re.DOTALL)
+    assert found, f"docs/guides/clients.md has no code after the heading {heading!r}"
     return textwrap.dedent(found[1])
 
 

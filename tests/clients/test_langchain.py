@@ -35,7 +35,7 @@ def test_anthropic_stream_is_counted_although_langchain_reads_only_its_last_usag
     answer = first + rest
     assert answer.text == ANSWER
     read, written = tokens(answer)
-    assert read < CHAT_TOKENS[0], "LangChain now reads all input tokens: remove the row from docs/clients.md"
+    assert read < CHAT_TOKENS[0], "LangChain now reads all input tokens: remove the row from docs/guides/clients.md"
     counts.assert_added(qwen=(CHAT_TOKENS[0], written))
 
 

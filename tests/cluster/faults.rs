@@ -1,4 +1,4 @@
-//! Tests the guarantees in `docs/failures.md` for workers that crash, hang or start under load.
+//! Tests the guarantees in `docs/concepts/failures.md` for workers that crash, hang or start under load.
 
 use std::time::{Duration, Instant};
 

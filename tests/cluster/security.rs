@@ -109,7 +109,7 @@ async fn agents_reject_batches_that_the_role_of_the_sender_does_not_allow() -> a
     Ok(())
 }
 
-/// Follows the steps in `docs/access.md` for a stolen certificate.
+/// Follows the steps in `docs/guides/access.md` for a stolen certificate.
 #[tokio::test(flavor = "multi_thread")]
 async fn new_certificate_authority_invalidates_stolen_certificates() -> anyhow::Result<()> {
     let mut cluster = Cluster::start(Options::minimal()).await?;

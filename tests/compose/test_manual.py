@@ -1,4 +1,4 @@
-"""Runs the commands of docs/install-compose.md in a shell. Only `FULL=1` runs those that build images again."""
+"""Runs the commands of docs/guides/install-compose.md in a shell. Only `FULL=1` runs those that build images again."""
 
 import json
 import os
@@ -34,7 +34,7 @@ MOSECTL = "docker-compose run --rm mosectl"
 
 def documented_commands(heading: str) -> list[str]:
     """Returns the commands in a section of the manual, including those in its sentences."""
-    section = (ROOT / "docs/install-compose.md").read_text().split(f"\n## {heading}\n")[1].split("\n## ")[0]
+    section = (ROOT / "docs/guides/install-compose.md").read_text().split(f"\n## {heading}\n")[1].split("\n## ")[0]
     matches = re.findall(r"^ *\$ ((?:.*\\\n)*.*)|`(docker-compose [^`]+)`", section, re.MULTILINE)
     return [block or inline for block, inline in matches]
 

@@ -23,7 +23,7 @@ wait_until = partial(kit.wait_until, timeout=TIMEOUT, pause=0.75)
 
 def documented_commands(heading: str) -> list[str]:
     """Returns the commands in a section of the manual."""
-    page = (ROOT / "docs/install-kubernetes.md").read_text()
+    page = (ROOT / "docs/guides/install-kubernetes.md").read_text()
     section = re.split(r"\n#+ ", page.split(f"# {heading}\n")[1])[0]
     return re.findall(r"^ *\$ ((?:.*\\\n)*.*)", section, re.MULTILINE)
 

@@ -122,7 +122,7 @@ def test_only_volumes_of_the_user_block_cluster_autoscaler() -> None:
 
 
 def test_ingress_of_the_manual_leads_to_the_gateways() -> None:
-    section = (ROOT / "docs/install-kubernetes.md").read_text().split("## Add an Ingress")[1]
+    section = (ROOT / "docs/guides/install-kubernetes.md").read_text().split("## Add an Ingress")[1]
     limit = r"--set=ingress.annotations.nginx\.ingress\.kubernetes\.io/proxy-body-size=8m"
     objects = render(limit, values=section.split("```")[1].removeprefix("yaml"))
     [port] = objects["Service/mosec"]["spec"]["ports"]

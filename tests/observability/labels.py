@@ -14,7 +14,7 @@ from boards import (
     metrics_in,
 )
 
-DOCUMENT = ROOT / "docs/metrics.md"
+DOCUMENT = ROOT / "docs/reference/metrics.md"
 # Prometheus adds these labels to every metric that it scrapes.
 SCRAPE_LABELS = frozenset({"job", "instance"})
 SELECTOR = re.compile(rf"({METRIC_NAME.pattern})(?:\{{([^}}]*)\}})?")
@@ -26,7 +26,7 @@ Labels = Mapping[str, frozenset[str]]
 
 
 def documented_labels() -> dict[str, frozenset[str]]:
-    """Returns the labels of each metric in docs/metrics.md, including those that Prometheus adds."""
+    """Returns the labels of each metric in docs/reference/metrics.md, including those that Prometheus adds."""
     found: dict[str, frozenset[str]] = {}
     for line in DOCUMENT.read_text().splitlines():
         if line.startswith("| `"):

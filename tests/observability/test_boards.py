@@ -27,7 +27,7 @@ from promtool import promtool
 
 BOARDS = load_boards()
 QUERIES = list(load_queries())
-DOCUMENT = ROOT / "docs/metrics.md"
+DOCUMENT = ROOT / "docs/reference/metrics.md"
 UNITS = {"none", "s", "bytes", "Bps", "percentunit", "reqps", "ops", "celsius", "watt"}
 # Metrics in MOSEC's own dashboard (examples/monitor/mosec_dashboard.json), with the corresponding ones of this project.
 METRICS_OF_MOSECS_DASHBOARD = {
@@ -41,7 +41,7 @@ METRICS_OF_MOSECS_DASHBOARD = {
 
 
 def documented_metrics() -> set[str]:
-    """Returns the metrics in docs/metrics.md. They are in the first column of its tables, in backticks."""
+    """Returns the metrics in docs/reference/metrics.md. They are in the first column of its tables, in backticks."""
     cells = [line.split("|")[1] for line in DOCUMENT.read_text().splitlines() if line.startswith("|")]
     return {name for cell in cells for name in re.findall(r"`([a-z_]+)", cell)}
 

@@ -11,7 +11,7 @@ from promtool import promtool
 
 TESTS = sorted((PROMETHEUS / "tests").glob("*.yml"))
 ALERTS = [rule for rule in load_rules() if rule.is_alert]
-DOCUMENT = ROOT / "docs/monitor.md"
+DOCUMENT = ROOT / "docs/guides/monitor.md"
 LABEL = re.compile(r"\$labels\.([a-z_]+)")
 
 

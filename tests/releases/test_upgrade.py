@@ -1,4 +1,4 @@
-"""A cluster of the newest release is upgraded as docs/upgrade.md describes, and no request fails."""
+"""A cluster of the newest release is upgraded as docs/guides/upgrade.md describes, and no request fails."""
 
 import contextlib
 import hashlib
@@ -164,7 +164,7 @@ class Upgrade:
         self.finish_step(f"{name} runs this build")
 
     def add_secrets_key(self) -> None:
-        """Follows the steps for an existing cluster in docs/secrets.md."""
+        """Follows the steps for an existing cluster in docs/guides/secrets.md."""
         self.cluster.mosectl("secret", "keygen", "secrets.key")
         for name in self.cluster.member_names:
             self.cluster.launch(name)

@@ -239,7 +239,7 @@ PROCESSES = [
     ),
     table(
         "Firing alerts",
-        "See docs/monitor.md for the first steps for each alert.",
+        "See docs/guides/monitor.md for the first steps for each alert.",
         ALERT_COLUMNS,
         [
             Column(

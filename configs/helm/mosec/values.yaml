@@ -1,4 +1,4 @@
-# docs/install-kubernetes.md explains these values.
+# docs/guides/install-kubernetes.md explains these values.
 
 # Replaces the name of the release in names and labels, for example in an umbrella chart. Another name is another cluster.
 fullnameOverride: ""
@@ -114,7 +114,7 @@ admin:
     requests: {cpu: 10m, memory: 64Mi}
     limits: {memory: 1Gi}
 
-# Shows the cluster in a browser. It is a container of the admin pod, with its own Service. See docs/console.md.
+# Shows the cluster in a browser. It is a container of the admin pod, with its own Service. See docs/guides/console.md.
 console:
   enabled: true
   # viewer, deployer or admin. Everyone who has the link acts with this role.

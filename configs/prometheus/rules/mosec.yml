@@ -15,7 +15,7 @@ groups:
           description: Prometheus has no target with a job of the cluster, so the other alerts cannot fire.
           action: >-
             Request the URL of `http_sd_configs` from the host of Prometheus. If the status is 503, run `mosectl cluster status`. If you list the
-            targets yourself, check the job names (docs/monitor.md).
+            targets yourself, check the job names (docs/guides/monitor.md).
       # Older versions of Prometheus count the failures of all jobs together, without the label `config`. The second
       # condition excludes servers that use HTTP discovery only for other jobs.
       - alert: MosecDiscoveryFails
@@ -108,7 +108,7 @@ groups:
             then reject its connections.
           action: >-
             Start a member that can renew certificates (`mosectl cluster status`, column CA KEY). Otherwise create a token and let the process
-            join again (docs/access.md, "Certificates").
+            join again (docs/guides/access.md, "Certificates").
 
   - name: mosec-control-plane
     rules:
@@ -232,7 +232,7 @@ groups:
             Nodes to which {{ $labels.job }} on {{ $labels.instance }} cannot connect: {{ $value }}. It sends them no requests.
           action: >-
             Run `mosectl status` to see the nodes and the cause. Check that the agent is running, that UDP port 7443 is open, and that the
-            advertised address is correct (docs/troubleshoot.md, "A node is unreachable").
+            advertised address is correct (docs/guides/troubleshoot.md, "A node is unreachable").
       - alert: MosecLinkLosesPackets
         expr: rate(mosec_link_lost_packets_total[5m]) / (rate(mosec_link_sent_packets_total[5m]) > 10) > 0.02
         for: 10m

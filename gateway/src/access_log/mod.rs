@@ -1,4 +1,4 @@
-//! The optional access log, with one JSON line for each request (`docs/logs.md`).
+//! The optional access log, with one JSON line for each request (`docs/guides/logs.md`).
 //!
 //! The steps of a request call [`record`] to add what they know to its [`Entry`]. They find the entry in a task-local
 //! variable, so their futures and arguments do not grow. When the entry is dropped, its line goes to the [`output`].

@@ -108,7 +108,7 @@ mod tests {
     }
 
     proptest! {
-        /// The tolerance in docs/keys.md, for every window and any distribution of the requests.
+        /// The tolerance in docs/guides/keys.md, for every window and any distribution of the requests.
         #[test]
         fn gateways_together_keep_the_rate(
             rate in 1u32..40,

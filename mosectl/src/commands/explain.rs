@@ -280,7 +280,7 @@ mod tests {
 
     #[test]
     fn every_error_of_the_manual_is_explained() {
-        let rows = include_str!("../../../docs/errors.md").lines();
+        let rows = include_str!("../../../docs/reference/errors.md").lines();
         let rows = rows.filter_map(|row| row.strip_prefix("| `")?.split_once("` | "));
         let errors = rows.filter_map(|(name, rest)| Some((name, rest.get(..3)?.parse::<u16>().ok()?)));
         let errors: Vec<_> = errors.collect();
@@ -295,7 +295,7 @@ mod tests {
         for error in all_errors().filter(|error| error.status >= 400) {
             let retry = format!("{:?}", error.client_retry).to_lowercase();
             let start = format!("| `{}` | {} | {retry} | ", error.name, error.status);
-            let mut rows = include_str!("../../../docs/errors.md").lines();
+            let mut rows = include_str!("../../../docs/reference/errors.md").lines();
             assert!(
                 rows.any(|row| row.starts_with(&start) && row.contains(error.text)),
                 "{start}{}",

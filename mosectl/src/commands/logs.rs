@@ -48,7 +48,7 @@ enum Output {
     /// Human-readable text.
     #[value(alias = "table")]
     Text,
-    /// One JSON object per line, described in docs/mosectl.md.
+    /// One JSON object per line, described in docs/reference/mosectl.md.
     Json,
 }
 

@@ -17,7 +17,7 @@ pub(crate) fn json_schema() -> String {
     root["dependentRequired"] = json!({"max_start_wait": ["idle_timeout"], "script_args": ["script"]});
     root["title"] = json!("Pipeline manifest");
     root["description"] =
-        json!("Describes a pipeline for mosectl deploy. docs/manifest.md explains every key.");
+        json!("Describes a pipeline for mosectl deploy. docs/reference/manifest.md explains every key.");
     root["$defs"] = schema::definitions(map(&stage::table::spread(), &["by"]));
     format!("{root:#}\n")
 }

@@ -1,4 +1,4 @@
-//! Parses pipeline manifests from YAML into a [`PipelineSpec`]. `docs/manifest.md` describes every key.
+//! Parses pipeline manifests from YAML into a [`PipelineSpec`]. `docs/reference/manifest.md` describes every key.
 //!
 //! Parsing has no side effects. It collects all mistakes with their lines and columns. Callers check later whether the
 //! Python classes exist, and report missing ones with [`Manifest::key_errors`], which adds the lines and columns.

@@ -22,7 +22,7 @@ pub(crate) enum Output {
     #[default]
     #[value(alias = "text")]
     Table,
-    /// JSON, described in docs/mosectl.md.
+    /// JSON, described in docs/reference/mosectl.md.
     Json,
 }
 

@@ -215,11 +215,11 @@ mod tests {
 
     #[test]
     fn the_documentation_lists_all_variables() {
-        let text = include_str!("../../../docs/daemons.md");
+        let text = include_str!("../../../docs/reference/daemons.md");
         for pattern in WORKERS.iter().chain(INSTALLERS) {
             assert!(
                 text.contains(&format!("`{pattern}`")),
-                "docs/daemons.md lacks {pattern}"
+                "docs/reference/daemons.md lacks {pattern}"
             );
         }
     }

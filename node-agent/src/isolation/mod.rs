@@ -1,4 +1,4 @@
-//! Keeps the code of a pipeline away from the files of the agent and of other pipelines (ADR 47, docs/security.md).
+//! Keeps the code of a pipeline away from the files of the agent and of other pipelines (ADR 47, docs/concepts/security.md).
 //!
 //! Each worker, engine and installer starts in a [`Sandbox`]. It may read everything except the hidden paths, and write
 //! only to directories of its pipeline. [`rules`] selects the paths, and [`kernel`] turns them into a Landlock ruleset.

@@ -1,4 +1,4 @@
-"""Tests configs/systemd and docs/install-hosts.md with a real systemd on each of three hosts.
+"""Tests configs/systemd and docs/guides/install-hosts.md with a real systemd on each of three hosts.
 
 Needs root, systemd, iproute2, curl, /usr/bin/python3 with venv, `llama-server` of conda-forge on the PATH, and the
 wheel of `make wheel-dev`. The tests run in order on one cluster.
@@ -37,7 +37,7 @@ def test_units_pass_verification(tmp_path):
 
 
 def documented_commands():
-    page = (ROOT / "docs/install-hosts.md").read_text()
+    page = (ROOT / "docs/guides/install-hosts.md").read_text()
     section = page.partition("## Start a cluster")[2].partition("\n## ")[0]
     return re.findall(r"^ *\$ (.*)", section.replace("\\\n", ""), re.MULTILINE)
 

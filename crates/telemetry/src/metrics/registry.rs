@@ -1,6 +1,6 @@
 //! Registry for the metrics of a process.
 //!
-//! It also stores the description of each metric, so that `docs/metrics.md` can be generated from the code.
+//! It also stores the description of each metric, so that `docs/reference/metrics.md` can be generated from the code.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};

@@ -1,4 +1,4 @@
-//! The cluster status for `mosectl status`: the JSON object that `docs/mosectl.md` describes, and its tables.
+//! The cluster status for `mosectl status`: the JSON object that `docs/reference/mosectl.md` describes, and its tables.
 //!
 //! Scripts parse this as JSON, so do not remove or rename fields.
 

@@ -1,4 +1,4 @@
-// The fields of the JSON of `mosectl` that the page reads. docs/mosectl.md describes them.
+// The fields of the JSON of `mosectl` that the page reads. docs/reference/mosectl.md describes them.
 
 /** Null if it is unknown, which is different from zero. */
 export type Figure = number | null;

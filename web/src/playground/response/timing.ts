@@ -1,4 +1,4 @@
-// Groups the entries of `server-timing` by stage. docs/http.md describes them.
+// Groups the entries of `server-timing` by stage. docs/reference/http.md describes them.
 
 export const SEGMENTS = { queue: "Queue", batch: "Batch window", worker: "Worker", other: "Other" };
 export type Segment = keyof typeof SEGMENTS;
