@@ -12,8 +12,6 @@ use crate::connect::Cluster;
 use crate::fetch::whoami::fetch_identity;
 use crate::terminal::{print_to_stderr, sanitize};
 
-/// The account of the consoles of Compose and Helm.
-pub(crate) const ACCOUNT: &str = "user/mosec-console";
 /// Short, because `mosectl ca rotate` waits for the renewal.
 pub(crate) const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// Pause after a refused renewal, so that the attempts do not fill the audit trail.

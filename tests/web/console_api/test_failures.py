@@ -72,3 +72,14 @@ def test_console_of_a_cluster_follows_a_new_authority(member: Cluster) -> None:
     assert member.json("ca", "rotate", "--dir=new-ca")["not_renewed"] == []
     member.mosectl("ca", "rotate", "--finish")
     assert console.call("whoami")["must_renew"] is False
+
+
+def test_stopped_console_does_not_block_a_new_authority(member: Cluster) -> None:
+    member.mosectl("status", "--identity", member.identity("viewer", "mosec-console"))
+    member.wait_until(lambda: "mosec-console" in member.mosectl("identity", "list"), "the identity is known")
+    assert member.json("ca", "rotate", "--dir=new-ca")["not_renewed"] == []
+    assert member.json("ca", "rotate", "--finish")["finished"] is True
+    # This is how Compose starts it again.
+    token = member.mosectl("token", "create", "--role=viewer", "--name=mosec-console")
+    member.mosectl("login", "--token", token, "--identity=console")
+    assert start_console(member, "--identity=console").call("whoami")["must_renew"] is False

@@ -40,6 +40,9 @@ pub use identity::live::{Distrust, IdentityChanges, LiveIdentity};
 pub use identity::pending_key::PendingKey;
 pub use token::{JoinToken, hash_secret};
 
+/// The account of the consoles of Compose and Helm. They renew while they run, and get a new identity when they start.
+pub const CONSOLE_ACCOUNT: &str = "user/mosec-console";
+
 /// Error when creating, reading or writing certificates and keys.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]

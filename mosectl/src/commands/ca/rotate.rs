@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use mosec_types::text::list_some;
-use mosec_wire::tls::ClusterCa;
+use mosec_wire::tls::{CONSOLE_ACCOUNT, ClusterCa};
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 
@@ -83,15 +83,16 @@ async fn start(cluster: &Cluster, dir: &Path, timeout: Duration, output: Output)
 }
 
 /// Returns the accounts that still have the old authority. The console of Compose or Helm renews by itself, and gets some
-/// time for that, so that `--finish` can follow at once.
+/// time for that, so that `--finish` can follow at once. If it is stopped, it needs no renewal.
 async fn accounts_behind(cluster: &Cluster) -> Result<Vec<String>> {
     let deadline = Instant::now() + 5 * console::CHECK_INTERVAL;
     loop {
         let identities = cluster.client.identities().await?.into_iter();
         let behind = identities
             .filter(|known| known.state == "old CA" && !known.account.starts_with("control-plane/"));
-        let behind: Vec<_> = behind.map(|known| sanitize(&known.account)).collect();
-        if behind.iter().all(|account| account != console::ACCOUNT) || Instant::now() >= deadline {
+        let mut behind: Vec<_> = behind.map(|known| sanitize(&known.account)).collect();
+        if behind.iter().all(|account| account != CONSOLE_ACCOUNT) || Instant::now() >= deadline {
+            behind.retain(|account| account != CONSOLE_ACCOUNT);
             return Ok(behind);
         }
         sleep(console::CHECK_INTERVAL / 10).await;

@@ -14,7 +14,7 @@ use mosec_types::feature::Feature;
 use mosec_types::text::with_causes;
 use mosec_types::topology::NodeHealth;
 use mosec_wire::control::{Call as _, Service, proto, with_cause};
-use mosec_wire::tls::{Authorities, ClusterCa, Fingerprint, Identity, Role};
+use mosec_wire::tls::{Authorities, CONSOLE_ACCOUNT, ClusterCa, Fingerprint, Identity, Role};
 use tonic::{Request, Response, Status};
 
 use self::policy::{Goal, Next, Process};
@@ -97,6 +97,7 @@ pub(crate) async fn rotate(
     let not_renewed = identities.filter(|known| {
         [OLD_AUTHORITY, COPIED].contains(&known.state.as_str())
             && !known.account.starts_with("control-plane/")
+            && known.account != CONSOLE_ACCOUNT
             && !departed.contains(&known.account)
     });
     let not_renewed: Vec<_> = not_renewed.map(|known| known.account).collect();
