@@ -1,13 +1,24 @@
 //! TCP ports that a process reserves before it is ready for connections.
 
 use std::io;
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use socket2::{Domain, Protocol, Socket, Type};
 use tokio::net::TcpListener;
 
 /// Maximum number of connections that wait in the kernel until they are accepted.
 const BACKLOG: i32 = 1024;
+
+/// Returns the address at which a client on this host reaches a port. Browsers refuse wildcard addresses.
+pub fn local_address(mut bound: SocketAddr) -> SocketAddr {
+    if bound.ip().is_unspecified() {
+        bound.set_ip(match bound {
+            SocketAddr::V4(_) => Ipv4Addr::LOCALHOST.into(),
+            SocketAddr::V6(_) => Ipv6Addr::LOCALHOST.into(),
+        });
+    }
+    bound
+}
 
 /// A TCP port that is bound but not listening yet. Until [`Port::listen`] is called, the kernel rejects connections
 /// immediately.

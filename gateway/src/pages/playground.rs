@@ -1,7 +1,7 @@
 //! Serves the playground, whose source is in `web/src/playground`.
 
 use std::collections::BTreeMap;
-use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::SocketAddr;
 
 use hyper::HeaderMap;
 use hyper::header::{CACHE_CONTROL, CONTENT_SECURITY_POLICY, HeaderValue};
@@ -48,14 +48,9 @@ pub(super) fn models(shared: &Shared, headers: &HeaderMap) -> HttpResponse {
     response
 }
 
-/// Returns the URL for a browser on the same host. Browsers refuse wildcard addresses.
-pub(crate) fn url(mut address: SocketAddr, has_tls: bool) -> String {
-    if address.ip().is_unspecified() {
-        address.set_ip(match address {
-            SocketAddr::V4(_) => Ipv4Addr::LOCALHOST.into(),
-            SocketAddr::V6(_) => Ipv6Addr::LOCALHOST.into(),
-        });
-    }
+/// Returns the URL for a browser on the same host.
+pub(crate) fn url(address: SocketAddr, has_tls: bool) -> String {
+    let address = mosec_wire::port::local_address(address);
     let scheme = if has_tls { "https" } else { "http" };
     format!("{scheme}://{address}{PLAYGROUND_PATH}")
 }

@@ -12,7 +12,7 @@ pub(crate) mod identity;
 mod sampler;
 pub(crate) mod token;
 
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::SocketAddr;
 use std::sync::Arc;
 
 use anyhow::Context as _;
@@ -68,13 +68,11 @@ pub(crate) async fn listen(address: &str) -> Result<(TcpListener, String)> {
     Ok((listener, url))
 }
 
-/// Returns the URL of the page for `host:port` or a URL. Browsers refuse wildcard addresses.
+/// Returns the URL of the page for `host:port` or a URL.
 pub(crate) fn url_of(address: &str) -> String {
     let address = address.trim().trim_end_matches('/');
     match address.parse::<SocketAddr>() {
-        Ok(bound) if bound.ip().is_unspecified() => {
-            format!("http://{}:{}/", Ipv4Addr::LOCALHOST, bound.port())
-        }
+        Ok(bound) => format!("http://{}/", mosec_wire::port::local_address(bound)),
         _ if address.contains("://") => format!("{address}/"),
         _ => format!("http://{address}/"),
     }

@@ -169,17 +169,7 @@ impl LocalCluster {
 
     /// Returns the URL of the gateway, such as `http://127.0.0.1:8000`.
     pub(crate) fn url(&self) -> String {
-        let mut gateway_address = self.gateway_address;
-        match gateway_address {
-            // Clients cannot connect to a wildcard address.
-            SocketAddr::V4(v4) if v4.ip().is_unspecified() => {
-                gateway_address.set_ip(Ipv4Addr::LOCALHOST.into())
-            }
-            SocketAddr::V6(v6) if v6.ip().is_unspecified() => {
-                gateway_address.set_ip(std::net::Ipv6Addr::LOCALHOST.into())
-            }
-            _ => {}
-        }
+        let gateway_address = mosec_wire::port::local_address(self.gateway_address);
         format!("{}://{gateway_address}", self.gateway_scheme)
     }
 
