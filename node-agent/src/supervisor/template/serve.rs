@@ -36,7 +36,8 @@ pub(in crate::supervisor) struct Template {
     pub(super) bytes: u64,
     gpu_variables: Variables,
     requests: mpsc::Sender<Request>,
-    _directories: Directories,
+    /// Until this is dropped, forks may use the temporary directories, even after the end of the process.
+    _in_use: oneshot::Sender<()>,
 }
 
 struct Request {
@@ -104,13 +105,15 @@ impl TemplateProcess {
         let (requests, receiver) = mpsc::channel(1);
         let pid = self.process.pid().unwrap_or_default();
         let only_in = self.inputs.sandbox.as_ref().map(|sandbox| &*sandbox.temp_dir);
+        let directories = Directories::new(directories, only_in);
+        let (in_use, unused) = oneshot::channel();
         let template = Template {
             inputs: self.inputs.clone(),
             pid,
             bytes: private_bytes(&read_status(pid)),
             gpu_variables: self.gpu_variables.clone(),
             requests,
-            _directories: Directories::new(directories, only_in),
+            _in_use: in_use,
         };
         let (shared, stage, pipeline) = (
             Arc::downgrade(&replica.shared),
@@ -125,6 +128,8 @@ impl TemplateProcess {
                 shared.templates.remove_ended();
             }
             self.end().await;
+            unused.await.ok();
+            tokio::task::spawn_blocking(move || drop(directories)).await.ok();
         });
         Arc::new(template)
     }
