@@ -136,6 +136,15 @@ def test_client_gets_errors_of_the_engine(url, client):
     assert "context size" in raised.value.body["message"]
 
 
+# No setting keeps its gRPC port on loopback, and the traces arrive over HTTP.
+PHOENIX_WITHOUT_GRPC = """
+import contextlib
+from phoenix.server import app, main
+app.GrpcServer = lambda *args, **kwargs: contextlib.nullcontext()
+main.main()
+"""
+
+
 @pytest.fixture
 def phoenix():
     """Returns the URL of a real receiver of traces, which contacts no other host."""
@@ -145,7 +154,7 @@ def phoenix():
         settings |= {"ALLOW_EXTERNAL_RESOURCES": False, "TELEMETRY_ENABLED": False, "DISABLE_AGENT_ASSISTANT": True}
         settings["ALLOWED_SANDBOX_PROVIDERS"] = "NONE"
         env = {f"PHOENIX_{name}": value for name, value in settings.items()}
-        sandbox.spawn("phoenix", ROOT / "target/phoenix-venv/bin/phoenix", "serve", env=env)
+        sandbox.spawn("phoenix", ROOT / "target/phoenix-venv/bin/python", "-c", PHOENIX_WITHOUT_GRPC, "serve", env=env)
         url = f"http://{host}:{port}"
         sandbox.wait_until(lambda: fetch_text(f"{url}/healthz"), "the start of Phoenix", ignore=(OSError,))
         yield url
