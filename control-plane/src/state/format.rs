@@ -62,7 +62,7 @@ pub const THIRD: Format = Format(3);
 /// The fourth format. It adds the `required_features` of pipelines, restarts in place, the list of gateways, and
 /// canaries that stop with their pipeline.
 /// Engines get `include_usage` and `sticky_responses`, and stages get `calls` and `preload`.
-/// `model_files` get paths and URLs, and the revision log gets `stage_nodes`.
+/// `model_files` get paths and URLs, routes get `jobs`, and the revision log gets `stage_nodes`.
 pub const FOURTH: Format = Format(4);
 
 impl Default for Format {
@@ -161,7 +161,7 @@ pub fn feature_format(feature: Feature) -> Format {
         Feature::Secrets | Feature::KeyScopes | Feature::Revocation | Feature::Models => THIRD,
         Feature::IncludeUsage | Feature::StickyResponses | Feature::Calls => FOURTH,
         Feature::ModelPaths | Feature::ModelUrls => FOURTH,
-        Feature::RepoTypes | Feature::Preload => FOURTH,
+        Feature::RepoTypes | Feature::Preload | Feature::Jobs => FOURTH,
     }
 }
 
@@ -275,9 +275,11 @@ fn route_format(route: &RouteSpec) -> Format {
         methods,
         public,
         models,
+        jobs,
     } = route;
     format_if(*public || !methods.is_empty() || !strip.is_empty(), SECOND)
         .max(format_if(!models.is_empty(), feature_format(Feature::Models)))
+        .max(format_if(jobs.is_some(), feature_format(Feature::Jobs)))
 }
 
 fn format_if(is_used: bool, format: Format) -> Format {

@@ -54,6 +54,8 @@ pub enum Feature {
     Calls,
     /// [`StageSpec::preload`](crate::StageSpec::preload).
     Preload,
+    /// [`RouteSpec::jobs`](crate::RouteSpec::jobs).
+    Jobs,
 }
 
 /// Variable of a stage with the features of its class, separated by commas. `class_check.py` sets it.
@@ -66,7 +68,7 @@ impl Feature {
     /// The last feature of 0.2.0. That release must run pipelines with its features, so they are not listed as required.
     const LAST_UNLISTED: Self = Self::ModelFiles;
 
-    const ALL: [Self; 21] = [
+    const ALL: [Self; 22] = [
         Self::Args,
         Self::MaxBatchCost,
         Self::SplitRequest,
@@ -88,6 +90,7 @@ impl Feature {
         Self::ModelUrls,
         Self::Calls,
         Self::Preload,
+        Self::Jobs,
     ];
 
     /// Returns the name in messages between processes, which never changes.
@@ -111,6 +114,7 @@ impl Feature {
             Self::StickyResponses => "sticky_responses",
             Self::Calls => "calls",
             Self::Preload => "preload",
+            Self::Jobs => "jobs",
             Self::RepoTypes => "model_files with types",
             Self::ModelPaths => "model_files with paths",
             Self::ModelUrls => "model_files with URLs",
@@ -159,6 +163,7 @@ impl Feature {
             Self::StickyResponses => engines().any(|engine| engine.sticky_responses),
             Self::Calls => spec.calls().next().is_some(),
             Self::Preload => spec.stages.iter().any(|stage| stage.preload),
+            Self::Jobs => spec.has_jobs(),
             Self::KeyScopes | Self::Revocation => false,
             Self::MaxBatchCost | Self::SplitRequest => spec
                 .stages

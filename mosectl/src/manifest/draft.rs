@@ -210,6 +210,7 @@ impl Draft {
                     methods: route.methods.clone().unwrap_or_default(),
                     public: route.public.unwrap_or_default(),
                     models: route.models.clone().unwrap_or_default(),
+                    jobs: None,
                     path: route
                         .path
                         .clone()

@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use mosec_types::resources::VISIBLE_DEVICES;
-use mosec_types::spec::DEFAULT_DRAIN_TIMEOUT;
 use mosec_types::{ReplicaId, StageKey, Topology};
 use tokio::sync::watch;
 
@@ -68,7 +67,7 @@ impl Replica {
             // The limit includes the arena, because the kernel counts each of its pages for the process that first writes to it.
             memory_limit: declared.map(|bytes| bytes.saturating_add(config.arena.max_bytes as u64)),
             drain_timeout: match stage.max_concurrency {
-                Some(_) => spec.drain_timeout.unwrap_or(DEFAULT_DRAIN_TIMEOUT),
+                Some(_) => spec.drain_time(),
                 None => config.drain_timeout.max(spec.longest_request()),
             },
             stage,

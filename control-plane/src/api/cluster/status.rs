@@ -197,6 +197,8 @@ fn deployment_status(
         unplaced,
         goal: rollout.minimum(),
         load: None,
+        backlogs: Vec::new(),
+        job_problem: None,
         outage: outage.map(|it| it.reason.clone()),
         activity_reason: scaler.and_then(|scaler| scaler.explain_activity(model, rollout, Instant::now())),
         size_reasons: scaler

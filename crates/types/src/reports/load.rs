@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use super::recent::Recent;
 use crate::id::{PipelineName, StageKey};
+use crate::spec::RouteSpec;
 
 /// The measurements of one gateway or agent.
 #[derive(Debug, Clone, PartialEq, Default)]
@@ -18,6 +19,8 @@ pub struct LoadReport {
     pub topology_version: u64,
     /// `None` for processes of earlier releases.
     pub recent: Option<Recent>,
+    /// Only from gateways that have `--job-store`.
+    pub jobs: Option<JobReport>,
 }
 
 /// The requests that one process sends to a stage with `max_replicas`.
@@ -54,4 +57,35 @@ pub struct PipelineUse {
     pub longest_wait: Duration,
     /// Time since the end of the last request. Zero if one is open or held.
     pub idle_for: Duration,
+}
+
+/// A gateway's view of its job store.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct JobReport {
+    /// The ID in the store, which shows whether gateways share it. `None` until the gateway has opened the store.
+    pub store: Option<String>,
+    /// Why the gateway cannot use the store now. It contains no password.
+    pub problem: Option<String>,
+    /// False if the gateway only accepts jobs.
+    pub runs_jobs: bool,
+    /// Routes without unfinished jobs may be missing.
+    pub backlogs: Vec<Backlog>,
+}
+
+/// The unfinished jobs of one route in the whole store, including the lines of bulk work.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Backlog {
+    pub pipeline: PipelineName,
+    pub path: String,
+    /// One of the route's `models`. Empty if it has none.
+    pub model: String,
+    pub queued: u64,
+    pub running: u64,
+}
+
+impl Backlog {
+    /// Returns whether these are jobs of `route`, which belongs to their pipeline.
+    pub fn is_for(&self, route: &RouteSpec) -> bool {
+        self.path == route.path && (self.model.is_empty() || route.models.contains(&self.model))
+    }
 }

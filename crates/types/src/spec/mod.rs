@@ -2,6 +2,7 @@
 
 mod calls;
 mod engine;
+mod jobs;
 mod model_files;
 mod models;
 pub mod requirements;
@@ -24,6 +25,7 @@ pub use self::engine::{
     Affinity, DEFAULT_ENGINE_CONCURRENCY, DEFAULT_ENGINE_ROUTE, DEFAULT_ENGINE_TIMEOUT, DEFAULT_HEALTH_PATH,
     DEFAULT_START_TIMEOUT, EngineRules, EngineSpec,
 };
+pub use self::jobs::{DEFAULT_JOB_KEEP, JobSpec, MAX_PARALLEL_JOBS};
 pub use self::model_files::{MAX_FILE_PATTERNS, MAX_MODEL_REPOS, ModelFiles, ModelKind};
 pub use self::models::{MAX_MODEL_BYTES, MAX_MODELS, MODELS_PATH};
 use self::rollout::{MIN_STEP_TIMEOUT, RolloutSpec, optional_millis};
@@ -84,7 +86,7 @@ pub struct PipelineSpec {
     /// The service's OpenAPI document as JSON. If `None`, the gateway generates one from the routes.
     #[serde(default)]
     pub openapi: Option<String>,
-    /// Time for which requests that have a connection continue when their replica stops. `None`: [`DEFAULT_DRAIN_TIMEOUT`].
+    /// Time for which jobs and requests that have a connection continue when their replica stops. See [`Self::drain_time`].
     #[serde(default, skip_serializing_if = "Option::is_none", with = "optional_millis")]
     pub drain_timeout: Option<Duration>,
     /// Whether requests need an API key.
@@ -164,14 +166,15 @@ impl PipelineSpec {
     ///
     /// Each event of a stream extends the deadline of its request. So a stream can exceed `timeout`, but at most by the
     /// timeout of one `forward` call of its stage. Requests with a connection have no limit, but when a replica stops, they end
-    /// after `drain_timeout`.
+    /// after `drain_timeout`. The same applies to jobs.
     pub fn longest_request(&self) -> Duration {
         let last_stages = self.routes.iter().filter_map(|route| self.stage(route.last()?));
         let longest = last_stages.filter_map(|stage| match stage.max_concurrency {
-            Some(_) => Some(self.drain_timeout.unwrap_or(DEFAULT_DRAIN_TIMEOUT)),
+            Some(_) => Some(self.drain_time()),
             None => stage.streaming.then_some(stage.timeout),
         });
-        self.timeout + longest.max().unwrap_or_default()
+        let of_jobs = self.has_jobs().then(|| self.drain_time());
+        self.timeout + longest.chain(of_jobs).max().unwrap_or_default()
     }
 
     /// Returns how long the replicas of a rollout step may take to become ready, unless the user sets a limit: the longest
@@ -189,12 +192,13 @@ impl PipelineSpec {
 
     /// Returns the stages whose own timeout has no effect, because the request's timeout expires first.
     ///
-    /// Leaves out stages that only get calls, because a call has the deadline of its caller.
+    /// Leaves out stages that only get calls, because a call has the deadline of its caller, and stages that get jobs.
     pub fn stages_with_unused_timeout(&self) -> impl Iterator<Item = &StageSpec> {
         (0..=u16::MAX)
             .map(StageIndex)
             .zip(&self.stages)
             .filter(|&(index, _)| self.has_route(index) || !self.is_called(index))
+            .filter(|(index, _)| !self.job_routes().any(|route| route.stages.contains(index)))
             .map(|(_, stage)| stage)
             .filter(|stage| stage.exceeds_request_timeout(self.timeout))
     }
@@ -308,6 +312,7 @@ impl PipelineSpec {
             );
         }
         self.validate_calls(problems);
+        self.validate_jobs(problems);
         self.validate_shared_paths(problems);
         self.validate_public_models(problems);
         self.validate_include_usage(problems);

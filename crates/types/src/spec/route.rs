@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
-use super::Problems;
+use super::{JobSpec, Problems};
 use crate::id::StageIndex;
 
 /// Position of a route in its pipeline, counted from zero.
@@ -46,6 +46,9 @@ pub struct RouteSpec {
     /// Values of a request's field `model` that select this route. If empty, the route gets all requests of its path.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub models: Vec<String>,
+    /// If set, the route also accepts jobs.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub jobs: Option<JobSpec>,
 }
 
 impl RouteSpec {

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use mosec_types::load::{LoadReport, PipelineUse, PoolLoad, QueueLoad};
+use mosec_types::load::{Backlog, JobReport, LoadReport, PipelineUse, PoolLoad, QueueLoad};
 use mosec_types::units::to_millis;
 use mosec_types::{PipelineName, Revision, StageIndex, StageKey};
 
@@ -10,6 +10,10 @@ use crate::control::proto;
 
 /// Limit of all times, ten years. Sums and products of longer ones could overflow.
 const MAX_MILLIS: u64 = 10 * 365 * 24 * 3600 * 1000;
+/// Limit of the jobs of a route, so that sums cannot overflow.
+const MAX_JOBS: u64 = 1 << 32;
+/// Limit of the texts about a job store, which the status repeats for each pipeline.
+const MAX_TEXT_CHARS: usize = 400;
 
 impl From<&LoadReport> for proto::LoadReport {
     fn from(report: &LoadReport) -> Self {
@@ -39,6 +43,7 @@ impl From<&LoadReport> for proto::LoadReport {
             pipelines: report.pipelines.iter().map(pipeline).collect(),
             topology_version: report.topology_version,
             recent: report.recent.as_ref().map(Into::into),
+            jobs: report.jobs.as_ref().map(Into::into),
         }
     }
 }
@@ -79,6 +84,51 @@ impl From<&proto::LoadReport> for LoadReport {
             pipelines: message.pipelines.iter().filter_map(pipeline).collect(),
             topology_version: message.topology_version,
             recent: message.recent.as_ref().map(Into::into),
+            jobs: message.jobs.as_ref().map(Into::into),
+        }
+    }
+}
+
+impl From<&JobReport> for proto::JobReport {
+    fn from(report: &JobReport) -> Self {
+        Self {
+            store: report.store.clone(),
+            problem: report.problem.clone(),
+            runs_jobs: report.runs_jobs,
+            backlogs: report.backlogs.iter().map(Into::into).collect(),
+        }
+    }
+}
+
+impl From<&Backlog> for proto::Backlog {
+    fn from(backlog: &Backlog) -> Self {
+        Self {
+            pipeline: backlog.pipeline.to_string(),
+            path: backlog.path.clone(),
+            model: backlog.model.clone(),
+            queued: backlog.queued,
+            running: backlog.running,
+        }
+    }
+}
+
+impl From<&proto::JobReport> for JobReport {
+    fn from(message: &proto::JobReport) -> Self {
+        let shorten = |text: &str| text.chars().take(MAX_TEXT_CHARS).collect::<String>();
+        let backlog = |it: &proto::Backlog| {
+            Some(Backlog {
+                pipeline: PipelineName::new(&it.pipeline).ok()?,
+                path: it.path.clone(),
+                model: it.model.clone(),
+                queued: it.queued.min(MAX_JOBS),
+                running: it.running.min(MAX_JOBS),
+            })
+        };
+        Self {
+            store: message.store.as_deref().map(shorten),
+            problem: message.problem.as_deref().map(shorten),
+            runs_jobs: message.runs_jobs,
+            backlogs: message.backlogs.iter().filter_map(backlog).collect(),
         }
     }
 }
@@ -137,6 +187,18 @@ mod tests {
             pipelines: [("p".parse().unwrap(), used)].into(),
             topology_version: 9,
             recent: Some(Default::default()),
+            jobs: Some(JobReport {
+                store: Some("a".into()),
+                problem: Some("full".into()),
+                runs_jobs: true,
+                backlogs: vec![Backlog {
+                    pipeline: "p".parse().unwrap(),
+                    path: "/v1".into(),
+                    model: "m".into(),
+                    queued: 10,
+                    running: 11,
+                }],
+            }),
         };
         let mut message = proto::LoadReport::from(&report);
         for arrivals in [f64::NAN, f64::INFINITY, -1.0] {

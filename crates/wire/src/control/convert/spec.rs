@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use mosec_types::feature::Feature;
 use mosec_types::spec::{
-    Batching, Delivery, EngineRules, EngineSpec, ModelFiles, PythonSource, SecretUse, Spread,
+    Batching, Delivery, EngineRules, EngineSpec, JobSpec, ModelFiles, PythonSource, SecretUse, Spread,
 };
 use mosec_types::units::to_millis;
 use mosec_types::{KeyPolicy, PipelineSpec, RouteSpec, StageSpec};
@@ -431,6 +431,10 @@ impl From<&RouteSpec> for proto::RouteSpec {
             methods: route.methods.clone(),
             public: route.public,
             models: route.models.clone(),
+            jobs: route.jobs.map(|jobs| proto::JobSpec {
+                keep_ms: jobs.keep.map(to_millis),
+                parallel: jobs.parallel,
+            }),
         }
     }
 }
@@ -455,6 +459,10 @@ impl TryFrom<proto::RouteSpec> for RouteSpec {
             methods: message.methods,
             public: message.public,
             models: message.models,
+            jobs: message.jobs.map(|jobs| JobSpec {
+                keep: jobs.keep_ms.map(Duration::from_millis),
+                parallel: jobs.parallel,
+            }),
         })
     }
 }
