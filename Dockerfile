@@ -22,11 +22,13 @@ RUN mkdir -p /out/bin /out/wheel \
 # External dependencies have their own layer, which is rebuilt only if a Cargo.toml or Cargo.lock changes.
 COPY configs/docker/dependencies.sh configs/docker/
 COPY Cargo.toml Cargo.lock ./
+COPY .cargo/config.toml .cargo/
 COPY bench/axum/Cargo.toml bench/axum/
 COPY crates/bundle/Cargo.toml crates/bundle/
 COPY crates/commit/Cargo.toml crates/commit/
 COPY crates/dispatch/Cargo.toml crates/dispatch/
 COPY crates/files/Cargo.toml crates/files/
+COPY crates/jobs/Cargo.toml crates/jobs/
 COPY crates/shm-ring/Cargo.toml crates/shm-ring/
 COPY crates/telemetry/Cargo.toml crates/telemetry/
 COPY crates/types/Cargo.toml crates/types/

@@ -18,4 +18,4 @@ mkdir -p tests/harness tests/cluster tests/architecture
 cargo build --release --locked -p mosectl -p mosec-gateway -p mosec-node-agent -p mosec-control-plane
 # Delete the stubs' build output. Otherwise Cargo considers it newer than the code that is copied over the stubs.
 cargo clean --release -p mosec-types -p mosec-files -p mosec-commit -p mosec-bundle -p mosec-wire -p mosec-dispatch -p mosec-shm-ring -p mosec-telemetry \
-  -p mosec-gateway -p mosec-node-agent -p mosec-control-plane -p mosectl
+  -p mosec-jobs -p mosec-gateway -p mosec-node-agent -p mosec-control-plane -p mosectl

@@ -5,13 +5,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::workspace::{cargo_metadata, rows, text};
 
 /// Allowed dependencies of each crate on other crates of this workspace, including indirect ones.
-const ALLOWED_DEPENDENCIES: [(&str, &[&str]); 15] = [
+const ALLOWED_DEPENDENCIES: [(&str, &[&str]); 16] = [
     ("mosec-types", &[]),
     ("mosec-files", &[]),
     ("mosec-commit", &[]),
     ("mosec-bundle", &["mosec-types", "mosec-files"]),
     ("mosec-shm-ring", &["mosec-types"]),
     ("mosec-wire", &["mosec-types", "mosec-files", "mosec-shm-ring"]),
+    ("mosec-jobs", &["mosec-files", "mosec-wire"]),
     ("mosec-telemetry", &["mosec-types", "mosec-wire"]),
     (
         "mosec-dispatch",
@@ -25,6 +26,7 @@ const ALLOWED_DEPENDENCIES: [(&str, &[&str]); 15] = [
             "mosec-commit",
             "mosec-wire",
             "mosec-dispatch",
+            "mosec-jobs",
             "mosec-telemetry",
         ],
     ),

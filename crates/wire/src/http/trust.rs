@@ -21,26 +21,36 @@ pub enum Trust {
     System,
     /// Those of the authorities in a PEM file, which may also contain a server's self-signed certificate.
     File(PathBuf),
+    /// Those of the authorities in a PEM file, for any name.
+    FileForAnyName(PathBuf),
+    /// All certificates whose private key the server has. Channel binding relies on that proof.
+    AnyWithKey,
     /// All certificates, for any name.
     Any,
 }
 
 impl Trust {
-    pub(super) fn client_config(&self) -> io::Result<ClientConfig> {
+    /// Returns the settings of a TLS client. Blocks while it reads certificates.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if the file is unreadable or has no valid certificate.
+    pub fn client_config(&self) -> io::Result<ClientConfig> {
         let trusted = match self {
             // A host without certificates can still use plain HTTP.
             Self::System => rustls_native_certs::load_native_certs().certs,
-            Self::File(path) => read_certificates(path)?,
-            Self::Any => Vec::new(),
+            Self::File(path) | Self::FileForAnyName(path) => read_certificates(path)?,
+            Self::Any | Self::AnyWithKey => Vec::new(),
         };
         let mut roots = RootCertStore::empty();
         roots.add_parsable_certificates(trusted.iter().cloned());
-        if matches!(self, Self::File(_)) && roots.is_empty() {
+        if matches!(self, Self::File(_) | Self::FileForAnyName(_)) && roots.is_empty() {
             return Err(io::Error::other("it contains no certificate in PEM format"));
         }
         let provider = provider();
         let verifier = Verifier {
-            roots: (*self != Self::Any).then_some(roots),
+            roots: (!matches!(self, Self::Any | Self::AnyWithKey)).then_some(roots),
+            trust: self.clone(),
             trusted,
             algorithms: provider.signature_verification_algorithms,
         };
@@ -63,6 +73,7 @@ fn read_certificates(path: &Path) -> io::Result<Vec<CertificateDer<'static>>> {
 struct Verifier {
     /// If `None`, all certificates are accepted.
     roots: Option<RootCertStore>,
+    trust: Trust,
     trusted: Vec<CertificateDer<'static>>,
     algorithms: WebPkiSupportedAlgorithms,
 }
@@ -88,7 +99,9 @@ impl ServerCertVerifier for Verifier {
                 }
                 result => result?,
             }
-            verify_server_name(&parsed, name)?;
+            if !matches!(self.trust, Trust::FileForAnyName(_)) {
+                verify_server_name(&parsed, name)?;
+            }
         }
         Ok(ServerCertVerified::assertion())
     }
@@ -99,9 +112,9 @@ impl ServerCertVerifier for Verifier {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        match self.roots {
-            Some(_) => verify_tls12_signature(message, certificate, signature, &self.algorithms),
-            None => Ok(HandshakeSignatureValid::assertion()),
+        match self.trust {
+            Trust::Any => Ok(HandshakeSignatureValid::assertion()),
+            _ => verify_tls12_signature(message, certificate, signature, &self.algorithms),
         }
     }
 
@@ -111,9 +124,9 @@ impl ServerCertVerifier for Verifier {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        match self.roots {
-            Some(_) => verify_tls13_signature(message, certificate, signature, &self.algorithms),
-            None => Ok(HandshakeSignatureValid::assertion()),
+        match self.trust {
+            Trust::Any => Ok(HandshakeSignatureValid::assertion()),
+            _ => verify_tls13_signature(message, certificate, signature, &self.algorithms),
         }
     }
 
@@ -159,6 +172,7 @@ mod tests {
             roots.add(trusted.clone()).unwrap();
             let verifier = Verifier {
                 roots: Some(roots),
+                trust: Trust::System,
                 trusted: vec![trusted.clone()],
                 algorithms: provider().signature_verification_algorithms,
             };
