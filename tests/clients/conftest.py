@@ -1,4 +1,4 @@
-"""Serves the models of docs/guides/clients.md twice: with llama.cpp on a cluster, and with workers in `python server.py`."""
+"""Serves the models of docs/guides/clients.md with llama.cpp on a cluster, and with workers in `python server.py`."""
 
 import os
 import secrets

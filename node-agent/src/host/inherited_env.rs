@@ -5,6 +5,7 @@ use std::ffi::OsStr;
 use tokio::process::Command;
 
 /// Variables that workers receive. A name that ends with `*` stands for all names with this prefix.
+/// `make reference` copies this list and its comments to the manual.
 const WORKERS: &[&str] = &[
     // System
     "PATH",
@@ -89,6 +90,8 @@ const INSTALLERS: &[&str] = &["PIP_*", "UV_*"];
 const JOIN_TOKEN: &str = "MOSEC_JOIN_TOKEN";
 /// Variable with the API keys of `python server.py`. It is not passed on even if all others are.
 pub const KEYS_VARIABLE: &str = "MOSEC_KEYS";
+/// Variable with the job store of a gateway, which may contain a password. It is not passed on either.
+const JOB_STORE: &str = "MOSEC_JOB_STORE";
 
 /// Environment variables that workers and the installation of requirements inherit from the agent.
 #[derive(Debug, Clone)]
@@ -122,7 +125,7 @@ impl InheritedEnv {
                 .env_clear()
                 .envs(std::env::vars_os().filter(|(name, _)| is_inherited(name)));
         }
-        command.env_remove(KEYS_VARIABLE);
+        command.env_remove(KEYS_VARIABLE).env_remove(JOB_STORE);
         command
     }
 }
@@ -210,17 +213,6 @@ mod tests {
         }
         for invalid in ["", "*", "A=b", "A*B", "A B", "MOSEC_JOIN_TOKEN"] {
             assert!(parse_pattern(invalid).is_err(), "{invalid}");
-        }
-    }
-
-    #[test]
-    fn the_documentation_lists_all_variables() {
-        let text = include_str!("../../../docs/reference/daemons.md");
-        for pattern in WORKERS.iter().chain(INSTALLERS) {
-            assert!(
-                text.contains(&format!("`{pattern}`")),
-                "docs/reference/daemons.md lacks {pattern}"
-            );
         }
     }
 }

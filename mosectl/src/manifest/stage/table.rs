@@ -34,27 +34,30 @@ fn basics() -> Vec<Setting> {
         Key::text("name")
             .with("minLength", 1)
             .with("maxLength", 200)
-            .help("Unique in the pipeline.")
+            .help("Name in routes, metrics and commands, unique in the pipeline.")
             .read_first(),
         Key::text("worker")
             .with("pattern", "^[^:]+:[^:]+$")
-            .help("module:Class of a subclass of mosec.Worker.")
+            .help("`module:Class` of a subclass of `mosec.Worker`. A stage needs this or `engine`.")
             .read_first()
             .show(|stage| {
                 let class = format!("{}:{}", stage.module, stage.class);
                 stage.engine.is_none().then(|| Shown::plain(class))
             }),
         Key::new("args", json!({"type": "object"}))
-            .help("Keyword arguments for __init__ of the worker class, as JSON values.")
+            .help("Keyword arguments for `__init__` of the worker class, as JSON values.")
             .read(|stage, Args(args)| stage.args = args),
         Key::new("calls", texts.clone())
-            .help("Stages that the worker calls, by the argument of __init__ that gets the handle.")
+            .help(
+                "Stages that the worker calls. With `{score: rerank}`, `__init__` gets a handle of the \
+                 stage `rerank` as its argument `score`.",
+            )
             .read_into_draft(|draft, calls| draft.calls = calls),
         Key::text("engine")
             .with("pattern", r"\{(socket|port)\}")
             .help(
-                "Command that starts an HTTP server, instead of a worker. {socket} or {port} is the \
-                 address on which it must listen.",
+                "Command that starts an HTTP server instead of a worker, without a shell. The server must \
+                 listen on the Unix socket `{socket}`, or on `{port}` of 127.0.0.1.",
             )
             .read_first()
             .show(|stage| Some(Shown::plain(&stage.engine.as_ref()?.command))),
@@ -66,7 +69,10 @@ fn basics() -> Vec<Setting> {
         Key::count("max_batch_size")
             .with("maximum", MAX_BATCH_SIZE)
             .with("default", 1)
-            .help("Maximum number of requests in one call of forward.")
+            .help(
+                "Maximum number of requests in one call of `forward`. With 1, `forward` gets a single \
+                 item instead of a list.",
+            )
             .read_for_batches(|stage, count| stage.max_batch_size = count),
         Key::time("max_wait")
             .with("default", "10ms")
@@ -74,33 +80,51 @@ fn basics() -> Vec<Setting> {
             .read_for_batches(|stage, time| stage.max_wait = time),
         Key::choice("batching", &["window", "adaptive"])
             .with("default", "window")
-            .help("When an incomplete batch starts.")
+            .help(
+                "When an incomplete batch starts: `window` waits for `max_wait`, and `adaptive` starts at \
+                 once if a worker is idle.",
+            )
             .read_for_batches(|stage, batching| stage.batching = batching),
         Key::time("timeout")
             .above_zero()
             .with("default", "3s")
             .help(
-                "Maximum time of one call of forward. For an engine: longest time without data, 10m by \
-                 default.",
+                "Maximum time of one call of `forward`. With `calls`, the timeouts of the callees are \
+                 added to the default. For an engine, it limits the time in the queue and then the time \
+                 without data, by default to 10m.",
             )
             .read(|stage, time| stage.timeout = time),
         Key::new(
             "env",
             json!({"oneOf": [env::schema(), {"type": "array", "items": env::schema()}]}),
         )
-        .help("Environment variables: one map for all replicas, or one map for each.")
+        .help(
+            "Environment variables: one map for all replicas, or one map for each. A value may be \
+             `{secret: NAME}`, or `{secret_file: NAME}` for the path of a file with the secret. \
+             Viewers can read all other values.",
+        )
         .read_into_draft(|draft, Env { plain, secrets }| {
             (draft.env, draft.spec.secrets) = (Some(plain), secrets)
         }),
         Key::new("model_files", model_files::schema())
-            .help("Repositories on the Hugging Face Hub that a node downloads before a replica starts.")
+            .help(
+                "Repositories on the Hugging Face Hub, paths and URLs whose files a node downloads before \
+                 a replica starts.",
+            )
             .read(|stage, Repos(repos)| stage.model_files = repos),
         Key::new("node_selector", texts)
-            .help("Labels that a node must have to run this stage.")
+            .help(
+                "Labels that a node must have to run this stage. The label `node` is the name of the \
+                 node.",
+            )
             .read(|stage, labels| stage.node_selector = labels),
         Key::choice("delivery", &["retry", "at_most_once"])
             .with("default", "retry")
-            .help("Whether a request is retried if its replica fails before it has responded.")
+            .help(
+                "Whether a request is retried if its replica fails before it has responded. With \
+                 `at_most_once`, it also fails with the node of an earlier stage, because it may have \
+                 reached this one. By default, engines repeat only harmless requests.",
+            )
             .read(|stage, delivery| {
                 stage.delivery = delivery;
                 if let Some(engine) = &mut stage.engine {
@@ -126,14 +150,20 @@ pub(crate) fn resources() -> Vec<Setting> {
     vec![
         Key::new("gpus", fraction.clone())
             .with("maximum", MAX_GPUS)
-            .help("GPUs of each replica: a whole number, or a fraction to share one. 0 hides all GPUs.")
+            .help(
+                "GPUs of each replica: a whole number, or a fraction to share one. 0 hides all GPUs. \
+                 Without this key, a replica reserves no GPU, but can see them.",
+            )
             .read_into_draft(|draft, Parts::<WHOLE_GPU>(parts)| {
                 draft.spec.needs.gpus = parts;
                 draft.hides_gpus = parts == 0;
             })
             .show(|stage| Shown::parts(stage.needs.gpus, WHOLE_GPU)),
         Key::size("gpu_memory")
-            .help("Memory that each GPU must have.")
+            .help(
+                "Memory that each GPU must have. For a fraction of a GPU, the replica reserves this much \
+                 on it.",
+            )
             .read(|stage, Size(bytes)| stage.needs.gpu_memory = bytes)
             .show(|stage| Shown::size(stage.needs.gpu_memory)),
         Key::new("cpus", fraction)
@@ -169,10 +199,10 @@ pub(in crate::manifest) fn spread() -> Vec<Key> {
         Key::text("by")
             .with("minLength", 1)
             .with("maxLength", 200)
-            .help("Label of nodes, or node for single nodes."),
+            .help("Label of nodes, such as `zone`, or `node` for single nodes."),
         Key::count("max").with("maximum", MAX_REPLICAS).help(
             "Maximum number of replicas on all nodes with the same value. Without it, replicas are \
-             spread as evenly as possible.",
+             spread as evenly as possible. Nodes without the label are then used last.",
         ),
     ]
 }
@@ -182,11 +212,11 @@ pub(crate) fn limits() -> Vec<Setting> {
     vec![
         Key::count("max_replicas")
             .with("maximum", MAX_REPLICAS)
-            .help("If set, the number of replicas follows the load, between replicas and this.")
+            .help("If set, the number of replicas follows the load, between `replicas` and this.")
             .read(|stage, count| stage.max_replicas = Some(count)),
         Key::share("target_load")
             .with("default", "70%")
-            .help("Share of its capacity that each replica of a stage with max_replicas should use.")
+            .help("Share of its capacity that each replica should use.")
             .read(|stage, Share(share)| stage.target_load = Some(share))
             .show(|stage| {
                 Some(Shown::plain(format!(
@@ -198,7 +228,8 @@ pub(crate) fn limits() -> Vec<Setting> {
             .with("maximum", MAX_CONCURRENCY)
             .help(
                 "Maximum number of requests that one replica has at the same time. The default is 1 for \
-                 workers, 64 with calls, and 256 for engines.",
+                 workers, 64 with calls, and 256 for engines. A worker needs an async `forward` for more \
+                 than 1.",
             )
             .read(|stage, count| stage.max_concurrency = Some(count)),
         Key::count("max_requests")
@@ -206,12 +237,15 @@ pub(crate) fn limits() -> Vec<Setting> {
             .read(|stage, count| stage.max_requests = Some(count)),
         Key::size("max_memory")
             .above_zero()
-            .help("Private memory above which a worker process is replaced.")
+            .help("Private memory, including child processes, above which a worker process is replaced.")
             .read(|stage, Size(bytes)| stage.max_memory = Some(bytes)),
         Key::time("start_timeout")
             .above_zero()
             .with("default", "30m")
-            .help("Maximum time until a worker or an engine is ready.")
+            .help(
+                "Maximum time until a worker or an engine is ready. A worker is killed after it only if \
+                 you set the key.",
+            )
             .read(|stage, time| match &mut stage.engine {
                 Some(engine) => engine.start_timeout = time,
                 None => stage.start_timeout = Some(time),
@@ -219,7 +253,10 @@ pub(crate) fn limits() -> Vec<Setting> {
             .show(|stage| Some(Shown::Time(stage.engine.as_ref()?.start_timeout))),
         Key::flag("preload")
             .with("default", false)
-            .help("Whether a node imports the module of the worker once, and forks its processes from there.")
+            .help(
+                "Whether a node imports the module of the worker once, and forks its processes from \
+                 there. The `env` of the replicas may differ only in `CUDA_VISIBLE_DEVICES`.",
+            )
             .read(|stage, is_on| stage.preload = is_on),
     ]
 }
@@ -238,7 +275,7 @@ fn engines() -> Vec<Setting> {
             .show(|stage| Some(Shown::plain(&stage.engine.as_ref()?.health))),
         Key::text("affinity")
             .with("pattern", any_case("^(prompt|(header|cookie):[^ ]+)$"))
-            .help("Sends related requests to the same engine: prompt, header:NAME or cookie:NAME.")
+            .help("Sends related requests to the same engine: `prompt`, `header:NAME` or `cookie:NAME`.")
             .read_for_engine(|engine, affinity| engine.affinity = Some(affinity))
             .show(|stage| stage.engine.as_ref()?.affinity.as_ref().map(Shown::plain)),
         Key::flag("strict_health")
@@ -258,15 +295,15 @@ fn engines() -> Vec<Setting> {
             .show(|stage| (!rules(stage)?.check_forwarded).then(|| Shown::plain(true))),
         Key::flag("redirect_root")
             .with("default", true)
-            .help(
-                "Whether a browser that opens the path strip is redirected to this path with a final \
-                 slash.",
-            )
+            .help("Whether a browser is redirected from the path `strip`, such as `/app`, to `/app/`.")
             .read_for_engine(|engine, redirects| engine.rules.redirect_root = redirects)
             .show(|stage| (!rules(stage)?.redirect_root).then(|| Shown::plain(false))),
         Key::flag("include_usage")
             .with("default", false)
-            .help("Whether gateways ask the engine for the usage of all streams, to count their tokens.")
+            .help(
+                "Whether gateways ask the engine for the usage of all streams, to count their tokens. A \
+                 route of the stage needs `models`.",
+            )
             .read_for_engine(|engine, is_on| engine.include_usage = is_on)
             .show(|stage| stage.engine.as_ref()?.include_usage.then(|| Shown::plain(true))),
         Key::flag("sticky_responses")

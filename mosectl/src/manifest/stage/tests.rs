@@ -47,16 +47,3 @@ fn numbers_sizes_and_times_are_shown_as_they_were_read() {
         assert!(found.contains(&(key.name, shown)), "{}: {found:?}", key.name);
     }
 }
-
-#[test]
-fn the_manual_has_a_row_for_each_setting() {
-    let manual = include_str!("../../../../docs/reference/manifest.md");
-    for Setting { key, .. } in table::ALL.iter() {
-        let row = format!("\n| `{}` |", key.name);
-        assert!(
-            manual.contains(&row),
-            "add `{}` to docs/reference/manifest.md",
-            key.name
-        );
-    }
-}
