@@ -2,6 +2,7 @@
 
 import contextlib
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -15,6 +16,11 @@ CANNOT_RUN = 77
 # About twice what the longest step needs. A step that hangs must leave time for the others and for the report.
 TIME_LIMIT = "40m"
 TIMED_OUT = 124
+REPEATED_LINES = 40
+# Lines in which pytest, nextest, compilers and make report a failure. A panic has its message in the next lines.
+FAILURE = re.compile(
+    r"^(?:FAILED |ERROR |E  |error| +(?:FAIL|TIMEOUT|SIG\w+) \[|make.*\*\*\*|.* panicked at .*\n).*", re.M
+)
 
 
 @dataclass(frozen=True)
@@ -84,6 +90,9 @@ def run(steps: Sequence[Step], logs: Path | None, allowed_skips: Path) -> int:
             results.append(Result(step.name, "FAILED: interrupted", start - began, time.monotonic() - start, 0))
     has_failed = bool(waiting) or any(result.has_failed for result in results)
     total = Result("machine", "FAILED" if has_failed else "passed", 0, time.monotonic() - began, _busy_seconds() - busy)
+    for result in results:
+        if logs and result.has_failed:
+            _repeat_failures(logs / f"{result.name}.log")
     _print_table([*sorted(results, key=lambda result: result.start), total])
     return int(has_failed)
 
@@ -101,6 +110,13 @@ def _busy_seconds() -> float:
     """Returns the CPU time of the machine. Unlike that of a step, it includes containers and orphaned processes."""
     user, nice, system, _idle, _disk, irq, softirq = map(int, Path("/proc/stat").read_text().split()[1:8])
     return (user + nice + system + irq + softirq) / os.sysconf("SC_CLK_TCK")
+
+
+def _repeat_failures(log: Path) -> None:
+    """Prints the failures of a step again, because a long output is often cut to its end."""
+    print(f"\n==== failures in {log}")
+    for line in FAILURE.findall(log.read_text(errors="replace"))[-REPEATED_LINES:]:
+        print(line[:400])
 
 
 def _print_table(results: Sequence[Result]) -> None:

@@ -16,6 +16,7 @@ def run_steps(directory, steps):
     code = f"from runner import *; sys.exit(run([Step(*step) for step in {steps!r}], Path(), Path('allowed')))"
     env = {"PYTHONPATH": str(CI), "PATH": "/usr/bin:/bin"}
     done = subprocess.run([sys.executable, "-c", code], cwd=directory, env=env, capture_output=True, text=True)
+    (directory / "output").write_text(done.stdout)
     rows = re.findall(r"^(\S+) +\d+:\d\d +\d+:\d\d +(\d+:\d\d)  (\w+)", done.stdout, re.MULTILINE)
     return done.returncode, {name: (cpu, result) for name, cpu, result in rows}
 
@@ -33,3 +34,9 @@ def test_a_step_waits_for_its_share_and_has_its_own_cpu_time(tmp_path):
     busy = "(ulimit -t 1; while :; do :; done); touch done"
     _, table = run_steps(tmp_path, [("busy", busy, (), 60), ("next", "test -e done", (), 60)])
     assert (table["busy"], table["next"]) == (("0:01", "passed"), ("0:00", "passed"))
+
+
+def test_failures_are_repeated_after_the_output_of_all_steps(tmp_path):
+    run_steps(tmp_path, [("first", "echo noise; echo FAILED test_a; false"), ("later", "true", ("first",))])
+    end = (tmp_path / "output").read_text().partition("==== later passed")[2]
+    assert "FAILED test_a" in end and "noise" not in end
