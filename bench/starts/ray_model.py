@@ -50,7 +50,9 @@ def main() -> None:
         # Ray begins with an idle process for each CPU, and does not replace those that actors take.
         cpus = options.spares + OTHER_PROCESSES
         os.environ.update(
-            RAY_preload_python_modules="ray.serve,sentence_transformers", RAY_num_workers_soft_limit=str(cpus)
+            RAY_preload_python_modules="ray.serve,sentence_transformers",
+            RAY_num_workers_soft_limit=str(cpus),
+            RAY_worker_maximum_startup_concurrency=str(cpus),  # otherwise, it starts only one for each real CPU
         )
     import ray
     from ray import serve
