@@ -48,22 +48,30 @@ x-control: &control
   stop_grace_period: 15s
   mem_limit: 512m
 
+x-join-env: &join-env
+  MOSEC_CONTROL_PLANE: control-1:7400,control-2:7400,control-3:7400
+  MOSEC_IDENTITY: /etc/mosec/identity
+  MOSEC_DATA_DIR: /var/lib/mosec
+  MOSEC_JOIN_TOKEN: "@/run/mosec/token"
+  # Traces are off while this is empty. See docs/guides/traces.md.
+  MOSEC_OTLP_ENDPOINT: ${MOSEC_OTLP_ENDPOINT:-}
+
 x-gateway: &gateway
   <<: *built
   build: {context: ., target: gateway, args: *args}
-  environment: &join-env
-    MOSEC_CONTROL_PLANE: control-1:7400,control-2:7400,control-3:7400
-    MOSEC_IDENTITY: /etc/mosec/identity
-    MOSEC_DATA_DIR: /var/lib/mosec
-    MOSEC_JOIN_TOKEN: "@/run/mosec/token"
-    # Traces are off while this is empty. See docs/guides/traces.md.
-    MOSEC_OTLP_ENDPOINT: ${MOSEC_OTLP_ENDPOINT:-}
+  environment:
+    <<: *join-env
+    # Both gateways use one file, which no agent can see. See docs/guides/jobs.md.
+    MOSEC_JOB_STORE: ${MOSEC_JOB_STORE:-/var/lib/mosec-jobs/jobs.db}
+    # These get their values from .env.
+    MOSEC_JOB_STORE_MIB:
+    MOSEC_WEBHOOKS:
   depends_on:
     tokens: {condition: service_completed_successfully}
   healthcheck:
     <<: *health
     test: [CMD, mosectl, health, "127.0.0.1:8000"]
-  # Longer than the time that a gateway needs to finish in-flight requests.
+  # Longer than the time that a gateway needs to finish in-flight requests, and than its 60 s for running jobs.
   stop_grace_period: 70s
   mem_limit: 2g
 
@@ -157,13 +165,13 @@ services:
     image: mosec.invalid/gateway-1:${MOSEC_VERSION:-0.3.0}
     hostname: gateway-1
     ports: ["8000:8000"]
-    volumes: ["gateway-1-etc:/etc/mosec", "gateway-1-data:/var/lib/mosec", "gateway-token:/run/mosec:ro"]
+    volumes: ["gateway-1-etc:/etc/mosec", "gateway-1-data:/var/lib/mosec", "gateway-token:/run/mosec:ro", "jobs:/var/lib/mosec-jobs"]
   gateway-2:
     <<: *gateway
     image: mosec.invalid/gateway-2:${MOSEC_VERSION:-0.3.0}
     hostname: gateway-2
     ports: ["8001:8000"]
-    volumes: ["gateway-2-etc:/etc/mosec", "gateway-2-data:/var/lib/mosec", "gateway-token:/run/mosec:ro"]
+    volumes: ["gateway-2-etc:/etc/mosec", "gateway-2-data:/var/lib/mosec", "gateway-token:/run/mosec:ro", "jobs:/var/lib/mosec-jobs"]
 
   agent-1:
     <<: *agent
@@ -294,6 +302,7 @@ volumes:
   gateway-1-data:
   gateway-2-etc:
   gateway-2-data:
+  jobs:
   agent-1-etc:
   agent-1-data:
   agent-2-etc:

@@ -3,8 +3,8 @@
 set -eu
 useradd --system --uid 10001 --home-dir /var/lib/mosec --shell /usr/sbin/nologin mosec
 # New volumes inherit the owner of these directories.
-mkdir -p /etc/mosec /var/lib/mosec
-chown mosec: /etc/mosec /var/lib/mosec
-chmod 700 /etc/mosec /var/lib/mosec
+mkdir -p /etc/mosec /var/lib/mosec /var/lib/mosec-jobs
+chown mosec: /etc/mosec /var/lib/mosec /var/lib/mosec-jobs
+chmod 700 /etc/mosec /var/lib/mosec /var/lib/mosec-jobs
 # When a container restarts, a tmpfs gets the mode of the directory that it covers.
 install -d -m 1777 /scratch

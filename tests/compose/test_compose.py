@@ -120,6 +120,19 @@ def test_worker_cannot_read_the_key_or_the_token_of_its_agent(host: Host, tmp_pa
     host.mosectl("delete", "probe")
 
 
+def test_job_of_one_gateway_has_its_result_at_the_other(host: Host, tmp_path: Path) -> None:
+    script = shutil.copy(ROOT / "tests/services/echo_jobs.py", tmp_path / "later.py")
+    try:
+        assert "job store" not in host.mosectl("deploy", str(script))
+        accepted = fetch(f"{GATEWAYS[0]}/later", b"4711", {"prefer": "respond-async"})
+        assert accepted.status == 202, accepted
+        result = f"{GATEWAYS[1]}{accepted.headers['location']}/result"
+        eventually("the job has finished", lambda: fetch(result).status != 409)
+        assert fetch_text(result) == "4711"
+    finally:
+        host.mosectl("delete", "later")
+
+
 def are_up(status: dict[str, Any]) -> bool:
     """Returns whether all members, nodes and gateways are up."""
     processes = [process for kind in ("members", "nodes", "gateways") for process in status.get(kind, ())]

@@ -52,3 +52,9 @@ def test_each_agent_gets_a_compiler_and_its_own_gpu(setups: list[Services]) -> N
         assert "g++" in gpu[name]["build"]["args"]["AGENT_PACKAGES"].split()
         [device] = gpu[name]["deploy"]["resources"]["reservations"]["devices"]
         assert device["device_ids"] == [str(number)]
+
+
+def test_only_the_gateways_have_the_job_store(setups: list[Services]) -> None:
+    for services in setups:
+        for key, text in [("environment", "MOSEC_JOB_STORE"), ("volumes", "/var/lib/mosec-jobs")]:
+            assert {name for name in services if text in str(services[name].get(key))} == {"gateway-1", "gateway-2"}

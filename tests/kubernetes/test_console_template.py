@@ -33,7 +33,7 @@ def test_reused_values_of_an_earlier_release_give_the_same_objects(tmp_path: Pat
     # `--reuse-values` replaces the defaults of the new chart by those of the installed one.
     chart = shutil.copytree(CHART, tmp_path / "mosec")
     values = yaml.safe_load((chart / "values.yaml").read_text())
-    del values["console"]
+    del values["console"], values["jobs"]
     (chart / "values.yaml").write_text(yaml.safe_dump(values))
     assert render(chart=chart) == render()
 

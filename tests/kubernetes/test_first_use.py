@@ -4,9 +4,10 @@ import json
 import time
 
 import pytest
+from kit import ROOT, fetch
 from kit.browser import IS_INSTALLED, NOT_INSTALLED, Page, chromium
 from kit.console import ConsoleApi
-from kube import Namespace, Release, documented_commands
+from kube import Namespace, Release, documented_commands, wait_until
 from load import without_failed_requests
 
 
@@ -70,11 +71,27 @@ def test_each_daemon_is_a_target_with_the_name_of_its_pod(release: Release) -> N
 def test_upgrade_replaces_all_daemons_without_a_failed_request(release: Release, measurements: list[str]) -> None:
     secrets, old_pods = (release.secret("keys"), release.secret("tokens")), release.pod_ids()
     changes = ",".join(f"{component}.env.TZ=UTC" for component in ("controlPlane", "gateway", "agent", "admin"))
+    # The test cluster has no image of PostgreSQL, so the Secret names a file.
+    release.namespace.run("kubectl", "create", "secret", "generic", "jobs", "--from-literal=url=/var/lib/mosec/jobs.db")
+    changes += ",jobs.storeSecret=jobs"
     with without_failed_requests(release, "echo, helm upgrade of all pods", measurements):
         release.helm("upgrade", "--set", changes)
         release.wait_until_settled()
     assert not old_pods & release.pod_ids()
     assert (release.secret("keys"), release.secret("tokens")) == secrets
+
+
+def test_gateway_runs_a_job_with_the_store_from_the_secret(release: Release) -> None:
+    script = (ROOT / "tests/services/echo_jobs.py").read_text()
+    release.admin("sh", "-c", "cat >later.py && mosectl deploy later.py", stdin=script)
+    with release.namespace.forward(f"pod/{min(release.pods('gateway'))}", 8000) as port:
+        accepted = fetch(f"127.0.0.1:{port}/later", b"4711", {"prefer": "respond-async"})
+        assert accepted.status == 202, accepted
+        result = f"127.0.0.1:{port}{accepted.headers['location']}/result"
+        wait_until(lambda: fetch(result).status != 409, "the job has finished")
+        assert fetch(result).body == b"4711"
+    wait_until(lambda: "different job stores" in release.admin("mosectl", "status"), "the status names the two files")
+    release.admin("mosectl", "delete", "later")
 
 
 def test_number_of_members_cannot_change(release: Release) -> None:

@@ -19,6 +19,8 @@ from prometheus import PrometheusClient, Series
 MAY_BE_EMPTY = {
     r"_(pipeline_activity|stage_(needed|wanted)_replicas|held_requests|start_wait_seconds)": "no pipeline scales",
     r"mosec_gateway_(tokens|usage_missing)_total": "only routes with models count tokens",
+    r"mosec_gateway_(oldest_)?job|_pipeline_jobs_": "no route has jobs",
+    r"mosec_gateway_webhooks": "no job has a webhook",
     r"mosec_agent_call": "no stage calls another",
     r"mosec_agent_gpu_": "no GPU",
     r'code=~"4\.\.\|5\.\."': "nothing failed",
@@ -28,7 +30,7 @@ MAY_BE_EMPTY = {
     r"\(ALERTS": "no alert is firing",
 }
 # Panels whose durations may be years, such as uptimes. Other durations may be at most an hour.
-LONG_DURATIONS = {"Uptime", "Certificate", "Next expiry", "Certificates"}
+LONG_DURATIONS = {"Uptime", "Certificate", "Next expiry", "Certificates", "Oldest job", "Job time"}
 HOUR, TEN_YEARS = 3600.0, 10 * 365 * 86400.0
 # Minimum and maximum plausible value of each unit. Ratios may be slightly above 1, because requests are counted when
 # they finish.

@@ -20,7 +20,7 @@ def cluster() -> Iterator[Cluster]:
     with Cluster() as cluster:
         cluster.start_member()
         cluster.start_agent(1, f"--gpu={MARKUP}:24GiB", "--gpu=L4:24GiB")
-        cluster.start_gateway()
+        cluster.start_gateway(1, "--job-store=jobs.db", "--run-jobs=false")
         cluster.wait_until_ready()
         for manifest in PIPELINES:
             cluster.deploy(manifest)
@@ -244,3 +244,15 @@ def test_without_a_leader_the_last_state_stays_and_buttons_are_disabled(page: Pa
         cluster.start_member()
         page.find("button:enabled", "Drain")
     page.find(".notice", "The console does not respond")
+
+
+def test_queued_jobs_are_shown_with_the_reason(page: Page, cluster: Cluster, link: str) -> None:
+    cluster.deploy(pipeline("later", stage("model"), routes=[{"path": "/later", "jobs": True}]))
+    for _ in range(3):
+        assert fetch(f"{cluster.url}/later", b"{}", {"prefer": "respond-async"}).status == 202
+    page.open(link)
+    page.click("later")
+    page.find("[aria-label='Unfinished jobs'] td:nth-child(2)", "3")
+    page.find("p", "no gateway runs jobs")
+    assert_usable(page)
+    cluster.mosectl("delete", "later")

@@ -68,6 +68,7 @@ def dashboard():
             "Queue": QUEUE,
             "Workers": WORKERS,
             "Scaling": SCALING,
+            "Jobs": JOBS,
             "Revisions": REVISIONS,
         },
     )
@@ -416,6 +417,50 @@ SCALING = [
         "Time that held requests waited. The other latencies do not include it.",
         "s",
         *quantiles("mosec_gateway_start_wait_seconds", "pipeline", PIPELINE, "{{pipeline}}"),
+    ),
+]
+
+# Each gateway reports the whole store, so its gauges are not added up.
+ROUTE_NAME = "{{pipeline}} {{route}}"
+JOBS = [
+    graph(
+        "Unfinished jobs",
+        "Queued and running jobs, including the lines of bulk work.",
+        "none",
+        Query(f"max by (pipeline, route, status) (mosec_gateway_jobs{PIPELINE})", ROUTE_NAME + " {{status}}"),
+    ),
+    graph(
+        "Job attempts",
+        "Attempts that end per second, by result. Retried and returned jobs run again.",
+        "ops",
+        Query(rate("mosec_gateway_job_attempts_total", "pipeline, result", PIPELINE), "{{pipeline}} {{result}}"),
+        stacked=True,
+    ),
+    graph(
+        "Oldest job",
+        "Age of the oldest job that waits. A single job expires after 24 hours.",
+        "s",
+        Query(f"max by (pipeline, route) (mosec_gateway_oldest_job_seconds{PIPELINE})", ROUTE_NAME),
+    ),
+    graph(
+        "Job time",
+        "Mean time that jobs wait in the store, and that their attempts run.",
+        "s",
+        Query(mean("mosec_gateway_job_wait_seconds", "pipeline", PIPELINE), "{{pipeline}} waits"),
+        Query(mean("mosec_gateway_job_run_seconds", "pipeline", PIPELINE), "{{pipeline}} runs"),
+    ),
+    graph(
+        "Job store",
+        "Share of --job-store-mib that the jobs and files of all pipelines use. At 100 %, new ones get 429.",
+        "percentunit",
+        Query(f"max({ratio('mosec_gateway_job_store_bytes', 'mosec_gateway_job_store_limit_bytes')})", "used"),
+        thresholds={0.8: WARNING},
+    ),
+    graph(
+        "Webhooks",
+        "Delivered and failed webhooks of all pipelines per second.",
+        "ops",
+        Query(rate("mosec_gateway_webhooks_total", "result", ""), "{{result}}"),
     ),
 ]
 

@@ -1,4 +1,4 @@
-# docs/guides/install-kubernetes.md explains these values.
+# docs/guides/install-kubernetes.md shows how to use these values.
 
 # Replaces the name of the release in names and labels, for example in an umbrella chart. Another name is another cluster.
 fullnameOverride: ""
@@ -59,6 +59,17 @@ gateway:
   resources:
     requests: {cpu: 100m, memory: 256Mi}
     limits: {memory: 2Gi}
+
+# For routes with `jobs`. See docs/guides/jobs.md.
+jobs:
+  # Name of a Secret with the URL of a PostgreSQL database, and the key of the URL. Only gateways get it.
+  # Without it, they reject jobs, because the disk of a pod would lose them.
+  storeSecret: ""
+  storeSecretKey: url
+  # Starts of the URLs that clients may name as webhooks, such as [https://app.example.com/hooks/].
+  webhooks: []
+  # With a store, the time for which stopping gateways and agents continue their jobs. Longer jobs start again.
+  finishSeconds: 3600
 
 # An Ingress for the gateways.
 ingress:

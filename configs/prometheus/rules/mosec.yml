@@ -326,6 +326,30 @@ groups:
           summary: A pipeline cannot serve
           description: Requests for {{ $labels.pipeline }} fail or would fail, because it has no ready worker or no room to start.
           action: Run `mosectl rollout status {{ $labels.pipeline }} --exit-code` to see the reason.
+      - alert: MosecJobsUnavailable
+        expr: max by (pipeline) (mosec_control_plane_pipeline_jobs_available) == 0
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: Jobs are rejected or do not run
+          description: The gateways have no common, working store for the jobs of {{ $labels.pipeline }}, or none of them runs jobs.
+          action: Run `mosectl status` to see the gateway and the reason.
+      - alert: MosecJobStoreNearlyFull
+        expr: max(mosec_gateway_job_store_bytes / (mosec_gateway_job_store_limit_bytes > 0)) > 0.8
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: The job store is nearly full
+          description: Jobs and files use {{ $value | humanizePercentage }} of the limit, above which new ones get 429.
+          action: Raise MOSEC_JOB_STORE_MIB of the gateways, shorten `jobs.keep`, or delete files.
+      - alert: MosecJobsWaitLong
+        expr: max by (pipeline) (mosec_gateway_oldest_job_seconds) > 12 * 3600
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: Jobs may expire before they run
+          description: A job of {{ $labels.pipeline }} has waited for {{ $value | humanizeDuration }}. Single jobs expire after 24 hours.
+          action: Run `mosectl status`. Add replicas, or raise `jobs.parallel` or the `priority` of the pipeline.
       - alert: MosecQueueNearLimit
         expr: mosec_dispatch_queue_used_requests{job="mosec-gateway"} / (mosec_dispatch_queue_limit_requests > 0) > 0.8
         for: 1m

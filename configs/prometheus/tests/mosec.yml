@@ -830,3 +830,46 @@ tests:
       - expr: ALERTS{alertname="MosecPipelineCannotStart", alertstate="firing"}
         eval_time: 19m
         exp_samples: []
+
+  - name: jobs
+    interval: 1m
+    input_series:
+      - series: mosec_control_plane_pipeline_jobs_available{job="mosec-control-plane", instance="control-1", pipeline="ocr"}
+        values: 1x9 0x9
+      - series: mosec_gateway_job_store_bytes{job="mosec-gateway", instance="gateway-1"}
+        values: 60x9 90x9
+      - series: mosec_gateway_job_store_limit_bytes{job="mosec-gateway", instance="gateway-1"}
+        values: 100x19
+      - series: mosec_gateway_oldest_job_seconds{job="mosec-gateway", instance="gateway-1", pipeline="ocr", route="/ocr"}
+        values: 30000x9 50000x9
+      - series: mosec_gateway_job_store_bytes{job="mosec-gateway", instance="gateway-2"}
+        values: 60x9 90x9
+      - series: mosec_gateway_job_store_limit_bytes{job="mosec-gateway", instance="gateway-2"}
+        values: 100x19
+      - series: mosec_gateway_oldest_job_seconds{job="mosec-gateway", instance="gateway-2", pipeline="ocr", route="/ocr"}
+        values: 30000x9 50000x9
+    promql_expr_test:
+      - expr: ALERTS{alertname="MosecJobsUnavailable", alertstate="firing"}
+        eval_time: 11m
+        exp_samples: []
+      - expr: ALERTS{alertname="MosecJobsUnavailable", alertstate="firing"}
+        eval_time: 17m
+        exp_samples:
+          - labels: 'ALERTS{alertname="MosecJobsUnavailable", alertstate="firing", severity="critical", pipeline="ocr"}'
+            value: 1
+      - expr: ALERTS{alertname="MosecJobStoreNearlyFull", alertstate="firing"}
+        eval_time: 11m
+        exp_samples: []
+      - expr: ALERTS{alertname="MosecJobStoreNearlyFull", alertstate="firing"}
+        eval_time: 17m
+        exp_samples:
+          - labels: 'ALERTS{alertname="MosecJobStoreNearlyFull", alertstate="firing", severity="warning"}'
+            value: 1
+      - expr: ALERTS{alertname="MosecJobsWaitLong", alertstate="firing"}
+        eval_time: 11m
+        exp_samples: []
+      - expr: ALERTS{alertname="MosecJobsWaitLong", alertstate="firing"}
+        eval_time: 17m
+        exp_samples:
+          - labels: 'ALERTS{alertname="MosecJobsWaitLong", alertstate="firing", severity="warning", pipeline="ocr"}'
+            value: 1

@@ -45,7 +45,7 @@ NVIDIA_VISIBLE_DEVICES: void
 {{- $selector := include "mosec.selector" $ | fromYaml | merge (dict "app.kubernetes.io/component" "agent" "mosec-pool" $pool) }}
 {{- $volumes := include "mosec.agentVolumes" $values | fromYamlArray }}
 {{- $pod := dict "root" $ "place" $place "values" $values "volumes" $volumes "selector" $selector "suffix" $suffix }}
-{{- $grace := add $values.delaySeconds $values.leaveSeconds $values.finishSeconds }}
+{{- $grace := add $values.delaySeconds $values.leaveSeconds (max $values.finishSeconds (include "mosec.jobSeconds" $)) }}
 ---
 apiVersion: apps/v1
 kind: Deployment

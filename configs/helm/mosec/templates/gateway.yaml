@@ -38,7 +38,7 @@ spec:
       {{- include "mosec.podMetadata" $pod | nindent 6 }}
     spec:
       {{- include "mosec.pod" $pod | nindent 6 }}
-      terminationGracePeriodSeconds: {{ add $values.delaySeconds $values.finishSeconds }}
+      terminationGracePeriodSeconds: {{ add $values.delaySeconds (max $values.finishSeconds (include "mosec.jobSeconds" $)) }}
       containers:
         - name: gateway
           {{- include "mosec.container" $pod | nindent 10 }}
@@ -48,6 +48,7 @@ spec:
           {{- end }}
           env:
             {{- $variables := include "mosec.joinEnv" (list . "gateway") | fromYaml }}
+            {{- $variables = include "mosec.jobEnv" . | fromJson | merge $variables }}
             {{- $_ := set $variables "MOSEC_STOP_DELAY" (printf "%ds" (int $values.delaySeconds)) }}
             {{- include "mosec.env" (list $variables $values.env) | trim | nindent 12 }}
           ports:

@@ -44,6 +44,13 @@ export interface PlacedReplica extends Replica {
   revision: number;
 }
 
+export interface Backlog {
+  route: string;
+  model: string | null;
+  queued: number;
+  running: number;
+}
+
 export interface Revision {
   name: string;
   revision: number;
@@ -55,6 +62,7 @@ export interface Revision {
   stages: Stage[];
   replicas: Replica[];
   unplaced: string[];
+  jobs?: Backlog[];
   waits_for: string | null;
   traffic: { requests: number; errors: number };
   load: Record<"rate" | "p50_ms" | "p99_ms", Figure> | null;

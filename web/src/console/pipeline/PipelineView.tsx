@@ -15,6 +15,7 @@ import { Replicas } from "../widgets/Replicas";
 import { Title } from "../widgets/small";
 import { PipelineState } from "../widgets/State";
 import { History } from "./History";
+import { Jobs } from "./Jobs";
 import { Notices } from "./Notices";
 import { Rollout } from "./Rollout";
 import { StageGraph } from "./StageGraph";
@@ -85,6 +86,7 @@ function Status({ pipeline }: { pipeline: Pipeline }) {
       <Notices pipeline={pipeline} />
       <Rollout revisions={revisions} />
       {spec && shown && <StageGraph spec={spec} revision={shown} />}
+      {shown?.jobs && <Jobs backlogs={shown.jobs} />}
       {spec && shown?.phase === "serving" && (
         <>
           <TimeBars key={shown.revision} spec={spec} current={shown.stages} />

@@ -1,0 +1,19 @@
+import { Card } from "../../shared/components";
+import type { Backlog } from "../data/reports";
+import { count } from "../text/format";
+import { figure, Table, type Column } from "../widgets/Table";
+
+const COLUMNS: Column<Backlog>[] = [
+  { title: "Route", cell: ({ route, model }) => (model ? `${route} (${model})` : route) },
+  figure("Queued", count, (row) => row.queued),
+  figure("Running", count, (row) => row.running),
+];
+
+/** The unfinished jobs of each route, including the lines of bulk work. */
+export function Jobs({ backlogs }: { backlogs: Backlog[] }) {
+  return (
+    <Card title="Jobs">
+      <Table label="Unfinished jobs" rows={backlogs} columns={COLUMNS} />
+    </Card>
+  );
+}
