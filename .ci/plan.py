@@ -47,6 +47,7 @@ STEPS = [
     suite("test-compat", share=100),
     suite("test-python-slow", share=100),
     suite("test-cluster", share=100),
+    suite("test-jobs", share=100),
     # In this order, a suite that computes runs beside one that waits, and short ones come last.
     Step("test-kubernetes", ".ci/kubernetes", ("test",), share=50),
     suite("test-hosts"),

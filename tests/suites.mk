@@ -18,7 +18,7 @@ MODEL_EXAMPLES := $(addprefix examples/,chat chat_engine embedding image_classif
 NEXTEST := $(shell $(CARGO) nextest --version >/dev/null 2>&1 && echo $(CARGO) nextest run --workspace)
 
 test-slow: test-cluster test-timing test-examples test-compat test-generation test-hosts test-releases test-behavior
-test-slow: test-web test-calls test-python-slow test-clients test-models test-loom test-install test-observability ## run the suites that `make test` omits, except Compose and Kubernetes
+test-slow: test-web test-calls test-jobs test-python-slow test-clients test-models test-loom test-install test-observability ## run the suites that `make test` omits, except Compose and Kubernetes
 
 # These files start clusters, engines, other interpreters or many servers, or wait for time limits.
 SLOW_PYTHON := api_mixins calls deploy* engines fatal_requests model_files_argument monitoring own_process public pythons \
@@ -70,6 +70,11 @@ test-generation: wheel-dev ## test engines and generators during failures and up
 
 test-calls: wheel-dev ## test calls between stages on two nodes, during failures and updates, and traces
 	$(BIN)/$(PYTEST) $(PARALLEL) 2 tests/calls tests/traces
+
+test-jobs: wheel-dev ## test jobs and bulk work on SQLite and PostgreSQL, also during failures
+	PYTHONPATH=tests $(BIN)/python tests/jobs/store/with_postgres.py \
+	  $(if $(NEXTEST),$(NEXTEST) -E 'package(=mosec-jobs)',$(CARGO) test --package mosec-jobs)
+	$(BIN)/$(PYTEST) $(PARALLEL) 4 tests/jobs
 
 # The clients get a network with only loopback, because some of them download files by default.
 test-clients: target/clients-venv/.wheel-dev $(LLAMA)/.installed ## test the clients of docs/guides/clients.md with llama.cpp and with workers

@@ -16,6 +16,7 @@ import archive
 import builder
 import command_names
 import grpc_names
+import job_schema
 import live_names
 import record_stored
 from builder import git
@@ -58,6 +59,9 @@ def record(commit: str, name: str, release: Release) -> None:
         frames.write_text(builder.encode_frames(commit))
     if git("ls-tree", commit, STORED_FIELDS):
         (release.directory / "stored_fields.txt").write_text(git("show", f"{commit}:{STORED_FIELDS}") + "\n")
+    if git("ls-tree", commit, *job_schema.SOURCES):
+        schema = git("show", *(f"{commit}:{source}" for source in job_schema.SOURCES))
+        (release.directory / job_schema.RECORD).write_text(schema + "\n")
 
     print("== recording names", flush=True)
     names = record_names(commit, programs)

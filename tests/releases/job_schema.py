@@ -1,0 +1,11 @@
+"""Reads the statements that create the tables of the job store."""
+
+import re
+
+RECORD = "job_schema.sql"
+SOURCES = ["crates/jobs/src/sql/schema.sql", "crates/jobs/src/bulk/schema.sql"]
+
+
+def statements(sql: str) -> set[str]:
+    """Ignores comments and line breaks."""
+    return {" ".join(statement.split()) for statement in re.sub(r"--.*", "", sql).split(";")} - {""}
