@@ -10,7 +10,7 @@ CURRENT = "".join((ROOT / source).read_text() for source in SOURCES)
 def test_released_statements_are_unchanged():
     for record in DATA.glob(f"*/{RECORD}"):
         assert statements(record.read_text()) == statements(CURRENT), (
-            "existing stores never run these files again: make the change a new version in crates/jobs/src/sql/schema.rs"
+            "existing stores never run these files again: add a version to crates/jobs/src/sql/schema.rs"
         )
 
 

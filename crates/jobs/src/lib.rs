@@ -1,1 +1,32 @@
-//! Stores jobs.
+//! Keeps jobs and bulk work in SQLite or PostgreSQL (ADR 73).
+//!
+//! From the top:
+//!
+//! - [`bulk`] has files and batches, whose lines become jobs.
+//! - [`Store`] is the handle of one gateway. One of its tasks groups writes, and one renews its lease and cleans up.
+//! - `tables`, `lines` and `counters` have the statements, which are the same for both databases.
+//! - `sql` has connections, time limits and transactions. Only one transaction of all gateways writes at a time.
+//!
+//! Times are Unix milliseconds by the clock of the store.
+
+pub mod bulk;
+mod counters;
+mod error;
+mod hold;
+mod job;
+mod lines;
+mod location;
+mod sql;
+mod store;
+mod tables;
+#[cfg(test)]
+mod testing;
+
+pub use self::error::{Error, Result};
+pub use self::hold::{Claim, Hold};
+pub(crate) use self::job::new_id;
+pub use self::job::{
+    Backlog, Idempotency, Job, Message, NewJob, Outcome, Removed, Response, Retry, Status, Submitted, Webhook,
+};
+pub use self::location::Location;
+pub use self::store::{Options, Store};

@@ -1,0 +1,224 @@
+//! The values that go into the store and come out of it.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use ring::digest::{Context, SHA256};
+
+#[derive(Debug, Clone, Default)]
+pub struct NewJob {
+    /// The name of the queue.
+    pub route: String,
+    /// The hash of the API key. If it is empty, everyone who has the job's ID finds it.
+    pub owner: String,
+    pub request: Message,
+    pub idempotency: Option<Idempotency>,
+    pub webhook: Option<String>,
+    /// With 1, the job never starts twice.
+    pub max_attempts: u32,
+    pub expires_in: Duration,
+    /// Time from the end of the job to its deletion.
+    pub keep: Duration,
+}
+
+/// Identifies repeated submissions of one owner to one route.
+#[derive(Debug, Clone)]
+pub struct Idempotency {
+    pub(crate) key: String,
+    pub(crate) content: String,
+}
+
+impl Idempotency {
+    /// A repetition of the key must have the same `content`.
+    pub fn new(key: &[u8], content: &[&[u8]]) -> Self {
+        Self {
+            key: hash(&[key]),
+            content: hash(content),
+        }
+    }
+}
+
+#[derive(Debug, Clone)]
+pub struct Submitted {
+    pub job: Job,
+    /// False for a repeated idempotency key.
+    pub is_new: bool,
+}
+
+#[derive(Debug, Clone, PartialEq)]
+pub struct Job {
+    pub id: String,
+    pub route: String,
+    pub status: Status,
+    /// The number of queued jobs before this one. Far back in a queue, it also counts cancelled ones.
+    pub position: Option<u64>,
+    pub progress: Option<f64>,
+    pub attempt: u32,
+    /// The HTTP status of the response.
+    pub code: Option<u16>,
+    pub created: i64,
+    pub started: Option<i64>,
+    pub finished: Option<i64>,
+    /// For a finished job, the time of its deletion.
+    pub expires: i64,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub enum Status {
+    Queued,
+    Running,
+    Succeeded,
+    Failed,
+    Cancelled,
+}
+
+impl Status {
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Queued => "queued",
+            Self::Running => "running",
+            Self::Succeeded => "succeeded",
+            Self::Failed => "failed",
+            Self::Cancelled => "cancelled",
+        }
+    }
+
+    pub fn is_final(self) -> bool {
+        !matches!(self, Self::Queued | Self::Running)
+    }
+
+    pub(crate) fn from_stored(name: &str) -> Self {
+        let known = [Self::Queued, Self::Running, Self::Succeeded, Self::Cancelled];
+        known
+            .into_iter()
+            .find(|status| status.as_str() == name)
+            .unwrap_or(Self::Failed)
+    }
+}
+
+/// A request or response. The gateway defines the format of `head`.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Message {
+    pub head: Bytes,
+    pub body: Bytes,
+}
+
+impl Message {
+    /// Returns the bytes that count for quotas. They include the job's rows, so that empty jobs also have a limit.
+    pub(crate) fn size(&self) -> u64 {
+        (self.head.len() + self.body.len() + 256) as u64
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Response {
+    pub code: u16,
+    pub message: Message,
+}
+
+/// How a job ended.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Outcome {
+    Response(Response),
+    Cancelled,
+    Expired,
+    /// The last attempt ended without a response.
+    Interrupted,
+}
+
+impl Outcome {
+    pub fn status(&self) -> Status {
+        match self {
+            Self::Response(Response { code: 200..300, .. }) => Status::Succeeded,
+            Self::Cancelled => Status::Cancelled,
+            _ => Status::Failed,
+        }
+    }
+
+    pub(crate) fn to_stored(&self) -> (i64, Message) {
+        match self {
+            Self::Response(response) => (response.code.into(), response.message.clone()),
+            Self::Cancelled => (-1, Message::default()),
+            Self::Expired => (-2, Message::default()),
+            Self::Interrupted => (-3, Message::default()),
+        }
+    }
+
+    pub(crate) fn from_stored(code: i64, head: Bytes, body: Bytes) -> Self {
+        match (code, u16::try_from(code)) {
+            (_, Ok(code)) => Self::Response(Response {
+                code,
+                message: Message { head, body },
+            }),
+            (-1, _) => Self::Cancelled,
+            (-2, _) => Self::Expired,
+            _ => Self::Interrupted,
+        }
+    }
+}
+
+/// Why a job returns to its queue.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Retry {
+    /// No worker has seen it. Uses no attempt.
+    NotStarted,
+    /// Its gateway stops. Uses no attempt, but ends a job that must not start twice.
+    Stopped,
+    /// Uses an attempt.
+    Failed,
+}
+
+impl Retry {
+    pub(crate) fn is_allowed(self, attempt: u32, max_attempts: u32) -> bool {
+        match self {
+            Self::NotStarted => true,
+            Self::Stopped => max_attempts > 1,
+            Self::Failed => attempt < max_attempts,
+        }
+    }
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Removed {
+    Cancelled,
+    Deleted,
+}
+
+/// The unfinished jobs and lines of a route, at all gateways.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Backlog {
+    pub route: String,
+    pub queued: u64,
+    pub running: u64,
+    /// The age of the oldest one.
+    pub oldest: Duration,
+}
+
+/// A notification that has not been delivered.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Webhook {
+    pub job: String,
+    pub url: String,
+    pub status: Status,
+    /// Includes the current one.
+    pub tries: u32,
+}
+
+/// Returns an ID with 128 random bits.
+pub(crate) fn new_id(prefix: &str) -> String {
+    format!("{prefix}{:032x}", rand::random::<u128>())
+}
+
+pub(crate) fn hash(parts: &[&[u8]]) -> String {
+    let mut context = Context::new(&SHA256);
+    for part in parts {
+        context.update(&(part.len() as u64).to_le_bytes());
+        context.update(part);
+    }
+    hex::encode(context.finish())
+}
+
+/// Returns zero if `end` is before `start`.
+pub(crate) fn time_between(start: i64, end: i64) -> Duration {
+    Duration::from_millis(u64::try_from(end - start).unwrap_or(0))
+}

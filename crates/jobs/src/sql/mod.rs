@@ -1,0 +1,126 @@
+//! Runs the same SQL on SQLite and PostgreSQL. Parameters are written as `$1`. All functions are cancel-safe.
+
+#[cfg(test)]
+pub(crate) mod audit;
+mod connection;
+mod postgres;
+mod schema;
+mod sqlite;
+mod tx;
+mod value;
+
+use std::path::Path;
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use tokio::sync::Semaphore;
+
+use self::connection::{Command, Connection};
+pub(crate) use self::connection::{blocking, in_time};
+pub(crate) use self::tx::Tx;
+pub(crate) use self::value::{Row, Value, millis, params};
+use crate::error::{Error, Result};
+use crate::location::Location;
+
+/// The smallest hosted databases allow about 20 connections, for all gateways.
+const READERS: usize = 3;
+
+/// One connection for writes and some for reads, which open when they are needed.
+pub(crate) struct Db {
+    location: Location,
+    writer: Arc<tokio::sync::Mutex<Connection>>,
+    idle_readers: Mutex<Vec<Connection>>,
+    readers: Semaphore,
+}
+
+impl Db {
+    pub(crate) fn new(location: Location) -> Self {
+        Self {
+            location,
+            writer: Arc::default(),
+            idle_readers: Mutex::default(),
+            readers: Semaphore::new(READERS),
+        }
+    }
+
+    pub(crate) fn location(&self) -> &Location {
+        &self.location
+    }
+
+    /// Returns the path of a SQLite file.
+    pub(crate) fn path(&self) -> Option<&Path> {
+        self.location.path()
+    }
+
+    pub(crate) async fn id(&self) -> Result<String> {
+        schema::identify(&self.read(schema::IDENTIFY, params![]).await?)
+    }
+
+    pub(crate) async fn now(&self) -> Result<i64> {
+        if self.path().is_some() {
+            return Ok(sqlite::now());
+        }
+        Ok(first_int(&self.read(postgres::NOW, params![]).await?))
+    }
+
+    pub(crate) async fn read(&self, sql: &str, params: Vec<Value>) -> Result<Vec<Row>> {
+        self.read_large(sql, params, 0).await
+    }
+
+    /// Same as `read`, with time for a result of `bytes`.
+    pub(crate) async fn read_large(&self, sql: &str, params: Vec<Value>, bytes: u64) -> Result<Vec<Row>> {
+        #[cfg(test)]
+        audit::record(sql, &params);
+        let read = async {
+            let _permit = self.readers.acquire().await.map_err(Error::unavailable)?;
+            let mut connection = self.idle_readers.lock().pop().unwrap_or_default();
+            let rows = self
+                .start(
+                    &mut connection,
+                    || Command::Read(sql.into(), params.clone()),
+                    bytes,
+                )
+                .await?;
+            self.idle_readers.lock().push(connection);
+            Ok(rows)
+        };
+        // After a network failure, each of the other connections would also cost a request its time limit.
+        in_time(bytes, Box::pin(read))
+            .await
+            .inspect_err(|_| self.idle_readers.lock().clear())
+    }
+
+    /// Waits until no other transaction of any gateway writes, and starts one.
+    pub(crate) async fn write(&self) -> Result<Tx> {
+        let begin = async {
+            let mut connection = Arc::clone(&self.writer).lock_owned().await;
+            let now = first_int(&self.start(&mut connection, || Command::Begin, 0).await?);
+            Ok(Tx::new(connection, now))
+        };
+        in_time(0, Box::pin(begin)).await
+    }
+
+    /// Runs a command that changes nothing. Connects first if the connection is closed, or turns out to be.
+    async fn start(
+        &self,
+        connection: &mut Connection,
+        command: impl Fn() -> Command,
+        bytes: u64,
+    ) -> Result<Vec<Row>> {
+        if connection.is_open() {
+            match connection.run(command(), bytes).await {
+                Err(Error::Unavailable { .. }) if self.path().is_none() => {}
+                result => return result,
+            }
+        }
+        let mut opened = Connection::open(&self.location).await?;
+        schema::prepare(&mut opened).await?;
+        *connection = opened;
+        connection.run(command(), bytes).await
+    }
+}
+
+/// Returns the first column of the first row, or zero.
+pub(crate) fn first_int(rows: &[Row]) -> i64 {
+    rows.first().map_or(0, |row| row.int(0))
+}

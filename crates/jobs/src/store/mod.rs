@@ -1,0 +1,204 @@
+//! The handle of a gateway. It owns two tasks: `writer` groups writes, and `keeper` looks after leases and old jobs.
+
+mod keeper;
+mod presence;
+mod shared;
+mod silence;
+#[cfg(test)]
+mod tests;
+mod writer;
+
+use std::sync::Arc;
+
+use tokio::sync::{mpsc, oneshot};
+use tokio_util::task::AbortOnDropHandle;
+
+pub use self::shared::Options;
+use self::shared::{ACTIVE, Shared};
+use self::writer::{Reply, Write};
+use crate::counters::{self, Counter};
+use crate::error::{Error, Result};
+use crate::hold::{Claim, Hold};
+use crate::job::{Backlog, Job, NewJob, Outcome, Removed, Response, Retry, Status, Submitted, Webhook};
+use crate::location::Location;
+use crate::sql::{Db, Tx, first_int, in_time, millis, params};
+use crate::tables::claim::{self, Demand};
+use crate::tables::end::{self, Release};
+use crate::tables::space::Space;
+use crate::tables::submit::Submission;
+use crate::tables::{PAGE_ROWS, find, webhooks};
+
+/// All methods are cancel-safe, and fail within seconds if the database hangs. A write that failed may have been made.
+#[derive(Clone)]
+pub struct Store {
+    shared: Arc<Shared>,
+    writes: mpsc::Sender<Write>,
+    _tasks: Arc<[AbortOnDropHandle<()>; 2]>,
+}
+
+impl Store {
+    /// Starts the tasks, which end with the last clone. It connects later, and again after each failure.
+    pub fn new(location: Location, options: Options) -> Self {
+        let shared = Arc::new(Shared::new(location, options));
+        // Holds the next group. Further callers wait.
+        let (writes, receiver) = mpsc::channel(PAGE_ROWS);
+        let tasks = [
+            tokio::spawn(writer::run(Arc::clone(&shared), receiver)),
+            tokio::spawn(keeper::run(Arc::clone(&shared))),
+        ];
+        Self {
+            shared,
+            writes,
+            _tasks: Arc::new(tasks.map(AbortOnDropHandle::new)),
+        }
+    }
+
+    /// Returns the random ID that the store got with its tables.
+    pub async fn id(&self) -> Result<String> {
+        self.db().id().await
+    }
+
+    /// Returns when the job is on the disk.
+    pub async fn submit(&self, job: NewJob) -> Result<Submitted> {
+        let bytes = job.request.size();
+        in_time(
+            bytes,
+            self.write(|reply| Write::Submit(Box::new(Submission::new(job)), reply)),
+        )
+        .await
+    }
+
+    pub async fn job(&self, id: &str, owner: &str) -> Result<Option<Job>> {
+        find::job(self.db(), id, owner).await
+    }
+
+    /// Returns the status of a job, and its outcome if it has ended.
+    pub async fn outcome(&self, id: &str, owner: &str) -> Result<Option<(Status, Option<Outcome>)>> {
+        find::outcome(self.db(), id, owner).await
+    }
+
+    /// Cancels an unfinished job, or deletes a finished one.
+    pub async fn remove(&self, id: &str, owner: &str) -> Result<Option<Removed>> {
+        // Unknown IDs must not cost other clients the lock.
+        if self.job(id, owner).await?.is_none() {
+            return Ok(None);
+        }
+        let mut tx = self.db().write().await?;
+        let Some(job) = end::select(&mut tx, find::OWNED, params![id, owner]).await?.pop() else {
+            return Ok(None);
+        };
+        let fence = job.fence;
+        let removed = if job.status.is_final() {
+            end::delete(&mut tx, &[job]).await?;
+            Removed::Deleted
+        } else {
+            end::end(&mut tx, vec![job], &Outcome::Cancelled).await?;
+            Removed::Cancelled
+        };
+        tx.commit().await?;
+        self.shared.holds.revoke_if(|held| *held == fence);
+        Ok(Some(removed))
+    }
+
+    /// Starts up to `most` jobs, of which up to `most_lines` are lines of batches. Single jobs come first. If jobs are
+    /// large, it returns fewer than the queue has. All gateways together run at most `max_running` jobs of the route.
+    pub async fn claim(
+        &self,
+        route: &str,
+        most: usize,
+        most_lines: usize,
+        max_running: usize,
+    ) -> Result<Vec<Claim>> {
+        let demand = Demand {
+            route: route.to_owned(),
+            most,
+            most_lines,
+            max_running,
+        };
+        let claims = self.write(|reply| Write::Claim(demand, reply)).await?;
+        claims.iter().for_each(|claim| claim.hold.set_delivered());
+        Ok(claims)
+    }
+
+    /// Stores the result. Returns false if the hold has been revoked. It can be repeated after an error.
+    pub async fn finish(&self, hold: &Hold, response: Response) -> Result<bool> {
+        self.write(|reply| Write::Release((hold.clone(), Release::Finish(response)), reply))
+            .await
+    }
+
+    /// Returns a job to its place in the queue, if it may start again. Returns false if the hold has been revoked.
+    pub async fn requeue(&self, hold: &Hold, retry: Retry) -> Result<bool> {
+        let is_current = self
+            .write(|reply| Write::Release((hold.clone(), Release::Requeue(retry)), reply))
+            .await?;
+        self.wake();
+        Ok(is_current)
+    }
+
+    /// Ends some queued jobs of a route with this response, and returns their number.
+    pub async fn fail_queued(&self, route: &str, response: Response) -> Result<u64> {
+        let mut tx = self.db().write().await?;
+        let jobs = claim::front(&mut tx, route, PAGE_ROWS).await?;
+        let count = end::end(&mut tx, jobs, &Outcome::Response(response)).await?;
+        tx.commit().await?;
+        Ok(count as u64)
+    }
+
+    /// Returns the routes that have unfinished jobs.
+    pub async fn backlog(&self) -> Result<Vec<Backlog>> {
+        find::backlog(self.db()).await
+    }
+
+    /// Waits until this handle has queued a job since the last call. Only one task may wait.
+    pub async fn has_work(&self) {
+        self.shared.work.notified().await;
+    }
+
+    /// Counts this gateway, and the others that have run jobs in the last seconds.
+    pub async fn runners(&self) -> Result<usize> {
+        let since = self.db().now().await? - millis(ACTIVE);
+        let sql = "SELECT count(*) FROM mosec_runners WHERE renewed > $1 AND id <> $2";
+        Ok(1 + first_int(&self.db().read(sql, params![since, self.shared.runner]).await?) as usize)
+    }
+
+    /// Returns the size of the jobs and files of a key, or of all.
+    pub async fn bytes(&self, owner: Option<&str>) -> Result<u64> {
+        Ok(
+            counters::read(self.db(), Counter::Bytes, owner.unwrap_or_default())
+                .await?
+                .max(0) as u64,
+        )
+    }
+
+    /// Returns notifications to send now, and hides them from all gateways for 30 s.
+    pub async fn due_webhooks(&self, most: usize) -> Result<Vec<Webhook>> {
+        webhooks::take_due(self.db(), most).await
+    }
+
+    /// Records a try. Failed notifications become due again, for an hour.
+    pub async fn webhook_done(&self, webhook: &Webhook, delivered: bool) -> Result<()> {
+        self.write(|reply| Write::Webhook((webhook.clone(), delivered), reply))
+            .await
+    }
+
+    pub(crate) fn db(&self) -> &Db {
+        &self.shared.db
+    }
+
+    pub(crate) fn wake(&self) {
+        self.shared.work.notify_one();
+    }
+
+    /// Fails unless the owner may add `bytes`.
+    pub(crate) async fn check_quota(&self, tx: &mut Tx, owner: &str, bytes: u64) -> Result<()> {
+        let mut space = Space::measure(self.db(), tx, self.shared.options.max_bytes, bytes).await?;
+        space.refusal(tx, owner, bytes).await?.map_or(Ok(()), Err)
+    }
+
+    async fn write<T>(&self, write: impl FnOnce(Reply<T>) -> Write) -> Result<T> {
+        let stopped = || Error::unavailable("the gateway is stopping");
+        let (reply, answer) = oneshot::channel();
+        self.writes.send(write(reply)).await.map_err(|_| stopped())?;
+        answer.await.map_err(|_| stopped())?
+    }
+}

@@ -1,0 +1,84 @@
+//! Takes jobs from the front of a queue.
+
+use std::collections::HashMap;
+
+use super::end::{self, Entry};
+use super::{PAGE_ROWS, limit_bytes};
+use crate::error::Result;
+use crate::hold::{Claim, Fence, Hold};
+use crate::job::{Message, Outcome, time_between};
+use crate::sql::{Tx, first_int, params};
+
+/// The jobs of a gateway that has been silent for this many milliseconds do not hold back others.
+const SILENT: i64 = 5000;
+
+pub(crate) struct Demand {
+    pub(crate) route: String,
+    pub(crate) most: usize,
+    pub(crate) most_lines: usize,
+    pub(crate) max_running: usize,
+}
+
+/// Returns the first queued jobs, up to a page.
+pub(crate) async fn front(tx: &mut Tx, route: &str, most: usize) -> Result<Vec<Entry>> {
+    let condition = "status = 'queued' AND route = $1 ORDER BY lane, ticket LIMIT $2";
+    let mut jobs = end::select(tx, condition, params![route, most.min(PAGE_ROWS)]).await?;
+    tx.expect_bytes(limit_bytes(&mut jobs, |job| job.size));
+    Ok(jobs)
+}
+
+pub(crate) async fn claim(tx: &mut Tx, runner: i64, demand: &Demand) -> Result<Vec<Claim>> {
+    let now = tx.now();
+    let running = "SELECT count(*) FROM mosec_jobs WHERE status = 'running' AND route = $1
+        AND (runner = $2 OR runner IN (SELECT id FROM mosec_runners WHERE renewed > $3))";
+    let running = first_int(
+        &tx.query(running, params![&demand.route, runner, now - SILENT])
+            .await?,
+    );
+    let most = demand
+        .most
+        .min(demand.max_running.saturating_sub(running as usize));
+    let front = front(tx, &demand.route, most).await?;
+    let (mut jobs, expired): (Vec<_>, _) = front.into_iter().partition(|job| job.expires > now);
+    end::end(tx, expired, &Outcome::Expired).await?;
+    let singles = jobs.partition_point(|job| job.batch.is_none());
+    jobs.truncate(singles.saturating_add(demand.most_lines));
+
+    let token = rand::random_range(1..i64::MAX);
+    let list = end::seqs(&jobs);
+    let start = "UPDATE mosec_jobs SET status = 'running', attempt = attempt + 1, runner = $1, token = $2, started = $3
+        WHERE seq IN {list}";
+    tx.query_list(start, params![runner, token, now], &list).await?;
+    let rows = tx
+        .query_list(
+            "SELECT seq, head, body FROM mosec_messages WHERE seq IN {list}",
+            params![],
+            &list,
+        )
+        .await?;
+    let mut requests: HashMap<_, _> = rows
+        .iter()
+        .map(|row| {
+            (
+                row.int(0),
+                Message {
+                    head: row.bytes(1),
+                    body: row.bytes(2),
+                },
+            )
+        })
+        .collect();
+    let claims = jobs.into_iter().map(|job| Claim {
+        id: job.id,
+        route: job.route,
+        owner: job.owner,
+        batch: job.batch,
+        request: requests.remove(&job.fence.seq).unwrap_or_default(),
+        attempt: job.attempt + 1,
+        max_attempts: job.max_attempts,
+        waited: time_between(job.created, now),
+        expires_in: time_between(now, job.expires),
+        hold: Hold::new(Fence { token, ..job.fence }),
+    });
+    Ok(claims.collect())
+}

@@ -1,0 +1,183 @@
+//! Ends attempts and jobs, and deletes jobs.
+
+use std::collections::HashMap;
+
+use crate::counters::{self, Counter};
+use crate::error::Result;
+use crate::hold::{Fence, Hold};
+use crate::job::{Outcome, Response, Retry, Status};
+use crate::sql::{Row, Tx, Value, params};
+
+const SELECT: &str =
+    "SELECT seq, token, id, route, owner, status, attempt, max_attempts, progress, created, expires,
+    webhook, batch, (SELECT size FROM mosec_messages WHERE seq = mosec_jobs.seq) FROM mosec_jobs WHERE";
+
+/// A job without its message.
+#[derive(Clone)]
+pub(crate) struct Entry {
+    pub(crate) fence: Fence,
+    pub(crate) id: String,
+    pub(crate) route: String,
+    pub(crate) owner: String,
+    pub(crate) status: Status,
+    pub(crate) attempt: u32,
+    pub(crate) max_attempts: u32,
+    pub(crate) progress: Option<i64>,
+    pub(crate) created: i64,
+    pub(crate) expires: i64,
+    pub(crate) webhook: Option<String>,
+    pub(crate) batch: Option<String>,
+    pub(crate) size: u64,
+}
+
+impl Entry {
+    fn read(row: &Row) -> Self {
+        Self {
+            fence: Fence {
+                seq: row.int(0),
+                token: row.int(1),
+            },
+            id: row.text(2),
+            route: row.text(3),
+            owner: row.text(4),
+            status: Status::from_stored(&row.text(5)),
+            attempt: row.count(6) as u32,
+            max_attempts: row.count(7) as u32,
+            progress: row.opt_int(8),
+            created: row.int(9),
+            expires: row.int(10),
+            webhook: row.opt_text(11),
+            batch: row.opt_text(12),
+            size: row.count(13),
+        }
+    }
+}
+
+pub(crate) async fn select(tx: &mut Tx, condition: &str, params: Vec<Value>) -> Result<Vec<Entry>> {
+    Ok(tx
+        .query(&format!("{SELECT} {condition}"), params)
+        .await?
+        .iter()
+        .map(Entry::read)
+        .collect())
+}
+
+pub(super) fn seqs<'a>(jobs: impl IntoIterator<Item = &'a Entry>) -> Vec<Value> {
+    jobs.into_iter().map(|job| job.fence.seq.into()).collect()
+}
+
+/// How an attempt ended.
+pub(crate) enum Release {
+    Finish(Response),
+    Requeue(Retry),
+}
+
+/// Returns for each attempt whether it was the current one. A repeated result changes nothing, and also gets `true`.
+pub(crate) async fn release(tx: &mut Tx, attempts: &[&(Hold, Release)]) -> Result<Vec<bool>> {
+    let list: Vec<Value> = attempts.iter().map(|(hold, _)| hold.fence().seq.into()).collect();
+    let rows = tx
+        .query_list(&format!("{SELECT} seq IN {{list}}"), params![], &list)
+        .await?;
+    let mut jobs: HashMap<_, _> = rows.iter().map(Entry::read).map(|job| (job.fence, job)).collect();
+    let answers = attempts
+        .iter()
+        .map(|(hold, _)| jobs.contains_key(&hold.fence()))
+        .collect();
+    let (mut ended, mut returned) = (Vec::new(), Vec::new());
+    for (hold, release) in attempts {
+        if let Some(job) = jobs
+            .remove(&hold.fence())
+            .filter(|job| job.status == Status::Running)
+        {
+            match release {
+                Release::Finish(response) => ended.push((job, Outcome::Response(response.clone()))),
+                Release::Requeue(retry) => returned.push((job, *retry)),
+            }
+        }
+    }
+    store_outcomes(tx, &ended, "token").await?;
+    requeue(tx, returned).await?;
+    Ok(answers)
+}
+
+/// Returns running jobs to their places in the queue, or ends those that may not start again.
+pub(crate) async fn requeue(tx: &mut Tx, jobs: Vec<(Entry, Retry)>) -> Result<()> {
+    let (mut counted, mut refunded, mut exhausted) = (Vec::new(), Vec::new(), Vec::new());
+    for (job, retry) in jobs {
+        match retry {
+            _ if !retry.is_allowed(job.attempt, job.max_attempts) => exhausted.push(job),
+            Retry::Failed => counted.push(job),
+            Retry::NotStarted | Retry::Stopped => refunded.push(job),
+        }
+    }
+    let sql = "UPDATE mosec_jobs SET status = 'queued', attempt = attempt - $1, runner = NULL, token = NULL,
+        progress = NULL, started = NULL WHERE seq IN {list}";
+    tx.query_list(sql, params![0_i64], &seqs(&counted)).await?;
+    tx.query_list(sql, params![1_i64], &seqs(&refunded)).await?;
+    end(tx, exhausted, &Outcome::Interrupted).await.map(drop)
+}
+
+/// Ends unfinished jobs regardless of their attempts, and returns their number.
+pub(crate) async fn end(tx: &mut Tx, jobs: Vec<Entry>, outcome: &Outcome) -> Result<usize> {
+    let ended: Vec<_> = jobs.into_iter().map(|job| (job, outcome.clone())).collect();
+    store_outcomes(tx, &ended, "NULL").await?;
+    Ok(ended.len())
+}
+
+/// `token` is the SQL for the new value of that column.
+async fn store_outcomes(tx: &mut Tx, ended: &[(Entry, Outcome)], token: &str) -> Result<()> {
+    let (mut messages, mut webhooks) = (Vec::new(), Vec::new());
+    let mut by_status: HashMap<Status, Vec<Value>> = HashMap::new();
+    for (job, outcome) in ended {
+        let (code, message) = outcome.to_stored();
+        counters::add(tx, Counter::Unfinished, &job.route, -1);
+        counters::add_bytes(tx, &job.owner, message.size() as i64 - job.size as i64);
+        if let Some(batch) = &job.batch {
+            let counter = match outcome.status() {
+                Status::Succeeded => Counter::Succeeded,
+                Status::Cancelled => Counter::Cancelled,
+                _ => Counter::Failed,
+            };
+            counters::add(tx, counter, batch, 1);
+        }
+        if let Some(url) = &job.webhook {
+            webhooks.push(params![&job.id, url, outcome.status(), tx.now(), tx.now()]);
+        }
+        messages.push(params![
+            job.fence.seq,
+            code,
+            message.size(),
+            message.head,
+            message.body
+        ]);
+        by_status
+            .entry(outcome.status())
+            .or_default()
+            .push(job.fence.seq.into());
+    }
+    for (status, list) in by_status {
+        let sql = format!(
+            "UPDATE mosec_jobs SET status = $1, finished = $2, expires = $2 + keep, runner = NULL, token = {token}
+            WHERE seq IN {{list}}"
+        );
+        tx.query_list(&sql, params![status, tx.now()], &list).await?;
+    }
+    let replace = "INSERT INTO mosec_messages (seq, code, size, head, body) VALUES {rows} ON CONFLICT (seq)
+        DO UPDATE SET code = excluded.code, size = excluded.size, head = excluded.head, body = excluded.body";
+    tx.query_rows(replace, messages).await?;
+    let notify = "INSERT INTO mosec_webhooks (job, url, status, created, due) VALUES {rows}";
+    tx.query_rows(notify, webhooks).await.map(drop)
+}
+
+/// Deletes finished jobs.
+pub(crate) async fn delete(tx: &mut Tx, jobs: &[Entry]) -> Result<()> {
+    for job in jobs {
+        counters::add_bytes(tx, &job.owner, -(job.size as i64));
+    }
+    let list = seqs(jobs);
+    tx.query_list("DELETE FROM mosec_messages WHERE seq IN {list}", params![], &list)
+        .await?;
+    tx.query_list("DELETE FROM mosec_jobs WHERE seq IN {list}", params![], &list)
+        .await
+        .map(drop)
+}

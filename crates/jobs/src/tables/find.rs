@@ -1,0 +1,108 @@
+//! Reads jobs and backlogs.
+
+use crate::error::Result;
+use crate::hold::FULL_PROGRESS;
+use crate::job::{Backlog, Job, Outcome, Status, time_between};
+use crate::sql::{Db, Row, params};
+
+/// Selects the single job with the ID `$1`, if the owner `$2` may see it.
+pub(crate) const OWNED: &str = "batch IS NULL AND id = $1 AND owner IN ('', $2)";
+/// Positions below this are counted. Further back, the difference of the tickets is added.
+const COUNTED_POSITIONS: u32 = 200;
+
+pub(crate) async fn job(db: &Db, id: &str, owner: &str) -> Result<Option<Job>> {
+    Ok(db
+        .read(&select_jobs(OWNED), params![id, owner])
+        .await?
+        .first()
+        .map(read_job))
+}
+
+pub(super) fn select_position(route: &str, ticket: &str) -> String {
+    format!(
+        "SELECT CASE WHEN count(*) < {COUNTED_POSITIONS} THEN count(*) ELSE {ticket} - max(ticket) + count(*) - 1 END
+        FROM (SELECT ticket FROM mosec_jobs WHERE status = 'queued' AND route = {route} AND lane = 0
+            AND ticket < {ticket} ORDER BY ticket LIMIT {COUNTED_POSITIONS}) AS ahead"
+    )
+}
+
+pub(super) fn select_jobs(condition: &str) -> String {
+    let position = select_position("job.route", "job.ticket");
+    format!(
+        "SELECT id, route, status, CASE status WHEN 'queued' THEN ({position}) END, progress, attempt,
+            (SELECT code FROM mosec_messages WHERE seq = job.seq), created, started, finished, expires,
+            coalesce(idempotency_key, id), content_hash
+        FROM mosec_jobs AS job WHERE {condition}"
+    )
+}
+
+pub(super) fn read_job(row: &Row) -> Job {
+    Job {
+        id: row.text(0),
+        route: row.text(1),
+        status: Status::from_stored(&row.text(2)),
+        position: row.opt_int(3).map(i64::unsigned_abs),
+        progress: row.opt_int(4).map(|progress| progress as f64 / FULL_PROGRESS),
+        attempt: row.count(5) as u32,
+        code: row.opt_int(6).and_then(|code| code.try_into().ok()),
+        created: row.int(7),
+        started: row.opt_int(8),
+        finished: row.opt_int(9),
+        expires: row.int(10),
+    }
+}
+
+pub(crate) async fn outcome(db: &Db, id: &str, owner: &str) -> Result<Option<(Status, Option<Outcome>)>> {
+    let from = format!("FROM mosec_jobs JOIN mosec_messages USING (seq) WHERE {OWNED}");
+    let Some(job) = db
+        .read(&format!("SELECT status, size {from}"), params![id, owner])
+        .await?
+        .pop()
+    else {
+        return Ok(None);
+    };
+    let status = Status::from_stored(&job.text(0));
+    if !status.is_final() {
+        return Ok(Some((status, None)));
+    }
+    let rows = db
+        .read_large(
+            &format!("SELECT code, head, body {from}"),
+            params![id, owner],
+            job.count(1),
+        )
+        .await?;
+    Ok(rows.first().map(|row| {
+        (
+            status,
+            Some(Outcome::from_stored(row.int(0), row.bytes(1), row.bytes(2))),
+        )
+    }))
+}
+
+pub(crate) async fn backlog(db: &Db) -> Result<Vec<Backlog>> {
+    let sql = "SELECT name, value,
+        (SELECT count(*) FROM mosec_jobs WHERE status = 'running' AND route = name),
+        (SELECT min(created) FROM mosec_jobs WHERE status = 'running' AND route = name),
+        (SELECT created FROM mosec_jobs WHERE status = 'queued' AND route = name AND lane = 0 ORDER BY ticket LIMIT 1),
+        (SELECT created FROM mosec_jobs WHERE status = 'queued' AND route = name AND lane = 1 ORDER BY ticket LIMIT 1)
+        FROM mosec_counters WHERE kind = 'unfinished' ORDER BY name";
+    let rows = db.read(sql, params![]).await?;
+    if rows.is_empty() {
+        return Ok(Vec::new());
+    }
+    let now = db.now().await?;
+    let backlogs = rows.iter().map(|row| Backlog {
+        route: row.text(0),
+        queued: row.count(1).saturating_sub(row.count(2)),
+        running: row.count(2),
+        oldest: time_between(
+            (3..6)
+                .filter_map(|column| row.opt_int(column))
+                .min()
+                .unwrap_or(now),
+            now,
+        ),
+    });
+    Ok(backlogs.collect())
+}

@@ -1,0 +1,26 @@
+//! The statements for each step in the life of a job. The cost of none of them grows with the backlog.
+
+pub(crate) mod claim;
+pub(crate) mod end;
+pub(crate) mod find;
+pub(crate) mod space;
+pub(crate) mod submit;
+pub(crate) mod webhooks;
+
+/// The most jobs that one transaction handles for one purpose, because all other writers wait for it.
+pub(crate) const PAGE_ROWS: usize = 500;
+/// The same limit for their bytes. The last job may exceed it.
+pub(crate) const PAGE_BYTES: u64 = 8 << 20;
+
+/// Keeps the items that start within [`PAGE_BYTES`], and returns their size.
+pub(crate) fn limit_bytes<T>(items: &mut Vec<T>, size: impl Fn(&T) -> u64) -> u64 {
+    let mut total = 0;
+    items.retain(|item| {
+        let fits = total < PAGE_BYTES;
+        if fits {
+            total += size(item);
+        }
+        fits
+    });
+    total
+}

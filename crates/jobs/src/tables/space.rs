@@ -1,0 +1,59 @@
+//! Decides whether the store has room for new work. Results are stored regardless.
+
+use nix::sys::statvfs::statvfs;
+
+use crate::counters::{self, Counter};
+use crate::error::{Error, Result};
+use crate::sql::{Db, Tx, blocking, first_int, params};
+
+/// New work leaves this much of the disk free, because results and even deletions need space in SQLite's log.
+const RESERVE: u64 = 16 << 20;
+
+pub(crate) struct Space {
+    max_bytes: u64,
+    /// Unknown for PostgreSQL.
+    on_disk: Option<u64>,
+}
+
+impl Space {
+    /// Finds the space for up to `wanted` bytes.
+    pub(crate) async fn measure(db: &Db, tx: &mut Tx, max_bytes: u64, wanted: u64) -> Result<Self> {
+        let mut on_disk = None;
+        if let Some(path) = db.path().map(ToOwned::to_owned) {
+            let disk = blocking(move || statvfs(&path).map_err(Error::unavailable)).await?;
+            // Some file systems report no size.
+            on_disk =
+                (disk.blocks() > 0).then(|| disk.blocks_available().saturating_mul(disk.fragment_size()));
+        }
+        if let Some(free) = &mut on_disk
+            && *free < RESERVE + 2 * wanted
+        {
+            let unused = "SELECT freelist_count * page_size FROM pragma_freelist_count, pragma_page_size";
+            *free += first_int(&tx.query(unused, params![]).await?) as u64;
+        }
+        Ok(Self { max_bytes, on_disk })
+    }
+
+    /// Returns the reason if there is no room for `bytes`. Otherwise, the caller must add them to the counters.
+    pub(crate) async fn refusal(&mut self, tx: &mut Tx, owner: &str, bytes: u64) -> Result<Option<Error>> {
+        for name in [owner, ""] {
+            let is_for_key = !name.is_empty();
+            let limit = self.max_bytes / if is_for_key { 2 } else { 1 };
+            let used = counters::get(tx, Counter::Bytes, name).await?;
+            if bytes.saturating_add_signed(used) > limit {
+                return Ok(Some(Error::Quota { limit, is_for_key }));
+            }
+        }
+        if let Some(free) = &mut self.on_disk {
+            // Data is written to the log, and then to the file.
+            if *free < RESERVE + 2 * bytes {
+                return Ok(Some(Error::disk_full(format!(
+                    "only {} MiB are free",
+                    *free >> 20
+                ))));
+            }
+            *free -= 2 * bytes;
+        }
+        Ok(None)
+    }
+}

@@ -1,0 +1,52 @@
+//! The notifications that are still to be sent. Each is added by the commit that ends its job.
+
+use std::time::Duration;
+
+use crate::error::Result;
+use crate::job::{Status, Webhook};
+use crate::sql::{Db, Tx, Value, millis, params};
+
+/// Time for one try. After it, another gateway may send the notification.
+const TRY: Duration = Duration::from_secs(30);
+const GIVE_UP_AFTER: Duration = Duration::from_secs(3600);
+
+pub(crate) async fn take_due(db: &Db, most: usize) -> Result<Vec<Webhook>> {
+    let first = db
+        .read("SELECT due FROM mosec_webhooks ORDER BY due LIMIT 1", params![])
+        .await?;
+    if most == 0 || first.is_empty() || first[0].int(0) > db.now().await? {
+        return Ok(Vec::new());
+    }
+    let mut tx = db.write().await?;
+    let due = "SELECT job, url, status, tries FROM mosec_webhooks WHERE due <= $1 ORDER BY due LIMIT $2";
+    let rows = tx.query(due, params![tx.now(), most]).await?;
+    let jobs: Vec<Value> = rows.iter().map(|row| row.text(0).into()).collect();
+    let hide = "UPDATE mosec_webhooks SET due = $1, tries = tries + 1 WHERE job IN {list}";
+    tx.query_list(hide, params![tx.now() + millis(TRY)], &jobs)
+        .await?;
+    tx.commit().await?;
+    let webhooks = rows.iter().map(|row| Webhook {
+        job: row.text(0),
+        url: row.text(1),
+        status: Status::from_stored(&row.text(2)),
+        tries: row.count(3) as u32 + 1,
+    });
+    Ok(webhooks.collect())
+}
+
+/// Records for each notification whether it was delivered.
+pub(crate) async fn record(tx: &mut Tx, tries: &[&(Webhook, bool)]) -> Result<()> {
+    let mut done = Vec::new();
+    for (webhook, is_delivered) in tries {
+        // Doubles from 1 s to about 4 minutes.
+        let due = tx.now() + (500_i64 << webhook.tries.min(9));
+        let postpone = "UPDATE mosec_webhooks SET due = $1 WHERE job = $2 AND created > $3 RETURNING job";
+        let params = params![due, &webhook.job, tx.now() - millis(GIVE_UP_AFTER)];
+        if *is_delivered || tx.query(postpone, params).await?.is_empty() {
+            done.push(Value::from(&webhook.job));
+        }
+    }
+    tx.query_list("DELETE FROM mosec_webhooks WHERE job IN {list}", params![], &done)
+        .await
+        .map(drop)
+}
