@@ -17,6 +17,12 @@ const AVAILABLE: [ReadMetric<bool>; 1] = [(
      Only the leader reports this metric.",
     |&is_available| is_available.into(),
 )];
+const JOBS_AVAILABLE: [ReadMetric<bool>; 1] = [(
+    "mosec_control_plane_pipeline_jobs_available",
+    "For each pipeline with `jobs`, whether all gateways can use the same job store, and one of them runs jobs. \
+     Only the leader reports this metric.",
+    |&is_available| is_available.into(),
+)];
 const OF_PIPELINES: [ReadMetric<()>; 1] = [(
     "mosec_control_plane_pipeline_activity",
     "Always 1, for the current state of each pipeline with `idle_timeout`: active, stopping, stopped, starting or failed. \
@@ -46,6 +52,7 @@ struct Size {
 #[derive(Default)]
 pub(crate) struct PipelineStats {
     available: Vec<(Vec<String>, bool)>,
+    jobs_available: Vec<(Vec<String>, bool)>,
     pipelines: Vec<(Vec<String>, ())>,
     stages: Vec<(Vec<String>, Size)>,
 }
@@ -64,6 +71,10 @@ impl PipelineStats {
         registry.read(Kind::Gauge, &AVAILABLE, &["pipeline"], move || {
             third.lock().available.clone()
         })?;
+        let fourth = stats.clone();
+        registry.read(Kind::Gauge, &JOBS_AVAILABLE, &["pipeline"], move || {
+            fourth.lock().jobs_available.clone()
+        })?;
         Ok(stats)
     }
 
@@ -73,6 +84,7 @@ impl PipelineStats {
             .keys()
             .map(|revision| &model.rollouts[revision].deployment);
         let failing = BTreeSet::from_iter(failing.filter(|it| it.weight > 0).map(|it| &it.spec.name));
+        let jobs_work = leader_state.job_problem(Instant::now()).is_none();
         let mut stats = Self::default();
         for rollout in model
             .rollouts
@@ -84,6 +96,9 @@ impl PipelineStats {
             stats
                 .available
                 .push((vec![name.to_string()], !failing.contains(name)));
+            if deployment.spec.has_jobs() {
+                stats.jobs_available.push((vec![name.to_string()], jobs_work));
+            }
             let labels = |second: &str| vec![name.to_string(), second.to_owned()];
             if deployment.spec.idle_timeout.is_some() {
                 stats.pipelines.push((labels(deployment.activity.name()), ()));

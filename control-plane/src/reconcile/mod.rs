@@ -17,7 +17,7 @@ use std::num::NonZeroU64;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
-use mosec_types::feature::Features;
+use mosec_types::feature::{Feature, Features};
 use mosec_types::load::LoadReport;
 use mosec_types::traffic::Counts;
 use mosec_types::{HistoryId, Incarnation, NodeId, Revision, StageKey, Unreachable, WorkerStatus};
@@ -32,6 +32,7 @@ pub use self::rollout::step::WaitReason;
 use self::scaling::{Cluster, Scaler};
 use crate::reports::former::FormerHistories;
 use crate::reports::gateways::{Gateways, MetricsEndpoint, UNREACHABLE_AFTER};
+use crate::reports::jobs::JobProblem;
 use crate::reports::lease::{AgentSettings, LeaseError, LeaseTiming, Leases};
 use crate::reports::load::Loads;
 use crate::reports::reach::UnreachableReports;
@@ -167,6 +168,17 @@ impl LeaderState {
     /// Returns whether the gateways of the previous leader, if there was one, have had time to report.
     pub(crate) fn lists_all_gateways(&self, now: Instant) -> bool {
         self.term <= 1 || now >= self.since + UNREACHABLE_AFTER
+    }
+
+    /// Checks the job stores of the running gateways. Those of earlier releases need an upgrade instead.
+    pub(crate) fn job_problem(&self, now: Instant) -> Option<JobProblem> {
+        let gateways = self
+            .gateways
+            .list(now)
+            .filter(|it| !it.is_unreachable() && !it.missing_features.contains(&Feature::Jobs));
+        JobProblem::find(&Vec::from_iter(
+            gateways.map(|it| (it.name, self.loads.job_report(it.run))),
+        ))
     }
 
     /// Returns the revisions whose requests fail, or would fail.

@@ -4,9 +4,11 @@
 use std::collections::{BTreeMap, HashMap};
 use std::time::{Duration, Instant};
 
-use mosec_types::load::LoadReport;
+use mosec_types::load::{JobReport, LoadReport};
 use mosec_types::recent::Recent;
 use mosec_types::{NodeId, PipelineName, StageKey};
+
+use super::jobs::Stores;
 
 /// Three missed reports, as for the lease of a node.
 const SILENT_AFTER: Duration = Duration::from_secs(3);
@@ -28,6 +30,8 @@ pub(crate) struct StageLoad {
     pub(crate) arrivals: f64,
     pub(crate) open: f64,
     pub(crate) queued: f64,
+    /// Unfinished jobs that could use the stage at the same time.
+    pub(crate) jobs: u64,
     /// Workers with a known cost, and the requests per second that they can process together.
     pub(crate) workers: f64,
     pub(crate) throughput: f64,
@@ -47,6 +51,7 @@ impl StageLoad {
 pub(crate) struct Requests {
     pub(crate) open: u64,
     pub(crate) held: u64,
+    pub(crate) queued_jobs: u64,
     /// Arrival of the oldest held request.
     pub(crate) held_since: Option<Instant>,
     pub(crate) last_used: Option<Instant>,
@@ -87,6 +92,19 @@ impl Loads {
     pub(crate) fn all_recent(&self, now: Instant) -> impl Iterator<Item = &Recent> {
         let reports = self.gateways.values().chain(self.agents.values());
         reports.filter_map(move |report| current_rates(report, now))
+    }
+
+    /// Returns `None` if this run of a gateway has no job store.
+    pub(crate) fn job_report(&self, run: &str) -> Option<&JobReport> {
+        self.gateways.get(run)?.1.jobs.as_ref()
+    }
+
+    /// Returns the job stores of the gateways that are not silent, and whose report is `wanted`.
+    pub(crate) fn job_stores(&self, wanted: fn(&JobReport) -> bool, now: Instant) -> Stores<'_> {
+        let current = self.gateways.values().filter(|(at, _)| now < *at + SILENT_AFTER);
+        Stores::new(
+            current.filter_map(|(at, report)| Some((*at, report.jobs.as_ref().filter(|it| wanted(it))?))),
+        )
     }
 
     pub(crate) fn has_silent_gateway(&self, now: Instant) -> bool {

@@ -2,6 +2,7 @@
 
 pub mod former;
 pub mod gateways;
+pub(crate) mod jobs;
 pub mod lease;
 pub mod load;
 pub mod reach;

@@ -51,7 +51,7 @@ pub(crate) struct Args {
     /// GPU to divide among the agents, such as H100:80GiB. Can be repeated [default: those that the NVIDIA driver reports].
     #[arg(long = "gpu", value_parser = mosec_node_agent::gpus::parse_gpu)]
     gpus: Vec<mosec_types::Gpu>,
-    /// Directory for the cluster's state and certificates [default: a temporary directory, removed on exit].
+    /// Directory for the cluster's state, jobs and certificates [default: a temporary directory, removed on exit].
     #[arg(long)]
     data_dir: Option<PathBuf>,
     /// File with the key that encrypts secrets, outside --data-dir [default: ~/.config/mosec/up-secrets.key with --data-dir,

@@ -74,6 +74,17 @@ fn to_manifest_keys(spec: &PipelineSpec) -> serde_json::Result<Value> {
     }
     for (fields, route) in objects_in(&mut value, "routes").zip(&spec.routes) {
         fields.insert("stages".into(), names(&route.stages));
+        if let Some(jobs) = route.jobs {
+            // Separate keys keep their values visible if `true` becomes a map.
+            fields.insert("jobs".into(), true.into());
+            if let Value::Object(settings) = values::of_jobs(jobs, format_duration) {
+                fields.extend(
+                    settings
+                        .into_iter()
+                        .map(|(key, value)| (format!("jobs.{key}"), value)),
+                );
+            }
+        }
     }
     if let Some(fields) = value.as_object_mut() {
         fields.remove("max_request_bytes");
@@ -308,6 +319,24 @@ mod tests {
         assert_eq!(
             compare_specs(&with("torch==2.7", "y"), &with("torch==2.8", "z")).unwrap(),
             expected
+        );
+    }
+
+    #[test]
+    fn jobs_and_their_settings_are_compared() {
+        let without = spec("  - {name: a, worker: 'm:A'}\n");
+        let [plain, kept] = [None, Some(Duration::from_secs(60))].map(|keep| {
+            let mut spec = without.clone();
+            spec.routes[0].jobs = Some(mosec_types::spec::JobSpec { keep, parallel: None });
+            spec
+        });
+        assert_eq!(
+            compare_specs(&without, &plain).unwrap(),
+            ["+ routes./x.jobs: true"]
+        );
+        assert_eq!(
+            compare_specs(&plain, &kept).unwrap(),
+            ["+ routes./x.jobs.keep: 60s"]
         );
     }
 

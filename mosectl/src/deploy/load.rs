@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
 use mosec_bundle::Packed;
+use mosec_types::spec::MAX_SPEC_BYTES;
 use mosec_types::{KeyPolicy, PipelineName, PipelineSpec, StageSpec, units};
 
 use super::routes::RouteChange;
@@ -198,6 +199,17 @@ fn apply_flags(spec: &mut PipelineSpec, args: &SpecOptions) -> Result {
         change.apply(spec)?;
     }
     spec.validate_for_cluster().context("the pipeline is not valid")?;
+    for route in spec
+        .job_routes()
+        .filter(|it| spec.stage_timeouts(it) > spec.drain_time())
+    {
+        print_to_stderr(&format!(
+            "warning: a job of route {} may take {:?}, but updates interrupt it after {:?}: raise or remove `drain_timeout`\n",
+            route.path,
+            spec.stage_timeouts(route),
+            spec.drain_time()
+        ));
+    }
     for stage in spec.stages_with_unused_timeout() {
         print_to_stderr(&format!(
             "warning: stage {}: timeout {:?} has no effect, because requests of the pipeline end after {:?}: raise the \
@@ -274,8 +286,7 @@ fn from_manifest(path: &Path, args: &SpecOptions) -> Result<PipelineSpec> {
             );
             return Err(manifest.key_errors([("script".to_owned(), problem)]).into());
         }
-        Some(_) => script::inspect_with_script(&python, &mut spec, &stages, missing)?,
-        None => script::inspect_workers(&python, dir, &stages, missing)?,
+        _ => script::inspect_workers(&python, &mut spec, &stages, missing)?,
     };
     let mut problems = Vec::new();
     if let Err(problem) = args.resolve_requirements(&mut spec, manifest.requirements_file.as_deref(), &python)
@@ -310,18 +321,32 @@ fn from_manifest(path: &Path, args: &SpecOptions) -> Result<PipelineSpec> {
             problems.push((format!("stages[{index}].{key}"), problem));
         }
     }
-    // Only its class shows whether a stage can be called.
+    // Only its class shows whether a stage can be called, or can run jobs.
     let invalid = spec.problems_for_cluster().into_iter();
     problems.extend(
         invalid
-            .filter(|it| it.path.ends_with(".calls"))
+            .filter(|it| it.path.ends_with(".calls") || it.path.ends_with(".jobs"))
             .map(|it| (it.path, it.problem)),
     );
     if !problems.is_empty() {
         return Err(manifest.key_errors(problems).into());
     }
     spec.timeout = manifest.request_timeout(&spec);
+    omit_large_document(&mut spec);
     Ok(spec)
+}
+
+/// Keeps the types of a manifest without a script from making its pipeline too large.
+fn omit_large_document(spec: &mut PipelineSpec) {
+    /// Room for what a deployment adds later, such as the digests of code and model files.
+    const RESERVE_BYTES: usize = 8000;
+    let bytes = serde_json::to_vec(spec).map_or(0, |json| json.len());
+    if spec.source.main.is_none() && bytes + RESERVE_BYTES > MAX_SPEC_BYTES && spec.openapi.take().is_some() {
+        print_to_stderr(&format!(
+            "warning: the OpenAPI document describes no types, because the pipeline would take {bytes} of at most \
+             {MAX_SPEC_BYTES} bytes: shorten the docstrings and types of the workers\n"
+        ));
+    }
 }
 
 /// Returns whether the nodes will find a script. `dir`: the source directory.

@@ -35,6 +35,8 @@ const RAFT: RaftTiming = RaftTiming {
     heartbeat: Duration::from_millis(50),
     snapshot_every: 2000,
 };
+/// Default of `--job-drain`. It is short, because Ctrl-C waits for it.
+const JOB_DRAIN: Duration = Duration::from_secs(3);
 
 /// Options for a cluster.
 pub(crate) struct Options {
@@ -93,6 +95,8 @@ impl LocalCluster {
             port: options.port,
             http: options.http.clone(),
             tracer: tracer.clone(),
+            default_job_store: Some(data_dir.join("jobs/jobs.db")),
+            default_job_drain: JOB_DRAIN,
             ..Default::default()
         };
         let gateway = identity(Role::Gateway, "gateway")?;

@@ -6,13 +6,14 @@ use std::time::Duration;
 
 use mosec_types::spec::{
     DEFAULT_CAPACITY, DEFAULT_ENGINE_ROUTE, DEFAULT_MAX_REQUEST_BYTES, DEFAULT_ROUTE, DEFAULT_TIMEOUT,
-    MAX_SPEC_BYTES, MAX_STAGES, PythonSource, RouteSpec,
+    JobSpec, MAX_SPEC_BYTES, MAX_STAGES, PythonSource, RouteSpec,
 };
 use mosec_types::{KeyPolicy, PipelineName, PipelineSpec, RolloutSpec, StageIndex};
 
+use super::jobs::Jobs;
 use super::read::{FromNode, Names, Reader, Size, join, placeholder};
 use super::stage::StageDraft;
-use super::timeout::extend_timeouts_of_callers;
+use super::timeout::{extend_timeouts_for_jobs, extend_timeouts_of_callers};
 use super::yaml::{Node, Value};
 use super::{keys, with_plain_blanks};
 use crate::nearest::nearest_word;
@@ -55,6 +56,7 @@ struct Route {
     methods: Option<Vec<String>>,
     public: Option<bool>,
     models: Option<Vec<String>>,
+    jobs: Option<JobSpec>,
 }
 
 impl FromNode for Draft {
@@ -157,6 +159,7 @@ impl FromNode for Route {
             methods,
             public,
             models,
+            jobs: reader.optional(&fields, "jobs").and_then(|Jobs(jobs)| jobs),
         })
     }
 }
@@ -210,7 +213,7 @@ impl Draft {
                     methods: route.methods.clone().unwrap_or_default(),
                     public: route.public.unwrap_or_default(),
                     models: route.models.clone().unwrap_or_default(),
-                    jobs: None,
+                    jobs: route.jobs,
                     path: route
                         .path
                         .clone()
@@ -236,10 +239,9 @@ impl Draft {
             references.push((avoided, BTreeMap::from_iter(calls)));
         }
         let stages = stages.into_iter().zip(references).enumerate();
-        let mut stages: Vec<_> = stages
+        let stages: Vec<_> = stages
             .map(|(index, (stage, (avoided, calls)))| stage.into_spec(index, avoided, calls))
             .collect();
-        extend_timeouts_of_callers(&mut stages, tree);
         let dir = self
             .source
             .map_or_else(|| base_dir.to_owned(), |source| base_dir.join(source));
@@ -248,7 +250,7 @@ impl Draft {
             true => base_dir.join(python).to_string_lossy().into_owned(),
             false => python,
         });
-        Some(PipelineSpec {
+        let mut spec = PipelineSpec {
             name: self.pipeline.unwrap_or_else(placeholder_name),
             source: PythonSource {
                 dir: dir.to_string_lossy().into_owned(),
@@ -276,7 +278,10 @@ impl Draft {
             required_features: Default::default(),
             keys: self.keys.unwrap_or_default(),
             rollout: self.rollout.unwrap_or_default(),
-        })
+        };
+        extend_timeouts_for_jobs(&mut spec, tree);
+        extend_timeouts_of_callers(&mut spec.stages, tree);
+        Some(spec)
     }
 }
 

@@ -5,6 +5,7 @@
 
 mod advice;
 mod draft;
+mod jobs;
 mod keys;
 mod problem;
 mod read;

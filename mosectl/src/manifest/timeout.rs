@@ -9,6 +9,9 @@ use mosec_types::{PipelineSpec, RouteSpec, StageIndex, StageSpec};
 use super::Manifest;
 use super::yaml::Node;
 
+/// Default timeout of workers that get jobs. Same as in python-worker/python/mosec/_service/routes.py.
+const JOB_TIMEOUT: Duration = Duration::from_secs(3600);
+
 impl Manifest {
     /// Returns the timeout of the pipeline. `spec`: its specification with the properties of the worker classes.
     ///
@@ -33,6 +36,18 @@ impl Manifest {
         };
         let longest = spec.routes.iter().map(sum).max();
         DEFAULT_TIMEOUT.saturating_add(longest.filter(|sum| *sum > DEFAULT_TIMEOUT).unwrap_or_default())
+    }
+}
+
+/// Gives a longer default timeout to the workers that jobs need. Ordinary requests keep the timeout of the pipeline.
+pub(super) fn extend_timeouts_for_jobs(spec: &mut PipelineSpec, tree: &Node) {
+    for index in spec.job_stages() {
+        if let Some(stage) = spec.stages.get_mut(usize::from(index.0))
+            && stage.engine.is_none()
+            && !tree.has_key(&format!("stages[{index}]"), "timeout")
+        {
+            stage.timeout = spec.timeout.max(JOB_TIMEOUT);
+        }
     }
 }
 

@@ -96,6 +96,7 @@ fn place_of(name: &str) -> Option<&'static str> {
     let places = [
         (keys::pipeline(), "to the top level"),
         (keys::route(), "into an item of `routes`"),
+        (keys::jobs(), "into `jobs` of a route"),
         (keys::rollout(), "into `rollout`"),
         (keys::canary(), "into `rollout.canary`"),
         (keys::thresholds(), "into `rollout.thresholds`"),

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use mosec_types::rollout::Thresholds;
+use mosec_types::spec::JobSpec;
 use mosec_types::{PipelineSpec, RolloutSpec};
 use serde_json::{Value, json};
 
@@ -23,6 +24,21 @@ pub(crate) fn of_pipeline(spec: &PipelineSpec, format_time: FormatTime) -> Value
         "keys": spec.keys.is_required().then_some(spec.keys),
         "rollout": of_rollout(&spec.rollout, format_time),
     })
+}
+
+/// Returns `true` if all settings have their defaults.
+pub(crate) fn of_jobs(jobs: JobSpec, format_time: FormatTime) -> Value {
+    if jobs == JobSpec::default() {
+        return true.into();
+    }
+    let settings = [
+        ("keep", jobs.keep.map(format_time)),
+        ("parallel", jobs.parallel.map(Value::from)),
+    ];
+    settings
+        .into_iter()
+        .filter_map(|(key, value)| Some((key, value?)))
+        .collect()
 }
 
 pub(crate) fn of_setting(shown: Shown, format_time: FormatTime) -> Value {

@@ -187,6 +187,14 @@ fn deployment_status(
         plan.unplaced.iter().map(ToString::to_string).collect()
     };
     let scaler = leader_state.map(|leader_state| &leader_state.scaler);
+    let with_jobs = leader_state.filter(|_| deployment.phase.needs_replicas() && deployment.spec.has_jobs());
+    let backlogs = with_jobs
+        .filter(|_| deployment.phase == Phase::Serving)
+        .map(|it| {
+            it.loads
+                .job_stores(|_| true, Instant::now())
+                .backlogs(&deployment.spec)
+        });
     let mut message = proto::Deployment::from(deployment);
     proto::DeploymentStatus {
         // No process runs what the status contains, so clients of all releases get the whole specification.
@@ -197,8 +205,10 @@ fn deployment_status(
         unplaced,
         goal: rollout.minimum(),
         load: None,
-        backlogs: Vec::new(),
-        job_problem: None,
+        backlogs: backlogs.iter().flatten().map(Into::into).collect(),
+        job_problem: with_jobs
+            .and_then(|it| it.job_problem(Instant::now()))
+            .map(|it| it.to_string()),
         outage: outage.map(|it| it.reason.clone()),
         activity_reason: scaler.and_then(|scaler| scaler.explain_activity(model, rollout, Instant::now())),
         size_reasons: scaler

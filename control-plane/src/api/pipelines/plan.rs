@@ -33,11 +33,18 @@ pub(crate) async fn plan(api: &Api, request: &proto::PlanRequest) -> Result<prot
     let failures = api
         .leadership
         .read(|leader_state| leader_state.leases.start_failures(Instant::now()));
-    Ok(proto::PlanResponse {
+    let job_problem = api
+        .leadership
+        .read(|it| it.job_problem(Instant::now()))
+        .flatten()
+        .filter(|_| spec.has_jobs());
+    let mut response = proto::PlanResponse {
         identical_revision: Some(identical_revision(&model, &spec).map_or(0, |revision| revision.0)),
         max_bundle_bytes: Some(api.bundles.limits().max_bytes),
         ..plan_response(&model, &failures.unwrap_or_default(), spec, is_limited)
-    })
+    };
+    response.warnings.extend(job_problem.map(|it| it.to_string()));
+    Ok(response)
 }
 
 /// Returns where the replicas of a new revision would be placed, and what happens to the other revisions.

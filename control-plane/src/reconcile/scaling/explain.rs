@@ -23,6 +23,11 @@ impl Scaler {
             .last_scaling(rollout)
             .map_or("no reason is recorded", |it| &it.reason);
         let (open, held) = (observed.requests.open, observed.requests.held);
+        let jobs = observed.requests.queued_jobs;
+        let waiting = match jobs {
+            0 => format!("held requests: {held}"),
+            _ => format!("held requests: {held}; queued jobs: {jobs}"),
+        };
         Some(
             match (deployment.activity, self.round.waiting.get(&deployment.revision)) {
                 // The next decision may also be due in a moment.
@@ -41,16 +46,16 @@ impl Scaler {
                 }
                 (Activity::Stopping, _) => format!("{reason}; open requests: {open}"),
                 (Activity::Stopped | Activity::Starting, Some(wait)) => {
-                    format!("held requests: {held}; waits for {}", wait.reason)
+                    format!("{waiting}; waits for {}", wait.reason)
                 }
-                (Activity::Stopped, None) if held > 0 => {
-                    format!("held requests: {held}; waits for the new revision")
+                (Activity::Stopped, None) if held + jobs > 0 => {
+                    format!("{waiting}; waits for the new revision")
                 }
                 (Activity::Stopped, None) => match self.start_problem(model, rollout, now) {
                     Some(problem) => format!("{reason}; {problem}"),
                     None => format!("{reason}; the next request starts it"),
                 },
-                (Activity::Starting, _) => format!("held requests: {held}"),
+                (Activity::Starting, _) => waiting,
                 (Activity::Failed, _) => reason.to_owned(),
             },
         )

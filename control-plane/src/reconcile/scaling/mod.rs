@@ -28,7 +28,7 @@ use self::prepare::Unprepared;
 use self::queue::Round;
 use crate::reconcile::placement::fit::StartRoom;
 use crate::reconcile::placement::{PlacementTracker, Reservations};
-use crate::reports::load::Loads;
+use crate::reports::load::{Loads, Requests};
 use crate::state::{Command, Model, Rollout, ScalingDecision};
 
 /// Gateways and agents report at this interval.
@@ -95,22 +95,23 @@ impl Scaler {
         let scaling = || model.rollouts.values().filter(|it| it.deployment.spec.scales());
         let serves = |rollout: &&Rollout| rollout.deployment.phase == Phase::Serving;
         self.is_used = scaling().next().is_some() || model.rollouts.values().any(Rollout::allows_in_place);
+        // Jobs that no gateway runs need no replicas.
+        let stores = loads.job_stores(|report| report.runs_jobs, now);
         let mut count = 0;
         for Rollout { deployment, .. } in scaling().filter(serves) {
             count += 1;
             let new = || Observed::new(deployment, model.version, now);
             let observed = self.observed.entry(deployment.revision).or_insert_with(new);
-            observed.observe(
-                deployment,
-                model.version,
-                loads.requests(&deployment.spec.name, now),
-                now,
-            );
+            let requests = Requests {
+                queued_jobs: stores.backlogs(&deployment.spec).iter().map(|it| it.queued).sum(),
+                ..loads.requests(&deployment.spec.name, now)
+            };
+            observed.observe(deployment, model.version, requests, now);
             if deployment.activity == Activity::Failed {
                 observed.observe_failure(&model.nodes);
             }
             if let Some(samples) = &samples {
-                observed.observe_load(deployment, samples, now);
+                observed.observe_load(deployment, samples, &stores, now);
             }
         }
         if self.observed.len() > count {

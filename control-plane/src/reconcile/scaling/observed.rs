@@ -8,6 +8,7 @@ use mosec_types::{Incarnation, NodeId, StageKey};
 
 use super::size::StageSize;
 use crate::planner::occupied::SLOW_STOP;
+use crate::reports::jobs::Stores;
 use crate::reports::load::{Requests, StageLoad};
 
 /// Minimum time between two changes of the size, and between two searches for free resources.
@@ -132,6 +133,7 @@ impl Observed {
             open,
             held,
             held_since,
+            queued_jobs: _,
             last_used,
         } = self.requests;
         let known = self.demand.filter(|it| now < it.last_held + RETRY_TIME);
@@ -150,14 +152,16 @@ impl Observed {
         &mut self,
         deployment: &Deployment,
         loads: &HashMap<StageKey, StageLoad>,
+        stores: &Stores<'_>,
         now: Instant,
     ) {
         let (revision, mut start_time) = (deployment.revision, Duration::ZERO);
         for (stage, spec) in deployment.stages() {
-            let load = loads
+            let mut load = loads
                 .get(&StageKey { revision, stage })
                 .copied()
                 .unwrap_or_default();
+            load.jobs = stores.jobs_for(&deployment.spec, stage);
             self.stages[usize::from(stage.0)].observe(spec, load, deployment.replica_count(stage), now);
             // Workers may get requests from a gateway that cannot reach the leader.
             self.record_use(load.last_used);
@@ -173,7 +177,7 @@ impl Observed {
     }
 
     pub(super) fn has_requests(&self) -> bool {
-        self.requests.open + self.requests.held > 0 || self.demand.is_some()
+        self.requests.open + self.requests.held + self.requests.queued_jobs > 0 || self.demand.is_some()
     }
 
     pub(super) fn is_idle(&self, now: Instant) -> bool {

@@ -128,6 +128,7 @@ impl Round {
     fn must_start(&self, cluster: &Cluster<'_>, rollout: &Rollout, observed: &Observed) -> bool {
         // While workers remain, the open requests are streams that have outlasted the stop. Otherwise, they are from an update.
         let has_requests = observed.demand.is_some()
+            || observed.requests.queued_jobs > 0
             || (observed.requests.open > 0 && !cluster.has_workers(rollout.deployment.revision));
         let Some(update) = cluster
             .update_of(rollout)
@@ -257,7 +258,7 @@ impl Round {
                     break;
                 }
                 wait.reason = PREVIOUS_WORKERS.into();
-                return start(cluster, rollout);
+                return start(cluster, rollout, eviction.observed.get(&deployment.revision));
             }
             if let Some(obstacle) = free.main_obstacle() {
                 wait.reason = format!("free resources: {obstacle}");
@@ -319,9 +320,11 @@ fn would_displace(rollout: &Rollout, priority: u32) -> bool {
 }
 
 /// Starts a stopped revision, once its previous workers have ended. Their reports would be mistaken for those of the new ones.
-fn start(cluster: &Cluster<'_>, rollout: &Rollout) -> Option<ScalingDecision> {
+fn start(cluster: &Cluster<'_>, rollout: &Rollout, observed: Option<&Observed>) -> Option<ScalingDecision> {
+    let has_jobs = observed.is_some_and(|it| it.requests.queued_jobs > 0);
     let (reason, stopped_canary) = match cluster.update_of(rollout).filter(|it| !it.promoted) {
         Some(canary) if canary.deployment.activity.is_active() => ("a canary needs it", None),
+        canary if has_jobs => ("a job waits", canary),
         canary => ("a request waits", canary),
     };
     let mut revisions = [rollout].into_iter().chain(stopped_canary);

@@ -13,6 +13,8 @@ use crate::reports::load::StageLoad;
 const QUEUE_SECONDS: f64 = 10.0;
 /// Time for which a load above the target must last if the replicas still keep up. Random bursts are shorter.
 const GROW_DELAY: Duration = Duration::from_secs(15);
+/// Time for which jobs must be unfinished before they get replicas. The present ones finish a short burst sooner.
+const BACKLOG_DELAY: Duration = Duration::from_secs(10);
 /// A replica stays for this multiple of its start time after it was needed, so that starts take at most 5 % of the time.
 const STAY_FACTOR: u32 = 20;
 const MIN_STAY: Duration = Duration::from_secs(60);
@@ -26,6 +28,8 @@ pub(super) struct StageSize {
     /// The last time at which the replicas met the target.
     sufficed_at: Instant,
     must_grow: bool,
+    /// The numbers of unfinished jobs during the last [`BACKLOG_DELAY`].
+    backlogs: VecDeque<(Instant, u64)>,
 }
 
 impl StageSize {
@@ -36,20 +40,39 @@ impl StageSize {
             peaks: [(now, current)].into(),
             sufficed_at: now,
             must_grow: false,
+            backlogs: [(now, 0)].into(),
         }
     }
 
     pub(super) fn observe(&mut self, stage: &StageSpec, load: StageLoad, current: u32, now: Instant) {
         self.load = load;
         let exact = need(stage, &load).unwrap_or(current.into());
-        let need = exact.ceil() as u32;
+        self.backlogs.retain(|&(at, _)| now < at + BACKLOG_DELAY);
+        self.backlogs.push_back((now, load.jobs));
+        // Running jobs are also requests, so the two needs overlap.
+        let for_jobs = self.need_of_jobs(stage);
+        let need = for_jobs.max(exact.ceil() as u32);
         if need <= current {
             self.sufficed_at = now;
         }
-        self.must_grow = exact * target(stage) > f64::from(current) || now >= self.sufficed_at + GROW_DELAY;
+        self.must_grow = for_jobs > current
+            || exact * target(stage) > f64::from(current)
+            || now >= self.sufficed_at + GROW_DELAY;
         let stay = self.stay();
         self.peaks.retain(|&(at, peak)| peak > need && now < at + stay);
         self.peaks.push_back((now, need));
+    }
+
+    fn lasting_jobs(&self) -> u64 {
+        self.backlogs.iter().map(|&(_, jobs)| jobs).min().unwrap_or(0)
+    }
+
+    /// Gives each job a slot. The rate of requests would not do, because gateways start only the jobs that fit.
+    fn need_of_jobs(&self, stage: &StageSpec) -> u32 {
+        self.lasting_jobs()
+            .div_ceil(stage.slots().into())
+            .try_into()
+            .unwrap_or(u32::MAX)
     }
 
     /// Returns the replicas for the newest load, without limits.
@@ -74,6 +97,13 @@ impl StageSize {
 
     /// Explains the newest need, such as `12.4 requests/s × 0.17 s = load 2.1, needs 3 at 70%`.
     pub(super) fn explain(&self, stage: &StageSpec) -> String {
+        if self.need_of_jobs(stage) >= self.need().max(1) {
+            let (jobs, slots) = (self.lasting_jobs(), stage.slots());
+            return format!(
+                "{jobs} unfinished jobs ÷ {slots} per replica, needs {}",
+                self.need()
+            );
+        }
         let StageLoad {
             arrivals,
             open,

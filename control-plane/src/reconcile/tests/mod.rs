@@ -2,6 +2,7 @@
 
 mod autoscaling;
 mod availability;
+mod jobs;
 mod on_demand;
 mod oracle;
 mod random_operations;

@@ -9,7 +9,9 @@ use mosec_types::{
     NodeId, PipelineName, PipelineSpec, Revision, StageIndex, StageKey, Unreachable, WorkerState,
 };
 
-use crate::fixtures::{deploy, gpu_stage, model, node_id, node_with_gpus, origin, pipeline, worker};
+use crate::fixtures::{
+    deploy, gpu_stage, job_report, model, node_id, node_with_gpus, origin, pipeline, worker,
+};
 use crate::reconcile::LeaderState;
 use crate::reports::lease::AgentSettings;
 use crate::state::format::FOURTH;
@@ -27,6 +29,10 @@ pub(super) struct Clients {
     pub(super) rate: f64,
     /// Streams that do not end.
     pub(super) streams: u32,
+    pub(super) queued_jobs: u64,
+    pub(super) job_time: Duration,
+    /// The time at which each running job ends.
+    pub(super) running_jobs: Vec<Instant>,
     pub(super) longest_wait: Duration,
     pub(super) served_for: Duration,
     /// Whether the last request has got no result.
@@ -365,6 +371,7 @@ impl Simulation {
             ..LoadReport::default()
         };
         let mut all_clients = std::mem::take(&mut self.clients);
+        let mut jobs = Vec::new();
         for (name, clients) in &mut all_clients {
             let deployment = &self.serving(name).deployment;
             let (stage, is_active) = (first_stage(deployment), self.receiver(name).is_some());
@@ -390,6 +397,17 @@ impl Simulation {
                     (*revision, at.stage) == (stage.revision, stage.stage) && **ready_at <= now
                 })
                 .count();
+            clients.running_jobs.retain(|&end| now < end);
+            assert!(
+                clients.running_jobs.is_empty() || deployment.activity.has_replicas(),
+                "a job is interrupted"
+            );
+            while is_active && clients.queued_jobs > 0 && clients.running_jobs.len() < ready {
+                clients.queued_jobs -= 1;
+                clients.running_jobs.push(now + clients.job_time);
+            }
+            let running = clients.running_jobs.len() as u32;
+            jobs.push((&*deployment.spec, clients.queued_jobs, u64::from(running)));
             // Requests leave the queue when they time out, after 3 s.
             clients.queued =
                 (clients.queued + (rate - ready as f64 / COST) * TICK.as_secs_f64()).clamp(0.0, 3.0 * rate);
@@ -401,7 +419,7 @@ impl Simulation {
                 open: arrivals * COST + queued,
                 queued: queued as u32,
             });
-            let (open, held) = (clients.streams, clients.held_since.is_some().into());
+            let (open, held) = (clients.streams + running, clients.held_since.is_some().into());
             let idle_for = now - *clients.last_used.get_or_insert(now);
             load.pipelines.insert(
                 deployment.spec.name.clone(),
@@ -413,6 +431,7 @@ impl Simulation {
                 },
             );
         }
+        load.jobs = Some(job_report("store", &jobs));
         self.clients = all_clients;
         if !self.is_gateway_silent {
             let lost = self

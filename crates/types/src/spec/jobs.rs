@@ -1,11 +1,13 @@
 //! Settings of routes that accept jobs: stored requests whose clients fetch the result later.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
 use super::rollout::optional_millis;
 use super::{DEFAULT_DRAIN_TIMEOUT, PipelineSpec, Problems, RouteSpec, StageSpec};
+use crate::id::StageIndex;
 
 /// Default of [`JobSpec::keep`].
 pub const DEFAULT_JOB_KEEP: Duration = Duration::from_secs(24 * 3600);
@@ -43,6 +45,13 @@ impl PipelineSpec {
 
     pub fn has_jobs(&self) -> bool {
         self.job_routes().next().is_some()
+    }
+
+    /// Returns the stages that jobs pass or call.
+    pub fn job_stages(&self) -> BTreeSet<StageIndex> {
+        self.with_callees(&Vec::from_iter(
+            self.job_routes().flat_map(|route| &route.stages).copied(),
+        ))
     }
 
     /// Returns the sum of the timeouts of a route's stages.

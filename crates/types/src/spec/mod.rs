@@ -194,11 +194,12 @@ impl PipelineSpec {
     ///
     /// Leaves out stages that only get calls, because a call has the deadline of its caller, and stages that get jobs.
     pub fn stages_with_unused_timeout(&self) -> impl Iterator<Item = &StageSpec> {
+        let job_stages = self.job_stages();
         (0..=u16::MAX)
             .map(StageIndex)
             .zip(&self.stages)
             .filter(|&(index, _)| self.has_route(index) || !self.is_called(index))
-            .filter(|(index, _)| !self.job_routes().any(|route| route.stages.contains(index)))
+            .filter(move |(index, _)| !job_stages.contains(index))
             .map(|(_, stage)| stage)
             .filter(|stage| stage.exceeds_request_timeout(self.timeout))
     }

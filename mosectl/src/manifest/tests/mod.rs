@@ -1,5 +1,6 @@
 mod calls;
 mod input;
+mod jobs;
 mod scalars;
 mod scaling;
 

@@ -58,6 +58,7 @@ pub(crate) fn to_yaml(spec: &PipelineSpec, extras: &Extras) -> anyhow::Result<St
     for route in &spec.routes {
         let mut fields = changes(&json!(route), &json!(RouteSpec::default()));
         fields["stages"] = stage_names(spec, &fields["stages"]);
+        fields["jobs"] = json!(route.jobs.map(|jobs| values::of_jobs(jobs, format_time)));
         text += &list_item(&lines(&keys::route(), &fields));
     }
     if is_set(&rollout) {
@@ -94,7 +95,7 @@ fn stage_fields(spec: &PipelineSpec, stage: &StageSpec, has_steps: bool) -> Valu
         fields[key] = stage_names(spec, &fields[key]);
     }
     // The remaining keys have defaults that depend on other keys, or on the class.
-    if is_set(&fields["calls"]) {
+    if is_set(&fields["calls"]) || spec.has_jobs() {
         fields["timeout"] = format_time(stage.timeout);
     }
     if stage.max_replicas.is_some() {

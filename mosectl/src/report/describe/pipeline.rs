@@ -11,6 +11,7 @@ use serde_json::Value;
 use super::{latest_events, spec};
 use crate::report::audit::{self, AuditReport};
 use crate::report::history::{self, DeploymentReport};
+use crate::report::status::jobs::append_jobs;
 use crate::report::status::load_table::append_load;
 use crate::report::status::templates::template_table;
 use crate::report::status::{Report, RevisionReport, UnreachableReport, table};
@@ -114,6 +115,7 @@ impl PipelineDescription {
                 let _ = writeln!(text, "\n{}", processes.trim_fmt());
             }
         }
+        append_jobs(&mut text, &self.revisions);
         append_load(&mut text, &self.revisions);
         for found in self.unreachable() {
             let _ = writeln!(text, "\n{}", found.to_line());

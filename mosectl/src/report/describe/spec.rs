@@ -5,7 +5,7 @@ use std::fmt::Write as _;
 use std::time::Duration;
 
 use mosec_types::spec::DEFAULT_MAX_START_WAIT;
-use mosec_types::spec::{Batching, Delivery, Spread};
+use mosec_types::spec::{Batching, DEFAULT_JOB_KEEP, Delivery, JobSpec, Spread};
 use mosec_types::{PipelineSpec, StageSpec};
 use serde_json::Value;
 
@@ -84,13 +84,14 @@ pub(super) fn format_settings(spec: &PipelineSpec) -> String {
             [] => String::new(),
             models => format!("  models {}", models.join(", ")),
         };
+        let jobs = route.jobs.map(format_jobs).unwrap_or_default();
         let public = if route.public { "  public" } else { "" };
         let _ = writeln!(
             text,
             "route     {}: {}{}",
             sanitize(&route.path),
             stages.join(" -> "),
-            sanitize(&(strip + &methods + &models + public))
+            sanitize(&(strip + &methods + &models + public + &jobs))
         );
     }
     for stage in &spec.stages {
@@ -108,7 +109,8 @@ pub(super) fn format_settings(spec: &PipelineSpec) -> String {
             let _ = writeln!(text, "args      {}", sanitize(&format!("{}: {args}", stage.name)));
         }
     }
-    let drain = spec.drain_timeout.map_or_else(String::new, |time| {
+    let drain = spec.has_jobs().then(|| spec.drain_time()).or(spec.drain_timeout);
+    let drain = drain.map_or_else(String::new, |time| {
         format!("  drain timeout {}", format_duration(time))
     });
     let (timeout, capacity, body) = (
@@ -279,6 +281,14 @@ fn variable_names(stage: &StageSpec) -> String {
 
 fn format_duration(duration: Duration) -> String {
     format!("{duration:?}")
+}
+
+fn format_jobs(jobs: JobSpec) -> String {
+    let keep = format_duration(jobs.keep.unwrap_or(DEFAULT_JOB_KEEP));
+    match jobs.parallel {
+        Some(count) => format!("  jobs (keep {keep}, parallel {count})"),
+        None => format!("  jobs (keep {keep})"),
+    }
 }
 
 #[cfg(test)]

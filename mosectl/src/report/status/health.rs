@@ -51,6 +51,7 @@ pub(crate) fn pipeline_problems(revisions: &[RevisionReport]) -> Vec<String> {
     for revision in revisions.iter().filter(|revision| revision.weight > 0) {
         let line = |problem| format!("{} revision {}: {problem}", revision.name, revision.revision);
         problems.extend(revision_problems(revision).into_iter().map(line));
+        problems.extend(revision.job_problem.clone().map(line));
     }
     problems
 }

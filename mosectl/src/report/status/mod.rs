@@ -3,6 +3,7 @@
 //! Scripts parse this as JSON, so do not remove or rename fields.
 
 pub(crate) mod health;
+pub(crate) mod jobs;
 pub(crate) mod load;
 pub(crate) mod load_table;
 pub(crate) mod scaling;
@@ -20,6 +21,7 @@ use mosec_wire::control::{ConvertError, proto};
 use mosec_wire::link::transport::MAX_PAUSE;
 use serde::Serialize;
 
+use self::jobs::BacklogReport;
 use self::load::{GpuUseReport, RevisionLoad};
 use self::start::StartReport;
 use self::templates::TemplateReport;
@@ -155,6 +157,12 @@ pub(crate) struct RevisionReport {
     pub(crate) replicas: Vec<ReplicaReport>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) templates: Vec<TemplateReport>,
+    /// One for each route with jobs of a serving revision, while a gateway can read the store.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(crate) jobs: Vec<BacklogReport>,
+    /// Why its jobs are rejected, are not found or do not run.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) job_problem: Option<String>,
     /// Replicas that cannot be placed, with the reasons.
     pub(crate) unplaced: Vec<String>,
     /// Warnings about its stages that can use the reserved GPUs of others.
@@ -271,6 +279,7 @@ impl TryFrom<proto::StatusResponse> for Report {
         for ((report, Deployment { spec, .. }), load) in pipelines.iter_mut().zip(&deployments).zip(loads) {
             if let Some(load) = load {
                 report.set_load(spec, &load, rollouts.contains(&spec.name));
+                report.mention_jobs_in_advice(spec);
             }
         }
         for user in unreserved_gpu_users(&deployments) {
@@ -656,6 +665,8 @@ fn revision_report(
         activity: (may_stop || !deployment.activity.is_active()).then_some(deployment.activity),
         activity_reason: status.activity_reason,
         outage: status.outage,
+        jobs: status.backlogs.into_iter().map(Into::into).collect(),
+        job_problem: status.job_problem.as_deref().map(sanitize),
         load: None,
         advice: None,
         unplaced: status.unplaced,

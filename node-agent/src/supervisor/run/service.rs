@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use mosec_dispatch::retry::WorkerEnd;
+use mosec_shm_ring::WorkerEvent;
 use mosec_types::WorkerState;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -12,7 +13,7 @@ use crate::pool::replicas::ReplacementPermit;
 use crate::pool::worker::Worker;
 use crate::supervisor::exit::Exit;
 use crate::supervisor::recycle::{self, RecycleLimits};
-use crate::supervisor::replica::Replica;
+use crate::supervisor::replica::{Replica, ShutdownTokens};
 use crate::supervisor::stop::STOP_TIMEOUT;
 use crate::supervisor::template::stall;
 
@@ -39,8 +40,10 @@ impl Run<'_> {
         loop {
             tokio::select! {
                 exit = self.process.wait() => return exit,
-                event = next_event(&worker.channel, &self.control) => {
-                    if let Err(exit) = self.handle_failure(event).await {
+                event = next_event(&worker, &self.control) => {
+                    if let Ok(WorkerEvent::LoopTime { watched_ms, blocked_ms }) = event {
+                        replica.pool.record_loop_time(watched_ms, blocked_ms);
+                    } else if let Err(exit) = self.handle_failure(event).await {
                         return exit;
                     }
                 }
@@ -64,7 +67,7 @@ impl Run<'_> {
                 }
                 () = self.shutdown.stop.cancelled() => {
                     replica.update(|status| status.state = WorkerState::Draining);
-                    let drained = replica.drain(&mut self.process, &worker, self.shutdown, replica.drain_timeout).await;
+                    let drained = self.drain(self.shutdown, replica.drain_timeout).await;
                     return drained.unwrap_or_else(|exit| exit);
                 }
             }
@@ -82,13 +85,31 @@ impl Run<'_> {
         shutdown.hand_over = CancellationToken::new();
         shutdown.hand_over.cancel();
         let of_agent = replica.agent.config.drain_timeout;
-        let time_limit = recycle::drain_timeout(&replica.stage, replica.drain_timeout, of_agent);
-        let drained = replica
-            .drain(&mut self.process, &self.worker, &shutdown, time_limit)
-            .await;
+        let mut time_limit = recycle::drain_timeout(&replica.stage, replica.drain_timeout, of_agent);
+        if replica.pool.spec.has_jobs() {
+            // An interrupted job would start again, and reach the same limit in the next process.
+            time_limit = time_limit.max(replica.drain_timeout);
+        }
+        let drained = self.drain(&shutdown, time_limit).await;
         // A process that ends before it is asked to stop has failed.
         self.replacement = drained.is_ok().then_some(permit);
         drained.unwrap_or_else(|exit| exit)
+    }
+
+    /// Runs [`Replica::drain`], and keeps reading events, because jobs still report their progress.
+    async fn drain(&mut self, shutdown: &ShutdownTokens, time_limit: Duration) -> Result<Exit, Exit> {
+        let read_events = async {
+            while let Ok(event) = next_event(&self.worker, &self.control).await {
+                if let WorkerEvent::Failed { traceback } = event {
+                    self.reported_error = Some(traceback);
+                }
+            }
+            std::future::pending().await
+        };
+        tokio::select! {
+            drained = self.replica.drain(&mut self.process, &self.worker, shutdown, time_limit) => drained,
+            never = read_events => never,
+        }
     }
 
     async fn kill_hung(&mut self, ran_for: Duration) -> Exit {
@@ -133,7 +154,10 @@ impl Replica {
         // If the model itself needs more than `max_memory`, processes would otherwise be replaced all the time.
         let is_old_enough = ready_at.elapsed() >= start_time * MIN_SERVING_FACTOR;
         let memory = self.agent.board.memory_of(self.pool.stage, self.id);
-        let reason = limits.reached(worker.response_count(), memory.filter(|_| is_old_enough))?;
-        Some((reason, self.permit_replacement(start_time)?))
+        let reason = limits.reached(worker.response_count(), memory.filter(|_| is_old_enough));
+        if worker.delays_replacement(reason.is_some() && self.pool.has_one_replica()) {
+            return None;
+        }
+        Some((reason?, self.permit_replacement(start_time)?))
     }
 }

@@ -1,0 +1,69 @@
+//! The unfinished jobs in the status. Scripts parse this as JSON, so do not remove or rename fields.
+
+use std::collections::BTreeSet;
+use std::fmt::Write as _;
+
+use mosec_types::{PipelineSpec, StageIndex};
+use mosec_wire::control::proto;
+use serde::Serialize;
+
+use super::RevisionReport;
+use crate::report::format::{dash, new_table};
+use crate::terminal::sanitize;
+
+/// The unfinished jobs of a route, including the lines of bulk work.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub(crate) struct BacklogReport {
+    route: String,
+    /// The first of the route's `models`.
+    model: Option<String>,
+    queued: u64,
+    running: u64,
+}
+
+impl From<proto::Backlog> for BacklogReport {
+    fn from(backlog: proto::Backlog) -> Self {
+        Self {
+            route: backlog.path,
+            model: Some(backlog.model).filter(|name| !name.is_empty()),
+            queued: backlog.queued,
+            running: backlog.running,
+        }
+    }
+}
+
+impl RevisionReport {
+    /// Adds to the advice if jobs use its stage, because a backlog keeps any number of replicas busy.
+    pub(super) fn mention_jobs_in_advice(&mut self, spec: &PipelineSpec) {
+        let Some(advice) = &mut self.advice else { return };
+        let is_limit = |index: StageIndex| spec.stage(index).is_some_and(|it| it.name == advice.stage);
+        let mut routes = spec.job_routes().zip(&self.jobs);
+        if routes.any(|(route, jobs)| {
+            jobs.running > 0 && spec.with_callees(&route.stages).into_iter().any(is_limit)
+        }) {
+            advice.problem += " This load includes jobs, which use all free capacity.";
+            advice.remedy += " If the jobs can wait, lower `jobs.parallel` of their route instead.";
+        }
+    }
+}
+
+pub(crate) fn append_jobs(text: &mut String, revisions: &[RevisionReport]) {
+    let mut table = new_table(&["JOBS OF", "ROUTE", "MODEL", "QUEUED", "RUNNING"]);
+    for revision in revisions {
+        for jobs in &revision.jobs {
+            table.add_row([
+                revision.name.clone(),
+                sanitize(&jobs.route),
+                jobs.model.as_deref().map_or_else(dash, sanitize),
+                jobs.queued.to_string(),
+                jobs.running.to_string(),
+            ]);
+        }
+    }
+    if !table.is_empty() {
+        let _ = writeln!(text, "\n{}", table.trim_fmt());
+    }
+    for problem in BTreeSet::from_iter(revisions.iter().filter_map(|it| it.job_problem.as_ref())) {
+        let _ = writeln!(text, "\nwarning: {problem}");
+    }
+}
