@@ -438,7 +438,7 @@ JOBS = [
     ),
     graph(
         "Oldest job",
-        "Age of the oldest job that waits. A single job expires after 24 hours.",
+        "Age of the oldest unfinished job. A single job expires after 24 hours.",
         "s",
         Query(f"max by (pipeline, route) (mosec_gateway_oldest_job_seconds{PIPELINE})", ROUTE_NAME),
     ),

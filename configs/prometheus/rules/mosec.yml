@@ -347,8 +347,8 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: Jobs may expire before they run
-          description: A job of {{ $labels.pipeline }} has waited for {{ $value | humanizeDuration }}. Single jobs expire after 24 hours.
+          summary: Jobs may expire before they finish
+          description: A job of {{ $labels.pipeline }} is unfinished after {{ $value | humanizeDuration }}. Single jobs expire after 24 hours.
           action: Run `mosectl status`. Add replicas, or raise `jobs.parallel` or the `priority` of the pipeline.
       - alert: MosecQueueNearLimit
         expr: mosec_dispatch_queue_used_requests{job="mosec-gateway"} / (mosec_dispatch_queue_limit_requests > 0) > 0.8
