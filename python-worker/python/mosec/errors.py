@@ -2,6 +2,8 @@
 
 A subclass can set `code` and `msg`. The response body is `"{msg}: {str(error)}"`. For any other exception, the client
 gets status 500 without details. The worker's log contains the details.
+
+`code` is `BAD_REQUEST`, `VALIDATION_ERROR`, `INTERNAL_ERROR` or `TIMEOUT_ERROR` of `mosec.protocol.HTTPStatusCode`.
 """
 
 import traceback

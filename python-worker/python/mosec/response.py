@@ -11,6 +11,11 @@ class Response:
 
     With a body, or with status 204 or 304, it is the complete response. Later stages of the route are skipped. A list
     as the value of a header sends the header several times.
+
+    `body`: `bytes` are sent unchanged, a `str` as UTF-8, and other values through `serialize`. `status`: 200 to 599.
+    `headers`: at most 100, with 64 KiB. `content-length` and headers of the connection, such as `transfer-encoding`,
+    are ignored. `content_type`: by default `resp_mime_type`, or plain text for a `str`. For a `str`, types that start
+    with `text/` get `; charset=utf-8`.
     """
 
     def __init__(

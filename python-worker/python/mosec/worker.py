@@ -31,7 +31,8 @@ class Worker(ABC):
 
     These methods are optional:
 
-    - `close()` is called once, after the worker's last response.
+    - `close()` is called once, after the worker's last response. It may be `async`.
+    - `preload(**args)`, a class method, is called once before the workers of a stage with `preload` are forked.
     - `cost(item)` returns the cost of an item for `max_batch_cost`. The default is its size.
     - `split_request(request)` returns the items of a decoded request, and `join_results(request, results)` its result.
       If the class has both, `forward` gets items instead of requests.
@@ -97,7 +98,10 @@ class Worker(ABC):
         return dict(query) if is_default(self.deserialize) else self.deserialize(b"")
 
     def serialize(self, data: Any) -> bytes:
-        """Encodes a result as the response body in the last stage of a route. Writes JSON with an indent of two."""
+        """Encodes a result as the response body in the last stage of a route. Writes JSON with an indent of two.
+
+        A response that would exceed 64 MiB has no indent.
+        """
         if type(data) is tuple:
             warn_about_status(data)
         try:
@@ -117,7 +121,8 @@ class Worker(ABC):
     def worker_id(self) -> int:
         """Number of this process in its stage, starting at one.
 
-        Stays the same after a restart. Already set in `__init__`.
+        Stays the same after a restart. Already set in `__init__`. A stage that shrinks keeps the replicas that work,
+        which can leave a gap until a node has room for the missing number.
         """
         return self._worker_id
 
@@ -164,7 +169,7 @@ class SSEWorker(Worker):
         """Sends an event to a client. Can be called from any thread while `forward` runs.
 
         `index`: position of the request in the data. Never waits for the client. Drops the event if the client has
-        disconnected or `forward` has returned.
+        disconnected or `forward` has returned. Raises `IndexError` if the batch has no such position.
         """
         if self._send_event is None:
             raise RuntimeError("the worker is not initialized: events can be sent only while it handles requests")
