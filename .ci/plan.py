@@ -24,6 +24,7 @@ STEPS = [
     Step("check-rust", f"{MAKE} check-rust check-rustdoc", ("restore",)),
     Step("check-python", f"{MAKE} check-python", ("environments",)),
     Step("check-web", f"{MAKE} check-web", ("packages",)),
+    Step("docs", f"{MAKE} docs", ("environments",)),
     Step("check-dependencies", f"{MAKE} check-dependencies", ("environments",)),
     Step(
         "check-advisories",
@@ -48,6 +49,8 @@ STEPS = [
     suite("test-python-slow", share=100),
     suite("test-cluster", share=100),
     suite("test-jobs", share=100),
+    # The models of the tutorial use both cores. This step also installs the wheel in the environment of test-models.
+    suite("test-docs", "docs", share=100),
     # In this order, a suite that computes runs beside one that waits, and short ones come last.
     Step("test-kubernetes", ".ci/kubernetes", ("test",), share=50),
     suite("test-hosts"),

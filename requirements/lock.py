@@ -15,7 +15,7 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[1]
 PYTHON = ROOT / "requirements"
-NPM_LOCKS = [ROOT / "tests/observability/package-lock.json", ROOT / "web/package-lock.json"]
+NPM_LOCKS = [ROOT / directory / "package-lock.json" for directory in ("docs/tools/site", "tests/observability", "web")]
 UV = str(Path(sys.executable).with_name("uv"))
 # By itself, uv looks for settings only beside and above pyproject.toml.
 SETTINGS = ("--config-file", "uv.toml")
@@ -34,7 +34,9 @@ PYTHON_LOCKS = [
     ("engines.in", "engines.txt", TESTED_VERSIONS),
     ("clients.in", "clients.txt", TESTED_VERSIONS),
     ("autoscaling.in", "autoscaling.txt", TESTED_VERSIONS),
+    ("jobs.in", "jobs.txt", TESTED_VERSIONS),
     ("release.in", "release.txt", TESTED_VERSIONS),
+    ("docs.in", "docs.txt", TESTED_VERSIONS),
     ("plasma.in", "plasma.txt", ()),
     ("phoenix.in", "phoenix.txt", ()),
     ("tools.in", "tools.txt", ()),

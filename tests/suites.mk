@@ -17,7 +17,7 @@ MODEL_EXAMPLES := $(addprefix examples/,chat chat_engine embedding image_classif
 # The profiles in .config/nextest.toml select the Rust tests. Without nextest, `cargo test` runs them.
 NEXTEST := $(shell $(CARGO) nextest --version >/dev/null 2>&1 && echo $(CARGO) nextest run --workspace)
 
-test-slow: test-cluster test-timing test-examples test-compat test-generation test-hosts test-releases test-behavior
+test-slow: test-docs test-cluster test-timing test-examples test-compat test-generation test-hosts test-releases test-behavior
 test-slow: test-web test-calls test-jobs test-python-slow test-clients test-models test-loom test-install test-observability ## run the suites that `make test` omits, except Compose and Kubernetes
 
 # These files start clusters, engines, other interpreters or many servers, or wait for time limits.
