@@ -12,7 +12,7 @@ const ALLOWED_DEPENDENCIES: [(&str, &[&str]); 16] = [
     ("mosec-bundle", &["mosec-types", "mosec-files"]),
     ("mosec-shm-ring", &["mosec-types"]),
     ("mosec-wire", &["mosec-types", "mosec-files", "mosec-shm-ring"]),
-    ("mosec-jobs", &["mosec-files", "mosec-wire"]),
+    ("mosec-jobs", &["mosec-types", "mosec-files", "mosec-wire"]),
     ("mosec-telemetry", &["mosec-types", "mosec-wire"]),
     (
         "mosec-dispatch",

@@ -23,6 +23,8 @@ pub enum Error {
     Quota { limit: u64, is_for_key: bool },
     #[error("this Idempotency-Key belongs to a different request: use a new key for each job")]
     KeyReused,
+    #[error("another service or cluster uses the job store: restart this one with a --job-store of its own")]
+    OtherService,
     #[error(
         "the job store has schema version {found}, but this release supports only {supported}: upgrade the gateway, \
          or give it another --job-store"

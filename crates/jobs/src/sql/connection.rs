@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use tokio::task::spawn_blocking;
 
+use super::file::FirstFile;
 use super::postgres::Postgres;
 use super::sqlite::Sqlite;
 use super::value::{Row, Value};
@@ -35,10 +36,12 @@ pub(super) enum Command {
 }
 
 impl Connection {
-    pub(super) async fn open(location: &Location) -> Result<Self> {
+    pub(super) async fn open(location: &Location, file: FirstFile) -> Result<Self> {
         let open = async {
             Ok(match location.0.clone() {
-                Kind::Sqlite(path) => Self::Sqlite(Box::new(blocking(move || Sqlite::open(&path)).await?)),
+                Kind::Sqlite(path) => {
+                    Self::Sqlite(Box::new(blocking(move || Sqlite::open(&path, file)).await?))
+                }
                 Kind::Postgres(config, trust) => {
                     Self::Postgres(Box::new(Postgres::open(&config, trust).await?))
                 }
@@ -70,9 +73,8 @@ impl Connection {
                     let rows = match command {
                         Command::Begin => vec![Row(vec![sqlite.begin()?.into()])],
                         Command::Script(script) => sqlite.run(script).map(|()| Vec::new())?,
-                        Command::Query(sql, params) | Command::Read(sql, params) => {
-                            sqlite.query(&sql, &params)?
-                        }
+                        Command::Read(sql, params) => sqlite.read(&sql, &params)?,
+                        Command::Query(sql, params) => sqlite.query(&sql, &params)?,
                     };
                     Ok((Self::Sqlite(sqlite), rows))
                 })

@@ -3,6 +3,7 @@
 #[cfg(test)]
 pub(crate) mod audit;
 mod connection;
+mod file;
 mod postgres;
 mod schema;
 mod sqlite;
@@ -28,6 +29,7 @@ const READERS: usize = 3;
 /// One connection for writes and some for reads, which open when they are needed.
 pub(crate) struct Db {
     location: Location,
+    file: file::FirstFile,
     writer: Arc<tokio::sync::Mutex<Connection>>,
     idle_readers: Mutex<Vec<Connection>>,
     readers: Semaphore,
@@ -37,6 +39,7 @@ impl Db {
     pub(crate) fn new(location: Location) -> Self {
         Self {
             location,
+            file: file::FirstFile::default(),
             writer: Arc::default(),
             idle_readers: Mutex::default(),
             readers: Semaphore::new(READERS),
@@ -113,7 +116,7 @@ impl Db {
                 result => return result,
             }
         }
-        let mut opened = Connection::open(&self.location).await?;
+        let mut opened = Connection::open(&self.location, self.file.clone()).await?;
         schema::prepare(&mut opened).await?;
         *connection = opened;
         connection.run(command(), bytes).await

@@ -69,6 +69,11 @@ CREATE TABLE mosec_runners (
     watched BIGINT
 );
 
+CREATE TABLE mosec_services (
+    name TEXT PRIMARY KEY,
+    renewed BIGINT NOT NULL
+);
+
 CREATE TABLE mosec_webhooks (
     job TEXT PRIMARY KEY,
     url TEXT NOT NULL,

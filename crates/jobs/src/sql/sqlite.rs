@@ -1,18 +1,14 @@
 //! A connection to a SQLite file, which several processes may share. All functions block.
 
-use std::fs::OpenOptions;
-use std::io;
-use std::os::unix::fs::OpenOptionsExt as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::thread::sleep;
 use std::time::{Duration, Instant, SystemTime};
 
 use bytes::Bytes;
-use mosec_files::durable;
-use parking_lot::Mutex;
 use rusqlite::types::ValueRef;
 use rusqlite::{Connection, ErrorCode, Statement};
 
+use super::file::FirstFile;
 use super::value::{Row, Value, millis};
 use crate::error::{Error, Result};
 
@@ -30,13 +26,14 @@ const MAX_CACHED_LENGTH: usize = 2048;
 
 pub(super) struct Sqlite {
     connection: Connection,
+    path: PathBuf,
+    file: FirstFile,
     turn_started: Instant,
 }
 
 impl Sqlite {
-    pub(super) fn open(path: &Path) -> Result<Self> {
-        create_private(path)
-            .map_err(|error| Error::unavailable(format!("cannot create {}: {error}", path.display())))?;
+    pub(super) fn open(path: &Path, file: FirstFile) -> Result<Self> {
+        file.check(path)?;
         let mut connection = Connection::open(path)?;
         let started = Instant::now();
         let mut first_try = started;
@@ -58,6 +55,8 @@ impl Sqlite {
         connection.set_prepared_statement_cache_capacity(128);
         Ok(Self {
             connection,
+            path: path.to_owned(),
+            file,
             turn_started: started,
         })
     }
@@ -69,7 +68,13 @@ impl Sqlite {
             self.turn_started = Instant::now();
         }
         self.run("BEGIN IMMEDIATE")?;
+        self.file.check(&self.path)?;
         Ok(now())
+    }
+
+    pub(super) fn read(&self, sql: &str, params: &[Value]) -> Result<Vec<Row>> {
+        self.file.check(&self.path)?;
+        self.query(sql, params)
     }
 
     pub(super) fn run(&self, script: &str) -> Result<()> {
@@ -114,28 +119,6 @@ pub(super) fn fetch(statement: &mut Statement<'_>, params: &[Value]) -> Result<V
         rows.push(Row(values.collect::<Result<_>>()?));
     }
     Ok(rows)
-}
-
-/// Creates the file if it is missing. SQLite gives its other files the same mode.
-fn create_private(path: &Path) -> io::Result<()> {
-    // Closing a file releases all locks of this process on it, so no other thread may connect before that.
-    static CREATING: Mutex<()> = Mutex::new(());
-    let _creating = CREATING.lock();
-    if path.is_dir() {
-        return Err(io::Error::other(
-            "it is a directory: name a file in it, such as jobs.db",
-        ));
-    }
-    if path.exists() {
-        return Ok(());
-    }
-    durable::create_dir(durable::parent(path))?;
-    OpenOptions::new()
-        .append(true)
-        .create(true)
-        .mode(0o600)
-        .open(path)?;
-    durable::sync(durable::parent(path))
 }
 
 impl From<rusqlite::Error> for Error {

@@ -1,10 +1,10 @@
 //! The task that renews this gateway's lease, takes over from others, and removes old jobs. An idle store gets no writes.
 
 use std::collections::HashSet;
-use std::error::Error as StdError;
 use std::sync::Arc;
 use std::time::Duration;
 
+use mosec_types::text::with_causes;
 use tokio::time::{Instant, sleep_until};
 use tracing::{info, warn};
 
@@ -39,11 +39,6 @@ pub(super) async fn run(shared: Arc<Shared>) {
         has_failed = result.is_err();
         sleep_until(next).await;
     }
-}
-
-fn with_causes(error: &(dyn StdError + 'static)) -> String {
-    let chain = std::iter::successors(Some(error), |&error| error.source());
-    chain.map(ToString::to_string).collect::<Vec<_>>().join(": ")
 }
 
 async fn keep_leases(shared: &Shared, silence: &mut Silence, tick: Duration) -> Result<()> {

@@ -2,6 +2,7 @@
 
 mod keeper;
 mod presence;
+mod service;
 mod shared;
 mod silence;
 #[cfg(test)]

@@ -393,6 +393,21 @@ async fn sqlite_is_private_durable_and_reuses_space() -> Result<()> {
     Ok(())
 }
 
+#[tokio::test]
+async fn a_deleted_or_replaced_file_takes_no_jobs() -> Result<()> {
+    let directory = tempfile::tempdir_in("/dev/shm")?;
+    let path = directory.path().join("jobs.db");
+    let store = quick(&path.clone().into());
+    store.submit(job("")).await?;
+    std::fs::remove_file(&path)?;
+    for _ in 0..2 {
+        assert!(format!("{:?}", store.submit(job("")).await).contains("deleted or replaced"));
+        assert!(store.id().await.is_err());
+        std::fs::write(&path, "")?;
+    }
+    Ok(())
+}
+
 /// Lets the store run each of its statements.
 async fn use_everything(store: &Store) -> Result<()> {
     let last = store.submit(keyed("key", "")).await?.job.id;

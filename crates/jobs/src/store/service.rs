@@ -1,0 +1,69 @@
+//! Keeps two services from using one store at the same time, because each would run or fail the jobs of the other.
+
+use std::convert::Infallible;
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep};
+
+use super::Store;
+use crate::error::{Error, Result};
+use crate::sql::{Tx, millis, params};
+
+const RENEW_INTERVAL: Duration = Duration::from_secs(1);
+/// Time after which a service has ended, so that a changed script or a restored cluster gets its jobs.
+const SILENCE: Duration = Duration::from_secs(5);
+const CHECK_INTERVAL: Duration = Duration::from_millis(250);
+
+impl Store {
+    /// Registers a gateway of `service`. If another service has just used the store, waits until it is clear whether that
+    /// one still runs, and then returns [`Error::OtherService`].
+    pub async fn join(&self, service: &str) -> Result<()> {
+        let (started, mut first) = (Instant::now(), None);
+        loop {
+            match self.try_join(service).await {
+                // Clients must still be able to read and delete their results.
+                Ok(None) | Err(Error::DiskFull { .. }) => return Ok(()),
+                Ok(Some(renewed)) if *first.get_or_insert(renewed) != renewed => {
+                    return Err(Error::OtherService);
+                }
+                // The clock of the store was set back.
+                Ok(Some(_)) if started.elapsed() > SILENCE => return Ok(()),
+                Ok(Some(_)) => sleep(CHECK_INTERVAL).await,
+                Err(error) => return Err(error),
+            }
+        }
+    }
+
+    /// Shows that the service runs, until this future is dropped. Its name may change meanwhile.
+    pub async fn stay_joined(&self, service: impl Fn() -> String) -> Infallible {
+        loop {
+            sleep(RENEW_INTERVAL).await;
+            // The keeper logs outages.
+            if let Ok(tx) = self.db().write().await {
+                let _ = renew(tx, &service()).await;
+            }
+        }
+    }
+
+    /// Returns the last renewal of another service if that prevents the registration.
+    async fn try_join(&self, service: &str) -> Result<Option<i64>> {
+        let mut tx = self.db().write().await?;
+        let since = tx.now() - millis(SILENCE);
+        tx.query("DELETE FROM mosec_services WHERE renewed < $1", params![since])
+            .await?;
+        let rows = tx
+            .query("SELECT name, renewed FROM mosec_services", params![])
+            .await?;
+        if rows.is_empty() || rows.iter().any(|row| row.text(0) == service) {
+            return renew(tx, service).await.map(|()| None);
+        }
+        Ok(rows.iter().map(|row| row.int(1)).max())
+    }
+}
+
+async fn renew(mut tx: Tx, service: &str) -> Result<()> {
+    let sql = "INSERT INTO mosec_services (name, renewed) VALUES ($1, $2) ON CONFLICT (name) DO UPDATE SET renewed = $2";
+    let now = tx.now();
+    tx.query(sql, params![service, now]).await?;
+    tx.commit().await
+}
