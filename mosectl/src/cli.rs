@@ -6,9 +6,9 @@ use clap::{ColorChoice, CommandFactory as _, Parser, Subcommand};
 use mosec_telemetry::Program;
 
 use crate::commands::{
-    audit, backup, bench, ca, cluster, completions, console, delete, deploy, describe, explain, health,
-    history, identity, key, login, logs, man, manifest, node, plan, restore, rollback, rollout, scale,
-    schema, secret, status, token, up,
+    audit, backup, batch, bench, ca, cluster, completions, console, delete, deploy, describe, explain,
+    health, history, identity, key, login, logs, man, manifest, node, plan, restore, rollback, rollout,
+    scale, schema, secret, status, token, up,
 };
 use crate::connect::GlobalConnection;
 use crate::failure::Result;
@@ -19,7 +19,7 @@ use crate::{old_names, terminal, usage};
 #[command(name = "mosectl", version)]
 #[command(
     after_help = "Exit codes: 0 success, 1 failure, 2 usage error, 3 control plane unknown or unreachable, \
-                  4 changes found by `plan --exit-code`, 130 interrupted."
+                  4 changes found by `plan --exit-code`, 5 failed lines of `batch`, 130 interrupted."
 )]
 struct Args {
     /// When to use colours. `auto` uses them on a terminal unless NO_COLOR is set.
@@ -63,6 +63,8 @@ Examples:
     Logs(logs::Args),
     /// Send sample requests at rising concurrency, and show the rate, the latency and where the time goes.
     Bench(bench::Args),
+    /// Send each line of a file to a route with `jobs`, and write the results in the same order.
+    Batch(batch::Args),
     /// Delete a pipeline.
     Delete(delete::Args),
     /// List changes to the cluster, who made them, and when.
@@ -156,6 +158,7 @@ fn run(command: Command) -> Result {
         Command::Describe(args) => block_on(describe::run(args)),
         Command::Logs(args) => block_on(logs::run(args)),
         Command::Bench(args) => bench::run(args),
+        Command::Batch(args) => block_on(batch::run(args)),
         Command::Delete(args) => block_on(delete::run(args)),
         Command::Audit(args) => block_on(audit::run(args)),
         Command::Token(args) => block_on(token::run(args)),

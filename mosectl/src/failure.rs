@@ -12,10 +12,12 @@ use crate::terminal;
 pub(crate) enum Exit {
     Failed = 1,
     Usage = 2,
-    /// No control plane is known, or none responds.
+    /// No control plane is known, or none responds. For `batch`, the server does not respond.
     Unreachable = 3,
     /// `plan --exit-code` has found changes.
     Changes = 4,
+    /// `batch` has written all results, and some are errors.
+    FailedLines = 5,
 }
 
 /// Error that is reported to the user.

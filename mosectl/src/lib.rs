@@ -8,6 +8,7 @@
 //! | `commands` | One module for each command |
 //! | `console` | Serves the page of `mosectl console` and its API |
 //! | `fetch` | Fetches the reports that both a command and the console show |
+//! | `batch` | Sends a file through the batch API for `mosectl batch` |
 //! | `bench` | The load test of `mosectl bench` |
 //! | `deploy` | Turns a script or manifest into a revision, and follows its rollout |
 //! | `options` | Options of several commands, such as `--output` and `--watch` |
@@ -16,11 +17,11 @@
 //! | `report` | Formats the responses of the control plane, without side effects |
 //! | `advice` | Names the stage that limits a pipeline, and the setting that helps, without side effects |
 //! | `manifest` | Parses and writes manifests, and reads the settings of scripts, without side effects |
-//! | `json_lines` | Splits a file of JSON lines into its values |
 //! | `failure` | Errors of commands, and their exit codes |
 //! | `terminal`, `nearest`, `usage`, `old_names` | Output, suggestions for wrong words and commands, and names of earlier releases |
 
 mod advice;
+mod batch;
 mod bench;
 pub mod cli;
 mod commands;
@@ -29,7 +30,6 @@ mod console;
 mod deploy;
 mod failure;
 mod fetch;
-mod json_lines;
 mod local;
 mod manifest;
 mod nearest;

@@ -2,5 +2,6 @@
 //! functions block.
 
 pub mod durable;
+pub mod json_lines;
 pub mod lock;
 pub mod text;

@@ -41,9 +41,29 @@ pub fn read_lossy(path: &Path) -> io::Result<String> {
     Ok(decode_lossy(&read_bytes(path)?))
 }
 
-/// Like [`read`], for bytes in memory of any size, in a format without comments.
-pub fn decode_data(bytes: &[u8]) -> io::Result<String> {
-    decode(bytes, CodePage::Rejected).map_err(io::Error::other)
+/// Like [`read`], for some lines of a format without comments. They must start with an ASCII character or a BOM, which
+/// shows their encoding. An error is the number of a line, and a message.
+pub(crate) fn decode_block(bytes: &[u8], first_line: usize) -> Result<String, (usize, String)> {
+    decode(bytes, CodePage::Rejected).map_err(|mut error| {
+        let (DecodeError::CodePage { line, .. } | DecodeError::Mixed { line }) = &mut error;
+        *line += first_line - 1;
+        (*line, error.to_string())
+    })
+}
+
+/// Returns the length of the complete lines at the start of `bytes`, for [`decode_block`].
+pub(crate) fn end_of_lines(bytes: &[u8]) -> usize {
+    let (start, line_end): (_, &[u8]) = match bytes {
+        [0xFF, 0xFE, 0, 0, ..] | [1..=0x7F, 0, 0, 0, ..] => (0, b"\n\0\0\0"),
+        [0, 0, ..] => (0, b"\0\0\0\n"),
+        [0xFE, 0xFF, ..] | [0, ..] => (0, b"\0\n"),
+        _ if bytes.contains(&0) => (appended_utf16_start(bytes), b"\n\0"),
+        _ => (0, b"\n"),
+    };
+    let last = bytes[start..]
+        .chunks_exact(line_end.len())
+        .rposition(|unit| unit == line_end);
+    last.map_or(0, |unit| start + (unit + 1) * line_end.len())
 }
 
 /// Like [`read_lossy`], for bytes in memory.

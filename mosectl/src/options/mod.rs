@@ -1,6 +1,7 @@
 //! Options that several commands have.
 
 pub(crate) mod file;
+pub(crate) mod http;
 pub(crate) mod stdio;
 pub(crate) mod watch;
 

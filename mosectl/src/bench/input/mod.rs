@@ -1,21 +1,19 @@
 //! Turns flags like those of curl into requests.
 
 mod form;
-mod head;
 mod samples;
 
-use std::path::PathBuf;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use anyhow::Context as _;
 use bytes::Bytes;
 use hyper::header::CONTENT_TYPE;
 use hyper::{HeaderMap, Method, Request, Uri};
-use mosec_wire::http::{Client, Trust};
+use mosec_wire::http::Client;
 
 pub(super) use self::samples::Sample;
 use self::samples::Samples;
 use crate::failure::{Failure, Result};
+use crate::options::http::{HttpArgs, parse_url};
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct RequestArgs {
@@ -43,18 +41,11 @@ pub(crate) struct RequestArgs {
     /// Like --form, but the value is always text.
     #[arg(long, value_name = "FIELD", conflicts_with_all = ["data", "data_binary", "data_raw"])]
     form_string: Vec<String>,
-    /// Header, such as "Authorization: Bearer KEY", or @FILE with one on each line.
-    #[arg(short = 'H', long)]
-    header: Vec<String>,
     /// HTTP method. The default is POST with samples, and GET without.
     #[arg(short = 'X', long, value_name = "METHOD", value_parser = |text: &str| text.to_uppercase().parse::<Method>())]
     request: Option<Method>,
-    /// Trust the certificates in this PEM file instead of those of the system.
-    #[arg(long, value_name = "FILE")]
-    cacert: Option<PathBuf>,
-    /// Do not check the certificate of the server.
-    #[arg(short = 'k', long, conflicts_with = "cacert")]
-    insecure: bool,
+    #[command(flatten)]
+    http: HttpArgs,
     /// Has no effect. Commands of curl for streams have it.
     #[arg(short = 'N', hide = true)]
     _no_buffer: bool,
@@ -74,8 +65,8 @@ pub(crate) struct Target {
 
 impl Target {
     pub(crate) fn new(args: RequestArgs) -> Result<Self> {
-        let url = head::parse_url(&args.url).map_err(Failure::usage)?;
-        let headers = head::read_headers(&args.header)?;
+        let url = parse_url(&args.url).map_err(Failure::usage)?;
+        let headers = args.http.headers("mosectl-bench")?;
         let mut samples = read_samples(&args)?;
         let default_method = if samples.is_empty() {
             Method::GET
@@ -85,12 +76,7 @@ impl Target {
         if samples.is_empty() {
             samples.push(Sample::without_body());
         }
-        let client = match args.cacert {
-            Some(path) => Client::new(&Trust::File(path.clone()))
-                .with_context(|| format!("cannot use --cacert {}", path.display()))?,
-            None if args.insecure => Client::new(&Trust::Any)?,
-            None => Client::new(&Trust::System)?,
-        };
+        let client = args.http.client()?;
         let method = args.request.unwrap_or(default_method);
         Ok(Self {
             client,

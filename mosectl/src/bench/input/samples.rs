@@ -7,9 +7,9 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, Result, ensure};
 use bytes::Bytes;
 use hyper::header::HeaderValue;
+use mosec_files::json_lines::{Reader, Record};
 use serde::de::IgnoredAny;
 
-use crate::json_lines::{self, Record};
 use crate::options::stdio::is_stdio;
 
 /// Limit for all samples together: four of the largest requests that a cluster accepts.
@@ -85,10 +85,10 @@ impl Samples {
             {
                 None => self.add(name, bytes.into(), mime_of(&file))?,
                 Some([]) => anyhow::bail!("{name} is empty: write one request on each line"),
-                Some([only]) => self.add(name, only.json.clone(), JSON)?,
+                Some([only]) => self.add(name, only.json.clone().into(), JSON)?,
                 Some(records) => {
                     for Record { line, json } in records {
-                        self.add(format!("line {line} of {name}"), json.clone(), JSON)?;
+                        self.add(format!("line {line} of {name}"), json.clone().into(), JSON)?;
                     }
                 }
             }
@@ -104,14 +104,18 @@ impl Samples {
 /// Returns the values of a file of JSON or JSON lines, or `None` for another format.
 fn json_records(path: &Path, bytes: &[u8]) -> Result<Option<Vec<Record>>> {
     let extension = path.extension().unwrap_or_default().to_ascii_lowercase();
-    let parse = |limit| json_lines::parse(bytes, limit);
+    let parse = |limit| {
+        Reader::new(Box::new(bytes))
+            .take(limit)
+            .collect::<Result<Vec<_>, _>>()
+    };
     // Pipes have no extension, so the first value decides.
     let is_json = matches!(extension.to_str(), Some("json" | "jsonl" | "ndjson"))
         || (mosec_files::text::decode_lossy(&bytes[..bytes.len().min(256)])
             .trim_start()
             .starts_with(['{', '[', '"'])
             && parse(2).is_ok());
-    is_json.then(|| parse(MAX_SAMPLES + 1)).transpose()
+    Ok(is_json.then(|| parse(MAX_SAMPLES + 1)).transpose()?)
 }
 
 /// Returns the path itself, or the files of a directory by name, except those that file managers leave there.

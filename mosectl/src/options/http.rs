@@ -1,17 +1,50 @@
-//! Reads the URL and the headers. Errors do not repeat them, because they may contain keys.
+//! The URL and the headers of commands that call a route. Errors do not repeat them, because they may contain keys.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
 use hyper::header::{ACCEPT_ENCODING, CONTENT_LENGTH, HeaderName, HeaderValue, USER_AGENT};
 use hyper::{HeaderMap, Uri};
+use mosec_wire::http::{Client, Trust};
 use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 
 use crate::failure::{Failure, Result};
 
 const ESCAPED: &AsciiSet = &CONTROLS.add(b' ').add(b'"').add(b'<').add(b'>');
 
-pub(super) fn parse_url(text: &str) -> Result<Uri, &'static str> {
+#[derive(Debug, clap::Args)]
+pub(crate) struct HttpArgs {
+    /// Header, such as "Authorization: Bearer KEY", or @FILE with one on each line.
+    #[arg(short = 'H', long)]
+    header: Vec<String>,
+    /// Trust the certificates in this PEM file instead of those of the system.
+    #[arg(long, value_name = "FILE")]
+    cacert: Option<PathBuf>,
+    /// Do not check the certificate of the server.
+    #[arg(short = 'k', long, conflicts_with = "cacert")]
+    insecure: bool,
+}
+
+impl HttpArgs {
+    pub(crate) fn headers(&self, user_agent: &'static str) -> Result<HeaderMap> {
+        let mut headers = read_headers(&self.header)?;
+        headers
+            .entry(USER_AGENT)
+            .or_insert(HeaderValue::from_static(user_agent));
+        Ok(headers)
+    }
+
+    pub(crate) fn client(&self) -> Result<Client> {
+        Ok(match &self.cacert {
+            Some(path) => Client::new(&Trust::File(path.clone()))
+                .with_context(|| format!("cannot use --cacert {}", path.display()))?,
+            None if self.insecure => Client::new(&Trust::Any)?,
+            None => Client::new(&Trust::System)?,
+        })
+    }
+}
+
+pub(crate) fn parse_url(text: &str) -> Result<Uri, &'static str> {
     const EXPECTED: &str = "expected the URL of a route, such as http://127.0.0.1:8000/inference";
     let text = utf8_percent_encode(text.trim(), ESCAPED).to_string();
     let url = match text.split('/').next().unwrap_or_default() {
@@ -35,7 +68,7 @@ pub(super) fn parse_url(text: &str) -> Result<Uri, &'static str> {
     Ok(url)
 }
 
-pub(super) fn read_headers(flags: &[String]) -> Result<HeaderMap> {
+fn read_headers(flags: &[String]) -> Result<HeaderMap> {
     let mut headers = HeaderMap::new();
     for (flag, number) in flags.iter().zip(1..) {
         let Some(path) = flag.strip_prefix('@') else {
@@ -54,9 +87,6 @@ pub(super) fn read_headers(flags: &[String]) -> Result<HeaderMap> {
     // Commands that were copied from a browser have these. Samples differ in length, and compression hides errors in streams.
     headers.remove(CONTENT_LENGTH);
     headers.remove(ACCEPT_ENCODING);
-    headers
-        .entry(USER_AGENT)
-        .or_insert(HeaderValue::from_static("mosectl-bench"));
     Ok(headers)
 }
 

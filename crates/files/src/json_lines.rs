@@ -1,0 +1,259 @@
+//! Splits a file of JSON lines into its values. It reads blocks, so its memory does not depend on the size of the file.
+
+use std::collections::BTreeMap;
+use std::io::{self, Read};
+
+use serde::de::IgnoredAny;
+use serde_json::value::RawValue;
+
+use crate::text;
+
+const BLOCK_BYTES: usize = 256 << 10;
+/// The largest request that a cluster accepts, and room for the fields around it.
+const MAX_VALUE_BYTES: usize = 65 << 20;
+
+/// A value as the file spells it. Its numbers and the order of its fields are unchanged.
+#[derive(Debug)]
+pub struct Record {
+    /// The line on which it starts, counted from 1.
+    pub line: usize,
+    pub json: String,
+}
+
+#[derive(Debug, thiserror::Error)]
+pub enum ReadError {
+    #[error(transparent)]
+    Io(#[from] io::Error),
+    /// The message also names the line.
+    #[error("{message}")]
+    Invalid { line: usize, message: String },
+}
+
+/// Iterates over values, and must not be used after an error. Empty lines are skipped, and a value may take several
+/// lines, as in the output of `jq`.
+pub struct Reader<'a> {
+    source: Box<dyn Read + 'a>,
+    block_bytes: usize,
+    has_ended: bool,
+    /// The bytes after the last line end.
+    undecoded: Vec<u8>,
+    /// Complete lines, which are unread from `offset`.
+    text: String,
+    offset: usize,
+    /// The line at `offset`.
+    line: usize,
+    /// The line on which the previous value ends.
+    previous_line: usize,
+}
+
+impl<'a> Reader<'a> {
+    pub fn new(source: Box<dyn Read + 'a>) -> Self {
+        Self {
+            source,
+            block_bytes: BLOCK_BYTES,
+            has_ended: false,
+            undecoded: Vec::new(),
+            text: String::new(),
+            offset: 0,
+            line: 1,
+            previous_line: 0,
+        }
+    }
+
+    fn next_record(&mut self) -> Result<Option<Record>, ReadError> {
+        loop {
+            let rest = &self.text[self.offset..];
+            self.advance(rest.len() - rest.trim_ascii_start().len());
+            let (rest, line) = (&self.text[self.offset..], self.line);
+            let mut values = serde_json::Deserializer::from_str(rest).into_iter::<IgnoredAny>();
+            let message = match values.next() {
+                None if self.has_ended => return Ok(None),
+                Some(_) if line == self.previous_line => format!(
+                    "line {line} continues after its JSON value: write one value on each line, without commas between them"
+                ),
+                Some(Ok(_)) => {
+                    let json = rest[..values.byte_offset()].to_owned();
+                    self.advance(json.len());
+                    self.previous_line = self.line;
+                    return Ok(Some(Record { line, json }));
+                }
+                Some(Err(error)) if self.has_ended || !error.is_eof() => self.describe(&error),
+                _ => {
+                    self.read_block()?;
+                    continue;
+                }
+            };
+            return Err(ReadError::Invalid { line, message });
+        }
+    }
+
+    fn advance(&mut self, bytes: usize) {
+        self.line += line_ends(&self.text[self.offset..][..bytes]);
+        self.offset += bytes;
+    }
+
+    fn read_block(&mut self) -> Result<(), ReadError> {
+        self.text.drain(..std::mem::take(&mut self.offset));
+        let (pending, line) = (self.text.len() + self.undecoded.len(), self.line);
+        if pending > MAX_VALUE_BYTES {
+            let limit = MAX_VALUE_BYTES >> 20;
+            let message = format!(
+                "the value on line {line} is larger than {limit} MiB: write one request on each line"
+            );
+            return Err(ReadError::Invalid { line, message });
+        }
+        // A long value is parsed again after each block. Doubling keeps the total time linear.
+        let wanted = pending.min(MAX_VALUE_BYTES - pending).max(self.block_bytes);
+        self.has_ended = (&mut self.source)
+            .take(wanted as u64)
+            .read_to_end(&mut self.undecoded)?
+            < wanted;
+        let end = match self.has_ended {
+            true => self.undecoded.len(),
+            false => text::end_of_lines(&self.undecoded),
+        };
+        let block = text::decode_block(&self.undecoded[..end], line + line_ends(&self.text));
+        self.text += &block.map_err(|(line, message)| ReadError::Invalid { line, message })?;
+        self.undecoded.drain(..end);
+        Ok(())
+    }
+
+    /// Describes an error in the value at `offset`, with its place in the file.
+    fn describe(&self, error: &serde_json::Error) -> String {
+        let (before, value) = self.text.split_at(self.offset);
+        let indent = before
+            .rsplit('\n')
+            .next()
+            .filter(|_| error.line() == 1)
+            .map_or(0, str::len);
+        format!(
+            "the value that starts on line {} is not JSON: {} at line {} column {}{}",
+            self.line,
+            error.to_string().split(" at line ").next().unwrap_or_default(),
+            self.line + error.line() - 1,
+            indent + error.column(),
+            explain(value.as_bytes(), error)
+        )
+    }
+}
+
+impl Iterator for Reader<'_> {
+    type Item = Result<Record, ReadError>;
+
+    fn next(&mut self) -> Option<Self::Item> {
+        self.next_record().transpose()
+    }
+}
+
+/// Returns the fields of an object as they are spelled, or `None` for other text.
+pub fn fields(json: &str) -> Option<BTreeMap<String, &RawValue>> {
+    serde_json::from_str(json).ok()
+}
+
+/// Removes the line ends from valid JSON, which has them only between its tokens.
+pub fn on_one_line(json: &str) -> String {
+    match memchr::memchr2(b'\n', b'\r', json.as_bytes()) {
+        Some(_) => json.replace(['\n', '\r'], ""),
+        None => json.to_owned(),
+    }
+}
+
+fn line_ends(text: &str) -> usize {
+    memchr::memchr_iter(b'\n', text.as_bytes()).count()
+}
+
+/// Returns the fix for text that other programs take for JSON.
+fn explain(text: &[u8], error: &serde_json::Error) -> &'static str {
+    let line = text
+        .split(|&byte| byte == b'\n')
+        .nth(error.line().saturating_sub(1));
+    match line
+        .and_then(|line| line.get(error.column().saturating_sub(1)..))
+        .unwrap_or_default()
+    {
+        _ if error.is_eof() => "",
+        [b'#' | b'/', ..] => ": remove the comment",
+        [b'`', ..] => ": remove the lines with ```",
+        [b'\'', ..] => ": use double quotes",
+        [b'}' | b']', ..] => ": look for a comma or a missing value before the bracket",
+        rest if rest.starts_with(b"NaN") || rest.starts_with(b"Inf") => {
+            ": replace NaN and Infinity by numbers or null"
+        }
+        _ => "",
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn parse(file: &[u8]) -> Result<Vec<Record>, ReadError> {
+        Reader::new(Box::new(file)).collect()
+    }
+
+    #[test]
+    fn blocks_may_end_anywhere() {
+        // In UTF-16, these letters contain the bytes of a line end.
+        let value = "[\n\"上\u{a0a}Ā\u{a0a}😀\"]";
+        let text = format!("\u{feff}{}", format!("{value}\r\n\r\n").repeat(20)) + "[\nNaN]";
+        let files: [Vec<u8>; 5] = [
+            text.clone().into(),
+            text.encode_utf16().flat_map(u16::to_le_bytes).collect(),
+            text.encode_utf16().flat_map(u16::to_be_bytes).collect(),
+            text.chars().map(u32::from).flat_map(u32::to_le_bytes).collect(),
+            text.chars().map(u32::from).flat_map(u32::to_be_bytes).collect(),
+        ];
+        for (file, block_bytes) in files
+            .iter()
+            .flat_map(|file| (4..80).map(move |bytes| (file, bytes)))
+        {
+            let mut reader = Reader {
+                block_bytes,
+                ..Reader::new(Box::new(&file[..]))
+            };
+            for line in (1..60).step_by(3) {
+                let record = reader.next().unwrap().unwrap();
+                assert_eq!((record.line, &*record.json), (line, value));
+            }
+            let error = reader.next().unwrap().unwrap_err().to_string();
+            assert!(
+                error.contains("on line 61") && error.contains("line 62 column 1"),
+                "{error}"
+            );
+        }
+    }
+
+    #[test]
+    fn values_keep_their_spelling_and_lines_in_all_encodings() {
+        let text = "\u{feff}{\"b\": 1.10, \"a\": \"é\u{2028}\"}\r\n\r\n [\r\n1]\r\n18446744073709551617";
+        let utf16: Vec<_> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
+        for file in [text.as_bytes(), &utf16] {
+            let records = parse(file).unwrap();
+            let found = Vec::from_iter(records.iter().map(|it| (it.line, &*it.json)));
+            assert_eq!(
+                found,
+                [
+                    (1, "{\"b\": 1.10, \"a\": \"é\u{2028}\"}"),
+                    (3, "[\n1]"),
+                    (5, "18446744073709551617")
+                ]
+            );
+        }
+    }
+
+    #[test]
+    fn errors_name_the_line() {
+        for (file, expected) in [
+            (&b"{}\n{\"a\": 1\n{}"[..], "starts on line 2"),
+            (b"{}\n{},\n{}", "line 2 continues"),
+            (b"{}\n[NaN]", "line 2 column 2: replace NaN"),
+            (b"// a\n{}", "remove the comment"),
+            (b"{\"a\": 1,}", "look for a comma"),
+            (b"1 2", "line 1 continues"),
+            (b"{}\n\"a #caf\xe9\"", "line 2 has the byte 0xE9"),
+        ] {
+            let error = parse(file).unwrap_err().to_string();
+            assert!(error.contains(expected), "{error}");
+        }
+    }
+}

@@ -1,0 +1,216 @@
+//! Client for `/v1/files` and `/v1/batches`. Each call is one attempt, and may be repeated.
+
+use std::fs::File;
+use std::io::{self, Seek as _, Write};
+use std::path::Path;
+use std::time::Duration;
+
+use bytes::Bytes;
+use http_body_util::BodyExt as _;
+use hyper::body::Incoming;
+use hyper::header::{CONTENT_TYPE, HeaderValue};
+use hyper::{HeaderMap, Method, Request, Uri};
+use mosec_wire::http::Client;
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
+
+/// Maximum wait for a response, or for more of its body.
+const TIMEOUT: Duration = Duration::from_secs(30);
+/// An upload gets one more second for this many bytes.
+const MIN_UPLOAD_RATE: u64 = 32 << 10;
+
+#[derive(Debug, thiserror::Error)]
+pub(super) enum ApiError {
+    #[error("cannot reach the server: {0:#}")]
+    Connection(anyhow::Error),
+    #[error("the server responded with {status}: {message}")]
+    Rejected {
+        status: u16,
+        code: String,
+        message: String,
+    },
+    #[error("the response is not one of the batch API: check the URL")]
+    Response(#[from] serde_json::Error),
+    #[error("cannot store the results")]
+    Disk(#[from] io::Error),
+}
+
+impl ApiError {
+    pub(super) fn is_temporary(&self) -> bool {
+        matches!(
+            self,
+            Self::Connection(_)
+                | Self::Rejected {
+                    status: 408 | 429 | 500 | 502..,
+                    ..
+                }
+        )
+    }
+
+    /// Returns whether the server has the API, but not the file or batch.
+    pub(super) fn is_unknown_id(&self) -> bool {
+        matches!(self, Self::Rejected { code, .. } if code == "file_not_found" || code == "batch_not_found")
+    }
+}
+
+type Result<T = ()> = std::result::Result<T, ApiError>;
+
+#[derive(Deserialize)]
+struct Created {
+    id: String,
+}
+
+#[derive(Deserialize)]
+pub(super) struct Batch {
+    pub(super) status: String,
+    pub(super) request_counts: Counts,
+    pub(super) output_file_id: Option<String>,
+    pub(super) error_file_id: Option<String>,
+    pub(super) errors: Value,
+}
+
+#[derive(Deserialize)]
+pub(super) struct Counts {
+    pub(super) total: u64,
+    pub(super) completed: u64,
+    pub(super) failed: u64,
+}
+
+impl Batch {
+    pub(super) fn is_finished(&self) -> bool {
+        matches!(&*self.status, "completed" | "failed" | "expired" | "cancelled")
+    }
+
+    pub(super) fn files(self) -> impl Iterator<Item = String> {
+        self.output_file_id.into_iter().chain(self.error_file_id)
+    }
+}
+
+pub(crate) struct Api {
+    client: Client,
+    /// The URL of the route.
+    pub(super) url: Uri,
+    headers: HeaderMap,
+}
+
+impl Api {
+    pub(crate) fn new(client: Client, url: Uri, mut headers: HeaderMap) -> Self {
+        headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
+        Self { client, url, headers }
+    }
+
+    pub(super) async fn upload(&self, lines: &str) -> Result<String> {
+        // No line of JSON starts with two dashes, so any boundary is safe.
+        const FIELD: &str = "--part\r\ncontent-disposition: form-data; name=";
+        let form = format!(
+            "{FIELD}\"purpose\"\r\n\r\nbatch\r\n{FIELD}\"file\"; filename=\"mosectl-batch.jsonl\"\r\n\r\n{lines}\r\n--part--\r\n"
+        );
+        let mut request = self.request(Method::POST, "files", form)?;
+        request.headers_mut().insert(
+            CONTENT_TYPE,
+            HeaderValue::from_static("multipart/form-data; boundary=part"),
+        );
+        Ok(self.json::<Created>(request).await?.id)
+    }
+
+    /// Returns the ID of the batch for a file, which is the same in each call.
+    pub(super) async fn create(&self, file: &str) -> Result<String> {
+        let endpoint = self.url.path_and_query().map_or("/", |path| path.as_str());
+        let body = json!({"input_file_id": file, "endpoint": endpoint, "completion_window": "168h"});
+        let mut request = self.request(Method::POST, "batches", body.to_string())?;
+        request
+            .headers_mut()
+            .insert("idempotency-key", file.parse().map_err(connection)?);
+        Ok(self.json::<Created>(request).await?.id)
+    }
+
+    pub(super) async fn batch(&self, id: &str) -> Result<Batch> {
+        self.json(self.request(Method::GET, &format!("batches/{id}"), "")?)
+            .await
+    }
+
+    pub(super) async fn cancel(&self, id: &str) -> Result<Batch> {
+        self.json(self.request(Method::POST, &format!("batches/{id}/cancel"), "")?)
+            .await
+    }
+
+    pub(super) async fn delete(&self, file: &str) -> Result {
+        match self
+            .send(
+                self.request(Method::DELETE, &format!("files/{file}"), "")?,
+                &mut io::sink(),
+            )
+            .await
+        {
+            Err(error) if error.is_unknown_id() => Ok(()),
+            result => result,
+        }
+    }
+
+    /// Returns a temporary file in `dir`, which is empty without an ID.
+    pub(super) async fn download(&self, id: Option<&str>, dir: &Path) -> Result<File> {
+        let mut file = tempfile::tempfile_in(dir)?;
+        if let Some(id) = id {
+            self.send(
+                self.request(Method::GET, &format!("files/{id}/content"), "")?,
+                &mut file,
+            )
+            .await?;
+            file.rewind()?;
+        }
+        Ok(file)
+    }
+
+    fn request(&self, method: Method, path: &str, body: impl Into<Bytes>) -> Result<Request<Bytes>> {
+        let mut url = self.url.clone().into_parts();
+        url.path_and_query = Some(format!("/v1/{path}").parse().map_err(connection)?);
+        let mut request = Request::builder()
+            .method(method)
+            .uri(url)
+            .body(body.into())
+            .map_err(connection)?;
+        *request.headers_mut() = self.headers.clone();
+        Ok(request)
+    }
+
+    async fn json<T: DeserializeOwned>(&self, request: Request<Bytes>) -> Result<T> {
+        let mut body = Vec::new();
+        self.send(request, &mut body).await?;
+        Ok(serde_json::from_slice(&body)?)
+    }
+
+    async fn send(&self, request: Request<Bytes>, sink: &mut dyn Write) -> Result {
+        let timeout = TIMEOUT + Duration::from_secs(request.body().len() as u64 / MIN_UPLOAD_RATE);
+        let response = tokio::time::timeout(timeout, self.client.send(request)).await;
+        let (head, body) = response.map_err(connection)?.map_err(connection)?.into_parts();
+        if head.status.is_success() {
+            return copy(body, sink).await;
+        }
+        let mut text = Vec::new();
+        copy(body, &mut text).await?;
+        let json: Value = serde_json::from_slice(&text).unwrap_or_default();
+        let message = json["error"]["message"]
+            .as_str()
+            .or(head.status.canonical_reason());
+        Err(ApiError::Rejected {
+            status: head.status.as_u16(),
+            code: json["error"]["code"].as_str().unwrap_or_default().into(),
+            message: message.unwrap_or_default().into(),
+        })
+    }
+}
+
+async fn copy(mut body: Incoming, sink: &mut dyn Write) -> Result {
+    while let Some(frame) = tokio::time::timeout(TIMEOUT, body.frame())
+        .await
+        .map_err(connection)?
+    {
+        sink.write_all(&frame.map_err(connection)?.into_data().unwrap_or_default())?;
+    }
+    Ok(())
+}
+
+fn connection(error: impl Into<anyhow::Error>) -> ApiError {
+    ApiError::Connection(anyhow::anyhow!("{}", error.into().root_cause()))
+}
