@@ -1,0 +1,221 @@
+//! Creates, finds, stops and finishes batches.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use super::files::{self, Page};
+use super::input::Problem;
+use super::part::{decode, encode};
+use super::routes::Routes;
+use crate::sql::{Row, Tx, params};
+use crate::{Result, Store, counters};
+
+/// OpenAI's clients repeat a request without an idempotency key, so an equal one within this time is a repetition.
+const REPEAT_MS: i64 = 60_000;
+const SELECT: &str = "SELECT id, owner, request, output_file, error_file, checked, fed, written, ending, \
+    created, expires, started, stopped, finished, \
+    (SELECT value FROM mosec_counters WHERE kind = 'succeeded' AND name = id), \
+    (SELECT CAST(sum(value) AS BIGINT) FROM mosec_counters WHERE kind IN ('failed', 'cancelled') AND name = id) \
+    FROM mosec_batches";
+
+/// The settings of a batch. They are stored as JSON, like its [`Ending`].
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub struct BatchRequest {
+    pub input_file: String,
+    pub endpoint: String,
+    /// `window_ms`, as the client has spelled it.
+    pub completion_window: String,
+    pub window_ms: i64,
+    pub keep_ms: i64,
+    pub metadata: Option<BTreeMap<String, String>>,
+    pub idempotency_key: Option<String>,
+}
+
+/// The reason why a batch does not run all its lines.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Ending {
+    Failed(Vec<Problem>),
+    Cancelled,
+    Expired,
+}
+
+#[derive(Debug)]
+pub struct Batch {
+    pub id: String,
+    pub owner: String,
+    pub request: BatchRequest,
+    output_file: String,
+    error_file: String,
+    checked: u64,
+    pub(super) fed: u64,
+    pub(super) written: u64,
+    pub ending: Option<Ending>,
+    pub created: i64,
+    pub expires: i64,
+    /// The time at which all lines were found valid.
+    pub started: Option<i64>,
+    /// The time of the `ending`.
+    pub stopped: Option<i64>,
+    pub finished: Option<i64>,
+    pub succeeded: u64,
+    /// Includes the lines that were cancelled or have expired.
+    pub failed: u64,
+}
+
+impl Batch {
+    pub fn total(&self) -> u64 {
+        self.started.map_or(0, |_| self.checked)
+    }
+
+    /// Returns the IDs of the output file and the error file. Each exists only at the end, and if it has lines.
+    pub fn visible_files(&self) -> [Option<&str>; 2] {
+        self.files()
+            .map(|(id, lines)| (self.finished.is_some() && lines > 0).then_some(id))
+    }
+
+    pub(super) fn files(&self) -> [(&str, u64); 2] {
+        [
+            (&self.output_file, self.succeeded),
+            (&self.error_file, self.failed),
+        ]
+    }
+
+    pub(super) fn unfed(&self) -> u64 {
+        self.checked - self.fed
+    }
+}
+
+impl Store {
+    /// Creates a batch, or returns that of a repeated request. Returns `None` if the input file does not exist.
+    pub async fn create_batch(
+        &self,
+        owner: &str,
+        request: &BatchRequest,
+        routes: &Routes,
+    ) -> Result<Option<Batch>> {
+        let mut tx = self.db().write().await?;
+        let (now, json, input) = (tx.now(), encode(request), &request.input_file);
+        let sql = format!(
+            "{SELECT} WHERE input_file = $1 AND owner = $2 AND request = $3 ORDER BY id DESC LIMIT 1"
+        );
+        if let Some(same) = first(&tx.query(&sql, params![input, owner, &json]).await?)?
+            && (request.idempotency_key.is_some()
+                || (same.ending.is_none() && now - same.created < REPEAT_MS))
+        {
+            return Ok(Some(same));
+        }
+        let Some(file) = files::find(&mut tx, input, owner).await? else {
+            return Ok(None);
+        };
+        // The parts are a copy of the file.
+        self.check_quota(&mut tx, owner, file.bytes).await?;
+        counters::add_bytes(&mut tx, owner, file.bytes as i64 + row_bytes(&json));
+        let id = files::ordered_id("batch_", now);
+        let output = files::create(&mut tx, owner, "batch_output", i64::MAX).await?;
+        let errors = files::create(&mut tx, owner, "batch_output", i64::MAX).await?;
+        let sql = "INSERT INTO mosec_batches (id, owner, request, input_file, output_file, error_file, reserved_bytes, \
+            created, expires, routes) VALUES ($1, $2, $3, $4, $5, $6, $7, $8, $9, $10)";
+        tx.query(
+            sql,
+            params![
+                &id,
+                owner,
+                json,
+                input,
+                output,
+                errors,
+                file.bytes,
+                now,
+                now + request.window_ms,
+                encode(routes)
+            ],
+        )
+        .await?;
+        let batch = find(&mut tx, &id, owner).await?;
+        tx.commit().await?;
+        Ok(batch)
+    }
+
+    /// Returns a batch. One without an owner is found by anyone who has its ID.
+    pub async fn batch(&self, id: &str, owner: &str) -> Result<Option<Batch>> {
+        first(&self.db().read(&by_id(), params![id, owner]).await?)
+    }
+
+    pub async fn batches(&self, owner: &str, page: &Page) -> Result<Vec<Batch>> {
+        let sql = format!("{SELECT} WHERE owner = $1 {}", page.clause());
+        let rows = self
+            .db()
+            .read(&sql, params![owner, page.cursor(), page.limit])
+            .await?;
+        rows.iter().map(from_row).collect()
+    }
+
+    /// Lets a batch end early, unless it is already ending or finished.
+    pub async fn stop_batch(&self, id: &str, owner: &str, ending: &Ending) -> Result<Option<Batch>> {
+        let mut tx = self.db().write().await?;
+        let sql = "UPDATE mosec_batches SET routes = '', ending = $3, stopped = $4 \
+            WHERE id = $1 AND owner IN ($2, '') AND ending IS NULL AND finished IS NULL";
+        tx.query(sql, params![id, owner, encode(ending), tx.now()])
+            .await?;
+        let batch = find(&mut tx, id, owner).await?;
+        tx.commit().await?;
+        Ok(batch)
+    }
+
+    /// Publishes the files of a batch that has neither parts nor jobs left.
+    pub(super) async fn finish_batch(&self, batch: &Batch) -> Result<()> {
+        let mut tx = self.db().write().await?;
+        let (now, kept_until) = (tx.now(), tx.now().saturating_add(batch.request.keep_ms));
+        let sql = "UPDATE mosec_batches SET finished = $2, kept_until = $3 WHERE id = $1 AND finished IS NULL RETURNING reserved_bytes";
+        let Some(row) = tx.query(sql, params![&batch.id, now, kept_until]).await?.pop() else {
+            return Ok(());
+        };
+        counters::add_bytes(&mut tx, &batch.owner, -row.int(0));
+        for ((file, lines), kind) in batch.files().into_iter().zip(["output", "error"]) {
+            match lines {
+                0 => files::discard(&mut tx, file).await?,
+                _ => files::publish(&mut tx, file, &format!("{}_{kind}.jsonl", batch.id), kept_until).await?,
+            }
+        }
+        tx.commit().await
+    }
+}
+
+/// Returns the share of the quota that a batch has until it is deleted.
+pub(super) fn row_bytes(request: &str) -> i64 {
+    files::ROW_BYTES + request.len() as i64
+}
+
+pub(super) async fn find(tx: &mut Tx, id: &str, owner: &str) -> Result<Option<Batch>> {
+    first(&tx.query(&by_id(), params![id, owner]).await?)
+}
+
+fn by_id() -> String {
+    format!("{SELECT} WHERE id = $1 AND owner IN ($2, '')")
+}
+
+fn first(rows: &[Row]) -> Result<Option<Batch>> {
+    rows.first().map(from_row).transpose()
+}
+
+fn from_row(row: &Row) -> Result<Batch> {
+    Ok(Batch {
+        id: row.text(0),
+        owner: row.text(1),
+        request: decode(row.text(2).as_bytes())?,
+        output_file: row.text(3),
+        error_file: row.text(4),
+        checked: row.count(5),
+        fed: row.count(6),
+        written: row.count(7),
+        ending: row.opt_text(8).map(|json| decode(json.as_bytes())).transpose()?,
+        created: row.int(9),
+        expires: row.int(10),
+        started: row.opt_int(11),
+        stopped: row.opt_int(12),
+        finished: row.opt_int(13),
+        succeeded: row.opt_int(14).unwrap_or(0) as u64,
+        failed: row.opt_int(15).unwrap_or(0) as u64,
+    })
+}

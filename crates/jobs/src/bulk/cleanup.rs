@@ -1,0 +1,71 @@
+//! Removes files that were deleted, abandoned or have expired, and old batches.
+
+use super::{batches, files};
+use crate::sql::params;
+use crate::{Result, Store, counters};
+
+impl Store {
+    /// Removes a few MiB, and returns whether there was anything to remove.
+    pub async fn clean_up_bulk(&self) -> Result<bool> {
+        self.clean_up_bulk_at(self.db().now().await?).await
+    }
+
+    pub(super) async fn clean_up_bulk_at(&self, now: i64) -> Result<bool> {
+        Ok(self.shorten_file(now).await? || self.delete_batch(now).await?)
+    }
+
+    async fn shorten_file(&self, now: i64) -> Result<bool> {
+        let sql = "SELECT id FROM mosec_files AS f WHERE expires <= $1 AND NOT EXISTS \
+            (SELECT 1 FROM mosec_batches WHERE input_file = f.id AND started IS NULL AND ending IS NULL) \
+            ORDER BY expires LIMIT 1";
+        if self.db().read(sql, params![now]).await?.is_empty() {
+            return Ok(false);
+        }
+        let mut tx = self.db().write().await?;
+        for row in tx.query(sql, params![now]).await? {
+            let id = row.text(0);
+            files::discard(&mut tx, &id).await?;
+            // From the end, so that a download in progress sees no gap.
+            let sql = "DELETE FROM mosec_file_chunks WHERE file = $1 AND \
+                start > (SELECT max(start) FROM mosec_file_chunks WHERE file = $1) - $2 RETURNING start";
+            if tx
+                .query(sql, params![&id, 2 * files::CHUNK_BYTES])
+                .await?
+                .is_empty()
+            {
+                tx.query("DELETE FROM mosec_files WHERE id = $1", params![id])
+                    .await?;
+            }
+        }
+        tx.commit().await?;
+        Ok(true)
+    }
+
+    async fn delete_batch(&self, now: i64) -> Result<bool> {
+        let sql = "SELECT id FROM mosec_batches WHERE kept_until <= $1 LIMIT 1";
+        let Some(id) = self
+            .db()
+            .read(sql, params![now])
+            .await?
+            .first()
+            .map(|row| row.text(0))
+        else {
+            return Ok(false);
+        };
+        let mut tx = self.db().write().await?;
+        for row in tx
+            .query(
+                "DELETE FROM mosec_batches WHERE id = $1 RETURNING owner, request",
+                params![&id],
+            )
+            .await?
+        {
+            counters::add_bytes(&mut tx, &row.text(0), -batches::row_bytes(&row.text(1)));
+        }
+        let sql =
+            "DELETE FROM mosec_counters WHERE kind IN ('succeeded', 'failed', 'cancelled') AND name = $1";
+        tx.query(sql, params![id]).await?;
+        tx.commit().await?;
+        Ok(true)
+    }
+}

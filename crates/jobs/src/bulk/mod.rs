@@ -1,0 +1,30 @@
+//! Files and batches, as in OpenAI's batch API.
+//!
+//! ```text
+//! input file --validate--> parts --feed--> jobs --collect--> output file and error file
+//! ```
+//!
+//! Only the lines that run next are jobs, so the cost of a line does not depend on the size of its batch. Each step is a
+//! short transaction that advances a count in the row of the batch, if that count is still the one that it has read.
+//! So any gateway may take any step, and may die between two of them.
+
+mod batches;
+mod cleanup;
+mod files;
+mod input;
+mod output;
+mod pace;
+mod part;
+mod pump;
+mod routes;
+#[cfg(test)]
+mod tests;
+mod upload;
+mod validate;
+
+pub use self::batches::{Batch, BatchRequest, Ending};
+pub use self::files::{File, Page};
+pub use self::input::Problem;
+pub use self::pump::Pump;
+pub use self::routes::{Routes, Target};
+pub use self::upload::Upload;

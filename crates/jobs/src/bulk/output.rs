@@ -1,0 +1,92 @@
+//! Writes results as the lines of OpenAI's output files and error files. Pure.
+
+use bytes::Bytes;
+use mosec_files::json_lines::on_one_line;
+use serde::de::IgnoredAny;
+use serde_json::json;
+
+use super::part::encode;
+use crate::lines::FinishedLine;
+use crate::{Outcome, Response};
+
+/// Returns the ID of a request from the head of its response.
+pub(super) type FindRequestId = fn(&Bytes) -> Option<String>;
+
+#[derive(Default)]
+pub(super) struct Output {
+    /// Text for the output file, and for the error file.
+    pub(super) texts: [String; 2],
+    /// The number of successful responses that are errors here, because they are not text.
+    pub(super) binary: i64,
+}
+
+pub(super) fn render(lines: Vec<FinishedLine>, request_id: FindRequestId) -> Output {
+    let mut output = Output::default();
+    for line in lines {
+        let error = |code, message| {
+            (
+                true,
+                "null".to_owned(),
+                json!({"code": code, "message": message}).to_string(),
+            )
+        };
+        let (is_error, response, error) = match &line.outcome {
+            Outcome::Response(response) => match body_of(response) {
+                Some(body) => {
+                    let (code, id) = (
+                        response.code,
+                        encode(&request_id(&response.message.head).unwrap_or_default()),
+                    );
+                    (
+                        code / 100 != 2,
+                        format!(r#"{{"status_code":{code},"request_id":{id},"body":{body}}}"#),
+                        "null".into(),
+                    )
+                }
+                None => {
+                    output.binary += 1;
+                    error(
+                        "binary_response",
+                        "the response is not text: return JSON, or send single jobs",
+                    )
+                }
+            },
+            Outcome::Cancelled => error("batch_cancelled", "the request was cancelled before it finished"),
+            Outcome::Expired => error(
+                "batch_expired",
+                "the completion window ended before the request finished",
+            ),
+            Outcome::Interrupted => error(
+                "job_interrupted",
+                "the request was interrupted, and has no attempt left",
+            ),
+        };
+        let (id, custom_id) = (line.id, encode(&line.custom_id));
+        let text = &mut output.texts[usize::from(is_error)];
+        *text += &format!(r#"{{"id":"{id}","custom_id":{custom_id},"response":{response},"error":{error}}}"#);
+        text.push('\n');
+    }
+    // Python's `splitlines` would split at these. JSON has them only in strings.
+    for (letter, escape) in [
+        ("\u{85}", r"\u0085"),
+        ("\u{2028}", r"\u2028"),
+        ("\u{2029}", r"\u2029"),
+    ] {
+        for text in output.texts.iter_mut().filter(|text| text.contains(letter)) {
+            *text = text.replace(letter, escape);
+        }
+    }
+    output
+}
+
+/// Returns JSON as it is spelled, other text as a string or an error object, and `None` for a binary result.
+fn body_of(response: &Response) -> Option<String> {
+    let body = &response.message.body;
+    match str::from_utf8(body) {
+        Ok(text) if serde_json::from_str::<IgnoredAny>(text).is_ok() => Some(on_one_line(text)),
+        _ if response.code / 100 != 2 => {
+            Some(json!({"error": {"message": String::from_utf8_lossy(body)}}).to_string())
+        }
+        text => text.ok().map(|text| encode(&text)),
+    }
+}

@@ -1,0 +1,259 @@
+//! Moves the lines of all batches from parts to jobs, and from finished jobs to files.
+
+use std::collections::HashMap;
+use std::time::{Duration, Instant};
+
+use tokio::task::spawn_blocking;
+
+use super::batches::{Batch, Ending};
+use super::files;
+use super::output::{self, FindRequestId, Output};
+use super::pace::{MAX_PAUSE, MAX_QUEUED, Pace, Progress};
+use super::part::{Part, decode};
+use crate::counters::{self, Counter};
+use crate::lines::{self, FinishedLine, Line};
+use crate::sql::{Tx, params};
+use crate::{Error, Message, NewJob, Outcome, Result, Store};
+
+/// Limits for one transaction. It has at least one part.
+const STEP_LINES: u64 = 500;
+const STEP_BYTES: u64 = 2 << 20;
+
+pub struct Pump {
+    store: Store,
+    request_id: FindRequestId,
+    paces: HashMap<String, Pace>,
+}
+
+impl Pump {
+    /// `request_id` finds the ID of a request in the head of its response.
+    pub fn new(store: Store, request_id: FindRequestId) -> Self {
+        Self {
+            store,
+            request_id,
+            paces: HashMap::new(),
+        }
+    }
+
+    /// Takes a step for each batch that is due, and returns the pause before the next call. Cancel-safe.
+    pub async fn turn(&mut self) -> Result<Duration> {
+        let sql = "SELECT id, owner FROM mosec_batches WHERE kept_until IS NULL ORDER BY created";
+        let rows = self.store.db().read(sql, params![]).await?;
+        let mut previous = std::mem::take(&mut self.paces);
+        if rows.is_empty() {
+            return Ok(MAX_PAUSE);
+        }
+        let (now, mut failure) = (self.store.db().now().await?, None);
+        for row in rows {
+            let id = row.text(0);
+            let mut pace = previous.remove(&id).unwrap_or_else(|| Pace::new(Instant::now()));
+            if pace.due <= Instant::now() {
+                // One damaged batch must not stop the others.
+                match self.step(&id, &row.text(1), &mut pace, now).await {
+                    Ok(progress) => pace.visited(progress, Instant::now()),
+                    Err(error) => failure = Some(error),
+                }
+            }
+            self.paces.insert(id, pace);
+        }
+        let due = self.paces.values().map(|pace| pace.due).min();
+        failure.map_or(
+            Ok(due.map_or(MAX_PAUSE, |due| due.saturating_duration_since(Instant::now()))),
+            Err,
+        )
+    }
+
+    async fn step(&self, id: &str, owner: &str, pace: &mut Pace, now: i64) -> Result<Progress> {
+        let Some(batch) = &self.store.batch(id, owner).await? else {
+            return Ok(Progress::None);
+        };
+        match batch.ending {
+            None if now >= batch.expires => drop(self.store.stop_batch(id, owner, &Ending::Expired).await?),
+            None if batch.started.is_none() => return Ok(Progress::CaughtUp),
+            _ if batch.unfed() == 0 && batch.written == batch.fed => self.store.finish_batch(batch).await?,
+            None => return Ok(self.feed(batch, pace).await?.max(self.collect(batch).await?)),
+            Some(_) if batch.written == batch.fed => self.skip(batch).await?,
+            Some(_) => {
+                let mut tx = self.store.db().write().await?;
+                lines::end(&mut tx, id, outcome_of(batch)).await?;
+                tx.commit().await?;
+                return Ok(self.collect(batch).await?.max(Progress::CaughtUp));
+            }
+        }
+        Ok(Progress::HasMore)
+    }
+
+    /// Turns the next parts into jobs, if the queue of the batch is short.
+    async fn feed(&self, batch: &Batch, pace: &mut Pace) -> Result<Progress> {
+        // The range leaves out the results that wait behind a slow line.
+        let sql = "SELECT count(CASE WHEN status = 'queued' THEN 1 END) FROM mosec_jobs WHERE batch = $1 AND line >= $2";
+        let from = batch.fed.saturating_sub(2 * MAX_QUEUED).max(batch.written);
+        let queued = self.store.db().read(sql, params![&batch.id, from]).await?[0].count(0);
+        let finished = batch.succeeded + batch.failed;
+        let running = batch.fed.saturating_sub(finished + queued);
+        let wanted = pace
+            .wanted(finished, running, queued, Instant::now())
+            .min(batch.unfed());
+        if wanted == 0 {
+            return Ok(Progress::None);
+        }
+        let part = self.read_parts(batch, wanted.min(STEP_LINES)).await?;
+        let mut tx = self.store.db().write().await?;
+        if !take_parts(&mut tx, batch, &part).await? {
+            return Ok(Progress::None);
+        }
+        for group in part.routes {
+            let like = NewJob {
+                route: group.route,
+                owner: batch.owner.clone(),
+                request: Message {
+                    head: group.head.into(),
+                    ..Message::default()
+                },
+                max_attempts: group.max_attempts,
+                expires_in: Duration::from_millis((batch.expires - tx.now()).max(0) as u64),
+                ..NewJob::default()
+            };
+            let lines = group
+                .lines
+                .into_iter()
+                .map(|(number, custom_id, body)| Line {
+                    number,
+                    custom_id,
+                    body: Box::<str>::from(body).into_string().into(),
+                })
+                .collect();
+            lines::insert(&mut tx, &batch.id, &like, lines).await?;
+        }
+        tx.commit().await?;
+        self.store.wake();
+        Ok(if part.lines < wanted {
+            Progress::HasMore
+        } else {
+            Progress::CaughtUp
+        })
+    }
+
+    /// Moves the results before the first unfinished line to the files.
+    async fn collect(&self, batch: &Batch) -> Result<Progress> {
+        let finished = lines::finished(self.store.db(), &batch.id).await?;
+        if finished.first().is_none_or(|line| line.number != batch.written) {
+            return Ok(Progress::None);
+        }
+        let count = finished.len() as u64;
+        let output = self.render(finished).await?;
+        let is_large = count >= STEP_LINES / 2 || output.texts[0].len() as u64 >= STEP_BYTES / 4;
+        let mut tx = self.store.db().write().await?;
+        if !write(&mut tx, batch, count, output).await? {
+            return Ok(Progress::None);
+        }
+        lines::delete(&mut tx, &batch.id, batch.written + count - 1).await?;
+        tx.commit().await?;
+        Ok(if is_large {
+            Progress::HasMore
+        } else {
+            Progress::CaughtUp
+        })
+    }
+
+    /// Removes the next parts of a stopped batch. If it had started, their lines go to the error file.
+    async fn skip(&self, batch: &Batch) -> Result<()> {
+        let part = self.read_parts(batch, 10 * STEP_LINES).await?;
+        let mut skipped = Vec::new();
+        for (number, custom_id, _) in part
+            .routes
+            .iter()
+            .filter(|_| batch.started.is_some())
+            .flat_map(|group| &group.lines)
+        {
+            skipped.push(FinishedLine {
+                id: format!("{}_{number}", batch.id),
+                number: *number,
+                custom_id: custom_id.clone(),
+                outcome: outcome_of(batch),
+            });
+        }
+        skipped.sort_by_key(|line| line.number);
+        let failed = skipped.len() as i64;
+        let output = self.render(skipped).await?;
+        let mut tx = self.store.db().write().await?;
+        if take_parts(&mut tx, batch, &part).await? && write(&mut tx, batch, part.lines, output).await? {
+            counters::add(&mut tx, Counter::Failed, &batch.id, failed);
+            tx.commit().await?;
+        }
+        Ok(())
+    }
+
+    /// Returns the parts that contain the next lines, as one.
+    async fn read_parts(&self, batch: &Batch, lines: u64) -> Result<Part> {
+        let sql = "SELECT data FROM mosec_batch_parts WHERE batch = $1 AND start IN (SELECT start FROM (\
+            SELECT start, CAST(sum(length(data)) OVER (ORDER BY start) - length(data) AS BIGINT) AS earlier \
+            FROM mosec_batch_parts WHERE batch = $1 AND start >= $2 AND start < $3) AS sizes WHERE earlier < $4) ORDER BY start";
+        let rows = self
+            .store
+            .db()
+            .read(sql, params![&batch.id, batch.fed, batch.fed + lines, STEP_BYTES])
+            .await?;
+        let join = move || {
+            let mut all = Part::default();
+            for row in rows {
+                decode::<Part>(&row.bytes(0))?
+                    .routes
+                    .into_iter()
+                    .for_each(|group| all.add(group));
+            }
+            Ok(all)
+        };
+        spawn_blocking(join).await.map_err(Error::query)?
+    }
+
+    async fn render(&self, lines: Vec<FinishedLine>) -> Result<Output> {
+        let request_id = self.request_id;
+        spawn_blocking(move || output::render(lines, request_id))
+            .await
+            .map_err(Error::query)
+    }
+}
+
+/// Deletes the parts that were read. Returns `false` if another gateway was faster.
+async fn take_parts(tx: &mut Tx, batch: &Batch, part: &Part) -> Result<bool> {
+    let range = || params![&batch.id, batch.fed, batch.fed + part.lines];
+    let sql = "UPDATE mosec_batches SET fed = $3 WHERE id = $1 AND fed = $2 RETURNING id";
+    if tx.query(sql, range()).await?.is_empty() {
+        return Ok(false);
+    }
+    tx.query(
+        "DELETE FROM mosec_batch_parts WHERE batch = $1 AND start >= $2 AND start < $3",
+        range(),
+    )
+    .await?;
+    for group in &part.routes {
+        counters::add(tx, Counter::Unfinished, &group.route, -(group.lines.len() as i64));
+    }
+    Ok(true)
+}
+
+/// Appends the results of the next lines. Returns `false` if another gateway was faster.
+async fn write(tx: &mut Tx, batch: &Batch, lines: u64, output: Output) -> Result<bool> {
+    let sql = "UPDATE mosec_batches SET written = $3 WHERE id = $1 AND written = $2 RETURNING id";
+    if tx
+        .query(sql, params![&batch.id, batch.written, batch.written + lines])
+        .await?
+        .is_empty()
+    {
+        return Ok(false);
+    }
+    counters::add(tx, Counter::Succeeded, &batch.id, -output.binary);
+    counters::add(tx, Counter::Failed, &batch.id, output.binary);
+    for ((file, _), text) in batch.files().into_iter().zip(output.texts) {
+        files::append(tx, file, text.into(), i64::MAX).await?;
+    }
+    Ok(true)
+}
+
+fn outcome_of(stopped: &Batch) -> Outcome {
+    match stopped.ending {
+        Some(Ending::Expired) => Outcome::Expired,
+        _ => Outcome::Cancelled,
+    }
+}

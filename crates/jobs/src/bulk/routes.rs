@@ -1,0 +1,45 @@
+//! The routes that the lines of a batch may use.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+/// The gateway that accepts a batch stores them, because the one that checks its file may have an older topology.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub struct Routes {
+    /// The head of each request.
+    pub head: Vec<u8>,
+    /// `None` for a model that takes no jobs from the owner of the batch.
+    pub by_model: BTreeMap<String, Option<Target>>,
+    /// For lines with another model, or without one.
+    pub other: Option<Target>,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Target {
+    pub route: String,
+    pub max_attempts: u32,
+}
+
+impl Routes {
+    pub fn is_empty(&self) -> bool {
+        self.other.is_none() && self.by_model.values().all(Option::is_none)
+    }
+
+    /// An error is a text for the client. It does not reveal the models of other keys.
+    pub(super) fn find(&self, model: Option<&str>) -> Result<&Target, String> {
+        let target = model
+            .and_then(|name| self.by_model.get(name))
+            .unwrap_or(&self.other);
+        target.as_ref().ok_or_else(|| {
+            let usable = self.by_model.iter().filter(|(_, target)| target.is_some());
+            let names = Vec::from_iter(usable.map(|(name, _)| name.as_str())).join(", ");
+            match model {
+                Some(model) => {
+                    format!("the model \"{model:.200}\" does not exist or has no `jobs`: use one of {names}")
+                }
+                None => format!("the body has no field `model`: use one of {names}"),
+            }
+        })
+    }
+}

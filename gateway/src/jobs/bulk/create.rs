@@ -1,0 +1,74 @@
+//! Checks the settings of a new batch, and creates it.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use hyper::Request;
+use hyper::body::Incoming;
+use mosec_jobs::bulk::{BatchRequest, Routes};
+use mosec_types::units;
+use serde::Deserialize;
+use serde_json::Value;
+
+use super::call::{Call, Refusal, Reply, respond};
+use super::{batches, files};
+use crate::jobs::template;
+use crate::request::receive::read_early;
+
+/// Room for the largest `metadata` of OpenAI's API.
+const MAX_BODY_BYTES: usize = 64 << 10;
+const MAX_ENDPOINT_BYTES: usize = 1024;
+const MAX_WINDOW: Duration = Duration::from_secs(7 * 86_400);
+
+#[derive(Deserialize)]
+#[serde(expecting = "an object with input_file_id and endpoint")]
+struct Settings {
+    input_file_id: String,
+    endpoint: String,
+    completion_window: Option<String>,
+    metadata: Option<BTreeMap<String, String>>,
+    output_expires_after: Option<Value>,
+}
+
+pub(super) async fn create(call: &Call<'_>, http: &mut Request<Incoming>) -> Reply {
+    let _permit = call.caller.admit(call.shared)?;
+    let body = read_early(call.shared, call.client, http, MAX_BODY_BYTES).await?;
+    let settings: Settings = serde_json::from_str(&mosec_files::text::decode_lossy(&body))
+        .map_err(|error| Refusal::Invalid(format!("cannot read the JSON of the batch: {error}")))?;
+    let routes = find_routes(call, &settings.endpoint)?;
+    let completion_window = settings.completion_window.unwrap_or_else(|| "24h".into());
+    let seconds = settings
+        .output_expires_after
+        .map(|after| after["seconds"].to_string());
+    let request = BatchRequest {
+        input_file: settings.input_file_id,
+        endpoint: settings.endpoint,
+        window_ms: parse_window(&completion_window)?.as_millis() as i64,
+        completion_window,
+        keep_ms: files::keep("output_expires_after", seconds)?.as_millis() as i64,
+        metadata: settings.metadata,
+        idempotency_key: http.headers().get("idempotency-key").map(hex::encode),
+    };
+    let batch = call.store.create_batch(&call.owner, &request, &routes).await?;
+    Ok(respond(&batches::describe(&batch.ok_or(Refusal::UnknownFile)?)))
+}
+
+fn find_routes(call: &Call<'_>, endpoint: &str) -> Result<Routes, Refusal> {
+    let routes = template::for_batch(call.shared, &call.owner, endpoint)
+        .filter(|_| endpoint.len() <= MAX_ENDPOINT_BYTES);
+    routes.ok_or_else(|| {
+        let remedy = "check the path, that its route has `jobs`, and your API key if it needs one";
+        Refusal::Invalid(format!("the endpoint {endpoint:?} takes no batches: {remedy}"))
+    })
+}
+
+fn parse_window(text: &str) -> Result<Duration, Refusal> {
+    let window = units::parse_duration(text)
+        .ok()
+        .filter(|window| !window.is_zero() && *window <= MAX_WINDOW);
+    window.ok_or_else(|| {
+        Refusal::Invalid(format!(
+            "completion_window is {text:?}: use a time such as 24h, up to 168h"
+        ))
+    })
+}

@@ -1,0 +1,78 @@
+//! Derives the settings of a new job from its route.
+
+use std::net::Ipv4Addr;
+use std::time::Duration;
+
+use hyper::header::{CONTENT_TYPE, HeaderValue};
+use hyper::{HeaderMap, Uri};
+use mosec_jobs::NewJob;
+use mosec_jobs::bulk::{Routes, Target};
+use mosec_types::spec::{DEFAULT_JOB_KEEP, Delivery};
+
+use super::message;
+use super::queue::Queue;
+use crate::keys::StoredKey;
+use crate::routing::route::Route;
+use crate::shared::Shared;
+
+/// Time after which an unfinished job fails.
+const EXPIRY: Duration = Duration::from_secs(24 * 3600);
+const MAX_ATTEMPTS: u32 = 3;
+
+/// Returns a job without a request.
+pub(super) fn for_route(route: &Route, owner: String) -> NewJob {
+    NewJob {
+        route: Queue::of(route).name(),
+        owner,
+        max_attempts: if may_repeat(route) { MAX_ATTEMPTS } else { 1 },
+        expires_in: EXPIRY,
+        keep: route.jobs.and_then(|jobs| jobs.keep).unwrap_or(DEFAULT_JOB_KEEP),
+        ..NewJob::default()
+    }
+}
+
+/// Returns whether all stages and callees of a route may process a request twice.
+pub(super) fn may_repeat(route: &Route) -> bool {
+    let mut stages = route
+        .needed_stages
+        .iter()
+        .filter_map(|&stage| route.pipeline.stage(stage));
+    stages.all(|stage| stage.delivery != Delivery::AtMostOnce)
+}
+
+/// Returns the routes for the lines of a batch, or `None` if `owner` cannot submit jobs to this endpoint.
+pub(super) fn for_batch(shared: &Shared, owner: &str, endpoint: &str) -> Option<Routes> {
+    let (uri, table) = (parse_target(endpoint)?, shared.router.routes.load());
+    let target = |model: Option<&str>| {
+        let routes = table.find_model(uri.path(), model)?;
+        let route = routes
+            .main_route()
+            .filter(|route| accepts(shared, owner, route))?;
+        let NewJob {
+            route, max_attempts, ..
+        } = for_route(route, String::new());
+        Some(Target { route, max_attempts })
+    };
+    let candidates = table.candidates(uri.path());
+    let models = candidates
+        .iter()
+        .flat_map(|found| found.routes())
+        .filter_map(|route| route.model.clone());
+    let headers = HeaderMap::from_iter([(CONTENT_TYPE, HeaderValue::from_static("application/json"))]);
+    let routes = Routes {
+        head: message::encode_request(Ipv4Addr::UNSPECIFIED.into(), &uri.to_string(), &headers).into(),
+        by_model: models
+            .map(|name| (name.to_string(), target(Some(&name))))
+            .collect(),
+        other: target(None),
+    };
+    (!routes.is_empty()).then_some(routes)
+}
+
+fn parse_target(target: &str) -> Option<Uri> {
+    target.parse().ok().filter(|_| target.starts_with('/'))
+}
+
+fn accepts(shared: &Shared, owner: &str, route: &Route) -> bool {
+    route.jobs.is_some() && route.is_open_to(shared.keys.find_stored(StoredKey::of(owner)).as_deref().ok())
+}
