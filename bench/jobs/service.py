@@ -1,0 +1,33 @@
+"""Serves the worker that the variable WORKER names, with the default settings for jobs."""
+
+import os
+import site
+import time
+from typing import Any
+
+from mosec import Server, Worker
+
+
+class Echo(Worker):
+    def forward(self, data: Any) -> Any:
+        return data
+
+
+class Embed(Worker):
+    def __init__(self) -> None:
+        site.addsitedir(os.environ["MODEL_PACKAGES"])
+        from sentence_transformers import SentenceTransformer
+
+        self.model = SentenceTransformer("sentence-transformers/all-MiniLM-L6-v2")
+
+    def forward(self, texts: list[str]) -> list[Any]:
+        start = time.perf_counter()
+        vectors = self.model.encode(texts).tolist()
+        return [{"vector": vector, "batch_seconds": time.perf_counter() - start} for vector in vectors]
+
+
+if __name__ == "__main__":
+    server = Server()
+    worker = {"echo": Echo, "embed": Embed}[os.environ["WORKER"]]
+    server.append_worker(worker, max_batch_size=int(os.environ["BATCH_SIZE"]), jobs=True)
+    server.run()
