@@ -82,7 +82,7 @@ def test_no_page_loads_a_file_from_another_host():
 
 
 def test_llms_txt_leads_to_the_text_of_the_pages():
-    links = re.findall(r"/((?:tutorial|guides|concepts|reference)/[^/)]+)\)", (SITE / "llms.txt").read_text())
+    links = re.findall(r"/((?:tutorial|guides|concepts|reference)/[\w-]+\.md)", (SITE / "llms.txt").read_text())
     assert len(set(links)) == len([name for name in PAGES if name.parts[0] != "adr"])
     assert all((SITE / link).read_text().startswith("# ") for link in links)
 

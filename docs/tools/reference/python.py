@@ -61,8 +61,9 @@ def _class(path: str, node: ast.ClassDef, lines: list[str], scope: dict[str, Any
     if is_created and any(ast.unparse(each).startswith("dataclass") for each in node.decorator_list):
         fields = [_field(child, scope) for child in node.body if isinstance(child, ast.AnnAssign)]
         yield _signature(node.name, ["*" if field == "_: KW_ONLY" else field for field in fields], "")
-    if node.name != "Runtime":  # Its attributes are its parameters.
-        yield "\n".join(_attributes(node, lines, scope))
+    attributes = "\n".join(_attributes(node, lines, scope))
+    if attributes and node.name != "Runtime":  # Its attributes are its parameters.
+        yield from ("Attributes:", attributes)
     for method in methods:
         is_public = method.name == "__call__" or method.name[0] != "_"
         # Elsewhere, methods without a docstring override those of `Worker`.

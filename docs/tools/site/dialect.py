@@ -13,6 +13,15 @@ def replace_links(page: str, replace: Callable[[str], str]) -> str:
     return _CODE_OR_LINK.sub(lambda match: replace(match["path"]) if match["path"] else match[0], page)
 
 
+def unescape_bars(page: str) -> str:
+    """Removes the backslash that only GitHub needs before a `|` in the code of a table."""
+
+    def in_row(row: re.Match[str]) -> str:
+        return re.sub(r"`[^`]+`", lambda code: code[0].replace("\\|", "|"), row[0])
+
+    return re.sub(r"(?m)^ *\|.*\|$", in_row, page)
+
+
 def indent_lists(page: str) -> str:
     """Indents the content of list items by four columns, and adds the empty lines that GitHub does not need."""
     lines = page.split("\n")

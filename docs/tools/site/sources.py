@@ -4,7 +4,7 @@ import os
 import shutil
 from pathlib import Path
 
-from .dialect import indent_lists, replace_links
+from .dialect import indent_lists, replace_links, unescape_bars
 
 _PICTURES = (".png", ".svg", ".jpg", ".webp", ".gif")
 _LANGUAGES = {".py": "python", ".rs": "rust", ".yaml": "yaml", ".yml": "yaml", ".toml": "toml", ".sh": "sh"}
@@ -45,7 +45,7 @@ class Sources:
         text = file.read_text() if file.exists() else f"# `{name.parent}`\n"
         if not file.exists() or name.match("examples/*/README.md"):
             text += _list_files(file.parent)
-        text = indent_lists(replace_links(text, lambda link: self._follow(file, link)))
+        text = indent_lists(replace_links(unescape_bars(text), lambda link: self._follow(file, link)))
         if "```mermaid" in text:  # The theme would load this script from another host.
             text += f'\n<script src="{os.path.relpath("assets/mermaid.js", self._place(file).parent)}"></script>\n'
         return text if any(map(name.is_relative_to, _SEARCHED)) else _NOT_SEARCHED + text
