@@ -178,6 +178,7 @@ async fn report_periodically(
             load: &LoadReport {
                 queues: dispatchers.sample_loads(),
                 recent: Some(sample_recent(&shared)),
+                jobs: shared.job_store.as_ref().map(|store| store.report.lock().clone()),
                 ..gates.report()
             },
         };

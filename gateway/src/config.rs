@@ -17,7 +17,7 @@ pub struct Config {
     pub address: String,
     /// Port to listen on. With 0, the system selects a free port.
     pub port: u16,
-    /// CORS, TLS, the limits for client addresses, the admin port, and the access log.
+    /// CORS, TLS, the limits for client addresses, the admin port, the access log, and jobs.
     pub http: HttpOptions,
     /// File or pipe for the access log. If `None`, it goes to standard output.
     pub access_log_output: Option<Arc<File>>,
@@ -65,6 +65,10 @@ pub struct Config {
     pub stop_delay: Duration,
     /// Maximum time that a stage may have no ready replica before its requests are rejected.
     pub replica_grace: Duration,
+    /// SQLite file for jobs if `--job-store` is not set. It is created when a route has `jobs`.
+    pub default_job_store: Option<PathBuf>,
+    /// Time that a shutdown waits for running jobs if `--job-drain` is not set.
+    pub default_job_drain: Duration,
 }
 
 /// Number of received bytes that extend [`Config::body_timeout`] by one second. Even the slowest mobile
@@ -95,6 +99,8 @@ impl Default for Config {
             drain_timeout: Duration::from_secs(30),
             stop_delay: Duration::ZERO,
             replica_grace: Duration::from_secs(5),
+            default_job_store: None,
+            default_job_drain: Duration::from_secs(60),
         }
     }
 }

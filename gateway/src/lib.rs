@@ -5,7 +5,7 @@
 //! the messages. If there is an [`access_log`], they add to the line of their request.
 //!
 //! [`server`] runs one task that accepts connections, one for each connection and HTTP/2 stream, and one that applies new
-//! topologies. [`cluster`] connects it to the control plane.
+//! topologies. [`cluster`] connects it to the control plane. [`jobs`] keeps requests in the [`job_store`], and runs them later.
 
 mod access_log;
 pub mod cli;
@@ -13,6 +13,8 @@ mod cluster;
 mod config;
 mod failure_log;
 mod http;
+mod job_store;
+mod jobs;
 mod keys;
 mod limits;
 mod listen;

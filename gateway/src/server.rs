@@ -10,15 +10,17 @@ use anyhow::Context as _;
 use mosec_dispatch::{Links, Registry};
 use mosec_telemetry::MetricsRegistry;
 use mosec_types::traffic::Counts;
-use mosec_types::{Revision, StageKey, Topology};
+use mosec_types::{PipelineSpec, Revision, StageKey, Topology};
 use mosec_wire::link::BoxFuture;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
-use tokio_util::task::TaskTracker;
+use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 
 use crate::config::Config;
+use crate::job_store::script_name;
+use crate::jobs;
 use crate::listen::accept::accept_connections;
 use crate::listen::admin;
 use crate::listen::port::{Ports, listen};
@@ -95,6 +97,17 @@ impl Gateway {
         move |stages| shared.router.unready_stages.replace(stages, Instant::now())
     }
 
+    /// Opens the job store of a script before its first use, and returns an error if that fails.
+    pub async fn open_job_store(&self, pipeline: &PipelineSpec) -> anyhow::Result<()> {
+        let store = self
+            .shared
+            .job_store
+            .as_ref()
+            .context("routes with jobs need --job-store")?;
+        let opened = store.join(&script_name(&self.shared.config, pipeline)).await;
+        opened.with_context(|| format!("cannot open the job store {}: check --job-store", store.location))
+    }
+
     /// Serves requests until `stop` is cancelled. Then rejects new requests, and waits for those in flight.
     #[inline(never)] // compiles the future once, with the options of this crate (ADR 30)
     pub fn run(
@@ -117,6 +130,11 @@ impl Gateway {
         // Create the routes before the first connection is accepted.
         let (shared, stop_following) = (self.shared.clone(), closing.clone());
         topology::apply(&shared.router, &shared.keys, &topology.borrow(), None);
+        let jobs = AbortOnDropHandle::new(tokio::spawn(jobs::run(
+            shared.clone(),
+            topology.clone(),
+            stop.clone(),
+        )));
         let topology_task = tokio::spawn(async move {
             topology::follow(&shared.router, &shared.keys, topology, links, stop_following).await;
         });
@@ -158,6 +176,9 @@ impl Gateway {
                 .is_err()
             {
                 tracing::warn!("drain timeout expired with requests in flight");
+            }
+            if let Err(error) = jobs.await {
+                tracing::error!(%error, "the runner of jobs failed");
             }
         };
         // While the gateway drains, it still accepts connections, so that clients receive status 503 instead

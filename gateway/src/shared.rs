@@ -1,17 +1,22 @@
 //! Hot path. State that all connections and requests share.
 
+use std::net::IpAddr;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use anyhow::Context as _;
+use hyper::Request;
+use hyper::body::{Body as _, Incoming};
 use mosec_dispatch::Registry;
 use mosec_telemetry::MetricsRegistry;
 use mosec_types::RequestId;
 
-use crate::access_log::{self, AccessLog};
+use crate::access_log::{self, AccessLog, Entry, Line};
 use crate::config::Config;
 use crate::failure_log::FailureLog;
 use crate::http::compression::Compressor;
+use crate::job_store::JobStore;
 use crate::keys::Keys;
 use crate::limits::admission::Admission;
 use crate::limits::body_memory::BodyMemory;
@@ -36,6 +41,9 @@ pub(crate) struct Shared {
     pub(crate) body_memory: BodyMemory,
     /// The part of `body_memory` for requests that wait for a start, so that running pipelines keep most of it.
     pub(crate) held_memory: BodyMemory,
+    /// Memory for the results of jobs while clients read them.
+    pub(crate) result_memory: BodyMemory,
+    pub(crate) job_store: Option<JobStore>,
     /// `None` if compression is disabled, and bodies are passed on unchanged.
     pub(crate) compressor: Option<Compressor>,
     pub(crate) config: Config,
@@ -75,6 +83,8 @@ impl Shared {
             failure_log: FailureLog::new(),
             body_memory,
             held_memory: BodyMemory::new(config.max_body_bytes / 4, Duration::ZERO),
+            result_memory: BodyMemory::new(config.max_body_bytes, config.body_memory_wait),
+            job_store: JobStore::new(&config)?,
             compressor: config.compression.then(Compressor::new),
             config,
         })
@@ -86,6 +96,21 @@ impl Shared {
         let id = RequestId(self.next_request_id.fetch_add(1, Ordering::Relaxed));
         access_log::record(|line| line.request_id = Some(id));
         id
+    }
+
+    /// Creates the entry of a request, and begins its span if traces are on.
+    pub(crate) fn begin_entry(&self, peer: IpAddr, http: &mut Request<Incoming>) -> Option<Arc<Entry>> {
+        let log = self.access_log.as_ref()?;
+        let forwarded = self
+            .clients
+            .behind_proxy(peer, http.headers())
+            .unwrap_or_default();
+        let mut line = Line::of_request(*forwarded.first().unwrap_or(&peer), http.method(), http.uri());
+        line.request_bytes = http.body().size_hint().exact();
+        if let Some(tracer) = &self.config.tracer {
+            line.span = Some(tracer.begin_request(http.headers_mut()));
+        }
+        Some(log.begin(line))
     }
 
     /// Records the latency of a request that has succeeded.

@@ -21,6 +21,9 @@ pub(crate) struct Line {
     pub(super) method: Option<String>,
     pub(super) path: Option<String>,
     pub(crate) request_id: Option<RequestId>,
+    /// Set for the submission of a job, and for its attempts.
+    pub(crate) job_id: Option<String>,
+    pub(crate) attempt: Option<u32>,
     /// Name of the API key.
     pub(crate) key: Option<String>,
     pub(crate) route: Option<RouteNames>,
@@ -59,6 +62,8 @@ impl Line {
             method: None,
             path: None,
             request_id: None,
+            job_id: None,
+            attempt: None,
             key: None,
             route: None,
             sent_status: None,
@@ -115,6 +120,8 @@ impl Line {
                 .as_ref()
                 .filter(|span| span.is_sampled())
                 .map(OpenSpan::trace_id),
+            job_id: self.job_id.as_deref(),
+            attempt: self.attempt,
             client: self.client,
             key: self.key.as_deref().map(short),
             method: self.method.as_deref(),
@@ -162,6 +169,10 @@ struct Fields<'a> {
     request_id: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     trace_id: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    job_id: Option<&'a str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    attempt: Option<u32>,
     client: IpAddr,
     key: Option<&'a str>,
     method: Option<&'a str>,

@@ -24,7 +24,7 @@ pub(super) fn end(line: &mut Line, time: Range<Instant>) {
     // Receivers group spans by name, so a client must not be able to invent names.
     let known = ["GET", "HEAD", "POST", "PUT", "PATCH", "DELETE", "OPTIONS"];
     let method = line.method.as_deref().filter(|method| known.contains(method));
-    let method = method.unwrap_or("HTTP");
+    let method = line.attempt.map_or(method.unwrap_or("HTTP"), |_| "job");
     let status = line.status();
     // The server itself responds with 408 if it is too slow.
     let has_failed = matches!(status, 408 | 500..);
@@ -52,6 +52,7 @@ fn attributes(line: &Line) -> Vec<KeyValue> {
         ),
         ("mosec.pipeline", route.map(|route| route.pipeline.clone())),
         ("mosec.request_id", line.request_id.map(|id| id.to_hex())),
+        ("mosec.job_id", line.job_id.clone()),
         ("mosec.key", line.key.clone()),
         ("mosec.error", line.error.map(str::to_owned)),
     ];
@@ -61,6 +62,7 @@ fn attributes(line: &Line) -> Vec<KeyValue> {
         ("http.response.body.size", Some(line.response_bytes)),
         ("gen_ai.usage.input_tokens", line.input_tokens.map(u64::from)),
         ("gen_ai.usage.output_tokens", line.output_tokens.map(u64::from)),
+        ("mosec.job_attempt", line.attempt.map(u64::from)),
         ("mosec.revision", route.map(|route| route.revision.0)),
     ];
     let texts = texts.map(|(name, text)| Some(KeyValue::new(name, text?)));

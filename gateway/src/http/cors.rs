@@ -17,8 +17,9 @@ use crate::options::AllowedOrigin;
 /// Seconds for which a browser may reuse a preflight. A removed origin can send requests for this long.
 const MAX_AGE: HeaderValue = HeaderValue::from_static("600");
 /// Headers that pages may read. Browsers ignore the `*` if a request has cookies, so the gateway's headers are also named.
-const EXPOSED: HeaderValue =
-    HeaderValue::from_static("x-request-id, retry-after, x-should-retry, server-timing, mosec-hint, *");
+const EXPOSED: HeaderValue = HeaderValue::from_static(
+    "x-request-id, retry-after, x-should-retry, server-timing, mosec-hint, location, preference-applied, mosec-job-status, *",
+);
 
 /// The access that the origin of a request has.
 #[derive(Debug, PartialEq, Eq)]

@@ -129,6 +129,14 @@ pub(crate) struct RequestError {
     pub(crate) expired_in_queue: bool,
 }
 
+/// Extension of the response for a [`RequestError`] or an overloaded engine, from which a job learns whether to try again.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Failure {
+    pub(crate) code: ErrorCode,
+    /// Whether an earlier stage, a caller or an engine may have processed the request.
+    pub(crate) may_have_run: bool,
+}
+
 impl From<ErrorCode> for RequestError {
     fn from(code: ErrorCode) -> Self {
         Self {
@@ -154,6 +162,8 @@ impl RequestError {
             .text
             .or_else(|| name_limit(code, format, route, config).map(Bytes::from));
         let mut response = text_response(code, text);
+        let may_have_run = was_queued && route.needed_stages.len() > 1;
+        response.extensions_mut().insert(Failure { code, may_have_run });
         if let Some(remedy) = hint::of_limit(code, route) {
             hint::add(&mut response, &remedy);
         }

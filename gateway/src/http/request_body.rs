@@ -32,7 +32,7 @@ const DECLARED_INITIAL_BYTES: usize = 4 << 20;
 const MAX_DISCARDED_BYTES: usize = 16 << 20;
 pub(crate) const DISCARD_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Extension of a request whose body was read to find its model, or before a start. Its memory is reserved.
+/// Extension of a request whose body was read to find its model, before a start, or from the job store. Its memory is reserved.
 #[derive(Clone)]
 pub(crate) struct ReadBody(pub(crate) Bytes);
 

@@ -27,7 +27,7 @@ use crate::access_log;
 const KEY_SCOPE: &str = "key_scope";
 
 /// Headers with the keys of OpenAI's and Cohere's clients, of Anthropic's, and of Azure's.
-static KEY_HEADERS: [HeaderName; 3] = [
+pub(crate) static KEY_HEADERS: [HeaderName; 3] = [
     AUTHORIZATION,
     HeaderName::from_static("x-api-key"),
     HeaderName::from_static("api-key"),
@@ -88,6 +88,17 @@ impl Table {
     }
 }
 
+/// Extension of a job's request: the key that submitted it. It replaces the headers, and has no limits.
+#[derive(Clone, Copy)]
+pub(crate) struct StoredKey(Option<KeyHash>);
+
+impl StoredKey {
+    /// `owner`: the hash of a key as text, or an empty string.
+    pub(crate) fn of(owner: &str) -> Self {
+        Self(owner.to_owned().try_into().ok())
+    }
+}
+
 /// A key of the topology.
 pub(crate) struct KnownKey {
     key: ApiKey,
@@ -98,6 +109,10 @@ pub(crate) struct KnownKey {
 impl KnownKey {
     pub(crate) fn name(&self) -> &str {
         self.key.name.as_str()
+    }
+
+    pub(crate) fn hash(&self) -> KeyHash {
+        self.key.hash
     }
 
     /// Returns the owner of the time series that are removed with this key.
@@ -231,6 +246,20 @@ impl Keys {
         Ok(self.table.load().find(headers)?.0.clone())
     }
 
+    /// Same as [`Self::identify`], for the key of a job.
+    pub(crate) fn find_stored(&self, StoredKey(hash): StoredKey) -> Result<Arc<KnownKey>, Rejection> {
+        let table = self.table.load();
+        let known = table
+            .entries
+            .get(&hash.ok_or(Rejection::Missing)?)
+            .ok_or(Rejection::Unknown)?;
+        access_log::record(|line| line.key = Some(known.name().into()));
+        if known.key.is_expired(now_unix_ms()) {
+            return Err(Rejection::Expired);
+        }
+        Ok(known.clone())
+    }
+
     /// Removes the headers that have a key of this gateway. Others may be meant for an engine.
     pub(crate) fn remove_from(&self, headers: &mut HeaderMap) {
         self.table.load().remove_from(headers);
@@ -243,12 +272,21 @@ impl Keys {
         http: &mut HttpRequest<B>,
         pipeline: &PipelineName,
     ) -> Result<(), Rejection> {
+        if let Some(&stored) = http.extensions().get() {
+            return self.find_stored(stored)?.check_scope(pipeline);
+        }
         let table = self.table.load();
         let (known, header) = table.find(http.headers())?;
         http.headers_mut().remove(header);
         table.remove_from(http.headers_mut());
         known.check_scope(pipeline)?;
-        let KnownKey { key, share, state } = &**known;
+        http.extensions_mut().insert(Arc::new(self.start(known)?));
+        Ok(())
+    }
+
+    /// Applies the limits of a key to a new request.
+    pub(crate) fn start(&self, known: &KnownKey) -> Result<KeyPermit, Rejection> {
+        let KnownKey { key, share, state } = known;
         let started = {
             // The clock is read after locking, so that the times of a key never decrease.
             let mut usage = state.usage.lock();
@@ -258,8 +296,7 @@ impl Keys {
             Ok(()) => {
                 state.accepted.inc();
                 state.in_flight.inc();
-                http.extensions_mut().insert(Arc::new(KeyPermit(state.clone())));
-                Ok(())
+                Ok(KeyPermit(state.clone()))
             }
             Err(Exceeded::Rate { retry_after }) => {
                 state.over_rate.inc();

@@ -23,8 +23,8 @@ use crate::http::errors::{ErrorFormat, with_client_limit};
 use crate::http::request_body;
 use crate::http::response::{self, HttpResponse};
 use crate::http::stall::StreamExecutor;
-use crate::request;
 use crate::shared::Shared;
+use crate::{jobs, request};
 
 /// Maximum size of each buffer of a connection or stream. Hyper's default is 400 KiB.
 const BUFFER_BYTES: usize = 64 * 1024;
@@ -103,6 +103,9 @@ fn respond(
             Some(response) => (response, None),
             None if head_bytes(&http) > MAX_HEAD_BYTES as usize => (reject_head(), None),
             None => match shared.clients.admit_request(client, http.headers()) {
+                Ok(permit) if jobs::is_for_jobs(&shared, &http) => {
+                    (jobs::handle(shared, client, http).await, permit)
+                }
                 Ok(permit) => (request::handle(shared, client, http).await, permit),
                 Err(_) => (Box::pin(reject_request(&shared, http)).await, None),
             },
@@ -132,7 +135,7 @@ fn respond_with_log(
     client: IpAddr,
     mut http: hyper::Request<Incoming>,
 ) -> BoxFuture<'static, Responded> {
-    let entry = logged::begin(&shared, client, &mut http);
+    let entry = shared.begin_entry(client, &mut http);
     let response = respond(shared, guard, client, http);
     match entry {
         Some(entry) => Box::pin(logged::follow(entry, response)),

@@ -1,37 +1,20 @@
 //! Follows a request and its response for the access log and for traces. Without both, requests never get here.
 
 use std::convert::Infallible;
-use std::net::IpAddr;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
-use hyper::body::{Body, Frame, Incoming, SizeHint};
-use hyper::{Request, Response};
+use hyper::Response;
+use hyper::body::{Body, Frame, SizeHint};
 
 use super::counted::CountedBody;
-use crate::access_log::{Entry, Line};
+use crate::access_log::Entry;
 use crate::http::events::KEEP_ALIVE_COMMENT;
 use crate::http::response_body::{BodyError, ResponseBody};
-use crate::shared::Shared;
 
 pub(super) type Responded = Result<Response<CountedBody>, Infallible>;
-
-/// Creates the entry of a request, and begins its span if traces are on.
-pub(super) fn begin(shared: &Shared, peer: IpAddr, http: &mut Request<Incoming>) -> Option<Arc<Entry>> {
-    let log = shared.access_log.as_ref()?;
-    let forwarded = shared
-        .clients
-        .behind_proxy(peer, http.headers())
-        .unwrap_or_default();
-    let mut line = Line::of_request(*forwarded.first().unwrap_or(&peer), http.method(), http.uri());
-    line.request_bytes = http.body().size_hint().exact();
-    if let Some(tracer) = &shared.config.tracer {
-        line.span = Some(tracer.begin_request(http.headers_mut()));
-    }
-    Some(log.begin(line))
-}
 
 /// Waits for a response, and keeps its entry until its body has ended or its client has disconnected.
 pub(super) async fn follow(entry: Arc<Entry>, response: impl Future<Output = Responded>) -> Responded {

@@ -1,5 +1,6 @@
 //! Metrics of a gateway: those that MOSEC defines for the whole service, and those of the gateway itself.
 
+pub(crate) mod jobs;
 pub(crate) mod port;
 pub(crate) mod recent;
 pub(crate) mod revision;
@@ -14,6 +15,7 @@ use mosec_dispatch::DispatchMetrics;
 use mosec_telemetry::{MetricDescription, MetricsRegistry, ServiceMetricsConfig};
 use prometheus::{Histogram, IntCounter, IntGauge};
 
+use self::jobs::JobFamilies;
 use self::revision::Families;
 use self::tokens::TokenFamilies;
 use crate::keys::Keys;
@@ -36,6 +38,7 @@ pub(crate) struct Metrics {
     pub(crate) dropped_log_lines: IntCounter,
     pub(crate) of_revisions: Arc<Families>,
     pub(crate) tokens: TokenFamilies,
+    pub(crate) jobs: JobFamilies,
 }
 
 impl Metrics {
@@ -82,6 +85,7 @@ impl Metrics {
             )?,
             of_revisions: Arc::new(Families::new(&registry, throughput)?),
             tokens: TokenFamilies::new(&registry)?,
+            jobs: JobFamilies::new(&registry)?,
             registry,
         })
     }

@@ -60,7 +60,7 @@ impl Families {
         // From 1 ms, the latency of a small model, to 65 s, after which few clients still wait.
         let latency = HistogramOpts::new(
             "mosec_gateway_request_seconds",
-            "Time from the arrival of a successful request to its response, or to the first part of a stream.",
+            "Time from the arrival of a successful request to its response, or to the first part of a stream. Jobs are not included.",
         )
         .buckets(prometheus::exponential_buckets(0.001, 2.0, 17)?);
         // From 50 µs, the time to pass a request to another process, to 26 s.
@@ -112,7 +112,7 @@ pub(crate) struct RevisionMetrics {
     stage_spans: Vec<[Histogram; STAGE_SPANS.len()]>,
     owner: Weak<()>,
     /// Owner of the counters for rejections, which all revisions of the pipeline share.
-    pipeline_owner: Weak<()>,
+    pub(crate) pipeline_owner: Weak<()>,
 }
 
 /// Metrics of a revision in the topology. Dropping this removes them, even if requests still use them.
@@ -257,8 +257,15 @@ impl RevisionMetrics {
 
     /// Records the latency of a successful request. The latency of a stream is the time to its first part.
     pub(crate) fn observe_latency(&self, latency: Duration) {
-        self.latency.observe(latency.as_secs_f64());
-        self.recent.record_latency(latency);
+        if !super::jobs::is_attempt() {
+            self.latency.observe(latency.as_secs_f64());
+            self.recent.record_latency(latency);
+        }
+    }
+
+    /// Returns the number of successful requests, without jobs.
+    pub(crate) fn responses_to_clients(&self) -> u64 {
+        self.latency.get_sample_count()
     }
 
     /// Returns the recent rates, or `None` if the revision is idle.
@@ -270,7 +277,7 @@ impl RevisionMetrics {
     /// Records the spans of a request. Spans of the same kind and stage are added up, because a request has
     /// several if it was sent to a stage more than once.
     pub(crate) fn observe_spans(&self, latency: Duration, spans: &[Span]) {
-        if spans.len() > MAX_SPANS {
+        if spans.len() > MAX_SPANS || super::jobs::is_attempt() {
             return;
         }
         let mut total = Duration::ZERO;

@@ -29,7 +29,7 @@ impl Traffic {
             self.errors.fetch_add(1, Ordering::Relaxed);
         }
         let max_latency = pipeline.rollout.thresholds.max_p99;
-        if max_latency.is_some_and(|max| latency > max) {
+        if max_latency.is_some_and(|max| latency > max) && !super::jobs::is_attempt() {
             self.slow.fetch_add(1, Ordering::Relaxed);
         }
     }

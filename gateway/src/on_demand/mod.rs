@@ -114,6 +114,11 @@ impl Gates {
         *self.leader_contact.lock() = Instant::now();
     }
 
+    /// Returns the time since a report last reached a leader.
+    pub(crate) fn leader_silence(&self) -> Duration {
+        self.leader_contact.lock().elapsed()
+    }
+
     /// Waits until no report has reached a leader for [`LEADER_TIMEOUT`]. Cancel safe.
     pub(crate) async fn leader_lost(&self) {
         let deadline = || *self.leader_contact.lock() + LEADER_TIMEOUT;

@@ -5,6 +5,7 @@ mod etag;
 mod health;
 mod not_found;
 mod openapi;
+mod openapi_jobs;
 mod openapi_keys;
 pub(crate) mod playground;
 
@@ -99,6 +100,7 @@ async fn create_page(shared: &Shared, http: &HttpRequest<Incoming>) -> HttpRespo
         "/openapi/metadata.json" => {
             let routes = shared.router.routes.load();
             let document = describe_keys(openapi::create_document(routes.pipelines()), routes.pipelines());
+            let document = openapi_jobs::describe_jobs(document, routes.pipelines());
             with_etag(http.headers(), response::document(document, "application/json"))
         }
         "/openapi/swagger" => redirect("/openapi/swagger/"),

@@ -73,6 +73,15 @@ fn propose(shared: &Shared, path: &str) -> Option<String> {
         MODELS_PATH if table.models.by_name.is_empty() => {
             "no route has `models`: set them to get a list of models".into()
         }
+        "/mosec/jobs" | "/jobs" if table.routes().any(|route| route.jobs.is_some()) => {
+            "post to a route with `Prefer: respond-async`, and read the job at /mosec/jobs/ID".into()
+        }
+        "/files" | "/batches" if table.routes().any(|route| route.jobs.is_some()) => {
+            format!("add /v1 to the base URL: the path is /v1{lower}")
+        }
+        _ if matches!(path, "/v1/files" | "/v1/batches") || path.starts_with("/mosec/jobs/") => {
+            "no route has `jobs`: set it to accept jobs and bulk work".into()
+        }
         _ if hint::has_double_version(&lower) => hint::DOUBLE_VERSION.into(),
         "/chat/completions"
         | "/completions"

@@ -6,7 +6,7 @@ use serde_json::{Map, Value, json};
 use super::openapi::text_response;
 
 /// Name of the security scheme.
-const SCHEME: &str = "apiKey";
+pub(super) const SCHEME: &str = "apiKey";
 
 /// Adds the key to the operations of the routes that require one. Without such routes, returns `text` unchanged.
 pub(super) fn describe_keys<'a>(text: String, pipelines: impl Iterator<Item = &'a PipelineSpec>) -> String {

@@ -13,7 +13,7 @@ use crate::shared::Shared;
 /// Larger bodies are parsed on another thread, so that they do not delay other connections.
 const MAX_INLINE_BYTES: usize = 128 * 1024;
 
-pub(super) async fn run<T: Send + 'static>(
+pub(crate) async fn run<T: Send + 'static>(
     body: Bytes,
     work: impl FnOnce(&[u8]) -> T + Send + 'static,
 ) -> Result<T, ErrorCode> {

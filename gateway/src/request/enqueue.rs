@@ -14,6 +14,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
 use super::headers;
+use super::job::JobContext;
 use crate::access_log;
 use crate::http::errors::ErrorFormat;
 use crate::http::events::{self, EventStream};
@@ -54,6 +55,13 @@ pub(super) fn enqueue(
             stream: Stream::new(route.pipeline.timeout),
             responder,
         };
+        // A successor with events has no jobs, and its events must not be read as progress.
+        if let Some(job) = received.job.as_ref().filter(|_| !route.is_streaming)
+            && let Err(code) = job.attach(&mut request)
+        {
+            request.fail(code);
+            return Err(code);
+        }
         access_log::record(|line| {
             if let Some(span) = &line.span {
                 request.add_to_trace(span, traced_stages(route));
@@ -110,6 +118,7 @@ pub(super) struct ReceivedRequest {
     pub(super) affinity: Option<AffinityKey>,
     /// Whether only one replica can serve the request.
     pub(super) is_pinned: bool,
+    job: Option<Arc<JobContext>>,
 }
 
 impl ReceivedRequest {
@@ -128,6 +137,7 @@ impl ReceivedRequest {
             losses: 0,
             affinity: None,
             is_pinned: false,
+            job: JobContext::of(head).cloned(),
         }
     }
 
@@ -146,6 +156,9 @@ impl ReceivedRequest {
     }
 
     pub(super) fn deadline(&self, route: &Route) -> Instant {
+        if let Some(job) = &self.job {
+            return job.deadline;
+        }
         self.backlog_end.map_or(self.arrived, |end| end.max(self.arrived)) + route.timeout
     }
 

@@ -40,7 +40,7 @@ pub(super) async fn respond(
     response
 }
 
-pub(super) fn to_response(rejection: Rejection, format: ErrorFormat) -> HttpResponse {
+pub(crate) fn to_response(rejection: Rejection, format: ErrorFormat) -> HttpResponse {
     let (code, text) = (rejection.code(), rejection.code().text());
     let detail = match rejection {
         Rejection::Missing => {
@@ -74,6 +74,7 @@ pub(super) fn to_response(rejection: Rejection, format: ErrorFormat) -> HttpResp
     };
     let mut response = errors::text_response(code, detail.map(Bytes::from));
     response.headers_mut().insert(name, value);
+    response.extensions_mut().insert(rejection);
     if rejection == Rejection::Scope {
         *response.status_mut() = StatusCode::FORBIDDEN;
     }

@@ -2,7 +2,7 @@
 //! queues it and creates its response. Requests that get a connection to a replica continue in [`engine`] instead.
 //! If routes share the path, [`models`] selects one first.
 
-mod body_work;
+pub(crate) mod body_work;
 mod complete_response;
 mod count;
 mod early_head;
@@ -11,12 +11,14 @@ mod enqueue;
 mod expiry;
 mod headers;
 mod hold;
-mod key_rejection;
+pub(crate) mod job;
+pub(crate) mod key_rejection;
 mod models;
-mod receive;
+pub(crate) mod receive;
 mod response_id;
 pub(crate) mod route_settings;
 mod stream;
+pub(crate) mod submission;
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -31,6 +33,7 @@ use tokio::time::Instant;
 use self::complete_response::{create_response, wait_for_outcome};
 use self::count::CountGuard;
 use self::enqueue::{PendingResponse, ReceivedRequest, enqueue};
+pub(crate) use self::models::form::boundary as form_boundary;
 use self::receive::receive_body;
 use crate::http::compression::ContentCoding;
 use crate::http::errors::{self, ErrorFormat, RequestError};
@@ -91,6 +94,8 @@ async fn route_request(
         Box::pin(refuse_pipeline(shared, &route, feature, http)).await
     } else if !route.accepts(http.method()) {
         errors::method_not_allowed(&http, &route.methods, ErrorFormat::of(&route, http.headers()))
+    } else if submission::is_wanted(&route, &http) {
+        Box::pin(submission::receive(shared, route, client, http)).await
     } else if route.has_events && !is_head && (route.has_connections || route.pipeline.idle_timeout.is_some())
     {
         Box::pin(handle_events(shared.clone(), route, id, client, http)).await

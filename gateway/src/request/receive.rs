@@ -85,12 +85,15 @@ pub(super) fn max_compressed_bytes(max_bytes: usize) -> usize {
 }
 
 /// Reads the whole body of a request that cannot be queued yet. Its memory stays reserved as long as the result exists.
-pub(super) async fn read_early(
+pub(crate) async fn read_early(
     shared: &Shared,
     client: IpAddr,
     http: &mut HttpRequest<Incoming>,
     max_bytes: usize,
 ) -> Result<Bytes, ErrorCode> {
+    if let Some(ReadBody(body)) = http.extensions().get() {
+        return Ok(body.clone());
+    }
     // A request cannot lend its headers and its body at the same time.
     let mut headers = std::mem::take(http.headers_mut());
     let mut permit = MemoryPermit::default();

@@ -30,6 +30,8 @@ pub(crate) struct Router {
     /// Whether the gateway has a topology, from the control plane or from an earlier run. The topology may
     /// have no pipelines.
     pub(crate) has_topology: AtomicBool,
+    /// Whether a route of any revision has `jobs`.
+    pub(crate) has_jobs: AtomicBool,
     pub(crate) dispatchers: Registry,
     pub(crate) gates: Gates,
     pub(crate) unready_stages: UnreadyStages,
@@ -47,6 +49,7 @@ impl Router {
         Self {
             routes: ArcSwap::default(),
             has_topology: AtomicBool::new(false),
+            has_jobs: AtomicBool::new(false),
             dispatchers,
             gates,
             unready_stages: UnreadyStages::default(),

@@ -6,7 +6,7 @@ use std::time::Duration;
 use hyper::Method;
 use hyper::header::{HeaderName, HeaderValue};
 use mosec_types::feature::UnmetFeature;
-use mosec_types::spec::{Affinity, Delivery, EngineRules, EngineSpec};
+use mosec_types::spec::{Affinity, Delivery, EngineRules, EngineSpec, JobSpec};
 use mosec_types::topology::Deployment;
 use mosec_types::{
     ErrorCode, NodeId, PipelineSpec, ReplicaId, RouteIndex, RouteSpec, StageIndex, StageKey, StageSpec,
@@ -53,6 +53,8 @@ pub(crate) struct Route {
     pub(crate) skips_empty_posts: bool,
     /// Whether requests need an API key.
     pub(crate) requires_key: bool,
+    /// Set if the route accepts jobs.
+    pub(crate) jobs: Option<JobSpec>,
     /// Start of the path that is removed for an engine.
     pub(crate) strip: String,
     /// Maximum time from the arrival of a request to its response, or until it has a connection to a replica.
@@ -200,6 +202,7 @@ pub(super) fn routes_of<'a>(
                 methods: methods_of(route),
                 skips_empty_posts: route.methods.is_empty(),
                 requires_key: requires_key(route, model, protected),
+                jobs: route.jobs,
                 strip: route.strip.trim_end_matches('/').to_owned(),
                 timeout: match last_stage.engine {
                     Some(_) => last_stage.timeout,

@@ -68,6 +68,11 @@ pub(crate) fn apply(router: &Router, keys: &Keys, topology: &Topology, links: Op
     }
     tracing::debug!(version = topology.version, "topology applied");
     keys.apply(&topology.keys);
+    let has_jobs = topology
+        .deployments
+        .iter()
+        .any(|it| it.spec.has_jobs() && !it.is_finished());
+    router.has_jobs.store(has_jobs, Ordering::Relaxed);
     router.routes.store(routes.clone());
     router.gates.apply(topology);
     if topology.version > 0 {

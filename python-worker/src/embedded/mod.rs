@@ -49,6 +49,8 @@ struct ProcessOptions {
     text_logs: bool,
     /// Milliseconds after a stop from Python at which the remaining workers are killed.
     stop_timeout: Option<u64>,
+    /// Further flags of [`HttpOptions`]. Only a server that runs jobs has them.
+    job_flags: Vec<String>,
 }
 
 #[derive(Deserialize)]
@@ -183,6 +185,9 @@ async fn serve_until(
         ..gateway_config(config)?
     };
     let gateway = Gateway::new(ports, settings, registry, metrics)?;
+    if config.spec.has_jobs() {
+        gateway.open_job_store(&config.spec).await?;
+    }
     tracing::info!(target: "mosec", addr = %gateway.local_addr()?, "http service is running");
     tracing::info!(target: "mosec", url = %gateway.playground_url()?, "try it in the playground");
     let _ = open_port.set(gateway.local_addr()?.port());
@@ -201,7 +206,7 @@ fn gateway_config(config: &ServeConfig) -> anyhow::Result<mosec_gateway::Config>
     Ok(mosec_gateway::Config {
         address: config.gateway.address.clone(),
         port: config.gateway.port,
-        http: HttpOptions::from_flags(&config.gateway.http_flags)?,
+        http: HttpOptions::from_flags(&[&config.gateway.http_flags[..], &config.process.job_flags].concat())?,
         service_metrics: config.service_metrics(),
         compression: config.gateway.compression,
         is_script: true,

@@ -51,7 +51,7 @@ impl Dispatcher {
         let batch = DispatchedBatch {
             stage: self.config.key,
             requests,
-            owner: self.open_batch(picked.id, size, load, part, now),
+            owner: self.open_batch(picked.id, size, load, part, false, now),
             collected: None,
             part,
         };

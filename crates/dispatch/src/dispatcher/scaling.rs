@@ -35,6 +35,22 @@ impl Dispatcher {
         self.state.lock().pinned_waits.clone()
     }
 
+    /// Returns the number of waiting requests that are not jobs, up to `most`.
+    pub fn queued_clients(&self, most: usize) -> usize {
+        self.state.lock().queue.count_clients(most)
+    }
+
+    /// Returns this dispatcher's share of the ready replicas.
+    pub fn ready_replicas(&self) -> usize {
+        self.state.lock().targets.total().replicas
+    }
+
+    /// Returns how many batches the targets accept from this dispatcher, including those that they have.
+    pub fn max_in_flight(&self) -> usize {
+        let total = self.state.lock().targets.total();
+        total.in_flight + total.credits
+    }
+
     /// Returns the recent waits in this queue, if there were any.
     pub(crate) fn sample_recent(&self, now: Instant) -> Option<StageWork> {
         let mut state = self.state.lock();

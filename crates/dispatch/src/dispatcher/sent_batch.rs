@@ -26,6 +26,7 @@ pub(super) struct SentBatch {
     /// Number of requests.
     size: usize,
     is_part: bool,
+    is_movable: bool,
     /// Load of the target when the batch was sent.
     load: Load,
     /// Whether the target has returned requests. If so, the duration of the batch is not measured.
@@ -52,6 +53,10 @@ impl BatchOwner for SentBatch {
         let has_successor = (state.is_draining() || state.has_fallback) && request.responder.can_resend();
         dispatcher.config.retry_policy.permits_recall(request)
             && (has_successor || (!state.is_closed && state.targets.has_open_window()))
+    }
+
+    fn is_movable(&self) -> bool {
+        self.is_movable
     }
 
     fn report_idle(&self) {
@@ -87,6 +92,7 @@ impl Dispatcher {
         size: usize,
         load: Load,
         part: Option<Part>,
+        is_movable: bool,
         now: Instant,
     ) -> Arc<SentBatch> {
         self.open_batches.fetch_add(1, Ordering::Relaxed);
@@ -96,6 +102,7 @@ impl Dispatcher {
             sent: now,
             size,
             is_part: part.is_some(),
+            is_movable,
             load,
             has_failures: AtomicBool::new(false),
             is_credit_returned: AtomicBool::new(false),

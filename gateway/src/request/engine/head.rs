@@ -14,6 +14,7 @@ use super::forwarded::{self, Source};
 use crate::http::connection_headers::remove_connection_headers;
 use crate::http::json::{Object, to_standard};
 use crate::http::response::X_REQUEST_ID;
+use crate::request::job;
 use crate::routing::route::Route;
 
 /// With the value `false`, a worker sends all parts in one response.
@@ -94,6 +95,7 @@ pub(super) fn for_engine(
     head.headers = client_head.headers.clone();
     let headers = &mut head.headers;
     remove_connection_headers(headers, is_upgrade);
+    job::set_id_header(client_head, headers);
     // HTTP/2 clients may send several `cookie` headers, but HTTP/1.1 allows only one.
     let cookies: Vec<_> = headers
         .get_all(COOKIE)

@@ -45,7 +45,7 @@ use super::receive::receive_body;
 use super::response_id::{self, Owner};
 use crate::access_log;
 use crate::http::connection_headers::remove_connection_headers;
-use crate::http::errors::{ErrorFormat, RequestError};
+use crate::http::errors::{ErrorFormat, Failure, RequestError};
 use crate::http::request_body::ReadBody;
 use crate::http::response::{self, HttpResponse};
 use crate::http::response_body::ResponseBody;
@@ -274,6 +274,12 @@ async fn forward(
         return Err(code.into());
     };
     body.stop_keeping();
+    if route.is_engine && matches!(response.status().as_u16(), 429 | 503) {
+        response.extensions_mut().insert(Failure {
+            code: ErrorCode::QueueFull,
+            may_have_run: true,
+        });
+    }
     if checks_crash {
         repeat::forbid_retry_after_crash(response.headers_mut());
     }
@@ -283,7 +289,7 @@ async fn forward(
     }
     if !route.is_engine
         && let Some(code) = worker_error::take_code(&mut response)
-        && format != ErrorFormat::Text
+        && (format != ErrorFormat::Text || super::job::JobContext::of(&parts).is_some())
     {
         let text = worker_error::read_text(response, code, route.timeout).await;
         route.record_result(code, started.elapsed());

@@ -6,7 +6,7 @@ use memchr::memmem;
 const MAX_PART_HEADERS: usize = 16;
 
 /// Returns the boundary if the content type is that of a form.
-pub(super) fn boundary(content_type: &str) -> Option<&str> {
+pub(crate) fn boundary(content_type: &str) -> Option<&str> {
     let (kind, _) = content_type.split_once(';')?;
     parameter(content_type, "boundary").filter(|_| kind.trim().eq_ignore_ascii_case("multipart/form-data"))
 }

@@ -4,7 +4,7 @@
 //! request then takes the usual steps, and a [`meter`] counts the [`usage`] in its response.
 
 mod browser;
-mod form;
+pub(super) mod form;
 mod include_usage;
 mod list;
 mod meter;
@@ -26,8 +26,8 @@ use mosec_types::ErrorCode;
 
 pub(super) use self::meter::TokenMeter;
 use self::refusal::Refusal;
-use super::body_work;
 use super::receive::read_early;
+use super::{body_work, submission};
 use crate::http::errors::ErrorFormat;
 use crate::http::request_body::{ReadBody, discard_request};
 use crate::http::response::{self, HttpResponse};
@@ -101,12 +101,16 @@ async fn select_among(
     client: IpAddr,
     http: &mut HttpRequest<Incoming>,
 ) -> Result<ControlFlow<HttpResponse, Selection>, Refusal> {
-    let key = shared.keys.identify(http.headers());
+    let key = match http.extensions().get() {
+        Some(&stored) => shared.keys.find_stored(stored),
+        None => shared.keys.identify(http.headers()),
+    };
     let admitted = match key {
         Err(rejection) if candidates.all_require_a_key() => Err(Refusal::Key(rejection)),
-        _ => shared
-            .admission
-            .reserve()
+        _ => http
+            .extensions_mut()
+            .remove()
+            .or_else(|| shared.admission.reserve())
             .ok_or(Refusal::Gateway(ErrorCode::Draining)),
     };
     if admitted.is_err() {
@@ -169,8 +173,11 @@ async fn select_among(
     http.extensions_mut().insert(ReadBody(body));
     // The meter cannot read a compressed response.
     http.headers_mut().remove(ACCEPT_ENCODING);
-    // Other methods return stored responses, whose tokens were counted before.
-    let model = route.model.as_ref().filter(|_| http.method() == Method::POST);
+    // Other methods return stored responses, whose tokens were counted before. A job's are counted when it runs.
+    let model = route
+        .model
+        .as_ref()
+        .filter(|_| http.method() == Method::POST && !submission::is_wanted(&route, http));
     let asks_for_usage = model.is_some()
         && route.engine().is_some_and(|engine| engine.include_usage)
         && http.uri().path().trim_end_matches('/').ends_with("/completions");

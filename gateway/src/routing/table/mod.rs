@@ -115,7 +115,7 @@ impl RouteTable {
     }
 
     /// Same as [`Self::find`], but includes the routes of a model.
-    pub(super) fn find_model(&self, path: &str, model: Option<&str>) -> Option<PathRoutes> {
+    pub(crate) fn find_model(&self, path: &str, model: Option<&str>) -> Option<PathRoutes> {
         let plain = self.find(path).cloned();
         plain.or_else(|| self.candidates(path)?.find(model).cloned())
     }
@@ -145,7 +145,7 @@ impl RouteTable {
         routes
     }
 
-    fn routes(&self) -> impl Iterator<Item = &Arc<Route>> {
+    pub(crate) fn routes(&self) -> impl Iterator<Item = &Arc<Route>> {
         self.path_routes().flat_map(PathRoutes::routes)
     }
 

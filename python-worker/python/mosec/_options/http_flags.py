@@ -1,4 +1,4 @@
-"""Collects the flags that `python server.py` shares with `mosec-gateway`. gateway/src/options.rs checks their values.
+"""Collects the flags that `python server.py` shares with `mosec-gateway`. gateway/src/options checks their values.
 
 They have their own parser, which accepts no abbreviations. In MOSEC's parser, they would make abbreviations such as
 `--co` ambiguous, and would capture flags of the script such as `--tls`.

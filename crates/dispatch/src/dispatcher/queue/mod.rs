@@ -59,6 +59,12 @@ impl Queue {
             || self.retries.iter().flatten().any(|request| request.id == id)
     }
 
+    /// Returns the number of waiting requests that are not jobs, up to `most`.
+    pub(crate) fn count_clients(&self, most: usize) -> usize {
+        let clients = self.waiting.iter().filter(|waiting| !waiting.request.is_job());
+        clients.take(most).count()
+    }
+
     pub(crate) fn is_empty(&self) -> bool {
         self.waiting.is_empty() && self.retries.is_empty()
     }

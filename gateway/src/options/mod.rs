@@ -1,5 +1,8 @@
 //! Flags that `mosec-gateway`, `mosectl up` and `python server.py` share.
 
+mod jobs;
+pub(crate) mod webhooks;
+
 use std::net::{IpAddr, SocketAddr};
 use std::num::NonZeroUsize;
 use std::path::PathBuf;
@@ -44,6 +47,8 @@ pub struct HttpOptions {
     /// Write one line of JSON for each request to standard output.
     #[arg(long, env = "MOSEC_ACCESS_LOG", value_name = "BOOL", action = ArgAction::Set, num_args = 0..=1, require_equals = true, default_value = "false", default_missing_value = "true", hide_default_value = true, value_parser = parse_bool)]
     pub(crate) access_log: bool,
+    #[command(flatten)]
+    pub(crate) jobs: jobs::JobOptions,
 }
 
 impl HttpOptions {

@@ -1,0 +1,121 @@
+//! Opens the job store when it is first needed, and keeps its state for the control plane.
+
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use anyhow::Context as _;
+use mosec_jobs::{Error, Location, Options, Store};
+use mosec_telemetry::Throttle;
+use mosec_types::PipelineSpec;
+use mosec_types::load::JobReport;
+use mosec_types::text::with_causes;
+use parking_lot::Mutex;
+use ring::digest::{SHA256, digest};
+use tokio::sync::{Notify, watch};
+use tokio::time::Instant;
+
+use crate::config::Config;
+
+const WARNING_INTERVAL: Duration = Duration::from_secs(10);
+/// Longer than the time that the store waits for the end of another service.
+const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
+
+pub(crate) struct JobStore {
+    pub(crate) location: Location,
+    pub(crate) max_bytes: u64,
+    pub(crate) lease: Duration,
+    store: OnceLock<Store>,
+    /// Notified once, for the runner.
+    pub(crate) opened: Notify,
+    /// The result of the last [`Self::join`].
+    joined: watch::Sender<Option<Result<(), Error>>>,
+    pub(crate) report: Mutex<JobReport>,
+    warnings: Throttle,
+}
+
+impl JobStore {
+    /// Returns `None` if the gateway has no store.
+    pub(crate) fn new(config: &Config) -> anyhow::Result<Option<Self>> {
+        let (flags, defaults) = (&config.http.jobs, Options::default());
+        let named = flags
+            .job_store
+            .clone()
+            .transpose()
+            .context("invalid --job-store")?;
+        let location = named
+            .flatten()
+            .or_else(|| config.default_job_store.clone().map(Location::from));
+        Ok(location.map(|location| Self {
+            location,
+            max_bytes: flags.job_store_bytes.unwrap_or(defaults.max_bytes),
+            lease: flags.job_lease.unwrap_or(defaults.lease),
+            store: OnceLock::new(),
+            opened: Notify::new(),
+            joined: watch::Sender::new(None),
+            report: Mutex::new(JobReport {
+                runs_jobs: flags.runs_jobs(),
+                ..JobReport::default()
+            }),
+            warnings: Throttle::new(WARNING_INTERVAL),
+        }))
+    }
+
+    pub(crate) fn open(&self) -> &Store {
+        self.store.get_or_init(|| {
+            self.opened.notify_one();
+            Store::new(
+                self.location.clone(),
+                Options {
+                    max_bytes: self.max_bytes,
+                    lease: self.lease,
+                },
+            )
+        })
+    }
+
+    /// Checks that no other service uses the store, unless that is already known.
+    pub(crate) async fn join(&self, service: &str) -> Result<(), Error> {
+        if matches!(*self.joined.borrow(), Some(Ok(()))) {
+            return Ok(());
+        }
+        let result = self.open().join(service).await;
+        self.joined.send_replace(Some(result.clone()));
+        result
+    }
+
+    /// Returns the store for a request, after the background task has joined it.
+    pub(crate) async fn get(&self) -> Result<&Store, Error> {
+        let (store, mut joined) = (self.open(), self.joined.subscribe());
+        let waited = tokio::time::timeout(JOIN_TIMEOUT, joined.wait_for(Option::is_some)).await;
+        let result = waited.map_err(|error| Error::Unavailable {
+            source: Arc::new(error),
+        })?;
+        result.ok().and_then(|result| result.clone()).transpose()?;
+        Ok(store)
+    }
+
+    /// Returns false if [`Self::open`] would create a file.
+    pub(crate) fn exists(&self) -> bool {
+        self.store.get().is_some() || self.location.path().is_none_or(std::path::Path::exists)
+    }
+
+    /// Logs an error with its causes, unless one was logged recently.
+    pub(crate) fn log(&self, error: &Error) {
+        if self.warnings.is_due(Instant::now()) {
+            tracing::warn!(store = %self.location, error = with_causes(error), "the job store failed");
+        }
+    }
+}
+
+/// Returns a name that the copies of a script share if they serve the same model. It is a hash, because arguments may be secret.
+pub(crate) fn script_name(config: &Config, pipeline: &PipelineSpec) -> String {
+    let stages = pipeline.stages.iter().map(|stage| {
+        (
+            &stage.class,
+            &stage.args,
+            stage.engine.as_ref().map(|it| &it.command),
+        )
+    });
+    let text = serde_json::json!([config.port, Vec::from_iter(stages)]).to_string();
+    hex::encode(&digest(&SHA256, text.as_bytes()).as_ref()[..8])
+}

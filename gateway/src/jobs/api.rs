@@ -1,0 +1,155 @@
+//! Serves the status and the result of a job, and cancels or deletes it.
+
+use hyper::body::Incoming;
+use hyper::header::{CACHE_CONTROL, HeaderValue, RETRY_AFTER};
+use hyper::{Method, Request as HttpRequest, StatusCode};
+use mosec_jobs::{Error, Job, Outcome, Removed, Status, Store};
+use serde::Serialize;
+
+use super::caller::Caller;
+use super::{failure, message};
+use crate::http::errors::{self, ErrorFormat};
+use crate::http::response::{self, HttpResponse};
+use crate::limits::body_memory::MemoryPermit;
+use crate::shared::Shared;
+
+pub(super) const PREFIX: &str = "/mosec/jobs/";
+/// Distinguishes the stored error of a job from an error in reading it.
+const STATUS_HEADER: &str = "mosec-job-status";
+
+pub(super) async fn handle(shared: &Shared, store: &Store, http: &HttpRequest<Incoming>) -> HttpResponse {
+    let (format, owner) = (
+        ErrorFormat::of_client(http.headers()),
+        Caller::of(shared, http.headers()).owner(),
+    );
+    let rest = http.uri().path().strip_prefix(PREFIX).unwrap_or_default();
+    let (id, page) = rest.split_once('/').unwrap_or((rest, ""));
+    let found = match (page, http.method()) {
+        ("", &Method::GET | &Method::HEAD) => status(store, id, &owner).await,
+        ("", &Method::DELETE) => remove(store, id, &owner).await,
+        ("", _) => {
+            return errors::method_not_allowed(http, &[Method::GET, Method::HEAD, Method::DELETE], format);
+        }
+        ("result", &Method::GET | &Method::HEAD) => result(shared, store, id, &owner, format).await,
+        ("result", _) => return errors::method_not_allowed(http, &[Method::GET, Method::HEAD], format),
+        _ => {
+            let text =
+                "jobs have no such path: use GET or DELETE /mosec/jobs/ID, or GET /mosec/jobs/ID/result";
+            return failure::respond(StatusCode::NOT_FOUND, "unknown_route", text, format);
+        }
+    };
+    let mut response = match found {
+        Ok(Some(response)) => response,
+        Ok(None) => {
+            let text = "no such job: check its ID, and send the API key that submitted it. Finished jobs are deleted after `keep`.";
+            failure::respond(StatusCode::NOT_FOUND, "job_not_found", text, format)
+        }
+        Err(error) => failure::of_store(shared, &error, format),
+    };
+    response
+        .headers_mut()
+        .insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
+    response
+}
+
+/// `None` if the caller has no such job.
+type Found = Result<Option<HttpResponse>, Error>;
+
+async fn status(store: &Store, id: &str, owner: &str) -> Found {
+    Ok(store
+        .job(id, owner)
+        .await?
+        .map(|job| describe(StatusCode::OK, &job)))
+}
+
+async fn remove(store: &Store, id: &str, owner: &str) -> Found {
+    match store.remove(id, owner).await? {
+        Some(Removed::Cancelled) => status(store, id, owner).await,
+        Some(Removed::Deleted) => Ok(Some(response::empty(StatusCode::NO_CONTENT))),
+        None => Ok(None),
+    }
+}
+
+async fn result(shared: &Shared, store: &Store, id: &str, owner: &str, format: ErrorFormat) -> Found {
+    let Some((status, mut outcome)) = store.outcome(id, owner).await? else {
+        return Ok(None);
+    };
+    // Slow readers could otherwise keep any number of copies in memory. One result always fits.
+    if let Some(Outcome::Response(stored)) = &mut outcome {
+        let (body, mut permit) = (&mut stored.message.body, MemoryPermit::default());
+        let most = usize::try_from(shared.config.max_body_bytes / 2).unwrap_or(usize::MAX);
+        if let Err(code) = shared.result_memory.grow(&mut permit, body.len().min(most)).await {
+            return Ok(Some(failure::of_code(code, format)));
+        }
+        *body = permit.attach_to(std::mem::take(body));
+    }
+    let mut response = replay(status, outcome, format);
+    response
+        .headers_mut()
+        .insert(STATUS_HEADER, HeaderValue::from_static(status.as_str()));
+    Ok(Some(response))
+}
+
+fn replay(status: Status, outcome: Option<Outcome>, format: ErrorFormat) -> HttpResponse {
+    let (status, code, text) = match outcome {
+        Some(Outcome::Response(stored)) => return message::decode_response(stored),
+        Some(Outcome::Cancelled) => (StatusCode::GONE, "job_cancelled", "the job was cancelled"),
+        Some(Outcome::Expired) => (
+            StatusCode::REQUEST_TIMEOUT,
+            "job_expired",
+            "the job expired before it was finished: add replicas, and submit it again",
+        ),
+        Some(Outcome::Interrupted) => (
+            StatusCode::INTERNAL_SERVER_ERROR,
+            "job_interrupted",
+            "the job was interrupted, and has no attempt left: submit it again if it may run twice",
+        ),
+        None => {
+            let text = format!("the job is still {}: ask again later", status.as_str());
+            let mut response = failure::respond(StatusCode::CONFLICT, "job_not_finished", text, format);
+            response.headers_mut().insert(RETRY_AFTER, 1.into());
+            return response;
+        }
+    };
+    failure::respond(status, code, text, format)
+}
+
+/// A job as clients see it. Times are Unix seconds.
+#[derive(Serialize)]
+struct Description<'a> {
+    id: &'a str,
+    status: &'a str,
+    position: Option<u64>,
+    progress: Option<f64>,
+    attempt: u32,
+    result_status: Option<u16>,
+    created_at: i64,
+    started_at: Option<i64>,
+    finished_at: Option<i64>,
+    expires_at: i64,
+}
+
+pub(super) fn describe(status: StatusCode, job: &Job) -> HttpResponse {
+    let seconds = |millis: i64| millis / 1000;
+    let description = Description {
+        id: &job.id,
+        status: job.status.as_str(),
+        position: job.position,
+        progress: job.progress.map(|last| {
+            if job.status == Status::Succeeded {
+                1.0
+            } else {
+                last
+            }
+        }),
+        attempt: job.attempt,
+        result_status: job.code,
+        created_at: seconds(job.created),
+        started_at: job.started.map(seconds),
+        finished_at: job.finished.map(seconds),
+        expires_at: seconds(job.expires),
+    };
+    // Strings and numbers can always be serialized.
+    let response = response::text(status, serde_json::to_vec(&description).unwrap_or_default());
+    response::with_content_type(response, HeaderValue::from_static("application/json"))
+}

@@ -1,0 +1,43 @@
+//! Finds the owner of jobs and files: the hash of a client's API key.
+
+use std::sync::Arc;
+
+use hyper::HeaderMap;
+
+use crate::keys::{KeyPermit, KnownKey, Rejection};
+use crate::shared::Shared;
+
+/// The valid key of a request, or the reason why it has none.
+pub(super) struct Caller(Result<Arc<KnownKey>, Rejection>);
+
+impl Caller {
+    pub(super) fn of(shared: &Shared, headers: &HeaderMap) -> Self {
+        Self(shared.keys.identify(headers))
+    }
+
+    /// Returns the name of the caller in the store. It is empty without a valid key.
+    pub(super) fn owner(&self) -> String {
+        self.0.as_ref().map(|key| key.hash().into()).unwrap_or_default()
+    }
+
+    pub(super) fn require_key(&self) -> Result<(), Rejection> {
+        self.0.clone().map(drop)
+    }
+
+    /// Returns an error unless the caller may use a route with jobs.
+    pub(super) fn may_upload(&self, shared: &Shared) -> Result<(), Rejection> {
+        let (table, key) = (shared.router.routes.load(), self.0.as_deref().ok());
+        if table
+            .routes()
+            .any(|route| route.jobs.is_some() && route.is_open_to(key))
+        {
+            return Ok(());
+        }
+        self.require_key().and(Err(Rejection::Scope))
+    }
+
+    /// Applies the limits of the key, if there is one.
+    pub(super) fn admit(&self, shared: &Shared) -> Result<Option<KeyPermit>, Rejection> {
+        self.0.as_ref().ok().map(|key| shared.keys.start(key)).transpose()
+    }
+}

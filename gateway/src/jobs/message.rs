@@ -1,0 +1,80 @@
+//! Converts the heads of requests and responses to their stored form, which later releases must still read. Pure.
+//!
+//! The first line of a request has the address of the peer and the target. That of a response is empty. Each further line
+//! is a header.
+
+use std::net::IpAddr;
+
+use bytes::Bytes;
+use hyper::header::{CONTENT_LENGTH, DATE, HeaderName, HeaderValue};
+use hyper::{HeaderMap, StatusCode, Uri};
+use mosec_jobs::{Message, Response};
+
+use crate::http::response::HttpResponse;
+
+pub(super) fn encode_request(peer: IpAddr, target: &str, headers: &HeaderMap) -> Bytes {
+    encode(format!("{peer} {target}"), headers)
+}
+
+pub(super) fn decode_target(head: &[u8]) -> Option<(IpAddr, Uri)> {
+    let line = head.split(|&byte| byte == b'\n').next()?;
+    let (peer, target) = std::str::from_utf8(line).ok()?.split_once(' ')?;
+    Some((peer.parse().ok()?, target.parse().ok()?))
+}
+
+/// Converts a response that is not a stream.
+pub(super) fn encode_response(mut response: HttpResponse) -> Response {
+    response.headers_mut().remove(CONTENT_LENGTH);
+    response.headers_mut().remove(DATE);
+    Response {
+        code: response.status().as_u16(),
+        message: Message {
+            head: encode(String::new(), response.headers()),
+            body: response.body().full_bytes().cloned().unwrap_or_default(),
+        },
+    }
+}
+
+pub(super) fn decode_response(stored: Response) -> HttpResponse {
+    let mut response = HttpResponse::new(stored.message.body.into());
+    *response.status_mut() = StatusCode::from_u16(stored.code).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
+    *response.headers_mut() = decode_headers(&stored.message.head);
+    response
+}
+
+pub(super) fn decode_headers(head: &[u8]) -> HeaderMap {
+    let header = |line: &[u8]| {
+        let (name, value) = line.split_at(memchr::memchr(b':', line)?);
+        Some((
+            HeaderName::from_bytes(name).ok()?,
+            HeaderValue::from_bytes(&value[1..]).ok()?,
+        ))
+    };
+    head.split(|&byte| byte == b'\n')
+        .skip(1)
+        .filter_map(header)
+        .collect()
+}
+
+fn encode(first_line: String, headers: &HeaderMap) -> Bytes {
+    let mut head = first_line.into_bytes();
+    for (name, value) in headers {
+        for part in [b"\n", name.as_str().as_bytes(), b":", value.as_bytes()] {
+            head.extend_from_slice(part);
+        }
+    }
+    head.into()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_stored_head_keeps_repeated_empty_and_binary_values() {
+        let stored: &[u8] = b"::1 /a%20b?c=d\nx:1:2\nx:\ny:\xff";
+        let ((peer, target), headers) = (decode_target(stored).unwrap(), decode_headers(stored));
+        assert_eq!((target.query(), headers.len()), (Some("c=d"), 3));
+        assert_eq!(encode_request(peer, &target.to_string(), &headers), stored);
+    }
+}

@@ -1,0 +1,48 @@
+//! Reads the current capacity of a route from the topology and from the queue of its first stage.
+
+use super::pace::Capacity;
+use crate::jobs::template;
+use crate::routing::Router;
+use crate::routing::route::Route;
+
+/// Returns `None` if no job should start. The leader starts a stopped pipeline when it learns of its backlog.
+pub(super) fn of(router: &Router, route: &Route, runners: usize) -> Option<Capacity> {
+    let (pipeline, gate) = (&route.pipeline, router.gates.get(&route.pipeline.name));
+    if route.unmet_feature.is_some()
+        || !router.can_serve(route)
+        || gate.is_some_and(|gate| !gate.activity().is_active())
+    {
+        return None;
+    }
+    let stages = &pipeline.route(route.index)?.stages;
+    let slots = stages.iter().filter_map(|&stage| {
+        let replicas = *route.replicas.get(usize::from(stage.0))?;
+        Some(replicas.max(1) as usize * pipeline.stage(stage)?.slots() as usize)
+    });
+    let queue = pipeline.capacity as usize;
+    let batch = if route.has_connections {
+        1
+    } else {
+        route.stages().next()?.slots() as usize
+    };
+    let first = router.dispatchers.dispatcher(route.first_stage)?;
+    Some(Capacity {
+        slots: slots.max()?,
+        usable: match (stages.len(), route.has_connections) {
+            (1, true) => first.max_in_flight(),
+            (1, false) => first.ready_replicas() * batch.min(queue),
+            // Jobs for a wider stage wait in the queue of the first, which clients need too.
+            _ => first.ready_replicas() + queue / 2,
+        },
+        batch,
+        queue,
+        parallel: route
+            .jobs
+            .and_then(|jobs| jobs.parallel)
+            .map(|most| most as usize),
+        has_connections: route.has_connections,
+        may_repeat: template::may_repeat(route),
+        runners: runners.max(1),
+        waiting_clients: first.queued_clients(batch),
+    })
+}

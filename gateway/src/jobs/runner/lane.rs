@@ -1,0 +1,262 @@
+//! The task that runs the jobs of one queue. It carries out the plans of [`Pace`].
+
+use std::collections::VecDeque;
+use std::panic::AssertUnwindSafe;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use futures_util::FutureExt as _;
+use mosec_jobs::{Claim, Error, Retry, Store};
+use tokio::sync::Notify;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep};
+use tokio_util::sync::CancellationToken;
+
+use super::attempt::{self, End, RETRY_PAUSE};
+use super::capacity;
+use super::pace::{Counts, Held, Pace, Plan, SHORT};
+use crate::jobs::failure;
+use crate::jobs::queue::Queue;
+use crate::metrics::jobs::JobMetrics;
+use crate::shared::Shared;
+
+/// Interval of the check whether clients still wait, or a replica has become ready.
+const CHECK_INTERVAL: Duration = Duration::from_millis(10);
+/// Time after which a job that has not started returns to the store, for other gateways.
+const MAX_READY_TIME: Duration = SHORT.saturating_mul(2);
+
+/// The parts that all lanes share.
+pub(super) struct Common {
+    pub(super) shared: Arc<Shared>,
+    pub(super) store: Store,
+    /// Number of gateways that run jobs.
+    pub(super) runners: AtomicUsize,
+    /// Cancelled at the end of a drain.
+    pub(super) abort: CancellationToken,
+}
+
+pub(super) struct Lane {
+    common: Arc<Common>,
+    queue: Queue,
+    metrics: Arc<JobMetrics>,
+    pace: Pace,
+    /// Claimed jobs that have not started, with the time of their claim.
+    singles: VecDeque<(Claim, Instant)>,
+    lines: VecDeque<(Claim, Instant)>,
+    running: Counts,
+    /// Size of the bodies of the claimed jobs, and of the results that wait for the store.
+    bytes: usize,
+    may_have_work: bool,
+    paused_until: Instant,
+    /// Has at most one task.
+    claims: JoinSet<Result<Vec<Claim>, Error>>,
+    attempts: JoinSet<(Claim, End, Duration)>,
+    /// Each task returns the size of its result.
+    writes: JoinSet<usize>,
+}
+
+impl Lane {
+    pub(super) fn new(common: Arc<Common>, queue: Queue, metrics: Arc<JobMetrics>) -> Self {
+        Self {
+            common,
+            queue,
+            metrics,
+            pace: Pace::default(),
+            singles: VecDeque::new(),
+            lines: VecDeque::new(),
+            running: Counts::default(),
+            bytes: 0,
+            may_have_work: false,
+            paused_until: Instant::now(),
+            claims: JoinSet::new(),
+            attempts: JoinSet::new(),
+            writes: JoinSet::new(),
+        }
+    }
+
+    /// Runs until `stop` is cancelled and no job is left here. `wake`: notified while the store has queued jobs.
+    pub(super) async fn run(mut self, wake: Arc<Notify>, stop: CancellationToken) {
+        loop {
+            let is_stopping = stop.is_cancelled();
+            self.collect_finished_tasks();
+            self.return_unstarted(if is_stopping {
+                Duration::ZERO
+            } else {
+                MAX_READY_TIME
+            });
+            if !is_stopping {
+                self.advance();
+            } else if self.claims.is_empty() && self.attempts.is_empty() && self.writes.is_empty() {
+                return;
+            }
+            let is_waiting = self.may_have_work || self.held().ready.total() > 0;
+            tokio::select! {
+                Some(ended) = self.attempts.join_next() => ended.into_iter().for_each(|it| self.handle_end(it)),
+                Some(claimed) = self.claims.join_next() => claimed.into_iter().for_each(|it| self.handle_claims(it)),
+                Some(bytes) = self.writes.join_next() => self.handle_write(bytes.unwrap_or(0)),
+                () = wake.notified() => self.may_have_work = true,
+                () = sleep(CHECK_INTERVAL), if is_waiting => {}
+                () = stop.cancelled(), if !is_stopping => {}
+            }
+        }
+    }
+
+    /// The jobs of a batch or a commit end together, and need only one plan.
+    fn collect_finished_tasks(&mut self) {
+        while let Some(Ok(ended)) = self.attempts.try_join_next() {
+            self.handle_end(ended);
+        }
+        while let Some(Ok(bytes)) = self.writes.try_join_next() {
+            self.handle_write(bytes);
+        }
+    }
+
+    fn held(&self) -> Held {
+        let ready = Counts {
+            singles: self.singles.len(),
+            lines: self.lines.len(),
+        };
+        Held {
+            ready,
+            running: self.running,
+            ended: self.writes.len(),
+        }
+    }
+
+    fn plan(&mut self, now: Instant) -> Option<Plan> {
+        let router = &self.common.shared.router;
+        let route = self
+            .queue
+            .route(&router.routes.load())
+            .filter(|_| now >= self.paused_until)?;
+        self.pace
+            .record_responses(route.metrics.responses_to_clients(), now);
+        let capacity = capacity::of(router, &route, self.common.runners.load(Ordering::Relaxed))?;
+        Some(self.pace.decide(&capacity, self.held(), now))
+    }
+
+    fn advance(&mut self) {
+        let Some(plan) = self.plan(Instant::now()) else {
+            // The next `wake` checks again.
+            self.may_have_work = false;
+            return;
+        };
+        self.start(plan.start);
+        let has_memory = self.bytes as u64 <= self.common.shared.config.max_body_bytes / 4;
+        if plan.claim > 0 && has_memory && self.claims.is_empty() && std::mem::take(&mut self.may_have_work) {
+            let (store, name) = (self.common.store.clone(), self.queue.name());
+            let max_claimed = plan.max_claimed.unwrap_or(usize::MAX);
+            self.claims.spawn(async move {
+                store
+                    .claim(&name, plan.claim, plan.claim_lines, max_claimed)
+                    .await
+            });
+        }
+    }
+
+    fn start(&mut self, counts: Counts) {
+        self.running.singles += counts.singles;
+        self.running.lines += counts.lines;
+        for (claim, _) in self
+            .singles
+            .drain(..counts.singles)
+            .chain(self.lines.drain(..counts.lines))
+        {
+            let (common, started) = (self.common.clone(), Instant::now());
+            self.attempts.spawn(async move {
+                // A defect must not cost the lane a slot.
+                let end = AssertUnwindSafe(attempt::run(&common.shared, &claim, &common.abort))
+                    .catch_unwind()
+                    .await;
+                (
+                    claim,
+                    end.unwrap_or(End::Requeued(Retry::Failed)),
+                    started.elapsed(),
+                )
+            });
+        }
+    }
+
+    fn handle_claims(&mut self, result: Result<Vec<Claim>, Error>) {
+        let now = Instant::now();
+        if let Err(error) = &result {
+            failure::log(&self.common.shared, error);
+            self.paused_until = now + RETRY_PAUSE;
+        }
+        let has_repetition = result.iter().flatten().any(|claim| claim.attempt > 1);
+        for claim in result.unwrap_or_default() {
+            self.may_have_work = true;
+            self.bytes += claim.request.body.len();
+            match claim.batch {
+                Some(_) => self.lines.push_back((claim, now)),
+                None => self.singles.push_back((claim, now)),
+            }
+        }
+        if has_repetition && self.pace.record_repetition(now) {
+            self.return_unstarted(Duration::ZERO);
+        }
+    }
+
+    fn handle_end(&mut self, (claim, end, time): (Claim, End, Duration)) {
+        match claim.batch {
+            Some(_) => self.running.lines -= 1,
+            None => self.running.singles -= 1,
+        }
+        match end {
+            End::Finished(_) => {
+                self.pace.record_attempt(time, Instant::now());
+                self.metrics.wait.observe(claim.waited.as_secs_f64());
+                self.metrics.run.observe(time.as_secs_f64());
+            }
+            End::Requeued(_) => self.paused_until = Instant::now() + RETRY_PAUSE,
+            End::Revoked => {}
+        }
+        count(&self.metrics, &end);
+        self.write(claim, end);
+    }
+
+    fn return_unstarted(&mut self, max_time: Duration) {
+        let is_late = |ready: &VecDeque<(Claim, Instant)>| {
+            ready.front().is_some_and(|(_, at)| at.elapsed() >= max_time)
+        };
+        if is_late(&self.singles) || is_late(&self.lines) {
+            for (claim, _) in std::mem::take(&mut self.singles)
+                .into_iter()
+                .chain(std::mem::take(&mut self.lines))
+            {
+                self.write(claim, End::Requeued(Retry::NotStarted));
+            }
+        }
+    }
+
+    fn write(&mut self, claim: Claim, end: End) {
+        let bytes = match &end {
+            End::Finished(response) => response.message.body.len(),
+            _ => 0,
+        };
+        self.bytes = self.bytes + bytes - claim.request.body.len();
+        let (common, hold) = (self.common.clone(), claim.hold);
+        self.writes.spawn(async move {
+            attempt::store_end(&common.shared, &common.store, &hold, &end).await;
+            bytes
+        });
+    }
+
+    fn handle_write(&mut self, bytes: usize) {
+        self.bytes -= bytes;
+        // The store may have refused a claim because this job still counted as running.
+        self.may_have_work = true;
+    }
+}
+
+fn count(metrics: &JobMetrics, end: &End) {
+    let counter = match end {
+        End::Finished(response) if (200..300).contains(&response.code) => &metrics.succeeded,
+        End::Finished(_) => &metrics.failed,
+        End::Requeued(Retry::Failed) => &metrics.retried,
+        End::Requeued(_) => &metrics.returned,
+        End::Revoked => &metrics.cancelled,
+    };
+    counter.inc();
+}

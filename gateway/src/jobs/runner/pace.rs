@@ -1,0 +1,312 @@
+//! Decides how many jobs of a route a gateway claims and starts. Pure.
+//!
+//! A long job is claimed only when a replica is free for it, so that any gateway can take it, and its status is true. Short
+//! jobs are claimed ahead, because the replicas would otherwise wait for the store.
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+/// For longer jobs, a commit between two of them costs less than 1 %.
+pub(super) const SHORT: Duration = Duration::from_secs(2);
+/// Number of short attempts in a row after which the next ones are expected to be short.
+const MIN_STREAK: usize = 16;
+/// Work that is claimed ahead, in addition to one round. Half of it outlasts several commits.
+const AHEAD_TIME: Duration = Duration::from_millis(200);
+const MAX_AHEAD: u128 = 512;
+/// Time after a client's request during which no second round of jobs waits in front of the replicas.
+const CLIENT_MEMORY: Duration = Duration::from_secs(10);
+
+/// The capacity of a route, in requests.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Capacity {
+    /// Requests that all replicas process at a time.
+    pub(super) slots: usize,
+    /// The slots that are ready and that this gateway may use.
+    pub(super) usable: usize,
+    /// Requests that should start together. At least 1.
+    pub(super) batch: usize,
+    /// Size of the queue of the first stage.
+    pub(super) queue: usize,
+    pub(super) parallel: Option<usize>,
+    pub(super) has_connections: bool,
+    /// If false, the end of this gateway would fail the jobs that it has claimed ahead.
+    pub(super) may_repeat: bool,
+    /// Gateways that run jobs. At least 1.
+    pub(super) runners: usize,
+    pub(super) waiting_clients: usize,
+}
+
+/// Numbers of single jobs, and of lines of bulk work.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) struct Counts {
+    pub(super) singles: usize,
+    pub(super) lines: usize,
+}
+
+impl Counts {
+    pub(super) fn total(self) -> usize {
+        self.singles + self.lines
+    }
+}
+
+/// The jobs that this gateway has claimed.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Held {
+    pub(super) ready: Counts,
+    pub(super) running: Counts,
+    /// Jobs whose result is not stored yet.
+    pub(super) ended: usize,
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) struct Plan {
+    pub(super) start: Counts,
+    pub(super) claim: usize,
+    /// The part of `claim` that may be lines.
+    pub(super) claim_lines: usize,
+    /// Limit for the claimed jobs of all gateways, which the store enforces.
+    pub(super) max_claimed: Option<usize>,
+}
+
+/// The recent attempts and clients of a route.
+#[derive(Debug, Default)]
+pub(super) struct Pace {
+    streak: usize,
+    mean: Duration,
+    last_end: Option<Instant>,
+    last_repetition: Option<Instant>,
+    /// Number of responses to clients, and when it last changed.
+    responses: u64,
+    last_client: Option<Instant>,
+}
+
+impl Pace {
+    pub(super) fn record_attempt(&mut self, time: Duration, now: Instant) {
+        let continues = time < SHORT && is_within(self.last_end, SHORT, now);
+        (self.streak, self.mean) = if continues {
+            (self.streak + 1, (self.mean * 7 + time) / 8)
+        } else {
+            (0, time)
+        };
+        self.last_end = Some(now);
+    }
+
+    /// Records the claim of a job that has lost an attempt. Such jobs are not claimed ahead, because each death of a
+    /// gateway would cost them another. Returns whether this one may have been, and must return to the store.
+    pub(super) fn record_repetition(&mut self, now: Instant) -> bool {
+        let before = self.last_repetition.replace(now);
+        self.streak >= MIN_STREAK && !is_within(before, SHORT, now)
+    }
+
+    pub(super) fn record_responses(&mut self, total: u64, now: Instant) {
+        if std::mem::replace(&mut self.responses, total) != total {
+            self.last_client = Some(now);
+        }
+    }
+
+    pub(super) fn decide(&self, capacity: &Capacity, held: Held, now: Instant) -> Plan {
+        // Fewer clients only wait for their batch to fill, which light traffic does all the time.
+        if capacity.waiting_clients >= capacity.batch {
+            return Plan::default();
+        }
+        let total = capacity.slots.min(capacity.parallel.unwrap_or(usize::MAX));
+        let share = total.div_ceil(capacity.runners).next_multiple_of(capacity.batch);
+        let share = share.min(total).min(capacity.usable);
+        let ahead = self.ahead(capacity, share, now);
+        let has_second_round = ahead > 0
+            && !capacity.has_connections
+            && share * capacity.runners < 2 * total
+            && !is_within(self.last_client, CLIENT_MEMORY, now);
+        let limit = share
+            + if has_second_round {
+                share.min(capacity.queue / 2)
+            } else {
+                0
+            };
+        let line_limit = match capacity.has_connections {
+            true => limit.min((capacity.slots - capacity.slots / 4).div_ceil(capacity.runners)),
+            false => limit,
+        };
+        let free = match held.running.total() {
+            0 => limit,
+            running => limit.saturating_sub(running) / capacity.batch * capacity.batch,
+        };
+        let free_for_lines = line_limit.saturating_sub(held.running.lines);
+        let singles = held.ready.singles.min(free);
+        let missing = (free + ahead).saturating_sub(held.ready.total());
+        // Few large claims cost less than many small ones. A slow store must not let results pile up.
+        let claim = if missing >= ahead / 4 && held.ended <= limit + ahead {
+            missing
+        } else {
+            0
+        };
+        Plan {
+            start: Counts {
+                singles,
+                lines: held.ready.lines.min(free - singles).min(free_for_lines),
+            },
+            claim,
+            claim_lines: claim.min((free_for_lines + ahead).saturating_sub(held.ready.lines)),
+            max_claimed: (ahead == 0).then_some(total),
+        }
+    }
+
+    /// Returns the number of jobs that are claimed before a slot is free.
+    fn ahead(&self, capacity: &Capacity, share: usize, now: Instant) -> usize {
+        let is_short = self.streak >= MIN_STREAK && is_within(self.last_end, SHORT, now);
+        if !is_short
+            || is_within(self.last_repetition, SHORT, now)
+            || !capacity.may_repeat
+            || capacity.parallel.is_some()
+        {
+            return 0;
+        }
+        let by_time = share as u128 * AHEAD_TIME.as_micros() / self.mean.as_micros().max(1);
+        share + by_time.min(MAX_AHEAD) as usize
+    }
+}
+
+fn is_within(event: Option<Instant>, time: Duration, now: Instant) -> bool {
+    event.is_some_and(|at| now < at + time)
+}
+
+#[cfg(test)]
+mod tests {
+    use rand::rngs::SmallRng;
+    use rand::{Rng as _, SeedableRng as _};
+
+    use super::*;
+
+    fn capacity(replicas: usize, batch: usize) -> Capacity {
+        Capacity {
+            slots: replicas * batch,
+            usable: usize::MAX,
+            batch,
+            queue: 1024,
+            parallel: None,
+            has_connections: false,
+            may_repeat: true,
+            runners: 1,
+            waiting_clients: 0,
+        }
+    }
+
+    fn after_jobs_of(millis: u64, now: Instant) -> Pace {
+        let mut pace = Pace::default();
+        (0..=MIN_STREAK).for_each(|_| pace.record_attempt(Duration::from_millis(millis), now));
+        pace
+    }
+
+    fn lines(ready: usize, running: usize) -> Held {
+        let counts = |lines| Counts { singles: 0, lines };
+        Held {
+            ready: counts(ready),
+            running: counts(running),
+            ended: 0,
+        }
+    }
+
+    #[test]
+    fn jobs_that_have_lost_an_attempt_are_not_claimed_ahead() {
+        let now = Instant::now();
+        let mut pace = after_jobs_of(100, now);
+        assert_eq!([(); 2].map(|()| pace.record_repetition(now)), [true, false]);
+        let claims = [0, 8].map(|running| pace.decide(&capacity(1, 8), lines(0, running), now).claim);
+        assert_eq!(claims, [8, 0]);
+    }
+
+    #[test]
+    fn only_short_jobs_are_claimed_while_the_replica_is_busy() {
+        let now = Instant::now();
+        let claims = |millis, at| {
+            after_jobs_of(millis, now)
+                .decide(&capacity(1, 8), lines(0, 1), at)
+                .claim
+        };
+        assert_eq!(
+            [claims(120_000, now), claims(100, now), claims(100, now + SHORT)],
+            [0, 32, 0]
+        );
+    }
+
+    #[test]
+    fn a_second_batch_waits_only_if_the_route_has_no_clients() {
+        let now = Instant::now();
+        let mut pace = after_jobs_of(100, now);
+        let starts = |pace: &Pace| {
+            [0, 1, 32, 33].map(|running| pace.decide(&capacity(1, 32), lines(99, running), now).start.lines)
+        };
+        assert_eq!(starts(&pace), [64, 32, 32, 0]);
+        pace.record_responses(1, now);
+        assert_eq!(starts(&pace), [32, 0, 0, 0]);
+    }
+
+    #[test]
+    fn bulk_work_leaves_a_quarter_of_the_connections_to_single_jobs_and_clients() {
+        let engine = Capacity {
+            has_connections: true,
+            ..capacity(8, 1)
+        };
+        let plan = Pace::default().decide(&engine, lines(0, 5), Instant::now());
+        assert_eq!((plan.claim, plan.claim_lines), (3, 1));
+    }
+
+    #[test]
+    fn each_plan_keeps_the_limits_and_makes_progress() {
+        let now = Instant::now();
+        for seed in 0..20_000 {
+            let mut random = SmallRng::seed_from_u64(seed);
+            let mut below = |end: usize| random.random_range(0..end);
+            let capacity = Capacity {
+                usable: 1 + below(40),
+                queue: 1 + below(40),
+                parallel: (below(3) == 0).then(|| 1 + below(9)),
+                has_connections: below(2) == 0,
+                may_repeat: below(4) > 0,
+                runners: 1 + below(3),
+                waiting_clients: below(3),
+                ..capacity(1 + below(5), 1 + below(5))
+            };
+            let [ready, running] = [(); 2].map(|()| Counts {
+                singles: below(3),
+                lines: below(2) * below(30),
+            });
+            let pace = after_jobs_of(below(3000) as u64, now);
+            let plan = pace.decide(
+                &capacity,
+                Held {
+                    ready,
+                    running,
+                    ended: 0,
+                },
+                now,
+            );
+            let (start, limit) = (plan.start, capacity.parallel.unwrap_or(2 * capacity.slots));
+            assert!(
+                start.singles <= ready.singles && start.lines <= ready.lines,
+                "seed {seed}"
+            );
+            assert!(
+                start.total() <= limit.saturating_sub(running.total()),
+                "seed {seed}"
+            );
+            assert!(start.lines == 0 || start.singles == ready.singles, "seed {seed}");
+            if plan.claim > 0 && (capacity.parallel.is_some() || !capacity.may_repeat) {
+                assert!(
+                    plan.max_claimed
+                        .is_some_and(|most| most <= limit.min(capacity.slots)),
+                    "seed {seed}"
+                );
+            }
+            if capacity.waiting_clients >= capacity.batch {
+                assert_eq!(plan, Plan::default(), "seed {seed}");
+            } else if running.total() == 0 {
+                assert!(
+                    start.total() > 0 || (ready.total() == 0 && plan.claim_lines > 0),
+                    "seed {seed}"
+                );
+            }
+        }
+    }
+}

@@ -1,0 +1,80 @@
+//! Decides whether an error ends a job. Pure.
+
+use std::time::Duration;
+
+use mosec_jobs::Retry;
+use mosec_types::ErrorCode;
+
+use crate::http::errors::Failure;
+
+/// The pauses double, so an attempt outlasts an overload of half a minute.
+const FIRST_PAUSE: Duration = Duration::from_millis(500);
+const MAX_PAUSES: u32 = 6;
+
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Decision {
+    /// The error is the result of the job.
+    Fail,
+    /// The job keeps its slot meanwhile, which slows down its route.
+    SendAfter(Duration),
+    Requeue(Retry),
+}
+
+/// `pauses`: the number of earlier pauses in this attempt. `attempt` counts from 1.
+pub(super) fn decide(failure: Failure, pauses: u32, attempt: u32, max_attempts: u32) -> Decision {
+    let next_attempt = if attempt < max_attempts {
+        Decision::Requeue(Retry::Failed)
+    } else {
+        Decision::Fail
+    };
+    match failure.code {
+        _ if failure.may_have_run && max_attempts == 1 => Decision::Fail,
+        // All jobs of the route would get these errors, so they may wait without a limit.
+        ErrorCode::NoReplica | ErrorCode::Draining | ErrorCode::UnknownStage => {
+            Decision::Requeue(Retry::NotStarted)
+        }
+        ErrorCode::QueueFull if !failure.may_have_run => Decision::Requeue(Retry::NotStarted),
+        // The job itself may cause these, for example with too many calls.
+        ErrorCode::QueueFull | ErrorCode::BodyMemory if pauses < MAX_PAUSES => {
+            Decision::SendAfter(FIRST_PAUSE * (1 << pauses))
+        }
+        ErrorCode::QueueFull
+        | ErrorCode::BodyMemory
+        | ErrorCode::ArenaFull
+        | ErrorCode::ReplicaLost
+        | ErrorCode::WorkerCrashed => next_attempt,
+        _ => Decision::Fail,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns how often a job is sent if it always gets this error, or `None` if it waits until it expires.
+    fn sends(code: ErrorCode, may_have_run: bool, max_attempts: u32) -> Option<u32> {
+        let (mut pauses, mut attempt) = (0, 1);
+        for count in 1..100 {
+            match decide(Failure { code, may_have_run }, pauses, attempt, max_attempts) {
+                Decision::Fail => return Some(count),
+                Decision::SendAfter(_) => pauses += 1,
+                Decision::Requeue(retry) => {
+                    (pauses, attempt) = (0, attempt + u32::from(retry == Retry::Failed))
+                }
+            }
+        }
+        None
+    }
+
+    #[test]
+    fn only_an_unavailable_route_keeps_a_job_waiting() {
+        assert_eq!(sends(ErrorCode::NoReplica, false, 1), None);
+        assert_eq!(sends(ErrorCode::QueueFull, false, 3), None);
+        assert_eq!(sends(ErrorCode::QueueFull, true, 3), Some(21));
+        assert_eq!(sends(ErrorCode::BodyMemory, false, 3), Some(21));
+        assert_eq!(sends(ErrorCode::WorkerCrashed, false, 3), Some(3));
+        assert_eq!(sends(ErrorCode::ReplicaLost, false, 1), Some(1));
+        assert_eq!(sends(ErrorCode::Inference, false, 3), Some(1));
+        assert!(ErrorCode::all().all(|code| sends(code, true, 1) == Some(1)));
+    }
+}

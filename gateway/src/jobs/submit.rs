@@ -1,0 +1,161 @@
+//! Stores a request with `Prefer: respond-async` as a job.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use hyper::body::Incoming;
+use hyper::header::{ACCEPT_ENCODING, CONTENT_LENGTH, CONTENT_TYPE, COOKIE, HOST, HeaderValue, LOCATION};
+use hyper::http::request::Parts;
+use hyper::{HeaderMap, Request as HttpRequest, StatusCode};
+use mosec_jobs::{Idempotency, Job, Message, NewJob};
+use mosec_types::ErrorCode;
+
+use super::caller::Caller;
+use super::prefer::{PREFER, RESPOND_ASYNC};
+use super::{api, failure, message, template};
+use crate::access_log;
+use crate::http::connection_headers::remove_connection_headers;
+use crate::http::errors::ErrorFormat;
+use crate::http::response::{HttpResponse, X_REQUEST_ID};
+use crate::keys::KEY_HEADERS;
+use crate::options::webhooks::find_receiver;
+use crate::request::submission::{PrefersJob, Submission};
+use crate::request::{self, body_work, form_boundary};
+use crate::routing::route::Route;
+use crate::shared::Shared;
+
+const WEBHOOK: &str = "mosec-webhook";
+const IDEMPOTENCY_KEY: &str = "idempotency-key";
+/// Limits the memory for the hash of a form. Further parts are hashed with their boundaries.
+const MAX_FORM_PARTS: usize = 10_000;
+
+/// Stores the request if its route has jobs. Other routes ignore the preference.
+pub(super) async fn handle(
+    shared: Arc<Shared>,
+    client: IpAddr,
+    mut http: HttpRequest<Incoming>,
+) -> HttpResponse {
+    let owner = Caller::of(&shared, http.headers()).owner();
+    http.extensions_mut().insert(PrefersJob);
+    let mut provisional = request::handle(shared.clone(), client, http).await;
+    let Some(submission) = provisional.extensions_mut().remove::<Submission>() else {
+        return provisional;
+    };
+    let mut response = store(&shared, client, owner, &submission).await;
+    if let Some(id) = provisional.headers_mut().remove(X_REQUEST_ID) {
+        response.headers_mut().insert(X_REQUEST_ID, id);
+    }
+    response
+}
+
+async fn store(shared: &Shared, client: IpAddr, owner: String, submission: &Submission) -> HttpResponse {
+    let Submission { route, head, body } = submission;
+    let format = ErrorFormat::of(route, &head.headers);
+    let Some(store) = &shared.job_store else {
+        return failure::no_store(format);
+    };
+    let webhook = head.headers.get(WEBHOOK).filter(|url| !url.is_empty());
+    let webhook = webhook.map(|url| String::from_utf8_lossy(url.as_bytes()).into_owned());
+    if let Some(url) = &webhook
+        && find_receiver(&shared.config.http.jobs.webhooks, url).is_none()
+    {
+        let text = format!(
+            "the webhook {url:?} is not allowed: use a URL of the server's --webhooks, or a path below it"
+        );
+        return failure::respond(StatusCode::BAD_REQUEST, "webhook_not_allowed", text, format);
+    }
+    let idempotency = match idempotency(head, body).await {
+        Ok(idempotency) => idempotency,
+        Err(code) => return failure::of_code(code, format),
+    };
+    let request = Message {
+        head: message::encode_request(client, target(head), &stored_headers(shared, route, head)),
+        body: body.clone(),
+    };
+    let job = NewJob {
+        request,
+        idempotency,
+        webhook,
+        ..template::for_route(route, owner)
+    };
+    match async { store.get().await?.submit(job).await }.await {
+        Ok(submitted) => {
+            let labels = [route.pipeline.name.as_str(), &route.path];
+            let counter = shared
+                .metrics
+                .jobs
+                .submitted
+                .owned_by(&route.metrics.pipeline_owner, &labels);
+            counter.inc_by(submitted.is_new.into());
+            accepted(&submitted.job)
+        }
+        Err(error) => failure::of_store(shared, &error, format),
+    }
+}
+
+fn accepted(job: &Job) -> HttpResponse {
+    access_log::record(|line| line.job_id = Some(job.id.clone()));
+    let mut response = api::describe(StatusCode::ACCEPTED, job);
+    let headers = response.headers_mut();
+    headers.insert("preference-applied", HeaderValue::from_static(RESPOND_ASYNC));
+    if let Ok(location) = HeaderValue::try_from(format!("{}{}", api::PREFIX, job.id)) {
+        headers.insert(LOCATION, location);
+    }
+    response
+}
+
+fn target(head: &Parts) -> &str {
+    head.uri.path_and_query().map_or("/", |target| target.as_str())
+}
+
+/// Returns the headers for the attempts. They never have a key of the gateway, and other credentials only if needed.
+fn stored_headers(shared: &Shared, route: &Route, head: &Parts) -> HeaderMap {
+    let mut headers = head.headers.clone();
+    remove_connection_headers(&mut headers, false);
+    shared.keys.remove_from(&mut headers);
+    for name in KEY_HEADERS.iter().chain([&COOKIE]) {
+        if !route.is_engine && !route.headers.contains(name) {
+            headers.remove(name);
+        }
+    }
+    // An engine must not create a job of its own, or use a coding that the reader of the result does not accept.
+    for name in [PREFER, ACCEPT_ENCODING, CONTENT_LENGTH] {
+        headers.remove(name);
+    }
+    headers.remove(WEBHOOK);
+    // Over HTTP/2, the host is part of the URI.
+    if let Some(host) = head.uri.authority().and_then(|host| host.as_str().parse().ok()) {
+        headers.insert(HOST, host);
+    }
+    headers
+}
+
+/// Hashes the target and the body. Leaves out the boundary of a form, because clients choose a new one for each try.
+async fn idempotency(head: &Parts, body: &Bytes) -> Result<Option<Idempotency>, ErrorCode> {
+    let Some(key) = head
+        .headers
+        .get(IDEMPOTENCY_KEY)
+        .filter(|key| !key.is_empty())
+        .cloned()
+    else {
+        return Ok(None);
+    };
+    let mime = head.headers.get(CONTENT_TYPE).and_then(|mime| mime.to_str().ok());
+    let delimiter = mime
+        .and_then(form_boundary)
+        .map(|boundary| format!("--{boundary}"));
+    let target = target(head).to_owned();
+    let hash = move |body: &[u8]| {
+        let (mut pieces, mut start) = (vec![target.as_bytes()], 0);
+        if let Some(delimiter) = &delimiter {
+            for end in memchr::memmem::find_iter(body, delimiter).take(MAX_FORM_PARTS) {
+                pieces.push(&body[start..end]);
+                start = end + delimiter.len();
+            }
+        }
+        pieces.push(&body[start..]);
+        Some(Idempotency::new(key.as_bytes(), &pieces))
+    };
+    body_work::run(body.clone(), hash).await
+}

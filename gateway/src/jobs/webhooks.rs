@@ -1,0 +1,128 @@
+//! Calls the webhooks of finished jobs. Each entry of `--webhooks` has its own connections, so it cannot delay another.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context as _, ensure};
+use hyper::Request;
+use hyper::header::{CONTENT_TYPE, USER_AGENT};
+use mosec_jobs::{Store, Webhook};
+use mosec_telemetry::Throttle;
+use mosec_wire::http::{Client, Trust};
+use tokio::sync::Semaphore;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::failure;
+use crate::options::webhooks::find_receiver;
+use crate::shared::Shared;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+const PAGE: usize = 256;
+/// Limit for the wait for a connection, and again for the call. The store repeats a webhook after 30 s.
+const TIMEOUT: Duration = Duration::from_secs(10);
+/// Limits for each receiver. Further calls return to the store.
+const MAX_CONNECTIONS: usize = 32;
+const MAX_CALLS: usize = 4096;
+const WARNING_INTERVAL: Duration = Duration::from_secs(60);
+
+pub(super) async fn run(shared: Arc<Shared>, store: Store) {
+    let allowed = &shared.config.http.jobs.webhooks;
+    if allowed.iter().all(|list| list.is_empty()) {
+        return;
+    }
+    let client = match create_client().await {
+        Ok(client) => client,
+        Err(error) => return tracing::error!(error = format!("{error:#}"), "cannot call webhooks"),
+    };
+    let (mut senders, mut calls) = (HashMap::new(), JoinSet::new());
+    loop {
+        let due = store.due_webhooks(PAGE).await;
+        let due = due
+            .inspect_err(|error| failure::log(&shared, error))
+            .unwrap_or_default();
+        let has_more = due.len() == PAGE;
+        for webhook in due {
+            // The list may have changed since the submission.
+            let receiver = find_receiver(allowed, &webhook.url);
+            let new = || Arc::new(Sender::new(client.clone(), receiver.map(|it| it.origin.clone())));
+            let sender = senders.entry(receiver).or_insert_with(new).clone();
+            calls.spawn(sender.deliver(shared.clone(), store.clone(), webhook));
+        }
+        if !has_more {
+            sleep(POLL_INTERVAL).await;
+        }
+        while calls.try_join_next().is_some() {}
+    }
+}
+
+async fn create_client() -> anyhow::Result<Client> {
+    Ok(tokio::task::spawn_blocking(|| Client::new(&Trust::System)).await??)
+}
+
+/// Calls the webhooks of one receiver.
+struct Sender {
+    client: Client,
+    /// `None` for URLs that are not allowed. Logs omit the rest of a URL, because it may have a token.
+    origin: Option<String>,
+    calls: Semaphore,
+    connections: Semaphore,
+    warnings: Throttle,
+}
+
+impl Sender {
+    fn new(client: Client, origin: Option<String>) -> Self {
+        Self {
+            client,
+            origin,
+            calls: Semaphore::new(MAX_CALLS),
+            connections: Semaphore::new(MAX_CONNECTIONS),
+            warnings: Throttle::new(WARNING_INTERVAL),
+        }
+    }
+
+    async fn deliver(self: Arc<Self>, shared: Arc<Shared>, store: Store, webhook: Webhook) {
+        let result = self.post(&webhook).await;
+        if let Err(error) = &result
+            && self.warnings.is_due(Instant::now())
+        {
+            let error = format!("{error:#}");
+            tracing::warn!(
+                job_id = webhook.job,
+                receiver = self.origin,
+                error,
+                "a webhook failed"
+            );
+        }
+        let label = if result.is_ok() { "delivered" } else { "failed" };
+        shared.metrics.jobs.webhooks.with_label_values(&[label]).inc();
+        if let Err(error) = store.webhook_done(&webhook, result.is_ok()).await {
+            failure::log(&shared, &error);
+        }
+    }
+
+    async fn post(&self, webhook: &Webhook) -> anyhow::Result<()> {
+        const BUSY: &str = "the receiver has not responded to earlier calls";
+        ensure!(
+            self.origin.is_some(),
+            "--webhooks of this gateway does not allow its URL"
+        );
+        let _call = self.calls.try_acquire().ok().context(BUSY)?;
+        let _connection = timeout(TIMEOUT, self.connections.acquire())
+            .await
+            .ok()
+            .context(BUSY)??;
+        let body = serde_json::json!({"id": webhook.job, "status": webhook.status.as_str()});
+        let request = Request::post(&webhook.url)
+            .header(CONTENT_TYPE, "application/json")
+            .header(USER_AGENT, concat!("mosec/", env!("CARGO_PKG_VERSION")))
+            .body(body.to_string().into())?;
+        let response = timeout(TIMEOUT, self.client.send(request)).await.ok();
+        let status = response
+            .with_context(|| format!("no response within {TIMEOUT:?}"))??
+            .status();
+        ensure!(status.is_success(), "the receiver responded with {status}");
+        Ok(())
+    }
+}

@@ -1,0 +1,93 @@
+//! Connects an attempt of a job with its workers: they get its ID, and report its progress.
+
+use std::sync::Arc;
+
+use hyper::HeaderMap;
+use hyper::header::{HeaderName, HeaderValue};
+use hyper::http::request::Parts;
+use mosec_dispatch::job::{self, Progress};
+use mosec_dispatch::{Outcome, Request, ResponseSink, Tunnel};
+use mosec_types::ErrorCode;
+use mosec_types::spec::MAX_HEADER_BYTES;
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+const ID_HEADER: HeaderName = HeaderName::from_static(job::ID_HEADER);
+
+/// An extension of the HTTP request of an attempt. Clients cannot set extensions, so they cannot forge an ID.
+pub(crate) struct JobContext {
+    id: String,
+    /// Replaces the timeout of the pipeline.
+    pub(super) deadline: Instant,
+    progress: Mutex<Option<Progress>>,
+}
+
+impl JobContext {
+    pub(crate) fn new(id: &str, deadline: Instant) -> Arc<Self> {
+        Arc::new(Self {
+            id: id.to_owned(),
+            deadline,
+            progress: Mutex::default(),
+        })
+    }
+
+    pub(super) fn of(head: &Parts) -> Option<&Arc<Self>> {
+        head.extensions.get()
+    }
+
+    /// Returns the latest report of a worker, from 0 to 1.
+    pub(crate) fn progress(&self) -> Option<f64> {
+        self.progress.lock().map(Progress::fraction)
+    }
+
+    /// Gives a request the ID, and receives its progress. Returns an error if its headers become too large.
+    #[cold]
+    pub(super) fn attach(self: &Arc<Self>, request: &mut Request) -> Result<(), ErrorCode> {
+        let line = format!("{}:{}\n", job::LINE_NAME, self.id);
+        if line.len() + request.headers.len() > MAX_HEADER_BYTES {
+            return Err(ErrorCode::BadRequest);
+        }
+        request.headers = [line.as_bytes(), &request.headers].concat().into();
+        request.responder.wrap(|sink| JobSink {
+            sink,
+            job: self.clone(),
+        });
+        Ok(())
+    }
+}
+
+/// Sets the ID in the headers for a replica with a connection. Removes one that a client has sent.
+pub(super) fn set_id_header(client_head: &Parts, headers: &mut HeaderMap) {
+    match JobContext::of(client_head).and_then(|job| HeaderValue::from_str(&job.id).ok()) {
+        Some(id) => headers.insert(ID_HEADER, id),
+        None => headers.remove(ID_HEADER),
+    };
+}
+
+/// Records the progress, and passes the rest on to `sink`.
+struct JobSink {
+    sink: Box<dyn ResponseSink>,
+    job: Arc<JobContext>,
+}
+
+impl ResponseSink for JobSink {
+    fn respond(self: Box<Self>, outcome: Outcome) {
+        self.sink.respond(outcome);
+    }
+
+    fn progress(&self, progress: Progress) {
+        *self.job.progress.lock() = Some(progress);
+    }
+
+    fn connect(&self, tunnel: Tunnel) {
+        self.sink.connect(tunnel);
+    }
+
+    fn is_wanted(&self) -> bool {
+        self.sink.is_wanted()
+    }
+
+    fn can_resend(&self) -> bool {
+        self.sink.can_resend()
+    }
+}

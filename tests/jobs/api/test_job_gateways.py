@@ -1,0 +1,72 @@
+"""Jobs at two gateways, and before and after the life of their route."""
+
+import json
+from pathlib import Path
+from typing import Any
+
+import pytest
+from jobs.api.client import SERVICE, Client
+from jobs.api.service import ENGINE
+from kit import Cluster, Program, Service, read_metric, wait_until
+
+
+def pipeline(stage: dict[str, Any], **route: Any) -> dict[str, Any]:
+    return {"pipeline": stage["name"], "source": SERVICE.parent, "stages": [stage], "routes": [route]}
+
+
+def test_store_is_opened_for_the_first_route_and_outlives_it(tmp_path: Path) -> None:
+    store = tmp_path / "store" / "jobs.db"
+    with Cluster() as cluster:
+        cluster.start_member()
+        cluster.start_agent()
+        for number in (1, 2):
+            cluster.start_gateway(number, f"--job-store={store}")
+        cluster.wait_until_ready()
+        first, second = map(Client, cluster.urls)
+        cluster.deploy(pipeline({"name": "engine", "engine": ENGINE}, path="/v1"))
+        assert "no route has `jobs`" in first.fetch("/mosec/jobs/a").headers["mosec-hint"]
+        assert json.loads(first.offer({}, "/v1/a").body)["headers"]["prefer"] == "respond-async"
+        assert not store.parent.exists()
+
+        cluster.deploy(pipeline({"name": "steered", "worker": "service:Steered"}, path="/steered", jobs=True))
+        assert first.fetch("/v1/files").body == b"engine"
+        running = first.hold(tmp_path / "gate")
+        queued = [client.submit({}) for client in (second, first)]
+        # Each gateway has then had the chance to claim a job for the only replica.
+        wait_until(lambda: all(read_metric(url, "mosec_gateway_jobs", False) == 3 for url in cluster.urls), "backlogs")
+        wait_until(lambda: second.status(running)["progress"], "the progress")
+        assert [second.status(job)["status"] for job in (running, *queued)] == ["running", "queued", "queued"]
+        second.delete(running)
+        assert [second.result(job).status for job in queued] == [200, 200]
+
+        cluster.mosectl("delete", "steered")
+        cluster.stop("gateway-1")
+        cluster.start_gateway(1, f"--job-store={store}")
+        cluster.wait_until_ready()
+        assert first.result(queued[0]).status == 200
+
+
+def test_job_outlasts_the_timeout_behind_a_worker_that_ignores_a_cancel(tmp_path: Path) -> None:
+    with Service(tmp_path, SERVICE, "--timeout=300") as service:
+        client = Client(service.url)
+        client.delete(client.hold(tmp_path / "gate", stubborn=True))
+        job = client.submit({})
+        for _ in range(3):
+            assert "Prefer: respond-async" in client.fetch("/steered", {}).headers["mosec-hint"]
+        (tmp_path / "gate").touch()
+        assert (client.result(job).status, client.status(job)["attempt"]) == (200, 1)
+
+
+@pytest.mark.long
+def test_other_service_gets_a_store_only_after_the_first_has_ended(tmp_path: Path, job_store: str) -> None:
+    flags, other = ("--address=127.0.0.1", "--port=0", f"--job-store={job_store}"), {"MODEL": "other"}
+    for name in "abc":
+        (tmp_path / name).mkdir()
+    with Service(tmp_path / "a", SERVICE, *flags) as first:
+        job = Client(first.url).hold(tmp_path / "gate")
+        with Program(tmp_path / "b", SERVICE, *flags, env=other) as second:
+            assert "another service or cluster uses the job store" in second.result(1)
+        first.stop()
+    (tmp_path / "gate").touch()
+    with Service(tmp_path / "c", SERVICE, *flags, env=other) as edited:
+        assert Client(edited.url).result(job).status == 200
