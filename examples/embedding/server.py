@@ -20,5 +20,6 @@ class Embed(OpenAIEmbeddingsMixin, Worker):
 if __name__ == "__main__":
     server = Server(requirements="requirements.txt")
     args = {"model": "sentence-transformers/all-MiniLM-L6-v2"}  # or a directory
-    server.append_worker(Embed, args=args, max_batch_size=64, timeout=120, preload=True, route="/v1/embeddings")
+    route = "/v1/embeddings"
+    server.append_worker(Embed, route=route, args=args, max_batch_size=64, timeout=120, preload=True, jobs=True)
     server.run()

@@ -1,12 +1,13 @@
 """Compares the responses to OpenAI's client with the results of sentence-transformers."""
 
 import base64
+import json
 from pathlib import Path
 
 import numpy
 import openai
 import pytest
-from kit import call
+from kit import call, wait_until
 
 SCRIPT = Path(__file__).with_name("server.py")
 MODEL = "sentence-transformers/all-MiniLM-L6-v2"
@@ -23,9 +24,14 @@ def expected(require_hub):
 
 
 @pytest.fixture(scope="module", params=["standalone", pytest.param("cluster", marks=pytest.mark.long)])
-def embeddings(request, serve, expected):
+def api(request, serve, expected):
     with serve(SCRIPT, request.param) as service:
-        yield openai.OpenAI(base_url=f"{service.url}/v1", api_key="any", max_retries=0).embeddings
+        yield openai.OpenAI(base_url=f"{service.url}/v1", api_key="any", max_retries=0)
+
+
+@pytest.fixture
+def embeddings(api):
+    return api.embeddings
 
 
 def check(response, texts, expected):
@@ -60,6 +66,17 @@ def test_concurrent_lists_get_their_own_vectors(embeddings, expected, map_concur
     responses = map_concurrently(lambda texts: embeddings.create(model="any", input=texts), lists)
     for texts, response in zip(lists, responses, strict=True):
         check(response, texts, expected)
+
+
+def test_bulk_work_gets_the_same_vectors(api, expected):
+    line = {"method": "POST", "url": "/v1/embeddings"}
+    lines = [json.dumps(line | {"custom_id": str(index), "body": {"input": text}}) for index, text in enumerate(TEXTS)]
+    file = api.files.create(file=("texts.jsonl", "\n".join(lines).encode()), purpose="batch")
+    batch = api.batches.create(input_file_id=file.id, endpoint="/v1/embeddings", completion_window="24h")
+    output = wait_until(lambda: api.batches.retrieve(batch.id).output_file_id, "the end of the batch")
+    results = sorted(map(json.loads, api.files.content(output).iter_lines()), key=lambda result: result["custom_id"])
+    vectors = [result["response"]["body"]["data"][0]["embedding"] for result in results]
+    numpy.testing.assert_allclose(vectors, [expected[text] for text in TEXTS], atol=1e-5)
 
 
 @pytest.mark.parametrize(

@@ -5,7 +5,7 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 
-from mosec import Worker
+from mosec import Context, Worker
 from mosec.mixin import OpenAITranscriptionMixin, TranscriptionRequest
 
 # The modules of that example import each other without a package name.
@@ -19,5 +19,5 @@ class Transcribe(OpenAITranscriptionMixin, Worker):
         os.environ["WHISPER_DIR"] = os.environ["MOSEC_MODEL_DIR"]
         self.whisper = server.Transcribe()
 
-    def forward(self, request: TranscriptionRequest) -> Iterator[object]:
-        yield from self.whisper.forward(request)
+    def forward(self, request: TranscriptionRequest, ctx: Context) -> Iterator[object]:
+        yield from self.whisper.forward(request, ctx)

@@ -11,7 +11,7 @@ import numpy
 from piper import PiperVoice, SynthesisConfig
 from speech_models import download_voice, download_whisper, load_whisper
 
-from mosec import Server, ValidationError, Worker, get_logger
+from mosec import Context, Server, ValidationError, Worker, get_logger
 from mosec.mixin import OpenAISpeechMixin, OpenAITranscriptionMixin, SpeechRequest, TranscriptionRequest
 
 # Silence before each sentence, because the voice adds none.
@@ -20,6 +20,8 @@ PAUSE_SECONDS = 0.2
 WHISPER_RATE = 16_000
 # Maximum duration of an upload. The size limit of requests is not enough, because audio can be compressed.
 MAX_SECONDS = 600
+# The same for a job, whose client does not wait.
+MAX_JOB_SECONDS = 3600
 # Accepted formats. FFmpeg also knows playlists, which could make it open other files.
 FORMATS = "wav,flac,mp3,ogg,mp4,webm"
 
@@ -51,16 +53,19 @@ class Transcribe(OpenAITranscriptionMixin, Worker):
 
         self.model = load_whisper(Path(os.environ.get("WHISPER_DIR") or download_whisper()))
 
-    def forward(self, request: TranscriptionRequest) -> Iterator[Any]:
+    def forward(self, request: TranscriptionRequest, ctx: Context) -> Iterator[Any]:
         if request.language not in (None, *self.model.supported_languages):
             raise ValidationError(f"expected a code such as en as `language`, found {request.language!r:.50}")
         options = {"language": request.language, "initial_prompt": request.prompt, "temperature": request.temperature}
-        segments, found = self.model.transcribe(decode_audio(request.file.read()), beam_size=1, **options)
+        audio = decode_audio(request.file.read(), MAX_JOB_SECONDS if ctx.job_id else MAX_SECONDS)
+        segments, found = self.model.transcribe(audio, beam_size=1, **options)
         request.language, request.duration = found.language, found.duration
-        yield from segments
+        for segment in segments:
+            ctx.progress(segment.end / found.duration)
+            yield segment
 
 
-def decode_audio(file: bytes) -> numpy.ndarray:
+def decode_audio(file: bytes, max_seconds: int) -> numpy.ndarray:
     """Returns the samples of an audio file in the format of Whisper."""
     resampler = av.AudioResampler("flt", "mono", WHISPER_RATE)
     frames = []
@@ -69,8 +74,9 @@ def decode_audio(file: bytes) -> numpy.ndarray:
         with av.open(io.BytesIO(file), options={"format_whitelist": FORMATS}, metadata_errors="ignore") as container:
             for frame in container.decode(audio=0) if container.streams.audio else ():
                 seconds += frame.samples / frame.sample_rate
-                if seconds > MAX_SECONDS:
-                    raise ValidationError(f"the audio is longer than {MAX_SECONDS} s: send it in several requests")
+                if seconds > max_seconds:
+                    advice = "split it" if max_seconds == MAX_JOB_SECONDS else "send it as a job"
+                    raise ValidationError(f"the audio is longer than {max_seconds} s: {advice}")
                 frames += resampler.resample(frame)
             frames += resampler.resample(None)
     except av.FFmpegError as error:
@@ -81,7 +87,7 @@ def decode_audio(file: bytes) -> numpy.ndarray:
 
 
 if __name__ == "__main__":
-    server = Server()
+    server = Server(max_request_size="60MiB")
     server.append_worker(Speak, route="/v1/audio/speech", timeout=120, preload=True)
-    server.append_worker(Transcribe, route="/v1/audio/transcriptions", timeout=120, preload=True)
+    server.append_worker(Transcribe, route="/v1/audio/transcriptions", timeout=120, preload=True, jobs=True)
     server.run()

@@ -55,6 +55,11 @@ def test_speech_is_transcribed_to_its_text(service: Any, run_client: Callable[..
     assert words(run_client(service.url, "transcribe", file)) == words(TEXT)
 
 
+def test_a_job_gives_the_same_text(service: Any, run_client: Callable[..., str], tmp_path: Path) -> None:
+    run_client(service.url, "speak", TEXT, file := tmp_path / "speech.wav")
+    assert words(run_client(service.url, "transcribe", "--job", file)) == words(TEXT)
+
+
 @pytest.mark.parametrize("service", ["standalone"], indirect=True)
 def test_compressed_stereo_is_transcribed(audio: Any) -> None:
     speech, file = audio.speech.create(model="any", voice="any", input=TEXT), io.BytesIO()

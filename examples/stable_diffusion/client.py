@@ -1,7 +1,9 @@
 """Sends a prompt, and writes the image to a JPEG file."""
 
 import argparse
+import json
 import sys
+import time
 import urllib.error
 import urllib.request
 from pathlib import Path
@@ -9,11 +11,26 @@ from pathlib import Path
 from msgspec import msgpack
 
 
-def draw(url: str, prompt: str, seed: int | None = None) -> bytes:
+def draw(url: str, prompt: str, seed: int | None = None, as_job: bool = False) -> bytes:
     """Returns a JPEG image. Raises `urllib.error.HTTPError`, whose body contains the reason."""
     body = msgpack.encode(prompt if seed is None else {"prompt": prompt, "seed": seed})
-    with urllib.request.urlopen(f"{url}/inference", body) as response:
+    request = run_job(url, body) if as_job else urllib.request.Request(f"{url}/inference", body)
+    with urllib.request.urlopen(request) as response:
         return msgpack.decode(response.read(), type=bytes)
+
+
+def run_job(url: str, body: bytes) -> str:
+    """Submits a job, shows its progress, and returns the URL of its result."""
+    request = urllib.request.Request(f"{url}/inference", body, {"prefer": "respond-async"})
+    with urllib.request.urlopen(request) as response:
+        location, job = url + response.headers["location"], json.load(response)
+    while job["status"] in ("queued", "running"):
+        print(f"{job['status']} {job['progress'] or 0:.0%}", end="\r", file=sys.stderr)
+        time.sleep(0.5)
+        with urllib.request.urlopen(location) as response:
+            job = json.load(response)
+    print(f"{job['status']:12}", file=sys.stderr)
+    return f"{location}/result"
 
 
 def main() -> None:
@@ -21,10 +38,11 @@ def main() -> None:
     parser.add_argument("prompt")
     parser.add_argument("--seed", type=int, help="number that selects the image (default: random)")
     parser.add_argument("--output", type=Path, default="image.jpg", help="file to write (default: %(default)s)")
+    parser.add_argument("--job", action="store_true", help="run it as a job, and show its progress")
     parser.add_argument("--url", default="http://127.0.0.1:8000")
     options = parser.parse_args()
     try:
-        options.output.write_bytes(draw(options.url, options.prompt, options.seed))
+        options.output.write_bytes(draw(options.url, options.prompt, options.seed, options.job))
     except urllib.error.HTTPError as error:
         sys.exit(f"{error.code}: {error.read().decode()}")
     except urllib.error.URLError as error:

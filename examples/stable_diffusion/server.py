@@ -3,11 +3,11 @@
 import io
 import os
 import random
-from typing import Annotated
+from typing import Annotated, Any
 
 from msgspec import Meta, Struct, field
 
-from mosec import Server, Worker
+from mosec import Context, Server, Worker
 from mosec.mixin import TypedMsgPackMixin
 
 MODEL = "stable-diffusion-v1-5/stable-diffusion-v1-5"
@@ -33,8 +33,15 @@ class Draw(TypedMsgPackMixin, Worker):
         # The warm-up. On a GPU it is a full batch, so that a lack of memory fails the start and not a request.
         self.example = ["a lighthouse at dawn"] * (self.max_batch_size if device == "cuda" else 1)
 
-    def forward(self, batch: list[str | Request]) -> list[bytes]:
+    def forward(self, batch: list[str | Request], ctx: list[Context]) -> list[bytes]:
         import torch
+
+        def after_step(pipeline: Any, step: int, _timestep: int, tensors: dict[str, Any]) -> dict[str, Any]:
+            for context in ctx:
+                context.progress((step + 1) / pipeline.num_timesteps)
+            # diffusers documents this attribute as the way to skip the remaining steps.
+            pipeline._interrupt = all(context.cancelled() for context in ctx)
+            return tensors
 
         requests = [Request(item) if isinstance(item, str) else item for item in batch]
         images = self.pipeline(
@@ -42,6 +49,7 @@ class Draw(TypedMsgPackMixin, Worker):
             # With a generator for each request, an image does not depend on the rest of its batch.
             generator=[torch.Generator().manual_seed(request.seed) for request in requests],
             num_inference_steps=self.steps,
+            callback_on_step_end=after_step,
         ).images
         files = [io.BytesIO() for _ in images]
         for image, file in zip(images, files, strict=True):
@@ -60,5 +68,6 @@ if __name__ == "__main__":
         max_wait_time=100,
         timeout=1800,  # A CPU needs minutes for a batch.
         preload=True,
+        jobs=True,
     )
     server.run()

@@ -1,14 +1,18 @@
 """Compares the images of the service with those of diffusers. The pipeline is real, but has tiny random weights."""
 
 import io
+import runpy
 import string
 from pathlib import Path
+from unittest.mock import Mock
 
 import numpy
 import pytest
 from kit import Program
 from msgspec import msgpack
 from PIL import Image
+
+from mosec import Context
 
 SCRIPT = Path(__file__).with_name("server.py")
 STEPS = 2
@@ -82,9 +86,17 @@ def test_prompt_without_a_seed_gets_a_new_image(service, client):
     assert not matches(client.draw(service.url, "a red fox"), [client.draw(service.url, "a red fox")])
 
 
-def test_client_writes_the_file(service, run_client, expected, tmp_path):
-    run_client(service.url, "a red fox", "--seed=2", "--output", tmp_path / "fox.jpg")
+@pytest.mark.parametrize("flags", [[], ["--job"]])
+def test_client_writes_the_file(service, run_client, expected, tmp_path, flags):
+    run_client(service.url, "a red fox", "--seed=2", "--output", tmp_path / "fox.jpg", *flags)
     assert matches((tmp_path / "fox.jpg").read_bytes(), expected) == [1]
+
+
+@pytest.mark.parametrize(("cancelled", "reports"), [([True, False], [0.25, 0.5, 0.75, 1]), ([True, True], [0.25])])
+def test_steps_report_progress_until_the_whole_batch_is_cancelled(pipeline, cancelled, reports):
+    contexts = [Mock(Context, cancelled=Mock(return_value=each)) for each in cancelled]
+    runpy.run_path(str(SCRIPT))["Draw"].forward(Mock(pipeline=pipeline, steps=4), ["a", "b"], contexts)
+    assert [call.args[0] for call in contexts[1].progress.mock_calls] == reports
 
 
 @pytest.mark.parametrize(

@@ -29,6 +29,7 @@ class Program(Process):
         if isinstance(script, str):
             (directory / "server.py").write_text(script)
             script = directory / "server.py"
+        env = {"XDG_STATE_HOME": directory / "state", **env}  # for the store of jobs
         super().__init__([python, script, *flags], directory / "output", env=environment(env), start_new_session=True)
 
     def wait_for_port(self, run: int = 1) -> int:

@@ -1,13 +1,19 @@
 """Steps in the playground that tests and screenshots share."""
 
+import json
 import sys
+import wave
 from pathlib import Path
 
-from kit import ROOT, Service, wait_until
+from kit import ROOT, Service, fetch, wait_until
 from kit.browser import Keys, Page
 
 PLAYGROUND = "/openapi/playground/"
 MODELS_PYTHON = ROOT / "target/models-venv/bin/python"
+STORY = (
+    "The weather is nice today. We are going to the park with our friends. "
+    "In the evening, we will cook dinner together. Tomorrow we have to work again."
+)
 
 
 def example(directory: Path, name: str, has_model: bool = False) -> Service:
@@ -41,3 +47,15 @@ def play(page: Page) -> float:
     page.run("return arguments[0].play()", audio)
     wait_until(lambda: page.run("return arguments[0].currentTime > 0", audio), "the audio plays")
     return float(page.run("arguments[0].pause(); return arguments[0].duration", audio))
+
+
+def record(url: str, path: Path, count: int) -> Path:
+    """Writes a recording with the voice of the speech example. It has `count` times 12 seconds, and a last sentence."""
+
+    def speak(text: str) -> bytes:
+        return fetch(f"{url}/v1/audio/speech", json.dumps({"input": text, "response_format": "pcm"}).encode())[2]
+
+    with wave.open(str(path), "wb") as file:
+        file.setparams((1, 2, 24_000, 0, "NONE", ""))
+        file.writeframes(speak(STORY).ljust(12 * 48_000, b"\0") * count + speak("Thank you for your attention."))
+    return path

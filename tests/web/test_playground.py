@@ -229,3 +229,39 @@ def test_a_cluster_from_its_start_to_its_end(page):
         cluster.stop("up")
         page.click("Send")
         page.find("[role=alert]", "Check that the server is running")
+
+
+def test_a_job_shows_its_place_and_progress_and_survives_a_reload(page, visit, service, run_code, tmp_path):
+    headers = {"authorization": f"Bearer {KEY}", "prefer": "respond-async"}
+    for _ in range(2):
+        assert service.post_json("/slow", {"gate": tmp_path / "others"}, headers).status == 202
+    data = {"gate": str(tmp_path / "own"), "text": AWKWARD}
+    visit("/slow")
+    page.fill("Body", json.dumps(data))
+    page.click("Send")
+    assert "{id}" not in page.find("main").text
+    page.find("p", "Number 2 in the queue")
+    page.click("Cancel")
+    page.find("[data-job=cancelled]")
+    page.click("Send")
+    (tmp_path / "others").touch()
+    page.find("progress[value='0.4']")
+    page.assert_accessible()
+
+    page.driver.refresh()
+    page.find(".notice", "The job was not found")
+    page.fill("API key", KEY)
+    page.find("p", "40% done")
+    (tmp_path / "own").touch()
+    page.find("[data-state=complete]")
+    page.fill("Body", json.dumps(data))
+    for text in (result(page), run_code("curl"), run_code("Python")):
+        assert json.loads(text) == data | {"is_job": True}
+
+    page.field("Run as a job").click()
+    send(page)
+    assert json.loads(result(page)) == data | {"is_job": False} and not page.find_all("[data-job]")
+    page.field("Run as a job").click()
+    page.fill("Body", "{}")
+    send(page, 500)
+    page.find("[data-job=failed]")

@@ -2,12 +2,14 @@
 
 import json
 import math
+import os
+import signal
 import struct
 
 import pytest
-from kit import wait_until
+from kit import ROOT, Cluster, wait_until
 from pictures_playground import draw_receipt
-from playground_steps import PLAYGROUND, ask, attach, example, play, result, send
+from playground_steps import MODELS_PYTHON, PLAYGROUND, ask, attach, example, play, record, result, send
 
 pytestmark = pytest.mark.long
 TONE = b"".join(struct.pack("<f", math.sin(index * math.tau / 16)) for index in range(16_000))
@@ -78,3 +80,36 @@ def test_speech_plays_and_is_understood(page, tmp_path):
         send(page)
         assert "weather is nice" in json.loads(result(page))["text"]
         page.assert_accessible()
+
+
+def test_a_long_recording_is_transcribed_as_a_job_through_a_rollout(page, tmp_path):
+    def progress():
+        return page.run("return document.querySelector('progress')?.value ?? 0")
+
+    def states():
+        replicas = [each for revision in cluster.status()["pipelines"] for each in revision["replicas"]]
+        return {each["pid"]: each["state"] for each in replicas if each["stage"].startswith("Transcribe")}
+
+    with Cluster(env={"OMP_NUM_THREADS": 1}) as cluster:
+        cluster.up("--data-dir=data")
+        deploy = ("deploy", ROOT / "examples/speech/server.py", "--name=speech", f"--python={MODELS_PYTHON}")
+        cluster.mosectl(*deploy)
+        page.open(f"{cluster.url}{PLAYGROUND}#/v1/audio/transcriptions")
+        attach(page, "file", record(cluster.url, tmp_path / "talk.wav", 55))  # too long for an ordinary request
+        page.click("Send")
+        wait_until(progress, "the first segment")
+        # The pause makes it certain that the job lasts longer than the update.
+        [worker] = states()
+        os.kill(worker, signal.SIGSTOP)
+        update = cluster.start_mosectl(*deploy, "--", "--capacity=99")
+        wait_until(lambda: states()[worker] == "draining", "the new revision serves", 110)
+        page.driver.refresh()
+        before = wait_until(progress, "the job after a reload")
+        page.assert_accessible()
+        os.kill(worker, signal.SIGCONT)
+        wait_until(lambda: before + 0.1 < progress() < 1, "further progress", 600)
+        wait_until(lambda: page.find_all("[data-state=complete]"), "the result", 600)
+        text = json.loads(result(page))["text"].lower()
+        assert text.count("weather is nice") > 45 and "your attention" in text[-100:]
+        assert "Attempt" not in page.find("main").text
+        update.result()

@@ -31,7 +31,7 @@ pub use policy::targets::TargetId;
 pub use policy::{affinity, batch, credit, parts, retry};
 pub use registry::Registry;
 pub use request::{
-    Outcome, Request, Responder, ResponseSink, Returned, Stream, Tunnel, TunnelStream, crash_check, pin,
+    Outcome, Request, Responder, ResponseSink, Returned, Stream, Tunnel, TunnelStream, crash_check, job, pin,
     timing,
 };
 pub use target::{BatchOwner, DispatchedBatch, Target};

@@ -6,6 +6,7 @@ use hyper::header::{
     CONNECTION, CONTENT_LENGTH, EXPECT, HOST, HeaderName, HeaderValue, TRANSFER_ENCODING, UPGRADE,
 };
 use hyper::{HeaderMap, Method, Request, StatusCode, Uri};
+use mosec_dispatch::job;
 
 use super::frame::NewCall;
 
@@ -14,6 +15,11 @@ pub(super) fn create_request(call: &NewCall) -> Result<Request<Full<Bytes>>, Str
     let mut request = Request::new(Full::new(call.payload.clone()));
     *request.method_mut() = Method::POST;
     for (name, value) in call.headers() {
+        let name = if name == job::LINE_NAME.as_bytes() {
+            job::ID_HEADER.as_bytes()
+        } else {
+            name
+        };
         if name == b"@path" {
             let Some(uri) = Uri::try_from(value).ok().filter(|_| value.starts_with(b"/")) else {
                 let path = value.escape_ascii();

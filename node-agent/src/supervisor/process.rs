@@ -71,6 +71,10 @@ struct WorkerSpec<'a> {
     threads: Option<u32>,
     /// Always true. Older agents do not know the message.
     reports_warm_up: bool,
+    /// Whether a route has jobs. Then the worker may report progress, and all gateways remove forged IDs of jobs.
+    has_jobs: bool,
+    /// Always true, for the same reason.
+    reports_loop_time: bool,
     /// Permits the worker to switch between batches, which older agents cannot follow.
     open_limits: Option<OpenLimits>,
     /// Whether the forks of a template may get different GPUs. Only with `preload`.
@@ -110,6 +114,8 @@ pub(crate) fn worker_spec(
         forward_grace: replica.agent.config.forward_grace.as_millis(),
         threads: replica.thread_count(),
         reports_warm_up: true,
+        has_jobs: replica.pool.spec.has_jobs(),
+        reports_loop_time: true,
         open_limits: OpenLimits::of(&replica.pool, replica.agent.config.arena.max_bytes),
         several_gpus: stage
             .preload

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use mosec_dispatch::retry::FailureCause;
-use mosec_dispatch::{Outcome, Payload, ResponseSink, Returned, Tunnel};
+use mosec_dispatch::{Outcome, Payload, ResponseSink, Returned, Tunnel, job};
 use mosec_shm_ring::now_micros;
 use mosec_types::{ErrorCode, Span, SpanKind};
 use mosec_wire::link::frame::Frame;
@@ -178,6 +178,15 @@ impl ResponseSink for LinkResponder {
         if self.batch.sender.send_in_order(frame, Some(on_written)).is_err() {
             self.abort(unsent, TOO_LARGE);
         }
+    }
+
+    fn progress(&self, progress: job::Progress) {
+        // Workers limit the rate, and the response need not stay behind this frame, so `UnsentEvents` does not count it.
+        let event = ItemResponse {
+            last: false,
+            ..self.response(ErrorCode::Ok, progress.to_event())
+        };
+        let _ = self.batch.sender.send(self.frame(vec![event]));
     }
 
     fn connect(&self, tunnel: Tunnel) {
@@ -364,12 +373,18 @@ mod tests {
             respond(responder, zeros(MAX_UNSENT_RESPONSE_BYTES / 2 + 1));
         }
         // The last request is at a later stage.
-        drop(RemoteOwner(running.batch.clone()));
+        drop(RemoteOwner {
+            batch: running.batch.clone(),
+            is_movable: false,
+        });
         next_responses(&mut ends, 2).await;
         let next = within("frame", ends.0.receiver.next()).await;
         assert_eq!(next.unwrap(), Some(Frame::Heartbeat), "the credit has waited");
         assert_eq!(within("credit", batches.released_credits()).await, [1]);
-        drop(RemoteOwner(batches.add(2, STAGE, 1, ends.1.sender.clone())));
+        drop(RemoteOwner {
+            batch: batches.add(2, STAGE, 1, ends.1.sender.clone()),
+            is_movable: false,
+        });
         let next = within("frame", ends.0.receiver.next()).await;
         assert_eq!(next.unwrap(), Some(Frame::Credit { batch: 2 }));
     }

@@ -45,6 +45,12 @@ class Channel:
     def report_splitting(self) -> None:
         """Reports that the worker splits its requests into items."""
 
+    def report_progress(self, request: int, thousandths: int) -> None:
+        """Reports the finished share of a job."""
+
+    def report_loop_time(self, watched_ms: int, blocked_ms: int) -> None:
+        """Reports the time with requests since the last call, and the part in which the event loop was blocked."""
+
     def report_ready(self) -> None:
         """Reports that the worker accepts batches."""
 

@@ -11,7 +11,7 @@ from pathlib import PurePath
 from typing import Any, NoReturn
 
 from mosec import _old_names, env
-from mosec._options import abbreviations, http_flags
+from mosec._options import abbreviations, http_flags, job_flags
 from mosec._options.stage import Default
 
 _DEFAULT_WAIT = 10
@@ -113,7 +113,7 @@ def log_level(argv: Sequence[str] | None = None) -> str:
 
 class _ParserWithHttpHelp(argparse.ArgumentParser):
     def format_help(self) -> str:
-        return f"{super().format_help()}\n{http_flags.format_help()}"
+        return f"{super().format_help()}\n{job_flags.format_help()}\n{http_flags.format_help()}"
 
 
 class _BadArguments(Exception):

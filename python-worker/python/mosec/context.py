@@ -1,4 +1,4 @@
-"""Request metadata for `forward`: id, method, query, headers, deadline and cancellation."""
+"""Request metadata for `forward`: id, method, query, headers, deadline, cancellation and jobs."""
 
 import math
 import time
@@ -7,7 +7,7 @@ from types import MappingProxyType
 from typing import Any
 from urllib.parse import parse_qsl
 
-from mosec import _traces
+from mosec import _progress, _traces
 from mosec._old_names import context_arguments
 
 
@@ -50,10 +50,10 @@ class Context:
     """One request, passed to `forward` if it has a parameter named `ctx`.
 
     If the stage batches, `ctx` is a list with one context per item of `data`, in the same order. The methods are
-    thread-safe, take less than a microsecond and can be called after the response has been sent.
+    thread-safe, fast enough for a loop, and can be called after the response has been sent.
     """
 
-    __slots__ = ("_header_names", "_headers", "_state")
+    __slots__ = ("_header_names", "_headers", "_reporter", "_state")
 
     def __init__(self, state: Any = None, header_names: Collection[str] = (), **old_names: Any) -> None:
         """`state`: a `RequestState` of either kind. `header_names`: the worker's `request_headers`, in lower case."""
@@ -62,11 +62,17 @@ class Context:
         self._state = RequestState() if state is None else state
         self._header_names = header_names
         self._headers: Mapping[str, str] | None = None
+        self._reporter: _progress.Reporter | None = None
 
     @property
     def request_id(self) -> str:
         """The request's id: sixteen hexadecimal digits, the same in every stage and in the logs."""
         return f"{self._state.request_id():016x}"
+
+    @property
+    def job_id(self) -> str | None:
+        """The job's id, or `None` for an ordinary request. All attempts share it, so it can name checkpoints."""
+        return None if _progress.send is None else _parse_headers(self._state.headers(), ("@job",)).get("@job")
 
     @property
     def method(self) -> str:
@@ -106,8 +112,21 @@ class Context:
 
     def cancelled(self) -> bool:
         """Returns whether the result is no longer needed, because the deadline has passed, the client has disconnected
-        or the response has been sent. Check it regularly in a long `forward` and stop early."""
+        or cancelled its job, or the response has been sent. Check it regularly in a long `forward` and stop early."""
         return bool(self._state.cancelled())
+
+    def progress(self, fraction: float) -> None:
+        """Reports the finished share of a job, from 0 to 1. Does nothing in an ordinary request.
+
+        Call it as often as you like. Each stage of a route can report, and clients see the latest value. Reports of a
+        called stage are ignored, because only its caller knows how many calls the job needs.
+        """
+        if self._reporter is None:
+            self._reporter = self._create_reporter()
+        self._reporter.report(fraction)
+
+    def _create_reporter(self) -> _progress.Reporter:
+        return _progress.Reporter(self._state.request_id() if self.job_id else None)
 
     def __repr__(self) -> str:
         return f"<Context of request {self.request_id}>"

@@ -4,17 +4,17 @@ import contextlib
 import json
 import os
 import sys
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, Literal
 
 from mosec import _native, _old_names, args
 from mosec._engines.engine import DEFAULT_CONCURRENCY, DEFAULT_HEALTH, Engine
 from mosec._hints.arguments import explain_wrong_arguments
 from mosec._modes import debug, dry_run, reload
-from mosec._options import http_flags
+from mosec._options import http_flags, job_flags
 from mosec._options.keys import parse_key_options
 from mosec._options.model_files import ModelFiles
-from mosec._options.settings import Delivery, Labels, Rollout, Spread
+from mosec._options.settings import Delivery, Jobs, Labels, Rollout, Spread
 from mosec._options.stage import CONCURRENCY_NOT_SET, GPUS_NOT_SET, NUM_NOT_SET, Env, select
 from mosec._service import set_up
 from mosec._service.daemons import Daemons, Process
@@ -28,6 +28,8 @@ from mosec.worker import Worker
 _GATEWAY_OPTIONS = ("address", "port", "namespace", "log_level", "compression", "forward_grace", "http_flags")
 # Time in ms for which requests with a connection continue after a signal to stop. Clusters use 10 minutes.
 _DRAIN_TIMEOUT = 30_000
+# Default of `--job-drain`. It is short, because Ctrl-C and `--reload` wait for it.
+_JOB_DRAIN = "3s"
 
 #: Interval for checking registered daemons, in seconds.
 GUARD_CHECK_INTERVAL = 0.1
@@ -119,8 +121,13 @@ class Server:
         delivery: Delivery | None = None,
         max_wait: str | None = None,
         preload: bool | None = None,
+        jobs: bool | Jobs = False,
     ) -> Runtime:
         """Appends a stage to each route, and returns it.
+
+        `worker`: a subclass of `Worker` at the top level of its module. `route`: path of the URL, or a list of paths
+        that share the stage. `max_batch_size`: maximum number of requests in one call of `forward`; with 1, it gets an
+        item instead of a list. `start_method`: "fork" is accepted, but behaves like "spawn".
 
         `num`: number of processes. `max_wait_time`: maximum time in ms that a batch waits for more requests; 0 uses
         `--wait`. `timeout`: maximum time of `forward` in s; 0 uses `--timeout`. `env`: environment variables for all
@@ -141,6 +148,9 @@ class Server:
         `models`: values of a request's field `model` that select the route, which must be "/v1" or below it. Stages
         with the same path and the same models form one route.
 
+        `jobs`: the routes also accept jobs and bulk work, whose clients fetch the results later. Pass `True`, or
+        settings such as `{"keep": "7d", "parallel": 8}`. Their stages then have a default `timeout` of an hour.
+
         `calls`: stages that an async `forward` can call. `__init__` gets a `Handle` for each, as a keyword argument.
         `max_concurrency` is then 64 by default. A stage with `route=None` only gets such calls.
 
@@ -154,6 +164,7 @@ class Server:
         max_wait_time, timeout = _at_least_zero(max_wait_time), _at_least_zero(timeout)
         stage = Runtime(**select(Runtime, locals()))
         self._routes.append_worker(stage, paths, models, methods, public)
+        self._routes.set_jobs(paths, models, jobs)
         return stage
 
     @explain_wrong_arguments
@@ -193,6 +204,7 @@ class Server:
         attempts: int | None = None,
         max_requests: int = 0,
         max_memory: int | str = 0,
+        jobs: bool | Jobs = False,
     ) -> Engine:
         """Serves each route and all paths below it with an HTTP server such as vLLM or an ASGI app. Returns the stage.
 
@@ -212,6 +224,7 @@ class Server:
         paths = engine_paths(route)
         engine = Engine(**select(Engine, locals()))
         self._routes.append_engine(engine, paths, models, public)
+        self._routes.set_jobs(paths, models, jobs)
         return engine
 
     def append_route(
@@ -223,24 +236,30 @@ class Server:
         methods: Sequence[str] | None = None,
         public: bool = False,
         models: str | Sequence[str] = (),
+        jobs: bool | Jobs = False,
     ) -> None:
         """Adds a route as in a manifest. Use this if routes share a stage, but differ in their settings.
 
         `stages`: `Runtime`s or results of `append_worker`, or one result of `append_engine`. These describe the rest.
         """
         self._routes.append_route(path, stages, strip, methods, public, models)
+        self._routes.set_jobs([path], models, jobs)
 
     def register_runtime(
         self,
         routes: dict[str, list[Runtime]],
         methods: Mapping[str, Sequence[str]] | None = None,
         public: Sequence[str] = (),
+        *,
+        jobs: Sequence[str] | Mapping[str, bool | Jobs] = (),
     ) -> None:
         """Sets all routes at once. A `Runtime` in several routes is one stage with one queue.
 
         `methods`: HTTP methods by route. Other routes accept only POST. `public`: routes that need no API key.
+        `jobs`: routes that accept jobs, or their settings by route.
         """
         self._routes.register(routes, methods or {}, public)
+        self._routes.register_jobs(jobs)
 
     def register_daemon(self, name: str, proc: Process) -> None:
         """Makes the service depend on a process, which is a `subprocess.Popen` or a `multiprocessing.Process`.
@@ -254,7 +273,8 @@ class Server:
         """Serves until SIGTERM or SIGINT, then finishes in-flight requests and returns.
 
         With `--dry-run`, only sends examples through the service: for each route, the example of its first stage. Ends
-        the program with a non-zero status if the service or the dry run fails.
+        the program with a non-zero status if the service or the dry run fails. Raises `RuntimeError` if the address is
+        invalid or the port is in use.
 
         In another thread than the main one, leaves the signals to the program and serves until `stop` is called.
         """
@@ -289,13 +309,36 @@ class Server:
 
     def _spec(self) -> dict[str, Any]:
         settings = self._pipeline_settings
-        return self._routes.spec(settings.complete(self._options), self._keys.are_required) | settings.spec()
+        spec = self._routes.spec(settings.complete(self._options), self._keys.are_required) | settings.spec()
+        spec["source"]["argv"] = self._worker_arguments(spec["source"]["argv"])
+        return spec
+
+    def _worker_arguments(self, argv: list[str]) -> list[str]:
+        return job_flags.without_store(argv) if self._routes.jobs else argv
+
+    def _job_flags(self, argv: list[str]) -> job_flags.JobFlags:
+        return job_flags.from_arguments(argv) if self._routes.jobs else {}
+
+    @contextlib.contextmanager
+    def _job_arguments(self) -> Iterator[list[str]]:
+        """Provides the gateway's flags for jobs, with the defaults of a script."""
+        if not self._routes.jobs:
+            yield []
+            return
+        from mosec._service import job_store  # would delay the start of every worker
+
+        flags = {"job-drain": [_JOB_DRAIN]} | job_flags.from_environment() | self._job_flags(args.own_arguments())
+        with contextlib.ExitStack() as stack:
+            if "job-store" not in flags:
+                flags["job-store"] = [stack.enter_context(job_store.reserve_default(self._options.port))]
+            yield job_flags.to_arguments(flags)
 
     def _pass_to_deployment(self, spec: dict[str, Any], receive: Callable[[dict[str, Any]], None]) -> None:
         logger = internal_logger()
         for name in self._daemons.terminate():
             logger.warning("daemon %s is not started on the cluster: start it on the nodes yourself", name)
-        for flag in http_flags.names_in(args.own_arguments()):
+        argv = args.own_arguments()
+        for flag in http_flags.names_in(argv) + [f"--{name}" for name in self._job_flags(argv)]:
             logger.warning("%s has no effect here: pass it to `mosectl up` or `mosec-gateway`", flag)
         self._pipeline_settings.add_for_deployment(spec)
         receive(spec)
@@ -304,9 +347,9 @@ class Server:
         stop_handle = self._stop_handle = _native.StopHandle()
         if self._is_stop_requested:
             stop_handle.stop()
-        with set_up.stop_after_signals(stop_handle) as owns_signals:
+        with self._job_arguments() as for_jobs, set_up.stop_after_signals(stop_handle) as owns_signals:
             try:
-                return self._serve(spec, stop_handle, {"ignore_signals": not owns_signals})
+                return self._serve(spec, stop_handle, {"ignore_signals": not owns_signals, "job_flags": for_jobs})
             finally:
                 self._stop_handle, self._is_stop_requested = None, False
 

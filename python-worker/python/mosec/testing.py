@@ -12,6 +12,7 @@ import dataclasses
 import json
 import os
 import secrets
+import tempfile
 import threading
 import time
 from collections.abc import Iterator, Mapping
@@ -22,6 +23,7 @@ from urllib.parse import urlencode
 from mosec import _native, args, log
 from mosec import server as server_module
 from mosec._hints.arguments import explain_wrong_arguments
+from mosec._options import job_flags
 from mosec._options.keys import parse_key_options
 from mosec._user_code import source
 from mosec.server import Server
@@ -31,6 +33,8 @@ __all__ = ["StartError", "StatusError", "TestClient", "TestResponse"]
 _ADDRESS = "127.0.0.1"
 # Seconds between two checks whether the service is ready.
 _POLL_INTERVAL = 0.005
+# Seconds between two requests for the status of a job.
+_JOB_POLL_INTERVAL = 0.02
 # Default of the parameter `json`, because `None` is a valid value.
 _NO_JSON: Any = object()
 
@@ -49,6 +53,7 @@ class TestResponse:
     __test__ = False  # pytest collects classes whose names start with "Test"
 
     def __init__(self, response: HTTPResponse) -> None:
+        #: The HTTP status, such as 200.
         self.status_code = response.status
         #: Names are not case-sensitive.
         self.headers = response.headers
@@ -96,6 +101,7 @@ class TestClient:
     """Serves a `Server` on a free port of this machine during a `with` block, and sends requests to it.
 
     Its methods can be called from several threads. Several clients can run at the same time, also for one `Server`.
+    The service runs without TLS and `--admin`.
     """
 
     __test__ = False
@@ -129,8 +135,8 @@ class TestClient:
             server._keys = parse_key_options(self._arguments)
         server._options = dataclasses.replace(self._options, address=_ADDRESS, port=0, http_flags=flags)
         stop_handle = _native.StopHandle()
-        arguments = (self._spec(server), stop_handle, {"ignore_signals": True, "text_logs": True})
-        thread = threading.Thread(target=server._serve, args=arguments, name="mosec-test", daemon=True)
+        arguments = (server, self._spec(server), stop_handle, server._job_flags(self._arguments))
+        thread = threading.Thread(target=_serve, args=arguments, name="mosec-test", daemon=True)
         thread.start()
         self._running = stop_handle, thread
         deadline = time.monotonic() + self._start_timeout
@@ -164,6 +170,29 @@ class TestClient:
 
     def post(self, path: str, **options: Any) -> TestResponse:
         return self.request("POST", path, **options)
+
+    def run_job(self, path: str, **options: Any) -> TestResponse:
+        """Submits a job, waits for its end and returns its result. `options`: the same as for `stream`.
+
+        Returns the error if the job is refused or fails. Raises `TimeoutError` if its status and progress do not change
+        for the client's `timeout`. Each `with` block has an empty store, unless you pass the option `--job-store`.
+        """
+        headers = dict(options.pop("headers", None) or {})
+        accepted = self.post(path, headers=headers | {"prefer": "respond-async"}, **options)
+        if accepted.status_code >= 400:
+            return accepted
+        if "preference-applied" not in accepted.headers:
+            raise ValueError(f"{path} does not accept jobs: pass `jobs=True` for its route")
+        job, changed_at = accepted.json(), time.monotonic()
+        location = f"/mosec/jobs/{job['id']}"
+        while job["status"] in ("queued", "running"):
+            time.sleep(_JOB_POLL_INTERVAL)
+            previous, job = job, self.get(location, headers=headers).raise_for_status().json()
+            if job != previous:
+                changed_at = time.monotonic()
+            elif self._timeout is not None and time.monotonic() - changed_at > self._timeout:
+                raise TimeoutError(f"the job is still {job['status']} after {self._timeout:g}s: raise `timeout`")
+        return self.get(f"{location}/result", headers=headers)
 
     def request(self, method: str, path: str, **options: Any) -> TestResponse:
         """Sends a request and reads the whole response. `options`: the same as for `stream`."""
@@ -205,7 +234,7 @@ class TestClient:
         server._routes.require_any()
         spec = server._spec()
         if self._arguments:
-            spec["source"]["argv"] = self._arguments
+            spec["source"]["argv"] = server._worker_arguments(self._arguments)
         variables = source.worker_variables() | {log.READABLE: "1"}
         return spec | {"stages": [source.add_variables(stage, variables) for stage in spec["stages"]]}
 
@@ -216,6 +245,16 @@ class TestClient:
         if (error := stop_handle.error()) is not None:
             raise RuntimeError(f"the service has failed: {error}")
         return stop_handle.port() or 0
+
+
+def _serve(server: Server, spec: dict[str, Any], stop_handle: _native.StopHandle, flags: job_flags.JobFlags) -> None:
+    """Ignores the variables for jobs, because a test must not run those of a real store."""
+    with contextlib.ExitStack() as stack:
+        if server._routes.jobs:
+            directory = stack.enter_context(tempfile.TemporaryDirectory(prefix="mosec_", ignore_cleanup_errors=True))
+            flags = {"job-store": [os.path.join(directory, "jobs.db")], "job-drain": ["0s"]} | flags
+        process = {"ignore_signals": True, "text_logs": True, "job_flags": job_flags.to_arguments(flags)}
+        server._serve(spec, stop_handle, process)
 
 
 def _encode_body(

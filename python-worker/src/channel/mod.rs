@@ -91,6 +91,18 @@ impl Channel {
         self.inner.report_splitting().map_err(runtime_error)
     }
 
+    /// Reports the finished share of a job. Only allowed if the worker's specification has `has_jobs`.
+    fn report_progress(&self, py: Python<'_>, request: u64, thousandths: u16) {
+        // This only fails if the agent has ended.
+        let _ = py.detach(|| self.inner.report_progress(request, thousandths));
+    }
+
+    /// Reports for how long the event loop was blocked. Only allowed if the specification has `reports_loop_time`.
+    fn report_loop_time(&self, py: Python<'_>, watched_ms: u32, blocked_ms: u32) -> PyResult<()> {
+        py.detach(|| self.inner.report_loop_time(watched_ms, blocked_ms))
+            .map_err(runtime_error)
+    }
+
     /// Reports that the worker accepts batches.
     fn report_ready(&self) -> PyResult<()> {
         self.inner.report_ready().map_err(runtime_error)

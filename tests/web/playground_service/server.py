@@ -1,12 +1,14 @@
 """A route for each kind of request and result. Most of them describe what they have received."""
 
 import asyncio
+import os
+import time
 from collections.abc import AsyncIterator
 from typing import Annotated, Any, Literal
 
 from msgspec import Meta, Struct
 
-from mosec import Response, Server, Upload, Worker
+from mosec import Context, Response, Server, Upload, Worker
 from mosec.mixin import ChatRequest, MsgpackMixin, OpenAIChatMixin
 
 
@@ -81,6 +83,14 @@ class Shout(OpenAIChatMixin, Worker):
                 print("the chat was cancelled", flush=True)
 
 
+class Slow(Worker):
+    def forward(self, data: Any, ctx: Context) -> Any:
+        ctx.progress(0.4)
+        while not (os.path.exists(data["gate"]) or ctx.cancelled()):
+            time.sleep(0.02)
+        return data | {"is_job": ctx.job_id is not None}
+
+
 if __name__ == "__main__":
     server = Server()
     server.append_worker(Typed, route="/typed")
@@ -89,4 +99,5 @@ if __name__ == "__main__":
     server.append_worker(Packed, route="/packed")
     server.append_worker(Document, route="/document", methods=["GET"])
     server.append_worker(Shout, route="/v1/chat/completions", models=["shout", "yell"])
+    server.append_worker(Slow, route="/slow", jobs=True)
     server.run()

@@ -1,6 +1,7 @@
 //! Hot path. A request, and the only way to respond to it.
 
 pub mod crash_check;
+pub mod job;
 pub mod pin;
 pub mod timing;
 
@@ -117,6 +118,15 @@ impl Request {
         if !self.is_live(now) {
             return false;
         }
+        if self.is_job() {
+            if let Some(progress) = events
+                .last()
+                .and_then(|event| job::Progress::from_event(&event.to_bytes()))
+            {
+                self.report_progress(progress);
+            }
+            return true;
+        }
         self.stream.has_events = true;
         self.deadline = self.deadline.max(now + self.stream.max_pause);
         if let Some(sink) = &self.responder.0 {
@@ -205,6 +215,9 @@ pub trait ResponseSink: Send + Sync {
     /// further ones, and no longer needs the response.
     fn events(&self, _events: Vec<Payload>) {}
 
+    /// Receives the progress of a job. Never blocks.
+    fn progress(&self, _progress: job::Progress) {}
+
     /// Receives a connection to a replica, once for each attempt. Closes it by default.
     fn connect(&self, _tunnel: Tunnel) {}
 
@@ -237,7 +250,7 @@ impl Responder {
     }
 
     /// Puts another sink in front of the current one.
-    pub(crate) fn wrap<S: ResponseSink + 'static>(&mut self, wrap: impl FnOnce(Box<dyn ResponseSink>) -> S) {
+    pub fn wrap<S: ResponseSink + 'static>(&mut self, wrap: impl FnOnce(Box<dyn ResponseSink>) -> S) {
         if let Some(sink) = self.0.take() {
             self.0 = Some(Box::new(wrap(sink)));
         }

@@ -31,6 +31,10 @@ impl ResponseSink for Client {
         self.0.lock().extend(texts);
     }
 
+    fn progress(&self, progress: job::Progress) {
+        self.0.lock().push(Ok(progress.fraction().to_string()));
+    }
+
     fn is_wanted(&self) -> bool {
         true
     }
@@ -112,4 +116,21 @@ async fn events_over_a_link_reach_the_client_and_extend_the_deadline() {
         [event(), event(), event(), Err(ErrorCode::Ok)]
     );
     assert_eq!(*clients[0].0.lock(), [Err(ErrorCode::DeadlineExceeded)]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_jobs_have_progress_and_it_does_not_prevent_their_retry() {
+    let (mut request, client) = request();
+    request.report_progress(job::Progress::from_thousandths(100));
+    request.headers = Bytes::from_static(b"@job:a\n");
+    for event in [
+        job::Progress::from_thousandths(400).to_event(),
+        "invalid".into(),
+        vec![255; 2].into(),
+    ] {
+        request.events(vec![Payload::Bytes(event)], Instant::now());
+    }
+    assert_eq!(*client.0.lock(), [Ok("0.4".into()), Ok("1".into())]);
+    assert!(!request.stream.has_started() && !request.stream.is_bound_to_replica());
+    request.fail(ErrorCode::Internal);
 }

@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use self::timeline::{Step, Timeline};
-use crate::request::{Outcome, Request, ResponseSink, Tunnel};
+use crate::request::{Outcome, Request, ResponseSink, Tunnel, job};
 
 /// The stages that a traced request passes.
 pub struct TracedStages {
@@ -67,6 +67,10 @@ impl ResponseSink for TracedSink {
 
     fn events(&self, events: Vec<Payload>) {
         self.sink.events(events);
+    }
+
+    fn progress(&self, progress: job::Progress) {
+        self.sink.progress(progress);
     }
 
     fn connect(&self, tunnel: Tunnel) {

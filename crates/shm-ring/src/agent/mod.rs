@@ -101,10 +101,14 @@ pub enum WorkerEvent {
     WarmingUp,
     /// The worker splits its requests into items. This precedes [`WorkerEvent::Ready`].
     SplitsRequests,
+    /// The time with requests since the last report of an async worker, and the part in which its event loop was blocked.
+    LoopTime { watched_ms: u32, blocked_ms: u32 },
     /// The worker accepts batches.
     Ready,
     /// The engine that the process has started accepts connections. `address`: path of a Unix socket, or `host:port`.
     EngineReady { address: String },
+    /// The job whose request has this id has finished a share of its work.
+    Progress { request: u64, thousandths: u16 },
     /// The worker could not start, or its engine has failed. The process will exit.
     Failed { traceback: String },
     /// The worker cannot run further requests, and waits until it is killed. `started`: ids of the unfinished requests for
@@ -327,8 +331,18 @@ impl AgentChannel {
             Ok(datagram) => Ok(Some(match datagram.message()? {
                 WorkerMessage::WarmingUp => WorkerEvent::WarmingUp,
                 WorkerMessage::SplitsRequests => WorkerEvent::SplitsRequests,
+                WorkerMessage::LoopTime {
+                    watched_ms,
+                    blocked_ms,
+                } => WorkerEvent::LoopTime {
+                    watched_ms,
+                    blocked_ms,
+                },
                 WorkerMessage::Ready => WorkerEvent::Ready,
                 WorkerMessage::EngineReady { address } => WorkerEvent::EngineReady { address },
+                WorkerMessage::Progress { request, thousandths } => {
+                    WorkerEvent::Progress { request, thousandths }
+                }
                 WorkerMessage::Failed { traceback } => WorkerEvent::Failed { traceback },
                 WorkerMessage::Broken { reason, started } => WorkerEvent::Broken { reason, started },
             })),

@@ -84,6 +84,11 @@ pub(crate) enum WorkerMessage {
     WarmingUp,
     /// Only sent if the specification permits overtaking, for the same reason.
     SplitsRequests,
+    /// Only sent if the specification asks for it.
+    LoopTime {
+        watched_ms: u32,
+        blocked_ms: u32,
+    },
     Ready,
     /// The process is an engine that accepts connections at `address`.
     EngineReady {
@@ -91,6 +96,11 @@ pub(crate) enum WorkerMessage {
     },
     Failed {
         traceback: String,
+    },
+    /// Only sent if the specification says that the pipeline has jobs, which older agents never do.
+    Progress {
+        request: u64,
+        thousandths: u16,
     },
     /// See [`WorkerEvent::Broken`](crate::WorkerEvent::Broken). Older agents kill a worker that sends it.
     Broken {

@@ -134,6 +134,22 @@ impl WorkerChannel {
         self.shared.control.send(&WorkerMessage::SplitsRequests, &[])
     }
 
+    /// Sends a [`WorkerEvent::LoopTime`](crate::WorkerEvent::LoopTime).
+    pub fn report_loop_time(&self, watched_ms: u32, blocked_ms: u32) -> Result<(), ControlError> {
+        let message = WorkerMessage::LoopTime {
+            watched_ms,
+            blocked_ms,
+        };
+        self.shared.control.send(&message, &[])
+    }
+
+    /// Reports the finished share of the job whose request has this id.
+    pub fn report_progress(&self, request: u64, thousandths: u16) -> Result<(), ControlError> {
+        self.shared
+            .control
+            .send(&WorkerMessage::Progress { request, thousandths }, &[])
+    }
+
     /// Reports that the worker accepts batches.
     pub fn report_ready(&self) -> Result<(), ControlError> {
         self.shared.control.send(&WorkerMessage::Ready, &[])

@@ -10,6 +10,7 @@ pub(crate) mod engine;
 pub(crate) mod engine_activity;
 mod engine_crash;
 pub(crate) mod hang;
+mod progress;
 mod recent;
 mod responses;
 pub(crate) mod ring_reader;
@@ -24,7 +25,8 @@ use std::time::Duration;
 use mosec_dispatch::credit::{self, BatchTime};
 use mosec_dispatch::{BatchOwner, Payload};
 use mosec_shm_ring::{
-    AgentChannel, ITEM_ALONE, ItemPayload, PreparedBatch, RequestItem, SubmitError, now_micros,
+    AgentChannel, ITEM_ALONE, ITEM_LATE, ITEM_MOVABLE, ItemPayload, PreparedBatch, RequestItem, SubmitError,
+    now_micros,
 };
 use mosec_types::ReplicaId;
 use parking_lot::Mutex;
@@ -87,6 +89,8 @@ struct State {
     warm_up: Option<Duration>,
     /// Number of requests that the worker has responded to.
     response_count: u64,
+    /// Set while a replacement waits for lists: the number of the first batch for which it does not wait.
+    first_late: Option<u64>,
     /// Size of the memory for the responses to the next batch.
     response_bytes: usize,
 }
@@ -114,6 +118,7 @@ impl Worker {
                 batch_time: BatchTime::default(),
                 warm_up: Some(Duration::ZERO),
                 response_count: 0,
+                first_late: None,
                 response_bytes: MIN_RESPONSE_BYTES,
             }),
             needs_check: Notify::new(),
@@ -186,7 +191,10 @@ impl Worker {
         if self.has_connections() {
             return Ok(None);
         }
-        let mut response_bytes = self.state.lock().response_bytes;
+        let (mut response_bytes, late) = {
+            let state = self.state.lock();
+            (state.response_bytes, state.first_late.map_or(0, |_| ITEM_LATE))
+        };
         if self.batches_aside() > 0 {
             response_bytes = response_bytes.min(MAX_RESPONSE_BYTES_BESIDE_OTHERS);
         }
@@ -195,9 +203,17 @@ impl Worker {
             .iter()
             .map(
                 |QueuedRequest {
-                     request, runs_alone, ..
+                     request,
+                     runs_alone,
+                     owner,
+                     ..
                  }| RequestItem {
-                    flags: pool.item_flags(request.route) | if *runs_alone { ITEM_ALONE } else { 0 },
+                    flags: pool.item_flags(request.route)
+                        | if *runs_alone {
+                            ITEM_ALONE
+                        } else {
+                            late | (ITEM_MOVABLE * u32::from(owner.is_movable()))
+                        },
                     deadline_micros: deadline_micros(request.deadline, now, now_micros),
                     request_id: request.id.0,
                     headers: &request.headers,
@@ -256,6 +272,7 @@ impl Worker {
                 sent,
                 waited,
                 turns: Turns::default(),
+                given_back: 0,
             };
             state.batches.push_back(batch);
             if let Some((engine, pool)) = connections {

@@ -67,7 +67,10 @@ impl Run<'_> {
     /// Combines the exit of the process with the error that it has reported.
     fn explain(&mut self, mut exit: Exit) -> Exit {
         // The exit may have been noticed before the report.
-        if let Ok(Some(WorkerEvent::Failed { traceback })) = self.worker.channel.poll_event() {
+        let mut events = std::iter::from_fn(|| self.worker.channel.poll_event().ok().flatten());
+        let report = events
+            .find(|event| !matches!(event, WorkerEvent::Progress { .. } | WorkerEvent::LoopTime { .. }));
+        if let Some(WorkerEvent::Failed { traceback }) = report {
             self.reported_error = Some(traceback);
         }
         let is_engine = self.replica.stage.engine.is_some();

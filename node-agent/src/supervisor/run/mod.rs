@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mosec_dispatch::retry::WorkerEnd;
-use mosec_shm_ring::{AgentChannel, Readable, WorkerEvent};
+use mosec_shm_ring::{Readable, WorkerEvent};
 use mosec_types::WorkerState;
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
@@ -226,14 +226,19 @@ impl<'a> Run<'a> {
     }
 }
 
-/// Returns the next event of the worker.
+/// Returns the next event of the worker. Passes on the progress of jobs in the meantime.
 ///
 /// # Cancel safety
 ///
 /// This function is cancel safe.
-async fn next_event(channel: &AgentChannel, control: &Readable) -> Result<WorkerEvent, String> {
+async fn next_event(worker: &Worker, control: &Readable) -> Result<WorkerEvent, String> {
     loop {
-        match channel.poll_event() {
+        match worker.channel.poll_event() {
+            Ok(Some(WorkerEvent::Progress { request, thousandths })) => {
+                worker.on_progress(request, thousandths);
+                tokio::task::yield_now().await;
+                continue;
+            }
             Ok(Some(WorkerEvent::Disconnected)) => return Err("closed".into()),
             Ok(Some(event)) => return Ok(event),
             Ok(None) => {}

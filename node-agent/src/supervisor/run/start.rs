@@ -46,7 +46,7 @@ impl Run<'_> {
         loop {
             tokio::select! {
                 exit = self.process.wait() => return Err(exit),
-                event = next_event(&self.worker.channel, &self.control) => match event {
+                event = next_event(&self.worker, &self.control) => match event {
                     Ok(WorkerEvent::Ready) => break,
                     Ok(WorkerEvent::EngineReady { address }) => break self.use_engine(address).await?,
                     Ok(WorkerEvent::WarmingUp) => phase = StartPhase::WarmingUp,

@@ -6,6 +6,7 @@ import time
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any
 
+from mosec import _progress
 from mosec._batching import items
 from mosec._batching.groups import Item, ItemQueue
 from mosec._batching.open_batches import OpenBatches, OpenLimits, OpenRequest, Received
@@ -20,8 +21,14 @@ if TYPE_CHECKING:
 
 # `DeadlineExceeded` of crates/types/src/error.rs. If the client has disconnected, the gateway drops the response.
 _EXPIRED = 6, b"inference timeout"
-# `ITEM_ALONE` of crates/shm-ring/src/descriptor.rs.
-_ALONE = 4
+# `Draining`. The node agent returns the request to its queue.
+_GIVEN_BACK = 9, b""
+# `ITEM_ALONE`, `ITEM_MOVABLE` and `ITEM_LATE` of crates/shm-ring/src/descriptor.rs.
+_ALONE, _MOVABLE, _LATE = 4, 8, 16
+# A list is long if it needs more groups than this.
+_FEW_GROUPS = 4
+# Minimum wait that a move to another node has to save: five times the pause of a node that has returned a request.
+_MIN_SAVED_SECONDS = 0.1
 
 
 class GroupedBatches:
@@ -32,6 +39,9 @@ class GroupedBatches:
         self._loop, self._channel, self._worker, self._max_size = loop, channel, loop.worker, max_size
         self._open = OpenBatches(channel, max_size, limits)
         self._queue = ItemQueue(max_size, self._worker.max_batch_cost or math.inf)
+        self._may_give_back = limits is not None
+        #: Long lists that wait for the successor of this process. Their items are not in the queue.
+        self._late: list[OpenRequest] = []
 
     def add(self, number: int, payloads: Iterable[tuple[int, tuple[int, Any]]], ran_for: float | None = None) -> None:
         """Adds a batch. `payloads`: positions with flags and payloads. `ran_for`: seconds of a call that has failed."""
@@ -76,6 +86,7 @@ class GroupedBatches:
         for number in [number for number, batch in self._open.batches.items() if batch.seconds >= self._loop.timeout]:
             error = MosecTimeoutError(f"{self._loop.timeout_error()} for all calls of one batch")
             self._fail([request for request in requests if request.key[0] == number], error)
+        self._give_back_late()
         self._open.send_responses()
         if reason := self._loop.fatal_reason:
             started = [int(request.context.request_id, 16) for request in requests if request.has_started]
@@ -90,11 +101,36 @@ class GroupedBatches:
         try:
             request.data = self._loop.decode_for_batch(request.flags, request.payload)
             request.items, request.results = items.split(self._worker, request.data), {}
-            self._queue.add(request.key, items.costs(self._worker, request.items, len(request.payload)))
+            costs = items.costs(self._worker, request.items, len(request.payload))
         except FAILURES as error:
             self._fail([request], error)
         else:
-            self._finish_if_complete(request)
+            if not (request.flags & (_MOVABLE | _LATE) and self._leave_for_other_worker(request, costs)):
+                self._queue.add(request.key, costs)
+                self._finish_if_complete(request)
+
+    def _leave_for_other_worker(self, request: OpenRequest, costs: list[float]) -> bool:
+        """Leaves a long list for another node or for the successor (ADR 67). Returns false if it runs here."""
+        groups = self._queue.count_groups(len(costs), sum(costs))
+        may_leave = self._may_give_back and not request.has_started and self._loop.may_give_back(request.flags)
+        if groups <= _FEW_GROUPS or not may_leave:
+            return False
+        saved, seconds = min(groups, self._queue.groups_of_lists()), self._loop.group_seconds or math.inf
+        if request.flags & _MOVABLE and saved > _FEW_GROUPS and saved * seconds >= _MIN_SAVED_SECONDS:
+            self._finish(request, _GIVEN_BACK)
+        elif request.flags & _LATE:
+            self._late.append(request)
+        else:
+            return False
+        return True
+
+    def _give_back_late(self) -> None:
+        """Gives back late lists when the earlier requests are finished. Until then, they would only arrive again."""
+        if self._late and all(request.flags & _LATE for request in self._open.requests.values()):
+            for request in self._late:
+                if request.key in self._open.requests:
+                    self._finish(request, _GIVEN_BACK)
+            self._late.clear()
 
     def _run_group(self, group: list[Item]) -> None:
         try:
@@ -119,6 +155,9 @@ class GroupedBatches:
             else:
                 request.results[index] = result
                 self._finish_if_complete(request)
+        if _progress.send is not None:
+            for unfinished in self._requests_of(group):
+                unfinished.report_progress()
 
     def _forward(self, group: list[Item]) -> list[Any]:
         requests, numbers = [self._open.requests[key] for _, key, _ in group], [key[0] for _, key, _ in group]
@@ -130,7 +169,8 @@ class GroupedBatches:
         try:
             return self._loop.forward_group([self._open.requests[key].items[index] for _, key, index in group])
         finally:
-            self._open.add_time(numbers, time.monotonic() - started_at)
+            self._loop.group_seconds = time.monotonic() - started_at
+            self._open.add_time(numbers, self._loop.group_seconds)
 
     def _handle_failure(self, group: list[Item], error: BaseException) -> None:
         """Fails the requests of a group, or arranges that its items run again in other groups."""

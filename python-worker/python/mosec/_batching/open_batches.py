@@ -6,6 +6,7 @@ from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 from mosec._batching.groups import Item, Key
+from mosec._progress import Reporter
 from mosec.context import Context
 
 #: The number of a batch, and the flags and payloads of its requests.
@@ -36,6 +37,13 @@ class OpenRequest:
     results: dict[int, Any] = field(default_factory=dict)
     #: Whether `forward` has got one of its items.
     has_started: bool = False
+    _reporter: Reporter | None = None
+
+    def report_progress(self) -> None:
+        """Reports the share of finished items of a job, unless user code reports its progress."""
+        if self.context._reporter is None:
+            self._reporter = self._reporter or self.context._create_reporter()
+            self._reporter.report(len(self.results) / len(self.items))
 
 
 @dataclass(slots=True)

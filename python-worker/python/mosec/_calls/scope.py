@@ -10,6 +10,7 @@ from mosec._responses.encoder import ResponseEncoder
 from mosec.context import RequestState
 
 _TRACE_CONTEXT = re.compile(rb"\n((?:traceparent|tracestate|mosec-traced):[^\n]{0,512})(?=\n)")
+_JOB = re.compile(rb"\n(@job:[^\n]{0,512}\n)")
 # Further lines are dropped, so that a client cannot make the headers of a call too large.
 _MAX_TRACE_LINES = 8
 
@@ -28,6 +29,8 @@ class Scope:
         received = b"\n" + state.header_lines
         #: The headers that each callee gets.
         self.lines = b"".join([line + b"\n" for line in _TRACE_CONTEXT.findall(received)[:_MAX_TRACE_LINES]])
+        if job := _JOB.search(received):
+            self.lines += job[1]
         self.timing: Timing | None = None
         if b"\nmosec-trace:" in received:
             self.lines += b"mosec-trace:1\n"

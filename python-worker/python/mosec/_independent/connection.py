@@ -241,6 +241,8 @@ async def _read_request(reader: asyncio.StreamReader, writer: asyncio.StreamWrit
     writer.transport.set_write_buffer_limits(high=_MAX_UNREAD_BYTES)
     method, target, _ = head.split(b" ", 2)
     fields += [(b"@method", b"GET" if method == b"HEAD" else method), (b"@query", target.partition(b"?")[2])]
+    if b"mosec-job-id" in headers:  # only the gateway can set it
+        fields.append((b"@job", headers[b"mosec-job-id"]))
     header_lines = b"".join(b"%b:%b\n" % field for field in fields)
     state = RequestState(int(headers.get(b"x-request-id", b"0"), 16), header_lines)
     return Exchange(state, body, worker, writer)

@@ -48,6 +48,11 @@ class Rollout(TypedDict, total=False):
     in_place: bool
 
 
+class Jobs(TypedDict, total=False):
+    keep: str
+    parallel: int
+
+
 # Stands in for the class of a stage. It can be located only when the service starts.
 ANY_WORKER = "module:Class"
 # Arguments of stages that Python converts, because they have objects, rounding or units that manifests lack.
@@ -74,9 +79,20 @@ def read_anti_affinity(stages: Sequence[Any]) -> list[list[int]]:
     return [spec.get("anti_affinity", []) for spec in _read({}, entries)["stages"]]
 
 
-def _read(settings: Mapping[str, Any], stages: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
+def read_jobs(path: str, jobs: bool | Jobs) -> dict[str, Any] | None:
+    """Returns the `JobSpec` of the route with this path, or `None` if it has no jobs."""
+    if jobs is False:
+        return None
+    try:
+        route: dict[str, Any] = _read({}, [{"name": "any", "worker": ANY_WORKER}], jobs=jobs)["routes"][0]
+    except AssertionError as error:
+        raise AssertionError(str(error).replace("routes[0].", f"route {path}: ")) from None
+    return route.get("jobs")
+
+
+def _read(settings: Mapping[str, Any], stages: Sequence[Mapping[str, Any]], **of_route: Any) -> dict[str, Any]:
     # The real routes are checked when the service starts. This one suits each setting of a stage.
-    route = {"path": "/v1", "stages": stages[0]["name"], "models": "any"}
+    route = {"path": "/v1", "stages": stages[0]["name"], "models": "any", **_to_json(of_route)}
     manifest = {"pipeline": "local", **_to_json(settings), "stages": list(map(_to_json, stages)), "routes": [route]}
     try:
         spec: dict[str, Any] = json.loads(_native.read_settings(json.dumps(manifest)))

@@ -15,6 +15,8 @@ from mosec.runtime import Runtime, request_timeout, stage_spec
 _RESERVED = ("/", "/metrics", "/openapi", "/openapi/metadata.json", "/openapi/swagger", "/openapi/swagger/")
 # Same as `METHODS` in crates/types/src/spec/route.rs.
 _METHODS = ("GET", "POST", "PUT", "PATCH", "DELETE", "OPTIONS")
+# Default timeout in ms of the stages that jobs need. Same as in mosectl/src/manifest/timeout.rs.
+_JOB_TIMEOUT = 3_600_000
 
 
 class Route(NamedTuple):
@@ -34,6 +36,8 @@ class Routes:
         self._methods: dict[Route, list[str]] = {}
         #: Routes that need no API key.
         self._public: set[Route] = set()
+        #: `JobSpec` of each route that accepts jobs.
+        self.jobs: dict[Route, dict[str, Any]] = {}
         #: `strip` of each route with an engine.
         self._strip: dict[Route, str] = {}
         #: Stages with `route=None`.
@@ -110,6 +114,25 @@ class Routes:
         self._set_methods({Route(path): names for path, names in methods.items()})
         self.workers = {Route(path): stages for path, stages in routes.items()}
 
+    def set_jobs(self, paths: list[str], models: str | Sequence[str], jobs: bool | settings.Jobs) -> None:
+        """Lets routes accept jobs. `False` keeps the setting of another stage, and `True` keeps its details."""
+        if not paths and jobs not in (False, None):
+            raise ValueError("`jobs` is a setting of a route, but the stage has `route=None`: set it for its caller")
+        for route in self._routes_of(paths, models):
+            if (spec := settings.read_jobs(route.path, jobs)) is None:
+                continue
+            if (known := self.jobs.get(route)) and spec and known != spec:
+                raise ValueError(f"route {route.path!r} has other settings for `jobs` than {jobs}: list them once")
+            self.jobs[route] = known or spec
+
+    def register_jobs(self, jobs: Sequence[str] | Mapping[str, bool | settings.Jobs]) -> None:
+        """`jobs`: routes of `register`."""
+        if not isinstance(jobs, Iterable) or any(Route(path) not in self.workers for path in jobs):
+            paths = [route.path for route in self.workers]
+            raise ValueError(f"expected routes as `jobs`, such as {paths}, found {jobs!r}")
+        for path in jobs:
+            self.set_jobs([path], (), jobs[path] if isinstance(jobs, Mapping) else True)
+
     def require_any(self) -> None:
         used = self._used_stages()
         if unused := [stage.name for stage in self._unrouted if stage not in used]:
@@ -139,6 +162,9 @@ class Routes:
             for route, engine in self.engines.items()
         ]
         specs = [stage_spec(stage, options) for stage in stages] + [engine.spec() for engine in engines]
+        for stage in calls.with_callees(stage for route in self.jobs for stage in self.workers.get(route, ())):
+            if not stage.timeout:
+                specs[indexes[id(stage)]]["timeout"] = max(options.timeout, _JOB_TIMEOUT)
         calls.add_to_specs([*stages, *engines], specs)
         if any(stage.anti_affinity is not None for stage in self._used_stages()):
             for spec, others in zip(specs, settings.read_anti_affinity([*stages, *engines]), strict=True):
@@ -197,7 +223,8 @@ class Routes:
 
     def _route_spec(self, route: Route) -> dict[str, Any]:
         fields = {"path": route.path, "models": list(route.models), "public": route in self._public}
-        return {name: value for name, value in fields.items() if value}
+        jobs = {"jobs": self.jobs[route]} if route in self.jobs else {}
+        return {name: value for name, value in fields.items() if value} | jobs
 
     def _methods_spec(self, route: Route) -> dict[str, Any]:
         if route in self._methods:

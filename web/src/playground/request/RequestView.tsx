@@ -1,5 +1,8 @@
 import { useRef, useState, type KeyboardEvent } from "react";
 import { Card, Notice } from "../../shared/components";
+import { asJob, isUnfinished, jobUrl, resultCall, type Job } from "../jobs/job";
+import { JobCard } from "../jobs/JobCard";
+import { useJob } from "../jobs/useJob";
 import { ResponseCard } from "../response/ResponseCard";
 import { TimeCard } from "../response/TimeCard";
 import { hasBody, knownSchema, knownType, METHODS, type Endpoint } from "../routes/endpoints";
@@ -20,7 +23,10 @@ export function RequestView({ route, apiKey, isVisible }: { route: Endpoint; api
   const [target, setTarget] = useState<Target>();
   const [entered, setEntered] = useState(EMPTY_DRAFT);
   const [mistake, setMistake] = useState("");
-  const { exchange, isRunning, send, stop } = useExchange(apiKey);
+  const { exchange, isRunning, send, stop, clear } = useExchange(apiKey);
+  const [wantsJob, setWantsJob] = useState(true);
+  const jobs = useJob(route.id, apiKey, (id) => void send(() => Promise.resolve(resultCall(id))));
+  const isJobRunning = isUnfinished(jobs.state.job);
   const results = useRef<HTMLDivElement>(null);
   const endpoint = target
     ? {
@@ -36,23 +42,31 @@ export function RequestView({ route, apiKey, isVisible }: { route: Endpoint; api
     mode: modes.find((mode) => mode === entered.mode) ?? modes[0],
     model: route.models?.find((model) => model === entered.model) ?? route.models?.[0],
   };
+  const hasJobs = route.hasJobs && endpoint.method === "POST";
+  const isJob = hasJobs && wantsJob;
+  const createCall = () => (isJob ? asJob(callOf(endpoint, draft)) : callOf(endpoint, draft));
 
   function edit(changes: Partial<Draft>) {
     setEntered({ ...entered, ...changes });
     setMistake("");
   }
-  function submit() {
+  async function submit() {
     try {
-      const call = callOf(endpoint, draft);
+      const call = createCall();
       setMistake("");
       results.current?.firstElementChild?.scrollIntoView({ block: "nearest" });
-      void send(() => Promise.resolve(call));
+      jobs.follow();
+      const { head, text } = await send(() => Promise.resolve(call));
+      if (isJob && head?.status === 202) {
+        jobs.follow(JSON.parse(text) as Job);
+        clear();
+      }
     } catch (error) {
       setMistake(messageOf(error));
     }
   }
   function handleKey({ key, ctrlKey, metaKey }: KeyboardEvent) {
-    if (key === "Enter" && (ctrlKey || metaKey) && !isRunning) submit();
+    if (key === "Enter" && (ctrlKey || metaKey) && !isRunning && !isJobRunning) void submit();
   }
   function receive(file: File) {
     const field = formFields(endpoint).find(({ kind }) => kind.startsWith("file"));
@@ -77,17 +91,30 @@ export function RequestView({ route, apiKey, isVisible }: { route: Endpoint; api
         <Editor endpoint={endpoint} draft={draft} edit={edit} />
         {mistake && <Notice tone="bad">{mistake}</Notice>}
         <div className="row submit">
-          <SendButton isRunning={isRunning} onSend={submit} onStop={stop} />
+          <SendButton
+            isRunning={isRunning || isJobRunning}
+            stopLabel={isJobRunning ? "Cancel" : "Stop"}
+            onSend={() => void submit()}
+            onStop={isJobRunning ? () => void jobs.cancel() : stop}
+          />
           <span className="muted small shortcut">Ctrl + Enter</span>
           {isMsgpack(route.requestType) && <span className="muted small end">Sent as MessagePack</span>}
+          {hasJobs && (
+            <label className="row end">
+              <input type="checkbox" checked={wantsJob} onChange={(event) => setWantsJob(event.target.checked)} />
+              Run as a job
+            </label>
+          )}
         </div>
       </Card>
       <div className="stack" ref={results}>
-        <ResponseCard exchange={exchange} />
-        <TimeCard exchange={exchange} />
+        {jobs.state.id && <JobCard {...jobs.state} />}
+        {(exchange || !jobs.state.id) && <ResponseCard exchange={exchange} />}
+        {!jobs.state.id && <TimeCard exchange={exchange} />}
       </div>
       <CodeCard
-        call={attempt(() => callOf(endpoint, draft))}
+        call={attempt(createCall)}
+        jobsUrl={isJob ? jobUrl("") : undefined}
         hasKey={route.needsKey || apiKey !== ""}
         responseType={(exchange?.head?.ok && (exchange.content?.mime ?? exchange.mime)) || route.responseType}
       />

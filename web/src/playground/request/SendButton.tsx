@@ -5,15 +5,17 @@ export function SendButton({
   isRunning,
   onSend,
   onStop,
+  stopLabel = "Stop",
 }: {
   isRunning: boolean;
   onSend: () => void;
   onStop: () => void;
+  stopLabel?: string;
 }) {
   return (
     <button type="button" className={isRunning ? "send" : "send primary"} onClick={isRunning ? onStop : onSend}>
       {isRunning ? <Square /> : <SendHorizontal />}
-      {isRunning ? "Stop" : "Send"}
+      {isRunning ? stopLabel : "Send"}
     </button>
   );
 }

@@ -6,8 +6,12 @@ import { filesIn, type Body, type Call } from "./call";
 export interface Usage {
   hasKey: boolean;
   responseType: string;
+  /** The URL of a job without its ID, if the call submits one. */
+  jobsUrl?: string;
 }
 
+const CURL_KEY = '-H "authorization: Bearer $API_KEY"';
+const PYTHON_KEY = '"authorization": "Bearer " + os.environ["API_KEY"]';
 const INDENT = "    ";
 const CONSTANTS = new Map<unknown, string>([
   [null, "None"],
@@ -24,8 +28,26 @@ const isStream = (mime: string) => isEvents(mime) || isLines(mime);
 /** For curl, "-" is the standard input. */
 const pathOf = (file: File) => (file.name === "-" ? "./-" : file.name);
 
-export function toCurl({ method, url, headers, body }: Call, { hasKey, responseType }: Usage): string {
+export function toCurl(call: Call, { hasKey, responseType, jobsUrl }: Usage): string {
+  if (!jobsUrl) return curlCommand(call, { hasKey, responseType });
+  const curl = ["curl -sS", ...(hasKey ? [CURL_KEY] : [])].join(" ");
+  const url = `${quote(jobsUrl)}$id`;
+  return [
+    `job=$(${curlCommand(call, { hasKey, responseType: "application/json" }, ["-sS"])})`,
+    'echo "$job" >&2',
+    String.raw`id=$(echo "$job" | sed -n 's/.*"id":"\([^"]*\)".*/\1/p')`,
+    `while ${curl} ${url} |\n  grep -E '"(queued|running)"' >&2; do sleep 1; done`,
+    `${curl} ${url}/result${isText(responseType) ? "" : ` --output ${fileName(responseType)}`}`,
+  ].join("\n");
+}
+
+function curlCommand(
+  { method, url, headers, body }: Call,
+  { hasKey, responseType }: Usage,
+  firstFlags: string[] = [],
+): string {
   const flags = [
+    ...firstFlags,
     ...(method === (body ? "POST" : "GET") ? [] : [`-X ${method}`]),
     ...(isStream(responseType) ? ["-N"] : []),
     ...(/[[\]{}]/.test(url) ? ["--globoff"] : []),
@@ -33,7 +55,7 @@ export function toCurl({ method, url, headers, body }: Call, { hasKey, responseT
   const encoder = body && encoderOf(body);
   const lines = [
     ["curl", ...flags, quote(url)].join(" "),
-    ...(hasKey ? ['-H "authorization: Bearer $API_KEY"'] : []),
+    ...(hasKey ? [CURL_KEY] : []),
     ...headers.map(([name, value]) => `-H ${quote(`${name}: ${value}`)}`),
     ...(encoder ? ["--data-binary @-"] : body ? curlBody(body) : []),
     ...(isText(responseType) ? [] : [`--output ${fileName(responseType)}`]),
@@ -61,30 +83,45 @@ function curlBody(body: Body): string[] {
   );
 }
 
-export function toPython({ method, url, headers, body }: Call, { hasKey, responseType }: Usage): string {
+export function toPython({ method, url, headers, body }: Call, { hasKey, responseType, jobsUrl }: Usage): string {
   const modules = {
     base64: body?.kind === "json" && filesIn(body.value).length > 0,
     os: hasKey,
+    time: jobsUrl !== undefined,
     msgpack: body?.kind === "msgpack" || isMsgpack(responseType),
     requests: true,
   };
   const pairs = [
-    ...(hasKey ? ['"authorization": "Bearer " + os.environ["API_KEY"]'] : []),
+    ...(hasKey ? [PYTHON_KEY] : []),
     ...headers.map(([name, value]) => `${literal(name)}: ${literal(value)}`),
   ];
   const options = [
     literal(url),
     ...(pairs.length ? [`headers={${pairs.join(", ")}}`] : []),
     ...(body ? [pythonBody(body)] : []),
-    ...(isStream(responseType) ? ["stream=True"] : []),
+    ...(isStream(responseType) && !jobsUrl ? ["stream=True"] : []),
   ];
   return [
     ...Object.entries(modules).flatMap(([name, isUsed]) => (isUsed ? [`import ${name}`] : [])),
     "",
     `response = requests.${method.toLowerCase()}(${block(options)})`,
     "response.raise_for_status()",
+    ...(jobsUrl ? pythonWait(jobsUrl, hasKey) : []),
     pythonResult(responseType),
   ].join("\n");
+}
+
+function pythonWait(jobsUrl: string, hasKey: boolean): string[] {
+  const get = (url: string) => `requests.get(${url}${hasKey ? ", headers=headers" : ""})`;
+  return [
+    "",
+    `job = ${literal(jobsUrl)} + response.json()["id"]`,
+    ...(hasKey ? [`headers = {${PYTHON_KEY}}`] : []),
+    `while ${get("job")}.json()["status"] in ("queued", "running"):`,
+    `${INDENT}time.sleep(1)`,
+    `response = ${get('job + "/result"')}`,
+    "response.raise_for_status()",
+  ];
 }
 
 function block(items: string[]): string {

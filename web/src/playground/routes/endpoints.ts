@@ -17,9 +17,10 @@ export interface Endpoint {
   document: unknown;
   /** Whether the worker has its own `deserialize`. */
   isRaw: boolean;
-  /** Whether the gateway knows nothing about the request, as for a manifest without `script`. */
+  /** Whether the gateway knows nothing about the request, as for a manifest that release 0.2 has deployed. */
   isUndescribed: boolean;
   needsKey: boolean;
+  hasJobs: boolean;
   /** The models that the key may use, if the route has `models`. */
   models?: string[];
   /** Path at which an engine lists its models. A request for it starts a stopped pipeline. */
@@ -27,6 +28,7 @@ export interface Endpoint {
 }
 
 export const METHODS = ["POST", "GET", "PUT", "PATCH", "DELETE"];
+const OWN_PATHS = ["/", "/metrics", "/mosec/jobs/{id}", "/mosec/jobs/{id}/result"];
 const CHAT = "/chat/completions";
 const TRANSCRIPTIONS = "/v1/audio/transcriptions";
 const FILE = { type: "string", format: "binary", contentMediaType: "application/octet-stream" };
@@ -66,7 +68,7 @@ export function knownType(path: string): string | undefined {
 
 /** `models` has the names for each path. */
 export function endpointsOf(document: unknown, models: unknown): Endpoint[] {
-  const routes = entriesOf(at(document, "paths")).filter(([path]) => path !== "/" && path !== "/metrics");
+  const routes = entriesOf(at(document, "paths")).filter(([path]) => !OWN_PATHS.includes(path));
   return routes.flatMap(([path, item]) => {
     const names = at(models, path) as string[] | undefined;
     const entries = textAt(item, "summary") === "Engine" ? ofEngine(path) : ofWorker(path, item, document);
@@ -74,6 +76,7 @@ export function endpointsOf(document: unknown, models: unknown): Endpoint[] {
       ...entry,
       id: index ? `${path}?${entry.method.toLowerCase()}` : path,
       models: names,
+      hasJobs: [item, at(item, "post")].some((each) => at(each, "x-mosec-jobs") === true),
       needsKey: entry.needsKey || names?.length === 0,
     }));
   });
@@ -117,6 +120,7 @@ function describe(method: string, path: string, operation: unknown, document: un
     schema: schema.properties ? schema : (knownSchema(path) ?? schema),
     isRaw: at(operation, "x-mosec-raw-body") === true,
     needsKey: listOf(at(operation, "security")).length > 0,
+    hasJobs: false,
   };
 }
 

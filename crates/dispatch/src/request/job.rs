@@ -1,0 +1,48 @@
+//! Names with which a request says that it is an attempt of a job, and the progress that returns to its sender. Pure.
+//!
+//! On a link, progress has the form of an event, because jobs have no other events. It does not prevent a retry.
+
+use bytes::Bytes;
+
+use super::Request;
+
+/// Name of the first line in the headers of a job's request. No header of a client can have it.
+pub const LINE_NAME: &str = "@job";
+/// Header with the ID, for replicas with connections. Gateways remove it from the requests of clients.
+pub const ID_HEADER: &str = "mosec-job-id";
+
+/// The finished share of a job, in thousandths.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Progress(u16);
+
+impl Progress {
+    pub fn from_thousandths(thousandths: u16) -> Self {
+        Self(thousandths.min(1000))
+    }
+
+    /// Returns a number from 0 to 1.
+    pub fn fraction(self) -> f64 {
+        f64::from(self.0) / 1000.0
+    }
+
+    pub fn to_event(self) -> Bytes {
+        Bytes::copy_from_slice(&self.0.to_le_bytes())
+    }
+
+    pub(crate) fn from_event(event: &[u8]) -> Option<Self> {
+        Some(Self::from_thousandths(u16::from_le_bytes(event.try_into().ok()?)))
+    }
+}
+
+impl Request {
+    pub(crate) fn is_job(&self) -> bool {
+        self.headers.starts_with(LINE_NAME.as_bytes())
+    }
+
+    /// Passes the progress of a job to its sender. Does nothing for other requests.
+    pub fn report_progress(&self, progress: Progress) {
+        if let Some(sink) = self.responder.0.as_ref().filter(|_| self.is_job()) {
+            sink.progress(progress);
+        }
+    }
+}
