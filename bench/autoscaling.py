@@ -1,4 +1,4 @@
-"""Sends the same fivefold step of load to a cluster and to Ray Serve at the same time, and compares their autoscalers.
+"""Sends the same fivefold step of load to a cluster and then to Ray Serve, and compares their autoscalers.
 
 Exits with 1 if a request to the cluster fails, or if a server never has the needed replicas.
 """
@@ -12,7 +12,7 @@ import sys
 from itertools import accumulate
 from pathlib import Path
 
-from autoscaling_load import NEEDED_REPLICAS, Record, Step, measure_all
+from autoscaling_load import NEEDED_REPLICAS, Record, Step, measure
 from autoscaling_plot import draw
 from autoscaling_servers import start_cluster, start_ray
 from offline import leave_network
@@ -36,9 +36,12 @@ def main() -> int:
 
     step = Step(*accumulate([options.before, options.during, options.after]))
     arrivals = step.arrivals(options.seed)
-    with start_cluster() as cluster, start_ray() as ray:
-        print(f"sending {len(arrivals)} requests to each server in {step.end} s", file=sys.stderr)
-        records = asyncio.run(measure_all([cluster, ray], arrivals, step.end))
+    records = []
+    # One at a time, because the starts of one server would slow down those of the other.
+    for start in (start_cluster, start_ray):
+        with start() as server:
+            print(f"sending {len(arrivals)} requests to {server.name} in {step.end} s", file=sys.stderr)
+            records.append(asyncio.run(measure(server, arrivals, step.end)))
     print_table(step, records)
     draw(step, arrivals, records, options.picture)
     never_ready = any(math.isinf(record.seconds_until_ready(step.rise)) for record in records)
@@ -55,11 +58,12 @@ def print_table(step: Step, records: list[Record]) -> None:
 
 def summarize(step: Step, record: Record) -> dict[str, str]:
     counts = [count for _, count in record.replicas]
+    before = [count for time, count in record.replicas if time < step.rise][-1]
     return {
         f"Seconds until {NEEDED_REPLICAS} replicas are ready": f"{record.seconds_until_ready(step.rise):.1f}",
         "Failed requests": f"{record.failures} of {len(record.requests):,}",
         "p99 during the step, in seconds": f"{record.p99(step.rise, step.fall):.1f}",
-        "Replicas: maximum, and at the end": f"{max(counts)}, {counts[-1]}",
+        "Replicas: before the step, maximum, and at the end": f"{before}, {max(counts)}, {counts[-1]}",
         f"Replica-seconds until the load falls ({step.fall} s)": f"{record.replica_seconds(step.fall):,.0f}",
         f"Replica-seconds of the whole run ({step.end} s)": f"{record.replica_seconds(step.end):,.0f}",
     }

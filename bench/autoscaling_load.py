@@ -5,7 +5,6 @@ import math
 import random
 import sys
 import time
-from collections.abc import Iterable
 from dataclasses import dataclass, field
 from itertools import pairwise
 from pathlib import Path
@@ -79,10 +78,6 @@ class Record:
         """Returns the latency of the requests that were due in a period, including any delay of the client."""
         latencies = sorted(request.finished - request.due for request in self.requests if start <= request.due < end)
         return latencies[math.ceil(0.99 * len(latencies)) - 1] if latencies else math.nan
-
-
-async def measure_all(servers: Iterable[Server], arrivals: list[float], end: float) -> list[Record]:
-    return await asyncio.gather(*(measure(server, arrivals, end) for server in servers))
 
 
 async def measure(server: Server, arrivals: list[float], end: float) -> Record:

@@ -1,7 +1,8 @@
-"""Starts the two servers of autoscaling.py, each with the default settings of its autoscaler."""
+"""Starts the two servers of autoscaling.py, each tuned to react quickly."""
 
 import asyncio
 import contextlib
+import os
 import tempfile
 from collections.abc import Iterator
 from pathlib import Path
@@ -10,11 +11,22 @@ from typing import Any
 from autoscaling_load import TIMEOUT_SECONDS, Server
 from autoscaling_model import Model
 from cluster import running
-from offline import prepare_for_ray
+from offline import keep_idle_processes, prepare_for_ray
 
 HERE = Path(__file__).resolve().parent
 MIN_REPLICAS = 1
 MAX_REPLICAS = 6
+RAY_AUTOSCALING = {
+    "min_replicas": MIN_REPLICAS,
+    "max_replicas": MAX_REPLICAS,
+    "target_ongoing_requests": 1,  # a replica serves one request at a time
+    "metrics_interval_s": 0.5,
+    "look_back_period_s": 3,
+    "upscale_delay_s": 1,
+    "downscale_delay_s": 60,  # as in the cluster
+}
+# Further requests wait in Ray's proxy, from which new replicas can take them.
+RAY_ONGOING_REQUESTS = 2
 # All ports are free, because the benchmark has its own network namespace.
 CLUSTER_PORT = 8100
 RAY_PORT = 8200
@@ -29,6 +41,7 @@ def start_cluster() -> Iterator[Server]:
             "args": {"registry": registry},
             "replicas": MIN_REPLICAS,
             "max_replicas": MAX_REPLICAS,
+            "preload": True,
         }
         # Ray Serve has no time limit by default, so the limit of the client applies to both.
         cluster.deploy({"pipeline": "step", "source": HERE, "timeout": f"{TIMEOUT_SECONDS}s", "stages": [stage]})
@@ -46,6 +59,11 @@ class RayModel:
 @contextlib.contextmanager
 def start_ray() -> Iterator[Server]:
     prepare_for_ray()
+    cpus = keep_idle_processes(MAX_REPLICAS, "ray.serve")
+    os.environ.update(
+        RAY_SERVE_PROXY_READY_CHECK_TIMEOUT_S="120",  # for the start on a small machine
+        RAY_task_events_report_interval_ms="0",  # only the dashboard needs these events
+    )
     import ray
     from ray import serve
 
@@ -53,10 +71,9 @@ def start_ray() -> Iterator[Server]:
         registry = cleanup.enter_context(tempfile.TemporaryDirectory())
         logs = cleanup.enter_context(tempfile.TemporaryDirectory(ignore_cleanup_errors=True))
         cleanup.callback(ray.shutdown)
-        # Each replica reserves one processor, although it only sleeps.
-        ray.init("local", num_cpus=MAX_REPLICAS, include_dashboard=False, log_to_driver=False, _temp_dir=logs)
+        ray.init("local", num_cpus=cpus, include_dashboard=False, log_to_driver=False, _temp_dir=logs)
         serve.start(http_options={"host": "127.0.0.1", "port": RAY_PORT})
         cleanup.callback(serve.shutdown)
-        limits = {"min_replicas": MIN_REPLICAS, "max_replicas": MAX_REPLICAS}
-        serve.run(serve.deployment(num_replicas="auto", autoscaling_config=limits)(RayModel).bind(registry))
+        deployment = serve.deployment(autoscaling_config=RAY_AUTOSCALING, max_ongoing_requests=RAY_ONGOING_REQUESTS)
+        serve.run(deployment(RayModel).bind(registry))
         yield Server(f"Ray Serve {ray.__version__}", f"http://127.0.0.1:{RAY_PORT}/", Path(registry))

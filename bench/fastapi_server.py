@@ -1,12 +1,17 @@
-"""Serves `upload` or `transfer` with FastAPI and uvicorn in one process.
+"""Serves `echo`, `upload` or `transfer` with FastAPI and uvicorn in one process.
 
-The responses are the same as those of bench/services/upload.py and bench/services/transfer.py.
+The responses are the same as those of the scripts in bench/services.
 """
 
 import argparse
 
 import uvicorn
 from fastapi import FastAPI, Request, Response
+from fastapi.responses import JSONResponse
+
+
+async def echo(request: Request) -> Response:
+    return JSONResponse(await request.json())
 
 
 async def upload(request: Request) -> list[int]:
@@ -18,7 +23,7 @@ async def transfer(request: Request) -> Response:
     return Response(await request.body(), media_type="application/octet-stream")
 
 
-SERVICES = {"upload": upload, "transfer": transfer}
+SERVICES = {"echo": echo, "upload": upload, "transfer": transfer}
 
 if __name__ == "__main__":
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
@@ -27,4 +32,4 @@ if __name__ == "__main__":
     options = parser.parse_args()
     app = FastAPI()
     app.post("/inference")(SERVICES[options.service])
-    uvicorn.run(app, port=options.port)
+    uvicorn.run(app, port=options.port, access_log=False)  # the other servers write none

@@ -3,10 +3,12 @@
 import os
 import subprocess
 import sys
+from pathlib import Path
 
 # Names the namespace that `leave_network` has created.
 VARIABLE = "BENCH_NETWORK"
 NAMESPACE = "/proc/self/ns/net"
+RAY_HOME = Path(__file__).resolve().parents[1] / "target/ray-home"
 
 
 def has_left_network() -> bool:
@@ -27,3 +29,22 @@ def prepare_for_ray() -> None:
         sys.exit("Ray must run in a network namespace with only loopback: start the benchmark with its make target")
     # The second makes it use loopback, also on Linux.
     os.environ.update(RAY_USAGE_STATS_ENABLED="0", RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER="0")
+    # Even without statistics, Ray asks the metadata services of three clouds, unless its home has this file.
+    RAY_HOME.mkdir(parents=True, exist_ok=True)
+    (RAY_HOME / "ray_bootstrap_config.yaml").write_text("{}\n")
+    os.environ.setdefault("XDG_CACHE_HOME", str(Path.home() / ".cache"))  # has the downloaded models
+    os.environ["HOME"] = str(RAY_HOME)
+
+
+def keep_idle_processes(count: int, modules: str) -> int:
+    """Makes Ray start processes for `count` replicas in advance, which import `modules`. Returns its `num_cpus`."""
+    # Ray begins with an idle process for each CPU, and does not replace those that actors take. The controller and the
+    # proxy each take one, and one more is a reserve.
+    cpus = count + 3
+    os.environ.update(
+        RAY_preload_python_modules=modules,
+        RAY_num_workers_soft_limit=str(cpus),
+        RAY_worker_maximum_startup_concurrency=str(cpus),  # otherwise, it starts only one for each real CPU
+        RAY_worker_register_timeout_seconds="300",  # all import at the same time
+    )
+    return cpus

@@ -2,7 +2,7 @@
 
 Each round measures all servers one after another, so that other load on the machine affects all of them. wrk sends the
 requests over persistent HTTP/1.1 connections on loopback. On a small machine, CPU time is more reliable than
-throughput, because wrk uses the same cores as the server. See README.md.
+throughput, because wrk uses the same cores as the server. See REPORT.md.
 """
 
 import argparse
@@ -113,7 +113,7 @@ WORKLOADS = {
     ),
 }
 # Services that fastapi_server.py also implements.
-FASTAPI_SERVICES = ("upload", "transfer")
+FASTAPI_SERVICES = ("echo", "upload", "transfer")
 # Numbers of connections and servers of `--quick`, by service.
 QUICK = {
     "echo": ((1, 16, 64), ("mosec", "embedded", "cluster")),
@@ -204,7 +204,7 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument(
         "--fastapi",
         metavar="PYTHON",
-        help=f"Python interpreter with FastAPI and uvicorn, for {' and '.join(FASTAPI_SERVICES)}",
+        help=f"Python interpreter with FastAPI and uvicorn, for {', '.join(FASTAPI_SERVICES)}",
     )
     parser.add_argument("--axum", metavar="PROGRAM", help="the program `bench-axum`, for upload")
     parser.add_argument(

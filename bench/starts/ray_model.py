@@ -7,7 +7,7 @@ import tempfile
 import threading
 from typing import Any
 
-from offline import prepare_for_ray
+from offline import keep_idle_processes, prepare_for_ray
 
 AUTOSCALING = {
     "min_replicas": 0,
@@ -17,8 +17,6 @@ AUTOSCALING = {
     "metrics_interval_s": 0.2,
     "look_back_period_s": 0.5,
 }
-# The controller and the proxy each take an idle process, and one more is a reserve.
-OTHER_PROCESSES = 3
 
 
 class Embed:
@@ -45,15 +43,7 @@ def main() -> None:
         RAY_SERVE_PROXY_READY_CHECK_TIMEOUT_S="120",  # for the start on a small machine
         RAY_task_events_report_interval_ms="0",  # only the dashboard needs these events
     )
-    cpus = None
-    if options.spares:
-        # Ray begins with an idle process for each CPU, and does not replace those that actors take.
-        cpus = options.spares + OTHER_PROCESSES
-        os.environ.update(
-            RAY_preload_python_modules="ray.serve,sentence_transformers",
-            RAY_num_workers_soft_limit=str(cpus),
-            RAY_worker_maximum_startup_concurrency=str(cpus),  # otherwise, it starts only one for each real CPU
-        )
+    cpus = keep_idle_processes(options.spares, "ray.serve,sentence_transformers") if options.spares else None
     import ray
     from ray import serve
 

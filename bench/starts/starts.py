@@ -101,6 +101,7 @@ def start_ray(cluster: Cluster, venv: Path, spares: int) -> str:
 
 def measure_starts(options: argparse.Namespace) -> dict[str, Case]:
     cases: dict[str, Case] = {}
+    idle_starts = 0
     with running_cluster() as cluster:
         urls = {}
         for form in FORMS:
@@ -117,8 +118,10 @@ def measure_starts(options: argparse.Namespace) -> dict[str, Case]:
                 if name in FORMS:
                     pid = cases.setdefault(f"{name}, after kill -9", Case()).measure(urls[name], kill=pid)
                 else:
-                    print(f"{name} used {'an idle' if pid in existing else 'a new'} process.", file=sys.stderr)
+                    idle_starts += pid in existing
                 wait_for_stop(pid)
+    if options.ray:
+        print(f"Ray Serve used an idle process in {idle_starts} of {options.rounds} starts.\n")
     return cases
 
 
