@@ -53,20 +53,21 @@ def main() -> int:
         with socket.create_server(("127.0.0.1", 0)) as probe:  # post.lua connects to this address
             cluster.addresses["gateway-1"] = f"127.0.0.1:{probe.getsockname()[1]}"
         cluster.start(agents=2)
+        print("| Pipeline | Advice | Requests/s before | After |\n|---|---|--:|--:|")
         failed = [name for name, case in CASES.items() if only in (None, name) and not run(cluster, name, case)]
-    print(f"\nfailed: {', '.join(failed) or 'none'}")
+    print(f"\nfailed: {', '.join(failed) or 'none'}", file=sys.stderr)
     return bool(failed)
 
 
 def run(cluster: kit.Cluster, name: str, case: Case) -> bool:
-    print(f"\n{name}, {case.clients} clients")
+    print(f"\n{name}, {case.clients} clients", file=sys.stderr)
     deploy(cluster, name, case.stages)
     before, status = measure(cluster, name, case.clients)
     if not (advice := status["advice"]):
-        print("  no advice")
+        print(f"| {name} | none | {before['rate']:.0f} | |")
         error = max(abs(status["load"][key] / before[key] - 1) for key in ["rate", "p50_ms"])
         return not case.expected and error <= TOLERANCE
-    print(f"  {advice['problem']}\n  {advice['remedy']} {advice['command'] or ''}")
+    print(f"  {advice['problem']}\n  {advice['remedy']} {advice['command'] or ''}", file=sys.stderr)
     if (advice["stage"], advice["setting"]) != case.expected:
         return False
     if advice["command"]:
@@ -75,6 +76,8 @@ def run(cluster: kit.Cluster, name: str, case: Case) -> bool:
         change = {advice["setting"]: int(advice["value"]) if advice["value"].isdigit() else advice["value"]}
         deploy(cluster, name, [each | change if each["name"] == advice["stage"] else each for each in case.stages])
     after, _ = measure(cluster, name, case.clients)
+    remedy = f"`{advice['setting']}: {advice['value']}` for `{advice['stage']}`"
+    print(f"| {name} | {remedy} | {before['rate']:.0f} | {after['rate']:.0f} |")
     return after["rate"] >= MIN_GAIN * before["rate"] and after["p50_ms"] <= before["p50_ms"] / MIN_GAIN
 
 
@@ -97,7 +100,8 @@ def measure(cluster: kit.Cluster, name: str, clients: int) -> tuple[dict[str, fl
     rate = result["requests"] / result["micros"] * 1e6
     figures = {"rate": rate, "p50_ms": result["p50"] / 1000, "p99_ms": result["p99"] / 1000}
     for source, load in [("wrk", figures), ("status", status["load"])]:
-        print(f"  {source:6} {load['rate']:6.1f}/s  p50 {load['p50_ms']:5.1f} ms  p99 {load['p99_ms']:5.1f} ms")
+        latencies = f"p50 {load['p50_ms']:5.1f} ms  p99 {load['p99_ms']:5.1f} ms"
+        print(f"  {source:6} {load['rate']:6.1f}/s  {latencies}", file=sys.stderr)
     return figures, status
 
 

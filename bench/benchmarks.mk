@@ -3,6 +3,12 @@
 # Servers that `make bench` compares, and other options of bench/run.py.
 BENCH_ARGS ?= --mosec $(REFERENCE)/bin/python --embedded $(BIN)/python --fastapi $(REFERENCE)/bin/python
 
+REPORT_VENVS := $(VENV)/.test $(patsubst %,target/%-venv/.installed,autoscaling jobs models reference)
+
+bench-report: $(if $(MEASURE),,install-wheel) $(REPORT_VENVS) ## measure one commit on a quiet machine, and write bench/REPORT.md and the README's figures
+	PYTHONPATH=bench exec $(PYTHON) -m report $(or $(MEASURE),$(VENV)) $(PARTS) \
+	  $(if $(FULL),--form full) $(if $(SMOKE),--form smoke) $(if $(MINUTES),--minutes $(MINUTES))
+
 bench: $(VENV)/.test install-wheel $(REFERENCE)/.installed ## compare performance with MOSEC and FastAPI from PyPI (needs wrk)
 	$(BIN)/python bench/run.py $(BENCH_ARGS)
 

@@ -1,4 +1,4 @@
-"""Compares servers of a real model with the model alone, on texts of natural lengths. See README.md.
+"""Compares servers of a real model with the model alone, on texts of natural lengths. See REPORT.md.
 
 Each round embeds the same texts with the model alone and through each server. Every vector is checked.
 """

@@ -14,7 +14,7 @@ check-python: $(VENV)/.test ## run Ruff and mypy
 	MYPYPATH=python-worker/python:tests $(MYPY)/scripts $(WITHOUT_PACKAGES) \
 	  configs/release/*.py configs/helm/mosec/files/*.py examples/automation/service/*.py bench/autoscaling*.py bench/offline.py bench/calls/*.py \
 	  tests/clients/services/*.py bench/starts/*.py $(addprefix bench/,advice.py agreement.py console_overview.py request_cost.py)
-	MYPYPATH=python-worker/python:tests $(MYPY)/scripts $(WITHOUT_PACKAGES) bench/jobs/*.py
+	MYPYPATH=python-worker/python:tests $(MYPY)/scripts $(WITHOUT_PACKAGES) bench/jobs/*.py bench/report
 	MYPYPATH=python-worker/python:examples $(MYPY)/scripts $(WITHOUT_PACKAGES) --explicit-package-bases --exclude /test_ examples/many_models
 	MYPYPATH=python-worker/python $(MYPY)/tools --follow-imports=silent --explicit-package-bases docs/tools
 

@@ -1,4 +1,4 @@
-"""Measures jobs and bulk work. See ../README.md."""
+"""Measures jobs and bulk work. See ../REPORT.md."""
 
 import argparse
 import signal

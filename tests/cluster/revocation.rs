@@ -23,7 +23,7 @@ async fn wait_for_rejection(cluster: &Cluster, member: u64, copy: &CopiedIdentit
     .await
 }
 
-/// Prints the table of `tests/RESULTS.md`.
+/// Prints a table with the time that each revocation takes.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_revocation_ends_the_calls_links_and_renewals_of_each_role() -> anyhow::Result<()> {
     let mut cluster = Cluster::start(
