@@ -13,15 +13,7 @@ SCRIPT = Path(__file__).parent / "service/mirror.py"
 
 
 def serve(directory: Path, store: str, port: int = 0, *flags: str) -> Service:
-    service = Service(
-        directory,
-        SCRIPT,
-        f"--job-store={store}",
-        f"--address={HOST}",
-        f"--port={port}",
-        *flags,
-        env={"MOSEC_JOB_LEASE": "3s"},
-    )
+    service = Service(directory, SCRIPT, f"--job-store={store}", f"--address={HOST}", f"--port={port}", *flags)
     service.url = f"http://{HOST}:{service.port}"
     return service
 

@@ -9,7 +9,7 @@ from typing import Any
 import openai
 import pytest
 from jobs.bulk.calls import SCRIPT, connect, download, finish, serve, submit, to_lines
-from kit import TIMEOUT, Cluster, fetch, free_port, read_metric, wait_until
+from kit import TIMEOUT, Cluster, fetch, read_metric, wait_until
 from openai import OpenAI
 
 FORM = {"content-type": "multipart/form-data; boundary=b"}
@@ -53,15 +53,23 @@ def client(cluster: Cluster) -> Iterator[OpenAI]:
 
 @pytest.mark.parametrize("lines", [1000, pytest.param(100_000, marks=pytest.mark.long)])
 def test_each_line_has_one_result_across_a_restart(tmp_path: Path, job_store: str, lines: int) -> None:
-    gate, port = tmp_path / "gate", free_port()
+    gate = tmp_path / "gate"
     bodies = [{"gate": str(gate)} if n == lines // 2 else {"n": n} for n in range(lines)]
-    with serve(tmp_path, job_store, port) as first, connect(first.url) as client:
-        batch = submit(client, to_lines(bodies))
-        client.files.delete(batch.input_file_id)
-        first.wait_until(gate.with_suffix(".reached").exists, "half of the lines", timeout=3 * TIMEOUT)
-        first.kill()
-        gate.touch()
-        with serve(tmp_path, job_store, port):
+    flags = (f"--job-store={job_store}", "--job-lease=2s")
+    with Cluster() as cluster:
+        cluster.start_member()
+        cluster.start_agent()
+        cluster.start_gateway(1, *flags)
+        cluster.wait_until_ready()
+        cluster.deploy(SCRIPT)
+        with connect(cluster.url) as client:
+            batch = submit(client, to_lines(bodies))
+            client.files.delete(batch.input_file_id)
+            cluster.wait_until(gate.with_suffix(".reached").exists, "half of the lines", timeout=3 * TIMEOUT)
+            cluster.kill("gateway-1")
+            gate.touch()
+            cluster.start_gateway(1, *flags)
+            cluster.wait_until_ready()
             batch = finish(client, batch)
             results = download(client, batch.output_file_id)
     assert [(int(line["custom_id"]), line["response"]["body"]) for line in results] == list(enumerate(bodies))

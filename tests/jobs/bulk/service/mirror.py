@@ -11,7 +11,7 @@ class Mirror(Worker):
     def deserialize(self, data: bytes) -> bytes:
         if data == b'"fail"':
             raise ValidationError("as requested")
-        return data
+        return bytes(data)
 
     def serialize(self, data: bytes) -> bytes:
         return {b'"binary"': b"\xff", b'"text"': b"a\nb"}.get(data, data)
