@@ -4,6 +4,7 @@ import re
 import shlex
 import signal
 import textwrap
+import time
 
 import pytest
 from kit import ROOT, Sandbox, free_port
@@ -27,8 +28,8 @@ def script_of(page):
 def matches(shown, output):
     """Compares the words. `...` stands for any text. IDs, numbers and their units may differ."""
 
-    def words(text):
-        text = re.sub(r"\b[\w-]*\d\w*([.,:]\d\w*)*( ?(%|(µs|ms|s|[KMG]iB)\b))?", "0", text)
+    def words(text):  # On a slow machine, `mosectl bench` marks a p99 with a star.
+        text = re.sub(r"\b[\w-]*\d\w*([.,:]\d\w*)*( ?(%|(µs|ms|s|[KMG]iB)\b))?\*?", "0", text)
         return " ".join(text.split())
 
     return re.fullmatch(".*".join(re.escape(words(part)) for part in shown.split("...")), words(output)) is not None
@@ -51,11 +52,11 @@ class Reader:
             self.sandbox.kill(name)
 
     def enter(self, command, shown):
-        """Runs a command. Those that a reader ends with Ctrl-C stay in the background."""
+        """Runs a command. Servers stay in the background."""
         line = command.replace(":8000", f":{self.port}").replace("/ID", f"/{self.job}").replace("curl ", "curl -sS ")
         line += f" --address 127.0.0.1 --port {self.port}" if command.startswith(SERVERS) else ""
         words, daemon, output = shlex.split(line), None, ""
-        if command.startswith(SERVERS) or "--duration" in words:
+        if command.startswith(SERVERS):
             daemon = self.sandbox.spawn(" ".join(words[:2]), *words, cwd=self.directory)
 
         def is_as_shown():
@@ -69,7 +70,7 @@ class Reader:
             else:
                 assert is_as_shown(), f"{command}\nThe page shows:\n{shown}\nThe output is:\n{output}"
         finally:
-            print(f"$ {command}\n{output}")
+            print(f"{time.strftime('%X')} $ {command}\n{output}")
         if job := re.search(r'"id": ?"(.+?)"', output):
             self.job = job[1]
 
