@@ -34,7 +34,7 @@ PYTHON_LOCKS = [
     ("engines.in", "engines.txt", TESTED_VERSIONS),
     ("clients.in", "clients.txt", TESTED_VERSIONS),
     ("autoscaling.in", "autoscaling.txt", TESTED_VERSIONS),
-    ("jobs.in", "jobs.txt", TESTED_VERSIONS),
+    ("jobs.in", "jobs.txt", ()),
     ("release.in", "release.txt", TESTED_VERSIONS),
     ("docs.in", "docs.txt", TESTED_VERSIONS),
     ("plasma.in", "plasma.txt", ()),
