@@ -32,7 +32,8 @@ def instantiate(
     for name, value in (attributes | ({"max_batch_size": step_size} if step_size else {})).items():
         if getattr(worker_class, f"_{name}") is getattr(Worker, f"_{name}"):
             setattr(worker_class, f"_{name}", value)
-    for warning in signatures.unused_hooks(worker_class):
+    unused_settings = signatures.unused_settings(worker_class) if spec["replica"] == 1 else []
+    for warning in signatures.unused_hooks(worker_class) + unused_settings:
         internal_logger().warning("%s", warning)
     worker = worker_class(**json.loads(stage.get("args", "{}")), **handles or {})
     _streams.flush_after_each_line()  # `__init__` may have replaced them

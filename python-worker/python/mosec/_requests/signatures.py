@@ -11,7 +11,7 @@ from collections.abc import Callable
 from types import FunctionType, MethodType
 from typing import Any, get_origin
 
-from mosec._hints import classes
+from mosec._hints import classes, settings
 from mosec._requests import annotations
 from mosec._results import models
 from mosec.worker import StepWorker, Worker, sends_parts, splits
@@ -28,7 +28,7 @@ _ARGUMENTS = {
 
 def check_class(worker: type[Worker]) -> list[str]:
     """Raises `TypeError` if every request would fail. Returns warnings if that depends on code that has not run."""
-    warnings = unused_hooks(worker)
+    warnings = unused_hooks(worker) + unused_settings(worker)
     for name in _method_names(worker):
         method = getattr(worker, name)
         if type(inspect.getattr_static(worker, name, None)) is FunctionType:
@@ -50,6 +50,15 @@ def unused_hooks(worker: type[Worker]) -> list[str]:
     used |= {node.id for node in nodes if isinstance(node, ast.Name)}
     unused = [name for name in hooks if nodes and name not in used]
     return [f"the server does not call {worker.__qualname__}.{name}: {hooks[name]}" for name in unused]
+
+
+def unused_settings(worker: type[Worker]) -> list[str]:
+    """Returns a warning for each setting on a class that has no effect, unless other code may read it from `self`."""
+    return [
+        f"{worker.__qualname__}.{name} has no effect: {remedy}"
+        for name, remedy in settings.unused(worker).items()
+        if not _may_replace(worker, name)
+    ]
 
 
 def check_instance(worker: Worker) -> None:
