@@ -27,6 +27,8 @@ pub fn normalize(spec: &PipelineSpec, replicas: &[u32]) -> PipelineSpec {
     let mut spec = spec.clone();
     // They follow from the settings, and a new specification does not have them yet.
     spec.required_features.clear();
+    // Without a script, the document follows from the code and the routes. Releases up to 0.2 store none.
+    spec.openapi.take_if(|_| spec.source.main.is_none());
     // `--route` writes the document again, with other blanks and another order of its keys.
     if let Some(Ok(document)) = spec
         .openapi
@@ -73,6 +75,7 @@ mod tests {
         assert!(is_same_after(1, |it| it.stages[0].env =
             vec![[(CLASS_CHECK.into(), "{}".into())].into()]));
         assert!(is_same_after(2, |it| it.stages[0].replicas = 2));
+        assert!(is_same_after(1, |it| it.openapi = Some("{}".into())));
         assert!(!is_same_after(2, |_| {}));
         assert!(!is_same_after(1, |it| it.stages[0].args = None));
         assert!(!is_same_after(1, |it| it.stages.reverse()));

@@ -1,13 +1,15 @@
-"""A manifest without `script`, such as that of `make demo`, has no OpenAPI document."""
+"""A manifest without `script`, such as that of `make demo`, describes its types unless they are too large."""
 
 from pathlib import Path
 
+import pytest
 from kit import Cluster
 from playground_steps import PLAYGROUND, attach, result, send
 
 
-def test_routes_without_a_description(page, tmp_path):
-    routes = {"/raw": "raw", "/v1/audio/transcriptions": "raw", "/packed": "packed"}
+@pytest.mark.parametrize("module", ["server", "large"])
+def test_routes_with_and_without_a_description(page, tmp_path, module):
+    routes = {"/raw": "raw", "/v1/audio/transcriptions": "raw", "/packed": "packed", "/typed": "typed"}
     manifest = {
         "pipeline": "plain",
         "source": Path(__file__).parent / "playground_service",
@@ -15,6 +17,7 @@ def test_routes_without_a_description(page, tmp_path):
         "stages": [{"name": name, "worker": f"server:{name.title()}"} for name in ("raw", "packed")],
         "routes": [{"path": path, "stages": [stage]} for path, stage in routes.items()],
     }
+    manifest["stages"].append({"name": "typed", "worker": f"{module}:Typed"})
     (tmp_path / "note").write_text("hello")
     with Cluster() as cluster:
         cluster.up()
@@ -31,3 +34,5 @@ def test_routes_without_a_description(page, tmp_path):
         page.fill("Body", "[1]")
         send(page)
         assert result(page) == "[1]"
+        page.click("/typed")
+        page.fill("item" if module == "server" else "Body", "1")

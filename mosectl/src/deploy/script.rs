@@ -147,27 +147,17 @@ pub(crate) fn inspect_script(
     }
 }
 
-/// Inspects the worker classes of stages in `dir`. Returns a result for each of them, in the same order. Without classes, it needs no
-/// Python.
-pub(crate) fn inspect_workers(
-    python: &str,
-    dir: &Path,
-    workers: &[&StageSpec],
-    missing: MissingPackages,
-) -> Result<Vec<InspectedWorker>> {
-    if workers.is_empty() {
-        return Ok(Vec::new());
-    }
-    Ok(check_classes(python, dir, workers, &[], missing)?.workers)
-}
-
-/// Like [`inspect_workers`], for a manifest with `script`. Adds the script's variables and an OpenAPI document to `spec`.
-pub(super) fn inspect_with_script(
+/// Inspects the worker classes of a manifest, and returns their results in the same order. Adds an OpenAPI document and the
+/// variables of its script to `spec`. Without classes and a script, it needs no Python.
+pub(super) fn inspect_workers(
     python: &str,
     spec: &mut PipelineSpec,
     workers: &[&StageSpec],
     missing: MissingPackages,
 ) -> Result<Vec<InspectedWorker>> {
+    if workers.is_empty() && spec.source.main.is_none() {
+        return Ok(Vec::new());
+    }
     // Other users can read a command line, so it gets neither `env` nor `args`.
     let stages = spec.stages.iter().map(|stage| {
         stage
@@ -177,13 +167,7 @@ pub(super) fn inspect_with_script(
     });
     let (source, stages) = (&spec.source, Vec::from_iter(stages));
     let service = json!({"main": source.main, "argv": source.argv, "stages": stages, "routes": spec.routes});
-    let output = check_classes(
-        python,
-        source.dir.as_ref(),
-        workers,
-        &["--service", &service.to_string()],
-        missing,
-    )?;
+    let output = check_classes(python, spec, workers, &service.to_string(), missing)?;
     spec.openapi = output.openapi;
     for stage in spec.stages.iter_mut().filter(|_| !output.variables.is_empty()) {
         stage.env.resize_with(stage.replicas as usize, Default::default);
@@ -196,11 +180,12 @@ pub(super) fn inspect_with_script(
 
 fn check_classes(
     python: &str,
-    dir: &Path,
+    spec: &PipelineSpec,
     workers: &[&StageSpec],
-    options: &[&str],
+    service: &str,
     missing: MissingPackages,
 ) -> Result<Output> {
+    let dir = Path::new(&spec.source.dir);
     let classes: Vec<_> = workers
         .iter()
         .map(|stage| format!("{}:{}", stage.module, stage.class))
@@ -220,8 +205,13 @@ fn check_classes(
         arguments.extend([OsStr::new("--arg-names"), OsStr::new(&names)]);
     }
     arguments.extend([OsStr::new("--dir"), dir.as_os_str()]);
-    arguments.extend(options.iter().map(OsStr::new));
-    let variables = variables_for_imports(dir, workers);
+    let mut variables = variables_for_imports(dir, workers);
+    if spec.source.main.is_some() {
+        arguments.extend(["--service", service].map(OsStr::new));
+    } else {
+        // The package of an earlier release ignores a variable, but would reject the option.
+        variables.insert("MOSEC_INTERNAL_SERVICE".into(), service.into());
+    }
     let output = run_inspection(python, &arguments, None, variables, missing)?;
     match output.error {
         Some(error) => Err(error.into()),
@@ -411,11 +401,18 @@ mod tests {
         assert_eq!(error.to_string(), "no");
     }
 
+    fn pipeline() -> PipelineSpec {
+        let text = "pipeline: p\nstages: [{name: a, worker: 'a:B'}]";
+        crate::manifest::Manifest::parse(text, "pipeline.yaml", Path::new("/"))
+            .unwrap()
+            .spec
+    }
+
     #[test]
     fn a_missing_interpreter_is_reported() {
         let failure = inspect_workers(
             "no-such-python",
-            Path::new("/"),
+            &mut pipeline(),
             &[&StageSpec::new("a", "a", "B")],
             MissingPackages::Fail,
         )
@@ -430,7 +427,7 @@ mod tests {
     #[test]
     fn a_pipeline_without_workers_needs_no_interpreter() {
         assert_eq!(
-            inspect_workers("no-such-python", Path::new("/"), &[], MissingPackages::Fail).unwrap(),
+            inspect_workers("no-such-python", &mut pipeline(), &[], MissingPackages::Fail).unwrap(),
             []
         );
     }
@@ -439,7 +436,7 @@ mod tests {
     fn an_interpreter_without_mosec_is_reported() {
         let failure = inspect_workers(
             "true",
-            Path::new("/"),
+            &mut pipeline(),
             &[&StageSpec::new("a", "a", "B")],
             MissingPackages::Fail,
         )

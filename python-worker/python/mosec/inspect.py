@@ -5,6 +5,7 @@
 entry per class, and exits with status 1 if an entry is an error. Stdout contains only this JSON object. Warnings and
 output of the script go to stderr.
 With `--service JSON`, the check first runs the `script` of a manifest, and also prints "openapi" and "variables".
+For a manifest without a script, the variable `MOSEC_INTERNAL_SERVICE` has this JSON, and the check prints "openapi".
 With `--placeholders` as the first argument, both replace missing packages, see `mosec._user_code.placeholders`.
 """
 
@@ -194,6 +195,7 @@ def _check_workers(argv: Sequence[str]) -> dict[str, Any]:
     parser.add_argument("--service", type=json.loads, metavar="JSON", help="script, stages and routes of a manifest")
     parser.add_argument("--dir", default=".")
     values = parser.parse_args(argv)
+    without_script = os.environ.pop("MOSEC_INTERNAL_SERVICE", None)
     directory = os.path.abspath(values.dir)
     if not os.path.isdir(directory):
         return error_result(f"there is no directory {directory}", expected="the directory of the pipeline's code")
@@ -209,8 +211,15 @@ def _check_workers(argv: Sequence[str]) -> dict[str, Any]:
         if not values.service:
             stand_in_for_script(reference.partition(":")[0])
         workers.append(check_worker(reference, names))
-    result = {"workers": workers, "warnings": [warning for worker in workers for warning in worker.pop("warnings", [])]}
-    if not values.service or any("error" in worker for worker in workers):
+    warnings = [warning for worker in workers for warning in worker.pop("warnings", [])]
+    result: dict[str, Any] = {"workers": workers, "warnings": warnings}
+    if not (values.service or without_script) or any("error" in worker for worker in workers):
+        return result
+    if without_script:
+        try:
+            result["openapi"] = _openapi_of_manifest(json.loads(without_script))
+        except Exception as error:  # types may run any code, and the pipeline also works without the document
+            result["warnings"].append(f"the OpenAPI document does not describe types: {_summary(error)}")
         return result
     return result | {"openapi": _openapi_of_manifest(values.service), "variables": variables}
 
@@ -236,7 +245,7 @@ def _run_script_of_manifest(directory: str, service: dict[str, Any]) -> dict[str
 
 
 def _openapi_of_manifest(service: dict[str, Any]) -> str:
-    """`service`: see `inspect_with_script` in mosectl/src/deploy/script.rs."""
+    """`service`: see `inspect_workers` in mosectl/src/deploy/script.rs."""
 
     def load(name: str, module: str, worker: str, max_batch_size: int) -> openapi.ManifestStage:
         return openapi.ManifestStage(name, source.load_worker_class(module, worker), max_batch_size)

@@ -102,12 +102,7 @@ function JsonEditor({ endpoint, draft, edit }: Props) {
         <p className="muted small">
           This route has no schema. To get a form, annotate the request of <code>forward</code> with a type of msgspec
           or pydantic.
-          {endpoint.isUndescribed && (
-            <>
-              {" "}
-              Then deploy the script, or name it as <code>script</code> in the manifest.
-            </>
-          )}
+          {endpoint.isUndescribed && " Then deploy the pipeline again."}
         </p>
       )}
     </>
