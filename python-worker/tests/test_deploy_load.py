@@ -20,7 +20,8 @@ PROBLEMS = {
     "later": ([MODEL | {"name": "first", "args": {"millis": 0}}, MODEL], "`replicas` to 2"),
     "small": ([MODEL | {"max_batch_size": 2}], "`max_batch_size` to"),
     "window": ([MODEL | {"max_batch_size": 32, "max_wait": "1s"}], "`batching` to adaptive"),
-    "slots": ([MODEL | {"worker": "timed:Remote", "max_concurrency": 2}], "`max_concurrency` to 8"),
+    "slots": ([MODEL | {"worker": "timed:Remote", "max_concurrency": 2}], "`max_concurrency` to 8, because"),
+    "blocked": ([MODEL | {"worker": "timed:Blocking", "max_concurrency": 2}], "Move them to `asyncio.to_thread`"),
     "callee": ([CALLER, MODEL], "`replicas` to 2"),
     "capped": ([MODEL | {"max_replicas": 1}], "`max_replicas` to 2"),
     "gpu": ([MODEL | {"gpus": 1}], "no node has room"),
@@ -82,6 +83,7 @@ def test_each_problem_is_named(cluster):
         for name in ["few", "small", "window", "slots"]:
             wait_for(cluster, name, counts_all_clients)
         assert wait_for(cluster, "healthy", counts_all_clients)["advice"] is None
+        cluster.wait_until(lambda: "time.sleep(" in cluster.mosectl("logs", "blocked"), "the blocking line")
         command = found["later"]["advice"]["command"]
         cluster.wait_until(lambda: command in cluster.mosectl("status"), "advice in the status")
         cluster.wait_until(lambda: command in cluster.mosectl("describe", "later"), "advice in the description")

@@ -25,6 +25,11 @@ class Remote(Model):
         return data
 
 
+class Blocking(Model):
+    async def forward(self, data: Any) -> Any:
+        return super().forward(data)
+
+
 class Caller(Worker):
     def __init__(self, model: Any) -> None:
         super().__init__()

@@ -35,6 +35,8 @@ const WORK: StageWork = StageWork {
     wait: 0.1,
     window: 0.0,
     queued: 0.1,
+    watched: 0.0,
+    blocked: 0.0,
 };
 
 fn rates(revision: Revision) -> RevisionRates {

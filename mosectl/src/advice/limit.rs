@@ -12,6 +12,8 @@ const MIN_WAITING_SHARE: f64 = 0.2;
 const MIN_WAITING_BATCHES: f64 = 2.0;
 /// Number of requests in one busy process from which most of their time is a wait for each other.
 const CROWD: f64 = 4.0;
+/// An event loop that is blocked for more than this share of the time cannot serve twice the requests.
+const MAX_BLOCKED: f64 = 0.5;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Limit {
@@ -21,6 +23,8 @@ pub(super) enum Limit {
     Process,
     /// Requests have a slot, but run one after another.
     Turns,
+    /// Calls that do not compute keep the event loop from running other requests.
+    Blocked,
     /// Callers wait for an engine that accepts all requests, so its queue is not visible.
     Engine,
     /// Batches wait for more requests.
@@ -69,6 +73,8 @@ pub(super) fn has_hidden_items(stage: &Stage<'_>) -> bool {
 fn own_limit(stage: &Stage<'_>, running: f64) -> Option<Limit> {
     if stage.ready == 0 {
         None
+    } else if is_blocked(stage) {
+        Some(Limit::Blocked)
     } else if stage.takes_turns && stage.running() >= 2.0 * f64::from(stage.ready) {
         Some(Limit::Turns)
     } else if is_saturated(stage) {
@@ -86,6 +92,13 @@ fn is_saturated(stage: &Stage<'_>) -> bool {
     let is_busy = stage.load.busy.is_some_and(|busy| busy >= FULL);
     (stage.fill() >= FULL && waiting >= (MIN_WAITING_SHARE * running).max(0.5))
         || (is_busy && waiting >= MIN_WAITING_BATCHES * running)
+}
+
+/// Threads do not help code that computes in Python, so the CPU time of the process does not count.
+fn is_blocked(stage: &Stage<'_>) -> bool {
+    let blocked = stage.blocked.unwrap_or(0.0);
+    let is_crowded = blocked >= FULL && stage.running() >= 2.0 * f64::from(stage.ready);
+    blocked - stage.cpus_per_replica().unwrap_or(0.0) > MAX_BLOCKED && (is_crowded || is_saturated(stage))
 }
 
 fn is_crowded(stage: &Stage<'_>) -> bool {

@@ -102,6 +102,10 @@ fn evidence(stage: &Stage<'_>, limit: Limit) -> String {
         }
         Limit::Process => format!("each process uses a whole CPU, for which {running:.0} requests compete"),
         Limit::Turns => format!("its {running:.0} requests take turns instead of running at the same time"),
+        Limit::Blocked => format!(
+            "calls block its event loop for {:.0}% of the time",
+            100.0 * stage.blocked.unwrap_or(0.0)
+        ),
         Limit::Engine => format!("its callers wait for {running:.0} requests inside the engine"),
         Limit::Window => {
             let [window, work] = [load.window_ms, load.work_ms].map(Option::unwrap_or_default);
@@ -143,8 +147,14 @@ fn explanation(stage: &Stage<'_>, remedy: Remedy) -> &'static str {
         Remedy::Concurrency(slots) if slots < stage.slots() => {
             " (`max_batch_size` for a StepWorker), so that autoscaling sees the load."
         }
+        Remedy::Concurrency(_) if stage.blocked.is_some() => {
+            ", because its event loop has time for more requests."
+        }
         Remedy::Concurrency(_) => {
             " (`max_batch_size` for a StepWorker). If the rate does not rise, do not raise it again: move calls that block the event loop to `asyncio.to_thread`, or add replicas."
+        }
+        Remedy::Unblock if stage.blocked.is_some() => {
+            "Move them to `asyncio.to_thread`, or use an async library. The log of the stage names the line."
         }
         Remedy::Unblock => {
             "Move calls that block the event loop to `asyncio.to_thread`. If there are none, add replicas, or speed up the service that it awaits."
@@ -175,7 +185,7 @@ fn alternative(stage: &Stage<'_>, remedy: Remedy) -> &'static str {
             | Remedy::AddNode
             | Remedy::AwaitAutoscaling
     );
-    if !needs_replicas || stage.spec.engine.is_some() {
+    if !needs_replicas || stage.spec.engine.is_some() || stage.blocked.is_some() {
         ""
     } else if limit::has_hidden_items(stage) {
         " If requests contain lists, a larger `max_batch_size` may also help."

@@ -32,7 +32,7 @@ pub(super) fn choose(stage: &Stage<'_>, limit: Limit, has_rollout: bool) -> Reme
     match limit {
         Limit::Window => Remedy::AdaptiveBatching,
         Limit::Engine => Remedy::DeclareCapacity,
-        Limit::Turns => Remedy::Unblock,
+        Limit::Turns | Limit::Blocked => Remedy::Unblock,
         _ if has_rollout => Remedy::FinishRollout,
         _ if stage.ready < stage.replicas && stage.room != Some(0) => Remedy::AwaitReplicas,
         // Autoscaling counts slots, so it sees this load only if there are fewer.
@@ -69,18 +69,19 @@ fn larger_batches(stage: &Stage<'_>) -> Option<Remedy> {
     (size > 1 && larger > size).then_some(Remedy::BatchSize(larger))
 }
 
-/// The value of an engine describes its capacity, and a worker with 1 may not be async.
+/// The value of an engine describes its capacity, and a worker with 1 is only known to be async if it reports its loop.
 fn more_concurrency(stage: &Stage<'_>) -> Option<Remedy> {
     let slots = stage
         .spec
         .max_concurrency
-        .filter(|&slots| slots > 1 && stage.spec.engine.is_none())?;
+        .filter(|&slots| (slots > 1 || stage.blocked.is_some()) && stage.spec.engine.is_none())?;
     let until_cpu_is_full = stage.cpus_per_replica().map_or(MAX_FACTOR, |cpus| 1.0 / cpus);
     let factor = stage
         .demand()
         .ceil()
         .max(2.0)
         .min(until_cpu_is_full)
+        .min(stage.blocked.map_or(MAX_FACTOR, |share| 1.0 / share))
         .min(MAX_FACTOR) as u32;
     let more = slots.saturating_mul(factor).min(MAX_CONCURRENCY);
     (more > slots && replicas_for_idle_cpus(stage) > 0).then_some(Remedy::Concurrency(more))

@@ -55,6 +55,8 @@ pub(crate) struct Stage<'a> {
     pub(crate) room: Option<u32>,
     /// Whether more requests in a replica are known to make each one slower, without raising the rate.
     pub(crate) takes_turns: bool,
+    /// Share of the time in which a task blocks the event loop of an async worker that has requests.
+    pub(crate) blocked: Option<f64>,
 }
 
 impl<'a> Stage<'a> {
@@ -68,6 +70,7 @@ impl<'a> Stage<'a> {
             idle_cpus: None,
             room: None,
             takes_turns: false,
+            blocked: None,
         }
     }
 

@@ -254,6 +254,28 @@ fn async_code_is_mentioned_only_for_workers_that_wait() {
     expect(&[stage(&concurrent, 8.0, 30.0)], "a", "block the event loop");
 }
 
+#[test]
+fn the_measured_event_loop_decides_the_advice_for_an_async_worker() {
+    for (slots, running, waiting, blocked, cpus, remedy) in [
+        (4, 8.0, 30.0, 0.0, 0.1, "Set `max_concurrency` to 16, because"),
+        (1, 2.0, 30.0, 0.0, 0.1, "Set `max_concurrency` to 4, because"),
+        (4, 8.0, 30.0, 0.4, 0.1, "Set `max_concurrency` to 8, because"),
+        (4, 8.0, 30.0, 0.7, 0.1, "Move them"),
+        (64, 8.0, 0.0, 1.0, 0.1, "Move them"),
+        (4, 8.0, 30.0, 1.0, 1.9, "Set `replicas` to 4."),
+        (4, 1.0, 0.0, 1.0, 0.1, "none"),
+    ] {
+        let spec = worker("a", |it| it.max_concurrency = Some(slots));
+        let stages = [Stage {
+            blocked: Some(blocked),
+            cpus: Some(cpus),
+            ..stage(&spec, running, waiting)
+        }];
+        let text = advise(&stages, CLUSTER).map_or("none".into(), |advice| advice.remedy);
+        assert!(text.starts_with(remedy) && !text.contains("If "), "{text}");
+    }
+}
+
 proptest! {
     /// A fixed number of clients uses a stage whose time does not depend on its load.
     #[test]

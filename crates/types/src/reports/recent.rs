@@ -38,6 +38,10 @@ pub struct StageWork {
     pub window: f64,
     /// Like `wait`, but from samples of the queue, so it includes requests that still wait or have expired.
     pub queued: f64,
+    /// Time in which the event loops of async workers had requests. Zero for other workers.
+    pub watched: f64,
+    /// The part of `watched` in which a task kept its event loop from running others.
+    pub blocked: f64,
 }
 
 impl StageWork {
@@ -53,6 +57,8 @@ impl StageWork {
             wait: combine(self.wait, other.wait),
             window: combine(self.window, other.window),
             queued: combine(self.queued, other.queued),
+            watched: combine(self.watched, other.watched),
+            blocked: combine(self.blocked, other.blocked),
         }
     }
 }

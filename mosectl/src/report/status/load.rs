@@ -77,6 +77,10 @@ impl RevisionReport {
                 cpus: replicas.map(|it| Some(f64::from(it.cpu_percent?) / 100.0)).sum(),
                 idle_cpus: measured.idle_cpus,
                 room: measured.room,
+                blocked: measured
+                    .work
+                    .filter(|work| work.watched > 0.0)
+                    .map(|work| f64::from(work.blocked / work.watched)),
                 ..Stage::new(spec, report.replicas, load)
             });
         }

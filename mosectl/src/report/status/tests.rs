@@ -477,6 +477,7 @@ fn the_load_is_shown_but_is_not_a_change() {
         wait: 3.0,
         window: 1.0,
         queued: 3.0,
+        ..Default::default()
     };
     let stages = [Some(work), None].map(|work| proto::StageLoad {
         work,

@@ -20,6 +20,7 @@ from typing import Any
 from mosec import _old_names, _traces
 from mosec._batching.forward import CLEAN_UP_SECONDS, with_context
 from mosec._independent.connection import Exchange, replace_process, serve_requests
+from mosec._independent.loop_time import LoopTime
 from mosec._independent.time_limit import TimeLimit
 from mosec._modes import debug
 from mosec._process.ending import exit_if_forked
@@ -88,13 +89,14 @@ class ConcurrentLoop:
             encoder.add(part)
         encoder.end()
 
-    async def serve(self, channel: Any) -> None:
+    async def serve(self, channel: Any, reports_loop_time: bool = False) -> None:
         """Serves requests until the node agent stops the worker."""
         self._channel = channel
         loop = asyncio.get_running_loop()
         self._limit.watch(lambda: self._fail_running_request(loop))
         if not debug.is_on():  # every breakpoint blocks the event loop
-            threading.Thread(target=self._log_blocking_calls, args=(loop,), daemon=True).start()
+            times = LoopTime(self._label, channel.report_loop_time if reports_loop_time else None)
+            threading.Thread(target=self._watch_loop, args=(loop, times), daemon=True).start()
         deadlines = asyncio.create_task(self._check_deadlines())
         try:
             await serve_requests(channel, self._worker, self._handle)
@@ -215,11 +217,15 @@ class ConcurrentLoop:
                     self._expire(call)
             await asyncio.sleep(self._max_block / _CHECKS_PER_BLOCK)
 
-    def _log_blocking_calls(self, loop: asyncio.AbstractEventLoop) -> None:
-        """Logs the line that blocks the event loop. Runs in a thread of its own."""
+    def _watch_loop(self, loop: asyncio.AbstractEventLoop, times: LoopTime) -> None:
+        """Samples the event loop, and logs the line that blocks it. Runs in a thread of its own."""
+        interval = self._max_block / _CHECKS_PER_BLOCK
         while True:
-            time.sleep(self._max_block / _CHECKS_PER_BLOCK)
+            time.sleep(interval)
             task = asyncio.current_task(loop)
+            place = None if task is None else _place(sys._current_frames().get(threading.main_thread().ident or 0))
+            if self._calls:
+                times.add(interval, place)
             if task is not None and self._blocker is None and time.monotonic() - self._checked_at > self._max_block:
                 self._blocker = task
                 call = self._calls.get(task)
@@ -227,7 +233,7 @@ class ConcurrentLoop:
                     "%s a blocking call delays %d other requests: move it to `asyncio.to_thread`, at %s",
                     self._label,
                     len(self._calls) - (task in self._calls),
-                    _place(sys._current_frames().get(threading.main_thread().ident or 0)),
+                    place,
                     extra={"request_id": call and call.exchange.context.request_id},
                 )
 

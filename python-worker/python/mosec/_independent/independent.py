@@ -73,7 +73,7 @@ def _run_async(channel: Any, worker_class: type[Worker], spec: dict[str, Any], s
         elif "calls" not in spec:  # the callees may still load their models
             lifecycle.warm_up(worker, lambda example: event_loop.run(loop.run_example(example)))
         install_signal_handlers(loop.on_alarm)
-        event_loop.run(loop.serve(channel))
+        event_loop.run(loop.serve(channel, spec.get("reports_loop_time", False)))
         lifecycle.close_worker(worker, event_loop.run)
 
 

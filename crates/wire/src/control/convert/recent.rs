@@ -72,6 +72,8 @@ impl From<StageWork> for proto::StageWork {
             wait: rates.wait as f32,
             window: rates.window as f32,
             queued: rates.queued as f32,
+            watched: rates.watched as f32,
+            blocked: rates.blocked as f32,
         }
     }
 }
@@ -86,6 +88,8 @@ impl From<proto::StageWork> for StageWork {
             wait: valid(message.wait).into(),
             window: valid(message.window).into(),
             queued: valid(message.queued).into(),
+            watched: valid(message.watched).into(),
+            blocked: valid(message.blocked).into(),
         }
     }
 }
@@ -137,6 +141,8 @@ mod tests {
             wait: 4.0,
             window: 5.0,
             queued: 6.0,
+            watched: 8.0,
+            blocked: 7.0,
         };
         let responses = ResponseRates {
             requests: 0.5,
