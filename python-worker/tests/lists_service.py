@@ -56,6 +56,7 @@ if __name__ == "__main__":
     server = Server()
     settings: Any = {"max_batch_size": 4, "timeout": int(os.environ.get("FORWARD_SECONDS", "60"))}
     settings["num"] = int(os.environ.get("WORKERS", "1"))
+    settings["max_requests"] = int(os.environ.get("MAX_REQUESTS", "0"))
     lists = Runtime(Lists, delivery=os.environ.get("DELIVERY", "retry"), **settings)
     routes = {"/first": [lists]}
     if "ONE_STAGE" not in os.environ:

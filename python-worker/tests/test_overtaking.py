@@ -2,9 +2,11 @@
 
 import contextlib
 import json
+import math
 import re
 import signal
 import time
+from concurrent.futures import ThreadPoolExecutor
 from http.client import HTTPConnection
 from pathlib import Path
 
@@ -120,6 +122,45 @@ def test_a_waiting_list_moves_to_a_worker_that_has_become_idle(tmp_path):
         second.finish()
         third.finish()
         assert first.groups() < third.groups() == ITEMS / 4
+
+
+def test_queries_overtake_until_a_lone_worker_is_replaced(tmp_path):
+    (tmp_path / "late").mkdir()
+    env = {"ONE_STAGE": 1, "MAX_REQUESTS": 2}
+    with Service(tmp_path, SCRIPT, env=env) as service, Lists(tmp_path, [service.url]) as first:
+        url = service.url + "/first"
+        calls = call(url, ["a"]) + call(url, ["b"])
+        service.wait_until(lambda: "is replaced after its lists" in service.output, "the limit")
+        with Lists(tmp_path / "late", [service.url], groups=0) as late:
+            for _ in range(3):
+                calls += call(url, ["query"])
+            assert calls == sorted(calls) and calls[-1] < first.finish()[-1]
+            assert late.finish()[0] == 1, "a later list does not delay the replacement"
+            assert first.groups() <= ITEMS / 4 + len(calls) and late.groups() == ITEMS / 4
+
+
+@pytest.mark.parametrize("nodes, names", [(2, "abcd"), (3, "abc")])
+def test_lists_of_one_batch_spread_over_nodes_and_queries_do_not(tmp_path, nodes, names):
+    for name in ("source", *names):
+        (tmp_path / name).mkdir()
+    (tmp_path / "source" / SCRIPT.name).write_text(SCRIPT.read_text())
+    # Only full batches start.
+    stage = {"name": "lists", "worker": "lists_service:Lists", "replicas": nodes, "max_batch_size": len(names)}
+    stages = [stage | {"timeout": "60s", "max_wait": "50s"}]
+    with Cluster() as cluster, contextlib.ExitStack() as stack:
+        cluster.start(agents=nodes)
+        cluster.deploy({"pipeline": "lists", "source": tmp_path / "source", "timeout": "60s", "stages": stages})
+        wait_until(lambda: read_metric(cluster.url, "mosec_dispatch_credits") == 2 * nodes, "the windows of all nodes")
+        lists = [stack.enter_context(Lists(tmp_path / name, [cluster.url], "/inference", groups=0)) for name in names]
+        wait_until(lambda: sum(each.groups() > 0 for each in lists) >= nodes, "a list on each node")
+        for name in names:
+            (tmp_path / name / "fast").touch()
+        calls = [each.finish() for each in lists]
+        assert [numbers[0] for numbers in calls].count(1) == nodes, "each worker has begun with another list"
+        assert max(map(max, calls)) == math.ceil(ITEMS / nodes), "the workers have equal shares"
+        threads = stack.enter_context(ThreadPoolExecutor(len(names)))
+        list(threads.map(call, [cluster.url + "/inference"] * len(names), [[str(tmp_path / "queries")]] * len(names)))
+        assert (tmp_path / "queries").read_text() == ".", "the queries share one call"
 
 
 def test_a_stop_waits_for_a_list_that_was_set_aside(tmp_path):

@@ -71,6 +71,7 @@ async fn agents_reject_batches_that_the_role_of_the_sender_does_not_allow() -> a
         let batch = Batch {
             number: 1,
             part: None,
+            is_movable: false,
             stage: StageKey {
                 revision,
                 stage: StageIndex(stage),

@@ -49,6 +49,11 @@ pub trait BatchOwner: Send + Sync {
         false
     }
 
+    /// Returns whether the target may return long lists, because another target may start them earlier (ADR 67).
+    fn is_movable(&self) -> bool {
+        false
+    }
+
     /// Identifies the link over which the batch has arrived. `None` if the queue is in this process.
     fn link(&self) -> Option<usize> {
         None

@@ -25,7 +25,7 @@
 //! | Bytes  | Name      | Meaning                                                                                 |
 //! |--------|-----------|-----------------------------------------------------------------------------------------|
 //! | 0..12  | payload   | region                                                                                  |
-//! | 12..16 | flags     | [`ITEM_INGRESS`], [`ITEM_EGRESS`], [`ITEM_ALONE`]                                       |
+//! | 12..16 | flags     | [`ITEM_INGRESS`], [`ITEM_EGRESS`], [`ITEM_ALONE`], [`ITEM_MOVABLE`], [`ITEM_LATE`]      |
 //! | 16..24 | deadline  | on the clock of [`crate::now_micros`]; zero: none. The agent may change it later        |
 //! | 24..32 | request   | ID of the request                                                                       |
 //! | 32..36 | cancelled | not zero if the response is no longer needed. The agent may set it later                |
@@ -45,6 +45,10 @@ pub const ITEM_INGRESS: u32 = 1;
 pub const ITEM_EGRESS: u32 = 2;
 /// Flag of an item that may have ended another worker. It shares no call of `forward` with other batches.
 pub const ITEM_ALONE: u32 = 4;
+/// Flag of an item that the worker may give back if it is a long list that would wait behind others.
+pub const ITEM_MOVABLE: u32 = 8;
+/// Flag of an item for a worker that is replaced after its earlier lists. A long list is left for the successor.
+pub const ITEM_LATE: u32 = 16;
 
 pub(crate) const DESCRIPTOR_BYTES: usize = 64;
 pub(crate) const ITEM_ENTRY_BYTES: usize = 48;

@@ -68,6 +68,7 @@ pub(crate) fn samples() -> Vec<Frame> {
         Frame::Batch(Batch {
             number: BATCH,
             part: None,
+            is_movable: false,
             stage: STAGE,
             items: items(),
         }),

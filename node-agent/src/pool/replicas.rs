@@ -22,6 +22,9 @@ impl Pool {
 
     /// Adds a worker that is ready.
     pub(crate) fn add_worker(self: &Arc<Self>, worker: Arc<Worker>) {
+        if !worker.has_connections() && self.spec.job_stages().contains(&self.stage.stage) {
+            worker.expect_long_batch();
+        }
         {
             let mut state = self.state.lock();
             // Workers should report only once that they are ready, but their messages are not trusted.
@@ -56,6 +59,12 @@ impl Pool {
     pub(crate) fn pause_worker(&self, worker: &Arc<Worker>) {
         self.remove_worker(worker);
         worker.return_credits();
+    }
+
+    /// Returns whether the stage has one replica, as far as this node knows.
+    pub(crate) fn has_one_replica(&self) -> bool {
+        let stage = self.spec.stage(self.stage.stage);
+        stage.is_some_and(|stage| stage.replicas <= 1) && self.state.lock().replicas.len() == 1
     }
 
     /// Permits the replacement of one worker at a time. If the node has several replicas, another one must be ready.

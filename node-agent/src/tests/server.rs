@@ -81,6 +81,7 @@ impl TestLink {
         self.send_frame(Frame::Batch(Batch {
             number: self.last_batch,
             part: None,
+            is_movable: false,
             stage,
             items: items.collect(),
         }));

@@ -179,7 +179,10 @@ impl Drop for IncomingBatch {
 }
 
 /// The upstream of a batch, as the owner of its requests.
-pub(super) struct RemoteOwner(pub(super) Arc<IncomingBatch>);
+pub(super) struct RemoteOwner {
+    pub(super) batch: Arc<IncomingBatch>,
+    pub(super) is_movable: bool,
+}
 
 impl BatchOwner for RemoteOwner {
     fn return_requests(&self, requests: Vec<Request>, cause: FailureCause) {
@@ -192,17 +195,23 @@ impl BatchOwner for RemoteOwner {
         }
     }
 
+    fn is_movable(&self) -> bool {
+        self.is_movable
+    }
+
     fn link(&self) -> Option<usize> {
-        Some(self.0.batches.link())
+        Some(self.batch.batches.link())
     }
 
     fn report_idle(&self) {
         // Frames without a body are never too large.
-        let _ = self.0.sender.send(Frame::Idle { stage: self.0.stage });
+        let _ = self.batch.sender.send(Frame::Idle {
+            stage: self.batch.stage,
+        });
     }
 
     fn return_credit(&self) {
-        let batch = &self.0;
+        let batch = &self.batch;
         let was_returned = batch.is_credit_returned.swap(true, Ordering::Relaxed);
         // The last response of a batch also returns its credit.
         let is_due = !was_returned && batch.unanswered.load(Ordering::Relaxed) > 0;

@@ -180,6 +180,7 @@ fn handle_batch(
         stage,
         items,
         part,
+        is_movable,
     } = batch;
     let now = Instant::now();
     let incoming = batches.add(number, stage, items.len(), sender.clone());
@@ -209,7 +210,10 @@ fn handle_batch(
         Some(pool) => PoolTarget(pool).send(DispatchedBatch {
             stage,
             requests,
-            owner: Arc::new(RemoteOwner(incoming)),
+            owner: Arc::new(RemoteOwner {
+                batch: incoming,
+                is_movable,
+            }),
             // Upstreams do not report how long they have waited for further requests.
             collected: None,
             part,

@@ -25,6 +25,8 @@ use crate::target::{BatchOwner, DispatchedBatch, Target};
 pub(crate) struct Link {
     node: NodeId,
     sender: FrameSender,
+    /// Whether the node can decode [`Batch::is_movable`].
+    moves_lists: bool,
     batches: Mutex<Batches>,
     cancelled_batches: IntCounter,
 }
@@ -57,6 +59,7 @@ impl Link {
     fn new(node: NodeId, sender: FrameSender, cancelled_batches: IntCounter) -> Self {
         Self {
             node,
+            moves_lists: sender.supports_parts(),
             sender,
             batches: Mutex::default(),
             cancelled_batches,
@@ -72,8 +75,8 @@ impl Link {
     fn on_responses(&self, number: u64, responses: Vec<ItemResponse>) {
         let now = Instant::now();
         let (mut answered, mut rejected, mut lost) = (Vec::new(), Vec::new(), Vec::new());
-        // Rejected requests that may have caused a worker of the node to fail. Each has to run alone.
-        let mut suspects = Vec::new();
+        // Rejected requests that may have caused a worker of the node to fail, and long lists. Each is sent alone.
+        let mut singles = Vec::new();
         let (owner, finished) = {
             let mut batches = self.batches.lock();
             let Some(batch) = batches.open.get_mut(&number) else {
@@ -112,9 +115,11 @@ impl Link {
                         }
                         answered.push((request, response.code, response.payload));
                     }
-                    Disposition::Rejected { losses } if losses > request.losses => {
+                    Disposition::Rejected { losses }
+                        if losses > request.losses || response.code == ErrorCode::QueueFull =>
+                    {
                         request.update_losses(losses);
-                        suspects.push(request);
+                        singles.push(request);
                     }
                     Disposition::Rejected { .. } => rejected.push(request),
                     Disposition::Lost { losses } => {
@@ -129,11 +134,11 @@ impl Link {
         for (request, code, payload) in answered {
             request.respond(code, Payload::Bytes(payload));
         }
-        let suspects = suspects
+        let singles = singles
             .into_iter()
             .map(|request| (vec![request], FailureCause::Rejected));
         let returned = [(rejected, FailureCause::Rejected), (lost, FailureCause::Worker)];
-        for (requests, cause) in returned.into_iter().chain(suspects) {
+        for (requests, cause) in returned.into_iter().chain(singles) {
             if !requests.is_empty() {
                 owner.return_requests(requests, cause);
             }
@@ -282,6 +287,7 @@ impl Target for Link {
             ..
         } = batch;
         let now = Instant::now();
+        let is_movable = self.moves_lists && owner.is_movable();
         let items = requests.iter().map(|request| item(request, now)).collect();
         let number = {
             let mut batches = self.batches.lock();
@@ -306,6 +312,7 @@ impl Target for Link {
             stage,
             items,
             part,
+            is_movable,
         });
         if let Err(error) = self.sender.send(frame) {
             // The batch is too large for any link, so another node is no alternative.

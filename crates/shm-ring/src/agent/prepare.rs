@@ -8,7 +8,7 @@ use crate::descriptor::{Body, ITEM_ENTRY_BYTES, ItemEntry, PAYLOAD_ALIGN, RESPON
 /// One item of a batch for a worker.
 #[derive(Debug, Clone, Copy)]
 pub struct RequestItem<'a> {
-    /// [`crate::ITEM_INGRESS`], [`crate::ITEM_EGRESS`], [`crate::ITEM_ALONE`].
+    /// [`crate::ITEM_INGRESS`] and the other flags of items.
     pub flags: u32,
     /// On the clock of [`crate::now_micros`]. Zero if there is no deadline.
     pub deadline_micros: u64,

@@ -25,6 +25,8 @@ pub struct Batch {
     pub items: Vec<Item>,
     /// Only set if the node has made an [`Offer`].
     pub part: Option<Part>,
+    /// Whether the node may return long lists that would wait behind others (ADR 67). Never set for a part.
+    pub is_movable: bool,
 }
 
 /// Marks requests that are sent early, so that the node can fill a batch with those of other upstreams (ADR 68).

@@ -133,6 +133,7 @@ pub(crate) fn batch(number: u64, payloads: impl IntoIterator<Item = Bytes>) -> F
     Frame::Batch(Batch {
         number,
         part: None,
+        is_movable: false,
         stage: stage(1),
         items: (1000..).zip(payloads).map(item).collect(),
     })

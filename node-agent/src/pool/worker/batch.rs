@@ -4,9 +4,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use mosec_dispatch::retry::FailureCause;
 use mosec_dispatch::{BatchOwner, Request};
 use mosec_telemetry::GaugeGuard;
-use mosec_types::{Span, SpanKind, StageIndex};
+use mosec_types::{ErrorCode, Span, SpanKind, StageIndex};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -37,6 +38,18 @@ pub(crate) struct QueuedRequest {
 }
 
 impl QueuedRequest {
+    /// Returns a long list. Its upstream sends it again alone, so that several lists can go to different nodes.
+    pub(super) fn give_back(self) {
+        if self.owner.link().is_some() {
+            // Links join the rejected requests of a batch, except for those with this code.
+            self.request
+                .return_to_sender(FailureCause::Rejected, ErrorCode::QueueFull);
+        } else {
+            self.owner
+                .return_requests(vec![self.request], FailureCause::Rejected);
+        }
+    }
+
     /// If the request is traced and has waited for a worker, adds this time. Called when the request leaves the queue.
     pub(crate) fn add_queue_span(&mut self, stage: StageIndex, now: Instant) {
         let request = &mut self.request;
@@ -91,11 +104,18 @@ pub(crate) struct WorkerBatch {
     /// Sum of the times of its requests in the queue of this node.
     pub(super) waited: Duration,
     pub(crate) turns: Turns,
+    /// Number of lists that the worker has left for another one.
+    pub(super) given_back: usize,
     /// Counts the batch until the worker has finished it. Its place may be in use for longer.
     pub(crate) _in_flight: GaugeGuard,
 }
 
 impl WorkerBatch {
+    /// Returns the number of requests that count as work of this worker.
+    pub(super) fn kept(&self) -> usize {
+        self.requests.len() - self.given_back
+    }
+
     /// Returns the batch's number and the position of each of its items.
     pub(super) fn item_ids(&self) -> impl Iterator<Item = (u64, u32)> {
         (0..).zip(&self.requests).map(|(item, _)| (self.number, item))

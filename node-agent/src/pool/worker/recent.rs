@@ -12,6 +12,15 @@ use super::turns::Turns;
 use crate::pool::Pool;
 
 impl Pool {
+    /// Adds the report of an async worker about its event loop.
+    pub(crate) fn record_loop_time(&self, watched_ms: u32, blocked_ms: u32) {
+        self.recent.lock().totals += StageWork {
+            watched: f64::from(watched_ms) / 1000.0,
+            blocked: f64::from(blocked_ms.min(watched_ms)) / 1000.0,
+            ..StageWork::default()
+        };
+    }
+
     /// Returns the rates of the stage on this node, or `None` if it is idle.
     pub(crate) fn sample_recent(&self, now: Instant) -> Option<StageWork> {
         let (mut queued, workers) = {
@@ -50,11 +59,11 @@ impl Worker {
 impl WorkerBatch {
     /// Records that the worker has finished this batch.
     pub(super) fn record_work(&self, round_trip: Duration, turns: Turns) {
-        let requests = self.requests.len() as f64;
+        let requests = self.kept() as f64;
         let in_ring = round_trip.saturating_sub(turns.time).as_secs_f64();
         self.place.pool.recent.lock().totals += StageWork {
             requests,
-            batches: 1.0,
+            batches: requests.min(1.0),
             busy: turns.share.as_secs_f64(),
             work: requests * turns.time.as_secs_f64(),
             wait: self.waited.as_secs_f64() + requests * in_ring,

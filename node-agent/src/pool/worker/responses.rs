@@ -75,6 +75,10 @@ impl Worker {
                 self.channel.set_deadline(response.batch, item.item, deadline);
             }
         }
+        let is_given_back =
+            |item: &ResponseItem| item.code == ErrorCode::Draining.to_wire() && pool.may_retry();
+        let given_back: Vec<_> = results.extract_if(.., |(_, item)| is_given_back(item)).collect();
+        batch.given_back += given_back.len();
         let running = state
             .running
             .map_or(round_trip, |running| running.runs_for(now_micros()));
@@ -85,16 +89,15 @@ impl Worker {
             place.take_back();
             state.batches[index].record_work(round_trip, turns);
             finished = state.batches.remove(index);
-            if let Some(batch) = finished.as_ref().filter(|_| state.warm_up.is_none()) {
+            if let Some(batch) = finished
+                .as_ref()
+                .filter(|batch| state.warm_up.is_none() && batch.kept() > 0)
+            {
                 // A list without results has moved to another worker.
                 if !is_list {
-                    pool.record_batch(batch.requests.len(), turns.share);
+                    pool.record_batch(batch.kept(), turns.share);
                 } else if let Some((last, _)) = results.last() {
-                    pool.record_list(
-                        batch.requests.len(),
-                        turns.share,
-                        last.request.is_live(Instant::now()),
-                    );
+                    pool.record_list(batch.kept(), turns.share, last.request.is_live(Instant::now()));
                 }
             }
             has_new_depth = self.record_end(&mut state, pool, &results, turns.share);
@@ -102,6 +105,9 @@ impl Worker {
         drop(state);
         if has_new_depth {
             pool.publish_window();
+        }
+        for (queued, _) in given_back {
+            queued.give_back();
         }
         for (queued, _) in &mut results {
             queued.add_worker_spans(pool.stage.stage, round_trip, running, turns.time);

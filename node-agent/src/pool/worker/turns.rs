@@ -15,7 +15,7 @@ use crate::pool::Pool;
 
 /// The worker looks at each of its requests between two groups, which should take well below a millisecond.
 const MAX_OPEN_REQUESTS: usize = 256;
-/// Lists cannot move to other nodes. If a stage has several replicas, each takes two batches, but at least this many requests.
+/// Lists move to other nodes only on arrival. If a stage has several replicas, each takes two batches, but at least this many requests.
 const MIN_OPEN_REQUESTS: usize = 32;
 /// A batch that has waited for less time is likely to begin while it is moved, and its first group would then run twice.
 const MIN_WAIT_BEFORE_MOVE: Duration = Duration::from_secs(1);
@@ -27,6 +27,8 @@ const ARENA_PARTS: usize = 16;
 pub(crate) struct OpenLimits {
     pub(crate) requests: usize,
     bytes: usize,
+    /// Estimated number of other nodes, at least one. The worker keeps its share of the lists of a batch.
+    other_nodes: usize,
 }
 
 impl OpenLimits {
@@ -40,9 +42,11 @@ impl OpenLimits {
         } else {
             MAX_OPEN_REQUESTS
         };
+        let nodes = (stage.replicas as usize).div_ceil(pool.state.lock().replicas.len().max(1));
         pool.may_retry().then_some(Self {
             requests: requests.min(pool.spec.capacity as usize),
             bytes: arena_bytes / ARENA_PARTS,
+            other_nodes: nodes.max(2) - 1,
         })
     }
 }
@@ -110,6 +114,20 @@ impl Worker {
     /// Returns whether the worker accepts batches, and has none.
     pub(crate) fn is_unused(&self) -> bool {
         self.used_places() + self.batches_aside() == 0 && self.has_free_place()
+    }
+
+    /// Returns whether a replacement has to wait for lists that the worker had when it became due. Meanwhile, the worker
+    /// serves short requests, and leaves further lists for its successor.
+    pub(crate) fn delays_replacement(&self, is_due: bool) -> bool {
+        let mut state = self.state.lock();
+        let was_due = state.first_late.is_some();
+        state.first_late = is_due.then_some(state.first_late.unwrap_or(state.next_number));
+        let mut lists = state.batches.iter().filter(|batch| batch.place.is_aside());
+        let delays = lists.any(|batch| state.first_late.is_some_and(|late| batch.number < late));
+        if delays && !was_due {
+            tracing::info!(replica = %self.replica, "worker has reached a limit, and is replaced after its lists");
+        }
+        delays
     }
 
     /// Takes back the oldest batch that has waited behind lists without a call of `forward`. The process skips it.

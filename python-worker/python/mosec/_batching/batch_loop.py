@@ -67,6 +67,8 @@ class BatchLoop:
         self.positions: Sequence[int] = ()
         # Set while groups run, because their items may belong to several batches.
         self.contexts: list[Context] | None = None
+        #: Duration of the latest group. `None` before the first one.
+        self.group_seconds: float | None = None
         self._started_at = 0.0
         self._is_forward_running = False
         # The positions that `forward` has got in the running batch, if it runs without groups.
@@ -84,8 +86,8 @@ class BatchLoop:
         token = current_request_ids.set(lambda: ",".join(self._current_ids(MAX_IDS)))
         try:
             if self._needs_groups:
-                limits = OpenLimits(open_limits["requests"], open_limits["bytes"]) if open_limits else None
-                self._run_grouped_batches(limits)
+                known = {name: value for name, value in (open_limits or {}).items() if name in OpenLimits._fields}
+                self._run_grouped_batches(OpenLimits(**known) if known else None)
             else:
                 self._run_batches()
         finally:
@@ -275,6 +277,10 @@ class BatchLoop:
 
     def context(self, batch: int, position: int) -> Context:
         return Context(self._channel.request_state(batch, position), self._header_names)
+
+    def may_give_back(self, flags: int) -> bool:
+        """Returns whether another worker can decode a request again. The codec for Redis reads its data only once."""
+        return self.may_repeat and bool(flags & INGRESS or self.worker.deserialize_ipc == self._default_deserialize_ipc)
 
     def decode_for_batch(self, flags: int, data: Any) -> Any:
         """Decodes a copy if a half of the batch may need the payload again, because user code may modify it."""

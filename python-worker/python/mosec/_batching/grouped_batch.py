@@ -39,7 +39,9 @@ class GroupedBatches:
         self._loop, self._channel, self._worker, self._max_size = loop, channel, loop.worker, max_size
         self._open = OpenBatches(channel, max_size, limits)
         self._queue = ItemQueue(max_size, self._worker.max_batch_cost or math.inf)
-        self._may_give_back = limits is not None
+        self._limits = limits
+        #: Groups of the newest batch that each other node gets.
+        self._moved_groups = 0.0
         #: Long lists that wait for the successor of this process. Their items are not in the queue.
         self._late: list[OpenRequest] = []
 
@@ -50,6 +52,7 @@ class GroupedBatches:
             for position, payload in payloads
         ]
         self._open.add(number, requests)
+        self._moved_groups = 0.0
         self._open.batches[number].seconds = ran_for or 0.0
         # After an error in a shared group, only a repetition shows which batch has caused it.
         if not self._loop.may_repeat or requests[0].flags & _ALONE:
@@ -112,11 +115,13 @@ class GroupedBatches:
     def _leave_for_other_worker(self, request: OpenRequest, costs: list[float]) -> bool:
         """Leaves a long list for another node or for the successor (ADR 67). Returns false if it runs here."""
         groups = self._queue.count_groups(len(costs), sum(costs))
-        may_leave = self._may_give_back and not request.has_started and self._loop.may_give_back(request.flags)
-        if groups <= _FEW_GROUPS or not may_leave:
+        may_leave = not request.has_started and self._loop.may_give_back(request.flags)
+        if groups <= _FEW_GROUPS or self._limits is None or not may_leave:
             return False
-        saved, seconds = min(groups, self._queue.groups_of_lists()), self._loop.group_seconds or math.inf
+        saved = min(groups, self._queue.groups_of_lists() - self._moved_groups)
+        seconds = self._loop.group_seconds or math.inf
         if request.flags & _MOVABLE and saved > _FEW_GROUPS and saved * seconds >= _MIN_SAVED_SECONDS:
+            self._moved_groups += groups / self._limits.other_nodes
             self._finish(request, _GIVEN_BACK)
         elif request.flags & _LATE:
             self._late.append(request)

@@ -55,6 +55,15 @@ class ItemQueue:
             is_short = len(items) <= self._max_size and total <= self._max_cost
             self._requests[key] = _Request(key[0], items, total, is_short)
 
+    def count_groups(self, items: int, cost: float) -> float:
+        """Estimates the number of groups for items with this total cost."""
+        return max(items / self._max_size, min(items, cost / self._max_cost))
+
+    def groups_of_lists(self) -> float:
+        """Estimates the number of groups that the unfinished lists still need."""
+        lists = (request for request in self._requests.values() if not request.is_short)
+        return sum(self.count_groups(len(request.items), request.cost) for request in lists)
+
     def discard(self, key: Key) -> None:
         self._requests.pop(key, None)
 

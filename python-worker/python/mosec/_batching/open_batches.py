@@ -23,6 +23,8 @@ class OpenLimits(NamedTuple):
 
     requests: int
     bytes: int
+    #: Number of nodes among which the lists that it gives back are divided.
+    other_nodes: int = 1
 
 
 @dataclass(slots=True)

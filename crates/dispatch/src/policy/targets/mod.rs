@@ -46,6 +46,9 @@ const RANKS: usize = 3;
 /// the same target, even if others are faster.
 const CHOICES_PER_PROBE: u32 = 64;
 
+/// Number of available targets, best rank first, that [`Targets::has_other_below`] looks at.
+const MAX_COMPARED: usize = 8;
+
 /// Targets of type `T`, with the batches that they have.
 pub(crate) struct Targets<T> {
     entries: FxHashMap<TargetId, Entry<T>>,
@@ -259,6 +262,12 @@ impl<T: Clone> Targets<T> {
         let (one, two) = (best[first], best[second]);
         let is_second_below = self.entries.get(&two)?.is_below(self.entries.get(&one)?);
         Some(if is_second_below { two } else { one })
+    }
+
+    /// Returns whether a target other than `id` is available and has fewer than `batches` in flight.
+    pub(crate) fn has_other_below(&self, id: TargetId, batches: usize) -> bool {
+        let mut best = self.available.iter().flatten().take(MAX_COMPARED);
+        self.entries.len() > 1 && best.any(|&other| other != id && self.load(other).in_flight < batches)
     }
 
     /// Picks the target for an affinity key. Returns `None` if the request would have to wait at each of them.

@@ -1,7 +1,7 @@
 //! Hot path. The header field that the ALPN name `mosec/2` adds to version 6.
 //!
 //! In a `Window`, it is the number of the offer. In a `Batch`, bit 15 marks a part, bit 14 makes it returnable, and
-//! the other bits are its waiting time.
+//! the other bits are its waiting time. Bit 14 alone marks a whole batch whose lists are movable.
 
 use super::{Frame, Kind};
 use crate::link::{Offer, Part};
@@ -11,6 +11,7 @@ const RETURNABLE: u16 = 1 << 14;
 
 pub(super) fn encode(frame: &Frame) -> u16 {
     match frame {
+        Frame::Batch(batch) if batch.is_movable => RETURNABLE,
         Frame::Batch(batch) => batch.part.map_or(0, |part| {
             PART | (RETURNABLE * u16::from(part.is_returnable)) | part.wait.min(Part::MAX_WAIT)
         }),
@@ -26,8 +27,12 @@ pub(super) fn encode(frame: &Frame) -> u16 {
 
 pub(super) fn is_valid(kind: Kind, field: u16) -> bool {
     field == 0
-        || (kind == Kind::Batch && part(field).is_some())
+        || (kind == Kind::Batch && (is_movable(field) || part(field).is_some()))
         || (kind == Kind::Window && offer(field).is_some())
+}
+
+pub(super) fn is_movable(field: u16) -> bool {
+    field == RETURNABLE
 }
 
 pub(super) fn part(field: u16) -> Option<Part> {

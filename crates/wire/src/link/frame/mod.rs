@@ -450,6 +450,7 @@ impl Header {
             stage: self.stage,
             items: decode_items(self.items, body, slices)?,
             part: extension::part(self.extension),
+            is_movable: extension::is_movable(self.extension),
         }))
     }
 }

@@ -77,6 +77,7 @@ fn frame() -> impl Strategy<Value = Frame> {
                 stage,
                 items,
                 part,
+                is_movable: part.is_none() && number % 2 == 0,
             })
         },
     );
@@ -249,6 +250,7 @@ fn request(headers: &'static [u8], payload: Bytes) -> Item {
 fn batch(items: Vec<Item>) -> Frame {
     Frame::Batch(Batch {
         part: None,
+        is_movable: false,
         number: 0x0807_0605_0403_0201,
         stage: StageKey {
             revision: Revision(9),

@@ -153,7 +153,7 @@ impl FrameSender {
         Ok(())
     }
 
-    /// Returns whether the peer can decode offers and parts. Releases up to 0.2.0 cannot.
+    /// Returns whether the peer can decode offers, parts and movable batches. Releases up to 0.2.0 cannot.
     pub fn supports_parts(&self) -> bool {
         self.quic.as_ref().is_none_or(|quic| {
             quic.handshake_data()
