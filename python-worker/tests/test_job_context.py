@@ -11,6 +11,7 @@ import numpy
 import pytest
 from jobs_service import Batched
 from kit import Cluster, Service, fetch, fetch_text, wait_until
+from kit.process import is_running
 
 from mosec import Context, Server, _progress
 from mosec.context import RequestState
@@ -76,10 +77,11 @@ def test_progress_continues_on_a_replica_that_drains(tmp_path):
         cluster.up("--data-dir=data")
         deploy = ("deploy", shutil.copy(SCRIPT, tmp_path), "--name=jobs")
         cluster.mosectl(*deploy)
+        idle = cluster.status()["pipelines"][0]["replicas"][1]["pid"]
         job = submit(cluster.url, "/inference", gate=tmp_path / "gate")
         wait_for(job, progress=0.25)
-        cluster.start_mosectl(*deploy, "--", "--second")
-        wait_until(lambda: '"state": "draining"' in json.dumps(cluster.status()), "the old replica drains")
+        cluster.mosectl(*deploy, "--", "--second")
+        wait_until(lambda: not is_running(idle), "the agent stops the old revision")
         (tmp_path / "gate.half").touch()
         wait_for(job, progress=0.5)
         (tmp_path / "gate").touch()

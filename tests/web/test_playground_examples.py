@@ -8,6 +8,7 @@ import struct
 
 import pytest
 from kit import ROOT, Cluster, wait_until
+from kit.process import is_running
 from pictures_playground import draw_receipt
 from playground_steps import MODELS_PYTHON, PLAYGROUND, ask, attach, example, play, record, result, send
 
@@ -86,10 +87,6 @@ def test_a_long_recording_is_transcribed_as_a_job_through_a_rollout(page, tmp_pa
     def progress():
         return page.run("return document.querySelector('progress')?.value ?? 0")
 
-    def states():
-        replicas = [each for revision in cluster.status()["pipelines"] for each in revision["replicas"]]
-        return {each["pid"]: each["state"] for each in replicas if each["stage"].startswith("Transcribe")}
-
     with Cluster(env={"OMP_NUM_THREADS": 1}) as cluster:
         cluster.up("--data-dir=data")
         deploy = ("deploy", ROOT / "examples/speech/server.py", "--name=speech", f"--python={MODELS_PYTHON}")
@@ -99,10 +96,10 @@ def test_a_long_recording_is_transcribed_as_a_job_through_a_rollout(page, tmp_pa
         page.click("Send")
         wait_until(progress, "the first segment")
         # The pause makes it certain that the job lasts longer than the update.
-        [worker] = states()
+        speaker, worker = (replica["pid"] for replica in cluster.status()["pipelines"][0]["replicas"])
         os.kill(worker, signal.SIGSTOP)
-        update = cluster.start_mosectl(*deploy, "--", "--capacity=99")
-        wait_until(lambda: states()[worker] == "draining", "the new revision serves", 110)
+        cluster.mosectl(*deploy, "--", "--capacity=99")
+        wait_until(lambda: not is_running(speaker), "the agent stops the old revision")
         page.driver.refresh()
         before = wait_until(progress, "the job after a reload")
         page.assert_accessible()
@@ -112,4 +109,3 @@ def test_a_long_recording_is_transcribed_as_a_job_through_a_rollout(page, tmp_pa
         text = json.loads(result(page))["text"].lower()
         assert text.count("weather is nice") > 45 and "your attention" in text[-100:]
         assert "Attempt" not in page.find("main").text
-        update.result()
