@@ -26,7 +26,7 @@ RAY_AUTOSCALING = {
     "downscale_delay_s": 60,  # as in the cluster
 }
 # Further requests wait in Ray's proxy, from which new replicas can take them.
-RAY_ONGOING_REQUESTS = 2
+RAY_ONGOING_REQUESTS = 3
 # All ports are free, because the benchmark has its own network namespace.
 CLUSTER_PORT = 8100
 RAY_PORT = 8200
@@ -59,8 +59,9 @@ class RayModel:
 @contextlib.contextmanager
 def start_ray() -> Iterator[Server]:
     prepare_for_ray()
-    cpus = keep_idle_processes(MAX_REPLICAS, "ray.serve")
+    cpus = keep_idle_processes(MAX_REPLICAS, f"ray.serve,{__name__}")
     os.environ.update(
+        PYTHONPATH=str(HERE),  # for these imports
         RAY_SERVE_PROXY_READY_CHECK_TIMEOUT_S="120",  # for the start on a small machine
         RAY_task_events_report_interval_ms="0",  # only the dashboard needs these events
     )

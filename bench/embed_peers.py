@@ -3,11 +3,11 @@
 import argparse
 import itertools
 import os
-import sys
+import site
 from typing import Any
 
 # The environment of MOSEC has no PyTorch.
-sys.path.append(os.environ["MODEL_PACKAGES"])
+site.addsitedir(os.environ["MODEL_PACKAGES"])
 from sentence_transformers import SentenceTransformer
 
 MODEL = "sentence-transformers/all-MiniLM-L6-v2"

@@ -42,6 +42,7 @@ class Results:
             return False
         for venv in venvs.values():
             text = text.replace(f"{venv}/bin/python", "this project")
+        text = re.sub(r"(?m)^\x1b.*\n", "", text)  # Ray's warnings
         # The report has its own headings.
         headings = re.compile(r"(?m)^#+ (.*)$")
         text = headings.sub(r"**\1**" if len(headings.findall(text)) > 1 else "", text).strip()
