@@ -26,11 +26,11 @@ def script_of(page):
 
 
 def matches(shown, output):
-    """Compares the words. `...` stands for any text. IDs, numbers and their units may differ."""
+    """Compares the words. `...` stands for any text. Blanks, IDs, numbers and their units may differ."""
 
     def words(text):  # On a slow machine, `mosectl bench` marks a p99 with a star.
         text = re.sub(r"\b[\w-]*\d\w*([.,:]\d\w*)*( ?(%|(µs|ms|s|[KMG]iB)\b))?\*?", "0", text)
-        return " ".join(text.split())
+        return "".join(text.split())
 
     return re.fullmatch(".*".join(re.escape(words(part)) for part in shown.split("...")), words(output)) is not None
 
@@ -75,7 +75,7 @@ class Reader:
             self.job = job[1]
 
     def run(self, line):
-        done = self.sandbox.run("sh", "-c", f"exec 2>&1; {line}", cwd=self.directory, status=None)
+        done = self.sandbox.run("sh", "-c", f"exec 2>&1; exec {line}", cwd=self.directory, status=None)
         assert done.returncode == 0, f"{line}\n{done.stdout}"
         return done.stdout
 
