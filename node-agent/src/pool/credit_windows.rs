@@ -65,6 +65,7 @@ struct StageWindow {
     is_for_agents: bool,
     /// Whether each credit is for a connection instead of a batch.
     has_connections: bool,
+    has_jobs: bool,
 }
 
 /// The windows that one upstream gets. Dropping this removes the upstream from those that share the windows.
@@ -93,6 +94,7 @@ impl Windows {
             has_connections: spec
                 .stage(key.stage)
                 .is_some_and(|stage| stage.max_concurrency.is_some()),
+            has_jobs: spec.has_jobs() && spec.job_stages().contains(&key.stage),
         };
         self.0
             .send_if_modified(|state| state.stages.insert(key, stage) != Some(stage));
@@ -166,6 +168,8 @@ impl State {
         let upstreams = self.upstream_count(stage);
         if stage.has_connections {
             credit::share_of_connections(stage.window, upstreams)
+        } else if stage.has_jobs {
+            credit::share_with_jobs(stage.window, upstreams)
         } else {
             credit::share(stage.window, upstreams)
         }

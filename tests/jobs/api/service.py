@@ -92,7 +92,7 @@ def serve() -> None:
     if "ALL_ROUTES" in os.environ:
         server.append_worker(Raw, route="/raw", jobs=True, public=True)
         server.append_worker(Raw, route="/plain")
-        server.append_worker(Sizes, route="/sizes", jobs=True, max_batch_size=4, max_wait_time=50)
+        server.append_worker(Sizes, route="/sizes", jobs=True, max_batch_size=4, max_wait_time=1000)
         server.append_worker(Yields, route="/yields", jobs=True, calls={"steered": steered})
         server.append_engine(ENGINE, models=["m", "alias"], jobs=True)
     server.run()

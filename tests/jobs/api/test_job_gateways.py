@@ -46,6 +46,22 @@ def test_store_is_opened_for_the_first_route_and_outlives_it(tmp_path: Path) -> 
         assert first.result(queued[0]).status == 200
 
 
+def test_only_runner_uses_all_replicas(tmp_path: Path) -> None:
+    with Cluster() as cluster:
+        cluster.start_member()
+        cluster.start_agent()
+        for number, runs in enumerate(("false", "true"), 1):
+            cluster.start_gateway(number, "--job-store=jobs.db", f"--run-jobs={runs}")
+        cluster.wait_until_ready()
+        cluster.deploy(pipeline({"name": "s", "worker": "service:Steered", "replicas": 3}, path="/steered", jobs=True))
+        client = Client(cluster.url)
+        jobs = [client.hold(tmp_path / name) for name in "abc"]
+        for name in "abc":
+            (tmp_path / name).touch()
+        assert [client.result(job).status for job in jobs] == [200] * 3
+        assert [read_metric(url, "mosec_gateway_job_attempts_total", False) for url in cluster.urls] == [0, 3]
+
+
 def test_job_outlasts_the_timeout_behind_a_worker_that_ignores_a_cancel(tmp_path: Path) -> None:
     with Service(tmp_path, SERVICE, "--timeout=300") as service:
         client = Client(service.url)

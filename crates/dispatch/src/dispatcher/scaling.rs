@@ -51,6 +51,11 @@ impl Dispatcher {
         total.in_flight + total.credits
     }
 
+    /// Returns how many further batches the targets accept now.
+    pub fn free_credits(&self) -> usize {
+        self.state.lock().targets.total().credits
+    }
+
     /// Returns the recent waits in this queue, if there were any.
     pub(crate) fn sample_recent(&self, now: Instant) -> Option<StageWork> {
         let mut state = self.state.lock();

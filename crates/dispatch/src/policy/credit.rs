@@ -97,6 +97,15 @@ pub fn share_of_connections(window: Window, upstreams: usize) -> Window {
     }
 }
 
+/// Like [`share`], but for a stage with jobs. An upstream may give each replica a batch, because it may run all jobs.
+pub fn share_with_jobs(window: Window, upstreams: usize) -> Window {
+    let share = share(window, upstreams);
+    Window {
+        limit: share.limit.max(window.replicas.min(window.limit)),
+        ..share
+    }
+}
+
 /// Estimates how long a batch ran, without the time that it waited behind other batches.
 ///
 /// `elapsed`: time from sending the batch until it was finished. `load`: the load of its target when it was sent.

@@ -30,10 +30,11 @@ pub(super) fn of(router: &Router, route: &Route, runners: usize) -> Option<Capac
         slots: slots.max()?,
         usable: match (stages.len(), route.has_connections) {
             (1, true) => first.max_in_flight(),
-            (1, false) => first.ready_replicas() * batch.min(queue),
+            (1, false) => first.ready_replicas().max(first.max_in_flight()) * batch.min(queue),
             // Jobs for a wider stage wait in the queue of the first, which clients need too.
             _ => first.ready_replicas() + queue / 2,
         },
+        credits: first.free_credits(),
         batch,
         queue,
         parallel: route

@@ -16,6 +16,8 @@ const AHEAD_TIME: Duration = Duration::from_millis(200);
 const MAX_AHEAD: u128 = 512;
 /// Time after a client's request during which no second round of jobs waits in front of the replicas.
 const CLIENT_MEMORY: Duration = Duration::from_secs(10);
+/// Extends this time to a number of attempts, because longer batches gain less from the round, and delay rare clients more.
+const CLIENT_MEMORY_ATTEMPTS: u32 = 2000;
 
 /// The capacity of a route, in requests.
 #[derive(Debug, Clone, Copy)]
@@ -24,6 +26,8 @@ pub(super) struct Capacity {
     pub(super) slots: usize,
     /// The slots that are ready and that this gateway may use.
     pub(super) usable: usize,
+    /// Further batches that the replicas accept now.
+    pub(super) credits: usize,
     /// Requests that should start together. At least 1.
     pub(super) batch: usize,
     /// Size of the queue of the first stage.
@@ -112,12 +116,23 @@ impl Pace {
         }
         let total = capacity.slots.min(capacity.parallel.unwrap_or(usize::MAX));
         let share = total.div_ceil(capacity.runners).next_multiple_of(capacity.batch);
-        let share = share.min(total).min(capacity.usable);
+        // A node returns the credit of a slow batch early, so `usable` may not include the running jobs.
+        let is_slow = self.ahead(capacity, share, now) == 0;
+        let by_credits = if is_slow {
+            held.running.total() + capacity.credits * capacity.batch.min(capacity.queue)
+        } else {
+            0
+        };
+        let share = share.min(total).min(capacity.usable.max(by_credits));
         let ahead = self.ahead(capacity, share, now);
         let has_second_round = ahead > 0
             && !capacity.has_connections
             && share * capacity.runners < 2 * total
-            && !is_within(self.last_client, CLIENT_MEMORY, now);
+            && !is_within(
+                self.last_client,
+                CLIENT_MEMORY.max(self.mean * CLIENT_MEMORY_ATTEMPTS),
+                now,
+            );
         let limit = share
             + if has_second_round {
                 share.min(capacity.queue / 2)
@@ -135,8 +150,14 @@ impl Pace {
         let free_for_lines = line_limit.saturating_sub(held.running.lines);
         let singles = held.ready.singles.min(free);
         let missing = (free + ahead).saturating_sub(held.ready.total());
-        // Few large claims cost less than many small ones. A slow store must not let results pile up.
-        let claim = if missing >= ahead / 4 && held.ended <= limit + ahead {
+        // A slow store must not let results pile up. They also count for `max_claimed`, and would cut the next batch.
+        let max_ended = if ahead == 0 && capacity.batch > 1 {
+            0
+        } else {
+            limit + ahead
+        };
+        // Few large claims cost less than many small ones.
+        let claim = if missing >= ahead / 4 && held.ended <= max_ended {
             missing
         } else {
             0
@@ -182,6 +203,7 @@ mod tests {
         Capacity {
             slots: replicas * batch,
             usable: usize::MAX,
+            credits: 0,
             batch,
             queue: 1024,
             parallel: None,
@@ -243,6 +265,23 @@ mod tests {
     }
 
     #[test]
+    fn a_batch_of_long_jobs_is_claimed_after_the_last_one_is_stored() {
+        let claims = |ended| {
+            Pace::default()
+                .decide(
+                    &capacity(1, 4),
+                    Held {
+                        ended,
+                        ..Held::default()
+                    },
+                    Instant::now(),
+                )
+                .claim
+        };
+        assert_eq!([1, 0].map(claims), [0, 4]);
+    }
+
+    #[test]
     fn bulk_work_leaves_a_quarter_of_the_connections_to_single_jobs_and_clients() {
         let engine = Capacity {
             has_connections: true,
@@ -260,6 +299,7 @@ mod tests {
             let mut below = |end: usize| random.random_range(0..end);
             let capacity = Capacity {
                 usable: 1 + below(40),
+                credits: below(3),
                 queue: 1 + below(40),
                 parallel: (below(3) == 0).then(|| 1 + below(9)),
                 has_connections: below(2) == 0,

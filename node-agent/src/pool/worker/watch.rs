@@ -62,6 +62,11 @@ impl Worker {
         true
     }
 
+    /// Prefetches nothing behind the next batch, which may be a job of an hour.
+    pub(crate) fn expect_long_batch(&self) {
+        self.depth.fetch_min(1, Ordering::Relaxed);
+    }
+
     /// Returns whether the running batch takes so much longer than usual that no request should wait for the worker.
     pub(crate) fn is_stuck(&self, now_micros: u64) -> bool {
         self.state.lock().is_stuck(now_micros)
