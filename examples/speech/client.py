@@ -36,7 +36,7 @@ def run_job(url: str, file: Path) -> None:
         print(f"{job['status']} {job['progress'] or 0:.0%}", end="\r", file=sys.stderr)
         time.sleep(0.5)
     print(f"{job['status']:12}", file=sys.stderr)
-    print(get(f"{location}/result")["text"])
+    print(client.get(f"{location}/result", cast_to=object)["text"])
 
 
 def main() -> int:
