@@ -28,6 +28,6 @@ class Embed(Worker):
 
 if __name__ == "__main__":
     server = Server()
-    worker = {"echo": Echo, "embed": Embed}[os.environ["WORKER"]]
-    server.append_worker(worker, max_batch_size=int(os.environ["BATCH_SIZE"]), jobs=True)
+    workers: dict[str, type[Worker]] = {"echo": Echo, "embed": Embed}
+    server.append_worker(workers[os.environ["WORKER"]], max_batch_size=int(os.environ["BATCH_SIZE"]), jobs=True)
     server.run()

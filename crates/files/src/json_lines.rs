@@ -150,10 +150,13 @@ pub fn fields(json: &str) -> Option<BTreeMap<String, &RawValue>> {
     serde_json::from_str(json).ok()
 }
 
-/// Removes the line ends from valid JSON, which has them only between its tokens.
+/// Removes line ends and indentation from valid JSON, which has line ends only between its tokens.
 pub fn on_one_line(json: &str) -> String {
     match memchr::memchr2(b'\n', b'\r', json.as_bytes()) {
-        Some(_) => json.replace(['\n', '\r'], ""),
+        Some(_) => json
+            .lines()
+            .flat_map(|line| line.trim_ascii().split('\r'))
+            .collect(),
         None => json.to_owned(),
     }
 }
@@ -189,6 +192,11 @@ mod tests {
 
     fn parse(file: &[u8]) -> Result<Vec<Record>, ReadError> {
         Reader::new(Box::new(file)).collect()
+    }
+
+    #[test]
+    fn indentation_is_removed_but_not_the_spaces_in_strings() {
+        assert_eq!(on_one_line("[\r\n  \" a \",\n  1.0\r]\n"), "[\" a \",1.0]");
     }
 
     #[test]

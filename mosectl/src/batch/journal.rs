@@ -1,4 +1,4 @@
-//! The directory `OUTPUT.partial`, from which an interrupted command continues.
+//! The directory `RESULTS.partial`, from which an interrupted command continues.
 //!
 //! Results are synced before the state counts them, and anything after the counted bytes is dropped. So the process
 //! may be killed at any time, and needs no signal handler.

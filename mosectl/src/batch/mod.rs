@@ -13,6 +13,7 @@ mod transfer;
 use std::path::Path;
 
 use anyhow::{Context as _, anyhow};
+use serde_json::json;
 
 pub(crate) use self::api::Api;
 use self::api::ApiError;
@@ -21,9 +22,9 @@ use self::input::Input;
 use self::journal::{Journal, Written};
 use self::transfer::Transfer;
 use crate::failure::{Exit, Failure, Result};
-use crate::terminal;
+use crate::options::Output;
 
-pub(crate) async fn run(api: &Api, path: &Path, output: &Path) -> Result {
+pub(crate) async fn run(api: &Api, path: &Path, output: &Path, format: Output) -> Result {
     journal::ensure_absent(output)?;
     let input = Input::open(path).with_context(|| format!("cannot read {}", path.display()))?;
     let mut journal = open_journal(api, output)?;
@@ -46,10 +47,10 @@ pub(crate) async fn run(api: &Api, path: &Path, output: &Path) -> Result {
         false => format!("continuing from {}", journal.dir.display()),
     });
     Transfer::new(api, &mut journal, input, bar).run().await?;
-    report(journal.publish(output)?, output)
+    report(journal.publish(output)?, output, format)
 }
 
-pub(crate) async fn cancel(api: &Api, output: &Path) -> Result {
+pub(crate) async fn cancel(api: &Api, output: &Path, format: Output) -> Result {
     let mut journal = open_journal(api, output)?;
     if journal.state.parts.is_empty() {
         return Err(anyhow!(
@@ -61,10 +62,10 @@ pub(crate) async fn cancel(api: &Api, output: &Path) -> Result {
     check_server(api).await?;
     transfer::withdraw(api, &mut journal).await?;
     journal.state.parts.clear();
-    Ok(terminal::print(&format!(
-        "cancelled the work for {}\n",
-        output.display()
-    ))?)
+    format.print(
+        &json!({"cancelled": true}),
+        &format!("cancelled the work for {}\n", output.display()),
+    )
 }
 
 fn open_journal(api: &Api, output: &Path) -> Result<Journal> {
@@ -111,9 +112,10 @@ async fn check_server(api: &Api) -> Result {
     Err(Failure::new(exit, error).hint(hint))
 }
 
-fn report(written: Written, output: &Path) -> Result {
+fn report(written: Written, output: &Path, format: Output) -> Result {
     let (total, output) = (lines(written.lines), output.display());
-    terminal::print(&format!("wrote {total} to {output}\n"))?;
+    let counts = json!({"lines": written.lines, "failed": written.failed});
+    format.print(&counts, &format!("wrote {total} to {output}\n"))?;
     let Some(first) = written.first_failure else {
         return Ok(());
     };

@@ -4,6 +4,7 @@ use std::path::PathBuf;
 
 use crate::batch::{self, Api};
 use crate::failure::{Failure, Result};
+use crate::options::Output;
 use crate::options::http::{HttpArgs, parse_url};
 use crate::options::stdio::is_stdio;
 
@@ -19,23 +20,25 @@ pub(crate) struct Args {
     url: String,
     /// File with the JSON body of a request on each line, or - for standard input.
     input: PathBuf,
-    /// File for the results, which must not exist. Until it is complete, the directory OUTPUT.partial has the progress.
-    output: PathBuf,
+    /// File for the results, which must not exist. Until it is complete, the directory RESULTS.partial has the progress.
+    results: PathBuf,
     /// Cancel the work of an interrupted command, and delete its progress.
     #[arg(long)]
     cancel: bool,
+    #[arg(short, long, value_enum, default_value_t)]
+    output: Output,
     #[command(flatten)]
     http: HttpArgs,
 }
 
 pub(crate) async fn run(args: Args) -> Result {
     let url = parse_url(&args.url).map_err(Failure::usage)?;
-    if is_stdio(&args.output) || args.output.to_string_lossy().ends_with('/') {
-        return Err(Failure::usage("OUTPUT must name a file, such as results.jsonl"));
+    if is_stdio(&args.results) || args.results.to_string_lossy().ends_with('/') {
+        return Err(Failure::usage("RESULTS must name a file, such as results.jsonl"));
     }
     let api = Api::new(args.http.client()?, url, args.http.headers("mosectl-batch")?);
     match args.cancel {
-        true => batch::cancel(&api, &args.output).await,
-        false => batch::run(&api, &args.input, &args.output).await,
+        true => batch::cancel(&api, &args.results, args.output).await,
+        false => batch::run(&api, &args.input, &args.results, args.output).await,
     }
 }

@@ -35,7 +35,8 @@ def read(box: Sandbox) -> list[Any]:
 
 def test_results_and_errors_are_in_the_order_of_the_input(box: Sandbox, url: str) -> None:
     text = '\ufeff{"z": 1.10, "a": 18446744073709551617}\r\n\r\n"fail"\r\nnull\r\n"binary"\r\n{"error": 1}'
-    ended = box.run("mosectl", "batch", f"{url}?a=1", "-", "out", input=text, status=5)
+    ended = box.run("mosectl", "batch", f"{url}?a=1", "-", "out", "-ojson", input=text, status=5)
+    assert json.loads(ended.stdout) == {"lines": 5, "failed": 2}
     assert "2 of 5 lines failed, first line 3" in ended.stderr and "\x1b" not in ended.stderr
     assert "already exists" in box.run("mosectl", "batch", url, "-", "out", input="1", status=1).stderr
     lines = read(box)
@@ -58,7 +59,8 @@ def test_mistakes_are_named_and_leave_no_files(box: Sandbox, url: str) -> None:
 def test_a_changed_input_needs_a_cancel(box: Sandbox, url: str) -> None:
     gate, command = box.directory / "gate", ("mosectl", "batch", url, "in", "out")
     write(box, [{"gate": str(gate)}])
-    first = box.start_command(*command)
+    # A shell lets its background jobs ignore the signal.
+    first = box.start_command(*command, preexec_fn=lambda: signal.signal(signal.SIGINT, signal.SIG_DFL))
     first.wait_until(gate.with_suffix(".reached").exists, "the first line")
     assert "another `mosectl batch`" in box.run(*command, status=1).stderr
     assert first.stop(signal.SIGINT) == -signal.SIGINT

@@ -6,6 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use mosec_jobs::bulk::Pump;
 use mosec_jobs::{Error, Store};
+use tokio::sync::Notify;
 
 use crate::http::response::X_REQUEST_ID;
 use crate::jobs::{failure, message};
@@ -17,15 +18,20 @@ const LONG_PAUSE: Duration = Duration::from_secs(1);
 
 /// Runs until it is dropped.
 pub(in crate::jobs) async fn run(shared: Arc<Shared>, store: Store) {
+    let validated = Notify::new();
     let validate = async {
         loop {
-            pause(&shared, validate_next(&store).await).await;
+            pause(&shared, validate_next(&store, &validated).await).await;
         }
     };
     let pump = async {
         let mut pump = Pump::new(store.clone(), request_id);
         loop {
-            pause(&shared, pump.turn().await).await;
+            let result = pump.turn().await;
+            tokio::select! {
+                () = pause(&shared, result) => {}
+                () = validated.notified() => {}
+            }
         }
     };
     let clean_up = async {
@@ -41,11 +47,12 @@ pub(in crate::jobs) async fn run(shared: Arc<Shared>, store: Store) {
     let ((), (), ()) = tokio::join!(validate, pump, clean_up);
 }
 
-async fn validate_next(store: &Store) -> Result<Duration, Error> {
+async fn validate_next(store: &Store, validated: &Notify) -> Result<Duration, Error> {
     let Some(batch) = store.next_new_batch().await? else {
         return Ok(NEW_BATCH_PAUSE);
     };
     store.validate_batch(&batch).await?;
+    validated.notify_one();
     Ok(Duration::ZERO)
 }
 
