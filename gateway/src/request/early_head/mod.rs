@@ -72,7 +72,9 @@ impl EarlyHead {
                 return response;
             }
             if let Some((_, body)) = self.waiting.0.lock().take() {
-                let openapi = self.route.pipeline.openapi.as_deref();
+                // Manifests without a script have not always had a document, and their clients keep getting real statuses.
+                let spec = &self.route.pipeline;
+                let openapi = spec.source.main.as_ref().and(spec.openapi.as_deref());
                 break self.route.is_streaming || expects_events(self.hint, &body, openapi);
             }
             pause = KEEP_ALIVE_INTERVAL;
