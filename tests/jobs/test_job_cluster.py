@@ -127,6 +127,7 @@ def test_job_finishes_on_its_revision_after_an_update(cluster: Cluster, is_slow:
     job = HeldJob(cluster)
     job.wait_until_started()
     deploy("new")
+    cluster.wait_until(lambda: "stopping workers on agent-1" in cluster.mosectl("status"), "a note on the old worker")
     if is_slow:
         outlast_ordinary_requests()
     assert [json.loads(each.finish())["version"] for each in (job, HeldJob(cluster))] == ["old", "new"]

@@ -3,11 +3,12 @@
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
 
+use mosec_types::text::list_some;
 use mosec_types::{PipelineSpec, StageIndex};
 use mosec_wire::control::proto;
 use serde::Serialize;
 
-use super::RevisionReport;
+use super::{Report, RevisionReport};
 use crate::report::format::{dash, new_table};
 use crate::terminal::sanitize;
 
@@ -65,5 +66,24 @@ pub(crate) fn append_jobs(text: &mut String, revisions: &[RevisionReport]) {
     }
     for problem in BTreeSet::from_iter(revisions.iter().filter_map(|it| it.job_problem.as_ref())) {
         let _ = writeln!(text, "\nwarning: {problem}");
+    }
+}
+
+/// Names the nodes with stopping workers. These are in no table, although a job may keep one for an hour.
+pub(super) fn append_stopping_workers(text: &mut String, report: &Report) {
+    let nodes = Vec::from_iter(
+        report
+            .nodes
+            .iter()
+            .filter(|it| it.leaving > 0)
+            .map(|it| it.name.clone()),
+    );
+    let mut backlogs = report.pipelines.iter().flat_map(|it| &it.jobs);
+    if !nodes.is_empty() && backlogs.any(|it| it.running > 0) {
+        let nodes = list_some(&nodes);
+        let _ = writeln!(
+            text,
+            "\nnote: stopping workers on {nodes} keep their resources until their jobs and requests end"
+        );
     }
 }

@@ -8,7 +8,7 @@ use mosec_types::StartPhase;
 use mosec_types::text::list_some;
 use mosec_types::topology::Activity;
 
-use super::jobs::append_jobs;
+use super::jobs::{append_jobs, append_stopping_workers};
 use super::load_table::append_load;
 use super::templates::template_table;
 use super::{Report, RevisionReport, scaling};
@@ -38,6 +38,7 @@ pub(crate) fn render(report: &Report) -> String {
     append_section(&mut text, gateway_table(report), "");
     append_section(&mut text, member_table(report), "");
     append_jobs(&mut text, &report.pipelines);
+    append_stopping_workers(&mut text, report);
     append_load(&mut text, &report.pipelines);
     append_outdated(&mut text, report);
     for warning in report
