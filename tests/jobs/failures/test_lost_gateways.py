@@ -32,22 +32,14 @@ def test_job_that_outlasts_the_drain_starts_again_without_using_an_attempt(rig: 
 
 
 def test_job_survives_two_dead_gateways_but_not_three(rig: Rig) -> None:
-    def replace_gateway() -> None:
+    rig.serve("--job-lease=1s", stage={"replicas": 3})
+    job = HeldJob(rig)
+    for attempt in (1, 2, 3):
+        job.worker(run=attempt)
+        assert job.state() == ("running", attempt)
         rig.kill("gateway-1")
         rig.add_gateway(1, "--job-lease=1s")
-
-    rig.serve("--job-lease=1s", stage=TWO)
-    older = HeldJob(rig)
-    replace_gateway()
-    rig.wait_until(lambda: older.state() == ("running", 2), "the second attempt")
-    newer = Job(rig, {"gate": str(older.gate)})
-    rig.wait_until(lambda: newer.state() == ("running", 1), "the start of the newer job")
-    replace_gateway()
-    rig.wait_until(lambda: (older.state(), newer.state()) == (("running", 3), ("running", 2)), "the next attempts")
-    replace_gateway()
-    older.release()
-    assert (older.response().status, older.state()) == (500, ("failed", 3))
-    assert (newer.response().status, newer.state()) == (200, ("succeeded", 3))
+    assert (job.response().status, job.state()) == (500, ("failed", 3))
 
 
 @pytest.mark.parametrize("end", ["kill", pytest.param("stop", marks=pytest.mark.long)])

@@ -20,7 +20,7 @@ def test_job_stays_on_its_replica_through_an_update_a_drain_and_a_short_pause(ri
     rig.start_agent(2)
     rig.wait_until_ready()
     drain = rig.start_mosectl("node", "drain", "agent-1")
-    rig.wait_until(lambda: "replica is ready" in rig.daemons["agent-2"].output, "the replacement")
+    rig.wait_until(lambda: "worker is ready" in rig.daemons["agent-2"].output, "the replacement")
     assert job.finish() == (1, 1)
     drain.result()
 
@@ -35,7 +35,7 @@ def test_stopping_agent_finishes_its_job(rig: Rig) -> None:
         agent.result()
 
 
-@pytest.mark.parametrize("delivery", ["at_least_once", "at_most_once"])
+@pytest.mark.parametrize("delivery", ["retry", "at_most_once"])
 def test_job_starts_again_after_the_loss_of_its_worker_or_agent_if_it_may(rig: Rig, delivery: str) -> None:
     def check(job: HeldJob) -> None:
         if delivery == "at_most_once":

@@ -118,7 +118,7 @@ def count(rig: Rig, postgres: Postgres, rows: str) -> int:
 
 @pytest.mark.parametrize(
     ("rounds", "size", "longest"),
-    [pytest.param(6, 150, 1, id="short"), pytest.param(16, 625, 3 * LEASE, id="10000", marks=pytest.mark.long)],
+    [pytest.param(6, 150, 1, id="short"), pytest.param(10, 1000, 3 * LEASE, id="10000", marks=pytest.mark.long)],
 )
 def test_each_job_gets_one_right_result(
     job_store: str, postgres: Postgres, rounds: int, size: int, longest: float

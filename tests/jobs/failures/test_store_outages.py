@@ -33,6 +33,7 @@ def test_outage_does_not_count_against_a_lease(rig: Rig, postgres: Postgres) -> 
     rig.serve("--job-lease=6s", stage={"replicas": 2})
     job = HeldJob(rig)
     rig.add_gateway(2)
+    assert job.state() == ("running", 1)
     with rig.locked() if rig.is_sqlite else postgres.paused():
         # Together, these wait for twice the lease.
         assert [rig.post({}).status for _ in range(3)] == [503] * 3

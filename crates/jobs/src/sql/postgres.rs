@@ -22,7 +22,7 @@ const BEGIN: &str = "BEGIN ISOLATION LEVEL READ COMMITTED;
 const LOCK: &str = "SELECT pg_advisory_xact_lock(1836020581), CASE current_setting('synchronous_commit')
     WHEN 'off' THEN set_config('synchronous_commit', 'on', true) END";
 /// A gateway that pauses in the middle of a large message does not count as idle, so it must be disconnected.
-const END_STALLED_WRITER: &str = "ROLLBACK; SELECT pg_terminate_backend(pid) FROM pg_locks JOIN pg_stat_activity USING (pid)
+const END_STALLED_WRITER: &str = "SELECT pg_terminate_backend(pid) FROM pg_locks JOIN pg_stat_activity USING (pid)
     WHERE locktype = 'advisory' AND (classid, objid, objsubid) = (0, 1836020581, 1) AND granted
     AND datname = current_database() AND wait_event_type = 'Client' AND query_start < now() - interval '20 seconds'";
 
@@ -46,10 +46,10 @@ impl Postgres {
             config.connect_timeout(std::time::Duration::from_secs(2));
         }
         let (client, connection) = config.connect(MakeRustlsConnect::new(tls)).await?;
-        Ok(Self {
-            client,
-            _task: AbortOnDropHandle::new(tokio::spawn(connection)),
-        })
+        let _task = AbortOnDropHandle::new(tokio::spawn(connection));
+        // A gateway that did not get the lock reconnects. Its user may lack the right for this statement.
+        let _ = client.batch_execute(END_STALLED_WRITER).await;
+        Ok(Self { client, _task })
     }
 
     pub(super) fn is_closed(&self) -> bool {
@@ -59,12 +59,6 @@ impl Postgres {
     /// Takes the lock for writes, and returns the time.
     pub(super) async fn begin(&self) -> Result<i64> {
         let answer = self.client.simple_query(&format!("{BEGIN}; {LOCK}; {NOW}")).await;
-        if answer
-            .as_ref()
-            .is_err_and(|error| error.code() == Some(&SqlState::LOCK_NOT_AVAILABLE))
-        {
-            self.run(END_STALLED_WRITER).await?;
-        }
         let now = answer?.iter().rev().find_map(|message| match message {
             SimpleQueryMessage::Row(row) => row.get(0)?.parse().ok(),
             _ => None,

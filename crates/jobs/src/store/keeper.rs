@@ -1,4 +1,4 @@
-//! The task that renews this gateway's lease, takes over from others, and removes old jobs. An idle store gets no writes.
+//! The task that renews this gateway's lease, takes over from others, and removes old jobs.
 
 use std::collections::HashSet;
 use std::sync::Arc;
