@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::raft::election::LeaderContact;
 use crate::raft::handle::RaftHandle;
+use crate::raft::leader_contact::LeaderContact;
 use crate::raft::recovery::Recovery;
 
 /// How long a member may be without a leader before it counts as unhealthy. With the default heartbeat, a failed leader

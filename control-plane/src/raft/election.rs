@@ -21,13 +21,12 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use openraft::raft::{VoteRequest, VoteResponse};
 use openraft::{BasicNode, Membership, ServerState};
-use parking_lot::Mutex;
 use tokio::time::{Instant, MissedTickBehavior};
 use tokio_util::sync::CancellationToken;
 
-use super::{MemberId, Raft, Vote};
+use super::MemberId;
+use super::leader_contact::VoteRejection;
 use crate::raft::transport::inbox::Inbox;
 
 /// Delays between campaigns. All are multiples of the heartbeat interval, so that one setting scales them.
@@ -114,15 +113,6 @@ struct ElectionInput {
     now: Instant,
 }
 
-/// Why another member rejected a vote request. Ordered by increasing priority.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum VoteRejection {
-    /// The other member has voted in a later term, or for a higher member number in the same term.
-    LaterVote,
-    /// The other member's log is more up to date: its last log id is higher.
-    MoreRecentLog,
-}
-
 /// Decides when to campaign. Does no I/O.
 #[derive(Debug)]
 struct ElectionTimer {
@@ -189,89 +179,6 @@ impl ElectionTimer {
     }
 }
 
-/// Records when a leader last sent a message, when this member last voted for another member, and why others rejected
-/// this member's vote requests.
-#[derive(Debug)]
-pub struct LeaderContact {
-    /// When a leader last sent a message, or this member last voted for another member.
-    last_contact: Mutex<Instant>,
-    /// When a leader last sent a message, or when this member was last the leader itself.
-    last_leader: Mutex<Option<Instant>>,
-    rejection: Mutex<Option<VoteRejection>>,
-}
-
-impl Default for LeaderContact {
-    fn default() -> Self {
-        Self {
-            last_contact: Mutex::new(Instant::now()),
-            last_leader: Mutex::default(),
-            rejection: Mutex::default(),
-        }
-    }
-}
-
-impl LeaderContact {
-    /// Records a leader's message, or a vote for another member.
-    pub fn record_contact(&self) {
-        *self.last_contact.lock() = Instant::now();
-    }
-
-    /// Records a leader's message, unless a later vote has replaced that leader. Must be called when the message
-    /// arrives. If it were called after the message has been written to a slow disk, the leader would look
-    /// unreachable.
-    pub fn record_leader_message(&self, raft: &Raft, vote: &Vote) {
-        let current = raft.metrics().borrow().vote;
-        if *vote >= current {
-            self.record_contact();
-            self.record_leader();
-        }
-    }
-
-    /// Records that the cluster has a leader, which may be this member.
-    pub fn record_leader(&self) {
-        *self.last_leader.lock() = Some(Instant::now());
-    }
-
-    /// Returns the time since this member last knew a leader, or `None` if it never knew one.
-    pub fn time_without_leader(&self) -> Option<Duration> {
-        self.last_leader.lock().map(|last| last.elapsed())
-    }
-
-    /// Records another member's response to a vote request from this member.
-    pub fn record_vote_response(&self, request: &VoteRequest<MemberId>, response: &VoteResponse<MemberId>) {
-        if response.vote_granted {
-            return;
-        }
-        let mut rejection = self.rejection.lock();
-        let reason = if response.last_log_id > request.last_log_id {
-            Some(VoteRejection::MoreRecentLog)
-        } else if response.vote > request.vote {
-            Some(VoteRejection::LaterVote)
-        } else {
-            None
-        };
-        *rejection = (*rejection).max(reason);
-    }
-
-    /// Returns the time since the last leader message or vote for another member.
-    pub(super) fn time_since_contact(&self) -> Duration {
-        self.last_contact().elapsed()
-    }
-
-    fn last_contact(&self) -> Instant {
-        *self.last_contact.lock()
-    }
-
-    fn rejection(&self) -> Option<VoteRejection> {
-        *self.rejection.lock()
-    }
-
-    /// Clears the rejections of earlier attempts.
-    fn begin_attempt(&self) {
-        *self.rejection.lock() = None;
-    }
-}
-
 /// Campaigns whenever it is this member's turn, until `stop` is cancelled.
 pub async fn run(inbox: Inbox, member: MemberId, heartbeat: Duration, stop: CancellationToken) {
     let Inbox {
@@ -322,7 +229,6 @@ pub async fn run(inbox: Inbox, member: MemberId, heartbeat: Duration, stop: Canc
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::fixtures::log_id;
 
     const HEARTBEAT: Duration = Duration::from_millis(100);
 
@@ -434,33 +340,6 @@ mod tests {
             [600, 660, 960, 1020, 1320, 1380, 1680, 1740, 2040, 2100]
         );
         assert_eq!(campaign_times_after(VoteRejection::MoreRecentLog), [600, 1500]);
-    }
-
-    #[tokio::test]
-    async fn the_rejection_with_the_highest_priority_counts() {
-        let leader_contact = LeaderContact::default();
-        let request = VoteRequest {
-            vote: Vote::new(3, 1),
-            last_log_id: Some(log_id(5)),
-        };
-        let response = |vote, index| VoteResponse {
-            vote,
-            vote_granted: false,
-            last_log_id: Some(log_id(index)),
-        };
-        leader_contact.record_vote_response(&request, &response(Vote::new(2, 2), 5));
-        assert_eq!(
-            leader_contact.rejection(),
-            None,
-            "a rejection during a leader's lease does not affect the timing"
-        );
-        leader_contact.record_vote_response(&request, &response(Vote::new(3, 2), 4));
-        assert_eq!(leader_contact.rejection(), Some(VoteRejection::LaterVote));
-        leader_contact.record_vote_response(&request, &response(Vote::new(2, 3), 6));
-        leader_contact.record_vote_response(&request, &response(Vote::new(3, 2), 5));
-        assert_eq!(leader_contact.rejection(), Some(VoteRejection::MoreRecentLog));
-        leader_contact.begin_attempt();
-        assert_eq!(leader_contact.rejection(), None);
     }
 
     #[test]

@@ -12,6 +12,7 @@ pub mod describe;
 pub mod election;
 pub mod format_upgrade;
 pub mod handle;
+pub mod leader_contact;
 pub mod members;
 pub mod peers;
 pub mod recovery;

@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use mosec_control_plane::raft::describe::{DESCRIBE_TIMEOUT, DescribeMember, Description};
-use mosec_control_plane::raft::election::LeaderContact;
+use mosec_control_plane::raft::leader_contact::LeaderContact;
 use mosec_control_plane::raft::{MemberId, TypeConfig};
 use openraft::error::{InstallSnapshotError, RPCError, RaftError, RemoteError, Timeout, Unreachable};
 use openraft::network::{Backoff, RPCOption, RPCTypes, RaftNetwork, RaftNetworkFactory};

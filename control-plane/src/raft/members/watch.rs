@@ -10,8 +10,8 @@ use tokio_util::sync::CancellationToken;
 
 use super::policy::is_removed;
 use crate::raft::describe::{DescribeMember, describe_all};
-use crate::raft::election::LeaderContact;
 use crate::raft::handle::RaftHandle;
+use crate::raft::leader_contact::LeaderContact;
 
 /// How long a change of voters may stay incomplete before the leader completes it. Until then, the change is probably
 /// still in progress.

@@ -12,7 +12,7 @@ use openraft::raft::{
 use tokio::sync::watch;
 
 use crate::raft::describe::Position;
-use crate::raft::election::LeaderContact;
+use crate::raft::leader_contact::LeaderContact;
 use crate::raft::recovery::{MessageDecision, Recovery};
 use crate::raft::{LogId, MemberId, Raft, StoredMembership, TypeConfig, Vote, codec, format_of};
 use crate::state::{FormatError, Formats};

@@ -26,7 +26,7 @@ use tonic::{Code, Response, Status};
 
 use super::entry_limit::EntryLimit;
 use crate::raft::describe::{DESCRIBE_TIMEOUT, DescribeMember, Description};
-use crate::raft::election::LeaderContact;
+use crate::raft::leader_contact::LeaderContact;
 use crate::raft::peers::Peers;
 use crate::raft::{MemberId, TypeConfig, codec, format_of};
 use crate::state::Format;
