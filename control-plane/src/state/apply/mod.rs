@@ -1,6 +1,7 @@
 //! Applies commands to the state.
 
 pub(super) mod adopt;
+mod history;
 pub(super) mod identities;
 mod nodes;
 pub(super) mod revisions;

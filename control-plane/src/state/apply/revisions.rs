@@ -7,11 +7,11 @@ use mosec_types::topology::{Activity, Deployment, Phase};
 use mosec_types::{PipelineName, PipelineSpec, Revision};
 
 use super::Effect;
+use super::history::{record_phase, remove_old_revisions};
 use super::rollouts;
 use super::secrets::check_secrets;
 use crate::state::command::PlacementsByNode;
 use crate::state::format::{SECOND, THIRD};
-use crate::state::limits::{MAX_FAILED, MAX_RETIRING};
 use crate::state::model::revision_log::{Outcome, RevisionRecord};
 use crate::state::model::{Model, Rollout};
 use crate::state::reply::Refusal;
@@ -176,18 +176,6 @@ pub(crate) fn check_routes(model: &Model, spec: &PipelineSpec) -> Result<(), Ref
     Ok(())
 }
 
-/// Removes the oldest failed and retiring revisions beyond [`MAX_FAILED`] and [`MAX_RETIRING`].
-pub(super) fn remove_old_revisions(model: &mut Model, pipeline: &PipelineName) {
-    let is_retiring = |revision: &Revision| model.rollouts[revision].deployment.phase == Phase::Retiring;
-    let revisions = model.revisions_of(pipeline).into_iter();
-    let (retiring, mut failed): (Vec<_>, Vec<_>) = revisions.partition(is_retiring);
-    failed.retain(|revision| !model.rollouts[revision].deployment.phase.needs_replicas());
-    let old_failures = failed.iter().rev().skip(MAX_FAILED);
-    for revision in old_failures.chain(retiring.iter().rev().skip(MAX_RETIRING)) {
-        model.rollouts.remove(revision);
-    }
-}
-
 pub(super) fn set_placement(
     model: &mut Model,
     revision: Revision,
@@ -257,12 +245,6 @@ pub(super) fn set_phase(model: &mut Model, revision: Revision, phase: Phase) -> 
     }
     remove_old_revisions(model, &pipeline);
     Ok(Effect::Changed)
-}
-
-pub(super) fn record_phase(model: &mut Model, pipeline: &PipelineName, revision: Revision, phase: &Phase) {
-    if let Some(log) = model.revision_logs.get_mut(pipeline) {
-        log.record_phase(revision, phase);
-    }
 }
 
 pub(super) fn delete(model: &mut Model, pipeline: &PipelineName) -> Result<Effect, Refusal> {

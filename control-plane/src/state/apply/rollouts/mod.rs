@@ -8,7 +8,7 @@ use mosec_types::worker::trim_error;
 use mosec_types::{PipelineName, PipelineSpec, Revision, StageIndex};
 
 use super::Effect;
-use super::revisions::{record_phase, remove_old_revisions};
+use super::history::{record_phase, remove_old_revisions};
 use crate::state::command::Step;
 use crate::state::limits::MAX_PIPELINE_REPLICAS;
 use crate::state::model::audit::Origin;
