@@ -8,9 +8,9 @@ use tonic::{Request, Status};
 
 use super::Api;
 use super::pipelines::revisions::parse_pipeline;
-use super::pipelines::spec::parse_spec;
 use super::pipelines::weights;
 use super::refusal::rejection_status;
+use super::spec::parse_spec;
 use crate::access::scopes::{self, check_pipeline, hide, routes};
 use crate::access::{self, Caller};
 use crate::state::{Model, rollback_target};

@@ -15,6 +15,7 @@ mod refusal;
 mod reports;
 mod secrets;
 mod service;
+mod spec;
 pub(crate) mod watch;
 
 use std::pin::Pin;

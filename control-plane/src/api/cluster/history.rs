@@ -14,8 +14,7 @@ use tonic::{Request, Response, Status};
 
 use crate::access;
 use crate::api::forward::{check_reply, error_status};
-use crate::api::pipelines::spec;
-use crate::api::{Api, invalid, origin};
+use crate::api::{Api, invalid, origin, spec};
 use crate::raft::handle::check_size;
 use crate::reconcile::LeaderState;
 use crate::reports::former::FollowedHistory;

@@ -5,5 +5,4 @@ pub(crate) mod features;
 pub(crate) mod plan;
 pub(crate) mod revisions;
 pub(crate) mod rollouts;
-pub(crate) mod spec;
 pub(crate) mod weights;

@@ -9,10 +9,10 @@ use mosec_types::{PipelineSpec, Revision};
 use mosec_wire::control::proto;
 
 use super::features;
-use super::spec::parse_spec;
 use crate::api::cluster::history::check_no_former_history;
 use crate::api::forward::Failure;
 use crate::api::refusal::rejection_status;
+use crate::api::spec::parse_spec;
 use crate::api::{Api, secrets};
 use crate::comparison::identical_revision;
 use crate::planner::failures::StartFailures;

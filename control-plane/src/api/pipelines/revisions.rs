@@ -8,10 +8,10 @@ use mosec_types::{PipelineName, Revision};
 use mosec_wire::control::proto;
 use tonic::Status;
 
-use super::spec::parse_spec;
 use super::{bundles, features};
 use crate::api::cluster::history::check_no_former_history;
 use crate::api::forward::{Failure, parse_dedup, unexpected_reply};
+use crate::api::spec::parse_spec;
 use crate::api::{Api, invalid, origin, secrets};
 use crate::comparison::identical_revision;
 use crate::state::format::THIRD;
