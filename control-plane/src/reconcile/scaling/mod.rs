@@ -14,6 +14,7 @@ mod outlook;
 mod prepare;
 mod queue;
 mod resize;
+mod round;
 mod size;
 
 use std::collections::BTreeMap;
@@ -25,7 +26,7 @@ use mosec_types::{NodeId, Revision, StageKey};
 pub(super) use self::cluster::Cluster;
 use self::observed::Observed;
 use self::prepare::Unprepared;
-use self::queue::Round;
+use self::round::Round;
 use crate::reconcile::placement::fit::StartRoom;
 use crate::reconcile::placement::{PlacementTracker, Reservations};
 use crate::reports::load::{Loads, Requests};

@@ -6,7 +6,7 @@ use mosec_types::topology::Placement;
 
 use super::evict::Eviction;
 use super::need::Need;
-use super::queue::{MAX_RESERVATIONS, Round};
+use super::round::{MAX_RESERVATIONS, Round};
 use crate::planner::{Plan, Usage};
 use crate::reconcile::placement::room::{self, Candidate};
 use crate::state::Rollout;

@@ -16,40 +16,19 @@ use super::evict::Eviction;
 use super::need::{Need, has_service};
 use super::observed::Observed;
 use super::outlook::{Outlook, spare_free_gpus};
-use super::prepare::{Preparation, Unprepared};
-use crate::planner::Usage;
+use super::prepare::Unprepared;
+use super::round::{MAX_RESERVATIONS, Round, Wait};
 use crate::planner::occupied::SLOW_STOP;
 use crate::reconcile::WaitReason;
+use crate::reconcile::placement::Reservation;
 use crate::reconcile::placement::room::Candidate;
-use crate::reconcile::placement::{Reservation, Reservations};
 use crate::state::{Rollout, ScalingDecision};
 
-/// Maximum number of revisions for which room is made at the same time.
-pub(super) const MAX_RESERVATIONS: usize = 16;
-/// Time between plans for the revisions further back in the queue. With the limit above, it keeps a long queue cheap.
+/// Time between plans for the revisions further back in the queue. With [`MAX_RESERVATIONS`], it keeps a long queue cheap.
 const LATE_PLAN_INTERVAL: Duration = Duration::from_secs(2);
 /// Time for which held requests wait for the start of an update, before the stopped revision starts as well.
 const UPDATE_WAIT: Duration = Duration::from_secs(30);
 const PREVIOUS_WORKERS: &str = "its previous workers to end";
-
-/// The result of one pass through the waiting revisions.
-#[derive(Default)]
-pub(super) struct Round {
-    pub(super) waiting: BTreeMap<Revision, Wait>,
-    pub(super) reserved: Reservations,
-}
-
-#[derive(Clone)]
-pub(super) struct Wait {
-    since: Instant,
-    next_plan: Instant,
-    /// Completes "waits for".
-    pub(super) reason: String,
-    /// Whether the revision gets its resources without an action of the user.
-    pub(super) is_temporary: bool,
-    pub(super) preparation: Preparation,
-    pub(super) unprepared: Option<Unprepared>,
-}
 
 impl Wait {
     /// Waits for the nodes. Returns the decision if this ends the start of a stopped revision.
@@ -268,22 +247,6 @@ impl Round {
         }
         wait.is_temporary = false;
         None
-    }
-
-    /// Returns whether a replica ends with its revision, or gives way to an earlier one in the queue.
-    pub(super) fn is_leaving(&self, deployment: &Deployment, at: &Placement) -> bool {
-        let evicted = self.reserved.evicted.get(&deployment.revision);
-        !deployment.phase.needs_replicas() || evicted.is_some_and(|it| it.contains(at))
-    }
-
-    /// Returns the resources that other revisions use or have reserved.
-    pub(super) fn usage_beside(&self, cluster: &Cluster<'_>, rollout: &Rollout) -> Usage {
-        let mut usage = cluster.placements.usage().clone();
-        usage.remove_all(&rollout.deployment.spec, &rollout.deployment.placements);
-        for reservation in &self.reserved.places {
-            usage.add_all(&reservation.spec, &reservation.placements);
-        }
-        usage
     }
 
     fn reserve(&mut self, deployment: &Deployment, mut planned: Vec<Placement>, evicted: &[Candidate<'_>]) {

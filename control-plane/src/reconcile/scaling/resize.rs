@@ -6,7 +6,7 @@ use mosec_types::topology::{NodeHealth, Placement};
 
 use super::cluster::{Cluster, change_size};
 use super::observed::Observed;
-use super::queue::Round;
+use super::round::Round;
 use crate::state::{Rollout, ScalingDecision};
 
 pub(super) fn next_size(
