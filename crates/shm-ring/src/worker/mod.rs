@@ -6,6 +6,7 @@
 mod attach;
 mod control_thread;
 mod item_table;
+mod pending;
 mod respond;
 mod running;
 mod skipped_items;
@@ -32,7 +33,8 @@ pub use control_thread::OnAgentExit;
 use control_thread::Shared;
 use item_table::ItemTable;
 pub use item_table::Watch;
-pub use respond::{Payload, PendingResponses, Progress, RespondError, Response};
+pub use pending::{Payload, PendingResponses, RespondError, Response};
+pub use respond::Progress;
 use running::RunningBatch;
 pub use skipped_items::SkippedItems;
 pub use view::View;

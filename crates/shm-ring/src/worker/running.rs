@@ -5,7 +5,7 @@ use std::sync::Arc;
 use mosec_types::ErrorCode;
 
 use super::item_table::{ItemTable, SharedItemTable, Watch};
-use super::respond::{Payload, PendingResponses, RespondError, Response};
+use super::pending::{Payload, PendingResponses, RespondError, Response};
 use super::view::ViewedBatch;
 use crate::descriptor::{RESPONSE_ENTRY_BYTES, Region, ResponseEntry, align};
 use crate::segment::{OutOfBounds, Segment};
