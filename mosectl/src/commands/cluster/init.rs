@@ -4,14 +4,14 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
 use mosec_control_plane::Keyring;
-use mosec_files::{durable, text};
+use mosec_files::text;
 use mosec_types::NodeId;
 use mosec_wire::control::{ClientConfig, ControlClient, JoinTarget, host_name, parse_address, port_of};
 use mosec_wire::tls::{ClusterCa, Role};
 use serde_json::json;
 
 use super::systemd::{self, Host};
-use super::{MemberAddress, MemberOptions, format_settings, path_to_string};
+use super::{MemberAddress, MemberOptions, format_settings, path_to_string, write};
 use crate::connect::ControlPlaneAddresses;
 use crate::connect::login::{join_failure, join_with_progress};
 use crate::failure::{Failure, Result};
@@ -327,10 +327,6 @@ fn ensure_not_joined(path: &Path) -> Result {
 /// Returns an absolute path, because the settings are read in another working directory.
 fn absolute(path: &Path) -> Result<PathBuf> {
     Ok(std::path::absolute(path).with_context(|| format!("cannot resolve the path {}", path.display()))?)
-}
-
-pub(super) fn write(path: &Path, text: &str) -> Result {
-    Ok(durable::write(path, text.as_bytes()).with_context(|| format!("cannot write {}", path.display()))?)
 }
 
 #[cfg(test)]

@@ -8,8 +8,9 @@ use std::path::PathBuf;
 use std::str::FromStr;
 use std::time::Duration;
 
-use anyhow::anyhow;
+use anyhow::{Context as _, anyhow};
 use mosec_control_plane::cli::parse_initial_member;
+use mosec_files::durable;
 use mosec_types::HistoryId;
 use mosec_wire::control::proto;
 use serde_json::json;
@@ -251,6 +252,10 @@ fn format_settings(lines: &[(&str, String)]) -> Result<String> {
 fn path_to_string(path: &std::path::Path) -> Result<String> {
     let text = path.to_str().map(str::to_owned);
     text.ok_or_else(|| Failure::usage(format!("{}: expected a path in UTF-8", path.display())))
+}
+
+fn write(path: &std::path::Path, text: &str) -> Result {
+    Ok(durable::write(path, text.as_bytes()).with_context(|| format!("cannot write {}", path.display()))?)
 }
 
 /// Data directory and listen address of a member.

@@ -5,8 +5,7 @@ use std::path::Path;
 
 use mosec_wire::tls::{ClusterCa, Role};
 
-use super::format_settings;
-use super::init::write;
+use super::{format_settings, write};
 use crate::failure::{Failure, Result};
 
 const AGENT_PORT: u16 = 7443;
