@@ -28,7 +28,6 @@ pub(crate) mod rollout;
 pub(crate) mod scale;
 pub(crate) mod schema;
 pub(crate) mod secret;
-pub(crate) mod set_weight;
 pub(crate) mod status;
 pub(crate) mod token;
 pub(crate) mod up;

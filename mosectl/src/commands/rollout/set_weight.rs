@@ -3,7 +3,7 @@
 use mosec_types::{PipelineName, units};
 use serde_json::json;
 
-use super::rollout::{RevisionOption, status_hint};
+use super::{RevisionOption, status_hint};
 use crate::connect::{Connection, connect_for_write};
 use crate::deploy::gateways;
 use crate::failure::{Result, pipeline_call_failure};

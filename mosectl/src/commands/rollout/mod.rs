@@ -1,11 +1,13 @@
 //! `mosectl rollout`: shows, promotes or aborts a rollout, or starts one that only replaces the workers.
 
+mod set_weight;
+
 use std::time::Duration;
 
 use mosec_types::{PipelineName, Revision};
 use serde_json::json;
 
-use super::{history, set_weight};
+use super::history;
 use crate::connect::{
     Cluster, Connection, check_scope, connect, connect_for_write, fetch_pipeline_report, fetch_report,
 };
