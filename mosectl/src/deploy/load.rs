@@ -8,6 +8,7 @@ use mosec_bundle::Packed;
 use mosec_types::spec::MAX_SPEC_BYTES;
 use mosec_types::{KeyPolicy, PipelineName, PipelineSpec, StageSpec, units};
 
+use super::interpreter::is_installed;
 use super::routes::RouteChange;
 use super::script::{self, FlagDefaults, InspectedScript, InspectedWorker, MissingPackages};
 use super::{bundle, requirements};
@@ -94,7 +95,7 @@ impl SpecOptions {
     /// Returns the interpreter for this host.
     pub(super) fn local_python(&self, spec: &PipelineSpec) -> String {
         // The interpreter that a script names may exist only on the nodes.
-        let is_usable = |python: &&String| spec.source.main.is_none() || script::is_installed(python);
+        let is_usable = |python: &&String| spec.source.main.is_none() || is_installed(python);
         let chosen = self
             .python
             .as_ref()

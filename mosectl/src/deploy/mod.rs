@@ -8,6 +8,7 @@ pub(crate) mod difference;
 pub(crate) mod features;
 pub(crate) mod follow;
 pub(crate) mod gateways;
+mod interpreter;
 pub(crate) mod load;
 mod model_files;
 mod nested_routes;

@@ -10,8 +10,8 @@ use mosec_node_agent::{
 use mosec_types::spec::ModelKind;
 use mosec_types::{PipelineSpec, StageSpec};
 
+use super::interpreter::is_installed;
 use super::print_warnings;
-use super::script::is_installed;
 use crate::failure::{Failure, Result};
 use crate::terminal::{print_to_stderr, sanitize};
 

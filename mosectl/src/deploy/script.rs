@@ -274,13 +274,6 @@ fn version_mismatch_message(python: &str) -> String {
     format!("the mosec package of {python} has another version than this mosectl: install the same version")
 }
 
-/// Returns whether this host has an interpreter.
-pub(super) fn is_installed(python: &str) -> bool {
-    // `join` keeps an absolute path.
-    let dirs = std::env::var_os("PATH").unwrap_or_default();
-    std::env::split_paths(&dirs).any(|dir| dir.join(python).is_file())
-}
-
 /// Makes the path of an interpreter absolute. Returns a bare name unchanged, because it is looked up on the PATH.
 pub(crate) fn absolute_interpreter(python: &str) -> std::io::Result<String> {
     match python.contains('/') {
