@@ -6,8 +6,8 @@ use mosec_telemetry::MetricsRegistry;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use crate::cluster::service::HEARTBEAT_INTERVAL;
-
+/// Time between heartbeats. After three missed ones, the control plane marks the node as suspect.
+pub(crate) const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 /// Time for which an acknowledged heartbeat extends the lease. When the lease expires, the control plane marks the node as
 /// suspect.
 const LEASE_TIME: Duration = HEARTBEAT_INTERVAL.saturating_mul(3);

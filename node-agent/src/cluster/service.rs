@@ -25,7 +25,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::agent::Agent;
-use crate::cluster::health::{check_health, register_lease};
+use crate::cluster::health::{HEARTBEAT_INTERVAL, check_health, register_lease};
 use crate::cluster::leave::Departure;
 use crate::cluster::prepare::prepare_stages;
 use crate::cluster::registration::keep_registered;
@@ -40,8 +40,6 @@ use crate::pool::credit_windows::Upstream;
 use crate::secrets::{FetchSecrets, FilesRoot, NodeKey, SecretError, SecretStore};
 use crate::upstream::server::serve_link;
 
-/// Time between heartbeats. After three missed ones, the control plane marks the node as suspect.
-pub(crate) const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum number of log requests that wait. Members of the control plane repeat the requests that exceed it.
 const MAX_LOG_REQUESTS: usize = 64;
 
