@@ -6,13 +6,28 @@
 //! - A search by UUID can fail if *any* GPU is lost, so this module only uses indices.
 //! - Most queries may be unsupported, and old drivers lack some functions.
 
+use std::time::Duration;
+
 use mosec_types::Gpu;
 use nvml_wrapper::enum_wrappers::device::{ComputeMode, TemperatureSensor};
 use nvml_wrapper::error::NvmlError;
 use nvml_wrapper::{Device, Nvml};
 
-use super::metrics::GpuReading;
 use crate::host;
+
+/// Interval at which the GPUs are read.
+pub(super) const READ_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Measurements of a GPU. Values that it does not report are `None`.
+#[derive(Debug, Clone, Copy, PartialEq, Default)]
+pub(super) struct GpuReading {
+    /// Share of the time in which the GPU was busy, from 0 to 1.
+    pub(super) utilization: Option<f64>,
+    pub(super) memory_used_bytes: Option<f64>,
+    pub(super) memory_bytes: Option<f64>,
+    pub(super) temperature_celsius: Option<f64>,
+    pub(super) power_watts: Option<f64>,
+}
 
 /// `NVML_DEVICE_MIG_ENABLE`.
 const MIG_ENABLED: u32 = 1;

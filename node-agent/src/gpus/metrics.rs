@@ -9,22 +9,10 @@ use parking_lot::Mutex;
 use prometheus::{Gauge, Opts};
 
 use super::Device;
-use super::driver::{Fault, Found};
-use super::monitor::READ_INTERVAL;
+use super::driver::{Fault, Found, GpuReading, READ_INTERVAL};
 
 /// Time without a new reading after which the metrics are removed, because the driver hangs. Slow readings take less time.
 const MAX_READING_AGE: Duration = READ_INTERVAL.saturating_mul(10);
-
-/// Measurements of a GPU. Values that it does not report are `None`.
-#[derive(Debug, Clone, Copy, PartialEq, Default)]
-pub(super) struct GpuReading {
-    /// Share of the time in which the GPU was busy, from 0 to 1.
-    pub(super) utilization: Option<f64>,
-    pub(super) memory_used_bytes: Option<f64>,
-    pub(super) memory_bytes: Option<f64>,
-    pub(super) temperature_celsius: Option<f64>,
-    pub(super) power_watts: Option<f64>,
-}
 
 /// Metrics of the GPUs of a node.
 #[derive(Clone)]

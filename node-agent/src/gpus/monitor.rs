@@ -1,17 +1,14 @@
 //! Reads the GPUs regularly, and publishes their health and metrics.
 
 use std::sync::mpsc::{self, RecvTimeoutError};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use nvml_wrapper::Nvml;
 use tokio::sync::watch;
 
-use super::driver::{self, Fault};
+use super::driver::{self, Fault, READ_INTERVAL};
 use super::health::Health;
 use super::{Device, GpuMetrics};
-
-/// Interval at which the GPUs are read.
-pub(super) const READ_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Keeps the monitor running until it is dropped.
 pub(crate) struct MonitorGuard {

@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 use mosec_telemetry::{MetricsRegistry, render};
 
 use super::driver::Found;
+use super::driver::GpuReading;
 use super::health::Health;
-use super::metrics::GpuReading;
 use super::*;
 
 /// Returns the list of a driver, with a letter for each GPU. The UUID of the GPU at position 2 is `GPU-c2`.
