@@ -11,8 +11,9 @@ use tokio::time::Instant;
 use super::Dispatcher;
 use super::state::can_migrate;
 use crate::policy::credit;
+use crate::policy::credit::Load;
 use crate::policy::retry::{self, RetryDecision};
-use crate::policy::targets::{Load, TargetId};
+use crate::policy::targets::TargetId;
 use crate::request::{FailureCause, Request};
 use crate::target::BatchOwner;
 

@@ -4,8 +4,6 @@ use std::time::Duration;
 
 use mosec_wire::Window;
 
-use crate::policy::targets::Load;
-
 /// Duration of the work that may wait at a replica. This is several times the round trip and wake-up of a dispatcher
 /// (about 0.1 ms on a busy machine), so that a replica always has work. It is short, so that few requests wait at a
 /// replica that fails.
@@ -104,6 +102,19 @@ pub fn share_with_jobs(window: Window, upstreams: usize) -> Window {
         limit: share.limit.max(window.replicas.min(window.limit)),
         ..share
     }
+}
+
+/// The load of one target, or of all targets together.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct Load {
+    /// Number of ready replicas.
+    pub(crate) replicas: usize,
+    /// Number of batches in flight.
+    pub(crate) in_flight: usize,
+    /// Number of batches that may be sent now.
+    pub(crate) credits: usize,
+    /// Number of requests that were sent before a replica was free for them.
+    pub(crate) sent_ahead: usize,
 }
 
 /// Estimates how long a batch ran, without the time that it waited behind other batches.

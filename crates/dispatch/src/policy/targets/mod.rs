@@ -15,7 +15,7 @@ use tokio::time::Instant;
 use self::offers::{OfferKey, Parts};
 use crate::policy::affinity::{self, Candidate};
 use crate::policy::batch::Availability;
-use crate::policy::credit::STARTING;
+use crate::policy::credit::{Load, STARTING};
 
 /// Identifies a target. Unique within the process, also among targets that no longer exist.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -60,19 +60,6 @@ pub(crate) struct Targets<T> {
     /// Targets that get no batches until a certain time, in the order in which they were paused.
     paused: VecDeque<(Instant, TargetId)>,
     total: Load,
-}
-
-/// The load of one target, or of all targets together.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) struct Load {
-    /// Number of ready replicas.
-    pub(crate) replicas: usize,
-    /// Number of batches in flight.
-    pub(crate) in_flight: usize,
-    /// Number of batches that may be sent now.
-    pub(crate) credits: usize,
-    /// Number of requests that were sent before a replica was free for them.
-    pub(crate) sent_ahead: usize,
 }
 
 struct Entry<T> {
