@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::retries::return_to_owners;
-use super::worker::batch::QueuedRequest;
+use super::worker::batch::{HeldPart, QueuedRequest};
 use super::{Pool, State};
 
 /// The offer of a pool. Its fields change only while the pool's state is locked.
@@ -39,13 +39,6 @@ pub(super) struct Collecting {
     may_have_returnable: bool,
     /// `None` before the first part.
     metrics: Option<BatchMetrics>,
-}
-
-/// A [`Part`] on the clock of this node.
-#[derive(Clone, Copy)]
-pub(crate) struct HeldPart {
-    due: Instant,
-    is_returnable: bool,
 }
 
 impl Pool {

@@ -13,12 +13,18 @@ use tokio::time::Instant;
 
 use crate::pool::Pool;
 use crate::pool::credit_windows::ExtraCredit;
-use crate::pool::parts::HeldPart;
 use crate::pool::worker::Worker;
 use crate::pool::worker::turns::Turns;
 
 /// Shorter times are those of a request that has found a free worker. They get no span of their own.
 const MIN_WAIT: Duration = Duration::from_micros(100);
+
+/// A [`mosec_dispatch::Part`] on the clock of this node.
+#[derive(Clone, Copy)]
+pub(crate) struct HeldPart {
+    pub(crate) due: Instant,
+    pub(crate) is_returnable: bool,
+}
 
 /// A request that waits for a worker of this node, or that a worker has.
 pub(crate) struct QueuedRequest {
