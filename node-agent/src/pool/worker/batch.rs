@@ -14,7 +14,6 @@ use tokio::time::Instant;
 use crate::pool::Pool;
 use crate::pool::credit_windows::ExtraCredit;
 use crate::pool::worker::Worker;
-use crate::pool::worker::turns::Turns;
 
 /// Shorter times are those of a request that has found a free worker. They get no span of their own.
 const MIN_WAIT: Duration = Duration::from_micros(100);
@@ -97,6 +96,43 @@ impl QueuedRequest {
             let spans = spans.map(|(kind, time)| Span::new(kind, stage, time));
             self.request.spans.extend(spans);
         }
+    }
+}
+
+/// The part of one batch in the turns of its worker.
+#[derive(Default, Clone, Copy)]
+pub(crate) struct Turns {
+    /// Whether user code may have run for the batch.
+    pub(crate) has_started: bool,
+    /// Whether it has had only one turn, in which the worker has decoded it.
+    pub(super) is_only_decoded: bool,
+    /// Its number of items in the current turn.
+    pub(super) items: u32,
+    /// Duration of its earlier turns.
+    pub(super) time: Duration,
+    /// The same, but each turn is divided among its batches. The shares of all batches add up to the worker's busy time.
+    pub(super) share: Duration,
+}
+
+impl Turns {
+    /// Returns whether user code runs for the batch now.
+    pub(crate) fn is_running(&self) -> bool {
+        self.items > 0
+    }
+
+    /// Returns the state after the current turn, which has this duration and this number of items from all batches.
+    pub(super) fn after(mut self, duration: Duration, all_items: u32) -> Self {
+        let items = std::mem::take(&mut self.items);
+        if items > 0 {
+            let share = if items < all_items {
+                duration / all_items * items
+            } else {
+                duration
+            };
+            self.time = self.time.saturating_add(duration);
+            self.share = self.share.saturating_add(share);
+        }
+        self
     }
 }
 

@@ -34,11 +34,11 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
+use self::batch::Turns;
 use self::batch::{BatchPlace, QueuedRequest, WorkerBatch};
 use self::engine::Engine;
 use self::hang::RunningBatch;
 use self::responses::MIN_RESPONSE_BYTES;
-use self::turns::Turns;
 use crate::metrics::WorkerMetrics;
 use crate::pool::Pool;
 

@@ -7,8 +7,8 @@ use mosec_types::recent::StageWork;
 use tokio::time::Instant;
 
 use super::Worker;
+use super::batch::Turns;
 use super::batch::WorkerBatch;
-use super::turns::Turns;
 use crate::pool::Pool;
 
 impl Pool {
