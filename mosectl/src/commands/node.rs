@@ -13,8 +13,8 @@ use crate::failure::{Failure, Result, call_failure};
 use crate::options::watch::{self, Watch};
 use crate::options::{Output, parse_timeout};
 use crate::report::format::indent;
-use crate::report::node_list;
 use crate::report::status::Report;
+use crate::report::status::node_list;
 use crate::terminal::{Progress, print_to_stderr, sanitize};
 
 /// Interval between checks whether a node is drained.

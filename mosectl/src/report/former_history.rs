@@ -8,7 +8,6 @@ use std::fmt::Write as _;
 use mosec_wire::control::proto;
 use serde::Serialize;
 
-use super::status::Report;
 use crate::terminal::sanitize;
 
 /// Former history of the control plane.
@@ -50,9 +49,13 @@ pub(crate) fn format_history_id(history: u64) -> String {
 }
 
 /// Appends a message if processes still follow a former history. The message lists them and suggests what to do.
-pub(super) fn append_explanation(text: &mut String, report: &Report) {
-    let current = report.history.as_deref().unwrap_or("none");
-    for former in &report.former {
+pub(super) fn append_explanation(
+    text: &mut String,
+    current: Option<&str>,
+    histories: &[FormerHistoryReport],
+) {
+    let current = current.unwrap_or("none");
+    for former in histories {
         let mut processes = sanitize(&former.processes.join(", "));
         let unnamed = (former.followed_by as usize).saturating_sub(former.processes.len());
         if unnamed > 0 {
@@ -72,6 +75,7 @@ pub(super) fn append_explanation(text: &mut String, report: &Report) {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::report::status::Report;
     use crate::report::status::tests::response;
 
     #[test]
@@ -86,7 +90,7 @@ mod tests {
         }];
         let report = Report::try_from(response).unwrap();
         let mut text = String::new();
-        append_explanation(&mut text, &report);
+        append_explanation(&mut text, report.history.as_deref(), &report.former);
         for part in [
             "its history is 000000000000002b, but processes follow history 000000000000001a",
             "they keep serving: agent/a, gateway/x and 1 more",

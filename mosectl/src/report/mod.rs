@@ -10,7 +10,6 @@ pub(crate) mod identities;
 pub(crate) mod keys;
 pub(crate) mod logs;
 pub(crate) mod members;
-pub(crate) mod node_list;
 pub(crate) mod rollout;
 pub(crate) mod secrets;
 pub(crate) mod status;

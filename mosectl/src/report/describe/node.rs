@@ -7,10 +7,11 @@ use mosec_wire::control::{ConvertError, proto};
 use serde::Serialize;
 
 use super::latest_events;
+use crate::report::Watchable;
 use crate::report::audit::{self, AuditReport};
 use crate::report::format::{dash, format_size, new_table, summarize_error};
+use crate::report::status::node_list;
 use crate::report::status::{NodeReport, ReplicaReport, Report};
-use crate::report::{Watchable, node_list};
 use crate::terminal::sanitize;
 
 /// Output of `mosectl describe node`. Scripts parse this as JSON, so do not remove or rename fields.

@@ -6,6 +6,7 @@ pub(crate) mod health;
 pub(crate) mod jobs;
 pub(crate) mod load;
 pub(crate) mod load_table;
+pub(crate) mod node_list;
 pub(crate) mod scaling;
 mod start;
 pub(crate) mod table;

@@ -14,7 +14,7 @@ use super::templates::template_table;
 use super::{Report, RevisionReport, scaling};
 use crate::report::format::{dash, indent, new_table, summarize_error};
 use crate::report::former_history;
-use crate::report::node_list::{append_node_problems, describe_health};
+use crate::report::status::node_list::{append_node_problems, describe_health};
 use crate::terminal::sanitize;
 
 /// Formats the whole report.
@@ -28,7 +28,7 @@ pub(crate) fn render(report: &Report) -> String {
         text,
         "cluster {cluster}  version {version}  leader {leader}  term {term}"
     );
-    former_history::append_explanation(&mut text, report);
+    former_history::append_explanation(&mut text, report.history.as_deref(), &report.former);
     append_section(&mut text, pipeline_table(report), "no pipelines");
     append_section(&mut text, scaling::status_table(&report.pipelines), "");
     append_section(&mut text, replica_table(&report.pipelines), "");

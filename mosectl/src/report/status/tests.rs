@@ -5,7 +5,6 @@ use mosec_types::{
 };
 
 use super::*;
-use crate::report::node_list;
 
 fn spec(name: &str) -> PipelineSpec {
     let stage = |name: &str, replicas| StageSpec {

@@ -2,8 +2,8 @@
 
 use std::fmt::Write as _;
 
-use super::format::{dash, new_table};
-use super::status::{NodeReport, UnreachableReport};
+use super::{NodeReport, UnreachableReport};
+use crate::report::format::{dash, new_table};
 use crate::terminal::sanitize;
 
 /// Formats the nodes as a table.
@@ -50,7 +50,7 @@ pub(crate) fn render(nodes: &[NodeReport]) -> String {
 }
 
 /// Appends a line for each unusable GPU, and for each process that cannot reach a node.
-pub(super) fn append_node_problems(text: &mut String, nodes: &[NodeReport]) {
+pub(crate) fn append_node_problems(text: &mut String, nodes: &[NodeReport]) {
     let mut lines = Vec::new();
     for node in nodes {
         for gpu in &node.unusable_gpus {
@@ -77,7 +77,7 @@ pub(super) fn append_node_problems(text: &mut String, nodes: &[NodeReport]) {
 }
 
 /// Describes whether a node is healthy, reachable and drained.
-pub(super) fn describe_health(node: &NodeReport) -> String {
+pub(crate) fn describe_health(node: &NodeReport) -> String {
     let mut text = node.health.to_owned();
     if !node.unreachable.is_empty() {
         text.push_str(", unreachable");
