@@ -12,6 +12,14 @@ const LAYERED_DIRS: [&str; 3] = [
     "gateway/src/http",
     "gateway/src/request",
 ];
+/// Directories whose entries still import each other. This list may only shrink.
+const DIRS_WITH_CYCLES: [&str; 5] = [
+    "crates/types/src/spec",
+    "crates/wire/src/tls",
+    "mosectl/src/manifest",
+    "node-agent/src/supervisor",
+    "node-agent/src/supervisor/template",
+];
 /// Directories that only make decisions. Simulations and tests run them without a runtime.
 const PURE_DIRS: [&str; 2] = ["control-plane/src/state", "control-plane/src/planner"];
 /// Maximum number of files directly in a `src`, without tests. The aim is ten.
@@ -25,6 +33,28 @@ fn modules_import_each_other_without_a_cycle() -> anyhow::Result<()> {
         .into_iter()
         .chain(LAYERED_DIRS.map(Path::new));
     assert_none(dirs.filter_map(|dir| sources.shortest_cycle(dir)));
+    Ok(())
+}
+
+#[test]
+fn siblings_import_each_other_without_a_cycle() -> anyhow::Result<()> {
+    let sources = Sources::of_workspace()?;
+    let files = sources
+        .crate_roots()
+        .into_iter()
+        .flat_map(|dir| sources.below(dir));
+    let dirs: BTreeSet<_> = files.filter_map(|source| source.file.parent()).collect();
+    assert_none(dirs.into_iter().filter_map(|dir| {
+        let cycle = sources.sibling_cycle(dir);
+        if DIRS_WITH_CYCLES.map(Path::new).contains(&dir) {
+            let fix = "remove it from DIRS_WITH_CYCLES";
+            cycle
+                .is_none()
+                .then(|| format!("{} has no cycle: {fix}", dir.display()))
+        } else {
+            cycle
+        }
+    }));
     Ok(())
 }
 
@@ -95,6 +125,15 @@ impl Sources {
 
     /// Describes a cycle between the entries of `dir`. Its own `lib.rs` or `mod.rs` is one of them.
     fn shortest_cycle(&self, dir: &Path) -> Option<String> {
+        self.cycle_among(dir, |_| true)
+    }
+
+    /// Describes a cycle that does not pass through the `lib.rs` or `mod.rs` of `dir`.
+    fn sibling_cycle(&self, dir: &Path) -> Option<String> {
+        self.cycle_among(dir, |entry| entry != dir)
+    }
+
+    fn cycle_among(&self, dir: &Path, counts: impl Fn(&Path) -> bool) -> Option<String> {
         let sources = self.below(dir);
         let modules: BTreeSet<_> = sources.iter().map(|source| &*source.module).collect();
         let entry_of = |path: &Path| {
@@ -106,7 +145,7 @@ impl Sources {
         for source in &sources {
             for import in source.imports.iter().filter(|import| import.starts_with(dir)) {
                 let (from, to) = (entry_of(&source.module), entry_of(import));
-                if from != to {
+                if from != to && counts(&to) {
                     let name = import.strip_prefix(&source.crate_root).ok()?.to_string_lossy();
                     let example = format!(
                         "{} imports crate::{}",
@@ -220,6 +259,19 @@ mod rules {
         let sources = sources(&[("d/mod.rs", "use self::a::A;"), ("d/a.rs", "use super::*;")]);
         assert_eq!(sources.shortest_cycle(Path::new("src")), None);
         assert!(sources.shortest_cycle(Path::new("src/d")).is_some());
+    }
+
+    #[test]
+    fn siblings_may_import_their_parent_but_not_each_other() {
+        for (last, is_reported) in [("use super::D;", false), ("use super::a::A;", true)] {
+            let files = [
+                ("d/mod.rs", "use self::a::A;"),
+                ("d/a.rs", "use super::b::B;"),
+                ("d/b.rs", last),
+            ];
+            let cycle = sources(&files).sibling_cycle(Path::new("src/d"));
+            assert_eq!(cycle.is_some(), is_reported, "{last}");
+        }
     }
 
     #[test]
