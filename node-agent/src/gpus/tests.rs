@@ -5,8 +5,7 @@ use std::time::{Duration, Instant};
 
 use mosec_telemetry::{MetricsRegistry, render};
 
-use super::driver::Found;
-use super::driver::GpuReading;
+use super::driver::{Found, GpuReading};
 use super::health::Health;
 use super::*;
 

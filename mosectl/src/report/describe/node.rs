@@ -10,8 +10,7 @@ use super::latest_events;
 use crate::report::Watchable;
 use crate::report::audit::{self, AuditReport};
 use crate::report::format::{dash, format_size, new_table, summarize_error};
-use crate::report::status::node_list;
-use crate::report::status::{NodeReport, ReplicaReport, Report};
+use crate::report::status::{NodeReport, ReplicaReport, Report, node_list};
 use crate::terminal::sanitize;
 
 /// Output of `mosectl describe node`. Scripts parse this as JSON, so do not remove or rename fields.

@@ -34,8 +34,7 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use self::batch::Turns;
-use self::batch::{BatchPlace, QueuedRequest, WorkerBatch};
+use self::batch::{BatchPlace, QueuedRequest, Turns, WorkerBatch};
 use self::engine::Engine;
 use self::hang::RunningBatch;
 use self::responses::MIN_RESPONSE_BYTES;
