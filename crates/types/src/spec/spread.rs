@@ -5,7 +5,6 @@ use std::collections::BTreeSet;
 use serde::{Deserialize, Serialize};
 
 use super::Problems;
-use super::stage::MAX_REPLICAS;
 
 /// Maximum number of labels to spread one stage by, such as node, rack, zone and region.
 pub const MAX_SPREADS: usize = 8;
@@ -27,7 +26,7 @@ pub struct Spread {
     pub max: Option<u32>,
 }
 
-pub(super) fn validate(spreads: &[Spread], at: &str, problems: &mut Problems) {
+pub(super) fn validate(spreads: &[Spread], max_replicas: u32, at: &str, problems: &mut Problems) {
     problems.check(spreads.len() <= MAX_SPREADS, at, || {
         format!("expected at most {MAX_SPREADS} labels, found {}", spreads.len())
     });
@@ -48,9 +47,9 @@ pub(super) fn validate(spreads: &[Spread], at: &str, problems: &mut Problems) {
             format!("the label {by:?} is listed twice: remove one entry")
         });
         problems.check(
-            max.is_none_or(|max| (1..=MAX_REPLICAS).contains(&max)),
+            max.is_none_or(|max| (1..=max_replicas).contains(&max)),
             &format!("{at}.max"),
-            || format!("expected 1 to {MAX_REPLICAS}, found {}", max.unwrap_or_default()),
+            || format!("expected 1 to {max_replicas}, found {}", max.unwrap_or_default()),
         );
     }
 }

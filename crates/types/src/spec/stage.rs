@@ -389,7 +389,7 @@ impl StageSpec {
             problems,
         );
         self.needs.validate(at, problems);
-        spread::validate(&self.spread, &format!("{at}.spread"), problems);
+        spread::validate(&self.spread, MAX_REPLICAS, &format!("{at}.spread"), problems);
         self.validate_headers(&format!("{at}.request_headers"), problems);
     }
 
