@@ -13,8 +13,7 @@ const LAYERED_DIRS: [&str; 3] = [
     "gateway/src/request",
 ];
 /// Directories whose entries still import each other. This list may only shrink.
-const DIRS_WITH_CYCLES: [&str; 4] = [
-    "crates/wire/src/tls",
+const DIRS_WITH_CYCLES: [&str; 3] = [
     "mosectl/src/manifest",
     "node-agent/src/supervisor",
     "node-agent/src/supervisor/template",

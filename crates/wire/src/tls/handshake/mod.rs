@@ -9,12 +9,12 @@ mod verify;
 use std::sync::Arc;
 
 use rustls::client::Resumption;
-use rustls::crypto::CryptoProvider;
 use rustls::server::ResolvesServerCert;
 use rustls::version::TLS13;
-use rustls::{CipherSuite, ClientConfig, ServerConfig};
+use rustls::{ClientConfig, ServerConfig};
 
 use self::verify::{ClientVerifier, FingerprintVerifier, ServerVerifier};
+use crate::tls::crypto::provider;
 use crate::tls::identity::live::WithCaCertificate;
 use crate::tls::{Fingerprint, LiveIdentity, Role, TlsError};
 
@@ -100,18 +100,4 @@ pub fn joining_config(fingerprint: Fingerprint, alpn: &[u8]) -> Result<ClientCon
     config.alpn_protocols = vec![alpn.to_vec()];
     config.resumption = Resumption::disabled();
     Ok(config)
-}
-
-#[expect(
-    deprecated,
-    reason = "ring has no post-quantum key exchange, but only needs a C compiler to build"
-)]
-pub(crate) fn provider() -> Arc<CryptoProvider> {
-    let mut provider = rustls::crypto::ring::default_provider();
-    // Encryption is the largest cost of a link, and AES-128 needs 10 rounds instead of 14. The keys of the handshake have
-    // no more than 128 bits of strength either. Servers follow the order of the client.
-    provider
-        .cipher_suites
-        .sort_by_key(|suite| suite.suite() != CipherSuite::TLS13_AES_128_GCM_SHA256);
-    Arc::new(provider)
 }

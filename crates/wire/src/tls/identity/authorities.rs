@@ -8,7 +8,7 @@ use rustls_pki_types::{CertificateDer, UnixTime};
 use webpki::{EndEntityCert, KeyUsage};
 
 use crate::tls::identity::parse_certificates;
-use crate::tls::{Certificate, Fingerprint, TlsError, Validity, handshake};
+use crate::tls::{Certificate, Fingerprint, TlsError, Validity, crypto};
 
 /// First line of a `ca.pem` with an old and a new authority. Parsers of PEM ignore it.
 const ROTATION_REMARK: &str = "# The second certificate authority replaces the first one.\n";
@@ -84,7 +84,7 @@ impl Authorities {
         let validity = Validity::from_certificate(der)?;
         let time = SystemTime::now().min(validity.not_after).max(validity.not_before);
         let time = UnixTime::since_unix_epoch(time.duration_since(UNIX_EPOCH).unwrap_or_default());
-        let algorithms = handshake::provider().signature_verification_algorithms.all;
+        let algorithms = crypto::provider().signature_verification_algorithms.all;
         // The identifier of the issuer in a certificate proves nothing, so the signature decides.
         let has_signed = |root| {
             let (roots, usage) = (std::slice::from_ref(root), KeyUsage::client_auth());

@@ -13,7 +13,7 @@ use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 
 use crate::tls::certificate::validity::Validity;
-use crate::tls::{Authorities, Certificate, PeerIdentity, Role, TlsError, ca, files, handshake};
+use crate::tls::{Authorities, Certificate, PeerIdentity, Role, TlsError, ca, crypto, files};
 
 const CA_FILE: &str = "ca.pem";
 const CERT_FILE: &str = "cert.pem";
@@ -42,7 +42,7 @@ impl Identity {
         let chain = parse_certificates(cert_pem, "certificate")?;
         let authorities = Authorities::from_pem(ca_pem)?;
         let certificate = authorities.inspect(&chain)?;
-        let provider = handshake::provider();
+        let provider = crypto::provider();
         let certified = CertifiedKey::from_der(chain, parse_private_key(key_pem)?, &provider)
             .map_err(|error| TlsError::invalid("private key", error))?;
         Ok(Self {
