@@ -90,7 +90,7 @@ impl Manifest {
         file: &str,
         base_dir: &Path,
     ) -> Result<Self, ManifestError> {
-        let mut reader = Reader::default();
+        let mut reader = Reader::new(unknown_keys::explain);
         let draft = Draft::read(&mut reader, "", &tree);
         let requirements_file = draft
             .as_ref()

@@ -8,17 +8,19 @@ use mosec_types::spec::{Affinity, Batching, Delivery};
 use mosec_types::{KeyPolicy, PipelineName, units};
 
 use super::problem::Problem;
-use super::unknown_keys;
 use super::yaml::{Key, Node, Position, Scalar, ScalarKind, Value};
 use crate::old_names;
 
 /// Number of problems after which no further ones are recorded. Limits the time for a file that is no manifest at all.
 const MAX_PROBLEMS: usize = 200;
 
+/// Returns the problem of `key` in a map that has the keys `known`.
+type ExplainUnknown = fn(key: &str, known: &[&str]) -> String;
+
 /// Collects problems while reading.
-#[derive(Default)]
 pub(super) struct Reader {
     pub(super) problems: Vec<Problem>,
+    explain_unknown: ExplainUnknown,
 }
 
 /// Map whose keys have been checked.
@@ -35,6 +37,13 @@ pub(super) trait FromNode: Sized {
 }
 
 impl Reader {
+    pub(super) fn new(explain_unknown: ExplainUnknown) -> Self {
+        Self {
+            problems: Vec::new(),
+            explain_unknown,
+        }
+    }
+
     /// Records a problem with a key.
     pub(super) fn record(&mut self, key: impl Into<String>, position: Position, message: impl Into<String>) {
         if !self.is_full() {
@@ -79,7 +88,7 @@ impl Reader {
             if self.is_full() {
                 return None;
             }
-            let message = unknown_keys::explain(&key.text, &known);
+            let message = (self.explain_unknown)(&key.text, &known);
             self.record(join(path, &key.text), key.position, message);
         }
         self.record_duplicates(path, entries);
