@@ -13,7 +13,7 @@ const LAYERED_DIRS: [&str; 3] = [
     "gateway/src/request",
 ];
 /// Directories whose entries still import each other. This list may only shrink.
-const DIRS_WITH_CYCLES: [&str; 2] = ["node-agent/src/supervisor", "node-agent/src/supervisor/template"];
+const DIRS_WITH_CYCLES: [&str; 1] = ["node-agent/src/supervisor", "node-agent/src/supervisor/template"];
 /// Directories that only make decisions. Simulations and tests run them without a runtime.
 const PURE_DIRS: [&str; 2] = ["control-plane/src/state", "control-plane/src/planner"];
 /// Maximum number of files directly in a `src`, without tests. The aim is ten.

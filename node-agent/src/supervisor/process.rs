@@ -20,9 +20,9 @@ use serde::Serialize;
 use tokio::process::{Child, ChildStderr, ChildStdout, Command};
 
 use super::exit::{Exit, describe_exit, describe_lost_status};
+use super::fork::{Fork, Template};
 use super::inputs::Inputs;
 use super::replica::Replica;
-use super::template::{Fork, Template};
 use super::worker_metrics::MetricsSocket;
 use crate::calls::CallsSpec;
 use crate::host::memory_guard::{GuardedWorker, Rank};

@@ -8,13 +8,14 @@ use mosec_types::{Generation, ReplicaId, StageSpec, StartPhase, WorkerState, wor
 use tokio_util::sync::CancellationToken;
 
 use super::backoff::{BackOff, is_worth_waiting};
+use super::fork::Template;
 use super::inputs::Inputs;
 use super::process::{Process, worker_spec};
 use super::progress::StartReport;
 use super::recycle::RecycleLimits;
 use super::run::{RunEnd, StartedProcess};
 use super::setup::Shared;
-use super::template::{Origin, Suspicion, Template};
+use super::template::{Origin, Suspicion};
 use crate::agent::Agent;
 use crate::calls::CallSocket;
 use crate::logs::WorkerLog;

@@ -7,10 +7,10 @@ use mosec_dispatch::retry::WorkerEnd;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 
-use super::fork::check_support;
-use super::serve::{Template, TemplateProcess};
+use super::serve::TemplateProcess;
 use super::socket::Message;
 use crate::logs::LogCapture;
+use crate::supervisor::fork::{Template, check_support};
 use crate::supervisor::inputs::Inputs;
 use crate::supervisor::process::worker_spec;
 use crate::supervisor::progress::INTERVAL;

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use mosec_types::StartPhase;
 
 use super::load::{LoadError, Progress};
-use super::serve::Template;
 use super::suspicion::Suspicion;
+use crate::supervisor::fork::Template;
 use crate::supervisor::inputs::Inputs;
 use crate::supervisor::progress::{INTERVAL, StartReport};
 use crate::supervisor::replica::Replica;

@@ -14,8 +14,8 @@ use tokio_util::task::TaskTracker;
 
 use super::eviction::{self, Unused};
 use super::load::{LoadError, Progress, load};
-use super::serve::Template;
 use crate::config::Config;
+use crate::supervisor::fork::Template;
 use crate::supervisor::inputs::Inputs;
 use crate::supervisor::replica::Replica;
 

@@ -1,8 +1,7 @@
-//! A template that is ready: the handle for replicas, and the task that owns its process.
+//! The process of a template, and the task that owns it when it is ready.
 
 use std::collections::HashMap;
 use std::io;
-use std::os::fd::OwnedFd;
 use std::os::unix::process::ExitStatusExt as _;
 use std::path::PathBuf;
 use std::process::ExitStatus;
@@ -10,72 +9,21 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
-use mosec_types::resources::VISIBLE_DEVICES;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep_until};
 
 use super::directories::Directories;
-use super::fork::{Fork, Status, open_child, read_status};
-use super::socket::{Descriptors, Message, Socket, Variables};
-use crate::gpus::DEVICE_ORDER;
+use super::socket::{Message, Socket};
 use crate::host::memory_guard::Rank;
 use crate::host::usage::private_bytes;
 use crate::logs::LogCapture;
+use crate::supervisor::fork::{Reply, Request, Template, Variables, gpu_variables, open_child, read_status};
 use crate::supervisor::inputs::Inputs;
 use crate::supervisor::process::Process;
 use crate::supervisor::replica::Replica;
 
 /// A fork takes about 10 ms for each GiB of the template.
 const FORK_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// A template that is ready. Dropping this ends its process.
-pub(in crate::supervisor) struct Template {
-    pub(in crate::supervisor) inputs: Arc<Inputs>,
-    pub(super) pid: u32,
-    /// Private memory after its imports.
-    pub(super) bytes: u64,
-    gpu_variables: Variables,
-    requests: mpsc::Sender<Request>,
-    /// Until this is dropped, forks may use the temporary directories, even after the end of the process.
-    _in_use: oneshot::Sender<()>,
-}
-
-struct Request {
-    env: Variables,
-    fds: Descriptors,
-    reply: Reply,
-}
-
-/// Gets the id of a fork, its pidfd, and its future status.
-type Reply = oneshot::Sender<(u32, OwnedFd, Status)>;
-
-impl Template {
-    pub(in crate::supervisor) async fn fork(
-        self: &Arc<Self>,
-        env: Variables,
-        fds: Descriptors,
-    ) -> anyhow::Result<Fork> {
-        let (reply, forked) = oneshot::channel();
-        // An error drops `reply`.
-        let _ = self.requests.send(Request { env, fds, reply }).await;
-        let Ok((pid, pidfd, status)) = forked.await else {
-            self.requests.closed().await;
-            anyhow::bail!("the template has not forked a worker");
-        };
-        Fork::new(self.clone(), pid, pidfd, status).context("cannot watch the forked worker")
-    }
-
-    pub(in crate::supervisor) fn has_ended(&self) -> bool {
-        self.requests.is_closed()
-    }
-
-    /// Returns the variables in which `replica` differs from the one that has started the template.
-    pub(in crate::supervisor) fn changed_variables(&self, replica: &Replica) -> Variables {
-        let mut variables = gpu_variables(replica);
-        variables.retain(|name, value| self.gpu_variables.get(name) != Some(value));
-        variables
-    }
-}
 
 /// The process of a template. Dropping this kills it, but not its forks.
 pub(super) struct TemplateProcess {
@@ -182,19 +130,4 @@ impl TemplateProcess {
             capture.finish().await;
         }
     }
-}
-
-/// Returns the variables for GPUs that a new process of `replica` would have.
-fn gpu_variables(replica: &Replica) -> Variables {
-    let assigned: HashMap<_, _> = replica.gpu_variables().into_iter().collect();
-    let value = |name: &str| {
-        let of_stage = replica.stage.env_of(replica.id).and_then(|env| env.get(name));
-        of_stage
-            .or(assigned.get(name))
-            .cloned()
-            .or_else(|| std::env::var(name).ok())
-    };
-    [VISIBLE_DEVICES, DEVICE_ORDER]
-        .map(|name| (name, value(name)))
-        .into()
 }

@@ -3,7 +3,6 @@
 //! The agent sends the configuration of a worker, and the template reports the result of its imports. After that, the agent
 //! asks for one fork at a time.
 
-use std::collections::BTreeMap;
 use std::io::{self, IoSlice};
 use std::mem::MaybeUninit;
 use std::os::fd::{AsFd as _, OwnedFd};
@@ -13,15 +12,12 @@ use serde::Deserialize;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::UnixStream;
 
+use crate::supervisor::fork::{Descriptors, Variables};
+
 /// Enough for a long traceback.
 const MAX_LINE_BYTES: usize = 1 << 20;
 /// The control socket, two pipes, and the socket for calls.
 const MAX_FDS: usize = 4;
-
-/// Environment variables that a fork sets, or removes if they have no value.
-pub(super) type Variables = BTreeMap<&'static str, Option<String>>;
-/// The file descriptors of a fork, with their purposes.
-pub(super) type Descriptors = Vec<(&'static str, OwnedFd)>;
 
 /// A message from a template.
 #[derive(Debug, Deserialize)]

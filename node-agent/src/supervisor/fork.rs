@@ -1,18 +1,23 @@
-//! Watches and kills a worker that is the child of a template, and not of the agent.
+//! Asks a template for a worker, and watches and kills it. It is the child of the template, and not of the agent.
 
+use std::collections::{BTreeMap, HashMap};
 use std::io;
 use std::os::fd::{AsFd as _, OwnedFd};
 use std::process::ExitStatus;
 use std::sync::Arc;
 use std::time::Duration;
 
+use anyhow::Context as _;
 use mosec_shm_ring::Readable;
+use mosec_types::resources::VISIBLE_DEVICES;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::process::{Pid, PidfdFlags, Signal, getpid, pidfd_open, pidfd_send_signal};
-use tokio::sync::watch;
+use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, timeout_at};
 
-use super::serve::Template;
+use super::inputs::Inputs;
+use super::replica::Replica;
+use crate::gpus::DEVICE_ORDER;
 
 /// Time for a template to report the status of a fork that has ended. The requests of the fork wait during this time.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
@@ -20,9 +25,74 @@ const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 /// Receives the exit status of a fork from its template.
 pub(super) type Status = watch::Receiver<Option<ExitStatus>>;
 
+/// Environment variables that a fork sets, or removes if they have no value.
+pub(super) type Variables = BTreeMap<&'static str, Option<String>>;
+/// The file descriptors of a fork, with their purposes.
+pub(super) type Descriptors = Vec<(&'static str, OwnedFd)>;
+
+/// A template that is ready. Dropping this ends its process.
+pub(super) struct Template {
+    pub(super) inputs: Arc<Inputs>,
+    pub(super) pid: u32,
+    /// Private memory after its imports.
+    pub(super) bytes: u64,
+    pub(super) gpu_variables: Variables,
+    pub(super) requests: mpsc::Sender<Request>,
+    /// Until this is dropped, forks may use the temporary directories, even after the end of the process.
+    pub(super) _in_use: oneshot::Sender<()>,
+}
+
+pub(super) struct Request {
+    pub(super) env: Variables,
+    pub(super) fds: Descriptors,
+    pub(super) reply: Reply,
+}
+
+/// Gets the id of a fork, its pidfd, and its future status.
+pub(super) type Reply = oneshot::Sender<(u32, OwnedFd, Status)>;
+
+impl Template {
+    pub(super) async fn fork(self: &Arc<Self>, env: Variables, fds: Descriptors) -> anyhow::Result<Fork> {
+        let (reply, forked) = oneshot::channel();
+        // An error drops `reply`.
+        let _ = self.requests.send(Request { env, fds, reply }).await;
+        let Ok((pid, pidfd, status)) = forked.await else {
+            self.requests.closed().await;
+            anyhow::bail!("the template has not forked a worker");
+        };
+        Fork::new(self.clone(), pid, pidfd, status).context("cannot watch the forked worker")
+    }
+
+    pub(super) fn has_ended(&self) -> bool {
+        self.requests.is_closed()
+    }
+
+    /// Returns the variables in which `replica` differs from the one that has started the template.
+    pub(super) fn changed_variables(&self, replica: &Replica) -> Variables {
+        let mut variables = gpu_variables(replica);
+        variables.retain(|name, value| self.gpu_variables.get(name) != Some(value));
+        variables
+    }
+}
+
+/// Returns the variables for GPUs that a new process of `replica` would have.
+pub(super) fn gpu_variables(replica: &Replica) -> Variables {
+    let assigned: HashMap<_, _> = replica.gpu_variables().into_iter().collect();
+    let value = |name: &str| {
+        let of_stage = replica.stage.env_of(replica.id).and_then(|env| env.get(name));
+        of_stage
+            .or(assigned.get(name))
+            .cloned()
+            .or_else(|| std::env::var(name).ok())
+    };
+    [VISIBLE_DEVICES, DEVICE_ORDER]
+        .map(|name| (name, value(name)))
+        .into()
+}
+
 /// A forked process.
-pub(in crate::supervisor) struct Fork {
-    pub(in crate::supervisor) pid: u32,
+pub(super) struct Fork {
+    pub(super) pid: u32,
     pidfd: OwnedFd,
     readable: Readable,
     status: Status,
@@ -31,7 +101,7 @@ pub(in crate::supervisor) struct Fork {
 }
 
 impl Fork {
-    pub(super) fn new(template: Arc<Template>, pid: u32, pidfd: OwnedFd, status: Status) -> io::Result<Self> {
+    fn new(template: Arc<Template>, pid: u32, pidfd: OwnedFd, status: Status) -> io::Result<Self> {
         Ok(Self {
             pid,
             readable: Readable::new(pidfd.as_fd())?,
@@ -43,7 +113,7 @@ impl Fork {
     }
 
     /// Waits for the end. Returns `None` if the template does not report the status. This method is cancel safe.
-    pub(in crate::supervisor) async fn wait(&mut self) -> io::Result<Option<ExitStatus>> {
+    pub(super) async fn wait(&mut self) -> io::Result<Option<ExitStatus>> {
         while !self.has_ended()? {
             self.readable.wait().await?;
         }
@@ -52,7 +122,7 @@ impl Fork {
         Ok(status.ok().and_then(|status| *status.ok()?))
     }
 
-    pub(in crate::supervisor) fn kill(&self) {
+    pub(super) fn kill(&self) {
         // This fails if the process has already ended.
         let _ = pidfd_send_signal(&self.pidfd, Signal::KILL);
     }
