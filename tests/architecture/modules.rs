@@ -12,8 +12,6 @@ const LAYERED_DIRS: [&str; 3] = [
     "gateway/src/http",
     "gateway/src/request",
 ];
-/// Directories whose entries still import each other. This list may only shrink.
-const DIRS_WITH_CYCLES: [&str; 1] = ["node-agent/src/supervisor", "node-agent/src/supervisor/template"];
 /// Directories that only make decisions. Simulations and tests run them without a runtime.
 const PURE_DIRS: [&str; 2] = ["control-plane/src/state", "control-plane/src/planner"];
 /// Maximum number of files directly in a `src`, without tests. The aim is ten.
@@ -38,17 +36,7 @@ fn siblings_import_each_other_without_a_cycle() -> anyhow::Result<()> {
         .into_iter()
         .flat_map(|dir| sources.below(dir));
     let dirs: BTreeSet<_> = files.filter_map(|source| source.file.parent()).collect();
-    assert_none(dirs.into_iter().filter_map(|dir| {
-        let cycle = sources.sibling_cycle(dir);
-        if DIRS_WITH_CYCLES.map(Path::new).contains(&dir) {
-            let fix = "remove it from DIRS_WITH_CYCLES";
-            cycle
-                .is_none()
-                .then(|| format!("{} has no cycle: {fix}", dir.display()))
-        } else {
-            cycle
-        }
-    }));
+    assert_none(dirs.into_iter().filter_map(|dir| sources.sibling_cycle(dir)));
     Ok(())
 }
 

@@ -15,7 +15,7 @@ use tokio_util::sync::CancellationToken;
 use super::plan::{self, ReplicaKey};
 use crate::agent::Agent;
 use crate::gpus::Device;
-use crate::supervisor::{Replica, Shared, ShutdownTokens, supervise};
+use crate::supervisor::{Replica, Shared, ShutdownTokens, Templates, supervise};
 
 /// Time for a killed process on a lost GPU to end. It may hang in the driver forever, and its requests must not wait for that.
 const ABANDON_TIMEOUT: Duration = Duration::from_secs(1);
@@ -24,6 +24,7 @@ const ABANDON_TIMEOUT: Duration = Duration::from_secs(1);
 struct Replicas {
     agent: Agent,
     shared: Arc<Shared>,
+    templates: Arc<Templates>,
     running: HashMap<ReplicaKey, RunningReplica>,
     tasks: JoinSet<ReplicaKey>,
     evict: CancellationToken,
@@ -58,6 +59,7 @@ pub(crate) async fn follow_topology(
     let mut replicas = Replicas {
         warnings: BTreeSet::new(),
         shared: Shared::new(&agent, topology.clone()),
+        templates: Arc::new(Templates::new(agent.templates.clone())),
         agent,
         running: HashMap::new(),
         tasks: JoinSet::new(),
@@ -88,7 +90,7 @@ pub(crate) async fn follow_topology(
             Some(result) = replicas.tasks.join_next() => replicas.handle_end(result),
         }
     }
-    replicas.shared.templates.end_all().await;
+    replicas.templates.end_all().await;
 }
 
 impl Replicas {
@@ -124,9 +126,7 @@ impl Replicas {
             .chain(&plan.start)
             .map(|&(stage, _)| stage)
             .collect();
-        self.shared
-            .templates
-            .end_unneeded(topology, &self.agent.config, &used);
+        self.templates.end_unneeded(topology, &self.agent.config, &used);
         for key in plan.stop {
             // `handle_end` removes the entry when the supervisor has ended.
             if let Some(running) = self.running.get(&key) {
@@ -201,6 +201,7 @@ impl Replicas {
         let evict = self.evict.child_token();
         let shutdown = ShutdownTokens::new(&evict);
         let (tokens, lost, board) = (shutdown.clone(), gpu_lost.clone(), self.agent.board.clone());
+        let templates = self.templates.clone();
         let task = self.tasks.spawn(async move {
             let abandon = async {
                 lost.cancelled().await;
@@ -209,7 +210,7 @@ impl Replicas {
                 tokio::time::sleep(ABANDON_TIMEOUT).await;
             };
             tokio::select! {
-                () = supervise(replica, tokens) => {}
+                () = supervise(replica, templates, tokens) => {}
                 // Dropping the supervisor retries its requests.
                 () = abandon => board.remove(key, id),
             }

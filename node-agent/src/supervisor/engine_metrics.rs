@@ -8,7 +8,6 @@ use http_body_util::{BodyExt as _, Limited};
 use hyper::StatusCode;
 use mosec_telemetry::{MetricsRegistry, ReplicaMetrics, Source};
 
-use super::replica::Replica;
 use crate::pool::worker::engine::Engine;
 use crate::secrets::Mask;
 
@@ -18,15 +17,6 @@ pub(super) const MAX_PAGE_BYTES: usize = 2 << 20;
 
 /// Names and values of the labels that identify a replica.
 pub(super) type Labels = [(&'static str, String); 4];
-
-pub(super) fn labels_of(replica: &Replica) -> Labels {
-    [
-        ("pipeline", replica.pool.spec.name.to_string()),
-        ("revision", replica.pool.stage.revision.to_string()),
-        ("stage", replica.stage.name.clone()),
-        ("replica", replica.id.to_string()),
-    ]
-}
 
 /// Keeps the current metrics of an engine in `registry` until the future is dropped. Returns if the engine has none.
 pub(super) async fn publish_metrics(engine: Engine, labels: Labels, registry: MetricsRegistry, mask: Mask) {

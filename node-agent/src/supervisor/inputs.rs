@@ -5,7 +5,7 @@ use std::sync::Arc;
 use super::model_files::Models;
 use super::progress::StartReport;
 use super::replica::Replica;
-use super::run::RunEnd;
+use super::run_end::RunEnd;
 use crate::code::{self, CodeError, PreparedCode};
 use crate::isolation::{self, Sandbox};
 use crate::model_files::{OFFLINE_HINT, View, cache_warnings};

@@ -1,4 +1,4 @@
-//! Keeps replicas running. Each [`replica`] has a task that starts its worker [`process`], and replaces it when it ends.
+//! Keeps replicas running. The [`lifecycle`] of each [`replica`] starts its worker [`process`], and replaces it when it ends.
 //!
 //! [`run`] watches one process, [`stop`] ends it, and [`exit`] explains its end.
 //! With `preload`, the process is a [`fork`] of a [`template`].
@@ -8,19 +8,24 @@ mod engine_metrics;
 mod exit;
 mod fork;
 mod inputs;
+mod lifecycle;
 mod model_files;
 mod process;
 mod progress;
 mod recycle;
 mod replica;
 mod run;
+mod run_end;
 mod secrets;
 mod setup;
+mod shared;
 mod starts;
 mod stop;
 mod template;
 mod threads;
 mod worker_metrics;
 
-pub(crate) use replica::{Replica, ShutdownTokens, supervise};
-pub(crate) use setup::Shared;
+pub(crate) use lifecycle::supervise;
+pub(crate) use replica::{Replica, ShutdownTokens};
+pub(crate) use shared::Shared;
+pub(crate) use template::Templates;

@@ -495,10 +495,13 @@ fn open_metrics_socket(replica: &Replica, inputs: &Inputs) -> Option<MetricsSock
     }
     let log_error = |error| tracing::warn!(%error, "cannot open the socket for the metrics of a worker");
     let dir = inputs.sandbox.as_ref().map(|sandbox| sandbox.temp_dir.as_path());
-    let socket = replica
-        .shared
-        .metrics_receiver
-        .listen(replica, dir, inputs.secrets.mask.clone());
+    let socket = replica.shared.metrics_receiver.listen(
+        (replica.pool.stage, replica.id),
+        replica.metric_labels(),
+        &replica.agent.metrics_registry,
+        dir,
+        inputs.secrets.mask.clone(),
+    );
     socket.map_err(log_error).ok()
 }
 

@@ -4,43 +4,12 @@ use std::sync::Arc;
 
 use mosec_types::resources::VISIBLE_DEVICES;
 use mosec_types::{ReplicaId, StageKey, Topology};
-use tokio::sync::watch;
 
 use super::replica::Replica;
-use super::starts::StartLimiter;
-use super::template::Templates;
+use super::shared::Shared;
 use super::threads::thread_count;
-use super::worker_metrics::MetricsReceiver;
 use crate::agent::Agent;
 use crate::gpus;
-use crate::host::memory_guard::MemoryGuard;
-use crate::host::oom::Cgroups;
-use crate::model_files::LocalModels;
-
-/// The state that only the supervisors of a node share.
-pub(crate) struct Shared {
-    pub(super) cgroups: Cgroups,
-    pub(super) memory_guard: Option<Arc<MemoryGuard>>,
-    pub(super) local_models: LocalModels,
-    pub(super) start_limiter: StartLimiter,
-    pub(crate) metrics_receiver: MetricsReceiver,
-    pub(crate) templates: Templates,
-    topology: watch::Receiver<Arc<Topology>>,
-}
-
-impl Shared {
-    pub(crate) fn new(agent: &Agent, topology: watch::Receiver<Arc<Topology>>) -> Arc<Self> {
-        Arc::new(Self {
-            cgroups: Cgroups::default(),
-            memory_guard: MemoryGuard::start(agent.workers()),
-            local_models: LocalModels::default(),
-            start_limiter: StartLimiter::new(agent.config.max_starts, agent.metrics.waiting_starts.clone()),
-            metrics_receiver: MetricsReceiver::default(),
-            templates: Templates::new(agent.templates.clone()),
-            topology,
-        })
-    }
-}
 
 impl Replica {
     /// Creates a replica, and the pool of its stage if this node has none yet. Returns `None` if the topology does not

@@ -17,8 +17,7 @@ use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::Mutex as AsyncMutex;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use super::engine_metrics::{Labels, MAX_PAGE_BYTES, labels_of};
-use super::replica::Replica;
+use super::engine_metrics::{Labels, MAX_PAGE_BYTES};
 use crate::secrets::Mask;
 
 /// A process that is killed may leave a page without this line.
@@ -55,7 +54,9 @@ impl MetricsReceiver {
     /// Opens the socket for the next process of a replica. Without `dir`, it is abstract.
     pub(super) fn listen(
         &self,
-        replica: &Replica,
+        key: (StageKey, ReplicaId),
+        labels: Labels,
+        registry: &MetricsRegistry,
         dir: Option<&Path>,
         mask: Mask,
     ) -> io::Result<MetricsSocket> {
@@ -66,14 +67,13 @@ impl MetricsReceiver {
         };
         let new_publisher = || {
             Arc::new(AsyncMutex::new(Publisher {
-                labels: labels_of(replica),
-                registry: replica.agent.metrics_registry.clone(),
+                labels,
+                registry: registry.clone(),
                 totals: ReplicaTotals::default(),
                 published: None,
                 mask: Mask::default(),
             }))
         };
-        let key = (replica.pool.stage, replica.id);
         let publisher = self.0.lock().entry(key).or_insert_with(new_publisher).clone();
         let has_ended = CancellationToken::new();
         let guard = has_ended.clone().drop_guard();

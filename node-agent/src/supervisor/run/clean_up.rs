@@ -5,10 +5,10 @@ use std::time::Duration;
 use mosec_dispatch::retry::WorkerEnd;
 use mosec_shm_ring::WorkerEvent;
 
-use super::{Run, RunEnd};
+use super::Run;
 use crate::pool::worker::ring_reader::drain_ring;
 use crate::supervisor::exit::{Exit, describe_engine_failure};
-use crate::supervisor::template::Suspicion;
+use crate::supervisor::run_end::{RunEnd, Suspicion};
 
 /// Time between SIGTERM and SIGKILL for the processes that a worker leaves after a request to stop.
 const STOP_GRACE: Duration = Duration::from_secs(4);

@@ -18,8 +18,9 @@ use super::process::Process;
 use super::progress::StartReport;
 use super::recycle::RecycleLimits;
 use super::replica::{Replica, ShutdownTokens};
+use super::run_end::RunEnd;
 use super::starts::{self, StartPermit};
-use super::template::{FirstCall, Suspicion};
+use super::template::FirstCall;
 use crate::calls::CallSocket;
 use crate::logs::LogCapture;
 use crate::pool::replicas::ReplacementPermit;
@@ -38,43 +39,6 @@ pub(super) struct StartedProcess {
     pub(super) control: Readable,
     pub(super) capture: Option<LogCapture>,
     pub(super) calls: Option<CallSocket>,
-}
-
-/// How a worker process ended.
-pub(super) struct RunEnd {
-    pub(super) ready_for: Option<Duration>,
-    pub(super) error: String,
-    /// Ids of the requests that the process was running, separated by commas.
-    pub(super) request_ids: Option<String>,
-    /// Set if requests wait for the successor, because the process has reached a limit or is broken.
-    pub(super) replacement: Option<ReplacementPermit>,
-    /// Whether the process has asked for its replacement, for example after a CUDA error.
-    pub(super) is_broken: bool,
-    /// Set if `preload` may have caused the failure.
-    pub(super) suspicion: Option<Suspicion>,
-}
-
-impl RunEnd {
-    /// The process did not become ready.
-    pub(super) fn not_ready(error: impl ToString) -> Self {
-        Self {
-            ready_for: None,
-            error: error.to_string(),
-            request_ids: None,
-            replacement: None,
-            is_broken: false,
-            suspicion: None,
-        }
-    }
-
-    /// Adds the request ids after the first line of a message, as workers do in their own lines.
-    pub(super) fn with_request_ids(&self, mut message: String) -> String {
-        if let Some(ids) = &self.request_ids {
-            let end = message.find('\n').unwrap_or(message.len());
-            message.insert_str(end, &format!(" request_id={ids}"));
-        }
-        message
-    }
 }
 
 impl Replica {

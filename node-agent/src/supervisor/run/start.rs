@@ -13,7 +13,7 @@ use crate::logs::LogCapture;
 use crate::pool::replicas::ReplacementPermit;
 use crate::pool::worker::engine::{Address, Engine};
 use crate::pool::worker::engine_activity::Activity;
-use crate::supervisor::engine_metrics::{labels_of, publish_metrics};
+use crate::supervisor::engine_metrics::publish_metrics;
 use crate::supervisor::exit::Exit;
 use crate::supervisor::process::Process;
 use crate::supervisor::progress::{self, StartReport};
@@ -131,7 +131,7 @@ impl Replica {
         self.stage.engine.as_ref()?;
         let publish = publish_metrics(
             engine.clone(),
-            labels_of(self),
+            self.metric_labels(),
             self.agent.metrics_registry.clone(),
             process.mask.clone(),
         );

@@ -1,5 +1,6 @@
 //! Starts a template, and waits until it has imported the module.
 
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,7 +11,7 @@ use tokio::time::{Instant, timeout};
 use super::serve::TemplateProcess;
 use super::socket::Message;
 use crate::logs::LogCapture;
-use crate::supervisor::fork::{Template, check_support};
+use crate::supervisor::fork::check_support;
 use crate::supervisor::inputs::Inputs;
 use crate::supervisor::process::worker_spec;
 use crate::supervisor::progress::INTERVAL;
@@ -38,11 +39,13 @@ pub(super) struct Progress {
 }
 
 /// Starts a template with the settings and the log of `replica`. Dropping the future kills it.
+///
+/// Returns its process and the temporary directories of the module.
 pub(super) async fn load(
     replica: &Replica,
     inputs: Arc<Inputs>,
     progress: &watch::Sender<Progress>,
-) -> Result<Arc<Template>, LoadError> {
+) -> Result<(TemplateProcess, Vec<PathBuf>), LoadError> {
     check_support().map_err(LoadError::Refused)?;
     let failed = |error: anyhow::Error| LoadError::Failed(format!("{error:#}"));
     let mut permit = Some(replica.shared.start_limiter.acquire(&replica.pool).await);
@@ -101,5 +104,5 @@ pub(super) async fn load(
         started_at.elapsed().as_secs_f64()
     ));
     tracing::info!(stage = %replica.pool.stage, pid, "template is ready");
-    Ok(template.serve(replica, directories))
+    Ok((template, directories))
 }

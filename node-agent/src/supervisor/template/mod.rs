@@ -15,5 +15,5 @@ pub(super) mod stall;
 mod suspicion;
 
 pub(super) use self::origin::Origin;
-pub(super) use self::registry::Templates;
-pub(super) use self::suspicion::{FirstCall, Suspicion};
+pub(crate) use self::registry::Templates;
+pub(super) use self::suspicion::FirstCall;

@@ -5,12 +5,12 @@ use std::sync::Arc;
 use mosec_types::StartPhase;
 
 use super::load::{LoadError, Progress};
-use super::suspicion::Suspicion;
+use super::registry::Templates;
 use crate::supervisor::fork::Template;
 use crate::supervisor::inputs::Inputs;
 use crate::supervisor::progress::{INTERVAL, StartReport};
 use crate::supervisor::replica::Replica;
-use crate::supervisor::run::RunEnd;
+use crate::supervisor::run_end::{RunEnd, Suspicion};
 
 /// Where a process comes from.
 pub(in crate::supervisor) struct Origin {
@@ -25,6 +25,7 @@ impl Replica {
     /// Prepares the next process. A template that is ready has kept its files, so they are not checked again.
     pub(in crate::supervisor) async fn find_origin(
         &self,
+        templates: &Arc<Templates>,
         report: &StartReport<'_>,
         may_fork: bool,
     ) -> Result<Origin, RunEnd> {
@@ -34,12 +35,12 @@ impl Replica {
             is_reused,
         };
         let may_fork = may_fork && self.stage.preload;
-        if may_fork && let Some(template) = self.shared.templates.get(self.pool.stage) {
+        if may_fork && let Some(template) = templates.get(self.pool.stage) {
             return Ok(fork_of(template, true));
         }
         let inputs = self.prepare(report).await.map_err(RunEnd::not_ready)?;
         if may_fork {
-            match self.wait_for_template(report, &inputs).await {
+            match self.wait_for_template(templates, report, &inputs).await {
                 Ok(template) => return Ok(fork_of(template, false)),
                 Err(LoadError::Refused(_)) => {}
                 Err(LoadError::Failed(error)) => {
@@ -60,10 +61,11 @@ impl Replica {
     /// Until the template is ready, the status of the replica shows its process.
     async fn wait_for_template(
         &self,
+        templates: &Arc<Templates>,
         report: &StartReport<'_>,
         inputs: &Arc<Inputs>,
     ) -> Result<Arc<Template>, LoadError> {
-        let (mut loading, progress) = self.shared.templates.load(self, inputs);
+        let (mut loading, progress) = templates.load(self, inputs);
         let mut shown = None;
         loop {
             if let Ok(result) = tokio::time::timeout(INTERVAL, &mut loading).await {

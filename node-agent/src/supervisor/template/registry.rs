@@ -32,7 +32,7 @@ type Loading = BoxFuture<'static, Result<Arc<Template>, LoadError>>;
 /// The templates of a node.
 pub(crate) struct Templates {
     entries: Mutex<BTreeMap<StageKey, Entry>>,
-    pub(super) tasks: TaskTracker,
+    tasks: TaskTracker,
     status: watch::Sender<Vec<TemplateStatus>>,
 }
 
@@ -73,7 +73,7 @@ impl Templates {
     ///
     /// Concurrent callers share the work, which is cancelled if all of them stop waiting.
     pub(super) fn load(
-        &self,
+        self: &Arc<Self>,
         replica: &Replica,
         inputs: &Arc<Inputs>,
     ) -> (Shared<Loading>, watch::Receiver<Progress>) {
@@ -91,7 +91,7 @@ impl Templates {
                 ready(Err(LoadError::Refused(reason.clone()))).boxed().shared()
             }
             _ => {
-                let work = load_and_record(replica.clone(), inputs.clone(), sender)
+                let work = load_and_record(self.clone(), replica.clone(), inputs.clone(), sender)
                     .boxed()
                     .shared();
                 *state = work
@@ -147,7 +147,7 @@ impl Templates {
     }
 
     /// Releases the files of the templates that have failed.
-    pub(super) fn remove_ended(&self) {
+    fn remove_ended(&self) {
         self.change(|entries| {
             for entry in entries.values_mut() {
                 if matches!(&entry.state, State::Ready(template) if template.has_ended()) {
@@ -216,12 +216,20 @@ impl Entry {
 }
 
 async fn load_and_record(
+    templates: Arc<Templates>,
     replica: Replica,
     inputs: Arc<Inputs>,
     progress: watch::Sender<Progress>,
 ) -> Result<Arc<Template>, LoadError> {
-    let result = load(&replica, inputs.clone(), &progress).await;
-    let templates = &replica.shared.templates;
+    let loaded = load(&replica, inputs.clone(), &progress).await;
+    let registry = Arc::downgrade(&templates);
+    let on_end = move || {
+        if let Some(templates) = registry.upgrade() {
+            templates.remove_ended();
+        }
+    };
+    let result =
+        loaded.map(|(process, directories)| process.serve(&replica, directories, &templates.tasks, on_end));
     if let Err(LoadError::Refused(reason)) = &result {
         templates.refuse(&replica, &inputs.secrets.mask.text(reason.clone()), None);
     } else {

@@ -11,6 +11,7 @@ use std::time::Duration;
 use anyhow::Context as _;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep_until};
+use tokio_util::task::TaskTracker;
 
 use super::directories::Directories;
 use super::socket::{Message, Socket};
@@ -47,8 +48,14 @@ impl TemplateProcess {
         })
     }
 
-    /// Starts the task for a process that has reported that it is ready.
-    pub(super) fn serve(mut self, replica: &Replica, directories: Vec<PathBuf>) -> Arc<Template> {
+    /// Starts the task for a process that has reported that it is ready. The task calls `on_end` when it stops forking.
+    pub(super) fn serve(
+        mut self,
+        replica: &Replica,
+        directories: Vec<PathBuf>,
+        tasks: &TaskTracker,
+        on_end: impl FnOnce() + Send + 'static,
+    ) -> Arc<Template> {
         // The task handles one request at a time.
         let (requests, receiver) = mpsc::channel(1);
         let pid = self.process.pid().unwrap_or_default();
@@ -63,18 +70,12 @@ impl TemplateProcess {
             requests,
             _in_use: in_use,
         };
-        let (shared, stage, pipeline) = (
-            Arc::downgrade(&replica.shared),
-            replica.pool.stage,
-            replica.pool.spec.name.clone(),
-        );
-        replica.shared.templates.tasks.spawn(async move {
+        let (stage, pipeline) = (replica.pool.stage, replica.pool.spec.name.clone());
+        tasks.spawn(async move {
             if let Err(error) = self.fork_workers(pid, receiver).await {
                 tracing::warn!(%pipeline, %stage, pid, %error, "template failed; the next start creates a new one");
             }
-            if let Some(shared) = shared.upgrade() {
-                shared.templates.remove_ended();
-            }
+            on_end();
             self.end().await;
             unused.await.ok();
             tokio::task::spawn_blocking(move || drop(directories)).await.ok();

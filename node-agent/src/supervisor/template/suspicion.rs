@@ -7,38 +7,25 @@ use std::time::{Duration, Instant};
 use mosec_types::{WorkerState, WorkerStatus};
 use tokio_util::task::AbortOnDropHandle;
 
+use super::registry::Templates;
 use crate::pool::worker::Worker;
 use crate::supervisor::replica::Replica;
-use crate::supervisor::run::RunEnd;
+use crate::supervisor::run_end::Suspicion;
 
 /// Interval of the checks whether a worker has had its first request.
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 /// Time that `TimeLimit` in a worker needs to notice a hang and to end its process.
 const HANG_MARGIN: Duration = Duration::from_secs(3);
 
-/// A failure that `preload` may have caused. The next process of the replica is therefore a new interpreter.
-pub(in crate::supervisor) enum Suspicion {
-    /// Has the error, without secrets.
-    FailedStart(String),
-    /// The first call of `forward` did not end.
-    HungCall,
-}
-
 impl Suspicion {
-    pub(in crate::supervisor) fn failed_start(error: String) -> RunEnd {
-        RunEnd {
-            suspicion: Some(Self::FailedStart(error.clone())),
-            ..RunEnd::not_ready(error)
-        }
-    }
-
     /// Starts a task that refuses the template if `worker`, which is no fork, does not fail in the same place.
     pub(in crate::supervisor) fn check(
         self,
         replica: &Replica,
+        templates: &Arc<Templates>,
         worker: &Arc<Worker>,
     ) -> AbortOnDropHandle<()> {
-        let (replica, worker) = (replica.clone(), worker.clone());
+        let (replica, templates, worker) = (replica.clone(), templates.clone(), worker.clone());
         AbortOnDropHandle::new(tokio::spawn(async move {
             let failure = match self {
                 Self::FailedStart(error) => {
@@ -69,7 +56,7 @@ impl Suspicion {
             let reason = format!(
                 "{failure}, but a new process works: if this repeats, move more of the setup into `__init__`"
             );
-            replica.shared.templates.refuse_for_now(&replica, &reason);
+            templates.refuse_for_now(&replica, &reason);
         }))
     }
 }
