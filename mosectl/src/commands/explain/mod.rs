@@ -1,9 +1,12 @@
 //! `mosectl explain`: explains request errors and how to fix them.
 
+mod gateway_errors;
+
 use mosec_types::ErrorCode;
 use mosec_types::error::ClientRetry;
 use serde::Serialize;
 
+use self::gateway_errors::GATEWAY_ERRORS;
 use crate::failure::{Failure, Result};
 use crate::nearest::nearest_word;
 use crate::options::Output;
@@ -36,34 +39,6 @@ struct Entry {
     fix: &'static str,
 }
 
-/// Name, status, meaning and fix of the errors that have no [`ErrorCode`], because they never leave a gateway on a link.
-const GATEWAY_ERRORS: [(&str, u16, &str, &str); 4] = [
-    (
-        "connection_limit",
-        429,
-        "the address of the client has too many connections, or too many requests through a proxy",
-        "use fewer connections, or raise --max-client-connections",
-    ),
-    (
-        "key_scope",
-        403,
-        "the API key is valid, but limited to other pipelines",
-        "use a key whose pipelines in `mosectl key list` include this one",
-    ),
-    (
-        "model_not_found",
-        404,
-        "no route of this path has the model, or the API key is limited to other pipelines",
-        "use a name from GET /v1/models",
-    ),
-    (
-        "model_required",
-        400,
-        "the routes of this path have `models`, and the request does not name exactly one",
-        "set `model` in the body, or add ?model=NAME",
-    ),
-];
-
 pub(crate) fn run(args: Args) -> Result {
     let Some(query) = args.code else {
         return args.output.print(&Vec::from_iter(all_errors()), &render_list());
@@ -74,16 +49,12 @@ pub(crate) fn run(args: Args) -> Result {
 }
 
 fn all_errors() -> impl Iterator<Item = Entry> {
-    let of_gateway = GATEWAY_ERRORS.map(|(name, status, meaning, fix)| Entry {
+    let of_gateway = GATEWAY_ERRORS.map(|(name, status, client_retry, meaning, fix)| Entry {
         name,
         status,
         text: "",
         retried: None,
-        client_retry: if status == 429 {
-            ClientRetry::Yes
-        } else {
-            ClientRetry::No
-        },
+        client_retry,
         meaning,
         fix,
     });
@@ -280,7 +251,7 @@ mod tests {
 
     #[test]
     fn every_error_of_the_manual_is_explained() {
-        let rows = include_str!("../../../docs/reference/errors.md").lines();
+        let rows = include_str!("../../../../docs/reference/errors.md").lines();
         let rows = rows.filter_map(|row| row.strip_prefix("| `")?.split_once("` | "));
         let errors = rows.filter_map(|(name, rest)| Some((name, rest.get(..3)?.parse::<u16>().ok()?)));
         let errors: Vec<_> = errors.collect();
@@ -295,7 +266,7 @@ mod tests {
         for error in all_errors().filter(|error| error.status >= 400) {
             let retry = format!("{:?}", error.client_retry).to_lowercase();
             let start = format!("| `{}` | {} | {retry} | ", error.name, error.status);
-            let mut rows = include_str!("../../../docs/reference/errors.md").lines();
+            let mut rows = include_str!("../../../../docs/reference/errors.md").lines();
             assert!(
                 rows.any(|row| row.starts_with(&start) && row.contains(error.text)),
                 "{start}{}",

@@ -1,0 +1,126 @@
+//! The errors that have no `ErrorCode`, because they never leave a gateway on a link.
+
+use mosec_types::error::ClientRetry::{self, Maybe, No, Yes};
+
+/// Name, status, whether a client may retry, meaning and fix.
+pub(super) const GATEWAY_ERRORS: [(&str, u16, ClientRetry, &str, &str); 17] = [
+    (
+        "connection_limit",
+        429,
+        Yes,
+        "the address of the client has too many connections, or too many requests through a proxy",
+        "use fewer connections, or raise --max-client-connections",
+    ),
+    (
+        "key_scope",
+        403,
+        No,
+        "the API key is valid, but limited to other pipelines",
+        "use a key whose pipelines in `mosectl key list` include this one",
+    ),
+    (
+        "model_not_found",
+        404,
+        No,
+        "no route of this path has the model, or the API key is limited to other pipelines",
+        "use a name from GET /v1/models",
+    ),
+    (
+        "model_required",
+        400,
+        No,
+        "the routes of this path have `models`, and the request does not name exactly one",
+        "set `model` in the body, or add ?model=NAME",
+    ),
+    (
+        "webhook_not_allowed",
+        400,
+        No,
+        "no entry of --webhooks allows the URL in the header mosec-webhook",
+        "use an allowed URL, or add it to --webhooks",
+    ),
+    (
+        "invalid_parameter",
+        400,
+        No,
+        "a field of a request for a file or batch is invalid",
+        "correct the field that the response names",
+    ),
+    (
+        "job_not_found",
+        404,
+        No,
+        "the job does not exist, was deleted after `keep`, or belongs to another API key",
+        "check the ID, and send the key that submitted the job",
+    ),
+    (
+        "file_not_found",
+        404,
+        No,
+        "the file has expired, was deleted, or belongs to another API key",
+        "check the ID and the key, or upload the file again",
+    ),
+    (
+        "batch_not_found",
+        404,
+        No,
+        "the batch has expired, or belongs to another API key",
+        "check the ID and the key",
+    ),
+    (
+        "job_expired",
+        408,
+        No,
+        "the job did not end in time",
+        "add replicas, and submit the job again",
+    ),
+    (
+        "job_not_finished",
+        409,
+        Yes,
+        "the job has no result yet",
+        "ask again later",
+    ),
+    (
+        "job_cancelled",
+        410,
+        No,
+        "the job was cancelled",
+        "submit it again if you need its result",
+    ),
+    (
+        "idempotency_key_reused",
+        422,
+        No,
+        "the Idempotency-Key belongs to another request",
+        "use a new value for each job",
+    ),
+    (
+        "job_store_full",
+        429,
+        Yes,
+        "the job store has reached --job-store-mib, or the API key has half of it",
+        "delete finished jobs and files, or raise the limit",
+    ),
+    (
+        "job_interrupted",
+        500,
+        No,
+        "the gateway ended during the last attempt of the job",
+        "submit the job again if it may run twice",
+    ),
+    (
+        "result_too_large",
+        500,
+        No,
+        "the response of the job has more than 64 MiB",
+        "store the result elsewhere, and return its URL",
+    ),
+    (
+        "job_store_unavailable",
+        503,
+        Maybe,
+        "the job store is missing or down, its disk is full, or another service uses it",
+        "see the cause in `mosectl status` or in the log, and retry with an Idempotency-Key",
+    ),
+];
