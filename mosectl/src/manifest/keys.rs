@@ -131,7 +131,7 @@ pub(super) fn route() -> Vec<Key> {
             .help("Whether the route needs no API key, even if the pipeline requires keys."),
         Key::names("models", &model)
             .with("maxItems", MAX_MODELS)
-            .help("Values of a request's field `model` that select this route, at or below /v1."),
+            .help("Values of a request's field `model` that select this route."),
         Key::new(
             "jobs",
             json!({"anyOf": [Key::flag("jobs").schema, map(&jobs(), &[])]}),

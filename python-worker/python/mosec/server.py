@@ -145,7 +145,7 @@ class Server:
         `model_files`: repositories on the Hugging Face Hub that a cluster pins and downloads, as in a manifest.
         `preload`: import the module once and fork the processes from there, so that later starts are fast.
 
-        `models`: values of a request's field `model` that select the route, which must be "/v1" or below it. Stages
+        `models`: values of a request's field `model` that select the route. Stages
         with the same path and the same models form one route.
 
         `jobs`: the routes also accept jobs and bulk work, whose clients fetch the results later. Pass `True`, or
