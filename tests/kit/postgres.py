@@ -1,7 +1,10 @@
 """Starts PostgreSQL. If this machine lacks it, Debian's packages are unpacked below target/."""
 
+import base64
 import contextlib
 import fcntl
+import hashlib
+import hmac
 import os
 import re
 import shutil
@@ -37,7 +40,7 @@ class Postgres(Sandbox):
         self._command = [*(launcher or AS_USER), "postgres", "-D", "data", *(f"--{each}" for each in settings)]
 
     def __enter__(self) -> Self:
-        (self.directory / "password").write_text(PASSWORD)
+        (self.directory / "password").write_text(_quick_verifier())
         self.run(*AS_USER, "initdb", "--no-sync", "--encoding=UTF8", "--username=mosec", "--pwfile=password", "data")
         (self.directory / "data/pg_hba.conf").write_text("host all all all scram-sha-256\n")
         self.start()
@@ -97,6 +100,14 @@ class Postgres(Sandbox):
                     pids.append(int(stat.name))
         _send(iter(pids), signal.SIGSTOP)
         return pids
+
+
+def _quick_verifier() -> str:
+    """Hashes the password once. The usual 4,096 rounds of each login take a debug build seconds on a busy machine."""
+    key = hashlib.pbkdf2_hmac("sha256", PASSWORD.encode(), b"salt", 1)
+    client, server = (hmac.digest(key, name, "sha256") for name in (b"Client Key", b"Server Key"))
+    parts = b"salt", hashlib.sha256(client).digest(), server
+    return "SCRAM-SHA-256$1:{}${}:{}".format(*(base64.b64encode(part).decode() for part in parts))
 
 
 def _send(pids: Iterator[int], number: int) -> None:

@@ -33,6 +33,7 @@ class Rig(Cluster):
         self.start_agent()
         self.add_gateway(1, *flags, **options)
         self.update(stage)
+        self.daemons["gateway-1"].wait_for_log("job store is open")
 
     def add_gateway(self, number: int, *flags: object, **options: Any) -> None:
         """Starts a gateway, which gets the following requests."""

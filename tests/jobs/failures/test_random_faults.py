@@ -95,10 +95,20 @@ class Client:
         return wait_until(answer, "an answer", ignore=(OSError, HTTPException), pause=0.05)
 
 
+@contextlib.contextmanager
+def threads(number: int) -> Iterator[ThreadPoolExecutor]:
+    """After a failure, it does not let each remaining job wait for its time limit."""
+    pool = ThreadPoolExecutor(number)
+    try:
+        yield pool
+    finally:
+        pool.shutdown(cancel_futures=True)
+
+
 def run_round(faults: Faults, pair: list[tuple[str, str]], client: Client, numbers: range, longest: float) -> list[Any]:
     leader = faults.wait_for_recovery()
     start = numbers.start + faults.random.uniform(0.2, 0.7) * len(numbers)
-    with ThreadPoolExecutor(16) as writers, ThreadPoolExecutor(4) as readers:
+    with threads(16) as writers, threads(4) as readers:
         submissions = {number: writers.submit(client.submit, number) for number in numbers}
         results = readers.map(lambda number: submissions[number].result() or client.result(number), numbers)
         submissions[int(start)].result()
@@ -140,7 +150,7 @@ def test_each_job_gets_one_right_result(
 
         numbers = range(rounds * size)
         assert [result["square"] for result in results] == [number**2 for number in numbers]
-        with ThreadPoolExecutor(4) as readers:
+        with threads(4) as readers:
             assert list(readers.map(client.result, numbers)) == results, "a later run has replaced a result"
         assert count(rig, postgres, "mosec_jobs") == len(numbers)
         assert count(rig, postgres, "mosec_counters WHERE kind = 'unfinished'") == 0
