@@ -122,6 +122,17 @@ pub(crate) fn run(args: Args) -> Result {
     result
 }
 
+/// A member has its log directly in `--data-dir`, so users restore a backup there.
+fn warn_of_misplaced_state(dir: &Path) {
+    if ["log", "snapshots"].iter().all(|name| dir.join(name).is_dir()) {
+        print_to_stderr(&format!(
+            "warning: ignoring the data of a member in {}: restore the backup to {} instead (docs/guides/backup.md)\n",
+            dir.display(),
+            dir.join("state").display()
+        ));
+    }
+}
+
 fn load_keyring(file: Option<&Path>, data_dir: Option<&Path>) -> anyhow::Result<Keyring> {
     match (file, data_dir) {
         (Some(file), _) => Ok(Keyring::load_for_member(file, data_dir)?),
@@ -154,6 +165,7 @@ async fn serve(options: &Options, is_temporary: bool) -> Result {
     let stop = stop_on_signal()?;
     let note = if is_temporary { ", removed on exit" } else { "" };
     print_to_stderr(&format!("state is in {}{note}\n", options.data_dir.display()));
+    warn_of_misplaced_state(&options.data_dir);
     let cluster = LocalCluster::build(options).await.map_err(start_failure)?;
     let context = Context {
         control_plane: vec![cluster.control_plane_address()],
