@@ -19,5 +19,5 @@ class Transcribe(OpenAITranscriptionMixin, Worker):
         os.environ["WHISPER_DIR"] = os.environ["MOSEC_MODEL_DIR"]
         self.whisper = server.Transcribe()
 
-    def forward(self, request: TranscriptionRequest, ctx: Context) -> Iterator[object]:
+    def forward(self, request: TranscriptionRequest, ctx: Context) -> Iterator[object]:  # type: ignore[override]
         yield from self.whisper.forward(request, ctx)

@@ -11,7 +11,7 @@ from collections.abc import Callable, Mapping, Sequence
 from types import MethodType
 from typing import Any
 
-from mosec import _traces, errors
+from mosec import _progress, _traces, errors
 from mosec._batching.events import EventSender
 from mosec._batching.forward import Forward
 from mosec._batching.grouped_batch import GroupedBatches
@@ -44,7 +44,7 @@ class BatchLoop:
     """Takes batches from the channel, runs them and sends a response for each item."""
 
     def __init__(self, channel: Any, worker: Worker, forward: Forward, timeout: float, may_repeat: bool = True) -> None:
-        """`may_repeat`: whether `forward` may get an item again after it has run out of memory."""
+        """`may_repeat`: whether `forward` may get an item again after a failed call."""
         self._channel = channel
         # The clients of an `SSEWorker` would get its events twice.
         self.may_repeat = may_repeat and not isinstance(worker, SSEWorker)
@@ -215,9 +215,12 @@ class BatchLoop:
         return batch_results(results, len(self.positions))
 
     def should_halve(self, error: BaseException) -> bool:
-        """Returns whether the items at `positions` run again in two halves after this error, and logs it if so."""
-        if not (self.may_repeat and len(self.positions) > 1 and is_out_of_memory(error)):
+        """Returns whether the items at `positions` run again in two halves after this error."""
+        if not self.may_repeat or len(self.positions) < 2:
             return False
+        if not is_out_of_memory(error):
+            # No client is there to repeat a job that has failed with another request.
+            return self._mixes_jobs() and not (self.fatal_reason or gpu_errors.find_fatal(error))
         internal_logger().warning(
             "%s forward ran out of memory with %d items, and runs them in halves: lower max_batch_size or "
             "max_batch_cost (%s)",
@@ -226,6 +229,13 @@ class BatchLoop:
             errors.summarize(error),
         )
         return True
+
+    def _mixes_jobs(self) -> bool:
+        """Returns whether the items at `positions` belong to several requests, of which at least one is a job."""
+        if _progress.send is None:  # the stage has no jobs
+            return False
+        contexts = self.contexts or [self.context(self.batch, position) for position in self.positions]
+        return len({context.request_id for context in contexts}) > 1 and any(context.job_id for context in contexts)
 
     def report_shared_error(self, error: BaseException) -> None:
         """Logs the error of a call with items of several batches, which then run again separately."""

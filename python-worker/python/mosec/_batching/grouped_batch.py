@@ -184,6 +184,7 @@ class GroupedBatches:
             # If an item fails alone, it was the cause, and groups without it may be as large as before.
             self._queue.separate.update(dict.fromkeys(numbers, half if len(group) > 1 else self._max_size))
         if self._loop.should_halve(error):
+            self._queue.separate.update(dict.fromkeys(numbers, half))
             return
         if len(numbers) == 1:
             self._queue.take(group)
