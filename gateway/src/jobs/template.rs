@@ -40,6 +40,29 @@ pub(super) fn may_repeat(route: &Route) -> bool {
     stages.all(|stage| stage.delivery != Delivery::AtMostOnce)
 }
 
+/// Returns the number of requests that the widest stage of a route processes at a time.
+pub(super) fn slots(route: &Route) -> Option<usize> {
+    let slots = route
+        .pipeline
+        .route(route.index)?
+        .stages
+        .iter()
+        .filter_map(|&stage| {
+            let replicas = *route.replicas.get(usize::from(stage.0))?;
+            Some(replicas.max(1) as usize * route.pipeline.stage(stage)?.slots() as usize)
+        });
+    slots.max()
+}
+
+/// Returns the slots of the widest route at the endpoint of a batch.
+pub(super) fn slots_at(shared: &Shared, endpoint: &str) -> Option<usize> {
+    let (uri, table) = (parse_target(endpoint)?, shared.router.routes.load());
+    if let Some(with_models) = table.candidates(uri.path()) {
+        return with_models.routes().iter().filter_map(|route| slots(route)).max();
+    }
+    slots(table.find_model(uri.path(), None)?.main_route()?)
+}
+
 /// Returns the routes for the lines of a batch, or `None` if `owner` cannot submit jobs to this endpoint.
 pub(super) fn for_batch(shared: &Shared, owner: &str, endpoint: &str) -> Option<Routes> {
     let (uri, table) = (parse_target(endpoint)?, shared.router.routes.load());

@@ -1,7 +1,7 @@
 //! Decides how many lines of a batch are queued, and when the batch is visited again. Pure.
 //!
-//! The queue has the lines of about one second, and enough to replace all running ones. So fast routes never run dry,
-//! and the batches of a slow route take turns.
+//! The queue has the lines of about one second, and enough to fill all slots of the route twice. So fast routes never run
+//! dry, models get full batches, and the batches of a slow route take turns.
 
 use std::time::{Duration, Instant};
 
@@ -29,12 +29,12 @@ impl Pace {
     }
 
     /// Returns the number of lines to add to the queue.
-    pub(super) fn wanted(&mut self, finished: u64, running: u64, queued: u64, now: Instant) -> u64 {
+    pub(super) fn wanted(&mut self, finished: u64, slots: u64, queued: u64, now: Instant) -> u64 {
         if let Some((then, before)) = self.last.replace((now, finished)) {
             self.recent =
                 self.recent * (-(now - then).as_secs_f64()).exp() + finished.saturating_sub(before) as f64;
         }
-        (1 + running + self.recent as u64)
+        (1 + 2 * slots + self.recent as u64)
             .min(MAX_QUEUED)
             .saturating_sub(queued)
     }
@@ -59,6 +59,12 @@ pub(super) enum Progress {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_first_lines_fill_all_slots() {
+        let now = Instant::now();
+        assert!(Pace::new(now).wanted(0, 256, 0, now) >= 256);
+    }
 
     #[test]
     fn the_queue_follows_the_rate_of_the_route() {

@@ -22,15 +22,22 @@ const STEP_BYTES: u64 = 2 << 20;
 pub struct Pump {
     store: Store,
     request_id: FindRequestId,
+    slots: Box<dyn Fn(&str) -> usize + Send + Sync>,
     paces: HashMap<String, Pace>,
 }
 
 impl Pump {
-    /// `request_id` finds the ID of a request in the head of its response.
-    pub fn new(store: Store, request_id: FindRequestId) -> Self {
+    /// `request_id` finds the ID of a request in the head of its response. `slots` returns the number of requests that
+    /// an endpoint processes at a time.
+    pub fn new(
+        store: Store,
+        request_id: FindRequestId,
+        slots: impl Fn(&str) -> usize + Send + Sync + 'static,
+    ) -> Self {
         Self {
             store,
             request_id,
+            slots: Box::new(slots),
             paces: HashMap::new(),
         }
     }
@@ -90,9 +97,9 @@ impl Pump {
         let from = batch.fed.saturating_sub(2 * MAX_QUEUED).max(batch.written);
         let queued = self.store.db().read(sql, params![&batch.id, from]).await?[0].count(0);
         let finished = batch.succeeded + batch.failed;
-        let running = batch.fed.saturating_sub(finished + queued);
+        let slots = (self.slots)(&batch.request.endpoint) as u64;
         let wanted = pace
-            .wanted(finished, running, queued, Instant::now())
+            .wanted(finished, slots, queued, Instant::now())
             .min(batch.unfed());
         if wanted == 0 {
             return Ok(Progress::None);

@@ -60,7 +60,7 @@ async fn create(store: &Store, text: &str) -> Result<Batch> {
 
 /// Lets two new gateways take a step at the same time. One dies after a random time.
 async fn turn(store: &Store, batch: &Batch, random: &mut SmallRng) -> Result<Batch> {
-    let [mut one, mut other] = [(); 2].map(|()| Pump::new(store.clone(), |_| None));
+    let [mut one, mut other] = [(); 2].map(|()| Pump::new(store.clone(), |_| None, |_| 1));
     let lifetime = Duration::from_millis(random.random_range(0..20));
     tokio::join!(tokio::time::timeout(lifetime, one.turn()), other.turn()).1?;
     store.batch(&batch.id, "key").await?.context("no batch")

@@ -25,7 +25,10 @@ pub(in crate::jobs) async fn run(shared: Arc<Shared>, store: Store) {
         }
     };
     let pump = async {
-        let mut pump = Pump::new(store.clone(), request_id);
+        let gateway = shared.clone();
+        let mut pump = Pump::new(store.clone(), request_id, move |endpoint| {
+            crate::jobs::template::slots_at(&gateway, endpoint).unwrap_or(1)
+        });
         loop {
             let result = pump.turn().await;
             tokio::select! {

@@ -15,10 +15,6 @@ pub(super) fn of(router: &Router, route: &Route, runners: usize) -> Option<Capac
         return None;
     }
     let stages = &pipeline.route(route.index)?.stages;
-    let slots = stages.iter().filter_map(|&stage| {
-        let replicas = *route.replicas.get(usize::from(stage.0))?;
-        Some(replicas.max(1) as usize * pipeline.stage(stage)?.slots() as usize)
-    });
     let queue = pipeline.capacity as usize;
     let batch = if route.has_connections {
         1
@@ -27,7 +23,7 @@ pub(super) fn of(router: &Router, route: &Route, runners: usize) -> Option<Capac
     };
     let first = router.dispatchers.dispatcher(route.first_stage)?;
     Some(Capacity {
-        slots: slots.max()?,
+        slots: template::slots(route)?,
         usable: match (stages.len(), route.has_connections) {
             (1, true) => first.max_in_flight(),
             (1, false) => first.ready_replicas().max(first.max_in_flight()) * batch.min(queue),
