@@ -35,8 +35,8 @@ pub(crate) fn of_limit(code: ErrorCode, route: &Route) -> Option<String> {
             format!("the limit is {timeout:?}: raise `timeout` of the engine's stage or of `append_engine`")
         }
         ErrorCode::DeadlineExceeded if route.jobs.is_some() => format!(
-            "the limit is {timeout:?}: send `Prefer: respond-async` to run the request as a job, or raise --timeout of \
-             the script or `timeout` of the pipeline"
+            "the limit is {timeout:?}, including the wait for running jobs: send `Prefer: respond-async` to run the request \
+             as a job, raise --timeout of the script or `timeout` of the pipeline, or keep a replica free with `parallel` of `jobs`"
         ),
         ErrorCode::DeadlineExceeded => format!(
             "the limit is {timeout:?}, including the time in queues: raise --timeout of the script or `timeout` of \

@@ -14,6 +14,8 @@ use crate::limits::body_memory::MemoryPermit;
 use crate::shared::Shared;
 
 pub(super) const PREFIX: &str = "/mosec/jobs/";
+/// Users look for a list here. There is none, so the response names the other paths.
+pub(super) const LIST: &str = "/mosec/jobs";
 /// Distinguishes the stored error of a job from an error in reading it.
 const STATUS_HEADER: &str = "mosec-job-status";
 
@@ -25,6 +27,7 @@ pub(super) async fn handle(shared: &Shared, store: &Store, http: &HttpRequest<In
     let rest = http.uri().path().strip_prefix(PREFIX).unwrap_or_default();
     let (id, page) = rest.split_once('/').unwrap_or((rest, ""));
     let found = match (page, http.method()) {
+        _ if id.is_empty() => return unknown_path(format),
         ("", &Method::GET | &Method::HEAD) => status(store, id, &owner).await,
         ("", &Method::DELETE) => remove(store, id, &owner).await,
         ("", _) => {
@@ -32,11 +35,7 @@ pub(super) async fn handle(shared: &Shared, store: &Store, http: &HttpRequest<In
         }
         ("result", &Method::GET | &Method::HEAD) => result(shared, store, id, &owner, format).await,
         ("result", _) => return errors::method_not_allowed(http, &[Method::GET, Method::HEAD], format),
-        _ => {
-            let text =
-                "jobs have no such path: use GET or DELETE /mosec/jobs/ID, or GET /mosec/jobs/ID/result";
-            return failure::respond(StatusCode::NOT_FOUND, "unknown_route", text, format);
-        }
+        _ => return unknown_path(format),
     };
     let mut response = match found {
         Ok(Some(response)) => response,
@@ -50,6 +49,11 @@ pub(super) async fn handle(shared: &Shared, store: &Store, http: &HttpRequest<In
         .headers_mut()
         .insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
     response
+}
+
+fn unknown_path(format: ErrorFormat) -> HttpResponse {
+    let text = "jobs have no such path: use GET or DELETE /mosec/jobs/ID, or GET /mosec/jobs/ID/result";
+    failure::respond(StatusCode::NOT_FOUND, "unknown_route", text, format)
 }
 
 /// `None` if the caller has no such job.
@@ -135,13 +139,7 @@ pub(super) fn describe(status: StatusCode, job: &Job) -> HttpResponse {
         id: &job.id,
         status: job.status.as_str(),
         position: job.position,
-        progress: job.progress.map(|last| {
-            if job.status == Status::Succeeded {
-                1.0
-            } else {
-                last
-            }
-        }),
+        progress: (job.status == Status::Succeeded).then_some(1.0).or(job.progress),
         attempt: job.attempt,
         result_status: job.code,
         created_at: seconds(job.created),

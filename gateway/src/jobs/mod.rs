@@ -39,12 +39,12 @@ pub(crate) fn is_for_jobs(shared: &Shared, http: &HttpRequest<Incoming>) -> bool
     owns_path(shared, http.uri().path())
         || (shared.router.has_jobs.load(Ordering::Relaxed)
             && http.method() == Method::POST
-            && prefer::is_async(http.headers()))
+            && (prefer::is_async(http.headers()) || submit::webhook(http.headers()).is_some()))
 }
 
 #[inline]
 fn owns_path(shared: &Shared, path: &str) -> bool {
-    (path.starts_with(api::PREFIX) || bulk::owns(path)) && is_unclaimed(shared, path)
+    (path.starts_with(api::PREFIX) || path == api::LIST || bulk::owns(path)) && is_unclaimed(shared, path)
 }
 
 /// Returns whether jobs may use one of their paths, because no route keeps it.

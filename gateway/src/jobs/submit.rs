@@ -55,8 +55,7 @@ async fn store(shared: &Shared, client: IpAddr, owner: String, submission: &Subm
     let Some(store) = &shared.job_store else {
         return failure::no_store(format);
     };
-    let webhook = head.headers.get(WEBHOOK).filter(|url| !url.is_empty());
-    let webhook = webhook.map(|url| String::from_utf8_lossy(url.as_bytes()).into_owned());
+    let webhook = webhook(&head.headers).map(|url| String::from_utf8_lossy(url.as_bytes()).into_owned());
     if let Some(url) = &webhook
         && find_receiver(&shared.config.http.jobs.webhooks, url).is_none()
     {
@@ -92,6 +91,11 @@ async fn store(shared: &Shared, client: IpAddr, owner: String, submission: &Subm
         }
         Err(error) => failure::of_store(shared, &error, format),
     }
+}
+
+/// A client that names a webhook wants a job, even without the preference.
+pub(super) fn webhook(headers: &HeaderMap) -> Option<&HeaderValue> {
+    headers.get(WEBHOOK).filter(|url| !url.is_empty())
 }
 
 fn accepted(job: &Job) -> HttpResponse {

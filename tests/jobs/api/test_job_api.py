@@ -42,8 +42,13 @@ def test_job_shows_its_position_progress_and_result(client: Client, tmp_path: Pa
     (tmp_path / "gate").touch()
     assert json.loads(client.result(second).body) == {"data": {"n": 2}, "query": {"a": "b"}}
     assert client.result(third).headers["content-type"] == "application/json"
-    assert client.status(first)["progress"] == 1
+    assert client.status(first)["progress"] == client.status(third)["progress"] == 1
     assert [client.delete(second).status, client.fetch(second).status] == [204, 404]
+
+
+def test_guesses_of_new_users_get_helpful_errors(client: Client) -> None:
+    assert b"/mosec/jobs/ID" in client.fetch("/mosec/jobs").body
+    assert b"--webhooks" in client.fetch("/steered", {}, {"mosec-webhook": f"{client.url}/hook"}).body
 
 
 def test_waiting_clients_go_before_queued_jobs(client: Client, tmp_path: Path) -> None:
