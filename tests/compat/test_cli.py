@@ -16,7 +16,7 @@ ADDITIONAL_PARAMETERS = ["batching='window'", "max_requests=0", "max_memory=0", 
 KEYWORD_PARAMETERS = ["name=None", "args=None", "calls=None", "gpus=0", "gpu_memory=0", "cpus=0", "memory=0"]
 KEYWORD_PARAMETERS += ["start_timeout=None", "model_files=None", "replicas=None", "max_replicas=None"]
 KEYWORD_PARAMETERS += ["target_load=None", "node_selector=None", "spread=None", "anti_affinity=None", "attempts=None"]
-KEYWORD_PARAMETERS += ["delivery=None", "max_wait=None", "preload=None"]
+KEYWORD_PARAMETERS += ["delivery=None", "max_wait=None", "preload=None", "jobs=False"]
 
 
 @case(
@@ -66,7 +66,7 @@ KEYWORD_PARAMETERS += ["delivery=None", "max_wait=None", "preload=None"]
                     "models=()",
                     *KEYWORD_PARAMETERS,
                 ],
-                "Server.register_runtime": ["methods=None", "public=()"],
+                "Server.register_runtime": ["methods=None", "public=()", "jobs=()"],
             }.items()
         ),
         Difference("api / codecs / bad", "DecodingError: ", re.compile("DecodingError: Expecting .*"), REASON),
@@ -219,12 +219,16 @@ HTTP_FLAGS = (
     "--access-log",
     "--admin",
     "--cors-origins",
+    "--job-drain",
+    "--job-store",
+    "--job-store-mib",
     "--keys-file",
     "--max-client-connections",
     "--max-client-uploads",
     "--tls-cert",
     "--tls-key",
     "--trusted-proxies",
+    "--webhooks",
 )
 
 
