@@ -35,6 +35,11 @@ PIPELINES = [
         "stages": [{"name": "split", "worker": "stages:Split", "max_replicas": 2}],
         "routes": [{"path": "/rare", "stages": ["split"]}],
     },
+    {
+        "pipeline": "later",
+        "stages": [{"name": "echo", "worker": "stages:Echo"}],
+        "routes": [{"path": "/later", "jobs": True}],
+    },
 ]
 CHAT = {"model": "chat", "stream": True, "messages": []}
 # Path, body, expected status, and seconds between the requests of each client.
@@ -44,6 +49,7 @@ CLIENTS = [
     ("/v1/chat/completions", CHAT, 200, 0.5),
     ("/v1/chat/completions", CHAT | {"stream_options": {"include_usage": True}}, 200, 0.5),
     ("/rare", {"text": "a"}, 200, 10),
+    ("/later", {}, 202, 1),
 ]
 
 
@@ -61,7 +67,8 @@ def start(cluster: Cluster) -> None:
     cluster.start(agents=0, gateways=0)
     start_agent(cluster, 1)
     start_agent(cluster, 2)
-    cluster.start_gateway(1, "--data-dir=gateway-1")
+    address = cluster.addresses["gateway-1"]
+    cluster.start_gateway(1, "--data-dir=gateway-1", "--job-store=jobs.db", f"--webhooks=http://{address}/later")
     cluster.wait_until_ready()
 
 
@@ -75,8 +82,10 @@ def serving(cluster: Cluster, failures: list[str]) -> Iterator[None]:
     """Deploys the pipelines, and runs the clients. They only record failures, because a killed agent causes some."""
 
     def send(path: str, body: dict, expected: int) -> None:
+        # The route with jobs also receives their webhooks.
+        headers = {"prefer": "respond-async", "mosec-webhook": cluster.url + path} if expected == 202 else {}
         try:
-            response = fetch(cluster.url + path, json.dumps(body).encode())
+            response = fetch(cluster.url + path, json.dumps(body).encode(), headers)
             assert response.status == expected, response
         except Exception as error:
             failures.append(f"{path}: {error!r}")
@@ -86,7 +95,7 @@ def serving(cluster: Cluster, failures: list[str]) -> Iterator[None]:
             cluster.deploy(pipeline | {"source": SERVICE, "timeout": "30s"})
             # Otherwise, the last agent would wait for a node that takes its replicas.
             stack.callback(cluster.mosectl, "delete", pipeline["pipeline"])
-        cluster.wait_until(lambda: fetch(f"{cluster.url}/healthz?route=/rare").status == 200, "the last route")
+        cluster.wait_until(lambda: fetch(f"{cluster.url}/healthz?route=/later").status == 200, "the last route")
         for *request, pause in CLIENTS:
             stack.enter_context(Load(partial(send, *request), pause=pause))
         yield

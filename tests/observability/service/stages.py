@@ -24,3 +24,8 @@ class Chat(Worker):
             yield {"choices": [{"delta": {"content": word}}]}
         if "stream_options" in request:
             yield {"choices": [], "usage": {"prompt_tokens": 2, "completion_tokens": 1}}
+
+
+class Echo(Worker):
+    def forward(self, data: object) -> object:
+        return data
