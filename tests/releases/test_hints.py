@@ -20,6 +20,7 @@ OWNERS = {
     "control-plane/src/access/table.rs": ["mosectl"],
     "control-plane/src/api/credentials/tokens.rs": ["mosectl token create", "mosec-control-plane"],
     "control-plane/src/backup": ["mosectl backup", "mosectl restore"],
+    "control-plane/src/reports/jobs.rs": ["mosec-gateway"],
     "crates": ["mosectl", *DAEMONS, SCRIPT],
     "gateway/src": ["mosec-gateway", SCRIPT],
     "mosectl/src": ["mosectl"],
@@ -50,6 +51,8 @@ SHARED = {
 FOREIGN = {"--daemon", "--extra-index-url", "--find-links", "--hash", "--index-url", "--pre", "--trusted-host"}
 # Flags of kubectl, for which mosectl names its own command.
 FOREIGN |= {"--dry-run", "--to-revision"}
+# The boundary in the forms of `mosectl batch`.
+FOREIGN |= {"--part"}
 
 FLAG = r"(?<![\w-])--[a-z][a-z0-9-]*[a-z0-9]"
 COMMAND = re.compile(rf"(`?)(?<![\w/.-])({'|'.join(command_names.PROGRAMS)})((?: (?!-- )[^\s`;,|]+)+)")
