@@ -9,7 +9,7 @@ use ring::digest::{Context, SHA256};
 pub struct NewJob {
     /// The name of the queue.
     pub route: String,
-    /// The hash of the API key. If it is empty, everyone who has the job's ID finds it.
+    /// The hash of the API key. If it is empty, any client with the job's ID finds it.
     pub owner: String,
     pub request: Message,
     pub idempotency: Option<Idempotency>,

@@ -1,4 +1,4 @@
-//! What all replicas of a node need to start and watch their processes.
+//! The state that all replicas of a node need to start and watch their processes.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-"""What happens to a running job when its gateway stops, dies or pauses."""
+"""Running jobs whose gateway stops, dies or pauses."""
 
 import contextlib
 import os

@@ -1,4 +1,4 @@
-"""What happens to jobs when their workers, nodes, routes or keys change."""
+"""Jobs whose workers, nodes, routes or keys change."""
 
 import os
 import signal

@@ -75,7 +75,7 @@ impl Link {
     fn on_responses(&self, number: u64, responses: Vec<ItemResponse>) {
         let now = Instant::now();
         let (mut answered, mut rejected, mut lost) = (Vec::new(), Vec::new(), Vec::new());
-        // Rejected requests that may have caused a worker of the node to fail, and long lists. Each is sent alone.
+        // Rejected requests that may have caused a worker of the node to fail, and long lists. Each is sent separately.
         let mut singles = Vec::new();
         let (owner, finished) = {
             let mut batches = self.batches.lock();

@@ -93,7 +93,7 @@ async fn keep_leases(shared: &Shared, silence: &mut Silence, tick: Duration) -> 
     Ok(())
 }
 
-/// Stores progress, and revokes the holds of jobs that this gateway has lost. Returns the jobs that nobody runs.
+/// Stores progress, and revokes the holds of jobs that this gateway has lost. Returns the jobs that no task runs.
 async fn check_own_jobs(shared: &Shared, tx: &mut Tx) -> Result<Vec<(end::Entry, Retry)>> {
     let jobs = end::select(tx, RUNNING, params![shared.runner]).await?;
     let current: HashSet<_> = jobs.iter().map(|job| job.fence).collect();

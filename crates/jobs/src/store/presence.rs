@@ -1,4 +1,4 @@
-//! Tells at once that another user of a SQLite file has exited, so that a restart does not wait for a lease.
+//! Detects at once that another user of a SQLite file has exited, so that a restart does not wait for a lease.
 //!
 //! Each runner locks the byte with its number in an empty file. The kernel releases the lock when the process ends.
 

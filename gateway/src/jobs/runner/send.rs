@@ -78,7 +78,7 @@ fn empty_post() -> Option<HttpRequest<Incoming>> {
         pending::<Result<HttpResponse, Infallible>>()
     });
     let stream = tokio::io::join(&b"POST / HTTP/1.1\r\n\r\n"[..], Vec::new());
-    // The data is there, so the first poll calls the service.
+    // The data is already buffered, so the first poll calls the service.
     http1::Builder::new()
         .half_close(true)
         .serve_connection(TokioIo::new(stream), service)

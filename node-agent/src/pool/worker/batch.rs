@@ -43,7 +43,7 @@ pub(crate) struct QueuedRequest {
 }
 
 impl QueuedRequest {
-    /// Returns a long list. Its upstream sends it again alone, so that several lists can go to different nodes.
+    /// Returns a long list. Its upstream sends it again in its own batch, so that several lists can go to different nodes.
     pub(super) fn give_back(self) {
         if self.owner.link().is_some() {
             // Links join the rejected requests of a batch, except for those with this code.

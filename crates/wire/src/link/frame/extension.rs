@@ -1,7 +1,7 @@
 //! Hot path. The header field that the ALPN name `mosec/2` adds to version 6.
 //!
 //! In a `Window`, it is the number of the offer. In a `Batch`, bit 15 marks a part, bit 14 makes it returnable, and
-//! the other bits are its waiting time. Bit 14 alone marks a whole batch whose lists are movable.
+//! the other bits are its waiting time. If only bit 14 is set, it marks a whole batch whose lists are movable.
 
 use super::{Frame, Kind};
 use crate::link::{Offer, Part};
