@@ -9,7 +9,7 @@ import time
 from argparse import Namespace
 from collections import defaultdict
 from concurrent.futures import ThreadPoolExecutor, wait
-from typing import Any
+from typing import Any, NamedTuple
 
 from common import ENDPOINT, run_batch, serve
 from kit import Service, call
@@ -22,9 +22,17 @@ SECONDS = 10
 WORDS = 30
 
 
+class Round(NamedTuple):
+    rate: float
+    mean_batch: float
+    # Shares of the time that `forward` spends on the texts, and on queries.
+    on_texts: float
+    on_queries: float
+
+
 def measure(options: Namespace) -> None:
     [packages] = options.models.absolute().glob("lib/python*/site-packages")
-    rates, beside, batch_times = defaultdict(list), list[float](), list[float]()
+    rounds, beside, batch_times = defaultdict[str, list[Round]](list), list[Any](), list[float]()
     with serve(options, "embed", BATCH_SIZE=BATCH_SIZE, MODEL_PACKAGES=packages) as service:
         alone = [query(service) for _ in range(110)][10:]
         start = time.perf_counter()
@@ -38,20 +46,39 @@ def measure(options: Namespace) -> None:
         for number in range(options.rounds):
             results = {}
             for name in list(runs)[:: -1 if number % 2 else 1]:
-                start = time.perf_counter()
+                start, earlier = time.perf_counter(), len(beside)
                 results[name] = runs[name]()
-                rates[name].append(len(texts) / (time.perf_counter() - start))
+                rounds[name].append(summarize(results[name], beside[earlier:], time.perf_counter() - start))
             for first, *others in zip(*results.values(), strict=True):
                 assert all(math.dist(first["vector"], other["vector"]) < 1e-3 for other in others)
             batch_times += [result["batch_seconds"] for result in results["Direct requests"]]
-    print(f"| {len(texts):,} texts | Texts/s | Share of direct requests in each round |\n|---|--:|--:|")
-    for name, values in rates.items():
-        shares = ", ".join(f"{own / other:.2f}" for own, other in zip(values, rates["Direct requests"], strict=True))
-        print(f"| {name} | {statistics.median(values):.1f} | {shares} |")
-    before, after = (statistics.quantiles(times, n=100, method="inclusive")[98] for times in (alone, beside))
+    print_rounds(rounds, len(texts))
+    before, after = p99(alone), p99(beside)
     batch_time = statistics.median(batch_times)
     print(f"\nThe p99 of {len(beside)} queries is {after * 1000:.0f} ms, against {before * 1000:.0f} ms alone.")
     print(f"It rises by {(after - before) / batch_time:.2f} batch times of {batch_time * 1000:.0f} ms.")
+
+
+def summarize(texts: list[Any], queries: list[Any], seconds: float) -> Round:
+    def share(results: list[Any]) -> float:
+        return math.fsum(result["batch_seconds"] / result["batch_size"] for result in results) / seconds
+
+    mean_batch = statistics.harmonic_mean([result["batch_size"] for result in texts])
+    return Round(len(texts) / seconds, mean_batch, share(texts), share(queries))
+
+
+def print_rounds(rounds: dict[str, list[Round]], texts: int) -> None:
+    print(f"| {texts:,} texts | Texts/s | Share of direct requests | Mean batch | Time on texts | Time on queries |")
+    print("|---|--:|--:|--:|--:|--:|")
+    for name, values in rounds.items():
+        shares = [own.rate / other.rate for own, other in zip(values, rounds["Direct requests"], strict=True)]
+        share = f"{statistics.median(shares):.2f} ({min(shares):.2f} to {max(shares):.2f})"
+        rate, mean_batch, on_texts, on_queries = map(statistics.median, zip(*values, strict=True))
+        print(f"| {name} | {rate:.1f} | {share} | {mean_batch:.1f} | {on_texts:.0%} | {on_queries:.0%} |")
+
+
+def p99(queries: list[Any]) -> float:
+    return float(statistics.quantiles([each["latency"] for each in queries], n=100, method="inclusive")[98])
 
 
 def passages(count: int) -> list[str]:
@@ -67,16 +94,16 @@ def direct(service: Service, texts: list[str]) -> list[Any]:
         return list(threads.map(functools.partial(call, service.url + ENDPOINT), texts))
 
 
-def query(service: Service) -> float:
+def query(service: Service) -> Any:
     start = time.perf_counter()
-    call(service.url + ENDPOINT, "how do generators handle exceptions")
-    return time.perf_counter() - start
+    result = call(service.url + ENDPOINT, "how do generators handle exceptions")
+    return result | {"latency": time.perf_counter() - start}
 
 
-def with_queries(service: Service, texts: list[str], latencies: list[float]) -> list[Any]:
+def with_queries(service: Service, texts: list[str], queries: list[Any]) -> list[Any]:
     with ThreadPoolExecutor(1) as thread:
         results = thread.submit(lambda: list(run_batch(service, texts)))
         # Random pauses let queries arrive at any point of a batch.
         while not wait([results], random.uniform(0, 0.3)).done:
-            latencies.append(query(service))
+            queries.append(query(service))
         return results.result()

@@ -23,7 +23,8 @@ class Embed(Worker):
     def forward(self, texts: list[str]) -> list[Any]:
         start = time.perf_counter()
         vectors = self.model.encode(texts).tolist()
-        return [{"vector": vector, "batch_seconds": time.perf_counter() - start} for vector in vectors]
+        seconds = time.perf_counter() - start
+        return [{"vector": vector, "batch_seconds": seconds, "batch_size": len(texts)} for vector in vectors]
 
 
 if __name__ == "__main__":

@@ -5,6 +5,7 @@ import contextlib
 import os
 import tempfile
 import threading
+import time
 from typing import Any
 
 from offline import keep_idle_processes, prepare_for_ray
@@ -23,10 +24,14 @@ class Embed:
     def __init__(self, model: str) -> None:
         from sentence_transformers import SentenceTransformer
 
+        start = time.perf_counter()
         self.model = SentenceTransformer(model, device="cpu")
+        self.load_seconds = time.perf_counter() - start
 
     async def __call__(self, request: Any) -> dict[str, object]:
-        return {"pid": os.getpid(), "vector": self.model.encode(await request.json()).tolist()}
+        text, start = await request.json(), time.perf_counter()
+        vector = self.model.encode(text).tolist()
+        return {"pid": os.getpid(), "vector": vector, "model_seconds": self.load_seconds + time.perf_counter() - start}
 
 
 def main() -> None:

@@ -37,6 +37,7 @@ IDLE_SECONDS = 2
 @dataclass
 class Case:
     seconds: list[float] = field(default_factory=list)
+    model_seconds: list[float] = field(default_factory=list)
     vectors: list[list[float]] = field(default_factory=list)
     failed: int = 0
 
@@ -53,6 +54,7 @@ class Case:
             os.kill(kill, signal.SIGKILL)
         result = wait_until(send, f"a response of {url}")
         self.seconds.append(time.perf_counter() - start)
+        self.model_seconds.append(result["model_seconds"])
         self.vectors.append(result["vector"])
         return int(result["pid"])
 
@@ -150,11 +152,13 @@ def are_servers_idle() -> bool:
 def report(cases: dict[str, Case]) -> bool:
     """Prints the times. Returns whether all responses were right."""
     medians = {name: statistics.median(case.seconds) for name, case in cases.items()}
-    print("| First response | Median, s | Rounds | Of a plain start | Failed requests |\n|---|--:|---|--:|--:|")
+    print("| First response | Median, s | Rounds | Of a plain start | In the model, s | Failed requests |")
+    print("|---|--:|---|--:|--:|--:|")
     for name, case in cases.items():
         rounds = ", ".join(f"{seconds:.2f}" for seconds in case.seconds)
         ratio = medians[name] / medians["plain, from zero"]
-        print(f"| {name} | {medians[name]:.2f} | {rounds} | {ratio:.3f} | {case.failed} |")
+        in_model = statistics.median(case.model_seconds)
+        print(f"| {name} | {medians[name]:.2f} | {rounds} | {ratio:.3f} | {in_model:.2f} | {case.failed} |")
     if ray := medians.get("Ray Serve, from zero"):
         print(f"\nFrom zero, Ray Serve takes {ray / medians['preload, from zero']:.1f} times as long as `preload`.")
     first, *others = [vector for case in cases.values() for vector in case.vectors]
