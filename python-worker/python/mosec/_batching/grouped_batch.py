@@ -180,11 +180,11 @@ class GroupedBatches:
     def _handle_failure(self, group: list[Item], error: BaseException) -> None:
         """Fails the requests of a group, or arranges that its items run again in other groups."""
         numbers, half = {key[0] for _, key, _ in group}, (len(group) + 1) // 2
-        if is_out_of_memory(error):
+        runs_in_halves = self._loop.should_halve(error)
+        if runs_in_halves or is_out_of_memory(error):
             # If an item fails alone, it was the cause, and groups without it may be as large as before.
             self._queue.separate.update(dict.fromkeys(numbers, half if len(group) > 1 else self._max_size))
-        if self._loop.should_halve(error):
-            self._queue.separate.update(dict.fromkeys(numbers, half))
+        if runs_in_halves:
             return
         if len(numbers) == 1:
             self._queue.take(group)
