@@ -227,13 +227,13 @@ def format_table(rates: dict[str, list[float]], latencies: dict[str, list[float]
         return f"{statistics.median(ratios):.2f} ({min(ratios):.2f} to {max(ratios):.2f})"
 
     lines = [
-        "| Server | Texts/s | Share of the model alone | Against the best untuned peer | p50 ms |",
-        "|---|--:|--:|--:|--:|",
+        "| Server | Texts/s | Against `encode` alone | Against the best use alone | Against untuned peers | p50 ms |",
+        "|---|--:|--:|--:|--:|--:|",
     ]
     for name, values in rates.items():
         p50 = f"{statistics.median(latencies[name]) * 1000:,.0f}" if name in latencies else ""
-        cells = [name, f"{statistics.median(values):.1f}", ratio(name, ("model",)), ratio(name, ("mosec", "litserve"))]
-        lines.append(f"| {' | '.join([*cells, p50])} |")
+        ratios = [ratio(name, others) for others in [("model alone, batches",), ("model",), ("mosec", "litserve")]]
+        lines.append(f"| {name} | {statistics.median(values):.1f} | {' | '.join(ratios)} | {p50} |")
     return "\n".join(lines)
 
 

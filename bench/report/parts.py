@@ -30,16 +30,16 @@ _FEW_MODELS = "--servers embedded --model-batch-sizes 4 --peer-batch-sizes 8"
 
 PARTS = {
     "jobs-empty": Part(f"{_JOBS} empty", 80, "--rounds 3", smoke="--rounds 1 --scale 0.02"),
-    "jobs-model": Part(f"{_JOBS} model", 85, "--rounds 2", smoke="--rounds 1 --scale 0.2"),
+    "jobs-model": Part(f"{_JOBS} model", 180, "--rounds 5", smoke="--rounds 1 --scale 0.2"),
     "jobs-growth": Part(f"{_JOBS} growth", 140, smoke="--scale 0.002"),
-    "starts": Part(_STARTS, 180, "--rounds 2", smoke="--rounds 1 --no-memory"),
-    "starts-spare": Part(f"{_STARTS} --spare --no-memory", 120, "--rounds 2", smoke="--rounds 1"),
+    "starts": Part(_STARTS, 210, "--rounds 3", smoke="--rounds 1 --no-memory"),
+    "starts-spare": Part(f"{_STARTS} --spare --no-memory", 145, "--rounds 3", smoke="--rounds 1"),
     "echo": Part(f"{_RUN} echo", 95, "--connections 1 16 --rounds 3 --seconds 2", smoke=f"--connections 1 {_ONCE}"),
     "payloads": Part(f"{_RUN} upload transfer --connections 8", 130, "--rounds 2 --seconds 2", smoke=_ONCE),
     "model": Part(
         f"{_EMBEDDINGS} single --litserve {{models}}/bin/python --mosec {_REFERENCE}",
-        165,
-        f"{_FEW_MODELS} --rounds 3",
+        310,
+        f"{_FEW_MODELS} --rounds 7",
         smoke=f"{_FEW_MODELS} --rounds 1",
     ),
     "queries": Part(
