@@ -19,7 +19,7 @@ bench-queries: $(MODELS)/.wheel ## measure queries beside a long list, with a re
 	$(MODELS)/bin/python bench/embeddings.py queries
 
 bench-autoscaling: target/autoscaling-venv/.wheel ## compare autoscaling with Ray Serve (needs unshare and ip)
-	target/autoscaling-venv/bin/python bench/autoscaling.py
+	PYTHONPATH=bench target/autoscaling-venv/bin/python bench/autoscaling/compare.py
 
 # The script moves into a network namespace with only loopback before it starts Ray.
 bench-calls: $(if $(MEASURE),,install-wheel) target/autoscaling-venv/.installed ## compare calls between stages with Ray Serve's handles (needs wrk, unshare and ip)

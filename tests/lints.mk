@@ -12,9 +12,10 @@ check-python: $(VENV)/.test ## run Ruff and mypy
 	$(BIN)/mypy --config-file python-worker/pyproject.toml
 	MYPYPATH=python-worker/python:tests $(MYPY)/tools --follow-imports=silent $(TYPED)
 	MYPYPATH=python-worker/python:tests $(MYPY)/scripts $(WITHOUT_PACKAGES) \
-	  configs/release/*.py configs/helm/mosec/files/*.py examples/automation/service/*.py bench/autoscaling*.py bench/offline.py bench/calls/*.py \
+	  configs/release/*.py configs/helm/mosec/files/*.py examples/automation/service/*.py bench/offline.py bench/calls/*.py \
 	  tests/clients/services/*.py bench/starts/*.py $(addprefix bench/,advice.py agreement.py console_overview.py request_cost.py)
 	MYPYPATH=python-worker/python:tests $(MYPY)/scripts $(WITHOUT_PACKAGES) bench/jobs/*.py bench/report
+	MYPYPATH=python-worker/python:tests $(MYPY)/scripts $(WITHOUT_PACKAGES) bench/autoscaling/*.py bench/offline.py
 	MYPYPATH=python-worker/python:examples $(MYPY)/scripts $(WITHOUT_PACKAGES) --explicit-package-bases --exclude /test_ examples/many_models
 	MYPYPATH=python-worker/python $(MYPY)/tools --follow-imports=silent --explicit-package-bases docs/tools
 

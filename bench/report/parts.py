@@ -49,7 +49,7 @@ PARTS = {
         smoke="--servers embedded --list-size 20 --rounds 1",
     ),
     "autoscaling": Part(
-        "{ray}/bin/python bench/autoscaling.py --picture {picture}",
+        "{ray}/bin/python bench/autoscaling/compare.py --picture {picture}",
         155,
         "--before 15 --during 40 --after 5",
         smoke="--before 5 --during 12 --after 5",

@@ -1,4 +1,4 @@
-"""Sends the load of autoscaling.py, and records responses and replicas. Times are seconds since its start."""
+"""Sends the load of compare.py, and records responses and replicas. Times are seconds since its start."""
 
 import asyncio
 import math
@@ -10,7 +10,7 @@ from itertools import pairwise
 from pathlib import Path
 
 import aiohttp
-from autoscaling_model import REQUEST_SECONDS, count_replicas
+from model import REQUEST_SECONDS, count_replicas
 
 # Requests per second. The low rate keeps one replica busy for half of the time.
 LOW_RATE = 2.5

@@ -1,4 +1,4 @@
-"""Starts the two servers of autoscaling.py, each tuned to react quickly."""
+"""Starts the two servers of compare.py, each tuned to react quickly."""
 
 import asyncio
 import contextlib
@@ -8,9 +8,9 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from autoscaling_load import TIMEOUT_SECONDS, Server
-from autoscaling_model import Model
 from cluster import running
+from load import TIMEOUT_SECONDS, Server
+from model import Model
 from offline import keep_idle_processes, prepare_for_ray
 
 HERE = Path(__file__).resolve().parent
@@ -37,7 +37,7 @@ def start_cluster() -> Iterator[Server]:
     with tempfile.TemporaryDirectory() as registry, running(CLUSTER_PORT) as cluster:
         stage = {
             "name": "model",
-            "worker": "autoscaling_model:Model",
+            "worker": "model:Model",
             "args": {"registry": registry},
             "replicas": MIN_REPLICAS,
             "max_replicas": MAX_REPLICAS,
@@ -61,7 +61,7 @@ def start_ray() -> Iterator[Server]:
     prepare_for_ray()
     cpus = keep_idle_processes(MAX_REPLICAS, f"ray.serve,{__name__}")
     os.environ.update(
-        PYTHONPATH=str(HERE),  # for these imports
+        PYTHONPATH=f"{HERE}:{HERE.parent}",  # for these imports
         RAY_SERVE_PROXY_READY_CHECK_TIMEOUT_S="120",  # for the start on a small machine
         RAY_task_events_report_interval_ms="0",  # only the dashboard needs these events
     )

@@ -1,8 +1,8 @@
-"""Draws the load, replicas and latency of a run of autoscaling.py."""
+"""Draws the load, replicas and latency of a run of compare.py."""
 
 from pathlib import Path
 
-from autoscaling_load import HIGH_RATE, LOW_RATE, NEEDED_REPLICAS, Record, Step
+from load import HIGH_RATE, LOW_RATE, NEEDED_REPLICAS, Record, Step
 from matplotlib.figure import Figure
 
 WINDOW_SECONDS = 5

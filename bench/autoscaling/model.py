@@ -1,4 +1,4 @@
-"""The model that both servers of autoscaling.py run. It sleeps, as a stand-in for work on a GPU."""
+"""The model that both servers of compare.py run. It sleeps, as a stand-in for work on a GPU."""
 
 import os
 import threading

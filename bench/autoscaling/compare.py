@@ -12,12 +12,12 @@ import sys
 from itertools import accumulate
 from pathlib import Path
 
-from autoscaling_load import NEEDED_REPLICAS, Record, Step, measure
-from autoscaling_plot import draw
-from autoscaling_servers import start_cluster, start_ray
+from load import NEEDED_REPLICAS, Record, Step, measure
 from offline import leave_network
+from plot import draw
+from servers import start_cluster, start_ray
 
-PICTURE = Path(__file__).resolve().parents[1] / "target/autoscaling.png"
+PICTURE = Path(__file__).resolve().parents[2] / "target/autoscaling.png"
 
 
 def main() -> int:
