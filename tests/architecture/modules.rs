@@ -110,7 +110,8 @@ impl Sources {
         self.cycle_among(dir, |_| true)
     }
 
-    /// Describes a cycle that does not pass through the `lib.rs` or `mod.rs` of `dir`.
+    /// Describes a cycle that does not pass through the `lib.rs` or `mod.rs` of `dir`. An item that this file only
+    /// re-exports belongs to the entry that defines it.
     fn sibling_cycle(&self, dir: &Path) -> Option<String> {
         self.cycle_among(dir, |entry| entry != dir)
     }
@@ -122,11 +123,29 @@ impl Sources {
             let is_entry = |module: &&Path| module.parent() == Some(dir) && modules.contains(module);
             path.ancestors().find(is_entry).unwrap_or(dir).to_owned()
         };
+        let parent = sources
+            .iter()
+            .filter(|source| source.module == dir && !counts(dir));
+        let reexports: Vec<_> = parent.flat_map(|source| &source.imports).collect();
+        let origin_of = |import: &Path| {
+            let entry = entry_of(import);
+            let is_same = |path: &&&PathBuf| {
+                path.file_name()
+                    .is_some_and(|name| import.starts_with(dir.join(name)))
+            };
+            if entry != dir {
+                return entry;
+            }
+            reexports
+                .iter()
+                .find(is_same)
+                .map_or(entry, |path| entry_of(path))
+        };
         // For each entry, the other entries that it imports, each with one example.
         let mut edges: BTreeMap<PathBuf, BTreeMap<PathBuf, String>> = BTreeMap::new();
         for source in &sources {
             for import in source.imports.iter().filter(|import| import.starts_with(dir)) {
-                let (from, to) = (entry_of(&source.module), entry_of(import));
+                let (from, to) = (entry_of(&source.module), origin_of(import));
                 if from != to && counts(&to) {
                     let name = import.strip_prefix(&source.crate_root).ok()?.to_string_lossy();
                     let example = format!(
@@ -245,7 +264,11 @@ mod rules {
 
     #[test]
     fn siblings_may_import_their_parent_but_not_each_other() {
-        for (last, is_reported) in [("use super::D;", false), ("use super::a::A;", true)] {
+        for (last, is_reported) in [
+            ("use super::D;", false),
+            ("use super::a::A;", true),
+            ("use super::A;", true),
+        ] {
             let files = [
                 ("d/mod.rs", "use self::a::A;"),
                 ("d/a.rs", "use super::b::B;"),

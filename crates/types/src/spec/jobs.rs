@@ -3,32 +3,16 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use serde::{Deserialize, Serialize};
-
-use super::rollout::optional_millis;
+use super::route::{DEFAULT_JOB_KEEP, JobSpec};
 use super::{DEFAULT_DRAIN_TIMEOUT, PipelineSpec, Problems, RouteSpec, StageSpec};
 use crate::id::StageIndex;
 
-/// Default of [`JobSpec::keep`].
-pub const DEFAULT_JOB_KEEP: Duration = Duration::from_secs(24 * 3600);
 /// Maximum of [`JobSpec::keep`], ten years. Sums with longer times could overflow.
 const MAX_JOB_KEEP: Duration = Duration::from_secs(3650 * 24 * 3600);
 /// Maximum of [`JobSpec::parallel`]. A gateway keeps the request of each running job in memory.
 pub const MAX_PARALLEL_JOBS: u32 = 65_536;
 /// Minimum default of [`PipelineSpec::drain_timeout`] if a route has jobs.
 const JOB_DRAIN_TIMEOUT: Duration = Duration::from_secs(3600);
-
-/// The settings for the jobs of one route.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct JobSpec {
-    /// Time for which a finished job and its result are stored. `None`: [`DEFAULT_JOB_KEEP`].
-    #[serde(default, skip_serializing_if = "Option::is_none", with = "optional_millis")]
-    pub keep: Option<Duration>,
-    /// Maximum number of running jobs, at all gateways together. `None`: as many as the replicas can process.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub parallel: Option<u32>,
-}
 
 impl StageSpec {
     /// Returns how many requests one replica processes at a time.

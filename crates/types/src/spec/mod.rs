@@ -2,14 +2,18 @@
 
 mod calls;
 mod engine;
+mod header;
 mod jobs;
+pub(crate) mod millis;
 mod model_files;
 mod models;
+mod optional_millis;
 pub mod requirements;
 mod resources;
 pub mod rollout;
 mod route;
 mod scaling;
+mod secret_use;
 mod secrets;
 mod source;
 mod spread;
@@ -25,16 +29,16 @@ pub use self::engine::{
     Affinity, DEFAULT_ENGINE_CONCURRENCY, DEFAULT_ENGINE_ROUTE, DEFAULT_ENGINE_TIMEOUT, DEFAULT_HEALTH_PATH,
     DEFAULT_START_TIMEOUT, EngineRules, EngineSpec,
 };
-pub use self::jobs::{DEFAULT_JOB_KEEP, JobSpec, MAX_PARALLEL_JOBS};
+use self::header::is_header_name;
+pub use self::jobs::MAX_PARALLEL_JOBS;
 pub use self::model_files::{MAX_FILE_PATTERNS, MAX_MODEL_REPOS, ModelFiles, ModelKind};
 pub use self::models::{MAX_MODEL_BYTES, MAX_MODELS, MODELS_PATH};
-use self::rollout::{MIN_STEP_TIMEOUT, RolloutSpec, optional_millis};
-pub use self::route::{RESERVED_PATHS, RouteIndex, RouteSpec, contains_path};
+use self::rollout::{MIN_STEP_TIMEOUT, RolloutSpec};
+pub use self::route::{DEFAULT_JOB_KEEP, JobSpec, RESERVED_PATHS, RouteIndex, RouteSpec, contains_path};
 pub use self::scaling::{DEFAULT_MAX_START_WAIT, DEFAULT_TARGET_LOAD};
-pub use self::secrets::SecretUse;
+pub use self::secret_use::SecretUse;
 pub use self::source::{MAX_REQUIREMENT_BYTES, MAX_REQUIREMENTS, PythonSource, check_requirement};
 pub use self::spread::{MAX_SPREADS, Spread};
-pub(crate) use self::stage::is_header_name;
 pub use self::stage::{
     Batching, DEFAULT_ATTEMPTS, DEFAULT_MIME, DEFAULT_TIMEOUT, DEFAULT_WAIT, Delivery, MAX_ATTEMPTS,
     MAX_BATCH_SIZE, MAX_CONCURRENCY, MAX_REPLICAS, MAX_STAGE_HEADERS, StageSpec,
@@ -377,21 +381,6 @@ impl Problems {
 
     pub(crate) fn into_result(self) -> Result<(), InvalidSpec> {
         self.errors.into_iter().next().map_or(Ok(()), Err)
-    }
-}
-
-/// Serializes durations as whole milliseconds.
-pub(crate) mod millis {
-    use std::time::Duration;
-
-    use serde::{Deserialize, Deserializer, Serializer};
-
-    pub(crate) fn serialize<S: Serializer>(value: &Duration, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.serialize_u64(crate::units::to_millis(*value))
-    }
-
-    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Duration, D::Error> {
-        u64::deserialize(deserializer).map(Duration::from_millis)
     }
 }
 

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::spec::{MAX_REPLICAS, Problems, is_header_name, millis};
+use crate::spec::{MAX_REPLICAS, Problems, is_header_name, millis, optional_millis};
 
 /// Default of [`CanarySpec::weight`], in percent.
 pub const DEFAULT_CANARY_WEIGHT: u32 = 10;
@@ -142,20 +142,6 @@ impl RolloutSpec {
             "rollout.thresholds.min_requests",
             || "expected at least 1, found 0".into(),
         );
-    }
-}
-
-pub(crate) mod optional_millis {
-    use std::time::Duration;
-
-    use serde::{Deserialize, Deserializer, Serialize as _, Serializer};
-
-    pub(crate) fn serialize<S: Serializer>(value: &Option<Duration>, to: S) -> Result<S::Ok, S::Error> {
-        value.map(crate::units::to_millis).serialize(to)
-    }
-
-    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Duration>, D::Error> {
-        Ok(Option::<u64>::deserialize(from)?.map(Duration::from_millis))
     }
 }
 

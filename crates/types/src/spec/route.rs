@@ -1,10 +1,11 @@
 //! Routes: HTTP paths and the stages that process their requests.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::{JobSpec, Problems};
+use super::{Problems, optional_millis};
 use crate::id::StageIndex;
 
 /// Position of a route in its pipeline, counted from zero.
@@ -49,6 +50,21 @@ pub struct RouteSpec {
     /// If set, the route also accepts jobs.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub jobs: Option<JobSpec>,
+}
+
+/// Default of [`JobSpec::keep`].
+pub const DEFAULT_JOB_KEEP: Duration = Duration::from_secs(24 * 3600);
+
+/// The settings for the jobs of one route.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct JobSpec {
+    /// Time for which a finished job and its result are stored. `None`: [`DEFAULT_JOB_KEEP`].
+    #[serde(default, skip_serializing_if = "Option::is_none", with = "optional_millis")]
+    pub keep: Option<Duration>,
+    /// Maximum number of running jobs, at all gateways together. `None`: as many as the replicas can process.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub parallel: Option<u32>,
 }
 
 impl RouteSpec {

@@ -1,11 +1,8 @@
 //! References to secrets. A specification never contains their values.
 
 use std::collections::BTreeSet;
-use std::fmt;
 
-use serde::{Deserialize, Serialize};
-
-use super::{PipelineSpec, Problems, StageSpec};
+use super::{PipelineSpec, Problems, SecretUse, StageSpec};
 use crate::id::SecretName;
 use crate::resources::VISIBLE_DEVICES;
 
@@ -14,30 +11,6 @@ use crate::resources::VISIBLE_DEVICES;
 const MAX_SECRETS: usize = 32;
 /// Variables whose values agents read or replace.
 const RESERVED_VARIABLES: [&str; 4] = ["PATH", "HOME", "TMPDIR", VISIBLE_DEVICES];
-
-/// The secret that an environment variable of a stage refers to.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct SecretUse {
-    pub name: SecretName,
-    /// Whether the variable contains the path of a file with the value, instead of the value.
-    pub as_file: bool,
-}
-
-impl SecretUse {
-    /// Returns whether pip or uv get the secret in this variable, even if no requirement mentions it.
-    pub fn is_for_installers(variable: &str) -> bool {
-        ["PIP_INDEX_URL", "PIP_EXTRA_INDEX_URL", "NETRC"].contains(&variable) || variable.starts_with("UV_")
-    }
-}
-
-/// Example: `secret_file:gcp`.
-impl fmt::Display for SecretUse {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let key = if self.as_file { "secret_file" } else { "secret" };
-        write!(f, "{key}:{}", self.name)
-    }
-}
 
 impl PipelineSpec {
     /// Returns the names of the secrets that its stages use.

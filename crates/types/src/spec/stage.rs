@@ -9,10 +9,9 @@ use serde::{Deserialize, Serialize};
 
 use super::engine::{DEFAULT_ENGINE_CONCURRENCY, DEFAULT_ENGINE_TIMEOUT, ENGINE_MIME, EngineSpec};
 use super::model_files::{self, ModelFiles};
-use super::rollout::optional_millis;
-use super::secrets::SecretUse;
+use super::secret_use::SecretUse;
 use super::spread::{self, Spread};
-use super::{Problems, millis};
+use super::{Problems, is_header_name, millis, optional_millis};
 use crate::id::{ReplicaId, StageIndex};
 use crate::resources::{ResourceRequirements, VISIBLE_DEVICES};
 use crate::units::parse_choice;
@@ -409,11 +408,4 @@ impl StageSpec {
             )
         });
     }
-}
-
-/// Returns whether `name` is a valid HTTP header name in lower case (RFC 9110, section 5.6.2).
-pub(crate) fn is_header_name(name: &str) -> bool {
-    let is_token =
-        |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || b"!#$%&'*+-.^_`|~".contains(&byte);
-    (1..=256).contains(&name.len()) && name.bytes().all(is_token)
 }

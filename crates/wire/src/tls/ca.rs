@@ -13,6 +13,7 @@ use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, CertificateSigningRequestDer};
 
 use super::certificate::hash_key;
+use super::files::{CA_FILE, CA_KEY_FILE};
 use super::{Claims, Fingerprint, Identity, PeerIdentity, Role, TlsError, Validity, files};
 
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
@@ -21,8 +22,6 @@ const CA_LIFETIME: Duration = Duration::from_secs(10 * 365 * DAY.as_secs());
 /// Validity of certificates that operators issue manually. It is long, because these are not renewed automatically.
 pub const LEAF_LIFETIME: Duration = Duration::from_secs(365 * DAY.as_secs());
 
-const CERT_FILE: &str = "ca.pem";
-pub(super) const KEY_FILE: &str = "ca-key.pem";
 /// Subdirectory for the authority that replaces the one in a directory.
 const NEXT_DIR: &str = "next";
 
@@ -63,12 +62,12 @@ impl ClusterCa {
     /// Reads the certificate authority that [`ClusterCa::save`] wrote to `dir`.
     pub fn load(dir: &Path) -> Result<Self, TlsError> {
         let (certificate, key) = (
-            files::read(&dir.join(CERT_FILE))?,
-            files::read(&dir.join(KEY_FILE))?,
+            files::read(&dir.join(CA_FILE))?,
+            files::read(&dir.join(CA_KEY_FILE))?,
         );
         Self::from_pem(&certificate, &key).or_else(|error| {
             // `promote` may have been interrupted after it had replaced the key.
-            let next = files::read(&Self::next_dir(dir).join(CERT_FILE));
+            let next = files::read(&Self::next_dir(dir).join(CA_FILE));
             next.and_then(|next| Self::from_pem(&next, &key))
                 .map_err(|_| error)
         })
@@ -88,8 +87,8 @@ impl ClusterCa {
     pub fn promote(&self, dir: &Path) -> Result<(), TlsError> {
         self.write_to(dir)?;
         let next = Self::next_dir(dir);
-        files::remove(&next.join(KEY_FILE))?;
-        files::remove(&next.join(CERT_FILE))?;
+        files::remove(&next.join(CA_KEY_FILE))?;
+        files::remove(&next.join(CA_FILE))?;
         // Fails if the directory has other files, which then stay.
         std::fs::remove_dir(next).ok();
         Ok(())
@@ -97,8 +96,8 @@ impl ClusterCa {
 
     fn write_to(&self, dir: &Path) -> Result<(), TlsError> {
         files::create_dir(dir)?;
-        files::write(&dir.join(KEY_FILE), &self.key_pem())?;
-        files::write(&dir.join(CERT_FILE), &self.certificate_pem)
+        files::write(&dir.join(CA_KEY_FILE), &self.key_pem())?;
+        files::write(&dir.join(CA_FILE), &self.certificate_pem)
     }
 
     /// Writes the certificate and the key to `dir`. Only their owner can read the files.
@@ -110,8 +109,8 @@ impl ClusterCa {
     pub fn save(&self, dir: &Path) -> Result<(), TlsError> {
         let key_pem = self.key_pem();
         let contents = [
-            (dir.join(KEY_FILE), &key_pem),
-            (dir.join(CERT_FILE), &self.certificate_pem),
+            (dir.join(CA_KEY_FILE), &key_pem),
+            (dir.join(CA_FILE), &self.certificate_pem),
         ];
         for (path, text) in &contents {
             if files::differs(path, text)? {

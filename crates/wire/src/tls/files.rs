@@ -9,6 +9,11 @@ use rand::Rng as _;
 
 use super::TlsError;
 
+/// The CA certificate, in the directory of an authority or of an identity.
+pub(super) const CA_FILE: &str = "ca.pem";
+/// The key of an authority.
+pub(super) const CA_KEY_FILE: &str = "ca-key.pem";
+
 pub(super) fn read(path: &Path) -> Result<String, TlsError> {
     text::read_lossy(path).map_err(file_error(path))
 }

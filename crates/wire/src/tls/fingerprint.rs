@@ -8,7 +8,7 @@ use ring::digest;
 use rustls_pki_types::CertificateDer;
 
 use super::TlsError;
-use super::identity::parse_certificates;
+use super::pem::parse_certificates;
 
 /// SHA-256 hash of a CA certificate.
 #[derive(Clone, Copy, PartialEq, Eq)]

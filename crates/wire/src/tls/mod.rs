@@ -18,6 +18,7 @@ mod files;
 mod fingerprint;
 mod handshake;
 mod identity;
+mod pem;
 mod token;
 
 use std::io;

@@ -7,7 +7,7 @@ use rustls::RootCertStore;
 use rustls_pki_types::{CertificateDer, UnixTime};
 use webpki::{EndEntityCert, KeyUsage};
 
-use crate::tls::identity::parse_certificates;
+use crate::tls::pem::parse_certificates;
 use crate::tls::{Certificate, Fingerprint, TlsError, Validity, crypto};
 
 /// First line of a `ca.pem` with an old and a new authority. Parsers of PEM ignore it.

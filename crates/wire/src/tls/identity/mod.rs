@@ -9,13 +9,12 @@ use std::path::Path;
 use std::sync::Arc;
 
 use rustls::sign::CertifiedKey;
-use rustls_pki_types::pem::PemObject;
-use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 
 use crate::tls::certificate::validity::Validity;
-use crate::tls::{Authorities, Certificate, PeerIdentity, Role, TlsError, ca, crypto, files};
+use crate::tls::files::{CA_FILE, CA_KEY_FILE};
+use crate::tls::pem::{parse_certificates, parse_private_key};
+use crate::tls::{Authorities, Certificate, PeerIdentity, Role, TlsError, crypto, files};
 
-const CA_FILE: &str = "ca.pem";
 const CERT_FILE: &str = "cert.pem";
 pub(in crate::tls) const KEY_FILE: &str = "key.pem";
 /// Contains the new certificate while [`Identity::save`] replaces the key. The file only exists during that time.
@@ -144,7 +143,7 @@ impl Identity {
         if path.exists() && !files::differs(&path, self.ca_pem())? {
             return Ok(());
         }
-        if path.exists() && dir.join(ca::KEY_FILE).exists() {
+        if path.exists() && dir.join(CA_KEY_FILE).exists() {
             return Err(TlsError::OtherCa(path));
         }
         files::write(&path, self.ca_pem())
@@ -216,23 +215,4 @@ impl fmt::Debug for Identity {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_tuple("Identity").field(self.peer()).finish() // keeps the key out of logs
     }
-}
-
-/// Returns the certificates in `pem`, or an error if it contains none.
-pub(in crate::tls) fn parse_certificates(
-    pem: &str,
-    what: &'static str,
-) -> Result<Vec<CertificateDer<'static>>, TlsError> {
-    let parsed: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem.as_bytes()).collect();
-    match parsed {
-        Ok(certificates) if certificates.is_empty() => {
-            Err(TlsError::invalid(what, "it contains no PEM certificate"))
-        }
-        Ok(certificates) => Ok(certificates),
-        Err(error) => Err(TlsError::invalid(what, error)),
-    }
-}
-
-fn parse_private_key(pem: &str) -> Result<PrivateKeyDer<'static>, TlsError> {
-    PrivateKeyDer::from_pem_slice(pem.as_bytes()).map_err(|error| TlsError::invalid("private key", error))
 }
