@@ -2,12 +2,11 @@
 
 import asyncio
 import time
-from collections.abc import AsyncGenerator, Callable, Mapping
+from collections.abc import AsyncGenerator, Mapping
 from typing import Any
 
 from mosec import _traces, errors
 from mosec._calls import formats, timing
-from mosec._calls.handle import Handle
 from mosec._calls.link import DATA, END, INTERRUPTED, RESULT, TIMING, Call, Frame, Link
 from mosec._calls.scope import Scope, current
 from mosec._calls.slots import Slots
@@ -16,29 +15,13 @@ from mosec.errors import CallError
 from mosec.worker import Worker
 
 # Open calls of one request to one stage. A process has twice as many, so that a fan-out leaves room for other requests.
-_CALLS_PER_REQUEST = 128
+CALLS_PER_REQUEST = 128
 # Maximum size of an item, a result or a part. Same as in node-agent/src/calls/frame.rs.
 _MAX_MIB = 64
 
 
 class InterruptedCallError(CallError):
     """The callee was lost during its response. The call may run again, but only once, because it may be the cause."""
-
-
-async def create_caller(
-    spec: dict[str, Any], create_worker: Callable[[dict[str, Handle]], Worker], restart_process: Callable[[str], None]
-) -> Worker:
-    """Creates a worker with its handles. `spec`: the configuration from the agent."""
-    link = Link(restart_process)
-    await link.connect(spec["calls"]["fd"])
-    slots = max(2 * _CALLS_PER_REQUEST, spec["stage"]["max_concurrency"])
-    # If a request may run again, so may its calls: a caller has `at_most_once` if a callee has it.
-    may_repeat = spec["stage"]["delivery"] == "retry" and spec["stage"]["attempts"] > 1
-    callees = {name: Callee(link, callee, slots, may_repeat) for name, callee in spec["calls"]["callees"].items()}
-    worker = create_worker({name: Handle(callee) for name, callee in callees.items()})
-    for callee in callees.values():
-        callee.caller = worker
-    return worker
 
 
 class Callee:
@@ -69,7 +52,7 @@ class Callee:
     async def call(self, scope: Scope, item: Any, path: str | None, headers: Mapping[str, str] | None) -> Any:
         self._check_start(scope)
         if (own_slots := scope.slots.get(self._index)) is None:
-            own_slots = scope.slots[self._index] = Slots(_CALLS_PER_REQUEST)
+            own_slots = scope.slots[self._index] = Slots(CALLS_PER_REQUEST)
         await own_slots.acquire()
         try:
             await self._slots.acquire()

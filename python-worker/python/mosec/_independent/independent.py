@@ -54,7 +54,7 @@ def _run_async(channel: Any, worker_class: type[Worker], spec: dict[str, Any], s
     async def create_in_event_loop() -> tuple[Worker, type[ConcurrentLoop]]:
         if "calls" not in spec:
             return lifecycle.instantiate(worker_class, spec), ConcurrentLoop
-        from mosec._calls.callee import create_caller
+        from mosec._calls.create import create_caller
         from mosec._independent.caller import CallerLoop
 
         create_worker = functools.partial(lifecycle.instantiate, worker_class, spec, None)
