@@ -2,6 +2,8 @@
 
 They create a namespace, and delete it at the end. The cluster needs a default storage class, two free processors, and
 access to the image. For `--full`, the image must be able to run examples/ocr.
+
+If MOSEC_TEST_POSTGRES_HOST is an address of this machine that pods reach, they start PostgreSQL there as the job store.
 """
 
 import os

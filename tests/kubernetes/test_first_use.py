@@ -1,14 +1,29 @@
 """Follows the manual to the first response, and then upgrades this release under load. The tests run in order."""
 
 import json
+import os
 import time
+from collections.abc import Iterator
 
 import pytest
 from kit import ROOT, fetch
 from kit.browser import IS_INSTALLED, NOT_INSTALLED, Page, chromium
 from kit.console import ConsoleApi
+from kit.postgres import Postgres
 from kube import Namespace, Release, documented_commands, wait_until
 from load import without_failed_requests
+
+POSTGRES_HOST = os.environ.get("MOSEC_TEST_POSTGRES_HOST")
+
+
+@pytest.fixture(scope="module")
+def job_store() -> Iterator[str]:
+    """The URL of PostgreSQL if pods can reach this machine, and otherwise a file in each pod."""
+    if POSTGRES_HOST:
+        with Postgres(f"listen_addresses={POSTGRES_HOST}", "fsync=off") as server:
+            yield server.url().replace(server.address.split(":")[0], POSTGRES_HOST)
+    else:
+        yield "/var/lib/mosec/jobs.db"
 
 
 @pytest.fixture(scope="module")
@@ -68,11 +83,12 @@ def test_each_daemon_is_a_target_with_the_name_of_its_pod(release: Release) -> N
     assert int(release.admin("python3", "-c", scrape, *targets.values())) == 7
 
 
-def test_upgrade_replaces_all_daemons_without_a_failed_request(release: Release, measurements: list[str]) -> None:
+def test_upgrade_replaces_all_daemons_without_a_failed_request(
+    release: Release, job_store: str, measurements: list[str]
+) -> None:
     secrets, old_pods = (release.secret("keys"), release.secret("tokens")), release.pod_ids()
     changes = ",".join(f"{component}.env.TZ=UTC" for component in ("controlPlane", "gateway", "agent", "admin"))
-    # The test cluster has no image of PostgreSQL, so the Secret names a file.
-    release.namespace.run("kubectl", "create", "secret", "generic", "jobs", "--from-literal=url=/var/lib/mosec/jobs.db")
+    release.namespace.run("kubectl", "create", "secret", "generic", "jobs", f"--from-literal=url={job_store}")
     changes += ",jobs.storeSecret=jobs"
     with without_failed_requests(release, "echo, helm upgrade of all pods", measurements):
         release.helm("upgrade", "--set", changes)
@@ -84,13 +100,19 @@ def test_upgrade_replaces_all_daemons_without_a_failed_request(release: Release,
 def test_gateway_runs_a_job_with_the_store_from_the_secret(release: Release) -> None:
     script = (ROOT / "tests/services/echo_jobs.py").read_text()
     release.admin("sh", "-c", "cat >later.py && mosectl deploy later.py", stdin=script)
-    with release.namespace.forward(f"pod/{min(release.pods('gateway'))}", 8000) as port:
+    first, second = release.pods("gateway")
+    with release.namespace.forward(f"pod/{first}", 8000) as port:
         accepted = fetch(f"127.0.0.1:{port}/later", b"4711", {"prefer": "respond-async"})
         assert accepted.status == 202, accepted
         result = f"127.0.0.1:{port}{accepted.headers['location']}/result"
         wait_until(lambda: fetch(result).status != 409, "the job has finished")
         assert fetch(result).body == b"4711"
-    wait_until(lambda: "different job stores" in release.admin("mosectl", "status"), "the status names the two files")
+    if POSTGRES_HOST:
+        with release.namespace.forward(f"pod/{second}", 8000) as port:
+            shared = f"127.0.0.1:{port}{accepted.headers['location']}/result"
+            wait_until(lambda: fetch(shared).body == b"4711", "the other gateway has the result")
+    else:
+        wait_until(lambda: "different job stores" in release.admin("mosectl", "status"), "a problem in the status")
     release.admin("mosectl", "delete", "later")
 
 
