@@ -63,7 +63,7 @@ class Sources:
 
 
 def _list_files(directory: Path) -> str:
-    """Links the code in a directory. Other files may be the data or the keys of whoever builds the site."""
+    """Links the code in a directory. Other files may be the data or the keys of the current user."""
     names = sorted(file.name for file in directory.iterdir())
     names = [name for name in names if name.endswith((*_LANGUAGES, ".service", ".example", "requirements.txt"))]
     return "\n## Source files\n\n" + "".join(f"- [`{name}`]({name})\n" for name in names) if names else ""

@@ -53,7 +53,7 @@ class Worker(ABC):
     #: exists.
     zero_copy: bool = False
     #: If set, `forward` gets items of similar cost, and their number times their highest cost is at most this value. An
-    #: item above the limit runs alone.
+    #: item above the limit runs by itself.
     max_batch_cost: float | None = None
     #: Maximum number of items that `split_request` may return. Larger requests get 422.
     max_request_items: int = 2048
