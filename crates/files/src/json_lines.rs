@@ -11,6 +11,7 @@ use crate::text;
 const BLOCK_BYTES: usize = 256 << 10;
 /// The largest request that a cluster accepts, and room for the fields around it.
 const MAX_VALUE_BYTES: usize = 65 << 20;
+const GZIP_START: &[u8] = b"\x1f\x8b";
 
 /// A value as the file spells it. Its numbers and the order of its fields are unchanged.
 #[derive(Debug)]
@@ -24,13 +25,16 @@ pub struct Record {
 pub enum ReadError {
     #[error(transparent)]
     Io(#[from] io::Error),
-    /// The message also names the line.
+    /// A line is too long or not text. The message also names it.
+    #[error("{message}")]
+    Unreadable { line: usize, message: String },
+    /// A value is not JSON. The message also names its line.
     #[error("{message}")]
     Invalid { line: usize, message: String },
 }
 
-/// Iterates over values, and must not be used after an error. Empty lines are skipped, and a value may take several
-/// lines, as in the output of `jq`.
+/// Iterates over values, and must not be used after another error than [`ReadError::Invalid`]. Empty lines are skipped,
+/// and a value may take several lines, as in the output of `jq`.
 pub struct Reader<'a> {
     source: Box<dyn Read + 'a>,
     block_bytes: usize,
@@ -44,6 +48,8 @@ pub struct Reader<'a> {
     line: usize,
     /// The line on which the previous value ends.
     previous_line: usize,
+    /// The indentation of an invalid value whose other lines are being skipped.
+    invalid_indent: Option<usize>,
 }
 
 impl<'a> Reader<'a> {
@@ -57,6 +63,7 @@ impl<'a> Reader<'a> {
             offset: 0,
             line: 1,
             previous_line: 0,
+            invalid_indent: None,
         }
     }
 
@@ -65,11 +72,21 @@ impl<'a> Reader<'a> {
             let rest = &self.text[self.offset..];
             self.advance(rest.len() - rest.trim_ascii_start().len());
             let (rest, line) = (&self.text[self.offset..], self.line);
+            if let Some(indent) = self.invalid_indent.filter(|_| !rest.is_empty()) {
+                if self.indent() > indent || rest.starts_with(['}', ']']) {
+                    self.skip_lines(1);
+                    continue;
+                }
+                self.invalid_indent = None;
+            }
             let mut values = serde_json::Deserializer::from_str(rest).into_iter::<IgnoredAny>();
-            let message = match values.next() {
+            let (message, lines) = match values.next() {
                 None if self.has_ended => return Ok(None),
-                Some(_) if line == self.previous_line => format!(
-                    "line {line} continues after its JSON value: write one value on each line, without commas between them"
+                Some(_) if line == self.previous_line => (
+                    format!(
+                        "line {line} continues after its JSON value: write one value on each line, without commas between them"
+                    ),
+                    1,
                 ),
                 Some(Ok(_)) => {
                     let json = rest[..values.byte_offset()].to_owned();
@@ -77,14 +94,36 @@ impl<'a> Reader<'a> {
                     self.previous_line = self.line;
                     return Ok(Some(Record { line, json }));
                 }
-                Some(Err(error)) if self.has_ended || !error.is_eof() => self.describe(&error),
+                // The error in an unfinished line is found at the start of the next value.
+                Some(Err(error)) if !error.is_eof() => (self.describe(&error), error.line().max(2) - 1),
+                Some(Err(error)) if self.has_ended => (self.describe(&error), error.line()),
                 _ => {
                     self.read_block()?;
                     continue;
                 }
             };
+            self.invalid_indent = Some(self.indent());
+            self.skip_lines(lines);
             return Err(ReadError::Invalid { line, message });
         }
+    }
+
+    /// Returns the part of the current line before `offset`.
+    fn line_start(&self) -> &str {
+        self.text[..self.offset].rsplit('\n').next().unwrap_or_default()
+    }
+
+    fn indent(&self) -> usize {
+        self.line_start()
+            .bytes()
+            .take_while(u8::is_ascii_whitespace)
+            .count()
+    }
+
+    fn skip_lines(&mut self, count: usize) {
+        let lines = self.text[self.offset..].split_inclusive('\n').take(count);
+        let bytes = lines.map(str::len).sum();
+        self.advance(bytes);
     }
 
     fn advance(&mut self, bytes: usize) {
@@ -100,7 +139,7 @@ impl<'a> Reader<'a> {
             let message = format!(
                 "the value on line {line} is larger than {limit} MiB: write one request on each line"
             );
-            return Err(ReadError::Invalid { line, message });
+            return Err(ReadError::Unreadable { line, message });
         }
         // A long value is parsed again after each block. Doubling keeps the total time linear.
         let wanted = pending.min(MAX_VALUE_BYTES - pending).max(self.block_bytes);
@@ -108,24 +147,28 @@ impl<'a> Reader<'a> {
             .take(wanted as u64)
             .read_to_end(&mut self.undecoded)?
             < wanted;
+        if line == 1 && self.undecoded.starts_with(GZIP_START) {
+            let message = "the file is compressed: unpack it with `gunzip`".into();
+            return Err(ReadError::Unreadable { line, message });
+        }
         let end = match self.has_ended {
             true => self.undecoded.len(),
             false => text::end_of_lines(&self.undecoded),
         };
         let block = text::decode_block(&self.undecoded[..end], line + line_ends(&self.text));
-        self.text += &block.map_err(|(line, message)| ReadError::Invalid { line, message })?;
+        self.text += &block.map_err(|(line, message)| ReadError::Unreadable { line, message })?;
         self.undecoded.drain(..end);
         Ok(())
     }
 
     /// Describes an error in the value at `offset`, with its place in the file.
     fn describe(&self, error: &serde_json::Error) -> String {
-        let (before, value) = self.text.split_at(self.offset);
-        let indent = before
-            .rsplit('\n')
-            .next()
-            .filter(|_| error.line() == 1)
-            .map_or(0, str::len);
+        let value = &self.text[self.offset..];
+        let indent = if error.line() == 1 {
+            self.line_start().len()
+        } else {
+            0
+        };
         format!(
             "the value that starts on line {} is not JSON: {} at line {} column {}{}",
             self.line,
@@ -250,6 +293,32 @@ mod tests {
     }
 
     #[test]
+    fn each_invalid_value_is_one_error() {
+        for (file, valid, invalid) in [
+            ("a\nb\n1\n\nc", &[3][..], &[1, 2, 5][..]),
+            (" a\n b\n 1", &[3], &[1, 2]),
+            ("{\"a\": 1\n{}\n\"b\n{}\n[\n1", &[2, 4], &[1, 3, 5]),
+            ("{\n \"a\": NaN,\n \"b\": [\n  1\n ]\n}\n{}\n a", &[7], &[1, 8]),
+            ("1, 2, 3\n4", &[1, 2], &[1]),
+        ] {
+            for block_bytes in 4..50 {
+                let reader = Reader {
+                    block_bytes,
+                    ..Reader::new(Box::new(file.as_bytes()))
+                };
+                let mut found = [Vec::new(), Vec::new()];
+                for record in reader {
+                    match record {
+                        Err(ReadError::Invalid { line, .. }) => found[1].push(line),
+                        record => found[0].push(record.unwrap().line),
+                    }
+                }
+                assert_eq!(found, [valid, invalid], "{file:?}");
+            }
+        }
+    }
+
+    #[test]
     fn errors_name_the_line() {
         for (file, expected) in [
             (&b"{}\n{\"a\": 1\n{}"[..], "starts on line 2"),
@@ -257,6 +326,7 @@ mod tests {
             (b"{}\n[NaN]", "line 2 column 2: replace NaN"),
             (b"// a\n{}", "remove the comment"),
             (b"{\"a\": 1,}", "look for a comma"),
+            (b"\x1f\x8b\x08\0", "gunzip"),
             (b"1 2", "line 1 continues"),
             (b"{}\n\"a #caf\xe9\"", "line 2 has the byte 0xE9"),
         ] {

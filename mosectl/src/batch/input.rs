@@ -4,8 +4,8 @@ use std::fs::File;
 use std::io::{self, Seek as _};
 use std::path::Path;
 
-use anyhow::{Context as _, Result, ensure};
-use mosec_files::json_lines::{self, Reader};
+use anyhow::{Context as _, Result, anyhow, ensure};
+use mosec_files::json_lines::{self, ReadError, Reader};
 use ring::digest::{SHA256, digest};
 
 use crate::options::stdio::is_stdio;
@@ -13,6 +13,7 @@ use crate::options::stdio::is_stdio;
 /// Limits for a part. They bound the memory of this command, and the results that wait in the store of the server.
 const PART_LINES: u64 = 50_000;
 const PART_BYTES: usize = 15 << 20;
+const SHOWN_PROBLEMS: usize = 10;
 
 #[derive(Default)]
 pub(super) struct Part {
@@ -45,14 +46,14 @@ impl Input {
             (&file).rewind()?;
             Ok(Reader::new(Box::new(file.try_clone()?)))
         };
-        let first = from_start()?
-            .next()
-            .context("it is empty: write the JSON body of a request on each line")??;
         let (mut reader, mut hashes, mut requests) = (from_start()?, Vec::new(), 0);
-        while let Some(part) = read_part(&mut reader)? {
+        while let Some(part) = read_part(&mut reader).map_err(|first| list_problems(first, &mut reader))? {
             hashes.push(part.hash());
             requests += part.requests;
         }
+        let first = from_start()?
+            .next()
+            .context("it is empty: write the JSON body of a request on each line")??;
         Ok(Self {
             reader: from_start()?,
             next_index: 0,
@@ -87,7 +88,28 @@ fn open_seekable(path: &Path) -> io::Result<File> {
     Ok(copy)
 }
 
-fn read_part(reader: &mut Reader<'_>) -> Result<Option<Part>> {
+/// Reads the rest of the input after an error, so that the user can correct all lines at once.
+fn list_problems(first: ReadError, rest: &mut Reader<'_>) -> anyhow::Error {
+    let (mut shown, mut total) = (Vec::new(), 0);
+    for error in std::iter::once(first).chain(rest.filter_map(Result::err)) {
+        let ReadError::Invalid { message, .. } = error else {
+            return error.into();
+        };
+        total += 1;
+        if total <= SHOWN_PROBLEMS {
+            shown.push(message);
+        }
+    }
+    if total > SHOWN_PROBLEMS {
+        shown.push(format!("and {} more", total - SHOWN_PROBLEMS));
+    }
+    if total > 1 {
+        shown.insert(0, format!("{total} lines are invalid:"));
+    }
+    anyhow!(shown.join("\n  "))
+}
+
+fn read_part(reader: &mut Reader<'_>) -> Result<Option<Part>, ReadError> {
     let (mut part, mut previous) = (Part::default(), None);
     while part.requests < PART_LINES
         && part.text.len() < PART_BYTES

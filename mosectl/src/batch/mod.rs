@@ -23,6 +23,7 @@ use self::journal::{Journal, Written};
 use self::transfer::Transfer;
 use crate::failure::{Exit, Failure, Result};
 use crate::options::Output;
+use crate::terminal::sanitize;
 
 pub(crate) async fn run(api: &Api, path: &Path, output: &Path, format: Output) -> Result {
     journal::ensure_absent(output)?;
@@ -64,7 +65,7 @@ pub(crate) async fn cancel(api: &Api, output: &Path, format: Output) -> Result {
     journal.state.parts.clear();
     format.print(
         &json!({"cancelled": true}),
-        &format!("cancelled the work for {}\n", output.display()),
+        &format!("cancelled the work for {}\n", sanitize(&output.to_string_lossy())),
     )
 }
 
@@ -113,7 +114,7 @@ async fn check_server(api: &Api) -> Result {
 }
 
 fn report(written: Written, output: &Path, format: Output) -> Result {
-    let (total, output) = (lines(written.lines), output.display());
+    let (total, output) = (lines(written.lines), sanitize(&output.to_string_lossy()));
     let counts = json!({"lines": written.lines, "failed": written.failed});
     format.print(&counts, &format!("wrote {total} to {output}\n"))?;
     let Some(first) = written.first_failure else {

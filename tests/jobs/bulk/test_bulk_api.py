@@ -98,6 +98,7 @@ def test_a_bad_line_is_named_and_nothing_runs(client: OpenAI) -> None:
         b'{"custom_id": "a", "body": 1, "url": "/plain"}': "/inference",
         b'{"custom_id": "a", "body": 1, "method": "GET"}': "POST",
         b'{"text": "plain"}': "custom_id is missing",
+        b'[{"custom_id": "a", "body": 1}]': "jq -c",
     }
     batches = [submit(client, to_lines(range(40)) + b"\n\n" + line) for line in lines]
     for batch, expected in zip(batches, lines.values(), strict=True):
@@ -106,6 +107,17 @@ def test_a_bad_line_is_named_and_nothing_runs(client: OpenAI) -> None:
         assert error["line"] == 42 and "line 42" in error["message"] and expected in error["message"]
         assert failed["request_counts"] == {"total": 0, "completed": 0, "failed": 0}
     assert "empty_file" in finish(client, submit(client, b""), "failed").to_json()
+
+
+def test_several_bad_lines_are_named(client: OpenAI) -> None:
+    failed = finish(client, submit(client, b"text\n{}\nNaN\n" * 5), "failed").model_dump()
+    assert [error["line"] for error in failed["errors"]["data"]] == list(range(1, 11))
+
+
+def test_the_name_of_a_file_may_have_any_encoding(cluster: Cluster) -> None:
+    for name, status in [(b'; filename="caf\xe9"', 200), (b"; filename*=utf-8''caf%C3%A9", 200), (b"", 400)]:
+        form = FILE_HEAD.replace(b'; filename="a"', name) + b"1\r\n--b--\r\n"
+        assert fetch(f"{cluster.url}/v1/files", form, FORM).status == status
 
 
 def test_failed_lines_go_to_the_error_file(client: OpenAI) -> None:

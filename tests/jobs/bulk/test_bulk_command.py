@@ -1,6 +1,7 @@
 """`mosectl batch` with a script that has no keys."""
 
 import json
+import re
 import signal
 from collections.abc import Iterator
 from pathlib import Path
@@ -9,6 +10,8 @@ from typing import Any
 import pytest
 from jobs.bulk.calls import serve
 from kit import Sandbox, free_address, free_port, read_metric
+
+MAX_BYTES = 1000
 
 
 @pytest.fixture
@@ -20,7 +23,7 @@ def box() -> Iterator[Sandbox]:
 @pytest.fixture(scope="module")
 def url(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
     directory = tmp_path_factory.mktemp("batch")
-    with serve(directory, str(directory / "jobs.db")) as service:
+    with serve(directory, str(directory / "jobs.db"), 0, f"--max-request-size={MAX_BYTES}") as service:
         yield f"{service.url}/inference"
 
 
@@ -54,6 +57,23 @@ def test_mistakes_are_named_and_leave_no_files(box: Sandbox, url: str) -> None:
     ]:
         assert expected in box.run("mosectl", "batch", target, "-", "out", input=text, status=status).stderr
         assert not list(box.directory.glob("out*"))
+
+
+def test_the_first_invalid_lines_are_named_with_their_total(box: Sandbox, url: str) -> None:
+    error = box.run("mosectl", "batch", url, "-", "out", input='{"a": 1\n{}\n' * 25, status=1).stderr
+    assert [int(line) for line in re.findall(r"starts on line (\d+)", error)] == list(range(1, 20, 2))
+    assert "25 lines are invalid" in error and "and 15 more" in error
+
+
+def test_a_line_above_the_size_limit_fails_alone(box: Sandbox, url: str) -> None:
+    write(box, ["x" * (MAX_BYTES - 2), "x" * (MAX_BYTES - 1), 1])
+    assert f"{MAX_BYTES} bytes" in box.run("mosectl", "batch", url, "in", "out", status=5).stderr
+    assert [line["status"] for line in read(box)] == [200, 413, 200]
+
+
+def test_the_name_of_the_output_cannot_control_the_terminal(box: Sandbox, url: str) -> None:
+    ended = box.run("mosectl", "batch", url, "-", "\x1b[31m", input='"fail"', status=5)
+    assert "\x1b" not in ended.stdout + ended.stderr
 
 
 def test_a_changed_input_needs_a_cancel(box: Sandbox, url: str) -> None:

@@ -51,10 +51,14 @@ pub(super) fn check(
 ) -> Vec<Problem> {
     let (mut problems, mut part, mut ids) = (Vec::new(), Part::default(), SeenIds::new());
     for (index, record) in Reader::new(Box::new(file)).enumerate() {
+        let can_continue = matches!(record, Err(ReadError::Invalid { .. }));
         let record = match check_record(index, record) {
             Ok(record) => record,
             Err(problem) => {
                 problems.push(problem);
+                if can_continue && problems.len() < MAX_PROBLEMS {
+                    continue;
+                }
                 break;
             }
         };
@@ -88,15 +92,15 @@ pub(super) fn check(
     problems
 }
 
-/// Finds the problems after which the rest of a file is not read.
+/// Finds the problems that do not depend on the fields of a line.
 fn check_record(index: usize, record: Result<Record, ReadError>) -> Result<Record, Problem> {
     match record {
-        Ok(Record { line, .. }) if index == MAX_LINES => {
+        Ok(Record { line, .. }) if index >= MAX_LINES => {
             let text = format!("a batch may have {MAX_LINES} requests: split the file before line {line}");
             Err(Problem::new("too_many_requests", Some(line), text))
         }
         Ok(record) => Ok(record),
-        Err(ReadError::Invalid { line, message }) => {
+        Err(ReadError::Invalid { line, message } | ReadError::Unreadable { line, message }) => {
             Err(Problem::new("invalid_json_line", Some(line), message))
         }
         Err(error) => Err(Problem::new("invalid_json_line", None, error.to_string())),
@@ -110,6 +114,10 @@ fn parse<'a>(
 ) -> Result<(String, &'a RawValue, &'a Target), Problem> {
     let problem = |code, field, text: &str| Problem::in_field(code, record.line, field, text);
     let string = |value: &RawValue| serde_json::from_str::<String>(value.get()).ok();
+    if record.json.starts_with('[') {
+        let text = "this is an array: convert a list of requests with `jq -c '.[]'`";
+        return Err(problem("missing_required_parameter", "custom_id", text));
+    }
     let line = fields(&record.json).unwrap_or_default();
     let required = |name| {
         line.get(name).copied().ok_or_else(|| {

@@ -5,6 +5,7 @@ mod call;
 mod create;
 mod files;
 mod list;
+mod size;
 mod tasks;
 mod upload;
 
@@ -16,6 +17,7 @@ use hyper::body::Incoming;
 use mosec_jobs::Store;
 
 use self::call::{Call, Refusal, Reply};
+pub(super) use self::size::refuse_large_line;
 pub(super) use self::tasks::run;
 use super::caller::Caller;
 use crate::http::request_body::discard_request;

@@ -9,10 +9,10 @@ use futures_util::{Stream, stream};
 use http_body_util::BodyExt as _;
 use hyper::Request;
 use hyper::body::{Body as _, Incoming};
-use hyper::header::CONTENT_TYPE;
+use hyper::header::{CONTENT_DISPOSITION, CONTENT_TYPE};
 use mosec_jobs::bulk::{File, Upload};
 use mosec_types::ErrorCode;
-use multer::{Constraints, Multipart, SizeLimit};
+use multer::{Constraints, Field, Multipart, SizeLimit};
 use tokio::time::Instant;
 
 use super::call::{Call, Refusal, Reply, respond};
@@ -78,9 +78,8 @@ async fn read_form(
         match field.name().unwrap_or_default() {
             "file" if name.is_some() => return Err(invalid("the form has several files")),
             "file" => {
-                let file_name = field
-                    .file_name()
-                    .ok_or_else(|| invalid("the field `file` is text, not a file"))?;
+                let file_name =
+                    file_name(&field).ok_or_else(|| invalid("the field `file` is text, not a file"))?;
                 name = Some(format!("{file_name:.MAX_NAME_CHARS$}"));
                 while let Some(data) = field.chunk().await? {
                     other_bytes.fetch_sub(data.len(), Ordering::Relaxed);
@@ -100,6 +99,14 @@ async fn read_form(
         .finish(&name, files::keep("expires_after", seconds)?)
         .await?;
     Ok(file.ok_or(ErrorCode::BodyUnreadable)?)
+}
+
+/// Has a default for names that the parser cannot read, such as those that curl sends in a code page of Windows.
+fn file_name<'a>(field: &'a Field<'_>) -> Option<&'a str> {
+    field.file_name().or_else(|| {
+        let header = String::from_utf8_lossy(field.headers().get(CONTENT_DISPOSITION)?.as_bytes());
+        header.contains("filename").then_some("upload")
+    })
 }
 
 /// Returns the data of a body, with the timeouts of all bodies.

@@ -21,7 +21,7 @@ use mosec_types::ErrorCode;
 use crate::http::errors::{ErrorFormat, Failure};
 use crate::http::request_body::ReadBody;
 use crate::http::response::HttpResponse;
-use crate::jobs::{failure, message};
+use crate::jobs::{bulk, failure, message};
 use crate::keys::StoredKey;
 use crate::request::{self, job::JobContext};
 use crate::shared::Shared;
@@ -33,6 +33,9 @@ pub(super) async fn send(shared: &Arc<Shared>, claim: &Claim, context: Arc<JobCo
     let Some((peer, mut http)) = restore(claim) else {
         return failure::of_code(ErrorCode::Internal, ErrorFormat::Text);
     };
+    if let Some(refusal) = bulk::refuse_large_line(shared, claim, http.uri().path()) {
+        return refusal;
+    }
     http.extensions_mut().insert(context);
     let Some(reservation) = shared.admission.reserve() else {
         return interrupted(ErrorCode::Draining, ErrorFormat::Text);

@@ -1,0 +1,29 @@
+//! Applies `max_request_size` to the lines of batches. Other jobs were checked when they were accepted.
+
+use hyper::StatusCode;
+use mosec_jobs::Claim;
+use mosec_types::ErrorCode;
+
+use crate::http::errors::ErrorFormat;
+use crate::http::response::HttpResponse;
+use crate::jobs::failure;
+use crate::shared::Shared;
+
+/// Returns the result of a line that is too large for the route at `path`.
+pub(in crate::jobs) fn refuse_large_line(shared: &Shared, claim: &Claim, path: &str) -> Option<HttpResponse> {
+    claim.batch.as_ref()?;
+    let table = shared.router.routes.load();
+    // This finds no route with models. Their selection checks the limit itself.
+    let limit = table.find(path)?.main_route()?.pipeline.max_request_bytes;
+    let bytes = claim.request.body.len() as u64;
+    (bytes > limit).then(|| {
+        let text =
+            format!("the body has {bytes} bytes, but the limit is {limit} bytes: raise `max_request_size`");
+        failure::respond(
+            StatusCode::PAYLOAD_TOO_LARGE,
+            ErrorCode::BodyTooLarge.name(),
+            text,
+            ErrorFormat::OpenAi,
+        )
+    })
+}
