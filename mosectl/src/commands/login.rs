@@ -7,12 +7,13 @@ use mosec_wire::control::{ClientConfig, ControlClient, JoinError, JoinTarget};
 use mosec_wire::tls::{Identity, LiveIdentity, Role};
 
 use crate::connect::ControlPlaneAddresses;
+use crate::connect::context::{ContextDir, ContextState};
 use crate::connect::login::{Login, LoginDir, join_failure, join_with_progress};
 use crate::failure::{Failure, Result};
 use crate::local::pki;
 use crate::options::Output;
 use crate::report::identities;
-use crate::terminal::Progress;
+use crate::terminal::{self, Progress};
 
 /// Roles of users. Tokens for other roles are for processes.
 const USER_ROLES: &[Role] = &[Role::Admin, Role::Deployer, Role::Viewer];
@@ -121,11 +122,26 @@ pub(crate) async fn run(args: Args) -> Result {
         }
     };
     if let (None, Some(login_dir)) = (&args.identity, &login_dir) {
-        login_dir.save(&Login { control_plane })?;
+        let login = Login { control_plane };
+        login_dir.save(&login)?;
+        warn_if_overridden(&login, &dir);
     }
     let peer = identity.peer();
     let text = format!("logged in as {peer}; the identity is in {}\n", dir.display());
     args.output.print(&identities::stored(&identity, &dir), &text)
+}
+
+/// Also warns after a login to the cluster of `mosectl up` itself, because commands then have another role.
+fn warn_if_overridden(login: &Login, dir: &Path) {
+    if let Ok(ContextState::Running(up)) = ContextDir::for_current_user().find() {
+        terminal::print_to_stderr(&format!(
+            "warning: while `mosectl up` (process {}) is running, commands use its cluster and identity, and not this login\n  \
+             hint: stop it, or add --control-plane {} --identity {}\n",
+            up.pid,
+            login.control_plane.join(","),
+            dir.display()
+        ));
+    }
 }
 
 /// Converts an error from exchanging a token for an identity. Adds a hint if the token is the name of a file.

@@ -9,6 +9,7 @@ mod files;
 mod harness;
 mod input;
 mod json;
+mod login;
 mod overwrite;
 mod secrets;
 mod watch;
