@@ -1,5 +1,8 @@
 """Forks templates that have used PyTorch, OpenBLAS, tokenizers and the hub."""
 
+import subprocess
+import sys
+
 import pytest
 from fake_agent import Template
 
@@ -60,3 +63,25 @@ def test_used_tokenizer_is_refused(tmp_path):
     code = "from tokenizers import Tokenizer, models\nTokenizer(models.BPE()).encode_batch(['a', 'b'])"
     with Template(tmp_path, code, env={"TOKENIZERS_PARALLELISM": None}) as template:
         assert "has started threads" in template.receive()["reason"]
+
+
+def test_exit_of_a_fork_reports_no_leaks_but_keeps_other_messages(tmp_path):
+    (tmp_path / "server.py").write_text("""
+import atexit, ctypes, gc, mosec, triton
+
+class Model(mosec.Worker):
+    def __init__(self):
+        atexit.register(ctypes.CDLL(None).perror, b"end of a fork" if gc.get_freeze_count() else b"no fork")
+
+    def forward(self, data):
+        return data
+
+if __name__ == "__main__":
+    server = mosec.Server()
+    server.append_worker(Model, preload=True)
+    server.run()
+""")
+    command = [sys.executable, tmp_path / "server.py", "--dry-run"]
+    output = subprocess.check_output(command, stderr=subprocess.STDOUT, text=True)
+    assert "end of a fork" in output
+    assert "nanobind" not in output

@@ -106,6 +106,17 @@ def detach_directories() -> list[str]:
     return paths
 
 
+def hide_leak_reports() -> None:
+    """For the exit of a fork, which never frees the objects of its template. Nanobind would list them as leaks.
+
+    Replaces only the `stderr` of C, so that messages of Python and C++ still appear. Only glibc allows this.
+    """
+    libc = ctypes.CDLL(None)
+    libc.fopen.restype = ctypes.c_void_p
+    if hasattr(libc, "gnu_get_libc_version") and (null := libc.fopen(os.fsencode(os.devnull), b"w")):
+        ctypes.c_void_p.in_dll(libc, "stderr").value = null
+
+
 def _stop_openmp() -> None:
     """In a fork, GNU OpenMP would wait forever for the threads of its pool (PyTorch #17199)."""
     for library in loaded("libgomp"):

@@ -1,5 +1,6 @@
 """Loads the code of a stage, checks that a fork is safe, and turns each fork into a worker."""
 
+import atexit
 import gc
 import multiprocessing
 import os
@@ -42,6 +43,7 @@ def run(load: Callable[[dict[str, Any]], type[Worker]]) -> Fork:
     spec = server.receive_spec()
     if debug.is_on():
         server.end(type="refused", reason="--debug gives the terminal only to new processes: use --log-level debug")
+    atexit.register(libraries.hide_leak_reports)  # runs after the functions that user code registers
     try:
         own_files = checks.open_files()
         seeds, pools = Seeds(), ThreadPools(spec.get("threads"))
