@@ -12,7 +12,7 @@ import tarfile
 import tomllib
 
 import pytest
-from kit import ROOT, Cluster, call
+from kit import ROOT, Cluster, call, fetch
 
 PROGRAMS = ["mosectl", "mosec-gateway", "mosec-node-agent", "mosec-control-plane"]
 BUILD_OPTIONS = {
@@ -70,6 +70,8 @@ def test_pip_installs_the_package_and_all_commands(tmp_path, source):
         server = cluster.spawn("server", "python", script, "--address=127.0.0.1", "--port=0", "--timeout=30000")
         address = server.wait_for_log("http service is running")[-1]["addr"]
         assert call(f"{address}/inference", "hello") == "hello"
+        status, _, page = fetch(f"{address}/openapi/playground/")
+        assert status == 200 and b"<script" in page
         cluster.up()
         cluster.deploy(script, "--", "--timeout", "30000")
         assert call(f"{cluster.url}/inference", "hello") == "hello"
