@@ -9,7 +9,7 @@ use hyper::Request;
 use hyper::header::{CONTENT_TYPE, USER_AGENT};
 use mosec_jobs::{Store, Webhook};
 use mosec_telemetry::Throttle;
-use mosec_wire::http::{Client, Trust};
+use mosec_wire::http::{Client, SendError, Trust};
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
@@ -120,9 +120,20 @@ impl Sender {
             .body(body.to_string().into())?;
         let response = timeout(TIMEOUT, self.client.send(request)).await.ok();
         let status = response
-            .with_context(|| format!("no response within {TIMEOUT:?}"))??
+            .with_context(|| format!("no response within {TIMEOUT:?}"))?
+            .map_err(explain)?
             .status();
         ensure!(status.is_success(), "the receiver responded with {status}");
         Ok(())
     }
+}
+
+fn explain(error: SendError) -> anyhow::Error {
+    let error = anyhow::Error::from(error);
+    // The type of this cause is hidden in two layers of `io::Error`.
+    if error.root_cause().to_string().contains("UnknownIssuer") {
+        return error
+            .context("its certificate is not trusted: add its authority to the gateway's SSL_CERT_FILE");
+    }
+    error
 }

@@ -1,47 +1,17 @@
 """Webhooks and traces, which a gateway sends to other servers."""
 
-import json
 import socket
-import threading
-from collections.abc import Iterator
-from http.server import BaseHTTPRequestHandler, HTTPServer
+import ssl
+import subprocess
 from pathlib import Path
-from typing import Any
 
-import pytest
 from jobs.api.client import SERVICE, Client
+from jobs.api.receiver import receive
 from kit import Service, otlp, read_metric, wait_until
 
 
-class Receiver(HTTPServer):
-    """Redirects its first call, and accepts the others."""
-
-    def __init__(self) -> None:
-        super().__init__(("127.0.0.1", 0), Handler)
-        self.url = f"http://127.0.0.1:{self.server_port}/hook"
-        self.calls: list[tuple[str, Any]] = []
-
-
-class Handler(BaseHTTPRequestHandler):
-    server: Receiver
-
-    def do_POST(self) -> None:
-        self.server.calls.append((self.path, json.loads(self.rfile.read(int(self.headers["content-length"])))))
-        self.send_response_only(307 if len(self.server.calls) == 1 else 204)
-        self.send_header("location", "/elsewhere")
-        self.end_headers()
-
-
-@pytest.fixture
-def receiver() -> Iterator[Receiver]:
-    with Receiver() as receiver:
-        threading.Thread(target=receiver.serve_forever, args=(0.02,), daemon=True).start()
-        yield receiver
-        receiver.shutdown()
-
-
-def test_allowed_webhook_is_repeated_while_another_hangs(tmp_path: Path, job_store: str, receiver: Receiver) -> None:
-    with socket.create_server(("127.0.0.1", 0)) as silent:
+def test_allowed_webhook_is_repeated_while_another_hangs(tmp_path: Path, job_store: str) -> None:
+    with receive() as receiver, socket.create_server(("127.0.0.1", 0)) as silent:
         hanging = f"http://127.0.0.1:{silent.getsockname()[1]}"
         with Service(tmp_path, SERVICE, f"--job-store={job_store}", f"--webhooks={receiver.url},{hanging}") as service:
             client = Client(service.url)
@@ -56,6 +26,33 @@ def test_allowed_webhook_is_repeated_while_another_hangs(tmp_path: Path, job_sto
             wait_until(lambda: len(receiver.calls) >= 2, "a second call")
             assert receiver.calls[:2] == [("/hook/a?token=b", {"id": client.status(job)["id"], "status": "failed"})] * 2
             assert "token=b" not in service.output
+
+
+def certify(directory: Path, authority: str) -> ssl.SSLContext:
+    """Creates an authority in a file of this name, and returns the settings of a server that it has signed."""
+    server = f"-CA {authority} -CAkey ca.key -subj /CN=receiver -keyout key -out cert"
+    server += " -addext subjectAltName=IP:127.0.0.1 -addext basicConstraints=CA:FALSE"
+    for options in (f"-subj /CN={authority} -keyout ca.key -out {authority}", server):
+        subprocess.run(f"openssl req -x509 -newkey ed25519 -nodes {options}".split(), cwd=directory, check=True)
+    tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    tls.load_cert_chain(directory / "cert", directory / "key")
+    return tls
+
+
+def test_https_webhook_needs_a_trusted_authority(tmp_path: Path) -> None:
+    with (
+        receive(certify(tmp_path, "own")) as own,
+        receive(certify(tmp_path, "other")) as other,
+        Service(
+            tmp_path, SERVICE, f"--webhooks={own.url},{other.url}", env={"SSL_CERT_FILE": tmp_path / "own"}
+        ) as service,
+    ):
+        client = Client(service.url)
+        client.submit({}, headers={"mosec-webhook": other.url})
+        assert "SSL_CERT_FILE" in service.wait_for_log("a webhook failed")[0]["error"]
+        job = client.submit({}, headers={"mosec-webhook": own.url})
+        wait_until(lambda: own.calls, "the call")
+        assert (own.calls[0], other.calls) == (("/hook", {"id": client.status(job)["id"], "status": "succeeded"}), [])
 
 
 def test_attempt_continues_the_trace_of_its_submission(tmp_path: Path) -> None:
