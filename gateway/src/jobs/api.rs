@@ -75,17 +75,25 @@ async fn remove(store: &Store, id: &str, owner: &str) -> Found {
 }
 
 async fn result(shared: &Shared, store: &Store, id: &str, owner: &str, format: ErrorFormat) -> Found {
-    let Some((status, mut outcome)) = store.outcome(id, owner).await? else {
+    let Some((status, bytes)) = store.status_and_size(id, owner).await? else {
         return Ok(None);
     };
-    // Slow readers could otherwise keep any number of copies in memory. One result always fits.
-    if let Some(Outcome::Response(stored)) = &mut outcome {
-        let (body, mut permit) = (&mut stored.message.body, MemoryPermit::default());
-        let most = usize::try_from(shared.config.max_body_bytes / 2).unwrap_or(usize::MAX);
-        if let Err(code) = shared.result_memory.grow(&mut permit, body.len().min(most)).await {
+    let mut outcome = None;
+    if status.is_final() {
+        // Many or slow readers could otherwise keep any number of copies in memory. One result always fits.
+        let needed = usize::try_from(bytes.min(shared.config.max_body_bytes / 2)).unwrap_or(usize::MAX);
+        let mut permit = MemoryPermit::default();
+        if let Err(code) = shared.result_memory.grow(&mut permit, needed).await {
             return Ok(Some(failure::of_code(code, format)));
         }
-        *body = permit.attach_to(std::mem::take(body));
+        outcome = store.outcome(id, owner, bytes).await?;
+        match &mut outcome {
+            Some(Outcome::Response(stored)) => {
+                stored.message.body = permit.attach_to(std::mem::take(&mut stored.message.body));
+            }
+            Some(_) => {}
+            None => return Ok(None),
+        }
     }
     let mut response = replay(status, outcome, format);
     response

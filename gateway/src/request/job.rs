@@ -35,9 +35,14 @@ impl JobContext {
         head.extensions.get()
     }
 
+    /// Returns whether a worker or engine has begun the job.
+    pub(crate) fn has_started(&self) -> bool {
+        self.progress.lock().is_some()
+    }
+
     /// Returns the latest report of a worker, from 0 to 1.
     pub(crate) fn progress(&self) -> Option<f64> {
-        self.progress.lock().map(Progress::fraction)
+        self.progress.lock().and_then(Progress::fraction)
     }
 
     /// Gives a request the ID, and receives its progress. Returns an error if its headers become too large.
@@ -76,10 +81,15 @@ impl ResponseSink for JobSink {
     }
 
     fn progress(&self, progress: Progress) {
-        *self.job.progress.lock() = Some(progress);
+        let mut latest = self.job.progress.lock();
+        // The start may be reported after the first progress, and again by each stage.
+        if latest.is_none() || progress != Progress::STARTED {
+            *latest = Some(progress);
+        }
     }
 
     fn connect(&self, tunnel: Tunnel) {
+        self.progress(Progress::STARTED);
         self.sink.connect(tunnel);
     }
 

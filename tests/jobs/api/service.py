@@ -23,7 +23,8 @@ class Steered(Worker):
             with Path(data["log"]).open("a") as log:
                 log.write("job " if ctx.job_id else "client ")
         if "gate" in data:
-            ctx.progress(0.25)
+            if "silent" not in data:
+                ctx.progress(0.25)
             while not Path(data["gate"]).exists() and ("stubborn" in data or not ctx.cancelled()):
                 time.sleep(0.005)
         if "status" in data:
@@ -66,6 +67,8 @@ class Engine(BaseHTTPRequestHandler):
 
     def do_POST(self) -> None:
         data = json.loads(self.rfile.read(int(self.headers["content-length"])))
+        while "gate" in data and not Path(data["gate"]).exists():
+            time.sleep(0.005)
         if "busy" in data and not Path(data["busy"]).exists():
             Path(data["busy"]).touch()
             return self.respond(b"busy", status=data["status"])

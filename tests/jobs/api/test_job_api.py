@@ -126,7 +126,7 @@ def test_queued_jobs_form_full_batches(client: Client, tmp_path: Path) -> None:
     first = client.submit(data, "/sizes")
     wait_until(lambda: client.status(first)["status"] == "running", "the first job")
     jobs = [client.submit(data, "/sizes") for _ in range(8)]
-    assert {client.status(job)["status"] for job in jobs} == {"queued"}
+    assert {(job["status"], job["attempt"]) for job in map(client.status, jobs)} == {("queued", 0)}
     data["gate"].touch()
     assert {client.result(job).body for job in jobs} == {b"4"}
 
@@ -139,6 +139,14 @@ def test_engine_gets_the_job_of_its_model_without_the_key(client: Client) -> Non
     assert not {"authorization", "prefer"} & seen["headers"].keys()
     assert read_metric(client.url, "mosec_gateway_tokens_total") == tokens + 7
     assert client.offer({"model": "unknown"}, "/v1/chat/completions").status == 404
+
+
+@pytest.mark.parametrize("path", ["/v1/a", "/yields"])
+def test_job_with_a_connection_is_running_without_progress(client: Client, tmp_path: Path, path: str) -> None:
+    job = client.submit({"model": "m", "gate": tmp_path / "gate", "silent": True}, path)
+    wait_until(lambda: client.status(job)["status"] == "running", "the start")
+    (tmp_path / "gate").touch()
+    assert client.result(job).status == 200
 
 
 def test_broken_and_oversized_responses_fail_their_jobs(client: Client) -> None:

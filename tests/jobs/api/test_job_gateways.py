@@ -36,6 +36,7 @@ def test_store_is_opened_for_the_first_route_and_outlives_it(tmp_path: Path) -> 
         wait_until(lambda: all(read_metric(url, "mosec_gateway_jobs", False) == 3 for url in cluster.urls), "backlogs")
         wait_until(lambda: second.status(running)["progress"], "the progress")
         assert [second.status(job)["status"] for job in (running, *queued)] == ["running", "queued", "queued"]
+        assert [second.status(job)["attempt"] for job in queued] == [0, 0]
         second.delete(running)
         assert [second.result(job).status for job in queued] == [200, 200]
 
@@ -55,21 +56,29 @@ def test_only_runner_uses_all_replicas(tmp_path: Path) -> None:
         cluster.wait_until_ready()
         cluster.deploy(pipeline({"name": "s", "worker": "service:Steered", "replicas": 3}, path="/steered", jobs=True))
         client = Client(cluster.url)
-        jobs = [client.hold(tmp_path / name) for name in "abc"]
+        jobs = [client.hold(tmp_path / name, silent=True) for name in "abc"]
+        wait_until(lambda: all(client.status(job)["status"] == "running" for job in jobs), "the starts in the store")
+        assert [client.status(job)["progress"] for job in jobs] == [None] * 3
         for name in "abc":
             (tmp_path / name).touch()
         assert [client.result(job).status for job in jobs] == [200] * 3
         assert [read_metric(url, "mosec_gateway_job_attempts_total", False) for url in cluster.urls] == [0, 3]
 
 
-def test_job_outlasts_the_timeout_behind_a_worker_that_ignores_a_cancel(tmp_path: Path) -> None:
+def test_job_stays_queued_past_the_timeout_behind_a_worker_that_ignores_a_cancel(tmp_path: Path) -> None:
     with Service(tmp_path, SERVICE, "--timeout=300") as service:
         client = Client(service.url)
         client.delete(client.hold(tmp_path / "gate", stubborn=True))
-        job = client.submit({})
+        job, later = client.submit({"gate": tmp_path / "next", "silent": True}), client.submit({})
+        wait_until(lambda: client.status(job)["attempt"], "the claim")
         for _ in range(3):
             assert "Prefer: respond-async" in client.fetch("/steered", {}).headers["mosec-hint"]
+        found = [(each["status"], each["position"], each["started_at"]) for each in map(client.status, (job, later))]
+        assert found == [("queued", 0, None), ("queued", 1, None)]
+        assert client.fetch(f"{job}/result").headers["mosec-job-status"] == "queued"
         (tmp_path / "gate").touch()
+        wait_until(lambda: client.status(job)["status"] == "running", "the start")
+        (tmp_path / "next").touch()
         assert (client.result(job).status, client.status(job)["attempt"]) == (200, 1)
 
 

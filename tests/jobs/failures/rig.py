@@ -103,6 +103,9 @@ class HeldJob(Job):
         """Waits for a run, and returns its process."""
         return self.rig.wait_until(lambda: self.runs()[run - 1 :], f"run {run}")[0]
 
+    def wait_until_running(self, attempt: int = 1) -> None:
+        self.rig.wait_until(lambda: self.state() == ("running", attempt), "the start in the store")
+
     def release(self) -> None:
         (self.gate / "open").touch()
         self.rig.wait_until((self.gate / "ended").exists, "the end of `forward`")

@@ -36,7 +36,7 @@ def test_job_survives_two_dead_gateways_but_not_three(rig: Rig) -> None:
     job = HeldJob(rig)
     for attempt in (1, 2, 3):
         job.worker(run=attempt)
-        assert job.state() == ("running", attempt)
+        job.wait_until_running(attempt)
         rig.kill("gateway-1")
         rig.add_gateway(1, "--job-lease=1s")
     assert (job.response().status, job.state()) == (500, ("failed", 3))

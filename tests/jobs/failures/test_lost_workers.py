@@ -11,6 +11,7 @@ from kit import fetch
 def test_job_stays_on_its_replica_through_an_update_a_drain_and_a_short_pause(rig: Rig) -> None:
     rig.serve()
     job = HeldJob(rig)
+    job.wait_until_running()
     with paused(rig.daemons["agent-1"].pid):
         assert job.state() == ("running", 1)
     rig.update({"env": {"VERSION": "2"}})

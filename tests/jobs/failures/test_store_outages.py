@@ -33,7 +33,7 @@ def test_outage_does_not_count_against_a_lease(rig: Rig, postgres: Postgres) -> 
     rig.serve("--job-lease=6s", stage={"replicas": 2})
     job = HeldJob(rig)
     rig.add_gateway(2)
-    assert job.state() == ("running", 1)
+    job.wait_until_running()
     with rig.locked() if rig.is_sqlite else postgres.paused():
         # Together, these wait for twice the lease.
         assert [rig.post({}).status for _ in range(3)] == [503] * 3
@@ -52,6 +52,7 @@ def large() -> dict[str, str]:
 
 def check_full_disk(rig: Rig, disk: Path) -> None:
     job, queued = HeldJob(rig, bytes=2_000_000), Job(rig, {"a": 1})
+    job.wait_until_running()
     with pytest.raises(OSError, match="No space"):
         (disk / "other").write_bytes(bytes(33 << 20))
     job.release()

@@ -16,13 +16,16 @@ pub const ID_HEADER: &str = "mosec-job-id";
 pub struct Progress(u16);
 
 impl Progress {
+    /// A worker has begun the job. It says nothing about the share.
+    pub const STARTED: Self = Self(u16::MAX);
+
     pub fn from_thousandths(thousandths: u16) -> Self {
         Self(thousandths.min(1000))
     }
 
-    /// Returns a number from 0 to 1.
-    pub fn fraction(self) -> f64 {
-        f64::from(self.0) / 1000.0
+    /// Returns a number from 0 to 1, or `None` for [`Self::STARTED`].
+    pub fn fraction(self) -> Option<f64> {
+        (self != Self::STARTED).then(|| f64::from(self.0) / 1000.0)
     }
 
     pub fn to_event(self) -> Bytes {
@@ -30,7 +33,10 @@ impl Progress {
     }
 
     pub(crate) fn from_event(event: &[u8]) -> Option<Self> {
-        Some(Self::from_thousandths(u16::from_le_bytes(event.try_into().ok()?)))
+        Some(match Self(u16::from_le_bytes(event.try_into().ok()?)) {
+            Self::STARTED => Self::STARTED,
+            Self(thousandths) => Self::from_thousandths(thousandths),
+        })
     }
 }
 

@@ -32,7 +32,7 @@ impl ResponseSink for Client {
     }
 
     fn progress(&self, progress: job::Progress) {
-        self.0.lock().push(Ok(progress.fraction().to_string()));
+        self.0.lock().push(Ok(progress.fraction().unwrap().to_string()));
     }
 
     fn is_wanted(&self) -> bool {
@@ -126,11 +126,17 @@ async fn only_jobs_have_progress_and_it_does_not_prevent_their_retry() {
     for event in [
         job::Progress::from_thousandths(400).to_event(),
         "invalid".into(),
-        vec![255; 2].into(),
+        vec![254; 2].into(),
     ] {
         request.events(vec![Payload::Bytes(event)], Instant::now());
     }
     assert_eq!(*client.0.lock(), [Ok("0.4".into()), Ok("1".into())]);
     assert!(!request.stream.has_started() && !request.stream.is_bound_to_replica());
     request.fail(ErrorCode::Internal);
+}
+
+#[test]
+fn the_start_of_a_job_crosses_a_link_without_becoming_progress() {
+    let received = job::Progress::from_event(&job::Progress::STARTED.to_event());
+    assert_eq!(received.map(job::Progress::fraction), Some(None));
 }

@@ -30,6 +30,7 @@ CREATE TABLE mosec_jobs (
     token BIGINT,
     progress BIGINT,
     created BIGINT NOT NULL,
+    -- When a worker began the job. Its status is 'running' from its claim, which may be much earlier.
     started BIGINT,
     finished BIGINT,
     -- When an unfinished job fails, or a finished one is deleted.

@@ -73,9 +73,14 @@ impl Store {
         find::job(self.db(), id, owner).await
     }
 
-    /// Returns the status of a job, and its outcome if it has ended.
-    pub async fn outcome(&self, id: &str, owner: &str) -> Result<Option<(Status, Option<Outcome>)>> {
-        find::outcome(self.db(), id, owner).await
+    /// Returns the status of a job, and the size of its request or outcome.
+    pub async fn status_and_size(&self, id: &str, owner: &str) -> Result<Option<(Status, u64)>> {
+        find::status_and_size(self.db(), id, owner).await
+    }
+
+    /// Returns the outcome of a job that has ended, with time to read `bytes`.
+    pub async fn outcome(&self, id: &str, owner: &str, bytes: u64) -> Result<Option<Outcome>> {
+        find::outcome(self.db(), id, owner, bytes).await
     }
 
     /// Cancels an unfinished job, or deletes a finished one.
@@ -101,7 +106,7 @@ impl Store {
         Ok(Some(removed))
     }
 
-    /// Starts up to `most` jobs, of which up to `most_lines` are lines of batches. Single jobs come first. If jobs are
+    /// Claims up to `most` jobs, of which up to `most_lines` are lines of batches. Single jobs come first. If jobs are
     /// large, it returns fewer than the queue has. All gateways together run at most `max_running` jobs of the route.
     pub async fn claim(
         &self,
@@ -119,6 +124,11 @@ impl Store {
         let claims = self.write(|reply| Write::Claim(demand, reply)).await?;
         claims.iter().for_each(|claim| claim.hold.set_delivered());
         Ok(claims)
+    }
+
+    /// Records that a worker has begun a claimed job. Until then, its client sees it as queued.
+    pub async fn start(&self, hold: &Hold) -> Result<()> {
+        self.write(|reply| Write::Start(hold.fence(), reply)).await
     }
 
     /// Stores the result. Returns false if the hold has been revoked. It can be repeated after an error.

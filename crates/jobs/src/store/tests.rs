@@ -74,7 +74,7 @@ async fn next(store: &Store) -> Result<Claim> {
 }
 
 async fn outcome(store: &Store, id: &str) -> Result<Outcome> {
-    eventually(async || Ok(store.outcome(id, "me").await?.unwrap().1)).await
+    eventually(async || Ok(store.outcome(id, "me", 0).await?)).await
 }
 
 async fn add_lines(store: &Store, numbers: std::ops::Range<u64>) -> Result<()> {
@@ -104,7 +104,8 @@ async fn a_job_keeps_its_first_result_for_its_owner() -> Result<()> {
         assert_eq!(outcome(&store, id).await?, Outcome::Response(ok("first")));
         for other in ["", "you", "me\0"] {
             assert_eq!(store.job(id, other).await?, None);
-            assert_eq!(store.outcome(id, other).await?, None);
+            assert_eq!(store.outcome(id, other, 0).await?, None);
+            assert_eq!(store.status_and_size(id, other).await?, None);
             assert_eq!(store.remove(id, other).await?, None);
         }
         assert_eq!(store.bytes(Some("me")).await?, message("first").size());
@@ -146,6 +147,34 @@ async fn gateways_that_start_together_share_tables_keys_and_jobs() -> Result<()>
             (claimed.len(), claimed.iter().collect::<HashSet<_>>().len()),
             (7, 7)
         );
+        Ok(())
+    })
+    .await
+}
+
+#[tokio::test]
+async fn a_claimed_job_is_queued_until_its_current_attempt_starts() -> Result<()> {
+    each_location(async |location| {
+        let store = quick(&location);
+        let shown = async |id: &str| {
+            let job = store.job(id, "me").await.unwrap().unwrap();
+            (job.status, job.position, job.started.is_some())
+        };
+        let first = store.submit(job("")).await?.job.id;
+        let earlier = next(&store).await?;
+        store.start(&earlier.hold).await?;
+        store.requeue(&earlier.hold, Retry::Failed).await?;
+        let current = next(&store).await?;
+        store.start(&earlier.hold).await?;
+        assert_eq!(shown(&first).await, (Status::Queued, Some(0), false));
+        let second = store.submit(job("")).await?.job;
+        assert_eq!(second.position, Some(1));
+
+        store.start(&current.hold).await?;
+        assert_eq!(shown(&first).await, (Status::Running, None, true));
+        assert_eq!(shown(&second.id).await, (Status::Queued, Some(0), false));
+        store.finish(&next(&store).await?.hold, ok("")).await?;
+        assert_eq!(shown(&second.id).await, (Status::Succeeded, None, true));
         Ok(())
     })
     .await
@@ -424,6 +453,8 @@ async fn use_everything(store: &Store) -> Result<()> {
     store.remove(&expired, "me").await?;
     store.requeue(&next(store).await?.hold, Retry::Failed).await?;
     let claim = next(store).await?;
+    store.start(&claim.hold).await?;
+    store.status_and_size(&claim.id, "me").await?;
     claim.hold.set_progress(0.5);
     eventually(async || Ok(store.job(&claim.id, "me").await?.unwrap().progress)).await?;
     store.finish(&claim.hold, ok("")).await?;

@@ -7,7 +7,7 @@ use tokio::time::Instant;
 
 use super::shared::Shared;
 use crate::error::{Error, Result};
-use crate::hold::{Claim, Hold};
+use crate::hold::{Claim, Fence, Hold};
 use crate::job::{Submitted, Webhook};
 use crate::sql::Tx;
 use crate::tables::claim::{self, Demand};
@@ -22,6 +22,7 @@ pub(super) enum Write {
     Submit(Box<Submission>, Reply<Submitted>),
     Release((Hold, Release), Reply<bool>),
     Claim(Demand, Reply<Vec<Claim>>),
+    Start(Fence, Reply<()>),
     Webhook((Webhook, bool), Reply<()>),
 }
 
@@ -84,16 +85,18 @@ async fn repeat(shared: &Shared, mut group: Vec<Write>) {
 async fn commit(shared: &Shared, mut tx: Tx, group: &mut Vec<Write>, is_repeated: bool) -> Result<Answers> {
     // These clients have left, or have got an error.
     group.retain(|write| !matches!(write, Write::Submit(_, reply) if reply.is_closed()));
-    let (mut submissions, mut attempts, mut demands, mut tries) =
-        (Vec::new(), Vec::new(), Vec::new(), Vec::new());
+    let (mut submissions, mut attempts, mut demands, mut starts, mut tries) =
+        (Vec::new(), Vec::new(), Vec::new(), Vec::new(), Vec::new());
     for write in &*group {
         match write {
             Write::Submit(submission, _) => submissions.push(&**submission),
             Write::Release(attempt, _) => attempts.push(attempt),
             Write::Claim(demand, _) => demands.push(demand),
+            Write::Start(fence, _) => starts.push(*fence),
             Write::Webhook(result, _) => tries.push(result),
         }
     }
+    claim::start(&mut tx, &starts).await?;
     let mut answers = Answers {
         released: end::release(&mut tx, &attempts).await?,
         ..Answers::default()
@@ -128,7 +131,7 @@ fn reply(shared: &Shared, group: Vec<Write>, answers: Result<Answers>) {
         match write {
             Write::Submit(_, reply) => send(reply, answers.submitted.pop(), &error),
             Write::Claim(_, reply) => send(reply, answers.claimed.pop().map(Ok), &error),
-            Write::Webhook(_, reply) => send(reply, Some(Ok(())), &error),
+            Write::Start(_, reply) | Write::Webhook(_, reply) => send(reply, Some(Ok(())), &error),
             Write::Release((hold, _), reply) => {
                 let is_current = answers.released.pop();
                 if is_current == Some(true) {

@@ -46,9 +46,9 @@ pub(crate) async fn claim(tx: &mut Tx, runner: i64, demand: &Demand) -> Result<V
 
     let token = rand::random_range(1..i64::MAX);
     let list = end::seqs(&jobs);
-    let start = "UPDATE mosec_jobs SET status = 'running', attempt = attempt + 1, runner = $1, token = $2, started = $3
+    let start = "UPDATE mosec_jobs SET status = 'running', attempt = attempt + 1, runner = $1, token = $2
         WHERE seq IN {list}";
-    tx.query_list(start, params![runner, token, now], &list).await?;
+    tx.query_list(start, params![runner, token], &list).await?;
     let rows = tx
         .query_list(
             "SELECT seq, head, body FROM mosec_messages WHERE seq IN {list}",
@@ -81,4 +81,15 @@ pub(crate) async fn claim(tx: &mut Tx, runner: i64, demand: &Demand) -> Result<V
         hold: Hold::new(Fence { token, ..job.fence }),
     });
     Ok(claims.collect())
+}
+
+/// Records that workers have begun these attempts. Ignores those that have ended.
+pub(crate) async fn start(tx: &mut Tx, attempts: &[Fence]) -> Result<()> {
+    let rows = attempts
+        .iter()
+        .map(|fence| params![fence.seq, fence.token, tx.now()])
+        .collect();
+    let sql = "UPDATE mosec_jobs SET started = given.column3 FROM (VALUES {rows}) AS given
+        WHERE seq = given.column1 AND token = given.column2 AND started IS NULL";
+    tx.query_rows(sql, rows).await.map(drop)
 }

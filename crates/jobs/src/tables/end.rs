@@ -95,7 +95,8 @@ pub(crate) async fn release(tx: &mut Tx, attempts: &[&(Hold, Release)]) -> Resul
             }
         }
     }
-    store_outcomes(tx, &ended, "token").await?;
+    // A short job ends before its start is stored.
+    store_outcomes(tx, &ended, "started = coalesce(started, $2)").await?;
     requeue(tx, returned).await?;
     Ok(answers)
 }
@@ -120,12 +121,12 @@ pub(crate) async fn requeue(tx: &mut Tx, jobs: Vec<(Entry, Retry)>) -> Result<()
 /// Ends unfinished jobs regardless of their attempts, and returns their number.
 pub(crate) async fn end(tx: &mut Tx, jobs: Vec<Entry>, outcome: &Outcome) -> Result<usize> {
     let ended: Vec<_> = jobs.into_iter().map(|job| (job, outcome.clone())).collect();
-    store_outcomes(tx, &ended, "NULL").await?;
+    store_outcomes(tx, &ended, "token = NULL").await?;
     Ok(ended.len())
 }
 
-/// `token` is the SQL for the new value of that column.
-async fn store_outcomes(tx: &mut Tx, ended: &[(Entry, Outcome)], token: &str) -> Result<()> {
+/// `change` is the SQL for a further column, in which `$2` is the time.
+async fn store_outcomes(tx: &mut Tx, ended: &[(Entry, Outcome)], change: &str) -> Result<()> {
     let (mut messages, mut webhooks) = (Vec::new(), Vec::new());
     let mut by_status: HashMap<Status, Vec<Value>> = HashMap::new();
     for (job, outcome) in ended {
@@ -157,7 +158,7 @@ async fn store_outcomes(tx: &mut Tx, ended: &[(Entry, Outcome)], token: &str) ->
     }
     for (status, list) in by_status {
         let sql = format!(
-            "UPDATE mosec_jobs SET status = $1, finished = $2, expires = $2 + keep, runner = NULL, token = {token}
+            "UPDATE mosec_jobs SET status = $1, finished = $2, expires = $2 + keep, runner = NULL, {change}
             WHERE seq IN {{list}}"
         );
         tx.query_list(&sql, params![status, tx.now()], &list).await?;

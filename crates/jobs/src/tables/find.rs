@@ -7,6 +7,8 @@ use crate::sql::{Db, Row, params};
 
 /// Selects the single job with the ID `$1`, if the owner `$2` may see it.
 pub(crate) const OWNED: &str = "batch IS NULL AND id = $1 AND owner IN ('', $2)";
+/// For its client, a claimed job is queued until a worker begins it.
+const SHOWN_STATUS: &str = "CASE WHEN status = 'running' AND started IS NULL THEN 'queued' ELSE status END";
 /// Positions below this are counted. Further back, the difference of the tickets is added.
 const COUNTED_POSITIONS: u32 = 200;
 
@@ -21,6 +23,8 @@ pub(crate) async fn job(db: &Db, id: &str, owner: &str) -> Result<Option<Job>> {
 pub(super) fn select_position(route: &str, ticket: &str) -> String {
     format!(
         "SELECT CASE WHEN count(*) < {COUNTED_POSITIONS} THEN count(*) ELSE {ticket} - max(ticket) + count(*) - 1 END
+            + (SELECT count(*) FROM mosec_jobs WHERE status = 'running' AND route = {route} AND lane = 0
+                AND started IS NULL AND ticket < {ticket})
         FROM (SELECT ticket FROM mosec_jobs WHERE status = 'queued' AND route = {route} AND lane = 0
             AND ticket < {ticket} ORDER BY ticket LIMIT {COUNTED_POSITIONS}) AS ahead"
     )
@@ -29,7 +33,7 @@ pub(super) fn select_position(route: &str, ticket: &str) -> String {
 pub(super) fn select_jobs(condition: &str) -> String {
     let position = select_position("job.route", "job.ticket");
     format!(
-        "SELECT id, route, status, CASE status WHEN 'queued' THEN ({position}) END, progress, attempt,
+        "SELECT id, route, {SHOWN_STATUS}, CASE {SHOWN_STATUS} WHEN 'queued' THEN ({position}) END, progress, attempt,
             (SELECT code FROM mosec_messages WHERE seq = job.seq), created, started, finished, expires,
             coalesce(idempotency_key, id), content_hash
         FROM mosec_jobs AS job WHERE {condition}"
@@ -52,32 +56,19 @@ pub(super) fn read_job(row: &Row) -> Job {
     }
 }
 
-pub(crate) async fn outcome(db: &Db, id: &str, owner: &str) -> Result<Option<(Status, Option<Outcome>)>> {
-    let from = format!("FROM mosec_jobs JOIN mosec_messages USING (seq) WHERE {OWNED}");
-    let Some(job) = db
-        .read(&format!("SELECT status, size {from}"), params![id, owner])
-        .await?
-        .pop()
-    else {
-        return Ok(None);
-    };
-    let status = Status::from_stored(&job.text(0));
-    if !status.is_final() {
-        return Ok(Some((status, None)));
-    }
-    let rows = db
-        .read_large(
-            &format!("SELECT code, head, body {from}"),
-            params![id, owner],
-            job.count(1),
-        )
-        .await?;
-    Ok(rows.first().map(|row| {
-        (
-            status,
-            Some(Outcome::from_stored(row.int(0), row.bytes(1), row.bytes(2))),
-        )
-    }))
+pub(crate) async fn status_and_size(db: &Db, id: &str, owner: &str) -> Result<Option<(Status, u64)>> {
+    let sql =
+        format!("SELECT {SHOWN_STATUS}, size FROM mosec_jobs JOIN mosec_messages USING (seq) WHERE {OWNED}");
+    let row = db.read(&sql, params![id, owner]).await?.pop();
+    Ok(row.map(|row| (Status::from_stored(&row.text(0)), row.count(1))))
+}
+
+pub(crate) async fn outcome(db: &Db, id: &str, owner: &str, bytes: u64) -> Result<Option<Outcome>> {
+    let sql = format!(
+        "SELECT code, head, body FROM mosec_jobs JOIN mosec_messages USING (seq) WHERE {OWNED} AND code IS NOT NULL"
+    );
+    let row = db.read_large(&sql, params![id, owner], bytes).await?.pop();
+    Ok(row.map(|row| Outcome::from_stored(row.int(0), row.bytes(1), row.bytes(2))))
 }
 
 pub(crate) async fn backlog(db: &Db) -> Result<Vec<Backlog>> {

@@ -33,7 +33,12 @@ pub(super) enum End {
 }
 
 /// `abort`: cancelled when the gateway cannot wait any longer.
-pub(super) async fn run(shared: &Arc<Shared>, claim: &Claim, abort: &CancellationToken) -> End {
+pub(super) async fn run(
+    shared: &Arc<Shared>,
+    store: &Store,
+    claim: &Claim,
+    abort: &CancellationToken,
+) -> End {
     let context = JobContext::new(&claim.id, Instant::now() + claim.expires_in + EXPIRY_MARGIN);
     tokio::select! {
         // A job that was cancelled since its claim must not start, and a result counts more than the end of a drain.
@@ -41,7 +46,7 @@ pub(super) async fn run(shared: &Arc<Shared>, claim: &Claim, abort: &Cancellatio
         () = claim.hold.revoked() => End::Revoked,
         end = as_attempt(send_until_end(shared, claim, &context)) => end,
         () = abort.cancelled() => End::Requeued(Retry::Stopped),
-        never = copy_progress(&context, &claim.hold) => match never {},
+        never = copy_progress(&context, store, claim) => match never {},
     }
 }
 
@@ -62,14 +67,19 @@ async fn send_until_end(shared: &Arc<Shared>, claim: &Claim, context: &Arc<JobCo
     }
 }
 
-async fn copy_progress(context: &JobContext, hold: &Hold) -> Infallible {
-    let mut copied = None;
+/// Stores the start, and then the progress. A job that ends within the first interval costs no write.
+async fn copy_progress(context: &JobContext, store: &Store, claim: &Claim) -> Infallible {
+    if claim.batch.is_some() {
+        // Clients cannot ask for the status of a line.
+        return std::future::pending().await;
+    }
+    let mut is_running = false;
     loop {
         sleep(PROGRESS_INTERVAL).await;
-        if let Some(progress) = context.progress()
-            && copied.replace(progress) != Some(progress)
-        {
-            hold.set_progress(progress);
+        // The runner logs outages.
+        is_running = is_running || (context.has_started() && store.start(&claim.hold).await.is_ok());
+        if is_running && let Some(progress) = context.progress() {
+            claim.hold.set_progress(progress);
         }
     }
 }

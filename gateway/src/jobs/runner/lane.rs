@@ -166,9 +166,10 @@ impl Lane {
             let (common, started) = (self.common.clone(), Instant::now());
             self.attempts.spawn(async move {
                 // A defect must not cost the lane a slot.
-                let end = AssertUnwindSafe(attempt::run(&common.shared, &claim, &common.abort))
-                    .catch_unwind()
-                    .await;
+                let end =
+                    AssertUnwindSafe(attempt::run(&common.shared, &common.store, &claim, &common.abort))
+                        .catch_unwind()
+                        .await;
                 (
                     claim,
                     end.unwrap_or(End::Requeued(Retry::Failed)),

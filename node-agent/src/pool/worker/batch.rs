@@ -104,6 +104,8 @@ impl QueuedRequest {
 pub(crate) struct Turns {
     /// Whether user code may have run for the batch.
     pub(crate) has_started: bool,
+    /// Whether the senders of its jobs know that.
+    pub(super) is_start_reported: bool,
     /// Whether it has had only one turn, in which the worker has decoded it.
     pub(super) is_only_decoded: bool,
     /// Its number of items in the current turn.

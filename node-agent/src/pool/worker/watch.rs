@@ -31,6 +31,7 @@ impl Worker {
                 if !self.report_cancelled(Instant::now()) {
                     break;
                 }
+                self.report_starts(Instant::now());
                 pool.move_waiting(self, now_micros());
                 pool.move_lists(self, Instant::now());
             }
