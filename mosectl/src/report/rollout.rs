@@ -63,10 +63,10 @@ impl RevisionReport {
                 ready,
                 replicas,
                 goal,
-                size_reason,
-                load: _,
+                ..
             } = stage;
-            if replicas == goal || (size_reason.is_some() && replicas > goal) {
+            // Autoscaling may have added replicas, also to the previous revision.
+            if replicas >= goal {
                 format!("{name} {ready}/{replicas}")
             } else {
                 format!("{name} {ready}/{replicas} (of {goal})")

@@ -78,15 +78,21 @@ fn before_scaling(best: &Level, findings: &[Finding]) -> Option<String> {
     let settings = best.settings.as_ref().filter(|it| it.pipeline.is_some())?;
     let may_limit = |name: &str| findings.last().is_none_or(|it| it.advice.stage == name);
     settings.stages.iter().find_map(|stage| {
-let max = stage.max_replicas.filter(|&max| stage.replicas < max && may_limit(&stage.name))?;
-let slots = stage.max_concurrency.unwrap_or(stage.max_batch_size);
-let clients = max.saturating_mul(slots).saturating_mul(2).min(MAX_AUTOMATIC_CLIENTS);
-Some(format!(
-"Autoscaling may raise the highest load: it was measured when stage {} had {} of up to {max} replicas. \
-             To give them time to start, use `-c {clients},{clients} --duration 30s` or longer.",
-stage.name, stage.replicas
-))
-})
+        let (name, replicas) = (&stage.name, stage.replicas);
+        let max = stage
+            .max_replicas
+            .filter(|&max| replicas < max && may_limit(name))?;
+        let slots = stage.max_concurrency.unwrap_or(stage.max_batch_size);
+        let clients = max
+            .saturating_mul(slots)
+            .saturating_mul(2)
+            .min(MAX_AUTOMATIC_CLIENTS);
+        Some(format!(
+            "Autoscaling may raise the highest load: when its measurement began, \
+             stage {name} had {replicas} of up to {max} replicas. \
+             To give them time to start, use `-c {clients},{clients} --duration 30s` or longer."
+        ))
+    })
 }
 
 fn few_responses(levels: &[Level]) -> Option<String> {
