@@ -23,6 +23,7 @@ REPEATED = {"idempotency-key": "once"}
 LINES = [{"n": 1}, {"status": 400}, {"n": "é"}]
 # A restored store must be as young as the recorded one, or its jobs would have expired.
 TIMES = {"created", "started", "stopped", "finished", "expires", "kept_until", "last_check", "due"}
+NEVER = 2**63 - 1
 
 
 def serve(directory: Path, store: object, webhook: str) -> Service:
@@ -49,7 +50,7 @@ def to_sql(record: Path, now: int, webhook: str, is_sqlite: bool) -> str:
             return f"x'{digits}'" if is_sqlite else rf"'\x{digits}'"
         if isinstance(value, str):
             return "'{}'".format(webhook if column in ("webhook", "url") else value.replace("'", "''"))
-        return str(value + (now - stored["now"]) * 1000 if value and column in TIMES else value)
+        return str(value + (now - stored["now"]) * 1000 if column in TIMES and 0 < value < NEVER else value)
 
     sql, stored = (record / RECORD).read_text(), json.loads((record / "store.json").read_text())
     for table, rows in stored["tables"].items():
