@@ -89,7 +89,8 @@ fn basics() -> Vec<Setting> {
             .above_zero()
             .with("default", "3s")
             .help(
-                "Maximum time of one call of `forward`. With `calls`, the timeouts of the callees are \
+                "Maximum time of `forward` for one batch, including all items of its lists. \
+                 With `calls`, the timeouts of the callees are \
                  added to the default. For an engine, it limits the time in the queue and then the time \
                  without data, by default to 10m.",
             )
