@@ -384,3 +384,4 @@ def test_a_dry_run_passes_the_example_to_forward(tmp_path):
     with Program(tmp_path, script, "--dry-run") as program:
         assert program.process.wait(TIMEOUT) == 0, program.output
         assert "dry run result" in program.output
+        assert "does not split" not in program.output

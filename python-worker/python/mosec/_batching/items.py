@@ -15,7 +15,7 @@ def needs_groups(worker: Worker) -> bool:
     """Returns whether a batch may need several calls of `forward`. Raises an error if the limits are invalid."""
     if splits(worker):
         _check_limit(worker, "max_request_items")
-    elif hasattr(worker, "split_request") or hasattr(worker, "join_results"):
+    elif hasattr(worker, "split_request") != hasattr(worker, "join_results"):
         name = type(worker).__qualname__
         internal_logger().warning("%s does not split requests: define both split_request and join_results", name)
     if worker.max_batch_cost is not None:
