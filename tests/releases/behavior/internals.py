@@ -22,6 +22,13 @@ def has_only_internal_tests(path: Path) -> bool:
     return bool(tests) and tests <= internal_names(path)
 
 
+def private_imports(path: Path) -> Iterator[tuple[str, str]]:
+    """Yields the module and the name of each import from a private module of the package."""
+    for statement in ast.parse(path.read_text()).body:
+        if isinstance(statement, ast.ImportFrom) and statement.module and statement.module.startswith("mosec._"):
+            yield from ((statement.module, alias.name) for alias in statement.names)
+
+
 @functools.cache
 def internal_names(path: Path) -> set[str]:
     """Returns the top-level names of a file that depend on internals."""

@@ -1,12 +1,14 @@
 """Runs pytest without the tests of internals, and writes the outcome of each test: `outcomes.py FILE ARGUMENTS`."""
 
+import contextlib
+import importlib
 import json
 import os
 import sys
 from pathlib import Path
 
 import pytest
-from internals import has_only_internal_tests, internal_names
+from internals import has_only_internal_tests, internal_names, private_imports
 
 # The comparison with MOSEC fails for each header that it does not know, although an added header breaks no client.
 ADDED_HEADERS = ("header mosec-hint",)
@@ -24,6 +26,14 @@ class Recorder:
     def pytest_ignore_collect(self, collection_path: Path) -> bool | None:
         """Leaves out files without black-box tests, because their imports may no longer exist."""
         return (collection_path.match("test_*.py") and has_only_internal_tests(collection_path)) or None
+
+    def pytest_pycollect_makemodule(self, module_path: Path) -> None:
+        """Lets a file import the private names that only its internal tests use, even if they were removed."""
+        for module, name in private_imports(module_path):
+            with contextlib.suppress(ModuleNotFoundError):  # pytest reports it
+                owner = importlib.import_module(module)
+                if not hasattr(owner, "__path__"):  # in a package, the name may be a module
+                    vars(owner).setdefault(name, None)
 
     def pytest_collection_modifyitems(self, config: pytest.Config, items: list[pytest.Item]) -> None:
         internal = [item for item in items if item.nodeid.split("::")[1].partition("[")[0] in internal_names(item.path)]
