@@ -116,10 +116,15 @@ def test_register_runtime_requires_an_empty_server() -> None:
         service.register_runtime({"/a": [Runtime(First)]})
 
 
-def test_port_in_use_matters_only_to_run(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_port_in_use_is_rejected_early_and_by_run(monkeypatch: pytest.MonkeyPatch) -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         port = taken.getsockname()[1]
         monkeypatch.setattr(sys, "argv", ["server.py", "--address", "127.0.0.1", "--port", str(port)])
+        with pytest.raises(RuntimeError, match=f"127.0.0.1:{port} is in use"):
+            Server()
+        monkeypatch.setattr(sys, "argv", ["pytest"])
+        monkeypatch.setenv("MOSEC_ADDRESS", "127.0.0.1")
+        monkeypatch.setenv("MOSEC_PORT", str(port))
         service = Server()
         service.append_worker(First)
         with pytest.raises(RuntimeError, match=f"127.0.0.1:{port} is in use. Please change to a free one"):

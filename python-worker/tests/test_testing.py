@@ -197,6 +197,16 @@ def test_pytest_shows_the_errors_of_workers(tmp_path: Path, options: list[str]) 
     assert "\nZeroDivisionError" in captured
 
 
+@pytest.mark.parametrize("order", [1, -1])
+def test_script_can_test_while_the_configured_port_is_in_use(tmp_path: Path, order: int) -> None:
+    imports = ["from app import server", "from mosec.testing import TestClient"][::order]
+    (tmp_path / "app.py").write_text(SERVICE)
+    (tmp_path / "check.py").write_text("\n".join(imports))
+    with socket.create_server(("127.0.0.1", 0)) as taken:
+        env = os.environ | {"MOSEC_PORT": str(taken.getsockname()[1])}
+        assert subprocess.run([sys.executable, tmp_path / "check.py"], env=env, timeout=TIMEOUT).returncode == 0
+
+
 THREAD = """
 import signal, threading
 from app import server

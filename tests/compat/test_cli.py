@@ -165,11 +165,11 @@ def test_port_in_use_is_reported(run: Run) -> None:
         listener.bind(("127.0.0.1", 0))
         listener.listen()
         port = listener.getsockname()[1]
-        result = run.python("options.py", "--address", "127.0.0.1", "--port", str(port), env={"COMPAT_RUN": "1"})
+        result = run.python("options.py", "--address", "127.0.0.1", "--port", str(port))
         last_line = result.stderr.strip().splitlines()[-1].replace(str(port), "<port>")
         expected = "RuntimeError: 127.0.0.1:<port> is in use. Please change to a free one (use `--port`)."
         run.record("error", [result.returncode, last_line], spec=[1, expected])
-        env = {"MOSEC_ADDRESS": "127.0.0.1", "MOSEC_PORT": str(port), "COMPAT_RUN": "1"}
+        env = {"MOSEC_ADDRESS": "127.0.0.1", "MOSEC_PORT": str(port)}
         result = run.python("options.py", env=env)
         last_line = result.stderr.strip().splitlines()[-1].replace(str(port), "<port>")
         run.record("by the environment", [result.returncode, last_line], spec=[1, expected])

@@ -80,8 +80,13 @@ class Server:
         self._daemons = Daemons()
         self._stop_handle: _native.StopHandle | None = None
         self._is_stop_requested = False
-        if self._options.reload and intercept is None and not in_worker:
+        if intercept is not None or in_worker:
+            return
+        if self._options.reload:
             reload.run_in_child()
+        # Tests use another port, so only `run` checks theirs.
+        if not self._options.dry_run and not set_up.may_be_test():
+            set_up.check_port(self._options.address, self._options.port)
 
     @explain_wrong_arguments
     def append_worker(

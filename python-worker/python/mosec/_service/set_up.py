@@ -1,17 +1,19 @@
 """Prepares this process for serving: its standard streams, port, directory and signals."""
 
 import contextlib
+import linecache
 import os
 import shutil
 import signal
 import socket
+import sys
 import tempfile
 import threading
 from collections.abc import Iterator
 
 from mosec._native import StopHandle
 from mosec._process.signals import survive_closed_connections
-from mosec.args import Options, is_hosted
+from mosec.args import Options, is_hosted, own_arguments
 
 
 def open_missing_standard_streams() -> None:
@@ -41,6 +43,15 @@ def working_directory(options: Options) -> Iterator[str]:
     finally:
         if is_new:
             shutil.rmtree(options.path, ignore_errors=True)
+
+
+def may_be_test() -> bool:
+    """Returns whether this program may pass its server to `TestClient`, instead of using the configured port."""
+    if any(argument.partition("=")[0] == "--port" for argument in own_arguments()):
+        return False
+    # A script may import its server before the client.
+    script = "".join(linecache.getlines(getattr(sys.modules["__main__"], "__file__", None) or ""))
+    return is_hosted() or "mosec.testing" in sys.modules or "mosec.testing" in script
 
 
 def check_port(address: str, port: int) -> None:
