@@ -121,8 +121,7 @@ struct Args {
     /// Address of the admin endpoint (/metrics, /healthz). Disabled by default.
     #[arg(long, env = "MOSEC_ADMIN")]
     admin: Option<SocketAddr>,
-    /// Number of threads that process requests. One is the most efficient, and enough for about 20 000 small requests per
-    /// second.
+    /// Number of threads that process requests. One is the most efficient.
     #[arg(long, env = "MOSEC_THREADS", value_name = "NUMBER", default_value = "1", value_parser = parse_number::<NonZeroUsize>)]
     threads: NonZeroUsize,
     /// Log level (debug, info, warning or error), or a filter such as `mosec=debug`.

@@ -112,7 +112,10 @@ async fn replicas_move_to_another_node_if_their_node_fails() {
         2,
         "replicas are spread over both nodes"
     );
-    let replica_on = |name: &str| placed.replicas_on(StageIndex(0), &NodeId::new(name).unwrap())[0].0;
+    let replica_on = |name: &str| {
+        let placement = placed.placements.iter().find(|it| it.node.as_str() == name);
+        placement.unwrap().replica.0
+    };
     a.report(revision, replica_on("a"), WorkerState::Ready, None);
     b.report(revision, replica_on("b"), WorkerState::Starting, None);
     let status = client.status().await.unwrap();

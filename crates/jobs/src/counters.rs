@@ -16,7 +16,6 @@ pub(crate) enum Counter {
     /// Finished lines, by batch.
     Succeeded,
     Failed,
-    Cancelled,
 }
 
 impl Counter {
@@ -27,7 +26,6 @@ impl Counter {
             Self::Bytes => "bytes",
             Self::Succeeded => "succeeded",
             Self::Failed => "failed",
-            Self::Cancelled => "cancelled",
         }
     }
 }

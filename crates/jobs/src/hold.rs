@@ -17,7 +17,6 @@ pub(crate) const FULL_PROGRESS: f64 = 1e6;
 #[derive(Debug)]
 pub struct Claim {
     pub id: String,
-    pub route: String,
     pub owner: String,
     pub batch: Option<String>,
     pub request: Message,

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use hyper::{Method, Uri};
 use mosec_telemetry::traces::OpenSpan;
+use mosec_types::text::first_bytes;
 use mosec_types::{ErrorCode, RequestId, Revision, Span, SpanKind};
 use percent_encoding::{CONTROLS, percent_encode};
 use serde::Serialize;
@@ -86,7 +87,7 @@ impl Line {
     pub(crate) fn of_request(client: IpAddr, method: &Method, uri: &Uri) -> Self {
         let encoded = percent_encode(uri.path().as_bytes(), CONTROLS).flat_map(str::chars);
         Self {
-            method: Some(shorten(method.as_str(), MAX_METHOD_BYTES).into()),
+            method: Some(first_bytes(method.as_str(), MAX_METHOD_BYTES).into()),
             path: Some(encoded.take(MAX_TEXT_BYTES).collect()),
             ..Self::new(client)
         }
@@ -111,7 +112,7 @@ impl Line {
     /// Returns the line with its line feed. It has the keys of all other JSON logs.
     pub(super) fn to_json(&self, timestamp: &str, total: Duration) -> Vec<u8> {
         let route = self.route.as_ref();
-        let short = |text| shorten(text, MAX_TEXT_BYTES);
+        let short = |text| first_bytes(text, MAX_TEXT_BYTES);
         let fields = Fields {
             message: "request",
             request_id: self.request_id.map(|id| id.to_hex()),
@@ -196,11 +197,6 @@ struct Fields<'a> {
 
 pub(super) fn millis(time: Duration) -> f64 {
     time.as_micros() as f64 / 1000.0
-}
-
-fn shorten(text: &str, max_bytes: usize) -> &str {
-    let end = (0..=max_bytes).rfind(|&end| text.is_char_boundary(end));
-    &text[..end.unwrap_or(0)]
 }
 
 #[cfg(test)]

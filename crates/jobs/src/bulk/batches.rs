@@ -16,7 +16,7 @@ const REPEAT_MS: i64 = 60_000;
 const SELECT: &str = "SELECT id, owner, request, output_file, error_file, checked, fed, written, ending, \
     created, expires, started, stopped, finished, \
     (SELECT value FROM mosec_counters WHERE kind = 'succeeded' AND name = id), \
-    (SELECT CAST(sum(value) AS BIGINT) FROM mosec_counters WHERE kind IN ('failed', 'cancelled') AND name = id) \
+    (SELECT value FROM mosec_counters WHERE kind = 'failed' AND name = id) \
     FROM mosec_batches";
 
 /// The settings of a batch. They are stored as JSON, like its [`Ending`].

@@ -70,7 +70,6 @@ pub(crate) async fn claim(tx: &mut Tx, runner: i64, demand: &Demand) -> Result<V
         .collect();
     let claims = jobs.into_iter().map(|job| Claim {
         id: job.id,
-        route: job.route,
         owner: job.owner,
         batch: job.batch,
         request: requests.remove(&job.fence.seq).unwrap_or_default(),

@@ -136,7 +136,6 @@ async fn store_outcomes(tx: &mut Tx, ended: &[(Entry, Outcome)], change: &str) -
         if let Some(batch) = &job.batch {
             let counter = match outcome.status() {
                 Status::Succeeded => Counter::Succeeded,
-                Status::Cancelled => Counter::Cancelled,
                 _ => Counter::Failed,
             };
             counters::add(tx, counter, batch, 1);

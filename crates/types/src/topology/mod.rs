@@ -241,13 +241,4 @@ impl Deployment {
         let matches = |p: &&Placement| p.stage == stage && p.replica == replica && &p.node == node;
         self.placements.iter().find(matches)
     }
-
-    /// Returns the replicas of `stage` that run on `node`.
-    pub fn replicas_on(&self, stage: StageIndex, node: &NodeId) -> Vec<ReplicaId> {
-        self.placements
-            .iter()
-            .filter(|p| p.stage == stage && &p.node == node)
-            .map(|p| p.replica)
-            .collect()
-    }
 }

@@ -116,10 +116,6 @@ impl ListenerConfig {
 pub struct ResetSecret([u8; 32]);
 
 impl ResetSecret {
-    pub fn new(secret: [u8; 32]) -> Self {
-        Self(secret)
-    }
-
     /// Reads the secret from `dir`, or creates it there. Unlike [`ResetSecret::from_identity`], it stays the same when the
     /// identity is renewed.
     pub fn load_or_create(dir: &Path) -> Result<Self, SetupError> {
