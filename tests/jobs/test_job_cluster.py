@@ -110,6 +110,17 @@ def test_gpu_changes_its_pipeline_between_two_jobs(cluster: Cluster) -> None:
         job.finish()
 
 
+def test_batch_for_two_models_finishes_if_the_later_one_has_priority_for_the_gpu(cluster: Cluster) -> None:
+    start(cluster)
+    for priority, name in enumerate("pq"):
+        manifest = pipeline({"gpus": 1, "worker": "held:Echo"}, name, idle_timeout="1s", priority=priority)
+        cluster.deploy(manifest | {"routes": [{"path": "/m", "models": [name], "jobs": True}]})
+    bodies = [{"model": name} for name in "pq" for _ in range(50)]
+    (cluster.directory / "in").write_text("\n".join(map(json.dumps, bodies)))
+    cluster.mosectl("batch", f"{cluster.url}/m", cluster.directory / "in", cluster.directory / "out")
+    assert [json.loads(line)["result"] for line in (cluster.directory / "out").read_text().splitlines()] == bodies
+
+
 def outlast_ordinary_requests() -> None:
     """Without jobs, the leader waits 13 s for a stopping revision, and an agent then waits 30 s for its replica."""
     time.sleep(45)

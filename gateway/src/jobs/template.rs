@@ -11,7 +11,8 @@ use mosec_types::spec::{DEFAULT_JOB_KEEP, Delivery};
 
 use super::message;
 use super::queue::Queue;
-use crate::keys::StoredKey;
+use crate::keys::{KEY_HEADERS, StoredKey};
+use crate::request::model_in_query;
 use crate::routing::route::Route;
 use crate::shared::Shared;
 
@@ -64,32 +65,48 @@ pub(super) fn slots_at(shared: &Shared, endpoint: &str) -> Option<usize> {
 }
 
 /// Returns the routes for the lines of a batch, or `None` if `owner` cannot submit jobs to this endpoint.
-pub(super) fn for_batch(shared: &Shared, owner: &str, endpoint: &str) -> Option<Routes> {
+/// `headers`: those of the request that creates the batch.
+pub(super) fn for_batch(shared: &Shared, owner: &str, endpoint: &str, headers: &HeaderMap) -> Option<Routes> {
     let (uri, table) = (parse_target(endpoint)?, shared.router.routes.load());
     let target = |model: Option<&str>| {
         let routes = table.find_model(uri.path(), model)?;
         let route = routes
             .main_route()
             .filter(|route| accepts(shared, owner, route))?;
-        let NewJob {
-            route, max_attempts, ..
-        } = for_route(route, String::new());
-        Some(Target { route, max_attempts })
+        let headers = line_headers(shared, route, headers);
+        let head = message::encode_request(Ipv4Addr::UNSPECIFIED.into(), &uri.to_string(), &headers);
+        let job = for_route(route, String::new());
+        Some(Target {
+            route: job.route,
+            head: head.into(),
+            max_attempts: job.max_attempts,
+        })
     };
     let candidates = table.candidates(uri.path());
     let models = candidates
         .iter()
         .flat_map(|found| found.routes())
         .filter_map(|route| route.model.clone());
-    let headers = HeaderMap::from_iter([(CONTENT_TYPE, HeaderValue::from_static("application/json"))]);
     let routes = Routes {
-        head: message::encode_request(Ipv4Addr::UNSPECIFIED.into(), &uri.to_string(), &headers).into(),
+        default_model: model_in_query(&uri),
         by_model: models
             .map(|name| (name.to_string(), target(Some(&name))))
             .collect(),
         other: target(None),
     };
     (!routes.is_empty()).then_some(routes)
+}
+
+/// Returns the headers that the workers of a route read, or the credentials for its engine. Each line stores a copy.
+fn line_headers(shared: &Shared, route: &Route, of_batch: &HeaderMap) -> HeaderMap {
+    let mut headers: HeaderMap = of_batch
+        .iter()
+        .filter(|(name, _)| route.headers.contains(name) || (route.is_engine && KEY_HEADERS.contains(name)))
+        .map(|(name, value)| (name.clone(), value.clone()))
+        .collect();
+    shared.keys.remove_from(&mut headers);
+    headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
+    headers
 }
 
 fn parse_target(target: &str) -> Option<Uri> {

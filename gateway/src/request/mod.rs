@@ -34,6 +34,7 @@ use self::complete_response::{create_response, wait_for_outcome};
 use self::count::CountGuard;
 use self::enqueue::{PendingResponse, ReceivedRequest, enqueue};
 pub(crate) use self::models::form::boundary as form_boundary;
+pub(crate) use self::models::model_in_query;
 use self::receive::receive_body;
 use crate::http::compression::ContentCoding;
 use crate::http::errors::{self, ErrorFormat, RequestError};

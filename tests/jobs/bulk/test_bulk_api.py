@@ -18,7 +18,7 @@ FILE_HEAD = b'--b\r\ncontent-disposition: form-data; name="file"; filename="a"\r
 
 @pytest.fixture(scope="module")
 def cluster(module_job_store: str) -> Iterator[Cluster]:
-    """Two gateways, an open route, and two pipelines whose models need a key."""
+    """Two gateways, two open routes, and two pipelines whose models need a key."""
     with Cluster() as cluster:
         cluster.start_member()
         cluster.start_agent()
@@ -35,6 +35,9 @@ def cluster(module_job_store: str) -> Iterator[Cluster]:
             cluster.deploy(
                 {"pipeline": name, "source": SCRIPT.parent, "keys": "required", "stages": stages, "routes": routes}
             )
+        stages = [{"name": "s", "worker": "mirror:Tenant"}]
+        routes = [{"path": "/tenant", "jobs": True}]
+        cluster.deploy({"pipeline": "tenant", "source": SCRIPT.parent, "stages": stages, "routes": routes})
         yield cluster
 
 
@@ -163,6 +166,24 @@ def test_lines_choose_their_models_within_the_scope_of_the_key(client: OpenAI, k
         keys["scoped"].batches.create(input_file_id=output, endpoint="/v1/embeddings", completion_window="24h")
     bodies = [line["response"]["body"] for line in download(keys["all"], output)]
     assert bodies == [{"model": "mirror"}, {"MODEL": "UPPER"}] * 30
+
+
+def test_the_query_names_the_model_of_lines_without_one(keys: dict[str, OpenAI]) -> None:
+    own, path = keys["all"], "/v1/embeddings?model=upper"
+    batch = finish(own, submit(own, to_lines(["a", {"b": 1}, {"model": "mirror"}], path), path))
+    bodies = [line["response"]["body"] for line in download(own, batch.output_file_id)]
+    assert bodies == ["A", {"B": 1}, {"model": "mirror"}]
+
+
+def test_lines_get_the_headers_that_their_worker_reads_except_the_key(keys: dict[str, OpenAI]) -> None:
+    own = keys["all"]
+    file = own.files.create(file=("a.jsonl", to_lines([1], "/tenant")), purpose="batch")
+    settings: Any = {"input_file_id": file.id, "endpoint": "/tenant", "completion_window": "24h"}
+    first, second, repeated = (own.batches.create(**settings, extra_headers={"x-tenant": name}) for name in "abb")
+    assert repeated.id == second.id
+    for batch, name in ((first, "a"), (second, "b")):
+        [line] = download(own, finish(own, batch).output_file_id)
+        assert line["response"]["body"] == {"x-tenant": name}
 
 
 def test_lists_have_pages_and_a_repeated_creation_is_one_batch(client: OpenAI, keys: dict[str, OpenAI]) -> None:

@@ -30,6 +30,8 @@ pub struct BatchRequest {
     pub keep_ms: i64,
     pub metadata: Option<BTreeMap<String, String>>,
     pub idempotency_key: Option<String>,
+    /// [`Routes::hash_of_heads`], unless the client marks repetitions with a key.
+    pub heads: Option<String>,
 }
 
 /// The reason why a batch does not run all its lines.

@@ -66,7 +66,7 @@ pub(super) fn check(
             Ok((custom_id, body, target)) => {
                 ids.add(&custom_id, record.line);
                 if problems.is_empty() {
-                    part.push(target, &routes.head, index as u64, custom_id, body);
+                    part.push(target, index as u64, custom_id, body);
                 }
             }
             Err(problem) => problems.push(problem),

@@ -6,8 +6,12 @@
 use std::time::{Duration, Instant};
 
 pub(super) const MAX_QUEUED: u64 = 4000;
+/// Minimum for a batch that alternates between routes. Models that share a GPU would otherwise switch after a few lines.
+const MIXED_QUEUED: u64 = 1000;
 const MIN_PAUSE: Duration = Duration::from_millis(50);
 pub(super) const MAX_PAUSE: Duration = Duration::from_millis(250);
+/// Raises the maximum pause if many batches are open, so that those that wait get about 50 visits each second in all.
+const PAUSE_PER_BATCH: Duration = Duration::from_millis(20);
 
 pub(super) struct Pace {
     pub(super) due: Instant,
@@ -16,6 +20,8 @@ pub(super) struct Pace {
     last: Option<(Instant, u64)>,
     /// Finished lines, whose weight decays with a time constant of one second.
     recent: f64,
+    /// Whether the latest lines were for several routes.
+    pub(super) is_mixed: bool,
 }
 
 impl Pace {
@@ -25,6 +31,7 @@ impl Pace {
             pause: MIN_PAUSE,
             last: None,
             recent: 0.0,
+            is_mixed: false,
         }
     }
 
@@ -35,17 +42,26 @@ impl Pace {
                 self.recent * (-(now - then).as_secs_f64()).exp() + finished.saturating_sub(before) as f64;
         }
         (1 + 2 * slots + self.recent as u64)
-            .min(MAX_QUEUED)
+            .clamp(if self.is_mixed { MIXED_QUEUED } else { 0 }, MAX_QUEUED)
             .saturating_sub(queued)
     }
 
-    pub(super) fn visited(&mut self, progress: Progress, now: Instant) {
+    /// `open`: the number of batches that share the visits with this one.
+    pub(super) fn visited(&mut self, progress: Progress, open: u32, now: Instant) {
         self.pause = match progress {
-            Progress::None => (self.pause * 2).clamp(MIN_PAUSE, MAX_PAUSE),
+            Progress::None => (self.pause * 2).clamp(MIN_PAUSE, MAX_PAUSE.max(PAUSE_PER_BATCH * open)),
             Progress::CaughtUp => MIN_PAUSE,
             Progress::HasMore => Duration::ZERO,
         };
         self.due = now + self.pause;
+    }
+}
+
+/// Returns the pause before the next visits. It lets batches that are due soon share a turn, and notices new batches.
+pub(super) fn pause_until(due: Option<Instant>, now: Instant) -> Duration {
+    match due.map_or(MAX_PAUSE, |due| due.saturating_duration_since(now)) {
+        Duration::ZERO => Duration::ZERO,
+        pause => pause.clamp(MIN_PAUSE, MAX_PAUSE),
     }
 }
 
@@ -64,6 +80,25 @@ mod tests {
     fn the_first_lines_fill_all_slots() {
         let now = Instant::now();
         assert!(Pace::new(now).wanted(0, 256, 0, now) >= 256);
+    }
+
+    #[test]
+    fn the_visits_of_waiting_batches_do_not_grow_with_their_number() {
+        for open in [1, 100, 2000] {
+            let start = Instant::now();
+            let mut paces = Vec::from_iter((0..open).map(|_| Pace::new(start)));
+            let (mut now, mut late_visits) = (start, 0);
+            while now < start + Duration::from_secs(300) {
+                for pace in paces.iter_mut().filter(|pace| pace.due <= now) {
+                    pace.visited(Progress::None, open, now);
+                    late_visits += u32::from(now >= start + Duration::from_secs(100));
+                }
+                let pause = pause_until(paces.iter().map(|pace| pace.due).min(), now);
+                assert!(pause <= MAX_PAUSE);
+                now += pause;
+            }
+            assert!((open..=51 * 200).contains(&late_visits), "{open}: {late_visits}");
+        }
     }
 
     #[test]

@@ -29,18 +29,11 @@ pub(super) struct RouteLines {
 }
 
 impl Part {
-    pub(super) fn push(
-        &mut self,
-        target: &Target,
-        head: &[u8],
-        index: u64,
-        custom_id: String,
-        body: &RawValue,
-    ) {
+    pub(super) fn push(&mut self, target: &Target, index: u64, custom_id: String, body: &RawValue) {
         self.bytes += custom_id.len() + body.get().len();
         self.add(RouteLines {
             route: target.route.clone(),
-            head: head.to_vec(),
+            head: target.head.clone(),
             max_attempts: target.max_attempts,
             lines: vec![(index, custom_id, body.to_owned())],
         });

@@ -8,7 +8,7 @@ use tokio::task::spawn_blocking;
 use super::batches::{Batch, Ending};
 use super::files;
 use super::output::{self, FindRequestId, Output};
-use super::pace::{MAX_PAUSE, MAX_QUEUED, Pace, Progress};
+use super::pace::{MAX_PAUSE, MAX_QUEUED, Pace, Progress, pause_until};
 use super::part::{Part, decode};
 use crate::counters::{self, Counter};
 use crate::lines::{self, FinishedLine, Line};
@@ -44,30 +44,29 @@ impl Pump {
 
     /// Takes a step for each batch that is due, and returns the pause before the next call. Cancel-safe.
     pub async fn turn(&mut self) -> Result<Duration> {
-        let sql = "SELECT id, owner FROM mosec_batches WHERE kept_until IS NULL ORDER BY created";
+        let sql = "SELECT id, owner, stopped FROM mosec_batches WHERE kept_until IS NULL ORDER BY created";
         let rows = self.store.db().read(sql, params![]).await?;
         let mut previous = std::mem::take(&mut self.paces);
         if rows.is_empty() {
             return Ok(MAX_PAUSE);
         }
         let (now, mut failure) = (self.store.db().now().await?, None);
+        let open = u32::try_from(rows.len()).unwrap_or(u32::MAX);
         for row in rows {
             let id = row.text(0);
             let mut pace = previous.remove(&id).unwrap_or_else(|| Pace::new(Instant::now()));
-            if pace.due <= Instant::now() {
+            // A cancelled batch must not finish a long pause first.
+            if pace.due <= Instant::now() || row.opt_int(2).is_some() {
                 // One damaged batch must not stop the others.
                 match self.step(&id, &row.text(1), &mut pace, now).await {
-                    Ok(progress) => pace.visited(progress, Instant::now()),
+                    Ok(progress) => pace.visited(progress, open, Instant::now()),
                     Err(error) => failure = Some(error),
                 }
             }
             self.paces.insert(id, pace);
         }
         let due = self.paces.values().map(|pace| pace.due).min();
-        failure.map_or(
-            Ok(due.map_or(MAX_PAUSE, |due| due.saturating_duration_since(Instant::now()))),
-            Err,
-        )
+        failure.map_or(Ok(pause_until(due, Instant::now())), Err)
     }
 
     async fn step(&self, id: &str, owner: &str, pace: &mut Pace, now: i64) -> Result<Progress> {
@@ -109,6 +108,7 @@ impl Pump {
         if !take_parts(&mut tx, batch, &part).await? {
             return Ok(Progress::None);
         }
+        pace.is_mixed = part.routes.len() > 1;
         for group in part.routes {
             let like = NewJob {
                 route: group.route,

@@ -1,14 +1,16 @@
 //! The routes that the lines of a batch may use.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
+
+use crate::job::hash;
 
 /// The gateway that accepts a batch stores them, because the one that checks its file may have an older topology.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct Routes {
-    /// The head of each request.
-    pub head: Vec<u8>,
+    /// The model in the endpoint's query, for lines that name none.
+    pub default_model: Option<String>,
     /// `None` for a model that takes no jobs from the owner of the batch.
     pub by_model: BTreeMap<String, Option<Target>>,
     /// For lines with another model, or without one.
@@ -18,6 +20,8 @@ pub struct Routes {
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Target {
     pub route: String,
+    /// The head of each request.
+    pub head: Vec<u8>,
     pub max_attempts: u32,
 }
 
@@ -26,8 +30,16 @@ impl Routes {
         self.other.is_none() && self.by_model.values().all(Option::is_none)
     }
 
+    /// Distinguishes batches whose lines get different headers.
+    pub fn hash_of_heads(&self) -> String {
+        let targets = self.by_model.values().chain([&self.other]).flatten();
+        let heads: BTreeSet<_> = targets.map(|target| target.head.as_slice()).collect();
+        hash(&Vec::from_iter(heads))
+    }
+
     /// An error is a text for the client. It does not reveal the models of other keys.
     pub(super) fn find(&self, model: Option<&str>) -> Result<&Target, String> {
+        let model = model.or(self.default_model.as_deref());
         let target = model
             .and_then(|name| self.by_model.get(name))
             .unwrap_or(&self.other);

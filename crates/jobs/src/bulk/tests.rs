@@ -29,6 +29,7 @@ fn routes() -> Routes {
             name.into(),
             Some(Target {
                 route: name.into(),
+                head: Vec::new(),
                 max_attempts: 3,
             }),
         )
@@ -195,15 +196,43 @@ async fn another_gateway_finishes_an_interrupted_validation() -> Result<()> {
             store.batch(&batch.id, "key").await?.context("no batch")?.total(),
             110
         );
-        assert_eq!(
-            store
-                .backlog()
-                .await?
-                .iter()
-                .map(|route| route.queued)
-                .sum::<u64>(),
-            110
-        );
+        for route in ["0", "1"] {
+            assert_eq!(counters::read(store.db(), Counter::Unfinished, route).await?, 55);
+        }
+        Ok(())
+    })
+    .await
+}
+
+/// Starts a batch, and queues its first lines.
+async fn start(store: &Store, text: &str) -> Result<()> {
+    store.validate_batch(&create(store, text).await?).await?;
+    let mut pump = Pump::new(store.clone(), |_| None, |_| 1);
+    for _ in 0..3 {
+        tokio::time::sleep(pump.turn().await?).await;
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_route_has_no_backlog_while_its_lines_wait_behind_others() -> Result<()> {
+    each_store(async |store: Store| {
+        let text = lines(200);
+        let [first, second] =
+            [0, 1].map(|route| String::from_iter(text.split_inclusive('\n').skip(route).step_by(2)));
+        start(&store, &(first + &second)).await?;
+        let backlogs = Vec::from_iter(store.backlog().await?.into_iter().map(|it| (it.route, it.queued)));
+        assert_eq!(backlogs, [("0".into(), 100)]);
+        Ok(())
+    })
+    .await
+}
+
+#[tokio::test]
+async fn one_of_two_alternating_routes_has_work_for_a_long_turn() -> Result<()> {
+    each_store(async |store: Store| {
+        start(&store, &lines(400)).await?;
+        assert_eq!(store.claim("1", 400, 400, 400).await?.len(), 200);
         Ok(())
     })
     .await

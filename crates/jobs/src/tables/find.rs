@@ -71,6 +71,7 @@ pub(crate) async fn outcome(db: &Db, id: &str, owner: &str, bytes: u64) -> Resul
     Ok(row.map(|row| Outcome::from_stored(row.int(0), row.bytes(1), row.bytes(2))))
 }
 
+/// Leaves out a route whose lines all wait behind those of other routes, because it must not keep their GPU.
 pub(crate) async fn backlog(db: &Db) -> Result<Vec<Backlog>> {
     let sql = "SELECT name, value,
         (SELECT count(*) FROM mosec_jobs WHERE status = 'running' AND route = name),
@@ -83,17 +84,14 @@ pub(crate) async fn backlog(db: &Db) -> Result<Vec<Backlog>> {
         return Ok(Vec::new());
     }
     let now = db.now().await?;
-    let backlogs = rows.iter().map(|row| Backlog {
-        route: row.text(0),
-        queued: row.count(1).saturating_sub(row.count(2)),
-        running: row.count(2),
-        oldest: time_between(
-            (3..6)
-                .filter_map(|column| row.opt_int(column))
-                .min()
-                .unwrap_or(now),
-            now,
-        ),
+    let backlogs = rows.iter().filter_map(|row| {
+        let oldest = (3..6).filter_map(|column| row.opt_int(column)).min()?;
+        Some(Backlog {
+            route: row.text(0),
+            queued: row.count(1).saturating_sub(row.count(2)),
+            running: row.count(2),
+            oldest: time_between(oldest, now),
+        })
     });
     Ok(backlogs.collect())
 }

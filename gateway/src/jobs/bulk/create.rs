@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use hyper::Request;
 use hyper::body::Incoming;
+use hyper::{HeaderMap, Request};
 use mosec_jobs::bulk::{BatchRequest, Routes};
 use mosec_types::units;
 use serde::Deserialize;
@@ -35,11 +35,12 @@ pub(super) async fn create(call: &Call<'_>, http: &mut Request<Incoming>) -> Rep
     let body = read_early(call.shared, call.client, http, MAX_BODY_BYTES).await?;
     let settings: Settings = serde_json::from_str(&mosec_files::text::decode_lossy(&body))
         .map_err(|error| Refusal::Invalid(format!("cannot read the JSON of the batch: {error}")))?;
-    let routes = find_routes(call, &settings.endpoint)?;
+    let routes = find_routes(call, &settings.endpoint, http.headers())?;
     let completion_window = settings.completion_window.unwrap_or_else(|| "24h".into());
     let seconds = settings
         .output_expires_after
         .map(|after| after["seconds"].to_string());
+    let idempotency_key = http.headers().get("idempotency-key").map(hex::encode);
     let request = BatchRequest {
         input_file: settings.input_file_id,
         endpoint: settings.endpoint,
@@ -47,14 +48,15 @@ pub(super) async fn create(call: &Call<'_>, http: &mut Request<Incoming>) -> Rep
         completion_window,
         keep_ms: files::keep("output_expires_after", seconds)?.as_millis() as i64,
         metadata: settings.metadata,
-        idempotency_key: http.headers().get("idempotency-key").map(hex::encode),
+        heads: idempotency_key.is_none().then(|| routes.hash_of_heads()),
+        idempotency_key,
     };
     let batch = call.store.create_batch(&call.owner, &request, &routes).await?;
     Ok(respond(&batches::describe(&batch.ok_or(Refusal::UnknownFile)?)))
 }
 
-fn find_routes(call: &Call<'_>, endpoint: &str) -> Result<Routes, Refusal> {
-    let routes = template::for_batch(call.shared, &call.owner, endpoint)
+fn find_routes(call: &Call<'_>, endpoint: &str, headers: &HeaderMap) -> Result<Routes, Refusal> {
+    let routes = template::for_batch(call.shared, &call.owner, endpoint, headers)
         .filter(|_| endpoint.len() <= MAX_ENDPOINT_BYTES);
     routes.ok_or_else(|| {
         let remedy = "check the path, that its route has `jobs`, and your API key if it needs one";

@@ -212,6 +212,11 @@ fn rejects_scope(route: &Route, key: Option<&KnownKey>) -> bool {
     true
 }
 
+/// Returns the model of a request to `uri` whose body names none.
+pub(crate) fn model_in_query(uri: &hyper::Uri) -> Option<String> {
+    name::find("", &[], uri.query()?).ok()
+}
+
 async fn find_name(http: &HttpRequest<Incoming>, body: Bytes) -> Result<String, Refusal> {
     let (uri, mime) = (http.uri().clone(), http.headers().get(CONTENT_TYPE).cloned());
     let find = move |body: &[u8]| {

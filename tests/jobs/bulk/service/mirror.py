@@ -4,7 +4,7 @@ import json
 import time
 from pathlib import Path
 
-from mosec import Server, ValidationError, Worker
+from mosec import Context, Server, ValidationError, Worker
 
 
 class Mirror(Worker):
@@ -27,6 +27,13 @@ class Mirror(Worker):
 class Upper(Mirror):
     def serialize(self, data: bytes) -> bytes:
         return data.upper()
+
+
+class Tenant(Worker):
+    request_headers = ("x-tenant", "authorization")
+
+    def forward(self, _: object, ctx: Context) -> dict[str, str]:
+        return dict(ctx.headers)
 
 
 if __name__ == "__main__":
