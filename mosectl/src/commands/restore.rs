@@ -16,6 +16,9 @@ use crate::report::backup::{BackupReport, secrets_line};
 use crate::report::format::format_time;
 use crate::terminal;
 
+const NO_IDENTITY_HINT: &str = "a backup has no certificates: see docs/guides/backup.md. For a local cluster, start and stop \
+    `mosectl up --data-dir DIR` once, which creates new ones";
+
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "\
 Stop all members first. Run this command on the host of each member, with the same backup. Then start all members.
@@ -73,7 +76,9 @@ pub(crate) async fn run(args: Args) -> Result {
     }
     let identity = match &args.identity {
         Some(dir) => Some(
-            Identity::load(dir).with_context(|| format!("cannot load the identity in {}", dir.display()))?,
+            Identity::load(dir)
+                .with_context(|| format!("cannot load the identity in {}", dir.display()))
+                .map_err(|error| Failure::from(error).hint(NO_IDENTITY_HINT))?,
         ),
         None => None,
     };

@@ -209,6 +209,11 @@ fn failures_have_the_documented_exit_codes() {
             2,
             "--member-id <N>",
         ),
+        (
+            "restore x.backup --data-dir data --cluster-id c --member-id 1 --identity lost",
+            1,
+            "a backup has no certificates",
+        ),
         ("explain No-Replica", 0, ""),
         ("explain no_replca", 2, "did you mean no_replica?"),
         (&unreachable("deploy notes.txt"), 2, "notes.txt"),

@@ -48,8 +48,17 @@ pub(crate) fn render(report: &Report) -> String {
     {
         let _ = writeln!(text, "\nwarning: {warning}");
     }
-    for revision in failed_last(&report.pipelines) {
-        append_details(&mut text, revision);
+    for revisions in report.pipelines.chunk_by(|a, b| a.name == b.name) {
+        // The traceback of a failure that a later revision has corrected would look like a present problem.
+        let serving = revisions
+            .iter()
+            .find(|it| it.phase == "serving")
+            .map(|it| it.revision);
+        for revision in failed_last(revisions) {
+            if revision.phase != "failed" || Some(revision.revision) > serving {
+                append_details(&mut text, revision);
+            }
+        }
     }
     text
 }

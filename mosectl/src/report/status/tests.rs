@@ -270,6 +270,19 @@ ocr revision 9: stage find replica 1 on node a failed to start 2 times:
 }
 
 #[test]
+fn a_traceback_is_shown_until_a_later_revision_serves() {
+    for (number, is_shown) in [(4, true), (6, false)] {
+        let mut report = report();
+        let mut serving = report.pipelines[0].clone();
+        (serving.revision, serving.phase, serving.reason) = (number, "serving", None);
+        report.pipelines.insert(usize::from(number > 5), serving);
+        let text = table::render(&report);
+        assert_eq!(text.contains("asr revision 5 failed:"), is_shown, "{text}");
+        assert!(text.contains("asr       5         failed"), "{text}");
+    }
+}
+
+#[test]
 fn memory_usage_is_shown_with_the_declared_memory() {
     let mut replica = report().revision(9).unwrap().replicas[0].clone();
     replica.declared_memory = 512 << 20;
