@@ -121,6 +121,18 @@ def test_batch_for_two_models_finishes_if_the_later_one_has_priority_for_the_gpu
     assert [json.loads(line)["result"] for line in (cluster.directory / "out").read_text().splitlines()] == bodies
 
 
+def test_the_header_of_a_canary_applies_to_the_lines_of_a_batch(cluster: Cluster) -> None:
+    start(cluster)
+    cluster.deploy(pipeline({"env": {"VERSION": "old"}}))
+    canary = {"replicas": 1, "weight": "0%", "header": {"name": "x-canary", "value": "1"}}
+    cluster.deploy(pipeline({"env": {"VERSION": "new"}}, rollout={"canary": canary, "min_healthy_time": "1s"}))
+    lines = cluster.directory / "in"
+    lines.write_text(json.dumps(str(lines)))  # a gate that is open
+    for version, flags in {"old": [], "new": ["-H", "x-canary: 1"]}.items():
+        cluster.mosectl("batch", f"{cluster.url}/p", lines, cluster.directory / version, *flags)
+        assert json.loads((cluster.directory / version).read_text())["result"]["version"] == version
+
+
 def outlast_ordinary_requests() -> None:
     """Without jobs, the leader waits 13 s for a stopping revision, and an agent then waits 30 s for its replica."""
     time.sleep(45)

@@ -7,13 +7,14 @@ use hyper::header::{CONTENT_TYPE, HeaderValue};
 use hyper::{HeaderMap, Uri};
 use mosec_jobs::NewJob;
 use mosec_jobs::bulk::{Routes, Target};
-use mosec_types::spec::{DEFAULT_JOB_KEEP, Delivery};
+use mosec_types::spec::{DEFAULT_JOB_KEEP, Delivery, contains_path};
 
 use super::message;
 use super::queue::Queue;
 use crate::keys::{KEY_HEADERS, StoredKey};
 use crate::request::model_in_query;
 use crate::routing::route::Route;
+use crate::routing::weighted::PathRoutes;
 use crate::shared::Shared;
 
 /// Time after which an unfinished job fails.
@@ -73,7 +74,7 @@ pub(super) fn for_batch(shared: &Shared, owner: &str, endpoint: &str, headers: &
         let route = routes
             .main_route()
             .filter(|route| accepts(shared, owner, route))?;
-        let headers = line_headers(shared, route, headers);
+        let headers = line_headers(shared, &routes, headers);
         let head = message::encode_request(Ipv4Addr::UNSPECIFIED.into(), &uri.to_string(), &headers);
         let job = for_route(route, String::new());
         Some(Target {
@@ -97,16 +98,28 @@ pub(super) fn for_batch(shared: &Shared, owner: &str, endpoint: &str, headers: &
     (!routes.is_empty()).then_some(routes)
 }
 
-/// Returns the headers that the workers of a route read, or the credentials for its engine. Each line stores a copy.
-fn line_headers(shared: &Shared, route: &Route, of_batch: &HeaderMap) -> HeaderMap {
+/// Returns the headers that workers read, that select a canary, or that an engine may need as credentials. The others are
+/// left out, because each line stores a copy.
+fn line_headers(shared: &Shared, routes: &PathRoutes, of_batch: &HeaderMap) -> HeaderMap {
+    let needs =
+        |route: &Route, name| route.headers.contains(name) || (route.is_engine && KEY_HEADERS.contains(name));
     let mut headers: HeaderMap = of_batch
         .iter()
-        .filter(|(name, _)| route.headers.contains(name) || (route.is_engine && KEY_HEADERS.contains(name)))
+        .filter(|&(name, _)| routes.selects_by(name) || routes.routes().any(|route| needs(route, name)))
         .map(|(name, value)| (name.clone(), value.clone()))
         .collect();
     shared.keys.remove_from(&mut headers);
     headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
     headers
+}
+
+/// Returns whether a route with jobs at this endpoint needs a key.
+pub(super) fn needs_key(shared: &Shared, endpoint: &str) -> bool {
+    let (uri, table) = (parse_target(endpoint), shared.router.routes.load());
+    let mut routes = table
+        .routes()
+        .filter(|route| route.jobs.is_some() && route.requires_key);
+    uri.is_some_and(|uri| routes.any(|route| contains_path(&route.path, uri.path())))
 }
 
 fn parse_target(target: &str) -> Option<Uri> {

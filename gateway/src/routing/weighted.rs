@@ -48,7 +48,7 @@ impl PathRoutes {
     }
 
     /// Returns the routes, starting with the oldest revision.
-    pub(super) fn routes(&self) -> impl Iterator<Item = &Arc<Route>> {
+    pub(crate) fn routes(&self) -> impl Iterator<Item = &Arc<Route>> {
         self.0.iter().map(|candidate| &candidate.route)
     }
 
@@ -77,6 +77,13 @@ impl PathRoutes {
     pub(super) fn fallback(&self, route: &Route, can_serve: impl Fn(&Route) -> bool) -> Option<&Arc<Route>> {
         let oldest = &self.0.first().filter(|it| it.weight > 0)?.route;
         (oldest.first_stage != route.first_stage && !can_serve(route) && can_serve(oldest)).then_some(oldest)
+    }
+
+    /// Returns whether a header with this name can select a revision.
+    pub(crate) fn selects_by(&self, name: &HeaderName) -> bool {
+        self.0
+            .iter()
+            .any(|it| it.header.as_ref().is_some_and(|(own, _)| own == name))
     }
 
     fn by_header(&self, headers: &HeaderMap) -> Option<&WeightedRoute> {

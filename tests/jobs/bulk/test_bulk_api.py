@@ -155,8 +155,7 @@ def test_lines_choose_their_models_within_the_scope_of_the_key(client: OpenAI, k
     allowed, denied = submit(keys["all"], data, path), submit(keys["scoped"], data, path)
     output = finish(keys["all"], allowed).output_file_id or ""
     assert finish(keys["scoped"], denied, "failed").model_dump()["errors"]["data"][0]["line"] == 2
-    with pytest.raises(openai.BadRequestError, match="API key"):
-        submit(client, data, path)
+    pytest.raises(openai.AuthenticationError, submit, client, data, path)
     for other in (client, keys["scoped"]):
         for call in (other.batches.retrieve, other.batches.cancel):
             pytest.raises(openai.NotFoundError, call, allowed.id)

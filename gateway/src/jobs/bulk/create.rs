@@ -58,8 +58,11 @@ pub(super) async fn create(call: &Call<'_>, http: &mut Request<Incoming>) -> Rep
 fn find_routes(call: &Call<'_>, endpoint: &str, headers: &HeaderMap) -> Result<Routes, Refusal> {
     let routes = template::for_batch(call.shared, &call.owner, endpoint, headers)
         .filter(|_| endpoint.len() <= MAX_ENDPOINT_BYTES);
+    if routes.is_none() && template::needs_key(call.shared, endpoint) {
+        call.caller.require_key()?;
+    }
     routes.ok_or_else(|| {
-        let remedy = "check the path, that its route has `jobs`, and your API key if it needs one";
+        let remedy = "check the path, that its route has `jobs`, and that your API key may use it";
         Refusal::Invalid(format!("the endpoint {endpoint:?} takes no batches: {remedy}"))
     })
 }
