@@ -552,6 +552,7 @@ async fn with_a_waiting_list() -> (Bench, DispatchedBatch, Arc<Kept>, Vec<onesho
             for list in batch.requests.split_off(1) {
                 batch.owner.return_requests(vec![list], FailureCause::Rejected);
             }
+            bench.window(2, 4); // It has set the batch aside.
             tokio::time::sleep(5 * WAIT).await;
             assert_eq!((bench.target.sizes(), other.sizes()), (vec![], vec![1]));
             return (bench, batch, other, outcomes);

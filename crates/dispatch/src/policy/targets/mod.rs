@@ -262,7 +262,8 @@ impl<T: Clone> Targets<T> {
 
     /// Picks the target for a list that `giver` has given back. Returns `None` if the list should wait for a credit.
     ///
-    /// `giver` has kept its share of the lists, so it gets another only if it has an idle replica or is the only target.
+    /// `giver` has kept its share of the lists, so it gets another only if it has no batch or is the only target. Its
+    /// rank would be misleading, because each batch that it sets aside widens its window by one replica.
     pub(crate) fn pick_for_list(&self, giver: TargetId) -> Option<TargetId> {
         let has_other = self
             .entries
@@ -271,7 +272,7 @@ impl<T: Clone> Targets<T> {
         let best = self.available.iter().flatten().take(MAX_COMPARED);
         let (id, _) = best
             .filter_map(|&id| Some((id, self.entries.get(&id)?)))
-            .filter(|&(id, entry)| id != giver || !has_other || entry.rank() != Some(Rank::Busy))
+            .filter(|&(id, entry)| id != giver || !has_other || entry.load().in_flight == 0)
             .reduce(|one, two| if two.1.is_below(one.1) { two } else { one })?;
         Some(id)
     }
