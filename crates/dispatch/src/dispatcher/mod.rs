@@ -294,8 +294,12 @@ impl Dispatcher {
                 // From now on, the batch waits for a replica. Further requests may join it, but do not delay it.
                 state.collecting_since = None;
             }
-            let is_retry = !state.queue.retries.is_empty();
-            let mut requests = if is_retry {
+            let for_list = state.queue.lists.front();
+            let for_list = for_list.and_then(|&(giver, _)| state.targets.pick_for_list(giver));
+            let is_retry = for_list.is_some() || !state.queue.retries.is_empty();
+            let mut requests = if for_list.is_some() {
+                Vec::from_iter(state.queue.lists.pop_front().map(|(_, request)| request))
+            } else if is_retry {
                 if availability == Availability::Full {
                     break;
                 }
@@ -339,7 +343,9 @@ impl Dispatcher {
                 self.metrics.batches.record_wait(collected);
             }
             self.record_waits(state, &mut requests, now, collected);
-            let picked = preferred.or_else(|| state.targets.pick(rand::random()));
+            let picked = preferred
+                .or(for_list)
+                .or_else(|| state.targets.pick(rand::random()));
             let Some((id, target)) = picked.and_then(|id| Some((id, state.targets.get(id)?.clone()))) else {
                 state.queue.retries.push_front(requests);
                 break;

@@ -14,8 +14,7 @@ impl Dispatcher {
     pub(super) fn form_part(&self, state: &mut State, actions: &mut DeferredActions, now: Instant) -> bool {
         let limits = self.config.limits;
         let is_full = state.queue.used() >= limits.max_requests;
-        if !state.queue.retries.is_empty() || (is_full && state.targets.availability() != Availability::Full)
-        {
+        if state.queue.has_returned() || (is_full && state.targets.availability() != Availability::Full) {
             return false;
         }
         // Earlier parts are still completed, because they would otherwise keep their credit for all of `max_wait`.

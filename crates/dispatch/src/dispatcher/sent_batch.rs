@@ -131,6 +131,8 @@ impl Dispatcher {
     fn take_back(&self, requests: Vec<Request>, batch: &SentBatch, cause: FailureCause) {
         self.update(|state, actions, now| {
             let (mut together, mut retries) = (Vec::new(), 0);
+            // Targets give back each list separately.
+            let may_be_list = batch.is_movable && cause == FailureCause::Rejected && requests.len() == 1;
             for mut request in requests {
                 let decision = retry::decide(&mut request, cause, &self.config.retry_policy, now);
                 if let RetryDecision::Fail(code) = decision {
@@ -162,6 +164,8 @@ impl Dispatcher {
                     // As retries, the parts of one batch would run one after the other.
                     state.throttle.record_return(self.config.limits, now);
                     state.queue.put_back(request);
+                } else if may_be_list && request.losses == 0 && request.affinity.is_none() {
+                    state.queue.lists.push_back((batch.target, request));
                 } else {
                     together.push(request);
                 }

@@ -539,3 +539,53 @@ async fn the_credits_of_a_target_count_again_after_its_pause() {
     tokio::time::advance(Duration::from_millis(20)).await;
     assert_eq!(bench.dispatcher.snapshot().credits, 1);
 }
+
+/// Lets a target keep one of three lists. Another target takes the second, and has no credit for the third.
+async fn with_a_waiting_list() -> (Bench, DispatchedBatch, Arc<Kept>, Vec<oneshot::Receiver<Outcome>>) {
+    let (mut bench, other) = (Bench::new(3, 100).with_window(1, 3), Arc::<Kept>::default());
+    bench.add_target(TargetId(1), &other, window(1, 1));
+    bench.dispatcher.report_idle(TargetId(0));
+    loop {
+        let outcomes = Vec::from_iter((0..3).map(|_| bench.submit()));
+        // A few batches ignore the report.
+        if let Some(mut batch) = bench.target.take().pop() {
+            for list in batch.requests.split_off(1) {
+                batch.owner.return_requests(vec![list], FailureCause::Rejected);
+            }
+            bench.window(2, 4); // It has set the batch aside.
+            tokio::time::sleep(5 * WAIT).await;
+            assert_eq!((bench.target.sizes(), other.sizes()), (vec![], vec![1]));
+            return (bench, batch, other, outcomes);
+        }
+        other.take();
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_returned_list_waits_for_another_target_and_blocks_no_request() {
+    let (mut bench, _kept, other, _outcomes) = with_a_waiting_list().await;
+    let _later = [(); 3].map(|()| bench.submit());
+    assert_eq!((bench.target.sizes(), bench.dispatcher.queued()), (vec![3], 1));
+    bench.add_target(TargetId(1), &other, window(1, 2));
+    assert_eq!(other.sizes(), [1, 1]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_list_returns_to_its_target_if_that_is_idle_or_the_only_one() {
+    let (bench, kept, _other, _outcomes) = with_a_waiting_list().await;
+    kept.owner.return_credit();
+    assert_eq!(bench.target.sizes(), [1]);
+
+    let (bench, _kept, _other, _outcomes) = with_a_waiting_list().await;
+    bench.dispatcher.close_window(TargetId(1));
+    assert_eq!(bench.target.sizes(), [1]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_waiting_list_expires() {
+    let (_bench, _kept, _other, mut outcomes) = with_a_waiting_list().await;
+    assert_eq!(
+        outcomes.remove(2).await.unwrap().code,
+        ErrorCode::DeadlineExceeded
+    );
+}

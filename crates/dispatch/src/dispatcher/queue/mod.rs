@@ -12,6 +12,7 @@ use mosec_types::RequestId;
 use mosec_types::spec::Batching;
 
 use crate::policy::batch::{self, Limits, QueueView};
+use crate::policy::targets::TargetId;
 use crate::request::Request;
 
 /// The credit of a batch at the previous stage. Dropping the last reference returns it.
@@ -21,6 +22,8 @@ pub type UpstreamCredit = Arc<dyn Any + Send + Sync>;
 pub(crate) struct Queue {
     /// Batches that run again. They are sent first, and do not use capacity, because they were accepted before.
     pub(crate) retries: VecDeque<Vec<Request>>,
+    /// Like `retries`, for long lists that a target has given back. They wait for another one, and block no other requests.
+    pub(crate) lists: VecDeque<(TargetId, Request)>,
     waiting: VecDeque<Waiting>,
     /// Index of `waiting`. It exists only from a search until the next check for expired requests, or until the queue is empty.
     ids: Option<HashSet<RequestId>>,
@@ -44,7 +47,7 @@ impl Queue {
     }
 
     pub(crate) fn len(&self) -> usize {
-        self.used() + self.retries.iter().map(Vec::len).sum::<usize>()
+        self.used() + self.lists.len() + self.retries.iter().map(Vec::len).sum::<usize>()
     }
 
     /// Returns the number of requests that use capacity.
@@ -57,6 +60,7 @@ impl Queue {
         let index = || self.waiting.iter().map(|waiting| waiting.request.id).collect();
         self.ids.get_or_insert_with(index).contains(&id)
             || self.retries.iter().flatten().any(|request| request.id == id)
+            || self.lists.iter().any(|(_, request)| request.id == id)
     }
 
     /// Returns the number of waiting requests that are not jobs, up to `most`.
@@ -66,7 +70,12 @@ impl Queue {
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.waiting.is_empty() && self.retries.is_empty()
+        self.waiting.is_empty() && !self.has_returned()
+    }
+
+    /// Returns whether there are retries or lists.
+    pub(crate) fn has_returned(&self) -> bool {
+        !self.retries.is_empty() || !self.lists.is_empty()
     }
 
     /// Returns whether the capacity is used up. `sent_ahead`: number of requests that wait at busy replicas.
@@ -147,6 +156,12 @@ impl Queue {
             extracted.extend(batch.extract_if(.., |request| condition(request)));
         }
         self.retries.retain(|batch| !batch.is_empty());
+        for (giver, request) in std::mem::take(&mut self.lists) {
+            match condition(&request) {
+                true => extracted.push(request),
+                false => self.lists.push_back((giver, request)),
+            }
+        }
         for Waiting { request, credit } in std::mem::take(&mut self.waiting) {
             if condition(&request) {
                 extracted.push(request);

@@ -46,7 +46,7 @@ const RANKS: usize = 3;
 /// the same target, even if others are faster.
 const CHOICES_PER_PROBE: u32 = 64;
 
-/// Number of available targets, best rank first, that [`Targets::has_other_below`] looks at.
+/// Number of available targets, best rank first, that are compared for lists.
 const MAX_COMPARED: usize = 8;
 
 /// Targets of type `T`, with the batches that they have.
@@ -97,6 +97,10 @@ impl<T> Entry<T> {
                 .skip(replicas.saturating_sub(self.parts.batches))
                 .sum(),
         }
+    }
+
+    fn is_open(&self) -> bool {
+        self.window.replicas > 0 && self.window.limit > 0
     }
 
     /// Returns `None` if the target may not receive a batch.
@@ -201,8 +205,7 @@ impl<T: Clone> Targets<T> {
 
     /// Returns whether a target accepts batches, at least after it has finished others.
     pub(crate) fn has_open_window(&self) -> bool {
-        let is_open = |entry: &Entry<T>| entry.window.replicas > 0 && entry.window.limit > 0;
-        self.entries.values().any(is_open)
+        self.entries.values().any(Entry::is_open)
     }
 
     /// Returns whether a target starts a replica.
@@ -257,6 +260,23 @@ impl<T: Clone> Targets<T> {
         self.entries.len() > 1 && best.any(|&other| other != id && self.load(other).in_flight < batches)
     }
 
+    /// Picks the target for a list that `giver` has given back. Returns `None` if the list should wait for a credit.
+    ///
+    /// `giver` has kept its share of the lists, so it gets another only if it has no batch or is the only target. Its
+    /// rank would be misleading, because each batch that it sets aside widens its window by one replica.
+    pub(crate) fn pick_for_list(&self, giver: TargetId) -> Option<TargetId> {
+        let has_other = self
+            .entries
+            .iter()
+            .any(|(&id, entry)| id != giver && entry.is_open());
+        let best = self.available.iter().flatten().take(MAX_COMPARED);
+        let (id, _) = best
+            .filter_map(|&id| Some((id, self.entries.get(&id)?)))
+            .filter(|&(id, entry)| id != giver || !has_other || entry.load().in_flight == 0)
+            .reduce(|one, two| if two.1.is_below(one.1) { two } else { one })?;
+        Some(id)
+    }
+
     /// Picks the target for an affinity key. Returns `None` if the request would have to wait at each of them.
     pub(crate) fn pick_by_affinity(&self, key: AffinityKey, name_of: fn(&T) -> &str) -> Option<TargetId> {
         let candidates = self.entries.iter().map(|(&id, entry)| {
@@ -273,9 +293,7 @@ impl<T: Clone> Targets<T> {
 
     /// Returns the target of a pinned request, even if it has no credit. The request then waits there and blocks no others.
     pub(crate) fn find_open(&self, is_wanted: impl Fn(&T) -> bool) -> Option<TargetId> {
-        let is_open = |entry: &Entry<T>| {
-            entry.window.replicas > 0 && entry.window.limit > 0 && entry.paused_until.is_none()
-        };
+        let is_open = |entry: &Entry<T>| entry.is_open() && entry.paused_until.is_none();
         self.entries
             .iter()
             .find_map(|(&id, entry)| (is_open(entry) && is_wanted(&entry.target)).then_some(id))
