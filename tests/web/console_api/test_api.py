@@ -133,7 +133,10 @@ def test_limited_deployer_sees_and_changes_only_its_pipelines(cluster: Cluster, 
 )
 def test_report_equals_that_of_mosectl(cluster: Cluster, admin: ConsoleApi, path: str, command: str) -> None:
     def are_equal() -> bool:
-        assert comparable(admin.call(path)) == comparable(cluster.json(*command.split()))
+        report = admin.call(path)
+        if path == "pipelines/ours":
+            assert (report.pop("row")["name"], report.pop("problems")) == ("ours", [])
+        assert comparable(report) == comparable(cluster.json(*command.split()))
         return True
 
     # The cluster may change between the two calls.

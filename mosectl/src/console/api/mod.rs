@@ -16,7 +16,7 @@ use serde::Serialize;
 use serde_json::json;
 
 use self::input::{Query, parse_name, read_body};
-use self::overview::{Overview, gpu_users};
+use self::overview::{Overview, Pipeline, gpu_users};
 use self::reply::{ApiError, Reply};
 use super::Console;
 use super::sampler::{Outage, Snapshot};
@@ -57,7 +57,9 @@ async fn read(console: &Arc<Console>, path: &[&str], query: Query<'_>) -> Reply 
         ["samples"] => samples(console, None).await,
         ["pipelines", name, "samples"] => samples(console, Some(parse_name(name)?)).await,
         ["status"] => reply::json(&fetch_report(cluster).await?),
-        ["pipelines", name] => reply::json(&fetch_pipeline(cluster, &parse_name(name)?).await?),
+        ["pipelines", name] => reply::json(&Pipeline::new(
+            &fetch_pipeline(cluster, &parse_name(name)?).await?,
+        )),
         ["pipelines", name, "scaling"] => {
             let decisions = cluster.client.scaling_history(&parse_name(name)?).await;
             list(decisions.map_err(hint_if_no_pipeline)?, DecisionReport::from)

@@ -8,6 +8,7 @@ use serde_json::{Value, json};
 use crate::advice::Advice;
 use crate::console::sampler::Snapshot;
 use crate::console::sampler::figures::{client_error_rate, error_rate, p99_ms, rate};
+use crate::report::describe::PipelineDescription;
 use crate::report::format::summarize_error;
 use crate::report::status::{GatewayReport, MemberReport, NodeReport, Report, RevisionReport, health};
 
@@ -72,6 +73,25 @@ impl<'a> Overview<'a> {
             nodes: &report.nodes,
             problems: of_processes.chain(pipelines().flat_map(problems)).collect(),
             pipelines: pipelines().filter_map(row).collect(),
+        }
+    }
+}
+
+/// A pipeline with its part of the overview. The last sample is older, and could contradict the rest of the page.
+#[derive(Serialize)]
+pub(super) struct Pipeline<'a> {
+    #[serde(flatten)]
+    description: &'a PipelineDescription,
+    row: Option<Row<'a>>,
+    problems: Vec<Problem<'a>>,
+}
+
+impl<'a> Pipeline<'a> {
+    pub(super) fn new(description: &'a PipelineDescription) -> Self {
+        Self {
+            description,
+            row: row(&description.revisions),
+            problems: problems(&description.revisions),
         }
     }
 }

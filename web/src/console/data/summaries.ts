@@ -1,5 +1,5 @@
 // The responses that mosectl/src/console builds only for this page.
-import type { Advice, Figure, Node } from "./reports";
+import type { Advice, Figure, Node, Pipeline } from "./reports";
 
 export interface Session {
   name: string;
@@ -46,6 +46,11 @@ export interface Overview {
   nodes: Node[];
   problems: { pipeline: string | null; text: string }[];
   pipelines: PipelineRow[];
+}
+
+/** A pipeline with its part of the overview, from the same moment. */
+export interface PipelineDetails extends Pipeline, Pick<Overview, "problems"> {
+  row: PipelineRow | null;
 }
 
 export interface GpuUser {

@@ -2,9 +2,9 @@ import { Code } from "../../shared/Code";
 import { Notice } from "../../shared/components";
 import { ActionButton } from "../actions/ActionButton";
 import { scale } from "../actions/actions";
-import { useCluster } from "../data/cluster";
-import type { Pipeline, Revision } from "../data/reports";
+import type { Revision } from "../data/reports";
 import { href } from "../data/route";
+import type { PipelineDetails } from "../data/summaries";
 import { withoutName } from "../overview/findings";
 import { capitalize, rate, summarize } from "../text/format";
 import { Prose } from "../text/Prose";
@@ -12,16 +12,14 @@ import { useLimit } from "../widgets/useLimit";
 import { Reason } from "./Reason";
 
 /** The problems of a pipeline with their causes, and its advice. */
-export function Notices({ pipeline: { name, revisions } }: { pipeline: Pipeline }) {
-  const { problems, pipelines } = useCluster().overview;
+export function Notices({ pipeline: { name, revisions, problems, row } }: { pipeline: PipelineDetails }) {
   const current = revisions.filter((each) => each === revisions.at(-1) || !["failed", "retiring"].includes(each.phase));
   // The cause of a failed revision follows in full.
   const lines = problems
-    .filter((each) => each.pipeline === name)
     .map(({ text }) => withoutName(text, name))
     .filter((line) => !/^revision \d+ has failed/.test(line));
   const [shown, more] = useLimit([...new Set([...lines, ...current.flatMap((each) => each.unplaced)])], 5);
-  const errors = pipelines.find((row) => row.name === name)?.error_rate ?? 0;
+  const errors = row?.error_rate ?? 0;
   return (
     <>
       {shown.length > 0 && (

@@ -7,9 +7,8 @@ import { PIPELINE_CHARTS } from "../charts/specs";
 import { pipelinePath } from "../data/client";
 import { useCluster } from "../data/cluster";
 import { usePolled } from "../data/polling";
-import type { Pipeline } from "../data/reports";
 import { href } from "../data/route";
-import { withCurrentState } from "../data/rows";
+import type { PipelineDetails } from "../data/summaries";
 import { Loaded } from "../widgets/Loaded";
 import { Replicas } from "../widgets/Replicas";
 import { Title } from "../widgets/small";
@@ -25,8 +24,8 @@ import "./pipeline.css";
 export function PipelineView({ name, showsHistory }: { name: string; showsHistory: boolean }) {
   const { overview, session } = useCluster();
   const path = pipelinePath(name);
-  const polled = usePolled<Pipeline>(path, overview.interval_ms);
-  const row = overview.pipelines.find((each) => each.name === name);
+  const polled = usePolled<PipelineDetails>(path, overview.interval_ms);
+  const row = polled.data?.row ?? overview.pipelines.find((each) => each.name === name);
   const serving = polled.data?.revisions.find(({ phase }) => phase === "serving");
   if (polled.error?.status === 404) {
     return (
@@ -41,7 +40,7 @@ export function PipelineView({ name, showsHistory }: { name: string; showsHistor
   return (
     <>
       <Title text={name}>
-        {row && <PipelineState row={withCurrentState(row, polled.data?.revisions ?? [])} />}
+        {row && <PipelineState row={row} />}
         <nav className="tabs end" aria-label="Pipeline">
           <a href={href(path)} aria-current={!showsHistory && "page"}>
             Status
@@ -75,7 +74,7 @@ export function PipelineView({ name, showsHistory }: { name: string; showsHistor
   );
 }
 
-function Status({ pipeline }: { pipeline: Pipeline }) {
+function Status({ pipeline }: { pipeline: PipelineDetails }) {
   const { name, spec, revisions } = pipeline;
   const shown = revisions.find(({ revision }) => revision === pipeline.revision);
   const rows = revisions.flatMap(({ revision, replicas }) =>
