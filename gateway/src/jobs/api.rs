@@ -135,14 +135,14 @@ struct Description<'a> {
     progress: Option<f64>,
     attempt: u32,
     result_status: Option<u16>,
-    created_at: i64,
-    started_at: Option<i64>,
-    finished_at: Option<i64>,
-    expires_at: i64,
+    created_at: f64,
+    started_at: Option<f64>,
+    finished_at: Option<f64>,
+    expires_at: f64,
 }
 
 pub(super) fn describe(status: StatusCode, job: &Job) -> HttpResponse {
-    let seconds = |millis: i64| millis / 1000;
+    let seconds = |millis: i64| millis as f64 / 1000.0;
     let description = Description {
         id: &job.id,
         status: job.status.as_str(),

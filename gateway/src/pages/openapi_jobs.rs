@@ -97,13 +97,13 @@ fn add_paths(paths: &mut Map<String, Value>, has_keys: bool) {
 }
 
 fn job_response(description: &str) -> Value {
-    let optional = json!({"type": ["integer", "null"]});
+    let [integer, number] = ["integer", "number"].map(|kind| json!({"type": [kind, "null"]}));
     let schema = json!({"title": "MosecJob", "type": "object", "required": ["id", "status"], "properties": {
         "id": {"type": "string"},
         "status": {"type": "string", "enum": ["queued", "running", "succeeded", "failed", "cancelled"]},
-        "position": optional, "progress": {"type": ["number", "null"]}, "attempt": {"type": "integer"},
-        "result_status": optional, "created_at": {"type": "integer"}, "started_at": optional,
-        "finished_at": optional, "expires_at": {"type": "integer"},
+        "position": integer, "progress": number, "attempt": {"type": "integer"},
+        "result_status": integer, "created_at": {"type": "number"}, "started_at": number,
+        "finished_at": number, "expires_at": {"type": "number"},
     }});
     json!({"description": description, "content": {"application/json": {"schema": schema}}})
 }

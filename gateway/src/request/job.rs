@@ -1,6 +1,6 @@
 //! Connects an attempt of a job with its workers: they get its ID, and report its progress.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use hyper::HeaderMap;
 use hyper::header::{HeaderName, HeaderValue};
@@ -19,7 +19,8 @@ pub(crate) struct JobContext {
     id: String,
     /// Replaces the timeout of the pipeline.
     pub(super) deadline: Instant,
-    progress: Mutex<Option<Progress>>,
+    started: OnceLock<Instant>,
+    progress: Mutex<Option<f64>>,
 }
 
 impl JobContext {
@@ -27,6 +28,7 @@ impl JobContext {
         Arc::new(Self {
             id: id.to_owned(),
             deadline,
+            started: OnceLock::new(),
             progress: Mutex::default(),
         })
     }
@@ -35,14 +37,14 @@ impl JobContext {
         head.extensions.get()
     }
 
-    /// Returns whether a worker or engine has begun the job.
-    pub(crate) fn has_started(&self) -> bool {
-        self.progress.lock().is_some()
+    /// Returns when a worker or engine has begun the job.
+    pub(crate) fn started(&self) -> Option<Instant> {
+        self.started.get().copied()
     }
 
     /// Returns the latest report of a worker, from 0 to 1.
     pub(crate) fn progress(&self) -> Option<f64> {
-        self.progress.lock().and_then(Progress::fraction)
+        *self.progress.lock()
     }
 
     /// Gives a request the ID, and receives its progress. Returns an error if its headers become too large.
@@ -81,10 +83,10 @@ impl ResponseSink for JobSink {
     }
 
     fn progress(&self, progress: Progress) {
-        let mut latest = self.job.progress.lock();
         // The start may be reported after the first progress, and again by each stage.
-        if latest.is_none() || progress != Progress::STARTED {
-            *latest = Some(progress);
+        self.job.started.get_or_init(Instant::now);
+        if let Some(fraction) = progress.fraction() {
+            *self.job.progress.lock() = Some(fraction);
         }
     }
 

@@ -2,6 +2,7 @@
 
 import gzip
 import json
+import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -44,6 +45,13 @@ def test_job_shows_its_position_progress_and_result(client: Client, tmp_path: Pa
     assert client.result(third).headers["content-type"] == "application/json"
     assert client.status(first)["progress"] == client.status(third)["progress"] == 1
     assert [client.delete(second).status, client.fetch(second).status] == [204, 404]
+
+
+def test_times_of_a_job_have_milliseconds(client: Client) -> None:
+    before = time.time()
+    client.result(job := client.submit({}))
+    times = [client.status(job)[f"{name}_at"] for name in ("created", "started", "finished")]
+    assert before - 0.001 <= times[0] <= times[1] <= times[2] <= time.time() + 0.001
 
 
 def test_guesses_of_new_users_get_helpful_errors(client: Client) -> None:

@@ -33,12 +33,12 @@ def serve(directory: Path, store: object, webhook: str) -> Service:
 
 
 def read(client: Client, path: str, now: int) -> dict[str, Any]:
-    """Returns a response whose times count from `now`."""
+    """Returns a response whose times count whole seconds from `now`."""
     status, headers, body = client.fetch(path)
     if path.endswith(("/result", "/content")):
         return {"status": status, "type": headers["content-type"], "x-own": headers.get("x-own"), "body": body.decode()}
     fields = json.loads(body).items()
-    return {name: value - now if value and name.endswith("_at") else value for name, value in fields}
+    return {name: int(value) - now if value and name.endswith("_at") else value for name, value in fields}
 
 
 def to_sql(record: Path, now: int, webhook: str, is_sqlite: bool) -> str:

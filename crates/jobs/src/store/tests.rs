@@ -162,15 +162,20 @@ async fn a_claimed_job_is_queued_until_its_current_attempt_starts() -> Result<()
         };
         let first = store.submit(job("")).await?.job.id;
         let earlier = next(&store).await?;
-        store.start(&earlier.hold).await?;
+        store.start(&earlier.hold, Instant::now()).await?;
         store.requeue(&earlier.hold, Retry::Failed).await?;
         let current = next(&store).await?;
-        store.start(&earlier.hold).await?;
+        store.start(&earlier.hold, Instant::now()).await?;
         assert_eq!(shown(&first).await, (Status::Queued, Some(0), false));
         let second = store.submit(job("")).await?.job;
         assert_eq!(second.position, Some(1));
 
-        store.start(&current.hold).await?;
+        // The reported time counts, but no job starts before its submission.
+        store
+            .start(&current.hold, Instant::now() - Duration::from_secs(30))
+            .await?;
+        let started = store.job(&first, "me").await?.unwrap();
+        assert_eq!(started.started, Some(started.created));
         assert_eq!(shown(&first).await, (Status::Running, None, true));
         assert_eq!(shown(&second.id).await, (Status::Queued, Some(0), false));
         store.finish(&next(&store).await?.hold, ok("")).await?;
@@ -453,7 +458,7 @@ async fn use_everything(store: &Store) -> Result<()> {
     store.remove(&expired, "me").await?;
     store.requeue(&next(store).await?.hold, Retry::Failed).await?;
     let claim = next(store).await?;
-    store.start(&claim.hold).await?;
+    store.start(&claim.hold, Instant::now()).await?;
     store.status_and_size(&claim.id, "me").await?;
     claim.hold.set_progress(0.5);
     eventually(async || Ok(store.job(&claim.id, "me").await?.unwrap().progress)).await?;

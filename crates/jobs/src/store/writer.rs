@@ -22,7 +22,7 @@ pub(super) enum Write {
     Submit(Box<Submission>, Reply<Submitted>),
     Release((Hold, Release), Reply<bool>),
     Claim(Demand, Reply<Vec<Claim>>),
-    Start(Fence, Reply<()>),
+    Start((Fence, Instant), Reply<()>),
     Webhook((Webhook, bool), Reply<()>),
 }
 
@@ -92,7 +92,7 @@ async fn commit(shared: &Shared, mut tx: Tx, group: &mut Vec<Write>, is_repeated
             Write::Submit(submission, _) => submissions.push(&**submission),
             Write::Release(attempt, _) => attempts.push(attempt),
             Write::Claim(demand, _) => demands.push(demand),
-            Write::Start(fence, _) => starts.push(*fence),
+            Write::Start(start, _) => starts.push(*start),
             Write::Webhook(result, _) => tries.push(result),
         }
     }

@@ -2,12 +2,14 @@
 
 use std::collections::HashMap;
 
+use tokio::time::Instant;
+
 use super::end::{self, Entry};
 use super::{PAGE_ROWS, limit_bytes};
 use crate::error::Result;
 use crate::hold::{Claim, Fence, Hold};
 use crate::job::{Message, Outcome, time_between};
-use crate::sql::{Tx, first_int, params};
+use crate::sql::{Tx, first_int, millis, params};
 
 /// The jobs of a gateway that has been silent for this many milliseconds do not hold back others.
 const SILENT: i64 = 5000;
@@ -82,13 +84,15 @@ pub(crate) async fn claim(tx: &mut Tx, runner: i64, demand: &Demand) -> Result<V
     Ok(claims.collect())
 }
 
-/// Records that workers have begun these attempts. Ignores those that have ended.
-pub(crate) async fn start(tx: &mut Tx, attempts: &[Fence]) -> Result<()> {
+/// Records when workers have begun these attempts. Ignores those that have ended.
+pub(crate) async fn start(tx: &mut Tx, attempts: &[(Fence, Instant)]) -> Result<()> {
     let rows = attempts
         .iter()
-        .map(|fence| params![fence.seq, fence.token, tx.now()])
+        .map(|(fence, at)| params![fence.seq, fence.token, tx.now() - millis(at.elapsed())])
         .collect();
-    let sql = "UPDATE mosec_jobs SET started = given.column3 FROM (VALUES {rows}) AS given
+    // `tx.now()` is from the beginning of the transaction, so the result may be slightly early.
+    let sql = "UPDATE mosec_jobs SET started = CASE WHEN given.column3 > created THEN given.column3 ELSE created END
+        FROM (VALUES {rows}) AS given
         WHERE seq = given.column1 AND token = given.column2 AND started IS NULL";
     tx.query_rows(sql, rows).await.map(drop)
 }

@@ -76,8 +76,10 @@ async fn copy_progress(context: &JobContext, store: &Store, claim: &Claim) -> In
     let mut is_running = false;
     loop {
         sleep(PROGRESS_INTERVAL).await;
-        // The runner logs outages.
-        is_running = is_running || (context.has_started() && store.start(&claim.hold).await.is_ok());
+        if !is_running && let Some(started) = context.started() {
+            // The runner logs outages.
+            is_running = store.start(&claim.hold, started).await.is_ok();
+        }
         if is_running && let Some(progress) = context.progress() {
             claim.hold.set_progress(progress);
         }
