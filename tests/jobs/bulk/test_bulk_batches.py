@@ -1,11 +1,13 @@
 """The lines of a file fill the batches of a worker, but do not share their errors."""
 
 import json
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from kit import Sandbox, Service
+from kit import Sandbox, Service, fetch
 
 SCRIPT = """
+import time
 from mosec import Server, Worker
 
 class Plain(Worker):
@@ -15,10 +17,16 @@ class Plain(Worker):
 class Grouped(Plain):
     max_batch_cost = 1e9
 
+class Fixed(Plain):
+    def forward(self, batch):
+        time.sleep(0.1)
+        return super().forward(batch)
+
 if __name__ == "__main__":
     server = Server()
     for worker in (Plain, Grouped):
         server.append_worker(worker, route=f"/{worker.__name__}", max_batch_size=64, max_wait="1s", jobs=True)
+    server.append_worker(Fixed, route="/Fixed", max_batch_size=8, jobs=True)
     server.run()
 """
 
@@ -38,6 +46,16 @@ def run(url, bodies, status):
 
 def test_even_the_first_batch_is_full(url):
     assert run(f"{url}/Plain", [{"text": "a"}] * 128, 0)[0]["result"] == ["a", 64]
+
+
+def test_lines_fill_the_batches_of_a_busy_client_if_each_batch_takes_the_same_time(url):
+    sizes = []
+    with ThreadPoolExecutor() as threads:
+        bulk = threads.submit(run, f"{url}/Fixed", [{"text": "a"}] * 400, 0)
+        while not bulk.done():
+            sizes.append(json.loads(fetch(f"{url}/Fixed", b'{"text": "b"}').body)[1])
+    assert len(bulk.result()) == 400
+    assert sizes.count(8) >= 10, sizes
 
 
 @pytest.mark.parametrize("route", ["Plain", "Grouped"])

@@ -40,6 +40,11 @@ impl Dispatcher {
         self.state.lock().queue.count_clients(most)
     }
 
+    /// Returns the recent duration of batches that were at most half full.
+    pub fn small_batch_time(&self) -> Option<Duration> {
+        self.state.lock().small_batch_time.mean()
+    }
+
     /// Returns this dispatcher's share of the ready replicas.
     pub fn ready_replicas(&self) -> usize {
         self.state.lock().targets.total().replicas

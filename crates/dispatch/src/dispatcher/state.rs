@@ -24,6 +24,8 @@ pub(super) struct State {
     pub(super) throttle: Throttle,
     /// Duration of the batches, as measured here.
     pub(super) batch_time: BatchTime,
+    /// Duration of the batches that were at most half full, and did not wait at their target.
+    pub(super) small_batch_time: BatchTime,
     /// Last time at which a replica was ready.
     pub(super) last_ready: Option<Instant>,
     /// Next time at which the timer runs.

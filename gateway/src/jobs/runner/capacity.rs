@@ -41,5 +41,7 @@ pub(super) fn of(router: &Router, route: &Route, runners: usize) -> Option<Capac
         may_repeat: template::may_repeat(route),
         runners: runners.max(1),
         waiting_clients: first.queued_clients(batch),
+        waiting: first.queued(),
+        small_batch_time: first.small_batch_time(),
     })
 }

@@ -39,6 +39,10 @@ pub(super) struct Capacity {
     /// Gateways that run jobs. At least 1.
     pub(super) runners: usize,
     pub(super) waiting_clients: usize,
+    /// All requests in the queue of the first stage.
+    pub(super) waiting: usize,
+    /// Duration of the first stage's batches that are at most half full.
+    pub(super) small_batch_time: Option<Duration>,
 }
 
 /// Numbers of single jobs, and of lines of bulk work.
@@ -143,11 +147,15 @@ impl Pace {
             true => limit.min((capacity.slots - capacity.slots / 4).div_ceil(capacity.runners)),
             false => limit,
         };
+        let fill = match ahead > 0 && held.running.total() <= share {
+            true => self.room_beside_clients(capacity),
+            false => 0,
+        };
         let free = match held.running.total() {
             0 => limit,
-            running => limit.saturating_sub(running) / capacity.batch * capacity.batch,
+            running => (limit.saturating_sub(running) / capacity.batch * capacity.batch).max(fill),
         };
-        let free_for_lines = line_limit.saturating_sub(held.running.lines);
+        let free_for_lines = line_limit.saturating_sub(held.running.lines).max(fill);
         let singles = held.ready.singles.min(free);
         let missing = (free + ahead).saturating_sub(held.ready.total());
         // A slow store must not let results pile up. They also count for `max_claimed`, and would cut the next batch.
@@ -170,6 +178,23 @@ impl Pace {
             claim,
             claim_lines: claim.min((free_for_lines + ahead).saturating_sub(held.ready.lines)),
             max_claimed: (ahead == 0).then_some(total),
+        }
+    }
+
+    /// Returns the number of jobs that should join the batch of the waiting clients.
+    ///
+    /// On a GPU, a small batch takes almost as long as a full one, so jobs get its room for free. On a CPU, they would
+    /// delay the clients. An attempt includes the wait for one other batch, which makes it twice as long on a GPU.
+    fn room_beside_clients(&self, capacity: &Capacity) -> usize {
+        let is_cheap = capacity
+            .small_batch_time
+            .is_some_and(|time| 3 * time >= self.mean);
+        match is_cheap && capacity.waiting_clients > 0 {
+            true => capacity
+                .batch
+                .min(capacity.queue / 2)
+                .saturating_sub(capacity.waiting),
+            false => 0,
         }
     }
 
@@ -211,6 +236,8 @@ mod tests {
             may_repeat: true,
             runners: 1,
             waiting_clients: 0,
+            waiting: 0,
+            small_batch_time: None,
         }
     }
 
@@ -265,6 +292,24 @@ mod tests {
     }
 
     #[test]
+    fn jobs_fill_the_batch_of_a_client_only_if_a_small_batch_is_not_much_quicker() {
+        let now = Instant::now();
+        let mut pace = after_jobs_of(200, now);
+        pace.record_responses(1, now);
+        let starts = |millis, waiting, running| {
+            let capacity = Capacity {
+                waiting_clients: 1,
+                waiting,
+                small_batch_time: Some(Duration::from_millis(millis)),
+                ..capacity(1, 8)
+            };
+            pace.decide(&capacity, lines(99, running), now).start.lines
+        };
+        assert_eq!([starts(100, 1, 8), starts(100, 3, 8)], [7, 5]);
+        assert_eq!([starts(20, 1, 8), starts(100, 1, 15)], [0, 0]);
+    }
+
+    #[test]
     fn a_batch_of_long_jobs_is_claimed_after_the_last_one_is_stored() {
         let claims = |ended| {
             Pace::default()
@@ -306,6 +351,8 @@ mod tests {
                 may_repeat: below(4) > 0,
                 runners: 1 + below(3),
                 waiting_clients: below(3),
+                waiting: 2,
+                small_batch_time: Some(Duration::from_millis(below(1000) as u64)),
                 ..capacity(1 + below(5), 1 + below(5))
             };
             let [ready, running] = [(); 2].map(|()| Counts {
