@@ -37,6 +37,9 @@ $(TOOLS)/.installed: requirements/tools.txt
 	@$(@D)/bin/$(PIP_INSTALL) --require-hashes -r $<
 	@touch $@
 
+# tests/compat starts hundreds of processes that may not save bytecode.
+$(REFERENCE)/.installed: UV_INSTALL += --compile-bytecode
+
 .PRECIOUS: target/%-venv/.installed
 target/%-venv/.installed: requirements/%.txt requirements/%.in | $(TOOLS)/.installed
 	@echo "== installing $< in $(@D)"
