@@ -1,11 +1,12 @@
 //! The jobs that this gateway runs.
 
 use std::collections::HashMap;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::job::{Message, Retry};
@@ -36,6 +37,7 @@ pub struct Hold(Arc<State>);
 struct State {
     fence: Fence,
     progress: Mutex<Option<i64>>,
+    started: OnceLock<Instant>,
     revoked: CancellationToken,
     is_delivered: AtomicBool,
 }
@@ -60,6 +62,11 @@ impl Hold {
         *self.0.progress.lock() = Some((progress.clamp(0.0, 1.0) * FULL_PROGRESS).round() as i64);
     }
 
+    /// Records when a worker has begun the job. It is stored with the result.
+    pub fn set_started(&self, at: Instant) {
+        self.0.started.get_or_init(|| at);
+    }
+
     /// Waits until the job is cancelled, has expired, or belongs to another gateway. Cancel-safe.
     pub async fn revoked(&self) {
         self.0.revoked.cancelled().await;
@@ -67,6 +74,10 @@ impl Hold {
 
     pub(crate) fn fence(&self) -> Fence {
         self.0.fence
+    }
+
+    pub(crate) fn start(&self) -> Option<(Fence, Instant)> {
+        self.0.started.get().map(|&at| (self.fence(), at))
     }
 
     pub(crate) fn progress(&self) -> Option<i64> {

@@ -178,8 +178,14 @@ async fn a_claimed_job_is_queued_until_its_current_attempt_starts() -> Result<()
         assert_eq!(started.started, Some(started.created));
         assert_eq!(shown(&first).await, (Status::Running, None, true));
         assert_eq!(shown(&second.id).await, (Status::Queued, Some(0), false));
-        store.finish(&next(&store).await?.hold, ok("")).await?;
+        let short = next(&store).await?.hold;
+        short.set_started(Instant::now() - Duration::from_secs(30));
+        store.finish(&short, ok("")).await?;
         assert_eq!(shown(&second.id).await, (Status::Succeeded, None, true));
+        assert_eq!(
+            store.job(&second.id, "me").await?.unwrap().started,
+            Some(second.created)
+        );
         Ok(())
     })
     .await

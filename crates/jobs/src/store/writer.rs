@@ -90,7 +90,10 @@ async fn commit(shared: &Shared, mut tx: Tx, group: &mut Vec<Write>, is_repeated
     for write in &*group {
         match write {
             Write::Submit(submission, _) => submissions.push(&**submission),
-            Write::Release(attempt, _) => attempts.push(attempt),
+            Write::Release(attempt, _) => {
+                starts.extend(attempt.0.start());
+                attempts.push(attempt);
+            }
             Write::Claim(demand, _) => demands.push(demand),
             Write::Start(start, _) => starts.push(*start),
             Write::Webhook(result, _) => tries.push(result),

@@ -40,14 +40,18 @@ pub(super) async fn run(
     abort: &CancellationToken,
 ) -> End {
     let context = JobContext::new(&claim.id, Instant::now() + claim.expires_in + EXPIRY_MARGIN);
-    tokio::select! {
+    let end = tokio::select! {
         // A job that was cancelled since its claim must not start, and a result counts more than the end of a drain.
         biased;
         () = claim.hold.revoked() => End::Revoked,
         end = as_attempt(send_until_end(shared, claim, &context)) => end,
         () = abort.cancelled() => End::Requeued(Retry::Stopped),
         never = copy_progress(&context, store, claim) => match never {},
+    };
+    if let Some(started) = context.started().filter(|_| claim.batch.is_none()) {
+        claim.hold.set_started(started);
     }
+    end
 }
 
 async fn send_until_end(shared: &Arc<Shared>, claim: &Claim, context: &Arc<JobContext>) -> End {
