@@ -4,7 +4,7 @@ import json
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from kit import Sandbox, Service, fetch
+from kit import Cluster, Sandbox, Service, fetch
 
 SCRIPT = """
 import time
@@ -19,7 +19,7 @@ class Grouped(Plain):
 
 class Fixed(Plain):
     def forward(self, batch):
-        time.sleep(0.1)
+        time.sleep(0.15)
         return super().forward(batch)
 
 if __name__ == "__main__":
@@ -38,6 +38,21 @@ def url(tmp_path_factory):
         yield service.url
 
 
+@pytest.fixture
+def cluster_url():
+    """The first of two gateways. Their node offers to fill their batches together."""
+    with Cluster() as cluster:
+        cluster.start_member()
+        cluster.start_agent()
+        cluster.start_gateway(1, "--job-store=jobs.db")
+        cluster.start_gateway(2, "--job-store=jobs.db", "--run-jobs=false")
+        cluster.wait_until_ready()
+        (cluster.directory / "service").mkdir()
+        (cluster.directory / "service/server.py").write_text(SCRIPT)
+        cluster.mosectl("deploy", "service/server.py")
+        yield cluster.urls[0]
+
+
 def run(url, bodies, status):
     with Sandbox() as box:
         box.run("mosectl", "batch", url, "-", "out", input="\n".join(map(json.dumps, bodies)), status=status)
@@ -48,8 +63,9 @@ def test_even_the_first_batch_is_full(url):
     assert run(f"{url}/Plain", [{"text": "a"}] * 128, 0)[0]["result"] == ["a", 64]
 
 
-def test_lines_fill_the_batches_of_a_busy_client_if_each_batch_takes_the_same_time(url):
-    sizes = []
+@pytest.mark.parametrize("server", ["url", "cluster_url"])
+def test_lines_fill_the_batches_of_a_busy_client_if_each_batch_takes_the_same_time(request, server):
+    url, sizes = request.getfixturevalue(server), []
     with ThreadPoolExecutor() as threads:
         bulk = threads.submit(run, f"{url}/Fixed", [{"text": "a"}] * 400, 0)
         while not bulk.done():

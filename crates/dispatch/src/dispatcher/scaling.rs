@@ -40,9 +40,9 @@ impl Dispatcher {
         self.state.lock().queue.count_clients(most)
     }
 
-    /// Returns the recent duration of batches that were at most half full.
-    pub fn small_batch_time(&self) -> Option<Duration> {
-        self.state.lock().small_batch_time.mean()
+    /// Returns the duration and the end of the last batch that was at most half full.
+    pub fn small_batch(&self) -> Option<(Duration, Instant)> {
+        self.state.lock().small_batch
     }
 
     /// Returns this dispatcher's share of the ready replicas.

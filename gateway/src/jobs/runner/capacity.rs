@@ -42,6 +42,6 @@ pub(super) fn of(router: &Router, route: &Route, runners: usize) -> Option<Capac
         runners: runners.max(1),
         waiting_clients: first.queued_clients(batch),
         waiting: first.queued(),
-        small_batch_time: first.small_batch_time(),
+        small_batch: first.small_batch(),
     })
 }

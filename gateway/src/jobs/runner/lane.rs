@@ -133,6 +133,10 @@ impl Lane {
         self.pace
             .record_responses(route.metrics.responses_to_clients(), now);
         let capacity = capacity::of(router, &route, self.common.runners.load(Ordering::Relaxed))?;
+        if self.held().ready.total() >= capacity.batch {
+            // The request of a client must wait here, so that jobs can join it.
+            router.dispatchers.dispatcher(route.first_stage)?.stop_parts(now);
+        }
         Some(self.pace.decide(&capacity, self.held(), now))
     }
 

@@ -18,6 +18,8 @@ const MAX_AHEAD: u128 = 512;
 const CLIENT_MEMORY: Duration = Duration::from_secs(10);
 /// Extends this time to a number of attempts, because longer batches gain less from the round, and delay rare clients more.
 const CLIENT_MEMORY_ATTEMPTS: u32 = 2000;
+/// Number of attempts after which clients get a batch of their own again, which measures the time of small batches.
+const SMALL_BATCH_MEMORY_ATTEMPTS: u32 = 16;
 
 /// The capacity of a route, in requests.
 #[derive(Debug, Clone, Copy)]
@@ -41,8 +43,8 @@ pub(super) struct Capacity {
     pub(super) waiting_clients: usize,
     /// All requests in the queue of the first stage.
     pub(super) waiting: usize,
-    /// Duration of the first stage's batches that are at most half full.
-    pub(super) small_batch_time: Option<Duration>,
+    /// Duration and end of the first stage's last batch that was at most half full.
+    pub(super) small_batch: Option<(Duration, Instant)>,
 }
 
 /// Numbers of single jobs, and of lines of bulk work.
@@ -148,7 +150,7 @@ impl Pace {
             false => limit,
         };
         let fill = match ahead > 0 && held.running.total() <= share {
-            true => self.room_beside_clients(capacity),
+            true => self.room_beside_clients(capacity, now),
             false => 0,
         };
         let free = match held.running.total() {
@@ -185,10 +187,10 @@ impl Pace {
     ///
     /// On a GPU, a small batch takes almost as long as a full one, so jobs get its room for free. On a CPU, they would
     /// delay the clients. An attempt includes the wait for one other batch, which makes it twice as long on a GPU.
-    fn room_beside_clients(&self, capacity: &Capacity) -> usize {
-        let is_cheap = capacity
-            .small_batch_time
-            .is_some_and(|time| 3 * time >= self.mean);
+    fn room_beside_clients(&self, capacity: &Capacity, now: Instant) -> usize {
+        let is_cheap = capacity.small_batch.is_some_and(|(time, end)| {
+            3 * time >= self.mean && now < end + self.mean * SMALL_BATCH_MEMORY_ATTEMPTS
+        });
         match is_cheap && capacity.waiting_clients > 0 {
             true => capacity
                 .batch
@@ -237,7 +239,7 @@ mod tests {
             runners: 1,
             waiting_clients: 0,
             waiting: 0,
-            small_batch_time: None,
+            small_batch: None,
         }
     }
 
@@ -296,17 +298,20 @@ mod tests {
         let now = Instant::now();
         let mut pace = after_jobs_of(200, now);
         pace.record_responses(1, now);
-        let starts = |millis, waiting, running| {
+        let starts = |millis, age, waiting, running| {
             let capacity = Capacity {
                 waiting_clients: 1,
                 waiting,
-                small_batch_time: Some(Duration::from_millis(millis)),
+                small_batch: Some((Duration::from_millis(millis), now - Duration::from_secs(age))),
                 ..capacity(1, 8)
             };
             pace.decide(&capacity, lines(99, running), now).start.lines
         };
-        assert_eq!([starts(100, 1, 8), starts(100, 3, 8)], [7, 5]);
-        assert_eq!([starts(20, 1, 8), starts(100, 1, 15)], [0, 0]);
+        assert_eq!([starts(100, 0, 1, 8), starts(100, 3, 3, 8)], [7, 5]);
+        assert_eq!(
+            [starts(20, 0, 1, 8), starts(100, 4, 1, 8), starts(100, 0, 1, 15)],
+            [0; 3]
+        );
     }
 
     #[test]
@@ -352,7 +357,7 @@ mod tests {
                 runners: 1 + below(3),
                 waiting_clients: below(3),
                 waiting: 2,
-                small_batch_time: Some(Duration::from_millis(below(1000) as u64)),
+                small_batch: Some((Duration::from_millis(below(1000) as u64), now)),
                 ..capacity(1 + below(5), 1 + below(5))
             };
             let [ready, running] = [(); 2].map(|()| Counts {
