@@ -119,12 +119,11 @@ impl Request {
             return false;
         }
         if self.is_job() {
-            if let Some(progress) = events
-                .last()
-                .and_then(|event| job::Progress::from_event(&event.to_bytes()))
-            {
-                self.report_progress(progress);
-            }
+            // The last event is not enough, because the start may follow the only report of a worker.
+            events
+                .iter()
+                .filter_map(|event| job::Progress::from_event(&event.to_bytes()))
+                .for_each(|progress| self.report_progress(progress));
             return true;
         }
         self.stream.has_events = true;

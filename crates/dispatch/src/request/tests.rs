@@ -32,7 +32,9 @@ impl ResponseSink for Client {
     }
 
     fn progress(&self, progress: job::Progress) {
-        self.0.lock().push(Ok(progress.fraction().unwrap().to_string()));
+        self.0
+            .lock()
+            .extend(progress.fraction().map(|it| Ok(it.to_string())));
     }
 
     fn is_wanted(&self) -> bool {
@@ -132,6 +134,19 @@ async fn only_jobs_have_progress_and_it_does_not_prevent_their_retry() {
     }
     assert_eq!(*client.0.lock(), [Ok("0.4".into()), Ok("1".into())]);
     assert!(!request.stream.has_started() && !request.stream.is_bound_to_replica());
+    request.fail(ErrorCode::Internal);
+}
+
+#[tokio::test(start_paused = true)]
+async fn progress_is_kept_if_the_start_arrives_in_the_same_frame() {
+    let (mut request, client) = request();
+    request.headers = Bytes::from_static(b"@job:a\n");
+    let events = [job::Progress::from_thousandths(250), job::Progress::STARTED];
+    request.events(
+        Vec::from(events.map(|it| Payload::Bytes(it.to_event()))),
+        Instant::now(),
+    );
+    assert_eq!(*client.0.lock(), [Ok("0.25".into())]);
     request.fail(ErrorCode::Internal);
 }
 
