@@ -12,7 +12,6 @@ mod writer;
 use std::sync::Arc;
 
 use tokio::sync::{mpsc, oneshot};
-use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
 pub use self::shared::Options;
@@ -127,9 +126,9 @@ impl Store {
         Ok(claims)
     }
 
-    /// Records when a worker has begun a claimed job. Until then, its client sees it as queued.
-    pub async fn start(&self, hold: &Hold, at: Instant) -> Result<()> {
-        self.write(|reply| Write::Start((hold.fence(), at), reply)).await
+    /// Stores the time of `Hold::set_started` ahead of the result. Until then, the client sees the job as queued.
+    pub async fn start(&self, hold: &Hold) -> Result<()> {
+        self.write(|reply| Write::Start(hold.clone(), reply)).await
     }
 
     /// Stores the result. Returns false if the hold has been revoked. It can be repeated after an error.

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use anyhow::Result;
 use futures_util::future::{join_all, try_join_all};
+use tokio::time::Instant;
 
 use super::*;
 use crate::job::{Idempotency, Message};
@@ -162,18 +163,18 @@ async fn a_claimed_job_is_queued_until_its_current_attempt_starts() -> Result<()
         };
         let first = store.submit(job("")).await?.job.id;
         let earlier = next(&store).await?;
-        store.start(&earlier.hold, Instant::now()).await?;
+        earlier.hold.set_started(Instant::now());
+        store.start(&earlier.hold).await?;
         store.requeue(&earlier.hold, Retry::Failed).await?;
         let current = next(&store).await?;
-        store.start(&earlier.hold, Instant::now()).await?;
+        store.start(&earlier.hold).await?;
         assert_eq!(shown(&first).await, (Status::Queued, Some(0), false));
         let second = store.submit(job("")).await?.job;
         assert_eq!(second.position, Some(1));
 
         // The reported time counts, but no job starts before its submission.
-        store
-            .start(&current.hold, Instant::now() - Duration::from_secs(30))
-            .await?;
+        current.hold.set_started(Instant::now() - Duration::from_secs(30));
+        store.start(&current.hold).await?;
         let started = store.job(&first, "me").await?.unwrap();
         assert_eq!(started.started, Some(started.created));
         assert_eq!(shown(&first).await, (Status::Running, None, true));
@@ -464,7 +465,8 @@ async fn use_everything(store: &Store) -> Result<()> {
     store.remove(&expired, "me").await?;
     store.requeue(&next(store).await?.hold, Retry::Failed).await?;
     let claim = next(store).await?;
-    store.start(&claim.hold, Instant::now()).await?;
+    claim.hold.set_started(Instant::now());
+    store.start(&claim.hold).await?;
     store.status_and_size(&claim.id, "me").await?;
     claim.hold.set_progress(0.5);
     eventually(async || Ok(store.job(&claim.id, "me").await?.unwrap().progress)).await?;

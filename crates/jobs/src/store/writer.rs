@@ -7,7 +7,7 @@ use tokio::time::Instant;
 
 use super::shared::Shared;
 use crate::error::{Error, Result};
-use crate::hold::{Claim, Fence, Hold};
+use crate::hold::{Claim, Hold};
 use crate::job::{Submitted, Webhook};
 use crate::sql::Tx;
 use crate::tables::claim::{self, Demand};
@@ -22,7 +22,7 @@ pub(super) enum Write {
     Submit(Box<Submission>, Reply<Submitted>),
     Release((Hold, Release), Reply<bool>),
     Claim(Demand, Reply<Vec<Claim>>),
-    Start((Fence, Instant), Reply<()>),
+    Start(Hold, Reply<()>),
     Webhook((Webhook, bool), Reply<()>),
 }
 
@@ -95,7 +95,7 @@ async fn commit(shared: &Shared, mut tx: Tx, group: &mut Vec<Write>, is_repeated
                 attempts.push(attempt);
             }
             Write::Claim(demand, _) => demands.push(demand),
-            Write::Start(start, _) => starts.push(*start),
+            Write::Start(hold, _) => starts.extend(hold.start()),
             Write::Webhook(result, _) => tries.push(result),
         }
     }

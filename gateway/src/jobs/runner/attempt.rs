@@ -81,8 +81,9 @@ async fn copy_progress(context: &JobContext, store: &Store, claim: &Claim) -> In
     loop {
         sleep(PROGRESS_INTERVAL).await;
         if !is_running && let Some(started) = context.started() {
+            claim.hold.set_started(started);
             // The runner logs outages.
-            is_running = store.start(&claim.hold, started).await.is_ok();
+            is_running = store.start(&claim.hold).await.is_ok();
         }
         if is_running && let Some(progress) = context.progress() {
             claim.hold.set_progress(progress);
