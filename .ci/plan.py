@@ -8,6 +8,8 @@ from pathlib import Path
 from runner import CANNOT_RUN, Step, run
 
 MAKE = "make --keep-going"
+# Gives a step only the CPU time that others leave. `nice` alone has no effect on other sessions.
+WHEN_IDLE = "{ echo 19 >/proc/self/autogroup; } 2>/dev/null; nice -n 19"
 FETCH_ADVISORIES = "target/tools-venv/bin/cargo-deny --log-level off fetch db"
 
 
@@ -39,10 +41,10 @@ STEPS = [
     Step("install-kubernetes", ".ci/kubernetes --install", ("install-docker", "downloads")),
     Step("build", "make wheel-dev programs && cargo nextest run --workspace --no-run", ("check-rust", "check-python")),
     Step("test", f"{MAKE} test", ("build", "install-clients", "install-kubernetes", "install-prometheus"), share=100),
+    Step("test-install", "make test-install", ("test",)),
     # These mostly compile. They run one after the other, and use the time in which the suites wait.
-    Step("old-wheels", "make old-wheels", ("test",)),
-    Step("test-install", "make test-install", ("old-wheels",)),
-    Step("test-loom", "make test-loom", ("test-install",)),
+    Step("old-wheels", f"{WHEN_IDLE} make old-wheels", ("test-install",)),
+    Step("test-loom", f"{WHEN_IDLE} make test-loom", ("old-wheels",)),
     # Each of these runs dozens of processes, whose timeouts leave no room for another suite. Compose takes port 8000.
     Step("test-compose", ".ci/docker && make test-compose", ("test",), share=100),
     suite("test-compat", share=100),

@@ -48,6 +48,7 @@ endif
 
 # Each of these repeats another test with more members, pipelines or operations.
 LONG_RUST := five_busy_pipelines|histories_of_five_members|^soak::|updates_if_every_agent_runs_all_stages
+LONG_RUST := $(LONG_RUST)|at_random_times_around_stops|all_members_are_replaced
 
 test-cluster: wheel-dev programs ## test simulated and real clusters, with failures and restarts under load
 	$(if $(NEXTEST),$(NEXTEST) --profile cluster $(if $(FULL),,-E 'not test(/$(LONG_RUST)/)'),$(CARGO) test --workspace --test '*')

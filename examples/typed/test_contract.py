@@ -13,7 +13,7 @@ pytest.importorskip("msgspec", reason="examples/typed/requirements.txt is not in
 FUZZER = PROGRAMS / "schemathesis"
 
 
-@pytest.fixture(params=["standalone", "cluster"])
+@pytest.fixture(params=["standalone", pytest.param("cluster", marks=pytest.mark.long)])
 def service(request: pytest.FixtureRequest, serve: Callable[..., Any], script: str) -> Iterator[Any]:
     if not FUZZER.exists():
         pytest.skip("schemathesis is not installed")

@@ -74,7 +74,7 @@ def test_a_late_start_names_its_limit(service, settings, flags, expected):
     assert expected in error.partition("error: p revision")[2]
 
 
-@pytest.mark.parametrize("decode", [False, True], ids=["one stage", "two stages"])
+@pytest.mark.parametrize("decode", [pytest.param(False, marks=pytest.mark.long), True], ids=["one stage", "two stages"])
 def test_the_only_replica_is_updated_and_rolled_back_in_place(service, decode):
     mosectl, unavailable = service.cluster.mosectl, (503, "1")
     service.open("warm", "loaded-1")

@@ -140,6 +140,10 @@ def node(request, indexes, tmp_path_factory):
     assert not [path for path in indexes.requests if path.startswith("/public/")]
 
 
+# pip needs several times as long as uv.
+pip_is_long = pytest.mark.parametrize("node", [pytest.param("pip", marks=pytest.mark.long), "uv"], indirect=True)
+
+
 def test_requirements_with_includes_and_a_local_wheel(node, tmp_path):
     files = {
         "requirements.txt": "-r requirements/base.txt\nvendor/local-1-py3-none-any.whl\nmosec==0.8.1  # replaced\n",
@@ -168,6 +172,7 @@ def test_modules_have_bytecode_before_a_worker_imports_them(node, tmp_path):
     assert list(Path(f"{node.cluster.env['PYTHONPYCACHEPREFIX']}{environment}").rglob("unused.*.pyc"))
 
 
+@pip_is_long
 def test_pyproject_with_uv_lock(node, indexes, tmp_path):
     project = tmp_path / "project"
     text = PROJECT.format(special=indexes.url("special")) + BUILD_SYSTEM
@@ -184,12 +189,14 @@ def test_pyproject_with_uv_lock(node, indexes, tmp_path):
     assert "run `uv lock`" in node.mosectl("plan", "-f", project, status=1)
 
 
+@pip_is_long
 def test_pyproject_without_a_lock_file(node, indexes, tmp_path):
     write(tmp_path, {"pyproject.toml": PROJECT.format(special=indexes.url("special"))})
     write_wheel(tmp_path / "vendor", "local")
     assert node.deploy_manifest(tmp_path, "pyproject.toml")[0] == PROJECT_VALUES | {"leaf": "2"}
 
 
+@pip_is_long
 def test_lock_file_with_hashes(node, indexes, tmp_path):
     def lock(wrong=None):
         text = "-e .\n"
@@ -208,6 +215,7 @@ def test_lock_file_with_hashes(node, indexes, tmp_path):
     assert "hash" in error.lower() and "leaf==1" in error
 
 
+@pip_is_long
 def test_changed_url_and_the_runtime_and_programs_of_the_node(node, indexes, tmp_path):
     for build in ("first", "second"):
         wheel = write_wheel(indexes.directory / "private", "remote", "0", value=build)
@@ -221,6 +229,7 @@ def test_changed_url_and_the_runtime_and_programs_of_the_node(node, indexes, tmp
     assert "****@" in node.mosectl("plan", "-f", tmp_path)
 
 
+@pip_is_long
 def test_builds_get_the_variables_of_stages(node, tmp_path):
     write(tmp_path, {"native/pyproject.toml": BUILD_SYSTEM, "native/backend.py": BACKEND})
     for flavour in ("cpu", "cuda"):
