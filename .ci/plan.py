@@ -8,7 +8,7 @@ from pathlib import Path
 from runner import CANNOT_RUN, Step, run
 
 MAKE = "make --keep-going"
-# Gives a step only the CPU time that others leave. `nice` alone has no effect on other sessions.
+# Gives a step only the CPU time that others leave. Between sessions, only their autogroup counts.
 WHEN_IDLE = "{ echo 19 >/proc/self/autogroup; } 2>/dev/null; nice -n 19"
 FETCH_ADVISORIES = "target/tools-venv/bin/cargo-deny --log-level off fetch db"
 
