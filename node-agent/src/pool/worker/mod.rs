@@ -249,6 +249,8 @@ impl Worker {
             // The ring and the list change under one lock. Responses therefore find their batch, and the list has the order
             // of the ring.
             let number = state.next_number;
+            // The worker may take the core of this thread as soon as it has the batch, so the clocks are read first.
+            let (start_micros, sent) = (state.running.is_none().then(now_micros), Instant::now());
             if let Some(prepared) = prepared
                 && let Err(error) = self.channel.submit(number, prepared)
             {
@@ -257,7 +259,7 @@ impl Worker {
             }
             state.next_number += 1;
             place.owners = owners(&requests);
-            let (sent, mut waited) = (Instant::now(), Duration::ZERO);
+            let mut waited = Duration::ZERO;
             let requests = requests.into_iter().map(|mut queued| {
                 queued.add_agent_span(stage, sent);
                 waited += sent.saturating_duration_since(queued.queued_at);
@@ -282,8 +284,8 @@ impl Worker {
                     );
                 }
             } else {
-                if state.running.is_none() {
-                    self.start_running(&mut state);
+                if let Some(micros) = start_micros {
+                    self.start_running(&mut state, micros);
                 }
                 if !std::mem::replace(&mut state.is_watched, true) {
                     self.check_soon();
@@ -294,10 +296,9 @@ impl Worker {
         Ok(())
     }
 
-    /// Records that a turn starts now, if there is a batch.
-    fn start_running(&self, state: &mut State) {
+    /// Records that a turn has started at this value of [`now_micros`], if there is a batch.
+    fn start_running(&self, state: &mut State, since_micros: u64) {
         state.begin_unreported_turn();
-        let since_micros = now_micros();
         state.running = (!state.batches.is_empty()).then(|| RunningBatch {
             since_micros,
             is_warming_up: state.warm_up.is_some(),

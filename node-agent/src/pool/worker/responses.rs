@@ -142,7 +142,7 @@ impl Worker {
         }
         state.response_bytes = next_response_bytes(state.response_bytes, results);
         state.batch_time.observe(worker_time);
-        self.start_running(state);
+        self.start_running(state, now_micros());
         // A failure of this node ends prefetched requests that must not run again, so their size does not add more.
         let batch_bytes = results
             .iter()

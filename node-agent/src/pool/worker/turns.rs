@@ -135,7 +135,7 @@ impl Worker {
             state.warm_up = Some(longest.max(running.runs_for(now_micros())));
         }
         state.join_turn(number, items);
-        self.start_running(&mut state);
+        self.start_running(&mut state, now_micros());
         // A worker that was closed because of a slow turn is no longer stuck.
         if self.depth() == 0 {
             self.depth
