@@ -28,7 +28,7 @@ pub use metrics::stage::BatchMetrics;
 pub use mosec_wire::{AffinityKey, Offer, Part, Payload, Window};
 pub use outage::Outages;
 pub use policy::targets::TargetId;
-pub use policy::{affinity, batch, credit, parts, retry};
+pub use policy::{affinity, batch, credit, parts, retry, sharing};
 pub use registry::Registry;
 pub use request::{
     Outcome, Request, Responder, ResponseSink, Returned, Stream, Tunnel, TunnelStream, crash_check, job, pin,

@@ -11,6 +11,7 @@ mod parts;
 pub(crate) mod queue;
 pub(crate) mod replicas;
 pub(crate) mod retries;
+mod sharing;
 mod suspects;
 pub(crate) mod worker;
 
@@ -20,6 +21,7 @@ use std::time::Duration;
 
 use mosec_dispatch::batch::Limits;
 use mosec_dispatch::retry::RetryPolicy;
+use mosec_dispatch::sharing::Sharing;
 use mosec_dispatch::{Registry, Window, credit};
 use mosec_shm_ring::Arena;
 use mosec_types::recent::StageMeter;
@@ -51,6 +53,8 @@ pub(crate) struct Pool {
     windows: Windows,
     /// `None` if the workers get single requests.
     parts: Option<parts::Parts>,
+    /// `None` without `parts` or jobs. No lock is taken while this one is held.
+    sharing: Option<Mutex<Sharing>>,
     /// Duration of the longest warm-up batch of the latest process. The first successful batch ends the warm-up. `None` if it
     /// is not known.
     pub(crate) warm_up: Mutex<Option<Duration>>,
@@ -74,6 +78,8 @@ struct State {
     /// Whether the workers split requests into items.
     has_lists: bool,
     collecting: parts::Collecting,
+    /// The next time at which a task sends an incomplete batch.
+    timer_due: Option<Instant>,
     /// Set while a worker with connections runs suspects.
     isolated: Option<IsolatedWorker>,
     /// Replicas that have a supervisor, and whether each is expected to be ready soon. Those whose last start failed may
@@ -98,6 +104,8 @@ impl Pool {
     ) -> Option<Arc<Self>> {
         let stage = spec.stage(key.stage)?;
         let retry_policy = RetryPolicy::of(spec, key.stage)?;
+        let parts = parts::Parts::of(stage, &retry_policy);
+        let is_shared = parts.is_some() && spec.job_stages().contains(&key.stage);
         Some(Arc::new(Self {
             stage: key,
             spec: spec.clone(),
@@ -107,7 +115,8 @@ impl Pool {
             metrics: metrics.pool(spec.name.as_str(), &stage.name, stage.max_batch_size > 1),
             limits: Limits::of(stage),
             windows: windows.clone(),
-            parts: parts::Parts::of(stage, &retry_policy),
+            parts,
+            sharing: is_shared.then(Mutex::default),
             retry_policy,
             warm_up: Mutex::default(),
             measurements: spec.scales().then(Mutex::default),
@@ -184,6 +193,11 @@ impl Pool {
         self.metrics.credits.set(window.limit.into());
         let is_starting = window.replicas == 0 && !state.starting.is_empty();
         let window = if is_starting { credit::STARTING } else { window };
-        self.windows.set(self.stage, &self.spec, window);
+        let spare = if window.replicas > 0 && window.limit > 0 {
+            self.spare_credits()
+        } else {
+            0
+        };
+        self.windows.set(self.stage, &self.spec, window, spare);
     }
 }

@@ -35,7 +35,6 @@ impl Parts {
 pub(super) struct Collecting {
     /// When the next batch started to wait although a worker was idle.
     since: Option<Instant>,
-    timer_due: Option<Instant>,
     may_have_returnable: bool,
     /// `None` before the first part.
     metrics: Option<BatchMetrics>,
@@ -84,19 +83,8 @@ impl Pool {
         let decision = parts::decide_batch(dues, self.limits, has_idle_worker, now);
         let collecting = &mut state.collecting;
         collecting.since = has_idle_worker.then_some(collecting.since.unwrap_or(now));
-        if let Decision::WaitUntil(due) = decision
-            && collecting.timer_due.is_none_or(|at| due < at)
-        {
-            collecting.timer_due = Some(due);
-            let pool = Arc::downgrade(self);
-            // The task needs no owner, because it ends within `max_wait`.
-            tokio::spawn(async move {
-                tokio::time::sleep_until(due).await;
-                if let Some(pool) = pool.upgrade() {
-                    pool.state.lock().collecting.timer_due.take_if(|at| *at == due);
-                    pool.send_queue();
-                }
-            });
+        if let Decision::WaitUntil(due) = decision {
+            self.send_queue_at(due, state);
         }
         decision != Decision::Send
     }
@@ -165,7 +153,7 @@ impl State {
         }
     }
 
-    fn has_idle_worker(&self) -> bool {
+    pub(super) fn has_idle_worker(&self) -> bool {
         self.open_workers()
             .any(|worker| worker.used_places() == 0 && worker.has_free_place())
     }

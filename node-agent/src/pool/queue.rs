@@ -84,6 +84,23 @@ impl Pool {
         self.send_batches(next);
     }
 
+    /// Calls [`Self::send_queue`] at this time, or earlier.
+    pub(super) fn send_queue_at(self: &Arc<Self>, due: Instant, state: &mut State) {
+        if state.timer_due.is_some_and(|at| at <= due) {
+            return;
+        }
+        state.timer_due = Some(due);
+        let pool = Arc::downgrade(self);
+        // The task needs no owner, because it ends with the wait of one batch.
+        tokio::spawn(async move {
+            tokio::time::sleep_until(due).await;
+            if let Some(pool) = pool.upgrade() {
+                pool.state.lock().timer_due.take_if(|at| *at == due);
+                pool.send_queue();
+            }
+        });
+    }
+
     /// Sends `next` and the batches after it, until no worker has capacity, no request waits, or sending fails.
     fn send_batches(self: &Arc<Self>, mut next: Option<(BatchPlace, Vec<QueuedRequest>)>) {
         while let Some((place, requests)) = next
@@ -97,21 +114,29 @@ impl Pool {
     /// Removes the next batch from the queue, and reserves a place for it. `None` if no worker has capacity or no request
     /// waits.
     fn next_batch(self: &Arc<Self>, state: &mut State) -> Option<(BatchPlace, Vec<QueuedRequest>)> {
+        let mut limits = self.limits;
         let (worker, is_suspect) = match state.pick_worker_for_suspect(&self.retry_policy) {
             Some(worker) => (worker, true),
-            None if state.queue.front()?.part.is_some() && self.holds_parts(state) => return None,
-            None => match state.queue.front()?.request.affinity {
-                Some(_) => (state.pick_worker_for_related()?, false),
-                None => (state.pick_worker()?, false),
-            },
+            None if state.queue.is_empty() => return None,
+            None => {
+                limits.max_requests = self.share_with_jobs(state)?;
+                if state.queue.front()?.part.is_some() && self.holds_parts(state) {
+                    return None;
+                }
+                match state.queue.front()?.request.affinity {
+                    Some(_) => (state.pick_worker_for_related()?, false),
+                    None => (state.pick_worker()?, false),
+                }
+            }
         };
-        let place = BatchPlace::reserve(worker, self.clone(), is_suspect);
+        let mut place = BatchPlace::reserve(worker, self.clone(), is_suspect);
         let requests = if is_suspect {
             state.running_suspects += 1;
             self.publish_window_of(state);
             state.suspects.drain(..1).collect()
         } else {
-            let mut requests = state.take_batch(self.limits);
+            let mut requests = state.take_batch(limits);
+            place.has_jobs = self.record_shared_start(&requests);
             self.record_parts(&mut requests, state);
             requests
         };

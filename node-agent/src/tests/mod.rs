@@ -10,6 +10,7 @@ mod metrics;
 mod parts;
 mod pool;
 mod server;
+mod sharing;
 mod stream;
 mod turns;
 mod upstream;

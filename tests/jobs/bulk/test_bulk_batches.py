@@ -22,11 +22,17 @@ class Fixed(Plain):
         time.sleep(0.15)
         return super().forward(batch)
 
+class Linear(Plain):
+    def forward(self, batch):
+        time.sleep(0.04 * len(batch))
+        return super().forward(batch)
+
 if __name__ == "__main__":
     server = Server()
     for worker in (Plain, Grouped):
         server.append_worker(worker, route=f"/{worker.__name__}", max_batch_size=64, max_wait="1s", jobs=True)
-    server.append_worker(Fixed, route="/Fixed", max_batch_size=8, jobs=True)
+    for worker in (Fixed, Linear):
+        server.append_worker(worker, route=f"/{worker.__name__}", max_batch_size=8, jobs=True)
     server.run()
 """
 
@@ -38,9 +44,9 @@ def url(tmp_path_factory):
         yield service.url
 
 
-@pytest.fixture
-def cluster_url():
-    """The first of two gateways. Their node offers to fill their batches together."""
+@pytest.fixture(scope="module")
+def gateways():
+    """The URLs of a gateway that runs jobs, and of one that runs none."""
     with Cluster() as cluster:
         cluster.start_member()
         cluster.start_agent()
@@ -50,7 +56,7 @@ def cluster_url():
         (cluster.directory / "service").mkdir()
         (cluster.directory / "service/server.py").write_text(SCRIPT)
         cluster.mosectl("deploy", "service/server.py")
-        yield cluster.urls[0]
+        yield cluster.urls
 
 
 def run(url, bodies, status):
@@ -63,16 +69,29 @@ def test_even_the_first_batch_is_full(url):
     assert run(f"{url}/Plain", [{"text": "a"}] * 128, 0)[0]["result"] == ["a", 64]
 
 
-@pytest.mark.parametrize("server", ["url", "cluster_url"])
-def test_lines_fill_the_batches_of_a_busy_client_if_each_batch_takes_the_same_time(request, server):
-    url, sizes = request.getfixturevalue(server), []
+def sizes_beside_lines(url, lines):
+    """Returns the sizes of the batches of a client without pauses while the lines run."""
+    sizes = []
     with ThreadPoolExecutor() as threads:
-        bulk = threads.submit(run, f"{url}/Fixed", [{"text": "a"}] * 400, 0)
+        bulk = threads.submit(run, url, [{"text": "a"}] * lines, 0)
         while not bulk.done():
-            sizes.append(json.loads(fetch(f"{url}/Fixed", b'{"text": "b"}').body)[1])
-    assert len(bulk.result()) == 400
+            sizes.append(json.loads(fetch(url, b'{"text": "b"}').body)[1])
+    assert len(bulk.result()) == lines
+    return sizes
+
+
+@pytest.mark.parametrize("gateway", [None, 0, 1])
+def test_lines_fill_the_batches_of_a_busy_client_if_each_batch_takes_the_same_time(request, gateway):
+    url = request.getfixturevalue("url") if gateway is None else request.getfixturevalue("gateways")[gateway]
+    sizes = sizes_beside_lines(f"{url}/Fixed", 240)
     # On a busy machine, the lines miss many batches. Without filling, the client shares none.
-    assert sum(size > 1 for size in sizes) >= 3, sizes
+    assert sizes.count(8) >= 3, sizes
+
+
+def test_lines_leave_a_client_its_own_batches_if_their_time_grows_with_their_size(url):
+    sizes = sizes_beside_lines(f"{url}/Linear", 160)
+    # The client shares a batch by chance if it arrives together with lines at an idle worker.
+    assert sum(size > 1 for size in sizes) <= 6, sizes
 
 
 @pytest.mark.parametrize("route", ["Plain", "Grouped"])

@@ -10,12 +10,6 @@ use crate::policy::parts;
 use crate::target::DispatchedBatch;
 
 impl Dispatcher {
-    /// Keeps incomplete batches in the queue for a moment, because the caller has enough requests to fill them.
-    pub fn stop_parts(&self, now: Instant) {
-        let (limits, mut state) = (self.config.limits, self.state.lock());
-        state.throttle.record_batch(limits.max_requests, limits, now);
-    }
-
     /// Forms a part of the oldest requests. Returns false if they stay in the queue.
     pub(super) fn form_part(&self, state: &mut State, actions: &mut DeferredActions, now: Instant) -> bool {
         let limits = self.config.limits;

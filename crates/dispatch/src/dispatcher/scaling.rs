@@ -40,11 +40,6 @@ impl Dispatcher {
         self.state.lock().queue.count_clients(most)
     }
 
-    /// Returns the duration and the end of the last batch that was at most half full.
-    pub fn small_batch(&self) -> Option<(Duration, Instant)> {
-        self.state.lock().small_batch
-    }
-
     /// Returns this dispatcher's share of the ready replicas.
     pub fn ready_replicas(&self) -> usize {
         self.state.lock().targets.total().replicas

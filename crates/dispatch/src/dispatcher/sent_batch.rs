@@ -116,10 +116,6 @@ impl Dispatcher {
             if !batch.has_failures.load(Ordering::Relaxed) {
                 let elapsed = now.saturating_duration_since(batch.sent);
                 state.batch_time.observe(credit::time_of_one(elapsed, batch.load));
-                let is_small = !batch.is_part && 2 * batch.size <= self.config.limits.max_requests;
-                if is_small && batch.load.in_flight < batch.load.replicas {
-                    state.small_batch = Some((elapsed, now));
-                }
             }
             if batch.is_part {
                 state

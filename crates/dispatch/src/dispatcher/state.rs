@@ -24,8 +24,6 @@ pub(super) struct State {
     pub(super) throttle: Throttle,
     /// Duration of the batches, as measured here.
     pub(super) batch_time: BatchTime,
-    /// Duration and end of the last batch that was at most half full, and did not wait at its target.
-    pub(super) small_batch: Option<(Duration, Instant)>,
     /// Last time at which a replica was ready.
     pub(super) last_ready: Option<Instant>,
     /// Next time at which the timer runs.

@@ -6,4 +6,5 @@ pub mod credit;
 pub(crate) mod load;
 pub mod parts;
 pub mod retry;
+pub mod sharing;
 pub(crate) mod targets;

@@ -41,7 +41,7 @@ impl Progress {
 }
 
 impl Request {
-    pub(crate) fn is_job(&self) -> bool {
+    pub fn is_job(&self) -> bool {
         self.headers.starts_with(LINE_NAME.as_bytes())
     }
 

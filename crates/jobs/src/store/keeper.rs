@@ -8,13 +8,15 @@ use mosec_types::text::with_causes;
 use tokio::time::{Instant, sleep_until};
 use tracing::{info, warn};
 
-use super::shared::{ACTIVE, Shared};
+use super::shared::Shared;
 use super::silence::{Lease, Silence};
 use crate::error::Result;
 use crate::job::{Outcome, Retry};
 use crate::sql::{Tx, params};
 use crate::tables::{PAGE_ROWS, end, limit_bytes};
 
+/// A gateway keeps its lease for this time after a claim, because more jobs probably follow.
+const ACTIVE: Duration = Duration::from_secs(5);
 const RUNNING: &str = "status = 'running' AND runner = $1";
 
 pub(super) async fn run(shared: Arc<Shared>) {

@@ -9,20 +9,21 @@ mod silence;
 mod tests;
 mod writer;
 
+use std::collections::HashMap;
 use std::sync::Arc;
 
 use tokio::sync::{mpsc, oneshot};
 use tokio_util::task::AbortOnDropHandle;
 
 pub use self::shared::Options;
-use self::shared::{ACTIVE, Shared};
+use self::shared::Shared;
 use self::writer::{Reply, Write};
 use crate::counters::{self, Counter};
 use crate::error::{Error, Result};
 use crate::hold::{Claim, Hold};
 use crate::job::{Backlog, Job, NewJob, Outcome, Removed, Response, Retry, Status, Submitted, Webhook};
 use crate::location::Location;
-use crate::sql::{Db, Tx, first_int, in_time, millis, params};
+use crate::sql::{Db, Tx, in_time, params};
 use crate::tables::claim::{self, Demand};
 use crate::tables::end::{self, Release};
 use crate::tables::space::Space;
@@ -165,11 +166,9 @@ impl Store {
         self.shared.work.notified().await;
     }
 
-    /// Counts this gateway, and the others that have run jobs in the last seconds.
-    pub async fn runners(&self) -> Result<usize> {
-        let since = self.db().now().await? - millis(ACTIVE);
-        let sql = "SELECT count(*) FROM mosec_runners WHERE renewed > $1 AND id <> $2";
-        Ok(1 + first_int(&self.db().read(sql, params![since, self.shared.runner]).await?) as usize)
+    /// Counts for each route the other gateways that have claimed jobs of it.
+    pub async fn other_runners(&self) -> Result<HashMap<String, usize>> {
+        claim::other_runners(self.db(), self.shared.runner).await
     }
 
     /// Returns the size of the jobs and files of a key, or of all.

@@ -12,9 +12,6 @@ use crate::hold::Holds;
 use crate::location::Location;
 use crate::sql::{Db, Tx, blocking, params};
 
-/// A gateway counts as a runner for this time after it has claimed a job.
-pub(super) const ACTIVE: Duration = Duration::from_secs(5);
-
 #[derive(Debug, Clone, Copy)]
 pub struct Options {
     /// New work is refused above this size, or above half of it for one key.

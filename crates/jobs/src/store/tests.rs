@@ -148,6 +148,10 @@ async fn gateways_that_start_together_share_tables_keys_and_jobs() -> Result<()>
             (claimed.len(), claimed.iter().collect::<HashSet<_>>().len()),
             (7, 7)
         );
+        for (store, own) in stores.iter().zip(&claims) {
+            let others = 3 - usize::from(!own.is_empty());
+            assert_eq!(store.other_runners().await?, [("a".into(), others)].into());
+        }
         Ok(())
     })
     .await

@@ -9,7 +9,7 @@ use super::{PAGE_ROWS, limit_bytes};
 use crate::error::Result;
 use crate::hold::{Claim, Fence, Hold};
 use crate::job::{Message, Outcome, time_between};
-use crate::sql::{Tx, first_int, millis, params};
+use crate::sql::{Db, Tx, first_int, millis, params};
 
 /// The jobs of a gateway that has been silent for this many milliseconds do not hold back others.
 const SILENT: i64 = 5000;
@@ -82,6 +82,16 @@ pub(crate) async fn claim(tx: &mut Tx, runner: i64, demand: &Demand) -> Result<V
         hold: Hold::new(Fence { token, ..job.fence }),
     });
     Ok(claims.collect())
+}
+
+pub(crate) async fn other_runners(db: &Db, runner: i64) -> Result<HashMap<String, usize>> {
+    let sql = "SELECT route, count(DISTINCT runner) FROM mosec_jobs WHERE status = 'running' AND runner <> $1
+        AND runner IN (SELECT id FROM mosec_runners WHERE renewed > $2) GROUP BY route";
+    let rows = db.read(sql, params![runner, db.now().await? - SILENT]).await?;
+    Ok(rows
+        .iter()
+        .map(|row| (row.text(0), row.int(1) as usize))
+        .collect())
 }
 
 /// Records when workers have begun these attempts. Ignores those that have ended.

@@ -32,6 +32,10 @@ pub(super) fn of(router: &Router, route: &Route, runners: usize) -> Option<Capac
         },
         credits: first.free_credits(),
         batch,
+        largest_batch: route
+            .stages()
+            .map(|stage| stage.max_batch_size as usize)
+            .fold(batch, usize::max),
         queue,
         parallel: route
             .jobs
@@ -39,9 +43,7 @@ pub(super) fn of(router: &Router, route: &Route, runners: usize) -> Option<Capac
             .map(|most| most as usize),
         has_connections: route.has_connections,
         may_repeat: template::may_repeat(route),
-        runners: runners.max(1),
+        runners,
         waiting_clients: first.queued_clients(batch),
-        waiting: first.queued(),
-        small_batch: first.small_batch(),
     })
 }

@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
+use mosec_dispatch::sharing::SHORT;
 use mosec_jobs::{Claim, Error, Retry, Store};
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
@@ -15,7 +16,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::attempt::{self, End, RETRY_PAUSE};
 use super::capacity;
-use super::pace::{Counts, Held, Pace, Plan, SHORT};
+use super::pace::{Counts, Held, Pace, Plan};
 use crate::jobs::failure;
 use crate::jobs::queue::Queue;
 use crate::metrics::jobs::JobMetrics;
@@ -30,8 +31,6 @@ const MAX_READY_TIME: Duration = SHORT.saturating_mul(2);
 pub(super) struct Common {
     pub(super) shared: Arc<Shared>,
     pub(super) store: Store,
-    /// Number of gateways that run jobs.
-    pub(super) runners: AtomicUsize,
     /// Cancelled at the end of a drain.
     pub(super) abort: CancellationToken,
 }
@@ -40,6 +39,8 @@ pub(super) struct Lane {
     common: Arc<Common>,
     queue: Queue,
     metrics: Arc<JobMetrics>,
+    /// Number of other gateways that have claimed jobs of the queue.
+    other_runners: Arc<AtomicUsize>,
     pace: Pace,
     /// Claimed jobs that have not started, with the time of their claim.
     singles: VecDeque<(Claim, Instant)>,
@@ -57,11 +58,17 @@ pub(super) struct Lane {
 }
 
 impl Lane {
-    pub(super) fn new(common: Arc<Common>, queue: Queue, metrics: Arc<JobMetrics>) -> Self {
+    pub(super) fn new(
+        common: Arc<Common>,
+        queue: Queue,
+        metrics: Arc<JobMetrics>,
+        other_runners: Arc<AtomicUsize>,
+    ) -> Self {
         Self {
             common,
             queue,
             metrics,
+            other_runners,
             pace: Pace::default(),
             singles: VecDeque::new(),
             lines: VecDeque::new(),
@@ -132,11 +139,7 @@ impl Lane {
             .filter(|_| now >= self.paused_until)?;
         self.pace
             .record_responses(route.metrics.responses_to_clients(), now);
-        let capacity = capacity::of(router, &route, self.common.runners.load(Ordering::Relaxed))?;
-        if self.held().ready.total() >= capacity.batch {
-            // The request of a client must wait here, so that jobs can join it.
-            router.dispatchers.dispatcher(route.first_stage)?.stop_parts(now);
-        }
+        let capacity = capacity::of(router, &route, 1 + self.other_runners.load(Ordering::Relaxed))?;
         Some(self.pace.decide(&capacity, self.held(), now))
     }
 

@@ -13,7 +13,7 @@ mod send;
 use std::collections::{HashMap, HashSet};
 use std::convert::Infallible;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use hyper::StatusCode;
@@ -54,7 +54,6 @@ pub(super) async fn run(
     let common = Common {
         shared: shared.clone(),
         store: job_store.open().clone(),
-        runners: 1.into(),
         abort: abort.clone(),
     };
     let runner = Runner {
@@ -107,6 +106,7 @@ struct Runner<'a> {
 struct QueueState {
     wake: Arc<Notify>,
     metrics: Arc<JobMetrics>,
+    other_runners: Arc<AtomicUsize>,
     /// When the route last existed, or may have existed.
     last_deployed: Instant,
     _stop_lane: DropGuard,
@@ -140,9 +140,11 @@ impl Runner<'_> {
         if self.job_store.report.lock().store.replace(id).is_none() {
             tracing::info!(store = %self.job_store.location, "job store is open");
         }
-        common
-            .runners
-            .store(common.store.runners().await?, Ordering::Relaxed);
+        let others = common.store.other_runners().await?;
+        for (queue, state) in &self.queues {
+            let count = others.get(&queue.name()).copied().unwrap_or(0);
+            state.other_runners.store(count, Ordering::Relaxed);
+        }
         let backlogs = self.wake_lanes().await?;
         self.follow_routes(&backlogs);
         self.publish(&backlogs);
@@ -175,13 +177,20 @@ impl Runner<'_> {
             let shared = &self.common.shared;
             let metrics = Arc::new(shared.metrics.jobs.of(queue.pipeline.as_str(), &queue.path));
             let (wake, stop) = (Arc::new(Notify::new()), self.stop.child_token());
+            let other_runners = Arc::<AtomicUsize>::default();
             if shared.config.http.jobs.runs_jobs() {
-                let lane = Lane::new(self.common.clone(), queue.clone(), metrics.clone());
+                let lane = Lane::new(
+                    self.common.clone(),
+                    queue.clone(),
+                    metrics.clone(),
+                    other_runners.clone(),
+                );
                 self.tasks.spawn(lane.run(wake.clone(), stop.clone()));
             }
             QueueState {
                 wake,
                 metrics,
+                other_runners,
                 last_deployed: Instant::now(),
                 _stop_lane: stop.drop_guard(),
             }

@@ -5,10 +5,9 @@
 
 use std::time::Duration;
 
+use mosec_dispatch::sharing::SHORT;
 use tokio::time::Instant;
 
-/// For longer jobs, a commit between two of them costs less than 1 %.
-pub(super) const SHORT: Duration = Duration::from_secs(2);
 /// Number of short attempts in a row after which the next ones are expected to be short.
 const MIN_STREAK: usize = 16;
 /// Work that is claimed ahead, in addition to one round. Half of it outlasts several commits.
@@ -18,8 +17,8 @@ const MAX_AHEAD: u128 = 512;
 const CLIENT_MEMORY: Duration = Duration::from_secs(10);
 /// Extends this time to a number of attempts, because longer batches gain less from the round, and delay rare clients more.
 const CLIENT_MEMORY_ATTEMPTS: u32 = 2000;
-/// Number of attempts after which clients get a batch of their own again, which measures the time of small batches.
-const SMALL_BATCH_MEMORY_ATTEMPTS: u32 = 16;
+/// With longer attempts, a second round gains less than 2 %, but delays the clients of other gateways that run jobs.
+const QUICK: Duration = Duration::from_millis(50);
 
 /// The capacity of a route, in requests.
 #[derive(Debug, Clone, Copy)]
@@ -32,19 +31,17 @@ pub(super) struct Capacity {
     pub(super) credits: usize,
     /// Requests that should start together. At least 1.
     pub(super) batch: usize,
+    /// The largest batch of any stage.
+    pub(super) largest_batch: usize,
     /// Size of the queue of the first stage.
     pub(super) queue: usize,
     pub(super) parallel: Option<usize>,
     pub(super) has_connections: bool,
     /// If false, the end of this gateway would fail the jobs that it has claimed ahead.
     pub(super) may_repeat: bool,
-    /// Gateways that run jobs. At least 1.
+    /// This gateway, and the others that have jobs of the route.
     pub(super) runners: usize,
     pub(super) waiting_clients: usize,
-    /// All requests in the queue of the first stage.
-    pub(super) waiting: usize,
-    /// Duration and end of the first stage's last batch that was at most half full.
-    pub(super) small_batch: Option<(Duration, Instant)>,
 }
 
 /// Numbers of single jobs, and of lines of bulk work.
@@ -121,7 +118,9 @@ impl Pace {
             return Plan::default();
         }
         let total = capacity.slots.min(capacity.parallel.unwrap_or(usize::MAX));
-        let share = total.div_ceil(capacity.runners).next_multiple_of(capacity.batch);
+        let share = total
+            .div_ceil(capacity.runners)
+            .next_multiple_of(capacity.largest_batch);
         // A node returns the credit of a slow batch early, so `usable` may not include the running jobs.
         let is_slow = self.ahead(capacity, share, now) == 0;
         let by_credits = if is_slow {
@@ -134,6 +133,7 @@ impl Pace {
         let has_second_round = ahead > 0
             && !capacity.has_connections
             && share * capacity.runners < 2 * total
+            && (capacity.runners == 1 || self.mean < QUICK)
             && !is_within(
                 self.last_client,
                 CLIENT_MEMORY.max(self.mean * CLIENT_MEMORY_ATTEMPTS),
@@ -145,19 +145,19 @@ impl Pace {
             } else {
                 0
             };
-        let line_limit = match capacity.has_connections {
-            true => limit.min((capacity.slots - capacity.slots / 4).div_ceil(capacity.runners)),
-            false => limit,
-        };
-        let fill = match ahead > 0 && held.running.total() <= share {
-            true => self.room_beside_clients(capacity, now),
-            false => 0,
-        };
         let free = match held.running.total() {
             0 => limit,
-            running => (limit.saturating_sub(running) / capacity.batch * capacity.batch).max(fill),
+            // A client displaces some jobs from their batch. They wait at the node for the next one.
+            running if ahead > 0 && running < limit && capacity.queue >= 2 * capacity.batch => {
+                (limit - running).next_multiple_of(capacity.batch)
+            }
+            running => limit.saturating_sub(running) / capacity.batch * capacity.batch,
         };
-        let free_for_lines = line_limit.saturating_sub(held.running.lines).max(fill);
+        let line_limit = match capacity.has_connections {
+            true => limit.min((capacity.slots - capacity.slots / 4).div_ceil(capacity.runners)),
+            false => limit.max(held.running.total() + free),
+        };
+        let free_for_lines = line_limit.saturating_sub(held.running.lines);
         let singles = held.ready.singles.min(free);
         let missing = (free + ahead).saturating_sub(held.ready.total());
         // A slow store must not let results pile up. They also count for `max_claimed`, and would cut the next batch.
@@ -180,23 +180,6 @@ impl Pace {
             claim,
             claim_lines: claim.min((free_for_lines + ahead).saturating_sub(held.ready.lines)),
             max_claimed: (ahead == 0).then_some(total),
-        }
-    }
-
-    /// Returns the number of jobs that should join the batch of the waiting clients.
-    ///
-    /// On a GPU, a small batch takes almost as long as a full one, so jobs get its room for free. On a CPU, they would
-    /// delay the clients. An attempt includes the wait for one other batch, which makes it twice as long on a GPU.
-    fn room_beside_clients(&self, capacity: &Capacity, now: Instant) -> usize {
-        let is_cheap = capacity.small_batch.is_some_and(|(time, end)| {
-            3 * time >= self.mean && now < end + self.mean * SMALL_BATCH_MEMORY_ATTEMPTS
-        });
-        match is_cheap && capacity.waiting_clients > 0 {
-            true => capacity
-                .batch
-                .min(capacity.queue / 2)
-                .saturating_sub(capacity.waiting),
-            false => 0,
         }
     }
 
@@ -232,14 +215,13 @@ mod tests {
             usable: usize::MAX,
             credits: 0,
             batch,
+            largest_batch: batch,
             queue: 1024,
             parallel: None,
             has_connections: false,
             may_repeat: true,
             runners: 1,
             waiting_clients: 0,
-            waiting: 0,
-            small_batch: None,
         }
     }
 
@@ -272,7 +254,7 @@ mod tests {
         let now = Instant::now();
         let claims = |millis, at| {
             after_jobs_of(millis, now)
-                .decide(&capacity(1, 8), lines(0, 1), at)
+                .decide(&capacity(1, 8), lines(0, 8), at)
                 .claim
         };
         assert_eq!(
@@ -286,31 +268,28 @@ mod tests {
         let now = Instant::now();
         let mut pace = after_jobs_of(100, now);
         let starts = |pace: &Pace| {
-            [0, 1, 32, 33].map(|running| pace.decide(&capacity(1, 32), lines(99, running), now).start.lines)
+            [0, 1, 32, 33, 64]
+                .map(|running| pace.decide(&capacity(1, 32), lines(99, running), now).start.lines)
         };
-        assert_eq!(starts(&pace), [64, 32, 32, 0]);
+        assert_eq!(starts(&pace), [64, 64, 32, 32, 0]);
         pace.record_responses(1, now);
-        assert_eq!(starts(&pace), [32, 0, 0, 0]);
+        assert_eq!(starts(&pace), [32, 32, 0, 0, 0]);
     }
 
     #[test]
-    fn jobs_fill_the_batch_of_a_client_only_if_a_small_batch_is_not_much_quicker() {
+    fn gateways_divide_a_route_in_whole_batches_of_its_later_stages() {
         let now = Instant::now();
-        let mut pace = after_jobs_of(200, now);
-        pace.record_responses(1, now);
-        let starts = |millis, age, waiting, running| {
-            let capacity = Capacity {
-                waiting_clients: 1,
-                waiting,
-                small_batch: Some((Duration::from_millis(millis), now - Duration::from_secs(age))),
-                ..capacity(1, 8)
-            };
-            pace.decide(&capacity, lines(99, running), now).start.lines
+        let capacity = Capacity {
+            batch: 1,
+            runners: 2,
+            ..capacity(1, 8)
         };
-        assert_eq!([starts(100, 0, 1, 8), starts(100, 3, 3, 8)], [7, 5]);
         assert_eq!(
-            [starts(20, 0, 1, 8), starts(100, 4, 1, 8), starts(100, 0, 1, 15)],
-            [0; 3]
+            after_jobs_of(100, now)
+                .decide(&capacity, lines(99, 0), now)
+                .start
+                .lines,
+            8
         );
     }
 
@@ -356,8 +335,6 @@ mod tests {
                 may_repeat: below(4) > 0,
                 runners: 1 + below(3),
                 waiting_clients: below(3),
-                waiting: 2,
-                small_batch: Some((Duration::from_millis(below(1000) as u64), now)),
                 ..capacity(1 + below(5), 1 + below(5))
             };
             let [ready, running] = [(); 2].map(|()| Counts {
@@ -374,7 +351,12 @@ mod tests {
                 },
                 now,
             );
-            let (start, limit) = (plan.start, capacity.parallel.unwrap_or(2 * capacity.slots));
+            let (start, limit) = (
+                plan.start,
+                capacity
+                    .parallel
+                    .unwrap_or(2 * capacity.slots + capacity.batch - 1),
+            );
             assert!(
                 start.singles <= ready.singles && start.lines <= ready.lines,
                 "seed {seed}"

@@ -180,6 +180,8 @@ pub(crate) struct BatchPlace {
     pub(crate) pool: Arc<Pool>,
     /// Empty until the batch is in the ring.
     pub(crate) owners: Vec<Arc<dyn BatchOwner>>,
+    /// Only set if jobs share the batches of the stage with clients.
+    pub(crate) has_jobs: bool,
     is_suspect: AtomicBool,
     /// Whether another batch may use the place until this one is finished.
     is_aside: AtomicBool,
@@ -195,6 +197,7 @@ impl BatchPlace {
             worker,
             pool,
             owners: Vec::new(),
+            has_jobs: false,
             is_suspect: AtomicBool::new(is_suspect),
             is_aside: AtomicBool::new(false),
             extra_credits: Mutex::default(),

@@ -83,7 +83,7 @@ impl Worker {
             .running
             .map_or(round_trip, |running| running.runs_for(now_micros()));
         state.response_count += results.len() as u64;
-        let (mut finished, mut has_new_depth) = (None, false);
+        let (mut finished, mut has_new_window) = (None, false);
         if response.done {
             let is_list = place.is_aside();
             place.take_back();
@@ -96,14 +96,15 @@ impl Worker {
                 // A list without results has moved to another worker.
                 if !is_list {
                     pool.record_batch(batch.kept(), turns.share);
+                    has_new_window = pool.record_shared_end(place.has_jobs, turns.share);
                 } else if let Some((last, _)) = results.last() {
                     pool.record_list(batch.kept(), turns.share, last.request.is_live(Instant::now()));
                 }
             }
-            has_new_depth = self.record_end(&mut state, pool, &results, turns.share);
+            has_new_window |= self.record_end(&mut state, pool, &results, turns.share);
         }
         drop(state);
-        if has_new_depth {
+        if has_new_window {
             pool.publish_window();
         }
         for (queued, _) in given_back {
