@@ -3,6 +3,7 @@
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
+use futures_util::future::BoxFuture;
 use tokio::task::spawn_blocking;
 
 use super::batches::{Batch, Ending};
@@ -43,7 +44,12 @@ impl Pump {
     }
 
     /// Takes a step for each batch that is due, and returns the pause before the next call. Cancel-safe.
-    pub async fn turn(&mut self) -> Result<Duration> {
+    #[inline(never)] // compiles the future once, with the options of this crate (ADR 30)
+    pub fn turn(&mut self) -> BoxFuture<'_, Result<Duration>> {
+        Box::pin(self.step_all())
+    }
+
+    async fn step_all(&mut self) -> Result<Duration> {
         let sql = "SELECT id, owner, stopped FROM mosec_batches WHERE kept_until IS NULL ORDER BY created";
         let rows = self.store.db().read(sql, params![]).await?;
         let mut previous = std::mem::take(&mut self.paces);

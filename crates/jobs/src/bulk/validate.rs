@@ -3,6 +3,7 @@
 use std::io::{self, Read};
 
 use bytes::{Buf as _, Bytes};
+use futures_util::future::BoxFuture;
 use tokio::sync::mpsc;
 
 use super::batches::{self, Batch, Ending};
@@ -50,7 +51,12 @@ impl Store {
     }
 
     /// Checks the file of a batch, which then starts or fails. Cancel-safe.
-    pub async fn validate_batch(&self, batch: &Batch) -> Result<()> {
+    #[inline(never)] // compiles the future once, with the options of this crate (ADR 30)
+    pub fn validate_batch<'a>(&'a self, batch: &'a Batch) -> BoxFuture<'a, Result<()>> {
+        Box::pin(self.validate(batch))
+    }
+
+    async fn validate(&self, batch: &Batch) -> Result<()> {
         let sql = format!("SELECT routes FROM mosec_batches WHERE id = $1 AND {IS_VALIDATING}");
         let Some(row) = self.db().read(&sql, params![&batch.id]).await?.pop() else {
             return Ok(());

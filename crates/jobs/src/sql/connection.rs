@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use tokio::task::spawn_blocking;
 
 use super::file::FirstFile;
@@ -59,10 +60,13 @@ impl Connection {
     }
 
     /// Runs a command that transfers about `bytes`.
-    pub(super) async fn run(&mut self, command: Command, bytes: u64) -> Result<Vec<Row>> {
-        let rows;
-        (*self, rows) = in_time(bytes, Box::pin(std::mem::take(self).run_owned(command))).await?;
-        Ok(rows)
+    #[inline(never)] // compiles the future once, with the options of this crate (ADR 30)
+    pub(super) fn run(&mut self, command: Command, bytes: u64) -> BoxFuture<'_, Result<Vec<Row>>> {
+        Box::pin(async move {
+            let rows;
+            (*self, rows) = in_time(bytes, std::mem::take(self).run_owned(command)).await?;
+            Ok(rows)
+        })
     }
 
     async fn run_owned(self, command: Command) -> Result<(Self, Vec<Row>)> {

@@ -13,6 +13,7 @@ mod value;
 use std::path::Path;
 use std::sync::Arc;
 
+use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
@@ -71,36 +72,45 @@ impl Db {
     }
 
     /// Same as `read`, with time for a result of `bytes`.
-    pub(crate) async fn read_large(&self, sql: &str, params: Vec<Value>, bytes: u64) -> Result<Vec<Row>> {
-        #[cfg(test)]
-        audit::record(sql, &params);
-        let read = async {
-            let _permit = self.readers.acquire().await.map_err(Error::unavailable)?;
-            let mut connection = self.idle_readers.lock().pop().unwrap_or_default();
-            let rows = self
-                .start(
-                    &mut connection,
-                    || Command::Read(sql.into(), params.clone()),
-                    bytes,
-                )
-                .await?;
-            self.idle_readers.lock().push(connection);
-            Ok(rows)
-        };
-        // After a network failure, each of the other connections would also cost a request its time limit.
-        in_time(bytes, Box::pin(read))
-            .await
-            .inspect_err(|_| self.idle_readers.lock().clear())
+    #[inline(never)] // compiles the future once, with the options of this crate (ADR 30)
+    pub(crate) fn read_large<'a>(
+        &'a self,
+        sql: &'a str,
+        params: Vec<Value>,
+        bytes: u64,
+    ) -> BoxFuture<'a, Result<Vec<Row>>> {
+        Box::pin(async move {
+            #[cfg(test)]
+            audit::record(sql, &params);
+            let read = async {
+                let _permit = self.readers.acquire().await.map_err(Error::unavailable)?;
+                let mut connection = self.idle_readers.lock().pop().unwrap_or_default();
+                let rows = self
+                    .start(
+                        &mut connection,
+                        || Command::Read(sql.into(), params.clone()),
+                        bytes,
+                    )
+                    .await?;
+                self.idle_readers.lock().push(connection);
+                Ok(rows)
+            };
+            // After a network failure, each of the other connections would also cost a request its time limit.
+            in_time(bytes, read)
+                .await
+                .inspect_err(|_| self.idle_readers.lock().clear())
+        })
     }
 
     /// Waits until no other transaction of any gateway writes, and starts one.
-    pub(crate) async fn write(&self) -> Result<Tx> {
+    #[inline(never)] // compiles the future once, with the options of this crate (ADR 30)
+    pub(crate) fn write(&self) -> BoxFuture<'_, Result<Tx>> {
         let begin = async {
             let mut connection = Arc::clone(&self.writer).lock_owned().await;
             let now = first_int(&self.start(&mut connection, || Command::Begin, 0).await?);
             Ok(Tx::new(connection, now))
         };
-        in_time(0, Box::pin(begin)).await
+        Box::pin(in_time(0, begin))
     }
 
     /// Runs a command that changes nothing. Connects first if the connection is closed, or turns out to be.

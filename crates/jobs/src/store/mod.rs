@@ -12,6 +12,7 @@ mod writer;
 use std::collections::HashMap;
 use std::sync::Arc;
 
+use futures_util::future::BoxFuture;
 use tokio::sync::{mpsc, oneshot};
 use tokio_util::task::AbortOnDropHandle;
 
@@ -200,9 +201,17 @@ impl Store {
     }
 
     /// Fails unless the owner may add `bytes`.
-    pub(crate) async fn check_quota(&self, tx: &mut Tx, owner: &str, bytes: u64) -> Result<()> {
-        let mut space = Space::measure(self.db(), tx, self.shared.options.max_bytes, bytes).await?;
-        space.refusal(tx, owner, bytes).await?.map_or(Ok(()), Err)
+    #[inline(never)] // compiles the future once, with the options of this crate (ADR 30)
+    pub(crate) fn check_quota<'a>(
+        &'a self,
+        tx: &'a mut Tx,
+        owner: &'a str,
+        bytes: u64,
+    ) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            let mut space = Space::measure(self.db(), tx, self.shared.options.max_bytes, bytes).await?;
+            space.refusal(tx, owner, bytes).await?.map_or(Ok(()), Err)
+        })
     }
 
     async fn write<T>(&self, write: impl FnOnce(Reply<T>) -> Write) -> Result<T> {
