@@ -66,8 +66,8 @@ struct StageWindow {
     /// Whether each credit is for a connection instead of a batch.
     has_connections: bool,
     has_jobs: bool,
-    /// Credits that each upstream gets beyond its share.
-    spare: u32,
+    /// As in [`Sharing::is_mixed`](mosec_dispatch::sharing::Sharing::is_mixed).
+    is_mixed: bool,
 }
 
 /// The windows that one upstream gets. Dropping this removes the upstream from those that share the windows.
@@ -88,10 +88,10 @@ pub(crate) struct ExtraCredit {
 }
 
 impl Windows {
-    pub(crate) fn set(&self, key: StageKey, spec: &PipelineSpec, window: Window, spare: u32) {
+    pub(crate) fn set(&self, key: StageKey, spec: &PipelineSpec, window: Window, is_mixed: bool) {
         let stage = StageWindow {
             window,
-            spare,
+            is_mixed,
             is_for_gateways: Upstream::Gateway.sends_to(spec, key.stage),
             is_for_agents: Upstream::Agent.sends_to(spec, key.stage),
             has_connections: spec
@@ -171,12 +171,10 @@ impl State {
         let upstreams = self.upstream_count(stage);
         if stage.has_connections {
             credit::share_of_connections(stage.window, upstreams)
+        } else if stage.is_mixed {
+            credit::share_of_mixed(stage.window, upstreams, upstream == Upstream::Gateway)
         } else if stage.has_jobs {
-            let share = credit::share_with_jobs(stage.window, upstreams);
-            Window {
-                limit: share.limit + stage.spare,
-                ..share
-            }
+            credit::share_with_jobs(stage.window, upstreams)
         } else {
             credit::share(stage.window, upstreams)
         }
@@ -272,7 +270,7 @@ mod tests {
     fn set(windows: &Windows, stage: u16, positions: &[usize], limit: u32) {
         let route = |&position: &usize| [vec![9; position], vec![stage]].concat();
         let spec = spec_with_routes(&positions.iter().map(route).collect::<Vec<_>>());
-        windows.set(key(1, stage), &spec, window(limit), 0);
+        windows.set(key(1, stage), &spec, window(limit), false);
     }
 
     /// Returns a window with two credits for each replica.
@@ -302,7 +300,7 @@ mod tests {
             limit: 8,
             offer: None,
         };
-        windows.set(key(1, 0), &spec, window(8), 0);
+        windows.set(key(1, 0), &spec, window(8), false);
         let [mut gateway, _other] = [Upstream::Gateway; 2].map(|upstream| windows.subscribe(upstream));
         assert_eq!(changes(&mut gateway), [(0, Some(window(4)))]);
     }

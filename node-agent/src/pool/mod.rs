@@ -193,11 +193,6 @@ impl Pool {
         self.metrics.credits.set(window.limit.into());
         let is_starting = window.replicas == 0 && !state.starting.is_empty();
         let window = if is_starting { credit::STARTING } else { window };
-        let spare = if window.replicas > 0 && window.limit > 0 {
-            self.spare_credits()
-        } else {
-            0
-        };
-        self.windows.set(self.stage, &self.spec, window, spare);
+        self.windows.set(self.stage, &self.spec, window, self.is_mixed());
     }
 }

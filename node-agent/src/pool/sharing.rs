@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use mosec_dispatch::sharing::{Next, SPARE_CREDITS, Waiting};
+use mosec_dispatch::sharing::{Next, Waiting};
 use tokio::time::Instant;
 
 use super::worker::batch::QueuedRequest;
@@ -42,7 +42,7 @@ impl Pool {
         })
     }
 
-    /// Returns whether [`Self::spare_credits`] has changed.
+    /// Returns whether [`Self::is_mixed`] has changed.
     pub(super) fn record_shared_end(&self, has_jobs: bool, time: Duration) -> bool {
         self.sharing.as_ref().is_some_and(|sharing| {
             let mut sharing = sharing.lock();
@@ -52,12 +52,10 @@ impl Pool {
         })
     }
 
-    /// Returns the credits that each upstream gets beyond its share.
-    pub(super) fn spare_credits(&self) -> u32 {
-        let is_mixed = self
-            .sharing
+    /// Returns whether both clients and short jobs have used the stage recently.
+    pub(super) fn is_mixed(&self) -> bool {
+        self.sharing
             .as_ref()
-            .is_some_and(|sharing| sharing.lock().is_mixed());
-        SPARE_CREDITS * u32::from(is_mixed)
+            .is_some_and(|sharing| sharing.lock().is_mixed())
     }
 }

@@ -104,6 +104,23 @@ pub fn share_with_jobs(window: Window, upstreams: usize) -> Window {
     }
 }
 
+/// Like [`share_with_jobs`], but while both clients and short jobs use the stage.
+///
+/// An upstream gets a credit for its clients, and one for the jobs that they have displaced. Credits then no longer balance
+/// the nodes, so the replicas are not divided and rounded. For gateways they count twice, so that clients do not wait there
+/// for jobs that they could overtake here. An agent would fill its own node first.
+pub fn share_of_mixed(window: Window, upstreams: usize, is_gateway: bool) -> Window {
+    let share = share_with_jobs(window, upstreams);
+    if window.replicas == 0 || window.limit == 0 {
+        return share;
+    }
+    Window {
+        replicas: window.replicas * if is_gateway { 2 } else { 1 },
+        limit: share.limit + 2,
+        ..share
+    }
+}
+
 /// The load of one target, or of all targets together.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Load {
@@ -145,6 +162,20 @@ impl BatchTime {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn shares_of_a_mixed_stage_keep_the_proportions_of_its_nodes() {
+        let window = |replicas, limit| Window {
+            replicas,
+            limit,
+            offer: None,
+        };
+        let shares = [window(1, 1), window(2, 2), window(1, 0), STARTING];
+        assert_eq!(
+            shares.map(|node| share_of_mixed(node, 2, true)),
+            [window(2, 4), window(4, 4), share(window(1, 0), 2), STARTING]
+        );
+    }
 
     #[test]
     fn shorter_batches_are_prefetched_in_larger_numbers() {

@@ -7,9 +7,6 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// Credits that each upstream gets in addition while a stage [is mixed](Sharing::is_mixed): one for its clients, and one
-/// for the jobs that they have displaced, which keep the credit of their batch.
-pub const SPARE_CREDITS: u32 = 2;
 /// Number of batches with jobs after which clients get a batch of their own again, which measures its time.
 const MEASURE_AFTER: u32 = 32;
 /// Number of batches of one kind after which the other kind is forgotten.
