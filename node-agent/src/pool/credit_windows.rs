@@ -172,7 +172,8 @@ impl State {
         if stage.has_connections {
             credit::share_of_connections(stage.window, upstreams)
         } else if stage.is_mixed {
-            credit::share_of_mixed(stage.window, upstreams, upstream == Upstream::Gateway)
+            let is_first = stage.is_for_gateways && upstream != Upstream::Agent;
+            credit::share_of_mixed(stage.window, upstreams, is_first)
         } else if stage.has_jobs {
             credit::share_with_jobs(stage.window, upstreams)
         } else {

@@ -106,18 +106,17 @@ pub fn share_with_jobs(window: Window, upstreams: usize) -> Window {
 
 /// Like [`share_with_jobs`], but while both clients and short jobs use the stage.
 ///
-/// An upstream gets a credit for its clients, and one for the jobs that they have displaced. Credits then no longer balance
-/// the nodes, so the replicas are not divided and rounded. For gateways they count twice, so that clients do not wait there
-/// for jobs that they could overtake here. An agent would fill its own node first.
-pub fn share_of_mixed(window: Window, upstreams: usize, is_gateway: bool) -> Window {
-    let share = share_with_jobs(window, upstreams);
-    if window.replicas == 0 || window.limit == 0 {
-        return share;
+/// The replicas are not divided, because rounding would hide the proportions of the nodes. At a first stage, an upstream
+/// gets a credit for its clients, and one for the jobs that they have displaced. Each replica also counts twice, so that
+/// clients do not wait upstream for jobs that they could overtake here. An agent would send all such batches to its own node.
+pub fn share_of_mixed(window: Window, upstreams: usize, is_first_stage: bool) -> Window {
+    if !is_first_stage || window.replicas == 0 || window.limit == 0 {
+        return window;
     }
     Window {
-        replicas: window.replicas * if is_gateway { 2 } else { 1 },
-        limit: share.limit + 2,
-        ..share
+        replicas: 2 * window.replicas,
+        limit: share_with_jobs(window, upstreams).limit + 2,
+        ..window
     }
 }
 
@@ -173,8 +172,9 @@ mod tests {
         let shares = [window(1, 1), window(2, 2), window(1, 0), STARTING];
         assert_eq!(
             shares.map(|node| share_of_mixed(node, 2, true)),
-            [window(2, 4), window(4, 4), share(window(1, 0), 2), STARTING]
+            [window(2, 4), window(4, 4), window(1, 0), STARTING]
         );
+        assert_eq!(shares.map(|node| share_of_mixed(node, 2, false)), shares);
     }
 
     #[test]

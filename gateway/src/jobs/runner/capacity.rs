@@ -32,10 +32,11 @@ pub(super) fn of(router: &Router, route: &Route, runners: usize) -> Option<Capac
         },
         credits: first.free_credits(),
         batch,
-        largest_batch: route
+        later_batch: route
             .stages()
+            .skip(1)
             .map(|stage| stage.max_batch_size as usize)
-            .fold(batch, usize::max),
+            .fold(1, usize::max),
         queue,
         parallel: route
             .jobs

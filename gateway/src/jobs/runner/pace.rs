@@ -31,8 +31,8 @@ pub(super) struct Capacity {
     pub(super) credits: usize,
     /// Requests that should start together. At least 1.
     pub(super) batch: usize,
-    /// The largest batch of any stage.
-    pub(super) largest_batch: usize,
+    /// The largest batch of the later stages. At least 1.
+    pub(super) later_batch: usize,
     /// Size of the queue of the first stage.
     pub(super) queue: usize,
     pub(super) parallel: Option<usize>,
@@ -120,7 +120,7 @@ impl Pace {
         let total = capacity.slots.min(capacity.parallel.unwrap_or(usize::MAX));
         let share = total
             .div_ceil(capacity.runners)
-            .next_multiple_of(capacity.largest_batch);
+            .next_multiple_of(capacity.batch.max(capacity.later_batch));
         // A node returns the credit of a slow batch early, so `usable` may not include the running jobs.
         let is_slow = self.ahead(capacity, share, now) == 0;
         let by_credits = if is_slow {
@@ -139,12 +139,15 @@ impl Pace {
                 CLIENT_MEMORY.max(self.mean * CLIENT_MEMORY_ATTEMPTS),
                 now,
             );
-        let limit = share
-            + if has_second_round {
-                share.min(capacity.queue / 2)
-            } else {
-                0
-            };
+        // Without a batch that waits in front of a later stage, its clients would get batches of their own.
+        let feeds_later_stage =
+            ahead > 0 && capacity.later_batch > 1 && share * capacity.runners < total + capacity.later_batch;
+        let waiting = match (has_second_round, feeds_later_stage) {
+            (true, _) => share,
+            (false, true) => share.min(capacity.later_batch),
+            (false, false) => 0,
+        };
+        let limit = share + waiting.min(capacity.queue / 2);
         let free = match held.running.total() {
             0 => limit,
             // A client displaces some jobs from their batch. They wait at the node for the next one.
@@ -215,7 +218,7 @@ mod tests {
             usable: usize::MAX,
             credits: 0,
             batch,
-            largest_batch: batch,
+            later_batch: 1,
             queue: 1024,
             parallel: None,
             has_connections: false,
@@ -277,20 +280,20 @@ mod tests {
     }
 
     #[test]
-    fn gateways_divide_a_route_in_whole_batches_of_its_later_stages() {
+    fn one_whole_batch_waits_in_front_of_a_later_stage_with_clients() {
         let now = Instant::now();
-        let capacity = Capacity {
-            batch: 1,
-            runners: 2,
-            ..capacity(1, 8)
+        let mut pace = after_jobs_of(100, now);
+        pace.record_responses(1, now);
+        let starts = |(replicas, runners)| {
+            let capacity = Capacity {
+                batch: 1,
+                later_batch: 8,
+                runners,
+                ..capacity(replicas, 8)
+            };
+            pace.decide(&capacity, lines(99, 0), now).start.lines
         };
-        assert_eq!(
-            after_jobs_of(100, now)
-                .decide(&capacity, lines(99, 0), now)
-                .start
-                .lines,
-            8
-        );
+        assert_eq!([(1, 1), (3, 1), (1, 2), (3, 2)].map(starts), [16, 32, 8, 16]);
     }
 
     #[test]
@@ -333,6 +336,7 @@ mod tests {
                 parallel: (below(3) == 0).then(|| 1 + below(9)),
                 has_connections: below(2) == 0,
                 may_repeat: below(4) > 0,
+                later_batch: 1 + below(9),
                 runners: 1 + below(3),
                 waiting_clients: below(3),
                 ..capacity(1 + below(5), 1 + below(5))
