@@ -21,7 +21,8 @@ class First(Worker):
 
     def forward(self, data):
         get_logger().info("a line of the service")
-        print("printed by", self.worker_id)
+        # With PYTHONUNBUFFERED, each argument is a write of its own, and the log of another process can come between.
+        print(f"printed by {self.worker_id}\\n", end="")
         if data["word"] == "bad":
             raise ValidationError("not this word")
         return data["word"]
