@@ -1,13 +1,16 @@
 //! Decides how many lines of a batch are queued, and when the batch is visited again. Pure.
 //!
 //! The queue has the lines of about one second, and enough to fill all slots of the route twice. So fast routes never run
-//! dry, models get full batches, and the batches of a slow route take turns.
+//! dry, models get full batches, and the batches of a slow route take turns. It is refilled when half of it is gone,
+//! because many small transactions take CPU time from a model on the same host.
 
 use std::time::{Duration, Instant};
 
 pub(super) const MAX_QUEUED: u64 = 4000;
 /// Minimum for a batch that alternates between routes. Models that share a GPU would otherwise switch after a few lines.
 const MIXED_QUEUED: u64 = 1000;
+/// This many lines are worth their transactions, however long the queue is.
+const LARGE_STEP: u64 = 100;
 const MIN_PAUSE: Duration = Duration::from_millis(50);
 pub(super) const MAX_PAUSE: Duration = Duration::from_millis(250);
 /// Raises the maximum pause if many batches are open, so that those that wait get about 50 visits each second in all.
@@ -44,6 +47,12 @@ impl Pace {
         (1 + 2 * slots + self.recent as u64)
             .clamp(if self.is_mixed { MIXED_QUEUED } else { 0 }, MAX_QUEUED)
             .saturating_sub(queued)
+    }
+
+    /// Returns whether a later visit can add the `wanted` lines and collect the results, together with more of them.
+    pub(super) fn can_postpone(&self, wanted: u64, queued: u64) -> bool {
+        // All queued lines of a mixed batch may be for a route that waits.
+        wanted < queued.min(LARGE_STEP) && !self.is_mixed && !self.pause.is_zero()
     }
 
     /// `open`: the number of batches that share the visits with this one.
@@ -99,6 +108,40 @@ mod tests {
             }
             assert!((open..=51 * 200).contains(&late_visits), "{open}: {late_visits}");
         }
+    }
+
+    #[test]
+    fn a_steady_route_needs_few_refills_and_never_runs_dry() {
+        for (rate, max_refills) in [(1, 4), (100, 120), (400, 240), (3000, 1200), (12_000, 1200)] {
+            let start = Instant::now();
+            let (mut pace, mut fed, mut finished, mut refills) = (Pace::new(start), 0, 0, 0);
+            for millis in 0..70_000 {
+                let (now, is_steady) = (start + Duration::from_millis(millis), millis >= 10_000);
+                finished = fed.min(finished + rate * (millis + 1) / 1000 - rate * millis / 1000);
+                let queued = fed - finished;
+                assert!(!is_steady || queued >= 16, "{rate}/s at {millis} ms");
+                if pace.due > now {
+                    continue;
+                }
+                let wanted = pace.wanted(finished, 16, queued, now);
+                if pace.can_postpone(wanted, queued) {
+                    pace.visited(Progress::None, 1, now);
+                } else {
+                    (fed, refills) = (fed + wanted, refills + u32::from(is_steady));
+                    pace.visited(Progress::CaughtUp, 1, now);
+                }
+            }
+            assert!(refills <= max_refills, "{rate}/s: {refills}");
+        }
+    }
+
+    #[test]
+    fn mixed_batches_and_unfinished_steps_are_not_postponed() {
+        let now = Instant::now();
+        let mut paces = [(); 3].map(|()| Pace::new(now));
+        paces[1].is_mixed = true;
+        paces[2].visited(Progress::HasMore, 1, now);
+        assert_eq!(paces.map(|pace| pace.can_postpone(1, 50)), [true, false, false]);
     }
 
     #[test]

@@ -83,7 +83,8 @@ impl Pump {
             None if now >= batch.expires => drop(self.store.stop_batch(id, owner, &Ending::Expired).await?),
             None if batch.started.is_none() => return Ok(Progress::CaughtUp),
             _ if batch.unfed() == 0 && batch.written == batch.fed => self.store.finish_batch(batch).await?,
-            None => return Ok(self.feed(batch, pace).await?.max(self.collect(batch).await?)),
+            None if batch.unfed() == 0 => return self.collect(batch).await,
+            None => return self.refill(batch, pace).await,
             Some(_) if batch.written == batch.fed => self.skip(batch).await?,
             Some(_) => {
                 let mut tx = self.store.db().write().await?;
@@ -95,17 +96,24 @@ impl Pump {
         Ok(Progress::HasMore)
     }
 
-    /// Turns the next parts into jobs, if the queue of the batch is short.
-    async fn feed(&self, batch: &Batch, pace: &mut Pace) -> Result<Progress> {
+    /// Adds lines and collects results, if the queue of the batch is short.
+    async fn refill(&self, batch: &Batch, pace: &mut Pace) -> Result<Progress> {
         // The range leaves out the results that wait behind a slow line.
         let sql = "SELECT count(CASE WHEN status = 'queued' THEN 1 END) FROM mosec_jobs WHERE batch = $1 AND line >= $2";
         let from = batch.fed.saturating_sub(2 * MAX_QUEUED).max(batch.written);
         let queued = self.store.db().read(sql, params![&batch.id, from]).await?[0].count(0);
         let finished = batch.succeeded + batch.failed;
         let slots = (self.slots)(&batch.request.endpoint) as u64;
-        let wanted = pace
-            .wanted(finished, slots, queued, Instant::now())
-            .min(batch.unfed());
+        let wanted = pace.wanted(finished, slots, queued, Instant::now());
+        if pace.can_postpone(wanted, queued) {
+            return Ok(Progress::None);
+        }
+        let fed = self.feed(batch, pace, wanted.min(batch.unfed())).await?;
+        Ok(fed.max(self.collect(batch).await?))
+    }
+
+    /// Turns the next parts into jobs.
+    async fn feed(&self, batch: &Batch, pace: &mut Pace, wanted: u64) -> Result<Progress> {
         if wanted == 0 {
             return Ok(Progress::None);
         }
@@ -162,7 +170,8 @@ impl Pump {
         }
         lines::delete(&mut tx, &batch.id, batch.written + count - 1).await?;
         tx.commit().await?;
-        Ok(if is_large {
+        let is_last = batch.unfed() == 0 && batch.written + count == batch.fed;
+        Ok(if is_large || is_last {
             Progress::HasMore
         } else {
             Progress::CaughtUp
