@@ -119,7 +119,7 @@ impl Pool {
             Some(worker) => (worker, true),
             None if state.queue.is_empty() => return None,
             None => {
-                limits.max_requests = self.share_with_jobs(state)?;
+                limits.max_requests = self.order_clients_and_jobs(state)?;
                 if state.queue.front()?.part.is_some() && self.holds_parts(state) {
                     return None;
                 }

@@ -11,7 +11,7 @@ use super::{Pool, State};
 
 impl Pool {
     /// Moves the requests of the next batch to the front, and returns their maximum number. `None` if they wait.
-    pub(super) fn share_with_jobs(self: &Arc<Self>, state: &mut State) -> Option<usize> {
+    pub(super) fn order_clients_and_jobs(self: &Arc<Self>, state: &mut State) -> Option<usize> {
         let batch_size = self.limits.max_requests;
         let sharing = self.sharing.as_ref().map(|sharing| sharing.lock());
         let Some(sharing) = sharing.filter(|sharing| sharing.follows_jobs()) else {
@@ -24,7 +24,9 @@ impl Pool {
         let waiting = Waiting { clients, jobs };
         match sharing.decide(waiting, batch_size, state.has_idle_worker(), Instant::now()) {
             Next::Take(most) => {
-                state.queue.make_contiguous().sort_by_key(is_job);
+                if clients > 0 {
+                    state.queue.make_contiguous().sort_by_key(is_job);
+                }
                 return Some(most);
             }
             Next::WaitUntil(due) => self.send_queue_at(due, state),

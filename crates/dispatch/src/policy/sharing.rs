@@ -38,6 +38,8 @@ pub enum Next {
 #[derive(Debug, Clone, Copy)]
 struct Last {
     time: Duration,
+    /// The time of the batch before it, or its own if there was none.
+    previous_time: Duration,
     end: Instant,
     /// Number of batches that have ended since.
     age: u32,
@@ -73,6 +75,7 @@ impl Sharing {
         };
         *same = Some(Last {
             time,
+            previous_time: same.map_or(time, |last| last.time),
             end: now,
             age: 0,
         });
@@ -84,8 +87,11 @@ impl Sharing {
 
     pub fn decide(&self, waiting: Waiting, batch_size: usize, has_idle_worker: bool, now: Instant) -> Next {
         let mixed = self.mixed();
-        let has_free_room = mixed
-            .is_some_and(|(clients, jobs)| clients.age < MEASURE_AFTER && 3 * clients.time >= 2 * jobs.time);
+        // One slow batch of clients, or one small batch of jobs, says little about the model.
+        let has_free_room = mixed.is_some_and(|(clients, jobs)| {
+            clients.age < MEASURE_AFTER
+                && 3 * clients.time.min(clients.previous_time) >= 2 * jobs.time.max(jobs.previous_time)
+        });
         if waiting.clients > 0 && !has_free_room {
             return Next::Take(waiting.clients.min(batch_size));
         }
@@ -136,6 +142,19 @@ mod tests {
         let next = [(90, 1), (90, 31), (90, 32), (20, 1), (90, 0)]
             .map(|(millis, batches)| after(millis, batches, now).decide(waiting, 8, true, now));
         assert_eq!(next, [8, 8, 1, 1, 1].map(Next::Take));
+    }
+
+    #[test]
+    fn one_unusual_batch_does_not_let_jobs_delay_quick_clients() {
+        let now = Instant::now();
+        for (has_jobs, millis) in [(false, 300), (true, 20)] {
+            let mut sharing = after(20, 2, now);
+            let next = [(); 2].map(|()| {
+                sharing.record_end(has_jobs, ms(millis), now);
+                sharing.decide(Waiting { clients: 1, jobs: 8 }, 8, true, now)
+            });
+            assert_eq!(next, [1, 8].map(Next::Take));
+        }
     }
 
     #[test]
