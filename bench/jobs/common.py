@@ -43,8 +43,12 @@ def run_batch(service: Service, bodies: Iterable[Any]) -> Iterator[Any]:
         lines.seek(0)
         file = client.files.create(file=("bench.jsonl", lines), purpose="batch")
         batch = client.batches.create(input_file_id=file.id, endpoint=ENDPOINT, completion_window="24h")
+        start = time.perf_counter()
         while batch.status in ("validating", "in_progress"):
-            time.sleep(0.1)
+            done = batch.request_counts.completed if batch.request_counts else 0
+            remaining = (time.perf_counter() - start) * (count - done) / done if done else 0
+            # Each poll takes CPU time from the model. Frequent ones are needed only to notice the end.
+            time.sleep(min(max(remaining / 4, 0.1), 1))
             batch = client.batches.retrieve(batch.id)
         assert batch.output_file_id and not batch.error_file_id, batch
         with client.files.with_streaming_response.content(batch.output_file_id) as output:
