@@ -8,6 +8,7 @@ import statistics
 import time
 from argparse import Namespace
 from collections import defaultdict
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor, wait
 from typing import Any, NamedTuple
 
@@ -18,8 +19,10 @@ BATCH_SIZE = 16
 # Direct clients keep one batch waiting while another runs.
 CLIENTS = 2 * BATCH_SIZE
 # The number of texts is chosen so that direct requests take about this long.
-SECONDS = 10
+SECONDS = 15
 WORDS = 30
+# Mean seconds between the response to a query and the next query.
+PAUSES = {"occasional": 0.75, "frequent": 0.15}
 
 
 class Round(NamedTuple):
@@ -32,31 +35,32 @@ class Round(NamedTuple):
 
 def measure(options: Namespace) -> None:
     [packages] = options.models.absolute().glob("lib/python*/site-packages")
-    rounds, beside, batch_times = defaultdict[str, list[Round]](list), list[Any](), list[float]()
+    rounds, batch_times = defaultdict[str, list[Round]](list), list[float]()
+    beside = defaultdict[str, list[Any]](list)
     with serve(options, "embed", BATCH_SIZE=BATCH_SIZE, MODEL_PACKAGES=packages) as service:
         alone = [query(service) for _ in range(110)][10:]
+        direct(service, passages(2 * CLIENTS))  # the first full batches are slower
         start = time.perf_counter()
         sample = direct(service, passages(4 * CLIENTS))
         texts = passages(int(len(sample) / (time.perf_counter() - start) * SECONDS * options.scale))
-        runs = {
+        runs: dict[str, Callable[[], list[Any]]] = {
             "Direct requests": lambda: direct(service, texts),
             "Batch": lambda: list(run_batch(service, texts)),
-            "Batch beside queries": lambda: with_queries(service, texts, beside),
         }
+        for kind, pause in PAUSES.items():
+            name = f"Batch beside {kind} queries"
+            runs[name] = functools.partial(with_queries, service, texts, pause, beside[name])
         for number in range(options.rounds):
             results = {}
             for name in list(runs)[:: -1 if number % 2 else 1]:
-                start, earlier = time.perf_counter(), len(beside)
+                start, earlier = time.perf_counter(), len(beside[name])
                 results[name] = runs[name]()
-                rounds[name].append(summarize(results[name], beside[earlier:], time.perf_counter() - start))
+                rounds[name].append(summarize(results[name], beside[name][earlier:], time.perf_counter() - start))
             for first, *others in zip(*results.values(), strict=True):
                 assert all(math.dist(first["vector"], other["vector"]) < 1e-3 for other in others)
             batch_times += [result["batch_seconds"] for result in results["Direct requests"]]
     print_rounds(rounds, len(texts))
-    before, after = p99(alone), p99(beside)
-    batch_time = statistics.median(batch_times)
-    print(f"\nThe p99 of {len(beside)} queries is {after * 1000:.0f} ms, against {before * 1000:.0f} ms alone.")
-    print(f"It rises by {(after - before) / batch_time:.2f} batch times of {batch_time * 1000:.0f} ms.")
+    print_queries({"Queries alone": alone, **beside}, p99(alone), statistics.median(batch_times))
 
 
 def summarize(texts: list[Any], queries: list[Any], seconds: float) -> Round:
@@ -75,6 +79,15 @@ def print_rounds(rounds: dict[str, list[Round]], texts: int) -> None:
         share = f"{statistics.median(shares):.2f} ({min(shares):.2f} to {max(shares):.2f})"
         rate, mean_batch, on_texts, on_queries = map(statistics.median, zip(*values, strict=True))
         print(f"| {name} | {rate:.1f} | {share} | {mean_batch:.1f} | {on_texts:.0%} | {on_queries:.0%} |")
+
+
+def print_queries(runs: dict[str, list[Any]], p99_alone: float, batch_time: float) -> None:
+    print(f"\n| Load | Queries | p99 ms | Rise, in batch times of {batch_time * 1000:.0f} ms |")
+    print("|---|--:|--:|--:|")
+    for name, queries in runs.items():
+        if len(queries) > 1:
+            latency = p99(queries)
+            print(f"| {name} | {len(queries)} | {latency * 1000:.0f} | {(latency - p99_alone) / batch_time:.2f} |")
 
 
 def p99(queries: list[Any]) -> float:
@@ -100,10 +113,10 @@ def query(service: Service) -> Any:
     return result | {"latency": time.perf_counter() - start}
 
 
-def with_queries(service: Service, texts: list[str], queries: list[Any]) -> list[Any]:
+def with_queries(service: Service, texts: list[str], pause: float, queries: list[Any]) -> list[Any]:
     with ThreadPoolExecutor(1) as thread:
         results = thread.submit(lambda: list(run_batch(service, texts)))
         # Random pauses let queries arrive at any point of a batch.
-        while not wait([results], random.uniform(0, 0.3)).done:
+        while not wait([results], random.uniform(0, 2 * pause)).done:
             queries.append(query(service))
         return results.result()

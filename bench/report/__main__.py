@@ -12,7 +12,7 @@ from . import ROOT, machine, pages, wheel
 from .parts import PARTS
 from .results import Results
 
-SHORT_MINUTES = 40
+SHORT_MINUTES = 45
 # A part is stopped after this many times the usual duration of its short form.
 PATIENCE = {"short": 3, "smoke": 3, "full": 20}
 

@@ -30,7 +30,7 @@ _FEW_MODELS = "--servers embedded --model-batch-sizes 4 --peer-batch-sizes 8"
 
 PARTS = {
     "jobs-empty": Part(f"{_JOBS} empty", 80, "--rounds 3", smoke="--rounds 1 --scale 0.02"),
-    "jobs-model": Part(f"{_JOBS} model", 180, "--rounds 5", smoke="--rounds 1 --scale 0.2"),
+    "jobs-model": Part(f"{_JOBS} model", 340, "--rounds 5", smoke="--rounds 1 --scale 0.2"),
     "jobs-growth": Part(f"{_JOBS} growth", 140, smoke="--scale 0.002"),
     "starts": Part(_STARTS, 210, "--rounds 3", smoke="--rounds 1 --no-memory"),
     "starts-spare": Part(f"{_STARTS} --spare --no-memory", 145, "--rounds 3", smoke="--rounds 1"),
