@@ -1,7 +1,7 @@
 //! Decides how many lines of a batch are queued, and when the batch is visited again. Pure.
 //!
 //! The queue has the lines of about one second, and enough to fill all slots of the route twice. So fast routes never run
-//! dry, models get full batches, and the batches of a slow route take turns. It is refilled when half of it is gone,
+//! dry, models get full batches, and the batches of a slow route take turns. It is refilled when it is half empty,
 //! because many small transactions take CPU time from a model on the same host.
 
 use std::time::{Duration, Instant};
