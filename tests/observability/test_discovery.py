@@ -3,13 +3,14 @@
 The tests depend on each other and run in this order.
 """
 
+import json
 from collections.abc import Iterator
 from dataclasses import dataclass
 
 import pytest
 import yaml
 from boards import PROMETHEUS, load_queries, substitute_variables
-from kit import Cluster, Sandbox, free_address
+from kit import Cluster, Sandbox, fetch_text, free_address
 from live_cluster import MEMBER_ADMIN_PORT, member_host, serving, start, start_agent
 from prometheus import PrometheusClient
 from promtool import find_program
@@ -69,6 +70,18 @@ def static_jobs(addresses: dict[str, str]) -> list[dict]:
 def name_members(sandbox: Sandbox, *numbers: int) -> None:
     """Gives the addresses of these members the host name `control`."""
     (sandbox.directory / "hosts").write_text("".join(f"{member_host(number)} control\n" for number in numbers))
+
+
+def still_lists_members(removed: int) -> bool:
+    """Returns whether a removed member responds. Its list must be the last one from before the removal."""
+    try:
+        groups = json.loads(fetch_text(f"http://{member_host(removed)}:{MEMBER_ADMIN_PORT}/targets"))
+    except OSError:
+        return False
+    found = {group["targets"][0] for group in groups if group["labels"]["job"] == JOBS["member"]}
+    *first, added = (f"{member_host(number)}:{MEMBER_ADMIN_PORT}" for number in (1, 2, 3, 4))
+    assert found - {added} == set(first)
+    return True
 
 
 def alerts(server: PrometheusClient, expr: str = "ALERTS") -> set[tuple[str, str]]:
@@ -171,6 +184,7 @@ def test_no_alert_fires_if_a_member_and_an_agent_are_replaced(
     name_members(cluster, old_member, *({1, 2, 3, 4} - {old_member}))
     cluster.mosectl("cluster", "remove", str(old_member))
     with cluster.daemons.pop(f"member-{old_member}") as member:
+        cluster.wait_until(lambda: not still_lists_members(old_member), "the removed member stops")
         member.result()
     wait(cluster, "three nodes", lambda: len(cluster.json("node", "list")) == 3)
     cluster.stop("agent-1")

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::OnceLock;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
 use mosec_wire::control::EndpointError;
@@ -78,6 +78,12 @@ impl Peers {
             .map(|(&member, address)| (member, BasicNode::new(address)))
             .collect();
         read(&Membership::new(vec![nodes.keys().copied().collect()], nodes))
+    }
+
+    /// Returns whether this member, whose ID is `this_member`, belongs to the cluster, as far as it knows.
+    pub fn is_in_cluster(&self, this_member: MemberId) -> bool {
+        !self.is_revoked.load(Ordering::Relaxed)
+            && self.read_membership(|membership| membership.get_node(&this_member).is_some())
     }
 
     /// Returns the configured address of a member.

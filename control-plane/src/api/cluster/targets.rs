@@ -128,6 +128,11 @@ impl Discovery {
                 api.list_targets(Request::new(proto::ListTargetsRequest {}))
             ),
         );
+        known.updated = Some(Instant::now());
+        // A removed member runs for a few more seconds. The others refuse its calls, which does not mean that they are down.
+        if !api.handle.peers.is_in_cluster(api.handle.member) {
+            return;
+        }
         let members = members.into_iter().filter_map(|(id, address)| {
             let name = format!("control-{id}");
             let address = match descriptions.get(&id) {
@@ -149,7 +154,6 @@ impl Discovery {
             known.gateways = merge(&known.gateways, others.gateways);
             known.is_complete = true;
         }
-        known.updated = Some(Instant::now());
     }
 }
 
