@@ -45,10 +45,10 @@ pub(crate) async fn keep_registered(
     }
 }
 
-/// Waits until the topology has other GPUs for this agent than it has registered.
+/// Waits until the topology has other GPUs for this agent than it has registered, or lacks its build.
 ///
-/// Members drop the reasons for unusable GPUs until they have upgraded their format, also in a new cluster. An abandoned
-/// registration can also arrive after a later one.
+/// Members drop the build and the reasons for unusable GPUs until they have upgraded their format, also in a new cluster.
+/// An abandoned registration can also arrive after a later one.
 async fn wait_until_different(
     node: &Registration,
     topology: &watch::Receiver<Arc<Topology>>,
@@ -60,7 +60,7 @@ async fn wait_until_different(
         let known = topology
             .node(&node.id)
             .filter(|known| known.incarnation == node.incarnation);
-        if known.is_some_and(|known| known.capacity != node.capacity) {
+        if known.is_some_and(|known| known.capacity != node.capacity || known.build.is_none()) {
             return;
         }
     }
