@@ -9,7 +9,7 @@ from time import monotonic
 
 import pytest
 from clone import create_clone
-from harness import CLONE, COMPOSE, ROOT, TAG, Host, compose, docker, is_compose_available, remaining_resources
+from harness import CLONE, COMPOSE, ROOT, TAG, Host, compose, docker, is_compose_available, remove_cluster
 
 # The tests also use `queries` and `promtool` from this directory.
 sys.path.append(str(ROOT / "tests/observability"))
@@ -39,7 +39,7 @@ def started(request: pytest.FixtureRequest, measurements: list[str]) -> Iterator
     create_clone()
     version = compose("version", "--short").strip()
     measurements.append(f"{' '.join(COMPOSE)} {version}")
-    compose("down", "--volumes", "--remove-orphans")
+    remove_cluster("--remove-orphans")
     # As on a new machine, `up` must build the images.
     if images := docker("images", "--format={{.Repository}}:{{.Tag}}", f"mosec.invalid/*:{TAG}*").split():
         docker("rmi", "--no-prune", *images)
@@ -54,8 +54,7 @@ def started(request: pytest.FixtureRequest, measurements: list[str]) -> Iterator
         compose("up", "--detach")
         yield start_time
     finally:
-        compose("down", "--volumes")
-    assert remaining_resources() == []
+        remove_cluster()
 
 
 @pytest.fixture(scope="session")

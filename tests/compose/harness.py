@@ -23,6 +23,7 @@ TAG = "test"
 # The copy of the repository in which Compose runs.
 CLONE = Path(tempfile.gettempdir()) / f"{PROJECT}-{os.getpid()}"
 IN_PROJECT = f"--filter=label=com.docker.compose.project={PROJECT}"
+NETWORK = f"{PROJECT}_default"
 GATEWAYS = ("http://127.0.0.1:8000", "http://127.0.0.1:8001")
 MEMBERS = "127.0.0.1:7401,127.0.0.1:7402,127.0.0.1:7403"
 PROMETHEUS = "http://127.0.0.1:9090"
@@ -100,11 +101,29 @@ def all_healthy() -> bool:
     return set(inspected) == SERVICES and all(is_healthy(service, item["State"]) for service, item in inspected.items())
 
 
-def remaining_resources() -> list[str]:
-    """Returns the ids of all containers, volumes and networks of the project."""
-    kinds = (("container", "--all"), ("volume",), ("network",))
-    lists = [docker(kind, "ls", "--quiet", IN_PROJECT, *flags) for kind, *flags in kinds]
-    return [resource_id for ids in lists for resource_id in ids.split()]
+def is_network_stuck(output: str) -> bool:
+    """Returns whether `down` has failed because Docker counts endpoints in a network without containers.
+
+    Docker 20.10 sometimes does that until it restarts (moby/moby#43286). `up` can still use the network.
+    """
+    attached = ("network", "inspect", "--format={{len .Containers}}", NETWORK)
+    return "has active endpoints" in output and docker(*attached).strip() == "0"
+
+
+def remove_cluster(*flags: str) -> None:
+    """Runs `down`, and checks that no container, volume or network of the project remains."""
+    try:
+        compose("down", "--volumes", *flags)
+    except AssertionError as error:
+        if not is_network_stuck(str(error)):
+            raise
+        # Compose may have stopped before it removed all volumes.
+        for volume in docker("volume", "ls", "--quiet", IN_PROJECT).split():
+            docker("volume", "rm", "--force", volume)
+    else:
+        assert docker("network", "ls", "--quiet", IN_PROJECT) == ""
+    assert docker("volume", "ls", "--quiet", IN_PROJECT) == ""
+    assert containers() == {}
 
 
 def eventually(description: str, condition: Callable[[], T], timeout: float = TIMEOUT, pause: float = 0.25) -> T:

@@ -17,7 +17,7 @@ import pytest
 from clone import FROM_SOURCE
 from harness import (
     GATEWAYS,
-    PROJECT,
+    NETWORK,
     PROMETHEUS,
     ROOT,
     RUN_ONCE,
@@ -200,13 +200,11 @@ class AgentKilled(Fault):
 
 
 class AgentDisconnected(AgentKilled):
-    network = f"{PROJECT}_default"
-
     def inject(self, status: dict[str, Any]) -> None:
-        docker("network", "disconnect", self.network, container_id(self.service))
+        docker("network", "disconnect", NETWORK, container_id(self.service))
 
     def revert(self) -> None:
-        docker("network", "connect", "--alias", self.service, self.network, container_id(self.service))
+        docker("network", "connect", "--alias", self.service, NETWORK, container_id(self.service))
 
 
 class GatewayKilled(Fault):

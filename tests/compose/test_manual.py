@@ -23,6 +23,7 @@ from harness import (
     containers,
     docker,
     eventually,
+    is_network_stuck,
 )
 from kit import fetch, wait_until
 from kit.browser import IS_INSTALLED, NOT_INSTALLED, Page, chromium
@@ -47,7 +48,7 @@ def run(command: str) -> str:
     else:
         environment = {"PATH": environment["PATH"], "HOME": str(CLONE)}
     result = subprocess.run(command, shell=True, cwd=CLONE, env=environment, input="", capture_output=True, text=True)
-    assert result.returncode == 0, f"{command}: {result.stdout}{result.stderr}"
+    assert result.returncode == 0 or is_network_stuck(result.stderr), f"{command}: {result.stdout}{result.stderr}"
     return result.stdout
 
 
