@@ -17,61 +17,24 @@ const PURE_DIRS: [&str; 2] = ["control-plane/src/state", "control-plane/src/plan
 /// Maximum number of files directly in a `src`, without tests. The aim is ten.
 const MAX_LOOSE_FILES: usize = 12;
 
+/// One test applies all rules, because parsing the workspace takes seconds.
 #[test]
-fn modules_import_each_other_without_a_cycle() -> anyhow::Result<()> {
+fn modules_follow_the_rules() -> anyhow::Result<()> {
     let sources = Sources::of_workspace()?;
-    let dirs = sources
-        .crate_roots()
-        .into_iter()
-        .chain(LAYERED_DIRS.map(Path::new));
-    assert_none(dirs.filter_map(|dir| sources.shortest_cycle(dir)));
-    Ok(())
-}
-
-#[test]
-fn siblings_import_each_other_without_a_cycle() -> anyhow::Result<()> {
-    let sources = Sources::of_workspace()?;
-    let files = sources
-        .crate_roots()
-        .into_iter()
-        .flat_map(|dir| sources.below(dir));
+    let roots = || sources.crate_roots().into_iter();
+    let layered = roots().chain(LAYERED_DIRS.map(Path::new));
+    let files = roots().flat_map(|dir| sources.below(dir));
     let dirs: BTreeSet<_> = files.filter_map(|source| source.file.parent()).collect();
-    assert_none(dirs.into_iter().filter_map(|dir| sources.sibling_cycle(dir)));
-    Ok(())
-}
+    let pure = PURE_DIRS.iter().map(Path::new);
 
-#[test]
-fn pure_directories_do_not_use_tokio() -> anyhow::Result<()> {
-    let sources = Sources::of_workspace()?;
-    assert_none(
-        PURE_DIRS
-            .iter()
-            .flat_map(|dir| sources.uses_of_tokio(Path::new(dir))),
-    );
-    Ok(())
-}
-
-#[test]
-fn crates_have_few_loose_files() -> anyhow::Result<()> {
-    let sources = Sources::of_workspace()?;
-    assert_none(
-        sources
-            .crate_roots()
-            .into_iter()
-            .filter_map(|dir| sources.too_many_files(dir)),
-    );
-    Ok(())
-}
-
-#[test]
-fn files_have_the_usual_names() -> anyhow::Result<()> {
-    assert_none(Sources::of_workspace()?.unusual_names());
-    Ok(())
-}
-
-fn assert_none(violations: impl Iterator<Item = String>) {
-    let violations: Vec<_> = violations.collect();
+    let mut violations = Vec::new();
+    violations.extend(layered.filter_map(|dir| sources.shortest_cycle(dir)));
+    violations.extend(dirs.into_iter().filter_map(|dir| sources.sibling_cycle(dir)));
+    violations.extend(pure.flat_map(|dir| sources.uses_of_tokio(dir)));
+    violations.extend(roots().filter_map(|dir| sources.too_many_files(dir)));
+    violations.extend(sources.unusual_names());
     assert!(violations.is_empty(), "\n{}", violations.join("\n"));
+    Ok(())
 }
 
 struct Sources(Vec<Source>);
