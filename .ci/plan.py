@@ -8,8 +8,8 @@ from pathlib import Path
 from runner import CANNOT_RUN, Step, run
 
 MAKE = "make --keep-going"
-# Gives a step only the CPU time that others leave. Between sessions, only their autogroup counts.
-WHEN_IDLE = "{ echo 19 >/proc/self/autogroup; } 2>/dev/null; nice -n 19"
+# Cargo locks its directory, so the lints need their own to run beside the suites.
+LINT_RUST = f"make target/lint && CARGO_TARGET_DIR=target/lint {MAKE} check-rust check-rustdoc"
 FETCH_ADVISORIES = "target/tools-venv/bin/cargo-deny --log-level off fetch db"
 
 
@@ -18,15 +18,17 @@ def suite(name: str, *after: str, share: int = 50) -> Step:
     return Step(name, f"{MAKE} {name}", ("test", *after), share)
 
 
+def when_idle(name: str, command: str, *after: str) -> Step:
+    """Returns a step that gets only the CPU time that others leave. Between sessions, only their autogroup counts."""
+    lower_priority = "{ echo 19 >/proc/self/autogroup; renice -n 19 $$; } &>/dev/null"
+    return Step(name, f"{lower_priority}; {command}", after, time_limit="70m")
+
+
 STEPS = [
     Step("restore", ".ci/cache restore"),
     Step("packages", ".ci/packages"),
     Step("environments", f"{MAKE} .venv/.test target/tools-venv/.installed", ("packages",)),
-    # Lints.
-    Step("check-rust", f"{MAKE} check-rust check-rustdoc", ("restore",)),
-    Step("check-python", f"{MAKE} check-python", ("environments",)),
     Step("check-web", f"{MAKE} check-web", ("packages",)),
-    Step("docs", f"{MAKE} docs", ("environments",)),
     Step("check-dependencies", f"{MAKE} check-dependencies", ("environments",)),
     Step(
         "check-advisories",
@@ -39,12 +41,15 @@ STEPS = [
     Step("install-prometheus", "make .venv/.test && .venv/bin/python tests/observability/promtool.py", ("downloads",)),
     Step("install-docker", ".ci/docker", ("packages",)),
     Step("install-kubernetes", ".ci/kubernetes --install", ("install-docker", "downloads")),
-    Step("build", "make wheel-dev programs && cargo nextest run --workspace --no-run", ("check-rust", "check-python")),
-    Step("test", f"{MAKE} test", ("build", "install-clients", "install-kubernetes", "install-prometheus"), share=100),
+    Step("build", "make wheel-dev programs && cargo nextest run --workspace --no-run", ("restore", "environments")),
+    Step("restore-bytecode", ".ci/cache restore-bytecode", ("install-clients",)),
+    Step("test", f"{MAKE} test", ("build", "restore-bytecode", "install-kubernetes", "install-prometheus"), share=100),
     Step("test-install", "make test-install", ("test",)),
-    # These mostly compile. They run one after the other, and use the time in which the suites wait.
-    Step("old-wheels", f"{WHEN_IDLE} make old-wheels", ("test-install",)),
-    Step("test-loom", f"{WHEN_IDLE} make test-loom", ("old-wheels",)),
+    # These only compute, and use the time in which the suites wait.
+    when_idle("check-python", f"{MAKE} check-python", "build"),
+    when_idle("old-wheels", "make old-wheels", "build"),
+    when_idle("check-rust", LINT_RUST, "old-wheels"),
+    when_idle("test-loom", "make test-loom", "old-wheels"),
     # Each of these runs dozens of processes, whose timeouts leave no room for another suite. Compose takes port 8000.
     Step("test-compose", ".ci/docker && make test-compose", ("test",), share=100),
     suite("test-compat", share=100),
@@ -52,7 +57,7 @@ STEPS = [
     suite("test-cluster", share=100),
     suite("test-jobs", share=100),
     # The models of the tutorial use both cores. This step also installs the wheel in the environment of test-models.
-    suite("test-docs", "docs", share=100),
+    suite("test-docs", share=100),
     # In this order, a suite that computes runs beside one that waits, and short ones come last.
     Step("test-kubernetes", ".ci/kubernetes", ("test",), share=50),
     suite("test-hosts"),
@@ -66,7 +71,7 @@ STEPS = [
     suite("test-examples"),
     suite("test-behavior"),
     # It writes gigabytes, which would delay the logs of the clusters in other steps.
-    Step("save", ".ci/cache save || echo '== the next run compiles the dependencies again'", ("test-loom",), share=100),
+    Step("save", ".ci/cache save || echo '== the next run has no cache'", ("check-rust", "test-loom"), share=100),
     Step("test-timing", f"{MAKE} test-timing", ("save",), share=100),
 ]
 

@@ -31,6 +31,7 @@ class Step:
     after: tuple[str, ...] = ()
     # The share of the machine that the step reserves, in percent.
     share: int = 0
+    time_limit: str = TIME_LIMIT
 
 
 @dataclass(frozen=True)
@@ -57,7 +58,7 @@ def verdict(name: str, code: int, allowed_skips: Path) -> str:
     if code == CANNOT_RUN:
         is_allowed = any(line.startswith(f".ci/run {name}  ") for line in allowed_skips.read_text().splitlines())
         return "skipped" if is_allowed else f"FAILED: cannot run, and is not listed in {allowed_skips}"
-    return {0: "passed", TIMED_OUT: f"FAILED: stopped after {TIME_LIMIT}"}.get(code, f"FAILED: exit code {code}")
+    return {0: "passed", TIMED_OUT: "FAILED: stopped at its time limit"}.get(code, f"FAILED: exit code {code}")
 
 
 def run(steps: Sequence[Step], logs: Path | None, allowed_skips: Path) -> int:
@@ -100,7 +101,7 @@ def run(steps: Sequence[Step], logs: Path | None, allowed_skips: Path) -> int:
 def _start(step: Step, logs: Path | None) -> subprocess.Popen[bytes]:
     print(f"==== {step.name} starts: {step.command}", flush=True)
     # `timeout` passes signals to all processes of the step.
-    command = ["timeout", "--signal=INT", "--kill-after=1m", TIME_LIMIT, "bash", "-c", step.command]
+    command = ["timeout", "--signal=INT", "--kill-after=1m", step.time_limit, "bash", "-c", step.command]
     with (logs / f"{step.name}.log").open("wb") if logs else contextlib.nullcontext() as log:
         # Linux divides the CPU time equally among sessions, so a step gets no more of it by starting more processes.
         return subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, start_new_session=True)

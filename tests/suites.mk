@@ -106,7 +106,8 @@ screenshots: wheel-dev $(MODELS)/.wheel-dev ## take the screenshots in docs/img,
 	PYTHONPATH=tests $(BIN)/python tests/web/screenshots.py
 
 test-loom: ## model-check the shared-memory ring
-	RUSTFLAGS="--cfg loom" $(CARGO) test -p mosec-shm-ring --lib --release --target-dir target/loom -- $(if $(FULL),--include-ignored) loom
+	RUSTFLAGS="--cfg loom" $(CARGO) test -p mosec-shm-ring --lib --release --target-dir target/loom \
+	  --config profile.release.package.mosec-types.opt-level=0 -- $(if $(FULL),--include-ignored) loom
 
 test-compose: image-files target/compose-env/.installed ## test the cluster of docker-compose.yml (needs Docker and the base images)
 	$(BIN)/$(PYTEST) tests/compose
@@ -122,7 +123,7 @@ test-kubernetes: wheel-dev ## test the Helm chart in the cluster that KUBECONFIG
 old-wheels: wheel-dev | target/releases/build ## build the releases that test-releases runs
 	$(BIN)/python tests/releases/builder.py $(filter-out c9e560e $(if $(FULL),,1f2839e9),$(notdir $(wildcard tests/releases/data/*)))
 
-# Builds of other sources start with a copy of the libraries that `wheel-dev` has compiled.
-target/releases/build target/install: | wheel-dev
+# Builds of other sources, and the lints of CI, start with a copy of the libraries that `wheel-dev` has compiled.
+target/releases/build target/install target/lint: | wheel-dev
 	@mkdir -p $@
 	@cd target && tar -c --format=posix --exclude='*mosec*' debug/.fingerprint debug/build $(addprefix debug/deps/*.,d rlib rmeta so) | tar -x -C ../$@
