@@ -7,7 +7,6 @@ FULL :=
 override FULL := $(filter-out 0,$(FULL))
 ifdef FULL
 export MOSEC_TEST_LONG := 1
-export MOSEC_TEST_REQUESTS ?= 150
 export MOSEC_TEST_SEEDS ?= 0..20
 endif
 

@@ -10,7 +10,7 @@ use serde_json::Value;
 use crate::updates::check_revision;
 
 /// Minimum number of requests at each gateway between two operations. `MOSEC_TEST_REQUESTS` overrides it.
-const REQUESTS_PER_STEP: u64 = 50;
+const REQUESTS_PER_STEP: u64 = 150;
 const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// A revision of the pipeline to deploy.
