@@ -23,8 +23,6 @@ update: $(TOOLS)/.installed ## upgrade every dependency, list the changes and ru
 
 # .venv grows in three steps. It needs only pip, which builds source packages with the locked setuptools.
 $(VENV)/.test: $(VENV)/.demo
-# The tests import only a small part of these packages.
-$(VENV)/.test: private PIP_INSTALL += --no-compile
 $(VENV)/.demo: $(VENV)/.build
 $(VENV)/.build $(VENV)/.demo $(VENV)/.test: $(VENV)/.%: requirements/%.in requirements/%.txt
 	@echo "== installing requirements/$*.txt in $(VENV)"
