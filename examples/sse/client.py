@@ -9,7 +9,7 @@ from typing import Any
 
 
 class StreamError(Exception):
-    """An `error` event of the service. The HTTP status of a stream is always 200."""
+    """An `error` event of the service. It arrives after the HTTP status 200."""
 
 
 def stream(url: str, data: Any) -> Iterator[str]:
