@@ -31,7 +31,7 @@ def wait_until(
     """
     start = time.monotonic()
     while True:
-        cause = None
+        cause, polled = None, time.monotonic()
         try:
             if result := condition():
                 return result
@@ -41,5 +41,6 @@ def wait_until(
         elapsed = time.monotonic() - start
         if elapsed > timeout:
             raise WaitTimeout(f"timed out after {timeout} s, expected: {description}") from cause
-        # Long waits poll less often, because many conditions start a process.
-        time.sleep(pause + min(0.01 + elapsed / 10, 0.25))
+        # Many conditions start a process. The longer they and the whole wait take, the less often they run.
+        longest = min(0.25 + 4 * (time.monotonic() - polled), 1)
+        time.sleep(pause + min(0.01 + elapsed / 5, longest))
