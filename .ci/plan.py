@@ -8,8 +8,11 @@ from pathlib import Path
 from runner import CANNOT_RUN, Step, run
 
 MAKE = "make --keep-going"
+# The allocator of rustc is faster with huge pages.
+HUGE_PAGES = "export MALLOC_CONF=thp:always"
+BUILD = f"{HUGE_PAGES}; make wheel-dev programs && cargo nextest run --workspace --no-run"
 # Cargo locks its directory, so the lints need their own to run beside the suites.
-LINT_RUST = f"make target/lint && CARGO_TARGET_DIR=target/lint {MAKE} check-rust check-rustdoc"
+LINT_RUST = f"{HUGE_PAGES}; make target/lint && CARGO_TARGET_DIR=target/lint {MAKE} check-rust"
 FETCH_ADVISORIES = "target/tools-venv/bin/cargo-deny --log-level off fetch db"
 
 
@@ -41,7 +44,7 @@ STEPS = [
     Step("install-prometheus", "make .venv/.test && .venv/bin/python tests/observability/promtool.py", ("downloads",)),
     Step("install-docker", ".ci/docker", ("packages",)),
     Step("install-kubernetes", ".ci/kubernetes --install", ("install-docker", "downloads")),
-    Step("build", "make wheel-dev programs && cargo nextest run --workspace --no-run", ("restore", "environments")),
+    Step("build", BUILD, ("restore", "environments")),
     Step("restore-bytecode", ".ci/cache restore-bytecode", ("install-clients",)),
     Step("test", f"{MAKE} test", ("build", "restore-bytecode", "install-kubernetes", "install-prometheus"), share=100),
     Step("test-install", "make test-install", ("test",)),

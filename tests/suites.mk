@@ -48,7 +48,10 @@ endif
 
 # Each of these repeats another test with more members, pipelines or operations.
 LONG_RUST := five_busy_pipelines|histories_of_five_members|^soak::|updates_if_every_agent_runs_all_stages
-LONG_RUST := $(LONG_RUST)|at_random_times_around_stops|all_members_are_replaced
+LONG_RUST := $(LONG_RUST)|at_random_times_around_stops|all_members_are_replaced|histories_of_seven
+# These combine operations or faults that also have shorter tests.
+LONG_RUST := $(LONG_RUST)|during_pipeline_operations|the_example_deploys_changes|while_many_workers_start
+LONG_RUST := $(LONG_RUST)|requirements_are_installed_or|held_requests_survive_the_loss|pipelines_that_need_both_gpus
 
 test-cluster: wheel-dev programs ## test simulated and real clusters, with failures and restarts under load
 	$(if $(NEXTEST),$(NEXTEST) --profile cluster $(if $(FULL),,-E 'not test(/$(LONG_RUST)/)'),$(CARGO) test --workspace --test '*')
@@ -113,7 +116,7 @@ test-compose: image-files target/compose-env/.installed ## test the cluster of d
 	$(if $(FULL),MOSEC_TEST_COMPOSE=/usr/bin/docker-compose $(BIN)/$(PYTEST) tests/compose)
 
 test-images: $(VENV)/.test target/compose-env/.installed ## let Compose build the images from source, and serve with them (slow)
-	MOSEC_ARTIFACTS=source $(BIN)/$(PYTEST) tests/compose -k 'healthy_within or first_use or backup_and_restore'
+	MOSEC_ARTIFACTS=source MOSEC_TEST_LONG=1 $(BIN)/$(PYTEST) tests/compose -k 'healthy_within or first_use or backup_and_restore'
 
 test-kubernetes: wheel-dev ## test the Helm chart in the cluster that KUBECONFIG names
 	$(BIN)/$(PYTEST) tests/kubernetes $(if $(FULL),--full)

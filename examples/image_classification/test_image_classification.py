@@ -34,7 +34,9 @@ def expected(require_hub, photos):
     return results
 
 
-@pytest.fixture(scope="module", params=["standalone", pytest.param("cluster", marks=pytest.mark.long)])
+@pytest.fixture(
+    scope="module", params=[pytest.param(mode, marks=pytest.mark.long) for mode in ("standalone", "cluster")]
+)
 def classify(request, serve, expected):
     with serve(Path(__file__).with_name("server.py"), request.param) as service:
         yield lambda file: requests.post(f"{service.url}/classify", files={"file": file}, timeout=120)

@@ -20,6 +20,7 @@ def run(script: str, *arguments: str | Path) -> str:
     return completed.stdout
 
 
+@pytest.mark.long
 def test_drawn_images_are_recognized(
     serve: Callable[..., Any], run_client: Callable[..., str], post: Callable[..., Any], tmp_path: Path
 ) -> None:

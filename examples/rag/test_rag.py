@@ -74,7 +74,9 @@ def script(tmp_path_factory, require_hub):
     shutil.rmtree(project)
 
 
-@pytest.fixture(scope="module", params=[pytest.param("standalone", marks=pytest.mark.long), "two isolated nodes"])
+@pytest.fixture(
+    scope="module", params=[pytest.param(mode, marks=pytest.mark.long) for mode in ("standalone", "two isolated nodes")]
+)
 def url(request, serve, script):
     if request.param == "standalone":
         with serve(script, "standalone", env=ONE_THREAD) as service:

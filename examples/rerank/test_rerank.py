@@ -22,7 +22,9 @@ def expected(require_hub):
     return [model.rank(query, DOCUMENTS, batch_size=1) for query in QUERIES]
 
 
-@pytest.fixture(scope="module", params=["standalone", pytest.param("cluster", marks=pytest.mark.long)])
+@pytest.fixture(
+    scope="module", params=[pytest.param(mode, marks=pytest.mark.long) for mode in ("standalone", "cluster")]
+)
 def rerank(request, serve, post, expected):
     with serve(Path(__file__).with_name("server.py"), request.param) as service:
 

@@ -22,7 +22,9 @@ HERE = Path(__file__).parent
 TEXT = "The weather is nice today. We are going to the park."
 
 
-@pytest.fixture(scope="module", params=["standalone", pytest.param("cluster", marks=pytest.mark.long)])
+@pytest.fixture(
+    scope="module", params=[pytest.param(mode, marks=pytest.mark.long) for mode in ("standalone", "cluster")]
+)
 def service(request: pytest.FixtureRequest, serve: Callable[..., Any], require_model: Any) -> Iterator[Any]:
     require_model(speech_models.download_voice)
     require_model(speech_models.download_whisper)

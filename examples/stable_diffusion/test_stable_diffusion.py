@@ -65,7 +65,9 @@ def env(pipeline, tmp_path_factory):
     return {"DIFFUSION_WEIGHTS": weights, "DIFFUSION_STEPS": STEPS}
 
 
-@pytest.fixture(scope="module", params=[pytest.param("standalone", marks=pytest.mark.long), "cluster"])
+@pytest.fixture(
+    scope="module", params=[pytest.param(mode, marks=pytest.mark.long) for mode in ("standalone", "cluster")]
+)
 def service(request, serve, env):
     with serve(SCRIPT, request.param, env=env) as running:
         yield running

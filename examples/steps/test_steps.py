@@ -22,7 +22,9 @@ STORY_START = "Once upon a time, there was a cat named"
 STORY_TOKENS = 400
 
 
-@pytest.fixture(scope="module", params=["standalone", pytest.param("cluster", marks=pytest.mark.long)])
+@pytest.fixture(
+    scope="module", params=[pytest.param(mode, marks=pytest.mark.long) for mode in ("standalone", "cluster")]
+)
 def service(request: pytest.FixtureRequest, serve: Callable[..., Any], require_model: Any) -> Iterator[Any]:
     require_model(language_model.download)
     with serve(HERE / "server.py", request.param) as running:

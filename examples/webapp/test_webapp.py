@@ -66,6 +66,7 @@ def test_wrong_key_is_rejected(page: None, find: Any) -> None:
     assert find("#rating:not(:empty), #error:not(:empty)").text == "401 the API key is not valid"
 
 
+@pytest.mark.long
 def test_swagger_page_uploads_a_picture(service: Any, browser: Any, find: Any, picture: Path) -> None:
     browser.get(f"{service.url}/openapi/swagger/")
     find(".auth-wrapper .authorize").click()

@@ -69,6 +69,7 @@ def counts_all_clients(revision):
     return counts == pytest.approx([1000 * CLIENTS] * 2, rel=0.25)
 
 
+@pytest.mark.long
 def test_each_problem_is_named(cluster):
     for name, (stages, _) in PROBLEMS.items():
         deploy(cluster, name, stages)

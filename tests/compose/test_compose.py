@@ -229,7 +229,7 @@ def write_update(directory: Path, number: int) -> Path:
 
 
 @pytest.mark.parametrize(
-    "fault_type", [*FAULTS[:2], *(pytest.param(fault, marks=pytest.mark.long) for fault in FAULTS[2:])]
+    "fault_type", [FAULTS[0], *(pytest.param(fault, marks=pytest.mark.long) for fault in FAULTS[1:])]
 )
 def test_no_request_fails_because_of_a_fault_during_an_update(
     host: Host, clients: LoadClients, tmp_path: Path, measurements: list[str], fault_type: type[Fault]

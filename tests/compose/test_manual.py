@@ -94,6 +94,7 @@ def test_console_is_a_viewer_on_any_free_port_and_keeps_its_token_private() -> N
     assert console.token not in container_logs(container["Id"])
 
 
+@pytest.mark.long
 def test_backup_and_restore() -> None:
     save_keys, back_up, stop, save_data, restore, start = documented_commands("Back up and restore")
     run(save_keys)

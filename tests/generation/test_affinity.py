@@ -7,6 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from statistics import mean
 
+import pytest
 from counting_model import CountingModel
 from kit import Cluster, read_metric, wait_until
 from support import APP, PIPELINE, Stream, deploy, llama_stage, ready_replicas
@@ -73,6 +74,7 @@ def test_conversations_stay_on_their_replica(cluster: Cluster, tmp_path: Path, i
     assert len(conversations) == 3
 
 
+@pytest.mark.long
 def test_sessions_move_if_replicas_are_full_dead_or_new(cluster: Cluster, release: Path) -> None:
     slots = 4
     deploy(cluster, APP | THREE_REPLICAS | {"affinity": "header:x-session", "max_concurrency": slots})

@@ -11,6 +11,7 @@ from pathlib import Path
 
 import openai
 import psutil
+import pytest
 from kit import Cluster, Load, read_metric, wait_until
 from support import Stream, client, deploy, llama_stage, ready_replicas, wait_for_exit
 
@@ -81,6 +82,7 @@ class Faults(Load):
             self._next_kill = time.monotonic() + KILL_INTERVAL
 
 
+@pytest.mark.long
 def test_streams_are_exact_or_raise_an_error(cluster: Cluster, model: Path, is_full: bool) -> None:
     requests, tokens = (5000, 32) if is_full else (3 * STREAMS, 16)
     stage = llama_stage(model) | {"replicas": REPLICAS, "spread": {"by": "node"}}

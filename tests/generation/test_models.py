@@ -311,6 +311,7 @@ def test_stored_responses_find_their_engine(cluster: Cluster, release: Path) -> 
     assert api.send(path)[0] == 404
 
 
+@pytest.mark.long
 def test_only_the_engine_of_its_model_decides_about_a_page(cluster: Cluster) -> None:
     def stopped() -> set[str]:
         found = {name: cluster.json("describe", name) for name in ("idle", "own")}

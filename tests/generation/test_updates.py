@@ -79,6 +79,7 @@ def test_streams_and_websockets_are_cut_at_drain_timeout(cluster: Cluster, relea
     assert serving_revisions(cluster) == {"new"}
 
 
+@pytest.mark.long
 def test_update_on_full_gpus_waits_for_drain_timeout(
     cluster: Cluster, release: Path, tmp_path: Path, is_full: bool
 ) -> None:

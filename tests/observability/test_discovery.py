@@ -174,6 +174,7 @@ def test_link_panels_have_data_if_the_instance_is_an_address(cluster: Cluster, s
     cluster.kill("static")  # no later test needs it
 
 
+@pytest.mark.long
 def test_no_alert_fires_if_a_member_and_an_agent_are_replaced(
     cluster: Cluster, servers: Servers, old_member: int
 ) -> None:
@@ -194,6 +195,7 @@ def test_no_alert_fires_if_a_member_and_an_agent_are_replaced(
     assert not FAILED_REQUESTS
 
 
+@pytest.mark.long
 def test_every_query_has_data_after_the_replacement(cluster: Cluster, servers: Servers) -> None:
     def all_have_data() -> bool:
         rows = run_queries(servers.recommended.url)
@@ -206,6 +208,7 @@ def test_every_query_has_data_after_the_replacement(cluster: Cluster, servers: S
     assert not alerts(servers.recommended)
 
 
+@pytest.mark.long
 def test_other_configurations_cause_alerts(cluster: Cluster, servers: Servers, old_member: int) -> None:
     """The alerts may still be pending. The cases in configs/prometheus/tests let them fire."""
 

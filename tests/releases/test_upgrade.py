@@ -18,8 +18,8 @@ from release_cluster import ReleaseCluster
 
 AGENTS = ["node-1", "node-2"]
 GATEWAYS = ["gateway-1", "gateway-2"]
-# Each gateway has two clients. After each step, each of them must send all sizes this number of times.
-ROUNDS = 3
+# The clients of each gateway, and how often each of them must send all sizes after a step.
+CLIENTS, ROUNDS = (2, 3) if "MOSEC_TEST_LONG" in os.environ else (1, 2)
 
 # Each stage appends a line with its environment, which identifies the build of its agent.
 SERVICE = """\
@@ -106,7 +106,7 @@ class Upgrade:
         """Adds a gateway to the load balancer, once it passes the health check."""
         url = f"{self.cluster.addresses[name]}/healthz?route={PATH}"
         self.cluster.wait(f"health of {name}", lambda: fetch(url).status == 200)
-        self.loads[name] = stack.enter_context(Load(*[lambda: self.send(name)] * 2, pause=0.2))
+        self.loads[name] = stack.enter_context(Load(*[lambda: self.send(name)] * CLIENTS, pause=0.2))
 
     def finish_step(self, step: str) -> None:
         for load in self.loads.values():

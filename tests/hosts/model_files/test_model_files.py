@@ -161,12 +161,14 @@ def test_one_start_survives_errors_cuts_and_a_changed_byte(node, repo):
     assert node.cluster.status()["pipelines"][-1]["replicas"][0]["restarts"] == 0
 
 
+@pytest.mark.long
 def test_progress_counts_after_a_wrong_hash(node, repo):
     repo.faults = ["change", 503, "cut", "cut", "cut", "cut"]
     node.deploy("cut", repo.name)
     assert node.cluster.status()["pipelines"][-1]["replicas"][0]["restarts"] == 0
 
 
+@pytest.mark.long
 def test_a_download_continues_after_a_killed_agent_and_a_stalled_connection(node, repo):
     repo.faults = ["hold", "hold"]
     deployment = node.deploy_in_background("killed", repo.name)
@@ -181,6 +183,7 @@ def test_a_download_continues_after_a_killed_agent_and_a_stalled_connection(node
     assert not repo.faults and repo.starts.count(0) == 1
 
 
+@pytest.mark.long
 def test_deleting_a_pipeline_ends_its_download_and_another_one_continues_it(node, repo):
     repo.faults = ["hold"]
     node.deploy_in_background("deleted", repo.name)
@@ -250,6 +253,7 @@ def test_plan_checks_patterns(node, repo, include, status, text):
     assert text in output and ("`include`" in output) == bool(text)
 
 
+@pytest.mark.long
 def test_messages_name_a_variable_that_hides_the_files(node, repo):
     assert "`env` sets HF_HUB_CACHE" in node.deploy("hidden", repo.name, env={"HF_HUB_CACHE": "other"})
     node.ask("hidden", variables=["HF_HUB_CACHE"])
@@ -286,6 +290,7 @@ def test_libraries_find_all_types_of_repositories_and_stay_offline(node, hub, re
     assert "'modl.bin', which" in node.cluster.mosectl("logs", "types")
 
 
+@pytest.mark.long
 def test_the_log_of_an_engine_that_fails_in_offline_mode_names_model_files(node, repo):
     assert "mosectl logs" in node.deploy(
         "failing", repo.name, engine="false {port}", env={"LLAMA_CACHE": "a"}, status=1
@@ -306,6 +311,7 @@ def test_a_stage_may_download_other_files_without_changing_the_pinned_ones(node,
     assert (root.parents[1] / "refs/main").read_text() == pinned
 
 
+@pytest.mark.long
 def test_a_wrong_list_is_forgotten(node, repo):
     repo.listed = {"model.bin": WEIGHTS[::-1]}
     assert "'model.bin' has the hash" in node.deploy("listed", repo.name, status=1)
@@ -336,6 +342,7 @@ def test_only_pipelines_with_a_token_get_gated_files_and_none_can_change_them(no
     assert not [path for path in node.data.rglob("*") if path.is_file() and repo.token.encode() in path.read_bytes()]
 
 
+@pytest.mark.long
 def test_a_pipeline_keeps_its_gpu_until_the_next_one_has_its_files(node, repo):
     node.restart("--isolation=auto", "--gpu=fake:24GiB")
     first = node.manifest("first", {"repo": repo.name, "include": "README.md"}, gpus=1)
@@ -359,6 +366,7 @@ def test_a_pipeline_keeps_its_gpu_until_the_next_one_has_its_files(node, repo):
     assert repo.sent["model.bin"] == len(WEIGHTS)
 
 
+@pytest.mark.long
 def test_an_update_in_place_downloads_before_the_outage(node, repo):
     node.restart("--isolation=auto", "--gpu=fake:24GiB")
     node.deploy("only", {"repo": repo.name, "include": "README.md"}, gpus=1)
@@ -382,6 +390,7 @@ def test_only_unused_files_are_removed_beyond_the_limit(node, repo):
     assert [path.read_bytes() for path in node.data.glob("model-files/blobs/*")] == [b"text"]
 
 
+@pytest.mark.long
 def test_a_full_disk_is_reported_unless_unused_files_make_room(node, repo):
     # Has room for the reserve of 64 MiB and one model.
     store = node.data / "model-files"
@@ -409,6 +418,7 @@ def test_a_full_disk_is_reported_unless_unused_files_make_room(node, repo):
     node.expect("second", repo, other)
 
 
+@pytest.mark.long
 def test_unused_files_of_all_caches_leave_a_fifth_of_the_disk_free(node, repo):
     launcher = ["unshare", "-rm", "sh", "-c", 'mount -t tmpfs -o size=350m disk "$0" && exec "$@"', node.data]
     if subprocess.run([*launcher, "true"]).returncode:

@@ -151,6 +151,7 @@ def test_weights_are_sent_once_and_survive_interruptions_a_rollback_and_a_restor
         assert max(growth.values()) <= 100 and (elections == 0 or parts < 256)
 
 
+@pytest.mark.long
 def test_a_member_with_a_full_disk_passes_weights_on_and_a_full_majority_refuses_them():
     with Cluster(members=3) as cluster:
         # The first member has no room for a part, and the second one has room for one.

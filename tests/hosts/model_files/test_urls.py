@@ -123,7 +123,8 @@ def peak_mib(pid):
     return int(Path(f"/proc/{pid}/status").read_text().split("VmHWM:")[1].split()[0]) >> 10
 
 
-@pytest.mark.parametrize(("parts", "members"), [(3, 1), pytest.param(205, 3, marks=pytest.mark.long, id="1 GiB")])
+@pytest.mark.long
+@pytest.mark.parametrize(("parts", "members"), [(3, 1), pytest.param(205, 3, id="1 GiB")])
 def test_weights_survive_an_interruption_an_update_a_rollback_and_a_restore(store, tmp_path, parts, members):
     size, relay, model = parts * len(PART), store.relay, {"url": f"s3://models/life-{parts}/"}
     old = {"weights": store.put(f"life-{parts}/weights", (PART[n:] + PART[:n] for n in range(parts)))}

@@ -238,6 +238,7 @@ def test_builds_get_the_variables_of_stages(node, tmp_path):
         assert node.deploy_manifest(tmp_path, ["./native"], env={"FLAVOUR": flavour})[0] == {"built": flavour}
 
 
+@pip_is_long
 def test_other_variables_do_not_install_wheels_again(node, tmp_path):
     environments = {node.deploy_manifest(tmp_path, ["leaf"], env={"FLAVOUR": flavour})[1] for flavour in "ab"}
     assert len(environments) == 1
@@ -288,6 +289,7 @@ def test_secrets_reach_the_installer_and_stay_out_of_arguments_and_files(node, i
     assert not [path for path in files if b"team-password" in path.read_bytes()]
 
 
+@pip_is_long
 def test_only_the_right_secret_gives_private_packages(node, indexes, tmp_path):
     node.set_secret("index", indexes.url("team"))
     node.set_secret("netrc", f"machine 127.0.0.1 login ci password {TEAM_PASSWORD}\n")

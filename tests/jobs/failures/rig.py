@@ -10,10 +10,15 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
+import pytest
 from kit import TIMEOUT, Cluster, Response, call, fetch, fetch_text
 
 SOURCE = Path(__file__).parent / "service"
 AS_JOB = {"prefer": "respond-async"}
+# For faults outside of the store. test_random_faults.py always injects them with both stores.
+sqlite_is_long = pytest.mark.parametrize(
+    "job_store", [pytest.param("sqlite", marks=pytest.mark.long), "postgres"], indirect=True
+)
 
 
 class Rig(Cluster):

@@ -4,8 +4,10 @@ import contextlib
 import os
 
 import pytest
-from jobs.failures.rig import HeldJob, Job, Rig, paused
+from jobs.failures.rig import HeldJob, Job, Rig, paused, sqlite_is_long
 from kit import fetch
+
+pytestmark = sqlite_is_long
 
 # The second replica takes the next attempt while the first still runs.
 TWO = {"replicas": 2}

@@ -4,8 +4,10 @@ import os
 import signal
 
 import pytest
-from jobs.failures.rig import HeldJob, Job, Rig, paused
+from jobs.failures.rig import HeldJob, Job, Rig, paused, sqlite_is_long
 from kit import fetch
+
+pytestmark = sqlite_is_long
 
 
 def test_job_stays_on_its_replica_through_an_update_a_drain_and_a_short_pause(rig: Rig) -> None:
