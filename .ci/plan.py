@@ -8,15 +8,12 @@ from pathlib import Path
 from runner import CANNOT_RUN, Step, run
 
 MAKE = "make --keep-going"
-# The allocator of rustc is faster with huge pages.
-HUGE_PAGES = "export MALLOC_CONF=thp:always"
-BUILD = f"{HUGE_PAGES}; make wheel-dev programs && cargo nextest run --workspace --no-run"
 # Cargo locks its directory, so the lints need their own to run beside the suites.
-LINT_RUST = f"{HUGE_PAGES}; make target/lint && CARGO_TARGET_DIR=target/lint {MAKE} check-rust"
+LINT_RUST = f"make target/lint && CARGO_TARGET_DIR=target/lint {MAKE} check-rust"
 FETCH_ADVISORIES = "target/tools-venv/bin/cargo-deny --log-level off fetch db"
 
 
-def suite(name: str, *after: str, share: int = 50) -> Step:
+def suite(name: str, *after: str, share: int = 40) -> Step:
     """Returns the step for a test target. By default, two run at a time, because most tests wait."""
     return Step(name, f"{MAKE} {name}", ("test", *after), share)
 
@@ -31,7 +28,6 @@ STEPS = [
     Step("restore", ".ci/cache restore"),
     Step("packages", ".ci/packages"),
     Step("environments", f"{MAKE} .venv/.test target/tools-venv/.installed", ("packages",)),
-    Step("check-web", f"{MAKE} check-web", ("packages",)),
     Step("check-dependencies", f"{MAKE} check-dependencies", ("environments",)),
     Step(
         "check-advisories",
@@ -44,10 +40,12 @@ STEPS = [
     Step("install-prometheus", "make .venv/.test && .venv/bin/python tests/observability/promtool.py", ("downloads",)),
     Step("install-docker", ".ci/docker", ("packages",)),
     Step("install-kubernetes", ".ci/kubernetes --install", ("install-docker", "downloads")),
-    Step("build", BUILD, ("restore", "environments")),
+    Step("compile", "make programs && cargo nextest run --workspace --no-run", ("restore", "packages")),
+    Step("build", "make wheel-dev", ("compile", "environments")),
     Step("restore-bytecode", ".ci/cache restore-bytecode", ("install-clients",)),
     Step("test", f"{MAKE} test", ("build", "restore-bytecode", "install-kubernetes", "install-prometheus"), share=100),
     Step("test-install", "make test-install", ("test",)),
+    Step("check-web", f"{MAKE} check-web", ("test",)),
     # These only compute, and use the time in which the suites wait.
     when_idle("check-python", f"{MAKE} check-python", "build"),
     when_idle("old-wheels", "make old-wheels", "build"),
@@ -61,17 +59,17 @@ STEPS = [
     suite("test-jobs", share=100),
     # The models of the tutorial use both cores. This step also installs the wheel in the environment of test-models.
     suite("test-docs", share=100),
-    # In this order, a suite that computes runs beside one that waits, and short ones come last.
-    Step("test-kubernetes", ".ci/kubernetes", ("test",), share=50),
+    # Short suites come last. Those that mostly wait fit beside two others.
+    Step("test-kubernetes", ".ci/kubernetes", ("test",), share=40),
     suite("test-hosts"),
-    suite("test-models"),
-    suite("test-observability"),
-    suite("test-generation"),
-    suite("test-calls"),
-    suite("test-clients"),
     suite("test-releases", "old-wheels"),
-    suite("test-web", "check-web"),
+    suite("test-models"),
+    suite("test-generation"),
+    suite("test-observability", share=20),
+    suite("test-web", "check-web", "test-observability", share=20),
+    suite("test-calls"),
     suite("test-examples"),
+    suite("test-clients"),
     suite("test-behavior"),
     # It writes gigabytes, which would delay the logs of the clusters in other steps.
     Step("save", ".ci/cache save || echo '== the next run has no cache'", ("check-rust", "test-loom"), share=100),
