@@ -52,6 +52,9 @@ LONG_RUST := $(LONG_RUST)|at_random_times_around_stops|all_members_are_replaced|
 # These combine operations or faults that also have shorter tests.
 LONG_RUST := $(LONG_RUST)|during_pipeline_operations|the_example_deploys_changes|while_many_workers_start
 LONG_RUST := $(LONG_RUST)|requirements_are_installed_or|held_requests_survive_the_loss|pipelines_that_need_both_gpus
+LONG_RUST := $(LONG_RUST)|gateways_leave_a_revoked_agent|agents_replace_each_other|stages_grow_and_shrink|an_environment_is_created_once
+# The longest simulations.
+LONG_RUST := $(LONG_RUST)|rare_situations_leave|many_gateways_use_idle_nodes
 
 test-cluster: wheel-dev programs ## test simulated and real clusters, with failures and restarts under load
 	$(if $(NEXTEST),$(NEXTEST) --profile cluster $(if $(FULL),,-E 'not test(/$(LONG_RUST)/)'),$(CARGO) test --workspace --test '*')

@@ -22,7 +22,9 @@ def expected(require_hub):
     return answer
 
 
-@pytest.fixture(scope="module", params=["standalone", pytest.param("cluster", marks=pytest.mark.long)])
+@pytest.fixture(
+    scope="module", params=[pytest.param(mode, marks=pytest.mark.long) for mode in ("standalone", "cluster")]
+)
 def service(request, serve, expected):
     with serve(SCRIPT, request.param) as running:
         yield running

@@ -228,9 +228,8 @@ def write_update(directory: Path, number: int) -> Path:
     return directory
 
 
-@pytest.mark.parametrize(
-    "fault_type", [FAULTS[0], *(pytest.param(fault, marks=pytest.mark.long) for fault in FAULTS[1:])]
-)
+@pytest.mark.long
+@pytest.mark.parametrize("fault_type", FAULTS)
 def test_no_request_fails_because_of_a_fault_during_an_update(
     host: Host, clients: LoadClients, tmp_path: Path, measurements: list[str], fault_type: type[Fault]
 ) -> None:
