@@ -122,7 +122,7 @@ test-images: $(VENV)/.test target/compose-env/.installed ## let Compose build th
 	MOSEC_ARTIFACTS=source MOSEC_TEST_LONG=1 $(BIN)/$(PYTEST) tests/compose -k 'healthy_within or first_use or backup_and_restore'
 
 test-kubernetes: wheel-dev ## test the Helm chart in the cluster that KUBECONFIG names
-	$(BIN)/$(PYTEST) tests/kubernetes $(if $(FULL),--full)
+	$(BIN)/$(PYTEST) tests/kubernetes
 
 # No test runs the first release, because its links are not compatible. Only long tests run the second one.
 old-wheels: wheel-dev | target/releases/build ## build the releases that test-releases runs

@@ -1,7 +1,7 @@
 """Tests the Helm chart. The tests in a cluster run only if both KUBECONFIG and MOSEC_TEST_IMAGE are set.
 
 They create a namespace, and delete it at the end. The cluster needs a default storage class, two free processors, and
-access to the image. For `--full`, the image must be able to run examples/ocr.
+access to the image. For `FULL=1`, the image must be able to run examples/ocr.
 
 If MOSEC_TEST_POSTGRES_HOST is an address of this machine that pods reach, they start PostgreSQL there as the job store.
 """
@@ -14,20 +14,6 @@ import pytest
 from kube import Namespace, Release
 
 MEASUREMENTS: list[str] = []
-
-
-def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption("--full", action="store_true", help="also serve a real model, and test the tasks of operators")
-
-
-def pytest_configure(config: pytest.Config) -> None:
-    config.addinivalue_line("markers", "full: runs only with --full")
-
-
-def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    if not config.getoption("--full"):
-        config.hook.pytest_deselected(items=[item for item in items if item.get_closest_marker("full")])
-        items[:] = [item for item in items if not item.get_closest_marker("full")]
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:

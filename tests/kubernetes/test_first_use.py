@@ -83,7 +83,7 @@ def test_each_daemon_is_a_target_with_the_name_of_its_pod(release: Release) -> N
     assert int(release.admin("python3", "-c", scrape, *targets.values())) == 7
 
 
-@pytest.mark.full
+@pytest.mark.long
 def test_upgrade_replaces_all_daemons_without_a_failed_request(
     release: Release, job_store: str, measurements: list[str]
 ) -> None:
@@ -98,7 +98,7 @@ def test_upgrade_replaces_all_daemons_without_a_failed_request(
     assert (release.secret("keys"), release.secret("tokens")) == secrets
 
 
-@pytest.mark.full
+@pytest.mark.long
 def test_gateway_runs_a_job_with_the_store_from_the_secret(release: Release) -> None:
     script = (ROOT / "tests/services/echo_jobs.py").read_text()
     release.admin("sh", "-c", "cat >later.py && mosectl deploy later.py", stdin=script)

@@ -17,7 +17,7 @@ CONTRADICTIONS = "raise it to 1.25 times arenaMiB|are both 0|mounts the unknown 
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
-    seeds = os.environ.get("MOSEC_TEST_SEEDS", "0..200" if metafunc.config.getoption("--full") else "0..8")
+    seeds = os.environ.get("MOSEC_TEST_SEEDS", "0..200" if "MOSEC_TEST_LONG" in os.environ else "0..8")
     metafunc.parametrize("seed", range(*map(int, seeds.split(".."))))
 
 

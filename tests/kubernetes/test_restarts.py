@@ -10,7 +10,7 @@ import pytest
 from kube import Namespace, Release, documented_commands
 from load import without_failed_requests
 
-pytestmark = pytest.mark.full
+pytestmark = pytest.mark.long
 Load = Callable[[str], AbstractContextManager[None]]
 
 

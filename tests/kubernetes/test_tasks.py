@@ -4,7 +4,7 @@ import pytest
 from kube import ROOT, TIMEOUT, Namespace, Release, documented_commands, wait_until
 from load import without_failed_requests
 
-pytestmark = pytest.mark.full
+pytestmark = pytest.mark.long
 LAST_REPORT = ("kubectl", "logs", "deploy/mosec-admin", "-c", "secrets", "--tail=1")
 
 
