@@ -83,8 +83,8 @@ class Faults(Load):
 
 
 @pytest.mark.long
-def test_streams_are_exact_or_raise_an_error(cluster: Cluster, model: Path, is_full: bool) -> None:
-    requests, tokens = (5000, 32) if is_full else (3 * STREAMS, 16)
+def test_streams_are_exact_or_raise_an_error(cluster: Cluster, model: Path) -> None:
+    requests, tokens = 5000, 32
     stage = llama_stage(model) | {"replicas": REPLICAS, "spread": {"by": "node"}}
     deploy(cluster, stage)
     assert set(ready_replicas(cluster).values()) == {"agent-1", "agent-2"}
@@ -100,7 +100,7 @@ def test_streams_are_exact_or_raise_an_error(cluster: Cluster, model: Path, is_f
         cluster.start_agent(2)
         load.wait_for_requests(requests // 3)
 
-        deploy(cluster, stage, revision="new", rollout={"max_parallel": 1 if is_full else 2})
+        deploy(cluster, stage, revision="new", rollout={"max_parallel": 1})
         load.wait_until(lambda: "new" in load.complete, "the new revision has completed a stream")
         load.wait_for_requests(requests - load.requests)
 
