@@ -10,6 +10,11 @@ from runner import CANNOT_RUN, Step, run
 MAKE = "make --keep-going"
 # Cargo locks its directory, so the lints need their own to run beside the suites.
 LINT_RUST = f"make target/lint && CARGO_TARGET_DIR=target/lint {MAKE} check-rust"
+# Make would use pip, which unpacks and compiles each package again. It then only checks what uv has installed.
+FILL_VENV = (
+    "make .venv/.build target/tools-venv/.installed && target/tools-venv/bin/uv pip install --quiet --python .venv"
+    " --no-deps --require-hashes --no-build-isolation -r requirements/test.txt -r requirements/demo.txt"
+)
 FETCH_ADVISORIES = "target/tools-venv/bin/cargo-deny --log-level off fetch db"
 
 
@@ -27,7 +32,7 @@ def when_idle(name: str, command: str, *after: str) -> Step:
 STEPS = [
     Step("restore", ".ci/cache restore"),
     Step("packages", ".ci/packages"),
-    Step("environments", f"{MAKE} .venv/.test target/tools-venv/.installed", ("packages",)),
+    Step("environments", f"{FILL_VENV} && make .venv/.test", ("packages",)),
     Step("check-dependencies", f"{MAKE} check-dependencies", ("environments",)),
     Step(
         "check-advisories",
