@@ -4,6 +4,7 @@ As a script, it downloads the package in advance.
 """
 
 import fcntl
+import os
 import shutil
 import subprocess
 from functools import cache
@@ -14,16 +15,17 @@ from boards import ROOT
 
 IMAGE = "prom/prometheus:v3.5.0"
 UNPACKED = ROOT / "target/promtool"
+# Tests of rules use one thread. Fewer garbage collections save a quarter of their CPU time.
+GO_SETTINGS = ["GOGC=400", "GOMAXPROCS=1"]
 
 
 def promtool(directory: Path, *args: str, stdin: str | None = None) -> subprocess.CompletedProcess[str]:
     """Runs promtool in a directory that contains all files it needs."""
     if shutil.which("promtool") or not _has_image():
-        # Tests of rules use one thread. Fewer garbage collections save a quarter of their CPU time.
-        command = ["env", "GOGC=400", "GOMAXPROCS=1", find_program("promtool")]
+        command = ["env", *GO_SETTINGS, find_program("promtool")]
     else:
-        mount = ["-v", f"{directory}:/work:ro", "-w", "/work"]
-        command = ["docker", "run", "--rm", "-i", *mount, "--entrypoint", "promtool", IMAGE]
+        options = ["-v", f"{directory}:/work:ro", "-w", "/work", *(f"--env={setting}" for setting in GO_SETTINGS)]
+        command = ["docker", "run", "--rm", "-i", "--network=none", f"--user={os.getuid()}", *options, "--entrypoint", "promtool", IMAGE]
     return subprocess.run([*command, *args], cwd=directory, input=stdin or "", capture_output=True, text=True)
 
 

@@ -13,12 +13,23 @@ TESTS = sorted((PROMETHEUS / "tests").glob("*.yml"))
 ALERTS = [rule for rule in load_rules() if rule.is_alert]
 DOCUMENT = ROOT / "docs/guides/monitor.md"
 LABEL = re.compile(r"\$labels\.([a-z_]+)")
+ONE_ALERT = re.compile(r'ALERTS\{alertname="(\w+)"[^}]*\}')
+
+
+def read_yaml(path: Path) -> dict:
+    """Keeps all values as text, because a series such as `0x20` is no hexadecimal number."""
+    return yaml.load(path.read_text(), yaml.CBaseLoader)
+
+
+def write_yaml(path: Path, content: dict) -> None:
+    """Writes numbers without quotes, as they were before `read_yaml`."""
+    path.write_text(yaml.serialize(yaml.representer.SafeRepresenter().represent_data(content), Dumper=yaml.BaseDumper))
 
 
 @cache
 def cases() -> list[dict]:
     """Returns all cases of the rule tests, each with an expression and the expected samples."""
-    tests = [test for path in TESTS for test in yaml.load(path.read_text(), yaml.CSafeLoader)["tests"]]
+    tests = [test for path in TESTS for test in read_yaml(path)["tests"]]
     return [case for test in tests for case in test["promql_expr_test"]]
 
 
@@ -40,9 +51,29 @@ def test_rules_are_valid() -> None:
     assert result.returncode == 0, result.stdout + result.stderr
 
 
+def rules_for(test: dict, groups: list[dict]) -> list[dict]:
+    """Leaves out the alerts that a test does not query, because promtool would evaluate each of them at each step."""
+    queries = [ONE_ALERT.fullmatch(case["expr"]) for case in test["promql_expr_test"]]
+    if not all(queries):
+        return groups
+    names = {query[1] for query in queries}
+    return [
+        group | {"rules": [rule for rule in group["rules"] if "record" in rule or rule["alert"] in names]}
+        for group in groups
+    ]
+
+
 @pytest.mark.parametrize("file", TESTS, ids=lambda path: path.name)
-def test_alerts_fire_when_they_should(file: Path) -> None:
-    result = promtool(PROMETHEUS, "test", "rules", f"tests/{file.name}")
+def test_alerts_fire_when_they_should(file: Path, tmp_path: Path) -> None:
+    suite = read_yaml(file)
+    groups = [group for name in suite["rule_files"] for group in read_yaml(file.parent / name)["groups"]]
+    names = []
+    for number, test in enumerate(suite["tests"]):
+        rules, name = f"rules-{number}.yml", f"test-{number}.yml"
+        write_yaml(tmp_path / rules, {"groups": rules_for(test, groups)})
+        write_yaml(tmp_path / name, suite | {"rule_files": [rules], "tests": [test]})
+        names.append(name)
+    result = promtool(tmp_path, "test", "rules", *names)
     assert result.returncode == 0, result.stdout + result.stderr
 
 
