@@ -73,7 +73,7 @@ test-compat: wheel-dev $(REFERENCE)/.installed ## run the same services on MOSEC
 	$(BIN)/$(PYTEST) tests/compat
 
 test-generation: wheel-dev ## test engines and generators during failures and updates
-	$(BIN)/$(PYTEST) tests/generation $(if $(FULL),-vv -s --full,$(PARALLEL) 2)
+	$(BIN)/$(PYTEST) tests/generation $(if $(FULL),-vv -s,$(PARALLEL) 2)
 
 test-calls: wheel-dev ## test calls between stages on two nodes, during failures and updates, and traces
 	$(BIN)/$(PYTEST) $(PARALLEL) 2 tests/calls tests/traces

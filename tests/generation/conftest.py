@@ -1,5 +1,6 @@
 """Fixtures and options of the tests of engines and generators."""
 
+import os
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -14,7 +15,6 @@ from support import GPUS  # noqa: E402
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption("--full", action="store_true", help="use more requests, larger uploads and longer streams")
     parser.addoption("--vllm", metavar="PROGRAM", help="run test_vllm.py with this program")
 
 
@@ -23,8 +23,9 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
 
 
 @pytest.fixture(scope="session")
-def is_full(pytestconfig: pytest.Config) -> bool:
-    return pytestconfig.getoption("--full")
+def is_full() -> bool:
+    """Whether to use more requests, larger uploads and longer streams."""
+    return "MOSEC_TEST_LONG" in os.environ
 
 
 @pytest.fixture(scope="session")

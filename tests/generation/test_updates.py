@@ -80,11 +80,9 @@ def test_streams_and_websockets_are_cut_at_drain_timeout(cluster: Cluster, relea
 
 
 @pytest.mark.long
-def test_update_on_full_gpus_waits_for_drain_timeout(
-    cluster: Cluster, release: Path, tmp_path: Path, is_full: bool
-) -> None:
-    # The full test also shows that the time limit of a step does not include `drain_timeout`.
-    drain_timeout, step_timeout = (30, 20) if is_full else (2, TIMEOUT)
+def test_update_on_full_gpus_waits_for_drain_timeout(cluster: Cluster, release: Path, tmp_path: Path) -> None:
+    # The time limit of a step does not include `drain_timeout`.
+    drain_timeout, step_timeout = 30, 20
     locks = tmp_path / "gpus"
     locks.mkdir()
     stages = [stage | {"replicas": GPUS // 2, "gpus": 1, "env": {"GPU_LOCKS": locks}} for stage in (APP, GENERATOR)]
