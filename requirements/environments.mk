@@ -39,11 +39,13 @@ $(TOOLS)/.installed: requirements/tools.txt
 
 # tests/compat starts hundreds of processes that may not save bytecode.
 $(REFERENCE)/.installed: UV_INSTALL += --compile-bytecode
+# Installing pip takes seconds, and no agent runs it in these environments.
+$(REFERENCE)/.installed target/clients-venv/.installed target/docs-venv/.installed: VENV_OPTIONS := --without-pip
 
 .PRECIOUS: target/%-venv/.installed
 target/%-venv/.installed: requirements/%.txt requirements/%.in | $(TOOLS)/.installed
 	@echo "== installing $< in $(@D)"
-	@$(PYTHON) -m venv --clear $(@D)
+	@$(PYTHON) -m venv --clear $(VENV_OPTIONS) $(@D)
 	@$(UV_INSTALL) --python $(@D) --require-hashes --build-constraints requirements/build.txt -r $<
 	@$(UV_INSTALL) --python $(@D) --offline --no-index -r requirements/$*.in || $(STALE_LOCK)
 	@touch $@
