@@ -8,6 +8,8 @@ import yaml
 from harness import CLONE, PROJECT, ROOT, TAG
 
 FROM_SOURCE = os.environ.get("MOSEC_ARTIFACTS") == "source"
+# Marks the images of these tests, so that only they are removed.
+LABEL = f"test={PROJECT}"
 # Like many images for GPUs, it has another user than root, a Python that pip must not change, and `nvcc` on its PATH.
 AGENT_BASE = """
 FROM python:3.11-slim-bookworm
@@ -25,6 +27,7 @@ def create_clone() -> None:
             (CLONE / name).parent.mkdir(parents=True, exist_ok=True)
             shutil.copy(ROOT / name, CLONE / name)
     _remove_grafana_and_gpus()
+    _replace("Dockerfile", " AS base\n", f" AS base\nLABEL {LABEL}\n")
     # The OCR example needs these libraries for OpenCV.
     settings = {"MOSEC_VERSION": TAG, "MOSEC_AGENT_PACKAGES": "libgl1 libglib2.0-0"}
     if not FROM_SOURCE:
@@ -53,5 +56,6 @@ def _replace(name: str, old: str, new: str) -> None:
 
 def _build(name: str, dockerfile: str, *args: str) -> str:
     image = f"{PROJECT}.invalid/{name}"
-    subprocess.run(["docker", "build", "--tag", image, *args], cwd=ROOT, input=dockerfile, text=True, check=True)
+    command = ["docker", "build", "--tag", image, "--label", LABEL, *args]
+    subprocess.run(command, cwd=ROOT, input=dockerfile, text=True, check=True)
     return image

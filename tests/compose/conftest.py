@@ -8,7 +8,7 @@ from pathlib import Path
 from time import monotonic
 
 import pytest
-from clone import create_clone
+from clone import LABEL, create_clone
 from harness import CLONE, COMPOSE, ROOT, TAG, Host, compose, docker, is_compose_available, remove_cluster
 
 # The tests also use `queries` and `promtool` from this directory.
@@ -55,6 +55,8 @@ def started(request: pytest.FixtureRequest, measurements: list[str]) -> Iterator
         yield start_time
     finally:
         remove_cluster()
+        # The images of earlier runs have lost their tags. They would fill the disk, and slow down each build.
+        docker("image", "prune", "--force", f"--filter=label={LABEL}")
 
 
 @pytest.fixture(scope="session")
