@@ -18,6 +18,8 @@ from kit.preload import with_preload
 
 # Tests run in parallel, and the threads of PyTorch waste a busy processor while they wait for each other.
 ONE_THREAD = {"OMP_NUM_THREADS": "1"}
+# Parameters for a service whose model takes too long to load in the short form of the suite.
+LONG_MODES = [pytest.param(mode, marks=pytest.mark.long) for mode in ("standalone", "cluster")]
 
 
 class Service(NamedTuple):

@@ -5,6 +5,8 @@ from pathlib import Path
 import openai
 import pytest
 
+from examples.conftest import LONG_MODES
+
 SCRIPT = Path(__file__).with_name("server.py")
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 QUESTION = "Name the capital of France."
@@ -22,9 +24,7 @@ def expected(require_hub):
     return answer
 
 
-@pytest.fixture(
-    scope="module", params=[pytest.param(mode, marks=pytest.mark.long) for mode in ("standalone", "cluster")]
-)
+@pytest.fixture(scope="module", params=LONG_MODES)
 def service(request, serve, expected):
     with serve(SCRIPT, request.param) as running:
         yield running

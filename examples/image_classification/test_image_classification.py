@@ -7,6 +7,8 @@ import pytest
 import requests
 from PIL import ExifTags, Image
 
+from examples.conftest import LONG_MODES
+
 MODEL = "timm/resnet18.a1_in1k"
 
 
@@ -34,9 +36,7 @@ def expected(require_hub, photos):
     return results
 
 
-@pytest.fixture(
-    scope="module", params=[pytest.param(mode, marks=pytest.mark.long) for mode in ("standalone", "cluster")]
-)
+@pytest.fixture(scope="module", params=LONG_MODES)
 def classify(request, serve, expected):
     with serve(Path(__file__).with_name("server.py"), request.param) as service:
         yield lambda file: requests.post(f"{service.url}/classify", files={"file": file}, timeout=120)

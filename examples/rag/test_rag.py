@@ -2,7 +2,6 @@
 
 import contextlib
 import json
-import os
 import runpy
 import shutil
 import subprocess
@@ -82,7 +81,7 @@ def url(request, serve, script):
         with serve(script, "standalone", env=ONE_THREAD) as service:
             yield service.url
         return
-    with on_two_nodes(script, installs="MOSEC_TEST_LONG" in os.environ) as url:
+    with on_two_nodes(script, installs=True) as url:
         yield url
 
 

@@ -6,6 +6,8 @@ from pathlib import Path
 import pytest
 from kit import call
 
+from examples.conftest import LONG_MODES
+
 MODEL = "cross-encoder/ms-marco-MiniLM-L6-v2"
 # Each query is answered by the document at the same position.
 QUERIES = ["How do I cook rice?", "What is the capital of France?", "What do cats eat?"]
@@ -22,9 +24,7 @@ def expected(require_hub):
     return [model.rank(query, DOCUMENTS, batch_size=1) for query in QUERIES]
 
 
-@pytest.fixture(
-    scope="module", params=[pytest.param(mode, marks=pytest.mark.long) for mode in ("standalone", "cluster")]
-)
+@pytest.fixture(scope="module", params=LONG_MODES)
 def rerank(request, serve, post, expected):
     with serve(Path(__file__).with_name("server.py"), request.param) as service:
 

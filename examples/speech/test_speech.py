@@ -16,15 +16,14 @@ import speech_models
 from kit import wait_until
 from openai.types.audio import TranscriptionVerbose
 
+from examples.conftest import LONG_MODES
 from mosec.mixin._apis.audio import Audio
 
 HERE = Path(__file__).parent
 TEXT = "The weather is nice today. We are going to the park."
 
 
-@pytest.fixture(
-    scope="module", params=[pytest.param(mode, marks=pytest.mark.long) for mode in ("standalone", "cluster")]
-)
+@pytest.fixture(scope="module", params=LONG_MODES)
 def service(request: pytest.FixtureRequest, serve: Callable[..., Any], require_model: Any) -> Iterator[Any]:
     require_model(speech_models.download_voice)
     require_model(speech_models.download_whisper)
@@ -62,6 +61,7 @@ def test_a_job_gives_the_same_text(service: Any, run_client: Callable[..., str],
     assert words(run_client(service.url, "transcribe", "--job", file)) == words(TEXT)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("service", ["standalone"], indirect=True)
 def test_compressed_stereo_is_transcribed(audio: Any) -> None:
     speech, file = audio.speech.create(model="any", voice="any", input=TEXT), io.BytesIO()

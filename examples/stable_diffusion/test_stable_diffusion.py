@@ -12,6 +12,7 @@ from kit import Program
 from msgspec import msgpack
 from PIL import Image
 
+from examples.conftest import LONG_MODES
 from mosec import Context
 
 SCRIPT = Path(__file__).with_name("server.py")
@@ -65,9 +66,7 @@ def env(pipeline, tmp_path_factory):
     return {"DIFFUSION_WEIGHTS": weights, "DIFFUSION_STEPS": STEPS}
 
 
-@pytest.fixture(
-    scope="module", params=[pytest.param(mode, marks=pytest.mark.long) for mode in ("standalone", "cluster")]
-)
+@pytest.fixture(scope="module", params=LONG_MODES)
 def service(request, serve, env):
     with serve(SCRIPT, request.param, env=env) as running:
         yield running

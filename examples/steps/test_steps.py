@@ -13,6 +13,8 @@ import language_model
 import numpy
 import pytest
 
+from examples.conftest import LONG_MODES
+
 HERE = Path(__file__).parent
 QUESTION = "Name the capital of Italy."
 ANSWER = "The capital of Italy is Rome."
@@ -22,9 +24,7 @@ STORY_START = "Once upon a time, there was a cat named"
 STORY_TOKENS = 400
 
 
-@pytest.fixture(
-    scope="module", params=[pytest.param(mode, marks=pytest.mark.long) for mode in ("standalone", "cluster")]
-)
+@pytest.fixture(scope="module", params=LONG_MODES)
 def service(request: pytest.FixtureRequest, serve: Callable[..., Any], require_model: Any) -> Iterator[Any]:
     require_model(language_model.download)
     with serve(HERE / "server.py", request.param) as running:
@@ -45,6 +45,7 @@ def test_client_prints_the_answer(service: Any, run_client: Callable[..., str]) 
     assert run_client(service.url, QUESTION) == f"{ANSWER}\n"
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("service", ["standalone"], indirect=True)
 def test_benchmark_prints_both_rates(service: Any, run_client: Callable[..., str]) -> None:
     output = run_client(service.url, "--benchmark", "--max-tokens", "1")
@@ -70,6 +71,7 @@ def test_batched_answers_equal_single_ones(
         numpy.testing.assert_allclose(found["logits"], expected["logits"], atol=0.01)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("service", ["standalone"], indirect=True)
 def test_failing_request_disturbs_no_other(service: Any, client: ModuleType, story: Callable[..., Any]) -> None:
     with story() as other:
@@ -84,6 +86,7 @@ def test_failing_request_disturbs_no_other(service: Any, client: ModuleType, sto
     assert [part["batch"] for part in parts[-2:]] == [2, 1]  # the step with the error, and the next one
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("service", ["standalone"], indirect=True)
 def test_slow_reader_disturbs_no_other(story: Callable[..., Any]) -> None:
     # With logits, each part has about 1 MB, so all buffers are soon full.
