@@ -24,8 +24,10 @@ def promtool(directory: Path, *args: str, stdin: str | None = None) -> subproces
     if shutil.which("promtool") or not _has_image():
         command = ["env", *GO_SETTINGS, find_program("promtool")]
     else:
-        options = ["-v", f"{directory}:/work:ro", "-w", "/work", *(f"--env={setting}" for setting in GO_SETTINGS)]
-        command = ["docker", "run", "--rm", "-i", "--network=none", f"--user={os.getuid()}", *options, "--entrypoint", "promtool", IMAGE]
+        # Only their owner can read the temporary directories of tests.
+        mount = ["-v", f"{directory}:/work:ro", "-w", "/work", f"--user={os.getuid()}"]
+        settings = [f"--env={setting}" for setting in GO_SETTINGS]
+        command = ["docker", "run", "--rm", "-i", "--network=none", *mount, *settings, "--entrypoint=promtool", IMAGE]
     return subprocess.run([*command, *args], cwd=directory, input=stdin or "", capture_output=True, text=True)
 
 
