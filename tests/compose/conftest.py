@@ -55,7 +55,7 @@ def started(request: pytest.FixtureRequest, measurements: list[str]) -> Iterator
         yield start_time
     finally:
         remove_cluster()
-        # The images of earlier runs have lost their tags. They would fill the disk, and slow down each build.
+        # The images of earlier runs have lost their tags. They would fill the disk.
         docker("image", "prune", "--force", f"--filter=label={LABEL}")
 
 
