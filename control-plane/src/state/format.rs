@@ -10,7 +10,7 @@
 //! Each record on disk and on the wire starts with the lowest format that can represent it. A build that is too old for
 //! a record therefore reports an error instead of guessing, and never continues with a different state.
 //!
-//! Formats 1 to 3 are released, and a test compares them with the records of the releases. Additions go into format 4:
+//! Formats 1 to 4 are released, and a test compares them with the records of the releases. Additions go into format 5:
 //! 1. List the new fields with their format in `stored_fields.txt`. A test prints the missing lines.
 //! 2. Return the format for the new command or field in `Command::format`.
 //! 3. If the cluster can work without the addition, remove it in `Command::adapted_to` until the format is
@@ -64,6 +64,8 @@ pub const THIRD: Format = Format(3);
 /// Engines get `include_usage` and `sticky_responses`, and stages get `calls` and `preload`.
 /// `model_files` get paths and URLs, routes get `jobs`, and the revision log gets `stage_nodes`.
 pub const FOURTH: Format = Format(4);
+/// The fifth format, which is not released yet.
+pub const FIFTH: Format = Format(5);
 
 impl Default for Format {
     fn default() -> Self {
@@ -96,7 +98,7 @@ impl Formats {
     /// The formats that this build supports.
     pub const BUILD: Self = Self {
         min: FIRST,
-        max: FOURTH,
+        max: FIFTH,
     };
 
     /// Checks whether this build supports a state with the format `current`.

@@ -14,7 +14,7 @@ use crate::fixtures::{
 };
 use crate::reconcile::LeaderState;
 use crate::reports::lease::AgentSettings;
-use crate::state::format::FOURTH;
+use crate::state::format::FIFTH;
 use crate::state::{Command, Model, Reply, Rollout, ScalingDecision, apply};
 
 const TICK: Duration = Duration::from_millis(500);
@@ -87,7 +87,7 @@ impl Simulation {
     /// Deploys all pipelines at the same time, and waits until they are idle.
     pub(super) fn new(gpus: usize, pipelines: &[PipelineSpec]) -> Self {
         let (mut model, now) = (model(1, [node_with_gpus("a", gpus)], Vec::new()), Instant::now());
-        model.format = FOURTH;
+        model.format = FIFTH;
         let mut this = Self {
             leader: LeaderState::begin(1, Default::default(), &model, now),
             model,
