@@ -25,6 +25,12 @@ bench-autoscaling: target/autoscaling-venv/.wheel ## compare autoscaling with Ra
 bench-calls: $(if $(MEASURE),,install-wheel) target/autoscaling-venv/.installed ## compare calls between stages with Ray Serve's handles (needs wrk, unshare and ip)
 	PYTHONPATH=bench $(PYTHON) bench/calls/compare.py --ray target/autoscaling-venv $(or $(MEASURE),$(VENV)) $(CALLS_ARGS)
 
+bench-overload: $(if $(MEASURE),,install-wheel) ## measure the answers in time under overload, for services of many shapes
+	PYTHONPATH=tests $(PYTHON) bench/overload/shapes.py $(or $(MEASURE),$(VENV)) $(OVERLOAD_ARGS)
+
+bench-overload-plot: $(if $(MEASURE),,install-wheel) $(patsubst %,target/%-venv/.installed,autoscaling models reference) ## overload a real model, beside MOSEC, LitServe and Ray Serve (needs unshare and ip)
+	PYTHONPATH=bench $(MODELS)/bin/python bench/overload/peers.py $(or $(MEASURE),$(VENV)) $(OVERLOAD_ARGS)
+
 bench-advice: $(if $(MEASURE),,install-wheel) ## plant four problems, and measure the effect of the advice of `mosectl status` (needs wrk)
 	$(or $(MEASURE),$(VENV))/bin/python bench/advice.py
 

@@ -59,7 +59,9 @@ if __name__ == "__main__":
     else:
         parser = argparse.ArgumentParser(description=__doc__)
         parser.add_argument("--port", type=int, required=True)
+        parser.add_argument("--queue-timeout", type=float, default=False, help="seconds that a request may wait")
+        options = parser.parse_known_args()[0]
         api = Api(max_batch_size=BATCH_SIZE, batch_timeout=0.01 if BATCH_SIZE > 1 else 0, api_path="/inference")
-        litserve.LitServer(api, accelerator="cpu", timeout=False).run(
-            host="127.0.0.1", port=parser.parse_known_args()[0].port, log_level="warning", generate_client_file=False
+        litserve.LitServer(api, accelerator="cpu", timeout=options.queue_timeout).run(
+            host="127.0.0.1", port=options.port, log_level="warning", generate_client_file=False
         )

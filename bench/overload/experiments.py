@@ -1,0 +1,133 @@
+"""The three experiments of shapes.py. Each yields the rows of its table."""
+
+import functools
+import itertools
+import json
+import random
+import statistics
+from argparse import Namespace
+from collections import Counter
+from collections.abc import Iterator
+from dataclasses import dataclass
+from typing import ClassVar
+
+from arrivals import RIGHT, Client, Request, Result, answer_rate, poisson
+from setups import Service
+
+Row = dict[str, str]
+# Longer than all timeouts of workers, so the server ends the request.
+PATIENT = 30
+# The load before and after an overload, as a share of the capacity.
+CALM = 0.5
+
+
+@dataclass(frozen=True)
+class Overload:
+    """Sends each load until the queue has settled and a steady period has passed, and then a calm load."""
+
+    key_count: ClassVar[int] = 0
+    #: A shape of service/server.py.
+    service: str
+    #: The default of the route in seconds. It is not passed to the server, and only sets the lengths of the periods.
+    timeout: float = 3
+    patience: float = PATIENT
+    varies: bool = False
+    #: Enough waiting clients to keep all replicas busy.
+    clients: int = 16
+
+    def run(self, service: Service, options: Namespace) -> Iterator[Row]:
+        client, requests = Client(service.addresses, self.patience), self.requests(options.seed)
+        capacity = self.measure_capacity(service, requests)
+        limit = min(self.timeout, self.patience)
+        calm = poisson(requests, CALM * capacity, 0, limit + 3, options.seed)
+        before = client.send(calm)
+        for load in options.loads:
+            # The wait grows by `load - 1` seconds each second, until it reaches the limit.
+            settled = limit + limit / (load - 1) if load > 1 else 1
+            end = settled + options.seconds
+            schedule = poisson(requests, load * capacity, 0, settled, options.seed)
+            schedule += poisson(requests, load * capacity, settled, end, options.seed)
+            results = client.send(schedule + [(end + due, request) for due, request in calm])
+            yield {
+                "Load": f"{load:g}",
+                "Capacity, 1/s": f"{capacity:.1f}",
+                "Steady": f"{answer_rate(results, settled, end) / capacity:.2f}",
+                "Whole": f"{answer_rate(results, 0, end) / capacity:.2f}",
+                "Normal after, s": describe_recovery(before, results[len(schedule) :]),
+                **describe(results[: len(schedule)]),
+            }
+
+    def requests(self, seed: int, key: str = "") -> Iterator[Request]:
+        generator = random.Random(seed)
+        for number in itertools.count():
+            work = round(generator.expovariate(1), 3) if self.varies else 1
+            item = {"number": number, "work": work}
+            yield Request(json.dumps(item).encode(), functools.partial(ends_with, item), work, key)
+
+    def measure_capacity(self, service: Service, requests: Iterator[Request]) -> float:
+        return Client(service.addresses, PATIENT).measure_capacity(requests, self.clients, seconds=6)
+
+
+class Flood(Overload):
+    """One key sends ten times the capacity, and another a fifth of it."""
+
+    key_count = 2
+
+    def run(self, service: Service, options: Namespace) -> Iterator[Row]:
+        flood, modest = (self.requests(options.seed, key) for key in service.keys)
+        capacity, end = self.measure_capacity(service, flood), 3 * options.seconds
+        schedule = poisson(flood, 10 * capacity, 0, end, options.seed)
+        schedule += poisson(modest, capacity / 5, 0, end, options.seed + 1)
+        results = Client(service.addresses, self.patience).send(schedule)
+        others = [each for each in results if each.request.key == service.keys[1]]
+        yield {
+            "Both keys, share of capacity": f"{answer_rate(results, 0, end) / capacity:.2f}",
+            "Other key, answered": f"{1 - failed_share(others):.1%}",
+            **describe(others),
+        }
+
+
+class Failing(Overload):
+    """One of four replicas fails each request. The load is two thirds of the capacity of the others."""
+
+    def run(self, service: Service, options: Namespace) -> Iterator[Row]:
+        first = 3
+        schedule = poisson(self.requests(options.seed), 20, 0, first + 3 * options.seconds, options.seed)
+        results = Client(service.addresses, self.patience).send(schedule)
+        yield {
+            f"Failed in the first {first} s": f"{failed_share([each for each in results if each.due < first]):.1%}",
+            "Failed later": f"{failed_share([each for each in results if each.due >= first]):.1%}",
+            "Error in status": ("yes" if "the device is lost" in service.status() else "no") if service.status else "",
+            **describe(results),
+        }
+
+
+def ends_with(item: object, body: bytes) -> bool:
+    """Returns whether the body, or the last event in it, is the item."""
+    try:
+        return bool(json.loads(body.rpartition(b"data:")[2]) == item)
+    except ValueError:
+        return False
+
+
+def failed_share(results: list[Result]) -> float:
+    return statistics.fmean(each.outcome != RIGHT for each in results)
+
+
+def describe_recovery(before: list[Result], after: list[Result]) -> str:
+    """Returns the time of the last arrival that failed, or was much slower than the same one before the overload."""
+    pairs = zip(before, after, strict=True)
+    last = max(
+        (old.due for old, new in pairs if new.outcome != RIGHT or new.latency > 2 * old.latency + 0.25), default=0
+    )
+    return f"over {last:.1f}" if last > before[-1].due - 0.5 else f"{last:.1f}"
+
+
+def describe(results: list[Result]) -> Row:
+    latencies = [each.latency for each in results if each.outcome == RIGHT]
+    outcomes = Counter(each.outcome for each in results)
+    return {
+        "p50, s": f"{statistics.median(latencies):.2f}" if latencies else "",
+        "Outcomes": ", ".join(f"{outcome}: {count}" for outcome, count in outcomes.most_common()),
+        "Client's lag, s": f"{max(each.sent - each.due for each in results):.2f}",
+    }

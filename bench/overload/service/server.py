@@ -1,0 +1,88 @@
+"""Serves the shape in the variable `SHAPE` with workers that sleep. Most shapes can answer 20 requests per second."""
+
+import asyncio
+import os
+import time
+from collections.abc import Iterator
+from typing import Any
+
+from mosec import Handle, Runtime, Server, Worker
+
+REPLICAS = 2
+SECONDS = 0.1
+CALLS = 3
+Item = dict[str, Any]
+
+
+class Sleep(Worker):
+    def __init__(self, seconds: float = SECONDS) -> None:
+        self.seconds = seconds
+
+    def forward(self, item: Item) -> Item:
+        time.sleep(self.seconds * item["work"])
+        return item
+
+
+class Batch(Worker):
+    def forward(self, items: list[Item]) -> list[Item]:
+        time.sleep(0.24 + 0.02 * len(items))
+        return items
+
+
+class Generate(Worker):
+    def forward(self, item: Item) -> Iterator[Item]:
+        for part in ({}, {}, item):
+            time.sleep(SECONDS / 3)
+            yield part
+
+
+class Loop(Worker):
+    def __init__(self, model: Handle) -> None:
+        self.model = model
+
+    async def forward(self, item: Item) -> Any:
+        for _ in range(CALLS):
+            item = await self.model(item)
+        return item
+
+
+class FanOut(Loop):
+    async def forward(self, item: Item) -> Any:
+        results = await asyncio.gather(*(self.model(item) for _ in range(CALLS)))
+        return item if results == [item] * CALLS else results
+
+
+class FirstFails(Sleep):
+    def forward(self, item: Item) -> Item:
+        if self.worker_id == 1:
+            raise RuntimeError("the device is lost")
+        return super().forward(item)
+
+
+def create_server(shape: str) -> Server:
+    server = Server(capacity=100) if shape == "short-queue" else Server()
+    match shape:
+        case "sleep" | "short-queue":
+            server.append_worker(Sleep, num=REPLICAS)
+        case "batches":
+            server.append_worker(Batch, num=REPLICAS, max_batch_size=8)
+        case "stages":
+            for share in (0.25, 0.5, 1):
+                server.append_worker(Sleep, num=REPLICAS, args={"seconds": share * SECONDS})
+        case "loop" | "fan-out":
+            model = Runtime(Sleep, num=REPLICAS, args={"seconds": SECONDS / CALLS})
+            server.append_worker(Loop if shape == "loop" else FanOut, num=REPLICAS, calls={"model": model})
+        case "generator":
+            server.append_worker(Generate, num=REPLICAS)
+        case "engine" | "engine-unlimited":
+            slots = 2
+            limit: dict[str, Any] = {"max_concurrency": slots} if shape == "engine" else {}
+            command = f"python engine.py {{socket}} {slots} {slots * SECONDS}"
+            server.append_engine(command, replicas=REPLICAS, route="/inference", **limit)
+        case "failing":
+            server.append_worker(FirstFails, num=4)
+    return server
+
+
+if __name__ == "__main__":
+    create_server(os.environ["SHAPE"]).run()
