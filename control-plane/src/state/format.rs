@@ -64,7 +64,7 @@ pub const THIRD: Format = Format(3);
 /// Engines get `include_usage` and `sticky_responses`, and stages get `calls` and `preload`.
 /// `model_files` get paths and URLs, routes get `jobs`, and the revision log gets `stage_nodes`.
 pub const FOURTH: Format = Format(4);
-/// The fifth format, which is not released yet.
+/// The fifth format, which is not released yet. It adds the `timeout` of routes.
 pub const FIFTH: Format = Format(5);
 
 impl Default for Format {
@@ -164,6 +164,7 @@ pub fn feature_format(feature: Feature) -> Format {
         Feature::IncludeUsage | Feature::StickyResponses | Feature::Calls => FOURTH,
         Feature::ModelPaths | Feature::ModelUrls => FOURTH,
         Feature::RepoTypes | Feature::Preload | Feature::Jobs => FOURTH,
+        Feature::RouteTimeout => FIFTH,
     }
 }
 
@@ -278,10 +279,12 @@ fn route_format(route: &RouteSpec) -> Format {
         public,
         models,
         jobs,
+        timeout,
     } = route;
     format_if(*public || !methods.is_empty() || !strip.is_empty(), SECOND)
         .max(format_if(!models.is_empty(), feature_format(Feature::Models)))
         .max(format_if(jobs.is_some(), feature_format(Feature::Jobs)))
+        .max(format_if(timeout.is_some(), feature_format(Feature::RouteTimeout)))
 }
 
 fn format_if(is_used: bool, format: Format) -> Format {

@@ -56,6 +56,8 @@ pub enum Feature {
     Preload,
     /// [`RouteSpec::jobs`](crate::RouteSpec::jobs).
     Jobs,
+    /// [`RouteSpec::timeout`](crate::RouteSpec::timeout).
+    RouteTimeout,
 }
 
 /// Variable of a stage with the features of its class, separated by commas. `class_check.py` sets it.
@@ -68,7 +70,7 @@ impl Feature {
     /// The last feature of 0.2.0. That release must run pipelines with its features, so they are not listed as required.
     const LAST_UNLISTED: Self = Self::ModelFiles;
 
-    const ALL: [Self; 22] = [
+    const ALL: [Self; 23] = [
         Self::Args,
         Self::MaxBatchCost,
         Self::SplitRequest,
@@ -91,6 +93,7 @@ impl Feature {
         Self::Calls,
         Self::Preload,
         Self::Jobs,
+        Self::RouteTimeout,
     ];
 
     /// Returns the name in messages between processes, which never changes.
@@ -115,6 +118,7 @@ impl Feature {
             Self::Calls => "calls",
             Self::Preload => "preload",
             Self::Jobs => "jobs",
+            Self::RouteTimeout => "timeout of a route",
             Self::RepoTypes => "model_files with types",
             Self::ModelPaths => "model_files with paths",
             Self::ModelUrls => "model_files with URLs",
@@ -164,6 +168,7 @@ impl Feature {
             Self::Calls => spec.calls().next().is_some(),
             Self::Preload => spec.stages.iter().any(|stage| stage.preload),
             Self::Jobs => spec.has_jobs(),
+            Self::RouteTimeout => spec.routes.iter().any(|route| route.timeout.is_some()),
             Self::KeyScopes | Self::Revocation => false,
             Self::MaxBatchCost | Self::SplitRequest => spec
                 .stages

@@ -74,6 +74,9 @@ fn to_manifest_keys(spec: &PipelineSpec) -> serde_json::Result<Value> {
     }
     for (fields, route) in objects_in(&mut value, "routes").zip(&spec.routes) {
         fields.insert("stages".into(), names(&route.stages));
+        if let Some(timeout) = route.timeout {
+            fields.insert("timeout".into(), format_duration(timeout));
+        }
         if let Some(jobs) = route.jobs {
             // Separate keys keep their values visible if `true` becomes a map.
             fields.insert("jobs".into(), true.into());

@@ -211,6 +211,12 @@ fn apply_flags(spec: &mut PipelineSpec, args: &SpecOptions) -> Result {
             spec.drain_time()
         ));
     }
+    for text in spec.describe_raised_timeouts() {
+        print_to_stderr(&format!("note: {text}\n"));
+    }
+    for text in spec.describe_narrow_callers() {
+        print_to_stderr(&format!("warning: {text}\n"));
+    }
     for stage in spec.stages_with_unused_timeout() {
         print_to_stderr(&format!(
             "warning: stage {}: timeout {:?} has no effect, because requests of the pipeline end after {:?}: raise the \

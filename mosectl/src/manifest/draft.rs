@@ -57,6 +57,7 @@ struct Route {
     public: Option<bool>,
     models: Option<Vec<String>>,
     jobs: Option<JobSpec>,
+    timeout: Option<Duration>,
 }
 
 impl FromNode for Draft {
@@ -160,6 +161,7 @@ impl FromNode for Route {
             public,
             models,
             jobs: reader.optional(&fields, "jobs").and_then(|Jobs(jobs)| jobs),
+            timeout: reader.optional(&fields, "timeout"),
         })
     }
 }
@@ -214,6 +216,7 @@ impl Draft {
                     public: route.public.unwrap_or_default(),
                     models: route.models.clone().unwrap_or_default(),
                     jobs: route.jobs,
+                    timeout: route.timeout,
                     path: route
                         .path
                         .clone()

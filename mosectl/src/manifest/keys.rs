@@ -132,6 +132,10 @@ pub(super) fn route() -> Vec<Key> {
         Key::names("models", &model)
             .with("maxItems", MAX_MODELS)
             .help("Values of a request's field `model` that select this route."),
+        Key::time("timeout").above_zero().help(
+            "Maximum wait for the response, and then for each part of a stream, up to 24h. It replaces the \
+             pipeline's `timeout`, and also limits callers and engines. Jobs ignore it.",
+        ),
         Key::new(
             "jobs",
             json!({"anyOf": [Key::flag("jobs").schema, map(&jobs(), &[])]}),

@@ -184,7 +184,7 @@ fn handle_batch(
     } = batch;
     let now = Instant::now();
     let incoming = batches.add(number, stage, items.len(), sender.clone());
-    let event_timeout = pool.as_ref().map_or(Duration::ZERO, |pool| pool.spec.timeout);
+    let event_timeout = |route| pool.as_ref().map_or(Duration::ZERO, |pool| pool.spec.declared_timeout(route));
     let requests = (0..).zip(items).map(|(position, item)| Request {
         id: item.id,
         route: item.route,
@@ -196,7 +196,7 @@ fn handle_batch(
         traced: item.traced,
         affinity: item.affinity,
         spans: Vec::new(),
-        stream: Stream::new(event_timeout),
+        stream: Stream::new(event_timeout(item.route)),
         responder: Responder::new(LinkResponder::new(incoming.clone(), position, item.traced)),
     });
     let requests: Vec<_> = requests.collect();

@@ -129,7 +129,7 @@ impl Service {
         let config =
             StageConfig::of(&self.spec, key, REPLICA_GRACE).context("the route has no such stage")?;
         let dispatcher = self.node.registry.ensure(config);
-        let deadline = Instant::now() + self.spec.timeout;
+        let deadline = Instant::now() + self.spec.declared_timeout(route);
         let mut receivers = Vec::new();
         for (id, payload) in (1u64..).zip(payloads) {
             // A dry run has no retries, so a request has at most one tunnel and one outcome.
@@ -146,7 +146,7 @@ impl Service {
                 traced: false,
                 affinity: None,
                 spans: Vec::new(),
-                stream: Stream::new(self.spec.timeout),
+                stream: Stream::new(self.spec.declared_timeout(route)),
                 responder: Responder::new(Sink(sender)),
             });
         }

@@ -115,6 +115,9 @@ fn read_config(config: &str) -> anyhow::Result<ServeConfig> {
     init_logging(level, format);
     let config = parsed.context("invalid server configuration")?;
     config.spec.validate()?;
+    for text in config.spec.describe_raised_timeouts().chain(config.spec.describe_narrow_callers()) {
+        tracing::info!(target: "mosec", "{text}");
+    }
     for stage in config.spec.stages_with_unused_timeout() {
         let (timeout, limit) = (stage.timeout, config.spec.timeout);
         tracing::warn!(
@@ -211,7 +214,7 @@ fn gateway_config(config: &ServeConfig) -> anyhow::Result<mosec_gateway::Config>
         compression: config.gateway.compression,
         is_script: true,
         // As in MOSEC, the service's timeout also limits the shutdown.
-        drain_timeout: config.spec.timeout,
+        drain_timeout: config.spec.longest_timeout(),
         ..Default::default()
     })
 }

@@ -70,7 +70,7 @@ impl LocalNode {
         config.tracer.clone_from(&tracer);
         // The gateway in this process stops first, so the agent need not wait for further batches.
         config.quiet_period = Duration::ZERO;
-        config.drain_timeout = spec.timeout;
+        config.drain_timeout = spec.longest_timeout();
         config.arena.max_bytes = config
             .arena
             .max_bytes

@@ -150,7 +150,7 @@ pub(super) fn stop(
 fn end_of_requests(spec: &PipelineSpec, observed: &Observed) -> Instant {
     let backlog = match spec.drain_timeout {
         Some(_) => Duration::ZERO,
-        None => spec.max_start_wait.unwrap_or(DEFAULT_MAX_START_WAIT) + spec.timeout,
+        None => spec.max_start_wait.unwrap_or(DEFAULT_MAX_START_WAIT) + spec.longest_timeout(),
     };
     let longest = spec.longest_request();
     (observed.last_progress + longest).min(observed.since + longest.max(backlog))

@@ -18,6 +18,7 @@ mod secrets;
 mod source;
 mod spread;
 mod stage;
+mod timeouts;
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -178,7 +179,7 @@ impl PipelineSpec {
             None => stage.streaming.then_some(stage.timeout),
         });
         let of_jobs = self.has_jobs().then(|| self.drain_time());
-        self.timeout + longest.chain(of_jobs).max().unwrap_or_default()
+        self.longest_timeout() + longest.chain(of_jobs).max().unwrap_or_default()
     }
 
     /// Returns how long the replicas of a rollout step may take to become ready, unless the user sets a limit: the longest
@@ -192,20 +193,6 @@ impl PipelineSpec {
             .iter()
             .map(of_stage)
             .fold(MIN_STEP_TIMEOUT, Duration::max)
-    }
-
-    /// Returns the stages whose own timeout has no effect, because the request's timeout expires first.
-    ///
-    /// Leaves out stages that only get calls, because a call has the deadline of its caller, and stages that get jobs.
-    pub fn stages_with_unused_timeout(&self) -> impl Iterator<Item = &StageSpec> {
-        let job_stages = self.job_stages();
-        (0..=u16::MAX)
-            .map(StageIndex)
-            .zip(&self.stages)
-            .filter(|&(index, _)| self.has_route(index) || !self.is_called(index))
-            .filter(move |(index, _)| !job_stages.contains(index))
-            .map(|(_, stage)| stage)
-            .filter(|stage| stage.exceeds_request_timeout(self.timeout))
     }
 
     /// Checks everything that can be checked without Python or a cluster.

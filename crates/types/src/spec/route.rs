@@ -26,6 +26,9 @@ pub const RESERVED_PATHS: &[&str] = &[
 /// HTTP methods that a route may list.
 const METHODS: [&str; 6] = ["GET", "POST", "PUT", "PATCH", "DELETE", "OPTIONS"];
 
+/// Maximum of [`RouteSpec::timeout`]. Not even a job may take longer.
+const MAX_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
+
 /// A path and the stages that process its requests, in order.
 ///
 /// If the stage is an engine, the route also includes all paths below `path`.
@@ -50,6 +53,9 @@ pub struct RouteSpec {
     /// If set, the route also accepts jobs.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub jobs: Option<JobSpec>,
+    /// Maximum wait for the response, and then for each part of a stream. Replaces the timeout of the pipeline.
+    #[serde(default, skip_serializing_if = "Option::is_none", with = "optional_millis")]
+    pub timeout: Option<Duration>,
 }
 
 /// Default of [`JobSpec::keep`].
@@ -93,6 +99,11 @@ impl RouteSpec {
                 )
             },
         );
+        if let Some(timeout) = self.timeout {
+            problems.check(!timeout.is_zero() && timeout <= MAX_TIMEOUT, &format!("{at}.timeout"), || {
+                format!("expected a time above zero and up to 24h, found {timeout:?}")
+            });
+        }
         self.validate_models(at, problems);
         self.validate_methods(&format!("{at}.methods"), problems);
         let path = format!("{at}.stages");

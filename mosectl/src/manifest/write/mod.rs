@@ -58,6 +58,7 @@ pub(crate) fn to_yaml(spec: &PipelineSpec, extras: &Extras) -> anyhow::Result<St
     for route in &spec.routes {
         let mut fields = changes(&json!(route), &json!(RouteSpec::default()));
         fields["stages"] = stage_names(spec, &fields["stages"]);
+        fields["timeout"] = json!(route.timeout.map(format_time));
         fields["jobs"] = json!(route.jobs.map(|jobs| values::of_jobs(jobs, format_time)));
         text += &list_item(&lines(&keys::route(), &fields));
     }

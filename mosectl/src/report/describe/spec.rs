@@ -85,13 +85,17 @@ pub(super) fn format_settings(spec: &PipelineSpec) -> String {
             models => format!("  models {}", models.join(", ")),
         };
         let jobs = route.jobs.map(format_jobs).unwrap_or_default();
+        let timeout = match spec.timeout_of(route) {
+            limit if limit == spec.timeout && route.timeout.is_none() => String::new(),
+            limit => format!("  timeout {}", format_duration(limit)),
+        };
         let public = if route.public { "  public" } else { "" };
         let _ = writeln!(
             text,
             "route     {}: {}{}",
             sanitize(&route.path),
             stages.join(" -> "),
-            sanitize(&(strip + &methods + &models + public + &jobs))
+            sanitize(&(strip + &methods + &models + public + &jobs + &timeout))
         );
     }
     for stage in &spec.stages {

@@ -3,7 +3,7 @@
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use super::{Delivery, MAX_STAGES, PipelineSpec, Problems, RouteIndex, StageSpec};
+use super::{Delivery, MAX_CONCURRENCY, MAX_STAGES, PipelineSpec, Problems, RouteIndex, StageSpec};
 use crate::id::StageIndex;
 
 /// Default of [`StageSpec::max_concurrency`] for a stage with calls.
@@ -78,6 +78,28 @@ impl PipelineSpec {
             Some(&route.stages[..position])
         });
         earlier.flatten().chain(&callers).copied().collect()
+    }
+
+    /// Describes each caller whose default concurrency is too low to fill a direct or indirect callee.
+    pub fn describe_narrow_callers(&self) -> impl Iterator<Item = String> {
+        let replicas = |stage: &StageSpec| u64::from(stage.max_replicas.unwrap_or(stage.replicas).max(1));
+        let slots = move |stage: &StageSpec| u64::from(stage.slots()) * replicas(stage);
+        let has_default = |stage: &&StageSpec| stage.max_concurrency == Some(DEFAULT_CALLER_CONCURRENCY);
+        self.stages.iter().filter(has_default).filter_map(move |caller| {
+            let callees = self.with_callees(&Vec::from_iter(caller.callees()));
+            let callees = callees.into_iter().filter_map(|index| self.stage(index));
+            let widest = callees.max_by_key(|callee| slots(callee))?;
+            let (own, wanted) = (slots(caller), slots(widest));
+            (own < wanted).then(|| {
+                format!(
+                    "stage {:?} handles {own} requests at a time, too few to fill or scale its callee {:?}, which takes \
+                     {wanted}: set the caller's `max_concurrency` to {}, unless each request makes several calls at once",
+                    caller.name,
+                    widest.name,
+                    wanted.div_ceil(replicas(caller)).min(MAX_CONCURRENCY.into())
+                )
+            })
+        })
     }
 
     pub(super) fn validate_calls(&self, problems: &mut Problems) {

@@ -149,3 +149,20 @@ proptest! {
         prop_assert_eq!(found, BTreeSet::from_iter(spec.calls().map(|(_, callee)| (spec.call_route(callee), callee))));
     }
 }
+
+#[test]
+fn each_caller_whose_default_cannot_fill_a_callee_is_named() {
+    let mut spec = crate::spec::tests::spec();
+    spec.stages.push(StageSpec::new("model", "m", "C"));
+    for (caller, callee) in spec.stages.iter_mut().zip(1..=2) {
+        caller.calls.insert("next".into(), StageIndex(callee));
+        (caller.max_concurrency, caller.replicas) = (Some(DEFAULT_CALLER_CONCURRENCY), 1);
+    }
+    spec.stages[2].max_batch_size = 64;
+    assert_eq!(spec.describe_narrow_callers().count(), 0);
+    spec.stages[2].max_replicas = Some(4);
+    let named = spec.describe_narrow_callers().filter(|text| text.contains("`max_concurrency` to 256"));
+    assert_eq!(named.count(), 2);
+    (spec.stages[0].max_concurrency, spec.stages[1].max_replicas) = (Some(8), Some(4));
+    assert_eq!(spec.describe_narrow_callers().count(), 0);
+}

@@ -430,6 +430,7 @@ impl From<&RouteSpec> for proto::RouteSpec {
             strip: route.strip.clone(),
             methods: route.methods.clone(),
             public: route.public,
+            timeout_ms: route.timeout.map(to_millis),
             models: route.models.clone(),
             jobs: route.jobs.map(|jobs| proto::JobSpec {
                 keep_ms: jobs.keep.map(to_millis),
@@ -458,6 +459,7 @@ impl TryFrom<proto::RouteSpec> for RouteSpec {
             strip: message.strip,
             methods: message.methods,
             public: message.public,
+            timeout: message.timeout_ms.map(Duration::from_millis),
             models: message.models,
             jobs: message.jobs.map(|jobs| JobSpec {
                 keep: jobs.keep_ms.map(Duration::from_millis),
