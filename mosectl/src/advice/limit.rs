@@ -1,6 +1,6 @@
 //! Finds the stage that limits a pipeline.
 
-use mosec_types::spec::{Batching, DEFAULT_ENGINE_CONCURRENCY, DEFAULT_WAIT};
+use mosec_types::spec::{Batching, DEFAULT_CALLER_CONCURRENCY, DEFAULT_ENGINE_CONCURRENCY, DEFAULT_WAIT};
 
 use super::stage::Stage;
 
@@ -125,18 +125,38 @@ fn has_long_window(stage: &Stage<'_>, running: f64) -> bool {
 /// Returns a callee that could not take more calls. Its caller is busy only because it waits.
 fn limiting_callee<'s, 'a>(stages: &'s [Stage<'a>], caller: &Stage<'_>) -> Option<(&'s Stage<'a>, Limit)> {
     let limit = |callee: &Stage<'_>| {
-        let hides_queue = callee.spec.engine.is_some() && callee.slots() == DEFAULT_ENGINE_CONCURRENCY;
+        // If the user has chosen neither number, the lower one is the first to raise.
+        let is_starved =
+            caller.slots() == DEFAULT_CALLER_CONCURRENCY && caller.capacity() < callee.capacity();
+        let hides_queue =
+            callee.spec.engine.is_some() && callee.slots() == DEFAULT_ENGINE_CONCURRENCY && !is_starved;
         own_limit(callee, caller.running())
             .or((callee.fill() >= FULL).then_some(Limit::Capacity))
             .or((hides_queue && callee.running() >= caller.running() / 2.0).then_some(Limit::Engine))
     };
+    let limited = callees_of(stages, caller)
+        .into_iter()
+        .filter_map(|callee| Some((callee, limit(callee)?)));
+    limited.max_by(|a, b| a.0.load.queue.total_cmp(&b.0.load.queue))
+}
+
+/// Returns the largest callee that has more slots than its caller can fill with one call for each request.
+pub(super) fn starved_callee<'s, 'a>(stages: &'s [Stage<'a>], caller: &Stage<'_>) -> Option<&'s Stage<'a>> {
+    let larger = callees_of(stages, caller)
+        .into_iter()
+        .filter(|callee| callee.capacity() > caller.capacity());
+    larger.max_by(|a, b| a.capacity().total_cmp(&b.capacity()))
+}
+
+/// Returns the direct and indirect callees.
+fn callees_of<'s, 'a>(stages: &'s [Stage<'a>], caller: &Stage<'_>) -> Vec<&'s Stage<'a>> {
     let mut callees = Vec::from_iter(caller.spec.calls.values());
-    let (mut next, mut limited) = (0, Vec::new());
+    let mut found = Vec::new();
     while let Some(callee) = callees
-        .get(next)
+        .get(found.len())
         .and_then(|index| stages.get(usize::from(index.0)))
     {
-        limited.extend(limit(callee).map(|limit| (callee, limit)));
+        found.push(callee);
         let further = Vec::from_iter(
             callee
                 .spec
@@ -145,9 +165,6 @@ fn limiting_callee<'s, 'a>(stages: &'s [Stage<'a>], caller: &Stage<'_>) -> Optio
                 .filter(|index| !callees.contains(index)),
         );
         callees.extend(further);
-        next += 1;
     }
-    limited
-        .into_iter()
-        .max_by(|a, b| a.0.load.queue.total_cmp(&b.0.load.queue))
+    found
 }

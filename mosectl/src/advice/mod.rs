@@ -59,10 +59,18 @@ pub(crate) fn advise(stages: &[Stage<'_>], place: Place<'_>) -> Option<Advice> {
         }
         _ => None,
     };
+    let effect = match limit::starved_callee(stages, stage) {
+        Some(callee) if limit == Limit::Capacity => format!(
+            " Its callee {} can take {:.0} requests, so it neither fills nor scales.",
+            callee.spec.name,
+            callee.capacity()
+        ),
+        _ => String::new(),
+    };
     Some(Advice {
         stage: stage.spec.name.clone(),
         problem: format!(
-            "Stage {} limits the pipeline: {}.",
+            "Stage {} limits the pipeline: {}.{effect}",
             stage.spec.name,
             evidence(stage, limit)
         ),

@@ -118,7 +118,7 @@ impl<'a> Stage<'a> {
         Some(self.cpus? / f64::from(self.ready.max(1)))
     }
 
-    fn capacity(&self) -> f64 {
+    pub(super) fn capacity(&self) -> f64 {
         f64::from(self.slots()) * f64::from(self.ready.max(1))
     }
 }

@@ -147,6 +147,25 @@ fn a_caller_is_named_only_if_its_callees_have_room() {
 }
 
 #[test]
+fn a_caller_with_the_default_is_named_if_it_starves_its_callee() {
+    let [outer, inner] = [("outer", 2), ("inner", 0)].map(|(name, callee)| {
+        worker(name, |it| {
+            (it.max_concurrency, it.calls) = (Some(64), [("x".into(), StageIndex(callee))].into())
+        })
+    });
+    for model in [engine(), worker("llm", |it| it.max_concurrency = Some(256))] {
+        let model = stage(&model, 127.0, 0.0);
+        let one = [model, stage(&inner, 128.0, 500.0)];
+        let two = [model, stage(&outer, 128.0, 500.0), stage(&inner, 128.0, 0.0)];
+        for stages in [&one[..], &two] {
+            expect(stages, "inner", "Set `max_concurrency` to");
+            let advice = advise(stages, CLUSTER).unwrap();
+            assert!(advice.problem.contains("callee llm can take 512"), "{advice}");
+        }
+    }
+}
+
+#[test]
 fn only_workers_with_spare_cpu_get_more_slots() {
     let mut spec = worker("a", |it| it.max_concurrency = Some(64));
     let check = |spec: &StageSpec, running, waiting, cpus, remedy| {
