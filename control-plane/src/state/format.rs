@@ -284,7 +284,10 @@ fn route_format(route: &RouteSpec) -> Format {
     format_if(*public || !methods.is_empty() || !strip.is_empty(), SECOND)
         .max(format_if(!models.is_empty(), feature_format(Feature::Models)))
         .max(format_if(jobs.is_some(), feature_format(Feature::Jobs)))
-        .max(format_if(timeout.is_some(), feature_format(Feature::RouteTimeout)))
+        .max(format_if(
+            timeout.is_some(),
+            feature_format(Feature::RouteTimeout),
+        ))
 }
 
 fn format_if(is_used: bool, format: Format) -> Format {

@@ -1,16 +1,21 @@
 //! Hot path. One call, from its request to its last reply.
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use http_body_util::BodyExt as _;
 use hyper::body::Incoming;
-use mosec_dispatch::{Outcome, Payload, Request, Responder, ResponseSink, Stream, Tunnel, retry, timing};
-use mosec_types::spec::MAX_LINK_REQUEST_BYTES;
-use mosec_types::{ErrorCode, Span, SpanKind};
-use tokio::sync::{Semaphore, mpsc};
+use hyper::header::HeaderValue;
+use mosec_dispatch::{
+    Dispatcher, Outcome, Payload, Registry, Request, Responder, ResponseSink, Stream, Tunnel, retry, timing,
+};
+use mosec_types::spec::{DEFAULT_MAX_START_WAIT, MAX_LINK_REQUEST_BYTES};
+use mosec_types::{ErrorCode, Span, SpanKind, StageKey};
+use tokio::sync::{Notify, Semaphore, mpsc};
 use tokio::time::{Instant, timeout, timeout_at};
+use tokio_util::io::InspectReader;
 
 use super::callee::{Callee, Kind};
 use super::frame::{NewCall, Reply};
@@ -22,6 +27,10 @@ use crate::pool::worker::engine::send_request;
 const MAX_DATA_BYTES: usize = 64 << 10;
 /// Trailer with the status of a worker's stream that has failed.
 const STATUS_TRAILER: &str = "mosec-status";
+/// Asks a worker to report its progress. Same as in `call_encoder.py`.
+const PROGRESS_HEADER: &str = "mosec-call-progress";
+/// Time between two checks whether the callee of a held call has started.
+const START_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The way back to the worker.
 pub(super) struct Replies<'a> {
@@ -56,6 +65,10 @@ pub(super) struct Call<'a> {
     /// Has at most a tunnel for each attempt, and the outcome.
     events: mpsc::UnboundedReceiver<Event>,
     started: Instant,
+    /// The response has to begin before this time. Progress renews it.
+    deadline: Instant,
+    /// The dispatcher of a callee that is starting, and the end of the wait for it.
+    held: Option<(Arc<Dispatcher>, Instant)>,
     is_traced: bool,
     span: Option<Box<CallSpan>>,
     status: u16,
@@ -125,6 +138,8 @@ impl<'a> Call<'a> {
         let (status, code) = (ErrorCode::Cancelled.http_status(), ErrorCode::Cancelled);
         (
             Self {
+                deadline: request.deadline,
+                held: None,
                 new,
                 callee,
                 replies,
@@ -139,10 +154,38 @@ impl<'a> Call<'a> {
         )
     }
 
+    /// With `idle_timeout`, the wait for a start does not count for timeouts. Gateways do not hold requests for a callee
+    /// that restarts, because its caller may have a fallback, so the call waits instead.
+    pub(super) fn hold_during_start(&mut self, request: &mut Request, registry: &Registry) {
+        let (caller, stage) = (&self.callee.caller, self.callee.index);
+        if caller.spec.idle_timeout.is_some()
+            && self.new.wants_progress
+            && let Some(dispatcher) = registry.dispatcher(StageKey {
+                stage,
+                ..caller.stage
+            })
+            && !dispatcher.has_open_window()
+        {
+            let limit = caller.spec.max_start_wait.unwrap_or(DEFAULT_MAX_START_WAIT);
+            request.deadline += limit;
+            self.held = Some((dispatcher, self.started + limit));
+        }
+    }
+
     /// Sends all replies of the call.
     pub(super) async fn run(mut self) {
         let last = loop {
-            match timeout_at(self.deadline(), self.events.recv()).await {
+            let is_held = self
+                .held
+                .as_ref()
+                .is_some_and(|(dispatcher, end)| Instant::now() < *end && !dispatcher.has_open_window());
+            let wake_at = if is_held {
+                Box::pin(self.report_progress()).await;
+                Instant::now() + START_CHECK_INTERVAL
+            } else {
+                self.deadline
+            };
+            match timeout_at(wake_at, self.events.recv()).await {
                 Ok(Some(Event::Outcome(outcome))) => {
                     self.send_timing(&outcome.spans).await;
                     break self.to_result(&outcome);
@@ -154,6 +197,7 @@ impl<'a> Call<'a> {
                     }
                 }
                 Ok(None) => break Reply::error(ErrorCode::Internal),
+                Err(_) if is_held => {}
                 Err(_) => break Reply::error(ErrorCode::DeadlineExceeded),
             }
         };
@@ -169,8 +213,11 @@ impl<'a> Call<'a> {
         self.replies.send(last).await;
     }
 
-    fn deadline(&self) -> Instant {
-        self.started + self.new.timeout
+    async fn report_progress(&mut self) {
+        self.deadline = self
+            .deadline
+            .max(Instant::now() + self.callee.timeout_of_caller());
+        self.replies.send(Reply::Progress).await;
     }
 
     /// Returns the time for which the callee may send nothing. Workers apply their timeout themselves.
@@ -207,15 +254,29 @@ impl<'a> Call<'a> {
     /// response, so that the stage decides about another attempt.
     async fn exchange(&mut self, tunnel: Tunnel) -> Option<Reply> {
         let connected = Instant::now();
-        let request = match http::create_request(&self.new) {
+        let mut request = match http::create_request(&self.new) {
             Ok(request) => request,
             Err(text) => return Some(Reply::Result(ErrorCode::Worker, text.into())),
         };
         let engine = self.callee.stage.engine.as_ref();
         let may_repeat = engine.is_none_or(|engine| !engine.rules.safe_retries)
             || retry::only_runs_model(request.uri().path());
-        let time_limit = self.max_silence().min(self.deadline() - connected);
-        let (response, _connection) = match timeout(time_limit, send_request(tunnel, request)).await {
+        let wants_progress = self.new.wants_progress && engine.is_none();
+        if wants_progress {
+            request
+                .headers_mut()
+                .insert(PROGRESS_HEADER, HeaderValue::from_static("1"));
+        }
+        let (tunnel, progress) = watch_progress(tunnel);
+        let mut response = pin!(send_request(tunnel, request));
+        let result = loop {
+            let time_limit = self.max_silence().min(self.deadline - Instant::now());
+            tokio::select! {
+                result = timeout(time_limit, &mut response) => break result,
+                () = progress.notified(), if wants_progress => self.report_progress().await,
+            }
+        };
+        let (response, _connection) = match result {
             Ok(Ok(response)) => response,
             Ok(Err(_)) if may_repeat => return None,
             Ok(Err(_)) => return Some(Reply::error(ErrorCode::ReplicaLost)),
@@ -245,7 +306,7 @@ impl<'a> Call<'a> {
                 Ok(Some(Err(_))) => {
                     let text = format!("the response of {} was interrupted", self.callee.stage.name);
                     (self.status, self.code) = (ErrorCode::ReplicaLost.http_status(), ErrorCode::ReplicaLost);
-                    return if may_repeat {
+                    return if may_repeat && self.callee.stage.attempts > 1 {
                         Reply::Interrupted(text.into())
                     } else {
                         Reply::Result(self.code, text.into())
@@ -273,6 +334,18 @@ impl<'a> Call<'a> {
             self.replies.send(Reply::Timing(text.into())).await;
         }
     }
+}
+
+/// Notices the empty lines with which a worker reports progress before its response. HTTP parsers skip them.
+fn watch_progress(tunnel: Tunnel) -> (Tunnel, Arc<Notify>) {
+    let progress = Arc::new(Notify::new());
+    let sender = progress.clone();
+    let tunnel = InspectReader::new(tunnel, move |data: &[u8]| {
+        if data.starts_with(b"\n") {
+            sender.notify_one();
+        }
+    });
+    (Box::new(tunnel), progress)
 }
 
 impl Drop for Call<'_> {

@@ -57,6 +57,11 @@ impl Callee {
         }
     }
 
+    pub(super) fn timeout_of_caller(&self) -> Duration {
+        let caller = self.caller.spec.stage(self.caller.stage.stage);
+        caller.map_or(Duration::ZERO, |stage| stage.timeout)
+    }
+
     /// Counts and logs a call that has ended. The text of an error is left out, because it may quote a secret.
     pub(super) fn record(&self, request: RequestId, status: u16, code: ErrorCode, took: Duration) {
         self.metrics.record(status, took);

@@ -39,6 +39,8 @@ pub(crate) struct NewCall {
     pub(crate) request: RequestId,
     /// Maximum time until the response begins.
     pub(crate) timeout: Duration,
+    /// Whether the worker knows [`Reply::Progress`], which those of 0.3.0 do not. The code of the frame is then 1.
+    pub(crate) wants_progress: bool,
     /// The headers for the callee. `@path` is the path for an engine.
     pub(crate) lines: Bytes,
     pub(crate) payload: Bytes,
@@ -67,7 +69,7 @@ pub(super) fn decode(buffer: &mut BytesMut) -> Result<Option<(u64, Command)>, In
     let Some(mut header) = buffer.get(..HEADER_BYTES) else {
         return Ok(None);
     };
-    let (size, kind, _code) = (header.get_u32_le() as usize, header.get_u8(), header.get_u8());
+    let (size, kind, code) = (header.get_u32_le() as usize, header.get_u8(), header.get_u8());
     let (value, number) = (header.get_u16_le(), header.get_u64_le());
     if !matches!(
         (kind, size),
@@ -93,6 +95,7 @@ pub(super) fn decode(buffer: &mut BytesMut) -> Result<Option<(u64, Command)>, In
                 callee: StageIndex(value),
                 request: RequestId(request),
                 timeout: Duration::from_millis(millis.into()),
+                wants_progress: code != 0,
                 lines: body.split_to(lines),
                 payload: body,
             })
@@ -115,6 +118,8 @@ pub(crate) enum Reply {
     Timing(Bytes),
     /// The replica was lost during its response, and the call may run again. Otherwise the same as a `Result` with this error.
     Interrupted(Bytes),
+    /// The response has not begun, but the callee is starting or has produced a part. Renews the timeout of the caller.
+    Progress,
 }
 
 impl Reply {
@@ -131,6 +136,7 @@ impl Reply {
             Self::Data(body) => (3, 0, 0, body),
             Self::End(body) => (4, 0, 0, body),
             Self::Timing(body) => (5, 0, 0, body),
+            Self::Progress => (7, 0, 0, Bytes::new()),
             Self::Interrupted(body) => {
                 let code = ErrorCode::ReplicaLost;
                 (6, code.to_wire() as u8, code.http_status(), body)
@@ -174,7 +180,8 @@ mod tests {
                     )
                 }
             };
-            [&header(body.len(), kind, 0, value, number)[..], &body].concat()
+            let code = matches!(self, Self::Call(call) if call.wants_progress).into();
+            [&header(body.len(), kind, code, value, number)[..], &body].concat()
         }
     }
 
@@ -186,6 +193,7 @@ mod tests {
                     callee: StageIndex(callee),
                     request: RequestId(id),
                     timeout: Duration::from_millis(millis.into()),
+                    wants_progress: id % 2 == 0,
                     lines,
                     payload,
                 })

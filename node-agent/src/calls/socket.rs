@@ -165,7 +165,8 @@ impl Caller {
                             sender,
                             window: window.clone(),
                         };
-                        let (call, request) = Call::new(new, callee, replies, self.tracer.as_ref());
+                        let (mut call, mut request) = Call::new(new, callee, replies, self.tracer.as_ref());
+                        call.hold_during_start(&mut request, &self.registry);
                         requests.entry(callee.index).or_default().push(request);
                         // After the task's budget, each ready call would be polled in vain. `sender` limits their work.
                         let (call, abort) = abortable(tokio::task::unconstrained(call.run()));

@@ -145,6 +145,7 @@ fn new_call(lines: &str) -> NewCall {
         callee: StageIndex(1),
         request: RequestId(0xab),
         timeout: TIMEOUT * 2,
+        wants_progress: false,
         lines: lines.to_owned().into(),
         payload: "item".into(),
     }

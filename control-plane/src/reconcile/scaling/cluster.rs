@@ -5,7 +5,7 @@ use std::time::Instant;
 
 use mosec_types::text::last_bytes;
 use mosec_types::topology::{Activity, Phase, Placement};
-use mosec_types::{NodeId, PipelineName, Revision};
+use mosec_types::{NodeId, PipelineName, Revision, RouteSpec, StageIndex};
 
 use crate::planner::{Coverage, Plan, Usage};
 use crate::reconcile::placement::{PlacementTracker, fit};
@@ -88,12 +88,23 @@ impl<'a> Cluster<'a> {
         self.placements.coverage(rollout.deployment.revision)
     }
 
-    /// Returns whether each route has a stage or callee without a ready replica.
+    /// Returns whether each route has a stage without a ready replica, or a caller whose callees have all lost their nodes.
+    ///
+    /// Other callers keep their requests, because they may have a fallback. Agents hold the calls to a callee that restarts.
     pub(super) fn is_down(&self, rollout: &'a Rollout) -> bool {
         let unready = self.view(rollout).unready_stages(self.unreachable);
         let spec = &rollout.deployment.spec;
-        let mut routes = spec.routes.iter().map(|route| spec.with_callees(&route.stages));
-        !unready.is_empty() && routes.all(|used| unready.iter().any(|stage| used.contains(stage)))
+        let is_lost = |stage: StageIndex| {
+            let mut placements = rollout.deployment.placements.iter();
+            unready.contains(&stage)
+                && placements.all(|at| at.stage != stage || self.unreachable.contains(&at.node))
+        };
+        let is_down = |route: &RouteSpec| {
+            let mut models = spec.with_callees(route.last().as_slice());
+            models.retain(|&stage| spec.stage(stage).is_some_and(|it| it.calls.is_empty()));
+            route.stages.iter().any(|stage| unready.contains(stage)) || models.into_iter().all(is_lost)
+        };
+        !unready.is_empty() && spec.routes.iter().all(is_down)
     }
 
     pub(super) fn is_drained(&self, at: &Placement) -> bool {
