@@ -36,7 +36,9 @@ mod segment;
 #[cfg(not(loom))]
 mod worker;
 
-pub use self::descriptor::{ITEM_ALONE, ITEM_EGRESS, ITEM_INGRESS, ITEM_LATE, ITEM_MOVABLE};
+pub use self::descriptor::{
+    ITEM_ALONE, ITEM_EGRESS, ITEM_INGRESS, ITEM_LATE, ITEM_MOVABLE, ITEM_ROUTE_SHIFT,
+};
 pub use self::ring::CorruptRing;
 pub use self::turn::TurnReport;
 #[cfg(not(loom))]

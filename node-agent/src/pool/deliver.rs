@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use mosec_dispatch::{Payload, Request, UpstreamCredit};
-use mosec_shm_ring::{ITEM_EGRESS, ITEM_INGRESS, ResponseItem};
+use mosec_shm_ring::{ITEM_EGRESS, ITEM_INGRESS, ITEM_ROUTE_SHIFT, ResponseItem};
 use mosec_types::{ErrorCode, RouteIndex, StageIndex, StageKey};
 use tokio::time::Instant;
 
@@ -12,15 +12,15 @@ use super::worker::batch::{BatchPlace, QueuedRequest};
 
 impl Pool {
     /// Returns which codecs apply to a request of this route. The first stage decodes the client's data, and the last one
-    /// encodes the response. Between stages and in calls, workers use their own format.
+    /// encodes the response. Between stages and in calls, workers use their own format. The flags also name the route.
     pub(super) fn item_flags(&self, route: RouteIndex) -> u32 {
+        let mut flags = (u32::from(route.0) + 1) << ITEM_ROUTE_SHIFT;
         let Some(route) = self.spec.route(route) else {
             return self
                 .spec
                 .callee_of(route)
                 .map_or(ITEM_INGRESS | ITEM_EGRESS, |_| 0);
         };
-        let mut flags = 0;
         if route.first() == Some(self.stage.stage) {
             flags |= ITEM_INGRESS;
         }

@@ -73,6 +73,8 @@ struct WorkerSpec<'a> {
     reports_warm_up: bool,
     /// Whether a route has jobs. Then the worker may report progress, and all gateways remove forged IDs of jobs.
     has_jobs: bool,
+    /// The path of each route of the pipeline.
+    paths: Vec<&'a str>,
     /// Always true, for the same reason.
     reports_loop_time: bool,
     /// Permits the worker to switch between batches, which older agents cannot follow.
@@ -115,6 +117,7 @@ pub(crate) fn worker_spec(
         threads: replica.thread_count(),
         reports_warm_up: true,
         has_jobs: replica.pool.spec.has_jobs(),
+        paths: Vec::from_iter(replica.pool.spec.routes.iter().map(|route| route.path.as_str())),
         reports_loop_time: true,
         open_limits: OpenLimits::of(&replica.pool, replica.agent.config.arena.max_bytes),
         several_gpus: stage

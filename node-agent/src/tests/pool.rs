@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use mosec_dispatch::Window;
 use mosec_dispatch::retry::FailureCause;
-use mosec_shm_ring::{ITEM_EGRESS, ITEM_INGRESS, now_micros};
+use mosec_shm_ring::{ITEM_EGRESS, ITEM_INGRESS, ITEM_ROUTE_SHIFT, now_micros};
 use mosec_types::ErrorCode;
 use tokio::time::Instant;
 
@@ -105,7 +105,7 @@ async fn codecs_apply_at_the_first_and_the_last_stage_of_a_route() {
         let _outcomes = upstream.send(&pool, route, &["x"]);
         assert_eq!(
             worker.next_batch().unwrap().items[0].flags,
-            flags,
+            flags | ((u32::from(route) + 1) << ITEM_ROUTE_SHIFT),
             "stage {stage}, route {route}"
         );
         worker.kill();

@@ -184,7 +184,10 @@ fn handle_batch(
     } = batch;
     let now = Instant::now();
     let incoming = batches.add(number, stage, items.len(), sender.clone());
-    let event_timeout = |route| pool.as_ref().map_or(Duration::ZERO, |pool| pool.spec.declared_timeout(route));
+    let event_timeout = |route| {
+        pool.as_ref()
+            .map_or(Duration::ZERO, |pool| pool.spec.declared_timeout(route))
+    };
     let requests = (0..).zip(items).map(|(position, item)| Request {
         id: item.id,
         route: item.route,

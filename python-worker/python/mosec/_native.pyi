@@ -103,6 +103,9 @@ class Channel:
 class RequestState:
     """Current state of a request. Can be used after the response has been sent."""
 
+    def flags(self) -> int:
+        """Returns the flags of the item, which include its route."""
+
     def request_id(self) -> int:
         """Returns the request's id."""
 

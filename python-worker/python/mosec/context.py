@@ -1,20 +1,26 @@
-"""Request metadata for `forward`: id, method, query, headers, deadline, cancellation and jobs."""
+"""Request metadata for `forward`: id, path, method, query, headers, deadline, cancellation and jobs."""
 
 import math
 import time
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from types import MappingProxyType
 from typing import Any
-from urllib.parse import parse_qsl
+from urllib.parse import parse_qsl, unquote
 
 from mosec import _progress, _traces
 from mosec._old_names import context_arguments
+
+# `ITEM_ROUTE_SHIFT` of crates/shm-ring/src/descriptor.rs.
+_ROUTE_SHIFT = 16
+# The path of each route of the pipeline.
+_paths: Sequence[str] = ()
 
 
 class RequestState:
     """Same as `_native.RequestState`, for requests with a connection. The defaults are those of an example."""
 
-    def __init__(self, number: int = 0, header_lines: bytes = b"") -> None:
+    def __init__(self, number: int = 0, header_lines: bytes = b"", flags: int = 0) -> None:
+        self._flags = flags
         self.number = number
         self.header_lines = header_lines
         self.is_cancelled = False
@@ -22,6 +28,9 @@ class RequestState:
 
     def request_id(self) -> int:
         return self.number
+
+    def flags(self) -> int:
+        return self._flags
 
     def headers(self) -> bytes:
         return self.header_lines
@@ -73,6 +82,15 @@ class Context:
     def job_id(self) -> str | None:
         """The job's id, or `None` for an ordinary request. All attempts share it, so it can name checkpoints."""
         return None if _progress.send is None else _parse_headers(self._state.headers(), ("@job",)).get("@job")
+
+    @property
+    def path(self) -> str:
+        """The path of the client's route, such as `/inference`, also in later stages and callees. Empty in a warmup."""
+        if not _paths:
+            return ""
+        if number := int(self._state.flags()) >> _ROUTE_SHIFT:
+            return _paths[number - 1]
+        return unquote(_parse_headers(self._state.headers(), ("mosec-path",)).get("mosec-path", ""))
 
     @property
     def method(self) -> str:

@@ -12,7 +12,7 @@ import sys
 from pathlib import Path
 from typing import Any
 
-from mosec import _native, _old_names, _progress, _streams, log, server
+from mosec import _native, _old_names, _progress, _streams, context, log, server
 from mosec._batching.batch_loop import BatchLoop
 from mosec._batching.forward import Forward
 from mosec._hints import exceptions, imports
@@ -65,6 +65,7 @@ def main() -> int:
     export_metrics()
     if spec.get("reports_warm_up"):
         lifecycle.report_warm_up = channel.report_warm_up
+    context._paths = spec.get("paths", ())
     if spec.get("has_jobs"):
         _progress.send = channel.report_progress
     pid = os.getpid()

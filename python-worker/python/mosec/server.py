@@ -242,12 +242,15 @@ class Server:
         public: bool = False,
         models: str | Sequence[str] = (),
         jobs: bool | Jobs = False,
+        timeout: float | str | None = None,
     ) -> None:
         """Adds a route as in a manifest. Use this if routes share a stage, but differ in their settings.
 
         `stages`: `Runtime`s or results of `append_worker`, or one result of `append_engine`. These describe the rest.
+        `timeout`: maximum wait in s for the response, and then for each part of a stream. It replaces `--timeout` for
+        this route, and also limits callers and engines. Each stage keeps its own timeout, and jobs ignore it.
         """
-        self._routes.append_route(path, stages, strip, methods, public, models)
+        self._routes.append_route(path, stages, strip, methods, public, models, timeout)
         self._routes.set_jobs([path], models, jobs)
 
     def register_runtime(

@@ -34,6 +34,11 @@ impl RequestState {
 
 #[pymethods]
 impl RequestState {
+    /// Returns the flags of the item, which include its route.
+    fn flags(&self) -> u32 {
+        self.inner.flags()
+    }
+
     /// Returns the request's id.
     fn request_id(&self) -> u64 {
         self.inner.request_id()

@@ -115,7 +115,11 @@ fn read_config(config: &str) -> anyhow::Result<ServeConfig> {
     init_logging(level, format);
     let config = parsed.context("invalid server configuration")?;
     config.spec.validate()?;
-    for text in config.spec.describe_raised_timeouts().chain(config.spec.describe_narrow_callers()) {
+    for text in config
+        .spec
+        .describe_raised_timeouts()
+        .chain(config.spec.describe_narrow_callers())
+    {
         tracing::info!(target: "mosec", "{text}");
     }
     for stage in config.spec.stages_with_unused_timeout() {

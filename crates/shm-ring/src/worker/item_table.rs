@@ -89,6 +89,7 @@ pub struct Watch {
     table: Arc<SharedItemTable>,
     item: usize,
     request_id: u64,
+    flags: u32,
     headers: Arc<[u8]>,
 }
 
@@ -101,6 +102,7 @@ impl Watch {
             table,
             item,
             request_id: row.request_id,
+            flags: row.flags,
             headers,
         })
     }
@@ -108,6 +110,10 @@ impl Watch {
     /// Returns the client headers for the worker, one `name:value` per line. Each line ends with a line feed.
     pub fn headers(&self) -> &[u8] {
         &self.headers
+    }
+
+    pub fn flags(&self) -> u32 {
+        self.flags
     }
 
     pub fn request_id(&self) -> u64 {

@@ -100,9 +100,11 @@ impl RouteSpec {
             },
         );
         if let Some(timeout) = self.timeout {
-            problems.check(!timeout.is_zero() && timeout <= MAX_TIMEOUT, &format!("{at}.timeout"), || {
-                format!("expected a time above zero and up to 24h, found {timeout:?}")
-            });
+            problems.check(
+                !timeout.is_zero() && timeout <= MAX_TIMEOUT,
+                &format!("{at}.timeout"),
+                || format!("expected a time above zero and up to 24h, found {timeout:?}"),
+            );
         }
         self.validate_models(at, problems);
         self.validate_methods(&format!("{at}.methods"), problems);

@@ -92,7 +92,9 @@ mod tests {
         spec.stages[0].calls.insert("model".into(), StageIndex(1));
         (spec.stages[0].max_concurrency, spec.stages[0].timeout) = (Some(1), HOUR);
         let notes = Vec::from_iter(spec.describe_raised_timeouts());
-        assert!(notes.len() == 1 && notes[0].contains("3600s") && notes[0].contains("jobs use stage \"B_2\""));
+        assert!(
+            notes.len() == 1 && notes[0].contains("3600s") && notes[0].contains("jobs use stage \"B_2\"")
+        );
         spec.routes[0].timeout = Some(HOUR / 60);
         assert_eq!(spec.timeout_of(&spec.routes[0]), HOUR / 60);
         assert_eq!(spec.timeout_of(&spec.routes[1]), spec.timeout);

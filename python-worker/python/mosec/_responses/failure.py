@@ -1,6 +1,7 @@
 """Logs requests that fail, and selects the response."""
 
 import asyncio
+import json
 import logging
 
 from mosec import _native, errors
@@ -43,3 +44,14 @@ def report(error: BaseException, label: str, request_ids: str) -> tuple[int, byt
         extra={"request_id": request_ids},
     )
     return code, _native.mask_secrets(payload)
+
+
+def message_of(body: str) -> str:
+    """Returns the message in the JSON of an error, in the forms of common engines. Other texts stay as they are."""
+    try:
+        value = json.loads(body)
+    except ValueError:
+        return body
+    while isinstance(value, dict):
+        value = value.get("error") or value.get("message") or value.get("detail")
+    return value if isinstance(value, str) else body

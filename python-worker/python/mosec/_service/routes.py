@@ -5,6 +5,7 @@ from typing import Any, NamedTuple
 
 from mosec._engines.engine import Engine
 from mosec._options import settings
+from mosec._options.stage import seconds
 from mosec._requests import typed
 from mosec._service import calls
 from mosec._user_code import source
@@ -38,6 +39,8 @@ class Routes:
         self._public: set[Route] = set()
         #: `JobSpec` of each route that accepts jobs.
         self.jobs: dict[Route, dict[str, Any]] = {}
+        #: In ms. Zero if the route has no timeout of its own.
+        self._timeouts: dict[Route, int] = {}
         #: `strip` of each route with an engine.
         self._strip: dict[Route, str] = {}
         #: Stages with `route=None`.
@@ -78,7 +81,9 @@ class Routes:
         methods: Sequence[str] | None,
         public: bool,
         models: str | Sequence[str],
+        timeout: float | str | None,
     ) -> None:
+        millis = 0 if timeout is None else max(1, round(1000 * seconds(f"timeout of route {path!r}", timeout)))
         [route] = self._routes_of(to_paths([path]), models)
         self._check_free(route)
         if not isinstance(stages, list | tuple):
@@ -97,6 +102,7 @@ class Routes:
         else:
             for stage in _checked_workers(path, stages):
                 self.append_worker(stage, [path], models, methods, public)
+        self._timeouts[route] = millis
 
     def register(
         self, routes: dict[str, list[Runtime]], methods: Mapping[str, Sequence[str]], public: Sequence[str]
@@ -223,6 +229,7 @@ class Routes:
 
     def _route_spec(self, route: Route) -> dict[str, Any]:
         fields = {"path": route.path, "models": list(route.models), "public": route in self._public}
+        fields["timeout"] = self._timeouts.get(route)
         jobs = {"jobs": self.jobs[route]} if route in self.jobs else {}
         return {name: value for name, value in fields.items() if value} | jobs
 

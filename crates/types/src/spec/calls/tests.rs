@@ -161,7 +161,9 @@ fn each_caller_whose_default_cannot_fill_a_callee_is_named() {
     spec.stages[2].max_batch_size = 64;
     assert_eq!(spec.describe_narrow_callers().count(), 0);
     spec.stages[2].max_replicas = Some(4);
-    let named = spec.describe_narrow_callers().filter(|text| text.contains("`max_concurrency` to 256"));
+    let named = spec
+        .describe_narrow_callers()
+        .filter(|text| text.contains("`max_concurrency` to 256"));
     assert_eq!(named.count(), 2);
     (spec.stages[0].max_concurrency, spec.stages[1].max_replicas) = (Some(8), Some(4));
     assert_eq!(spec.describe_narrow_callers().count(), 0);
