@@ -6,8 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use anyhow::Context as _;
-use hyper::Request;
-use hyper::body::{Body as _, Incoming};
+use hyper::http::request::Parts;
 use mosec_dispatch::Registry;
 use mosec_telemetry::MetricsRegistry;
 use mosec_types::RequestId;
@@ -16,6 +15,7 @@ use crate::access_log::{self, AccessLog, Entry, Line};
 use crate::config::Config;
 use crate::failure_log::FailureLog;
 use crate::http::compression::Compressor;
+use crate::http::request_body::RequestBody;
 use crate::job_store::JobStore;
 use crate::keys::Keys;
 use crate::limits::admission::Admission;
@@ -99,16 +99,18 @@ impl Shared {
     }
 
     /// Creates the entry of a request, and begins its span if traces are on.
-    pub(crate) fn begin_entry(&self, peer: IpAddr, http: &mut Request<Incoming>) -> Option<Arc<Entry>> {
+    pub(crate) fn begin_entry(
+        &self,
+        peer: IpAddr,
+        head: &mut Parts,
+        body: &RequestBody,
+    ) -> Option<Arc<Entry>> {
         let log = self.access_log.as_ref()?;
-        let forwarded = self
-            .clients
-            .behind_proxy(peer, http.headers())
-            .unwrap_or_default();
-        let mut line = Line::of_request(*forwarded.first().unwrap_or(&peer), http.method(), http.uri());
-        line.request_bytes = http.body().size_hint().exact();
+        let forwarded = self.clients.behind_proxy(peer, &head.headers).unwrap_or_default();
+        let mut line = Line::of_request(*forwarded.first().unwrap_or(&peer), &head.method, &head.uri);
+        line.request_bytes = body.length();
         if let Some(tracer) = &self.config.tracer {
-            line.span = Some(tracer.begin_request(http.headers_mut()));
+            line.span = Some(tracer.begin_request(&mut head.headers));
         }
         Some(log.begin(line))
     }

@@ -8,8 +8,9 @@ use hyper::header::{
     ACCESS_CONTROL_ALLOW_ORIGIN, ACCESS_CONTROL_EXPOSE_HEADERS, ACCESS_CONTROL_MAX_AGE,
     ACCESS_CONTROL_REQUEST_HEADERS, ACCESS_CONTROL_REQUEST_METHOD, HOST, HeaderValue, ORIGIN, VARY,
 };
+use hyper::http::request::Parts;
 use hyper::http::uri::Authority;
-use hyper::{HeaderMap, Method, Request, StatusCode};
+use hyper::{HeaderMap, Method, StatusCode};
 
 use super::response::{self, HttpResponse};
 use crate::options::AllowedOrigin;
@@ -51,8 +52,8 @@ impl Access {
 
     /// Returns the response if the request is a preflight. All methods and headers are allowed, so that the page can read
     /// the error of the actual request.
-    pub(crate) fn respond_to_preflight<B>(&self, http: &Request<B>) -> Option<HttpResponse> {
-        let method = requested_method(http)?;
+    pub(crate) fn respond_to_preflight(&self, head: &Parts) -> Option<HttpResponse> {
+        let method = requested_method(head)?;
         if *self == Self::Denied {
             let text = "this origin is not allowed: add it to --cors-origins";
             return Some(response::as_plain_text(response::text(
@@ -63,7 +64,7 @@ impl Access {
         let mut response = response::text(StatusCode::NO_CONTENT, "");
         let headers = response.headers_mut();
         headers.insert(ACCESS_CONTROL_ALLOW_METHODS, method.clone());
-        for names in http.headers().get_all(ACCESS_CONTROL_REQUEST_HEADERS) {
+        for names in head.headers.get_all(ACCESS_CONTROL_REQUEST_HEADERS) {
             headers.append(ACCESS_CONTROL_ALLOW_HEADERS, names.clone());
         }
         headers.insert(ACCESS_CONTROL_MAX_AGE, MAX_AGE);
@@ -90,18 +91,18 @@ impl Access {
 }
 
 /// Returns the method for which a preflight asks, or `None` if the request is not a preflight.
-pub(crate) fn requested_method<B>(http: &Request<B>) -> Option<&HeaderValue> {
-    if http.method() != Method::OPTIONS || !http.headers().contains_key(ORIGIN) {
+pub(crate) fn requested_method(head: &Parts) -> Option<&HeaderValue> {
+    if head.method != Method::OPTIONS || !head.headers.contains_key(ORIGIN) {
         return None;
     }
-    http.headers().get(ACCESS_CONTROL_REQUEST_METHOD)
+    head.headers.get(ACCESS_CONTROL_REQUEST_METHOD)
 }
 
 /// Returns the origin of a request, unless it is that of the gateway itself. Browsers also send it in that case.
-pub(crate) fn other_origin<B>(http: &Request<B>) -> Option<&HeaderValue> {
-    let origin = http.headers().get(ORIGIN)?;
-    let authority = http.uri().authority().map(Authority::as_str);
-    let own = authority.or_else(|| http.headers().get(HOST)?.to_str().ok());
+pub(crate) fn other_origin(head: &Parts) -> Option<&HeaderValue> {
+    let origin = head.headers.get(ORIGIN)?;
+    let authority = head.uri.authority().map(Authority::as_str);
+    let own = authority.or_else(|| head.headers.get(HOST)?.to_str().ok());
     let host = origin
         .to_str()
         .ok()
@@ -121,9 +122,11 @@ mod tests {
             ("/", "http://a:2", true),
             ("/", "null", true),
         ] {
-            let http = Request::post(uri).header(HOST, "a:1").header(ORIGIN, origin);
+            let http = hyper::Request::post(uri)
+                .header(HOST, "a:1")
+                .header(ORIGIN, origin);
             assert_eq!(
-                other_origin(&http.body(()).unwrap()).is_some(),
+                other_origin(&http.body(()).unwrap().into_parts().0).is_some(),
                 is_other,
                 "{origin}"
             );

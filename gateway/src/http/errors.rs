@@ -6,11 +6,13 @@ use bytes::Bytes;
 use hyper::header::{
     ACCEPT_ENCODING, ALLOW, CONTENT_LENGTH, HeaderName, HeaderValue, RETRY_AFTER, SERVER, USER_AGENT,
 };
-use hyper::{HeaderMap, Method, Request as HttpRequest, StatusCode};
+use hyper::http::request::Parts;
+use hyper::{HeaderMap, Method, StatusCode};
 use mosec_types::ErrorCode;
 use mosec_types::error::ClientRetry;
 use serde_json::json;
 
+use super::reply::{Failure, Reply};
 use super::response::{self, HttpResponse, IdHeader};
 use super::{cors, hint};
 use crate::config::Config;
@@ -41,7 +43,7 @@ pub(crate) enum ErrorFormat {
 impl ErrorFormat {
     /// Returns the format for a request to a route.
     pub(crate) fn of(route: &Route, headers: &HeaderMap) -> Self {
-        if route.is_engine || route.model.is_some() {
+        if route.is_engine() || route.model.is_some() {
             Self::json_for(headers)
         } else {
             Self::of_client(headers)
@@ -129,14 +131,6 @@ pub(crate) struct RequestError {
     pub(crate) expired_in_queue: bool,
 }
 
-/// Extension of the response for a [`RequestError`] or an overloaded engine, from which a job learns whether to try again.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct Failure {
-    pub(crate) code: ErrorCode,
-    /// Whether an earlier stage, a caller or an engine may have processed the request.
-    pub(crate) may_have_run: bool,
-}
-
 impl From<ErrorCode> for RequestError {
     fn from(code: ErrorCode) -> Self {
         Self {
@@ -156,14 +150,13 @@ impl RequestError {
     }
 
     #[cold]
-    pub(crate) fn into_response(self, format: ErrorFormat, route: &Route, config: &Config) -> HttpResponse {
+    pub(crate) fn into_reply(self, format: ErrorFormat, route: &Route, config: &Config) -> Reply {
         let (code, was_queued) = (self.code, self.text.is_some());
         let text = self
             .text
             .or_else(|| name_limit(code, format, route, config).map(Bytes::from));
         let mut response = text_response(code, text);
         let may_have_run = was_queued && route.needed_stages.len() > 1;
-        response.extensions_mut().insert(Failure { code, may_have_run });
         if let Some(remedy) = hint::of_limit(code, route) {
             hint::add(&mut response, &remedy);
         }
@@ -172,8 +165,8 @@ impl RequestError {
                 .headers_mut()
                 .insert(MOSEC_TIMEOUT, HeaderValue::from_static("queue"));
         }
-        match format {
-            ErrorFormat::Text if route.is_streaming => for_streaming_route(response, code),
+        let response = match format {
+            ErrorFormat::Text if route.is_sse_worker() => for_streaming_route(response, code),
             ErrorFormat::Text => response,
             _ => {
                 if !allows_retry(code, route, was_queued) {
@@ -182,7 +175,8 @@ impl RequestError {
                 }
                 format.apply(response, code.name())
             }
-        }
+        };
+        Reply::failed(response, Failure::Error { code, may_have_run })
     }
 }
 
@@ -275,34 +269,30 @@ fn allows_retry(code: ErrorCode, route: &Route, was_queued: bool) -> bool {
 }
 
 /// Creates the response for a path without a route.
-pub(crate) fn unknown_route<B>(http: &HttpRequest<B>, remedy: Option<&str>) -> HttpResponse {
+pub(crate) fn unknown_route(head: &Parts, remedy: Option<&str>) -> HttpResponse {
     let code = ErrorCode::UnknownRoute;
-    let path = http.uri().path();
+    let path = head.uri.path();
     let remedy = remedy.map(|text| format!("; {text}")).unwrap_or_default();
     let text = format!("no route has the path {path}: check the base URL{remedy}");
-    ErrorFormat::of_client(http.headers()).explain(text_response(code, None), code, text)
+    ErrorFormat::of_client(&head.headers).explain(text_response(code, None), code, text)
 }
 
 /// Creates the response of a gateway without a topology. The path may have a route, and clients do not retry after 404.
 #[cold]
-pub(crate) fn no_routes_yet<B>(http: &HttpRequest<B>) -> HttpResponse {
+pub(crate) fn no_routes_yet(head: &Parts) -> HttpResponse {
     let code = ErrorCode::NoReplica;
     let text = "the gateway has not received the pipelines from the control plane yet";
-    ErrorFormat::of_client(http.headers()).apply(text_response(code, Some(text.into())), code.name())
+    ErrorFormat::of_client(&head.headers).apply(text_response(code, Some(text.into())), code.name())
 }
 
 /// Creates the response for a request with an unsupported method. `allowed` lists the supported methods.
 #[cold]
-pub(crate) fn method_not_allowed<B>(
-    http: &HttpRequest<B>,
-    allowed: &[Method],
-    format: ErrorFormat,
-) -> HttpResponse {
+pub(crate) fn method_not_allowed(head: &Parts, allowed: &[Method], format: ErrorFormat) -> HttpResponse {
     let names: Vec<_> = allowed.iter().map(Method::as_str).collect();
-    let (path, method) = (http.uri().path(), http.method());
+    let (path, method) = (head.uri.path(), &head.method);
     let text = format!("{path} does not accept {method}: use {}", names.join(" or "));
     let mut response = text_response(ErrorCode::MethodNotAllowed, None);
-    if cors::requested_method(http).is_some() {
+    if cors::requested_method(head).is_some() {
         hint::add(&mut response, hint::OTHER_ORIGIN);
     }
     let headers = response.headers_mut();

@@ -31,7 +31,7 @@ pub(crate) fn of_limit(code: ErrorCode, route: &Route) -> Option<String> {
     let (pipeline, timeout) = (&route.pipeline, route.timeout);
     Some(match code {
         ErrorCode::BodyTooLarge => of_size(pipeline.max_request_bytes),
-        ErrorCode::DeadlineExceeded if route.is_engine => {
+        ErrorCode::DeadlineExceeded if route.is_engine() => {
             format!("the limit is {timeout:?}: raise `timeout` of the engine's stage or of `append_engine`")
         }
         ErrorCode::DeadlineExceeded if route.jobs.is_some() => format!(

@@ -8,6 +8,7 @@ pub(crate) mod errors;
 pub(crate) mod events;
 pub(crate) mod hint;
 pub(crate) mod json;
+pub(crate) mod reply;
 pub(crate) mod request_body;
 pub(crate) mod response;
 pub(crate) mod response_body;

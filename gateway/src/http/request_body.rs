@@ -9,8 +9,6 @@ use bytes::Bytes;
 use futures_util::FutureExt as _;
 use http_body_util::BodyExt as _;
 use hyper::body::{Body as _, Frame, Incoming};
-use hyper::header::EXPECT;
-use hyper::{Request, Version};
 use mosec_types::ErrorCode;
 use tokio::time::Instant;
 
@@ -32,9 +30,36 @@ const DECLARED_INITIAL_BYTES: usize = 4 << 20;
 const MAX_DISCARDED_BYTES: usize = 16 << 20;
 pub(crate) const DISCARD_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Extension of a request whose body was read to find its model, before a start, or from the job store. Its memory is reserved.
-#[derive(Clone)]
-pub(crate) struct ReadBody(pub(crate) Bytes);
+pub(crate) enum RequestBody {
+    /// The client still sends the body, or the gateway has not asked for it yet.
+    Arriving(Incoming),
+    /// The whole body. The code that has read it is responsible for the limits of size and memory.
+    Read(Bytes),
+}
+
+impl RequestBody {
+    /// Returns the body if it has been read.
+    pub(crate) fn bytes(&self) -> Option<&Bytes> {
+        match self {
+            Self::Arriving(_) => None,
+            Self::Read(body) => Some(body),
+        }
+    }
+
+    /// Returns the length, unless the client has not declared it.
+    pub(crate) fn length(&self) -> Option<u64> {
+        match self {
+            Self::Arriving(body) => body.size_hint().exact(),
+            Self::Read(body) => Some(body.len() as u64),
+        }
+    }
+}
+
+impl Default for RequestBody {
+    fn default() -> Self {
+        Self::Read(Bytes::new())
+    }
+}
 
 /// Reads one request body.
 pub(crate) struct BodyReader<'a> {
@@ -70,7 +95,9 @@ impl BodyReader<'_> {
         if matches!(result, Err(code) if code != ErrorCode::BodyUnreadable) {
             // The received part was dropped, and other bodies may wait for its memory.
             *self.permit = MemoryPermit::default();
-            self.discard().await;
+            if !self.expects_continue && self.blocks_next_request {
+                discard(self.body).await;
+            }
         }
         result
     }
@@ -183,24 +210,10 @@ impl BodyReader<'_> {
         received.extend_from_slice(data);
         Ok(())
     }
-
-    /// Reads and drops the rest of the body after its request was rejected, if the connection needs this.
-    pub(crate) async fn discard(self) {
-        if !self.expects_continue && self.blocks_next_request {
-            discard(self.body).await;
-        }
-    }
-}
-
-/// Same as [`BodyReader::discard`], for a request whose body has not been read.
-pub(crate) async fn discard_request(http: &mut Request<Incoming>) {
-    if http.version() <= Version::HTTP_11 && !http.headers().contains_key(EXPECT) {
-        discard(http.body_mut()).await;
-    }
 }
 
 /// Reads and drops the rest of a body. Stops at [`MAX_DISCARDED_BYTES`] and after [`DISCARD_TIMEOUT`].
-async fn discard(body: &mut Incoming) {
+pub(crate) async fn discard(body: &mut Incoming) {
     let read_rest = async {
         let mut remaining = MAX_DISCARDED_BYTES;
         while let Some(Ok(frame)) = body.frame().await {

@@ -5,7 +5,7 @@ use std::cell::RefCell;
 use bytes::{Bytes, BytesMut};
 use hyper::body::Body as _;
 use hyper::header::{CONTENT_LENGTH, CONTENT_TYPE, HeaderName, HeaderValue, SERVER};
-use hyper::{Response, StatusCode};
+use hyper::{Method, Response, StatusCode};
 use mosec_types::RequestId;
 
 use super::response_body::ResponseBody;
@@ -75,6 +75,15 @@ pub(crate) fn add_request_id(response: &mut HttpResponse, id: RequestId) {
             response.headers_mut().insert(name, value.clone());
         }
         response.headers_mut().insert(X_REQUEST_ID, value);
+    }
+}
+
+/// Completes a response that the gateway gives instead of running the request.
+pub(crate) fn complete(mut response: HttpResponse, id: RequestId, method: &Method) -> HttpResponse {
+    add_request_id(&mut response, id);
+    match *method {
+        Method::HEAD => without_body(response),
+        _ => response,
     }
 }
 

@@ -1,8 +1,8 @@
 //! Serves the status and the result of a job, and cancels or deletes it.
 
-use hyper::body::Incoming;
 use hyper::header::{CACHE_CONTROL, HeaderValue, RETRY_AFTER};
-use hyper::{Method, Request as HttpRequest, StatusCode};
+use hyper::http::request::Parts;
+use hyper::{Method, StatusCode};
 use mosec_jobs::{Error, Job, Outcome, Removed, Status, Store};
 use serde::Serialize;
 
@@ -19,22 +19,22 @@ pub(super) const LIST: &str = "/mosec/jobs";
 /// Distinguishes the stored error of a job from an error in reading it.
 const STATUS_HEADER: &str = "mosec-job-status";
 
-pub(super) async fn handle(shared: &Shared, store: &Store, http: &HttpRequest<Incoming>) -> HttpResponse {
+pub(super) async fn handle(shared: &Shared, store: &Store, head: &Parts) -> HttpResponse {
     let (format, owner) = (
-        ErrorFormat::of_client(http.headers()),
-        Caller::of(shared, http.headers()).owner(),
+        ErrorFormat::of_client(&head.headers),
+        Caller::of(shared, &head.headers).owner(),
     );
-    let rest = http.uri().path().strip_prefix(PREFIX).unwrap_or_default();
+    let rest = head.uri.path().strip_prefix(PREFIX).unwrap_or_default();
     let (id, page) = rest.split_once('/').unwrap_or((rest, ""));
-    let found = match (page, http.method()) {
+    let found = match (page, &head.method) {
         _ if id.is_empty() => return unknown_path(format),
         ("", &Method::GET | &Method::HEAD) => status(store, id, &owner).await,
         ("", &Method::DELETE) => remove(store, id, &owner).await,
         ("", _) => {
-            return errors::method_not_allowed(http, &[Method::GET, Method::HEAD, Method::DELETE], format);
+            return errors::method_not_allowed(head, &[Method::GET, Method::HEAD, Method::DELETE], format);
         }
         ("result", &Method::GET | &Method::HEAD) => result(shared, store, id, &owner, format).await,
-        ("result", _) => return errors::method_not_allowed(http, &[Method::GET, Method::HEAD], format),
+        ("result", _) => return errors::method_not_allowed(head, &[Method::GET, Method::HEAD], format),
         _ => return unknown_path(format),
     };
     let mut response = match found {

@@ -1,4 +1,4 @@
-//! Jobs: stored requests that a gateway later sends to itself (ADR 74).
+//! Jobs: stored requests that a gateway runs later (ADR 74).
 //!
 //! [`submit`] stores a request, and [`api`] serves its status and result. [`bulk`] creates jobs from the lines of a file.
 //! [`run`] owns the background work: the [`runner`], the [`webhooks`] and that of [`bulk`].
@@ -16,30 +16,29 @@ mod submit;
 mod template;
 mod webhooks;
 
-use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use futures_util::future::BoxFuture;
-use hyper::body::Incoming;
-use hyper::{Method, Request as HttpRequest};
+use hyper::Method;
+use hyper::http::request::Parts;
 use mosec_types::ErrorCode;
 
 pub(crate) use self::background::run;
 use crate::http::compression::ContentCoding;
 use crate::http::errors::{self, ErrorFormat};
-use crate::http::request_body::discard_request;
 use crate::http::response::{self, HttpResponse};
 use crate::job_store::JobStore;
+use crate::request::inbound::Inbound;
 use crate::shared::Shared;
 
 /// Returns whether a request is for [`handle`]. Each request passes this check.
 #[inline]
-pub(crate) fn is_for_jobs(shared: &Shared, http: &HttpRequest<Incoming>) -> bool {
-    owns_path(shared, http.uri().path())
+pub(crate) fn is_for_jobs(shared: &Shared, head: &Parts) -> bool {
+    owns_path(shared, head.uri.path())
         || (shared.router.has_jobs.load(Ordering::Relaxed)
-            && http.method() == Method::POST
-            && (prefer::is_async(http.headers()) || submit::webhook(http.headers()).is_some()))
+            && head.method == Method::POST
+            && (prefer::is_async(&head.headers) || submit::webhook(&head.headers).is_some()))
 }
 
 #[inline]
@@ -65,21 +64,17 @@ fn is_unclaimed(shared: &Shared, path: &str) -> bool {
 }
 
 /// Handles a submission, or a request for a path of jobs. The box keeps its state out of the futures of other requests.
-pub(crate) fn handle(
-    shared: Arc<Shared>,
-    client: IpAddr,
-    http: HttpRequest<Incoming>,
-) -> BoxFuture<'static, HttpResponse> {
-    if !owns_path(&shared, http.uri().path()) {
-        return Box::pin(submit::handle(shared, client, http));
+pub(crate) fn handle<'a>(shared: &'a Arc<Shared>, request: &'a mut Inbound) -> BoxFuture<'a, HttpResponse> {
+    if !owns_path(shared, request.head.uri.path()) {
+        return Box::pin(submit::handle(shared, request));
     }
     Box::pin(async move {
         let (is_head, accepted) = (
-            http.method() == Method::HEAD,
-            ContentCoding::preferred(http.headers()),
+            request.head.method == Method::HEAD,
+            ContentCoding::preferred(&request.head.headers),
         );
         let id = shared.new_request_id();
-        let mut response = serve_path(&shared, client, http).await;
+        let mut response = serve_path(shared, request).await;
         // A result keeps the ID of its attempt, which the logs of workers have.
         if !response.headers().contains_key(response::X_REQUEST_ID) {
             response::add_request_id(&mut response, id);
@@ -92,24 +87,27 @@ pub(crate) fn handle(
     })
 }
 
-async fn serve_path(shared: &Arc<Shared>, client: IpAddr, mut http: HttpRequest<Incoming>) -> HttpResponse {
-    let (format, reservation) = (ErrorFormat::of_client(http.headers()), shared.admission.reserve());
+async fn serve_path(shared: &Arc<Shared>, request: &mut Inbound) -> HttpResponse {
+    let format = ErrorFormat::of_client(&request.head.headers);
+    let place = shared.admission.reserve(&mut request.permits);
     let refusal = match &shared.job_store {
         None => failure::no_store(format),
         // Without the keys, the gateway would deny that a job exists.
-        Some(_) if !shared.router.has_topology.load(Ordering::Relaxed) => errors::no_routes_yet(&http),
+        Some(_) if !shared.router.has_topology.load(Ordering::Relaxed) => {
+            errors::no_routes_yet(&request.head)
+        }
         // Clients can follow their jobs until the end of a drain.
-        Some(_) if reservation.is_none() && http.method() == Method::POST => {
+        Some(_) if place.is_err() && request.head.method == Method::POST => {
             failure::of_code(ErrorCode::Draining, format)
         }
         Some(store) => match store.get().await {
-            Ok(store) if bulk::owns(http.uri().path()) => {
-                return bulk::handle(shared, store, client, http).await;
+            Ok(store) if bulk::owns(request.head.uri.path()) => {
+                return bulk::handle(shared, store, request).await;
             }
-            Ok(store) => return api::handle(shared, store, &http).await,
+            Ok(store) => return api::handle(shared, store, &request.head).await,
             Err(error) => failure::of_store(shared, &error, format),
         },
     };
-    discard_request(&mut http).await;
+    request.discard_body().await;
     refusal
 }

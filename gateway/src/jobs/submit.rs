@@ -1,13 +1,11 @@
 //! Stores a request with `Prefer: respond-async` as a job.
 
-use std::net::IpAddr;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use hyper::body::Incoming;
 use hyper::header::{ACCEPT_ENCODING, CONTENT_LENGTH, CONTENT_TYPE, COOKIE, HOST, HeaderValue, LOCATION};
 use hyper::http::request::Parts;
-use hyper::{HeaderMap, Request as HttpRequest, StatusCode};
+use hyper::{HeaderMap, StatusCode};
 use mosec_jobs::{Idempotency, Job, Message, NewJob};
 use mosec_types::ErrorCode;
 
@@ -15,13 +13,15 @@ use super::caller::Caller;
 use super::prefer::{PREFER, RESPOND_ASYNC};
 use super::{api, failure, message, template};
 use crate::access_log;
+use crate::http::compression::ContentCoding;
 use crate::http::connection_headers::remove_connection_headers;
 use crate::http::errors::ErrorFormat;
-use crate::http::response::{HttpResponse, X_REQUEST_ID};
+use crate::http::response::{self, HttpResponse};
 use crate::keys::KEY_HEADERS;
 use crate::options::webhooks::find_receiver;
-use crate::request::submission::{PrefersJob, Submission};
-use crate::request::{self, body_work, form_boundary};
+use crate::request::inbound::Inbound;
+use crate::request::receive::receive_job;
+use crate::request::{self, Admitted, body_work, form_boundary};
 use crate::routing::route::Route;
 use crate::shared::Shared;
 
@@ -31,26 +31,35 @@ const IDEMPOTENCY_KEY: &str = "idempotency-key";
 const MAX_FORM_PARTS: usize = 10_000;
 
 /// Stores the request if its route has jobs. Other routes ignore the preference.
-pub(super) async fn handle(
-    shared: Arc<Shared>,
-    client: IpAddr,
-    mut http: HttpRequest<Incoming>,
-) -> HttpResponse {
-    let owner = Caller::of(&shared, http.headers()).owner();
-    http.extensions_mut().insert(PrefersJob);
-    let mut provisional = request::handle(shared.clone(), client, http).await;
-    let Some(submission) = provisional.extensions_mut().remove::<Submission>() else {
-        return provisional;
+pub(super) async fn handle(shared: &Arc<Shared>, request: &mut Inbound) -> HttpResponse {
+    // Admission may remove these headers.
+    let owner = Caller::of(shared, &request.head.headers).owner();
+    let accepted = ContentCoding::preferred(&request.head.headers);
+    let reply = match request::admit(shared, request).await {
+        Ok(admitted) if admitted.route.jobs.is_none() => request::run(shared, admitted, request).await,
+        Ok(Admitted { route, id }) => match receive_job(shared, &route, request).await {
+            Ok(body) => {
+                let response = store(shared, &route, owner, request, &body).await;
+                return response::complete(response, id, &request.head.method);
+            }
+            Err(code) => request::reject(shared, &route, id, &request.head, code.into()),
+        },
+        Err(reply) => reply,
     };
-    let mut response = store(&shared, client, owner, &submission).await;
-    if let Some(id) = provisional.headers_mut().remove(X_REQUEST_ID) {
-        response.headers_mut().insert(X_REQUEST_ID, id);
+    match &shared.compressor {
+        Some(compressor) => compressor.compress_response(reply.response, accepted).await,
+        None => reply.response,
     }
-    response
 }
 
-async fn store(shared: &Shared, client: IpAddr, owner: String, submission: &Submission) -> HttpResponse {
-    let Submission { route, head, body } = submission;
+async fn store(
+    shared: &Shared,
+    route: &Route,
+    owner: String,
+    request: &Inbound,
+    body: &Bytes,
+) -> HttpResponse {
+    let Inbound { head, origin, .. } = request;
     let format = ErrorFormat::of(route, &head.headers);
     let Some(store) = &shared.job_store else {
         return failure::no_store(format);
@@ -69,7 +78,7 @@ async fn store(shared: &Shared, client: IpAddr, owner: String, submission: &Subm
         Err(code) => return failure::of_code(code, format),
     };
     let request = Message {
-        head: message::encode_request(client, target(head), &stored_headers(shared, route, head)),
+        head: message::encode_request(origin.peer, target(head), &stored_headers(shared, route, head)),
         body: body.clone(),
     };
     let job = NewJob {
@@ -119,7 +128,7 @@ fn stored_headers(shared: &Shared, route: &Route, head: &Parts) -> HeaderMap {
     remove_connection_headers(&mut headers, false);
     shared.keys.remove_from(&mut headers);
     for name in KEY_HEADERS.iter().chain([&COOKIE]) {
-        if !route.is_engine && !route.headers.contains(name) {
+        if !route.is_engine() && !route.headers.contains(name) {
             headers.remove(name);
         }
     }

@@ -11,7 +11,7 @@ use mosec_types::spec::{DEFAULT_JOB_KEEP, Delivery, contains_path};
 
 use super::message;
 use super::queue::Queue;
-use crate::keys::{KEY_HEADERS, StoredKey};
+use crate::keys::KEY_HEADERS;
 use crate::request::model_in_query;
 use crate::routing::route::Route;
 use crate::routing::weighted::PathRoutes;
@@ -101,8 +101,9 @@ pub(super) fn for_batch(shared: &Shared, owner: &str, endpoint: &str, headers: &
 /// Returns the headers that workers read, that select a canary, or that an engine may need as credentials. The others are
 /// left out, because each line stores a copy.
 fn line_headers(shared: &Shared, routes: &PathRoutes, of_batch: &HeaderMap) -> HeaderMap {
-    let needs =
-        |route: &Route, name| route.headers.contains(name) || (route.is_engine && KEY_HEADERS.contains(name));
+    let needs = |route: &Route, name| {
+        route.headers.contains(name) || (route.is_engine() && KEY_HEADERS.contains(name))
+    };
     let mut headers: HeaderMap = of_batch
         .iter()
         .filter(|&(name, _)| routes.selects_by(name) || routes.routes().any(|route| needs(route, name)))
@@ -127,5 +128,5 @@ fn parse_target(target: &str) -> Option<Uri> {
 }
 
 fn accepts(shared: &Shared, owner: &str, route: &Route) -> bool {
-    route.jobs.is_some() && route.is_open_to(shared.keys.find_stored(StoredKey::of(owner)).as_deref().ok())
+    route.jobs.is_some() && route.is_open_to(shared.keys.find_stored(owner).as_deref().ok())
 }

@@ -9,8 +9,8 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
+use hyper::HeaderMap;
 use hyper::header::{AUTHORIZATION, HeaderName, HeaderValue};
-use hyper::{HeaderMap, Request as HttpRequest};
 use mosec_telemetry::{Counters, Gauges, MetricsRegistry, now_unix_ms};
 use mosec_types::{ApiKey, ErrorCode, KeyHash, KeySet, PipelineName, Rate};
 use mosec_wire::tls::hash_api_key;
@@ -85,17 +85,6 @@ impl Table {
                 headers.remove(name);
             }
         }
-    }
-}
-
-/// Extension of a job's request: the key that submitted it. It replaces the headers, and has no limits.
-#[derive(Clone, Copy)]
-pub(crate) struct StoredKey(Option<KeyHash>);
-
-impl StoredKey {
-    /// `owner`: the hash of a key as text, or an empty string.
-    pub(crate) fn of(owner: &str) -> Self {
-        Self(owner.to_owned().try_into().ok())
     }
 }
 
@@ -246,13 +235,11 @@ impl Keys {
         Ok(self.table.load().find(headers)?.0.clone())
     }
 
-    /// Same as [`Self::identify`], for the key of a job.
-    pub(crate) fn find_stored(&self, StoredKey(hash): StoredKey) -> Result<Arc<KnownKey>, Rejection> {
+    /// Same as [`Self::identify`], for the key of a job. `owner`: the hash of the key as text, or an empty string.
+    pub(crate) fn find_stored(&self, owner: &str) -> Result<Arc<KnownKey>, Rejection> {
+        let hash = KeyHash::try_from(owner.to_owned()).map_err(|_| Rejection::Missing)?;
         let table = self.table.load();
-        let known = table
-            .entries
-            .get(&hash.ok_or(Rejection::Missing)?)
-            .ok_or(Rejection::Unknown)?;
+        let known = table.entries.get(&hash).ok_or(Rejection::Unknown)?;
         access_log::record(|line| line.key = Some(known.name().into()));
         if known.key.is_expired(now_unix_ms()) {
             return Err(Rejection::Expired);
@@ -265,23 +252,13 @@ impl Keys {
         self.table.load().remove_from(headers);
     }
 
-    /// Checks the key of a request to `pipeline`, and removes it, so that workers and engines do not get it. Adds an
-    /// `Arc<KeyPermit>` to the extensions of the request, from which its `RequestPermit` takes it.
-    pub(crate) fn admit<B>(
-        &self,
-        http: &mut HttpRequest<B>,
-        pipeline: &PipelineName,
-    ) -> Result<(), Rejection> {
-        if let Some(&stored) = http.extensions().get() {
-            return self.find_stored(stored)?.check_scope(pipeline);
-        }
+    /// Same as [`Self::identify`], but also removes the keys, so that workers and engines do not get them.
+    pub(crate) fn take_from(&self, headers: &mut HeaderMap) -> Result<Arc<KnownKey>, Rejection> {
         let table = self.table.load();
-        let (known, header) = table.find(http.headers())?;
-        http.headers_mut().remove(header);
-        table.remove_from(http.headers_mut());
-        known.check_scope(pipeline)?;
-        http.extensions_mut().insert(Arc::new(self.start(known)?));
-        Ok(())
+        let (known, header) = table.find(headers)?;
+        headers.remove(header);
+        table.remove_from(headers);
+        Ok(known.clone())
     }
 
     /// Applies the limits of a key to a new request.

@@ -2,15 +2,15 @@
 //!
 //! ```text
 //! HTTP/1.1 ─┐
-//!           ├─> request ──> admission ──> dispatcher (rejects if full or without a replica) ──> replicas
-//! HTTP/2  ──┘
+//! HTTP/2  ──┼─> request ──> admission ──> dispatcher (rejects if full or without a replica) ──> replicas
+//! job ──────┘
 //! ```
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use hyper::http::Extensions;
 use mosec_telemetry::GaugeGuard;
+use mosec_types::ErrorCode;
 use prometheus::IntGauge;
 use tokio_util::task::TaskTracker;
 use tokio_util::task::task_tracker::TaskTrackerToken;
@@ -27,18 +27,15 @@ pub(crate) struct Admission {
     is_leaving: Arc<AtomicBool>,
 }
 
-/// Counts a request as in flight until the permit is dropped.
-pub(crate) struct RequestPermit {
-    _gauge: GaugeGuard,
-    _token: TaskTrackerToken,
-    _key: Option<Arc<KeyPermit>>,
-    _open: Option<Arc<OpenRequest>>,
-}
-
-/// Extension of a request that has arrived before the gateway drained. The gateway waits for it, and still admits it.
-#[derive(Clone)]
-pub(crate) struct Reservation {
-    _token: TaskTrackerToken,
+/// Everything that counts a request while it is in progress. If the response is a stream, it takes the permits along.
+#[derive(Default)]
+pub(crate) struct Permits {
+    in_flight: Option<GaugeGuard>,
+    /// A draining gateway waits for a request that has a place, and still admits it.
+    place: Option<TaskTrackerToken>,
+    pub(crate) key: Option<KeyPermit>,
+    /// Keeps a pipeline with `idle_timeout` running.
+    pub(crate) pipeline: Option<OpenRequest>,
 }
 
 impl Admission {
@@ -50,27 +47,24 @@ impl Admission {
         }
     }
 
-    /// Admits a request. Returns `None` if the gateway is draining.
-    ///
-    /// If `extensions` of the request contain the permit of an API key or an [`OpenRequest`], they last as long as the
-    /// returned permit.
-    pub(crate) fn admit(&self, extensions: &Extensions) -> Option<RequestPermit> {
-        // The request is counted before the check. If `drain` starts between the two, it waits for the request.
-        let permit = RequestPermit {
-            _gauge: GaugeGuard::new(&self.gauge),
-            _token: self.requests.token(),
-            _key: extensions.get().cloned(),
-            _open: extensions.get().cloned(),
-        };
-        (!self.is_draining() || extensions.get::<Reservation>().is_some()).then_some(permit)
+    /// Gives a request a place, unless it has one. Returns an error if the gateway is draining.
+    pub(crate) fn reserve(&self, permits: &mut Permits) -> Result<(), ErrorCode> {
+        if permits.place.is_none() {
+            // The request is counted before the check. If `drain` starts between the two, it waits for the request.
+            let place = self.requests.token();
+            if self.is_draining() {
+                return Err(ErrorCode::Draining);
+            }
+            permits.place = Some(place);
+        }
+        Ok(())
     }
 
-    /// Reserves the admission of a request that cannot be queued yet. Returns `None` if the gateway is draining.
-    pub(crate) fn reserve(&self) -> Option<Reservation> {
-        let reservation = Reservation {
-            _token: self.requests.token(),
-        };
-        (!self.is_draining()).then_some(reservation)
+    /// Same as [`Self::reserve`], for a request that is about to be queued. It then counts as in flight.
+    pub(crate) fn enter(&self, permits: &mut Permits) -> Result<(), ErrorCode> {
+        self.reserve(permits)?;
+        permits.in_flight = Some(GaugeGuard::new(&self.gauge));
+        Ok(())
     }
 
     pub(crate) fn is_draining(&self) -> bool {
@@ -102,15 +96,19 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn drain_rejects_new_requests_and_waits_for_those_in_flight() {
         let admission = Admission::new(IntGauge::new("in_flight", "in flight").unwrap());
-        let permit = admission.admit(&Extensions::new()).unwrap();
+        let (mut running, mut reserved) = (Permits::default(), Permits::default());
+        admission.enter(&mut running).unwrap();
+        admission.reserve(&mut reserved).unwrap();
         let drain = tokio::spawn({
             let admission = admission.clone();
             async move { admission.drain().await }
         });
         tokio::time::sleep(Duration::from_millis(1)).await;
-        assert!(admission.admit(&Extensions::new()).is_none());
+        assert_eq!(admission.enter(&mut Permits::default()), Err(ErrorCode::Draining));
+        assert_eq!(admission.gauge.get(), 1);
+        assert_eq!(admission.enter(&mut reserved), Ok(()));
         assert!(!drain.is_finished());
-        drop(permit);
+        drop((running, reserved));
         drain.await.unwrap();
         assert_eq!(admission.gauge.get(), 0);
     }

@@ -28,8 +28,9 @@ pub(crate) async fn serve(listener: &TcpListener, shared: &Arc<Shared>) {
         let shared = shared.clone();
         connections.spawn(async move {
             let shared = &shared;
-            let service = service_fn(move |http| async move {
-                Ok::<_, Infallible>(pages::serve_admin(shared, &http).await)
+            let service = service_fn(move |http: hyper::Request<_>| async move {
+                let (head, _body) = http.into_parts();
+                Ok::<_, Infallible>(pages::serve_admin(shared, &head).await)
             });
             let connection = http1::Builder::new()
                 .timer(TokioTimer::new())

@@ -7,8 +7,9 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use hyper::body::Incoming;
 use hyper::header::{CONNECTION, HeaderValue, RETRY_AFTER};
+use hyper::http::request::Parts;
 use hyper::service::service_fn;
-use hyper::{Method, StatusCode, Version};
+use hyper::{StatusCode, Version};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
 use tokio_util::sync::CancellationToken;
@@ -20,9 +21,10 @@ use crate::access_log;
 use crate::config::Config;
 use crate::http::cors::{self, Access};
 use crate::http::errors::{ErrorFormat, with_client_limit};
-use crate::http::request_body;
+use crate::http::request_body::RequestBody;
 use crate::http::response::{self, HttpResponse};
 use crate::http::stall::StreamExecutor;
+use crate::request::inbound::{Inbound, Origin};
 use crate::shared::Shared;
 use crate::{jobs, request};
 
@@ -50,7 +52,9 @@ pub(super) async fn serve_connection(
         if http.version() == Version::HTTP_2 && shared.admission.is_leaving() {
             closing.cancel();
         }
-        respond(shared.clone(), ActiveRequest::new(&idle), client, http)
+        let (head, body) = http.into_parts();
+        let request = Inbound::new(head, RequestBody::Arriving(body), Origin::client(client));
+        respond(shared.clone(), ActiveRequest::new(&idle), request)
     });
     let builder = http_builder(&shared.config);
     let connection = builder.serve_connection_with_upgrades(TokioIo::new(stream), service);
@@ -80,34 +84,34 @@ pub(super) async fn serve_connection(
 fn respond(
     shared: Arc<Shared>,
     guard: ActiveRequest,
-    client: IpAddr,
-    http: hyper::Request<Incoming>,
+    mut request: Inbound,
 ) -> impl Future<Output = Responded> + Send {
     async move {
         if shared.access_log.is_some() && !access_log::has_entry() {
-            return respond_with_log(shared, guard, client, http).await;
+            return respond_with_log(shared, guard, request).await;
         }
+        let head = &request.head;
         // Closing an idle HTTP/1 connection would race with its next request, so a response announces the end.
-        let is_last = http.version() != Version::HTTP_2 && shared.admission.is_leaving();
-        let access = Access::of(&shared.config.http.cors_origins, http.headers());
+        let is_last = head.version != Version::HTTP_2 && shared.admission.is_leaving();
+        let access = Access::of(&shared.config.http.cors_origins, &head.headers);
         if access == Some(Access::Denied)
-            && let Some(origin) = cors::other_origin(&http)
+            && let Some(origin) = cors::other_origin(head)
         {
             shared.failure_log.write_denied_origin(origin);
         }
         // Preflights come before all other checks, because browsers send them without credentials and hide their errors.
         let preflight = access
             .as_ref()
-            .and_then(|access| access.respond_to_preflight(&http));
+            .and_then(|access| access.respond_to_preflight(head));
         let (mut response, mut permit) = match preflight {
             Some(response) => (response, None),
-            None if head_bytes(&http) > MAX_HEAD_BYTES as usize => (reject_head(), None),
-            None => match shared.clients.admit_request(client, http.headers()) {
-                Ok(permit) if jobs::is_for_jobs(&shared, &http) => {
-                    (jobs::handle(shared, client, http).await, permit)
+            None if head_bytes(head) > MAX_HEAD_BYTES as usize => (reject_head(), None),
+            None => match shared.clients.admit_request(request.origin.peer, &head.headers) {
+                Ok(permit) if jobs::is_for_jobs(&shared, head) => {
+                    (jobs::handle(&shared, &mut request).await, permit)
                 }
-                Ok(permit) => (request::handle(shared, client, http).await, permit),
-                Err(_) => (Box::pin(reject_request(&shared, http)).await, None),
+                Ok(permit) => (request::handle(&shared, &mut request).await.response, permit),
+                Err(_) => (Box::pin(reject_request(&shared, &mut request)).await, None),
             },
         };
         if let Some(access) = access {
@@ -132,11 +136,10 @@ fn respond(
 fn respond_with_log(
     shared: Arc<Shared>,
     guard: ActiveRequest,
-    client: IpAddr,
-    mut http: hyper::Request<Incoming>,
+    mut request: Inbound,
 ) -> BoxFuture<'static, Responded> {
-    let entry = shared.begin_entry(client, &mut http);
-    let response = respond(shared, guard, client, http);
+    let entry = shared.begin_entry(request.origin.peer, &mut request.head, &request.body);
+    let response = respond(shared, guard, request);
     match entry {
         Some(entry) => Box::pin(logged::follow(entry, response)),
         None => Box::pin(response),
@@ -144,10 +147,10 @@ fn respond_with_log(
 }
 
 /// Returns the size of a request's head. Hyper only limits heads that are incomplete when its buffer is full.
-fn head_bytes(http: &hyper::Request<Incoming>) -> usize {
-    let path = http.uri().path_and_query().map_or(0, |path| path.as_str().len());
-    let lines = http
-        .headers()
+fn head_bytes(head: &Parts) -> usize {
+    let path = head.uri.path_and_query().map_or(0, |path| path.as_str().len());
+    let lines = head
+        .headers
         .iter()
         .map(|(name, value)| name.as_str().len() + value.len() + ": \r\n".len());
     path + lines.sum::<usize>()
@@ -164,22 +167,16 @@ fn reject_head() -> HttpResponse {
 }
 
 /// Rejects a request through a proxy, because its client has too many.
-async fn reject_request(shared: &Shared, mut http: hyper::Request<Incoming>) -> HttpResponse {
-    let is_head = http.method() == Method::HEAD;
-    let format = ErrorFormat::of_client(http.headers());
-    request_body::discard_request(&mut http).await;
+async fn reject_request(shared: &Shared, request: &mut Inbound) -> HttpResponse {
+    let format = ErrorFormat::of_client(&request.head.headers);
+    request.discard_body().await;
     let text = with_client_limit(TOO_MANY_OF_CLIENT, shared.config.http.max_client_connections);
     let response = response::as_plain_text(response::text(StatusCode::TOO_MANY_REQUESTS, text));
     let code = "connection_limit";
     access_log::record(|line| line.error = Some(code));
     let mut response = format.apply(response, code);
     response.headers_mut().insert(RETRY_AFTER, 1.into());
-    response::add_request_id(&mut response, shared.new_request_id());
-    if is_head {
-        response::without_body(response)
-    } else {
-        response
-    }
+    response::complete(response, shared.new_request_id(), &request.head.method)
 }
 
 fn http_builder(config: &Config) -> auto::Builder<StreamExecutor> {

@@ -11,9 +11,9 @@ pub(crate) mod playground;
 
 use std::sync::atomic::Ordering;
 
-use hyper::body::Incoming;
 use hyper::header::{HeaderValue, LOCATION};
-use hyper::{Method, Request as HttpRequest, StatusCode};
+use hyper::http::request::Parts;
+use hyper::{Method, StatusCode};
 use mosec_types::ErrorCode;
 
 use self::embedded::EmbeddedPage;
@@ -32,47 +32,47 @@ static SWAGGER: EmbeddedPage = EmbeddedPage::new(include_bytes!("../../assets/sw
 const HEALTH: &str = "/healthz";
 
 /// Returns whether the request is for the health page.
-pub(crate) fn is_health_check(http: &HttpRequest<Incoming>) -> bool {
-    is_get_or_head(http) && http.uri().path() == HEALTH
+pub(crate) fn is_health_check(head: &Parts) -> bool {
+    is_get_or_head(head) && head.uri.path() == HEALTH
 }
 
-fn is_get_or_head(http: &HttpRequest<Incoming>) -> bool {
-    matches!(*http.method(), Method::GET | Method::HEAD)
+fn is_get_or_head(head: &Parts) -> bool {
+    matches!(head.method, Method::GET | Method::HEAD)
 }
 
 /// Returns whether a page moves to the admin port, if there is one.
-fn is_admin_page(http: &HttpRequest<Incoming>) -> bool {
-    matches!(http.uri().path(), "/" | HEALTH | "/metrics")
+fn is_admin_page(head: &Parts) -> bool {
+    matches!(head.uri.path(), "/" | HEALTH | "/metrics")
 }
 
 /// Responds with the page that the request asks for, or with an error if the port for clients has no such page.
-pub(crate) async fn serve(shared: &Shared, http: &HttpRequest<Incoming>) -> HttpResponse {
-    if shared.config.http.admin.is_some() && is_admin_page(http) {
-        return not_found::respond(shared, http);
+pub(crate) async fn serve(shared: &Shared, head: &Parts) -> HttpResponse {
+    if shared.config.http.admin.is_some() && is_admin_page(head) {
+        return not_found::respond(shared, head);
     }
     // Probes and scrapes would fill the log of an idle gateway.
-    access_log::record(|line| line.is_omitted = is_admin_page(http) && is_get_or_head(http));
-    respond_with_page(shared, http).await
+    access_log::record(|line| line.is_omitted = is_admin_page(head) && is_get_or_head(head));
+    respond_with_page(shared, head).await
 }
 
 /// Same as [`serve`], for the admin port.
-pub(crate) async fn serve_admin(shared: &Shared, http: &HttpRequest<Incoming>) -> HttpResponse {
-    if !is_admin_page(http) {
-        return errors::unknown_route(http, None);
+pub(crate) async fn serve_admin(shared: &Shared, head: &Parts) -> HttpResponse {
+    if !is_admin_page(head) {
+        return errors::unknown_route(head, None);
     }
-    respond_with_page(shared, http).await
+    respond_with_page(shared, head).await
 }
 
-async fn respond_with_page(shared: &Shared, http: &HttpRequest<Incoming>) -> HttpResponse {
-    let response = create_page(shared, http).await;
-    match *http.method() {
+async fn respond_with_page(shared: &Shared, head: &Parts) -> HttpResponse {
+    let response = create_page(shared, head).await;
+    match head.method {
         Method::HEAD => response::without_body(response),
         _ => response,
     }
 }
 
-async fn create_page(shared: &Shared, http: &HttpRequest<Incoming>) -> HttpResponse {
-    let path = http.uri().path();
+async fn create_page(shared: &Shared, head: &Parts) -> HttpResponse {
+    let path = head.uri.path();
     match path {
         "/"
         | HEALTH
@@ -83,34 +83,34 @@ async fn create_page(shared: &Shared, http: &HttpRequest<Incoming>) -> HttpRespo
         | "/openapi/playground"
         | PLAYGROUND_PATH
         | playground::MODELS
-            if !is_get_or_head(http) =>
+            if !is_get_or_head(head) =>
         {
             errors::method_not_allowed(
-                http,
+                head,
                 &[Method::GET, Method::HEAD],
-                ErrorFormat::of_client(http.headers()),
+                ErrorFormat::of_client(&head.headers),
             )
         }
         "/" if shared.admission.is_draining() => {
             response::as_plain_text(errors::text_response(ErrorCode::Draining, None))
         }
         "/" => response::as_plain_text(response::text(StatusCode::OK, "MOSEC service")),
-        HEALTH => health::health_page(shared, http.uri().query()),
+        HEALTH => health::health_page(shared, head.uri.query()),
         "/metrics" => metrics_page(shared),
         "/openapi/metadata.json" => {
             let routes = shared.router.routes.load();
             let document = describe_keys(openapi::create_document(routes.pipelines()), routes.pipelines());
             let document = openapi_jobs::describe_jobs(document, routes.pipelines());
-            with_etag(http.headers(), response::document(document, "application/json"))
+            with_etag(&head.headers, response::document(document, "application/json"))
         }
         "/openapi/swagger" => redirect("/openapi/swagger/"),
-        "/openapi/swagger/" => SWAGGER.respond(http.headers()).await,
+        "/openapi/swagger/" => SWAGGER.respond(&head.headers).await,
         // A relative target keeps the prefix of a proxy.
         "/openapi/playground" => redirect("playground/"),
-        PLAYGROUND_PATH => playground::page(http.headers()).await,
-        playground::MODELS => playground::models(shared, http.headers()),
-        _ if !shared.router.has_topology.load(Ordering::Relaxed) => errors::no_routes_yet(http),
-        _ => not_found::respond(shared, http),
+        PLAYGROUND_PATH => playground::page(&head.headers).await,
+        playground::MODELS => playground::models(shared, &head.headers),
+        _ if !shared.router.has_topology.load(Ordering::Relaxed) => errors::no_routes_yet(head),
+        _ => not_found::respond(shared, head),
     }
 }
 

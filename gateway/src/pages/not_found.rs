@@ -1,8 +1,8 @@
 //! Responds to a path without a route, and proposes the path that the client has probably meant.
 
 use bytes::Bytes;
-use hyper::Request as HttpRequest;
 use hyper::header::ACCEPT;
+use hyper::http::request::Parts;
 use mosec_types::spec::MODELS_PATH;
 
 use super::playground::PLAYGROUND_PATH;
@@ -14,8 +14,8 @@ const LIST_OF_ROUTES: &str = "/openapi/swagger/ and `mosectl status` list the ro
 /// Longer paths get no proposal, because it would repeat them.
 const MAX_PATH_BYTES: usize = 256;
 
-pub(super) fn respond<B>(shared: &Shared, http: &HttpRequest<B>) -> HttpResponse {
-    let path = http.uri().path();
+pub(super) fn respond(shared: &Shared, head: &Parts) -> HttpResponse {
+    let path = head.uri.path();
     let proposal = (path.len() <= MAX_PATH_BYTES)
         .then(|| propose(shared, path))
         .flatten();
@@ -25,15 +25,15 @@ pub(super) fn respond<B>(shared: &Shared, http: &HttpRequest<B>) -> HttpResponse
             .failure_log
             .write_hint("no route has this path", path, proposal);
     }
-    let mut response = errors::unknown_route(http, proposal.as_deref());
+    let mut response = errors::unknown_route(head, proposal.as_deref());
     let remedy = proposal.as_deref().unwrap_or(LIST_OF_ROUTES);
     hint::add(&mut response, remedy);
     // A browser shows no headers.
-    let is_browser = http
-        .headers()
+    let is_browser = head
+        .headers
         .get(ACCEPT)
         .is_some_and(|types| types.as_bytes().starts_with(b"text/html,application/xhtml"));
-    if is_browser && http.method() == hyper::Method::GET {
+    if is_browser && head.method == hyper::Method::GET {
         *response.body_mut() = Bytes::from(format!("no route has this path: {remedy}")).into();
         return response::as_plain_text(response);
     }

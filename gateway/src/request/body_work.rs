@@ -1,12 +1,12 @@
 //! Parses and changes the body of a request after it has been read.
 
 use bytes::Bytes;
-use hyper::Request as HttpRequest;
 use hyper::header::CONTENT_LENGTH;
 use mosec_types::ErrorCode;
 
+use super::inbound::Inbound;
 use crate::http::json::{self, Edit, Object};
-use crate::http::request_body::ReadBody;
+use crate::http::request_body::RequestBody;
 use crate::limits::body_memory::MemoryPermit;
 use crate::shared::Shared;
 
@@ -25,13 +25,13 @@ pub(crate) async fn run<T: Send + 'static>(
         .map_err(|_| ErrorCode::Internal)
 }
 
-/// Changes the [`ReadBody`] of a request if it is a JSON object. Returns the second result of `decide`.
-pub(super) async fn edit<B, T: Send + 'static>(
+/// Changes the body of a request if it has been read and is a JSON object. Returns the second result of `decide`.
+pub(super) async fn edit<T: Send + 'static>(
     shared: &Shared,
-    http: &mut HttpRequest<B>,
+    request: &mut Inbound,
     decide: fn(&Object<'_>) -> Option<(Edit, T)>,
 ) -> Result<Option<T>, ErrorCode> {
-    let Some(ReadBody(body)) = http.extensions().get().cloned() else {
+    let Some(body) = request.body.bytes().cloned() else {
         return Ok(None);
     };
     let decided = run(body.clone(), move |body| {
@@ -46,10 +46,9 @@ pub(super) async fn edit<B, T: Send + 'static>(
         .grow(&mut permit, body.len() + edit.1.len())
         .await?;
     let edited = run(body, |body| json::apply(body, [edit])).await?;
-    if let Some(length) = http.headers_mut().get_mut(CONTENT_LENGTH) {
+    if let Some(length) = request.head.headers.get_mut(CONTENT_LENGTH) {
         *length = edited.len().into();
     }
-    http.extensions_mut()
-        .insert(ReadBody(permit.attach_to(edited.into())));
+    request.body = RequestBody::Read(permit.attach_to(edited.into()));
     Ok(Some(result))
 }

@@ -10,8 +10,8 @@ use super::enqueue::ReceivedRequest;
 use super::expiry;
 use crate::access_log;
 use crate::http::errors::{ErrorFormat, RequestError};
-use crate::http::response::{self, HttpResponse};
-use crate::http::{server_timing, worker_response};
+use crate::http::reply::Reply;
+use crate::http::{response, server_timing, worker_response};
 use crate::routing::route::Route;
 use crate::shared::Shared;
 
@@ -38,45 +38,46 @@ pub(super) async fn wait_for_outcome(
     }
 }
 
-/// Creates the response to a request that is not a stream, and records its result and latency.
-pub(super) fn create_response(
+/// Creates the reply to a request that is not a stream, and records its result and latency.
+pub(super) fn create_reply(
     shared: &Shared,
     route: &Route,
     id: RequestId,
     http_headers: &HeaderMap,
     outcome: Outcome,
     started: Instant,
-) -> HttpResponse {
+) -> Reply {
     let latency = started.elapsed();
     access_log::record(|line| line.set_spans(&outcome.spans));
     let payload = outcome.payload.to_bytes();
-    let mut response = match outcome.code {
+    let mut reply = match outcome.code {
         ErrorCode::Ok => {
             route.record_result(ErrorCode::Ok, latency);
-            response::result(payload, route.mime.as_ref())
+            response::result(payload, route.mime.as_ref()).into()
         }
-        ErrorCode::Response => worker_response::create(route, id, &payload, latency, || {
-            ErrorFormat::of(route, http_headers)
-        }),
+        ErrorCode::Response => {
+            let format = || ErrorFormat::of(route, http_headers);
+            worker_response::create(route, id, &payload, latency, format).into()
+        }
         code => {
             route.record_result(code, latency);
             shared.failure_log.write(id, route, code);
             let format = ErrorFormat::of(route, http_headers);
-            RequestError::with_text(code, payload).into_response(format, route, &shared.config)
+            RequestError::with_text(code, payload).into_reply(format, route, &shared.config)
         }
     };
-    if response.status().as_u16() < 400 {
+    if reply.response.status().as_u16() < 400 {
         shared.observe_latency(route, latency);
         route.metrics.observe_spans(latency, &outcome.spans);
     }
     if server_timing::add_server_timing(
-        &mut response,
+        &mut reply.response,
         http_headers,
         &route.pipeline,
         &outcome.spans,
         latency,
     ) {
-        super::route_settings::add(&mut response, http_headers, route, &shared.config);
+        super::route_settings::add(&mut reply.response, http_headers, route, &shared.config);
     }
-    response
+    reply
 }

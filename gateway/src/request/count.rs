@@ -2,9 +2,12 @@
 
 use std::sync::Arc;
 
+use hyper::HeaderMap;
 use mosec_types::{ErrorCode, RequestId};
 
 use crate::access_log;
+use crate::http::errors::{ErrorFormat, RequestError};
+use crate::http::reply::Reply;
 use crate::routing::route::Route;
 use crate::shared::Shared;
 
@@ -40,11 +43,22 @@ impl CountGuard {
         });
     }
 
-    /// Logs an error of the gateway. If the client has exceeded its own limit, the request is not counted, because a
-    /// single client could then cause alerts about the service.
-    pub(super) fn record_error(&mut self, shared: &Shared, id: RequestId, code: ErrorCode) {
-        shared.failure_log.write(id, &self.route, code);
-        self.is_armed &= code != ErrorCode::UploadLimit;
+    /// Logs and counts an error, and creates its reply. If the client has exceeded its own limit, the request is not
+    /// counted, because a single client could then cause alerts about the service.
+    #[cold]
+    pub(super) fn fail(
+        mut self,
+        shared: &Shared,
+        id: RequestId,
+        headers: &HeaderMap,
+        error: RequestError,
+    ) -> Reply {
+        shared.failure_log.write(id, &self.route, error.code);
+        self.is_armed &= error.code != ErrorCode::UploadLimit;
+        let reply = error.into_reply(ErrorFormat::of(&self.route, headers), &self.route, &shared.config);
+        let status = reply.response.status().as_u16();
+        self.count(status, status);
+        reply
     }
 
     /// Drops the guard without counting the request.

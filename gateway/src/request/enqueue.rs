@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use hyper::http::request::Parts;
 use hyper::{HeaderMap, Method};
 use mosec_dispatch::{
     AffinityKey, Outcome, Payload, Request, Responder, ResponseSink, Returned, Stream, TracedStages, Tunnel,
@@ -14,13 +13,13 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
 use super::headers;
-use super::job::JobContext;
+use super::inbound::{Inbound, Origin};
 use crate::access_log;
 use crate::http::errors::ErrorFormat;
 use crate::http::events::{self, EventStream};
 use crate::on_demand::gate::OpenRequest;
 use crate::routing::Router;
-use crate::routing::route::Route;
+use crate::routing::route::{Route, RouteKind};
 
 /// Queues a request at the first stage of its route. If the revision of the route was replaced, tries its
 /// successor once, and updates `route`.
@@ -50,13 +49,13 @@ pub(super) fn enqueue(
             losses: received.losses,
             affinity: received.affinity,
             // The metrics contain the spans of all requests except streams and requests with a connection.
-            traced: !(route.is_streaming || route.has_connections),
+            traced: route.kind == RouteKind::Batches,
             spans: Vec::new(),
             stream: Stream::new(route.pipeline.timeout),
             responder,
         };
         // A successor with events has no jobs, and its events must not be read as progress.
-        if let Some(job) = received.job.as_ref().filter(|_| !route.is_streaming)
+        if let Some(job) = received.origin.job.as_ref().filter(|_| !route.is_sse_worker())
             && let Err(code) = job.attach(&mut request)
         {
             request.fail(code);
@@ -103,7 +102,7 @@ fn traced_stages(route: &Route) -> TracedStages {
 pub(super) struct ReceivedRequest {
     pub(super) id: RequestId,
     /// Empty for an engine, which gets the body over a connection.
-    body: Bytes,
+    pub(super) body: Bytes,
     method: Method,
     /// Lines before the headers of the client, such as [`headers::method_and_query`].
     first_lines: Bytes,
@@ -118,26 +117,27 @@ pub(super) struct ReceivedRequest {
     pub(super) affinity: Option<AffinityKey>,
     /// Whether only one replica can serve the request.
     pub(super) is_pinned: bool,
-    job: Option<Arc<JobContext>>,
+    origin: Origin,
 }
 
 impl ReceivedRequest {
-    pub(super) fn new(id: RequestId, head: &Parts, body: Bytes) -> Self {
+    pub(super) fn new(id: RequestId, request: &Inbound, body: Bytes) -> Self {
         Self {
             id,
             body,
-            method: head.method.clone(),
-            first_lines: headers::method_and_query(head),
+            method: request.head.method.clone(),
+            first_lines: headers::method_and_query(&request.head),
             arrived: Instant::now(),
-            backlog_end: head
-                .extensions
-                .get::<Arc<OpenRequest>>()
-                .and_then(|open| open.backlog_end()),
+            backlog_end: request
+                .permits
+                .pipeline
+                .as_ref()
+                .and_then(OpenRequest::backlog_end),
             was_queued: false,
             losses: 0,
             affinity: None,
             is_pinned: false,
-            job: JobContext::of(head).cloned(),
+            origin: request.origin.clone(),
         }
     }
 
@@ -156,7 +156,7 @@ impl ReceivedRequest {
     }
 
     pub(super) fn deadline(&self, route: &Route) -> Instant {
-        if let Some(job) = &self.job {
+        if let Some(job) = &self.origin.job {
             return job.deadline;
         }
         self.backlog_end.map_or(self.arrived, |end| end.max(self.arrived)) + route.timeout
@@ -196,17 +196,21 @@ pub(super) type TunnelReceiver = mpsc::UnboundedReceiver<Result<Tunnel, Outcome>
 impl PendingResponse {
     /// Returns the responder for the dispatcher, and the receiver of its response.
     fn new(route: &Route, headers: &HeaderMap, received: &ReceivedRequest) -> (Responder, Self) {
-        if route.has_connections {
-            // The number of attempts limits the length of the channel.
-            let (sender, tunnels) = mpsc::unbounded_channel();
-            (Responder::new(TunnelSender(sender)), Self::Tunnels(tunnels))
-        } else if route.is_streaming {
-            let (sink, events) = events::channel(route.pipeline.timeout, ErrorFormat::of(route, headers));
-            events.extend_deadline(received.deadline(route));
-            (Responder::new(sink), Self::Events(events))
-        } else {
-            let (sender, outcome) = oneshot::channel();
-            (Responder::new(OutcomeSender(sender)), Self::Outcome(outcome))
+        match route.kind {
+            RouteKind::Connections { .. } | RouteKind::Engine => {
+                // The number of attempts limits the length of the channel.
+                let (sender, tunnels) = mpsc::unbounded_channel();
+                (Responder::new(TunnelSender(sender)), Self::Tunnels(tunnels))
+            }
+            RouteKind::SseBatches => {
+                let (sink, events) = events::channel(route.pipeline.timeout, ErrorFormat::of(route, headers));
+                events.extend_deadline(received.deadline(route));
+                (Responder::new(sink), Self::Events(events))
+            }
+            RouteKind::Batches => {
+                let (sender, outcome) = oneshot::channel();
+                (Responder::new(OutcomeSender(sender)), Self::Outcome(outcome))
+            }
         }
     }
 }

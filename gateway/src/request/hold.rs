@@ -1,11 +1,9 @@
-//! Lets a request wait until its pipeline has started. Requests to a pipeline without `idle_timeout` never get here.
+//! Lets a request wait until a pipeline with `idle_timeout` has started.
 
-use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use hyper::Request as HttpRequest;
-use hyper::body::{Body as _, Incoming};
+use bytes::Bytes;
 use hyper::header::CONTENT_ENCODING;
 use mosec_types::spec::DEFAULT_MAX_START_WAIT;
 use mosec_types::topology::Activity;
@@ -13,52 +11,48 @@ use mosec_types::{ErrorCode, RequestId};
 use tokio::time::{Instant, sleep_until};
 
 use super::count::CountGuard;
-use super::early_head;
-use super::receive::{max_compressed_bytes, read_early};
+use super::early_head::Waiting;
+use super::inbound::Inbound;
+use super::receive::{max_bytes, read_early};
 use crate::access_log;
-use crate::http::errors::{ErrorFormat, RequestError};
-use crate::http::request_body::{ReadBody, discard_request};
-use crate::http::response::HttpResponse;
-use crate::limits::admission::Reservation;
+use crate::http::errors::RequestError;
+use crate::http::reply::Reply;
 use crate::limits::body_memory::MemoryPermit;
 use crate::on_demand::gate::{Gate, OpenRequest};
 use crate::routing::route::Route;
 use crate::shared::Shared;
 
-/// Waits until the pipeline is active, and adds an [`OpenRequest`] to the extensions. Returns the route, which may be that of
+/// Waits until the pipeline is active, and adds an [`OpenRequest`] to the permits. Returns the route, which may be that of
 /// a newer revision, and the time of the wait if there was one.
 ///
 /// # Errors
 ///
-/// Returns the response if the request cannot wait any longer.
+/// Returns the reply if the request cannot wait any longer.
 pub(super) async fn until_active(
     shared: &Shared,
     route: Arc<Route>,
     id: RequestId,
-    client: IpAddr,
-    http: &mut HttpRequest<Incoming>,
-) -> Result<(Arc<Route>, Option<Duration>), HttpResponse> {
-    let Some(gate) = shared.router.gates.get(&route.pipeline.name) else {
+    request: &mut Inbound,
+    waiting: &Waiting,
+) -> Result<(Arc<Route>, Option<Duration>), Reply> {
+    let find_gate = |_| shared.router.gates.get(&route.pipeline.name);
+    let Some(gate) = route.pipeline.idle_timeout.and_then(find_gate) else {
         return Ok((route, None));
     };
     if let Some(open) = gate.pass_if(|activity| activity.is_active()) {
-        http.extensions_mut().insert(Arc::new(open));
+        request.permits.pipeline = Some(open);
         return Ok((route, None));
     }
-    let mut guard = CountGuard::new(route.clone());
-    match hold(shared, &gate, &route, client, http).await {
+    let guard = CountGuard::new(route.clone());
+    match hold(shared, &gate, &route, request, waiting).await {
         Ok((route, waited)) => {
             guard.disarm();
             Ok((route, Some(waited)))
         }
         Err(error) => {
-            discard_request(http).await;
+            request.discard_body().await;
             route.metrics.count_rejection(error.code);
-            guard.record_error(shared, id, error.code);
-            let response =
-                error.into_response(ErrorFormat::of(&route, http.headers()), &route, &shared.config);
-            guard.count(response.status().as_u16(), response.status().as_u16());
-            Err(response)
+            Err(guard.fail(shared, id, &request.head.headers, error))
         }
     }
 }
@@ -67,61 +61,37 @@ async fn hold(
     shared: &Shared,
     gate: &Arc<Gate>,
     route: &Route,
-    client: IpAddr,
-    http: &mut HttpRequest<Incoming>,
+    request: &mut Inbound,
+    waiting: &Waiting,
 ) -> Result<(Arc<Route>, Duration), RequestError> {
-    if http.extensions().get::<Reservation>().is_none() {
-        http.extensions_mut()
-            .insert(shared.admission.reserve().ok_or(ErrorCode::Draining)?);
+    shared.admission.reserve(&mut request.permits)?;
+    let has_coding = request.head.headers.contains_key(CONTENT_ENCODING);
+    let limit = route.pipeline.max_request_bytes;
+    // Hyper notices a disconnect only after the body. An engine accepts bodies of any size, so large ones stay with the client.
+    if !route.is_engine() || request.body.length().is_some_and(|bytes| bytes <= limit) {
+        let limit = max_bytes(route, has_coding && shared.compressor.is_some());
+        read_early(shared, request, limit).await?;
     }
-    let (bytes, mut memory) = (
-        read_body(shared, route, client, http).await?,
-        MemoryPermit::default(),
-    );
-    shared.held_memory.grow(&mut memory, bytes).await?;
+    let (body, mut memory) = (request.body.bytes(), MemoryPermit::default());
+    shared
+        .held_memory
+        .grow(&mut memory, body.map_or(0, Bytes::len))
+        .await?;
     let began = Instant::now();
     // A compressed body does not show whether it asks for a stream.
-    let body = http
-        .extensions()
-        .get()
-        .filter(|_| !http.headers().contains_key(CONTENT_ENCODING));
-    early_head::set_waiting(http.extensions(), body.map(|ReadBody(body)| body));
+    waiting.set(body.filter(|_| !has_coding));
     let open = wait(shared, gate, route).await;
-    early_head::set_waiting(http.extensions(), None);
+    waiting.set(None);
     let waited = began.elapsed();
     access_log::record(|line| line.start = Some(began..began + waited));
-    http.extensions_mut().insert(Arc::new(open?));
+    request.permits.pipeline = Some(open?);
     gate.waits.observe(waited.as_secs_f64());
     Ok((
         shared
             .router
-            .select_successor(route, http.method(), http.headers())?,
+            .select_successor(route, &request.head.method, &request.head.headers)?,
         waited,
     ))
-}
-
-/// Reads the body, because Hyper notices a disconnect only after that. Returns the bytes that it keeps in memory.
-async fn read_body(
-    shared: &Shared,
-    route: &Route,
-    client: IpAddr,
-    http: &mut HttpRequest<Incoming>,
-) -> Result<usize, ErrorCode> {
-    if let Some(ReadBody(body)) = http.extensions().get() {
-        return Ok(body.len());
-    }
-    let limit = route.pipeline.max_request_bytes;
-    // An engine accepts bodies of any size, so these stay with the client.
-    if route.is_engine && http.body().size_hint().exact().is_none_or(|bytes| bytes > limit) {
-        return Ok(0);
-    }
-    let mut limit = usize::try_from(limit).unwrap_or(usize::MAX);
-    if shared.compressor.is_some() && http.headers().contains_key(CONTENT_ENCODING) {
-        limit = max_compressed_bytes(limit);
-    }
-    let body = read_early(shared, client, http, limit).await?;
-    http.extensions_mut().insert(ReadBody(body.clone()));
-    Ok(body.len())
 }
 
 async fn wait(shared: &Shared, gate: &Arc<Gate>, route: &Route) -> Result<OpenRequest, RequestError> {

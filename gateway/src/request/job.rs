@@ -4,7 +4,6 @@ use std::sync::{Arc, OnceLock};
 
 use hyper::HeaderMap;
 use hyper::header::{HeaderName, HeaderValue};
-use hyper::http::request::Parts;
 use mosec_dispatch::job::{self, Progress};
 use mosec_dispatch::{Outcome, Request, ResponseSink, Tunnel};
 use mosec_types::ErrorCode;
@@ -14,9 +13,11 @@ use tokio::time::Instant;
 
 const ID_HEADER: HeaderName = HeaderName::from_static(job::ID_HEADER);
 
-/// An extension of the HTTP request of an attempt. Clients cannot set extensions, so they cannot forge an ID.
+/// One attempt of a job. Its runner shares it with the origin of its request.
 pub(crate) struct JobContext {
     id: String,
+    /// The hash of the key that has submitted the job, or an empty string.
+    pub(super) owner: String,
     /// Replaces the timeout of the pipeline.
     pub(super) deadline: Instant,
     started: OnceLock<Instant>,
@@ -24,17 +25,14 @@ pub(crate) struct JobContext {
 }
 
 impl JobContext {
-    pub(crate) fn new(id: &str, deadline: Instant) -> Arc<Self> {
+    pub(crate) fn new(id: &str, owner: &str, deadline: Instant) -> Arc<Self> {
         Arc::new(Self {
             id: id.to_owned(),
+            owner: owner.to_owned(),
             deadline,
             started: OnceLock::new(),
             progress: Mutex::default(),
         })
-    }
-
-    pub(super) fn of(head: &Parts) -> Option<&Arc<Self>> {
-        head.extensions.get()
     }
 
     /// Returns when a worker or engine has begun the job.
@@ -64,8 +62,8 @@ impl JobContext {
 }
 
 /// Sets the ID in the headers for a replica with a connection. Removes one that a client has sent.
-pub(super) fn set_id_header(client_head: &Parts, headers: &mut HeaderMap) {
-    match JobContext::of(client_head).and_then(|job| HeaderValue::from_str(&job.id).ok()) {
+pub(super) fn set_id_header(job: Option<&JobContext>, headers: &mut HeaderMap) {
+    match job.and_then(|job| HeaderValue::from_str(&job.id).ok()) {
         Some(id) => headers.insert(ID_HEADER, id),
         None => headers.remove(ID_HEADER),
     };

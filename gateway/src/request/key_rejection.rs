@@ -1,15 +1,16 @@
 //! Responds to requests that are rejected because of their API key.
 
 use bytes::Bytes;
-use hyper::body::Incoming;
+use hyper::StatusCode;
 use hyper::header::{HeaderValue, RETRY_AFTER, WWW_AUTHENTICATE};
-use hyper::{Request as HttpRequest, StatusCode};
 use mosec_types::RequestId;
 
+use super::inbound::Inbound;
 use crate::access_log;
 use crate::http::errors::{self, ErrorFormat};
-use crate::http::response::HttpResponse;
-use crate::http::{cors, hint, request_body};
+use crate::http::reply::{Failure, Reply};
+use crate::http::response::{self, HttpResponse};
+use crate::http::{cors, hint};
 use crate::keys::Rejection;
 use crate::routing::route::Route;
 
@@ -20,8 +21,8 @@ pub(super) async fn respond(
     route: &Route,
     id: RequestId,
     rejection: Rejection,
-    mut http: HttpRequest<Incoming>,
-) -> HttpResponse {
+    request: &mut Inbound,
+) -> Reply {
     let code = rejection.name();
     tracing::debug!(
         request_id = id.to_hex(),
@@ -31,13 +32,14 @@ pub(super) async fn respond(
     );
     route.metrics.count_rejection_named(code);
     access_log::record(|line| line.error = Some(code));
-    let format = ErrorFormat::of(route, http.headers());
-    request_body::discard_request(&mut http).await;
+    let format = ErrorFormat::of(route, &request.head.headers);
+    request.discard_body().await;
     let mut response = to_response(rejection, format);
-    if cors::requested_method(&http).is_some() {
+    if cors::requested_method(&request.head).is_some() {
         hint::add(&mut response, hint::OTHER_ORIGIN);
     }
-    response
+    let response = response::complete(response, id, &request.head.method);
+    Reply::failed(response, Failure::Key(rejection))
 }
 
 pub(crate) fn to_response(rejection: Rejection, format: ErrorFormat) -> HttpResponse {
@@ -74,7 +76,6 @@ pub(crate) fn to_response(rejection: Rejection, format: ErrorFormat) -> HttpResp
     };
     let mut response = errors::text_response(code, detail.map(Bytes::from));
     response.headers_mut().insert(name, value);
-    response.extensions_mut().insert(rejection);
     if rejection == Rejection::Scope {
         *response.status_mut() = StatusCode::FORBIDDEN;
     }

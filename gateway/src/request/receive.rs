@@ -1,114 +1,132 @@
-//! Hot path. Admits a request and receives its body.
+//! Hot path. Receives the body of a request. The request gets its place first, so that a draining gateway stores no bodies.
 
-use std::net::IpAddr;
 use std::time::Duration;
 
 use bytes::Bytes;
-use hyper::body::Incoming;
-use hyper::header::EXPECT;
-use hyper::http::request::Parts;
-use hyper::{Request as HttpRequest, Version};
+use hyper::Version;
+use hyper::header::{CONTENT_ENCODING, EXPECT};
 use mosec_types::ErrorCode;
 
+use super::inbound::Inbound;
 use crate::http::compression::ContentCoding;
-use crate::http::request_body::{BodyReader, ReadBody};
-use crate::limits::admission::RequestPermit;
+use crate::http::request_body::{BodyReader, RequestBody};
 use crate::limits::body_memory::MemoryPermit;
 use crate::routing::route::Route;
 use crate::shared::Shared;
 
-/// Admits a request, reads its body and decompresses it. `memory_permit` then covers the memory of the body.
+/// Returns the decompressed body of a request that is about to be queued. Its memory stays reserved as long as it exists.
 pub(super) async fn receive_body(
     shared: &Shared,
     route: &Route,
-    client: IpAddr,
-    parts: &Parts,
-    incoming: &mut Incoming,
-    memory_permit: &mut MemoryPermit,
-) -> Result<(RequestPermit, Bytes), ErrorCode> {
-    let compression = match &shared.compressor {
-        Some(compressor) => {
-            ContentCoding::of_request(&parts.headers).map(|coding| Some((compressor, coding?)))
-        }
+    request: &mut Inbound,
+) -> Result<Bytes, ErrorCode> {
+    let coding = match shared.compressor {
+        Some(_) => ContentCoding::of_request(&request.head.headers),
         None => Ok(None),
     };
-    let max_bytes = usize::try_from(route.pipeline.max_request_bytes).unwrap_or(usize::MAX);
-    let reader = BodyReader {
-        body: incoming,
-        memory: &shared.body_memory,
-        permit: &mut *memory_permit,
-        max_bytes: match compression {
-            Ok(None) => max_bytes,
-            _ => max_compressed_bytes(max_bytes),
-        },
-        config: &shared.config,
-        expects_continue: parts.headers.contains_key(EXPECT),
-        blocks_next_request: parts.version <= Version::HTTP_11,
-    };
-    let compression = match compression {
-        Ok(compression) => compression,
-        Err(code) => {
-            reader.discard().await;
-            return Err(code);
-        }
-    };
-    // Admission comes first, so that a draining gateway does not store bodies.
-    let Some(request_permit) = shared.admission.admit(&parts.extensions) else {
-        reader.discard().await;
-        return Err(ErrorCode::Draining);
-    };
+    if let Err(code) = coding.and_then(|_| shared.admission.enter(&mut request.permits)) {
+        request.discard_body().await;
+        return Err(code);
+    }
+    let (coding, mut memory) = (coding?, MemoryPermit::default());
     let check_admission = || {
         shared.router.check_admission(route).inspect_err(|&code| {
             // The latency is zero, so that the time a slow client needs to send its body does not count.
             route.record_result(code, Duration::ZERO);
         })
     };
-    let admit_upload = || shared.clients.admit_upload(client, &parts.headers);
-    let mut body = if let Some(ReadBody(body)) = parts.extensions.get() {
-        body.clone()
-    } else {
-        reader.read(check_admission, admit_upload).await?
-    };
-    // An empty body is not compressed, whatever its header says.
-    if let Some((compressor, coding)) = compression.filter(|_| !body.is_empty()) {
-        let memory = &shared.body_memory;
-        body = compressor
-            .decompress_request(coding, body, max_bytes, memory, memory_permit)
-            .await?;
+    let limit = max_bytes(route, coding.is_some());
+    let mut body = read(shared, request, limit, &mut memory, check_admission).await?;
+    if let Some(coding) = coding {
+        body = decompress(shared, route, coding, body, &mut memory).await?;
     }
-    Ok((request_permit, body))
+    Ok(memory.attach_to(body))
 }
 
-/// The limit applies to the decompressed body. If a body cannot be compressed, its compressed form is slightly larger.
-pub(super) fn max_compressed_bytes(max_bytes: usize) -> usize {
-    max_bytes.saturating_add(max_bytes / 1024 + 1024)
+/// Same as [`receive_body`], for a request that becomes a job. Its route may have a full queue or no replica.
+pub(crate) async fn receive_job(
+    shared: &Shared,
+    route: &Route,
+    request: &mut Inbound,
+) -> Result<Bytes, ErrorCode> {
+    let coding = ContentCoding::of_request(&request.head.headers).transpose();
+    let coding = coding.filter(|_| shared.compressor.is_some() && !route.is_engine());
+    let body = read_early(shared, request, max_bytes(route, coding.is_some())).await?;
+    let Some(coding) = coding.transpose()? else {
+        return Ok(body);
+    };
+    let mut memory = MemoryPermit::default();
+    let plain = decompress(shared, route, coding, body, &mut memory).await?;
+    let plain = memory.attach_to(plain);
+    request.head.headers.remove(CONTENT_ENCODING);
+    request.body = RequestBody::Read(plain.clone());
+    Ok(plain)
 }
 
-/// Reads the whole body of a request that cannot be queued yet. Its memory stays reserved as long as the result exists.
+/// Reserves a place for a request that cannot be queued yet, and reads its body. The request keeps both for later steps, so
+/// a gateway that begins to stop meanwhile still serves it.
 pub(crate) async fn read_early(
     shared: &Shared,
-    client: IpAddr,
-    http: &mut HttpRequest<Incoming>,
+    request: &mut Inbound,
     max_bytes: usize,
 ) -> Result<Bytes, ErrorCode> {
-    if let Some(ReadBody(body)) = http.extensions().get() {
-        return Ok(body.clone());
+    if let Err(code) = shared.admission.reserve(&mut request.permits) {
+        request.discard_body().await;
+        return Err(code);
     }
-    // A request cannot lend its headers and its body at the same time.
-    let mut headers = std::mem::take(http.headers_mut());
-    let mut permit = MemoryPermit::default();
+    let mut memory = MemoryPermit::default();
+    let body = read(shared, request, max_bytes, &mut memory, || Ok(())).await;
+    request.head.headers.remove(EXPECT);
+    let body = memory.attach_to(body?);
+    request.body = RequestBody::Read(body.clone());
+    Ok(body)
+}
+
+/// Returns the limit for a body as it arrives. If a body cannot be compressed, its compressed form is slightly larger.
+pub(super) fn max_bytes(route: &Route, is_compressed: bool) -> usize {
+    let limit = usize::try_from(route.pipeline.max_request_bytes).unwrap_or(usize::MAX);
+    limit.saturating_add(if is_compressed { limit / 1024 + 1024 } else { 0 })
+}
+
+async fn read(
+    shared: &Shared,
+    request: &mut Inbound,
+    max_bytes: usize,
+    permit: &mut MemoryPermit,
+    check_admission: impl Fn() -> Result<(), ErrorCode>,
+) -> Result<Bytes, ErrorCode> {
+    let Inbound {
+        head, body, origin, ..
+    } = request;
+    let body = match body {
+        RequestBody::Arriving(body) => body,
+        RequestBody::Read(body) => return Ok(body.clone()),
+    };
     let reader = BodyReader {
-        expects_continue: headers.remove(EXPECT).is_some(),
-        blocks_next_request: http.version() <= Version::HTTP_11,
-        body: http.body_mut(),
+        body,
         memory: &shared.body_memory,
-        permit: &mut permit,
+        permit,
         max_bytes,
         config: &shared.config,
+        expects_continue: head.headers.contains_key(EXPECT),
+        blocks_next_request: head.version <= Version::HTTP_11,
     };
-    let result = reader
-        .read(|| Ok(()), || shared.clients.admit_upload(client, &headers))
-        .await;
-    *http.headers_mut() = headers;
-    Ok(permit.attach_to(result?))
+    let admit_upload = || shared.clients.admit_upload(origin.peer, &head.headers);
+    reader.read(check_admission, admit_upload).await
+}
+
+async fn decompress(
+    shared: &Shared,
+    route: &Route,
+    coding: ContentCoding,
+    body: Bytes,
+    permit: &mut MemoryPermit,
+) -> Result<Bytes, ErrorCode> {
+    // An empty body is not compressed, whatever its header says.
+    let Some(compressor) = shared.compressor.as_ref().filter(|_| !body.is_empty()) else {
+        return Ok(body);
+    };
+    compressor
+        .decompress_request(coding, body, max_bytes(route, false), &shared.body_memory, permit)
+        .await
 }

@@ -10,7 +10,7 @@ use super::count::CountGuard;
 use super::enqueue::{PendingResponse, ReceivedRequest, enqueue};
 use crate::http::events::EventStream;
 use crate::http::response::HttpResponse;
-use crate::limits::admission::RequestPermit;
+use crate::limits::admission::Permits;
 use crate::routing::route::Route;
 use crate::shared::Shared;
 
@@ -20,7 +20,7 @@ pub(super) fn respond(
     mut route: Arc<Route>,
     headers: HeaderMap,
     mut request: ReceivedRequest,
-    request_permit: RequestPermit,
+    permits: Permits,
     mut events: EventStream,
     started: Instant,
 ) -> HttpResponse {
@@ -32,7 +32,7 @@ pub(super) fn respond(
     let events = events.on_return(move |returned| {
         request.migrate(&resender.router, &mut route, &headers, returned)?;
         let response = route
-            .is_streaming
+            .is_sse_worker()
             .then(|| enqueue(&resender.router, &mut route, &headers, &request));
         match response.transpose()? {
             Some(PendingResponse::Events(events)) => Ok(events),
@@ -40,9 +40,9 @@ pub(super) fn respond(
         }
     });
     let events = events.on_end(move |end| {
-        // The closure owns the permit, so the request counts as in flight until its stream ends
+        // The closure owns the permits, so the request counts as in flight until its stream ends
         // or is dropped.
-        drop(request_permit);
+        drop(permits);
         // How long a stream lasts depends on the request, so only the time to the first event is measured.
         let latency = end.first_event.saturating_duration_since(started);
         guard.route.record_result(end.code, latency);

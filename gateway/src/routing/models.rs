@@ -82,7 +82,7 @@ impl SharedPath {
             routes.add_for_model(&unnamed, name);
         }
         let routes = || named.values().chain([&unnamed]).flat_map(PathRoutes::routes);
-        let has_engine = routes().any(|route| route.is_engine);
+        let has_engine = routes().any(|route| route.is_engine());
         let requires_key = routes().all(|route| route.requires_key);
         let max_request_bytes = routes()
             .map(|route| route.pipeline.max_request_bytes)
@@ -110,7 +110,7 @@ struct Match {
 
 impl Match {
     fn reaches(&self, routes: &PathRoutes) -> bool {
-        routes.routes().any(|route| self.is_exact || route.is_engine)
+        routes.routes().any(|route| self.is_exact || route.is_engine())
     }
 }
 

@@ -37,16 +37,7 @@ pub(crate) struct Route {
     pub(crate) unmet_feature: Option<UnmetFeature>,
     /// Content type of the responses, from the last stage. `None` if it is not valid in a header.
     pub(crate) mime: Option<HeaderValue>,
-    /// Whether the responses are streams of events, because the last stage sends events.
-    pub(crate) is_streaming: bool,
-    /// Whether the last stage is a worker that sends events, unless a request asks for a single response.
-    pub(crate) has_events: bool,
-    /// Whether requests get a connection to a replica, instead of being part of a batch.
-    pub(crate) has_connections: bool,
-    /// Whether the last stage calls other stages. Earlier stages cannot.
-    pub(crate) has_calls: bool,
-    /// Whether an engine serves the route and all paths below it.
-    pub(crate) is_engine: bool,
+    pub(crate) kind: RouteKind,
     /// Methods that the route accepts, unless it has an engine.
     pub(crate) methods: Vec<Method>,
     /// Whether a `POST` without a body gets the fixed response of MOSEC, and no worker is called.
@@ -74,7 +65,57 @@ pub(crate) struct Route {
     stream_metrics: Option<StreamMetrics>,
 }
 
+/// The way in which the last stage of a route gets requests and responds.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum RouteKind {
+    /// A worker gets batches, and returns one result for each request.
+    Batches,
+    /// An `SSEWorker` gets batches, and sends events for each request.
+    SseBatches,
+    /// A worker gets a connection for each request, for example because it yields or calls other stages.
+    Connections { is_sse_worker: bool },
+    /// An engine gets a connection for each request. It also serves all paths below the route.
+    Engine,
+}
+
+impl RouteKind {
+    fn of(last_stage: &StageSpec) -> Self {
+        match (
+            &last_stage.engine,
+            last_stage.max_concurrency,
+            last_stage.streaming,
+        ) {
+            (Some(_), ..) => Self::Engine,
+            (None, Some(_), is_sse_worker) => Self::Connections { is_sse_worker },
+            (None, None, true) => Self::SseBatches,
+            (None, None, false) => Self::Batches,
+        }
+    }
+}
+
 impl Route {
+    pub(crate) fn is_engine(&self) -> bool {
+        self.kind == RouteKind::Engine
+    }
+
+    /// Returns whether requests get a connection to a replica, instead of being part of a batch.
+    pub(crate) fn has_connections(&self) -> bool {
+        matches!(self.kind, RouteKind::Connections { .. } | RouteKind::Engine)
+    }
+
+    /// Returns whether the last stage always responds with events, and has MOSEC's format for their errors.
+    pub(crate) fn is_sse_worker(&self) -> bool {
+        matches!(
+            self.kind,
+            RouteKind::SseBatches | RouteKind::Connections { is_sse_worker: true }
+        )
+    }
+
+    /// Returns whether the last stage calls other stages. Earlier stages cannot.
+    pub(crate) fn has_calls(&self) -> bool {
+        self.stages().any(|stage| !stage.calls.is_empty())
+    }
+
     /// Returns whether a client with this key, or without a valid one, may use the route.
     pub(crate) fn is_open_to(&self, key: Option<&KnownKey>) -> bool {
         !self.requires_key || key.is_some_and(|key| key.may_use(&self.pipeline.name))
@@ -97,7 +138,7 @@ impl Route {
     }
 
     pub(crate) fn accepts(&self, method: &Method) -> bool {
-        self.is_engine || self.methods.contains(method)
+        self.is_engine() || self.methods.contains(method)
     }
 
     /// Counts the result of a request for the rollout of its revision. The latency of a stream is the time to
@@ -181,7 +222,7 @@ pub(super) fn routes_of<'a>(
                 revision: deployment.revision,
                 stage: route.first()?,
             };
-            let has_streams = last_stage.streaming || last_stage.max_concurrency.is_some();
+            let kind = RouteKind::of(last_stage);
             Some(Route {
                 path: route.path.clone(),
                 model: model.map(|name| name.as_str().into()),
@@ -192,35 +233,29 @@ pub(super) fn routes_of<'a>(
                 pipeline: pipeline.clone(),
                 unmet_feature: pipeline.check_features().err(),
                 mime: HeaderValue::from_str(&last_stage.mime).ok(),
-                is_streaming: last_stage.streaming,
-                has_events: has_streams
-                    && last_stage.engine.is_none()
-                    && last_stage.mime.starts_with("text/event-stream"),
-                has_connections: last_stage.max_concurrency.is_some(),
-                has_calls: !last_stage.calls.is_empty(),
-                is_engine: last_stage.engine.is_some(),
+                kind,
                 methods: methods_of(route),
                 skips_empty_posts: route.methods.is_empty(),
                 requires_key: requires_key(route, model, protected),
                 jobs: route.jobs,
                 strip: route.strip.trim_end_matches('/').to_owned(),
-                timeout: match last_stage.engine {
-                    Some(_) => last_stage.timeout,
+                timeout: match kind {
+                    RouteKind::Engine => last_stage.timeout,
                     // A request may have to wait for the end of another response.
-                    None if last_stage.max_concurrency.is_some() => pipeline.timeout.max(last_stage.timeout),
-                    None => pipeline.timeout,
+                    RouteKind::Connections { .. } => pipeline.timeout.max(last_stage.timeout),
+                    RouteKind::Batches | RouteKind::SseBatches => pipeline.timeout,
                 },
-                max_silence: match last_stage.engine {
-                    Some(_) => last_stage.timeout,
+                max_silence: match kind {
+                    RouteKind::Engine => last_stage.timeout,
                     // Workers apply their timeout to each part, and may send nothing until the response is complete.
-                    None => MAX_WORKER_SILENCE,
+                    _ => MAX_WORKER_SILENCE,
                 },
                 headers: required_headers(pipeline, route),
                 nodes,
                 replicas: deployment.replica_counts(),
                 has_rollout: deployment.weight < 100,
                 metrics: metrics.clone(),
-                stream_metrics: has_streams.then(|| metrics.streams(&route.path)),
+                stream_metrics: (kind != RouteKind::Batches).then(|| metrics.streams(&route.path)),
             })
         })
 }

@@ -1,6 +1,5 @@
 //! The context of a request for a file or batch, and its errors.
 
-use std::net::IpAddr;
 use std::sync::atomic::Ordering;
 
 use hyper::StatusCode;
@@ -20,7 +19,6 @@ use crate::shared::Shared;
 pub(super) struct Call<'a> {
     pub(super) shared: &'a Shared,
     pub(super) store: &'a Store,
-    pub(super) client: IpAddr,
     pub(super) caller: Caller,
     pub(super) owner: String,
 }

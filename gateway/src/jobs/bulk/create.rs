@@ -3,8 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use hyper::body::Incoming;
-use hyper::{HeaderMap, Request};
+use hyper::HeaderMap;
 use mosec_jobs::bulk::{BatchRequest, Routes};
 use mosec_types::units;
 use serde::Deserialize;
@@ -13,6 +12,7 @@ use serde_json::Value;
 use super::call::{Call, Refusal, Reply, respond};
 use super::{batches, files};
 use crate::jobs::template;
+use crate::request::inbound::Inbound;
 use crate::request::receive::read_early;
 
 /// Room for the largest `metadata` of OpenAI's API.
@@ -30,18 +30,18 @@ struct Settings {
     output_expires_after: Option<Value>,
 }
 
-pub(super) async fn create(call: &Call<'_>, http: &mut Request<Incoming>) -> Reply {
+pub(super) async fn create(call: &Call<'_>, request: &mut Inbound) -> Reply {
     let _permit = call.caller.admit(call.shared)?;
-    let body = read_early(call.shared, call.client, http, MAX_BODY_BYTES).await?;
+    let body = read_early(call.shared, request, MAX_BODY_BYTES).await?;
     let settings: Settings = serde_json::from_str(&mosec_files::text::decode_lossy(&body))
         .map_err(|error| Refusal::Invalid(format!("cannot read the JSON of the batch: {error}")))?;
-    let routes = find_routes(call, &settings.endpoint, http.headers())?;
+    let routes = find_routes(call, &settings.endpoint, &request.head.headers)?;
     let completion_window = settings.completion_window.unwrap_or_else(|| "24h".into());
     let seconds = settings
         .output_expires_after
         .map(|after| after["seconds"].to_string());
-    let idempotency_key = http.headers().get("idempotency-key").map(hex::encode);
-    let request = BatchRequest {
+    let idempotency_key = request.head.headers.get("idempotency-key").map(hex::encode);
+    let batch = BatchRequest {
         input_file: settings.input_file_id,
         endpoint: settings.endpoint,
         window_ms: parse_window(&completion_window)?.as_millis() as i64,
@@ -51,7 +51,7 @@ pub(super) async fn create(call: &Call<'_>, http: &mut Request<Incoming>) -> Rep
         heads: idempotency_key.is_none().then(|| routes.hash_of_heads()),
         idempotency_key,
     };
-    let batch = call.store.create_batch(&call.owner, &request, &routes).await?;
+    let batch = call.store.create_batch(&call.owner, &batch, &routes).await?;
     Ok(respond(&batches::describe(&batch.ok_or(Refusal::UnknownFile)?)))
 }
 

@@ -9,19 +9,16 @@ mod size;
 mod tasks;
 mod upload;
 
-use std::net::IpAddr;
 use std::sync::Arc;
 
-use hyper::Request;
-use hyper::body::Incoming;
 use mosec_jobs::Store;
 
 use self::call::{Call, Refusal, Reply};
 pub(super) use self::size::refuse_large_line;
 pub(super) use self::tasks::run;
 use super::caller::Caller;
-use crate::http::request_body::discard_request;
 use crate::http::response::HttpResponse;
+use crate::request::inbound::Inbound;
 use crate::shared::Shared;
 
 enum Resource<'a> {
@@ -52,36 +49,30 @@ pub(super) fn owns(path: &str) -> bool {
     Resource::of(path).is_some()
 }
 
-pub(super) async fn handle(
-    shared: &Arc<Shared>,
-    store: &Store,
-    client: IpAddr,
-    mut http: Request<Incoming>,
-) -> HttpResponse {
-    let caller = Caller::of(shared, http.headers());
+pub(super) async fn handle(shared: &Arc<Shared>, store: &Store, request: &mut Inbound) -> HttpResponse {
+    let caller = Caller::of(shared, &request.head.headers);
     let call = Call {
         shared,
         store,
-        client,
         owner: caller.owner(),
         caller,
     };
-    let reply = serve(&call, &mut http).await;
-    discard_request(&mut http).await;
+    let reply = serve(&call, request).await;
+    request.discard_body().await;
     reply.unwrap_or_else(|refusal| call.blame_key(refusal).into_response(shared))
 }
 
-async fn serve(call: &Call<'_>, http: &mut Request<Incoming>) -> Reply {
-    let (uri, method) = (http.uri().clone(), http.method().clone());
+async fn serve(call: &Call<'_>, request: &mut Inbound) -> Reply {
+    let (uri, method) = (request.head.uri.clone(), request.head.method.clone());
     let query = uri.query().unwrap_or_default();
     let resource = Resource::of(uri.path()).ok_or(mosec_types::ErrorCode::UnknownRoute)?;
     match (resource, method.as_str()) {
-        (Resource::Files, "POST") => upload::receive(call, http).await,
+        (Resource::Files, "POST") => upload::receive(call, request).await,
         (Resource::Files, "GET" | "HEAD") => list::files(call, query).await,
         (Resource::File(id), "GET" | "HEAD") => files::retrieve(call, id).await,
         (Resource::File(id), "DELETE") => files::delete(call, id).await,
         (Resource::Content(id), "GET" | "HEAD") => files::download(call, id).await,
-        (Resource::Batches, "POST") => create::create(call, http).await,
+        (Resource::Batches, "POST") => create::create(call, request).await,
         (Resource::Batches, "GET" | "HEAD") => list::batches(call, query).await,
         (Resource::Batch(id), "GET" | "HEAD") => batches::retrieve(call, id).await,
         (Resource::Cancel(id), "POST") => batches::cancel(call, id).await,

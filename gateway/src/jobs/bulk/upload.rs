@@ -7,8 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::{Stream, stream};
 use http_body_util::BodyExt as _;
-use hyper::Request;
-use hyper::body::{Body as _, Incoming};
+use hyper::body::Incoming;
 use hyper::header::{CONTENT_DISPOSITION, CONTENT_TYPE};
 use mosec_jobs::bulk::{File, Upload};
 use mosec_types::ErrorCode;
@@ -18,7 +17,9 @@ use tokio::time::Instant;
 use super::call::{Call, Refusal, Reply, respond};
 use super::files;
 use crate::config::{Config, MIN_BODY_RATE};
+use crate::http::request_body::RequestBody;
 use crate::limits::body_memory::MemoryPermit;
+use crate::request::inbound::Inbound;
 
 const MAX_FILE_BYTES: u64 = 1 << 30;
 const TOO_LARGE: Refusal = Refusal::TooLarge("the file is larger than the limit of 1 GiB: split it");
@@ -30,7 +31,7 @@ const RESERVED_BYTES: u64 = 1 << 20;
 const MAX_NAME_CHARS: usize = 255;
 const USAGE: &str = "send a form, as with `curl -F purpose=batch -F file=@requests.jsonl`";
 
-pub(super) async fn receive(call: &Call<'_>, http: &mut Request<Incoming>) -> Reply {
+pub(super) async fn receive(call: &Call<'_>, request: &mut Inbound) -> Reply {
     let shared = call.shared;
     if !call.has_routes() {
         return Err(Refusal::Invalid(
@@ -40,15 +41,18 @@ pub(super) async fn receive(call: &Call<'_>, http: &mut Request<Incoming>) -> Re
     call.caller.may_upload(shared)?;
     let _permits = (
         call.caller.admit(shared)?,
-        shared.clients.admit_upload(call.client, http.headers())?,
+        shared
+            .clients
+            .admit_upload(request.origin.peer, &request.head.headers)?,
     );
-    let mime = http
-        .headers()
+    let mime = request
+        .head
+        .headers
         .get(CONTENT_TYPE)
         .and_then(|value| value.to_str().ok());
     let boundary = multer::parse_boundary(mime.unwrap_or_default())
         .map_err(|_| invalid("the body is not multipart/form-data"))?;
-    let declared = http.body().size_hint().exact();
+    let declared = request.body.length();
     if declared > Some(MAX_FILE_BYTES + MAX_OTHER_BYTES as u64) {
         return Err(TOO_LARGE);
     }
@@ -62,7 +66,11 @@ pub(super) async fn receive(call: &Call<'_>, http: &mut Request<Incoming>) -> Re
         .per_field(MAX_FIELD_BYTES)
         .for_field("file", MAX_FILE_BYTES);
     let other_bytes = AtomicUsize::new(0);
-    let frames = frames(http.body_mut(), &shared.config, &other_bytes);
+    let RequestBody::Arriving(body) = &mut request.body else {
+        // No earlier step reads the body of an upload.
+        return Err(ErrorCode::Internal.into());
+    };
+    let frames = frames(body, &shared.config, &other_bytes);
     let form = Multipart::with_constraints(frames, boundary, Constraints::new().size_limit(limits));
     let file = read_form(form, upload, &other_bytes).await?;
     Ok(respond(&files::describe(&file)))

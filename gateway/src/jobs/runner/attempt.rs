@@ -10,7 +10,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::retry::{self, Decision};
 use super::send::send;
-use crate::http::errors::Failure;
+use crate::http::reply::{Failure, Reply};
 use crate::jobs::{failure, message};
 use crate::keys::Rejection;
 use crate::metrics::jobs::as_attempt;
@@ -39,7 +39,8 @@ pub(super) async fn run(
     claim: &Claim,
     abort: &CancellationToken,
 ) -> End {
-    let context = JobContext::new(&claim.id, Instant::now() + claim.expires_in + EXPIRY_MARGIN);
+    let deadline = Instant::now() + claim.expires_in + EXPIRY_MARGIN;
+    let context = JobContext::new(&claim.id, &claim.owner, deadline);
     let end = tokio::select! {
         // A job that was cancelled since its claim must not start, and a result counts more than the end of a drain.
         biased;
@@ -57,11 +58,10 @@ pub(super) async fn run(
 async fn send_until_end(shared: &Arc<Shared>, claim: &Claim, context: &Arc<JobContext>) -> End {
     let mut pauses = 0;
     loop {
-        let response = send(shared, claim, context.clone()).await;
-        if response.extensions().get() == Some(&Rejection::Unknown) && claim.waited < KEY_DELAY {
+        let Reply { response, failure } = send(shared, claim, context.clone()).await;
+        if failure == Some(Failure::Key(Rejection::Unknown)) && claim.waited < KEY_DELAY {
             return End::Requeued(Retry::NotStarted);
         }
-        let failure = response.extensions().get::<Failure>().copied();
         match failure.map(|failure| retry::decide(failure, pauses, claim.attempt, claim.max_attempts)) {
             Some(Decision::SendAfter(pause)) => sleep(pause).await,
             Some(Decision::Requeue(retry)) => return End::Requeued(retry),

@@ -16,7 +16,7 @@ pub(super) fn of(router: &Router, route: &Route, runners: usize) -> Option<Capac
     }
     let stages = &pipeline.route(route.index)?.stages;
     let queue = pipeline.capacity as usize;
-    let batch = if route.has_connections {
+    let batch = if route.has_connections() {
         1
     } else {
         route.stages().next()?.slots() as usize
@@ -24,7 +24,7 @@ pub(super) fn of(router: &Router, route: &Route, runners: usize) -> Option<Capac
     let first = router.dispatchers.dispatcher(route.first_stage)?;
     Some(Capacity {
         slots: template::slots(route)?,
-        usable: match (stages.len(), route.has_connections) {
+        usable: match (stages.len(), route.has_connections()) {
             (1, true) => first.max_in_flight(),
             (1, false) => first.ready_replicas().max(first.max_in_flight()) * batch.min(queue),
             // Jobs for a wider stage wait in the queue of the first, which clients need too.
@@ -42,7 +42,7 @@ pub(super) fn of(router: &Router, route: &Route, runners: usize) -> Option<Capac
             .jobs
             .and_then(|jobs| jobs.parallel)
             .map(|most| most as usize),
-        has_connections: route.has_connections,
+        has_connections: route.has_connections(),
         may_repeat: template::may_repeat(route),
         runners,
         waiting_clients: first.queued_clients(batch),

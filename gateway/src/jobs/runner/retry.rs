@@ -5,7 +5,7 @@ use std::time::Duration;
 use mosec_jobs::Retry;
 use mosec_types::ErrorCode;
 
-use crate::http::errors::Failure;
+use crate::http::reply::Failure;
 
 /// The pauses double, so an attempt outlasts an overload of half a minute.
 const FIRST_PAUSE: Duration = Duration::from_millis(500);
@@ -22,18 +22,21 @@ pub(super) enum Decision {
 
 /// `pauses`: the number of earlier pauses in this attempt. `attempt` counts from 1.
 pub(super) fn decide(failure: Failure, pauses: u32, attempt: u32, max_attempts: u32) -> Decision {
+    let Failure::Error { code, may_have_run } = failure else {
+        return Decision::Fail;
+    };
     let next_attempt = if attempt < max_attempts {
         Decision::Requeue(Retry::Failed)
     } else {
         Decision::Fail
     };
-    match failure.code {
-        _ if failure.may_have_run && max_attempts == 1 => Decision::Fail,
+    match code {
+        _ if may_have_run && max_attempts == 1 => Decision::Fail,
         // All jobs of the route would get these errors, so they may wait without a limit.
         ErrorCode::NoReplica | ErrorCode::Draining | ErrorCode::UnknownStage => {
             Decision::Requeue(Retry::NotStarted)
         }
-        ErrorCode::QueueFull if !failure.may_have_run => Decision::Requeue(Retry::NotStarted),
+        ErrorCode::QueueFull if !may_have_run => Decision::Requeue(Retry::NotStarted),
         // The job itself may cause these, for example with too many calls.
         ErrorCode::QueueFull | ErrorCode::BodyMemory if pauses < MAX_PAUSES => {
             Decision::SendAfter(FIRST_PAUSE * (1 << pauses))
@@ -55,7 +58,12 @@ mod tests {
     fn sends(code: ErrorCode, may_have_run: bool, max_attempts: u32) -> Option<u32> {
         let (mut pauses, mut attempt) = (0, 1);
         for count in 1..100 {
-            match decide(Failure { code, may_have_run }, pauses, attempt, max_attempts) {
+            match decide(
+                Failure::Error { code, may_have_run },
+                pauses,
+                attempt,
+                max_attempts,
+            ) {
                 Decision::Fail => return Some(count),
                 Decision::SendAfter(_) => pauses += 1,
                 Decision::Requeue(retry) => {

@@ -1,6 +1,6 @@
 //! Sends the head and comments of an event stream that waits for a worker, because proxies close silent connections.
 //!
-//! A worker that gets the request soon does this itself. The steps in which a request waits therefore call [`set_waiting`].
+//! A worker that gets the request soon does this itself. The steps in which a request waits therefore call [`Waiting::set`].
 
 mod body;
 
@@ -9,9 +9,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use hyper::Request as HttpRequest;
 use hyper::header::ACCEPT;
-use hyper::http::Extensions;
+use hyper::http::request::Parts;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -19,22 +18,33 @@ use self::body::LateBody;
 use crate::http::errors::ErrorFormat;
 use crate::http::events::{self, KEEP_ALIVE_INTERVAL};
 use crate::http::json::to_standard;
-use crate::http::response::HttpResponse;
-use crate::routing::route::Route;
+use crate::http::reply::Reply;
+use crate::routing::route::{Route, RouteKind};
 
 /// Time after which the head is sent, as in workers. Until then, an error has its own status.
 const HEAD_AFTER: Duration = Duration::from_secs(15);
 /// After a longer wait, the gateway sends the head even if a worker has the request, because that counts from its own start.
 const MAX_SHORT_WAIT: Duration = Duration::from_secs(3);
 
-/// Extension of a request, which has the start of its wait and its body while the gateway is responsible for the head.
-#[derive(Clone, Default)]
-struct Waiting(Arc<Mutex<Option<(Instant, Bytes)>>>);
+/// Returns whether a worker sends the route's responses as events, and a request may wait before its stream begins.
+pub(super) fn is_needed(route: &Route) -> bool {
+    let may_wait = match route.kind {
+        RouteKind::Batches | RouteKind::Engine => false,
+        RouteKind::SseBatches => route.pipeline.idle_timeout.is_some(),
+        RouteKind::Connections { .. } => true,
+    };
+    let mime = route.mime.as_ref();
+    may_wait && mime.is_some_and(|mime| mime.as_bytes().starts_with(b"text/event-stream"))
+}
 
-/// Records that a request with this body waits, or with `None` that it no longer does.
-pub(super) fn set_waiting(extensions: &Extensions, body: Option<&Bytes>) {
-    if let Some(Waiting(slot)) = extensions.get() {
-        let mut slot = slot.lock();
+/// Has the start of a request's wait and its body while the gateway is responsible for the head.
+#[derive(Default)]
+pub(super) struct Waiting(Mutex<Option<(Instant, Bytes)>>);
+
+impl Waiting {
+    /// Records that a request with this body waits, or with `None` that it no longer does.
+    pub(super) fn set(&self, body: Option<&Bytes>) {
+        let mut slot = self.0.lock();
         if slot
             .as_ref()
             .is_none_or(|(since, _)| since.elapsed() <= MAX_SHORT_WAIT)
@@ -48,41 +58,40 @@ pub(super) fn set_waiting(extensions: &Extensions, body: Option<&Bytes>) {
 pub(super) struct EarlyHead {
     route: Arc<Route>,
     format: ErrorFormat,
-    waiting: Waiting,
+    pub(super) waiting: Arc<Waiting>,
     hint: Hint,
 }
 
 impl EarlyHead {
-    pub(super) fn attach<B>(route: Arc<Route>, http: &mut HttpRequest<B>) -> Self {
-        let waiting = Waiting::default();
-        http.extensions_mut().insert(waiting.clone());
+    pub(super) fn new(route: Arc<Route>, head: &Parts) -> Self {
         Self {
-            format: ErrorFormat::of(&route, http.headers()),
-            hint: Hint::of(http),
+            format: ErrorFormat::of(&route, &head.headers),
+            hint: Hint::of(head),
             route,
-            waiting,
+            waiting: Arc::default(),
         }
     }
 
-    /// Returns `response`, or a stream that continues with it if the request waits for too long.
-    pub(super) async fn respond(self, mut response: BoxFuture<'static, HttpResponse>) -> HttpResponse {
+    /// Returns `reply`, or a stream that continues with it if the request waits for too long.
+    pub(super) async fn respond(self, mut reply: BoxFuture<'static, Reply>) -> Reply {
         let mut pause = HEAD_AFTER;
         let is_stream = loop {
-            if let Ok(response) = tokio::time::timeout(pause, &mut response).await {
-                return response;
+            if let Ok(reply) = tokio::time::timeout(pause, &mut reply).await {
+                return reply;
             }
             if let Some((_, body)) = self.waiting.0.lock().take() {
                 // Manifests without a script have not always had a document, and their clients keep getting real statuses.
                 let spec = &self.route.pipeline;
                 let openapi = spec.source.main.as_ref().and(spec.openapi.as_deref());
-                break self.route.is_streaming || expects_events(self.hint, &body, openapi);
+                break self.route.is_sse_worker() || expects_events(self.hint, &body, openapi);
             }
             pause = KEEP_ALIVE_INTERVAL;
         };
         if is_stream {
-            events::to_response(LateBody::new(response, self.format, self.route.is_streaming))
+            let response = Box::pin(async { reply.await.response });
+            events::to_response(LateBody::new(response, self.format, self.route.is_sse_worker())).into()
         } else {
-            response.await
+            reply.await
         }
     }
 }
@@ -98,15 +107,14 @@ enum Hint {
 }
 
 impl Hint {
-    fn of<B>(http: &HttpRequest<B>) -> Self {
-        let header = |name: &str| http.headers().get(name).and_then(|value| value.to_str().ok());
+    fn of(head: &Parts) -> Self {
+        let header = |name: &str| head.headers.get(name).and_then(|value| value.to_str().ok());
         let accepted = header(ACCEPT.as_str()).unwrap_or_default();
         if header("mosec-stream") == Some("false") {
             Self::Single
         } else if accepted.contains("text/event-stream") {
             Self::Events
-        } else if accepted.contains("json")
-            || http.uri().query().is_some_and(|query| query.contains("stream="))
+        } else if accepted.contains("json") || head.uri.query().is_some_and(|query| query.contains("stream="))
         {
             Self::Json
         } else {
@@ -159,7 +167,8 @@ mod tests {
             (("accept", "application/json"), r#"{"stream": true}"#, typed, true),
             (("mosec-stream", "false"), r#"{"stream": true}"#, plain, false),
         ] {
-            let hint = Hint::of(&HttpRequest::builder().header(name, value).body(()).unwrap());
+            let http = hyper::Request::builder().header(name, value).body(()).unwrap();
+            let hint = Hint::of(&http.into_parts().0);
             assert_eq!(
                 expects_events(hint, body.as_bytes(), openapi),
                 expected,

@@ -9,7 +9,7 @@ use mosec_types::{ErrorCode, RequestId};
 use tokio::time::Instant;
 
 use crate::failure_log;
-use crate::limits::admission::RequestPermit;
+use crate::limits::admission::Permits;
 use crate::metrics::stream::StreamMeter;
 use crate::metrics::traffic::code_of_status;
 use crate::request::count::CountGuard;
@@ -29,7 +29,7 @@ pub(super) struct Exchange {
     /// `None` if the response is not a stream.
     meter: Option<StreamMeter>,
     has_events: bool,
-    _permit: RequestPermit,
+    _permits: Permits,
 }
 
 impl Exchange {
@@ -39,7 +39,7 @@ impl Exchange {
         id: RequestId,
         started: Instant,
         guard: CountGuard,
-        permit: RequestPermit,
+        permits: Permits,
         response: &Response<Incoming>,
     ) -> Self {
         let status = response.status();
@@ -55,7 +55,7 @@ impl Exchange {
             guard,
             status,
             started,
-            _permit: permit,
+            _permits: permits,
         }
     }
 

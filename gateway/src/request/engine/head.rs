@@ -14,6 +14,7 @@ use super::forwarded::{self, Source};
 use crate::http::connection_headers::remove_connection_headers;
 use crate::http::json::{Object, to_standard};
 use crate::http::response::X_REQUEST_ID;
+use crate::request::inbound::Inbound;
 use crate::request::job;
 use crate::routing::route::Route;
 
@@ -30,10 +31,10 @@ pub(super) fn copy_stream_field(body: &[u8], headers: &mut HeaderMap) {
 }
 
 /// Returns whether a request opens a WebSocket.
-pub(super) fn is_upgrade<B>(http: &Request<B>) -> bool {
+pub(super) fn is_upgrade(head: &Parts) -> bool {
     // Other protocols, such as HTTP/2, would let the client send any request to the engine.
-    let protocol = http.headers().get(UPGRADE).map(HeaderValue::as_bytes);
-    http.version() == Version::HTTP_11 && protocol.is_some_and(|name| name.eq_ignore_ascii_case(b"websocket"))
+    let protocol = head.headers.get(UPGRADE).map(HeaderValue::as_bytes);
+    head.version == Version::HTTP_11 && protocol.is_some_and(|name| name.eq_ignore_ascii_case(b"websocket"))
 }
 
 /// Returns an error if the path contains `..`, because it could lead out of the route.
@@ -60,16 +61,16 @@ pub(super) fn check_headers(headers: &HeaderMap) -> Result<(), ErrorCode> {
 
 /// Returns the `location` for a request that opens the first page of an app without the final slash. A browser would
 /// resolve the page's relative URLs outside of the route.
-pub(super) fn root_redirect<B>(http: &Request<B>, strip: &str) -> Option<HeaderValue> {
-    let (prefix, rest) = split_path(http.uri(), strip);
+pub(super) fn root_redirect(head: &Parts, strip: &str) -> Option<HeaderValue> {
+    let (prefix, rest) = split_path(&head.uri, strip);
     if prefix.is_empty() || rest.starts_with('/') {
         return None;
     }
     // Clients of APIs send `*/*` or the type of their data, and many of them do not follow redirects.
     let names_html = |value: &HeaderValue| value.to_str().is_ok_and(|types| types.contains("text/html"));
-    let is_page = matches!(*http.method(), Method::GET | Method::HEAD)
-        && !is_upgrade(http)
-        && http.headers().get(ACCEPT).is_none_or(names_html);
+    let is_page = matches!(head.method, Method::GET | Method::HEAD)
+        && !is_upgrade(head)
+        && head.headers.get(ACCEPT).is_none_or(names_html);
     // A relative URL is also right behind a proxy that removes a prefix of its own.
     let name = prefix.rsplit('/').next().filter(|_| is_page)?;
     HeaderValue::try_from(format!("./{name}/{rest}")).ok()
@@ -81,21 +82,21 @@ pub(super) fn root_redirect<B>(http: &Request<B>, strip: &str) -> Option<HeaderV
 ///
 /// Returns an error if the path is invalid without the route's `strip`.
 pub(super) fn for_engine(
-    client_head: &Parts,
+    request: &Inbound,
     route: &Route,
     id: RequestId,
     source: &Source,
     has_body: bool,
-    is_upgrade: bool,
 ) -> Result<Parts, ErrorCode> {
+    let client_head = &request.head;
     let uri = engine_uri(&client_head.uri, &route.strip)?;
     let mut head = Request::new(()).into_parts().0;
     head.method = client_head.method.clone();
     head.uri = uri;
     head.headers = client_head.headers.clone();
     let headers = &mut head.headers;
-    remove_connection_headers(headers, is_upgrade);
-    job::set_id_header(client_head, headers);
+    remove_connection_headers(headers, is_upgrade(client_head));
+    job::set_id_header(request.origin.job.as_deref(), headers);
     // HTTP/2 clients may send several `cookie` headers, but HTTP/1.1 allows only one.
     let cookies: Vec<_> = headers
         .get_all(COOKIE)
@@ -109,7 +110,7 @@ pub(super) fn for_engine(
     }
     // The gateway has already asked the client for the body.
     headers.remove(EXPECT);
-    if !route.is_engine {
+    if !route.is_engine() {
         headers.remove(CONTENT_LENGTH);
     } else if has_body && !headers.contains_key(CONTENT_LENGTH) {
         // Without this header, hyper would drop the body of a GET.
@@ -131,7 +132,7 @@ pub(super) fn for_engine(
         .entry(HOST)
         .or_insert(HeaderValue::from_static("localhost"));
     if let Ok(id) = HeaderValue::try_from(id.to_hex())
-        && !(route.is_engine && headers.contains_key(&X_REQUEST_ID))
+        && !(route.is_engine() && headers.contains_key(&X_REQUEST_ID))
     {
         headers.insert(X_REQUEST_ID, id);
     }
@@ -203,7 +204,11 @@ mod tests {
             let accept = accept.map(|types| (ACCEPT, HeaderValue::from_static(types)));
             http.headers_mut().extend(accept);
             let expected = expected.map(HeaderValue::from_static);
-            assert_eq!(root_redirect(&http, strip), expected, "{method} {uri}");
+            assert_eq!(
+                root_redirect(&http.into_parts().0, strip),
+                expected,
+                "{method} {uri}"
+            );
         }
     }
 

@@ -16,7 +16,7 @@ use parking_lot::Mutex;
 use tokio::time::Sleep;
 
 use super::activity::Activity;
-use crate::http::request_body::{DISCARD_TIMEOUT, ReadBody};
+use crate::http::request_body::{DISCARD_TIMEOUT, RequestBody};
 use crate::http::response_body::BodyError;
 use crate::limits::body_memory::{BodyMemory, MemoryPermit};
 use crate::limits::clients::UploadPermit;
@@ -51,14 +51,16 @@ struct ClientBodyState {
 
 impl ClientBody {
     pub(super) fn new(
-        incoming: Option<Incoming>,
-        read: Option<ReadBody>,
+        body: RequestBody,
         activity: Arc<Activity>,
         memory: BodyMemory,
         max_kept_bytes: usize,
         idle_timeout: Duration,
     ) -> Self {
-        let read = read.map(|ReadBody(body)| body).filter(|body| !body.is_empty());
+        let (incoming, read) = match body {
+            RequestBody::Arriving(incoming) => (Some(incoming), None),
+            RequestBody::Read(body) => (None, Some(body).filter(|body| !body.is_empty())),
+        };
         Self(Arc::new(Mutex::new(ClientBodyState {
             has_arrived: incoming.as_ref().is_none_or(Body::is_end_stream),
             upload: None,

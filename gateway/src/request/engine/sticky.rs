@@ -1,49 +1,40 @@
 //! Sends requests about a stored response to the replica that has it, if the engine has `sticky_responses` (ADR 22).
 
-use std::net::IpAddr;
 use std::sync::Arc;
 
-use hyper::body::Incoming;
 use hyper::header::ACCEPT_ENCODING;
-use hyper::{HeaderMap, Method, Request as HttpRequest, StatusCode, Uri};
+use hyper::{HeaderMap, Method, StatusCode, Uri};
 use mosec_dispatch::pin;
 use mosec_types::{ErrorCode, ReplicaId};
 
-use crate::http::request_body::ReadBody;
 use crate::request::body_work;
-use crate::request::receive::read_early;
+use crate::request::inbound::Inbound;
+use crate::request::receive::{max_bytes, read_early};
 use crate::request::response_id::{self, Owner};
 use crate::routing::route::Route;
 use crate::shared::Shared;
 
 /// Restores the engine's own IDs in a request of the Responses API. If they name a revision that still gets requests,
 /// changes `route` to it, and returns the replica.
-pub(super) async fn prepare(
+pub(super) async fn restore_ids(
     shared: &Shared,
     route: &mut Arc<Route>,
-    client: IpAddr,
-    http: &mut HttpRequest<Incoming>,
+    request: &mut Inbound,
 ) -> Result<Option<ReplicaId>, ErrorCode> {
     let mut revisions = shared.router.revisions_of(route);
     revisions.retain(|other| other.has_sticky_responses());
     if revisions.is_empty() {
         return Ok(None);
     }
-    http.headers_mut().remove(ACCEPT_ENCODING);
-    let owner = if let Some((path, owner)) = response_id::split_path(http.uri().path()) {
-        *http.uri_mut() = with_path(http.uri(), path).ok_or(ErrorCode::BadRequest)?;
+    request.head.headers.remove(ACCEPT_ENCODING);
+    let owner = if let Some((path, owner)) = response_id::split_path(request.head.uri.path()) {
+        request.head.uri = with_path(&request.head.uri, path).ok_or(ErrorCode::BadRequest)?;
         Some(owner)
     } else {
-        if http.method() == Method::POST && http.extensions().get::<ReadBody>().is_none() {
-            let limit = usize::try_from(route.pipeline.max_request_bytes).unwrap_or(usize::MAX);
-            // A gateway that begins to stop during the upload still serves the request.
-            if let Some(reservation) = shared.admission.reserve() {
-                http.extensions_mut().insert(reservation);
-            }
-            let body = read_early(shared, client, http, limit).await?;
-            http.extensions_mut().insert(ReadBody(body));
+        if request.head.method == Method::POST {
+            read_early(shared, request, max_bytes(route, false)).await?;
         }
-        body_work::edit(shared, http, response_id::split_body).await?
+        body_work::edit(shared, request, response_id::split_body).await?
     };
     Ok(owner.and_then(|owner| {
         *route = revisions

@@ -38,14 +38,14 @@ impl Tunnels {
         route: &mut Arc<Route>,
         headers: &HeaderMap,
     ) -> Result<Tunnel, RequestError> {
-        let (request, is_engine) = (&mut self.request, route.is_engine);
+        let (request, is_engine) = (&mut self.request, route.is_engine());
         // Each attempt has the full time limit, because the previous one may have run for longer than that.
         request.arrived = Instant::now();
         let error: RequestError = loop {
             let receiver = match &mut self.receiver {
                 Some(receiver) => receiver,
                 None => match enqueue(router, route, headers, request)? {
-                    PendingResponse::Tunnels(receiver) if route.is_engine == is_engine => {
+                    PendingResponse::Tunnels(receiver) if route.is_engine() == is_engine => {
                         self.receiver.insert(receiver)
                     }
                     // The successor of the route gets its requests in another way. The client has to try again.

@@ -4,7 +4,8 @@
 //! another preflight for this URL, which reaches the right engine.
 
 use hyper::header::{ACCEPT_LANGUAGE, HeaderValue, LOCATION, ORIGIN, USER_AGENT};
-use hyper::{Method, Request, StatusCode};
+use hyper::http::request::Parts;
+use hyper::{Method, StatusCode};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 
 use super::name;
@@ -13,17 +14,17 @@ use crate::http::response::{self, HttpResponse};
 use crate::routing::models::Candidates;
 
 /// Returns the response if the request is a preflight that one of the candidates might allow.
-pub(super) fn accept_preflight<B>(candidates: &Candidates, http: &Request<B>) -> Option<HttpResponse> {
-    let access = Access::WithCookies(http.headers().get(ORIGIN)?.clone());
-    let mut response = access.respond_to_preflight(http)?;
+pub(super) fn accept_preflight(candidates: &Candidates, head: &Parts) -> Option<HttpResponse> {
+    let access = Access::WithCookies(head.headers.get(ORIGIN)?.clone());
+    let mut response = access.respond_to_preflight(head)?;
     access.apply(response.headers_mut());
     may_allow_pages(candidates).then_some(response)
 }
 
 /// Returns a redirect if a page of another origin has sent the request, and its query does not name `model`.
-pub(super) fn redirect<B>(candidates: &Candidates, http: &Request<B>, model: &str) -> Option<HttpResponse> {
-    let origin = cors::other_origin(http).filter(|_| obeys_cors(http))?;
-    let query = http.uri().query().unwrap_or_default();
+pub(super) fn redirect(candidates: &Candidates, head: &Parts, model: &str) -> Option<HttpResponse> {
+    let origin = cors::other_origin(head).filter(|_| obeys_cors(head))?;
+    let query = head.uri.query().unwrap_or_default();
     if name::find("", b"", query).is_ok_and(|name| name == model) || !may_allow_pages(candidates) {
         return None;
     }
@@ -49,8 +50,8 @@ fn may_allow_pages(candidates: &Candidates) -> bool {
 }
 
 /// Returns whether a browser may have sent a preflight for this request. Other clients may not follow redirects.
-fn obeys_cors<B>(http: &Request<B>) -> bool {
-    let headers = http.headers();
+fn obeys_cors(head: &Parts) -> bool {
+    let headers = &head.headers;
     if let Some(site) = headers.get("sec-fetch-site") {
         return site == "cross-site" || site == "same-site";
     }

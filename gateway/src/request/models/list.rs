@@ -2,8 +2,9 @@
 
 use std::sync::Arc;
 
+use hyper::Method;
 use hyper::header::{CACHE_CONTROL, HeaderValue};
-use hyper::{Method, Request as HttpRequest};
+use hyper::http::request::Parts;
 use mosec_types::spec::{MODELS_PATH, contains_path};
 use percent_encoding::percent_decode_str;
 use serde_json::{Value, json};
@@ -17,8 +18,8 @@ use crate::routing::route::Route;
 use crate::shared::Shared;
 
 /// Returns `None` if the request has another path, or if no route has models.
-pub(super) fn respond<B>(shared: &Shared, http: &HttpRequest<B>) -> Option<Result<HttpResponse, Refusal>> {
-    let (path, table) = (http.uri().path(), shared.router.routes.load());
+pub(super) fn respond(shared: &Shared, head: &Parts) -> Option<Result<HttpResponse, Refusal>> {
+    let (path, table) = (head.uri.path(), shared.router.routes.load());
     let models = &table.models.by_name;
     // A base URL such as `/team/v1` has a list of its own.
     let (prefix, path) = path.split_at(path.find(MODELS_PATH)?);
@@ -27,12 +28,12 @@ pub(super) fn respond<B>(shared: &Shared, http: &HttpRequest<B>) -> Option<Resul
     if !contains_path(MODELS_PATH, path) || !models.values().flatten().any(is_listed) {
         return None;
     }
-    let format = ErrorFormat::json_for(http.headers());
+    let format = ErrorFormat::json_for(&head.headers);
     let methods = [Method::GET, Method::HEAD];
-    if !methods.contains(http.method()) {
-        return Some(Ok(errors::method_not_allowed(http, &methods, format)));
+    if !methods.contains(&head.method) {
+        return Some(Ok(errors::method_not_allowed(head, &methods, format)));
     }
-    let key = shared.keys.identify(http.headers());
+    let key = shared.keys.identify(&head.headers);
     let is_visible = |routes: &Vec<Arc<Route>>| {
         routes
             .iter()

@@ -5,8 +5,9 @@ use std::sync::Arc;
 use bytes::Bytes;
 use http_body_util::BodyExt as _;
 use hyper::body::Frame;
+use mosec_types::ErrorCode;
 
-use super::include_usage::UsageRemover;
+use super::include_usage::{self, UsageRemover};
 use super::usage::{Tokens, UsageScanner};
 use crate::access_log;
 use crate::http::edited_body;
@@ -14,17 +15,42 @@ use crate::http::response::{HttpResponse, has_events};
 use crate::http::response_body::ResponseBody;
 use crate::metrics::revision::RevisionMetrics;
 use crate::metrics::tokens::TokenCounters;
+use crate::request::body_work;
+use crate::request::inbound::Inbound;
+use crate::routing::route::Route;
+use crate::shared::Shared;
 
 /// Counts the tokens of one response.
 pub(in crate::request) struct TokenMeter {
-    pub(super) revision: Arc<RevisionMetrics>,
-    pub(super) counters: TokenCounters,
-    pub(super) expects_usage: bool,
+    revision: Arc<RevisionMetrics>,
+    counters: TokenCounters,
+    expects_usage: bool,
     /// Set if the gateway has asked for the usage, and the client has not.
-    pub(super) remover: Option<UsageRemover>,
+    remover: Option<UsageRemover>,
 }
 
 impl TokenMeter {
+    /// Creates the meter of a request. If its engine has `include_usage`, changes the body to ask for the usage.
+    pub(in crate::request) async fn start(
+        shared: &Shared,
+        route: &Route,
+        model: &str,
+        request: &mut Inbound,
+    ) -> Result<Self, ErrorCode> {
+        let path = request.head.uri.path().trim_end_matches('/');
+        let asks_for_usage =
+            route.engine().is_some_and(|engine| engine.include_usage) && path.ends_with("/completions");
+        Ok(Self {
+            expects_usage: expects_usage(path),
+            remover: match asks_for_usage {
+                true => Box::pin(body_work::edit(shared, request, include_usage::ask)).await?,
+                false => None,
+            },
+            revision: route.metrics.clone(),
+            counters: shared.metrics.tokens.of(request.origin.key.as_deref(), model),
+        })
+    }
+
     /// Returns the response for the client. If it is successful, its tokens are counted when its body ends.
     pub(in crate::request) fn watch(self, response: HttpResponse) -> HttpResponse {
         if !response.status().is_success() {
@@ -51,9 +77,9 @@ impl TokenMeter {
 }
 
 /// Returns `false` for the paths that only prepare or measure a prompt, because they use no tokens.
-pub(super) fn expects_usage(path: &str) -> bool {
+fn expects_usage(path: &str) -> bool {
     !matches!(
-        path.trim_end_matches('/').rsplit('/').next(),
+        path.rsplit('/').next(),
         Some("count_tokens" | "input_tokens" | "tokenize" | "detokenize" | "apply-template")
     )
 }

@@ -14,22 +14,21 @@ mod refusal;
 mod unnamed;
 mod usage;
 
-use std::net::IpAddr;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use hyper::body::Incoming;
 use hyper::header::{ACCEPT_ENCODING, CONTENT_TYPE};
-use hyper::{Method, Request as HttpRequest};
+use hyper::http::request::Parts;
 use mosec_types::ErrorCode;
 
 pub(super) use self::meter::TokenMeter;
 use self::refusal::Refusal;
+use super::body_work;
+use super::inbound::Inbound;
 use super::receive::read_early;
-use super::{body_work, submission};
 use crate::http::errors::ErrorFormat;
-use crate::http::request_body::{ReadBody, discard_request};
+use crate::http::reply::Reply;
 use crate::http::response::{self, HttpResponse};
 use crate::http::{cors, hint};
 use crate::keys::KnownKey;
@@ -38,44 +37,40 @@ use crate::routing::route::Route;
 use crate::shared::Shared;
 use crate::{access_log, pages};
 
-/// The route of a request, and the meter for its response.
-type Selection = (Arc<Route>, Option<Box<TokenMeter>>);
-
-/// Selects the route of a request whose path has no route of its own. Adds a [`ReadBody`] to its extensions.
+/// Selects the route of a request whose path has no route of its own.
 ///
 /// # Errors
 ///
-/// Returns the response if the request is for no pipeline: an error, the list of models, a redirect, or another page.
-pub(super) async fn select(
-    shared: &Shared,
-    client: IpAddr,
-    http: &mut HttpRequest<Incoming>,
-) -> Result<Selection, HttpResponse> {
-    let candidates = shared.router.routes.load().candidates(http.uri().path());
-    let candidates = candidates.filter(|_| !pages::is_health_check(http));
-    let result = match (list::respond(shared, http), candidates) {
+/// Returns the reply if the request is for no pipeline: an error, the list of models, a redirect, or another page.
+pub(super) async fn select(shared: &Shared, request: &mut Inbound) -> Result<Arc<Route>, Reply> {
+    let head = &request.head;
+    let candidates = shared.router.routes.load().candidates(head.uri.path());
+    let candidates = candidates.filter(|_| !pages::is_health_check(head));
+    let result = match (list::respond(shared, head), candidates) {
         (Some(result), _) => result,
-        (None, Some(candidates)) => match select_among(shared, candidates, client, http).await {
-            Ok(ControlFlow::Continue(selection)) => return Ok(selection),
-            Ok(ControlFlow::Break(response)) => return Err(response),
+        (None, Some(candidates)) => match select_among(shared, candidates, request).await {
+            Ok(ControlFlow::Continue(route)) => return Ok(route),
+            Ok(ControlFlow::Break(response)) => return Err(response.into()),
             Err(refusal) => Err(refusal),
         },
-        (None, None) => return Err(pages::serve(shared, http).await),
+        (None, None) => return Err(pages::serve(shared, head).await.into()),
     };
+    let head = &request.head;
     // With `--cors-origins`, a preflight would not have come this far.
-    let remedy = if let Some(origin) = cors::requested_method(http).and(cors::other_origin(http)) {
+    let remedy = if let Some(origin) = cors::requested_method(head).and(cors::other_origin(head)) {
         shared.failure_log.write_denied_origin(origin);
         Some(hint::OTHER_ORIGIN.into())
     } else if let Err(Refusal::TooLarge(limit)) = result {
         let remedy = hint::of_size(limit);
         shared
             .failure_log
-            .write_hint(ErrorCode::BodyTooLarge.text(), http.uri().path(), &remedy);
+            .write_hint(ErrorCode::BodyTooLarge.text(), head.uri.path(), &remedy);
         Some(remedy)
     } else {
-        hint::has_double_version(http.uri().path()).then(|| hint::DOUBLE_VERSION.into())
+        hint::has_double_version(head.uri.path()).then(|| hint::DOUBLE_VERSION.into())
     };
     let id = shared.new_request_id();
+    let failure = result.as_ref().err().and_then(Refusal::failure);
     let mut response = result.unwrap_or_else(|refusal| {
         tracing::debug!(
             request_id = id.to_hex(),
@@ -83,67 +78,52 @@ pub(super) async fn select(
             "request rejected before it had a model"
         );
         access_log::record(|line| line.error = Some(refusal.name()));
-        refusal.into_response(ErrorFormat::json_for(http.headers()), &shared.config)
+        refusal.into_response(ErrorFormat::json_for(&head.headers), &shared.config)
     });
     if let Some(remedy) = remedy {
         hint::add(&mut response, &remedy);
     }
-    response::add_request_id(&mut response, id);
-    Err(match *http.method() {
-        Method::HEAD => response::without_body(response),
-        _ => response,
-    })
+    let response = response::complete(response, id, &head.method);
+    Err(Reply { response, failure })
 }
 
 async fn select_among(
     shared: &Shared,
     candidates: Candidates,
-    client: IpAddr,
-    http: &mut HttpRequest<Incoming>,
-) -> Result<ControlFlow<HttpResponse, Selection>, Refusal> {
-    let key = match http.extensions().get() {
-        Some(&stored) => shared.keys.find_stored(stored),
-        None => shared.keys.identify(http.headers()),
+    request: &mut Inbound,
+) -> Result<ControlFlow<HttpResponse, Arc<Route>>, Refusal> {
+    let key = match &request.origin.job {
+        Some(job) => shared.keys.find_stored(&job.owner),
+        None => shared.keys.identify(&request.head.headers),
     };
-    let admitted = match key {
-        Err(rejection) if candidates.all_require_a_key() => Err(Refusal::Key(rejection)),
-        _ => http
-            .extensions_mut()
-            .remove()
-            .or_else(|| shared.admission.reserve())
-            .ok_or(Refusal::Gateway(ErrorCode::Draining)),
-    };
-    if admitted.is_err() {
-        discard_request(http).await;
+    if let Err(rejection) = key
+        && candidates.all_require_a_key()
+    {
+        request.discard_body().await;
+        return Err(Refusal::Key(rejection));
     }
-    http.extensions_mut().insert(admitted?);
     let max_bytes = candidates.max_request_bytes();
-    let body = read_early(
-        shared,
-        client,
-        http,
-        usize::try_from(max_bytes).unwrap_or(usize::MAX),
-    )
-    .await;
+    let body = read_early(shared, request, usize::try_from(max_bytes).unwrap_or(usize::MAX)).await;
     let body = body.map_err(|code| match code {
         ErrorCode::BodyTooLarge => Refusal::TooLarge(max_bytes),
         code => Refusal::Gateway(code),
     })?;
-    let mut name = find_name(http, body.clone()).await;
+    let head = &mut request.head;
+    let mut name = find_name(head, body.clone()).await;
     // A stage could find a name in a body that the gateway cannot read.
     let is_unnamed = matches!(name, Err(Refusal::Name(name::NameError::Missing)));
     if is_unnamed {
-        name = unnamed::find_model(&candidates, http.uri().path());
+        name = unnamed::find_model(&candidates, head.uri.path());
     }
     // The topology may have changed during the upload, so the route is looked up again.
     let route = shared
         .router
-        .select_model(http.uri().path(), name.as_deref().ok(), http.headers());
+        .select_model(head.uri.path(), name.as_deref().ok(), &head.headers);
     let known_key = key.as_deref().ok();
     let Some(route) = route.filter(|route| !rejects_scope(route, known_key)) else {
         if is_unnamed
             && name.is_err()
-            && let Some(response) = browser::accept_preflight(&candidates, http)
+            && let Some(response) = browser::accept_preflight(&candidates, head)
         {
             return Ok(ControlFlow::Break(response));
         }
@@ -156,7 +136,7 @@ async fn select_among(
             return Err(Refusal::Key(rejection));
         }
         // A client sends its key to all models. The code of an open one could use it for the others.
-        _ if !route.requires_key => shared.keys.remove_from(http.headers_mut()),
+        _ if !route.requires_key => shared.keys.remove_from(&mut head.headers),
         _ => {}
     }
     if body.len() as u64 > route.pipeline.max_request_bytes {
@@ -166,38 +146,14 @@ async fn select_among(
     if !is_unnamed
         && shared.config.http.cors_origins.is_empty()
         && let Ok(name) = &name
-        && let Some(response) = browser::redirect(&candidates, http, name)
+        && let Some(response) = browser::redirect(&candidates, head, name)
     {
         return Ok(ControlFlow::Break(response));
     }
-    http.extensions_mut().insert(ReadBody(body));
     // The meter cannot read a compressed response.
-    http.headers_mut().remove(ACCEPT_ENCODING);
-    // Other methods return stored responses, whose tokens were counted before. A job's are counted when it runs.
-    let model = route
-        .model
-        .as_ref()
-        .filter(|_| http.method() == Method::POST && !submission::is_wanted(&route, http));
-    let asks_for_usage = model.is_some()
-        && route.engine().is_some_and(|engine| engine.include_usage)
-        && http.uri().path().trim_end_matches('/').ends_with("/completions");
-    let remover = match asks_for_usage {
-        true => body_work::edit(shared, http, include_usage::ask)
-            .await
-            .map_err(Refusal::Gateway)?,
-        false => None,
-    };
-    let counters = model.map(|model| shared.metrics.tokens.of(known_key, model));
-    let expects_usage = meter::expects_usage(http.uri().path());
-    let meter = counters.map(|counters| {
-        Box::new(TokenMeter {
-            revision: route.metrics.clone(),
-            counters,
-            expects_usage,
-            remover,
-        })
-    });
-    Ok(ControlFlow::Continue((route, meter)))
+    head.headers.remove(ACCEPT_ENCODING);
+    request.origin.key = key.ok();
+    Ok(ControlFlow::Continue(route))
 }
 
 /// Returns whether the route needs a key, and this one is limited to other pipelines. If so, counts the rejection.
@@ -217,8 +173,8 @@ pub(crate) fn model_in_query(uri: &hyper::Uri) -> Option<String> {
     name::find("", &[], uri.query()?).ok()
 }
 
-async fn find_name(http: &HttpRequest<Incoming>, body: Bytes) -> Result<String, Refusal> {
-    let (uri, mime) = (http.uri().clone(), http.headers().get(CONTENT_TYPE).cloned());
+async fn find_name(head: &Parts, body: Bytes) -> Result<String, Refusal> {
+    let (uri, mime) = (head.uri.clone(), head.headers.get(CONTENT_TYPE).cloned());
     let find = move |body: &[u8]| {
         let mime = mime.as_ref().and_then(|value| value.to_str().ok());
         name::find(mime.unwrap_or_default(), body, uri.query().unwrap_or_default()).map_err(Refusal::Name)

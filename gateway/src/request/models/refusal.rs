@@ -9,6 +9,7 @@ use mosec_types::text::list_some;
 use super::name::NameError;
 use crate::config::Config;
 use crate::http::errors::{self, ErrorFormat};
+use crate::http::reply::Failure;
 use crate::http::response::{self, HttpResponse};
 use crate::keys::Rejection;
 use crate::request::key_rejection;
@@ -42,6 +43,19 @@ impl Refusal {
             Self::TooLarge(_) => ErrorCode::BodyTooLarge.name(),
             Self::Gateway(code) => code.name(),
         }
+    }
+
+    pub(super) fn failure(&self) -> Option<Failure> {
+        let code = match *self {
+            Self::Name(_) | Self::NotFound { .. } | Self::ResponseLost => return None,
+            Self::Key(rejection) => return Some(Failure::Key(rejection)),
+            Self::TooLarge(_) => ErrorCode::BodyTooLarge,
+            Self::Gateway(code) => code,
+        };
+        Some(Failure::Error {
+            code,
+            may_have_run: false,
+        })
     }
 
     pub(super) fn into_response(self, format: ErrorFormat, config: &Config) -> HttpResponse {

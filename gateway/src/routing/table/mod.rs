@@ -79,7 +79,7 @@ impl RouteTable {
             .chain(models.path_routes())
             .flat_map(PathRoutes::routes);
         let engines: HashSet<_> = routes
-            .filter(|route| route.is_engine)
+            .filter(|route| route.is_engine())
             .map(|route| &route.path)
             .collect();
         let mut engine_paths: Vec<_> = engines.into_iter().cloned().collect();

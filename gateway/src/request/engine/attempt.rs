@@ -1,0 +1,130 @@
+//! Sends a request through the tunnel of each attempt, until a replica responds.
+
+use std::sync::Arc;
+
+use hyper::body::Incoming;
+use hyper::client::conn::http1;
+use hyper::header::EXPECT;
+use hyper::{Request as HttpRequest, Response};
+use hyper_util::rt::TokioIo;
+use mosec_dispatch::Tunnel;
+use mosec_types::{ErrorCode, Span, SpanKind};
+use tokio::time::Instant;
+use tokio_util::task::AbortOnDropHandle;
+
+use super::activity::Activity;
+use super::forwarded::Source;
+use super::head::for_engine;
+use super::prepare::Prepared;
+use super::repeat;
+use super::request_body::ClientBodyReader;
+use super::tunnels::Tunnels;
+use crate::http::errors::RequestError;
+use crate::request::early_head::Waiting;
+use crate::request::enqueue::ReceivedRequest;
+use crate::request::inbound::Inbound;
+use crate::routing::route::Route;
+use crate::shared::Shared;
+
+/// The response of a replica, whose body may not have arrived yet.
+pub(super) struct Responded {
+    pub(super) response: Response<Incoming>,
+    /// The task that receives the body.
+    pub(super) connection: AbortOnDropHandle<()>,
+    /// The times in the queue and in the replica.
+    pub(super) spans: [Span; 2],
+}
+
+/// Queues a request, and waits for the head of its response. If the revision is replaced meanwhile, updates `route`.
+pub(super) async fn until_response(
+    shared: &Shared,
+    route: &mut Arc<Route>,
+    request: &Inbound,
+    prepared: &Prepared,
+    received: ReceivedRequest,
+    waiting: &Waiting,
+) -> Result<Responded, RequestError> {
+    let Inbound { head, origin, .. } = request;
+    let Prepared { body, activity, .. } = prepared;
+    let source = Source {
+        peer: origin.peer,
+        earlier: shared.clients.behind_proxy(origin.peer, &head.headers),
+        scheme: shared.config.http.scheme(),
+    };
+    let expects_continue = head.headers.contains_key(EXPECT);
+    let (queued, payload) = (Instant::now(), received.body.clone());
+    let mut tunnels = Tunnels::new(received);
+    let code = loop {
+        waiting.set(Some(&payload));
+        let tunnel = tokio::select! {
+            tunnel = tunnels.next(&shared.router, route, &head.headers) => tunnel,
+            // Hyper notices that the client has disconnected only while the body is read.
+            Err(code) = body.read_ahead(usize::MAX), if !expects_continue => Err(code.into()),
+        };
+        waiting.set(None);
+        if tunnel.is_err() && !expects_continue {
+            body.discard().await;
+        }
+        let (tunnel, connected) = (tunnel?, Instant::now());
+        activity.record();
+        let sent_head = for_engine(request, route, prepared.id, &source, prepared.has_body)?;
+        let http = HttpRequest::from_parts(sent_head, body.restart());
+        match send(tunnel, http, activity).await {
+            Ok((response, connection)) => {
+                body.stop_keeping();
+                let spans = [
+                    Span::new(SpanKind::Queue, route.last_stage, connected - queued),
+                    Span::new(SpanKind::Worker, route.last_stage, connected.elapsed()),
+                ];
+                return Ok(Responded {
+                    response,
+                    connection,
+                    spans,
+                });
+            }
+            Err(SendError::Timeout) => break ErrorCode::DeadlineExceeded,
+            // The client has disconnected, or its body is invalid.
+            Err(SendError::Connection(error)) if error.is_user() => {
+                return Err(ErrorCode::BodyUnreadable.into());
+            }
+            Err(SendError::Connection(error)) => {
+                tracing::debug!(%error, "a replica failed before it responded");
+                let may_repeat =
+                    !route.engine_rules().safe_retries || repeat::is_harmless(&head.method, head.uri.path());
+                if !(may_repeat && body.can_restart()) {
+                    break ErrorCode::ReplicaLost;
+                }
+            }
+        }
+    };
+    route.record_result(code, queued.elapsed());
+    Err(code.into())
+}
+
+enum SendError {
+    /// Neither side has sent anything for too long.
+    Timeout,
+    Connection(hyper::Error),
+}
+
+/// Sends a request, and waits for the head of the response. Also returns the task that receives its body.
+async fn send(
+    tunnel: Tunnel,
+    request: HttpRequest<ClientBodyReader>,
+    activity: &Arc<Activity>,
+) -> Result<(Response<Incoming>, AbortOnDropHandle<()>), SendError> {
+    let handshake = http1::handshake(TokioIo::new(tunnel)).await;
+    let (mut sender, connection) = handshake.map_err(SendError::Connection)?;
+    let connection = AbortOnDropHandle::new(tokio::spawn(async move {
+        // The request or its response reports errors.
+        let _ = connection.with_upgrades().await;
+    }));
+    tokio::select! {
+        response = sender.send_request(request) => {
+            let response = response.map_err(SendError::Connection)?;
+            activity.record();
+            Ok((response, connection))
+        }
+        () = activity.clone().wait_until_silent() => Err(SendError::Timeout),
+    }
+}

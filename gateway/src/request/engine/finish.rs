@@ -1,0 +1,147 @@
+//! Turns the response of a replica with a connection into the reply to its request.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use hyper::http::request::Parts;
+use hyper::upgrade::OnUpgrade;
+use hyper::{HeaderMap, StatusCode, Version};
+use mosec_types::ErrorCode;
+
+use super::attempt::Responded;
+use super::exchange::Exchange;
+use super::head::is_upgrade;
+use super::prepare::Prepared;
+use super::response_body::EngineBody;
+use super::upgrade::connect_upgraded;
+use super::{repeat, sticky, worker_error};
+use crate::access_log;
+use crate::http::connection_headers::remove_connection_headers;
+use crate::http::errors::{ErrorFormat, RequestError};
+use crate::http::reply::{Failure, Reply};
+use crate::http::response::HttpResponse;
+use crate::http::response_body::ResponseBody;
+use crate::http::{edited_body, hint, server_timing};
+use crate::request::count::CountGuard;
+use crate::request::inbound::Inbound;
+use crate::request::route_settings;
+use crate::routing::route::Route;
+use crate::shared::Shared;
+
+const ENGINE_OVERLOAD: Failure = Failure::Error {
+    code: ErrorCode::QueueFull,
+    may_have_run: true,
+};
+
+pub(super) async fn finish(
+    shared: &Arc<Shared>,
+    guard: CountGuard,
+    request: &mut Inbound,
+    prepared: &Prepared,
+    mut responded: Responded,
+) -> Reply {
+    let (route, head, status) = (&guard.route, &request.head, responded.response.status());
+    // A worker sends MOSEC's text. Other clients need their own format, and a job needs the cause.
+    if !route.is_engine()
+        && let Some(code) = worker_error::take_code(&mut responded.response)
+        && (ErrorFormat::of(route, &head.headers) != ErrorFormat::Text || request.origin.job.is_some())
+    {
+        let text = worker_error::read_text(responded.response, code, route.timeout).await;
+        route.record_result(code, prepared.started.elapsed());
+        let error = RequestError::with_text(code, text);
+        return guard.fail(shared, prepared.id, &head.headers, error);
+    }
+    let failure = (route.is_engine() && matches!(status.as_u16(), 429 | 503)).then_some(ENGINE_OVERLOAD);
+    let headers = responded.response.headers_mut();
+    limit_retries(route, prepared, status, headers);
+    let owner = prepared.is_sticky.then(|| sticky::take_owner(route, headers));
+    report_times(shared, route, &head.headers, prepared, &mut responded);
+    let remedy = find_remedy(route, head, prepared, status);
+
+    let mut response = pass_on(shared, guard, request, prepared, responded);
+    if let Some(remedy) = remedy {
+        shared
+            .failure_log
+            .write_hint("an engine responded with 404", request.head.uri.path(), remedy);
+        hint::add(&mut response, remedy);
+    }
+    if let Some(owner) = owner.flatten() {
+        response = edited_body::edit(response, owner);
+    }
+    Reply { response, failure }
+}
+
+fn limit_retries(route: &Route, prepared: &Prepared, status: StatusCode, headers: &mut HeaderMap) {
+    if prepared.checks_crash {
+        repeat::forbid_retry_after_crash(headers);
+    }
+    // The error may be that of a call, and earlier calls of the request have had their effects.
+    if status.as_u16() >= 400 && route.has_calls() && route.has_at_most_once_stage() {
+        repeat::forbid_retry(headers);
+    }
+}
+
+/// Adds the times to the access log and the metrics, and to the response if `headers` of the request ask for them.
+fn report_times(
+    shared: &Shared,
+    route: &Route,
+    headers: &HeaderMap,
+    prepared: &Prepared,
+    responded: &mut Responded,
+) {
+    let Responded { response, spans, .. } = responded;
+    access_log::record(|line| line.set_spans(spans));
+    let latency = prepared.started.elapsed();
+    if response.status().is_success() {
+        route.metrics.observe_spans(latency, spans);
+    }
+    if server_timing::add_server_timing(response, headers, &route.pipeline, spans, latency) {
+        route_settings::add(response, headers, route, &shared.config);
+    }
+    if route.has_calls() {
+        server_timing::join_lines(response.headers_mut());
+    }
+}
+
+fn find_remedy(route: &Route, head: &Parts, prepared: &Prepared, status: StatusCode) -> Option<&'static str> {
+    match status {
+        StatusCode::NOT_FOUND if hint::has_double_version(head.uri.path()) => Some(hint::DOUBLE_VERSION),
+        _ if prepared.is_stored => sticky::hint(route, status),
+        _ => None,
+    }
+}
+
+/// Connects the client with the body of the response, or with its WebSocket. The request counts until that ends.
+fn pass_on(
+    shared: &Arc<Shared>,
+    guard: CountGuard,
+    request: &mut Inbound,
+    prepared: &Prepared,
+    responded: Responded,
+) -> HttpResponse {
+    let (mut response, connection) = (responded.response, responded.connection);
+    let is_upgraded = response.status() == StatusCode::SWITCHING_PROTOCOLS;
+    remove_connection_headers(response.headers_mut(), is_upgraded);
+    // With the engine's HTTP/1.0, the response would have no chunks, and a broken stream would look complete.
+    *response.version_mut() = Version::HTTP_11;
+    let &Prepared { id, started, .. } = prepared;
+    let (permits, activity) = (std::mem::take(&mut request.permits), prepared.activity.clone());
+    let mut exchange = Exchange::new(shared.clone(), id, started, guard, permits, &response);
+    if is_upgraded
+        && is_upgrade(&request.head)
+        && let Some(client) = request.head.extensions.remove::<OnUpgrade>()
+    {
+        let engine = hyper::upgrade::on(&mut response);
+        // The handshake is the first part, because the engine may send nothing until the client does.
+        exchange.record_part();
+        tokio::spawn(access_log::continue_in(async move {
+            let result = connect_upgraded(client, engine, &activity, &mut exchange).await;
+            tracing::debug!(?result, "an upgraded connection has ended");
+            exchange.finish();
+        }));
+        // The connection ends by itself when both upgrades are complete.
+        connection.detach();
+        return response.map(|_| Bytes::new().into());
+    }
+    response.map(|body| ResponseBody::Engine(Box::pin(EngineBody::new(body, connection, activity, exchange))))
+}

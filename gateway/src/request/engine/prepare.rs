@@ -1,0 +1,120 @@
+//! Checks a request that gets a connection, and prepares its body and its entry in the queue.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use hyper::Version;
+use hyper::body::Body as _;
+use hyper::header::EXPECT;
+use mosec_types::{ErrorCode, RequestId};
+use tokio::time::Instant;
+
+use super::activity::Activity;
+use super::request_body::ClientBody;
+use super::{affinity, head, repeat, sticky};
+use crate::http::request_body::RequestBody;
+use crate::request::enqueue::ReceivedRequest;
+use crate::request::inbound::Inbound;
+use crate::request::receive::{max_bytes, receive_body};
+use crate::request::response_id;
+use crate::routing::route::Route;
+use crate::shared::Shared;
+
+/// The state that the attempts of a request share with its response.
+pub(super) struct Prepared {
+    pub(super) id: RequestId,
+    pub(super) started: Instant,
+    /// The body that passes through the connection.
+    pub(super) body: ClientBody,
+    pub(super) has_body: bool,
+    pub(super) activity: Arc<Activity>,
+    /// Whether the request is for the Responses API, whose responses an engine may store.
+    pub(super) is_stored: bool,
+    /// Whether the agent names the replica in the response.
+    pub(super) is_sticky: bool,
+    /// Whether the agent checks the engine after a response with status 500.
+    pub(super) checks_crash: bool,
+}
+
+/// If the request names a stored response of another revision, updates `route`.
+pub(super) async fn prepare(
+    shared: &Shared,
+    route: &mut Arc<Route>,
+    id: RequestId,
+    started: Instant,
+    request: &mut Inbound,
+) -> Result<(Prepared, ReceivedRequest), ErrorCode> {
+    let is_stored = route.is_engine() && response_id::is_api_path(request.head.uri.path());
+    let replica = match is_stored {
+        true => Box::pin(sticky::restore_ids(shared, route, request)).await?,
+        false => None,
+    };
+    // The check comes second, because the path may have changed.
+    head::check_path(&request.head.uri)?;
+    // An engine gets the body through the tunnel. A worker gets it from its agent, like the result of an earlier stage.
+    let (body, payload) = if route.is_engine() {
+        head::check_headers(&request.head.headers)?;
+        shared.admission.enter(&mut request.permits)?;
+        (std::mem::take(&mut request.body), Bytes::new())
+    } else {
+        let payload = receive_body(shared, route, request).await;
+        let payload = payload.inspect_err(|&code| route.metrics.count_rejection(code))?;
+        (RequestBody::default(), payload)
+    };
+    if route.last_stage != route.first_stage.stage {
+        head::copy_stream_field(&payload, &mut request.head.headers);
+    }
+    let (headers, activity) = (&request.head.headers, Activity::new(route.max_silence));
+    let (memory, idle_timeout) = (shared.body_memory.clone(), shared.config.body_idle_timeout);
+    let limit = max_bytes(route, false);
+    let body = ClientBody::new(body, activity.clone(), memory, limit, idle_timeout);
+    let has_body = !body.restart().is_end_stream();
+    count_upload(shared, route, request, &body).await?;
+
+    let mut received = ReceivedRequest::new(id, request, payload);
+    if let Some(affinity) = route.affinity() {
+        received.affinity = affinity::find_key(affinity, headers, &body).await?;
+    }
+    let is_sticky = is_stored && route.has_sticky_responses();
+    if is_sticky {
+        received.ask_for_replica(route, replica);
+    }
+    // If a request crashes the model of vLLM, its server responds with 500 before it exits.
+    let stage = route.pipeline.stage(route.last_stage);
+    let checks_crash =
+        route.is_engine() && stage.is_some_and(|stage| repeat::may_reach_last_engine(headers, stage));
+    if checks_crash {
+        received.ask_for_crash_check();
+    }
+    let prepared = Prepared {
+        id,
+        started,
+        body,
+        has_body,
+        activity,
+        is_stored,
+        is_sticky,
+        checks_crash,
+    };
+    Ok((prepared, received))
+}
+
+/// Applies the client's limit for uploads to a body that is still arriving.
+async fn count_upload(
+    shared: &Shared,
+    route: &Route,
+    request: &Inbound,
+    body: &ClientBody,
+) -> Result<(), ErrorCode> {
+    let Inbound { head, origin, .. } = request;
+    let expects_continue = head.headers.contains_key(EXPECT);
+    let admit_upload = || shared.clients.admit_upload(origin.peer, &head.headers);
+    let result = body.count_upload(expects_continue, admit_upload).await;
+    if let Err(code) = result {
+        route.metrics.count_rejection(code);
+        if !expects_continue && head.version <= Version::HTTP_11 {
+            body.discard().await;
+        }
+    }
+    result
+}
