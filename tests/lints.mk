@@ -16,6 +16,7 @@ check-python: $(VENV)/.test ## run Ruff and mypy
 	  tests/clients/services/*.py bench/starts/*.py $(addprefix bench/,advice.py agreement.py console_overview.py request_cost.py)
 	MYPYPATH=python-worker/python:tests $(MYPY)/scripts $(WITHOUT_PACKAGES) bench/jobs/*.py bench/report
 	MYPYPATH=python-worker/python:tests $(MYPY)/scripts $(WITHOUT_PACKAGES) bench/autoscaling/*.py bench/offline.py
+	MYPYPATH=python-worker/python:tests $(MYPY)/scripts $(WITHOUT_PACKAGES) bench/overload/*.py bench/overload/service/*.py
 	MYPYPATH=python-worker/python:examples $(MYPY)/scripts $(WITHOUT_PACKAGES) --explicit-package-bases --exclude /test_ examples/many_models
 	MYPYPATH=python-worker/python $(MYPY)/tools --follow-imports=silent --explicit-package-bases docs/tools
 

@@ -22,17 +22,16 @@ def create_app(model: str, batch_size: int, queue_limit: int) -> Any:
 
             self.model = SentenceTransformer(model)
 
+        @serve.batch(max_batch_size=batch_size, batch_wait_timeout_s=0.01)  # type: ignore[untyped-decorator]
         async def embed(self, texts: list[str]) -> Any:
             # The event loop stays free, so that Ray can cancel the requests of clients that have left.
             return (await asyncio.to_thread(self.model.encode, texts)).tolist()
-
-        embed_one = serve.batch(max_batch_size=batch_size, batch_wait_timeout_s=0.01)(embed)
 
         async def __call__(self, request: Any) -> Any:
             from starlette.responses import JSONResponse
 
             [text] = await request.json()
-            return JSONResponse([await self.embed_one(text)])
+            return JSONResponse([await self.embed(text)])
 
     # With the default of 5 ongoing requests, no batch would fill.
     return serve.deployment(max_ongoing_requests=2 * batch_size, max_queued_requests=queue_limit)(Embed).bind()

@@ -60,6 +60,18 @@ PARTS = {
         "--rounds 1 --seconds 3",
         smoke=f"--patterns chain {_ONCE}",
     ),
+    "overload": Part(
+        "{models}/bin/python bench/overload/peers.py {wheel} --picture {picture}",
+        720,
+        full="--seconds 20 --limits 0.25 0.5 1 1.5 2 2.5 --loads 0.5 0.8 1.25 2 4 10",
+        smoke="--loads 4 --limits 1 --seconds 1",
+    ),
+    "overload-shapes": Part(
+        f"{_PYTHON} bench/overload/shapes.py {{wheel}}",
+        400,
+        full="--seconds 30",
+        smoke="--shapes fixed keys failing --loads 10 --seconds 1",
+    ),
     "advice": Part(f"{_PYTHON} bench/advice.py", 75, smoke="--only long-window"),
     "instructions": Part(f"{_PYTHON} bench/instructions.py {_PYTHON}", 30, "--rounds 1", smoke="--rounds 1"),
     "generation": Part(f"{_TOOLS} bench/generation.py", 55, "--seconds 40", smoke="--seconds 1 --layers 1"),
