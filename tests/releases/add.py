@@ -20,6 +20,7 @@ import job_schema
 import live_names
 import record_stored
 from builder import git
+from jobs.store.record import record_store
 from release import DATA, Release, releases
 from release_cluster import ReleaseCluster
 
@@ -62,6 +63,7 @@ def record(commit: str, name: str, release: Release) -> None:
     if git("ls-tree", commit, *job_schema.SOURCES):
         schema = git("show", *(f"{commit}:{source}" for source in job_schema.SOURCES))
         (release.directory / job_schema.RECORD).write_text(schema + "\n")
+        release.write("store", record_store(programs / "python"))
 
     print("== recording names", flush=True)
     names = record_names(commit, programs)

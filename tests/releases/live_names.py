@@ -3,6 +3,7 @@
 from collections.abc import Iterator
 from typing import Any
 
+import graphs
 import scenario
 from kit import fetch, free_address
 from release_cluster import ReleaseCluster
@@ -11,9 +12,12 @@ PIPELINE = "sample"
 # Arguments of the commands with `--output` that need any.
 ARGUMENTS = {
     "backup": ["--check", "sample.backup"],
+    # Such a short run has a note about too few responses.
+    "bench": ["{url}/graph", "--data=1", "--concurrency=1", "--duration=100ms"],
     "describe": [PIPELINE],
     "describe node": ["node-1"],
     "describe pipeline": [PIPELINE],
+    "health": ["{gateway}"],
     "history": [PIPELINE],
     "logs": [PIPELINE],
     "rollout history": [PIPELINE],
@@ -22,6 +26,7 @@ ARGUMENTS = {
 }
 # Commands that change something, with their arguments. Each runs once, in this order, after those that only read.
 CHANGES = {
+    "batch": "{url}/graph lines.jsonl results.jsonl",
     "rollout set-weight": f"{PIPELINE} 50%",
     "rollout abort": PIPELINE,
     "rollout restart": PIPELINE,
@@ -62,8 +67,9 @@ def prepare(cluster: ReleaseCluster) -> None:
         cluster.admin_addresses["gateway-2"] = free_address()
         cluster.start_gateway(2)
     cluster.wait_for_node("node-1")
-    requests = scenario.add_canary(cluster, PIPELINE)
-    scenario.wait_until_served(cluster, "gateway-1", requests)
+    cluster.samples = scenario.add_canary(cluster, PIPELINE) + graphs.add_graph(cluster, "graph")
+    cluster.write("lines.jsonl", "{}\n")
+    scenario.wait_until_served(cluster, "gateway-1", cluster.samples)
     cluster.refusal("node", "remove", "node-1")
     if has_secrets:
         cluster.mosectl("secret", "set", "sample", f"--pipelines={PIPELINE}", input="unused")
@@ -81,10 +87,12 @@ def json_commands(cluster: ReleaseCluster) -> list[str]:
 
 def json_fields(cluster: ReleaseCluster, command: str) -> dict[str, str]:
     """Returns the path and the type of each field in the output. The type is `null` if no field has a value."""
+    if command not in CHANGES:
+        # Latencies are null without recent requests.
+        scenario.wait_until_served(cluster, "gateway-1", cluster.samples)
     fields: dict[str, str] = {}
-    arguments = (ARGUMENTS | {"health": [cluster.addresses["gateway-1"]]}).get(command) or CHANGES.get(
-        command, ""
-    ).split()
+    arguments = ARGUMENTS.get(command) or CHANGES.get(command, "").split()
+    arguments = [word.format(url=cluster.url, gateway=cluster.addresses["gateway-1"]) for word in arguments]
     for path, type_ in _walk(cluster.json(*command.split(), *arguments), ""):
         if fields.get(path, "null") == "null":
             fields[path] = type_

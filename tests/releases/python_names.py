@@ -76,7 +76,11 @@ def start_script(arguments: list[str], variables: dict[str, str]) -> tuple[str |
             server = importlib.import_module("mosec").Server()
         except SystemExit:
             return None, output.getvalue()
-    return repr([value for value in vars(server).values() if dataclasses.is_dataclass(value)]), output.getvalue()
+        options = [value for value in vars(server).values() if dataclasses.is_dataclass(value)]
+        # A server reads these only when it runs. Releases before 0.3.0 lack them.
+        if job_flags := getattr(sys.modules["mosec.server"], "job_flags", None):
+            options.append(job_flags.from_environment() | job_flags.from_arguments(arguments))
+    return repr(options), output.getvalue()
 
 
 def effective_options(flags: list[str], variables: list[str]) -> dict[str, list[str]]:

@@ -4,6 +4,7 @@ import shutil
 from pathlib import Path
 from typing import Any
 
+import graphs
 import scenario
 import teams
 from kit import Sandbox, free_address
@@ -74,6 +75,7 @@ def _fill(cluster: ReleaseCluster, prefix: str, certificates: dict[str, str]) ->
         requests += teams.add_reader(cluster, prefix)
         certificates |= teams.add_users(cluster, prefix)
         teams.add_idle(cluster, prefix)
+    requests += graphs.add_graph(cluster, f"{prefix}-graph")
     scenario.add_records(cluster, f"{prefix}-spare")
     scenario.wait_until_settled(cluster)
     return requests

@@ -28,10 +28,16 @@ class ReleaseCluster(Cluster):
         # No hub listens at this address.
         super().__init__(inherit=False, env={"HF_ENDPOINT": f"http://{free_address()}"}, **options)
         self.names = names
+        #: Requests that the pipelines of `live_names.prepare` serve.
+        self.samples: list[dict[str, Any]] = []
 
     @property
     def member_names(self) -> list[str]:
         return [f"member-{number}" for number in self.members]
+
+    @property
+    def has_jobs_and_calls(self) -> bool:
+        return self.has("mosec-gateway", "--job-store")
 
     def has(self, command: str, flag: str = "--help") -> bool:
         return flag in self.names["commands"].get(command, {})
@@ -76,6 +82,8 @@ class ReleaseCluster(Cluster):
             settings["--cluster-id"] = CLUSTER_ID
             if (self.directory / "secrets.key").exists():
                 settings["--secrets-key"] = "secrets.key"
+        if self.has(program, "--job-store"):
+            settings["--job-store"] = "jobs.db"
         # Settings are passed as variables, because a variable that a program ignores causes no error by itself.
         known = self.names["commands"][program]
         variables = {known[self.flag(program, flag)]["variable"]: value for flag, value in settings.items()}

@@ -8,6 +8,7 @@ import contextlib
 import json
 import socket
 import sqlite3
+import sys
 import tempfile
 import time
 from pathlib import Path
@@ -26,10 +27,10 @@ TIMES = {"created", "started", "stopped", "finished", "expires", "kept_until", "
 NEVER = 2**63 - 1
 
 
-def serve(directory: Path, store: object, webhook: str) -> Service:
+def serve(directory: Path, store: object, webhook: str, python: object = sys.executable) -> Service:
     (directory / "keys").write_text(KEY)
     flags = f"--job-store={store}", f"--keys-file={directory}/keys", f"--webhooks={webhook}", "--job-drain=1s"
-    return Service(directory, SERVICE, *flags)
+    return Service(directory, SERVICE, *flags, python=python)
 
 
 def read(client: Client, path: str, now: int) -> dict[str, Any]:
@@ -91,13 +92,18 @@ def dump(store: Path) -> dict[str, list[dict[str, Any]]]:
         return {table: db.execute(f"SELECT * FROM {table}").fetchall() for table in tables}
 
 
-def main() -> None:
+def record_store(python: object = sys.executable) -> dict[str, Any]:
+    """Returns the content of `store.json` for the build that is installed for an interpreter."""
     with tempfile.TemporaryDirectory() as name, socket.create_server(("127.0.0.1", 0)) as silent:
         directory, webhook = Path(name), f"http://127.0.0.1:{silent.getsockname()[1]}"
-        with serve(directory, directory / "jobs.db", webhook) as service:
+        with serve(directory, directory / "jobs.db", webhook, python) as service:
             stored = fill(Client(service.url, KEY), directory / "gate", webhook)
             service.stop()
-        stored["tables"] = dump(directory / "jobs.db")
+        return stored | {"tables": dump(directory / "jobs.db")}
+
+
+def main() -> None:
+    stored = record_store()
     record = STORES / str(stored["tables"]["mosec_store"][0]["version"])
     record.mkdir(parents=True)
     (record / RECORD).write_text("".join((ROOT / source).read_text() for source in SOURCES))

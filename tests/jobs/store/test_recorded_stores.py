@@ -1,4 +1,4 @@
-"""This build serves the results in a store of each version, and finishes its work."""
+"""This build serves the results in a store of each version and release, and finishes its work."""
 
 import contextlib
 import json
@@ -14,9 +14,12 @@ from jobs.store.record import KEY, LINES, REPEATED, read, serve, to_sql
 from kit import wait_until
 from kit.postgres import Postgres
 from releases.job_schema import STORES
+from releases.release import DATA
+
+RECORDS = sorted(path.parent for directory in (STORES, DATA) for path in directory.glob("*/store.json"))
 
 
-@pytest.mark.parametrize("record", sorted(STORES.iterdir()), ids=lambda record: record.name)
+@pytest.mark.parametrize("record", RECORDS, ids=lambda record: record.name)
 def test_recorded_store_opens_whole(tmp_path: Path, job_store: str, postgres: Postgres, record: Path) -> None:
     stored, now = json.loads((record / "store.json").read_text()), int(time.time()) - 60
     with receive() as receiver:
