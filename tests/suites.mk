@@ -3,6 +3,7 @@
 # Only the command line sets these, because their names are common in environments. FULL=1 selects the long form of a suite.
 PACKAGE :=
 RELEASE :=
+SHARD := 1/1
 FULL :=
 override FULL := $(filter-out 0,$(FULL))
 ifdef FULL
@@ -88,15 +89,16 @@ test-clients: target/clients-venv/.wheel-dev $(LLAMA)/.installed ## test the cli
 	PATH="$(CURDIR)/$(LLAMA)/bin:$$PATH" unshare --net --map-root-user sh -c \
 	  'ip link set lo up && exec target/clients-venv/bin/$(PYTEST) -p no:langsmith_plugin tests/clients'
 
-test-hosts: wheel-dev target/seaweedfs-env/.installed $(if $(FULL),target/engines-venv/.wheel-dev,$(TOOLS)/.installed) ## test GPUs, installers, isolation, model files and systemd
+test-hosts: export PATH := $(PATH)$(if $(FULL),:$(CURDIR)/$(LLAMA)/bin)
+test-hosts: wheel-dev target/seaweedfs-env/.installed $(if $(FULL),target/engines-venv/.wheel-dev $(LLAMA)/.installed,$(TOOLS)/.installed) ## test GPUs, installers, isolation, model files and systemd
 	$(BIN)/$(PYTEST) $(PARALLEL) 2 tests/hosts --ignore=tests/hosts/engines
 	$(if $(FULL),target/engines-venv/bin/$(PYTEST) tests/hosts/engines)
 
 test-releases: old-wheels ## test the names and data of all releases, and an upgrade from the newest one under load
 	$(BIN)/$(PYTEST) -rfEsP $(PARALLEL) 2 tests/releases
 
-test-behavior: wheel-dev $(if $(FULL),$(REFERENCE)/.installed $(TOOLS)/.installed) ## run the examples and black-box tests of the newest release, or of RELEASE=COMMIT, with this code
-	MOSEC_COMPAT_REFERENCE=$(abspath $(REFERENCE))/bin/python $(BIN)/python tests/releases/behavior $(RELEASE) $(if $(FULL),--full)
+test-behavior: wheel-dev $(if $(FULL),$(REFERENCE)/.installed $(TOOLS)/.installed target/seaweedfs-env/.installed) ## run the examples and black-box tests of the newest release, or of RELEASE=COMMIT, with this code
+	MOSEC_COMPAT_REFERENCE=$(abspath $(REFERENCE))/bin/python $(BIN)/python tests/releases/behavior $(RELEASE) --shard $(SHARD) $(if $(FULL),--full)
 
 test-install: wheel-dev target/linters-env/.installed | $(if $(FULL),target/install) ## check the source distribution and the workflow; FULL=1 installs from source
 	$(BIN)/$(PYTEST) tests/install
@@ -124,9 +126,8 @@ test-images: $(VENV)/.test target/compose-env/.installed ## let Compose build th
 test-kubernetes: wheel-dev ## test the Helm chart in the cluster that KUBECONFIG names
 	$(BIN)/$(PYTEST) tests/kubernetes
 
-# No test runs the first release, because its links are not compatible. Only long tests run the second one.
 old-wheels: wheel-dev | target/releases/build ## build the releases that test-releases runs
-	$(BIN)/python tests/releases/builder.py $(filter-out c9e560e $(if $(FULL),,1f2839e9),$(notdir $(wildcard tests/releases/data/*)))
+	$(BIN)/python tests/releases/builder.py $(if $(FULL),--all)
 
 # Builds of other sources, and the lints of CI, start with a copy of the libraries that `wheel-dev` has compiled.
 target/releases/build target/install target/lint: | wheel-dev

@@ -9,6 +9,8 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 
+from release import releases
+
 ROOT = Path(__file__).resolve().parents[2]
 CACHE = ROOT / "target/releases"
 # All releases share these two directories, so that their dependencies are compiled once.
@@ -116,5 +118,6 @@ def _build(*command: str) -> str:
 
 
 if __name__ == "__main__":
-    for name in sys.argv[1:]:
-        install(name)
+    # No test runs the first release, because its links are not compatible. Short tests run only the newest one.
+    for release in releases()[1:] if sys.argv[1:] == ["--all"] else releases()[-1:]:
+        install(str(release))

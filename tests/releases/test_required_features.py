@@ -7,7 +7,7 @@ import builder
 import pytest
 import scenario
 from kit import PROGRAMS, fetch
-from release import DATA, Release
+from release import DATA, Release, releases
 from release_cluster import ReleaseCluster
 
 # Numbers of fields in control.proto.
@@ -56,9 +56,10 @@ def require(feature: bytes, topology: bytes):
     [
         (None, b"later", "requires `later`, which this build"),
         (None, b"args", "requires `args`, which a process of an earlier release has dropped"),
-        ("2dce8139", b"later", "a replica of an unknown stage"),
+        (str(releases()[-1]), b"later", "requires `later`, which this build"),
+        pytest.param("2dce8139", b"later", "a replica of an unknown stage", marks=pytest.mark.long),
     ],
-    ids=["unknown", "dropped", "2dce8139"],
+    ids=["unknown", "dropped", "newest release", "2dce8139"],
 )
 def test_only_the_pipeline_with_the_feature_is_refused(build, feature, error):
     release = Release(DATA / "2dce8139")
@@ -69,4 +70,4 @@ def test_only_the_pipeline_with_the_feature_is_refused(build, feature, error):
         cluster.wait("the error of the agent", lambda: error in cluster.daemons["node-1"].output)
         for path, body in [("/log-script", b"{}"), ("/healthz?route=/log-script", None)]:
             status, _, text = fetch(cluster.url + path, body)
-            assert (status, error in text.decode()) == ((404, False) if build else (503, True)), text
+            assert (status, error in text.decode()) == ((404, False) if build == "2dce8139" else (503, True)), text

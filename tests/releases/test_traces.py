@@ -1,6 +1,7 @@
 """Stages on an agent of the release 2dce8139 appear in the traces of a new gateway."""
 
 import builder
+import pytest
 from kit import Cluster, fetch
 from kit.otlp import Receiver
 
@@ -17,6 +18,7 @@ class Last(Worker):
 """
 
 
+@pytest.mark.long
 def test_old_agent_and_workers_serve_traced_requests(tmp_path):
     (tmp_path / "workers.py").write_text(WORKERS)
     old, trace = builder.install("2dce8139"), "1" * 32

@@ -1,10 +1,12 @@
-"""A cluster of the newest release is upgraded as docs/guides/upgrade.md describes, and no request fails."""
+"""A cluster of a release is upgraded as docs/guides/upgrade.md describes, and no request, call or job fails."""
 
 import contextlib
 import hashlib
 import itertools
 import json
 import os
+import re
+import uuid
 from http.client import HTTPConnection
 from pathlib import Path
 
@@ -12,10 +14,14 @@ import builder
 import compare
 import pytest
 import scenario
-from kit import PROGRAMS, TIMEOUT, Load, fetch
-from release import releases
+from jobs.api.client import Client
+from kit import PROGRAMS, ROOT, TIMEOUT, Load, Response, fetch
+from release import Release, releases
 from release_cluster import ReleaseCluster
 
+# Releases before 0.2.0 lack the settings of this test.
+*EARLIER_RELEASES, NEWEST_RELEASE = releases()[2:]
+FORMATS = re.findall(r"const \w+: Format = Format\((\d+)", (ROOT / "control-plane/src/state/format.rs").read_text())
 AGENTS = ["node-1", "node-2"]
 GATEWAYS = ["gateway-1", "gateway-2"]
 # The clients of each gateway, and how often each of them must send all sizes after a step.
@@ -23,6 +29,7 @@ CLIENTS, ROUNDS = (2, 3) if "MOSEC_TEST_LONG" in os.environ else (1, 2)
 
 # Each stage appends a line with its environment, which identifies the build of its agent.
 SERVICE = """\
+import asyncio
 import hashlib
 import sys
 
@@ -45,8 +52,17 @@ class Second(Stage):
 
     def forward(self, data):
         return self.separator.join([data, sys.prefix.encode()])
+
+class Caller(Stage):
+    def __init__(self, callee):
+        self.callee = callee
+
+    async def forward(self, data, ctx):
+        # Jobs overlap, so that some are running whenever a process stops.
+        await asyncio.sleep(1 if ctx.job_id else 0)
+        return await self.callee(b"\\n".join([data, sys.prefix.encode()]))
 """
-PATH = "/load"
+PATH, CALLS_PATH = "/load", "/calls"
 # Links treat frames above 32 KiB differently from small ones.
 BODY_SIZES = [1, 300, 5_000, 40_000, 1, 300, 5_000, 600_000]
 
@@ -58,7 +74,12 @@ MANIFEST = {
         {"name": "first", "worker": "server:First", "replicas": 2, "spread": {"by": "node"}, "timeout": "30s"},
         {"name": "second", "worker": "server:Second", "args": {"separator": "\n"}, "timeout": "30s"},
     ],
-    "routes": [{"path": PATH}],
+    "routes": [{"path": PATH, "stages": ["first", "second"]}],
+}
+CALLER = MANIFEST["stages"][0] | {"name": "caller", "worker": "server:Caller", "calls": {"callee": "second"}}
+MANIFEST_WITH_CALLS = MANIFEST | {
+    "stages": [*MANIFEST["stages"], CALLER],
+    "routes": [*MANIFEST["routes"], {"path": CALLS_PATH, "stages": ["caller"], "jobs": True}],
 }
 
 READER = """
@@ -78,6 +99,10 @@ class Upgrade:
         self.versions = itertools.count(1)
         #: Environments of the first and the second stage of each response.
         self.paths: list[tuple[str, str]] = []
+        #: The same for callers and their callees.
+        self.calls: list[tuple[str, str]] = []
+        #: The path and the body of each accepted job.
+        self.jobs: list[tuple[str, bytes]] = []
         #: The clients of each gateway that is in the load balancer.
         self.loads: dict[str, Load] = {}
         cluster.launch(*cluster.member_names)
@@ -88,7 +113,8 @@ class Upgrade:
             cluster.wait_for_node(name)
         cluster.launch(*GATEWAYS)
         cluster.write("load/server.py", SERVICE)
-        cluster.mosectl("deploy", cluster.write("load/pipeline.yaml", json.dumps(MANIFEST)))
+        manifest = MANIFEST_WITH_CALLS if cluster.has_jobs_and_calls else MANIFEST
+        cluster.mosectl("deploy", cluster.write("load/pipeline.yaml", json.dumps(manifest)))
         self.history = cluster.json("history", "load")
 
     def send(self, gateway: str) -> None:
@@ -101,6 +127,21 @@ class Upgrade:
                 echo, digest, first, second = content.rsplit(b"\n", 3)
                 assert echo == body and digest.decode() == hashlib.sha256(body).hexdigest(), "the response is wrong"
                 self.paths.append((first.decode(), second.decode()))
+        if self.cluster.has_jobs_and_calls:
+            client, body = Client(self.cluster.addresses[gateway]), uuid.uuid4().hex.encode()
+            self.jobs.append((client.submit(body, CALLS_PATH), body))
+            self.check_call(client.fetch(CALLS_PATH, body), body)
+
+    def check_call(self, response: Response, body: bytes) -> None:
+        assert response.status == 200, response
+        echo, caller, callee = response.body.split(b"\n")
+        assert echo == body
+        self.calls.append((caller.decode(), callee.decode()))
+
+    def check_jobs(self, gateway: str) -> None:
+        """A gateway has the result of each job until now, whichever build has accepted or run it."""
+        for job, body in self.jobs.copy():
+            self.check_call(Client(self.cluster.addresses[gateway]).result(job), body)
 
     def start_load(self, name: str, stack: contextlib.ExitStack) -> None:
         """Adds a gateway to the load balancer, once it passes the health check."""
@@ -158,6 +199,7 @@ class Upgrade:
         self.finish_step(f"{name} runs this build")
 
     def replace_gateway(self, name: str, stack: contextlib.ExitStack) -> None:
+        self.check_jobs(name)
         self.loads.pop(name).__exit__()
         self.restart(name, PROGRAMS)
         self.start_load(name, stack)
@@ -186,14 +228,16 @@ class Upgrade:
 
 
 @pytest.fixture
-def cluster():
-    release = releases()[-1]
+def cluster(release: Release):
     with ReleaseCluster(release.read("names"), members=3, programs=builder.install(str(release))) as cluster:
         yield cluster
 
 
-def test_no_request_fails_during_a_rolling_upgrade(cluster: ReleaseCluster):
-    release, old = releases()[-1], cluster.programs
+@pytest.mark.parametrize(
+    "release", [NEWEST_RELEASE, *(pytest.param(each, marks=pytest.mark.long) for each in EARLIER_RELEASES)], ids=str
+)
+def test_no_request_fails_during_a_rolling_upgrade(release: Release, cluster: ReleaseCluster):
+    old = cluster.programs
     upgrade = Upgrade(cluster)
 
     def wait_for_version(version: str) -> None:
@@ -228,18 +272,21 @@ def test_no_request_fails_during_a_rolling_upgrade(cluster: ReleaseCluster):
         upgrade.replace_agent(first, drains=False)
         mixed = (str(PROGRAMS.parent), str(old.resolve().parent))
         cluster.wait("a request through agents of both builds", lambda: mixed in upgrade.paths)
+        if cluster.has_jobs_and_calls:
+            cluster.wait("a call between agents of both builds", lambda: mixed in upgrade.calls)
         upgrade.replace_agent(last, drains=True)
         for name in GATEWAYS:
             upgrade.replace_gateway(name, stack)
 
         cluster.programs = PROGRAMS
         wait_for_version(cluster.mosectl("--version").split()[1])
-        cluster.wait_for_format(4)
+        cluster.wait_for_format(int(FORMATS[-1]))
         upgrade.assert_pipeline_is_unchanged()
         upgrade.write()
         upgrade.finish_step("all processes run this build")
 
-    print(f"{len(upgrade.paths)} requests, and none failed")
+    upgrade.check_jobs(GATEWAYS[0])
+    print(f"{len(upgrade.paths)} requests and {len(upgrade.jobs)} jobs, and none failed")
 
     upgrade.add_secrets_key()
     upgrade.use_secret()

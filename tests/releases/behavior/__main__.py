@@ -4,6 +4,7 @@ import argparse
 import importlib.util
 import json
 import os
+import re
 import subprocess
 import sys
 import tempfile
@@ -29,9 +30,14 @@ def main() -> int:
     scope = parser.add_mutually_exclusive_group()
     scope.add_argument("--full", action="store_true", help="run all suites instead of the quick part")
     scope.add_argument("--only", nargs="+", metavar="TEST", help="run these directories, files or FILE::FUNCTION")
+    parser.add_argument("--shard", default="1/1", metavar="I/N", help="run every Nth suite or test, from the Ith on")
     options = parser.parse_args()
+    shard = re.fullmatch(r"([1-9]\d*)/(\d+)", options.shard)
+    if not shard or int(shard[1]) > int(shard[2]):
+        parser.error(f"--shard {options.shard} is not valid: write 2/4 for the second of four shards")
     commit = resolve(options.release)
     selected = [name.rstrip("/") for name in options.only or SELECTION["suites" if options.full else "quick"]]
+    selected = selected[int(shard[1]) - 1 :: int(shard[2])]
 
     with tempfile.TemporaryDirectory(prefix="behavior-") as directory:
         source = export(commit, Path(directory))
@@ -76,7 +82,7 @@ def export(commit: str, directory: Path) -> Path:
 
 
 def has_test(source: Path, name: str) -> bool:
-    path, _, function = name.partition("::")
+    path, _, function = name.partition("[")[0].partition("::")
     return (source / path).exists() and (not function or f"def {function}(" in (source / path).read_text())
 
 
