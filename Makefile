@@ -5,7 +5,7 @@ CARGO ?= cargo
 VENV := .venv
 BIN := $(VENV)/bin
 
-include requirements/environments.mk web/web.mk docs/tools/docs.mk tests/suites.mk tests/lints.mk bench/benchmarks.mk configs/release/release.mk
+include requirements/environments.mk web/web.mk docs/tools/docs.mk tests/suites.mk tests/full.mk tests/lints.mk bench/benchmarks.mk configs/release/release.mk
 
 .DEFAULT_GOAL := help
 # Each target with a description is a command, and not a file.

@@ -7,13 +7,15 @@ on:
     branches: [main]
     tags: ["v*"]
   pull_request:
+  schedule:
+    - cron: "23 2 * * 1,4"
   workflow_dispatch:
 
 permissions:
   contents: read
 
 concurrency:
-  group: ${{ github.workflow }}-${{ github.ref }}
+  group: ${{ github.workflow }}-${{ github.event_name }}-${{ github.ref }}
   cancel-in-progress: ${{ github.event_name == 'pull_request' }}
 
 env:
@@ -30,7 +32,8 @@ jobs:
       fail-fast: false
       matrix:
         target: [check, check-advisories, test, test-slow, test-compose]
-    steps:
+        part: [""]
+    steps: &test-steps
       - uses: actions/checkout@v6
         with:
           # The test of upgrades builds the last release from the history.
@@ -43,15 +46,43 @@ jobs:
           sudo apt-get install --yes --no-install-recommends nginx openssl strace groff-base docker-compose python3-setuptools
           # Some tests create cgroups and network namespaces, so they run as root, in a clone that root does not own.
           sudo git config --system --add safe.directory '*'
+      - name: Start Kubernetes
+        if: matrix.part == 'kubernetes'
+        run: |
+          make target/helm-env/.installed
+          echo "$PWD/target/helm-env/bin" >>"$GITHUB_PATH"
+          export KUBECONFIG=$RUNNER_TEMP/kubeconfig MOSEC_TEST_IMAGE=mosec.invalid/agent:test
+          env | grep -E '^(KUBECONFIG|MOSEC_TEST_IMAGE)=' >>"$GITHUB_ENV"
+          docker build --target agent --build-arg AGENT_PACKAGES='libgl1 libglib2.0-0' --tag "$MOSEC_TEST_IMAGE" .
+          kind create cluster --wait 5m
+          kind load docker-image "$MOSEC_TEST_IMAGE"
       - name: make ${{ matrix.target }}
         env:
           TARGET: ${{ matrix.target }}
+          PART: ${{ matrix.part }}
           MOSEC_TEST_COMPOSE: docker compose
           # Programs that are built on the runner need a newer glibc than the images have.
           MOSEC_ARTIFACTS: source
-        run: sudo --preserve-env env "PATH=$PATH" make "$TARGET"
+        run: sudo --preserve-env env "PATH=$PATH" make "$TARGET" PARTS="$PART"
+
+  full:
+    name: make test-full PARTS=${{ matrix.part }}
+    if: github.ref_type == 'tag' || github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
+    runs-on: ubuntu-24.04
+    # An hour for the part, and time to build.
+    timeout-minutes: 90
+    strategy:
+      fail-fast: false
+      matrix:
+        target: [test-full]
+        part: [requests, jobs, cluster, hosts, builds, examples, models,
+               behavior-1, behavior-2, behavior-3, behavior-4, compose, kubernetes]
+    steps: *test-steps
 
   release:
+    needs: full
+    # Without a status function, GitHub skips each job that depends on a skipped one, even through another job.
+    if: ${{ !cancelled() && (needs.full.result == 'success' || github.ref_type != 'tag') }}
     runs-on: ubuntu-24.04
     timeout-minutes: 90
     steps:
@@ -74,6 +105,7 @@ jobs:
 
   arm:
     needs: release
+    if: ${{ !cancelled() && needs.release.result == 'success' }}
     runs-on: ubuntu-24.04-arm
     timeout-minutes: 10
     steps:

@@ -44,7 +44,7 @@ def test_shellcheck_accepts_the_scripts_of_a_release():
 def test_the_workflow_calls_targets_of_the_makefile():
     jobs = yaml.safe_load(WORKFLOW.read_text())["jobs"]
     commands = "\n".join(step.get("run", "") for job in jobs.values() for step in job["steps"])
-    called = {*re.findall(r"\bmake ([a-z-]+)", commands), *jobs["tests"]["strategy"]["matrix"]["target"]}
+    called = {*re.findall(r"\bmake (?!target/)([a-z-]+)", commands), *jobs["tests"]["strategy"]["matrix"]["target"]}
     targets = subprocess.check_output(["make", "help"], cwd=ROOT, text=True)
     assert {"check", "test", "test-slow", "release", "images"} <= called
     assert called <= set(re.findall(r"^  ([a-z-]+) ", targets, re.MULTILINE))
