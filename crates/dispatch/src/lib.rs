@@ -20,16 +20,18 @@ mod target;
 mod traces;
 
 pub use dispatcher::Dispatcher;
+pub use dispatcher::backlog::UpstreamCredit;
 pub use dispatcher::config::StageConfig;
-pub use dispatcher::queue::UpstreamCredit;
 pub use link::links::{Connect, Links};
 pub use metrics::DispatchMetrics;
 pub use metrics::stage::BatchMetrics;
 pub use mosec_wire::{AffinityKey, Offer, Part, Payload, Window};
 pub use outage::Outages;
 pub use policy::targets::TargetId;
-pub use policy::{affinity, batch, credit, parts, retry, sharing};
+pub use policy::{affinity, batch, credit, parts, queue, retry, sharing};
 pub use registry::Registry;
+pub use request::origin::{CallOrigin, Origin};
+pub use request::tunnel_response::TunnelResponse;
 pub use request::{
     Outcome, Request, Responder, ResponseSink, Returned, Stream, Tunnel, TunnelStream, crash_check, job, pin,
     timing,

@@ -42,6 +42,7 @@ pub(super) fn enqueue(
         let mut request = Request {
             id: received.id,
             route: route.index,
+            origin: received.origin.for_queues(),
             deadline: received.deadline(route),
             arrived: received.arrived,
             headers,

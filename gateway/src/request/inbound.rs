@@ -41,6 +41,11 @@ impl Origin {
         }
     }
 
+    /// Returns the facts by which queues order the request. [`JobContext::attach`] replaces them.
+    pub(super) fn for_queues(&self) -> mosec_dispatch::Origin {
+        mosec_dispatch::Origin::client(self.key.as_deref().map(KnownKey::name))
+    }
+
     pub(crate) fn job(peer: IpAddr, job: Arc<JobContext>) -> Self {
         Self {
             job: Some(job),

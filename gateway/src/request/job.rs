@@ -53,6 +53,7 @@ impl JobContext {
             return Err(ErrorCode::BadRequest);
         }
         request.headers = [line.as_bytes(), &request.headers].concat().into();
+        request.origin = mosec_dispatch::Origin::JOB;
         request.responder.wrap(|sink| JobSink {
             sink,
             job: self.clone(),

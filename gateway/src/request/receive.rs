@@ -29,11 +29,15 @@ pub(super) async fn receive_body(
         return Err(code);
     }
     let (coding, mut memory) = (coding?, MemoryPermit::default());
+    let origin = request.origin.for_queues();
     let check_admission = || {
-        shared.router.check_admission(route).inspect_err(|&code| {
-            // The latency is zero, so that the time a slow client needs to send its body does not count.
-            route.record_result(code, Duration::ZERO);
-        })
+        shared
+            .router
+            .check_admission(route, &origin)
+            .inspect_err(|&code| {
+                // The latency is zero, so that the time a slow client needs to send its body does not count.
+                route.record_result(code, Duration::ZERO);
+            })
     };
     let limit = max_bytes(route, coding.is_some());
     let mut body = read(shared, request, limit, &mut memory, check_admission).await?;

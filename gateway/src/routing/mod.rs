@@ -120,9 +120,13 @@ impl Router {
     }
 
     /// Returns an error if the request would be rejected after its body has arrived.
-    pub(crate) fn check_admission(&self, route: &Route) -> Result<(), ErrorCode> {
+    pub(crate) fn check_admission(
+        &self,
+        route: &Route,
+        origin: &mosec_dispatch::Origin,
+    ) -> Result<(), ErrorCode> {
         let dispatcher = self.dispatchers.dispatcher(route.first_stage);
-        match dispatcher.and_then(|dispatcher| dispatcher.check_admission()) {
+        match dispatcher.and_then(|dispatcher| dispatcher.check_admission(origin)) {
             // Without a dispatcher, or if it is draining, the revision may have a successor when the body has arrived.
             None | Some(ErrorCode::Draining) => Ok(()),
             Some(code) => Err(code),

@@ -128,7 +128,7 @@ fn with_successor(successor: PipelineSpec) -> Arc<Topology> {
 async fn wait_until_replaced(gateway: &TestGateway) {
     let dispatcher = gateway.registry.dispatcher(key(1, 0)).unwrap();
     eventually("revision 1 is replaced", async || {
-        dispatcher.check_admission() == Some(ErrorCode::Draining)
+        dispatcher.check_admission(&Default::default()) == Some(ErrorCode::Draining)
     })
     .await;
 }

@@ -74,7 +74,8 @@ async fn requests_without_a_replica_count_as_errors_whether_their_body_has_arriv
     gateway.set_window(key(1, 0), Window::default());
     eventually("the stage has no replica", async || {
         let dispatcher = gateway.registry.dispatcher(key(1, 0));
-        dispatcher.is_some_and(|stage| stage.check_admission() == Some(ErrorCode::NoReplica))
+        dispatcher
+            .is_some_and(|stage| stage.check_admission(&Default::default()) == Some(ErrorCode::NoReplica))
     })
     .await;
     for (request_count, headers_and_body) in [

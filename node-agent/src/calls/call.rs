@@ -121,6 +121,12 @@ impl<'a> Call<'a> {
         let mut request = Request {
             id: new.request,
             route: callee.caller.spec.call_route(callee.index),
+            origin: callee.caller.callers.record_call(
+                new.request,
+                callee.caller.stage.stage,
+                callee.index,
+                started,
+            ),
             deadline: started + new.timeout,
             arrived: started,
             headers,

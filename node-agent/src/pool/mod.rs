@@ -4,6 +4,7 @@
 //! handle the failures of workers. Supervisors change the set of workers through [`replicas`].
 
 mod backpressure;
+mod callers;
 pub(crate) mod credit_windows;
 mod deliver;
 mod load;
@@ -20,6 +21,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use mosec_dispatch::batch::Limits;
+use mosec_dispatch::queue::Queue;
 use mosec_dispatch::retry::RetryPolicy;
 use mosec_dispatch::sharing::Sharing;
 use mosec_dispatch::{Registry, Window, credit};
@@ -51,6 +53,7 @@ pub(crate) struct Pool {
     limits: Limits,
     retry_policy: RetryPolicy,
     windows: Windows,
+    pub(crate) callers: callers::Callers,
     /// `None` if the workers get single requests.
     parts: Option<parts::Parts>,
     /// `None` without `parts` or jobs. No lock is taken while this one is held.
@@ -69,8 +72,8 @@ pub(crate) struct Pool {
 struct State {
     /// Workers that accept batches, in the order in which they got their last ones.
     ready: Vec<Arc<Worker>>,
-    /// Requests for which no worker had capacity, oldest first.
-    queue: VecDeque<QueuedRequest>,
+    /// Requests for which no worker had capacity.
+    queue: Queue<QueuedRequest>,
     /// Requests that may have caused a worker to fail, oldest first. Each runs in a batch of its own, before the requests in
     /// `queue`.
     suspects: VecDeque<QueuedRequest>,
@@ -115,6 +118,7 @@ impl Pool {
             metrics: metrics.pool(spec.name.as_str(), &stage.name, stage.max_batch_size > 1),
             limits: Limits::of(stage),
             windows: windows.clone(),
+            callers: Default::default(),
             parts,
             sharing: is_shared.then(Mutex::default),
             retry_policy,

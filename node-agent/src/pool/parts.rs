@@ -1,6 +1,5 @@
 //! Hot path. Fills batches with the parts of several upstreams, as [`mosec_dispatch::parts`] decides.
 
-use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -80,7 +79,7 @@ impl Pool {
     pub(super) fn holds_parts(self: &Arc<Self>, state: &mut State) -> bool {
         let (now, has_idle_worker) = (Instant::now(), state.has_idle_worker());
         let dues = state.queue.iter().map(|queued| queued.part.map(|part| part.due));
-        let decision = parts::decide_batch(dues, self.limits, has_idle_worker, now);
+        let decision = parts::decide_batch(state.queue.len(), dues, self.limits, has_idle_worker, now);
         let collecting = &mut state.collecting;
         collecting.since = has_idle_worker.then_some(collecting.since.unwrap_or(now));
         if let Decision::WaitUntil(due) = decision {
@@ -133,8 +132,7 @@ impl Pool {
         }
         if offer == Offer::Busy && std::mem::take(&mut state.collecting.may_have_returnable) {
             let is_returnable = |queued: &QueuedRequest| queued.part.is_some_and(|part| part.is_returnable);
-            let (returned, kept): (VecDeque<_>, _) = state.queue.drain(..).partition(is_returnable);
-            state.queue = kept;
+            let returned = state.queue.extract(is_returnable);
             drop(state);
             self.metrics.queue_requests.sub(returned.len() as i64);
             return_to_owners(returned, FailureCause::Rejected);

@@ -1,15 +1,15 @@
 //! Hot path. Queues the requests of a stage, and sends them to its workers in batches.
 //!
-//! All requests wait in one queue, whichever upstream sent them. When a worker has capacity, it gets the oldest requests as
+//! All requests wait in one queue, whichever upstream sent them. When a worker has capacity, it gets the next requests as
 //! one batch. Small batches of several upstreams therefore merge while all workers are busy. [Parts](super::parts) also
 //! merge while a worker is idle.
 
 use std::cell::LazyCell;
-use std::collections::VecDeque;
 use std::sync::Arc;
 
 use mosec_dispatch::affinity::{self, Candidate};
-use mosec_dispatch::batch::{self, Limits};
+use mosec_dispatch::batch::Limits;
+use mosec_dispatch::queue::{EXPIRY_CHECK_INTERVAL, Place};
 use mosec_dispatch::retry::FailureCause;
 use mosec_dispatch::{AffinityKey, DispatchedBatch, Target};
 use mosec_shm_ring::{SubmitError, now_micros};
@@ -72,7 +72,7 @@ impl Pool {
                 collected,
                 part,
             });
-            state.queue.extend(requests);
+            requests.for_each(|queued| state.queue.push(queued, queued_at));
             self.next_batch(&mut state)
         };
         self.send_batches(next);
@@ -84,7 +84,7 @@ impl Pool {
         self.send_batches(next);
     }
 
-    /// Calls [`Self::send_queue`] at this time, or earlier.
+    /// Removes expired requests and calls [`Self::send_queue`] at this time, or earlier.
     pub(super) fn send_queue_at(self: &Arc<Self>, due: Instant, state: &mut State) {
         if state.timer_due.is_some_and(|at| at <= due) {
             return;
@@ -96,6 +96,7 @@ impl Pool {
             tokio::time::sleep_until(due).await;
             if let Some(pool) = pool.upgrade() {
                 pool.state.lock().timer_due.take_if(|at| *at == due);
+                pool.remove_expired(Instant::now());
                 pool.send_queue();
             }
         });
@@ -114,34 +115,57 @@ impl Pool {
     /// Removes the next batch from the queue, and reserves a place for it. `None` if no worker has capacity or no request
     /// waits.
     fn next_batch(self: &Arc<Self>, state: &mut State) -> Option<(BatchPlace, Vec<QueuedRequest>)> {
-        let mut limits = self.limits;
-        let (worker, is_suspect) = match state.pick_worker_for_suspect(&self.retry_policy) {
-            Some(worker) => (worker, true),
-            None if state.queue.is_empty() => return None,
-            None => {
-                limits.max_requests = self.order_clients_and_jobs(state)?;
-                if state.queue.front()?.part.is_some() && self.holds_parts(state) {
-                    return None;
-                }
-                match state.queue.front()?.request.affinity {
-                    Some(_) => (state.pick_worker_for_related()?, false),
-                    None => (state.pick_worker()?, false),
-                }
-            }
-        };
-        let mut place = BatchPlace::reserve(worker, self.clone(), is_suspect);
-        let requests = if is_suspect {
+        let (place, requests) = if let Some(worker) = state.pick_worker_for_suspect(&self.retry_policy) {
+            let place = BatchPlace::reserve(worker, self.clone(), true);
             state.running_suspects += 1;
             self.publish_window_of(state);
-            state.suspects.drain(..1).collect()
+            (place, state.suspects.drain(..1).collect())
         } else {
-            let mut requests = state.take_batch(limits);
-            place.has_jobs = self.record_shared_start(&requests);
+            let (first, worker, mut limits) = self.plan_batch(state)?;
+            let mut place = BatchPlace::reserve(worker, self.clone(), false);
+            if state.has_lists {
+                // The worker for this batch already counts as used.
+                let share = state.queue.len().div_ceil(1 + state.unused_workers());
+                limits.max_requests = limits.max_requests.min(share);
+            }
+            let mut requests = state.queue.take_batch(first, limits, Instant::now());
+            place.has_jobs = state.queue.follows_jobs();
             self.record_parts(&mut requests, state);
-            requests
+            (place, requests)
         };
         self.metrics.queue_requests.sub(requests.len() as i64);
         Some((place, requests))
+    }
+
+    /// Returns the first request of the next batch, its worker and its limits.
+    fn plan_batch(self: &Arc<Self>, state: &mut State) -> Option<(Place, Arc<Worker>, Limits)> {
+        if state.queue.is_empty() {
+            return None;
+        }
+        if state.queue.was_overloaded() {
+            // Requests that are passed over keep the credits of their upstreams until they are removed.
+            self.send_queue_at(Instant::now() + EXPIRY_CHECK_INTERVAL, state);
+        }
+        let limits = Limits {
+            max_requests: self.size_beside_jobs(state)?,
+            ..self.limits
+        };
+        let can_run = |queued: &_| {
+            state
+                .pinned_worker(queued)
+                .is_none_or(|worker| worker.has_free_place())
+        };
+        let (first, queued) = state.queue.next(self.limits.max_requests, can_run)?;
+        let (pinned, affinity) = (state.pinned_worker(queued).cloned(), queued.request.affinity);
+        if queued.part.is_some() && self.holds_parts(state) {
+            return None;
+        }
+        let worker = match (pinned, affinity) {
+            (Some(worker), _) => worker,
+            (None, Some(key)) => state.pick_worker_by_affinity(key)?,
+            (None, None) => state.pick_worker()?,
+        };
+        Some((first, worker, limits))
     }
 
     /// Sends requests to a worker, except for expired ones. If this fails, they return to their owners. Returns false
@@ -182,8 +206,12 @@ impl Pool {
     pub(crate) fn remove_expired(&self, now: Instant) {
         let expired = {
             let mut state = self.state.lock();
-            let mut expired = take_expired(&mut state.queue, now);
-            expired.append(&mut take_expired(&mut state.suspects, now));
+            let (kept, mut expired): (Vec<_>, _) = state
+                .suspects
+                .drain(..)
+                .partition(|queued| queued.request.is_live(now));
+            state.suspects = kept.into();
+            expired.extend(state.queue.remove_expired(now));
             expired
         };
         self.metrics.queue_requests.sub(expired.len() as i64);
@@ -218,23 +246,10 @@ impl State {
         Some(worker)
     }
 
-    /// Picks the worker for the oldest request that does not wait for a certain replica, and moves the request to the front.
-    fn pick_worker_for_related(&mut self) -> Option<Arc<Worker>> {
-        let pinned_worker = |queued: &QueuedRequest| {
-            let replica = queued.request.pin()?.replica;
-            self.open_workers().find(|worker| worker.replica == replica)
-        };
-        let mut workers = self.queue.iter().map(pinned_worker).enumerate();
-        let (index, pinned) =
-            workers.find(|(_, worker)| worker.is_none_or(|worker| worker.has_free_place()))?;
-        let worker = match (pinned.cloned(), self.queue[index].request.affinity) {
-            (Some(worker), _) => worker,
-            (None, Some(key)) => self.pick_worker_by_affinity(key)?,
-            (None, None) => self.pick_worker()?,
-        };
-        let next = self.queue.remove(index)?;
-        self.queue.push_front(next);
-        Some(worker)
+    /// Returns the worker for which a request waits, if it is ready.
+    fn pinned_worker(&self, queued: &QueuedRequest) -> Option<&Arc<Worker>> {
+        let replica = queued.request.pin()?.replica;
+        self.open_workers().find(|worker| worker.replica == replica)
     }
 
     fn pick_worker_by_affinity(&self, key: AffinityKey) -> Option<Arc<Worker>> {
@@ -248,28 +263,4 @@ impl State {
         });
         affinity::pick(key, candidates).cloned()
     }
-
-    /// Removes the oldest requests that fit into one batch.
-    fn take_batch(&mut self, limits: Limits) -> Vec<QueuedRequest> {
-        let oldest_runs_alone = self.queue.front().is_some_and(|oldest| oldest.runs_alone);
-        let can_join = |queued: &&QueuedRequest| !oldest_runs_alone && !queued.runs_alone;
-        let others = self.queue.iter().skip(1).take_while(can_join);
-        let candidates = self.queue.front().into_iter().chain(others);
-        let mut count = batch::fitting(candidates.map(|queued| queued.request.size()), limits);
-        if self.has_lists {
-            // The worker for this batch already counts as used.
-            count = count.min(self.queue.len().div_ceil(1 + self.unused_workers()));
-        }
-        // `collect` would allocate room for at least four requests.
-        let mut batch = Vec::with_capacity(count);
-        batch.extend(self.queue.drain(..count));
-        batch
-    }
-}
-
-fn take_expired(queue: &mut VecDeque<QueuedRequest>, now: Instant) -> VecDeque<QueuedRequest> {
-    let all = std::mem::take(queue).into_iter();
-    let (waiting, expired) = all.partition(|queued| queued.request.is_live(now));
-    *queue = waiting;
-    expired
 }

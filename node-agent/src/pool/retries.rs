@@ -161,7 +161,7 @@ impl Pool {
             if !condition(&state) {
                 return;
             }
-            std::mem::take(&mut state.queue)
+            state.queue.extract(|_| true)
         };
         self.metrics.queue_requests.sub(returned.len() as i64);
         return_to_owners(returned, FailureCause::Rejected);
@@ -201,7 +201,7 @@ impl Pool {
         }
         self.metrics.queue_requests.add(requests.len() as i64);
         for queued in requests.into_iter().rev() {
-            state.queue.push_front(queued);
+            state.queue.push_retry(queued);
         }
     }
 }

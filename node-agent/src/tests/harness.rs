@@ -449,6 +449,7 @@ pub(super) fn request_with_sink(route: u16, body: Bytes, sink: impl ResponseSink
     Request {
         id: RequestId(1),
         route: RouteIndex(route),
+        origin: Default::default(),
         deadline: Instant::now() + TIMEOUT,
         arrived: Instant::now(),
         headers: Bytes::new(),

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mosec_dispatch::retry::FailureCause;
-use mosec_dispatch::{DispatchedBatch, Payload, Request, Responder, Stream, Target};
+use mosec_dispatch::{DispatchedBatch, Origin, Payload, Request, Responder, Stream, Target};
 use mosec_types::ErrorCode;
 use mosec_wire::link::frame::{Frame, FrameError};
 use mosec_wire::link::transport::{CloseCode, Connection, FrameSender};
@@ -191,6 +191,7 @@ fn handle_batch(
     let requests = (0..).zip(items).map(|(position, item)| Request {
         id: item.id,
         route: item.route,
+        origin: Origin::from_headers(&item.headers, now),
         deadline: now + item.remaining,
         arrived: now,
         headers: item.headers,

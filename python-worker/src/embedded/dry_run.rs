@@ -143,6 +143,7 @@ impl Service {
                 headers: Bytes::new(),
                 payload: Payload::Bytes(payload.into()),
                 losses: 0,
+                origin: Default::default(),
                 traced: false,
                 affinity: None,
                 spans: Vec::new(),

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use mosec_types::{PipelineName, PipelineSpec, StageKey};
+use mosec_types::{PipelineName, PipelineSpec, StageIndex, StageKey};
 
 use crate::policy::batch::Limits;
 use crate::policy::retry::RetryPolicy;
@@ -25,6 +25,8 @@ pub struct StageConfig {
     pub longest: Duration,
     /// Whether the control plane needs the load of the stage.
     pub is_autoscaled: bool,
+    /// Whether an overload of this stage slows down the earlier ones. It must not if they also work for other stages.
+    pub paces_earlier_stages: bool,
 }
 
 impl StageConfig {
@@ -41,6 +43,16 @@ impl StageConfig {
             grace,
             longest: spec.longest_request(),
             is_autoscaled: stage.max_replicas.is_some(),
+            paces_earlier_stages: gets_all_earlier_results(spec, key.stage),
         })
     }
+}
+
+fn gets_all_earlier_results(spec: &PipelineSpec, stage: StageIndex) -> bool {
+    let steps = spec.routes.iter().flat_map(|route| route.stages.windows(2));
+    steps.filter(|step| step[1] == stage).all(|step| {
+        let mut routes = spec.routes.iter().filter(|route| route.stages.contains(&step[0]));
+        let mut callees = spec.stages.iter().flat_map(|caller| caller.calls.values());
+        routes.all(|route| route.next(step[0]) == Some(stage)) && callees.all(|&callee| callee != step[0])
+    })
 }

@@ -4,9 +4,9 @@
 //! the batching policy, releases the lock, and sends the batches. One timer task per dispatcher handles what only depends on
 //! time: the waiting time of batches, deadlines, and pauses of targets.
 
+pub(crate) mod backlog;
 pub(crate) mod config;
 mod parts;
-pub(crate) mod queue;
 mod scaling;
 mod sent_batch;
 mod state;
@@ -21,19 +21,17 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
+use self::backlog::{Room, UpstreamCredit};
 use self::config::StageConfig;
-use self::queue::UpstreamCredit;
 use self::state::{DeferredActions, State};
 use crate::metrics::stage::{StageMetrics, StageSnapshot};
 use crate::metrics::{DispatchMetrics, Snapshot};
 use crate::policy::batch::{self, Availability, Decision};
+use crate::policy::queue::EXPIRY_CHECK_INTERVAL;
 use crate::policy::targets::TargetId;
 use crate::request::Request;
+use crate::request::origin::Origin;
 use crate::target::{DispatchedBatch, Target};
-
-/// Interval of the search for expired and cancelled requests, which use capacity until they are found. Rejections do not
-/// trigger a search, because full queues reject often and are slow to search.
-pub(crate) const EXPIRY_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Queues the requests of one stage, and sends them to targets in batches.
 pub struct Dispatcher {
@@ -76,9 +74,9 @@ impl Dispatcher {
 
     /// Queues a new request. If it is rejected, it is returned with the reason.
     pub fn try_submit(&self, request: Request) -> Option<(Request, ErrorCode)> {
-        self.push_unless(request, |state, now| {
+        self.push_unless(request, |state, origin, now| {
             state.load.count_arrivals(1);
-            state.rejection(self.config.grace, now)
+            state.rejection(origin, self.config.grace, now)
         })
     }
 
@@ -87,7 +85,7 @@ impl Dispatcher {
     ///
     /// The capacity does not matter, because the capacity of the other queue limits the number of these requests.
     pub fn resubmit(&self, request: Request) -> Option<(Request, ErrorCode)> {
-        self.push_unless(request, |state, _| {
+        self.push_unless(request, |state, _, _| {
             state.is_draining().then_some(ErrorCode::Draining)
         })
     }
@@ -96,15 +94,15 @@ impl Dispatcher {
     fn push_unless(
         &self,
         request: Request,
-        rejection: impl FnOnce(&mut State, Instant) -> Option<ErrorCode>,
+        rejection: impl FnOnce(&mut State, &Origin, Instant) -> Option<ErrorCode>,
     ) -> Option<(Request, ErrorCode)> {
         let mut rejected = None;
-        self.update(|state, _, now| match rejection(state, now) {
+        self.update(|state, _, now| match rejection(state, &request.origin, now) {
             Some(code) => {
                 self.metrics.count_rejection(code);
                 rejected = Some((request, code));
             }
-            None => state.queue.push(request, None),
+            None => state.queue.push(request, now),
         });
         rejected
     }
@@ -117,18 +115,19 @@ impl Dispatcher {
     /// Stages that may wait for each other pass `None`, because otherwise both could stop. Calls have no credit either. In
     /// this case, requests beyond twice the capacity are rejected.
     pub fn submit_processed(&self, requests: Vec<Request>, credit: Option<&UpstreamCredit>) {
-        self.update(|state, actions, _| {
+        self.update(|state, actions, now| {
             state.load.count_arrivals(requests.len());
-            let sent_ahead = state.targets.total().sent_ahead;
+            let room = self.room(state);
             for request in requests {
                 let code = if state.is_closed {
                     ErrorCode::Draining
-                } else if credit.is_none() && state.queue.is_overfull() {
+                } else if credit.is_none() && !state.queue.admits_processed(&request.origin) {
                     ErrorCode::QueueFull
                 } else {
-                    let is_beyond_capacity = state.queue.is_full(sent_ahead);
-                    let kept = credit.filter(|_| is_beyond_capacity).cloned();
-                    state.queue.push(request, kept);
+                    state.queue.push(request, now);
+                    if let Some(credit) = credit {
+                        state.queue.keep_credit(credit, room);
+                    }
                     continue;
                 };
                 self.metrics.count_rejection(code);
@@ -139,9 +138,9 @@ impl Dispatcher {
 
     /// Returns the error that [`try_submit`](Self::try_submit) would return, so that callers can reject a request before they
     /// read its body.
-    pub fn check_admission(&self) -> Option<ErrorCode> {
+    pub fn check_admission(&self, origin: &Origin) -> Option<ErrorCode> {
         let mut state = self.state.lock();
-        let code = state.rejection(self.config.grace, Instant::now())?;
+        let code = state.rejection(origin, self.config.grace, Instant::now())?;
         // Draining is not counted yet, because another revision may accept the request when its body has arrived.
         if code != ErrorCode::Draining {
             state.load.count_arrivals(1);
@@ -258,7 +257,7 @@ impl Dispatcher {
             if code == ErrorCode::Draining {
                 state.migrate_queued(now, actions);
             }
-            state.fail(|_| true, code, actions);
+            actions.fail(state.queue.extract(|_| true), code);
         });
     }
 
@@ -271,11 +270,22 @@ impl Dispatcher {
             state.targets.resume(now);
             change(&mut state, &mut actions, now);
             self.form_batches(&mut state, &mut actions, now);
-            let sent_ahead = state.targets.total().sent_ahead;
-            state.queue.release_credits(sent_ahead, &mut actions.credits);
+            let room = self.room(&state);
+            state.queue.release_credits(room, &mut actions.credits);
             self.metrics.migrated.inc_by(actions.migrated.len() as u64);
         }
         actions.run();
+    }
+
+    fn room(&self, state: &State) -> Room {
+        let targets = state.targets.total();
+        Room {
+            sent_ahead: targets.sent_ahead,
+            max_surplus: match self.config.paces_earlier_stages {
+                true => 2 * targets.replicas * self.config.limits.max_requests,
+                false => usize::MAX,
+            },
+        }
     }
 
     /// Forms all batches that can be sent now, and sets the timer for the other requests.
@@ -308,7 +318,7 @@ impl Dispatcher {
                 let limits = self.config.limits;
                 let view = state.queue.view(limits, state.batch_time.mean());
                 match batch::decide(view, limits, availability, now) {
-                    Decision::Send => state.queue.take_batch(limits, &mut actions.credits),
+                    Decision::Send => state.queue.take_batch(limits, now, &mut actions.credits),
                     Decision::WaitUntil(at) => {
                         if availability == Availability::Idle {
                             state.collecting_since.get_or_insert(now);
@@ -320,8 +330,7 @@ impl Dispatcher {
                 }
             };
             let expired = requests.extract_if(.., |request| !request.is_live(now));
-            let expired = expired.map(|request| (request, ErrorCode::DeadlineExceeded));
-            actions.failed.extend(expired);
+            actions.fail(expired, ErrorCode::DeadlineExceeded);
             let Some(oldest) = requests.first() else {
                 continue;
             };
@@ -421,10 +430,9 @@ impl Dispatcher {
         self.update(|state, actions, now| {
             state.timer_due = None;
             if state.expects_replica(self.config.grace, now) {
-                let is_over = |request: &Request| !request.is_live(now);
-                state.fail(is_over, ErrorCode::DeadlineExceeded, actions);
+                actions.fail(state.queue.remove_expired(now), ErrorCode::DeadlineExceeded);
             } else {
-                state.fail(|_| true, ErrorCode::NoReplica, actions);
+                actions.fail(state.queue.extract(|_| true), ErrorCode::NoReplica);
             }
         });
     }
@@ -469,5 +477,7 @@ async fn run_timer(dispatcher: Weak<Dispatcher>) {
     }
 }
 
+#[cfg(test)]
+mod simulation;
 #[cfg(test)]
 pub(crate) mod tests;

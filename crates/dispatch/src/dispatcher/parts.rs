@@ -10,7 +10,7 @@ use crate::policy::parts;
 use crate::target::DispatchedBatch;
 
 impl Dispatcher {
-    /// Forms a part of the oldest requests. Returns false if they stay in the queue.
+    /// Forms a part of the next requests. Returns false if they stay in the queue.
     pub(super) fn form_part(&self, state: &mut State, actions: &mut DeferredActions, now: Instant) -> bool {
         let limits = self.config.limits;
         let is_full = state.queue.used() >= limits.max_requests;
@@ -31,11 +31,9 @@ impl Dispatcher {
             max_requests: picked.room,
             ..limits
         };
-        let mut requests = state.queue.take_batch(fitting, &mut actions.credits);
+        let mut requests = state.queue.take_batch(fitting, now, &mut actions.credits);
         let expired = requests.extract_if(.., |request| !request.is_live(now));
-        actions
-            .failed
-            .extend(expired.map(|request| (request, ErrorCode::DeadlineExceeded)));
+        actions.fail(expired, ErrorCode::DeadlineExceeded);
         if requests.is_empty() {
             return true;
         }

@@ -35,9 +35,9 @@ impl Dispatcher {
         self.state.lock().pinned_waits.clone()
     }
 
-    /// Returns the number of waiting requests that are not jobs, up to `most`.
-    pub fn queued_clients(&self, most: usize) -> usize {
-        self.state.lock().queue.count_clients(most)
+    /// Returns the number of waiting requests that are not jobs.
+    pub fn queued_clients(&self) -> usize {
+        self.state.lock().queue.clients()
     }
 
     /// Returns this dispatcher's share of the ready replicas.

@@ -7,17 +7,18 @@ use mosec_types::ErrorCode;
 use mosec_types::recent::StageMeter;
 use tokio::time::Instant;
 
-use crate::dispatcher::queue::{Queue, UpstreamCredit};
+use crate::dispatcher::backlog::{Backlog, UpstreamCredit};
 use crate::policy::credit::BatchTime;
 use crate::policy::load::LoadMeter;
 use crate::policy::parts::Throttle;
 use crate::policy::targets::Targets;
+use crate::request::origin::Origin;
 use crate::request::{FailureCause, Request};
 use crate::target::{DispatchedBatch, Target};
 
 #[derive(Default)]
 pub(super) struct State {
-    pub(super) queue: Queue,
+    pub(super) queue: Backlog,
     pub(super) targets: Targets<Arc<dyn Target>>,
     /// When the next batch started to wait for further requests although a replica was idle.
     pub(super) collecting_since: Option<Instant>,
@@ -57,6 +58,11 @@ pub(super) struct DeferredActions {
 }
 
 impl DeferredActions {
+    pub(super) fn fail(&mut self, requests: impl IntoIterator<Item = Request>, code: ErrorCode) {
+        self.failed
+            .extend(requests.into_iter().map(|request| (request, code)));
+    }
+
     pub(super) fn run(self) {
         for (target, batch) in self.batches {
             target.send(batch);
@@ -74,7 +80,7 @@ impl DeferredActions {
 impl State {
     pub(super) fn new(capacity: usize) -> Self {
         Self {
-            queue: Queue::new(capacity),
+            queue: Backlog::new(capacity),
             // A new dispatcher accepts requests for the grace period, because its targets have yet to report windows.
             last_ready: Some(Instant::now()),
             ..Self::default()
@@ -92,12 +98,12 @@ impl State {
     }
 
     /// Returns the error for a new request, or `None` if it is accepted.
-    pub(super) fn rejection(&self, grace: Duration, now: Instant) -> Option<ErrorCode> {
+    pub(super) fn rejection(&mut self, origin: &Origin, grace: Duration, now: Instant) -> Option<ErrorCode> {
         if self.is_draining() {
             Some(ErrorCode::Draining)
         } else if self.is_stopped || !self.expects_replica(grace, now) {
             Some(ErrorCode::NoReplica)
-        } else if self.queue.is_full(self.targets.total().sent_ahead) {
+        } else if !self.queue.admits(origin, self.targets.total().sent_ahead) {
             Some(ErrorCode::QueueFull)
         } else {
             None
@@ -115,22 +121,10 @@ impl State {
             || self.last_ready.is_some_and(|at| now < at + grace)
     }
 
-    /// Fails the waiting requests for which `condition` is true.
-    pub(super) fn fail(
-        &mut self,
-        condition: impl Fn(&Request) -> bool,
-        code: ErrorCode,
-        actions: &mut DeferredActions,
-    ) {
-        let failed = self.queue.extract(condition, &mut actions.credits);
-        let failed = failed.into_iter().map(|request| (request, code));
-        actions.failed.extend(failed);
-    }
-
     /// Returns queued requests to their senders if these can send them to another revision.
     pub(super) fn migrate_queued(&mut self, now: Instant, actions: &mut DeferredActions) {
         let can_migrate = |request: &Request| can_migrate(request, now);
-        let migrated = self.queue.extract(can_migrate, &mut actions.credits);
+        let migrated = self.queue.extract(can_migrate);
         actions.migrated.extend(migrated);
     }
 }

@@ -14,9 +14,9 @@ use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-use crate::dispatcher::EXPIRY_CHECK_INTERVAL;
 use crate::metrics::Snapshot as _;
 use crate::policy::batch::{DEFAULT_MAX_BYTES, Limits};
+use crate::policy::queue::EXPIRY_CHECK_INTERVAL;
 use crate::policy::retry::FailureCause;
 use crate::*;
 
@@ -141,6 +141,7 @@ pub(crate) fn request(id: u64, responder: impl ResponseSink + 'static) -> Reques
     Request {
         id: RequestId(id),
         route: RouteIndex(0),
+        origin: Origin::default(),
         deadline: Instant::now() + DEADLINE,
         arrived: Instant::now(),
         headers: Bytes::new(),
@@ -338,9 +339,12 @@ async fn rejections_do_not_search_the_queue() {
 #[tokio::test(start_paused = true)]
 async fn a_rejected_request_is_returned_and_the_rejection_is_known_in_advance() {
     let mut bench = Bench::new(1, 1).with_window(1, 0);
-    assert_eq!(bench.dispatcher.check_admission(), None);
+    assert_eq!(bench.dispatcher.check_admission(&Default::default()), None);
     let first = bench.submit();
-    assert_eq!(bench.dispatcher.check_admission(), Some(ErrorCode::QueueFull));
+    assert_eq!(
+        bench.dispatcher.check_admission(&Default::default()),
+        Some(ErrorCode::QueueFull)
+    );
     let (request, mut outcome) = bench.request();
     let (request, code) = bench.dispatcher.try_submit(request).expect("the queue is full");
     assert_eq!(code, ErrorCode::QueueFull);
@@ -352,7 +356,10 @@ async fn a_rejected_request_is_returned_and_the_rejection_is_known_in_advance() 
         "the cancelled request was removed"
     );
     bench.dispatcher.close(ErrorCode::Draining);
-    assert_eq!(bench.dispatcher.check_admission(), Some(ErrorCode::Draining));
+    assert_eq!(
+        bench.dispatcher.check_admission(&Default::default()),
+        Some(ErrorCode::Draining)
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -471,7 +478,10 @@ async fn requests_that_were_sent_ahead_count_against_the_capacity() {
     let mut bench = Bench::new(1, 3).with_window(2, 3);
     let mut outcomes: Vec<_> = (0..5).map(|_| bench.submit()).collect();
     assert_eq!((bench.target.sizes().len(), bench.dispatcher.queued()), (3, 2));
-    assert_eq!(bench.dispatcher.check_admission(), Some(ErrorCode::QueueFull));
+    assert_eq!(
+        bench.dispatcher.check_admission(&Default::default()),
+        Some(ErrorCode::QueueFull)
+    );
     assert_eq!(bench.rejection().await, ErrorCode::QueueFull);
     // When one request has finished, the one that was sent ahead runs, and there is capacity for another one.
     let mut sent = bench.target.take();

@@ -48,6 +48,7 @@ struct OpenBatch {
     sent: Instant,
 }
 
+#[expect(clippy::large_enum_variant, reason = "each item begins as a request")]
 enum OpenItem {
     Waiting(Request),
     /// The response is no longer needed.
@@ -335,7 +336,7 @@ fn item(request: &Request, now: Instant) -> Item {
         losses: request.losses,
         traced: request.traced,
         affinity: request.affinity,
-        headers: request.headers.clone(),
+        headers: request.origin.add_to_headers(&request.headers),
         payload: request.payload.clone(),
     }
 }

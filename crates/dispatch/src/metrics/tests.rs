@@ -188,10 +188,16 @@ async fn a_queue_rejects_requests_when_its_limit_is_used() {
     for id in 0..10 {
         outcomes.push(submit(&dispatcher, id));
     }
-    assert_eq!((found(), dispatcher.check_admission()), ([3.0, 9.0, 10.0], None));
+    assert_eq!(
+        (found(), dispatcher.check_admission(&Default::default())),
+        ([3.0, 9.0, 10.0], None)
+    );
     outcomes.push(submit(&dispatcher, 10));
     let full = Some(ErrorCode::QueueFull);
-    assert_eq!((found(), dispatcher.check_admission()), ([4.0, 10.0, 10.0], full));
+    assert_eq!(
+        (found(), dispatcher.check_admission(&Default::default())),
+        ([4.0, 10.0, 10.0], full)
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -199,7 +205,10 @@ async fn a_rejection_by_a_replaced_revision_is_counted_once() {
     let bench = Bench::new();
     let dispatcher = bench.dispatcher(1, Duration::from_secs(1));
     dispatcher.migrate_queued();
-    assert_eq!(dispatcher.check_admission(), Some(ErrorCode::Draining));
+    assert_eq!(
+        dispatcher.check_admission(&Default::default()),
+        Some(ErrorCode::Draining)
+    );
     let _outcome = submit(&dispatcher, 1);
     assert_eq!(bench.rejected("draining"), Some(1.0));
 }
@@ -235,7 +244,10 @@ async fn metrics_are_removed_with_the_last_dispatcher_of_a_stage() {
         outcome.await.unwrap();
         let rejected = || ["queue_full", "no_replica", "draining"].map(|reason| bench.rejected(reason));
         assert_eq!(rejected(), [Some(0.0); 3], "before the first rejection");
-        assert_eq!(old.check_admission(), Some(ErrorCode::NoReplica));
+        assert_eq!(
+            old.check_admission(&Default::default()),
+            Some(ErrorCode::NoReplica)
+        );
         assert_eq!(rejected(), [Some(0.0), Some(1.0), Some(0.0)]);
         drop(old);
         // Its timer releases it within a second.

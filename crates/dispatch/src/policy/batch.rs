@@ -42,21 +42,6 @@ impl Limits {
 /// Default of [`Limits::max_bytes`]: the maximum size of a request on a link.
 pub const DEFAULT_MAX_BYTES: usize = MAX_LINK_REQUEST_BYTES as usize;
 
-/// Returns how many requests of these sizes, oldest first, form the next batch.
-pub fn fitting(sizes: impl IntoIterator<Item = usize>, limits: Limits) -> usize {
-    let mut bytes = 0usize;
-    let fits = |&(index, size): &(usize, usize)| {
-        bytes = bytes.saturating_add(size);
-        index == 0 || bytes <= limits.max_bytes
-    };
-    sizes
-        .into_iter()
-        .take(limits.max_requests)
-        .enumerate()
-        .take_while(fits)
-        .count()
-}
-
 /// Availability of the best replica.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Availability {
@@ -70,7 +55,7 @@ pub(crate) enum Availability {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Decision {
-    /// Send a batch of the oldest requests now.
+    /// Send a batch now.
     Send,
     /// Decide again at this time, or when a request arrives or a credit returns.
     WaitUntil(Instant),
@@ -215,22 +200,6 @@ mod tests {
                 expected,
                 "{queue:?} {availability:?} at {at}"
             );
-        }
-    }
-
-    #[test]
-    fn a_batch_is_bounded_by_requests_and_bytes() {
-        let limits = limits(3, Batching::Window);
-        for (sizes, expected) in [
-            (&[][..], 0),
-            (&[1, 1], 2),
-            (&[1, 1, 1, 1], 3),
-            (&[50, 50, 1], 2),
-            (&[60, 50, 1], 1),
-            (&[500, 1], 1),
-            (&[usize::MAX, usize::MAX], 1),
-        ] {
-            assert_eq!(fitting(sizes.iter().copied(), limits), expected, "{sizes:?}");
         }
     }
 

@@ -5,6 +5,7 @@ pub mod batch;
 pub mod credit;
 pub(crate) mod load;
 pub mod parts;
+pub mod queue;
 pub mod retry;
 pub mod sharing;
 pub(crate) mod targets;

@@ -71,12 +71,13 @@ pub fn due(part: Part, limits: Limits, now: Instant) -> Instant {
 
 /// Decides whether a node passes its queue to a worker. `dues`: [`due`] of each request, or `None` if it was not in a part.
 pub fn decide_batch(
-    dues: impl ExactSizeIterator<Item = Option<Instant>>,
+    requests: usize,
+    dues: impl Iterator<Item = Option<Instant>>,
     limits: Limits,
     has_idle_worker: bool,
     now: Instant,
 ) -> Decision {
-    if dues.len() >= limits.max_requests {
+    if requests >= limits.max_requests {
         return Decision::Send;
     }
     // `None` is the minimum: such a request has already waited at its upstream.
@@ -171,7 +172,7 @@ mod tests {
             let part = decide_part(queue, limits, false, now).unwrap();
             let dues = std::iter::repeat_n(Some(due(part, limits, now)), queue.requests);
             let [shared, alone] = [
-                decide_batch(dues, limits, true, now),
+                decide_batch(dues.len(), dues, limits, true, now),
                 batch::decide(queue, limits, batch::Availability::Idle, now),
             ]
             .map(|decision| match decision {

@@ -48,24 +48,14 @@ struct Last {
 /// The recent batches of a stage with jobs.
 #[derive(Debug, Default)]
 pub struct Sharing {
-    follows_jobs: bool,
     with_jobs: Option<Last>,
     without_jobs: Option<Last>,
 }
 
 impl Sharing {
-    /// Returns whether [`Self::decide`] applies. Otherwise the oldest requests run, so that clients cannot starve jobs.
-    pub fn follows_jobs(&self) -> bool {
-        self.follows_jobs
-    }
-
     /// Returns whether both clients and short jobs have used the stage recently.
     pub fn is_mixed(&self) -> bool {
         self.mixed().is_some()
-    }
-
-    pub fn record_start(&mut self, has_jobs: bool) {
-        self.follows_jobs = has_jobs;
     }
 
     pub fn record_end(&mut self, has_jobs: bool, time: Duration, now: Instant) {

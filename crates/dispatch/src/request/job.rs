@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use super::Request;
 
-/// Name of the first line in the headers of a job's request. No header of a client can have it.
+/// Name of the line with the ID in a request's headers. It comes first, because agents of release 0.3 look only there.
 pub const LINE_NAME: &str = "@job";
 /// Header with the ID, for replicas with connections. Gateways remove it from the requests of clients.
 pub const ID_HEADER: &str = "mosec-job-id";
@@ -41,13 +41,9 @@ impl Progress {
 }
 
 impl Request {
-    pub fn is_job(&self) -> bool {
-        self.headers.starts_with(LINE_NAME.as_bytes())
-    }
-
     /// Passes the progress of a job to its sender. Does nothing for other requests.
     pub fn report_progress(&self, progress: Progress) {
-        if let Some(sink) = self.responder.0.as_ref().filter(|_| self.is_job()) {
+        if let Some(sink) = self.responder.0.as_ref().filter(|_| self.origin.is_job) {
             sink.progress(progress);
         }
     }

@@ -2,8 +2,12 @@
 
 pub mod crash_check;
 pub mod job;
+pub(crate) mod late;
+mod lines;
+pub(crate) mod origin;
 pub mod pin;
 pub mod timing;
+pub(crate) mod tunnel_response;
 
 use std::time::Duration;
 
@@ -14,6 +18,9 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::Instant;
 use tokio_util::io::InspectReader;
 use tokio_util::sync::CancellationToken;
+
+use self::late::Watchers;
+use self::origin::Origin;
 
 /// Time limit of a request that has a tunnel. The gateway checks itself whether data arrives.
 const TUNNEL_TIMEOUT: Duration = Duration::from_secs(365 * 24 * 3600);
@@ -31,6 +38,7 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin> TunnelStream for T {}
 pub struct Request {
     pub id: RequestId,
     pub route: RouteIndex,
+    pub origin: Origin,
     pub deadline: Instant,
     /// When the request arrived in the queue of the stage. `max_wait` counts from here.
     pub arrived: Instant,
@@ -55,6 +63,8 @@ pub struct Stream {
     has_events: bool,
     /// Cancelled when a replica has sent data through a tunnel. `None` before the first tunnel.
     first_byte: Option<CancellationToken>,
+    /// `None` unless the request has waited in a queue.
+    watchers: Option<Box<Watchers>>,
 }
 
 impl Stream {
@@ -65,6 +75,7 @@ impl Stream {
             max_pause,
             has_events: false,
             first_byte: None,
+            watchers: None,
         }
     }
 
@@ -89,6 +100,9 @@ impl Stream {
 impl Request {
     /// Sends the response.
     pub fn respond(self, code: ErrorCode, payload: Payload) {
+        if let Some(watchers) = &self.stream.watchers {
+            self.report_if_late(watchers, code);
+        }
         self.responder.respond(Outcome {
             code,
             payload,
@@ -118,7 +132,7 @@ impl Request {
         if !self.is_live(now) {
             return false;
         }
-        if self.is_job() {
+        if self.origin.is_job {
             // The last event is not enough, because the start may follow the only report of a worker.
             events
                 .iter()
@@ -139,10 +153,15 @@ impl Request {
     /// Until then, the request can be retried with another tunnel. After that, it lasts until the tunnel is closed.
     pub fn connect(&mut self, tunnel: Tunnel, now: Instant) -> CancellationToken {
         self.deadline = now + TUNNEL_TIMEOUT;
+        let tunnel = match &mut self.stream.watchers {
+            Some(watchers) => watchers.follow(tunnel),
+            None => tunnel,
+        };
         let first_byte = self.stream.first_byte.get_or_insert_default().clone();
         let mut pending = Some(first_byte.clone());
         let tunnel = InspectReader::new(tunnel, move |data: &[u8]| {
-            if let Some(first_byte) = pending.take_if(|_| !data.is_empty()) {
+            // A callee reports its progress with empty lines before the response, which do not prevent a retry.
+            if let Some(first_byte) = pending.take_if(|_| data.iter().any(|&byte| byte != b'\n')) {
                 first_byte.cancel();
             }
         });

@@ -2,10 +2,9 @@
 
 use mosec_types::{NodeId, ReplicaId};
 
-use super::Request;
+use super::{Request, lines};
 
-/// Start of a line in a request's headers. No header of a client can have its name.
-const LINE_START: &str = "@replica:";
+const LINE_NAME: &str = "@replica";
 /// Header with the number of the replica, which the agent adds to the response. Clients do not get it.
 pub const RESPONSE_HEADER: &str = "mosec-replica";
 
@@ -19,8 +18,8 @@ pub struct Pin<'a> {
 /// Returns the line that asks for [`RESPONSE_HEADER`]. With a `place`, it also pins a request that has an affinity key.
 pub fn line(place: Option<(ReplicaId, &NodeId)>) -> String {
     match place {
-        Some((replica, node)) => format!("{LINE_START}{} {}\n", replica.0, node.as_str()),
-        None => format!("{LINE_START}\n"),
+        Some((replica, node)) => format!("{LINE_NAME}:{} {}\n", replica.0, node.as_str()),
+        None => format!("{LINE_NAME}:\n"),
     }
 }
 
@@ -43,7 +42,6 @@ impl Request {
     }
 
     fn replica_line(&self) -> Option<&[u8]> {
-        let mut lines = self.headers.split(|&byte| byte == b'\n');
-        lines.find_map(|line| line.strip_prefix(LINE_START.as_bytes()))
+        lines::find(&self.headers, LINE_NAME)
     }
 }

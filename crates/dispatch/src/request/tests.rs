@@ -124,7 +124,7 @@ async fn events_over_a_link_reach_the_client_and_extend_the_deadline() {
 async fn only_jobs_have_progress_and_it_does_not_prevent_their_retry() {
     let (mut request, client) = request();
     request.report_progress(job::Progress::from_thousandths(100));
-    request.headers = Bytes::from_static(b"@job:a\n");
+    request.origin = Origin::JOB;
     for event in [
         job::Progress::from_thousandths(400).to_event(),
         "invalid".into(),
@@ -140,7 +140,7 @@ async fn only_jobs_have_progress_and_it_does_not_prevent_their_retry() {
 #[tokio::test(start_paused = true)]
 async fn progress_is_kept_if_the_start_arrives_in_the_same_frame() {
     let (mut request, client) = request();
-    request.headers = Bytes::from_static(b"@job:a\n");
+    request.origin = Origin::JOB;
     let events = [job::Progress::from_thousandths(250), job::Progress::STARTED];
     request.events(
         Vec::from(events.map(|it| Payload::Bytes(it.to_event()))),
@@ -154,4 +154,60 @@ async fn progress_is_kept_if_the_start_arrives_in_the_same_frame() {
 fn the_start_of_a_job_crosses_a_link_without_becoming_progress() {
     let received = job::Progress::from_event(&job::Progress::STARTED.to_event());
     assert_eq!(received.map(job::Progress::fraction), Some(None));
+}
+
+#[test]
+fn an_origin_crosses_a_link_wherever_its_lines_stand() {
+    let now = Instant::now();
+    for origin in [Origin::default(), Origin::JOB, Origin::client(Some("a"))] {
+        let call = |is_follow_up| origin.of_call(mosec_types::StageIndex(3), now, is_follow_up);
+        for origin in [origin, call(false), call(true)] {
+            for headers in ["", "traceparent:x\n", "from:@job:a\n@query:@key:1\n"] {
+                let sent = origin.add_to_headers(&headers.into());
+                assert_eq!(Origin::from_headers(&sent, now), origin, "{sent:?}");
+            }
+        }
+    }
+}
+
+#[test]
+fn a_job_can_ask_for_a_crash_check() {
+    let (mut request, _client) = request();
+    assert!(!request.asks_for_crash_check());
+    request.headers = [b"@job:a\n", crash_check::REQUEST_LINE].concat().into();
+    assert!(request.asks_for_crash_check());
+}
+
+#[tokio::test]
+async fn a_response_in_a_tunnel_is_late_only_if_it_is_cut_off() {
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+
+    const HEAD: &str = "Transfer-Encoding: chunked\r\n\r\n";
+    for (pieces, is_late) in [
+        (&[][..], true),
+        (&["\n", "\n"], true),
+        (&["HTTP/1.1 200 OK\r\n", HEAD, "1\r\n0\r\n"], true),
+        (&["HTTP/1.1 200 OK\r\n", HEAD, "1\r\na\r\n0", "\r\n\r\n"], false),
+        (&["HTTP/1.1 200 OK\r\ncontent-length: 1\r\n\r\na"], false),
+    ] {
+        let ((mut request, _client), now) = (request(), Instant::now());
+        let (queue, reports) = std::sync::mpsc::channel();
+        request.watch(
+            queue,
+            super::late::Wait {
+                request: request.id,
+                began: now,
+                queued: now,
+                left: now,
+            },
+        );
+        let (tunnel, mut replica) = tokio::io::duplex(100);
+        let mut tunnel = request.stream.watchers.as_mut().unwrap().follow(Box::new(tunnel));
+        for piece in pieces {
+            replica.write_all(piece.as_bytes()).await.unwrap();
+            tunnel.read_exact(&mut vec![0; piece.len()]).await.unwrap();
+        }
+        request.respond(ErrorCode::Ok, Payload::Bytes(Bytes::new()));
+        assert_eq!(reports.try_recv().is_ok(), is_late, "{pieces:?}");
+    }
 }

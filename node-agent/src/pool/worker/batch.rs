@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use mosec_dispatch::queue::Queued;
 use mosec_dispatch::retry::FailureCause;
 use mosec_dispatch::{BatchOwner, Request};
 use mosec_telemetry::GaugeGuard;
@@ -40,6 +41,20 @@ pub(crate) struct QueuedRequest {
     pub(crate) collected: Option<Duration>,
     /// Set if the request waits here for those of other upstreams.
     pub(crate) part: Option<HeldPart>,
+}
+
+impl Queued for QueuedRequest {
+    fn request(&self) -> &Request {
+        &self.request
+    }
+
+    fn request_mut(&mut self) -> &mut Request {
+        &mut self.request
+    }
+
+    fn runs_alone(&self) -> bool {
+        self.runs_alone
+    }
 }
 
 impl QueuedRequest {

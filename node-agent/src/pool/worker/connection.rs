@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use mosec_dispatch::retry::FailureCause;
-use mosec_dispatch::{Payload, Request, crash_check, pin};
+use mosec_dispatch::{Payload, Request, pin};
 use mosec_types::ErrorCode;
 use tokio::time::{Instant, timeout};
 
@@ -86,19 +86,25 @@ impl Worker {
             payload: request.payload.clone(),
         });
         let (tunnel, mut closed) = engine.connect(input.filter(|_| !pool.has_engines())).await?;
+        let has_calls = pool
+            .spec
+            .stage(pool.stage.stage)
+            .is_some_and(|stage| !stage.calls.is_empty());
         let connected = self.with_request(number, item, |request, _| {
-            let checks_crash = request.headers.starts_with(crash_check::REQUEST_LINE);
+            let caller = has_calls.then(|| pool.callers.begin(request, Instant::now()));
             let mut tunnel = match pool.health_path() {
-                Some(path) if checks_crash => engine.clone().report_crash(tunnel, path.into()),
+                Some(path) if request.asks_for_crash_check() => {
+                    engine.clone().report_crash(tunnel, path.into())
+                }
                 _ => tunnel,
             };
             if request.asks_for_replica() {
                 let replica = Some(self.replica.0.to_string());
                 tunnel = add_header(tunnel, pin::RESPONSE_HEADER, |_| std::future::ready(replica));
             }
-            request.connect(tunnel, Instant::now())
+            (request.connect(tunnel, Instant::now()), caller)
         });
-        let Some(first_byte) = connected else {
+        let Some((first_byte, _caller)) = connected else {
             return Ok(None);
         };
         tokio::select! {

@@ -7,9 +7,9 @@ use mosec_types::{ErrorCode, RequestId};
 use tokio::sync::oneshot;
 
 use crate::dispatcher::Dispatcher;
-use crate::dispatcher::EXPIRY_CHECK_INTERVAL;
-use crate::dispatcher::queue::UpstreamCredit;
+use crate::dispatcher::backlog::UpstreamCredit;
 use crate::dispatcher::tests::{Bench, code, echo};
+use crate::policy::queue::EXPIRY_CHECK_INTERVAL;
 use crate::request::Outcome;
 
 /// Credits of an earlier stage.
@@ -85,12 +85,8 @@ async fn the_requests_of_one_batch_share_its_credit() {
         3,
         "two requests are beyond the capacity"
     );
-    bench.window(1, 2);
-    assert_eq!(
-        Arc::strong_count(&credit),
-        2,
-        "one of them was sent ahead and still uses capacity"
-    );
+    bench.window(1, 1);
+    assert_eq!(Arc::strong_count(&credit), 2, "one request has started");
     bench.target.take().into_iter().for_each(echo);
     assert_eq!(Arc::strong_count(&credit), 1);
 }
@@ -117,7 +113,7 @@ async fn cancelled_requests_return_their_credits() {
     assert_eq!(credits.kept(), [true, true, true]);
     drop(outcomes.remove(1));
     tokio::time::sleep(EXPIRY_CHECK_INTERVAL * 3 / 2).await;
-    assert_eq!(credits.kept(), [true, false, true]);
+    assert_eq!(credits.kept(), [false, true, true], "the oldest credit returns");
     drop(first);
     tokio::time::sleep(EXPIRY_CHECK_INTERVAL * 3 / 2).await;
     assert_eq!(credits.kept(), [false, false, true], "the others have moved up");

@@ -1,0 +1,186 @@
+//! Overloads pipelines of each shape in virtual time, with random arrivals that do not wait for answers (P16).
+
+mod service;
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use rand::rngs::SmallRng;
+use rand::{Rng as _, SeedableRng as _};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep, sleep_until};
+
+use self::service::Work::{Batches, Calls, Concurrent, Varying};
+use self::service::{Stage, Work, exponential, start};
+use super::tests::DEADLINE;
+use crate::Origin;
+
+const PATIENT: Duration = Duration::from_secs(60);
+const IMPATIENT: Duration = Duration::from_secs(2);
+
+/// The stages, and the requests per second that they can answer.
+const SHAPES: [(&[Work], f64); 13] = [
+    (&[Batches(1, 100)], 10.0),
+    (&[Batches(1, 250)], 4.0),
+    (&[Varying(50)], 20.0),
+    (&[Batches(8, 200)], 40.0),
+    (&[Batches(1, 5), Batches(1, 20), Batches(1, 100)], 10.0),
+    (&[Batches(1, 100), Batches(1, 100), Batches(1, 100)], 10.0),
+    (&[Batches(16, 20), Batches(4, 200), Batches(1, 5)], 20.0),
+    (&[Concurrent(8, 500)], 16.0),
+    (&[Calls(3, 1), Batches(1, 50)], 20.0 / 3.0),
+    (&[Calls(3, 1), Batches(4, 100)], 40.0 / 3.0),
+    (&[Calls(1, 8), Batches(1, 25)], 5.0),
+    (&[Calls(1, 8), Batches(4, 100)], 5.0),
+    (&[Calls(2, 1), Calls(1, 2), Batches(1, 50)], 5.0),
+];
+
+/// Sends requests for some time. Returns the latency of each one that succeeds.
+async fn send(
+    stage: &Arc<Stage>,
+    key: &str,
+    rate: f64,
+    seconds: u64,
+    patience: Duration,
+) -> Vec<Option<Duration>> {
+    let mut random = SmallRng::seed_from_u64(rate.to_bits());
+    let (mut next, mut clients) = (Instant::now(), Vec::new());
+    let end = next + Duration::from_secs(seconds);
+    while next < end {
+        sleep_until(next).await;
+        let origin = Origin::client(Some(key));
+        clients.push(tokio::spawn(stage.clone().ask(random.random(), origin, patience)));
+        next += exponential(&mut random, rate);
+    }
+    let mut latencies = Vec::new();
+    for client in clients {
+        latencies.push(client.await.unwrap());
+    }
+    latencies
+}
+
+fn answers(latencies: &[Option<Duration>]) -> f64 {
+    latencies.iter().flatten().count() as f64
+}
+
+/// Returns the share of the capacity that is answered, from the first second of an overload.
+async fn answered_share(stage: &Arc<Stage>, capacity: f64, load: f64, patience: Duration) -> f64 {
+    let latencies = send(stage, "a", capacity * load, 60, patience).await;
+    // The last requests also use the time after the overload.
+    answers(&latencies[..latencies.len() * 9 / 10]) / 54.0 / capacity
+}
+
+#[tokio::test(start_paused = true)]
+async fn each_shape_answers_nine_tenths_of_its_capacity_at_any_load() {
+    for (works, capacity) in SHAPES {
+        for patience in [PATIENT, IMPATIENT] {
+            for load in [1.25, 2.0, 10.0] {
+                let share = answered_share(&start(works), capacity, load, patience).await;
+                assert!(share >= 0.9, "{share}: {works:?} at {load} with {patience:?}");
+            }
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_flood_of_one_key_leaves_another_its_answers() {
+    // The last shape fills the queue before any request expires.
+    let full: (&[Work], _) = (&[Batches(32, 80)], 400.0);
+    for (works, capacity) in SHAPES.into_iter().chain([full]) {
+        let (stage, seconds) = (start(works), (1200.0 / capacity) as u64);
+        let (_, other) = tokio::join!(
+            send(&stage, "flood", capacity * 10.0, seconds, PATIENT),
+            send(&stage, "other", capacity / 5.0, seconds, PATIENT)
+        );
+        let share = answers(&other) / other.len() as f64;
+        assert!(share >= 0.99, "{share}: {works:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn latency_is_normal_one_timeout_after_an_overload() {
+    for (works, capacity) in SHAPES {
+        let timeout = if matches!(works[0], Calls(..)) {
+            DEADLINE * 3
+        } else {
+            DEADLINE
+        };
+        let mut means = Vec::new();
+        for load in [0.1, 10.0] {
+            let stage = start(works);
+            let after = async {
+                sleep(Duration::from_secs(15) + timeout).await;
+                send(&stage, "a", capacity / 2.0, 5, PATIENT).await
+            };
+            let (_, after) = tokio::join!(send(&stage, "a", capacity * load, 15, PATIENT), after);
+            means.push(after.iter().map(|latency| latency.unwrap()).sum::<Duration>() / after.len() as u32);
+        }
+        assert!(means[1] <= means[0] * 5 / 4, "{means:?}: {works:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_first_stage_slows_down_for_an_overloaded_later_one() {
+    let stage = start(&[Batches(1, 5), Batches(1, 100)]);
+    let answers = answers(&send(&stage, "a", 100.0, 120, PATIENT).await);
+    let begun = stage.begun.load(Ordering::Relaxed) as f64;
+    assert!(begun < 1.6 * answers, "{begun} for {answers}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn clients_that_wait_for_their_answers_stop_losing_them_after_an_overload() {
+    let stage = start(&[Batches(1, 100)]);
+    let (calm, mut clients) = (Instant::now() + Duration::from_secs(25), JoinSet::new());
+    for client in 0..20 {
+        let stage = stage.clone();
+        clients.spawn(async move {
+            while Instant::now() < calm + Duration::from_secs(60) {
+                let latency = stage.clone().ask(client, Origin::default(), PATIENT).await;
+                assert!(latency.is_some() || Instant::now() < calm);
+            }
+        });
+    }
+    assert!(send(&stage, "a", 100.0, 10, PATIENT).await.contains(&None));
+    clients.join_all().await;
+}
+
+/// The bursts are as long as the timeout permits if the oldest request always goes first.
+#[tokio::test(start_paused = true)]
+async fn a_burst_that_fits_is_served_completely_and_in_order_even_if_a_client_leaves() {
+    for seed in 0..200 {
+        let mut random = SmallRng::seed_from_u64(seed);
+        let (size, millis) = (random.random_range(1..5), random.random_range(20..400));
+        let (stage, mut clients) = (start(&[Batches(size, millis)]), Vec::new());
+        let (time, load) = (
+            Duration::from_millis(millis + 1),
+            random.random_range(1.0..6.0f64).powi(2),
+        );
+        let leaves_at = Instant::now() + Duration::from_millis(random.random_range(0..4000));
+        let mut busy_until = Instant::now();
+        for id in 0..150 {
+            sleep(exponential(
+                &mut random,
+                load * f64::from(size) / time.as_secs_f64(),
+            ))
+            .await;
+            let now = Instant::now();
+            busy_until = busy_until.max(now) + time / size;
+            // The first and the last batch may be incomplete.
+            if busy_until + time * 2 >= now + DEADLINE {
+                break;
+            }
+            let origin = Origin::client([None, Some("a"), Some("b")][random.random_range(0..3)]);
+            // The client that leaves has a third of the requests.
+            let leaves = now < leaves_at && random.random_ratio(1, 3);
+            let patience = if leaves { leaves_at - now } else { PATIENT };
+            let client = tokio::spawn(stage.clone().ask(id, origin, patience));
+            clients.extend((!leaves).then_some((now, client)));
+        }
+        let mut ends = Vec::new();
+        for (sent, client) in clients {
+            ends.push(sent + client.await.unwrap().unwrap_or_else(|| panic!("seed {seed}")));
+        }
+        assert!(ends.is_sorted(), "seed {seed}");
+    }
+}

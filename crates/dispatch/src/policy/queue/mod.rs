@@ -1,0 +1,388 @@
+//! Hot path. Decides which waiting request goes next, in dispatchers and in the pools of agents (ADR 75). Pure.
+//!
+//! Each choice has four steps:
+//! 1. Requests that a worker has lost go first.
+//! 2. Clients go before jobs, which still get some batches.
+//! 3. Each API key and each caller has a [`lane`]. Lanes take turns if they compete, and otherwise the oldest request goes.
+//! 4. A lane gives its oldest request, or its newest one during an [`overload`].
+
+mod lane;
+mod overload;
+
+use std::collections::VecDeque;
+use std::sync::mpsc::{self, Receiver, Sender};
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use self::lane::{Entry, Lane, Source, Ticket};
+use self::overload::{Order, Overload};
+use crate::policy::batch::Limits;
+use crate::request::Request;
+use crate::request::late::Late;
+use crate::request::origin::Origin;
+
+/// A request that has waited for less time was not lost through the order of the queue.
+const MIN_WAIT: Duration = Duration::from_millis(20);
+/// Interval of the search for expired and cancelled requests, which use capacity until they are found. Rejections do not
+/// trigger a search, because full queues reject often and are slow to search.
+pub const EXPIRY_CHECK_INTERVAL: Duration = Duration::from_millis(100);
+/// Further API keys share one lane, because each choice looks at all lanes.
+const MAX_LANES: usize = 64;
+/// Jobs get a batch after this many batches of clients, even if more clients wait. This costs the clients 5 %.
+const MAX_BATCHES_WITHOUT_JOBS: u32 = 19;
+
+/// An item of a [`Queue`].
+pub trait Queued {
+    fn request(&self) -> &Request;
+
+    fn request_mut(&mut self) -> &mut Request;
+
+    /// Returns whether the request needs a batch of its own.
+    fn runs_alone(&self) -> bool {
+        false
+    }
+}
+
+impl Queued for Request {
+    fn request(&self) -> &Request {
+        self
+    }
+
+    fn request_mut(&mut self) -> &mut Request {
+        self
+    }
+}
+
+/// The requests that wait for one stage in one process.
+pub struct Queue<T> {
+    retries: VecDeque<T>,
+    /// Includes empty lanes, which keep their memory and their place in the turns.
+    lanes: Vec<Lane<T>>,
+    len: usize,
+    /// Number of jobs in the lanes.
+    jobs: usize,
+    pushed: u64,
+    taken: u64,
+    batches_without_jobs: u32,
+    /// Whether lanes take turns. This lasts until the queue is empty.
+    has_turns: bool,
+    /// The time and the value of `taken` when the queue was last empty.
+    busy_since: Option<(Instant, u64)>,
+    overload: Overload,
+    /// Has at most one message for each request that was in flight when the last one arrived.
+    late: (Sender<Late>, Receiver<Late>),
+}
+
+/// The position of a waiting request. It is valid until the queue changes.
+#[derive(Debug, Clone, Copy)]
+pub struct Place {
+    /// `None` for a retry.
+    lane: Option<usize>,
+    index: usize,
+}
+
+impl<T> Default for Queue<T> {
+    fn default() -> Self {
+        Self {
+            retries: VecDeque::new(),
+            lanes: Vec::new(),
+            len: 0,
+            jobs: 0,
+            pushed: 0,
+            taken: 0,
+            batches_without_jobs: 1,
+            has_turns: false,
+            busy_since: None,
+            overload: Overload::default(),
+            late: mpsc::channel(),
+        }
+    }
+}
+
+impl<T: Queued> Queue<T> {
+    pub fn len(&self) -> usize {
+        self.len
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.len == 0
+    }
+
+    /// Returns the number of requests that go before jobs.
+    pub fn clients(&self) -> usize {
+        self.len - self.jobs
+    }
+
+    /// Returns whether the last batch had jobs.
+    pub fn follows_jobs(&self) -> bool {
+        self.batches_without_jobs == 0
+    }
+
+    /// Returns whether the newest requests go first.
+    fn is_overloaded(&self) -> bool {
+        self.overload.order() == Order::NewestFirst
+    }
+
+    /// Returns whether the queue is overloaded, or has been recently.
+    pub fn was_overloaded(&self) -> bool {
+        self.overload.order() != Order::OldestFirst
+    }
+
+    /// Returns all requests, in no particular order.
+    pub fn iter(&self) -> impl Iterator<Item = &T> {
+        let entries = self.lanes.iter().flat_map(|lane| &lane.entries);
+        self.retries.iter().chain(entries.flat_map(Entry::items))
+    }
+
+    /// Returns the request that has waited longest, apart from retries.
+    pub fn oldest(&self) -> Option<&T> {
+        oldest(&self.lanes).map(|entry| &entry.first)
+    }
+
+    /// Returns whether a new request fits if `limit` requests may wait.
+    ///
+    /// A flood takes each place that becomes free. A client whose lane is much shorter may therefore exceed the limit, and
+    /// the flood is rejected for longer.
+    #[inline]
+    pub fn admits(&mut self, origin: &Origin, limit: usize) -> bool {
+        if self.len < limit {
+            return true;
+        }
+        self.has_turns = true;
+        let own = self
+            .find_lane(Source::of(origin))
+            .map_or(0, |lane| self.lanes[lane].len);
+        !origin.is_job && self.len / 2 < limit && self.lanes.iter().any(|lane| lane.len / 2 > own)
+    }
+
+    /// Adds a request that arrives now.
+    #[inline]
+    pub fn push(&mut self, item: T, now: Instant) {
+        if self.is_empty() {
+            (self.has_turns, self.busy_since) = (false, Some((now, self.taken)));
+        }
+        for (wait, lost) in self.late.1.try_iter() {
+            self.overload.record_late(wait, lost);
+        }
+        let oldest = || oldest(&self.lanes).map(|entry| entry.ticket.0);
+        self.overload.record_arrival(oldest, now);
+        let request = item.request();
+        self.has_turns = self.has_turns
+            || self.is_overloaded()
+            || request.origin.call.is_some() && !request.origin.is_job
+            || self.lanes.len() > 1 && self.is_far_too_long(request.deadline, now);
+        self.put_back(item, now);
+    }
+
+    /// Adds a request at the place that it has if it was queued at this time.
+    #[inline]
+    pub fn put_back(&mut self, item: T, queued: Instant) {
+        let source = Source::of(&item.request().origin);
+        let lane = self.find_lane(source).unwrap_or_else(|| self.open_lane(source));
+        self.lanes[lane].insert(item, Ticket(queued, self.pushed));
+        self.pushed += 1;
+        self.len += 1;
+        self.jobs += usize::from(source.is_job);
+    }
+
+    /// Adds a request that goes before all others.
+    pub fn push_retry(&mut self, item: T) {
+        self.retries.push_front(item);
+        self.len += 1;
+    }
+
+    /// Returns the request that begins the next batch. `can_run`: returns false if a request waits for a certain replica.
+    #[inline]
+    pub fn next(&self, batch_size: usize, can_run: impl Fn(&T) -> bool) -> Option<(Place, &T)> {
+        let place = self.select(self.is_turn_of_jobs(batch_size), &can_run)?;
+        Some((place, self.get(place)))
+    }
+
+    /// Removes a batch that begins with a result of [`Self::next`].
+    ///
+    /// It may include requests that are no longer live, which the caller has to fail. Those that have waited take no room.
+    pub fn take_batch(&mut self, first: Place, limits: Limits, now: Instant) -> Vec<T> {
+        let prefers_jobs = first.lane.is_some_and(|lane| self.lanes[lane].source.is_job);
+        let is_single = limits.max_requests == 1 || self.get(first).runs_alone();
+        let mut batch = Vec::with_capacity(limits.max_requests.min(self.len));
+        let (mut next, mut count, mut bytes, mut has_jobs) = (Some(first), 0, 0, false);
+        while let Some(place) = next {
+            if self.record_departure(place, now) {
+                let request = self.get(place).request();
+                (count, bytes) = (count + 1, bytes + request.size());
+                has_jobs |= request.origin.is_job;
+            }
+            batch.extend(self.remove(place));
+            if is_single || count >= limits.max_requests {
+                break;
+            }
+            let fits = |item: &T| !item.runs_alone() && bytes + item.request().size() <= limits.max_bytes;
+            next = self
+                .select(prefers_jobs, &|_| true)
+                .filter(|&place| fits(self.get(place)));
+        }
+        self.batches_without_jobs = match (has_jobs, self.jobs) {
+            (true, _) => 0,
+            // Only batches that overtake a job count.
+            (false, 0) => 1,
+            (false, _) => self.batches_without_jobs.saturating_add(1),
+        };
+        batch
+    }
+
+    /// Removes the requests whose deadline has passed, or whose client has left.
+    pub fn remove_expired(&mut self, now: Instant) -> Vec<T> {
+        let is_expired = |item: &T| !item.request().is_live(now);
+        let order = self.overload.order();
+        for lane in self.lanes.iter().filter(|lane| !lane.source.is_job) {
+            let mut is_front = true;
+            for entry in &lane.entries {
+                if !entry.items().all(is_expired) {
+                    // A client that leaves while older requests still wait is only impatient. Calls are not sorted by age.
+                    is_front &= order.passes_over(entry.ticket.0) || lane.source.caller.is_some();
+                } else if is_front && now >= entry.ticket.0 + MIN_WAIT {
+                    self.overload.record_loss(entry.wait(now), now);
+                }
+            }
+        }
+        self.extract(is_expired)
+    }
+
+    /// Removes the requests for which `condition` is true. Those of each lane keep their order.
+    pub fn extract(&mut self, condition: impl Fn(&T) -> bool) -> Vec<T> {
+        let (mut extracted, kept): (Vec<_>, _) = self.retries.drain(..).partition(&condition);
+        (self.retries, self.jobs) = (kept.into(), 0);
+        for lane in &mut self.lanes {
+            lane.extract(&condition, &mut extracted);
+            self.jobs += if lane.source.is_job { lane.len } else { 0 };
+        }
+        self.len -= extracted.len();
+        extracted
+    }
+
+    /// Jobs never get two batches in a row while a client waits. Less than a batch of clients does not stop them, because
+    /// light traffic would otherwise occupy the stage with small batches.
+    #[inline]
+    fn is_turn_of_jobs(&self, batch_size: usize) -> bool {
+        if self.jobs == 0 || self.follows_jobs() {
+            return false;
+        }
+        self.batches_without_jobs >= MAX_BATCHES_WITHOUT_JOBS
+            || self.clients() < batch_size && self.oldest().is_some_and(|item| item.request().origin.is_job)
+    }
+
+    #[inline]
+    fn select(&self, prefers_jobs: bool, can_run: &impl Fn(&T) -> bool) -> Option<Place> {
+        if let Some(index) = self.retries.iter().position(can_run) {
+            return Some(Place { lane: None, index });
+        }
+        let next_in = |number: usize| {
+            let lane = &self.lanes[number];
+            let order = match lane.source.is_job {
+                true => Order::OldestFirst,
+                false => self.overload.order(),
+            };
+            Some((number, lane.next(order, can_run)?))
+        };
+        let precedence = |&(number, index): &(usize, usize)| {
+            let lane = &self.lanes[number];
+            let (ticket, has_turns) = (lane.entries[index].ticket, self.has_turns || lane.source.is_job);
+            (
+                lane.source.is_job != prefers_jobs,
+                has_turns.then_some(lane.last_turn),
+                self.is_overloaded().then_some(std::cmp::Reverse(ticket)),
+                ticket,
+            )
+        };
+        let (lane, index) = match self.lanes.len() {
+            1 => next_in(0),
+            lanes => (0..lanes).filter_map(next_in).min_by_key(precedence),
+        }?;
+        Some(Place {
+            lane: Some(lane),
+            index,
+        })
+    }
+
+    #[inline]
+    fn get(&self, place: Place) -> &T {
+        match place.lane {
+            Some(lane) => &self.lanes[lane].entries[place.index].first,
+            None => &self.retries[place.index],
+        }
+    }
+
+    /// Tells `overload` about a request that leaves the queue. Returns false if it is known to be lost.
+    #[inline]
+    fn record_departure(&mut self, place: Place, now: Instant) -> bool {
+        let Some(lane) = place.lane.filter(|&lane| !self.lanes[lane].source.is_job) else {
+            return true;
+        };
+        let entry = &mut self.lanes[lane].entries[place.index];
+        if now > entry.ticket.0 && now >= entry.ticket.0 + MIN_WAIT {
+            let wait = entry.wait(now);
+            if !entry.first.request().is_live(now) {
+                self.overload.record_loss(wait, now);
+                return false;
+            }
+            entry.first.request_mut().watch(self.late.0.clone(), wait);
+        }
+        self.overload.record_start(entry.is_begun);
+        true
+    }
+
+    #[inline]
+    fn remove(&mut self, place: Place) -> Option<T> {
+        self.len -= 1;
+        self.taken += 1;
+        let Some(lane) = place.lane.map(|lane| &mut self.lanes[lane]) else {
+            return self.retries.remove(place.index);
+        };
+        lane.last_turn = self.taken;
+        self.jobs -= usize::from(lane.source.is_job);
+        lane.take(place.index)
+    }
+
+    /// Returns whether the queue, at its rate so far, needs twice the time that a new request has. Waiting for the first
+    /// losses would also cost the requests of other keys.
+    fn is_far_too_long(&self, deadline: Instant, now: Instant) -> bool {
+        self.busy_since.is_some_and(|(since, before)| {
+            // The first request may have started at once, and then says nothing about the rate.
+            let taken = u128::from(self.taken - before);
+            taken > 1
+                && self.clients() as u128 * (now - since).as_nanos() > 2 * taken * (deadline - now).as_nanos()
+        })
+    }
+
+    #[inline]
+    fn find_lane(&self, source: Source) -> Option<usize> {
+        let find = |source| self.lanes.iter().position(|lane| lane.source == source);
+        find(source).or_else(|| find(Source { key: None, ..source }).filter(|_| self.is_out_of_lanes()))
+    }
+
+    fn is_out_of_lanes(&self) -> bool {
+        self.lanes.len() >= MAX_LANES && self.lanes.iter().all(|lane| lane.len > 0)
+    }
+
+    fn open_lane(&mut self, mut source: Source) -> usize {
+        // A key that got a new lane for each request would always be next.
+        let may_reuse = !self.has_turns || self.lanes.len() >= MAX_LANES;
+        if let Some(index) = self.lanes.iter().position(|lane| may_reuse && lane.len == 0) {
+            (self.lanes[index].source, self.lanes[index].last_turn) = (source, 0);
+            return index;
+        }
+        source.key.take_if(|_| self.is_out_of_lanes());
+        self.lanes.push(Lane::new(source));
+        self.lanes.len() - 1
+    }
+}
+
+#[inline]
+fn oldest<T>(lanes: &[Lane<T>]) -> Option<&Entry<T>> {
+    let fronts = lanes.iter().filter_map(|lane| lane.entries.front());
+    fronts.min_by_key(|entry| entry.ticket)
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,144 @@
+//! Hot path. Decides from the lost requests of a queue whether it is overloaded (ADR 75). Pure.
+//!
+//! A request is lost if its deadline passes or its client leaves. No setting says how long clients wait, so all times are
+//! multiples of their *patience*: the greatest age of a recently lost request.
+
+use std::time::Duration;
+
+use mosec_types::RequestId;
+use tokio::time::Instant;
+
+use crate::request::late::Wait;
+
+/// Number of separate losses that show an overload. One client that leaves can cause two: in the queue, and at a replica.
+const MIN_STREAK: u32 = 3;
+/// Losses are separate if this time and the start of a request lie between them. A stage that only pauses starts none.
+const MIN_GAP: Duration = Duration::from_millis(50);
+/// A streak ends if fewer than one in this many requests are lost.
+const STARTS_PER_LOSS: u64 = 10;
+/// Length of a trial, and the time from a failed trial to the next, in multiples of the patience. Each failure costs a few
+/// batches.
+const TRIAL_ROUNDS: u32 = 8;
+/// A call of a stream that has run for hours says nothing about the patience of clients.
+const MAX_PATIENCE: Duration = Duration::from_secs(600);
+
+/// The order of the requests of one lane.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) enum Order {
+    #[default]
+    OldestFirst,
+    NewestFirst,
+    /// Oldest first, except for the requests that were queued before this time.
+    ///
+    /// Clients that wait for each answer keep a queue at the same length, so `NewestFirst` would lose its oldest requests
+    /// forever. Only a trial tells them from an overload.
+    Trial(Instant),
+}
+
+impl Order {
+    /// Returns whether a request runs only if no newer one waits.
+    pub(super) fn passes_over(self, queued: Instant) -> bool {
+        match self {
+            Self::OldestFirst => false,
+            Self::NewestFirst => true,
+            Self::Trial(since) => queued < since,
+        }
+    }
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Overload {
+    order: Order,
+    patience: Duration,
+    last_loss: Option<(RequestId, Instant)>,
+    /// When the order is reviewed.
+    review: Option<Instant>,
+    tally: Tally,
+}
+
+/// The requests since the start of a streak, or since the last review.
+#[derive(Debug, Default)]
+struct Tally {
+    started: u64,
+    lost: u64,
+    streak: u32,
+    /// When the streak last grew.
+    last_growth: Option<Instant>,
+    /// Whether a request or a call has started since then.
+    has_moved: bool,
+}
+
+impl Overload {
+    pub(super) fn order(&self) -> Order {
+        self.order
+    }
+
+    /// `is_begun`: whether this is a further call of a request.
+    pub(super) fn record_start(&mut self, is_begun: bool) {
+        self.tally.started += u64::from(!is_begun);
+        self.tally.has_moved = true;
+    }
+
+    /// Records a request that was lost at `now`, after it had left the queue.
+    pub(super) fn record_late(&mut self, wait: Wait, now: Instant) {
+        // With a shorter wait, another order would hardly have saved the request.
+        let was_delayed = (wait.left - wait.queued) * 4 >= now - wait.queued;
+        if was_delayed && self.order != Order::NewestFirst {
+            self.record_loss(wait, now);
+        }
+    }
+
+    /// Records a request that was lost in the queue.
+    pub(super) fn record_loss(&mut self, wait: Wait, now: Instant) {
+        let is_expected = matches!(self.order, Order::Trial(since) if wait.queued < since);
+        if is_expected || self.last_loss.is_some_and(|(last, _)| last == wait.request) {
+            return;
+        }
+        if self.order != Order::NewestFirst && !self.has_streak(now) {
+            (self.tally, self.patience) = Default::default();
+        }
+        self.patience = self.patience.max(now - wait.began).min(MAX_PATIENCE);
+        self.last_loss = Some((wait.request, now));
+        let tally = &mut self.tally;
+        tally.lost += 1;
+        let is_separate = |at| now >= at + MIN_GAP && tally.has_moved;
+        if tally.last_growth.is_none_or(is_separate) {
+            tally.streak += 1;
+            (tally.last_growth, tally.has_moved) = (Some(now), false);
+        }
+    }
+
+    /// Updates the order when a request arrives. It changes at no other time, so a single burst keeps its order.
+    /// `oldest`: returns when the oldest waiting request was queued.
+    #[inline]
+    pub(super) fn record_arrival(&mut self, oldest: impl FnOnce() -> Option<Instant>, now: Instant) {
+        let Some((_, last_loss)) = self.last_loss else {
+            return;
+        };
+        let is_due = self.review.is_none_or(|at| at <= now);
+        let is_overloaded = self.tally.streak >= MIN_STREAK && self.has_streak(now);
+        let (order, rounds) = match self.order {
+            Order::OldestFirst if is_overloaded => (Order::NewestFirst, 1),
+            Order::Trial(_) if is_overloaded => (Order::NewestFirst, TRIAL_ROUNDS),
+            Order::NewestFirst if now > last_loss + self.patience * TRIAL_ROUNDS => {
+                return *self = Self::default();
+            }
+            // The overload has ended, or the clients have left for other reasons. No request stays behind.
+            Order::NewestFirst if now > last_loss + self.patience => {
+                (Order::Trial(oldest().unwrap_or(now)), TRIAL_ROUNDS)
+            }
+            // More requests wait than the stage can start in time, so a trial would fail.
+            Order::NewestFirst if is_due && self.tally.lost >= self.tally.started => (Order::NewestFirst, 1),
+            Order::NewestFirst if is_due => (Order::Trial(now), TRIAL_ROUNDS),
+            _ if is_due && !self.has_streak(now) => return *self = Self::default(),
+            _ => return,
+        };
+        (self.order, self.review) = (order, Some(now + self.patience * rounds));
+        self.tally = Tally::default();
+    }
+
+    fn has_streak(&self, now: Instant) -> bool {
+        self.tally.started < self.tally.lost * STARTS_PER_LOSS
+            && self.last_loss.is_some_and(|(_, at)| now < at + self.patience * 2)
+    }
+}

@@ -1,0 +1,189 @@
+//! The order of the queue, with a clock that the tests move.
+
+use bytes::Bytes;
+use mosec_types::spec::Batching;
+use mosec_types::{ErrorCode, StageIndex};
+use rand::rngs::SmallRng;
+use rand::{Rng as _, SeedableRng as _};
+use tokio::sync::oneshot;
+
+use super::*;
+use crate::dispatcher::tests::request;
+use crate::{Outcome, Payload};
+
+struct Bench {
+    queue: Queue<Request>,
+    now: Instant,
+    clients: Vec<oneshot::Receiver<Outcome>>,
+}
+
+impl Bench {
+    fn new() -> Self {
+        Self {
+            queue: Queue::default(),
+            now: Instant::now(),
+            clients: Vec::new(),
+        }
+    }
+
+    fn request(&mut self, id: u64, origin: Origin) -> Request {
+        let (sender, client) = oneshot::channel();
+        self.clients.push(client);
+        Request {
+            origin,
+            deadline: self.now + Duration::from_secs(3),
+            ..request(id, sender)
+        }
+    }
+
+    fn push(&mut self, ids: impl IntoIterator<Item = u64>, origin: Origin) {
+        for id in ids {
+            let request = self.request(id, origin);
+            self.queue.push(request, self.now);
+        }
+    }
+
+    fn call(&mut self, id: u64, calls: usize) {
+        self.now += Duration::from_millis(1);
+        self.push(
+            vec![id; calls],
+            Origin::default().of_call(StageIndex(0), self.now, false),
+        );
+    }
+
+    fn take(&mut self, size: usize) -> Vec<u64> {
+        let limits = Limits {
+            max_requests: size,
+            max_bytes: 100,
+            max_wait: Duration::ZERO,
+            batching: Batching::Window,
+        };
+        let first = self.queue.next(size, |_| true).map(|(place, _)| place);
+        let batch = first.map(|first| self.queue.take_batch(first, limits, self.now));
+        batch.iter().flatten().map(|request| request.id.0).collect()
+    }
+}
+
+#[test]
+fn a_batch_is_bounded_by_requests_and_bytes() {
+    for (sizes, expected) in [
+        (&[][..], 0),
+        (&[1, 1], 2),
+        (&[1, 1, 1, 1], 3),
+        (&[50, 50, 1], 2),
+        (&[60, 50, 1], 1),
+        (&[500, 1], 1),
+    ] {
+        let mut bench = Bench::new();
+        for &size in sizes {
+            let mut request = bench.request(0, Origin::default());
+            request.payload = Payload::Bytes(Bytes::from(vec![0; size]));
+            bench.queue.push(request, bench.now);
+        }
+        assert_eq!(bench.take(3).len(), expected, "{sizes:?}");
+    }
+}
+
+#[test]
+fn a_request_with_many_calls_takes_turns_with_short_ones_and_with_clients() {
+    let mut bench = Bench::new();
+    for (id, calls) in [(1, 100), (2, 100), (3, 1), (4, 1)] {
+        bench.call(id, calls);
+    }
+    assert_eq!(bench.take(7), [1, 3, 1, 4, 1, 1, 1]);
+    bench.push([5, 6], Origin::default());
+    assert_eq!(bench.take(4), [5, 1, 6, 1]);
+}
+
+#[test]
+fn clients_go_before_jobs_which_still_get_one_batch_in_twenty() {
+    let mut bench = Bench::new();
+    bench.push([0; 100], Origin::JOB);
+    bench.push([1; 200], Origin::default());
+    let with_jobs: Vec<_> = (0..60).filter(|_| bench.take(2) == [0, 0]).collect();
+    assert_eq!(with_jobs, [18, 38, 58]);
+}
+
+#[test]
+fn a_few_clients_wait_for_at_most_one_batch_of_jobs() {
+    let mut bench = Bench::new();
+    bench.push([0; 100], Origin::JOB);
+    bench.push([1], Origin::default());
+    assert_eq!([bench.take(3), bench.take(3)], [[0, 0, 0], [1, 0, 0]]);
+}
+
+#[test]
+fn a_full_queue_admits_another_key_and_gives_it_every_second_place() {
+    let mut bench = Bench::new();
+    let [flood, other] = ["flood", "other"].map(|name| Origin::client(Some(name)));
+    bench.push([0; 8], flood);
+    assert!(!bench.queue.admits(&flood, 8) && !bench.queue.admits(&Origin::JOB, 8));
+    while bench.queue.admits(&other, 8) {
+        bench.push([1], other);
+    }
+    assert_eq!(bench.take(20), [0, 1, 0, 1, 0, 1, 0, 1, 0, 0, 0, 0]);
+}
+
+#[test]
+fn a_request_that_cannot_run_blocks_no_other() {
+    let mut bench = Bench::new();
+    bench.push([1, 2], Origin::default());
+    let (_, next) = bench.queue.next(1, |request| request.id.0 != 1).unwrap();
+    assert_eq!(next.id.0, 2);
+}
+
+#[test]
+fn a_stage_that_pauses_keeps_its_order() {
+    let mut bench = Bench::new();
+    for id in 0..60 {
+        bench.now += Duration::from_millis(100);
+        bench.queue.remove_expired(bench.now);
+        bench.push([id], Origin::default());
+    }
+    assert_eq!(bench.take(3), [30, 31, 32]);
+}
+
+#[test]
+fn each_request_leaves_exactly_once_and_the_lanes_are_bounded() {
+    for seed in 0..20 {
+        let (mut random, mut bench) = (SmallRng::seed_from_u64(seed), Bench::new());
+        let (mut pushed, mut left) = (Vec::new(), Vec::new());
+        for id in 0..1000 {
+            bench.now += Duration::from_millis(random.random_range(0..20));
+            let key = random.random_range(0..=seed * seed).to_string();
+            let origin = if random.random_ratio(1, 5) {
+                Origin::JOB
+            } else {
+                Origin::client(Some(&key))
+            };
+            let (count, origin) = match random.random_range(0..6) {
+                calls @ 1..4 => (calls, origin.of_call(StageIndex(0), bench.now, random.random())),
+                _ => (1, origin),
+            };
+            pushed.extend(vec![id; count]);
+            bench.push(vec![id; count], origin);
+            match random.random_range(0..20) {
+                0 => {
+                    for request in bench.queue.remove_expired(bench.now) {
+                        left.push(request.id.0);
+                        request.fail(ErrorCode::DeadlineExceeded);
+                    }
+                }
+                size @ 1..5 => left.extend(bench.take(size)),
+                _ => {}
+            }
+            assert!(bench.queue.lanes.len() <= MAX_LANES + 4, "seed {seed}");
+        }
+        let clients = bench
+            .queue
+            .iter()
+            .filter(|request| !request.origin.is_job)
+            .count();
+        assert_eq!(bench.queue.clients(), clients, "seed {seed}");
+        while !bench.queue.is_empty() {
+            left.extend(bench.take(8));
+        }
+        left.sort_unstable();
+        assert_eq!(left, pushed, "seed {seed}");
+    }
+}

@@ -1,0 +1,63 @@
+//! Tells the queues in which a request has waited if its response comes too late.
+//!
+//! A queue cannot see this by itself: a stage may start every request, and finish none in time.
+
+use std::sync::Arc;
+use std::sync::mpsc::Sender;
+
+use mosec_types::{ErrorCode, RequestId};
+use tokio::time::Instant;
+
+use super::tunnel_response::TunnelResponse;
+use super::{Request, Tunnel};
+
+/// A wait, and the time at which its request was lost.
+pub(crate) type Late = (Wait, Instant);
+
+/// The stay of a request in one queue.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Wait {
+    pub(crate) request: RequestId,
+    /// Earlier than `queued` for a call.
+    pub(crate) began: Instant,
+    pub(crate) queued: Instant,
+    pub(crate) left: Instant,
+}
+
+/// The queues that want to know whether a request is late.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Watchers {
+    queues: Vec<(Sender<Late>, Wait)>,
+    response: Option<Arc<TunnelResponse>>,
+}
+
+impl Watchers {
+    pub(super) fn follow(&mut self, tunnel: Tunnel) -> Tunnel {
+        let (tunnel, response) = TunnelResponse::follow(tunnel);
+        self.response = Some(response);
+        tunnel
+    }
+}
+
+impl Request {
+    /// Sends `wait` and the time to `queue` if the request ends too late.
+    pub(crate) fn watch(&mut self, queue: Sender<Late>, wait: Wait) {
+        let watchers = self.stream.watchers.get_or_insert_default();
+        watchers.queues.push((queue, wait));
+    }
+
+    /// Called before the response with this code is sent.
+    #[cold]
+    pub(super) fn report_if_late(&self, watchers: &Watchers, code: ErrorCode) {
+        let now = Instant::now();
+        let is_late = match &watchers.response {
+            _ if matches!(code, ErrorCode::DeadlineExceeded | ErrorCode::Cancelled) => true,
+            Some(response) => code.is_ok() && !response.is_complete(),
+            None => !self.is_live(now),
+        };
+        for (queue, wait) in watchers.queues.iter().filter(|_| is_late) {
+            // This fails if the stage was removed.
+            let _ = queue.send((*wait, now));
+        }
+    }
+}

@@ -1,0 +1,104 @@
+//! Hot path. The origin of a request, by which queues order it, and its form on a link.
+
+use std::io::Write as _;
+use std::num::NonZeroU32;
+
+use bytes::Bytes;
+use mosec_types::StageIndex;
+use mosec_types::spec::MAX_HEADER_BYTES;
+use siphasher::sip::SipHasher13;
+use tokio::time::Instant;
+
+use super::{job, lines};
+
+const KEY_LINE: &str = "@key";
+const CALLER_LINE: &str = "@caller";
+const FOLLOW_UP_LINE: &str = "@follow-up";
+
+/// Where a request comes from. Later stages and calls inherit it. The default is a client without an API key.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Origin {
+    /// Hash of the name of the API key.
+    pub key: Option<NonZeroU32>,
+    pub is_job: bool,
+    pub call: Option<CallOrigin>,
+}
+
+/// The request for which a stage makes a call.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct CallOrigin {
+    pub caller: StageIndex,
+    /// When this node began the request.
+    pub began: Instant,
+    /// Whether the request has called the same stage before.
+    pub is_follow_up: bool,
+}
+
+impl Origin {
+    pub const JOB: Self = Self {
+        key: None,
+        is_job: true,
+        call: None,
+    };
+
+    /// Returns the origin of a client. `key_name`: the name of its API key.
+    pub fn client(key_name: Option<&str>) -> Self {
+        Self {
+            key: key_name.and_then(|name| NonZeroU32::new(SipHasher13::new().hash(name.as_bytes()) as u32)),
+            ..Self::default()
+        }
+    }
+
+    /// Returns the origin of a call that a request with this origin makes. The arguments are as in [`CallOrigin`].
+    pub fn of_call(self, caller: StageIndex, began: Instant, is_follow_up: bool) -> Self {
+        let call = CallOrigin {
+            caller,
+            began: self.call.map_or(began, |outer| outer.began),
+            is_follow_up: is_follow_up || self.call.is_some_and(|outer| outer.is_follow_up),
+        };
+        Self {
+            call: Some(call),
+            ..self
+        }
+    }
+
+    /// Reads the origin of a request that arrives now.
+    #[inline]
+    pub fn from_headers(headers: &[u8], now: Instant) -> Self {
+        if !headers.contains(&b'@') {
+            return Self::default();
+        }
+        Self {
+            key: lines::find_number(headers, KEY_LINE),
+            is_job: lines::find(headers, job::LINE_NAME).is_some(),
+            call: lines::find_number(headers, CALLER_LINE).map(|caller| CallOrigin {
+                caller: StageIndex(caller),
+                began: now,
+                is_follow_up: lines::find(headers, FOLLOW_UP_LINE).is_some(),
+            }),
+        }
+    }
+
+    /// Returns the headers for a link. If the origin does not fit, it is left out, which only affects the order.
+    pub(crate) fn add_to_headers(&self, headers: &Bytes) -> Bytes {
+        let lacks = |name| lines::find(headers, name).is_none();
+        let mut added = Vec::new();
+        // Agents of release 0.3 recognize this line only if it is the first.
+        if self.is_job && lacks(job::LINE_NAME) {
+            let _ = writeln!(added, "{}:", job::LINE_NAME);
+        }
+        if let Some(key) = self.key.filter(|_| lacks(KEY_LINE)) {
+            let _ = writeln!(added, "{KEY_LINE}:{key}");
+        }
+        if let Some(call) = self.call {
+            let _ = writeln!(added, "{CALLER_LINE}:{}", call.caller.0);
+            if call.is_follow_up {
+                let _ = writeln!(added, "{FOLLOW_UP_LINE}:");
+            }
+        }
+        if added.is_empty() || headers.len() + added.len() > MAX_HEADER_BYTES {
+            return headers.clone();
+        }
+        [headers, &added[..]].concat().into()
+    }
+}

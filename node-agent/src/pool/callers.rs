@@ -1,0 +1,65 @@
+//! Hot path. The running requests of a stage with calls. Their calls inherit their origin.
+
+use std::collections::HashMap;
+
+use mosec_dispatch::{Origin, Request};
+use mosec_types::{RequestId, StageIndex};
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+/// No other lock is taken while this one is held.
+#[derive(Default)]
+pub(crate) struct Callers(Mutex<HashMap<RequestId, Running>>);
+
+struct Running {
+    origin: Origin,
+    began: Instant,
+    called: Vec<StageIndex>,
+    /// All calls of a request have its ID, so a stage that is also a callee may run it several times at once.
+    guards: usize,
+}
+
+/// Counts a request as running until it is dropped.
+pub(crate) struct CallerGuard<'a>(&'a Callers, RequestId);
+
+impl Callers {
+    pub(crate) fn begin(&self, request: &Request, now: Instant) -> CallerGuard<'_> {
+        let new = Running {
+            origin: request.origin,
+            began: now,
+            called: Vec::new(),
+            guards: 0,
+        };
+        self.0.lock().entry(request.id).or_insert(new).guards += 1;
+        CallerGuard(self, request.id)
+    }
+
+    /// Records a call, and returns its origin. A call that outlives its request counts as that of a new client.
+    pub(crate) fn record_call(
+        &self,
+        id: RequestId,
+        caller: StageIndex,
+        callee: StageIndex,
+        now: Instant,
+    ) -> Origin {
+        let mut all = self.0.lock();
+        let Some(running) = all.get_mut(&id) else {
+            return Origin::default().of_call(caller, now, false);
+        };
+        let is_follow_up = running.called.contains(&callee);
+        if !is_follow_up {
+            running.called.push(callee);
+        }
+        running.origin.of_call(caller, running.began, is_follow_up)
+    }
+}
+
+impl Drop for CallerGuard<'_> {
+    fn drop(&mut self) {
+        let mut all = self.0.0.lock();
+        match all.get_mut(&self.1) {
+            Some(running) if running.guards > 1 => running.guards -= 1,
+            _ => drop(all.remove(&self.1)),
+        }
+    }
+}
