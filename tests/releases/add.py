@@ -4,6 +4,7 @@ import argparse
 import json
 import re
 import shutil
+import subprocess
 import sys
 import tempfile
 import tomllib
@@ -20,7 +21,6 @@ import job_schema
 import live_names
 import record_stored
 from builder import git
-from jobs.store.record import record_store
 from release import DATA, Release, releases
 from release_cluster import ReleaseCluster
 
@@ -63,7 +63,8 @@ def record(commit: str, name: str, release: Release) -> None:
     if git("ls-tree", commit, *job_schema.SOURCES):
         schema = git("show", *(f"{commit}:{source}" for source in job_schema.SOURCES))
         (release.directory / job_schema.RECORD).write_text(schema + "\n")
-        release.write("store", record_store(programs / "python"))
+        command = [sys.executable, "-m", "jobs.store.record", f"{programs}/python"]
+        release.write("store", json.loads(subprocess.check_output(command, cwd=builder.ROOT / "tests")))
 
     print("== recording names", flush=True)
     names = record_names(commit, programs)

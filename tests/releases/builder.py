@@ -82,8 +82,9 @@ def _wheel(commit: str) -> Path:
         _export(commit)
         manifest = [] if (SOURCE / "pyproject.toml").exists() else ["--manifest-path=python-worker/Cargo.toml"]
         maturin = Path(sys.executable).with_name("maturin")
-        # With the same features of Tokio as in `make wheel-dev`, most of its compiled libraries can be used.
-        features = "--features=extension-module,tokio/test-util"
+        # With the same features as in `make wheel-dev`, most of its compiled libraries can be used.
+        has_list = "shared-with-tests" in (SOURCE / "python-worker/Cargo.toml").read_text()
+        features = f"--features=extension-module,{'shared-with-tests' if has_list else 'tokio/test-util'}"
         _build(str(maturin), "build", "--profile=dev", "--locked", "--out=built", features, *manifest)
         directory.parent.mkdir(exist_ok=True)
         (SOURCE / "built").rename(directory)

@@ -1,7 +1,8 @@
 """Records a job store with the responses to its clients, and restores it in either database.
 
 For a new version of the schema, run `../.venv/bin/python -m jobs.store.record` in `tests`.
-Released records never change.
+With the interpreter of a release as its argument, it only prints the store of that release. Released records never
+change.
 """
 
 import contextlib
@@ -92,7 +93,7 @@ def dump(store: Path) -> dict[str, list[dict[str, Any]]]:
         return {table: db.execute(f"SELECT * FROM {table}").fetchall() for table in tables}
 
 
-def record_store(python: object = sys.executable) -> dict[str, Any]:
+def record_store(python: str) -> dict[str, Any]:
     """Returns the content of `store.json` for the build that is installed for an interpreter."""
     with tempfile.TemporaryDirectory() as name, socket.create_server(("127.0.0.1", 0)) as silent:
         directory, webhook = Path(name), f"http://127.0.0.1:{silent.getsockname()[1]}"
@@ -103,7 +104,10 @@ def record_store(python: object = sys.executable) -> dict[str, Any]:
 
 
 def main() -> None:
-    stored = record_store()
+    if sys.argv[1:]:
+        print(json.dumps(record_store(sys.argv[1])))
+        return
+    stored = record_store(sys.executable)
     record = STORES / str(stored["tables"]["mosec_store"][0]["version"])
     record.mkdir(parents=True)
     (record / RECORD).write_text("".join((ROOT / source).read_text() for source in SOURCES))
