@@ -93,6 +93,7 @@ def random_manifest(rng: random.Random, size: int, share: float = 0.5) -> dict[s
         for route in ({"path": f"/v1/{name}", "models": [name]}, {"path": f"/{name}/a"} | choose({"public": FLAGS})):
             own = {"methods": [["GET", "POST"]]} if is_worker else {"strip": [route["path"].rpartition("/")[0]]}
             own["jobs"] = [True, False, {"keep": "7d"}, {"keep": "90s", "parallel": 8}]
+            own["timeout"] = ["250ms", "2m"]
             routes.append(route | choose(own) | {"stages": [name]})
     return choose(OF_PIPELINES) | {"stages": stages, "routes": routes}
 

@@ -79,3 +79,17 @@ def test_commands_show_calls_and_check_the_classes(star: Pipeline, tmp_path: Pat
     assert "stages.top.calls.add: add -> parts" in cluster.mosectl("plan", file)
     file.write_text(json.dumps(star.manifest(PARTS | {"calls": {"unexpected": "add"}}, ADD)))
     assert re.search(r"stages\[0\].calls: .*unexpected", cluster.run_mosectl("plan", file, status=None).stderr)
+
+
+def test_route_of_a_manifest_has_its_own_timeout(shared_cluster: Cluster, hold: Hold) -> None:
+    pipeline = Pipeline(shared_cluster, "limits")
+    routes = [
+        {"path": "/limits"},
+        {"path": "/limits/caller", "timeout": "200ms"},
+        {"path": "/limits/batch", "stages": "add", "timeout": "200ms"},
+    ]
+    pipeline.deploy(caller("add"), ADD, routes=routes)
+    for path in ("caller", "batch"):
+        response = fetch(f"{pipeline.url}/{path}", json.dumps({"n": 0, "hold": str(hold)}).encode())
+        assert response.status == 408 and response.headers["mosec-hint"].startswith("the limit is 200ms")
+    assert "/limits/caller: top  timeout 200ms" in shared_cluster.mosectl("describe", "limits")

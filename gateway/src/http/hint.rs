@@ -2,6 +2,7 @@
 
 use hyper::header::{HeaderName, HeaderValue};
 use mosec_types::ErrorCode;
+use mosec_types::text::list_some;
 use percent_encoding::{CONTROLS, utf8_percent_encode};
 
 use super::response::HttpResponse;
@@ -31,6 +32,24 @@ pub(crate) fn of_limit(code: ErrorCode, route: &Route) -> Option<String> {
     let (pipeline, timeout) = (&route.pipeline, route.timeout);
     Some(match code {
         ErrorCode::BodyTooLarge => of_size(pipeline.max_request_bytes),
+        ErrorCode::DeadlineExceeded if route.own_timeout().is_some() => format!(
+            "the limit is {timeout:?}, unless a stage has a lower one: raise `timeout` of the route or of `append_route`"
+        ),
+        // The error may be that of a call.
+        ErrorCode::DeadlineExceeded | ErrorCode::ForwardTimeout
+            if route.has_calls() && route.jobs.is_none() =>
+        {
+            let stages = route
+                .needed_stages
+                .iter()
+                .filter_map(|&stage| pipeline.stage(stage));
+            let limits =
+                Vec::from_iter(stages.map(|stage| format!("{:?} for {}", stage.timeout, stage.name)));
+            format!(
+                "the limits are {}: raise `timeout` of the slow stage and its callers, or add replicas",
+                list_some(&limits)
+            )
+        }
         ErrorCode::DeadlineExceeded if route.is_engine() => {
             format!("the limit is {timeout:?}: raise `timeout` of the engine's stage or of `append_engine`")
         }

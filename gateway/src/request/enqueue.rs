@@ -52,7 +52,7 @@ pub(super) fn enqueue(
             // The metrics contain the spans of all requests except streams and requests with a connection.
             traced: route.kind == RouteKind::Batches,
             spans: Vec::new(),
-            stream: Stream::new(route.pipeline.timeout),
+            stream: Stream::new(route.pipeline.declared_timeout(route.index)),
             responder,
         };
         // A successor with events has no jobs, and its events must not be read as progress.
@@ -204,7 +204,7 @@ impl PendingResponse {
                 (Responder::new(TunnelSender(sender)), Self::Tunnels(tunnels))
             }
             RouteKind::SseBatches => {
-                let (sink, events) = events::channel(route.pipeline.timeout, ErrorFormat::of(route, headers));
+                let (sink, events) = events::channel(route.timeout, ErrorFormat::of(route, headers));
                 events.extend_deadline(received.deadline(route));
                 (Responder::new(sink), Self::Events(events))
             }

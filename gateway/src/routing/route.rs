@@ -189,10 +189,16 @@ impl Route {
         self.engine().map(|engine| engine.rules).unwrap_or_default()
     }
 
+    /// Returns the timeout that the route itself sets. It also applies while a request has a connection.
+    pub(crate) fn own_timeout(&self) -> Option<Duration> {
+        self.pipeline.route(self.index)?.timeout
+    }
+
     /// Returns the first stage whose timeout has no effect, because the timeout of the pipeline is shorter.
     pub(crate) fn stage_with_unused_timeout(&self) -> Option<&StageSpec> {
-        self.stages()
-            .find(|stage| stage.exceeds_request_timeout(self.pipeline.timeout))
+        self.stages().find(|stage| {
+            self.own_timeout().is_none() && stage.exceeds_request_timeout(self.pipeline.timeout)
+        })
     }
 }
 
@@ -239,12 +245,7 @@ pub(super) fn routes_of<'a>(
                 requires_key: requires_key(route, model, protected),
                 jobs: route.jobs,
                 strip: route.strip.trim_end_matches('/').to_owned(),
-                timeout: match kind {
-                    RouteKind::Engine => last_stage.timeout,
-                    // A request may have to wait for the end of another response.
-                    RouteKind::Connections { .. } => pipeline.timeout.max(last_stage.timeout),
-                    RouteKind::Batches | RouteKind::SseBatches => pipeline.timeout,
-                },
+                timeout: pipeline.timeout_of(route),
                 max_silence: match kind {
                     RouteKind::Engine => last_stage.timeout,
                     // Workers apply their timeout to each part, and may send nothing until the response is complete.

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use futures_util::future::OptionFuture;
 use hyper::body::Incoming;
 use hyper::client::conn::http1;
 use hyper::header::EXPECT;
@@ -9,7 +10,7 @@ use hyper::{Request as HttpRequest, Response};
 use hyper_util::rt::TokioIo;
 use mosec_dispatch::Tunnel;
 use mosec_types::{ErrorCode, Span, SpanKind};
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep_until};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::activity::Activity;
@@ -53,6 +54,7 @@ pub(super) async fn until_response(
     };
     let expects_continue = head.headers.contains_key(EXPECT);
     let (queued, payload) = (Instant::now(), received.body.clone());
+    let deadline = route.own_timeout().map(|_| received.deadline(route));
     let mut tunnels = Tunnels::new(received);
     let code = loop {
         waiting.set(Some(&payload));
@@ -69,7 +71,7 @@ pub(super) async fn until_response(
         activity.record();
         let sent_head = for_engine(request, route, prepared.id, &source, prepared.has_body)?;
         let http = HttpRequest::from_parts(sent_head, body.restart());
-        match send(tunnel, http, activity).await {
+        match send(tunnel, http, activity, deadline).await {
             Ok((response, connection)) => {
                 body.stop_keeping();
                 let spans = [
@@ -102,7 +104,7 @@ pub(super) async fn until_response(
 }
 
 enum SendError {
-    /// Neither side has sent anything for too long.
+    /// Neither side has sent anything for too long, or the timeout of the route has expired.
     Timeout,
     Connection(hyper::Error),
 }
@@ -112,6 +114,7 @@ async fn send(
     tunnel: Tunnel,
     request: HttpRequest<ClientBodyReader>,
     activity: &Arc<Activity>,
+    deadline: Option<Instant>,
 ) -> Result<(Response<Incoming>, AbortOnDropHandle<()>), SendError> {
     let handshake = http1::handshake(TokioIo::new(tunnel)).await;
     let (mut sender, connection) = handshake.map_err(SendError::Connection)?;
@@ -126,5 +129,6 @@ async fn send(
             Ok((response, connection))
         }
         () = activity.clone().wait_until_silent() => Err(SendError::Timeout),
+        Some(()) = OptionFuture::from(deadline.map(sleep_until)) => Err(SendError::Timeout),
     }
 }

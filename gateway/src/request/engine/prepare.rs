@@ -64,7 +64,11 @@ pub(super) async fn prepare(
     if route.last_stage != route.first_stage.stage {
         head::copy_stream_field(&payload, &mut request.head.headers);
     }
-    let (headers, activity) = (&request.head.headers, Activity::new(route.max_silence));
+    let own_timeout = route.own_timeout().filter(|_| request.origin.job.is_none());
+    let (headers, activity) = (
+        &request.head.headers,
+        Activity::new(route.max_silence, own_timeout),
+    );
     let (memory, idle_timeout) = (shared.body_memory.clone(), shared.config.body_idle_timeout);
     let limit = max_bytes(route, false);
     let body = ClientBody::new(body, activity.clone(), memory, limit, idle_timeout);

@@ -70,7 +70,8 @@ impl EngineBody {
 
     /// Returns a frame of the engine in the form that the client gets, or `None` if the response ends without it.
     fn pass_on(&mut self, mut frame: Frame<Bytes>) -> Option<Frame<Bytes>> {
-        self.activity.record();
+        self.activity
+            .record_response(frame.data_ref().map_or(&[], |data| data));
         self.mark_unread();
         if let Some(trailers) = frame.trailers_mut() {
             // Hyper does not ask for the end of a body after its trailers.

@@ -39,8 +39,11 @@ impl Tunnels {
         headers: &HeaderMap,
     ) -> Result<Tunnel, RequestError> {
         let (request, is_engine) = (&mut self.request, route.is_engine());
-        // Each attempt has the full time limit, because the previous one may have run for longer than that.
-        request.arrived = Instant::now();
+        // Each attempt has the full time limit, because the previous one may have run for longer than that. A route's own
+        // timeout covers all attempts.
+        if route.own_timeout().is_none() {
+            request.arrived = Instant::now();
+        }
         let error: RequestError = loop {
             let receiver = match &mut self.receiver {
                 Some(receiver) => receiver,

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use http_body_util::{BodyExt as _, Limited};
 use hyper::Response;
 use hyper::body::Incoming;
-use hyper::header::HeaderName;
+use hyper::header::{CONTENT_TYPE, HeaderName};
 use mosec_types::ErrorCode;
 
 /// Header with the number of the error. A `Response` or `HTTPError` does not have it. Clients do not get it.
@@ -27,9 +27,22 @@ pub(super) fn take_code(response: &mut Response<Incoming>) -> Option<ErrorCode> 
 
 /// Returns the body of a response, or the standard text of `code` if the body is too large, late or incomplete.
 pub(super) async fn read_text(response: Response<Incoming>, code: ErrorCode, timeout: Duration) -> Bytes {
+    let is_json = response
+        .headers()
+        .get(CONTENT_TYPE)
+        .is_some_and(|mime| mime == "application/json");
     let body = Limited::new(response.into_body(), MAX_TEXT_BYTES).collect();
     match tokio::time::timeout(timeout, body).await {
+        Ok(Ok(body)) if is_json => message_of(body.to_bytes()),
         Ok(Ok(body)) => body.to_bytes(),
         _ => Bytes::from_static(code.text().as_bytes()),
     }
+}
+
+/// A caller with a mixin for OpenAI's API has already put the text of its callee into the JSON of an error.
+fn message_of(body: Bytes) -> Bytes {
+    let json: serde_json::Value = serde_json::from_slice(&body).unwrap_or_default();
+    json["error"]["message"]
+        .as_str()
+        .map_or(body, |text| text.to_owned().into())
 }
