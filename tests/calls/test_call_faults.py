@@ -118,16 +118,40 @@ def test_callee_without_a_replica_makes_the_route_unhealthy(pipeline: Pipeline) 
     wait_until(lambda: fetch(health).status == pipeline.send().result().status == 200, "a healthy route")
 
 
-@pytest.mark.long
-def test_health_does_not_blame_the_caller_while_its_callee_restarts(pipeline: Pipeline, tmp_path) -> None:
-    pipeline.deploy(caller("add"), ADD | {"args": {"hold_start": str(tmp_path)}}, idle_timeout="1h")
+def test_idle_timeout_holds_only_the_calls_while_a_callee_restarts(pipeline: Pipeline, tmp_path) -> None:
+    callers = [stage | {"timeout": "3s"} for stage in (caller("inner"), caller("add", name="inner"))]
+    pipeline.deploy(*callers, ADD | {"args": {"hold_start": str(tmp_path)}}, idle_timeout="1h")
     (tmp_path / "slow").touch()
-    (replica,) = [each for each in pipeline.revisions()[0]["replicas"] if each["stage"] == "add"]
-    os.kill(replica["pid"], signal.SIGKILL)
+    os.kill(*pipeline.ready("add"), signal.SIGKILL)
+    wait_until(lambda: not pipeline.ready("add"), "the loss of the callee")
+    held = pipeline.send()
     health = f"{pipeline.cluster.url}/healthz?route=/test"
-    wait_until(lambda: fetch(health).status == 503, "an unhealthy route")
-    assert fetch(health).body == b"/test: pipeline test is not ready yet: see `mosectl status`\n"
-    assert pipeline.revisions()[0]["outage"] == "stage add has lost its last ready replica"
+    wait_until(lambda: fetch(health).status == 503, "an unhealthy route")  # takes longer than the timeouts
+    assert fetch(health).body == b"/test: stage add of pipeline test has no ready worker\n"
+    assert pipeline.revisions()[0]["outage"] == "stage add has no ready worker"
+    assert pipeline.call(do="fallback") == "fallback"
+    (tmp_path / "slow").unlink()
+    assert result(held)["n"] == 1
+
+
+@pytest.mark.long
+def test_idle_timeout_holds_requests_if_the_only_callee_loses_its_node(pipeline: Pipeline) -> None:
+    pipeline.deploy(caller("add") | on_node(1), ADD | on_node(2), idle_timeout="1h")
+    pipeline.cluster.kill("agent-2")
+    health = f"{pipeline.cluster.url}/healthz?route=/test"
+    wait_until(lambda: fetch(health).body.startswith(b"/test: pipeline test "), "a pipeline that is not active")
+    held = pipeline.send()
+    pipeline.cluster.start_agent(2)
+    assert result(held)["n"] == 1
+
+
+def test_callee_with_one_attempt_does_not_run_again(shared_cluster: Cluster, hold: Hold) -> None:
+    pipeline = Pipeline(shared_cluster, "single")
+    pipeline.deploy(caller("parts"), PARTS | {"attempts": 1})
+    request = pipeline.send(hold_stream=hold)
+    os.kill(hold.wait_for_process(), signal.SIGKILL)
+    hold.release()
+    assert (request.result().status, len(hold.entries())) == (503, 1)
 
 
 def test_full_queue_rejects_calls_and_others_need_no_control_plane(pipeline: Pipeline, hold: Hold) -> None:

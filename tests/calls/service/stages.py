@@ -2,7 +2,6 @@
 
 import asyncio
 import os
-import threading
 import time
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -29,8 +28,8 @@ class Add(Worker):
     """A callee with batches."""
 
     def __init__(self, hold_start: str | None = None) -> None:
-        if hold_start and os.path.exists(f"{hold_start}/slow"):
-            threading.Event().wait()
+        while hold_start and os.path.exists(f"{hold_start}/slow"):
+            time.sleep(0.02)
 
     async def forward(self, data: Any, ctx: Any) -> Any:
         if isinstance(data, dict):
@@ -75,6 +74,12 @@ class Caller(Worker):
             item |= await self.once(handle, item)
             await hold(pause)
         return item
+
+    async def fallback(self, handle: Handle, item: Any) -> Any:
+        try:
+            return await asyncio.wait_for(handle(item), 0.5)
+        except (CallError, TimeoutError):
+            return "fallback"
 
     async def each_callee(self, _handle: Handle, item: Any) -> Any:
         return await asyncio.gather(*(self.once(handle, item) for handle in self.handles.values()))

@@ -1,13 +1,12 @@
 """Runs the calls of a handle: waits for a slot, sends the item and reads the response."""
 
 import asyncio
-import time
 from collections.abc import AsyncGenerator, Mapping
 from typing import Any
 
 from mosec import _traces, errors
 from mosec._calls import formats, timing
-from mosec._calls.link import DATA, END, INTERRUPTED, RESULT, TIMING, Call, Frame, Link
+from mosec._calls.link import DATA, END, INTERRUPTED, PROGRESS, RESULT, TIMING, Call, Frame, Link
 from mosec._calls.scope import Scope, current
 from mosec._calls.slots import Slots
 from mosec._responses.complete import parse_lines, serialize_ipc, unpack
@@ -45,8 +44,6 @@ class Callee:
                 f"cannot call the stage {self.stage!r} outside a request, such as in `__init__` or in a thread: "
                 "keep the handle in an attribute, and await the call in `forward`"
             )
-        if scope.has_ended:
-            raise self._too_late()
         return scope
 
     async def call(self, scope: Scope, item: Any, path: str | None, headers: Mapping[str, str] | None) -> Any:
@@ -79,6 +76,8 @@ class Callee:
             body, size = self._body(scope, frame), 0
             while (data := await self._next_data(call, not scope.is_repetition)) is not None:
                 self._check_result_size(size := size + len(data))
+                if body.is_stream:
+                    scope.record_progress()
                 for part in body.feed(data):
                     size = 0
                     yield part
@@ -102,6 +101,8 @@ class Callee:
             parts: list[Any] = []
             while (data := await self._next_data(call, is_first)) is not None:
                 self._check_result_size(size := size + len(data))
+                if body.is_stream:
+                    scope.record_progress()
                 parts += body.feed(data)
             return body.join([*parts, *body.end()])
         except CallError as error:
@@ -116,43 +117,44 @@ class Callee:
                 f"cannot call the stage {self.stage!r} in another event loop: await the call in `forward`, or use "
                 "`asyncio.run_coroutine_threadsafe` with the loop of `forward`"
             )
-        if scope.has_ended:
-            raise self._too_late()
-
-    def _too_late(self) -> RuntimeError:
-        return RuntimeError(f"cannot call the stage {self.stage!r} after `forward` has ended: await the call before")
+        if not scope.may_call():
+            raise RuntimeError(
+                f"cannot call the stage {self.stage!r} after `forward` has ended: await the call before, or keep its "
+                "task in an attribute of the worker"
+            )
 
     def _open(self, scope: Scope, item: Any, path: str | None, headers: Mapping[str, str] | None) -> Call:
-        if scope.has_ended:  # while the call waited for a slot
+        if not scope.may_call():  # the request has ended while the call waited for a slot
             raise asyncio.CancelledError
         if self._is_engine:
             lines, payload = formats.engine_request(item, path, headers)
         elif path is None and headers is None:
-            lines, payload = b"", serialize_ipc(self.caller, item)
+            lines, payload = scope.path_line, serialize_ipc(self.caller, item)
         else:
             raise TypeError(f"`path` and `headers` are for engines, but {self.stage!r} is a worker: pass only the item")
         if len(payload) > _MAX_MIB << 20:
             text = f"the item of a call has {len(payload)} bytes, but the limit is {_MAX_MIB} MiB: split it"
             raise CallError(413, text, stage=self.stage)
-        seconds = max(0.0, scope.state.expires_at - time.monotonic())
         if scope.lines:
             lines = _traces.with_current_span(scope.lines) + lines
-        call = self._link.open(self._index, scope.state.number, seconds, lines, payload)
-        scope.calls.add(call)
+        call = self._link.open(self._index, scope.state.number, scope.seconds_left(), lines, payload)
+        scope.add(call)
         if scope.timing:
             scope.timing.count(self._label, 1)
         return call
 
     def _close(self, scope: Scope, call: Call) -> None:
         call.close()
-        scope.calls.discard(call)
+        scope.calls.pop(call, None)
         if scope.timing:
             scope.timing.count(self._label, -1)
 
     async def _first_frame(self, scope: Scope, call: Call) -> Frame:
         """Returns the result, or the head of the response."""
-        while (frame := await call.next_frame())[0] == TIMING:
-            if scope.timing:
+        while (frame := await call.next_frame())[0] in (TIMING, PROGRESS):
+            if frame[0] == PROGRESS:
+                scope.record_progress()
+            elif scope.timing:
                 scope.timing.add(frame[3].decode("latin-1"))
         return frame
 

@@ -7,7 +7,7 @@ from typing import Any
 from urllib.parse import quote
 
 from mosec._responses import call_encoder
-from mosec._responses.complete import EVENT_STREAM, JSON, Headers, checked_headers, json_text, with_defaults
+from mosec._responses.complete import EVENT_STREAM, JSON, Headers, checked_headers, json_text, unpack, with_defaults
 from mosec._responses.encoder import JSON_LINES, without_parameters
 from mosec._results.plain import BINARY
 from mosec.errors import CallError, EncodingError
@@ -41,6 +41,9 @@ def engine_request(item: Any, path: Any, headers: Mapping[str, str] | None) -> t
 class Body:
     """Decodes a body that arrives in pieces of any size. This base class collects it and converts it at its end."""
 
+    #: Whether the body consists of parts, so that its data shows progress.
+    is_stream = False
+
     def __init__(self, convert: Callable[[bytes], Any]) -> None:
         #: Data that is not decoded yet.
         self._buffer = bytearray()
@@ -60,6 +63,8 @@ class Body:
 
 
 class _Stream(Body):
+    is_stream = True
+
     def end(self) -> Iterator[Any]:
         return iter(())
 
@@ -82,14 +87,17 @@ class _Parts(_Stream):
         self._buffer += data
         start = call_encoder.PART_HEADER.size
         while len(self._buffer) >= start:
-            error_status, size = call_encoder.PART_HEADER.unpack_from(self._buffer)
+            kind, size = call_encoder.PART_HEADER.unpack_from(self._buffer)
             if len(self._buffer) < start + size:
                 return
             payload = self._buffer[start : start + size]
             del self._buffer[: start + size]
-            if error_status:
-                raise CallError(error_status, payload.decode())
-            yield self._convert(payload)
+            if not kind:
+                yield self._convert(payload)
+            elif kind == call_encoder.ERROR_WITH_HEAD:
+                yield to_response(*unpack(bytes(payload)))  # raises the error
+            elif kind != call_encoder.PROGRESS:
+                raise CallError(kind, payload.decode())
 
 
 class _Lines(_Stream):

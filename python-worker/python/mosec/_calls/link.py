@@ -14,7 +14,9 @@ _CALL_START = struct.Struct("<QII")
 _MAX_TIMEOUT_MS = 2**32 - 1
 # Kinds of frames to the agent, and from it.
 _CALL, _CANCEL, _READ = 1, 2, 3
-RESULT, HEAD, DATA, END, TIMING, INTERRUPTED = 1, 2, 3, 4, 5, 6
+RESULT, HEAD, DATA, END, TIMING, INTERRUPTED, PROGRESS = 1, 2, 3, 4, 5, 6, 7
+# The code of `_CALL` that asks for `PROGRESS`.
+_WANTS_PROGRESS = 1
 # Read data is confirmed in steps of this size. The agent sends four times as much in advance.
 _CONFIRM_BYTES = 256 * 1024
 
@@ -81,10 +83,10 @@ class Link(asyncio.Protocol):
         self._transport, _ = await self.loop.create_unix_connection(lambda: self, sock=socket.socket(fileno=descriptor))
 
     def open(self, callee: int, request_id: int, seconds: float, lines: bytes, payload: bytes) -> Call:
-        """Starts a call. The agent fails it unless its response begins within `seconds`."""
+        """Starts a call. The agent fails it unless its response begins or progresses within `seconds`."""
         number = self._last_number = self._last_number + 1
         call = self._calls[number] = Call(self, number)
-        header = _HEADER.pack(_CALL_START.size + len(lines) + len(payload), _CALL, 0, callee, number)
+        header = _HEADER.pack(_CALL_START.size + len(lines) + len(payload), _CALL, _WANTS_PROGRESS, callee, number)
         timeout = int(min(seconds * 1000 + 1, _MAX_TIMEOUT_MS))
         self._send(header, _CALL_START.pack(request_id, timeout, len(lines)), lines, payload)
         return call

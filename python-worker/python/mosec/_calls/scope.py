@@ -1,13 +1,18 @@
-"""Ties calls to the request whose `forward` makes them."""
+"""Ties calls to the request whose `forward` makes them, and cancels those that it leaves behind."""
 
+import asyncio
 import contextvars
 import re
+import time
+from typing import Any, Protocol
+from urllib.parse import quote
 
+from mosec._calls import waiters
 from mosec._calls.link import Call
 from mosec._calls.slots import Slots
 from mosec._calls.timing import Timing
 from mosec._responses.encoder import ResponseEncoder
-from mosec.context import RequestState
+from mosec.context import Context, RequestState
 
 _TRACE_CONTEXT = re.compile(rb"\n((?:traceparent|tracestate|mosec-traced):[^\n]{0,512})(?=\n)")
 _JOB = re.compile(rb"\n(@job:[^\n]{0,512}\n)")
@@ -15,34 +20,110 @@ _JOB = re.compile(rb"\n(@job:[^\n]{0,512}\n)")
 _MAX_TRACE_LINES = 8
 
 
+class Request(Protocol):
+    """The part of an `Exchange` that calls need."""
+
+    state: RequestState
+    context: Context
+    encoder: ResponseEncoder
+
+    def pass_on_progress(self) -> None: ...
+
+
+class Scopes:
+    """The scopes of a process. Requests may share a task, for example through a cache, and with it its calls."""
+
+    def __init__(self, worker: object, timeout: float) -> None:
+        self.timeout = timeout
+        #: By the task of the request.
+        self.running: dict[Any, Scope] = {}
+        #: Scopes whose request has ended, but which may have open calls.
+        self.ended: set[Scope] = set()
+        self._worker = worker
+        self._kept: set[asyncio.Future[Any]] | None = None
+
+    def waiting_for(self, task: Any) -> list["Scope"]:
+        """Returns the requests that wait for a task."""
+        scopes = map(self.running.get, [task] if task in self.running else waiters.with_waiters(task))
+        return [scope for scope in scopes if scope and not scope.state.is_cancelled]
+
+    def is_needed(self, task: Any) -> bool:
+        """Returns whether a request waits for a task, or the worker keeps it for later ones."""
+        if not (futures := waiters.with_waiters(task)):
+            return False
+        if self._kept is None:  # one search serves all calls of a fan-out
+            self._kept = waiters.kept_by(self._worker)
+            asyncio.get_running_loop().call_soon(setattr, self, "_kept", None)
+        return bool((futures & self._kept).difference(self.running) or self.waiting_for(task))
+
+    def cancel_unneeded_calls(self) -> None:
+        self._kept = None
+        self.ended = {scope for scope in self.ended if scope.calls}
+        for scope in self.ended:
+            for call, task in list(scope.calls.items()):
+                if task is scope.task or not self.is_needed(task):
+                    call.close()
+                    del scope.calls[call]
+
+
 class Scope:
     """The calls of one request. Applies to the task that creates it, and to the tasks that this one starts."""
 
-    def __init__(self, state: RequestState, encoder: ResponseEncoder, is_repetition: bool = False) -> None:
-        self.state = state
+    def __init__(self, scopes: Scopes, request: Request, is_repetition: bool = False) -> None:
+        state = self.state = request.state
+        self.task = asyncio.current_task()
+        self._scopes = scopes
+        # `None` after the end, because a task that outlives the request must not keep its payload.
+        self._request: Request | None = request
         #: Whether `forward` runs again after an interrupted call.
         self.is_repetition = is_repetition
-        self.has_ended = False
-        self.calls: set[Call] = set()
+        #: The open calls, and the task of each.
+        self.calls: dict[Call, Any] = {}
+        #: The header for `ctx.path` of a called worker.
+        self.path_line = f"mosec-path:{quote(request.context.path)}\n".encode()
         #: By the index of the callee.
         self.slots: dict[int, Slots] = {}
         received = b"\n" + state.header_lines
         #: The headers that each callee gets.
         self.lines = b"".join([line + b"\n" for line in _TRACE_CONTEXT.findall(received)[:_MAX_TRACE_LINES]])
         if job := _JOB.search(received):
-            self.lines += job[1]
+            self.lines = job[1] + self.lines  # agents of 0.3.0 read it only in the first line
         self.timing: Timing | None = None
         if b"\nmosec-trace:" in received:
             self.lines += b"mosec-trace:1\n"
             self.timing = Timing()
-            encoder.late_headers = self.timing.headers
+            request.encoder.late_headers = self.timing.headers
+        scopes.running[self.task] = self
         current.set(self)
 
+    def may_call(self) -> bool:
+        """Returns whether the current task may start a call."""
+        return self._request is not None or self._scopes.is_needed(asyncio.current_task())
+
+    def seconds_left(self) -> float:
+        """Returns the timeout for a new call."""
+        return max(0.0, self.state.expires_at - time.monotonic()) if self._request else self._scopes.timeout
+
+    def add(self, call: Call) -> None:
+        self.calls[call] = asyncio.current_task()
+        if self._request is None:
+            self._scopes.ended.add(self)
+
+    def record_progress(self) -> None:
+        """Renews the timeout of this request and of all that wait for the current task, as if they had yielded."""
+        deadline = time.monotonic() + self._scopes.timeout
+        for scope in {self, *self._scopes.waiting_for(asyncio.current_task())}:
+            if scope._request:
+                scope.state.expires_at = max(scope.state.expires_at, deadline)
+                scope._request.pass_on_progress()
+
     def end(self) -> None:
-        """Cancels the open calls."""
-        self.has_ended = True
-        for call in self.calls:
-            call.close()
+        """Cancels the calls that only this request has needed. Later calls belong to no trace or job."""
+        self._request, self.lines, self.is_repetition = None, b"", False
+        del self._scopes.running[self.task]
+        self._scopes.ended.add(self)
+        self._scopes.cancel_unneeded_calls()
+        self.task = None
 
 
 current: contextvars.ContextVar[Scope | None] = contextvars.ContextVar("scope", default=None)

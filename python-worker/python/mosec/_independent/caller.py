@@ -1,16 +1,33 @@
 """Runs an async `forward` that calls other stages. Other workers do not import this module."""
 
+import asyncio
+
+from mosec._calls import waiters
 from mosec._calls.callee import InterruptedCallError
-from mosec._calls.scope import Scope, current
+from mosec._calls.scope import Scope, Scopes, current
 from mosec._independent.concurrent import ConcurrentLoop, _Call
+from mosec._independent.time_limit import TimeLimit
 from mosec.errors import CallError
+from mosec.worker import Worker
 
 
 class CallerLoop(ConcurrentLoop):
     """Gives each request a scope for its calls."""
 
+    def __init__(self, worker: Worker, size: int, limit: TimeLimit) -> None:
+        super().__init__(worker, size, limit)
+        self._scopes = Scopes(worker, limit.timeout)
+
+    async def _cancel(self, task: asyncio.Task[None]) -> None:
+        """Lets a shared task finish first, because asyncio would cancel it together with the request that awaits it."""
+        shared = waiters.awaited_by(task)
+        if isinstance(shared, asyncio.Task) and self._scopes.is_needed(shared):
+            await asyncio.wait([shared], timeout=self._limit.timeout)
+        if not self._calls[task].is_cleaning_up:
+            task.cancel()
+
     async def _run(self, call: _Call) -> None:
-        Scope(call.exchange.state, call.exchange.encoder)
+        Scope(self._scopes, call.exchange)
         try:
             await super()._run(call)
         finally:
@@ -24,11 +41,13 @@ class CallerLoop(ConcurrentLoop):
             if not (isinstance(_first_error(error), InterruptedCallError) and call.exchange.restart()):
                 raise
         _end_scope()
-        Scope(call.exchange.state, call.exchange.encoder, is_repetition=True)
+        Scope(self._scopes, call.exchange, is_repetition=True)
         await super()._respond(call)
 
     def _fail(self, call: _Call, error: BaseException) -> None:
-        super()._fail(call, _first_error(error))
+        if isinstance(error := _first_error(error), InterruptedCallError):
+            call.exchange.interrupt_caller()
+        super()._fail(call, error)
 
 
 def _end_scope() -> None:

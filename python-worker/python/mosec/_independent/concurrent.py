@@ -118,12 +118,15 @@ class ConcurrentLoop:
         self._calls[task] = call
         await exchange.closed.wait()
         if not call.is_cleaning_up:
-            task.cancel()
+            await self._cancel(task)
         if not task.done():
             await asyncio.wait([task], timeout=CLEAN_UP_SECONDS)
         if not task.done():
             await self._wait_for_stuck_call(call, task)
         del self._calls[task]
+
+    async def _cancel(self, task: asyncio.Task[None]) -> None:
+        task.cancel()
 
     async def _wait_for_stuck_call(self, call: _Call, task: asyncio.Task[None]) -> None:
         place = _place(getattr(call.running, "ag_frame", None) or getattr(call.running, "cr_frame", None))

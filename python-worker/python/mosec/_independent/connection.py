@@ -16,10 +16,12 @@ from mosec._process import gpu_errors
 from mosec._process.threads import start_native_thread
 from mosec._requests import typed
 from mosec._responses import failure
+from mosec._responses.call_encoder import PROGRESS_HEADER
 from mosec._responses.complete import Headers, unpack
+from mosec._responses.encoder import ResponseEncoder
 from mosec._responses.reply_encoder import create_encoder
 from mosec.context import Context, RequestState
-from mosec.errors import HTTP_STATUS, INFERENCE, INFERENCE_TEXT, RESPONSE
+from mosec.errors import HTTP_STATUS, INFERENCE, INFERENCE_TEXT, RESPONSE, CallError
 from mosec.worker import EGRESS, INGRESS, Worker, decode_without_body, header_names, worker_label
 
 # Start of a connection: the flags and the length of the payload that follows.
@@ -47,6 +49,12 @@ class Input:
     is_single: bool
     #: Whether the response is for another stage instead of a client.
     is_call: bool = False
+    wants_progress: bool = False
+
+    def create_encoder(self, worker: Worker) -> ResponseEncoder:
+        encoder = create_encoder(worker, self.is_call)
+        encoder.reports_progress = self.wants_progress
+        return encoder
 
     def decode(self, worker: Worker, context: Context) -> Any:
         payload = memoryview(self.payload) if worker.zero_copy else bytearray(self.payload)  # as for batches
@@ -65,7 +73,7 @@ class Exchange:
     def __init__(self, state: RequestState, body: Input, worker: Worker, writer: asyncio.StreamWriter) -> None:
         self.state = state
         self.context = Context(state, header_names(type(worker)))
-        self.encoder = create_encoder(worker, body.is_call)
+        self.encoder = body.create_encoder(worker)
         self.encoder.is_single = True  # until `decode`: no comments before the format is known
         #: Set when the response has ended or the client has disconnected.
         self.closed = asyncio.Event()
@@ -95,7 +103,13 @@ class Exchange:
 
     def add(self, part: Any) -> None:
         with self._lock:
-            self._output += self.encoder.add(part)
+            self._output += self.encoder.add(part) or self.encoder.progress()
+
+    def pass_on_progress(self) -> None:
+        """Tells the caller of this request, if it has one, that a callee has made progress."""
+        if output := self.encoder.progress():
+            self._output += output
+            self.flush()
 
     def end(self) -> None:
         with self._lock:
@@ -109,14 +123,22 @@ class Exchange:
         marker: Headers = [("mosec-error", str(code))]
         status, headers, body = unpack(payload) if code == RESPONSE else (HTTP_STATUS[code], marker, payload)
         with self._lock:
-            self._output += self.encoder.fail(status, body.decode(), headers)
+            text = body.decode()
+            if isinstance(error, CallError) and self.encoder.has_sent_head and not self._body.is_call:
+                text = failure.message_of(text)  # the event has JSON of its own around it
+            self._output += self.encoder.fail(status, text, headers)
+
+    def interrupt_caller(self) -> None:
+        """Breaks off a stream to a caller, which may then repeat its call as if this process had been lost."""
+        if self._body.is_call and self.encoder.has_sent_head:
+            self.encoder.has_ended = True
 
     def restart(self) -> bool:
         """Drops the parts that were added. Returns false if that is too late."""
         with self._lock:
             if self.has_ended or self.encoder.has_sent_head:
                 return False
-            self.encoder = create_encoder(self._worker, self._body.is_call)
+            self.encoder = self._body.create_encoder(self._worker)
             return True
 
     def abort_stream(self) -> None:
@@ -238,13 +260,14 @@ async def _read_request(reader: asyncio.StreamReader, writer: asyncio.StreamWrit
     fields = [(name.lower(), value.strip()) for name, _, value in lines]
     headers = dict(fields)
     body = Input(payload, bool(flags & INGRESS), headers.get(b"mosec-stream") == b"false", not flags & EGRESS)
+    body.wants_progress = PROGRESS_HEADER in headers
     writer.transport.set_write_buffer_limits(high=_MAX_UNREAD_BYTES)
     method, target, _ = head.split(b" ", 2)
     fields += [(b"@method", b"GET" if method == b"HEAD" else method), (b"@query", target.partition(b"?")[2])]
     if b"mosec-job-id" in headers:  # only the gateway can set it
         fields.append((b"@job", headers[b"mosec-job-id"]))
     header_lines = b"".join(b"%b:%b\n" % field for field in fields)
-    state = RequestState(int(headers.get(b"x-request-id", b"0"), 16), header_lines)
+    state = RequestState(int(headers.get(b"x-request-id", b"0"), 16), header_lines, flags)
     return Exchange(state, body, worker, writer)
 
 

@@ -25,6 +25,8 @@ class ResponseEncoder:
 
     #: Returns further headers, at the time when the response begins.
     late_headers: Callable[[], Headers] | None = None
+    #: Whether the response is for a caller that knows progress, and errors with a head. Those of 0.3.0 do not.
+    reports_progress = False
 
     def __init__(self, worker: Worker) -> None:
         #: Whether the client gets all parts together, because its request contains `"stream": false`.
@@ -93,6 +95,10 @@ class ResponseEncoder:
     def keep_alive(self) -> bytes:
         """Returns a comment for a stream of events, because proxies close connections without data."""
         return self._stream(b":\n\n") if self._is_events and not (self.is_single or self.has_ended) else b""
+
+    def progress(self) -> bytes:
+        """Returns the data that tells a caller of progress without a part. Clients get none."""
+        return b""
 
     def _add_result(self, result: Returned) -> bytes:
         return self._add_response(complete.to_response(self._worker, result.value))

@@ -45,11 +45,13 @@ class _ReplyEncoder(ResponseEncoder):
 
     def fail(self, status: int, text: str, headers: Headers = ()) -> bytes:
         """Gives an `HTTPError` the only form whose text OpenAI's client shows. The gateway converts other errors."""
+        if self._is_call:
+            return super().fail(status, text, headers)
         mime = dict(headers).get("content-type", "")
         if self.has_sent_head:
             with contextlib.suppress(ValueError, LookupError, TypeError):  # the error of an engine has this form
                 text = str(json.loads(text)["error"]["message"])
-        elif mime.startswith("text/plain") and not self._is_call:
+        elif mime.startswith("text/plain"):
             kind = "server_error" if status >= 500 else "invalid_request_error"
             text = json_text({"error": {"message": text, "type": kind, "param": None, "code": None}})
             headers = [(name, JSON if name == "content-type" else value) for name, value in headers]

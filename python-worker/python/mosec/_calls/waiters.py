@@ -1,0 +1,80 @@
+"""Finds out whether the result of a task can still be used.
+
+Before Python 3.14, asyncio has no public way to ask what waits for a task, so this module reads the callbacks of its
+futures. If it misses a waiter, the task's call ends with the request that has started it.
+"""
+
+import asyncio
+import contextlib
+import functools
+import itertools
+import sys
+from collections import deque
+from collections.abc import Iterable, Iterator
+from types import ModuleType
+from typing import Any
+
+# Only the newest items of a collection are searched, because a worker may keep millions, such as a vocabulary.
+_MAX_ITEMS = 1024
+
+
+def with_waiters(task: asyncio.Future[Any]) -> set[asyncio.Future[Any]]:
+    """Returns the unfinished futures that wait for a task, directly or through others. Includes the task."""
+    found: set[asyncio.Future[Any]] = set()
+    unvisited: list[Any] = [task]
+    while unvisited:
+        future = unvisited.pop()
+        if _is_future(future) and not future.done() and future not in found:
+            found.add(future)
+            for callback, _ in getattr(future, "_callbacks", None) or ():
+                unvisited += _captured(callback)
+            # A task may also deliver its result through a plain future.
+            if isinstance(future, asyncio.Task) and (frame := getattr(future.get_coro(), "cr_frame", None)):
+                unvisited += [value for value in frame.f_locals.values() if type(value) is asyncio.Future]
+    return found
+
+
+def awaited_by(task: asyncio.Task[Any]) -> asyncio.Future[Any] | None:
+    """Returns the future that would be cancelled together with a task."""
+    return getattr(task, "_fut_waiter", None)
+
+
+def kept_by(worker: object) -> set[asyncio.Future[Any]]:
+    """Returns the futures in the variables of a worker, its class and its module, and in their attributes and items."""
+    owners = (worker, type(worker), sys.modules.get(type(worker).__module__))
+    values = [value for owner in owners for value in _attributes(owner)]
+    values += [inner for value in values if type(value) is not ModuleType for inner in _attributes(value)]
+    values += [item for value in values for item in _items(value)]
+    return set(filter(_is_future, values))
+
+
+def _is_future(value: object) -> bool:
+    return issubclass(type(value), asyncio.Future)  # `isinstance` would make a lazy proxy load its object
+
+
+def _captured(callback: Any) -> Iterator[Any]:
+    """Yields the objects that a callback can complete or wake."""
+    if isinstance(callback, functools.partial):
+        yield from callback.args
+    owner = getattr(callback, "__self__", None)
+    yield getattr(owner, "_parent_task", None) if isinstance(owner, asyncio.TaskGroup) else owner
+    for cell in getattr(callback, "__closure__", None) or ():
+        with contextlib.suppress(ValueError):  # the variable has no value
+            yield cell.cell_contents
+
+
+def _attributes(owner: object) -> Iterable[Any]:
+    try:
+        return list(object.__getattribute__(owner, "__dict__").values())
+    except Exception:  # it has none, or its class computes them
+        return ()
+
+
+def _items(value: Any) -> Iterable[Any]:
+    kind = type(value)
+    with contextlib.suppress(Exception):  # another thread changes it, or a subclass cannot be reversed
+        if issubclass(kind, (dict, list, tuple, deque)):
+            return list(itertools.islice(reversed(dict.values(value) if issubclass(kind, dict) else value), _MAX_ITEMS))
+        if issubclass(kind, set):
+            return list(itertools.islice(value, _MAX_ITEMS))
+    return ()
