@@ -4,6 +4,7 @@ import asyncio
 import itertools
 import json
 import pickle
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -13,7 +14,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from mosec import CallError, Runtime, Server
-from mosec._calls import formats
+from mosec._calls import formats, waiters
 from mosec._calls.slots import Slots
 from mosec._process.gpu_errors import find_fatal
 from mosec._responses.call_encoder import KIND, PARTS, CallEncoder
@@ -124,5 +125,49 @@ def test_cancelled_tasks_lose_no_slot(steps: list[int | None]) -> None:
             else:
                 tasks[step].cancel()
         assert all(task.cancelled() or task.result() is None for task in tasks) and slots._free == 2
+
+    asyncio.run(main())
+
+
+async def in_group(task: asyncio.Task) -> None:
+    async with asyncio.TaskGroup() as group:
+        group.create_task(asyncio.wait([task]))
+
+
+WAYS_TO_WAIT = [
+    lambda task: task,
+    asyncio.shield,
+    asyncio.gather,
+    in_group,
+    lambda task: asyncio.wait([task]),
+    lambda task: asyncio.wait_for(task, 600),
+    lambda task: next(asyncio.as_completed([task])),
+]
+
+
+@quick
+@given(st.lists(st.sampled_from(WAYS_TO_WAIT), min_size=1, max_size=4))
+def test_waiters_are_found_through_the_functions_of_asyncio(ways: list[Any]) -> None:
+    async def wait(way: Any, task: asyncio.Task) -> None:
+        await way(task)
+
+    async def main() -> None:
+        chain = [asyncio.create_task(asyncio.Event().wait())]
+        for way in ways:
+            chain.append(asyncio.create_task(wait(way, chain[-1])))
+        for _ in range(2):
+            await asyncio.sleep(0)
+        assert set(chain) <= waiters.with_waiters(chain[0])
+        assert waiters.with_waiters(chain[-1]) & {*chain, asyncio.current_task()} == {chain[-1]}
+
+    asyncio.run(main())
+
+
+def test_tasks_of_a_worker_are_found_in_its_collections_and_helpers() -> None:
+    async def main() -> None:
+        tasks = a, b, c, d, e = [asyncio.create_task(asyncio.sleep(0)) for _ in range(5)]
+        worker = Parts()
+        vars(worker).update(a=a, b={b}, c=[*range(9999), c], d=SimpleNamespace(cache={1: d}), e={1: (0.5, e)})
+        assert waiters.kept_by(worker) == set(tasks)
 
     asyncio.run(main())

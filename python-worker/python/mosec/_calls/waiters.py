@@ -24,7 +24,9 @@ def with_waiters(task: asyncio.Future[Any]) -> set[asyncio.Future[Any]]:
     unvisited: list[Any] = [task]
     while unvisited:
         future = unvisited.pop()
-        if _is_future(future) and not future.done() and future not in found:
+        if type(future) is asyncio.Queue:  # of `as_completed`
+            unvisited += getattr(future, "_getters", ())
+        elif _is_future(future) and not future.done() and future not in found:
             found.add(future)
             for callback, _ in getattr(future, "_callbacks", None) or ():
                 unvisited += _captured(callback)
@@ -44,8 +46,9 @@ def kept_by(worker: object) -> set[asyncio.Future[Any]]:
     owners = (worker, type(worker), sys.modules.get(type(worker).__module__))
     values = [value for owner in owners for value in _attributes(owner)]
     values += [inner for value in values if type(value) is not ModuleType for inner in _attributes(value)]
-    values += [item for value in values for item in _items(value)]
-    return set(filter(_is_future, values))
+    items = [item for value in values for item in _items(value)]
+    items += [field for item in items if type(item) is tuple for field in item[:4]]  # such as a time and a task
+    return set(filter(_is_future, values + items))
 
 
 def _is_future(value: object) -> bool:
@@ -57,7 +60,9 @@ def _captured(callback: Any) -> Iterator[Any]:
     if isinstance(callback, functools.partial):
         yield from callback.args
     owner = getattr(callback, "__self__", None)
-    yield getattr(owner, "_parent_task", None) if isinstance(owner, asyncio.TaskGroup) else owner
+    yield owner
+    if type(owner).__module__.startswith("asyncio."):  # a `TaskGroup`, or the iterator of `as_completed`
+        yield from _attributes(owner)
     for cell in getattr(callback, "__closure__", None) or ():
         with contextlib.suppress(ValueError):  # the variable has no value
             yield cell.cell_contents
