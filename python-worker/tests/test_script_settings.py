@@ -39,6 +39,7 @@ def test_each_key_of_a_stage_or_route_is_a_parameter() -> None:
     )
     of_mosec = {"num", "max_wait_time", "start_method", "route"}
     assert parameters(Server.append_route) == of_routes
+    of_routes.remove("timeout")  # in the other methods, it is that of the stage
     assert parameters(Runtime) - of_mosec == parameters(Server.append_worker) - of_mosec - of_routes == of_workers
     assert parameters(Server.append_engine) - of_mosec - of_routes - {"command"} == of_engines - {
         "engine",
