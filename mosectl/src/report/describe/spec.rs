@@ -85,8 +85,11 @@ pub(super) fn format_settings(spec: &PipelineSpec) -> String {
             models => format!("  models {}", models.join(", ")),
         };
         let jobs = route.jobs.map(format_jobs).unwrap_or_default();
+        // The table of stages has the timeout of an engine, which never depends on other stages.
+        let last = route.last().and_then(|index| spec.stage(index));
+        let is_engine = last.is_some_and(|stage| stage.engine.is_some());
         let timeout = match spec.timeout_of(route) {
-            limit if limit == spec.timeout && route.timeout.is_none() => String::new(),
+            limit if (is_engine || limit == spec.timeout) && route.timeout.is_none() => String::new(),
             limit => format!("  timeout {}", format_duration(limit)),
         };
         let public = if route.public { "  public" } else { "" };

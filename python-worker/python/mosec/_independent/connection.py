@@ -106,7 +106,7 @@ class Exchange:
             self._output += self.encoder.add(part) or self.encoder.progress()
 
     def pass_on_progress(self) -> None:
-        """Tells the caller of this request, if it has one, that a callee has made progress."""
+        """Reports the progress of a callee to the caller of this request, if it has one."""
         if output := self.encoder.progress():
             self._output += output
             self.flush()

@@ -97,7 +97,7 @@ class ResponseEncoder:
         return self._stream(b":\n\n") if self._is_events and not (self.is_single or self.has_ended) else b""
 
     def progress(self) -> bytes:
-        """Returns the data that tells a caller of progress without a part. Clients get none."""
+        """Returns the data that reports progress without a part to a caller. Clients get none."""
         return b""
 
     def _add_result(self, result: Returned) -> bytes:
