@@ -9,8 +9,10 @@ use mosec_dispatch::Registry;
 use mosec_shm_ring::{Arena, ArenaStats, SegmentError};
 use mosec_telemetry::{MetricsRegistry, raise_open_file_limit};
 use mosec_types::load::LoadReport;
+use mosec_types::peers::Peers;
 use mosec_types::recent::Recent;
 use mosec_types::{PipelineSpec, StageKey, WorkerStatus};
+use mosec_wire::control::PeerExchange;
 use mosec_wire::control::proto::TemplateStatus;
 use mosec_wire::link::transport::Arenas;
 use parking_lot::RwLock;
@@ -215,5 +217,21 @@ impl Agent {
     pub(crate) fn remove_pool(&self, key: StageKey) {
         self.pools.write().remove(&key);
         self.windows.remove(key);
+    }
+}
+
+impl PeerExchange for Agent {
+    fn report(&self) -> Vec<(StageKey, Peers)> {
+        Vec::from_iter(
+            self.pools()
+                .iter()
+                .map(|pool| (pool.stage, pool.report_to_peers())),
+        )
+    }
+
+    fn receive(&self, stage: StageKey, others: Peers) {
+        if let Some(pool) = self.pool(stage) {
+            pool.set_peers(others);
+        }
     }
 }

@@ -4,6 +4,7 @@
 //! - [`upstream`] has one task for the link of each upstream, and passes batches to the [`pool`] of their stage.
 //! - [`reconcile`] starts and stops replicas according to the topology. Each replica has a [`supervisor`] task, which runs
 //!   one worker process at a time.
+//! - [`outliers`] decides which replicas of a pool get no requests, because they fail or are slow.
 //! - [`calls`] has one task for each worker that calls other stages, and turns its calls into requests.
 //! - [`code`] provides the bundles and Python environments in which workers run.
 //! - [`model_files`] downloads and verifies the models that stages list.
@@ -26,6 +27,7 @@ mod logs;
 mod metrics;
 mod model_files;
 mod old_names;
+mod outliers;
 mod pool;
 mod reconcile;
 mod secrets;

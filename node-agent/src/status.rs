@@ -36,6 +36,7 @@ impl StatusBoard {
             pid: None,
             restarts: 0,
             failed_starts: 0,
+            failing: None,
             last_error: None,
             usage: None,
             start: None,

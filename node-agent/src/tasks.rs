@@ -101,13 +101,14 @@ impl Agent {
         }
     }
 
-    /// Regularly removes old data and updates gauges.
+    /// Regularly removes old data, updates gauges and compares the replicas of each stage.
     async fn run_maintenance(self) {
         let mut tick = tokio::time::interval(MAINTENANCE_INTERVAL);
         loop {
             tick.tick().await;
             self.remove_old_data();
             self.update_gauges();
+            self.pools().iter().for_each(|pool| pool.review_soon());
         }
     }
 

@@ -21,6 +21,8 @@ use crate::planner::occupied::Occupied;
 /// Failed starts in a row after which a replica is stuck. The usual cause is a broken host or a bug in the
 /// worker.
 pub const MAX_FAILED_STARTS: u32 = 3;
+/// A replica that fails its requests is also stuck when it needs a second restart, because the first has not helped.
+pub(crate) const MAX_FAILING_RESTARTS: u32 = 2;
 /// Number of nodes with failed starts after which a rollout fails.
 const MAX_FAILED_NODES: usize = 2;
 /// How long a failure counts against a node. Afterwards, the node is no longer the last choice. If it is still
@@ -110,6 +112,23 @@ mod tests {
     fn names(nodes: &BTreeSet<NodeId>) -> String {
         let names: Vec<_> = nodes.iter().map(NodeId::as_str).collect();
         names.join(" ")
+    }
+
+    #[test]
+    fn a_replica_that_fails_its_requests_moves_after_one_restart() {
+        let (known, now) = (nodes([up_node("a")]), Instant::now());
+        let mut leases = Leases::take_over(LeaseTiming::default(), &known, now);
+        for (failing, stuck) in [(Some(0), 0), (Some(1), 0), (Some(2), 1), (None, 0)] {
+            let workers = vec![WorkerStatus {
+                failing,
+                ..worker(5, 0, 1, WorkerState::Ready)
+            }];
+            assert_eq!(
+                leases.renew(known.values().next(), Incarnation(1), workers, now),
+                Ok(true)
+            );
+            assert_eq!(leases.start_failures(now).stuck.len(), stuck, "{failing:?}");
+        }
     }
 
     #[test]

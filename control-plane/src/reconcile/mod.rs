@@ -35,6 +35,7 @@ use crate::reports::gateways::{Gateways, MetricsEndpoint, UNREACHABLE_AFTER};
 use crate::reports::jobs::JobProblem;
 use crate::reports::lease::{AgentSettings, LeaseError, LeaseTiming, Leases};
 use crate::reports::load::Loads;
+use crate::reports::peers::PeerReports;
 use crate::reports::reach::UnreachableReports;
 use crate::reports::traffic::Traffic;
 use crate::state::{Command, Model, Rollout};
@@ -47,6 +48,7 @@ pub struct LeaderState {
     pub leases: Leases,
     pub traffic: Traffic,
     pub loads: Loads,
+    pub(crate) peers: PeerReports,
     pub(crate) scaler: Scaler,
     pub gateways: Gateways,
     pub unreachable: UnreachableReports,
@@ -72,6 +74,7 @@ impl LeaderState {
             leases,
             traffic: Traffic::default(),
             loads: Loads::default(),
+            peers: PeerReports::default(),
             scaler: Scaler::new(now),
             gateways: Gateways::take_over(model, now),
             unreachable: UnreachableReports::default(),

@@ -83,12 +83,14 @@ impl<'a> RevisionView<'a> {
         !self.ready_counts().contains(&0)
     }
 
+    /// A failing replica holds up a rollout, because it gets too few requests to exceed a threshold.
+    fn is_ready(&self, worker: &WorkerStatus) -> bool {
+        worker.state.is_available() && !(worker.failing.is_some() && self.deployment.phase.is_rollout())
+    }
+
     /// Returns the placements whose workers are ready.
     pub(super) fn ready_placements(&self) -> impl Iterator<Item = &'a Placement> {
-        let ready = |placement: &&Placement| {
-            self.worker(placement)
-                .is_some_and(|worker| worker.state.is_available())
-        };
+        let ready = |placement: &&Placement| self.worker(placement).is_some_and(|it| self.is_ready(it));
         self.deployment.placements.iter().filter(ready)
     }
 
@@ -184,7 +186,7 @@ impl<'a> RevisionView<'a> {
         let mut error = None;
         for placement in &self.deployment.placements {
             let state = match (self.worker(placement), self.node(placement)) {
-                (Some(worker), _) if worker.state.is_available() => continue,
+                (Some(worker), _) if self.is_ready(worker) => continue,
                 (Some(worker), _) => {
                     error = error.or(worker
                         .last_error
@@ -192,6 +194,7 @@ impl<'a> RevisionView<'a> {
                         .map(|text| (self.describe(placement), text)));
                     match &worker.start {
                         Some(start) => format!("is {} ({})", worker.state.name(), start.phase.name()),
+                        None if worker.failing.is_some() => "fails its requests".to_owned(),
                         None => format!("is {}", worker.state.name()),
                     }
                 }

@@ -5,5 +5,6 @@ pub mod gateways;
 pub(crate) mod jobs;
 pub mod lease;
 pub mod load;
+pub(crate) mod peers;
 pub mod reach;
 pub mod traffic;

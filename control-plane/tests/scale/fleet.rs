@@ -152,6 +152,7 @@ fn start_agent(
             preparations: Default::default(),
             stopping_gpus: Default::default(),
             templates: Default::default(),
+            peers: None,
             leaves_on_stop: false,
             node: registration,
             load: {

@@ -33,6 +33,7 @@ impl Agent {
             preparations: Default::default(),
             stopping_gpus: Default::default(),
             templates: Default::default(),
+            peers: None,
             leaves_on_stop: false,
             load: Arc::new(Default::default),
             node: Registration {

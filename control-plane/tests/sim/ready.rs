@@ -22,6 +22,7 @@ pub(crate) fn ready_workers(topology: &Topology) -> BTreeMap<NodeId, Vec<WorkerS
                     pid: Some(1),
                     restarts: 0,
                     failed_starts: 0,
+                    failing: None,
                     last_error: None,
                     usage: None,
                     start: None,

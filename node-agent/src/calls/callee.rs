@@ -65,6 +65,9 @@ impl Callee {
     /// Counts and logs a call that has ended. The text of an error is left out, because it may quote a secret.
     pub(super) fn record(&self, request: RequestId, status: u16, code: ErrorCode, took: Duration) {
         self.metrics.record(status, took);
+        if matches!(status, 408 | 429 | 499..) {
+            self.caller.excuse(request);
+        }
         let (pipeline, stage, callee) = (&self.caller.spec.name, self.caller.stage, &self.stage.name);
         let revision = stage.revision;
         if matches!(status, 408 | 429 | 500..) && self.warnings.is_due(Instant::now()) {

@@ -275,6 +275,7 @@ impl Service {
                 preparations: Default::default(),
                 stopping_gpus: agent.stopping_gpus.clone(),
                 templates: agent.templates.clone(),
+                peers: Some(Arc::new(agent.clone())),
             };
             let prepare = prepare_stages(agent.clone(), topology.clone(), heartbeats.preparations.clone());
             tasks.spawn(stop.clone().run_until_cancelled_owned(prepare));

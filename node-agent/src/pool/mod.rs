@@ -2,11 +2,13 @@
 //!
 //! A request goes through the [`queue`] to a [`worker`], and [`deliver`] passes its result on. [`retries`] and [`suspects`]
 //! handle the failures of workers. Supervisors change the set of workers through [`replicas`].
+//! [`health`] keeps requests from those that fail or are slow.
 
 mod backpressure;
 mod callers;
 pub(crate) mod credit_windows;
 mod deliver;
+mod health;
 mod load;
 mod parts;
 pub(crate) mod queue;
@@ -65,6 +67,7 @@ pub(crate) struct Pool {
     measurements: Option<Mutex<load::Measurements>>,
     /// No other lock is taken while this one is held.
     recent: Mutex<StageMeter>,
+    health: health::Health,
     state: Mutex<State>,
 }
 
@@ -125,6 +128,7 @@ impl Pool {
             warm_up: Mutex::default(),
             measurements: spec.scales().then(Mutex::default),
             recent: Mutex::default(),
+            health: health::Health::default(),
             state: Mutex::default(),
         }))
     }
@@ -196,7 +200,12 @@ impl Pool {
         self.metrics.ready.set(ready.into());
         self.metrics.credits.set(window.limit.into());
         let is_starting = window.replicas == 0 && !state.starting.is_empty();
-        let window = if is_starting { credit::STARTING } else { window };
+        // Unlike a window with replicas, this one gives no upstream an additional credit.
+        let window = if is_starting || state.is_closed() {
+            credit::STARTING
+        } else {
+            window
+        };
         self.windows.set(self.stage, &self.spec, window, self.is_mixed());
     }
 }

@@ -20,6 +20,7 @@ use super::retries::return_to_owners;
 use super::worker::Worker;
 use super::worker::batch::{BatchPlace, QueuedRequest};
 use super::{Pool, State};
+use crate::outliers::Access;
 
 /// Maximum length of the queue, in full batches. If a stage has many upstreams, each has two credits, so this is enough
 /// for full batches from 512 upstreams. Usually the queue is much shorter.
@@ -55,7 +56,8 @@ impl Pool {
             let queued_at = Instant::now();
             state.last_arrival = Some(queued_at);
             let max_queued = self.limits.max_requests.saturating_mul(MAX_QUEUED_BATCHES);
-            if state.ready.is_empty() || state.queue.len() + requests.len() > max_queued {
+            if state.ready.is_empty() || state.is_closed() || state.queue.len() + requests.len() > max_queued
+            {
                 drop(state);
                 return owner.return_requests(requests, FailureCause::Rejected);
             }
@@ -123,7 +125,9 @@ impl Pool {
         } else {
             let (first, worker, mut limits) = self.plan_batch(state)?;
             let mut place = BatchPlace::reserve(worker, self.clone(), false);
-            if state.has_lists {
+            if place.access == Access::Trial {
+                limits.max_requests = 1;
+            } else if state.has_lists {
                 // The worker for this batch already counts as used.
                 let share = state.queue.len().div_ceil(1 + state.unused_workers());
                 limits.max_requests = limits.max_requests.min(share);
@@ -133,6 +137,9 @@ impl Pool {
             self.record_parts(&mut requests, state);
             (place, requests)
         };
+        if place.access == Access::Trial {
+            self.begin_trial(place.worker.replica, state);
+        }
         self.metrics.queue_requests.sub(requests.len() as i64);
         Some((place, requests))
     }
@@ -163,7 +170,7 @@ impl Pool {
         let worker = match (pinned, affinity) {
             (Some(worker), _) => worker,
             (None, Some(key)) => state.pick_worker_by_affinity(key)?,
-            (None, None) => state.pick_worker()?,
+            (None, None) => state.pick_worker(|_| true)?,
         };
         Some((first, worker, limits))
     }
@@ -226,21 +233,21 @@ impl State {
         self.open_workers().filter(|worker| worker.is_unused()).count()
     }
 
-    /// Picks the worker with the fewest batches. If there are several, it is the one that got its last batch the longest
-    /// time ago.
+    /// Picks the suitable worker with the best access and the fewest batches. If there are several, it is the one that got its
+    /// last batch the longest time ago.
     ///
     /// Nothing is sent to a worker that runs a slow batch, because another worker may be free earlier.
-    pub(super) fn pick_worker(&mut self) -> Option<Arc<Worker>> {
+    pub(super) fn pick_worker(&mut self, is_suitable: impl Fn(&Worker) -> bool) -> Option<Arc<Worker>> {
         let now = LazyCell::new(now_micros);
         let available = self
             .ready
             .iter()
             .enumerate()
-            .filter(|(_, worker)| worker.has_free_place())
-            .filter(|(_, worker)| !self.is_isolated(worker))
+            .filter(|(_, worker)| worker.has_free_place() && is_suitable(worker))
+            .filter(|(_, worker)| self.is_open(worker))
             .filter(|(_, worker)| worker.used_places() == 0 || !worker.is_slow(*now));
-        let (index, _) =
-            available.min_by_key(|(_, worker)| (worker.used_places(), worker.batches_aside()))?;
+        let (index, _) = available
+            .min_by_key(|(_, worker)| (worker.access(), worker.used_places(), worker.batches_aside()))?;
         let worker = self.ready.remove(index);
         self.ready.push(worker.clone());
         Some(worker)
@@ -253,14 +260,22 @@ impl State {
     }
 
     fn pick_worker_by_affinity(&self, key: AffinityKey) -> Option<Arc<Worker>> {
-        let candidates = self.open_workers().map(|worker| {
-            let candidate = Candidate {
-                name: worker.replica.0.to_le_bytes(),
-                requests: worker.used_places() as usize,
-                capacity: worker.depth() as usize,
-            };
-            (worker, candidate)
-        });
+        let best = self
+            .open_workers()
+            .filter(|it| it.has_free_place())
+            .map(|it| it.access())
+            .min()?;
+        let candidates = self
+            .open_workers()
+            .filter(|it| it.access() == best)
+            .map(|worker| {
+                let candidate = Candidate {
+                    name: worker.replica.0.to_le_bytes(),
+                    requests: worker.used_places() as usize,
+                    capacity: worker.depth() as usize,
+                };
+                (worker, candidate)
+            });
         affinity::pick(key, candidates).cloned()
     }
 }

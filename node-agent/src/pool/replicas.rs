@@ -36,6 +36,7 @@ impl Pool {
             }
             state.starting.remove(&worker.replica);
             state.ready.push(worker);
+            self.apply_standings(&state);
         }
         self.publish_window();
         self.send_queue();
@@ -43,13 +44,14 @@ impl Pool {
 
     /// Removes a worker, so that it gets no further batches. It finishes those that it has.
     pub(crate) fn remove_worker(&self, worker: &Arc<Worker>) {
-        self.state
-            .lock()
-            .ready
-            .retain(|other| !Arc::ptr_eq(other, worker));
+        {
+            let mut state = self.state.lock();
+            state.ready.retain(|other| !Arc::ptr_eq(other, worker));
+            self.apply_standings(&state);
+        }
         self.publish_window();
         // Without a ready worker, requests do not wait on this node.
-        self.return_queue_if(|state| state.ready.is_empty());
+        self.return_queue_if(|state| state.ready.is_empty() || state.is_closed());
     }
 
     /// Removes a worker that has exceeded its timeout or is stopping, and returns the credits of its batches.
@@ -110,6 +112,7 @@ impl Drop for ReplicaGuard {
     fn drop(&mut self) {
         self.set_starting(false);
         self.pool.state.lock().replicas.remove(&self.replica);
+        self.pool.health.outliers.lock().remove(self.replica);
         self.pool.update_suspects();
     }
 }

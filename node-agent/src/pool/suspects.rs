@@ -9,6 +9,7 @@ use super::retries::return_to_owners;
 use super::worker::Worker;
 use super::worker::batch::{BatchPlace, QueuedRequest};
 use super::{Pool, State};
+use crate::outliers::Access;
 
 /// A worker with connections that gets no other requests than suspects, because another crash would end all of them.
 pub(super) struct IsolatedWorker {
@@ -31,11 +32,11 @@ impl Pool {
         self.state.lock().suspects.extend(suspects);
     }
 
-    /// Runs the next suspects, or returns all suspects to their owners if no replica on this node is expected to be ready.
+    /// Runs the next suspects, or returns all suspects to their owners if no replica on this node is expected to take them.
     pub(super) fn update_suspects(self: &Arc<Self>) {
         let stranded = {
             let mut state = self.state.lock();
-            if state.expected_replicas() == 0 {
+            if state.expected_replicas() == 0 || state.is_closed() {
                 std::mem::take(&mut state.suspects)
             } else {
                 VecDeque::new()
@@ -84,11 +85,8 @@ impl State {
         if !retry::may_run_suspect(self.ready.len(), self.expected_replicas(), self.running_suspects) {
             return None;
         }
-        let worker = self.pick_worker()?;
+        let worker = self.pick_worker(|it| !it.has_connections() || it.used_places() == 0)?;
         if worker.has_connections() {
-            if worker.used_places() > 0 {
-                return None;
-            }
             self.isolated = Some(IsolatedWorker {
                 worker: worker.clone(),
                 is_shared,
@@ -97,7 +95,11 @@ impl State {
         Some(worker)
     }
 
-    pub(super) fn is_isolated(&self, worker: &Arc<Worker>) -> bool {
+    pub(super) fn is_open(&self, worker: &Arc<Worker>) -> bool {
+        worker.access() != Access::Closed && !self.is_isolated(worker)
+    }
+
+    fn is_isolated(&self, worker: &Arc<Worker>) -> bool {
         self.isolated
             .as_ref()
             .is_some_and(|isolated| Arc::ptr_eq(&isolated.worker, worker))
@@ -105,7 +107,7 @@ impl State {
 
     /// Returns the workers that accept other requests than suspects.
     pub(super) fn open_workers(&self) -> impl Iterator<Item = &Arc<Worker>> + Clone {
-        self.ready.iter().filter(|worker| !self.is_isolated(worker))
+        self.ready.iter().filter(|worker| self.is_open(worker))
     }
 
     /// Returns the number of replicas that are ready or will be soon.

@@ -77,6 +77,8 @@ struct WorkerSpec<'a> {
     paths: Vec<&'a str>,
     /// Always true, for the same reason.
     reports_loop_time: bool,
+    /// Always true, for the same reason.
+    reports_exceptions: bool,
     /// Permits the worker to switch between batches, which older agents cannot follow.
     open_limits: Option<OpenLimits>,
     /// Whether the forks of a template may get different GPUs. Only with `preload`.
@@ -119,6 +121,7 @@ pub(crate) fn worker_spec(
         has_jobs: replica.pool.spec.has_jobs(),
         paths: Vec::from_iter(replica.pool.spec.routes.iter().map(|route| route.path.as_str())),
         reports_loop_time: true,
+        reports_exceptions: true,
         open_limits: OpenLimits::of(&replica.pool, replica.agent.config.arena.max_bytes),
         several_gpus: stage
             .preload

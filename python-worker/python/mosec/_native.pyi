@@ -51,6 +51,9 @@ class Channel:
     def report_loop_time(self, watched_ms: int, blocked_ms: int) -> None:
         """Reports the time with requests since the last call, and the part in which the event loop was blocked."""
 
+    def report_exception(self, text: str) -> None:
+        """Reports a server error, which the status shows if the replica keeps failing."""
+
     def report_ready(self) -> None:
         """Reports that the worker accepts batches."""
 

@@ -24,6 +24,7 @@ from mosec._process.lifecycle import close_worker, instantiate, warm_up
 from mosec._process.metrics import export_metrics
 from mosec._process.signals import install_signal_handlers
 from mosec._process.threads import default_threads
+from mosec._responses import last_error
 from mosec._user_code import class_check, launch, source
 from mosec.log import add_request_ids_to_other_loggers, internal_logger
 from mosec.worker import Worker, is_async, is_default, splits, worker_label
@@ -66,6 +67,8 @@ def main() -> int:
     if spec.get("reports_warm_up"):
         lifecycle.report_warm_up = channel.report_warm_up
     context._paths = spec.get("paths", ())
+    if spec.get("reports_exceptions"):
+        last_error.send = channel.report_exception
     if spec.get("has_jobs"):
         _progress.send = channel.report_progress
     pid = os.getpid()

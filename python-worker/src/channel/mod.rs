@@ -103,6 +103,14 @@ impl Channel {
             .map_err(runtime_error)
     }
 
+    /// Reports a server error for the status. Only allowed if the specification has `reports_exceptions`.
+    fn report_exception(&self, py: Python<'_>, text: &str) {
+        // A secret that is cut off could not be masked later.
+        let text = crate::secrets::mask_text(text);
+        // This only fails if the agent has ended.
+        let _ = py.detach(|| self.inner.report_exception(&text));
+    }
+
     /// Reports that the worker accepts batches.
     fn report_ready(&self) -> PyResult<()> {
         self.inner.report_ready().map_err(runtime_error)

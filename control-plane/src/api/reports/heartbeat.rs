@@ -86,7 +86,21 @@ impl Api {
             seq,
             logs: self.relay.pending_requests(node),
             prepare: prepare.into_iter().map(Into::into).collect(),
+            peers: Vec::new(),
         }
+    }
+
+    fn exchange_peers(&self, node: &NodeId, reports: Vec<proto::StagePeers>) -> Vec<proto::StagePeers> {
+        let now = tokio::time::Instant::now().into_std();
+        let others = self.leadership.modify(|state| {
+            let exchange = |(stage, own)| Some((stage, state.peers.exchange(node, stage, own, now)?).into());
+            reports
+                .into_iter()
+                .filter_map(proto::StagePeers::parse)
+                .filter_map(exchange)
+                .collect()
+        });
+        others.unwrap_or_default()
     }
 
     fn accept(
@@ -130,7 +144,10 @@ impl Api {
             self.leadership.record_heartbeat(&model, node, report)
         });
         Ok(match renewed.flatten() {
-            Some(Ok(prepare)) => Reply::Ack(self.acknowledge(node, heartbeat.seq, prepare)),
+            Some(Ok(prepare)) => Reply::Ack(proto::HeartbeatAck {
+                peers: self.exchange_peers(node, heartbeat.peers),
+                ..self.acknowledge(node, heartbeat.seq, prepare)
+            }),
             Some(Err(LeaseError::NotRegistered)) => {
                 Reply::Refused(proto::HeartbeatRefusal::NotRegistered.into())
             }

@@ -200,7 +200,7 @@ impl Leases {
             let revision = worker.stage.revision;
             if lease.failures.insert(revision, now).is_none() {
                 let node = &node.id;
-                tracing::warn!(%node, %revision, "workers fail to start on this node; it is the last choice for new replicas");
+                tracing::warn!(%node, %revision, "workers keep failing on this node; it is the last choice for new replicas");
             }
         }
         (lease.last_heartbeat, lease.granted) = (Some(now), now);
@@ -387,7 +387,7 @@ impl Leases {
 }
 
 fn is_stuck(worker: &&WorkerStatus) -> bool {
-    worker.failed_starts >= MAX_FAILED_STARTS
+    worker.failed_starts >= MAX_FAILED_STARTS || worker.failing >= Some(failures::MAX_FAILING_RESTARTS)
 }
 
 fn is_recent(failure: Instant, now: Instant) -> bool {

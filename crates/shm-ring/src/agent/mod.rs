@@ -103,6 +103,8 @@ pub enum WorkerEvent {
     SplitsRequests,
     /// The time with requests since the last report of an async worker, and the part in which its event loop was blocked.
     LoopTime { watched_ms: u32, blocked_ms: u32 },
+    /// A request has failed with this server error. Workers report only a few each second.
+    Exception { text: String },
     /// The worker accepts batches.
     Ready,
     /// The engine that the process has started accepts connections. `address`: path of a Unix socket, or `host:port`.
@@ -331,6 +333,7 @@ impl AgentChannel {
             Ok(datagram) => Ok(Some(match datagram.message()? {
                 WorkerMessage::WarmingUp => WorkerEvent::WarmingUp,
                 WorkerMessage::SplitsRequests => WorkerEvent::SplitsRequests,
+                WorkerMessage::Exception { text } => WorkerEvent::Exception { text },
                 WorkerMessage::LoopTime {
                     watched_ms,
                     blocked_ms,

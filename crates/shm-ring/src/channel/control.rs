@@ -89,6 +89,10 @@ pub(crate) enum WorkerMessage {
         watched_ms: u32,
         blocked_ms: u32,
     },
+    /// Only sent if the specification asks for it.
+    Exception {
+        text: String,
+    },
     Ready,
     /// The process is an engine that accepts connections at `address`.
     EngineReady {

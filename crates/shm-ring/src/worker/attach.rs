@@ -143,6 +143,12 @@ impl WorkerChannel {
         self.shared.control.send(&message, &[])
     }
 
+    /// Sends a [`WorkerEvent::Exception`](crate::WorkerEvent::Exception) with the first 1,000 characters of `text`.
+    pub fn report_exception(&self, text: &str) -> Result<(), ControlError> {
+        let text = text.chars().take(1000).collect();
+        self.shared.control.send(&WorkerMessage::Exception { text }, &[])
+    }
+
     /// Reports the finished share of the job whose request has this id.
     pub fn report_progress(&self, request: u64, thousandths: u16) -> Result<(), ControlError> {
         self.shared

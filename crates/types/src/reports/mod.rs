@@ -2,6 +2,7 @@
 
 pub mod latency;
 pub mod load;
+pub mod peers;
 pub mod reach;
 pub mod recent;
 pub mod traffic;

@@ -116,7 +116,10 @@ pub struct WorkerStatus {
     pub restarts: u32,
     /// Number of consecutive failed starts. Reset when the worker is ready.
     pub failed_starts: u32,
-    /// Why the last process exited or failed to start. Includes the Python traceback, if any.
+    /// Set while the replica fails its requests although others succeed: the number of restarts because of this.
+    #[serde(default)]
+    pub failing: Option<u32>,
+    /// Why the last process exited or failed to start, with the Python traceback, or why the replica is `failing`.
     pub last_error: Option<String>,
     /// `None` if the process is not running or has not been measured yet.
     #[serde(default)]
@@ -136,13 +139,19 @@ impl WorkerStatus {
             pid,
             restarts,
             failed_starts,
+            failing,
             last_error,
             usage: _,
             start: _,
         } = self;
         (stage, replica, state, pid) == (&other.stage, &other.replica, &other.state, &other.pid)
-            && (restarts, failed_starts, last_error)
-                == (&other.restarts, &other.failed_starts, &other.last_error)
+            && (restarts, failed_starts, failing, last_error)
+                == (
+                    &other.restarts,
+                    &other.failed_starts,
+                    &other.failing,
+                    &other.last_error,
+                )
     }
 }
 

@@ -7,6 +7,7 @@ use std::time::Duration;
 use futures_util::Stream;
 use mosec_types::feature::Feature;
 use mosec_types::load::LoadReport;
+use mosec_types::peers::Peers;
 use mosec_types::{Capacity, Incarnation, NodeId, StageKey, Unreachable, WorkerStatus};
 use rand::Rng;
 use tokio::sync::{mpsc, watch};
@@ -74,6 +75,16 @@ pub struct Heartbeats {
     /// The hundredths of each GPU, by its number, that stopping replicas still use.
     pub stopping_gpus: watch::Sender<BTreeMap<u32, u32>>,
     pub templates: watch::Sender<Vec<proto::TemplateStatus>>,
+    pub peers: Option<Arc<dyn PeerExchange>>,
+}
+
+/// Compares the replicas of a node with those of the others (ADR 77).
+pub trait PeerExchange: Send + Sync {
+    /// Returns the results of this node since the last call.
+    fn report(&self) -> Vec<(StageKey, Peers)>;
+
+    /// Receives the results of the other nodes.
+    fn receive(&self, stage: StageKey, others: Peers);
 }
 
 /// The stages whose code, packages and model files a node gets before it has a replica of them.
@@ -227,6 +238,7 @@ impl ControlClient {
             preparations,
             stopping_gpus,
             templates,
+            peers,
         } = heartbeats;
         let interval = *interval;
         let timeout = interval * TIMEOUT_INTERVALS;
@@ -240,7 +252,9 @@ impl ControlClient {
             // The callbacks may read the workers too, so they must not run while these are borrowed.
             let (unreachable, load) = (unreachable(), load());
             let stopping_gpus = stopping_gpus.borrow().clone();
+            let peers = peers.iter().flat_map(|it| it.report()).map(Into::into).collect();
             let request = proto::HeartbeatRequest {
+                peers,
                 prepares: true,
                 prepared: preparations.report(),
                 templates: templates.borrow().clone(),
@@ -275,6 +289,11 @@ impl ControlClient {
                     tracing::trace!(acknowledged = ack.seq, "heartbeat acknowledged");
                     let stages = ack.prepare.into_iter().filter_map(proto::StageRef::to_key);
                     preparations.wanted.send_replace(stages.collect());
+                    if let Some(peers) = &peers {
+                        for (stage, others) in ack.peers.into_iter().filter_map(proto::StagePeers::parse) {
+                            peers.receive(stage, others);
+                        }
+                    }
                     for wanted in ack.logs {
                         let member = target.to_owned();
                         let _ = log_requests.try_send(LogRequest { member, wanted });

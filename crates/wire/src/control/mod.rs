@@ -26,7 +26,7 @@ pub use checksum::{RunningChecksum, topology_checksum};
 pub use client::{ClientConfig, ControlClient, ControlError, is_revoked, with_cause};
 pub use convert::{ConvertError, has_lost_args, lost_setting};
 pub use endpoint::{EndpointError, host_of, parse_address, port_of, reachable_address};
-pub use heartbeat::{HeartbeatError, Heartbeats, Preparations, Registration};
+pub use heartbeat::{HeartbeatError, Heartbeats, PeerExchange, Preparations, Registration};
 pub use join::{
     JOIN_ATTEMPT_TIMEOUT, JoinError, JoinTarget, host_name, load_or_join, load_or_join_with_progress,
 };

@@ -76,7 +76,14 @@ fn revision_problems(revision: &RevisionReport) -> Vec<String> {
             )
         })
     });
+    let failing = revision.replicas.iter().filter(|it| it.failing);
     stages
+        .chain(failing.map(|it| {
+            format!(
+                "stage {} replica {} on node {} is failing",
+                it.stage, it.replica, it.node
+            )
+        }))
         .chain(revision.unreachable.iter().map(UnreachableReport::to_line))
         .collect()
 }
@@ -144,6 +151,10 @@ mod tests {
         check(
             |it| it.members[1].health = "unreachable",
             "member 2 is unreachable",
+        );
+        check(
+            |it| it.pipelines[0].replicas[0].failing = true,
+            "stage decode replica 1 on node a is failing",
         );
         check(|it| it.nodes[1].health = "down", "node b is down");
         check(|it| it.gateways[0].health = "unreachable", "no gateway is up");

@@ -230,6 +230,8 @@ pub(crate) struct ReplicaReport {
     pub(crate) restarts: u32,
     /// Number of failed starts since the last successful one.
     pub(crate) failed_starts: u32,
+    /// Whether it fails its requests while others succeed, and therefore gets only occasional ones.
+    pub(crate) failing: bool,
     pub(crate) last_error: Option<String>,
     /// Null unless it is starting.
     pub(crate) start: Option<StartReport>,
@@ -417,6 +419,7 @@ impl ReplicaReport {
     pub(crate) fn state_cell(&self) -> String {
         match &self.start {
             Some(start) => format!("{} ({})", self.state, start.phase),
+            None if self.failing && self.is_available => "failing".to_owned(),
             None => self.state.to_owned(),
         }
     }
@@ -715,6 +718,7 @@ fn replica_report(deployment: &Deployment, placement: &Placement, nodes: &[Repor
         pid: worker.and_then(|worker| worker.pid),
         restarts: worker.map_or(0, |worker| worker.restarts),
         failed_starts: worker.map_or(0, |worker| worker.failed_starts),
+        failing: is_up && worker.is_some_and(|worker| worker.failing.is_some()),
         last_error: worker.and_then(|worker| worker.last_error.clone()),
         start: worker
             .and_then(|worker| worker.start.as_ref())

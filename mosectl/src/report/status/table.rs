@@ -269,7 +269,7 @@ fn append_downloads(text: &mut String, revision: &RevisionReport) {
     }
 }
 
-/// Appends the complete errors of replicas that cannot start.
+/// Appends the complete errors of replicas that cannot start, or that fail their requests.
 pub(crate) fn append_failed_starts(text: &mut String, revision: &RevisionReport) {
     let (name, number) = (&revision.name, revision.revision);
     for report in &revision.replicas {
@@ -282,6 +282,12 @@ pub(crate) fn append_failed_starts(text: &mut String, revision: &RevisionReport)
             let _ = writeln!(
                 text,
                 "\n{name} revision {number}: stage {stage} replica {replica} on node {node} failed to start {times}:\n{}",
+                indent(error)
+            );
+        } else if let (true, Some(error)) = (report.failing, &report.last_error) {
+            let _ = writeln!(
+                text,
+                "\n{name} revision {number}: stage {stage} replica {replica} on node {node} is failing, and gets only occasional requests:\n{}",
                 indent(error)
             );
         }

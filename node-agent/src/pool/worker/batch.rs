@@ -12,6 +12,7 @@ use mosec_types::{ErrorCode, Span, SpanKind, StageIndex};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
+use crate::outliers::{Access, Verdict};
 use crate::pool::Pool;
 use crate::pool::credit_windows::ExtraCredit;
 use crate::pool::worker::Worker;
@@ -165,6 +166,8 @@ pub(crate) struct WorkerBatch {
     pub(crate) turns: Turns,
     /// Number of lists that the worker has left for another one.
     pub(super) given_back: usize,
+    /// That of the responses so far.
+    pub(super) verdict: Verdict,
     /// Counts the batch until the worker has finished it. Its place may be in use for longer.
     pub(crate) _in_flight: GaugeGuard,
 }
@@ -197,6 +200,8 @@ pub(crate) struct BatchPlace {
     pub(crate) owners: Vec<Arc<dyn BatchOwner>>,
     /// Only set if jobs share the batches of the stage with clients.
     pub(crate) has_jobs: bool,
+    /// That of the worker when it got the batch.
+    pub(crate) access: Access,
     is_suspect: AtomicBool,
     /// Whether another batch may use the place until this one is finished.
     is_aside: AtomicBool,
@@ -209,6 +214,7 @@ impl BatchPlace {
     pub(crate) fn reserve(worker: Arc<Worker>, pool: Arc<Pool>, is_suspect: bool) -> Self {
         worker.used_places.fetch_add(1, Ordering::Relaxed);
         Self {
+            access: worker.access(),
             worker,
             pool,
             owners: Vec::new(),
@@ -272,6 +278,9 @@ impl Drop for BatchPlace {
         self.take_back();
         self.worker.used_places.fetch_sub(1, Ordering::Relaxed);
         self.end_suspect();
+        if self.access == Access::Trial {
+            self.pool.end_trial(self.worker.replica);
+        }
         let Some(owner) = self.owners.first() else {
             // The batch was not sent. `Pool::send_batches` continues with the next one. If this function sent it, the
             // stack would grow with the queue.

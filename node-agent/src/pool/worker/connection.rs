@@ -13,7 +13,8 @@ use tokio::time::{Instant, timeout};
 use super::Worker;
 use super::added_header::add_header;
 use super::batch::{BatchPlace, QueuedRequest};
-use super::engine::{ClosedBy, Engine, Input};
+use super::engine::{Engine, Input};
+use super::response_ends::ResponseEnds;
 use crate::pool::Pool;
 
 /// Time for which a request stays with a Python worker that has closed its connection without a response. The process is
@@ -31,8 +32,15 @@ impl Worker {
         number: u64,
         item: usize,
     ) {
-        let failure = match self.connect(&engine, &pool, number, item).await {
-            Ok(failure) => failure,
+        let started = Instant::now();
+        let (failure, response) = match self.connect(&engine, &pool, number, item).await {
+            Ok(response) => (
+                response
+                    .as_ref()
+                    .filter(|it| it.is_missing())
+                    .map(|_| FailureCause::Worker),
+                response,
+            ),
             Err(error) => {
                 // Other errors, such as too many open files, say nothing about the process.
                 let is_refused = matches!(error.kind(), ErrorKind::ConnectionRefused | ErrorKind::NotFound);
@@ -43,7 +51,7 @@ impl Worker {
                 } else {
                     tracing::debug!(replica = %self.replica, %error, "a connection to a replica has failed");
                 }
-                Some(FailureCause::Rejected)
+                (Some(FailureCause::Rejected), None)
             }
         };
         if failure == Some(FailureCause::Worker) {
@@ -60,6 +68,9 @@ impl Worker {
         let Some((queued, place)) = self.take_request(number, item) else {
             return;
         };
+        if let Some(response) = response {
+            place.record_response(&queued.request, response.status(), started);
+        }
         match failure {
             None => queued
                 .request
@@ -72,15 +83,14 @@ impl Worker {
         }
     }
 
-    /// Gives a request its tunnel, and waits until the tunnel is closed. Returns a failure if the process closed it without a
-    /// response.
+    /// Gives a request its tunnel, and waits until the tunnel is closed. Returns `None` if the worker no longer has it.
     async fn connect(
         &self,
         engine: &Engine,
         pool: &Arc<Pool>,
         number: u64,
         item: usize,
-    ) -> io::Result<Option<FailureCause>> {
+    ) -> io::Result<Option<ResponseEnds>> {
         let input = self.with_request(number, item, |request, _| Input {
             flags: pool.item_flags(request.route),
             payload: request.payload.clone(),
@@ -110,7 +120,7 @@ impl Worker {
         tokio::select! {
             biased;
             () = first_byte.cancelled() => {}
-            closed_by = &mut closed => return Ok((closed_by == Ok(ClosedBy::Replica)).then_some(FailureCause::Worker)),
+            response = &mut closed => return Ok(response.ok()),
         }
         if let Some(place) = self.with_request(number, item, |request, place| {
             request.release_payload();
@@ -118,8 +128,7 @@ impl Worker {
         }) {
             pool.clear_suspect(&place);
         }
-        let _ = closed.await;
-        Ok(None)
+        Ok(closed.await.ok())
     }
 
     /// Calls `action` with a request and the place of its batch. Returns `None` if the worker no longer has the request.

@@ -24,6 +24,7 @@ use tokio::sync::oneshot;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::engine_activity::Activity;
+use super::response_ends::ResponseEnds;
 
 /// Pause before another attempt to connect. An engine may not accept all connections at once if many requests arrive
 /// together.
@@ -79,20 +80,13 @@ pub(crate) struct Input {
     pub(crate) payload: Payload,
 }
 
-/// The side that has closed a connection first.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum ClosedBy {
-    Gateway,
-    Replica,
-}
-
 impl Engine {
     /// Opens a connection and sends `input`: its flags (4 bytes), its length (8 bytes) and its payload. The receiver
     /// completes when the tunnel is dropped.
     pub(crate) async fn connect(
         &self,
         input: Option<Input>,
-    ) -> io::Result<(Tunnel, oneshot::Receiver<ClosedBy>)> {
+    ) -> io::Result<(Tunnel, oneshot::Receiver<ResponseEnds>)> {
         let mut stream = loop {
             match self.try_connect().await {
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
@@ -110,7 +104,7 @@ impl Engine {
         let connection = EngineConnection {
             stream,
             activity: self.activity.clone(),
-            closed_by: ClosedBy::Gateway,
+            response: ResponseEnds::default(),
             on_drop: Some(on_drop),
         };
         Ok((Box::new(connection), closed))
@@ -154,14 +148,14 @@ pub(crate) async fn send_request(
 struct EngineConnection {
     stream: Tunnel,
     activity: Option<Activity>,
-    closed_by: ClosedBy,
-    on_drop: Option<oneshot::Sender<ClosedBy>>,
+    response: ResponseEnds,
+    on_drop: Option<oneshot::Sender<ResponseEnds>>,
 }
 
 impl Drop for EngineConnection {
     fn drop(&mut self) {
         if let Some(sender) = self.on_drop.take() {
-            let _ = sender.send(self.closed_by);
+            let _ = sender.send(std::mem::take(&mut self.response));
         }
     }
 }
@@ -172,11 +166,12 @@ impl AsyncRead for EngineConnection {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let free = buffer.remaining();
+        let (free, filled) = (buffer.remaining(), buffer.filled().len());
         let result = ready!(Pin::new(&mut self.stream).poll_read(context, buffer));
+        self.response.add(&buffer.filled()[filled..]);
         // No data is read at the end of the stream and after an error.
         if free > 0 && buffer.remaining() == free {
-            self.closed_by = ClosedBy::Replica;
+            self.response.is_closed_by_replica = true;
         } else if let Some(activity) = &self.activity {
             activity.record();
         }
@@ -194,7 +189,7 @@ impl AsyncWrite for EngineConnection {
         // An engine may respond and close its connection before it has read the complete request. The rest is discarded,
         // so that the response can still be read.
         Poll::Ready(result.or_else(|_| {
-            self.closed_by = ClosedBy::Replica;
+            self.response.is_closed_by_replica = true;
             Ok(bytes.len())
         }))
     }

@@ -12,13 +12,15 @@ mod engine_crash;
 pub(crate) mod hang;
 mod progress;
 mod recent;
+mod response_ends;
 mod responses;
 pub(crate) mod ring_reader;
 pub(crate) mod turns;
+mod verdict;
 mod watch;
 
 use std::collections::VecDeque;
-use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU8, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -39,6 +41,7 @@ use self::engine::Engine;
 use self::hang::RunningBatch;
 use self::responses::MIN_RESPONSE_BYTES;
 use crate::metrics::WorkerMetrics;
+use crate::outliers::{Access, Ejection, Verdict};
 use crate::pool::Pool;
 
 /// Maximum number of request ids in the message about an ended worker. They take a quarter of the longest log line.
@@ -60,6 +63,10 @@ pub(crate) struct Worker {
     pub(crate) refused: CancellationToken,
     /// Cancelled, while `state` is locked, when the process has ended. The worker accepts no further batches then.
     ended: CancellationToken,
+    /// The number of an [`Access`]. It changes only while the state of the pool is locked.
+    access: AtomicU8,
+    /// Tells the supervisor whether the replica is ejected.
+    pub(crate) ejection: tokio::sync::watch::Sender<Option<Ejection>>,
     /// Number of places in the ring that are in use or reserved, see [`BatchPlace`].
     used_places: AtomicU32,
     /// Number of unfinished batches that have given up their places.
@@ -104,6 +111,8 @@ impl Worker {
             ring_failed: CancellationToken::new(),
             refused: CancellationToken::new(),
             ended: CancellationToken::new(),
+            access: AtomicU8::new(Access::Full as u8),
+            ejection: Default::default(),
             used_places: AtomicU32::new(0),
             batches_aside: AtomicU32::new(0),
             depth: AtomicU32::new(credit::depth(None, 0)),
@@ -148,6 +157,25 @@ impl Worker {
     /// Returns the maximum number of batches in the ring.
     pub(crate) fn depth(&self) -> u32 {
         self.depth.load(Ordering::Relaxed)
+    }
+
+    /// Returns the number of batches that can run at the same time.
+    pub(crate) fn parallel_batches(&self) -> u32 {
+        self.engine.get().map_or(1, |engine| engine.max_concurrency)
+    }
+
+    pub(crate) fn access(&self) -> Access {
+        match self.access.load(Ordering::Relaxed) {
+            0 => Access::Trial,
+            1 => Access::Full,
+            2 => Access::LastChoice,
+            _ => Access::Closed,
+        }
+    }
+
+    /// Returns whether the access has changed.
+    pub(super) fn set_access(&self, access: Access) -> bool {
+        self.access.swap(access as u8, Ordering::Relaxed) != access as u8
     }
 
     /// Returns whether the running batch takes so long that no other batch should wait behind it.
@@ -274,6 +302,7 @@ impl Worker {
                 waited,
                 turns: Turns::default(),
                 given_back: 0,
+                verdict: Verdict::Neutral,
             };
             state.batches.push_back(batch);
             if let Some((engine, pool)) = connections {

@@ -79,13 +79,14 @@ impl Worker {
             |item: &ResponseItem| item.code == ErrorCode::Draining.to_wire() && pool.may_retry();
         let given_back: Vec<_> = results.extract_if(.., |(_, item)| is_given_back(item)).collect();
         batch.given_back += given_back.len();
+        batch.verdict = batch.verdict.max(pool.judge_results(&results, turns.time));
         let running = state
             .running
             .map_or(round_trip, |running| running.runs_for(now_micros()));
         state.response_count += results.len() as u64;
         let (mut finished, mut has_new_window) = (None, false);
+        let is_list = place.is_aside();
         if response.done {
-            let is_list = place.is_aside();
             place.take_back();
             state.batches[index].record_work(round_trip, turns);
             finished = state.batches.remove(index);
@@ -104,6 +105,10 @@ impl Worker {
             has_new_window |= self.record_end(&mut state, pool, &results, turns.share);
         }
         drop(state);
+        if let Some(batch) = &finished {
+            let time = if is_list { Duration::ZERO } else { turns.share };
+            place.record(batch.verdict, time, None, batch.sent + round_trip);
+        }
         if has_new_window {
             pool.publish_window();
         }

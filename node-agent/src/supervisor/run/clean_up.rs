@@ -31,6 +31,7 @@ impl Run<'_> {
             pool.requeue_unstarted(worker.take_except(&ids));
         }
         let request_ids = worker.started_request_ids();
+        worker.record_crash();
         self.guard.finish(exit.end);
         let ready_for = self.ready_at.map(|at| at.elapsed());
         // Processes that the worker has forked can still write to its memory.
@@ -68,8 +69,12 @@ impl Run<'_> {
     fn explain(&mut self, mut exit: Exit) -> Exit {
         // The exit may have been noticed before the report.
         let mut events = std::iter::from_fn(|| self.worker.channel.poll_event().ok().flatten());
-        let report = events
-            .find(|event| !matches!(event, WorkerEvent::Progress { .. } | WorkerEvent::LoopTime { .. }));
+        let report = events.find(|event| {
+            !matches!(
+                event,
+                WorkerEvent::Progress { .. } | WorkerEvent::LoopTime { .. } | WorkerEvent::Exception { .. }
+            )
+        });
         if let Some(WorkerEvent::Failed { traceback }) = report {
             self.reported_error = Some(traceback);
         }

@@ -1,6 +1,7 @@
 //! Watches one worker process in three phases: [`start`], [`service`] and [`clean_up`].
 
 mod clean_up;
+mod ejection;
 mod service;
 mod start;
 
@@ -82,6 +83,8 @@ struct Run<'a> {
     started_at: Instant,
     ready_at: Option<Instant>,
     reported_error: Option<String>,
+    /// The latest server error of a request.
+    last_exception: Option<String>,
     /// Set if requests wait for the successor.
     replacement: Option<ReplacementPermit>,
     is_broken: bool,
@@ -96,6 +99,7 @@ impl<'a> Run<'a> {
         let (worker, pool) = (started.worker.clone(), replica.pool.clone());
         let guard = WorkerGuard::new(pool.clone(), worker.clone());
         let reader = tokio::spawn(read_ring(worker.clone(), pool.clone()));
+        let health = tokio::spawn(pool.clone().watch_health());
         let watcher = tokio::spawn(async move { worker.watch_batches(&pool).await });
         let calls = started.calls.map(|socket| tokio::spawn(socket.serve()));
         let is_watched = started.process.is_fork() && replica.stage.max_concurrency.is_some();
@@ -106,7 +110,7 @@ impl<'a> Run<'a> {
             reader: AbortOnDropHandle::new(reader),
             tasks: calls
                 .into_iter()
-                .chain([watcher])
+                .chain([watcher, health])
                 .map(AbortOnDropHandle::new)
                 .collect(),
             guard,
@@ -117,6 +121,7 @@ impl<'a> Run<'a> {
             started_at: Instant::now(),
             ready_at: None,
             reported_error: None,
+            last_exception: None,
             replacement: None,
             is_broken: false,
             started_ids: None,
@@ -145,6 +150,10 @@ impl<'a> Run<'a> {
                     WorkerEnd::Killed
                 };
                 Err(Exit { text: reason, end })
+            }
+            Ok(WorkerEvent::Exception { text }) => {
+                self.record_exception(text);
+                Ok(())
             }
             Ok(_) => Ok(()),
             // The worker has closed its socket because it exits, or has sent an invalid message.

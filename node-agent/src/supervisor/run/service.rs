@@ -37,9 +37,19 @@ impl Run<'_> {
         let stalled = stall::in_first_batch(self.process.pid().filter(|_| is_watched), replica, &worker);
         tokio::pin!(hung, stalled, refused);
         let mut limit_check = tokio::time::interval(LIMITS_INTERVAL);
+        let mut ejection = worker.ejection.subscribe();
+        let mut restarts = ejection.borrow().map_or(0, |it| it.restarts);
+        ejection.mark_changed();
         loop {
             tokio::select! {
                 exit = self.process.wait() => return exit,
+                Ok(()) = ejection.changed() => {
+                    let current = *ejection.borrow_and_update();
+                    let before = std::mem::replace(&mut restarts, current.map_or(0, |it| it.restarts));
+                    if let Some(error) = self.report_ejection(current).filter(|_| restarts > before) {
+                        return self.restart_failing(&error).await;
+                    }
+                }
                 event = next_event(&worker, &self.control) => {
                     if let Ok(WorkerEvent::LoopTime { watched_ms, blocked_ms }) = event {
                         replica.pool.record_loop_time(watched_ms, blocked_ms);
@@ -81,6 +91,25 @@ impl Run<'_> {
         replica.add_message(&format!("is replaced: {reason}"));
         replica.pool.metrics.replaced.inc();
         replica.update(|status| status.state = WorkerState::Replacing);
+        let drained = self.hand_over().await;
+        // A process that ends before it is asked to stop has failed.
+        self.replacement = drained.is_ok().then_some(permit);
+        drained.unwrap_or_else(|exit| exit)
+    }
+
+    /// Stops a worker that keeps failing its trials.
+    async fn restart_failing(&mut self, error: &str) -> Exit {
+        let text = format!(
+            "{error}\nstopped by its agent: its requests kept failing while other replicas succeeded"
+        );
+        self.hand_over()
+            .await
+            .map_or_else(|exit| exit, |exit| Exit { text, ..exit })
+    }
+
+    /// Leaves new requests to the other workers, and stops this one after those that it has.
+    async fn hand_over(&mut self) -> Result<Exit, Exit> {
+        let replica = self.replica;
         let mut shutdown = self.shutdown.clone();
         shutdown.hand_over = CancellationToken::new();
         shutdown.hand_over.cancel();
@@ -90,10 +119,7 @@ impl Run<'_> {
             // An interrupted job would start again, and reach the same limit in the next process.
             time_limit = time_limit.max(replica.drain_timeout);
         }
-        let drained = self.drain(&shutdown, time_limit).await;
-        // A process that ends before it is asked to stop has failed.
-        self.replacement = drained.is_ok().then_some(permit);
-        drained.unwrap_or_else(|exit| exit)
+        self.drain(&shutdown, time_limit).await
     }
 
     /// Runs [`Replica::drain`], and keeps reading events, because jobs still report their progress.

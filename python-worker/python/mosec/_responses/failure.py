@@ -7,6 +7,7 @@ import logging
 from mosec import _native, errors
 from mosec._hints.exceptions import add_hint
 from mosec._hints.ipc import codec_advice
+from mosec._responses import last_error
 from mosec._responses.complete import pack_error
 from mosec.errors import HTTPError, MosecError, MosecTimeoutError
 from mosec.log import internal_logger
@@ -35,6 +36,8 @@ def report(error: BaseException, label: str, request_ids: str) -> tuple[int, byt
     message = errors.add_cause(text or errors.summarize(error), error)
     if advice := codec_advice(error):  # not a note, because a `DecodingError` is logged without its traceback
         message += f"; help: {advice}"
+    if is_server_error:
+        last_error.report(message)
     internal_logger().log(
         logging.ERROR if is_server_error else logging.INFO,
         "%s %s",

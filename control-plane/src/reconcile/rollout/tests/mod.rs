@@ -251,6 +251,22 @@ fn stage_is_unready_if_its_nodes_report_it() {
 }
 
 #[test]
+fn a_replica_that_fails_its_requests_fails_the_rollout() {
+    let failing = WorkerStatus {
+        failing: Some(0),
+        ..worker(5, 1, 1, Ready)
+    };
+    let reported = [
+        ("a", vec![worker(5, 0, 1, Ready), failing]),
+        ("b", vec![worker(5, 0, 2, Ready)]),
+    ];
+    assert_eq!(
+        failure_reason(decide(&starting_model(), &reported, 2 * MINUTE)),
+        "not healthy within 120s: stage B replica 1 on node a fails its requests"
+    );
+}
+
+#[test]
 fn missed_deadline_names_the_missing_replicas() {
     let failing = WorkerStatus {
         failed_starts: 1,

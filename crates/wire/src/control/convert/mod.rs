@@ -6,6 +6,7 @@
 mod delta;
 mod key;
 mod load;
+mod peers;
 mod reach;
 mod recent;
 mod resources;

@@ -29,6 +29,7 @@ impl From<&WorkerStatus> for proto::WorkerStatus {
             pid: worker.pid,
             restarts: worker.restarts,
             failed_starts: worker.failed_starts,
+            failing: worker.failing,
             last_error: worker.last_error.as_deref().map(trim_error),
             usage: worker.usage.map(|usage| proto::WorkerUsage {
                 memory_bytes: usage.memory_bytes,
@@ -67,6 +68,7 @@ impl TryFrom<proto::WorkerStatus> for WorkerStatus {
             pid: message.pid,
             restarts: message.restarts,
             failed_starts: message.failed_starts,
+            failing: message.failing,
             last_error: message.last_error.map(|text| trim_error(&text)),
             usage: message.usage.map(|usage| WorkerUsage {
                 memory_bytes: usage.memory_bytes,

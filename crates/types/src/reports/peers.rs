@@ -1,0 +1,63 @@
+//! The results with which a node compares its replicas of a stage (ADR 77). The leader passes them between the nodes.
+
+/// The replicas of a stage that are not in doubt: those of one node in its heartbeat, and those of all other nodes in the
+/// response.
+#[derive(Debug, Clone, Copy, PartialEq, Default)]
+pub struct Peers {
+    /// The batches since the previous message.
+    pub tally: Tally,
+    /// Whether one of the replicas would take the requests of another.
+    pub can_take_over: bool,
+    /// Successful batches per second.
+    pub rate: f64,
+    /// `None` until a replica has been measured.
+    pub speed: Option<Speed>,
+}
+
+/// Numbers of batches. They wrap around.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct Tally {
+    pub successes: u32,
+    pub failures: u32,
+}
+
+impl Tally {
+    pub fn total(self) -> u32 {
+        self.successes.saturating_add(self.failures)
+    }
+
+    #[must_use]
+    pub fn since(self, earlier: Self) -> Self {
+        Self {
+            successes: self.successes.wrapping_sub(earlier.successes),
+            failures: self.failures.wrapping_sub(earlier.failures),
+        }
+    }
+}
+
+impl std::ops::AddAssign for Tally {
+    #[inline]
+    fn add_assign(&mut self, other: Self) {
+        self.successes = self.successes.wrapping_add(other.successes);
+        self.failures = self.failures.wrapping_add(other.failures);
+    }
+}
+
+/// The speed of one replica, or of the fastest ones together.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub struct Speed {
+    /// Mean duration of a batch.
+    pub seconds: f64,
+    /// Possible batches per second. Excludes replicas without a recent success, which may be stuck or unreachable.
+    pub capacity: f64,
+}
+
+impl Speed {
+    /// Returns the shortest duration, and the capacity of all that need at most twice as long.
+    pub fn of_fastest(all: impl Iterator<Item = Self> + Clone) -> Option<Self> {
+        let seconds = all.clone().map(|it| it.seconds).reduce(f64::min)?;
+        let similar = all.filter(|it| it.seconds <= 2.0 * seconds);
+        let capacity = similar.map(|it| it.capacity).sum();
+        Some(Self { seconds, capacity })
+    }
+}

@@ -1,0 +1,44 @@
+//! Conversions of the results that nodes compare.
+
+use mosec_types::StageKey;
+use mosec_types::peers::{Peers, Speed, Tally};
+
+use crate::control::proto;
+
+impl From<(StageKey, Peers)> for proto::StagePeers {
+    fn from((stage, peers): (StageKey, Peers)) -> Self {
+        Self {
+            stage: Some(stage.into()),
+            successes: peers.tally.successes,
+            failures: peers.tally.failures,
+            can_take_over: peers.can_take_over,
+            rate: peers.rate,
+            seconds: peers.speed.map_or(0.0, |speed| speed.seconds),
+            capacity: peers.speed.map_or(0.0, |speed| speed.capacity),
+        }
+    }
+}
+
+impl proto::StagePeers {
+    /// Returns `None` if the stage or a number is invalid.
+    pub fn parse(self) -> Option<(StageKey, Peers)> {
+        let Self {
+            successes,
+            failures,
+            rate,
+            seconds,
+            capacity,
+            ..
+        } = self;
+        let peers = Peers {
+            tally: Tally { successes, failures },
+            can_take_over: self.can_take_over,
+            rate,
+            speed: (seconds > 0.0).then_some(Speed { seconds, capacity }),
+        };
+        let is_valid = [rate, seconds, capacity]
+            .iter()
+            .all(|it| it.is_finite() && *it >= 0.0);
+        is_valid.then_some((self.stage?.to_key()?, peers))
+    }
+}

@@ -1,0 +1,341 @@
+//! Decides which replicas of a stage get no requests, because they fail or are slow (ADR 77). Pure.
+//!
+//! Failures alone cannot tell a broken replica from bad inputs. A replica in [`doubt`] therefore leaves its requests to the
+//! others, and gets single ones as trials. Bad inputs then fail elsewhere, and a broken replica fails its trials. One success
+//! ends the doubt. [`pace`] finds slow replicas.
+
+mod doubt;
+mod pace;
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeMap;
+use std::mem::take;
+use std::time::Duration;
+
+use mosec_dispatch::AffinityKey;
+use mosec_types::ReplicaId;
+use mosec_types::peers::{Peers, Speed, Tally};
+use tokio::time::Instant;
+
+use self::doubt::Doubt;
+use self::pace::Pace;
+
+/// A replica is in doubt if bad inputs would cause its failures in a row with less than this probability.
+const DOUBT_CHANCE: f64 = 1e-3;
+const MIN_FAILURES: u32 = 3;
+/// Successes of other replicas between two trials of one that is ejected or slow. It then gets at most 0.5 % of the requests.
+const TRIAL_GAP: u32 = 200;
+/// The weight that the share of bad inputs keeps with each batch.
+const KEPT: f64 = 63.0 / 64.0;
+/// Slow replicas rest while the fast ones would be less busy than this. With random arrivals and times, a request then
+/// waits for fewer than four batches on average, which is the difference from which a replica is slow.
+const MAX_UTILIZATION: f64 = 0.8;
+/// Three missed heartbeats.
+const PEERS_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The requests that a replica gets, in the order in which replicas are picked.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Access {
+    /// The next request, in a batch of its own.
+    Trial = 0,
+    Full = 1,
+    /// Those for which no other replica of the node is free.
+    LastChoice = 2,
+    Closed = 3,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Fault {
+    Timeout,
+    BrokenStream,
+    Status(u16),
+    Crash,
+}
+
+/// The meaning of a response for its replica. A batch has the greatest verdict of its requests.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Verdict {
+    /// For example an error of the client or of a callee.
+    Neutral,
+    Failure(Fault),
+    Success,
+}
+
+/// A batch or a connection that has ended.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Attempt {
+    pub(crate) verdict: Verdict,
+    /// That of the replica when it got the batch.
+    pub(crate) access: Access,
+    /// Zero if it says nothing about the speed of the replica.
+    pub(crate) time: Duration,
+    pub(crate) affinity: Option<AffinityKey>,
+}
+
+/// The state of a replica that has failed its trials while others succeeded.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Ejection {
+    pub(crate) fault: Fault,
+    /// Grows each time that the replica should be restarted.
+    pub(crate) restarts: u32,
+}
+
+/// The replicas of one stage on this node. Their records outlast their processes.
+#[derive(Default)]
+pub(crate) struct Outliers {
+    replicas: BTreeMap<ReplicaId, Record>,
+    /// The results on all nodes, without the failures of replicas in doubt.
+    tally: Tally,
+    /// The part of this node since its last report.
+    unreported: Tally,
+    last_success: Option<Instant>,
+    /// The recent share of batches with bad inputs. Failures on this node count once their replica has succeeded again.
+    usual: f64,
+    /// Successes per second on this node, and the start and the count of the next measurement.
+    rate: f64,
+    measurement: Option<(Instant, u32)>,
+    peers: Option<(Instant, Peers)>,
+    /// Whether each replica had full access and no doubt at the last review.
+    is_calm: bool,
+}
+
+#[derive(Default)]
+struct Record {
+    /// The number of batches that it can run at the same time. Zero if it is not ready.
+    places: u32,
+    failures_in_a_row: u32,
+    /// Its failures while it was in doubt. They enter the tally if a success shows that inputs have caused them.
+    withheld: u32,
+    doubt: Option<Doubt>,
+    pace: Pace,
+    /// [`Outliers::tally`] after its last success or trial, or at the start of the doubt.
+    tried_at: Tally,
+    has_trial: bool,
+    /// Whether it was slow and not needed at the last review.
+    is_spare: bool,
+}
+
+impl Record {
+    fn is_trusted(&self) -> bool {
+        self.places > 0 && self.doubt.is_none()
+    }
+
+    fn ejection(&self) -> Option<Ejection> {
+        self.doubt.as_ref()?.ejection
+    }
+
+    fn fails_unusually(&self, usual: f64) -> bool {
+        self.failures_in_a_row >= MIN_FAILURES && usual.powf(self.failures_in_a_row.into()) < DOUBT_CHANCE
+    }
+}
+
+/// The result of [`Outliers::review`] for one replica.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Standing {
+    pub(crate) access: Access,
+    pub(crate) ejection: Option<Ejection>,
+    /// The end of its rest, which needs another review.
+    pub(crate) until: Option<Instant>,
+}
+
+impl Outliers {
+    /// Records the end of a batch. Returns whether a review is needed. Otherwise, one each second is enough.
+    pub(crate) fn record(&mut self, replica: ReplicaId, attempt: Attempt, now: Instant) -> bool {
+        match attempt.verdict {
+            Verdict::Neutral => return false,
+            Verdict::Success => self.record_success(replica, attempt, now),
+            Verdict::Failure(fault) => self.record_failure(replica, attempt, fault, now),
+        }
+        !self.is_calm
+    }
+
+    fn record_success(&mut self, replica: ReplicaId, attempt: Attempt, now: Instant) {
+        let Some(record) = self.replicas.get_mut(&replica) else {
+            return;
+        };
+        let was_ejected = record.ejection().is_some();
+        let (failures, withheld) = (take(&mut record.failures_in_a_row), take(&mut record.withheld));
+        let results = Tally {
+            successes: 1,
+            failures: if was_ejected { 0 } else { withheld },
+        };
+        record.doubt = None;
+        self.tally += results;
+        self.unreported += results;
+        self.last_success = Some(now);
+        self.measurement.get_or_insert((now, 0)).1 += 1;
+        record.tried_at = self.tally;
+        // With affinity, the replicas have different work.
+        if !attempt.time.is_zero() && attempt.affinity.is_none() {
+            record.pace.record(attempt.time, now);
+        }
+        if !was_ejected {
+            self.learn_inputs(Tally { failures, ..results });
+        }
+    }
+
+    fn record_failure(&mut self, replica: ReplicaId, mut attempt: Attempt, fault: Fault, now: Instant) {
+        // The successes of other nodes arrive late, and all replicas may fail by now.
+        let usual = if self.has_alternative() { self.usual } else { 1.0 };
+        // A trial ignores affinity within the node, but not between nodes.
+        attempt.affinity.take_if(|_| {
+            self.replicas
+                .iter()
+                .any(|(id, it)| *id != replica && it.is_trusted())
+        });
+        let Some(record) = self.replicas.get_mut(&replica) else {
+            return;
+        };
+        record.failures_in_a_row = record.failures_in_a_row.saturating_add(1);
+        if let Some(doubt) = &mut record.doubt {
+            record.withheld = record.withheld.saturating_add(1);
+            doubt.record_failure(&attempt, fault, self.tally, usual, now);
+            if attempt.access == Access::Trial {
+                record.tried_at = self.tally;
+            }
+            return;
+        }
+        let failure = Tally {
+            successes: 0,
+            failures: 1,
+        };
+        self.tally += failure;
+        self.unreported += failure;
+        if record.fails_unusually(self.usual) {
+            record.doubt = Some(Doubt::new(&attempt, self.tally, now));
+            record.tried_at = self.tally;
+            self.is_calm = false;
+        }
+    }
+
+    fn learn_inputs(&mut self, results: Tally) {
+        let total = f64::from(results.total());
+        let kept = if results.total() == 1 {
+            KEPT
+        } else {
+            KEPT.powf(total)
+        };
+        // The lower limit avoids subnormal numbers, which are slow.
+        self.usual =
+            (self.usual * kept + (1.0 - kept) * f64::from(results.failures) / total).max(f64::EPSILON);
+    }
+
+    /// Sets whether a trial of the replica is running.
+    pub(crate) fn set_trial(&mut self, replica: ReplicaId, is_running: bool) {
+        if let Some(record) = self.replicas.get_mut(&replica) {
+            record.has_trial = is_running;
+        }
+    }
+
+    pub(crate) fn remove(&mut self, replica: ReplicaId) {
+        self.replicas.remove(&replica);
+    }
+
+    pub(crate) fn ejected(&self) -> usize {
+        self.replicas.values().filter_map(Record::ejection).count()
+    }
+
+    /// Returns the standing of each replica in `ready`, which also has the number of batches that it runs at the same time.
+    pub(crate) fn review(&mut self, ready: &[(ReplicaId, u32)], now: Instant) -> Vec<Standing> {
+        self.update(ready, now);
+        let peers = self.peers.map(|(_, peers)| peers).unwrap_or_default();
+        let has_alternative = self.has_alternative();
+        let fastest = Speed::of_fastest(self.speeds(now).chain(peers.speed));
+        let has_room = fastest.is_some_and(|it| self.rate + peers.rate < MAX_UTILIZATION * it.capacity);
+        let is_slow = |record: &Record| fastest.is_some_and(|it| record.pace.is_slow(it));
+        // If all become slow together, each is slow compared with the earlier speed of the others.
+        let has_faster =
+            peers.can_take_over || self.replicas.values().any(|it| it.is_trusted() && !is_slow(it));
+        self.is_calm = true;
+        let standing = |&(replica, _): &(ReplicaId, u32)| {
+            let record = self.replicas.entry(replica).or_default();
+            let others = self.tally.since(record.tried_at);
+            let is_slow = is_slow(record);
+            let until = record.doubt.as_ref().map(|it| it.rests_until(self.last_success));
+            let until = until.filter(|&until| now < until);
+            let access = match &record.doubt {
+                Some(doubt) if !record.has_trial && doubt.is_trial_due(others, now) => Access::Trial,
+                Some(_) if !has_alternative => Access::Full,
+                Some(_) if until.is_some() => Access::Closed,
+                Some(_) => Access::LastChoice,
+                None if !is_slow => Access::Full,
+                None if !(has_room && has_faster) => Access::LastChoice,
+                None if !record.has_trial && others.successes >= TRIAL_GAP => Access::Trial,
+                None => Access::Closed,
+            };
+            record.is_spare = is_slow && has_room;
+            self.is_calm &= !is_slow && record.doubt.is_none();
+            Standing {
+                access,
+                ejection: record.ejection(),
+                until,
+            }
+        };
+        ready.iter().map(standing).collect()
+    }
+
+    fn update(&mut self, ready: &[(ReplicaId, u32)], now: Instant) {
+        for record in self.replicas.values_mut() {
+            record.places = 0;
+            // The share of bad inputs may have grown since the doubt began.
+            if record.ejection().is_none() && !record.fails_unusually(self.usual) {
+                record.doubt = None;
+            }
+        }
+        for &(replica, places) in ready {
+            self.replicas.entry(replica).or_default().places = places;
+        }
+        if let Some((since, count)) = self.measurement
+            && now >= since + Duration::from_millis(900)
+        {
+            self.rate = f64::from(count) / (now - since).as_secs_f64();
+            self.measurement = Some((now, 0));
+        }
+        self.peers.take_if(|(at, _)| now >= *at + PEERS_TIMEOUT);
+    }
+
+    /// Returns whether any replica would take the requests of one that is in doubt.
+    fn has_alternative(&self) -> bool {
+        self.peers.is_some_and(|(_, it)| it.can_take_over) || self.replicas.values().any(Record::is_trusted)
+    }
+
+    fn speeds(&self, now: Instant) -> impl Iterator<Item = Speed> + Clone {
+        let trusted = self.replicas.values().filter(|it| it.is_trusted());
+        trusted.filter_map(move |it| it.pace.speed(it.places, now))
+    }
+
+    /// Returns the report for the other nodes.
+    pub(crate) fn report(&mut self, now: Instant) -> Peers {
+        // Upstreams with little load prefer one node, so a replica on another may wait for its trial forever.
+        let can_take_over = |record: &Record| match &record.doubt {
+            Some(doubt) => doubt.is_stale(now) && doubt.is_trial_due(self.tally.since(record.tried_at), now),
+            None => !record.is_spare,
+        };
+        let can_take_over = self
+            .replicas
+            .values()
+            .filter(|it| it.places > 0)
+            .any(can_take_over);
+        if let Some((_, peers)) = &mut self.peers {
+            // Otherwise, two nodes could rely on each other.
+            peers.can_take_over &= !can_take_over;
+        }
+        Peers {
+            can_take_over,
+            tally: take(&mut self.unreported),
+            rate: self.rate,
+            speed: Speed::of_fastest(self.speeds(now)),
+        }
+    }
+
+    /// Records the reports of the other nodes.
+    pub(crate) fn set_peers(&mut self, peers: Peers, now: Instant) {
+        self.tally += peers.tally;
+        if peers.tally.successes > 0 {
+            self.last_success = Some(now);
+            self.learn_inputs(peers.tally);
+        }
+        self.peers = Some((now, peers));
+    }
+}

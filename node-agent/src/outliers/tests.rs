@@ -1,0 +1,248 @@
+//! Runs the policy for the nodes of a stage in virtual time.
+
+use rand::rngs::StdRng;
+use rand::{Rng as _, SeedableRng as _};
+
+use super::*;
+
+const SEEDS: u64 = 24;
+const SECOND: Duration = Duration::from_secs(1);
+const FAILURE: Verdict = Verdict::Failure(Fault::Status(500));
+
+/// Four replicas on one, two or four nodes. Their requests end at once, but report a duration.
+struct Stage {
+    nodes: Vec<Node>,
+    now: Instant,
+    rng: StdRng,
+    rate: f64,
+    /// Whether upstreams use the first open node, as for parts and later stages.
+    prefers_first: bool,
+    affinity: Option<AffinityKey>,
+    times: [Duration; 4],
+    has_leader: bool,
+}
+
+struct Node {
+    outliers: Outliers,
+    /// In the order of their last requests.
+    ready: Vec<(ReplicaId, u32)>,
+    heartbeat: Instant,
+    report: Peers,
+    unseen: Tally,
+}
+
+#[derive(Debug, Default)]
+struct Run {
+    requests: [u32; 4],
+    failures: u32,
+    was_ejected: [bool; 4],
+}
+
+impl Run {
+    fn share(&self, count: u32) -> f64 {
+        f64::from(count) / f64::from(self.requests.iter().sum::<u32>())
+    }
+}
+
+impl Stage {
+    fn new(seed: u64) -> Self {
+        println!("seed {seed}");
+        let (mut rng, now) = (StdRng::seed_from_u64(seed), Instant::now());
+        let replicas = [0, 1, 2, 3].map(|id| (ReplicaId(id), 1));
+        let nodes = replicas.chunks(1 << (seed % 3)).map(|ready| Node {
+            outliers: Outliers::default(),
+            ready: ready.to_vec(),
+            heartbeat: now + SECOND.mul_f64(rng.random()),
+            report: Peers::default(),
+            unseen: Tally::default(),
+        });
+        let mut stage = Self {
+            nodes: nodes.collect(),
+            now,
+            rate: [10.0, 10.0, 30.0, 100.0][seed as usize % 4],
+            prefers_first: rng.random(),
+            rng,
+            affinity: None,
+            times: [Duration::from_millis(5); 4],
+            has_leader: true,
+        };
+        stage.run(2, |_| Verdict::Success);
+        stage
+    }
+
+    fn run(&mut self, seconds: u32, mut respond: impl FnMut(usize) -> Verdict) -> Run {
+        let (mut run, end) = (Run::default(), self.now + SECOND * seconds);
+        while self.now < end {
+            self.now += SECOND.mul_f64(-self.rng.random::<f64>().ln() / self.rate);
+            let (node, position, access) = self.pick(&mut run);
+            let node = &mut self.nodes[node];
+            let replica = node.ready[position].0;
+            node.ready[position..].rotate_left(1);
+            let index = replica.0 as usize;
+            let verdict = respond(index);
+            run.requests[index] += 1;
+            run.failures += u32::from(verdict == FAILURE);
+            let attempt = Attempt {
+                verdict,
+                access,
+                time: self.times[index],
+                affinity: self.affinity,
+            };
+            node.outliers.record(replica, attempt, self.now);
+            (0..self.nodes.len()).for_each(|node| self.send_heartbeat(node));
+        }
+        run
+    }
+
+    fn pick(&mut self, run: &mut Run) -> (usize, usize, Access) {
+        let mut open = Vec::new();
+        for (index, node) in self.nodes.iter_mut().enumerate() {
+            let standings = node.outliers.review(&node.ready, self.now);
+            for ((replica, _), standing) in node.ready.iter().zip(&standings) {
+                run.was_ejected[replica.0 as usize] |= standing.ejection.is_some();
+            }
+            let (access, position) = standings.iter().map(|it| it.access).zip(0..).min().unwrap();
+            open.extend((access != Access::Closed).then_some((index, position, access)));
+        }
+        assert!(!open.is_empty(), "the stage is empty");
+        open[if self.prefers_first {
+            0
+        } else {
+            self.rng.random_range(0..open.len())
+        }]
+    }
+
+    fn send_heartbeat(&mut self, index: usize) {
+        if !self.has_leader || self.now < self.nodes[index].heartbeat {
+            return;
+        }
+        let mut node = self.nodes.remove(index);
+        node.heartbeat = self.now + SECOND;
+        node.report = node.outliers.report(self.now);
+        self.nodes
+            .iter_mut()
+            .for_each(|it| it.unseen += node.report.tally);
+        let others = self.nodes.iter().map(|it| it.report);
+        let peers = Peers {
+            tally: std::mem::take(&mut node.unseen),
+            can_take_over: !node.report.can_take_over && others.clone().any(|it| it.can_take_over),
+            rate: others.clone().map(|it| it.rate).sum(),
+            speed: Speed::of_fastest(others.filter_map(|it| it.speed)),
+        };
+        node.outliers.set_peers(peers, self.now);
+        self.nodes.insert(index, node);
+    }
+}
+
+fn fails_if(is_bad: bool) -> Verdict {
+    if is_bad { FAILURE } else { Verdict::Success }
+}
+
+#[test]
+fn broken_replicas_are_ejected_and_restarted_until_they_recover() {
+    for seed in 0..SEEDS {
+        let mut stage = Stage::new(seed);
+        let broken = stage.rng.random_range(1..=2);
+        let respond = |replica| fails_if(replica < broken);
+        stage.run(6 * broken as u32, respond);
+        let run = stage.run(60, respond);
+        assert!(run.share(run.failures) < 0.02, "{run:?}");
+        assert_eq!(run.was_ejected, [true, broken == 2, false, false]);
+        let ejection = stage.nodes[0].outliers.replicas[&ReplicaId(0)].ejection();
+        assert!(matches!(ejection.unwrap().restarts, 1..=3), "{ejection:?}");
+        stage.prefers_first = false;
+        stage.run(4 + 260 / stage.rate as u32, |_| Verdict::Success);
+        assert!(stage.nodes.iter().all(|node| node.outliers.ejected() == 0));
+    }
+}
+
+#[test]
+fn bad_inputs_eject_no_replica() {
+    for seed in 0..2 * SEEDS {
+        let (mut stage, mut rng) = (Stage::new(seed), StdRng::seed_from_u64(!seed));
+        for _ in 0..4 {
+            // Bad inputs come at random, in a rhythm that may match the turns of the replicas, or in bursts.
+            let (kind, share) = (rng.random_range(0..3), rng.random::<f64>());
+            let period = rng.random_range(if kind == 1 { 2..9 } else { 9..200 });
+            let mut positions = (0..period).cycle().map(|it| f64::from(it) / f64::from(period));
+            let mut draw = || {
+                if kind == 0 {
+                    rng.random()
+                } else {
+                    positions.next().unwrap()
+                }
+            };
+            let run = stage.run(10, |_| fails_if(draw() < share));
+            assert_eq!(run.was_ejected, [false; 4], "{kind} {share} {period}");
+        }
+    }
+}
+
+#[test]
+fn a_broken_replica_is_found_among_bad_inputs() {
+    for seed in 0..SEEDS {
+        let (mut stage, mut rng) = (Stage::new(seed), StdRng::seed_from_u64(!seed));
+        let run = stage.run(30, |replica| fails_if(replica == 0 || rng.random_bool(0.2)));
+        assert_eq!(run.was_ejected, [true, false, false, false]);
+    }
+}
+
+#[test]
+fn one_session_cannot_eject_the_only_replica_of_a_node() {
+    let mut stage = Stage::new(0);
+    stage.affinity = Some(mosec_dispatch::affinity::key_of(b"session"));
+    assert_eq!(
+        stage.run(60, |replica| fails_if(replica == 0)).was_ejected,
+        [false; 4]
+    );
+}
+
+#[test]
+fn if_all_fail_all_keep_their_requests() {
+    for seed in 0..SEEDS {
+        let mut stage = Stage::new(seed);
+        stage.prefers_first = false;
+        stage.run(seed as u32 % 5 * 3, |replica| fails_if(replica == 0));
+        stage.run(6, |_| FAILURE);
+        let run = stage.run(20, |_| FAILURE);
+        assert!(
+            run.requests.iter().all(|&count| run.share(count) > 0.15),
+            "{run:?}"
+        );
+        assert_eq!(run.was_ejected[1..], [false; 3]);
+    }
+}
+
+#[test]
+fn without_a_leader_a_node_relies_only_on_its_own_replicas() {
+    for (seed, is_alone) in [(0, true), (1, false)] {
+        let (mut stage, respond) = (Stage::new(seed), |replica| fails_if(replica == 0));
+        stage.run(10, respond);
+        stage.has_leader = false;
+        let run = stage.run(30, respond);
+        assert_eq!(run.share(run.failures) > 0.02, is_alone, "{run:?}");
+    }
+}
+
+#[test]
+fn a_slow_replica_works_only_if_the_others_are_not_enough() {
+    for seed in 0..SEEDS {
+        let mut stage = Stage::new(seed);
+        (stage.prefers_first, stage.rate) = (false, 40.0);
+        // The load of the three others, the factor of its time, and whether it gets requests.
+        for (load, factor, is_used) in [
+            (0.3, 10, false),
+            (2.0, 10, true),
+            (0.3, 10, false),
+            (0.3, 2, true),
+        ] {
+            stage.times = [factor, 1, 1, 1].map(|factor| SECOND.mul_f64(3.0 * load / stage.rate) * factor);
+            stage.run(10, |_| Verdict::Success);
+            let run = stage.run(5, |_| Verdict::Success);
+            let is_spare = stage.nodes[0].outliers.replicas[&ReplicaId(0)].is_spare;
+            assert_ne!(is_spare, is_used, "{load} {factor}");
+            assert!(is_used || run.share(run.requests[0]) < 0.02, "{run:?}");
+            assert_eq!(run.was_ejected, [false; 4]);
+        }
+    }
+}

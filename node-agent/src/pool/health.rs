@@ -1,0 +1,128 @@
+//! Hot path. Keeps requests from replicas that fail or are slow, as [`crate::outliers`] decides.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use mosec_types::peers::Peers;
+use mosec_types::{ReplicaId, RequestId};
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+use tokio::time::Instant;
+
+use super::{Pool, State};
+use crate::outliers::{Access, Attempt, Outliers};
+
+/// Number of remembered requests with a failed call. Their callers usually respond at once.
+const MAX_EXCUSED: usize = 1024;
+
+/// No other lock is taken while one of these is held.
+#[derive(Default)]
+pub(super) struct Health {
+    pub(super) outliers: Mutex<Outliers>,
+    excused: Mutex<VecDeque<RequestId>>,
+    needs_review: Notify,
+}
+
+impl Pool {
+    /// Records the end of a batch or connection. Call this before its place is free.
+    pub(super) fn record_attempt(&self, replica: ReplicaId, attempt: Attempt, now: Instant) {
+        let needs_review = self.health.outliers.lock().record(replica, attempt, now);
+        if needs_review {
+            self.apply_standings(&self.state.lock());
+        }
+    }
+
+    /// Records that a call of this request has failed, so that its own failure does not count against the caller.
+    pub(crate) fn excuse(&self, request: RequestId) {
+        let mut excused = self.health.excused.lock();
+        if excused.front() != Some(&request) {
+            excused.truncate(MAX_EXCUSED - 1);
+            excused.push_front(request);
+        }
+    }
+
+    pub(super) fn is_excused(&self, request: RequestId) -> bool {
+        self.health.excused.lock().contains(&request)
+    }
+
+    pub(super) fn begin_trial(&self, replica: ReplicaId, state: &State) {
+        self.health.outliers.lock().set_trial(replica, true);
+        self.apply_standings(state);
+    }
+
+    pub(super) fn end_trial(&self, replica: ReplicaId) {
+        self.health.outliers.lock().set_trial(replica, false);
+        self.review_soon();
+    }
+
+    pub(crate) fn report_to_peers(&self) -> Peers {
+        self.health.outliers.lock().report(Instant::now())
+    }
+
+    pub(crate) fn set_peers(&self, peers: Peers) {
+        self.health.outliers.lock().set_peers(peers, Instant::now());
+        self.review_soon();
+    }
+
+    pub(crate) fn review_soon(&self) {
+        self.health.needs_review.notify_one();
+    }
+
+    /// Ends the rests of replicas, and moves the waiting requests after each change. Each worker runs this. Never returns.
+    pub(crate) async fn watch_health(self: Arc<Self>) {
+        loop {
+            let (due, is_closed) = {
+                let state = self.state.lock();
+                (self.apply_standings(&state), state.is_closed())
+            };
+            if is_closed {
+                self.return_queue_if(State::is_closed);
+            }
+            self.update_suspects();
+            let notified = self.health.needs_review.notified();
+            match due {
+                Some(due) => _ = tokio::time::timeout_at(due, notified).await,
+                None => notified.await,
+            }
+        }
+    }
+
+    /// Sets the access of each ready worker. Returns when the next rest ends.
+    pub(super) fn apply_standings(&self, state: &State) -> Option<Instant> {
+        let ready = Vec::from_iter(state.ready.iter().map(|it| (it.replica, it.parallel_batches())));
+        let mut outliers = self.health.outliers.lock();
+        let standings = outliers.review(&ready, Instant::now());
+        let ejected = outliers.ejected();
+        drop(outliers);
+        self.metrics.failing.set(ejected as i64);
+        let engine = self
+            .spec
+            .stage(self.stage.stage)
+            .and_then(|stage| stage.engine.as_ref());
+        let has_pins = engine.is_some_and(|engine| engine.sticky_responses);
+        let mut has_changed = false;
+        for (worker, standing) in state.ready.iter().zip(&standings) {
+            has_changed |= worker.set_access(match standing.access {
+                // No other replica has the stored responses.
+                Access::Closed if has_pins && standing.ejection.is_none() => Access::LastChoice,
+                access => access,
+            });
+            let new = standing.ejection;
+            worker
+                .ejection
+                .send_if_modified(|old| std::mem::replace(old, new) != new);
+        }
+        if has_changed {
+            self.publish_window_of(state);
+            self.review_soon();
+        }
+        standings.iter().filter_map(|it| it.until).min()
+    }
+}
+
+impl State {
+    /// Returns whether the node has ready workers, but all of them leave their requests to other nodes.
+    pub(super) fn is_closed(&self) -> bool {
+        !self.ready.is_empty() && self.ready.iter().all(|it| it.access() == Access::Closed)
+    }
+}

@@ -1,0 +1,127 @@
+//! Hot path. Decides whether a response counts for its replica, against it, or not at all.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use mosec_dispatch::{AffinityKey, Request};
+use mosec_shm_ring::ResponseItem;
+use mosec_types::{ErrorCode, RequestId};
+use tokio::time::Instant;
+
+use super::Worker;
+use super::batch::{BatchPlace, QueuedRequest};
+use super::response_ends::parse_status;
+use crate::outliers::{Attempt, Fault, Verdict};
+use crate::pool::Pool;
+
+/// Time in which a caller cancels the calls of a request that has timed out.
+const CANCELLATION_TIME: Duration = Duration::from_millis(100);
+
+impl BatchPlace {
+    pub(super) fn record(
+        &self,
+        verdict: Verdict,
+        time: Duration,
+        affinity: Option<AffinityKey>,
+        now: Instant,
+    ) {
+        let attempt = Attempt {
+            verdict,
+            access: self.access,
+            time,
+            affinity,
+        };
+        self.pool.record_attempt(self.worker.replica, attempt, now);
+    }
+
+    /// Records the end of a connection.
+    pub(super) fn record_response(
+        self: &Arc<Self>,
+        request: &Request,
+        status: Result<u16, Fault>,
+        started: Instant,
+    ) {
+        let (pool, id, affinity, now) = (&self.pool, request.id, request.affinity, Instant::now());
+        let time = now - started;
+        let verdict = pool.judge(id, status, time);
+        let has_calls = || {
+            pool.spec
+                .stage(pool.stage.stage)
+                .is_some_and(|stage| !stage.calls.is_empty())
+        };
+        if verdict != Verdict::Failure(Fault::Timeout) || !has_calls() {
+            return self.record(verdict, time, affinity, now);
+        }
+        // Only a cancelled call shows that the request waited for a callee. The task is too short to need an owner.
+        let place = self.clone();
+        tokio::spawn(async move {
+            tokio::time::sleep(CANCELLATION_TIME).await;
+            place.record(place.pool.judge(id, status, time), time, affinity, Instant::now());
+        });
+    }
+}
+
+impl Worker {
+    /// Counts the end of the process as one failure, if it was running requests.
+    pub(crate) fn record_crash(&self) {
+        let place = {
+            let state = self.state.lock();
+            let running = state
+                .batches
+                .iter()
+                .filter(|it| self.has_connections() || it.turns.is_running());
+            running.map(|it| &it.place).min_by_key(|it| it.access).cloned()
+        };
+        if let Some(place) = place {
+            place.record(
+                Verdict::Failure(Fault::Crash),
+                Duration::ZERO,
+                None,
+                Instant::now(),
+            );
+        }
+    }
+}
+
+impl Pool {
+    /// Judges results from a ring. `time`: the duration of their batch so far.
+    pub(super) fn judge_results(&self, results: &[(QueuedRequest, ResponseItem)], time: Duration) -> Verdict {
+        let mut verdict = Verdict::Neutral;
+        for (QueuedRequest { request, .. }, item) in results {
+            let is_too_late =
+                || time > self.spec.declared_timeout(request.route) && request.deadline <= Instant::now();
+            let status = match ErrorCode::from_wire(item.code).unwrap_or(ErrorCode::Internal) {
+                ErrorCode::Ok if !is_too_late() => return Verdict::Success,
+                ErrorCode::Ok | ErrorCode::Cancelled => Err(Fault::Timeout),
+                ErrorCode::Response => Ok(parse_status(&item.payload.prefix(3).to_bytes()).unwrap_or(500)),
+                // For example, the shared memory is full.
+                code if code.is_retryable() => continue,
+                code => Ok(code.http_status()),
+            };
+            verdict = verdict.max(self.judge(request.id, status, time));
+        }
+        verdict
+    }
+
+    /// `time`: the time for which the replica had the request.
+    fn judge(&self, request: RequestId, status: Result<u16, Fault>, time: Duration) -> Verdict {
+        let fault = match status {
+            Ok(101..400) => return Verdict::Success,
+            Ok(408) => Fault::Timeout,
+            Ok(status @ 500..) => Fault::Status(status),
+            Ok(_) => return Verdict::Neutral,
+            Err(fault) => fault,
+        };
+        let timeout = self
+            .spec
+            .stage(self.stage.stage)
+            .map_or(Duration::MAX, |stage| stage.timeout);
+        // The request has spent its time in a queue, or its client has left early.
+        let had_no_chance = fault == Fault::Timeout && time < timeout.min(self.spec.longest_timeout()) / 2;
+        if had_no_chance || self.is_excused(request) {
+            Verdict::Neutral
+        } else {
+            Verdict::Failure(fault)
+        }
+    }
+}

@@ -1,0 +1,56 @@
+//! Shows in the status and the log that a replica fails its requests while others succeed (ADR 77).
+
+use mosec_types::worker::trim_error;
+
+use super::Run;
+use crate::outliers::{Ejection, Fault};
+
+impl Run<'_> {
+    pub(super) fn record_exception(&mut self, text: String) {
+        self.last_exception = Some(text);
+        // The text may arrive after the response of its request.
+        let ejection = *self.worker.ejection.borrow();
+        if ejection.is_some() {
+            self.report_ejection(ejection);
+        }
+    }
+
+    /// Publishes the state of the replica with its last error. Returns the error, if the replica is ejected.
+    pub(super) fn report_ejection(&self, ejection: Option<Ejection>) -> Option<String> {
+        let (replica, mut was_failing) = (self.replica, false);
+        let mut error = ejection.and_then(|ejection| self.describe(ejection.fault));
+        replica.update(|status| {
+            was_failing = status.failing.is_some();
+            status.failing = ejection.map(|ejection| ejection.restarts);
+            status.last_error = error.take().or(status.last_error.take());
+            error.clone_from(&status.last_error);
+        });
+        let error = ejection.map(|_| error.unwrap_or_default());
+        let (pipeline, stage, name) = (&replica.pool.spec.name, replica.pool.stage, &replica.stage.name);
+        match &error {
+            Some(error) if !was_failing => {
+                let text = "is failing while others succeed, and gets only occasional requests";
+                tracing::warn!(%pipeline, %stage, name, replica = %replica.id, error, "replica {text}");
+                replica.add_message(&format!("{text}: {error}"));
+            }
+            None if was_failing => {
+                tracing::info!(%pipeline, %stage, name, replica = %replica.id, "replica has recovered");
+                replica.add_message("has recovered");
+            }
+            _ => {}
+        }
+        error
+    }
+
+    /// Returns `None` if the fault is that of an earlier process, whose error is already in the status.
+    fn describe(&self, fault: Fault) -> Option<String> {
+        Some(match (fault, &self.last_exception) {
+            (Fault::Crash, _) => return None,
+            (_, None) if self.worker.response_count() == 0 => return None,
+            (Fault::Timeout, _) => "did not respond in time".into(),
+            (_, Some(text)) => trim_error(&self.process.mask.text(text.clone())),
+            (Fault::Status(status), None) => format!("responded with status {status}"),
+            (Fault::BrokenStream, None) => "closed the connection before the end of its response".into(),
+        })
+    }
+}
