@@ -76,8 +76,8 @@ test-compat: wheel-dev $(REFERENCE)/.installed ## run the same services on MOSEC
 test-generation: wheel-dev ## test engines and generators during failures and updates
 	$(BIN)/$(PYTEST) tests/generation $(if $(FULL),-vv -s,$(PARALLEL) 2)
 
-test-calls: wheel-dev ## test calls between stages on two nodes, during failures and updates, and traces
-	$(BIN)/$(PYTEST) $(PARALLEL) 2 tests/calls tests/traces
+test-calls: wheel-dev ## test calls between stages on two nodes, during failures and updates, traces, and failing replicas
+	$(BIN)/$(PYTEST) $(PARALLEL) 2 tests/calls tests/traces tests/outliers
 
 test-jobs: wheel-dev ## test jobs and bulk work on SQLite and PostgreSQL, also during failures
 	PYTHONPATH=tests $(BIN)/python tests/jobs/store/with_postgres.py \

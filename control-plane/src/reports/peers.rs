@@ -1,4 +1,4 @@
-//! Tells each node how its stages do on the other nodes (ADR 77). Does not read the clock: the caller passes `now`.
+//! Passes the results of each stage between its nodes (ADR 77). Does not read the clock: the caller passes `now`.
 
 use std::collections::{BTreeMap, HashMap};
 use std::time::{Duration, Instant};

@@ -1,6 +1,6 @@
 //! Decides which replicas of a stage get no requests, because they fail or are slow (ADR 77). Pure.
 //!
-//! Failures alone cannot tell a broken replica from bad inputs. A replica in [`doubt`] therefore leaves its requests to the
+//! A broken replica and bad inputs cause the same failures. A replica in [`doubt`] therefore leaves its requests to the
 //! others, and gets single ones as trials. Bad inputs then fail elsewhere, and a broken replica fails its trials. One success
 //! ends the doubt. [`pace`] finds slow replicas.
 

@@ -65,7 +65,7 @@ pub(crate) struct Worker {
     ended: CancellationToken,
     /// The number of an [`Access`]. It changes only while the state of the pool is locked.
     access: AtomicU8,
-    /// Tells the supervisor whether the replica is ejected.
+    /// Set while the replica is ejected. Its supervisor watches this.
     pub(crate) ejection: tokio::sync::watch::Sender<Option<Ejection>>,
     /// Number of places in the ring that are in use or reserved, see [`BatchPlace`].
     used_places: AtomicU32,

@@ -1,4 +1,4 @@
-"""Tells the node agent about server errors, so that the status of a failing replica can show the latest one."""
+"""Reports server errors to the node agent, so that the status of a failing replica can show the latest one."""
 
 import time
 from collections.abc import Callable
