@@ -35,6 +35,7 @@ async fn a_stage_has_metrics() {
     let depth = worker.worker.depth();
     let expected = [
         ("credits", depth),
+        ("failing_workers", 0),
         ("hung_workers_total", 0),
         ("in_flight_batches", 1),
         ("queue_requests", 0),
