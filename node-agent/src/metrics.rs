@@ -44,6 +44,7 @@ struct Stages {
     hung: Counters,
     replaced: Counters,
     retries: Counters,
+    requests: Counters,
     queue_requests: Gauges,
     in_flight: Gauges,
     credits: Gauges,
@@ -70,6 +71,9 @@ pub(crate) struct PoolMetrics {
     pub(crate) hung: IntCounter,
     pub(crate) replaced: IntCounter,
     pub(crate) retries: IntCounter,
+    pub(crate) in_time: IntCounter,
+    pub(crate) late: IntCounter,
+    pub(crate) expired: IntCounter,
     /// Requests that wait for a worker, including those that may have caused another worker to fail.
     pub(crate) queue_requests: IntGauge,
     in_flight: IntGauge,
@@ -145,6 +149,7 @@ impl AgentMetrics {
         let owner = Arc::downgrade(&strong_owner);
         let gauge = |gauges: &Gauges| gauges.owned_by(&owner, &labels);
         let counter = |counters: &Counters| counters.owned_by(&owner, &labels);
+        let requests = |result| stages.requests.owned_by(&owner, &[pipeline, stage, result]);
         PoolMetrics {
             worker_time: stages.worker_time.owned_by(&owner, &labels),
             workers: gauge(&stages.workers),
@@ -154,6 +159,9 @@ impl AgentMetrics {
             hung: counter(&stages.hung),
             replaced: counter(&stages.replaced),
             retries: counter(&stages.retries),
+            in_time: requests("in_time"),
+            late: requests("late"),
+            expired: requests("expired"),
             queue_requests: gauge(&stages.queue_requests),
             in_flight: gauge(&stages.in_flight),
             credits: GaugeShare::of(gauge(&stages.credits)),
@@ -189,6 +197,12 @@ impl Stages {
                 service.batch_size(registry)?,
                 service.batch_duration(registry)?,
             ],
+            requests: registry.counters(
+                "mosec_agent_requests_total",
+                "Requests that a stage has ended on this node. `result` is in_time (also for errors), late (the deadline passed \
+                 or the client left while a replica worked) or expired (before a replica started).",
+                &["pipeline", "stage", "result"],
+            )?,
             calls: registry.counters(
                 "mosec_agent_calls_total",
                 "Calls of workers to other stages, by HTTP status. A call that is cancelled before its response has 499.",

@@ -3,8 +3,11 @@
 A fixed number of clients gives a fixed number of open requests, however slow the machine is.
 """
 
+import contextlib
+import re
 import shlex
 from functools import partial
+from http.client import HTTPConnection
 from pathlib import Path
 
 import kit
@@ -90,6 +93,46 @@ def test_each_problem_is_named(cluster):
         cluster.wait_until(lambda: command in cluster.mosectl("describe", "later"), "advice in the description")
         assert "SLOW stays 0" in cluster.mosectl("describe", "later")
         assert "model 2/2" in cluster.mosectl(*shlex.split(command)[1:])
+
+
+@pytest.mark.parametrize("stage", [{}, {"worker": "timed:Remote", "max_concurrency": 2}], ids=["ring", "connections"])
+def test_late_work_is_told_from_requests_that_expire(cluster, stage):
+    def leave(url):
+        with contextlib.closing(HTTPConnection(url.removeprefix("http://"), timeout=0.3)) as connection:
+            connection.request("POST", "/slow", b"1")
+            with pytest.raises(TimeoutError):
+                connection.getresponse()
+
+    def losses(revision):
+        load = revision["stages"][0]["load"]
+        return load["late"], load["expired"] > 0
+
+    deploy(cluster, "slow", [MODEL | stage | {"args": {"millis": 2000}}])
+    deploy(cluster, "quick", [MODEL | stage])
+    with kit.Load(*[partial(leave, url) for url in cluster.urls] * 8, *clients(cluster, "quick")):
+        slow = wait_for(cluster, "slow", lambda it: losses(it) == (1, True))
+        assert losses(wait_for(cluster, "quick", lambda it: it["stages"][0]["load"]["rate"])) == (0, False)
+    assert stage or slow["stages"][0]["load"]["work_ms"] >= 2000, "skipped requests are no work"
+    assert sum(kit.read_metric(url, "mosec_dispatch_expired_total") for url in cluster.urls) > 0
+    metrics = "".join(kit.fetch_text(f"{cluster.agent_url(number)}/metrics") for number in (1, 2))
+    counted = re.findall(r'mosec_agent_requests_total{pipeline="(\w+)",result="(in_time|late)".*} [1-9]', metrics)
+    assert set(counted) == {("slow", "late"), ("quick", "in_time")}
+
+
+def test_the_advice_and_autoscaling_see_the_requests_that_expire(cluster):
+    """Each pipeline gets about 30 requests per second, and answers 5."""
+
+    def sees_overload(revision):
+        arrivals = re.search(r"([\d.]+) requests/s", revision["stages"][-1]["size_reason"] or "")
+        is_overloaded = revision["stages"][0]["load"]["expired"] > 10
+        return is_overloaded and arrivals and float(arrivals[1]) > 18 and advises("`max_replicas` to 2")(revision)
+
+    pipelines = {"alone": [], "later": [MODEL | {"name": "first", "args": {"millis": 0}}]}
+    for name, earlier in pipelines.items():
+        deploy(cluster, name, [*earlier, MODEL | {"max_replicas": 1}], timeout="2s")
+    with kit.Load(*(client for name in pipelines for client in clients(cluster, name) * 8)):
+        for name in pipelines:
+            wait_for(cluster, name, sees_overload)
 
 
 def test_a_canary_has_its_own_figures_until_the_load_ends(cluster):

@@ -209,6 +209,15 @@ def test_each_button_has_its_effect(page: Page, cluster: Cluster, link: str) -> 
     assert not cluster.status()["nodes"][0]["draining"]
 
 
+def test_late_work_is_shown(page: Page, cluster: Cluster, link: str) -> None:
+    cluster.deploy(pipeline("ocr", stage("find", args={"ms": 600})) | {"timeout": "300ms"})
+    with Load(lambda: fetch(f"{cluster.url}/ocr", b"1")):
+        page.open(link)
+        page.click("ocr")
+        page.find(".losses", "find finishes 100")
+        assert_usable(page)
+
+
 @pytest.mark.long
 def test_advice_marks_its_stage_and_can_be_applied(page: Page, cluster: Cluster, link: str) -> None:
     early = [stage(f"decode{index}") for index in range(5)]

@@ -35,6 +35,10 @@ def sum_by_stage(metric: str) -> str:
     return f"sum by ({BY_STAGE}) ({metric}{STAGE})"
 
 
+def requests_at_nodes(results: str) -> str:
+    return rate("mosec_agent_requests_total", BY_STAGE, STAGE.replace("}", f',result=~"{results}"}}'))
+
+
 def max_by_stage(metric: str) -> str:
     """Returns a value of the leader. After an election, Prometheus briefly has the values of two leaders."""
     return f"max by ({BY_STAGE}) ({metric}{STAGE})"
@@ -340,6 +344,23 @@ QUEUE = [
         "Batches that ready replicas can accept now. At 0, requests are queued.",
         "none",
         Query(sum_by_stage("mosec_dispatch_credits"), STAGE_NAME),
+    ),
+    graph(
+        "Expired in queues",
+        "Requests per second whose deadline passed, or whose client left, before a replica started them.",
+        "reqps",
+        Query(rate("mosec_dispatch_expired_total", BY_STAGE, STAGE), STAGE_NAME),
+        Query(requests_at_nodes("expired"), STAGE_NAME + " at nodes"),
+        stacked=True,
+        width=12,
+    ),
+    graph(
+        "Late work",
+        "Share of the requests that replicas worked on whose deadline passed, or whose client left, before the result.",
+        "percentunit",
+        Query(ratio(requests_at_nodes("late"), requests_at_nodes("in_time|late")), STAGE_NAME),
+        thresholds={0.1: WARNING},
+        width=12,
     ),
 ]
 

@@ -37,6 +37,8 @@ const WORK: StageWork = StageWork {
     queued: 0.1,
     watched: 0.0,
     blocked: 0.0,
+    late: 0.0,
+    expired: 0.0,
 };
 
 fn rates(revision: Revision) -> RevisionRates {

@@ -60,6 +60,14 @@ fn unexplained_queue<'s, 'a>(stages: &'s [Stage<'a>]) -> Option<(&'s Stage<'a>, 
     (last.load.busy.is_none() && last.ready > 0).then_some((last, Limit::Capacity))
 }
 
+/// Adds requests that wait at an unknown stage to the queue of the fullest one, if that is full.
+pub(crate) fn add_waiting(stages: &mut [Stage<'_>], requests: f64) {
+    let full = stages.iter_mut().filter(|stage| stage.fill() >= FULL);
+    if let Some(fullest) = full.max_by(|a, b| a.fill().total_cmp(&b.fill())) {
+        fullest.load.queue += requests;
+    }
+}
+
 fn has_long_queue(stage: &Stage<'_>) -> bool {
     stage.waiting() >= (MIN_WAITING_BATCHES * stage.running()).max(1.0)
 }

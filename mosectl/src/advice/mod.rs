@@ -11,6 +11,7 @@ use std::fmt;
 use serde::Serialize;
 
 use self::limit::Limit;
+pub(crate) use self::limit::add_waiting;
 use self::remedy::Remedy;
 pub(crate) use self::stage::{Stage, StageLoad};
 use crate::terminal::sanitize;

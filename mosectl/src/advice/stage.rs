@@ -21,6 +21,10 @@ pub(crate) struct StageLoad {
     pub(crate) batch: Option<f64>,
     /// Used share of the replicas' time, or of their slots with `max_concurrency`.
     pub(crate) busy: Option<f64>,
+    /// Share of the finished requests whose deadline had passed, or whose client had left.
+    pub(crate) late: Option<f64>,
+    /// Requests per second that ended in these ways while they waited.
+    pub(crate) expired: f64,
 }
 
 impl StageLoad {
@@ -33,8 +37,7 @@ impl StageLoad {
             window_ms: Some(window_ms),
             work_ms: Some(work_ms),
             queue: rate * (queue_ms + window_ms) / 1000.0,
-            batch: None,
-            busy: None,
+            ..Self::default()
         }
     }
 }

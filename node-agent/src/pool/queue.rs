@@ -180,6 +180,7 @@ impl Pool {
     fn send_batch(&self, place: BatchPlace, mut requests: Vec<QueuedRequest>) -> bool {
         let now = Instant::now();
         for expired in requests.extract_if(.., |queued| !queued.request.is_live(now)) {
+            self.record_expired();
             expired.request.fail(ErrorCode::DeadlineExceeded);
         }
         if requests.is_empty() {
@@ -223,6 +224,7 @@ impl Pool {
         };
         self.metrics.queue_requests.sub(expired.len() as i64);
         for queued in expired {
+            self.record_expired();
             queued.request.fail(ErrorCode::DeadlineExceeded);
         }
     }

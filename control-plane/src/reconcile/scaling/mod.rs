@@ -2,10 +2,11 @@
 //!
 //! [`Scaler`] keeps what the leader has [`observed`] of each revision. Revisions with a [`need`] are in a [`queue`],
 //! which asks for their [`outlook`]. [`evict`] makes room for them after the nodes [`prepare`] them. [`activity`] ends
-//! starts and stops, and [`resize`] follows the [`size`] that the load of each stage needs.
+//! starts and stops, and [`resize`] follows the [`size`] that the [`demand`] of each stage needs.
 
 mod activity;
 mod cluster;
+mod demand;
 mod evict;
 mod explain;
 mod need;

@@ -6,7 +6,8 @@ use std::time::{Duration, Instant};
 use mosec_types::topology::{Activity, Deployment, Node};
 use mosec_types::{Incarnation, NodeId, StageKey};
 
-use super::size::StageSize;
+use super::demand::with_held_back;
+use super::size::{StageSize, is_fully_used};
 use crate::planner::occupied::SLOW_STOP;
 use crate::reports::jobs::Stores;
 use crate::reports::load::{Requests, StageLoad};
@@ -156,13 +157,19 @@ impl Observed {
         now: Instant,
     ) {
         let (revision, mut start_time) = (deployment.revision, Duration::ZERO);
-        for (stage, spec) in deployment.stages() {
-            let mut load = loads
+        let load_of = |stage| {
+            loads
                 .get(&StageKey { revision, stage })
                 .copied()
-                .unwrap_or_default();
+                .unwrap_or_default()
+        };
+        for (stage, spec) in deployment.stages() {
+            let (mut load, current) = (load_of(stage), deployment.replica_count(stage));
+            if is_fully_used(spec, &load, current) {
+                load = with_held_back(&deployment.spec, stage, load_of);
+            }
             load.jobs = stores.jobs_for(&deployment.spec, stage);
-            self.stages[usize::from(stage.0)].observe(spec, load, deployment.replica_count(stage), now);
+            self.stages[usize::from(stage.0)].observe(spec, load, current, now);
             // Workers may get requests from a gateway that cannot reach the leader.
             self.record_use(load.last_used);
             start_time = start_time.max(load.start_time);

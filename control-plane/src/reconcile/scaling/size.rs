@@ -134,6 +134,11 @@ impl StageSize {
     }
 }
 
+/// Returns whether the load keeps the `current` replicas busy, apart from errors of measurement.
+pub(super) fn is_fully_used(stage: &StageSpec, load: &StageLoad, current: u32) -> bool {
+    need(stage, load).is_some_and(|need| need * target(stage) > 0.9 * f64::from(current))
+}
+
 fn target(stage: &StageSpec) -> f64 {
     f64::from(stage.target_load.unwrap_or(DEFAULT_TARGET_LOAD)) / f64::from(HUNDRED_PERCENT)
 }

@@ -23,7 +23,7 @@ pub struct StageConfig {
     pub grace: Duration,
     /// Maximum time from the arrival of a request to the end of its response, including all stages.
     pub longest: Duration,
-    /// Whether the control plane needs the load of the stage.
+    /// Whether the control plane needs the load of the stage, for its own size or that of a later one.
     pub is_autoscaled: bool,
     /// Whether an overload of this stage slows down the earlier ones. It must not if they also work for other stages.
     pub paces_earlier_stages: bool,
@@ -42,7 +42,7 @@ impl StageConfig {
             retry_policy: RetryPolicy::of(spec, key.stage)?,
             grace,
             longest: spec.longest_request(),
-            is_autoscaled: stage.max_replicas.is_some(),
+            is_autoscaled: spec.stages.iter().any(|it| it.max_replicas.is_some()),
             paces_earlier_stages: gets_all_earlier_results(spec, key.stage),
         })
     }

@@ -273,6 +273,14 @@ impl Dispatcher {
             let room = self.room(&state);
             state.queue.release_credits(room, &mut actions.credits);
             self.metrics.migrated.inc_by(actions.migrated.len() as u64);
+            for _ in actions
+                .failed
+                .iter()
+                .filter(|it| it.1 == ErrorCode::DeadlineExceeded)
+            {
+                state.recent.totals.expired += 1.0;
+                self.metrics.expired.inc();
+            }
         }
         actions.run();
     }

@@ -63,7 +63,7 @@ impl Dispatcher {
         state.recent.sample(queued, Duration::ZERO, now.into_std())
     }
 
-    /// Updates the averages of the load. Returns them if the stage has `max_replicas` and recent requests.
+    /// Updates the averages of the load. Returns them if the pipeline has `max_replicas`, and the stage recent requests.
     pub(crate) fn sample_load(&self, now: Instant) -> Option<QueueLoad> {
         let mut state = self.config.is_autoscaled.then(|| self.state.lock())?;
         let (queued, in_flight) = (state.queue.len(), state.targets.total().in_flight);

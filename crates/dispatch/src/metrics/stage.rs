@@ -32,6 +32,7 @@ pub(crate) struct Families {
     rejections: Counters,
     retries: Counters,
     migrated: Counters,
+    expired: Counters,
 }
 
 /// Values of the gauges of a dispatcher.
@@ -146,6 +147,11 @@ impl Families {
                 "Requests queued again because their replica, or the link to it, failed. Retries on another worker of the same \
                  node are counted in `mosec_agent_retries_total`.",
             )?,
+            expired: counters(
+                "mosec_dispatch_expired_total",
+                "Requests whose deadline passed, or whose client left, in the queue of a stage. Those that had reached a node \
+                 are counted in `mosec_agent_requests_total`.",
+            )?,
             migrated: counters(
                 "mosec_dispatch_migrated_total",
                 "Requests moved from the queue of a replaced revision to a newer one.",
@@ -173,6 +179,7 @@ impl Families {
             queue_wait: histogram(&self.queue_wait),
             batches: self.batches(&[pipeline, stage]),
             retries: counter(&self.retries),
+            expired: counter(&self.expired),
             migrated: counter(&self.migrated),
             _owner: owner,
         };
@@ -219,6 +226,7 @@ pub(crate) struct StageMetrics {
     pub(crate) batches: BatchMetrics,
     pub(crate) retries: IntCounter,
     pub(crate) migrated: IntCounter,
+    pub(crate) expired: IntCounter,
     rejections: [(ErrorCode, IntCounter); REJECTIONS.len()],
     _owner: Arc<()>,
 }

@@ -23,7 +23,7 @@ pub struct LoadReport {
     pub jobs: Option<JobReport>,
 }
 
-/// The requests that one process sends to a stage with `max_replicas`.
+/// The requests that one process sends to a stage of a pipeline with `max_replicas`.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct QueueLoad {
     pub stage: StageKey,

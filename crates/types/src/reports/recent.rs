@@ -42,6 +42,10 @@ pub struct StageWork {
     pub watched: f64,
     /// The part of `watched` in which a task kept its event loop from running others.
     pub blocked: f64,
+    /// The part of `requests` whose deadline passed, or whose client left, before the result.
+    pub late: f64,
+    /// Requests that ended in these ways before a replica started them.
+    pub expired: f64,
 }
 
 impl StageWork {
@@ -59,6 +63,8 @@ impl StageWork {
             queued: combine(self.queued, other.queued),
             watched: combine(self.watched, other.watched),
             blocked: combine(self.blocked, other.blocked),
+            late: combine(self.late, other.late),
+            expired: combine(self.expired, other.expired),
         }
     }
 }

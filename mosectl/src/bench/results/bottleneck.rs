@@ -9,7 +9,7 @@ use mosec_types::spec::EngineSpec;
 use serde::Serialize;
 
 use super::level::Level;
-use crate::advice::{Advice, Place, Stage, StageLoad, advise};
+use crate::advice::{Advice, Place, Stage, StageLoad, add_waiting, advise};
 
 /// Requests take turns if their work takes this many times as long as at a lower level with about the same rate.
 const SLOWDOWN: f64 = 1.7;
@@ -60,11 +60,13 @@ fn examine(level: &Level, levels: &[Level]) -> Result<Option<Advice>, &'static s
             .iter()
             .zip(&specs)
             .filter(|(it, _)| it.has_calls == has_calls);
-        Vec::from_iter(selected.map(|(it, spec)| Stage {
+        let mut stages = Vec::from_iter(selected.map(|(it, spec)| Stage {
             idle_cpus: level.idle_cpus,
             takes_turns: levels.iter().any(|lower| takes_turns(it, lower, level)),
             ..Stage::new(spec, spec.replicas, load_of(it, level).unwrap_or_default())
-        }))
+        }));
+        add_waiting(&mut stages, level.starved_clients());
+        stages
     };
     let place = match &settings.pipeline {
         Some(name) => Place::Cluster {

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use hdrhistogram::Histogram;
+use hyper::StatusCode;
 use hyper::header::HeaderValue;
 use mosec_gateway::RouteSettings;
 use serde::Serialize;
@@ -64,6 +65,17 @@ impl Level {
     /// Returns whether more than 1 % failed. One rejection is enough, because the pauses of clients keep them rare.
     pub(super) fn is_failing(&self) -> bool {
         self.failed() * 100 > self.requests || self.errors.iter().any(|errors| errors.cause.is_rejection())
+    }
+
+    /// Estimates the number of clients that wait until their timeout. An overloaded stage serves new requests first, so
+    /// the times of its responses do not show these clients.
+    pub(super) fn starved_clients(&self) -> f64 {
+        let is_timeout =
+            |it: &Errors| [Cause::Timeout, Cause::Status(StatusCode::REQUEST_TIMEOUT)].contains(&it.cause);
+        let latency = self.latency.filter(|_| self.errors.iter().any(is_timeout));
+        latency.map_or(0.0, |it| {
+            (f64::from(self.concurrency) - self.rate * it.p50_ms / 1000.0).max(0.0)
+        })
     }
 
     /// Returns the p99 to which a limit applies. As in rollouts, a stream counts until it begins.

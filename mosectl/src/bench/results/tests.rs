@@ -5,7 +5,7 @@ use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
 use serde_json::{Value, json};
 
-use super::level::{Level, Tally, Times};
+use super::level::{Errors, Level, Tally, Times};
 use super::outcome::{Cause, Fault, Streamed, Success};
 use super::plan::Plan;
 use super::report::Report;
@@ -284,6 +284,20 @@ fn a_callee_with_a_long_queue_is_named_before_its_caller() {
         [level(70, 11.0, &[caller, (json!({}), 1340.0, 30.0)])],
         "Stage b limits"
     ));
+}
+
+#[test]
+fn a_full_stage_is_named_if_some_clients_get_quick_answers_and_the_others_none() {
+    let with_timeouts = |rate| Level {
+        errors: vec![Errors {
+            cause: Cause::Status(StatusCode::REQUEST_TIMEOUT),
+            count: 100,
+            first: String::new(),
+        }],
+        ..level(64, rate, &[(json!({}), 0.0, 10.0), (json!({}), 1.0, 100.0)])
+    };
+    assert!(says([with_timeouts(10.0)], "Stage b limits"));
+    assert!(!says([with_timeouts(2.0)], "limits the pipeline"));
 }
 
 #[test]

@@ -119,6 +119,8 @@ fn stage_load(work: StageWork, spec: &StageSpec, ready: u32) -> StageLoad {
         queue: rounded(work.queued),
         batch: ratio(work.requests, work.batches),
         busy: ratio(work.busy.min(slots), slots),
+        late: ratio(work.late.min(work.requests), work.requests),
+        expired: rounded(work.expired),
     }
 }
 

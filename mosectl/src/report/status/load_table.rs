@@ -40,7 +40,7 @@ pub(crate) fn append_load(text: &mut String, revisions: &[RevisionReport]) {
 fn is_active(revision: &RevisionReport) -> bool {
     let mut stages = revision.stages.iter().filter_map(|stage| stage.load);
     revision.load.is_some_and(|load| load != RevisionLoad::default())
-        || stages.any(|load| load.rate + load.queue + load.busy.unwrap_or(0.0) > 0.0)
+        || stages.any(|load| load.rate + load.expired + load.queue + load.busy.unwrap_or(0.0) > 0.0)
 }
 
 fn response_table(revisions: &[&RevisionReport]) -> Table {
@@ -68,7 +68,8 @@ fn response_table(revisions: &[&RevisionReport]) -> Table {
 
 fn stage_table(revisions: &[&RevisionReport]) -> Table {
     let mut table = new_table(&[
-        "PIPELINE", "REVISION", "STAGE", "RATE", "LATENCY", "WORK", "QUEUE", "BATCH", "BUSY",
+        "PIPELINE", "REVISION", "STAGE", "RATE", "LATENCY", "WORK", "QUEUE", "BATCH", "BUSY", "LATE",
+        "EXPIRED",
     ]);
     for revision in revisions {
         for stage in &revision.stages {
@@ -82,8 +83,9 @@ fn stage_table(revisions: &[&RevisionReport]) -> Table {
                 time(load.work_ms),
                 stage.load.map_or_else(dash, |it| number(it.queue)),
                 load.batch.map_or_else(dash, number),
-                load.busy
-                    .map_or_else(dash, |share| format!("{:.0}%", share * 100.0)),
+                load.busy.map_or_else(dash, percent),
+                load.late.map_or_else(dash, percent),
+                stage.load.map_or_else(dash, |it| rate(it.expired)),
             ]);
         }
     }
@@ -93,6 +95,10 @@ fn stage_table(revisions: &[&RevisionReport]) -> Table {
 fn number(value: f64) -> String {
     let steps = if value < 100.0 { 10.0 } else { 1.0 };
     ((value * steps).round() / steps).to_string()
+}
+
+fn percent(share: f64) -> String {
+    format!("{:.0}%", share * 100.0)
 }
 
 fn rate(per_second: f64) -> String {

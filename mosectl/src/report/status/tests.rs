@@ -490,6 +490,8 @@ fn the_load_is_shown_but_is_not_a_change() {
         wait: 3.0,
         window: 1.0,
         queued: 3.0,
+        late: 10.0,
+        expired: 7.0,
         ..Default::default()
     };
     let stages = [Some(work), None].map(|work| proto::StageLoad {
@@ -497,8 +499,8 @@ fn the_load_is_shown_but_is_not_a_change() {
         ..Default::default()
     });
     for (stages, row) in [
-        (stages.to_vec(), "decode 200/s 25ms 10ms 3 4 50%"),
-        (Vec::new(), "decode - - - - - -"),
+        (stages.to_vec(), "decode 200/s 25ms 10ms 3 4 50% 5% 7/s"),
+        (Vec::new(), "decode - - - - - - - -"),
     ] {
         let mut response = response();
         response.deployments[0].load = Some(proto::RevisionLoad {

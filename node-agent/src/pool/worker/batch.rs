@@ -164,10 +164,10 @@ pub(crate) struct WorkerBatch {
     /// Sum of the times of its requests in the queue of this node.
     pub(super) waited: Duration,
     pub(crate) turns: Turns,
-    /// Number of lists that the worker has left for another one.
-    pub(super) given_back: usize,
     /// That of the responses so far.
     pub(super) verdict: Verdict,
+    /// Number of requests that the worker has skipped, and of lists that it has left for another one.
+    pub(super) not_run: usize,
     /// Counts the batch until the worker has finished it. Its place may be in use for longer.
     pub(crate) _in_flight: GaugeGuard,
 }
@@ -175,7 +175,7 @@ pub(crate) struct WorkerBatch {
 impl WorkerBatch {
     /// Returns the number of requests that count as work of this worker.
     pub(super) fn kept(&self) -> usize {
-        self.requests.len() - self.given_back
+        self.requests.len() - self.not_run
     }
 
     /// Returns the batch's number and the position of each of its items.

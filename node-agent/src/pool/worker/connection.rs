@@ -71,6 +71,9 @@ impl Worker {
         if let Some(response) = response {
             place.record_response(&queued.request, response.status(), started);
         }
+        if failure.is_none() {
+            pool.record_result(queued.request.stream.has_started());
+        }
         match failure {
             None => queued
                 .request

@@ -301,8 +301,8 @@ impl Worker {
                 sent,
                 waited,
                 turns: Turns::default(),
-                given_back: 0,
                 verdict: Verdict::Neutral,
+                not_run: 0,
             };
             state.batches.push_back(batch);
             if let Some((engine, pool)) = connections {

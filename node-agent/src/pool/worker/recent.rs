@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
-use mosec_shm_ring::now_micros;
+use mosec_shm_ring::{ResponseItem, now_micros};
+use mosec_types::ErrorCode;
 use mosec_types::recent::StageWork;
 use tokio::time::Instant;
 
 use super::Worker;
-use super::batch::Turns;
-use super::batch::WorkerBatch;
+use super::batch::{QueuedRequest, Turns, WorkerBatch};
 use crate::pool::Pool;
 
 impl Pool {
@@ -19,6 +19,22 @@ impl Pool {
             blocked: f64::from(blocked_ms.min(watched_ms)) / 1000.0,
             ..StageWork::default()
         };
+    }
+
+    /// Counts a request whose deadline has passed, or whose client has left, before a worker started it.
+    pub(crate) fn record_expired(&self) {
+        self.metrics.expired.inc();
+        self.recent.lock().totals.expired += 1.0;
+    }
+
+    /// Counts a request on which a replica has worked.
+    pub(super) fn record_result(&self, is_in_time: bool) {
+        if is_in_time {
+            self.metrics.in_time.inc();
+        } else {
+            self.metrics.late.inc();
+            self.recent.lock().totals.late += 1.0;
+        }
     }
 
     /// Returns the rates of the stage on this node, or `None` if it is idle.
@@ -57,6 +73,29 @@ impl Worker {
 }
 
 impl WorkerBatch {
+    /// Counts each result as in time, late or expired.
+    pub(super) fn record_results(
+        &mut self,
+        results: &[(QueuedRequest, ResponseItem)],
+        round_trip: Duration,
+        turns: Turns,
+    ) {
+        let (pool, now) = (&self.place.pool, self.sent + round_trip);
+        for (QueuedRequest { request, .. }, item) in results {
+            // A list also gets `DeadlineExceeded` if it ends between two of its groups.
+            let is_skipped = item.code == ErrorCode::Cancelled.to_wire()
+                || (item.code == ErrorCode::DeadlineExceeded.to_wire()
+                    && !self.place.is_aside()
+                    && now.saturating_duration_since(request.deadline) > turns.time);
+            if is_skipped {
+                self.not_run += 1;
+                pool.record_expired();
+            } else {
+                pool.record_result(request.is_live(now));
+            }
+        }
+    }
+
     /// Records that the worker has finished this batch.
     pub(super) fn record_work(&self, round_trip: Duration, turns: Turns) {
         let requests = self.kept() as f64;

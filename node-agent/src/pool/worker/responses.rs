@@ -78,8 +78,10 @@ impl Worker {
         let is_given_back =
             |item: &ResponseItem| item.code == ErrorCode::Draining.to_wire() && pool.may_retry();
         let given_back: Vec<_> = results.extract_if(.., |(_, item)| is_given_back(item)).collect();
-        batch.given_back += given_back.len();
         batch.verdict = batch.verdict.max(pool.judge_results(&results, turns.time));
+        batch.not_run += given_back.len();
+        batch.record_results(&results, round_trip, turns);
+        let has_run = batch.kept() > 0;
         let running = state
             .running
             .map_or(round_trip, |running| running.runs_for(now_micros()));
@@ -102,7 +104,7 @@ impl Worker {
                     pool.record_list(batch.kept(), turns.share, last.request.is_live(Instant::now()));
                 }
             }
-            has_new_window |= self.record_end(&mut state, pool, &results, turns.share);
+            has_new_window |= self.record_end(&mut state, pool, &results, turns.share, has_run);
         }
         drop(state);
         if let Some(batch) = &finished {
@@ -133,6 +135,7 @@ impl Worker {
         pool: &Pool,
         results: &[(QueuedRequest, ResponseItem)],
         worker_time: Duration,
+        has_run: bool,
     ) -> bool {
         let is_successful = results.iter().any(|(_, item)| is_success(item));
         pool.metrics.worker_time.observe(worker_time.as_secs_f64());
@@ -147,7 +150,10 @@ impl Worker {
             }
         }
         state.response_bytes = next_response_bytes(state.response_bytes, results);
-        state.batch_time.observe(worker_time);
+        // Skipped batches would make an overloaded worker look quick, so that more requests would wait in its ring.
+        if has_run {
+            state.batch_time.observe(worker_time);
+        }
         self.start_running(state, now_micros());
         // A failure of this node ends prefetched requests that must not run again, so their size does not add more.
         let batch_bytes = results

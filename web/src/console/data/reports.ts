@@ -13,7 +13,7 @@ export interface Advice {
 }
 
 export type StageLoad = Record<
-  "rate" | "latency_ms" | "queue_ms" | "window_ms" | "work_ms" | "queue" | "batch" | "busy",
+  "rate" | "latency_ms" | "queue_ms" | "window_ms" | "work_ms" | "queue" | "batch" | "busy" | "late" | "expired",
   Figure
 >;
 

@@ -44,6 +44,14 @@ export function StageGraph({ spec, revision }: { spec: Spec; revision: Revision 
           ))}
         </div>
       </div>
+      {revision.stages
+        .filter(({ load }) => load?.late || load?.expired)
+        .map(({ name, load }) => (
+          <p key={name} className="losses small">
+            <Badge tone="warn">Too late</Badge> {name} finishes {share(load?.late ?? 0)} of its requests too late, and{" "}
+            {rate(load?.expired)} expire in its queue.
+          </p>
+        ))}
       {revision.stages.map(
         ({ name, size_reason }) =>
           size_reason && (

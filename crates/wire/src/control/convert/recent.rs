@@ -74,6 +74,8 @@ impl From<StageWork> for proto::StageWork {
             queued: rates.queued as f32,
             watched: rates.watched as f32,
             blocked: rates.blocked as f32,
+            late: rates.late as f32,
+            expired: rates.expired as f32,
         }
     }
 }
@@ -90,6 +92,8 @@ impl From<proto::StageWork> for StageWork {
             queued: valid(message.queued).into(),
             watched: valid(message.watched).into(),
             blocked: valid(message.blocked).into(),
+            late: valid(message.late).into(),
+            expired: valid(message.expired).into(),
         }
     }
 }
@@ -143,6 +147,8 @@ mod tests {
             queued: 6.0,
             watched: 8.0,
             blocked: 7.0,
+            late: 9.0,
+            expired: 10.0,
         };
         let responses = ResponseRates {
             requests: 0.5,
