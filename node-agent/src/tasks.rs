@@ -179,6 +179,7 @@ impl Agent {
         // The lock is released before requests fail, because their responses may start other batches.
         for pool in self.pools() {
             pool.remove_expired(now);
+            pool.review_concurrency(now);
         }
         if let Some(logs) = &self.logs {
             logs.remove_expired();

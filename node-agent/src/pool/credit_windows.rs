@@ -66,8 +66,18 @@ struct StageWindow {
     /// Whether each credit is for a connection instead of a batch.
     has_connections: bool,
     has_jobs: bool,
+    /// Whether a route has this stage and another. Narrow windows would stall the stages that wait for each other.
+    is_in_chain: bool,
+    is_backed_up: bool,
     /// As in [`Sharing::is_mixed`](mosec_dispatch::sharing::Sharing::is_mixed).
     is_mixed: bool,
+}
+
+impl StageWindow {
+    /// Replicas without prefetching have long batches.
+    fn may_narrow(&self) -> bool {
+        !self.is_in_chain && self.window.limit == self.window.replicas
+    }
 }
 
 /// The windows that one upstream gets. Dropping this removes the upstream from those that share the windows.
@@ -89,7 +99,12 @@ pub(crate) struct ExtraCredit {
 
 impl Windows {
     pub(crate) fn set(&self, key: StageKey, spec: &PipelineSpec, window: Window, is_mixed: bool) {
-        let stage = StageWindow {
+        let mut stage = StageWindow {
+            is_in_chain: spec
+                .routes
+                .iter()
+                .any(|route| route.stages.len() > 1 && route.stages.contains(&key.stage)),
+            is_backed_up: false,
             window,
             is_mixed,
             is_for_gateways: Upstream::Gateway.sends_to(spec, key.stage),
@@ -99,8 +114,20 @@ impl Windows {
                 .is_some_and(|stage| stage.max_concurrency.is_some()),
             has_jobs: spec.has_jobs() && spec.job_stages().contains(&key.stage),
         };
-        self.0
-            .send_if_modified(|state| state.stages.insert(key, stage) != Some(stage));
+        self.0.send_if_modified(|state| {
+            stage.is_backed_up = state.stages.get(&key).is_some_and(|old| old.is_backed_up);
+            state.stages.insert(key, stage) != Some(stage)
+        });
+    }
+
+    /// Sets the result of [`credit::is_backed_up`].
+    pub(crate) fn set_backed_up(&self, key: StageKey, is_backed_up: bool) {
+        self.0.send_if_modified(|state| {
+            state.stages.get_mut(&key).is_some_and(|stage| {
+                stage.is_backed_up = is_backed_up;
+                stage.may_narrow()
+            })
+        });
     }
 
     pub(crate) fn remove(&self, key: StageKey) {
@@ -176,6 +203,8 @@ impl State {
             credit::share_of_mixed(stage.window, upstreams, is_first)
         } else if stage.has_jobs {
             credit::share_with_jobs(stage.window, upstreams)
+        } else if stage.is_backed_up && stage.may_narrow() {
+            credit::share_if_backed_up(stage.window, upstreams)
         } else {
             credit::share(stage.window, upstreams)
         }
@@ -289,6 +318,31 @@ mod tests {
             .into_iter()
             .map(|(key, window)| (key.stage.0, window))
             .collect()
+    }
+
+    #[test]
+    fn gateways_lose_their_additional_credit_while_long_batches_wait_at_the_node() {
+        let (windows, spec) = (Windows::default(), spec_with_routes(&[vec![0]]));
+        let window = |limit| Window {
+            replicas: limit,
+            limit,
+            offer: None,
+        };
+        let [mut gateway, _other] = [Upstream::Gateway; 2].map(|upstream| windows.subscribe(upstream));
+        let (mut is_backed_up, mut limit) = (false, None);
+        for (batches, is_idle, expected) in [
+            (2, false, 2),
+            (3, false, 1),
+            (1, true, 1),
+            (0, false, 1),
+            (0, true, 2),
+        ] {
+            is_backed_up = credit::is_backed_up(is_backed_up, batches, 1, || is_idle);
+            windows.set_backed_up(key(1, 0), is_backed_up);
+            windows.set(key(1, 0), &spec, window(1), false);
+            limit = changes(&mut gateway).pop().or(limit);
+            assert_eq!(limit, Some((0, Some(window(expected)))), "{batches} {is_idle}");
+        }
     }
 
     #[test]

@@ -81,6 +81,8 @@ struct State {
     /// `queue`.
     suspects: VecDeque<QueuedRequest>,
     running_suspects: usize,
+    /// The last result of [`credit::is_backed_up`].
+    is_backed_up: bool,
     /// Whether the workers split requests into items.
     has_lists: bool,
     collecting: parts::Collecting,
@@ -136,6 +138,12 @@ impl Pool {
     /// Returns whether the stage may receive batches from more than one process.
     fn has_several_upstreams(&self) -> bool {
         self.windows.upstream_count(self.stage) > 1
+    }
+
+    fn has_calls(&self) -> bool {
+        self.spec
+            .stage(self.stage.stage)
+            .is_some_and(|stage| !stage.calls.is_empty())
     }
 
     /// Returns whether the replicas are engines instead of Python workers.

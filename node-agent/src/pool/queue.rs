@@ -11,7 +11,7 @@ use mosec_dispatch::affinity::{self, Candidate};
 use mosec_dispatch::batch::Limits;
 use mosec_dispatch::queue::{EXPIRY_CHECK_INTERVAL, Place};
 use mosec_dispatch::retry::FailureCause;
-use mosec_dispatch::{AffinityKey, DispatchedBatch, Target};
+use mosec_dispatch::{AffinityKey, DispatchedBatch, Target, credit};
 use mosec_shm_ring::{SubmitError, now_micros};
 use mosec_types::ErrorCode;
 use tokio::time::Instant;
@@ -75,6 +75,7 @@ impl Pool {
                 part,
             });
             requests.for_each(|queued| state.queue.push(queued, queued_at));
+            state.queue.take_turns_beyond(self.limits.max_requests);
             self.next_batch(&mut state)
         };
         self.send_batches(next);
@@ -146,6 +147,7 @@ impl Pool {
 
     /// Returns the first request of the next batch, its worker and its limits.
     fn plan_batch(self: &Arc<Self>, state: &mut State) -> Option<(Place, Arc<Worker>, Limits)> {
+        self.follow_backlog(state);
         if state.queue.is_empty() {
             return None;
         }
@@ -173,6 +175,18 @@ impl Pool {
             (None, None) => state.pick_worker(|_| true)?,
         };
         Some((first, worker, limits))
+    }
+
+    /// Narrows the windows while this queue is long, so that requests wait at their upstreams.
+    fn follow_backlog(&self, state: &mut State) {
+        let (waiting, batch) = (state.queue.len(), self.limits.max_requests);
+        let is_backed_up =
+            credit::is_backed_up(state.is_backed_up, waiting / batch, state.ready.len(), || {
+                state.has_idle_worker()
+            });
+        if std::mem::replace(&mut state.is_backed_up, is_backed_up) != is_backed_up {
+            self.windows.set_backed_up(self.stage, is_backed_up);
+        }
     }
 
     /// Sends requests to a worker, except for expired ones. If this fails, they return to their owners. Returns false

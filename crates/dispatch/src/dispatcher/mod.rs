@@ -21,7 +21,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use self::backlog::{Room, UpstreamCredit};
+use self::backlog::UpstreamCredit;
 use self::config::StageConfig;
 use self::state::{DeferredActions, State};
 use crate::metrics::stage::{StageMetrics, StageSnapshot};
@@ -51,7 +51,7 @@ impl Dispatcher {
         let labels = [config.pipeline.to_string(), config.name.clone()];
         let dispatcher = Arc::new_cyclic(|this: &Weak<Self>| Self {
             metrics: metrics.stages.add(labels, this.clone()),
-            state: Mutex::new(State::new(config.capacity)),
+            state: Mutex::new(State::new(&config)),
             timer: Notify::new(),
             open_batches: AtomicUsize::new(0),
             this: this.clone(),
@@ -117,7 +117,7 @@ impl Dispatcher {
     pub fn submit_processed(&self, requests: Vec<Request>, credit: Option<&UpstreamCredit>) {
         self.update(|state, actions, now| {
             state.load.count_arrivals(requests.len());
-            let room = self.room(state);
+            let sent_ahead = state.targets.total().sent_ahead;
             for request in requests {
                 let code = if state.is_closed {
                     ErrorCode::Draining
@@ -126,7 +126,7 @@ impl Dispatcher {
                 } else {
                     state.queue.push(request, now);
                     if let Some(credit) = credit {
-                        state.queue.keep_credit(credit, room);
+                        state.queue.keep_credit(credit, sent_ahead);
                     }
                     continue;
                 };
@@ -270,8 +270,8 @@ impl Dispatcher {
             state.targets.resume(now);
             change(&mut state, &mut actions, now);
             self.form_batches(&mut state, &mut actions, now);
-            let room = self.room(&state);
-            state.queue.release_credits(room, &mut actions.credits);
+            let sent_ahead = state.targets.total().sent_ahead;
+            state.queue.release_credits(sent_ahead, &mut actions.credits);
             self.metrics.migrated.inc_by(actions.migrated.len() as u64);
             for _ in actions
                 .failed
@@ -283,17 +283,6 @@ impl Dispatcher {
             }
         }
         actions.run();
-    }
-
-    fn room(&self, state: &State) -> Room {
-        let targets = state.targets.total();
-        Room {
-            sent_ahead: targets.sent_ahead,
-            max_surplus: match self.config.paces_earlier_stages {
-                true => 2 * targets.replicas * self.config.limits.max_requests,
-                false => usize::MAX,
-            },
-        }
     }
 
     /// Forms all batches that can be sent now, and sets the timer for the other requests.

@@ -8,6 +8,7 @@ use mosec_types::recent::StageMeter;
 use tokio::time::Instant;
 
 use crate::dispatcher::backlog::{Backlog, UpstreamCredit};
+use crate::dispatcher::config::StageConfig;
 use crate::policy::credit::BatchTime;
 use crate::policy::load::LoadMeter;
 use crate::policy::parts::Throttle;
@@ -78,9 +79,9 @@ impl DeferredActions {
 }
 
 impl State {
-    pub(super) fn new(capacity: usize) -> Self {
+    pub(super) fn new(config: &StageConfig) -> Self {
         Self {
-            queue: Backlog::new(capacity),
+            queue: Backlog::new(config),
             // A new dispatcher accepts requests for the grace period, because its targets have yet to report windows.
             last_ready: Some(Instant::now()),
             ..Self::default()

@@ -83,6 +83,26 @@ pub fn share(window: Window, upstreams: usize) -> Window {
     }
 }
 
+/// Like [`share`], but without the additional credit, for long batches of which [enough wait](is_backed_up) at the node.
+/// Each further one would add its duration to the latency of all requests.
+pub fn share_if_backed_up(window: Window, upstreams: usize) -> Window {
+    let share = share_of_connections(window, upstreams);
+    Window {
+        limit: share.replicas,
+        ..share
+    }
+}
+
+/// Returns whether enough full batches wait at a node. This lasts until an idle replica finds none.
+pub fn is_backed_up(
+    was_backed_up: bool,
+    full_batches: usize,
+    replicas: usize,
+    has_idle_replica: impl FnOnce() -> bool,
+) -> bool {
+    full_batches > 2 * replicas || was_backed_up && (full_batches > 0 || !has_idle_replica())
+}
+
 /// Like [`share`], but for a stage whose requests have connections.
 ///
 /// An upstream that has used its share on all nodes may use those of the others, because they may have no requests.

@@ -2,6 +2,7 @@
 
 pub mod affinity;
 pub mod batch;
+pub mod concurrency;
 pub mod credit;
 pub(crate) mod load;
 pub mod parts;

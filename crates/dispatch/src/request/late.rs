@@ -6,7 +6,9 @@ use std::sync::Arc;
 use std::sync::mpsc::Sender;
 
 use mosec_types::{ErrorCode, RequestId};
+use parking_lot::Mutex;
 use tokio::time::Instant;
+use tokio_util::io::InspectReader;
 
 use super::tunnel_response::TunnelResponse;
 use super::{Request, Tunnel};
@@ -28,14 +30,15 @@ pub(crate) struct Wait {
 #[derive(Debug, Clone, Default)]
 pub(super) struct Watchers {
     queues: Vec<(Sender<Late>, Wait)>,
-    response: Option<Arc<TunnelResponse>>,
+    response: Option<Arc<Mutex<TunnelResponse>>>,
 }
 
 impl Watchers {
     pub(super) fn follow(&mut self, tunnel: Tunnel) -> Tunnel {
-        let (tunnel, response) = TunnelResponse::follow(tunnel);
-        self.response = Some(response);
-        tunnel
+        let response = self.response.insert(Arc::default()).clone();
+        Box::new(InspectReader::new(tunnel, move |data: &[u8]| {
+            response.lock().add(data)
+        }))
     }
 }
 
@@ -52,7 +55,7 @@ impl Request {
         let now = Instant::now();
         let is_late = match &watchers.response {
             _ if matches!(code, ErrorCode::DeadlineExceeded | ErrorCode::Cancelled) => true,
-            Some(response) => code.is_ok() && !response.is_complete(),
+            Some(response) => code.is_ok() && !response.lock().is_complete(),
             None => !self.is_live(now),
         };
         for (queue, wait) in watchers.queues.iter().filter(|_| is_late) {

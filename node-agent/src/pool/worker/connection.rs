@@ -70,6 +70,7 @@ impl Worker {
         };
         if let Some(response) = response {
             place.record_response(&queued.request, response.status(), started);
+            self.adapt_concurrency(&pool, &response, started);
         }
         if failure.is_none() {
             pool.record_result(queued.request.stream.has_started());
@@ -99,12 +100,10 @@ impl Worker {
             payload: request.payload.clone(),
         });
         let (tunnel, mut closed) = engine.connect(input.filter(|_| !pool.has_engines())).await?;
-        let has_calls = pool
-            .spec
-            .stage(pool.stage.stage)
-            .is_some_and(|stage| !stage.calls.is_empty());
         let connected = self.with_request(number, item, |request, _| {
-            let caller = has_calls.then(|| pool.callers.begin(request, Instant::now()));
+            let caller = pool
+                .has_calls()
+                .then(|| pool.callers.begin(request, Instant::now()));
             let mut tunnel = match pool.health_path() {
                 Some(path) if request.asks_for_crash_check() => {
                     engine.clone().report_crash(tunnel, path.into())

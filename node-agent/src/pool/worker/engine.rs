@@ -104,7 +104,7 @@ impl Engine {
         let connection = EngineConnection {
             stream,
             activity: self.activity.clone(),
-            response: ResponseEnds::default(),
+            ends: ResponseEnds::default(),
             on_drop: Some(on_drop),
         };
         Ok((Box::new(connection), closed))
@@ -148,14 +148,14 @@ pub(crate) async fn send_request(
 struct EngineConnection {
     stream: Tunnel,
     activity: Option<Activity>,
-    response: ResponseEnds,
+    ends: ResponseEnds,
     on_drop: Option<oneshot::Sender<ResponseEnds>>,
 }
 
 impl Drop for EngineConnection {
     fn drop(&mut self) {
         if let Some(sender) = self.on_drop.take() {
-            let _ = sender.send(std::mem::take(&mut self.response));
+            let _ = sender.send(std::mem::take(&mut self.ends));
         }
     }
 }
@@ -168,10 +168,10 @@ impl AsyncRead for EngineConnection {
     ) -> Poll<io::Result<()>> {
         let (free, filled) = (buffer.remaining(), buffer.filled().len());
         let result = ready!(Pin::new(&mut self.stream).poll_read(context, buffer));
-        self.response.add(&buffer.filled()[filled..]);
+        self.ends.response.add(&buffer.filled()[filled..]);
         // No data is read at the end of the stream and after an error.
         if free > 0 && buffer.remaining() == free {
-            self.response.is_closed_by_replica = true;
+            self.ends.is_closed_by_replica = true;
         } else if let Some(activity) = &self.activity {
             activity.record();
         }
@@ -189,7 +189,7 @@ impl AsyncWrite for EngineConnection {
         // An engine may respond and close its connection before it has read the complete request. The rest is discarded,
         // so that the response can still be read.
         Poll::Ready(result.or_else(|_| {
-            self.response.is_closed_by_replica = true;
+            self.ends.is_closed_by_replica = true;
             Ok(bytes.len())
         }))
     }

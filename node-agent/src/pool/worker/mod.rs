@@ -5,6 +5,7 @@
 
 mod added_header;
 pub(crate) mod batch;
+mod concurrency;
 mod connection;
 pub(crate) mod engine;
 pub(crate) mod engine_activity;
@@ -24,6 +25,7 @@ use std::sync::atomic::{AtomicU8, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use mosec_dispatch::concurrency::Concurrency;
 use mosec_dispatch::credit::{self, BatchTime};
 use mosec_dispatch::{BatchOwner, Payload};
 use mosec_shm_ring::{
@@ -91,6 +93,7 @@ struct State {
     /// Whether [`Worker::watch_batches`] checks the batches regularly.
     is_watched: bool,
     batch_time: BatchTime,
+    concurrency: Concurrency,
     /// Duration of the longest batch so far. `None` after the first successful one.
     warm_up: Option<Duration>,
     /// Number of requests that the worker has responded to.
@@ -124,6 +127,7 @@ impl Worker {
                 running: None,
                 is_watched: false,
                 batch_time: BatchTime::default(),
+                concurrency: Concurrency::default(),
                 warm_up: Some(Duration::ZERO),
                 response_count: 0,
                 first_late: None,

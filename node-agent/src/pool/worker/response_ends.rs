@@ -1,40 +1,20 @@
 //! Hot path. Finds the result of an HTTP response in its first and last bytes, because the agent only passes it on. Pure.
 
-use crate::outliers::Fault;
+use mosec_dispatch::TunnelResponse;
 
-/// Enough for the heads of workers and of common engines. Of a longer one, only the status may be known.
-const FIRST_BYTES: usize = 384;
-/// Ends the stream of a Python worker that has failed, together with a status and [`EMPTY_LINE`].
-const TRAILER: &[u8] = b"0\r\nmosec-status: ";
-const EMPTY_LINE: &[u8] = b"\r\n\r\n";
-const LAST_BYTES: usize = TRAILER.len() + 3 + EMPTY_LINE.len();
+use crate::outliers::Fault;
 
 #[derive(Debug, Default)]
 pub(crate) struct ResponseEnds {
-    first: Vec<u8>,
-    last: [u8; LAST_BYTES],
+    pub(super) response: TunnelResponse,
     /// Whether the replica has closed the connection before the gateway.
     pub(super) is_closed_by_replica: bool,
 }
 
 impl ResponseEnds {
-    pub(super) fn add(&mut self, data: &[u8]) {
-        // Workers report progress with empty lines before the response.
-        let data = if self.first.is_empty() {
-            data.trim_ascii_start()
-        } else {
-            data
-        };
-        let room = FIRST_BYTES - self.first.len();
-        self.first.extend_from_slice(&data[..data.len().min(room)]);
-        let new = data.len().min(LAST_BYTES);
-        self.last.copy_within(new.., 0);
-        self.last[LAST_BYTES - new..].copy_from_slice(&data[data.len() - new..]);
-    }
-
     /// Returns whether the replica has closed the connection without sending anything.
     pub(super) fn is_missing(&self) -> bool {
-        self.is_closed_by_replica && self.first.is_empty()
+        self.is_closed_by_replica && self.response.is_empty()
     }
 
     /// Returns the status with which the response has ended.
@@ -48,36 +28,14 @@ impl ResponseEnds {
         } else {
             Fault::Timeout
         };
-        let start = self.first.get("HTTP/1.1 ".len()..);
-        let status = self
-            .last
-            .strip_prefix(TRAILER)
-            .or(start)
-            .and_then(parse_status)
-            .ok_or(fault)?;
-        let is_incomplete = match (self.last.ends_with(EMPTY_LINE), self.is_closed_by_replica) {
-            (false, true) => self.head_of_stream().is_some(),
-            (true, false) => self.head_of_stream() == Some(self.first.len()),
-            _ => false,
-        };
+        let status = self.response.status().ok_or(fault)?;
+        let is_incomplete = !self.response.may_be_complete()
+            && (self.is_closed_by_replica || self.response.body_start().is_none());
         if is_incomplete && status < 400 {
             Err(fault)
         } else {
             Ok(status)
         }
-    }
-
-    /// Returns the length of the head, if the body has chunks.
-    fn head_of_stream(&self) -> Option<usize> {
-        let (mut length, mut has_chunks) = (0, false);
-        for line in self.first.split_inclusive(|&byte| byte == b'\n') {
-            length += line.len();
-            has_chunks |= line.eq_ignore_ascii_case(b"transfer-encoding: chunked\r\n");
-            if line == b"\r\n" {
-                return has_chunks.then_some(length);
-            }
-        }
-        None
     }
 }
 
@@ -111,7 +69,9 @@ mod tests {
                     is_closed_by_replica,
                     ..ResponseEnds::default()
                 };
-                text.as_bytes().chunks(size).for_each(|piece| ends.add(piece));
+                text.as_bytes()
+                    .chunks(size)
+                    .for_each(|piece| ends.response.add(piece));
                 assert_eq!(ends.status(), expected, "{text:?} in pieces of {size}");
             }
         }

@@ -44,12 +44,7 @@ impl BatchPlace {
         let (pool, id, affinity, now) = (&self.pool, request.id, request.affinity, Instant::now());
         let time = now - started;
         let verdict = pool.judge(id, status, time);
-        let has_calls = || {
-            pool.spec
-                .stage(pool.stage.stage)
-                .is_some_and(|stage| !stage.calls.is_empty())
-        };
-        if verdict != Verdict::Failure(Fault::Timeout) || !has_calls() {
+        if verdict != Verdict::Failure(Fault::Timeout) || !pool.has_calls() {
             return self.record(verdict, time, affinity, now);
         }
         // Only a cancelled call shows that the request waited for a callee. The task is too short to need an owner.

@@ -12,6 +12,7 @@ use mosec_types::RequestId;
 use mosec_types::spec::Batching;
 use tokio::time::Instant;
 
+use super::config::StageConfig;
 use crate::policy::batch::{Limits, QueueView};
 use crate::policy::queue::Queue;
 use crate::policy::targets::TargetId;
@@ -35,12 +36,18 @@ pub(crate) struct Backlog {
     credits: VecDeque<UpstreamCredit>,
     /// Number of requests by which the arrivals have exceeded the starts during an overload.
     surplus: usize,
+    max_surplus: usize,
 }
 
 impl Backlog {
-    pub(crate) fn new(capacity: usize) -> Self {
+    pub(crate) fn new(config: &StageConfig) -> Self {
         Self {
-            capacity,
+            capacity: config.capacity,
+            // One batch is enough, because more wait at the nodes.
+            max_surplus: match config.paces_earlier_stages {
+                true => config.limits.max_requests,
+                false => usize::MAX,
+            },
             ..Self::default()
         }
     }
@@ -109,12 +116,19 @@ impl Backlog {
         self.surplus = self.surplus.min(self.used());
         self.waiting.push(request, now);
         // The overload is not over while it only waits at an earlier stage.
-        self.surplus += usize::from(self.surplus > 0 || self.waiting.was_overloaded());
+        if self.surplus > 0 || self.waiting.was_overloaded() {
+            // Slower earlier stages would also delay the keys that have not caused it.
+            self.surplus = if self.waiting.is_shared() {
+                0
+            } else {
+                self.surplus + 1
+            };
+        }
     }
 
     /// Keeps the credit of the request that was just added, if it is beyond the limit.
-    pub(crate) fn keep_credit(&mut self, credit: &UpstreamCredit, room: Room) {
-        if self.excess(room) > 0 {
+    pub(crate) fn keep_credit(&mut self, credit: &UpstreamCredit, sent_ahead: usize) {
+        if self.excess(sent_ahead) > 0 {
             self.credits.push_back(credit.clone());
         }
     }
@@ -166,19 +180,19 @@ impl Backlog {
     }
 
     /// Moves the credits that the length of the queue no longer justifies to `credits`.
-    pub(crate) fn release_credits(&mut self, room: Room, credits: &mut Vec<UpstreamCredit>) {
+    pub(crate) fn release_credits(&mut self, sent_ahead: usize, credits: &mut Vec<UpstreamCredit>) {
         if !self.credits.is_empty() {
-            let count = self.credits.len().saturating_sub(self.excess(room));
+            let count = self.credits.len().saturating_sub(self.excess(sent_ahead));
             credits.extend(self.credits.drain(..count));
         }
     }
 
     /// Returns the number of requests beyond the limit.
-    fn excess(&self, room: Room) -> usize {
+    fn excess(&self, sent_ahead: usize) -> usize {
         let beyond_capacity = self
             .used()
-            .saturating_sub(self.capacity.saturating_sub(room.sent_ahead));
-        beyond_capacity.max(self.surplus.min(self.used()).saturating_sub(room.max_surplus))
+            .saturating_sub(self.capacity.saturating_sub(sent_ahead));
+        beyond_capacity.max(self.surplus.min(self.used()).saturating_sub(self.max_surplus))
     }
 
     fn extract_returned(&mut self, condition: impl Fn(&Request) -> bool) -> Vec<Request> {
@@ -196,15 +210,6 @@ impl Backlog {
         }
         extracted
     }
-}
-
-/// The facts about the targets that limit the requests from an earlier stage.
-#[derive(Clone, Copy)]
-pub(crate) struct Room {
-    /// Number of requests that wait at busy replicas.
-    pub(crate) sent_ahead: usize,
-    /// Number of new requests that may wait during an overload.
-    pub(crate) max_surplus: usize,
 }
 
 #[cfg(test)]

@@ -12,19 +12,20 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use self::service::Work::{Batches, Calls, Concurrent, Varying};
-use self::service::{Stage, Work, exponential, start};
+use self::service::{Service, Work, exponential, start};
 use super::tests::DEADLINE;
 use crate::Origin;
 
 const PATIENT: Duration = Duration::from_secs(60);
 const IMPATIENT: Duration = Duration::from_secs(2);
 
-/// The stages, and the requests per second that they can answer.
-const SHAPES: [(&[Work], f64); 13] = [
+/// The stages, and the requests per second that one host can answer.
+const SHAPES: [(&[Work], f64); 14] = [
     (&[Batches(1, 100)], 10.0),
     (&[Batches(1, 250)], 4.0),
     (&[Varying(50)], 20.0),
     (&[Batches(8, 200)], 40.0),
+    (&[Batches(8, 400)], 20.0),
     (&[Batches(1, 5), Batches(1, 20), Batches(1, 100)], 10.0),
     (&[Batches(1, 100), Batches(1, 100), Batches(1, 100)], 10.0),
     (&[Batches(16, 20), Batches(4, 200), Batches(1, 5)], 20.0),
@@ -38,7 +39,7 @@ const SHAPES: [(&[Work], f64); 13] = [
 
 /// Sends requests for some time. Returns the latency of each one that succeeds.
 async fn send(
-    stage: &Arc<Stage>,
+    service: &Arc<Service>,
     key: &str,
     rate: f64,
     seconds: u64,
@@ -50,7 +51,11 @@ async fn send(
     while next < end {
         sleep_until(next).await;
         let origin = Origin::client(Some(key));
-        clients.push(tokio::spawn(stage.clone().ask(random.random(), origin, patience)));
+        clients.push(tokio::spawn(service.clone().ask(
+            random.random(),
+            origin,
+            patience,
+        )));
         next += exponential(&mut random, rate);
     }
     let mut latencies = Vec::new();
@@ -64,37 +69,48 @@ fn answers(latencies: &[Option<Duration>]) -> f64 {
     latencies.iter().flatten().count() as f64
 }
 
-/// Returns the share of the capacity that is answered, from the first second of an overload.
-async fn answered_share(stage: &Arc<Stage>, capacity: f64, load: f64, patience: Duration) -> f64 {
-    let latencies = send(stage, "a", capacity * load, 60, patience).await;
-    // The last requests also use the time after the overload.
-    answers(&latencies[..latencies.len() * 9 / 10]) / 54.0 / capacity
+/// Counts from the first second of each overload.
+async fn check_each_shape(hosts: usize, patience: Duration) {
+    for (works, capacity) in SHAPES {
+        for (load, seconds) in [(1.25, 60), (2.0, 60), (10.0, 40)] {
+            let capacity = capacity * hosts as f64;
+            let latencies = send(&start(works, hosts), "a", capacity * load, seconds, patience).await;
+            // The last requests also use the time after the overload.
+            let share = answers(&latencies[..latencies.len() * 9 / 10]) / (0.9 * seconds as f64 * capacity);
+            assert!(share >= 0.9, "{share}: {works:?} at {load} with {patience:?}");
+        }
+    }
 }
 
 #[tokio::test(start_paused = true)]
-async fn each_shape_answers_nine_tenths_of_its_capacity_at_any_load() {
-    for (works, capacity) in SHAPES {
-        for patience in [PATIENT, IMPATIENT] {
-            for load in [1.25, 2.0, 10.0] {
-                let share = answered_share(&start(works), capacity, load, patience).await;
-                assert!(share >= 0.9, "{share}: {works:?} at {load} with {patience:?}");
-            }
-        }
-    }
+async fn a_script_answers_nine_tenths_of_its_capacity_at_any_load() {
+    check_each_shape(1, PATIENT).await;
+    check_each_shape(1, IMPATIENT).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_cluster_answers_nine_tenths_of_its_capacity_at_any_load() {
+    check_each_shape(2, PATIENT).await;
+    check_each_shape(2, IMPATIENT).await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_flood_of_one_key_leaves_another_its_answers() {
     // The last shape fills the queue before any request expires.
     let full: (&[Work], _) = (&[Batches(32, 80)], 400.0);
-    for (works, capacity) in SHAPES.into_iter().chain([full]) {
-        let (stage, seconds) = (start(works), (1200.0 / capacity) as u64);
+    for ((works, capacity), hosts) in SHAPES
+        .into_iter()
+        .chain([full])
+        .flat_map(|shape| [(shape, 1), (shape, 2)])
+    {
+        let capacity = capacity * hosts as f64;
+        let (service, seconds) = (start(works, hosts), (1000.0 / capacity) as u64);
         let (_, other) = tokio::join!(
-            send(&stage, "flood", capacity * 10.0, seconds, PATIENT),
-            send(&stage, "other", capacity / 5.0, seconds, PATIENT)
+            send(&service, "flood", capacity * 10.0, seconds, PATIENT),
+            send(&service, "other", capacity / 5.0, seconds, PATIENT)
         );
         let share = answers(&other) / other.len() as f64;
-        assert!(share >= 0.99, "{share}: {works:?}");
+        assert!(share >= 0.99, "{share}: {works:?} on {hosts}");
     }
 }
 
@@ -108,12 +124,12 @@ async fn latency_is_normal_one_timeout_after_an_overload() {
         };
         let mut means = Vec::new();
         for load in [0.1, 10.0] {
-            let stage = start(works);
+            let service = start(works, 1);
             let after = async {
                 sleep(Duration::from_secs(15) + timeout).await;
-                send(&stage, "a", capacity / 2.0, 5, PATIENT).await
+                send(&service, "a", capacity / 2.0, 5, PATIENT).await
             };
-            let (_, after) = tokio::join!(send(&stage, "a", capacity * load, 15, PATIENT), after);
+            let (_, after) = tokio::join!(send(&service, "a", capacity * load, 15, PATIENT), after);
             means.push(after.iter().map(|latency| latency.unwrap()).sum::<Duration>() / after.len() as u32);
         }
         assert!(means[1] <= means[0] * 5 / 4, "{means:?}: {works:?}");
@@ -122,26 +138,26 @@ async fn latency_is_normal_one_timeout_after_an_overload() {
 
 #[tokio::test(start_paused = true)]
 async fn the_first_stage_slows_down_for_an_overloaded_later_one() {
-    let stage = start(&[Batches(1, 5), Batches(1, 100)]);
-    let answers = answers(&send(&stage, "a", 100.0, 120, PATIENT).await);
-    let begun = stage.begun.load(Ordering::Relaxed) as f64;
+    let service = start(&[Batches(1, 5), Batches(1, 100)], 1);
+    let answers = answers(&send(&service, "a", 100.0, 120, PATIENT).await);
+    let begun = service.begun.load(Ordering::Relaxed) as f64;
     assert!(begun < 1.6 * answers, "{begun} for {answers}");
 }
 
 #[tokio::test(start_paused = true)]
 async fn clients_that_wait_for_their_answers_stop_losing_them_after_an_overload() {
-    let stage = start(&[Batches(1, 100)]);
+    let service = start(&[Batches(1, 100)], 1);
     let (calm, mut clients) = (Instant::now() + Duration::from_secs(25), JoinSet::new());
     for client in 0..20 {
-        let stage = stage.clone();
+        let service = service.clone();
         clients.spawn(async move {
             while Instant::now() < calm + Duration::from_secs(60) {
-                let latency = stage.clone().ask(client, Origin::default(), PATIENT).await;
+                let latency = service.clone().ask(client, Origin::default(), PATIENT).await;
                 assert!(latency.is_some() || Instant::now() < calm);
             }
         });
     }
-    assert!(send(&stage, "a", 100.0, 10, PATIENT).await.contains(&None));
+    assert!(send(&service, "a", 100.0, 10, PATIENT).await.contains(&None));
     clients.join_all().await;
 }
 
@@ -151,7 +167,7 @@ async fn a_burst_that_fits_is_served_completely_and_in_order_even_if_a_client_le
     for seed in 0..200 {
         let mut random = SmallRng::seed_from_u64(seed);
         let (size, millis) = (random.random_range(1..5), random.random_range(20..400));
-        let (stage, mut clients) = (start(&[Batches(size, millis)]), Vec::new());
+        let (service, mut clients) = (start(&[Batches(size, millis)], 1), Vec::new());
         let (time, load) = (
             Duration::from_millis(millis + 1),
             random.random_range(1.0..6.0f64).powi(2),
@@ -174,7 +190,7 @@ async fn a_burst_that_fits_is_served_completely_and_in_order_even_if_a_client_le
             // The client that leaves has a third of the requests.
             let leaves = now < leaves_at && random.random_ratio(1, 3);
             let patience = if leaves { leaves_at - now } else { PATIENT };
-            let client = tokio::spawn(stage.clone().ask(id, origin, patience));
+            let client = tokio::spawn(service.clone().ask(id, origin, patience));
             clients.extend((!leaves).then_some((now, client)));
         }
         let mut ends = Vec::new();

@@ -1,4 +1,4 @@
-//! A pipeline of real dispatchers, whose replicas only sleep.
+//! A pipeline of real dispatchers and queues, whose replicas only sleep.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -6,12 +6,14 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use mosec_types::{ErrorCode, StageIndex, StageKey};
+use parking_lot::Mutex;
 use rand::rngs::SmallRng;
 use rand::{Rng as _, SeedableRng as _};
 use tokio::sync::{Semaphore, oneshot};
 use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::dispatcher::tests::{DEADLINE, GRACE, KEY, request, spec, window};
+use crate::queue::{EXPIRY_CHECK_INTERVAL, Queue, Queued};
 use crate::*;
 
 #[derive(Debug, Clone, Copy)]
@@ -26,22 +28,55 @@ pub(super) enum Work {
     Calls(usize, usize),
 }
 
-pub(super) struct Stage {
-    pub(super) dispatcher: Arc<Dispatcher>,
-    /// Number of requests that the replica has begun.
-    pub(super) begun: AtomicUsize,
-    work: Work,
-    slots: Semaphore,
-    next: Option<Arc<Stage>>,
+/// Each host has a gateway, and one replica of each stage. A script is one host.
+pub(super) struct Service {
+    gateways: Vec<Arc<Dispatcher>>,
+    /// Number of requests that the first stage has begun.
+    pub(super) begun: Arc<AtomicUsize>,
 }
 
-/// Returns the first stage.
-pub(super) fn start(works: &[Work]) -> Arc<Stage> {
+/// One stage on one host, like the pool of an agent.
+struct Pool {
+    config: StageConfig,
+    work: Work,
+    queue: Mutex<Queue<Item>>,
+    /// For batches that run, are prefetched, or wait for the next stage.
+    places: Semaphore,
+    slots: Semaphore,
+    begun: Arc<AtomicUsize>,
+    next: Option<Arc<Dispatcher>>,
+}
+
+struct Item(Request, Arc<dyn BatchOwner>);
+
+impl Queued for Item {
+    fn request(&self) -> &Request {
+        &self.0
+    }
+
+    fn request_mut(&mut self) -> &mut Request {
+        &mut self.0
+    }
+}
+
+struct Place {
+    pool: Arc<Pool>,
+    _owners: Vec<Arc<dyn BatchOwner>>,
+}
+
+impl Drop for Place {
+    fn drop(&mut self) {
+        self.pool.places.add_permits(1);
+        self.pool.send_queue();
+    }
+}
+
+pub(super) fn start(works: &[Work], hosts: usize) -> Arc<Service> {
     let route: Vec<_> = (0..works.len() as u16).collect();
     let mut spec = spec(route.len() as u16, &[], &[&route]);
     spec.capacity = mosec_types::spec::DEFAULT_CAPACITY;
     let metrics = DispatchMetrics::new(&mosec_telemetry::MetricsRegistry::default()).unwrap();
-    let mut next = None;
+    let (mut next, mut begun) = (Vec::new(), Arc::default());
     for (&index, &work) in route.iter().zip(works).rev() {
         let key = StageKey {
             stage: StageIndex(index),
@@ -55,41 +90,105 @@ pub(super) fn start(works: &[Work]) -> Arc<Stage> {
             Work::Concurrent(slots, _) => (1, window(slots, slots)),
             Work::Calls(..) => (1, window(64, 64)),
         };
+        let share = match window.replicas {
+            // An overload soon backs up the queue of each pool.
+            1 if window.limit == 1 && (works.len() == 1 || matches!(works[0], Work::Calls(..))) => {
+                credit::share_if_backed_up(window, hosts)
+            }
+            1 => credit::share(window, hosts),
+            _ => credit::share_of_connections(window, hosts),
+        };
         config.limits.max_requests = batch as usize;
         config.limits.max_wait = Duration::from_millis(10);
-        let stage = Arc::new(Stage {
-            dispatcher: Dispatcher::new(config, &metrics),
-            begun: AtomicUsize::new(0),
-            work,
-            slots: Semaphore::new(window.replicas as usize),
-            next,
-        });
-        let target: Arc<dyn Target> = Arc::new(stage.clone());
-        stage.dispatcher.set_target(TargetId::new(), &target, window);
-        next = Some(stage);
+        let dispatchers: Vec<_> = (0..hosts)
+            .map(|_| Dispatcher::new(config.clone(), &metrics))
+            .collect();
+        begun = Arc::default();
+        for host in 0..hosts {
+            let pool = Arc::new(Pool {
+                config: config.clone(),
+                work,
+                queue: Mutex::default(),
+                places: Semaphore::new(window.limit as usize),
+                slots: Semaphore::new(window.replicas as usize),
+                begun: Arc::clone(&begun),
+                next: next.get(host).cloned(),
+            });
+            tokio::spawn(remove_expired(Arc::downgrade(&pool)));
+            for (sender, dispatcher) in dispatchers.iter().enumerate() {
+                let target: Arc<dyn Target> = Arc::new(PoolTarget(pool.clone(), sender == host));
+                dispatcher.set_target(TargetId::new(), &target, share);
+            }
+        }
+        next = dispatchers;
     }
-    next.unwrap()
+    Arc::new(Service {
+        gateways: next,
+        begun,
+    })
 }
 
-impl Target for Arc<Stage> {
+/// Gateways prefer their own host too, so that no choice is random.
+struct PoolTarget(Arc<Pool>, bool);
+
+impl Target for PoolTarget {
     fn send(&self, batch: DispatchedBatch) {
-        tokio::spawn(self.clone().run(batch));
+        for request in batch.requests {
+            self.0
+                .queue
+                .lock()
+                .push(Item(request, batch.owner.clone()), Instant::now());
+        }
+        self.0
+            .queue
+            .lock()
+            .take_turns_beyond(self.0.config.limits.max_requests);
+        self.0.send_queue();
+    }
+
+    fn is_local(&self) -> bool {
+        self.1
     }
 }
 
-impl Stage {
-    async fn run(self: Arc<Self>, mut batch: DispatchedBatch) {
+async fn remove_expired(pool: std::sync::Weak<Pool>) {
+    while let Some(expired) = pool
+        .upgrade()
+        .map(|pool| pool.queue.lock().remove_expired(Instant::now()))
+    {
+        expired
+            .into_iter()
+            .for_each(|item| item.0.fail(ErrorCode::DeadlineExceeded));
+        sleep(EXPIRY_CHECK_INTERVAL).await;
+    }
+}
+
+impl Pool {
+    fn send_queue(self: &Arc<Self>) {
+        let limits = self.config.limits;
+        let take = || {
+            let mut queue = self.queue.lock();
+            let (first, _) = queue.next(limits.max_requests, |_| true)?;
+            self.places.try_acquire().ok()?.forget();
+            Some(queue.take_batch(first, limits, Instant::now()))
+        };
+        while let Some(batch) = take() {
+            tokio::spawn(self.clone().run(batch));
+        }
+    }
+
+    async fn run(self: Arc<Self>, batch: Vec<Item>) {
+        let (mut requests, _owners): (Vec<_>, _) = batch.into_iter().map(|item| (item.0, item.1)).unzip();
+        let place: UpstreamCredit = Arc::new(Place {
+            pool: self.clone(),
+            _owners,
+        });
         let _slot = self.slots.acquire().await;
-        for expired in batch
-            .requests
-            .extract_if(.., |request| !request.is_live(Instant::now()))
-        {
+        for expired in requests.extract_if(.., |request| !request.is_live(Instant::now())) {
             expired.fail(ErrorCode::DeadlineExceeded);
         }
-        self.begun.fetch_add(batch.requests.len(), Ordering::Relaxed);
-        let Some(first) = batch.requests.first_mut() else {
-            return;
-        };
+        self.begun.fetch_add(requests.len(), Ordering::Relaxed);
+        let Some(first) = requests.first_mut() else { return };
         match self.work {
             Work::Batches(_, millis) => sleep(Duration::from_millis(millis)).await,
             Work::Varying(mean) => {
@@ -110,10 +209,9 @@ impl Stage {
             .as_ref()
             .filter(|_| !matches!(self.work, Work::Calls(..)))
         {
-            let credit: UpstreamCredit = Arc::new(batch.owner);
-            return next.dispatcher.submit_processed(batch.requests, Some(&credit));
+            return next.submit_processed(requests, Some(&place));
         }
-        for request in batch.requests {
+        for request in requests {
             match request.is_live(Instant::now()) {
                 true => request.respond(ErrorCode::Ok, Payload::Bytes(Bytes::new())),
                 false => request.fail(ErrorCode::DeadlineExceeded),
@@ -129,18 +227,13 @@ impl Stage {
                 let (sender, outcome) = oneshot::channel();
                 let mut call = request(parent.id.0, sender);
                 call.deadline = parent.deadline;
-                call.origin =
-                    parent
-                        .origin
-                        .of_call(self.dispatcher.config().key.stage, began, round + index > 0);
+                call.origin = parent
+                    .origin
+                    .of_call(self.config.key.stage, began, round + index > 0);
                 (call, outcome)
             };
             let (calls, outcomes): (_, Vec<_>) = (0..width).map(create).unzip();
-            self.next
-                .as_ref()
-                .unwrap()
-                .dispatcher
-                .submit_processed(calls, None);
+            self.next.as_ref().unwrap().submit_processed(calls, None);
             for outcome in outcomes {
                 if !outcome.await.is_ok_and(|outcome| outcome.code.is_ok()) {
                     std::future::pending::<()>().await;
@@ -148,7 +241,9 @@ impl Stage {
             }
         }
     }
+}
 
+impl Service {
     /// Sends a request like a client. Returns its latency if it succeeds.
     pub(super) async fn ask(
         self: Arc<Self>,
@@ -157,7 +252,7 @@ impl Stage {
         patience: Duration,
     ) -> Option<Duration> {
         let (sent, (sender, outcome)) = (Instant::now(), oneshot::channel());
-        self.dispatcher.submit(Request {
+        self.gateways[id as usize % self.gateways.len()].submit(Request {
             origin,
             ..request(id, sender)
         });

@@ -29,6 +29,8 @@ const MIN_WAIT: Duration = Duration::from_millis(20);
 pub const EXPIRY_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// Further API keys share one lane, because each choice looks at all lanes.
 const MAX_LANES: usize = 64;
+/// A lane with less than one in this many turns counts as unused.
+const RECENT_TURNS: u64 = 1000;
 /// Jobs get a batch after this many batches of clients, even if more clients wait. This costs the clients 5 %.
 const MAX_BATCHES_WITHOUT_JOBS: u32 = 19;
 
@@ -154,6 +156,19 @@ impl<T: Queued> Queue<T> {
             .find_lane(Source::of(origin))
             .map_or(0, |lane| self.lanes[lane].len);
         !origin.is_job && self.len / 2 < limit && self.lanes.iter().any(|lane| lane.len / 2 > own)
+    }
+
+    /// Lets the lanes take turns if more than this number of requests wait.
+    pub fn take_turns_beyond(&mut self, requests: usize) {
+        self.has_turns |= self.len > requests;
+    }
+
+    /// Returns whether the clients of several lanes have recently used the stage.
+    pub(crate) fn is_shared(&self) -> bool {
+        let is_recent = |lane: &&Lane<T>| {
+            !lane.source.is_job && (lane.len > 0 || self.taken - lane.last_turn < RECENT_TURNS)
+        };
+        self.lanes.iter().filter(is_recent).count() > 1
     }
 
     /// Adds a request that arrives now.
@@ -344,14 +359,15 @@ impl<T: Queued> Queue<T> {
         lane.take(place.index)
     }
 
-    /// Returns whether the queue, at its rate so far, needs twice the time that a new request has. Waiting for the first
+    /// Returns whether the queue, at its rate so far, needs a quarter more time than a new request has. Waiting for the first
     /// losses would also cost the requests of other keys.
     fn is_far_too_long(&self, deadline: Instant, now: Instant) -> bool {
         self.busy_since.is_some_and(|(since, before)| {
             // The first request may have started at once, and then says nothing about the rate.
             let taken = u128::from(self.taken - before);
             taken > 1
-                && self.clients() as u128 * (now - since).as_nanos() > 2 * taken * (deadline - now).as_nanos()
+                && self.clients() as u128 * (now - since).as_nanos()
+                    > taken * (deadline - now).as_nanos() * 5 / 4
         })
     }
 

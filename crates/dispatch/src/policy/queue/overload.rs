@@ -53,6 +53,8 @@ pub(super) struct Overload {
     last_loss: Option<(RequestId, Instant)>,
     /// When the order is reviewed.
     review: Option<Instant>,
+    /// Whether the batches are so long that a whole streak would cost too much in each trial.
+    is_slow: bool,
     tally: Tally,
 }
 
@@ -104,6 +106,9 @@ impl Overload {
         let is_separate = |at| now >= at + MIN_GAP && tally.has_moved;
         if tally.last_growth.is_none_or(is_separate) {
             tally.streak += 1;
+            if self.order == Order::OldestFirst {
+                self.is_slow = tally.last_growth.is_some_and(|at| now > at + self.patience / 10);
+            }
             (tally.last_growth, tally.has_moved) = (Some(now), false);
         }
     }
@@ -116,10 +121,16 @@ impl Overload {
             return;
         };
         let is_due = self.review.is_none_or(|at| at <= now);
-        let is_overloaded = self.tally.streak >= MIN_STREAK && self.has_streak(now);
+        let streak = if self.has_streak(now) {
+            self.tally.streak
+        } else {
+            0
+        };
         let (order, rounds) = match self.order {
-            Order::OldestFirst if is_overloaded => (Order::NewestFirst, 1),
-            Order::Trial(_) if is_overloaded => (Order::NewestFirst, TRIAL_ROUNDS),
+            Order::OldestFirst if streak >= MIN_STREAK => (Order::NewestFirst, 1),
+            Order::Trial(_) if streak >= MIN_STREAK || (streak > 0 && self.is_slow) => {
+                (Order::NewestFirst, TRIAL_ROUNDS)
+            }
             Order::NewestFirst if now > last_loss + self.patience * TRIAL_ROUNDS => {
                 return *self = Self::default();
             }
@@ -130,7 +141,7 @@ impl Overload {
             // More requests wait than the stage can start in time, so a trial would fail.
             Order::NewestFirst if is_due && self.tally.lost >= self.tally.started => (Order::NewestFirst, 1),
             Order::NewestFirst if is_due => (Order::Trial(now), TRIAL_ROUNDS),
-            _ if is_due && !self.has_streak(now) => return *self = Self::default(),
+            _ if is_due && streak == 0 => return *self = Self::default(),
             _ => return,
         };
         (self.order, self.review) = (order, Some(now + self.patience * rounds));
