@@ -49,6 +49,9 @@ bench-starts: $(if $(MEASURE),,$(MODELS)/.wheel) target/autoscaling-venv/.instal
 bench-jobs: $(if $(MEASURE),,install-wheel) target/jobs-venv/.installed $(MODELS)/.installed ## measure bulk work, and compare jobs with Celery (needs redis-server)
 	PYTHONPATH=tests target/jobs-venv/bin/python bench/jobs/compare.py $(or $(MEASURE),$(VENV)) $(JOBS_ARGS)
 
+bench-sharing: $(if $(MEASURE),,install-wheel) ## measure how bulk work and clients share a model
+	PYTHONPATH=tests $(or $(MEASURE),$(VENV))/bin/python bench/jobs/sharing.py $(SHARING_ARGS)
+
 bench-link: $(if $(MEASURE),,install-wheel) $(REFERENCE)/.installed ## count the packets, system calls and wake-ups of a request (needs wrk and strace)
 	$(PYTHON) bench/request_cost.py --mosec $(REFERENCE)/bin/python $(addsuffix /bin/python,$(or $(MEASURE),$(VENV))) $(LINK_ARGS)
 
