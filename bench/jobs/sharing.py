@@ -51,6 +51,7 @@ TRAITS: dict[str, dict[str, Any]] = {
     "busy": {"clients": 1},
     "several": {"clients": 4, "pause": 0.05},
     "saturated": {"clients": 48},
+    "crowded": {"clients": 128},
     "three": {"replicas": 3},
     "cluster": {"replicas": 3, "runners": 2},
     "one-runner": {"replicas": 3, "runners": 1},

@@ -30,6 +30,7 @@ pub use outage::Outages;
 pub use policy::targets::TargetId;
 pub use policy::{affinity, batch, concurrency, credit, parts, queue, retry, sharing};
 pub use registry::Registry;
+pub use request::job_turn::JobTurn;
 pub use request::origin::{CallOrigin, Origin};
 pub use request::tunnel_response::TunnelResponse;
 pub use request::{

@@ -198,11 +198,10 @@ impl State {
         let upstreams = self.upstream_count(stage);
         if stage.has_connections {
             credit::share_of_connections(stage.window, upstreams)
-        } else if stage.is_mixed {
-            let is_first = stage.is_for_gateways && upstream != Upstream::Agent;
-            credit::share_of_mixed(stage.window, upstreams, is_first)
         } else if stage.has_jobs {
-            credit::share_with_jobs(stage.window, upstreams)
+            // An agent would use further credits to pile up jobs at its own node.
+            let is_first = stage.is_for_gateways && upstream != Upstream::Agent;
+            credit::share_with_jobs(stage.window, upstreams, stage.is_mixed && is_first)
         } else if stage.is_backed_up && stage.may_narrow() {
             credit::share_if_backed_up(stage.window, upstreams)
         } else {

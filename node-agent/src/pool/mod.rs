@@ -113,7 +113,7 @@ impl Pool {
         let stage = spec.stage(key.stage)?;
         let retry_policy = RetryPolicy::of(spec, key.stage)?;
         let parts = parts::Parts::of(stage, &retry_policy);
-        let is_shared = parts.is_some() && spec.job_stages().contains(&key.stage);
+        let is_shared = stage.max_concurrency.is_none() && spec.job_stages().contains(&key.stage);
         Some(Arc::new(Self {
             stage: key,
             spec: spec.clone(),

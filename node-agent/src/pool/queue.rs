@@ -135,6 +135,7 @@ impl Pool {
             }
             let mut requests = state.queue.take_batch(first, limits, Instant::now());
             place.has_jobs = state.queue.follows_jobs();
+            place.job_turn = state.queue.take_job_turn();
             self.record_parts(&mut requests, state);
             (place, requests)
         };

@@ -365,12 +365,12 @@ impl Dispatcher {
             }
             // A list that has come back is a retry, so it moves only once.
             let is_movable = !is_retry && state.targets.has_other_below(id, load.in_flight + requests.len());
-            let owner = self.open_batch(id, requests.len(), load, None, is_movable, now);
+            let sent = self.open_batch(id, requests.len(), load, None, is_movable, now);
             self.metrics.batches.record_size(requests.len());
             let batch = DispatchedBatch {
                 stage: self.config.key,
                 requests,
-                owner,
+                owner: sent.into_owner(state.queue.take_job_turn()),
                 collected,
                 part: None,
             };

@@ -45,10 +45,11 @@ impl Dispatcher {
         let (size, load) = (requests.len(), state.targets.load(picked.id));
         let unfinished = state.targets.start_part(picked.id, size, limits.max_requests);
         state.throttle.record_part(size, unfinished, limits, now);
+        let sent = self.open_batch(picked.id, size, load, part, false, now);
         let batch = DispatchedBatch {
             stage: self.config.key,
             requests,
-            owner: self.open_batch(picked.id, size, load, part, false, now),
+            owner: sent.into_owner(state.queue.take_job_turn()),
             collected: None,
             part,
         };

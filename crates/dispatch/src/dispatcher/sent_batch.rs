@@ -14,6 +14,7 @@ use crate::policy::credit;
 use crate::policy::credit::Load;
 use crate::policy::retry::{self, RetryDecision};
 use crate::policy::targets::TargetId;
+use crate::request::job_turn::JobTurn;
 use crate::request::{FailureCause, Request};
 use crate::target::BatchOwner;
 
@@ -33,6 +34,15 @@ pub(super) struct SentBatch {
     /// Whether the target has returned requests. If so, the duration of the batch is not measured.
     has_failures: AtomicBool,
     is_credit_returned: AtomicBool,
+    /// Outlasts the credit, which a slow batch returns early.
+    job_turn: Option<JobTurn>,
+}
+
+impl SentBatch {
+    pub(super) fn into_owner(mut self, job_turn: Option<JobTurn>) -> Arc<Self> {
+        self.job_turn = job_turn;
+        Arc::new(self)
+    }
 }
 
 impl BatchOwner for SentBatch {
@@ -86,7 +96,7 @@ impl Drop for SentBatch {
 }
 
 impl Dispatcher {
-    /// Returns the owner of a batch or part that is sent now. `load`: the load of the target before it.
+    /// Records a batch or part that is sent now. `load`: the load of the target before it.
     pub(super) fn open_batch(
         &self,
         target: TargetId,
@@ -95,9 +105,9 @@ impl Dispatcher {
         part: Option<Part>,
         is_movable: bool,
         now: Instant,
-    ) -> Arc<SentBatch> {
+    ) -> SentBatch {
         self.open_batches.fetch_add(1, Ordering::Relaxed);
-        Arc::new(SentBatch {
+        SentBatch {
             dispatcher: self.this.clone(),
             target,
             sent: now,
@@ -107,7 +117,8 @@ impl Dispatcher {
             load,
             has_failures: AtomicBool::new(false),
             is_credit_returned: AtomicBool::new(false),
-        })
+            job_turn: None,
+        }
     }
 
     /// Removes a batch from those in flight. Records its duration, unless its target has returned requests.

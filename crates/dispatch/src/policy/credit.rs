@@ -116,28 +116,21 @@ pub fn share_of_connections(window: Window, upstreams: usize) -> Window {
 }
 
 /// Like [`share`], but for a stage with jobs. An upstream may give each replica a batch, because it may run all jobs.
-pub fn share_with_jobs(window: Window, upstreams: usize) -> Window {
-    let share = share(window, upstreams);
-    Window {
-        limit: share.limit.max(window.replicas.min(window.limit)),
-        ..share
-    }
-}
-
-/// Like [`share_with_jobs`], but while both clients and short jobs use the stage.
 ///
-/// The replicas are not divided, because rounding would hide the proportions of the nodes. At a first stage, an upstream
-/// gets a credit for its clients, and one for the jobs that they have displaced. Each replica also counts twice, so that
-/// clients do not wait upstream for jobs that they could overtake here. An agent would send all such batches to its own node.
-pub fn share_of_mixed(window: Window, upstreams: usize, is_first_stage: bool) -> Window {
-    if !is_first_stage || window.replicas == 0 || window.limit == 0 {
+/// `lets_clients_overtake`: adds a credit for clients, and one for the jobs that they have displaced. Each replica then counts
+/// twice, so that clients do not wait upstream. It is not divided, because rounding would hide the proportions of the nodes.
+pub fn share_with_jobs(window: Window, upstreams: usize, lets_clients_overtake: bool) -> Window {
+    let open_replicas = window.replicas.min(window.limit);
+    if open_replicas == 0 {
         return window;
     }
-    Window {
-        replicas: 2 * window.replicas,
-        limit: share_with_jobs(window, upstreams).limit + 2,
-        ..window
+    let mut share = share(window, upstreams);
+    share.limit = share.limit.max(open_replicas);
+    if lets_clients_overtake {
+        share.replicas = 2 * window.replicas;
+        share.limit += 2;
     }
+    share
 }
 
 /// The load of one target, or of all targets together.
@@ -191,10 +184,10 @@ mod tests {
         };
         let shares = [window(1, 1), window(2, 2), window(1, 0), STARTING];
         assert_eq!(
-            shares.map(|node| share_of_mixed(node, 2, true)),
+            shares.map(|node| share_with_jobs(node, 2, true)),
             [window(2, 4), window(4, 4), window(1, 0), STARTING]
         );
-        assert_eq!(shares.map(|node| share_of_mixed(node, 2, false)), shares);
+        assert_eq!(share_with_jobs(window(4, 4), 2, false), window(2, 4));
     }
 
     #[test]

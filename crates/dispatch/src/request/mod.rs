@@ -2,6 +2,7 @@
 
 pub mod crash_check;
 pub mod job;
+pub(crate) mod job_turn;
 pub(crate) mod late;
 mod lines;
 pub(crate) mod origin;

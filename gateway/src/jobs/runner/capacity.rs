@@ -45,6 +45,6 @@ pub(super) fn of(router: &Router, route: &Route, runners: usize) -> Option<Capac
         has_connections: route.has_connections(),
         may_repeat: template::may_repeat(route),
         runners,
-        waiting_clients: first.queued_clients(),
+        is_saturated: first.queued_clients() >= batch,
     })
 }

@@ -1,7 +1,8 @@
 //! Decides how many jobs of a route a gateway claims and starts. Pure.
 //!
 //! A long job is claimed only when a replica is free for it, so that any gateway can take it, and its status is true. Short
-//! jobs are claimed ahead, because the replicas would otherwise wait for the store.
+//! jobs are claimed ahead, because the replicas would otherwise wait for the store. The queues of the stages decide when a
+//! started job runs. `bench/jobs/sharing.py` measures these rules.
 
 use std::time::Duration;
 
@@ -17,8 +18,6 @@ const MAX_AHEAD: u128 = 512;
 const CLIENT_MEMORY: Duration = Duration::from_secs(10);
 /// Extends this time to a number of attempts, because longer batches gain less from the round, and delay rare clients more.
 const CLIENT_MEMORY_ATTEMPTS: u32 = 2000;
-/// With longer attempts, a second round gains less than 2 %, but delays the clients of other gateways that run jobs.
-const QUICK: Duration = Duration::from_millis(50);
 
 /// The capacity of a route, in requests.
 #[derive(Debug, Clone, Copy)]
@@ -41,7 +40,33 @@ pub(super) struct Capacity {
     pub(super) may_repeat: bool,
     /// This gateway, and the others that have jobs of the route.
     pub(super) runners: usize,
-    pub(super) waiting_clients: usize,
+    /// Whether a full batch of clients waits. Fewer only wait for their batch to fill, which light traffic does all the time.
+    pub(super) is_saturated: bool,
+}
+
+impl Capacity {
+    /// Returns this gateway's part of a number of jobs, in whole batches.
+    fn share_of(&self, jobs: usize) -> usize {
+        let batch = self.batch.max(self.later_batch);
+        jobs.div_ceil(self.runners).next_multiple_of(batch).min(jobs)
+    }
+
+    /// Rounds down to whole batches, unless no running job could make more room.
+    fn cut_to_batches(&self, free: usize, running: usize) -> usize {
+        if running == 0 {
+            free
+        } else {
+            free - free % self.batch
+        }
+    }
+
+    /// Returns how many lines may run. They leave a quarter of the connections to single jobs and clients.
+    fn max_lines(&self) -> usize {
+        match self.has_connections {
+            true => (self.slots - self.slots / 4).div_ceil(self.runners),
+            false => usize::MAX,
+        }
+    }
 }
 
 /// Numbers of single jobs, and of lines of bulk work.
@@ -74,6 +99,17 @@ pub(super) struct Plan {
     pub(super) claim_lines: usize,
     /// Limit for the claimed jobs of all gateways, which the store enforces.
     pub(super) max_claimed: Option<usize>,
+}
+
+/// The number of further jobs that this gateway may have.
+struct Room {
+    /// Jobs that may start now.
+    free: usize,
+    /// Jobs that are claimed in addition.
+    ahead: usize,
+    /// Nothing is claimed while more results wait for the store.
+    max_ended: usize,
+    max_claimed: Option<usize>,
 }
 
 /// The recent attempts and clients of a route.
@@ -113,91 +149,84 @@ impl Pace {
     }
 
     pub(super) fn decide(&self, capacity: &Capacity, held: Held, now: Instant) -> Plan {
-        // Fewer clients only wait for their batch to fill, which light traffic does all the time.
-        if capacity.waiting_clients >= capacity.batch {
-            return Plan::default();
-        }
-        let total = capacity.slots.min(capacity.parallel.unwrap_or(usize::MAX));
-        let share = total
-            .div_ceil(capacity.runners)
-            .next_multiple_of(capacity.batch.max(capacity.later_batch));
-        // A node returns the credit of a slow batch early, so `usable` may not include the running jobs.
-        let is_slow = self.ahead(capacity, share, now) == 0;
-        let by_credits = if is_slow {
-            held.running.total() + capacity.credits * capacity.batch.min(capacity.queue)
-        } else {
-            0
+        let room = match self.claims_ahead(capacity, now) {
+            true => self.room_for_short_jobs(capacity, held.running.total(), now),
+            false => room_for_long_jobs(capacity, held.running.total()),
         };
-        let share = share.min(total).min(capacity.usable.max(by_credits));
-        let ahead = self.ahead(capacity, share, now);
-        let has_second_round = ahead > 0
-            && !capacity.has_connections
-            && share * capacity.runners < 2 * total
-            && (capacity.runners == 1 || self.mean < QUICK)
-            && !is_within(
-                self.last_client,
-                CLIENT_MEMORY.max(self.mean * CLIENT_MEMORY_ATTEMPTS),
-                now,
-            );
-        // Without a batch that waits in front of a later stage, its clients would get batches of their own.
-        let feeds_later_stage =
-            ahead > 0 && capacity.later_batch > 1 && share * capacity.runners < total + capacity.later_batch;
-        let waiting = match (has_second_round, feeds_later_stage) {
-            (true, _) => share,
-            (false, true) => share.min(capacity.later_batch),
-            (false, false) => 0,
-        };
-        let limit = share + waiting.min(capacity.queue / 2);
-        let free = match held.running.total() {
-            0 => limit,
-            // A client displaces some jobs from their batch. They wait at the node for the next one.
-            running if ahead > 0 && running < limit && capacity.queue >= 2 * capacity.batch => {
-                (limit - running).next_multiple_of(capacity.batch)
-            }
-            running => limit.saturating_sub(running) / capacity.batch * capacity.batch,
-        };
-        let line_limit = match capacity.has_connections {
-            true => limit.min((capacity.slots - capacity.slots / 4).div_ceil(capacity.runners)),
-            false => limit.max(held.running.total() + free),
-        };
-        let free_for_lines = line_limit.saturating_sub(held.running.lines);
-        let singles = held.ready.singles.min(free);
-        let missing = (free + ahead).saturating_sub(held.ready.total());
-        // A slow store must not let results pile up. They also count for `max_claimed`, and would cut the next batch.
-        let max_ended = if ahead == 0 && capacity.batch > 1 {
-            0
-        } else {
-            limit + ahead
-        };
-        // Few large claims cost less than many small ones.
-        let claim = if missing >= ahead / 4 && held.ended <= max_ended {
-            missing
-        } else {
-            0
+        let free_for_lines = capacity
+            .max_lines()
+            .saturating_sub(held.running.lines)
+            .min(room.free);
+        let singles = held.ready.singles.min(room.free);
+        let lines = held.ready.lines.min(room.free - singles).min(free_for_lines);
+        let claim = match held.ended <= room.max_ended {
+            true => (room.free + room.ahead).saturating_sub(held.ready.total()),
+            false => 0,
         };
         Plan {
-            start: Counts {
-                singles,
-                lines: held.ready.lines.min(free - singles).min(free_for_lines),
-            },
+            start: Counts { singles, lines },
             claim,
-            claim_lines: claim.min((free_for_lines + ahead).saturating_sub(held.ready.lines)),
-            max_claimed: (ahead == 0).then_some(total),
+            claim_lines: claim.min((free_for_lines + room.ahead).saturating_sub(held.ready.lines)),
+            max_claimed: room.max_claimed,
         }
     }
 
-    /// Returns the number of jobs that are claimed before a slot is free.
-    fn ahead(&self, capacity: &Capacity, share: usize, now: Instant) -> usize {
+    fn claims_ahead(&self, capacity: &Capacity, now: Instant) -> bool {
         let is_short = self.streak >= MIN_STREAK && is_within(self.last_end, SHORT, now);
-        if !is_short
-            || is_within(self.last_repetition, SHORT, now)
-            || !capacity.may_repeat
-            || capacity.parallel.is_some()
-        {
-            return 0;
+        let may_lose_attempt = capacity.may_repeat && !is_within(self.last_repetition, SHORT, now);
+        is_short && may_lose_attempt && capacity.parallel.is_none() && !capacity.is_saturated
+    }
+
+    /// A batch starts as soon as one place is free, because the jobs that a client has displaced wait for it at their node.
+    fn room_for_short_jobs(&self, capacity: &Capacity, running: usize, now: Instant) -> Room {
+        let round = capacity.share_of(capacity.slots).min(capacity.usable);
+        let wanted = capacity.share_of(capacity.slots + self.waiting_jobs(capacity, now));
+        let limit = wanted.min(round + round.min(capacity.queue / 2));
+        let by_time = round as u128 * AHEAD_TIME.as_micros() / self.mean.as_micros().max(1);
+        let ahead = round + by_time.min(MAX_AHEAD) as usize;
+        let free = limit.saturating_sub(running);
+        Room {
+            free: match running > 0 && capacity.queue >= 2 * capacity.batch {
+                true => free.next_multiple_of(capacity.batch),
+                false => capacity.cut_to_batches(free, running),
+            },
+            ahead,
+            max_ended: limit + ahead,
+            max_claimed: None,
         }
-        let by_time = share as u128 * AHEAD_TIME.as_micros() / self.mean.as_micros().max(1);
-        share + by_time.min(MAX_AHEAD) as usize
+    }
+
+    /// Returns how many short jobs of all gateways should wait in front of busy replicas.
+    fn waiting_jobs(&self, capacity: &Capacity, now: Instant) -> usize {
+        let memory = CLIENT_MEMORY.max(self.mean * CLIENT_MEMORY_ATTEMPTS);
+        if !capacity.has_connections && !is_within(self.last_client, memory, now) {
+            // A second round hides the way to the gateway and back, but takes the credits that a client would need.
+            capacity.slots
+        } else if capacity.later_batch > 1 {
+            // Jobs reach a later stage one by one, too late to fill the batch of a client.
+            capacity.later_batch
+        } else {
+            0
+        }
+    }
+}
+
+/// Whole batches start when replicas are free for them. If clients saturate the stage, one batch waits for its turn.
+fn room_for_long_jobs(capacity: &Capacity, running: usize) -> Room {
+    let total = capacity.slots.min(capacity.parallel.unwrap_or(usize::MAX));
+    let batch = capacity.batch.min(capacity.queue);
+    let usable = match capacity.is_saturated {
+        true => batch,
+        // A node returns the credit of a slow batch early, so `usable` may not include the running jobs.
+        false => capacity.usable.max(running + capacity.credits * batch),
+    };
+    let limit = capacity.share_of(total).min(usable);
+    Room {
+        free: capacity.cut_to_batches(limit.saturating_sub(running), running),
+        ahead: 0,
+        // Results count for `max_claimed` until they are stored, and would cut the next batch.
+        max_ended: if capacity.batch > 1 { 0 } else { limit },
+        max_claimed: Some(total),
     }
 }
 
@@ -224,7 +253,7 @@ mod tests {
             has_connections: false,
             may_repeat: true,
             runners: 1,
-            waiting_clients: 0,
+            is_saturated: false,
         }
     }
 
@@ -338,7 +367,7 @@ mod tests {
                 may_repeat: below(4) > 0,
                 later_batch: 1 + below(9),
                 runners: 1 + below(3),
-                waiting_clients: below(3),
+                is_saturated: below(3) == 0,
                 ..capacity(1 + below(5), 1 + below(5))
             };
             let [ready, running] = [(); 2].map(|()| Counts {
@@ -377,9 +406,13 @@ mod tests {
                     "seed {seed}"
                 );
             }
-            if capacity.waiting_clients >= capacity.batch {
-                assert_eq!(plan, Plan::default(), "seed {seed}");
-            } else if running.total() == 0 {
+            if capacity.is_saturated {
+                assert!(
+                    start.total().max(plan.claim) <= capacity.batch.saturating_sub(running.total()),
+                    "seed {seed}"
+                );
+            }
+            if running.total() == 0 {
                 assert!(
                     start.total() > 0 || (ready.total() == 0 && plan.claim_lines > 0),
                     "seed {seed}"

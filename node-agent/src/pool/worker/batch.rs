@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use mosec_dispatch::queue::Queued;
 use mosec_dispatch::retry::FailureCause;
-use mosec_dispatch::{BatchOwner, Request};
+use mosec_dispatch::{BatchOwner, JobTurn, Request};
 use mosec_telemetry::GaugeGuard;
 use mosec_types::{ErrorCode, Span, SpanKind, StageIndex};
 use parking_lot::Mutex;
@@ -202,6 +202,7 @@ pub(crate) struct BatchPlace {
     pub(crate) has_jobs: bool,
     /// That of the worker when it got the batch.
     pub(crate) access: Access,
+    pub(crate) job_turn: Option<JobTurn>,
     is_suspect: AtomicBool,
     /// Whether another batch may use the place until this one is finished.
     is_aside: AtomicBool,
@@ -219,6 +220,7 @@ impl BatchPlace {
             pool,
             owners: Vec::new(),
             has_jobs: false,
+            job_turn: None,
             is_suspect: AtomicBool::new(is_suspect),
             is_aside: AtomicBool::new(false),
             extra_credits: Mutex::default(),

@@ -17,6 +17,7 @@ use crate::policy::batch::{Limits, QueueView};
 use crate::policy::queue::Queue;
 use crate::policy::targets::TargetId;
 use crate::request::Request;
+use crate::request::job_turn::JobTurn;
 use crate::request::origin::Origin;
 
 /// The credit of a batch at the previous stage. Dropping the last reference returns it.
@@ -163,6 +164,11 @@ impl Backlog {
             credits.extend(self.credits.drain(..requests.len().min(self.credits.len())));
         }
         requests
+    }
+
+    /// As in [`Queue::take_job_turn`].
+    pub(crate) fn take_job_turn(&mut self) -> Option<JobTurn> {
+        self.waiting.take_job_turn()
     }
 
     /// Removes the requests and retries that have expired or were cancelled.

@@ -2,10 +2,11 @@
 //!
 //! Each choice has four steps:
 //! 1. Requests that a worker has lost go first.
-//! 2. Clients go before jobs, which still get some batches.
+//! 2. Clients go before jobs, which still get their [`job_share`].
 //! 3. Each API key and each caller has a [`lane`]. Lanes take turns if they compete, and otherwise the oldest request goes.
 //! 4. A lane gives its oldest request, or its newest one during an [`overload`].
 
+mod job_share;
 mod lane;
 mod overload;
 
@@ -15,10 +16,12 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+use self::job_share::JobShare;
 use self::lane::{Entry, Lane, Source, Ticket};
 use self::overload::{Order, Overload};
 use crate::policy::batch::Limits;
 use crate::request::Request;
+use crate::request::job_turn::JobTurn;
 use crate::request::late::Late;
 use crate::request::origin::Origin;
 
@@ -31,8 +34,6 @@ pub const EXPIRY_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 const MAX_LANES: usize = 64;
 /// A lane with less than one in this many turns counts as unused.
 const RECENT_TURNS: u64 = 1000;
-/// Jobs get a batch after this many batches of clients, even if more clients wait. This costs the clients 5 %.
-const MAX_BATCHES_WITHOUT_JOBS: u32 = 19;
 
 /// An item of a [`Queue`].
 pub trait Queued {
@@ -66,7 +67,8 @@ pub struct Queue<T> {
     jobs: usize,
     pushed: u64,
     taken: u64,
-    batches_without_jobs: u32,
+    follows_jobs: bool,
+    job_share: JobShare,
     /// Whether lanes take turns. This lasts until the queue is empty.
     has_turns: bool,
     /// The time and the value of `taken` when the queue was last empty.
@@ -93,7 +95,8 @@ impl<T> Default for Queue<T> {
             jobs: 0,
             pushed: 0,
             taken: 0,
-            batches_without_jobs: 1,
+            follows_jobs: false,
+            job_share: JobShare::default(),
             has_turns: false,
             busy_since: None,
             overload: Overload::default(),
@@ -118,7 +121,12 @@ impl<T: Queued> Queue<T> {
 
     /// Returns whether the last batch had jobs.
     pub fn follows_jobs(&self) -> bool {
-        self.batches_without_jobs == 0
+        self.follows_jobs
+    }
+
+    /// Returns a guard if the last batch was a turn of jobs. The caller keeps it until that batch has ended.
+    pub fn take_job_turn(&mut self) -> Option<JobTurn> {
+        self.job_share.guard.take()
     }
 
     /// Returns whether the newest requests go first.
@@ -142,20 +150,25 @@ impl<T: Queued> Queue<T> {
         oldest(&self.lanes).map(|entry| &entry.first)
     }
 
-    /// Returns whether a new request fits if `limit` requests may wait.
+    /// Returns whether a new request fits if `limit` requests may wait. Clients and jobs count separately, so that neither
+    /// locks the other out.
     ///
     /// A flood takes each place that becomes free. A client whose lane is much shorter may therefore exceed the limit, and
     /// the flood is rejected for longer.
     #[inline]
     pub fn admits(&mut self, origin: &Origin, limit: usize) -> bool {
-        if self.len < limit {
+        if origin.is_job {
+            return self.jobs < limit;
+        }
+        if self.clients() < limit {
             return true;
         }
         self.has_turns = true;
         let own = self
             .find_lane(Source::of(origin))
             .map_or(0, |lane| self.lanes[lane].len);
-        !origin.is_job && self.len / 2 < limit && self.lanes.iter().any(|lane| lane.len / 2 > own)
+        let is_flood = |lane: &Lane<T>| !lane.source.is_job && lane.len / 2 > own;
+        self.clients() / 2 < limit && self.lanes.iter().any(is_flood)
     }
 
     /// Lets the lanes take turns if more than this number of requests wait.
@@ -237,12 +250,8 @@ impl<T: Queued> Queue<T> {
                 .select(prefers_jobs, &|_| true)
                 .filter(|&place| fits(self.get(place)));
         }
-        self.batches_without_jobs = match (has_jobs, self.jobs) {
-            (true, _) => 0,
-            // Only batches that overtake a job count.
-            (false, 0) => 1,
-            (false, _) => self.batches_without_jobs.saturating_add(1),
-        };
+        self.follows_jobs = has_jobs;
+        self.job_share.record_batch(has_jobs, self.jobs > 0, now);
         batch
     }
 
@@ -283,7 +292,7 @@ impl<T: Queued> Queue<T> {
         if self.jobs == 0 || self.follows_jobs() {
             return false;
         }
-        self.batches_without_jobs >= MAX_BATCHES_WITHOUT_JOBS
+        self.job_share.is_due()
             || self.clients() < batch_size && self.oldest().is_some_and(|item| item.request().origin.is_job)
     }
 

@@ -95,13 +95,61 @@ fn a_request_with_many_calls_takes_turns_with_short_ones_and_with_clients() {
     assert_eq!(bench.take(4), [5, 1, 6, 1]);
 }
 
-#[test]
-fn clients_go_before_jobs_which_still_get_one_batch_in_twenty() {
+/// Returns the share of the replicas' time that jobs get beside endless clients, whose batches take about 10 ms.
+async fn share_of_jobs(replicas: usize, job_millis: u64, random: &mut SmallRng) -> f64 {
     let mut bench = Bench::new();
-    bench.push([0; 100], Origin::JOB);
-    bench.push([1; 200], Origin::default());
-    let with_jobs: Vec<_> = (0..60).filter(|_| bench.take(2) == [0, 0]).collect();
-    assert_eq!(with_jobs, [18, 38, 58]);
+    let mut running: Vec<_> = (0..replicas).map(|_| (bench.now, None)).collect();
+    let (mut of_jobs, mut total) = (0, 0);
+    bench.push([0; 20], Origin::JOB);
+    while !bench.queue.is_empty() {
+        assert!(total < 1000 * job_millis, "the jobs starve");
+        let (end, turn) = running.iter_mut().min_by_key(|(end, _)| *end).unwrap();
+        tokio::time::advance(*end - bench.now).await;
+        bench.now = *end;
+        drop(turn.take());
+        bench.push([1], Origin::default());
+        let is_job = bench.take(1) == [0];
+        bench.queue.extract(|request| !request.origin.is_job);
+        let millis = if is_job {
+            job_millis
+        } else {
+            random.random_range(8..=12)
+        };
+        (*end, *turn) = (
+            bench.now + Duration::from_millis(millis),
+            bench.queue.take_job_turn(),
+        );
+        of_jobs += u64::from(is_job) * millis;
+        total += millis;
+    }
+    of_jobs as f64 / total as f64
+}
+
+#[tokio::test(start_paused = true)]
+async fn jobs_of_any_length_get_about_a_twentieth_of_the_time_of_a_saturated_stage() {
+    let mut random = SmallRng::seed_from_u64(0);
+    for replicas in [1, 3, 8] {
+        for millis in [10, 100, 500] {
+            let share = share_of_jobs(replicas, millis, &mut random).await;
+            assert!(
+                (0.02..0.07).contains(&share),
+                "{replicas} replicas, {millis} ms: {share}"
+            );
+        }
+    }
+}
+
+#[test]
+fn clients_and_jobs_cannot_fill_the_queue_for_each_other() {
+    for (first, second) in [(Origin::JOB, Origin::default()), (Origin::default(), Origin::JOB)] {
+        let mut bench = Bench::new();
+        for origin in [first, second] {
+            bench.push([0; 7], origin);
+            assert!(bench.queue.admits(&origin, 8));
+            bench.push([0], origin);
+            assert!(!bench.queue.admits(&origin, 8));
+        }
+    }
 }
 
 #[test]
@@ -117,7 +165,7 @@ fn a_full_queue_admits_another_key_and_gives_it_every_second_place() {
     let mut bench = Bench::new();
     let [flood, other] = ["flood", "other"].map(|name| Origin::client(Some(name)));
     bench.push([0; 8], flood);
-    assert!(!bench.queue.admits(&flood, 8) && !bench.queue.admits(&Origin::JOB, 8));
+    assert!(!bench.queue.admits(&flood, 8));
     while bench.queue.admits(&other, 8) {
         bench.push([1], other);
     }
