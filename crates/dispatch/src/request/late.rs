@@ -1,4 +1,4 @@
-//! Tells the queues in which a request has waited if its response comes too late.
+//! Reports a response that comes too late to the queues in which its request has waited.
 //!
 //! A queue cannot see this by itself: a stage may start every request, and finish none in time.
 

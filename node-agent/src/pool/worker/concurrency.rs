@@ -54,7 +54,7 @@ impl Worker {
 }
 
 impl Pool {
-    /// Updates the limits that change with time alone.
+    /// Updates the limits while no connection ends.
     pub(crate) fn review_concurrency(self: &Arc<Self>, now: Instant) {
         let workers = self.state.lock().ready.clone();
         for worker in workers {

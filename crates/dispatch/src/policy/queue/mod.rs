@@ -337,7 +337,7 @@ impl<T: Queued> Queue<T> {
         }
     }
 
-    /// Tells `overload` about a request that leaves the queue. Returns false if it is known to be lost.
+    /// Records a request that leaves the queue. Returns false if it is known to be lost.
     #[inline]
     fn record_departure(&mut self, place: Place, now: Instant) -> bool {
         let Some(lane) = place.lane.filter(|&lane| !self.lanes[lane].source.is_job) else {

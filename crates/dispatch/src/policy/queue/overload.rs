@@ -31,7 +31,7 @@ pub(super) enum Order {
     /// Oldest first, except for the requests that were queued before this time.
     ///
     /// Clients that wait for each answer keep a queue at the same length, so `NewestFirst` would lose its oldest requests
-    /// forever. Only a trial tells them from an overload.
+    /// forever. Only a trial distinguishes them from an overload.
     Trial(Instant),
 }
 
