@@ -33,6 +33,7 @@ export interface Replica {
   gpus: number[];
   state: string;
   restarts: number;
+  failing: boolean;
   last_error: string | null;
   start: { phase: string; seconds: number; last_line: string } | null;
   memory: Figure;

@@ -53,7 +53,9 @@ function logsOf({ pipeline, stage, revision, replica }: PlacedReplica): string {
   return href("logs", { pipeline, stage, revision: String(revision), replica: String(replica) });
 }
 
-function ReplicaState({ row: { state, start, last_error } }: { row: PlacedReplica }) {
+function ReplicaState({ row }: { row: PlacedReplica }) {
+  const { start, last_error } = row;
+  const state = row.failing && row.state === "ready" ? "failing" : row.state;
   const detail = start?.last_line || (last_error && `Last error: ${summarize(last_error)}`);
   return (
     <>

@@ -5,7 +5,7 @@ const TONES: [Tone, string[]][] = [
   ["good", ["serving", "active", "ready", "up", "valid"]],
   ["info", ["starting", "canary", "rolling", "placed", "replacing"]],
   ["warn", ["degraded", "suspect", "overdue", "draining", "unknown", "expired"]],
-  ["bad", ["failed", "unavailable", "back-off", "down", "unreachable", "unusable"]],
+  ["bad", ["failed", "failing", "unavailable", "back-off", "down", "unreachable", "unusable"]],
 ];
 
 export function State({ name, label = name }: { name: string; label?: string }) {
