@@ -32,7 +32,7 @@ use tokio_util::sync::CancellationToken;
 const ALLOCATIONS: u64 = 51;
 /// Bytes of these allocations. The ten results differed by 3 bytes. The test allows a difference of 1%, because small changes
 /// of types do not matter.
-const BYTES: u64 = 14_762;
+const BYTES: u64 = 15_102;
 const ROUNDS: usize = 10;
 const REQUESTS: u64 = 100;
 const BODY: &str = r#"{"text": "a small request"}"#;

@@ -166,7 +166,7 @@ async fn clients_that_wait_for_their_answers_stop_losing_them_after_an_overload(
 async fn a_burst_that_fits_is_served_completely_and_in_order_even_if_a_client_leaves() {
     for seed in 0..200 {
         let mut random = SmallRng::seed_from_u64(seed);
-        let (size, millis) = (random.random_range(1..5), random.random_range(20..400));
+        let (size, millis) = (1 << random.random_range(0..5), random.random_range(20..400));
         let (service, mut clients) = (start(&[Batches(size, millis)], 1), Vec::new());
         let (time, load) = (
             Duration::from_millis(millis + 1),

@@ -7,7 +7,7 @@ use std::sync::{Arc, OnceLock};
 
 use tokio::time::Instant;
 
-use crate::JobTurn;
+use crate::request::job_turn::JobTurn;
 
 /// Clients get this many parts of the time and of the batches, and jobs get one.
 const CLIENT_PARTS: u32 = 19;

@@ -71,8 +71,12 @@ pub struct Queue<T> {
     job_share: JobShare,
     /// Whether lanes take turns. This lasts until the queue is empty.
     has_turns: bool,
-    /// The time and the value of `taken` when the queue was last empty.
-    busy_since: Option<(Instant, u64)>,
+    /// When the queue was last empty.
+    busy_since: Option<Instant>,
+    /// Number of batches since then.
+    batches: u64,
+    /// The largest size that a batch may have had.
+    batch_size: usize,
     overload: Overload,
     /// Has at most one message for each request that was in flight when the last one arrived.
     late: (Sender<Late>, Receiver<Late>),
@@ -99,6 +103,8 @@ impl<T> Default for Queue<T> {
             job_share: JobShare::default(),
             has_turns: false,
             busy_since: None,
+            batches: 0,
+            batch_size: 0,
             overload: Overload::default(),
             late: mpsc::channel(),
         }
@@ -188,7 +194,7 @@ impl<T: Queued> Queue<T> {
     #[inline]
     pub fn push(&mut self, item: T, now: Instant) {
         if self.is_empty() {
-            (self.has_turns, self.busy_since) = (false, Some((now, self.taken)));
+            (self.has_turns, self.busy_since, self.batches) = (false, Some(now), 0);
         }
         for (wait, lost) in self.late.1.try_iter() {
             self.overload.record_late(wait, lost);
@@ -250,6 +256,8 @@ impl<T: Queued> Queue<T> {
                 .select(prefers_jobs, &|_| true)
                 .filter(|&place| fits(self.get(place)));
         }
+        self.batches += 1;
+        self.batch_size = self.batch_size.max(limits.max_requests);
         self.follows_jobs = has_jobs;
         self.job_share.record_batch(has_jobs, self.jobs > 0, now);
         batch
@@ -371,12 +379,12 @@ impl<T: Queued> Queue<T> {
     /// Returns whether the queue, at its rate so far, needs a quarter more time than a new request has. Waiting for the first
     /// losses would also cost the requests of other keys.
     fn is_far_too_long(&self, deadline: Instant, now: Instant) -> bool {
-        self.busy_since.is_some_and(|(since, before)| {
-            // The first request may have started at once, and then says nothing about the rate.
-            let taken = u128::from(self.taken - before);
-            taken > 1
+        self.busy_since.is_some_and(|since| {
+            // The estimate is generous: it assumes full batches, and includes the one that is due next.
+            let served = u128::from(self.batches + 1) * self.batch_size as u128;
+            self.batches > 1
                 && self.clients() as u128 * (now - since).as_nanos()
-                    > taken * (deadline - now).as_nanos() * 5 / 4
+                    > served * (deadline - now).as_nanos() * 5 / 4
         })
     }
 
