@@ -1,7 +1,7 @@
 //! Lowers the concurrency of a replica if clients give up in a queue of its own (ADR 75). Pure.
 //!
 //! Such a queue has a signature: all recent answers took almost as long as clients wait, and then no answer is in time.
-//! The limit is half of the answers in that time, which halves their latency by Little's law.
+//! By Little's law, a limit of the replica's rate times a target latency then gives that latency.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -17,7 +17,7 @@ const MAX_ANSWERS: usize = 512;
 /// Growth of the limit with a quick answer. Latency then overshoots its target by a quarter.
 const QUICK_GROWTH: f64 = 0.25;
 /// Growth with any other answer, so that a wrong limit does not last.
-const SLOW_GROWTH: f64 = 0.01;
+const SLOW_GROWTH: f64 = 0.002;
 /// A limit ends if the replica has not reached it for this many times the patience.
 const UNUSED_ROUNDS: u32 = 4;
 /// A limit is useless if the losses continue within this many times the patience.
@@ -44,6 +44,8 @@ struct Limit {
     first_requests: f64,
     /// The time after which clients have given up.
     patience: Duration,
+    /// The latency below which the limit grows.
+    target: Duration,
     since: Instant,
     /// Losses after the first answer. Before it, the replica may still work for clients that have left.
     losses: usize,
@@ -63,7 +65,7 @@ impl Concurrency {
         self.quickest = Some(self.quickest.map_or(time, |quickest| quickest.min(time)));
         self.streak = None;
         if let Some(limit) = &mut self.limit {
-            limit.requests += if time < limit.patience / 2 {
+            limit.requests += if time < limit.target {
                 QUICK_GROWTH
             } else {
                 SLOW_GROWTH
@@ -76,7 +78,8 @@ impl Concurrency {
         let patience = now - started;
         // A client that has mostly been reading has probably got what it wanted.
         if body_start.is_some_and(|at| at < started + patience / 2)
-            || self.limit.is_some_and(|limit| started < limit.since)
+// A request that is lost much earlier has spent its time in another queue.
+            || self.limit.is_some_and(|limit| started < limit.since || patience < limit.patience * 3 / 4)
             || self.no_limit_until.is_some_and(|until| now < until)
             || self.streak.is_some_and(|(_, at)| now < at + MIN_GAP)
         {
@@ -100,10 +103,14 @@ impl Concurrency {
         else {
             return;
         };
+        // The rest of the patience is for the queues in front of the replica.
+        let target = (self.quickest.unwrap_or_default() * 2).clamp(patience / 5, patience / 2);
+        let requests = (answers as f64 * target.div_duration_f64(patience)).max(2.0);
         self.answers.clear();
         self.limit = Some(Limit {
-            requests: answers as f64 / 2.0,
-            first_requests: answers as f64 / 2.0,
+            requests,
+            target,
+            first_requests: requests,
             patience,
             since: now,
             losses: 0,

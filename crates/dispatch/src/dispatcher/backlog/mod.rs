@@ -20,6 +20,10 @@ use crate::request::Request;
 use crate::request::job_turn::JobTurn;
 use crate::request::origin::Origin;
 
+/// The pace of an earlier stage during an overload. At exactly the pace of this stage, requests would grow old in all the
+/// queues between them.
+const ARRIVALS_PER_START: usize = 2;
+
 /// The credit of a batch at the previous stage. Dropping the last reference returns it.
 pub type UpstreamCredit = Arc<dyn Any + Send + Sync>;
 
@@ -35,7 +39,7 @@ pub(crate) struct Backlog {
     capacity: usize,
     /// One for each request that has arrived beyond the limit, oldest first.
     credits: VecDeque<UpstreamCredit>,
-    /// Number of requests by which the arrivals have exceeded the starts during an overload.
+    /// Number of requests by which the arrivals have exceeded [`ARRIVALS_PER_START`] during an overload.
     surplus: usize,
     max_surplus: usize,
 }
@@ -158,7 +162,7 @@ impl Backlog {
             }
         }
         self.ids.take_if(|ids| ids.is_empty());
-        self.surplus = self.surplus.saturating_sub(requests.len());
+        self.surplus = self.surplus.saturating_sub(requests.len() * ARRIVALS_PER_START);
         if !self.credits.is_empty() {
             // Other senders may fill the free places at once, so the earlier stage does not wait for a shorter queue.
             credits.extend(self.credits.drain(..requests.len().min(self.credits.len())));

@@ -141,7 +141,8 @@ async fn the_first_stage_slows_down_for_an_overloaded_later_one() {
     let service = start(&[Batches(1, 5), Batches(1, 100)], 1);
     let answers = answers(&send(&service, "a", 100.0, 120, PATIENT).await);
     let begun = service.begun.load(Ordering::Relaxed) as f64;
-    assert!(begun < 1.6 * answers, "{begun} for {answers}");
+    // It gets ten times as many, and may pass on twice as many once the overload is known.
+    assert!(begun < 2.5 * answers, "{begun} for {answers}");
 }
 
 #[tokio::test(start_paused = true)]
