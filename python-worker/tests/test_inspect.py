@@ -252,3 +252,9 @@ def test_path_in_place_of_a_module_gets_the_right_name(tmp_path: Path, python_pa
     (tmp_path / "server.py").touch()
     result = inspect(tmp_path, python_path, "--check", "server.py:W", "./app/main.py:W")[1]
     assert "write server:W" in str(result["workers"][0]) and "write app.main:W" in str(result["workers"][1])
+
+
+def test_script_may_annotate_a_variable_inside_match(tmp_path: Path, python_path: str) -> None:
+    (tmp_path / "server.py").write_text(SERVICE.replace("import helper", "match 1:\n    case 1:\n        n: int = 1"))
+    status, result, errors = inspect(tmp_path, python_path, "server.py", "--model", "8")
+    assert status == 0, (result, errors)

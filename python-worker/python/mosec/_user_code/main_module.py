@@ -51,6 +51,8 @@ class MainModule:
         """
         module = ModuleType(name)
         module.__file__ = self.file
+        if sys.version_info < (3, 14):
+            module.__annotations__ = {}  # `__main__` has it, and some versions rely on that inside `match`
         if self.spec is not None:
             module.__spec__, module.__loader__, module.__package__ = self.spec, self.spec.loader, self.spec.parent
             sys.argv[0] = self.file
