@@ -13,8 +13,14 @@ use tokio_util::io::InspectReader;
 use super::tunnel_response::TunnelResponse;
 use super::{Request, Tunnel};
 
-/// A wait, and the time at which its request was lost.
-pub(crate) type Late = (Wait, Instant);
+/// A request that was lost after it had left a queue.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Late {
+    pub(crate) wait: Wait,
+    pub(crate) lost: Instant,
+    /// Whether its response had begun, so that its client may have stopped reading on purpose.
+    pub(crate) is_cut_off: bool,
+}
 
 /// The stay of a request in one queue.
 #[derive(Debug, Clone, Copy)]
@@ -43,7 +49,7 @@ impl Watchers {
 }
 
 impl Request {
-    /// Sends `wait` and the time to `queue` if the request ends too late.
+    /// Reports to `queue` if the request ends too late.
     pub(crate) fn watch(&mut self, queue: Sender<Late>, wait: Wait) {
         let watchers = self.stream.watchers.get_or_insert_default();
         watchers.queues.push((queue, wait));
@@ -60,7 +66,11 @@ impl Request {
         };
         for (queue, wait) in watchers.queues.iter().filter(|_| is_late) {
             // This fails if the stage was removed.
-            let _ = queue.send((*wait, now));
+            let _ = queue.send(Late {
+                wait: *wait,
+                lost: now,
+                is_cut_off: self.stream.has_started(),
+            });
         }
     }
 }

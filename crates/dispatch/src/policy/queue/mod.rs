@@ -196,8 +196,8 @@ impl<T: Queued> Queue<T> {
         if self.is_empty() {
             (self.has_turns, self.busy_since, self.batches) = (false, Some(now), 0);
         }
-        for (wait, lost) in self.late.1.try_iter() {
-            self.overload.record_late(wait, lost);
+        for late in self.late.1.try_iter() {
+            self.overload.record_late(late);
         }
         let oldest = || oldest(&self.lanes).map(|entry| entry.ticket.0);
         self.overload.record_arrival(oldest, now);

@@ -8,7 +8,8 @@ use std::time::Duration;
 use mosec_types::RequestId;
 use tokio::time::Instant;
 
-use crate::request::late::Wait;
+use super::EXPIRY_CHECK_INTERVAL;
+use crate::request::late::{Late, Wait};
 
 /// Number of separate losses that show an overload. One client that leaves can cause two: in the queue, and at a replica.
 const MIN_STREAK: u32 = 3;
@@ -19,6 +20,8 @@ const STARTS_PER_LOSS: u64 = 10;
 /// Length of a trial, and the time from a failed trial to the next, in multiples of the patience. Each failure costs a few
 /// batches.
 const TRIAL_ROUNDS: u32 = 8;
+/// Minimum time between two false alarms, in the same unit. Each one doubles the wait of the queued requests.
+const FALSE_ALARM_ROUNDS: u32 = 50;
 /// A call of a stream that has run for hours says nothing about the patience of clients.
 const MAX_PATIENCE: Duration = Duration::from_secs(600);
 
@@ -55,6 +58,10 @@ pub(super) struct Overload {
     review: Option<Instant>,
     /// Whether the batches are so long that a whole streak would cost too much in each trial.
     is_slow: bool,
+    /// The patience at the start of an overload, until a request that was passed over is lost at about this age.
+    unconfirmed: Option<Duration>,
+    /// Set after an overload that was not confirmed. Streams that are cut off do not count until then.
+    false_alarm_until: Option<Instant>,
     tally: Tally,
 }
 
@@ -81,12 +88,13 @@ impl Overload {
         self.tally.has_moved = true;
     }
 
-    /// Records a request that was lost at `now`, after it had left the queue.
-    pub(super) fn record_late(&mut self, wait: Wait, now: Instant) {
+    pub(super) fn record_late(&mut self, late: Late) {
+        let Late { wait, lost, .. } = late;
         // With a shorter wait, another order would hardly have saved the request.
-        let was_delayed = (wait.left - wait.queued) * 4 >= now - wait.queued;
-        if was_delayed && self.order != Order::NewestFirst {
-            self.record_loss(wait, now);
+        let was_delayed = (wait.left - wait.queued) * 4 >= lost - wait.queued;
+        let is_on_purpose = late.is_cut_off && self.false_alarm_until.is_some_and(|until| lost < until);
+        if was_delayed && !is_on_purpose && self.order != Order::NewestFirst {
+            self.record_loss(wait, lost);
         }
     }
 
@@ -99,6 +107,8 @@ impl Overload {
         if self.order != Order::NewestFirst && !self.has_streak(now) {
             (self.tally, self.patience) = Default::default();
         }
+        self.unconfirmed
+            .take_if(|patience| now - wait.began <= *patience * 5 / 4 + EXPIRY_CHECK_INTERVAL);
         self.patience = self.patience.max(now - wait.began).min(MAX_PATIENCE);
         self.last_loss = Some((wait.request, now));
         let tally = &mut self.tally;
@@ -132,20 +142,32 @@ impl Overload {
                 (Order::NewestFirst, TRIAL_ROUNDS)
             }
             Order::NewestFirst if now > last_loss + self.patience * TRIAL_ROUNDS => {
-                return *self = Self::default();
+                return self.reset();
             }
             // The overload has ended, or the clients have left for other reasons. No request stays behind.
-            Order::NewestFirst if now > last_loss + self.patience => {
+            Order::NewestFirst if now > last_loss + self.patience || is_due && self.unconfirmed.is_some() => {
                 (Order::Trial(oldest().unwrap_or(now)), TRIAL_ROUNDS)
             }
             // More requests wait than the stage can start in time, so a trial would fail.
             Order::NewestFirst if is_due && self.tally.lost >= self.tally.started => (Order::NewestFirst, 1),
             Order::NewestFirst if is_due => (Order::Trial(now), TRIAL_ROUNDS),
-            _ if is_due && streak == 0 => return *self = Self::default(),
+            _ if is_due && streak == 0 => return self.reset(),
             _ => return,
         };
+        if self.unconfirmed.take().is_some() {
+            self.false_alarm_until = Some(now + self.patience * FALSE_ALARM_ROUNDS);
+        } else if self.order == Order::OldestFirst {
+            self.unconfirmed = Some(self.patience);
+        }
         (self.order, self.review) = (order, Some(now + self.patience * rounds));
         self.tally = Tally::default();
+    }
+
+    fn reset(&mut self) {
+        *self = Self {
+            false_alarm_until: self.false_alarm_until,
+            ..Self::default()
+        };
     }
 
     fn has_streak(&self, now: Instant) -> bool {

@@ -52,6 +52,13 @@ impl Bench {
     }
 
     fn take(&mut self, size: usize) -> Vec<u64> {
+        self.take_requests(size)
+            .iter()
+            .map(|request| request.id.0)
+            .collect()
+    }
+
+    fn take_requests(&mut self, size: usize) -> Vec<Request> {
         let limits = Limits {
             max_requests: size,
             max_bytes: 100,
@@ -60,7 +67,7 @@ impl Bench {
         };
         let first = self.queue.next(size, |_| true).map(|(place, _)| place);
         let batch = first.map(|first| self.queue.take_batch(first, limits, self.now));
-        batch.iter().flatten().map(|request| request.id.0).collect()
+        batch.unwrap_or_default()
     }
 }
 
@@ -234,4 +241,22 @@ fn each_request_leaves_exactly_once_and_the_lanes_are_bounded() {
         left.sort_unstable();
         assert_eq!(left, pushed, "seed {seed}");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn clients_that_stop_their_streams_on_purpose_lose_no_request_and_mostly_keep_their_order() {
+    let (mut bench, mut order) = (Bench::new(), Vec::new());
+    bench.push(0..10, Origin::default());
+    for id in 10..1000 {
+        let mut request = bench.take_requests(1).remove(0);
+        order.push(request.id.0);
+        request.events(Vec::new(), bench.now);
+        tokio::time::advance(Duration::from_millis(100)).await;
+        bench.now = Instant::now();
+        request.fail(ErrorCode::Cancelled);
+        assert!(bench.queue.remove_expired(bench.now).is_empty(), "{id}");
+        bench.push([id], Origin::default());
+    }
+    let jumps = order.windows(2).filter(|pair| pair[1] != pair[0] + 1).count();
+    assert!(jumps < 20, "{order:?}");
 }
