@@ -266,15 +266,17 @@ impl Update<'_> {
     }
 
     /// Returns how many replicas of each stage the serving revision keeps. Each `ready` replica of the new
-    /// revision replaces one. At least one replica remains, because the serving revision still receives
-    /// requests.
+    /// revision replaces one, or less if the stage grows, because it then takes a smaller share of the requests. At
+    /// least one replica remains, because the serving revision still receives requests.
     fn remaining_replicas(&self, serving: &Rollout, ready: &[u32]) -> Vec<u32> {
-        let goal = serving.goal();
+        let (goal, new_goal) = (serving.goal(), self.rollout.goal());
         let remaining = |(index, stage): (StageIndex, &StageSpec)| {
             let at = usize::from(index.0);
             let current = serving.deployment.replica_count(index);
-            let replaced = self.stage_index(&stage.name).and_then(|at| ready.get(at));
-            let remaining = goal[at].saturating_sub(replaced.copied().unwrap_or(0));
+            let replaced = self
+                .stage_index(&stage.name)
+                .and_then(|new| Some(ready.get(new)? * goal[at] / new_goal[new].max(goal[at]).max(1)));
+            let remaining = goal[at].saturating_sub(replaced.unwrap_or(0));
             remaining.max(1).min(current)
         };
         serving.deployment.stages().map(remaining).collect()

@@ -559,6 +559,24 @@ fn rolling_update_respects_max_parallel() {
     );
 }
 
+#[test]
+fn update_that_adds_replicas_leaves_the_old_revision_enough_for_its_share() {
+    let mut cluster = SimulatedCluster::serving(two_nodes(), &pipeline("p", vec![stage("A", 2)]));
+    let mut spec = pipeline("p", vec![stage("A", 5)]);
+    spec.rollout.max_parallel = 1;
+    cluster.deploy(&spec);
+    assert_eq!(
+        cluster.settle(),
+        [
+            "2 serving 80% 2 | 5 rolling 20% 2",
+            "2 serving 60% 2 | 5 rolling 40% 3",
+            "2 serving 40% 1 | 5 rolling 60% 4",
+            "2 serving 20% 1 | 5 rolling 80% 5",
+            "5 serving 100% 5"
+        ]
+    );
+}
+
 fn spec_with_canary(auto_promote: bool) -> PipelineSpec {
     let mut spec = with_canary(pipeline("p", vec![stage("A", 2)]));
     spec.rollout.canary.as_mut().unwrap().auto_promote = auto_promote;
