@@ -12,6 +12,10 @@ use crate::pool::Pool;
 impl Worker {
     /// Records the end of a connection. Call this before its place is free.
     pub(super) fn adapt_concurrency(&self, pool: &Pool, ends: &ResponseEnds, started: Instant) {
+        // The requests of a caller wait in the queues of its callees, and some of these may be idle.
+        if pool.has_calls() {
+            return;
+        }
         let (now, response) = (Instant::now(), &ends.response);
         let mut state = self.state.lock();
         match response.status() {
@@ -40,8 +44,9 @@ impl Worker {
             (self.depth.swap(new, Ordering::Relaxed), new)
         };
         if old == most && new < most {
+            let name = pool.spec.stage(pool.stage.stage).map(|stage| &stage.name);
             tracing::warn!(
-                stage = %pool.stage, replica = %self.replica,
+                pipeline = %pool.spec.name, stage = name, replica = %self.replica,
                 "requests time out inside a replica, so it gets {new} at a time instead of {most} for now: \
                  set `max_concurrency` to the number that it runs at once"
             );
