@@ -5,7 +5,7 @@ use mosec_types::{PipelineSpec, StageSpec};
 use mosec_wire::control::proto;
 use serde::Serialize;
 
-use super::{RevisionReport, StageReport};
+use super::{ReplicaReport, RevisionReport, StageReport};
 use crate::advice::{Place, Stage, StageLoad, advise};
 
 /// The responses of a revision. All but the times are per second.
@@ -66,14 +66,19 @@ impl RevisionReport {
         self.load = Some(load.into());
         let mut stages = Vec::new();
         for ((report, spec), measured) in self.stages.iter_mut().zip(&spec.stages).zip(&load.stages) {
-            let load = stage_load(measured.work.unwrap_or_default().into(), spec, report.ready);
+            // A failing replica gets almost no requests, and would make the others seem less busy.
+            let is_failing = |it: &&ReplicaReport| it.stage == spec.name && it.is_available && it.failing;
+            let ready = report
+                .ready
+                .saturating_sub(self.replicas.iter().filter(is_failing).count() as u32);
+            let load = stage_load(measured.work.unwrap_or_default().into(), spec, ready);
             report.load = Some(load);
             let replicas = self
                 .replicas
                 .iter()
                 .filter(|it| it.stage == spec.name && it.is_available);
             stages.push(Stage {
-                ready: report.ready,
+                ready,
                 cpus: replicas.map(|it| Some(f64::from(it.cpu_percent?) / 100.0)).sum(),
                 idle_cpus: measured.idle_cpus,
                 room: measured.room,
