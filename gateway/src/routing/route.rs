@@ -196,9 +196,8 @@ impl Route {
 
     /// Returns the first stage whose timeout has no effect, because the timeout of the pipeline is shorter.
     pub(crate) fn stage_with_unused_timeout(&self) -> Option<&StageSpec> {
-        self.stages().find(|stage| {
-            self.own_timeout().is_none() && stage.exceeds_request_timeout(self.pipeline.timeout)
-        })
+        let on_route = |stage: &&StageSpec| self.stages().any(|own| own.name == stage.name);
+        self.pipeline.stages_with_unused_timeout().find(on_route)
     }
 }
 

@@ -62,8 +62,9 @@ impl PipelineSpec {
                 None => "it makes calls".into(),
             };
             Some(format!(
-                "route {:?} has the timeout {limit:?} of stage {:?} ({reason}), not the pipeline's {:?}: to change \
-                 this, set `timeout` of the route or of `append_route`",
+                "route {:?} has the timeout {limit:?} of stage {:?} ({reason}), not the pipeline's {:?}: it applies \
+                 to the queue and again to `forward`; to limit the whole request, set `timeout` of the route or of \
+                 `append_route`, and for more time, that of the stage",
                 route.path, last.name, self.timeout
             ))
         })
