@@ -517,3 +517,25 @@ fn the_load_is_shown_but_is_not_a_change() {
         );
     }
 }
+
+#[test]
+fn a_failing_replica_does_not_lower_the_busy_share_of_its_stage() {
+    let stages = vec![mosec_types::StageSpec::new("decode", "m", "S")];
+    let spec = mosec_types::PipelineSpec::new(
+        mosec_types::PipelineName::new("ocr").unwrap(),
+        Default::default(),
+        stages,
+    );
+    let mut load = proto::RevisionLoad {
+        stages: vec![Default::default()],
+        ..Default::default()
+    };
+    load.stages[0].work.get_or_insert_default().busy = 3.0;
+    let shares = [false, true].map(|is_failing| {
+        let mut ocr = report().revision(9).unwrap().clone();
+        (ocr.stages[0].ready, ocr.replicas[0].failing) = (4, is_failing);
+        ocr.set_load(&spec, &load, false);
+        ocr.stages[0].load.unwrap().busy
+    });
+    assert_eq!(shares, [Some(0.75), Some(1.0)]);
+}
