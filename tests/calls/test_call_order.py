@@ -71,7 +71,7 @@ def test_a_query_overtakes_a_backlog_of_calls(client, tmp_path, backlog, path):
 
 
 def test_new_requests_go_first_while_clients_keep_giving_up(client, tmp_path):
-    gates, connections = [tmp_path / str(number) for number in range(BACKLOG)], []
+    gates, connections = [tmp_path / str(number) for number in range(100)], []
 
     def add_request():
         body = json.dumps({"gate": str(gates[len(connections)])})
@@ -88,8 +88,9 @@ def test_new_requests_go_first_while_clients_keep_giving_up(client, tmp_path):
         add_request()
         client.wait_for_queued(count)
     # Each client leaves while its request runs, and another one arrives.
-    while order[-1] == len(order) - 1:
-        assert len(connections) < BACKLOG, "the oldest request still goes first"
+    # The node may change its order before the gateway does, but has no new request until then.
+    while order[-1] < len(connections) - AT_NODE:
+        assert len(connections) < len(gates), f"old requests still go first: {order}"
         connections[order[-1]].close()
         add_request()
         client.wait_for_queued(11)
@@ -99,4 +100,4 @@ def test_new_requests_go_first_while_clients_keep_giving_up(client, tmp_path):
         connection.close()
     client.wait_for_queued(0)
     gates[order[-1]].unlink()
-    assert len(order) > 3 and order[-1] >= len(connections) - AT_NODE, order
+    assert order[:3] == [0, 1, 2]
