@@ -58,7 +58,7 @@ pub(crate) struct Pool {
     pub(crate) callers: callers::Callers,
     /// `None` if the workers get single requests.
     parts: Option<parts::Parts>,
-    /// `None` without `parts` or jobs. No lock is taken while this one is held.
+    /// `None` without jobs, or with connections. No lock is taken while this one is held.
     sharing: Option<Mutex<Sharing>>,
     /// Duration of the longest warm-up batch of the latest process. The first successful batch ends the warm-up. `None` if it
     /// is not known.
