@@ -17,48 +17,38 @@ PARALLEL := --dist loadfile -n
 MODEL_EXAMPLES := $(addprefix examples/,chat chat_engine embedding image_classification many_models rag rerank speech stable_diffusion steps)
 # The profiles in .config/nextest.toml select the Rust tests. Without nextest, `cargo test` runs them.
 NEXTEST := $(shell $(CARGO) nextest --version >/dev/null 2>&1 && echo $(CARGO) nextest run --workspace)
+# Long tests are in modules with the name `long`. Both runners accept this option.
+SKIP_LONG := $(if $(FULL),,--skip ::long::)
 
 test-slow: test-docs test-cluster test-timing test-examples test-compat test-generation test-hosts test-releases test-behavior
 test-slow: test-web test-calls test-jobs test-python-slow test-clients test-models test-loom test-install test-observability ## run the suites that `make test` omits, except Compose and Kubernetes
 
-# These files start clusters, engines, other interpreters or many servers, or wait for time limits.
-SLOW_PYTHON := api_mixins calls deploy* engines fatal_requests model_files_argument monitoring own_process public pythons \
-  script_settings start stream_* testing worker_process
-without = $(1:%=--ignore-glob='*/test_%.py')
-
 test-python: wheel-dev $(if $(FULL),target/plasma-venv/.wheel-dev) ## test the Python package
 	$(BIN)/stubtest mosec._native
-	$(BIN)/$(PYTEST) $(PARALLEL) 6 python-worker/tests tests/kit tests/skips $(call without,$(SLOW_PYTHON))
+	$(BIN)/$(PYTEST) $(PARALLEL) 6 python-worker/tests tests/kit tests/skips -m 'not slow'
 	$(if $(FULL),target/plasma-venv/bin/$(PYTEST) python-worker/tests/test_mixins.py -k plasma)
 
 test-python-slow: wheel-dev ## test the Python package with clusters, engines and other interpreters
-	$(BIN)/$(PYTEST) $(PARALLEL) 6 $(SLOW_PYTHON:%=python-worker/tests/test_%.py)
+	$(BIN)/$(PYTEST) $(PARALLEL) 6 python-worker/tests -m slow
 
 # Also omits the files that mostly test the Rust code below the package.
 test-python-quick: wheel-dev ## run the quicker tests of the Python package
 	$(BIN)/$(PYTEST) $(PARALLEL) 4 python-worker/tests \
-	  $(call without,$(SLOW_PYTHON) json native openai_errors service)
+	  -m 'not slow' $(patsubst %,--ignore=python-worker/tests/test_%.py,json native openai_errors service)
+
+# The extension has no Rust tests, and their empty program would need Python's shared library.
+RUST_PACKAGES := --workspace --exclude mosec-python
 
 test-rust: wheel-dev programs ## run unit, property and conformance tests, and some with real clusters
 ifdef NEXTEST
 	$(NEXTEST) --profile quick $(if $(PACKAGE),-E 'package(=$(PACKAGE))')
 else
-	$(CARGO) test $(if $(PACKAGE),--package $(PACKAGE),--workspace) --lib
-	$(if $(PACKAGE),,$(CARGO) test --workspace --test cluster -- retries:: rollbacks leader_crash:: power_loss::)
+	$(CARGO) test $(if $(PACKAGE),--package $(PACKAGE),$(RUST_PACKAGES)) --lib -- --skip ::long:: --skip ::slow:: --skip ::simulation::
+	$(if $(PACKAGE),,$(CARGO) test --workspace --test cluster -- ::quick:: retries:: leader_crash:: power_loss::)
 endif
 
-# Each of these repeats another test with more members, pipelines or operations.
-LONG_RUST := five_busy_pipelines|histories_of_five_members|^soak::|updates_if_every_agent_runs_all_stages
-LONG_RUST := $(LONG_RUST)|at_random_times_around_stops|all_members_are_replaced|histories_of_seven
-# These combine operations or faults that also have shorter tests.
-LONG_RUST := $(LONG_RUST)|during_pipeline_operations|the_example_deploys_changes|while_many_workers_start
-LONG_RUST := $(LONG_RUST)|requirements_are_installed_or|held_requests_survive_the_loss|pipelines_that_need_both_gpus
-LONG_RUST := $(LONG_RUST)|gateways_leave_a_revoked_agent|agents_replace_each_other|stages_grow_and_shrink|an_environment_is_created_once
-# The longest simulations.
-LONG_RUST := $(LONG_RUST)|rare_situations_leave|many_gateways_use_idle_nodes
-
 test-cluster: wheel-dev programs ## test simulated and real clusters, with failures and restarts under load
-	$(if $(NEXTEST),$(NEXTEST) --profile cluster $(if $(FULL),,-E 'not test(/$(LONG_RUST)/)'),$(CARGO) test --workspace --test '*')
+	$(if $(NEXTEST),$(NEXTEST) --profile cluster,$(CARGO) test --workspace --tests) -- $(SKIP_LONG)
 
 test-timing: wheel-dev programs ## test the promises about time, which needs a quiet machine
 	sync  # The logs of the members would wait for the disk while it writes the files of earlier commands.
@@ -114,7 +104,7 @@ screenshots: wheel-dev $(MODELS)/.wheel-dev ## take the screenshots in docs/img,
 
 test-loom: ## model-check the shared-memory ring
 	RUSTFLAGS="--cfg loom" $(CARGO) test -p mosec-shm-ring --lib --release --target-dir target/loom \
-	  --config profile.release.package.mosec-types.opt-level=0 -- $(if $(FULL),--include-ignored) loom
+	  --config profile.release.package.mosec-types.opt-level=0 -- $(SKIP_LONG) loom
 
 test-compose: image-files target/compose-env/.installed ## test the cluster of docker-compose.yml (needs Docker and the base images)
 	$(BIN)/$(PYTEST) tests/compose

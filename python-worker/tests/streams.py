@@ -9,12 +9,10 @@ from http.client import HTTPResponse
 from pathlib import Path
 from typing import Any
 
-import pytest
 from kit import TIMEOUT, Service, read_metric, wait_until
 
 SCRIPT = Path(__file__).with_name("stream_service.py")
 IS_LONG_RUN = "MOSEC_TEST_LONG" in os.environ
-long_test = pytest.mark.skipif(not IS_LONG_RUN, reason="waits for a long time limit: add `FULL=1` to `make`")
 
 
 class StreamService(Service):

@@ -17,6 +17,8 @@ from openai.types.chat import ChatCompletion, ChatCompletionChunk
 from mosec import EncodingError
 from mosec.mixin import OpenAISpeechMixin, OpenAITranscriptionMixin
 
+pytestmark = pytest.mark.slow
+
 SCRIPT = Path(__file__).with_name("api_mixins_service.py")
 TOOLS = [{"type": "function", "function": {"name": "add"}}]
 MODELS = ["Sync", "Async", "Steps", "Caller"]

@@ -15,6 +15,8 @@ from kit import ROOT, Program, Service, call, fetch
 from mosec import Runtime, Server
 from mosec.testing import TestClient
 
+pytestmark = pytest.mark.slow
+
 SCRIPT = Path(__file__).with_name("calls_service.py")
 
 

@@ -8,6 +8,8 @@ from pathlib import Path
 import pytest
 from kit import PROGRAMS, Cluster, Program, fetch, wait_until
 
+pytestmark = pytest.mark.slow
+
 PACKAGE = """
 FACTOR = 3
 

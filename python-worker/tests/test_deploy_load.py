@@ -13,6 +13,8 @@ from pathlib import Path
 import kit
 import pytest
 
+pytestmark = pytest.mark.slow
+
 SERVICES = Path(__file__).parents[2] / "tests/services"
 MODEL = {"name": "model", "worker": "timed:Model", "args": {"millis": 200}}
 CALLER = {"name": "caller", "worker": "timed:Caller", "calls": {"model": "model"}, "max_concurrency": 2}

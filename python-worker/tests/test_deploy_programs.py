@@ -3,8 +3,11 @@
 from pathlib import Path
 from typing import Any
 
+import pytest
 from kit import Cluster, call
 from test_deploy import cluster  # noqa: F401 a fixture
+
+pytestmark = pytest.mark.slow
 
 SERVICE = """
 import multiprocessing, os

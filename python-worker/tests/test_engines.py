@@ -21,9 +21,10 @@ import h2.events
 import pytest
 from kit import TIMEOUT, Program, Service, fetch, fetch_text, is_running, wait_until
 from processes import max_memory
-from streams import long_test
 
 from mosec import Server
+
+pytestmark = pytest.mark.slow
 
 ENGINE = f"{sys.executable} {Path(__file__).with_name('http_engine.py')}"
 ON_SOCKET = f"{ENGINE} --socket {{socket}}"
@@ -406,7 +407,7 @@ def test_engine_that_refuses_a_connection_is_restarted(tmp_path: Path) -> None:
         assert get_json(service, "/v1/echo")["pid"] != pid
 
 
-@long_test
+@pytest.mark.long
 def test_engine_with_a_slow_health_check_becomes_ready(tmp_path: Path) -> None:
     with Service(tmp_path, script_with(append_engine(ON_SOCKET, env=[{"HEALTH_SECONDS": "6"}]))) as service:
         assert service.stop() == 0

@@ -11,6 +11,8 @@ import openai
 import pytest
 from kit import TIMEOUT, Cluster, is_running, wait_until
 
+pytestmark = pytest.mark.slow
+
 # The model selects the behavior. Each request adds the id of the process to the file with the name of the model.
 ENGINE = """
 import http.server, json, os, socket, socketserver, subprocess, sys, time

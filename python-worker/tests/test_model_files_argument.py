@@ -10,6 +10,8 @@ from kit import Sandbox, Service, call
 
 from mosec import Runtime, Worker
 
+pytestmark = pytest.mark.slow
+
 SCRIPT = """
 import os, pathlib, mosec
 

@@ -15,6 +15,8 @@ from pathlib import Path
 import pytest
 from kit import TIMEOUT, Service, wait_until
 
+pytestmark = pytest.mark.slow
+
 ENGINE = f"{sys.executable} {Path(__file__).with_name('metrics_engine.py')} {{socket}}"
 MODEL_BYTES = 100 << 20
 OPEN_FILES = 256

@@ -15,6 +15,8 @@ from test_worker_process import call
 
 from mosec._modes import reload
 
+pytestmark = pytest.mark.slow
+
 SCRIPT = Path(__file__).with_name("meddling_service.py")
 each_route = pytest.mark.parametrize("route", ["batches", "tasks", "parts"])
 

@@ -6,7 +6,7 @@ from http.client import IncompleteRead
 from typing import Any
 
 import pytest
-from streams import StreamService, error_part, events, long_test, serve
+from streams import StreamService, error_part, events, serve
 
 JSON = "application/json"
 EVENTS = "text/event-stream"
@@ -133,7 +133,7 @@ def test_log_suggests_max_concurrency(service: StreamService) -> None:
     assert "<Lines_" in line
 
 
-@long_test
+@pytest.mark.long
 def test_first_part_or_error_after_20_seconds(service: StreamService) -> None:
     error = error_part("request validation error: no", 422)
     streams = [

@@ -19,6 +19,8 @@ from websockets.asyncio.client import ClientConnection, connect
 
 from mosec import args
 
+pytestmark = pytest.mark.slow
+
 SCRIPT = Path(__file__).with_name("public_service.py")
 NGINX_CONFIG = ROOT / "configs/nginx/mosec.conf"
 DENIED_ORIGIN = "the origin of a page is not allowed: add it to --cors-origins if you trust it"

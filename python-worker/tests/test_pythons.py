@@ -11,6 +11,8 @@ from pathlib import Path
 import pytest
 from kit import TIMEOUT, Service
 
+pytestmark = pytest.mark.slow
+
 SUPPORTED = ["3.11", "3.12", "3.13", "3.14"]
 # Read this during import, because a fixture hides the environment from the tests.
 CONFIGURED = [python for python in os.environ.get("MOSEC_TEST_PYTHONS", "").split(os.pathsep) if python]

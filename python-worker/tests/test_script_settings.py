@@ -18,6 +18,8 @@ from mosec import Runtime, Server, _native
 from mosec._options import settings
 from mosec.testing import TestClient
 
+pytestmark = pytest.mark.slow
+
 SCHEMA = json.loads((ROOT / "docs/manifest.schema.json").read_text())
 KEYS = SCHEMA["properties"]
 

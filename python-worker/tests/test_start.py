@@ -12,6 +12,8 @@ from mosec._batching.forward import Forward
 from mosec._process import lifecycle
 from mosec.worker import Worker
 
+pytestmark = pytest.mark.slow
+
 # Replaces the native channel with a fake, and prints the recorded calls as the last line.
 HARNESS = """
 import json, sys, types

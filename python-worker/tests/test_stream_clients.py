@@ -8,7 +8,9 @@ from pathlib import Path
 import pytest
 from kit import wait_until
 from processes import max_memory
-from streams import IS_LONG_RUN, StreamService, events, long_test, serve
+from streams import IS_LONG_RUN, StreamService, events, serve
+
+pytestmark = pytest.mark.slow
 
 BLOCK_EVENT = b"data: " + b"x" * 65536 + b"\n\n"
 
@@ -59,7 +61,7 @@ def test_100_mib_for_a_slow_client_need_little_memory(service: StreamService, wo
     assert sum(map(max_memory, pids)) - memory < 20 << 20
 
 
-@long_test
+@pytest.mark.long
 def test_client_that_never_reads_is_disconnected(service: StreamService) -> None:
     with service.send("Async", case="flood", name="never"), service.send("Sync", case="flood", name="never"):
         time.sleep(50)  # the limit is 60 s

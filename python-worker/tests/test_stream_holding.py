@@ -3,7 +3,10 @@
 from pathlib import Path
 from urllib.request import Request, urlopen
 
+import pytest
 from kit import TIMEOUT, Cluster
+
+pytestmark = pytest.mark.slow
 
 WORKER = """
 import os, time

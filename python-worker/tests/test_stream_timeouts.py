@@ -9,6 +9,8 @@ import pytest
 from kit import wait_until
 from streams import StreamService, error_part, events, serve
 
+pytestmark = pytest.mark.slow
+
 MESSAGE = "mosec timeout error: forward timeout after 2s"
 TIMED_OUT = error_part(MESSAGE, 408)
 WORKERS = ("Async", "Sync")

@@ -19,6 +19,8 @@ from kit import TIMEOUT, Program, fetch, is_running
 from mosec import Context, Server, ValidationError, Worker
 from mosec.testing import StartError, StatusError, TestClient  # noqa: E402
 
+pytestmark = pytest.mark.slow
+
 
 class Double(Worker):
     def forward(self, data: Any) -> Any:

@@ -12,6 +12,8 @@ from typing import Any
 import pytest
 from kit import Program, Service, is_running, wait_until
 
+pytestmark = pytest.mark.slow
+
 SCRIPT = """
 import asyncio, atexit, contextlib, dataclasses, multiprocessing, os, signal, subprocess, sys, threading, time
 from concurrent.futures import ProcessPoolExecutor

@@ -113,95 +113,99 @@ async fn run_job(cluster: &Cluster, change: &str) -> anyhow::Result<Option<i32>>
     .await
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn the_example_deploys_changes_and_undoes_bad_ones() -> anyhow::Result<()> {
-    let cluster = Cluster::start(Options::minimal()).await?;
-    let history = || {
-        anyhow::Ok(serde_json::from_value::<Vec<Value>>(
-            cluster.run_json("history words")?,
-        )?)
-    };
-    // The length of the history, and the process IDs of the serving revision.
-    let state = || {
-        let status = cluster.status()?;
-        let replicas = status.serving("words")["replicas"]
-            .as_array()
-            .into_iter()
-            .flatten();
-        let pids: Vec<_> = replicas.filter_map(|replica| replica["pid"].as_u64()).collect();
-        anyhow::Ok((history()?.len(), pids))
-    };
-    let replace = |old: &str, new: &str| format!("sed -i 's/{old}/{new}/' service/server.py");
-    run_shell(&cluster, r#"cp -R "$EXAMPLE" repo; git init -q -b main repo"#).await?;
-    assert_eq!(run_job(&cluster, "true").await?, Some(0));
-    let first = state()?;
-    assert_eq!((first.0, first.1.len()), (1, 2));
-    for job in 0..10 {
-        let change = if job % 2 == 0 {
-            "true"
-        } else {
-            "echo more >> README.md"
+mod long {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn the_example_deploys_changes_and_undoes_bad_ones() -> anyhow::Result<()> {
+        let cluster = Cluster::start(Options::minimal()).await?;
+        let history = || {
+            anyhow::Ok(serde_json::from_value::<Vec<Value>>(
+                cluster.run_json("history words")?,
+            )?)
         };
-        assert_eq!(
-            (run_job(&cluster, change).await?, &state()?),
-            (Some(0), &first),
-            "job {job}"
+        // The length of the history, and the process IDs of the serving revision.
+        let state = || {
+            let status = cluster.status()?;
+            let replicas = status.serving("words")["replicas"]
+                .as_array()
+                .into_iter()
+                .flatten();
+            let pids: Vec<_> = replicas.filter_map(|replica| replica["pid"].as_u64()).collect();
+            anyhow::Ok((history()?.len(), pids))
+        };
+        let replace = |old: &str, new: &str| format!("sed -i 's/{old}/{new}/' service/server.py");
+        run_shell(&cluster, r#"cp -R "$EXAMPLE" repo; git init -q -b main repo"#).await?;
+        assert_eq!(run_job(&cluster, "true").await?, Some(0));
+        let first = state()?;
+        assert_eq!((first.0, first.1.len()), (1, 2));
+        for job in 0..10 {
+            let change = if job % 2 == 0 {
+                "true"
+            } else {
+                "echo more >> README.md"
+            };
+            assert_eq!(
+                (run_job(&cluster, change).await?, &state()?),
+                (Some(0), &first),
+                "job {job}"
+            );
+        }
+
+        let good = replace("return {", r#"return {"version": 2, "#);
+        assert_eq!(run_job(&cluster, &good).await?, Some(0));
+        let expect_good = async || {
+            let response = cluster.client(0).post("/inference", r#"{"text": "a b"}"#).await?;
+            assert_eq!(response.json()?, json!({"version": 2, "words": 2}));
+            anyhow::Ok(())
+        };
+        expect_good().await?;
+        let second = state()?;
+        assert_eq!(second.0, 2);
+
+        // A check that fails without a change must not undo an earlier deployment.
+        let failing = run_shell(
+            &cluster,
+            "cd job-*; ./deploy.sh false service/server.py --name words",
         );
+        assert_eq!((failing.await?, &state()?), (Some(1), &second));
+
+        // Only `deploy` would get this flag, so the rollback could reach another cluster.
+        let command =
+            "cd job-*; ./deploy.sh true service/server.py --name words --control-plane=$MOSEC_CONTROL_PLANE";
+        assert_eq!(run_shell(&cluster, command).await?, Some(2));
+
+        // Workers that cannot start do not affect the serving ones, and each job tries again.
+        let cannot_start = replace("^class Count.*", r"&\n    def __init__(self): raise OSError");
+        for (change, revisions) in [(cannot_start.as_str(), 3), ("true", 4)] {
+            assert_eq!(run_job(&cluster, change).await?, Some(1));
+            assert_eq!(state()?, (revisions, second.1.clone()));
+        }
+        assert_eq!(
+            run_job(&cluster, "sed -i /OSError/d service/server.py").await?,
+            Some(0)
+        );
+        assert_eq!(state()?, (4, second.1));
+
+        // Workers that give wrong results are rolled back.
+        assert_eq!(
+            run_job(&cluster, &replace("split()", r#"split(",")"#)).await?,
+            Some(1)
+        );
+        let records = history()?;
+        assert_eq!(records.len(), 6);
+        assert_eq!(records[5]["outcome"], "serving");
+        assert_eq!(records[5]["rollback_of"], records[1]["revision"]);
+        expect_good().await?;
+        let restored = state()?;
+        assert_eq!(
+            run_job(&cluster, &replace(r#"split(",")"#, "split()")).await?,
+            Some(0)
+        );
+        assert_eq!(state()?, restored, "the reverted commit equals the rollback");
+        cluster.clean_up();
+        Ok(())
     }
-
-    let good = replace("return {", r#"return {"version": 2, "#);
-    assert_eq!(run_job(&cluster, &good).await?, Some(0));
-    let expect_good = async || {
-        let response = cluster.client(0).post("/inference", r#"{"text": "a b"}"#).await?;
-        assert_eq!(response.json()?, json!({"version": 2, "words": 2}));
-        anyhow::Ok(())
-    };
-    expect_good().await?;
-    let second = state()?;
-    assert_eq!(second.0, 2);
-
-    // A check that fails without a change must not undo an earlier deployment.
-    let failing = run_shell(
-        &cluster,
-        "cd job-*; ./deploy.sh false service/server.py --name words",
-    );
-    assert_eq!((failing.await?, &state()?), (Some(1), &second));
-
-    // Only `deploy` would get this flag, so the rollback could reach another cluster.
-    let command =
-        "cd job-*; ./deploy.sh true service/server.py --name words --control-plane=$MOSEC_CONTROL_PLANE";
-    assert_eq!(run_shell(&cluster, command).await?, Some(2));
-
-    // Workers that cannot start do not affect the serving ones, and each job tries again.
-    let cannot_start = replace("^class Count.*", r"&\n    def __init__(self): raise OSError");
-    for (change, revisions) in [(cannot_start.as_str(), 3), ("true", 4)] {
-        assert_eq!(run_job(&cluster, change).await?, Some(1));
-        assert_eq!(state()?, (revisions, second.1.clone()));
-    }
-    assert_eq!(
-        run_job(&cluster, "sed -i /OSError/d service/server.py").await?,
-        Some(0)
-    );
-    assert_eq!(state()?, (4, second.1));
-
-    // Workers that give wrong results are rolled back.
-    assert_eq!(
-        run_job(&cluster, &replace("split()", r#"split(",")"#)).await?,
-        Some(1)
-    );
-    let records = history()?;
-    assert_eq!(records.len(), 6);
-    assert_eq!(records[5]["outcome"], "serving");
-    assert_eq!(records[5]["rollback_of"], records[1]["revision"]);
-    expect_good().await?;
-    let restored = state()?;
-    assert_eq!(
-        run_job(&cluster, &replace(r#"split(",")"#, "split()")).await?,
-        Some(0)
-    );
-    assert_eq!(state()?, restored, "the reverted commit equals the rollback");
-    cluster.clean_up();
-    Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]

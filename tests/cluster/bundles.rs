@@ -174,78 +174,82 @@ fn error_of(output: &std::process::Output) -> String {
     error
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn requirements_are_installed_or_the_revision_fails() -> anyhow::Result<()> {
-    let cluster = Cluster::start(Options::minimal()).await?;
-    let dir = cluster.dir().join("service");
-    write_service(&dir, "one")?;
-    cluster.deploy(&manifest(&dir, 2, ""))?;
-    let client = cluster.client(0);
-    assert_eq!(
-        wait_for_text(&client, "ONE").await?["value"],
-        serde_json::Value::Null
-    );
+mod long {
+    use super::*;
 
-    fs::write(dir.join("text.txt"), "two")?;
-    let missing = manifest(&dir, 2, "requirements: [--no-index, no-such-thing==9.9]\n");
-    let file = cluster.write_manifest(&missing)?;
-    let started = Instant::now();
-    let error = error_of(&cluster.mosectl(&["deploy", "--timeout", "60s", &file])?);
-    assert!(started.elapsed() < Duration::from_secs(60));
-    assert_contains(
-        &error,
-        &[
-            "cannot install the requirements",
-            "no-such-thing==9.9",
-            "keeps serving",
-        ],
-    );
-    wait_for_text(&client, "ONE").await?;
+    #[tokio::test(flavor = "multi_thread")]
+    async fn requirements_are_installed_or_the_revision_fails() -> anyhow::Result<()> {
+        let cluster = Cluster::start(Options::minimal()).await?;
+        let dir = cluster.dir().join("service");
+        write_service(&dir, "one")?;
+        cluster.deploy(&manifest(&dir, 2, ""))?;
+        let client = cluster.client(0);
+        assert_eq!(
+            wait_for_text(&client, "ONE").await?["value"],
+            serde_json::Value::Null
+        );
 
-    create_wheel(cluster.dir())?;
-    let requirements = format!(
-        "# for tests\n--no-index\n--find-links {}\nrequired_thing==1.0\n",
-        cluster.dir().display()
-    );
-    fs::write(dir.join("requirements.txt"), requirements)?;
-    cluster.deploy(&manifest(&dir, 2, "requirements: requirements.txt\n"))?;
-    assert_eq!(wait_for_text(&client, "TWO").await?["value"], 42);
-    restart_workers(&cluster).await?;
-    assert_eq!(wait_for_text(&client, "TWO").await?["value"], 42);
-    let entries = fs::read_dir(cluster.dir().join("state-a/environments"))?.count();
-    assert_eq!(
-        entries, 2,
-        "expected one environment for both replicas, and its marker file"
-    );
+        fs::write(dir.join("text.txt"), "two")?;
+        let missing = manifest(&dir, 2, "requirements: [--no-index, no-such-thing==9.9]\n");
+        let file = cluster.write_manifest(&missing)?;
+        let started = Instant::now();
+        let error = error_of(&cluster.mosectl(&["deploy", "--timeout", "60s", &file])?);
+        assert!(started.elapsed() < Duration::from_secs(60));
+        assert_contains(
+            &error,
+            &[
+                "cannot install the requirements",
+                "no-such-thing==9.9",
+                "keeps serving",
+            ],
+        );
+        wait_for_text(&client, "ONE").await?;
 
-    // A bundle with data that cannot be compressed exceeds the maximum size.
-    let incompressible: Vec<u8> = (0..200_000u32)
-        .flat_map(|n| n.wrapping_mul(2_654_435_761).to_be_bytes())
-        .collect();
-    fs::write(dir.join("weights.bin"), incompressible)?;
-    let file = cluster.write_manifest(&manifest(&dir, 1, ""))?;
-    let deploy = ["deploy", "--max-bundle-size", "100KiB", &file];
-    let error = error_of(&cluster.mosectl(&deploy)?);
-    assert_contains(
-        &error,
-        &[
-            "weights.bin (781.2 KiB)",
-            "100.0 KiB",
-            ".mosecignore",
-            "--max-bundle-size",
-        ],
-    );
-    fs::write(dir.join(".mosecignore"), "*.bin\n")?;
-    cluster.run_mosectl(&deploy)?;
+        create_wheel(cluster.dir())?;
+        let requirements = format!(
+            "# for tests\n--no-index\n--find-links {}\nrequired_thing==1.0\n",
+            cluster.dir().display()
+        );
+        fs::write(dir.join("requirements.txt"), requirements)?;
+        cluster.deploy(&manifest(&dir, 2, "requirements: requirements.txt\n"))?;
+        assert_eq!(wait_for_text(&client, "TWO").await?["value"], 42);
+        restart_workers(&cluster).await?;
+        assert_eq!(wait_for_text(&client, "TWO").await?["value"], 42);
+        let entries = fs::read_dir(cluster.dir().join("state-a/environments"))?.count();
+        assert_eq!(
+            entries, 2,
+            "expected one environment for both replicas, and its marker file"
+        );
 
-    fs::write(dir.join("text.txt"), "here")?;
-    // Without a bundle, the worker reads the file in the source directory.
-    cluster.run_mosectl(&["deploy", "--no-bundle", &file])?;
-    wait_for_text(&client, "HERE").await?;
-    fs::write(dir.join("text.txt"), "there")?;
-    wait_for_text(&client, "THERE").await?;
-    cluster.clean_up();
-    Ok(())
+        // A bundle with data that cannot be compressed exceeds the maximum size.
+        let incompressible: Vec<u8> = (0..200_000u32)
+            .flat_map(|n| n.wrapping_mul(2_654_435_761).to_be_bytes())
+            .collect();
+        fs::write(dir.join("weights.bin"), incompressible)?;
+        let file = cluster.write_manifest(&manifest(&dir, 1, ""))?;
+        let deploy = ["deploy", "--max-bundle-size", "100KiB", &file];
+        let error = error_of(&cluster.mosectl(&deploy)?);
+        assert_contains(
+            &error,
+            &[
+                "weights.bin (781.2 KiB)",
+                "100.0 KiB",
+                ".mosecignore",
+                "--max-bundle-size",
+            ],
+        );
+        fs::write(dir.join(".mosecignore"), "*.bin\n")?;
+        cluster.run_mosectl(&deploy)?;
+
+        fs::write(dir.join("text.txt"), "here")?;
+        // Without a bundle, the worker reads the file in the source directory.
+        cluster.run_mosectl(&["deploy", "--no-bundle", &file])?;
+        wait_for_text(&client, "HERE").await?;
+        fs::write(dir.join("text.txt"), "there")?;
+        wait_for_text(&client, "THERE").await?;
+        cluster.clean_up();
+        Ok(())
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

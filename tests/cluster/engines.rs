@@ -128,33 +128,37 @@ async fn streams_are_complete_or_visibly_broken() -> anyhow::Result<()> {
     Ok(())
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn large_bodies_and_slow_clients_do_not_disturb_others() -> anyhow::Result<()> {
-    const SIZE: usize = 100 << 20;
-    const MAX_LATENCY: Duration = Duration::from_secs(2);
-    let cluster = start_cluster().await?;
-    let client = cluster.client(0);
-    let body: Bytes = (0..SIZE).map(|index| (index / 7) as u8).collect();
-    // These clients read no responses, so their engines, and then they themselves, soon wait for free buffers.
-    let mut slow_clients = JoinSet::new();
-    for _ in 0..8 {
-        let (client, body) = (client.clone(), body.clone());
-        slow_clients.spawn(async move { client.post_partially("/engine/echo", &body, SIZE).await });
+mod timing {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn large_bodies_and_slow_clients_do_not_disturb_others() -> anyhow::Result<()> {
+        const SIZE: usize = 100 << 20;
+        const MAX_LATENCY: Duration = Duration::from_secs(2);
+        let cluster = start_cluster().await?;
+        let client = cluster.client(0);
+        let body: Bytes = (0..SIZE).map(|index| (index / 7) as u8).collect();
+        // These clients read no responses, so their engines, and then they themselves, soon wait for free buffers.
+        let mut slow_clients = JoinSet::new();
+        for _ in 0..8 {
+            let (client, body) = (client.clone(), body.clone());
+            slow_clients.spawn(async move { client.post_partially("/engine/echo", &body, SIZE).await });
+        }
+        for _ in 0..10 {
+            let start = Instant::now();
+            let mut events = client.stream("/engine/count/10", "").await?;
+            while events.next().await?.is_some() {}
+            let latency = start.elapsed();
+            assert!(latency < MAX_LATENCY, "a stream took {latency:?}");
+        }
+        let response = client.post("/engine/echo", body.clone()).await?;
+        assert_eq!(response.status, 200);
+        assert!(response.body == body, "the body has changed");
+        assert!(
+            slow_clients.try_join_next().is_none(),
+            "the responses of slow clients need unlimited memory"
+        );
+        cluster.clean_up();
+        Ok(())
     }
-    for _ in 0..10 {
-        let start = Instant::now();
-        let mut events = client.stream("/engine/count/10", "").await?;
-        while events.next().await?.is_some() {}
-        let latency = start.elapsed();
-        assert!(latency < MAX_LATENCY, "a stream took {latency:?}");
-    }
-    let response = client.post("/engine/echo", body.clone()).await?;
-    assert_eq!(response.status, 200);
-    assert!(response.body == body, "the body has changed");
-    assert!(
-        slow_clients.try_join_next().is_none(),
-        "the responses of slow clients need unlimited memory"
-    );
-    cluster.clean_up();
-    Ok(())
 }

@@ -116,24 +116,28 @@ async fn hanging_worker_is_replaced_and_does_not_delay_shutdown() -> anyhow::Res
     Ok(())
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn no_request_fails_while_many_workers_start() -> anyhow::Result<()> {
-    // A small machine needs minutes to start 300 workers.
-    let workers = std::env::var("MOSEC_TEST_STARTS").map_or(Ok(40), |text| text.parse::<u32>())?;
-    let cluster = Cluster::start(Options::minimal()).await?;
-    cluster.deploy(&manifest(1, 0))?;
-    let load = cluster.client(0).start_load("/faults", 8);
-    load.wait_for_requests(100, TIMEOUT).await?;
-    cluster.run_mosectl(&["scale", "faults", &format!("only={workers}"), "--no-wait"])?;
-    let started = Instant::now();
-    let timeout = Duration::from_secs(60) + Duration::from_secs(3) * workers;
-    let ready = cluster.wait_for_status("all workers are ready", timeout, |status| {
-        assert_eq!(status.nodes_up(), 1, "the node should stay up");
-        status.is_ready("faults", "only", workers as usize)
-    });
-    ready.await?;
-    eprintln!("{workers} workers are ready after {:?}", started.elapsed());
-    load.stop_and_expect_success().await;
-    cluster.clean_up();
-    Ok(())
+mod long {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn no_request_fails_while_many_workers_start() -> anyhow::Result<()> {
+        // A small machine needs minutes to start 300 workers.
+        let workers = std::env::var("MOSEC_TEST_STARTS").map_or(Ok(40), |text| text.parse::<u32>())?;
+        let cluster = Cluster::start(Options::minimal()).await?;
+        cluster.deploy(&manifest(1, 0))?;
+        let load = cluster.client(0).start_load("/faults", 8);
+        load.wait_for_requests(100, TIMEOUT).await?;
+        cluster.run_mosectl(&["scale", "faults", &format!("only={workers}"), "--no-wait"])?;
+        let started = Instant::now();
+        let timeout = Duration::from_secs(60) + Duration::from_secs(3) * workers;
+        let ready = cluster.wait_for_status("all workers are ready", timeout, |status| {
+            assert_eq!(status.nodes_up(), 1, "the node should stay up");
+            status.is_ready("faults", "only", workers as usize)
+        });
+        ready.await?;
+        eprintln!("{workers} workers are ready after {:?}", started.elapsed());
+        load.stop_and_expect_success().await;
+        cluster.clean_up();
+        Ok(())
+    }
 }

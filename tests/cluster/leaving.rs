@@ -54,50 +54,54 @@ async fn wait_for_exit(cluster: &mut Cluster, name: &str) -> anyhow::Result<Stri
     Ok(agent.log())
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn agents_replace_each_other_without_a_failed_request() -> anyhow::Result<()> {
-    let mut cluster = start_cluster(3, "--leave-on-stop=2m").await?;
-    let load = cluster.client(0).start_load("/gated", 4);
-    // The successor comes late and starts slowly, and the leader fails meanwhile.
-    fs::write(cluster.path("gate"), "")?;
-    begin_to_leave(&cluster, "pod-a").await?;
-    cluster.start_agent("pod-b")?;
-    let is_moving = |status: &mosec_tests::Status| status.workers("gated", "only").len() == 2;
-    cluster
-        .wait_for_status("the replica moves", TIMEOUT, is_moving)
-        .await?;
-    cluster.kill_member(cluster.leader()?)?;
-    cluster.wait_for_leader(TIMEOUT).await?;
-    load.wait_for_requests(200, TIMEOUT).await?;
-    assert!(!cluster.agents["pod-a"].log().contains("all replicas have moved"));
-    fs::remove_file(cluster.path("gate"))?;
-    assert_contains(
-        &wait_for_exit(&mut cluster, "pod-a").await?,
-        &["all replicas have moved"],
-    );
-    wait_for_nodes(&cluster, &["pod-b"]).await?;
+mod long {
+    use super::*;
 
-    // The first name returns without its disk.
-    fs::remove_dir_all(cluster.path("pod-a"))?;
-    fs::remove_dir_all(cluster.path("state-pod-a"))?;
-    cluster.start_agent("pod-a")?;
-    cluster.agents["pod-b"].signal(Signal::TERM)?;
-    wait_for_exit(&mut cluster, "pod-b").await?;
-    wait_for_nodes(&cluster, &["pod-a"]).await?;
+    #[tokio::test(flavor = "multi_thread")]
+    async fn agents_replace_each_other_without_a_failed_request() -> anyhow::Result<()> {
+        let mut cluster = start_cluster(3, "--leave-on-stop=2m").await?;
+        let load = cluster.client(0).start_load("/gated", 4);
+        // The successor comes late and starts slowly, and the leader fails meanwhile.
+        fs::write(cluster.path("gate"), "")?;
+        begin_to_leave(&cluster, "pod-a").await?;
+        cluster.start_agent("pod-b")?;
+        let is_moving = |status: &mosec_tests::Status| status.workers("gated", "only").len() == 2;
+        cluster
+            .wait_for_status("the replica moves", TIMEOUT, is_moving)
+            .await?;
+        cluster.kill_member(cluster.leader()?)?;
+        cluster.wait_for_leader(TIMEOUT).await?;
+        load.wait_for_requests(200, TIMEOUT).await?;
+        assert!(!cluster.agents["pod-a"].log().contains("all replicas have moved"));
+        fs::remove_file(cluster.path("gate"))?;
+        assert_contains(
+            &wait_for_exit(&mut cluster, "pod-a").await?,
+            &["all replicas have moved"],
+        );
+        wait_for_nodes(&cluster, &["pod-b"]).await?;
 
-    // The second one returns with its disk.
-    cluster.start_agent("pod-b")?;
-    cluster.agents["pod-a"].signal(Signal::TERM)?;
-    wait_for_exit(&mut cluster, "pod-a").await?;
-    wait_for_nodes(&cluster, &["pod-b"]).await?;
-    load.wait_for_requests(50, TIMEOUT).await?;
-    load.stop_and_expect_success().await;
-    assert_contains(
-        &cluster.run_mosectl(&["token", "list"])?,
-        &["pod-*", "2/unlimited", "never"],
-    );
-    cluster.clean_up();
-    Ok(())
+        // The first name returns without its disk.
+        fs::remove_dir_all(cluster.path("pod-a"))?;
+        fs::remove_dir_all(cluster.path("state-pod-a"))?;
+        cluster.start_agent("pod-a")?;
+        cluster.agents["pod-b"].signal(Signal::TERM)?;
+        wait_for_exit(&mut cluster, "pod-b").await?;
+        wait_for_nodes(&cluster, &["pod-a"]).await?;
+
+        // The second one returns with its disk.
+        cluster.start_agent("pod-b")?;
+        cluster.agents["pod-a"].signal(Signal::TERM)?;
+        wait_for_exit(&mut cluster, "pod-a").await?;
+        wait_for_nodes(&cluster, &["pod-b"]).await?;
+        load.wait_for_requests(50, TIMEOUT).await?;
+        load.stop_and_expect_success().await;
+        assert_contains(
+            &cluster.run_mosectl(&["token", "list"])?,
+            &["pod-*", "2/unlimited", "never"],
+        );
+        cluster.clean_up();
+        Ok(())
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

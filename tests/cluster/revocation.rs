@@ -149,37 +149,41 @@ async fn wait_for_saved_revocation(cluster: &Cluster, process: &str, account: &s
     wait_until("the process saves the revocation", TIMEOUT, is_saved).await
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn gateways_leave_a_revoked_agent_even_if_they_were_offline() -> anyhow::Result<()> {
-    let mut cluster = Cluster::start(Options::default().with_gateways(2).with_tokens("1h")).await?;
-    cluster.deploy(&pair_on_two_nodes())?;
-    cluster.gateways[1].kill()?;
-    // The copy takes the address of the agent, and gets the link of the running gateway.
-    let copy = CopiedIdentity::of(&cluster, "a")?;
-    cluster.kill_agent("a")?;
-    let address = cluster.agent_address("a").parse()?;
-    let listener = eventually("the port is free", TIMEOUT, || async {
-        QuicListener::bind(address, ListenerConfig::new(&copy.identity, Incarnation(1))).ok()
-    })
-    .await?;
-    let link = timeout(TIMEOUT, listener.accept()).await?.context("no link")?;
-    assert_eq!(link.peer.name.as_str(), "gateway-0");
-    cluster.run_mosectl(&["revoke", "agent/a"])?;
-    end_of_link(link).await?;
-    assert_contains(
-        &cluster.gateways[0].log(),
-        &["the identity of agent/a was revoked"],
-    );
+mod long {
+    use super::*;
 
-    let leader = cluster.leader()?;
-    cluster.kill_member(leader)?;
-    cluster.restart_gateway(1).await?;
-    wait_for_saved_revocation(&cluster, "gateway-1", "agent/a").await?;
-    for member in (1..=3).filter(|member| *member != leader) {
-        wait_for_rejection(&cluster, member, &copy).await?;
+    #[tokio::test(flavor = "multi_thread")]
+    async fn gateways_leave_a_revoked_agent_even_if_they_were_offline() -> anyhow::Result<()> {
+        let mut cluster = Cluster::start(Options::default().with_gateways(2).with_tokens("1h")).await?;
+        cluster.deploy(&pair_on_two_nodes())?;
+        cluster.gateways[1].kill()?;
+        // The copy takes the address of the agent, and gets the link of the running gateway.
+        let copy = CopiedIdentity::of(&cluster, "a")?;
+        cluster.kill_agent("a")?;
+        let address = cluster.agent_address("a").parse()?;
+        let listener = eventually("the port is free", TIMEOUT, || async {
+            QuicListener::bind(address, ListenerConfig::new(&copy.identity, Incarnation(1))).ok()
+        })
+        .await?;
+        let link = timeout(TIMEOUT, listener.accept()).await?.context("no link")?;
+        assert_eq!(link.peer.name.as_str(), "gateway-0");
+        cluster.run_mosectl(&["revoke", "agent/a"])?;
+        end_of_link(link).await?;
+        assert_contains(
+            &cluster.gateways[0].log(),
+            &["the identity of agent/a was revoked"],
+        );
+
+        let leader = cluster.leader()?;
+        cluster.kill_member(leader)?;
+        cluster.restart_gateway(1).await?;
+        wait_for_saved_revocation(&cluster, "gateway-1", "agent/a").await?;
+        for member in (1..=3).filter(|member| *member != leader) {
+            wait_for_rejection(&cluster, member, &copy).await?;
+        }
+        cluster.clean_up();
+        Ok(())
     }
-    cluster.clean_up();
-    Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]

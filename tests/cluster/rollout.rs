@@ -165,99 +165,102 @@ impl ClusterUnderLoad {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn no_request_fails_during_pipeline_operations() -> anyhow::Result<()> {
-    let cluster = ClusterUnderLoad::start().await?;
+mod long {
+    use super::*;
 
-    eprintln!("rolling update");
-    let (output, succeeded) = cluster.deploy(&fast_update("r1", "{max_parallel: 1}"))?;
-    assert!(succeeded, "{output}");
-    cluster.wait_until_served_by("r1").await?;
-    cluster.wait_for_requests().await?;
+    #[tokio::test(flavor = "multi_thread")]
+    async fn no_request_fails_during_pipeline_operations() -> anyhow::Result<()> {
+        let cluster = ClusterUnderLoad::start().await?;
 
-    eprintln!("canary that is promoted");
-    let canary =
-        "{max_parallel: 1, min_healthy_time: 1s, canary: {weight: 20%, header: {name: X-Try, value: new}}}";
-    let (output, succeeded) = cluster.deploy(&fast_update("r2", canary))?;
-    assert!(
-        succeeded && output.contains(" is a canary with 20% of the requests\n"),
-        "{output}"
-    );
-    cluster.wait_for_requests().await?;
-    for client in &cluster.clients() {
-        let headers = [("x-try", "new")];
-        eventually("the canary gets requests", TIMEOUT, || async {
-            (ClusterUnderLoad::serving_revision(client, &headers).await.ok()? == "r2").then_some(())
-        })
-        .await?;
-        for _ in 0..20 {
-            assert_eq!(ClusterUnderLoad::serving_revision(client, &headers).await?, "r2");
+        eprintln!("rolling update");
+        let (output, succeeded) = cluster.deploy(&fast_update("r1", "{max_parallel: 1}"))?;
+        assert!(succeeded, "{output}");
+        cluster.wait_until_served_by("r1").await?;
+        cluster.wait_for_requests().await?;
+
+        eprintln!("canary that is promoted");
+        let canary = "{max_parallel: 1, min_healthy_time: 1s, canary: {weight: 20%, header: {name: X-Try, value: new}}}";
+        let (output, succeeded) = cluster.deploy(&fast_update("r2", canary))?;
+        assert!(
+            succeeded && output.contains(" is a canary with 20% of the requests\n"),
+            "{output}"
+        );
+        cluster.wait_for_requests().await?;
+        for client in &cluster.clients() {
+            let headers = [("x-try", "new")];
+            eventually("the canary gets requests", TIMEOUT, || async {
+                (ClusterUnderLoad::serving_revision(client, &headers).await.ok()? == "r2").then_some(())
+            })
+            .await?;
+            for _ in 0..20 {
+                assert_eq!(ClusterUnderLoad::serving_revision(client, &headers).await?, "r2");
+            }
         }
+        cluster.run_mosectl(&["rollout", "set-weight", "revised", "60%"])?;
+        cluster.wait_for_requests().await?;
+        let weights: Vec<_> = cluster
+            .revisions()?
+            .iter()
+            .map(|row| row["weight"].clone())
+            .collect();
+        assert_eq!(weights, [40, 60]);
+        let output = cluster.run_mosectl(&["rollout", "promote", "revised"])?;
+        assert!(output.contains(" is serving\n"), "{output}");
+        cluster.wait_until_served_by("r2").await?;
+        cluster.wait_for_requests().await?;
+
+        eprintln!("canary that is aborted because it is too slow");
+        let slow = Update {
+            revision: "r3",
+            duration: "2",
+            rollout: "{canary: {weight: 10%, auto_promote: true}, min_healthy_time: 1s, thresholds: {max_p99: 1s, min_requests: 20}}",
+        };
+        let (output, succeeded) = cluster.deploy(&slow)?;
+        assert!(!succeeded, "{output}");
+        assert!(
+            output.contains("requests took longer than 1s, but max_p99 allows this only for 1%"),
+            "{output}"
+        );
+        assert!(output.contains("keeps serving"), "{output}");
+        cluster.wait_until_served_by("r2").await?;
+        cluster.wait_for_requests().await?;
+
+        eprintln!("rollback");
+        cluster.run_mosectl(&["rollback", "revised"])?;
+        cluster.wait_until_served_by("r1").await?;
+        cluster.wait_for_requests().await?;
+        // The second rollback returns to r2. The first rollout of r2 had a canary phase, which a rollback skips.
+        let output = cluster.run_mosectl(&["rollback", "revised"])?;
+        assert!(output.contains(" is serving\n"), "{output}");
+        cluster.wait_until_served_by("r2").await?;
+        cluster.wait_for_requests().await?;
+
+        eprintln!("drain of a node");
+        cluster.run_mosectl(&["node", "drain", "a"])?;
+        let replicas_on_a = |rows: &[Value]| {
+            let replicas = rows.iter().filter_map(|row| row["replicas"].as_array()).flatten();
+            replicas.filter(|replica| replica["node"] == "a").count()
+        };
+        assert_eq!(replicas_on_a(&cluster.revisions()?), 0);
+        cluster.wait_for_requests().await?;
+        cluster.run_mosectl(&["node", "uncordon", "a"])?;
+
+        eprintln!("scaling up and down");
+        let output = cluster.run_mosectl(&["scale", "revised", "slow=5", "last=4"])?;
+        assert_eq!(output, "revised: slow 5/5  last 4/4\n");
+        assert!(
+            replicas_on_a(&cluster.revisions()?) > 0,
+            "the uncordoned node should get replicas again"
+        );
+        cluster.wait_for_requests().await?;
+        let output = cluster.run_mosectl(&["scale", "revised", "slow=2", "last=1"])?;
+        assert_eq!(output, "revised: slow 2/2  last 1/1\n");
+        cluster.wait_for_requests().await?;
+
+        let requests = cluster.finish().await?;
+        eprintln!("all {requests} requests succeeded");
+        Ok(())
     }
-    cluster.run_mosectl(&["rollout", "set-weight", "revised", "60%"])?;
-    cluster.wait_for_requests().await?;
-    let weights: Vec<_> = cluster
-        .revisions()?
-        .iter()
-        .map(|row| row["weight"].clone())
-        .collect();
-    assert_eq!(weights, [40, 60]);
-    let output = cluster.run_mosectl(&["rollout", "promote", "revised"])?;
-    assert!(output.contains(" is serving\n"), "{output}");
-    cluster.wait_until_served_by("r2").await?;
-    cluster.wait_for_requests().await?;
-
-    eprintln!("canary that is aborted because it is too slow");
-    let slow = Update {
-        revision: "r3",
-        duration: "2",
-        rollout: "{canary: {weight: 10%, auto_promote: true}, min_healthy_time: 1s, thresholds: {max_p99: 1s, min_requests: 20}}",
-    };
-    let (output, succeeded) = cluster.deploy(&slow)?;
-    assert!(!succeeded, "{output}");
-    assert!(
-        output.contains("requests took longer than 1s, but max_p99 allows this only for 1%"),
-        "{output}"
-    );
-    assert!(output.contains("keeps serving"), "{output}");
-    cluster.wait_until_served_by("r2").await?;
-    cluster.wait_for_requests().await?;
-
-    eprintln!("rollback");
-    cluster.run_mosectl(&["rollback", "revised"])?;
-    cluster.wait_until_served_by("r1").await?;
-    cluster.wait_for_requests().await?;
-    // The second rollback returns to r2. The first rollout of r2 had a canary phase, which a rollback skips.
-    let output = cluster.run_mosectl(&["rollback", "revised"])?;
-    assert!(output.contains(" is serving\n"), "{output}");
-    cluster.wait_until_served_by("r2").await?;
-    cluster.wait_for_requests().await?;
-
-    eprintln!("drain of a node");
-    cluster.run_mosectl(&["node", "drain", "a"])?;
-    let replicas_on_a = |rows: &[Value]| {
-        let replicas = rows.iter().filter_map(|row| row["replicas"].as_array()).flatten();
-        replicas.filter(|replica| replica["node"] == "a").count()
-    };
-    assert_eq!(replicas_on_a(&cluster.revisions()?), 0);
-    cluster.wait_for_requests().await?;
-    cluster.run_mosectl(&["node", "uncordon", "a"])?;
-
-    eprintln!("scaling up and down");
-    let output = cluster.run_mosectl(&["scale", "revised", "slow=5", "last=4"])?;
-    assert_eq!(output, "revised: slow 5/5  last 4/4\n");
-    assert!(
-        replicas_on_a(&cluster.revisions()?) > 0,
-        "the uncordoned node should get replicas again"
-    );
-    cluster.wait_for_requests().await?;
-    let output = cluster.run_mosectl(&["scale", "revised", "slow=2", "last=1"])?;
-    assert_eq!(output, "revised: slow 2/2  last 1/1\n");
-    cluster.wait_for_requests().await?;
-
-    let requests = cluster.finish().await?;
-    eprintln!("all {requests} requests succeeded");
-    Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]

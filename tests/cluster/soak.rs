@@ -42,44 +42,48 @@ const MEMORY_TOLERANCE_BYTES: u64 = 64 << 20;
 /// An agent opens two files each time its shared memory grows. This happens a few times, and the memory never shrinks.
 const FILE_TOLERANCE: usize = 16;
 
-#[tokio::test(flavor = "multi_thread")]
-async fn responses_are_correct_and_resources_are_released() -> anyhow::Result<()> {
-    let seconds = number_from_env("MOSEC_SOAK_SECONDS", SECONDS)?;
-    let seed = number_from_env("MOSEC_SOAK_SEED", rand::random())?;
-    let mut cluster = Cluster::start(Options {
-        gateways: 2,
-        agent_env: vec![ALLOCATOR_SETTING, ("MOSEC_ADMIN", "127.0.0.1:0")],
-        gateway_env: vec![ALLOCATOR_SETTING],
-        ..Options::one_member()
-    })
-    .await?;
-    eprintln!("MOSEC_SOAK_SEED={seed}");
-    deploy(&cluster, 0)?;
-    let mut rng = SmallRng::seed_from_u64(seed);
-    let mut data = vec![0_u8; 2 * MAX_PAYLOAD_BYTES];
-    rng.fill(&mut data[..]);
-    let data = Bytes::from(data);
+mod long {
+    use super::*;
 
-    let gateways = [cluster.client(0), cluster.client(1)];
-    let report = send_requests(gateways, &data, rng.random(), Instant::now() + WARM_UP).await?;
-    assert_eq!(report.error_count, 0, "streams broke, but no process was killed");
-    wait_until_ready(&cluster).await?;
-    let before = measure_usage(&cluster).await?;
+    #[tokio::test(flavor = "multi_thread")]
+    async fn responses_are_correct_and_resources_are_released() -> anyhow::Result<()> {
+        let seconds = number_from_env("MOSEC_SOAK_SECONDS", SECONDS)?;
+        let seed = number_from_env("MOSEC_SOAK_SEED", rand::random())?;
+        let mut cluster = Cluster::start(Options {
+            gateways: 2,
+            agent_env: vec![ALLOCATOR_SETTING, ("MOSEC_ADMIN", "127.0.0.1:0")],
+            gateway_env: vec![ALLOCATOR_SETTING],
+            ..Options::one_member()
+        })
+        .await?;
+        eprintln!("MOSEC_SOAK_SEED={seed}");
+        deploy(&cluster, 0)?;
+        let mut rng = SmallRng::seed_from_u64(seed);
+        let mut data = vec![0_u8; 2 * MAX_PAYLOAD_BYTES];
+        rng.fill(&mut data[..]);
+        let data = Bytes::from(data);
 
-    let gateways = [cluster.client(0), cluster.client(1)];
-    let end = Instant::now() + Duration::from_secs(seconds);
-    let (report, kills) = tokio::try_join!(
-        send_requests(gateways, &data, rng.random(), end),
-        inject_faults(&mut cluster, &mut rng, end),
-    )?;
-    eprintln!("{report}; {kills} processes were killed");
-    // Each kill breaks at most one stream, because a worker sends one at a time. Other requests are retried.
-    assert!(report.error_count <= kills, "too many streams broke");
+        let gateways = [cluster.client(0), cluster.client(1)];
+        let report = send_requests(gateways, &data, rng.random(), Instant::now() + WARM_UP).await?;
+        assert_eq!(report.error_count, 0, "streams broke, but no process was killed");
+        wait_until_ready(&cluster).await?;
+        let before = measure_usage(&cluster).await?;
 
-    let after = wait_until_released(&cluster, &before).await?;
-    eprintln!("before: {before:#?}\nafter: {after:#?}");
-    cluster.clean_up();
-    Ok(())
+        let gateways = [cluster.client(0), cluster.client(1)];
+        let end = Instant::now() + Duration::from_secs(seconds);
+        let (report, kills) = tokio::try_join!(
+            send_requests(gateways, &data, rng.random(), end),
+            inject_faults(&mut cluster, &mut rng, end),
+        )?;
+        eprintln!("{report}; {kills} processes were killed");
+        // Each kill breaks at most one stream, because a worker sends one at a time. Other requests are retried.
+        assert!(report.error_count <= kills, "too many streams broke");
+
+        let after = wait_until_released(&cluster, &before).await?;
+        eprintln!("before: {before:#?}\nafter: {after:#?}");
+        cluster.clean_up();
+        Ok(())
+    }
 }
 
 fn number_from_env(name: &str, default: u64) -> anyhow::Result<u64> {

@@ -77,9 +77,13 @@ async fn no_request_fails_during_updates_if_stages_run_on_different_agents() -> 
     update_under_load(true).await
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn no_request_fails_during_updates_if_every_agent_runs_all_stages() -> anyhow::Result<()> {
-    update_under_load(false).await
+mod long {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn no_request_fails_during_updates_if_every_agent_runs_all_stages() -> anyhow::Result<()> {
+        update_under_load(false).await
+    }
 }
 
 /// Returns one column of `mosectl history --output json`.
@@ -89,52 +93,56 @@ fn history_column(cluster: &Cluster, key: &str) -> anyhow::Result<Vec<Value>> {
     Ok(records.into_iter().map(|record| record[key].clone()).collect())
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn no_request_fails_during_rollbacks() -> anyhow::Result<()> {
-    let cluster = Cluster::start(Options::default()).await?;
-    for revision in 0..3 {
-        cluster.deploy(&manifest(revision, true))?;
-    }
-    let client = cluster.client(0);
-    wait_until_served_by(&client, "r2").await?;
-    let revisions = history_column(&cluster, "revision")?;
-    assert_eq!(
-        history_column(&cluster, "outcome")?,
-        ["replaced", "replaced", "serving"]
-    );
-    assert_eq!(history_column(&cluster, "by")?, ["tests"; 3]);
+mod quick {
+    use super::*;
 
-    let load = start_load(&client);
-    load.wait_for_requests(48, TIMEOUT).await?;
-    let output = cluster.run_mosectl(&["rollback", "revised"])?;
-    assert!(output.contains(" is serving\n"), "{output}");
-    wait_until_served_by(&client, "r1").await?;
-    load.wait_for_requests(48, TIMEOUT).await?;
-    // Roll back to the first revision by its number.
-    let first = revisions[0].to_string();
-    cluster.run_mosectl(&["rollback", "revised", &first])?;
-    wait_until_served_by(&client, "r0").await?;
-    load.stop_and_expect_success().await;
-
-    let rollbacks: Vec<_> = history_column(&cluster, "rollback_of")?
-        .into_iter()
-        .skip(3)
-        .collect();
-    assert_eq!(rollbacks, [revisions[1].clone(), revisions[0].clone()]);
-    for (args, reason) in [
-        (
-            ["rollback", "revised", "1"],
-            "revision 1 of pipeline revised is not in its history: choose one of ",
-        ),
-        (["rollback", "other", "1"], "there is no pipeline other"),
-    ] {
-        let output = cluster.mosectl(&args)?;
-        let error = String::from_utf8_lossy(&output.stderr);
-        assert!(
-            output.status.code() == Some(1) && error.contains(reason),
-            "{error}"
+    #[tokio::test(flavor = "multi_thread")]
+    async fn no_request_fails_during_rollbacks() -> anyhow::Result<()> {
+        let cluster = Cluster::start(Options::default()).await?;
+        for revision in 0..3 {
+            cluster.deploy(&manifest(revision, true))?;
+        }
+        let client = cluster.client(0);
+        wait_until_served_by(&client, "r2").await?;
+        let revisions = history_column(&cluster, "revision")?;
+        assert_eq!(
+            history_column(&cluster, "outcome")?,
+            ["replaced", "replaced", "serving"]
         );
+        assert_eq!(history_column(&cluster, "by")?, ["tests"; 3]);
+
+        let load = start_load(&client);
+        load.wait_for_requests(48, TIMEOUT).await?;
+        let output = cluster.run_mosectl(&["rollback", "revised"])?;
+        assert!(output.contains(" is serving\n"), "{output}");
+        wait_until_served_by(&client, "r1").await?;
+        load.wait_for_requests(48, TIMEOUT).await?;
+        // Roll back to the first revision by its number.
+        let first = revisions[0].to_string();
+        cluster.run_mosectl(&["rollback", "revised", &first])?;
+        wait_until_served_by(&client, "r0").await?;
+        load.stop_and_expect_success().await;
+
+        let rollbacks: Vec<_> = history_column(&cluster, "rollback_of")?
+            .into_iter()
+            .skip(3)
+            .collect();
+        assert_eq!(rollbacks, [revisions[1].clone(), revisions[0].clone()]);
+        for (args, reason) in [
+            (
+                ["rollback", "revised", "1"],
+                "revision 1 of pipeline revised is not in its history: choose one of ",
+            ),
+            (["rollback", "other", "1"], "there is no pipeline other"),
+        ] {
+            let output = cluster.mosectl(&args)?;
+            let error = String::from_utf8_lossy(&output.stderr);
+            assert!(
+                output.status.code() == Some(1) && error.contains(reason),
+                "{error}"
+            );
+        }
+        cluster.clean_up();
+        Ok(())
     }
-    cluster.clean_up();
-    Ok(())
 }

@@ -9,7 +9,7 @@ import yaml
 from kit import ROOT
 
 PARTS = dict(re.findall(r"^part\.(\S+) := (.*)", (ROOT / "tests/full.mk").read_text(), re.MULTILINE))
-SIGNS_OF_LONG_TESTS = r"mark\.long|long_test|IS_LONG|LONG_MODES|MOSEC_TEST_LONG"
+SIGNS_OF_LONG_TESTS = r"mark\.long|IS_LONG|LONG_MODES|MOSEC_TEST_LONG"
 
 
 def run(*command: str) -> subprocess.CompletedProcess[str]:
@@ -23,6 +23,8 @@ def collects(arguments: list[str], file: Path) -> bool:
     def contains(pattern: str) -> bool:
         return any(path.match(pattern) for path in [ROOT / file, *(ROOT / file).parents])
 
+    if "-m" in arguments and ("slow" in arguments) != ("pytest.mark.slow" in (ROOT / file).read_text()):
+        return False
     ignored = [word.partition("=")[2] for word in arguments if word.startswith("--ignore")]
     is_named = any(contains(f"{ROOT}/{word}") for word in arguments)
     return is_named and "-k" not in arguments and not any(map(contains, ignored))

@@ -10,6 +10,7 @@ from .process import Process
 
 def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line("markers", "long: runs only with MOSEC_TEST_LONG=1, which `make FULL=1` sets")
+    config.addinivalue_line("markers", "slow: belongs to `make test-python-slow` instead of `make test`")
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:

@@ -191,18 +191,22 @@ async fn concurrent_removals_keep_a_member_with_the_ca_key() {
     );
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_member_without_open_calls_stops_immediately() {
-    let mut cluster = Cluster::start(1).await;
-    cluster.leader().await;
-    let started = Instant::now();
-    cluster.stop(1).await;
-    // Open calls would get two seconds to finish.
-    assert!(
-        started.elapsed() < Duration::from_millis(1500),
-        "{:?}",
-        started.elapsed()
-    );
+mod timing {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_member_without_open_calls_stops_immediately() {
+        let mut cluster = Cluster::start(1).await;
+        cluster.leader().await;
+        let started = Instant::now();
+        cluster.stop(1).await;
+        // Open calls would get two seconds to finish.
+        assert!(
+            started.elapsed() < Duration::from_millis(1500),
+            "{:?}",
+            started.elapsed()
+        );
+    }
 }
 
 /// The topology of a new member is empty. A process that used it would serve nothing.

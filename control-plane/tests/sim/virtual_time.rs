@@ -64,19 +64,23 @@ fn histories_of_three_members_are_linearizable() {
     assert_all_pass(0..60, THREE_MEMBERS);
 }
 
-#[test]
-fn histories_of_five_members_are_linearizable() {
-    assert_all_pass(1000..1040, FIVE_MEMBERS);
-}
+mod long {
+    use super::*;
 
-#[test]
-fn histories_of_five_members_that_lose_disks_are_linearizable() {
-    assert_all_pass(3000..3020, FIVE_MEMBERS_LOSING_DISKS);
-}
+    #[test]
+    fn histories_of_five_members_are_linearizable() {
+        assert_all_pass(1000..1040, FIVE_MEMBERS);
+    }
 
-#[test]
-fn histories_of_seven_members_that_lose_disks_are_linearizable() {
-    assert_all_pass(4000..4015, SEVEN_MEMBERS_LOSING_DISKS);
+    #[test]
+    fn histories_of_five_members_that_lose_disks_are_linearizable() {
+        assert_all_pass(3000..3020, FIVE_MEMBERS_LOSING_DISKS);
+    }
+
+    #[test]
+    fn histories_of_seven_members_that_lose_disks_are_linearizable() {
+        assert_all_pass(4000..4015, SEVEN_MEMBERS_LOSING_DISKS);
+    }
 }
 
 #[test]

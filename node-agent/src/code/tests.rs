@@ -227,37 +227,41 @@ fn create_base_environment(dir: &TempDir) -> String {
     base.join("bin/python").to_string_lossy().into_owned()
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn an_environment_is_created_once_and_contains_the_requirements_and_the_packages_of_its_base() {
-    let dir = tempfile::tempdir().unwrap();
-    let python = create_base_environment(&dir);
-    write_wheel(dir.path(), "required_thing");
-    let store = open(&dir.path().join("code"), failing_fetch());
-    let links = format!("--find-links {}", dir.path().display());
-    let source = source_with_requirements(&["--no-index", &links, "required_thing==1.0"]);
-    let preparations = (0..2).map(|_| prepare(Some(&store), &source, &python));
-    let pythons: Vec<_> = futures_util::future::join_all(preparations)
-        .await
-        .into_iter()
-        .map(|code| code.unwrap().source.python.unwrap())
-        .collect();
-    assert_eq!(pythons[0], pythons[1]);
-    let output = Command::new(&pythons[0])
-        .args([
-            "-P",
-            "-c",
-            "import required_thing, of_the_base; print(required_thing.VALUE, of_the_base.VALUE)",
-        ])
-        .output()
-        .unwrap();
-    assert_eq!(String::from_utf8_lossy(&output.stdout), "42 7\n", "{output:?}");
+mod long {
+    use super::*;
 
-    // After a restart of the agent, the environment is used without its sources.
-    fs::remove_file(dir.path().join("required_thing-1.0-py3-none-any.whl")).unwrap();
-    let restarted = open(&dir.path().join("code"), failing_fetch());
-    let code = prepare(Some(&restarted), &source, &python).await.unwrap();
-    assert_eq!(code.source.python.as_ref(), Some(&pythons[0]));
-    assert!(code.bin.unwrap().join("python").exists());
+    #[tokio::test(flavor = "multi_thread")]
+    async fn an_environment_is_created_once_and_contains_the_requirements_and_the_packages_of_its_base() {
+        let dir = tempfile::tempdir().unwrap();
+        let python = create_base_environment(&dir);
+        write_wheel(dir.path(), "required_thing");
+        let store = open(&dir.path().join("code"), failing_fetch());
+        let links = format!("--find-links {}", dir.path().display());
+        let source = source_with_requirements(&["--no-index", &links, "required_thing==1.0"]);
+        let preparations = (0..2).map(|_| prepare(Some(&store), &source, &python));
+        let pythons: Vec<_> = futures_util::future::join_all(preparations)
+            .await
+            .into_iter()
+            .map(|code| code.unwrap().source.python.unwrap())
+            .collect();
+        assert_eq!(pythons[0], pythons[1]);
+        let output = Command::new(&pythons[0])
+            .args([
+                "-P",
+                "-c",
+                "import required_thing, of_the_base; print(required_thing.VALUE, of_the_base.VALUE)",
+            ])
+            .output()
+            .unwrap();
+        assert_eq!(String::from_utf8_lossy(&output.stdout), "42 7\n", "{output:?}");
+
+        // After a restart of the agent, the environment is used without its sources.
+        fs::remove_file(dir.path().join("required_thing-1.0-py3-none-any.whl")).unwrap();
+        let restarted = open(&dir.path().join("code"), failing_fetch());
+        let code = prepare(Some(&restarted), &source, &python).await.unwrap();
+        assert_eq!(code.source.python.as_ref(), Some(&pythons[0]));
+        assert!(code.bin.unwrap().join("python").exists());
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -24,59 +24,63 @@ async fn send_steadily(client: Client, pause: watch::Receiver<Duration>) -> anyh
     Ok(())
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn stages_grow_and_shrink_without_a_failed_request_even_during_a_canary() -> anyhow::Result<()> {
-    let cluster = Cluster::start(Options::one_member()).await?;
-    let rollout = "rollout: {canary: {replicas: 1, weight: 10%}, min_healthy_time: 0s}";
-    let batches = manifest(&cluster, "p", "Model", rollout, "max_replicas: 3");
-    cluster.deploy(&batches)?;
-    cluster.deploy(&batches)?;
-    cluster.deploy(&manifest(
-        &cluster,
-        "q",
-        "Stream",
-        "",
-        "max_replicas: 3, max_concurrency: 2",
-    ))?;
-    cluster.client(0).post_until(200, "/q", "{}", TIMEOUT).await?;
-    let have_size = |size: u64| {
-        move |status: &Status| {
-            ["p", "q"]
-                .iter()
-                .all(|name| status.serving(name)["stages"][0]["ready"] == size)
+mod long {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn stages_grow_and_shrink_without_a_failed_request_even_during_a_canary() -> anyhow::Result<()> {
+        let cluster = Cluster::start(Options::one_member()).await?;
+        let rollout = "rollout: {canary: {replicas: 1, weight: 10%}, min_healthy_time: 0s}";
+        let batches = manifest(&cluster, "p", "Model", rollout, "max_replicas: 3");
+        cluster.deploy(&batches)?;
+        cluster.deploy(&batches)?;
+        cluster.deploy(&manifest(
+            &cluster,
+            "q",
+            "Stream",
+            "",
+            "max_replicas: 3, max_concurrency: 2",
+        ))?;
+        cluster.client(0).post_until(200, "/q", "{}", TIMEOUT).await?;
+        let have_size = |size: u64| {
+            move |status: &Status| {
+                ["p", "q"]
+                    .iter()
+                    .all(|name| status.serving(name)["stages"][0]["ready"] == size)
+            }
+        };
+
+        let (pause, receiver) = watch::channel(Duration::from_millis(40));
+        let load = tokio::spawn(send_steadily(cluster.client(0), receiver));
+        set_file(&cluster, "streaming", true)?;
+        let streams = [(); 5].map(|()| super::send(&cluster.client(0), "/q"));
+        // A stage may wait for 15 s before it grows, and the streams end after 50 s.
+        let limit = Duration::from_secs(45);
+        cluster
+            .wait_for_status("both stages have three replicas", limit, have_size(3))
+            .await?;
+        assert_contains(
+            &cluster.run_mosectl(&["status"])?,
+            &["canary", "requests/s × 0.", "open requests ÷ 2 = load"],
+        );
+        set_file(&cluster, "streaming", false)?;
+        for stream in streams {
+            assert_contains(&stream.await??.text(), &["last"]);
         }
-    };
 
-    let (pause, receiver) = watch::channel(Duration::from_millis(40));
-    let load = tokio::spawn(send_steadily(cluster.client(0), receiver));
-    set_file(&cluster, "streaming", true)?;
-    let streams = [(); 5].map(|()| super::send(&cluster.client(0), "/q"));
-    // A stage may wait for 15 s before it grows, and the streams end after 50 s.
-    let limit = Duration::from_secs(45);
-    cluster
-        .wait_for_status("both stages have three replicas", limit, have_size(3))
-        .await?;
-    assert_contains(
-        &cluster.run_mosectl(&["status"])?,
-        &["canary", "requests/s × 0.", "open requests ÷ 2 = load"],
-    );
-    set_file(&cluster, "streaming", false)?;
-    for stream in streams {
-        assert_contains(&stream.await??.text(), &["last"]);
+        pause.send(Duration::from_millis(400))?;
+        let limit = Duration::from_secs(240);
+        cluster
+            .wait_for_status("both stages have one replica", limit, have_size(1))
+            .await?;
+        drop(pause);
+        load.await??;
+        assert_eq!(
+            decisions(&cluster, "p")?.pop().unwrap_or_default()["replicas"][0],
+            1
+        );
+        eprintln!("{}", cluster.run_mosectl(&["history", "p", "--scaling"])?);
+        cluster.clean_up();
+        Ok(())
     }
-
-    pause.send(Duration::from_millis(400))?;
-    let limit = Duration::from_secs(240);
-    cluster
-        .wait_for_status("both stages have one replica", limit, have_size(1))
-        .await?;
-    drop(pause);
-    load.await??;
-    assert_eq!(
-        decisions(&cluster, "p")?.pop().unwrap_or_default()["replicas"][0],
-        1
-    );
-    eprintln!("{}", cluster.run_mosectl(&["history", "p", "--scaling"])?);
-    cluster.clean_up();
-    Ok(())
 }

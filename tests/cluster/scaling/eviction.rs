@@ -47,14 +47,18 @@ async fn take_turns(gpus: usize, names: &[&str]) -> anyhow::Result<()> {
     Ok(())
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn five_busy_pipelines_share_one_gpu() -> anyhow::Result<()> {
-    take_turns(1, &["a", "b", "c", "d", "e"]).await
-}
+mod long {
+    use super::*;
 
-#[tokio::test(flavor = "multi_thread")]
-async fn pipelines_that_need_both_gpus_do_not_block_each_other() -> anyhow::Result<()> {
-    take_turns(2, &["a", "b"]).await
+    #[tokio::test(flavor = "multi_thread")]
+    async fn five_busy_pipelines_share_one_gpu() -> anyhow::Result<()> {
+        take_turns(1, &["a", "b", "c", "d", "e"]).await
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn pipelines_that_need_both_gpus_do_not_block_each_other() -> anyhow::Result<()> {
+        take_turns(2, &["a", "b"]).await
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -15,80 +15,85 @@ async fn restart_leader(cluster: &mut Cluster) -> anyhow::Result<()> {
     cluster.start_member(leader)
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn no_request_fails_at_random_times_around_stops() -> anyhow::Result<()> {
-    let mut cluster = Cluster::start(Options::default().with_gateways(2)).await?;
-    cluster.deploy(&format!("idle_timeout: 1s\n{}", pair_on_two_nodes()))?;
-    let (mut rng, mut processes) = (StdRng::seed_from_u64(1), BTreeSet::new());
-    let (clients, rounds) = (
-        [cluster.client(0), cluster.client(1)],
-        if is_long() { 100 } else { 6 },
-    );
-    for round in 0..rounds {
-        // A new leader stops nothing at first.
-        if round % 20 == 0 || round % 20 == 5 {
-            wait_for(&cluster, "pair", "stopped").await?;
-        } else {
-            // The stop begins 1 to 1.25 s after the last response.
-            tokio::time::sleep(Duration::from_millis(rng.random_range(950..1450))).await;
+mod long {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn no_request_fails_at_random_times_around_stops() -> anyhow::Result<()> {
+        let mut cluster = Cluster::start(Options::default().with_gateways(2)).await?;
+        cluster.deploy(&format!("idle_timeout: 1s\n{}", pair_on_two_nodes()))?;
+        let (mut rng, mut processes) = (StdRng::seed_from_u64(1), BTreeSet::new());
+        let (clients, rounds) = (
+            [cluster.client(0), cluster.client(1)],
+            if is_long() { 100 } else { 6 },
+        );
+        for round in 0..rounds {
+            // A new leader stops nothing at first.
+            if round % 20 == 0 || round % 20 == 5 {
+                wait_for(&cluster, "pair", "stopped").await?;
+            } else {
+                // The stop begins 1 to 1.25 s after the last response.
+                tokio::time::sleep(Duration::from_millis(rng.random_range(950..1450))).await;
+            }
+            let mut requests = Vec::new();
+            for _ in 0..10 {
+                requests.push(send(&clients[rng.random_range(0..2)], "/pair"));
+                tokio::time::sleep(Duration::from_millis(rng.random_range(0..20))).await;
+            }
+            if round % 20 == 4 {
+                restart_leader(&mut cluster).await?;
+            }
+            for request in requests {
+                let response = request.await??;
+                assert_eq!(response.status, 200, "round {round}: {}", response.text());
+                processes.insert(response.json()?["first"].as_u64());
+            }
         }
-        let mut requests = Vec::new();
-        for _ in 0..10 {
-            requests.push(send(&clients[rng.random_range(0..2)], "/pair"));
-            tokio::time::sleep(Duration::from_millis(rng.random_range(0..20))).await;
-        }
-        if round % 20 == 4 {
-            restart_leader(&mut cluster).await?;
-        }
-        for request in requests {
-            let response = request.await??;
-            assert_eq!(response.status, 200, "round {round}: {}", response.text());
-            processes.insert(response.json()?["first"].as_u64());
-        }
+        eprintln!(
+            "{} requests, served by {} processes of the first stage",
+            10 * rounds,
+            processes.len()
+        );
+        cluster.clean_up();
+        Ok(())
     }
-    eprintln!(
-        "{} requests, served by {} processes of the first stage",
-        10 * rounds,
-        processes.len()
-    );
-    cluster.clean_up();
-    Ok(())
-}
 
-#[tokio::test(flavor = "multi_thread")]
-async fn held_requests_survive_the_loss_of_other_processes_during_a_start_and_a_stop() -> anyhow::Result<()> {
-    let mut cluster = Cluster::start(with_gpus(
-        1,
-        Options::default().with_gateways(2).with_agents(&["a"]),
-    ))
-    .await?;
-    cluster.deploy(&manifest(&cluster, "p", "Stream", "idle_timeout: 1h", "gpus: 1"))?;
-    cluster.deploy(&manifest(&cluster, "q", "Model", "idle_timeout: 1h", "gpus: 1"))?;
-    let (kept, killed) = (cluster.client(0), cluster.client(1));
+    #[tokio::test(flavor = "multi_thread")]
+    async fn held_requests_survive_the_loss_of_other_processes_during_a_start_and_a_stop()
+    -> anyhow::Result<()> {
+        let mut cluster = Cluster::start(with_gpus(
+            1,
+            Options::default().with_gateways(2).with_agents(&["a"]),
+        ))
+        .await?;
+        cluster.deploy(&manifest(&cluster, "p", "Stream", "idle_timeout: 1h", "gpus: 1"))?;
+        cluster.deploy(&manifest(&cluster, "q", "Model", "idle_timeout: 1h", "gpus: 1"))?;
+        let (kept, killed) = (cluster.client(0), cluster.client(1));
 
-    set_file(&cluster, "loading", true)?;
-    let (held, lost) = (send(&kept, "/p"), send(&killed, "/p"));
-    wait_for(&cluster, "p", "starting: held requests: 2").await?;
-    restart_leader(&mut cluster).await?;
-    cluster.restart_gateway(1).await?;
-    cluster.kill_agent("a")?;
-    cluster.start_agent("a")?;
-    set_file(&cluster, "loading", false)?;
-    expect_success(held).await?;
-    assert!(lost.await?.is_err());
+        set_file(&cluster, "loading", true)?;
+        let (held, lost) = (send(&kept, "/p"), send(&killed, "/p"));
+        wait_for(&cluster, "p", "starting: held requests: 2").await?;
+        restart_leader(&mut cluster).await?;
+        cluster.restart_gateway(1).await?;
+        cluster.kill_agent("a")?;
+        cluster.start_agent("a")?;
+        set_file(&cluster, "loading", false)?;
+        expect_success(held).await?;
+        assert!(lost.await?.is_err());
 
-    // The stream keeps the stop from ending.
-    set_file(&cluster, "streaming", true)?;
-    let _stream = kept.stream("/p", "{}").await?;
-    let held = send(&kept, "/q");
-    wait_for(&cluster, "p", "stopping").await?;
-    cluster.restart_gateway(1).await?;
-    restart_leader(&mut cluster).await?;
-    cluster.kill_agent("a")?;
-    cluster.start_agent("a")?;
-    expect_success(held).await?;
-    cluster.clean_up();
-    Ok(())
+        // The stream keeps the stop from ending.
+        set_file(&cluster, "streaming", true)?;
+        let _stream = kept.stream("/p", "{}").await?;
+        let held = send(&kept, "/q");
+        wait_for(&cluster, "p", "stopping").await?;
+        cluster.restart_gateway(1).await?;
+        restart_leader(&mut cluster).await?;
+        cluster.kill_agent("a")?;
+        cluster.start_agent("a")?;
+        expect_success(held).await?;
+        cluster.clean_up();
+        Ok(())
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -14,6 +14,8 @@ from kit import TIMEOUT, Service, call, fetch_text, is_running, wait_until
 from selenium.webdriver.common.by import By
 from selenium.webdriver.support.wait import WebDriverWait
 
+pytestmark = pytest.mark.long
+
 ASGI_APP = """
 import asyncio, contextlib, os, pathlib
 from fastapi import FastAPI, Request

@@ -96,6 +96,7 @@ def user(hosts, first_response):
     return hosts["user"]
 
 
+@pytest.mark.long
 def test_documented_commands_lead_to_a_response(first_response, user):
     assert '"hello": 1' in first_response
     for address in ADDRESSES:
@@ -104,6 +105,7 @@ def test_documented_commands_lead_to_a_response(first_response, user):
             assert "mosec_build_info" in user.run(f"curl -fs {address}:{port}/metrics")
 
 
+@pytest.mark.long
 def test_workers_cannot_read_the_keys_of_other_daemons(hosts, user):
     host = hosts["10.0.0.1"]
     as_agent = "setpriv --reuid=mosec-node-agent --regid=mosec-node-agent --init-groups"
@@ -112,6 +114,7 @@ def test_workers_cannot_read_the_keys_of_other_daemons(hosts, user):
     assert host.run("find /root -name '*.pem'") == ""
 
 
+@pytest.mark.long
 def test_worker_cannot_read_the_key_or_the_settings_of_its_agent(user):
     shutil.copytree(ROOT / "tests/hosts/isolation/service", user.home / "probe")
     routes = [{"path": "/probe", "stages": ["s"]}]
@@ -126,6 +129,7 @@ def test_worker_cannot_read_the_key_or_the_settings_of_its_agent(user):
     assert json.loads(user.run(request)) == dict.fromkeys(attempts, "EACCES") | {"home": None}
 
 
+@pytest.mark.long
 def test_running_worker_reads_system_files_that_were_replaced(hosts, user):
     files = ["/etc/ld.so.cache", "/etc/hosts", "/etc/passwd"]
     for address in ADDRESSES:
@@ -134,6 +138,7 @@ def test_running_worker_reads_system_files_that_were_replaced(hosts, user):
     assert json.loads(user.run(f"curl -fs 10.0.0.1:8000/probe --json {body}")) == dict.fromkeys(files)
 
 
+@pytest.mark.long
 def test_keys_of_an_earlier_release_move_only_while_the_agent_is_stopped(hosts, user):
     host, link, target = hosts["10.0.0.1"], "/etc/mosec/agent", "/var/lib/mosec-agent-identity"
     stop, install = "systemctl stop mosec-node-agent", "sh control-1/install.sh"
@@ -146,6 +151,7 @@ def test_keys_of_an_earlier_release_move_only_while_the_agent_is_stopped(hosts, 
     user.wait_for("curl -fs 10.0.0.1:9443/healthz")
 
 
+@pytest.mark.long
 def test_daemons_survive_a_hangup_and_return_after_a_crash(hosts, user):
     host = hosts["10.0.0.2"]
     for unit in UNITS:
@@ -159,6 +165,7 @@ def test_daemons_survive_a_hangup_and_return_after_a_crash(hosts, user):
         )
 
 
+@pytest.mark.long
 def test_another_agent_joins_with_the_example_of_its_settings(hosts, user):
     host = hosts["10.0.0.3"]
     host.run("systemctl stop mosec-node-agent && rm -r /etc/mosec/agent /etc/mosec/node-agent.env /var/lib/mosec-agent")
@@ -171,6 +178,7 @@ def test_another_agent_joins_with_the_example_of_its_settings(hosts, user):
 
 
 @pytest.mark.skipif(not LLAMA, reason="needs llama-server")
+@pytest.mark.long
 def test_stream_of_llama_cpp_finishes_when_its_services_stop(hosts, user):
     host = hosts["10.0.0.3"]
     CountingModel(layers=4, width=384).write_gguf(host.home.parent / "opt/count.gguf")
@@ -203,6 +211,7 @@ def test_stream_of_llama_cpp_finishes_when_its_services_stop(hosts, user):
         assert host.show("mosec-node-agent", "Result", "ExecMainStatus") == ["success", "0"]
 
 
+@pytest.mark.long
 def test_removed_member_is_not_started_again(hosts, user):
     user.wait_for(f"{MOSECTL} cluster remove 3")
     state = lambda: hosts["10.0.0.3"].show("mosec-control-plane", "ActiveState", "NRestarts")  # noqa: E731

@@ -87,38 +87,42 @@ mod tests {
         (1..).zip(gpus).map(place).collect()
     }
 
-    proptest! {
-        #![proptest_config(ProptestConfig::with_cases(16))]
+    mod slow {
+        use super::*;
 
-        #[test]
-        fn placements_fit_into_log_entries(
-            gpus in Just((0..8192).collect::<Vec<usize>>()).prop_shuffle(),
-            (before, after, moved) in (0usize..4096, 0usize..4096, 0usize..4096),
-        ) {
-            // Moved replicas use GPUs that other replicas leave.
-            let mut planned = gpus[..after].to_vec();
-            let moved = moved.min(after);
-            planned[..moved].rotate_left(moved / 2);
-            let (current, planned) = (placements(&gpus[..before]), placements(&planned));
-            let spec = pipeline("p", vec![stage("A", 4096)]);
-            let mut state = model(1, [], vec![rollout(1, &spec, Phase::Serving, current)]);
-            state.format = SECOND;
-            let next_command = |state: &Model| {
-                placement_command(state, &state.rollouts[&Revision(1)].deployment, &planned)
-            };
-            let mut entries = 0;
-            while let Some(command) = next_command(&state) {
-                entries += 1;
-                prop_assert!(entries <= 40, "the changes never end");
-                let proposal = Proposal::from(command);
-                prop_assert!(codec::encode(&proposal).unwrap().len() <= MAX_ENTRY_BYTES - 1024);
-                let reply = apply(&mut state, entries + 1, proposal);
-                prop_assert_eq!(reply, Reply::Done { version: entries + 1 });
-                let placements = &state.rollouts[&Revision(1)].deployment.placements;
-                let taken: BTreeSet<_> = placements.iter().map(|at| (&at.node, &at.gpus)).collect();
-                prop_assert_eq!(taken.len(), placements.len(), "two replicas share a GPU");
+        proptest! {
+            #![proptest_config(ProptestConfig::with_cases(16))]
+
+            #[test]
+            fn placements_fit_into_log_entries(
+                gpus in Just((0..8192).collect::<Vec<usize>>()).prop_shuffle(),
+                (before, after, moved) in (0usize..4096, 0usize..4096, 0usize..4096),
+            ) {
+                // Moved replicas use GPUs that other replicas leave.
+                let mut planned = gpus[..after].to_vec();
+                let moved = moved.min(after);
+                planned[..moved].rotate_left(moved / 2);
+                let (current, planned) = (placements(&gpus[..before]), placements(&planned));
+                let spec = pipeline("p", vec![stage("A", 4096)]);
+                let mut state = model(1, [], vec![rollout(1, &spec, Phase::Serving, current)]);
+                state.format = SECOND;
+                let next_command = |state: &Model| {
+                    placement_command(state, &state.rollouts[&Revision(1)].deployment, &planned)
+                };
+                let mut entries = 0;
+                while let Some(command) = next_command(&state) {
+                    entries += 1;
+                    prop_assert!(entries <= 40, "the changes never end");
+                    let proposal = Proposal::from(command);
+                    prop_assert!(codec::encode(&proposal).unwrap().len() <= MAX_ENTRY_BYTES - 1024);
+                    let reply = apply(&mut state, entries + 1, proposal);
+                    prop_assert_eq!(reply, Reply::Done { version: entries + 1 });
+                    let placements = &state.rollouts[&Revision(1)].deployment.placements;
+                    let taken: BTreeSet<_> = placements.iter().map(|at| (&at.node, &at.gpus)).collect();
+                    prop_assert_eq!(taken.len(), placements.len(), "two replicas share a GPU");
+                }
+                prop_assert_eq!(&state.rollouts[&Revision(1)].deployment.placements, &planned);
             }
-            prop_assert_eq!(&state.rollouts[&Revision(1)].deployment.placements, &planned);
         }
     }
 

@@ -252,32 +252,36 @@ mod tests {
     };
     use crate::state::apply;
 
-    #[test]
-    fn earlier_plans_never_change_a_decision() {
-        let mut commands = 0;
-        for seed in 0..30 {
-            let (mut cluster, mut tracker) = (RandomChanges::new(seed), PlacementTracker::default());
-            for step in 0..400 {
-                let RandomChanges {
-                    model, leases, now, ..
-                } = &cluster;
-                let command = tracker.next_placement(model, leases, *now);
-                assert_eq!(
-                    command,
-                    next_placement(model, leases, *now),
-                    "seed {seed}, step {step}"
-                );
-                // Some commands get lost.
-                match command.filter(|_| step % 7 != 0) {
-                    Some(command) => {
-                        commands += 1;
-                        cluster.apply(command);
+    mod slow {
+        use super::*;
+
+        #[test]
+        fn earlier_plans_never_change_a_decision() {
+            let mut commands = 0;
+            for seed in 0..30 {
+                let (mut cluster, mut tracker) = (RandomChanges::new(seed), PlacementTracker::default());
+                for step in 0..400 {
+                    let RandomChanges {
+                        model, leases, now, ..
+                    } = &cluster;
+                    let command = tracker.next_placement(model, leases, *now);
+                    assert_eq!(
+                        command,
+                        next_placement(model, leases, *now),
+                        "seed {seed}, step {step}"
+                    );
+                    // Some commands get lost.
+                    match command.filter(|_| step % 7 != 0) {
+                        Some(command) => {
+                            commands += 1;
+                            cluster.apply(command);
+                        }
+                        None => cluster.change(),
                     }
-                    None => cluster.change(),
                 }
             }
+            assert!(commands > 500, "{commands}");
         }
-        assert!(commands > 500, "{commands}");
     }
 
     #[test]

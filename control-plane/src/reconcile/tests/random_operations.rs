@@ -34,24 +34,28 @@ fn a_pipeline_that_fits_serves_and_its_health_is_true() {
     assert!(failures.is_empty(), "{}", failures.join("\n"));
 }
 
-#[test]
-fn rare_situations_leave_no_pipeline_down() {
-    for (seed, situation) in [
-        (
-            939,
-            "a download that keeps failing delays the stop of another pipeline",
-        ),
-        (2278, "a ready revision waits for a canary without a place"),
-        (4296, "higher priorities that take turns reserve a free GPU"),
-        (6113, "a replica that closes a gap takes a second GPU"),
-        (8095, "the only node with the files is always reserved"),
-        (
-            8417,
-            "a start waits for a rollout, beside a node that has recovered",
-        ),
-        (8449, "a start that keeps failing calls off each stop"),
-    ] {
-        assert_eq!(Scenario::new(seed, false).run(), Ok(()), "{situation}");
+mod long {
+    use super::*;
+
+    #[test]
+    fn rare_situations_leave_no_pipeline_down() {
+        for (seed, situation) in [
+            (
+                939,
+                "a download that keeps failing delays the stop of another pipeline",
+            ),
+            (2278, "a ready revision waits for a canary without a place"),
+            (4296, "higher priorities that take turns reserve a free GPU"),
+            (6113, "a replica that closes a gap takes a second GPU"),
+            (8095, "the only node with the files is always reserved"),
+            (
+                8417,
+                "a start waits for a rollout, beside a node that has recovered",
+            ),
+            (8449, "a start that keeps failing calls off each stop"),
+        ] {
+            assert_eq!(Scenario::new(seed, false).run(), Ok(()), "{situation}");
+        }
     }
 }
 

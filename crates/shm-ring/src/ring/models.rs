@@ -154,10 +154,13 @@ fn loom_descriptors_arrive_complete_and_all_waits_end() {
     transfer(2, 6);
 }
 
-#[test]
-#[ignore = "tries two million orders, which takes minutes; run it with `make test-loom FULL=1`"]
-fn loom_descriptors_arrive_complete_in_all_possible_orders() {
-    transfer(2, None);
+mod long {
+    use super::*;
+
+    #[test]
+    fn loom_descriptors_arrive_complete_in_all_possible_orders() {
+        transfer(2, None);
+    }
 }
 
 #[test]

@@ -295,21 +295,25 @@ impl Simulation {
     }
 }
 
-#[test]
-fn many_gateways_use_idle_nodes_and_form_full_batches() {
-    for (name, load) in [("steady", steady as LoadAt), ("high", high), ("bursts", bursts)] {
-        let round_robin = simulate(50, Choice::RoundRobin, load);
-        let real = simulate(50, Choice::Real, load);
-        let alone = simulate(1, Choice::Real, load);
-        println!("{name}: {real:?}, round robin {round_robin:?}, one gateway {alone:?}");
-        assert!(
-            real.p99 * 2 <= round_robin.p99,
-            "{name}: {real:?}, round robin {round_robin:?}"
-        );
-        assert!(
-            real.mean_batch_size >= alone.mean_batch_size * 0.9,
-            "{name}: {real:?}, one gateway {alone:?}"
-        );
+mod long {
+    use super::*;
+
+    #[test]
+    fn many_gateways_use_idle_nodes_and_form_full_batches() {
+        for (name, load) in [("steady", steady as LoadAt), ("high", high), ("bursts", bursts)] {
+            let round_robin = simulate(50, Choice::RoundRobin, load);
+            let real = simulate(50, Choice::Real, load);
+            let alone = simulate(1, Choice::Real, load);
+            println!("{name}: {real:?}, round robin {round_robin:?}, one gateway {alone:?}");
+            assert!(
+                real.p99 * 2 <= round_robin.p99,
+                "{name}: {real:?}, round robin {round_robin:?}"
+            );
+            assert!(
+                real.mean_batch_size >= alone.mean_batch_size * 0.9,
+                "{name}: {real:?}, one gateway {alone:?}"
+            );
+        }
     }
 }
 
