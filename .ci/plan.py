@@ -8,13 +8,6 @@ from pathlib import Path
 from runner import CANNOT_RUN, Step, run
 
 MAKE = "make --keep-going"
-# Cargo locks its directory, so the lints need their own to run beside the suites.
-LINT_RUST = f"make target/lint && CARGO_TARGET_DIR=target/lint {MAKE} check-rust"
-# Make would use pip, which unpacks and compiles each package again. It then only checks what uv has installed.
-FILL_VENV = (
-    "make .venv/.build target/tools-venv/.installed && target/tools-venv/bin/uv pip install --quiet --python .venv"
-    " --no-deps --require-hashes --no-build-isolation -r requirements/test.txt -r requirements/demo.txt"
-)
 FETCH_ADVISORIES = "target/tools-venv/bin/cargo-deny --log-level off fetch db"
 
 
@@ -23,16 +16,10 @@ def suite(name: str, *after: str, share: int = 40) -> Step:
     return Step(name, f"{MAKE} {name}", ("test", *after), share)
 
 
-def when_idle(name: str, command: str, *after: str) -> Step:
-    """Returns a step that gets only the CPU time that others leave. Between sessions, only their autogroup counts."""
-    lower_priority = "{ echo 19 >/proc/self/autogroup; renice -n 19 $$; } &>/dev/null"
-    return Step(name, f"{lower_priority}; {command}", after, time_limit="70m")
-
-
 STEPS = [
     Step("restore", ".ci/cache restore"),
     Step("packages", ".ci/packages"),
-    Step("environments", f"{FILL_VENV} && make .venv/.test", ("packages",)),
+    Step("environments", "make .venv/.test", ("packages",)),
     Step("check-dependencies", f"{MAKE} check-dependencies", ("environments",)),
     Step(
         "check-advisories",
@@ -48,15 +35,14 @@ STEPS = [
     Step("install-kubernetes", ".ci/kubernetes --install", ("install-docker", "downloads")),
     Step("compile", "cargo nextest run --workspace --no-run && make programs", ("restore", "packages")),
     Step("build", "make wheel-dev", ("compile", "environments", "install-npm")),
-    Step("restore-bytecode", ".ci/cache restore-bytecode", ("install-clients",)),
-    Step("test", f"{MAKE} test", ("build", "restore-bytecode", "install-kubernetes", "install-prometheus"), share=100),
+    # These only compute, so they would take time from the clusters of a suite.
+    *(
+        Step(name, f"{MAKE} {name}", ("build",), 50)
+        for name in ("check-rust", "old-wheels", "test-loom", "check-python")
+    ),
+    Step("test", f"{MAKE} test", ("build", "install-clients", "install-kubernetes", "install-prometheus"), share=100),
     Step("test-install", "make test-install", ("test",)),
     Step("check-web", f"{MAKE} check-web", ("test",)),
-    # These only compute, and use the time in which the suites wait.
-    when_idle("check-python", f"{MAKE} check-python", "build"),
-    when_idle("old-wheels", "make old-wheels", "build"),
-    when_idle("check-rust", LINT_RUST, "old-wheels"),
-    when_idle("test-loom", "make test-loom", "old-wheels"),
     # Each of these runs dozens of processes, whose timeouts leave no room for another suite. Compose takes port 8000.
     Step("test-compose", ".ci/docker && make test-compose", ("test",), share=100),
     suite("test-compat", share=100),
@@ -79,7 +65,12 @@ STEPS = [
     suite("test-clients", "test-web", share=20),
     suite("test-behavior", "test-clients", share=20),
     # It writes gigabytes, which would delay the logs of the clusters in other steps.
-    Step("save", ".ci/cache save || echo '== the next run has no cache'", ("check-rust", "test-loom"), share=100),
+    Step(
+        "save",
+        ".ci/cache save || echo '== the next run has no cache'",
+        ("test-releases", "check-rust", "test-loom"),
+        share=100,
+    ),
     Step("test-timing", f"{MAKE} test-timing", ("save",), share=100),
 ]
 

@@ -119,7 +119,7 @@ test-kubernetes: wheel-dev ## test the Helm chart in the cluster that KUBECONFIG
 old-wheels: wheel-dev | target/releases/build ## build the releases that test-releases runs
 	$(BIN)/python tests/releases/builder.py $(if $(FULL),--all)
 
-# Builds of other sources, and the lints of CI, start with a copy of the libraries that `wheel-dev` has compiled.
-target/releases/build target/install target/lint: | wheel-dev
+# Builds of other sources start with a copy of the libraries that `wheel-dev` has compiled.
+target/releases/build target/install: | wheel-dev
 	@mkdir -p $@
 	@cd target && tar -c --format=posix --exclude='*mosec*' debug/.fingerprint debug/build $(addprefix debug/deps/*.,d rlib rmeta so) | tar -x -C ../$@

@@ -1,16 +1,13 @@
 """Runs several test cases in parallel, because they mostly wait. Each case runs with MOSEC and with this project."""
 
-import os
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import replace
-from pathlib import Path
 
 import pytest
 from harness.case import Case
 from harness.run import Run, run_case
-from harness.saved import SavedObservations
 from harness.sides import REFERENCE, get_side
 
 
@@ -26,8 +23,6 @@ class CaseResults:
     def __init__(self, cases: list[Case], jobs: int, reference_only: bool, show_gaps: bool) -> None:
         self._reference_only = reference_only
         self._show_gaps = show_gaps
-        directory = os.environ.get("MOSEC_COMPAT_CACHE")
-        self._saved = SavedObservations(Path(directory)) if directory else None
         self._case_pool = ThreadPoolExecutor(jobs)
         self._run_pool = ThreadPoolExecutor(jobs * 2)
         # The reference runs each script only once, even if there is a variant of the test for a cluster.
@@ -35,32 +30,25 @@ class CaseResults:
         self._lock = threading.Lock()
         self._results = {id(case): self._case_pool.submit(self._run, case) for case in cases}
 
-    def _run_reference(self, case: Case) -> Future[Run]:
+    def _run(self, case: Case) -> list[Run]:
         with self._lock:
             if case.script not in self._reference:
                 self._reference[case.script] = self._run_pool.submit(run_case, case, get_side(REFERENCE))
-            return self._reference[case.script]
-
-    def _run(self, case: Case) -> list[str]:
-        """Returns the problems of a case."""
-        if self._reference_only:
-            return self._run_reference(case).result().spec_violations
-        if self._show_gaps:
-            case = replace(case, gaps=[])
-        ours = self._run_pool.submit(run_case, case, get_side(case.side))
-        # Some observations contain paths, so only a new run of the reference can show a difference.
-        if self._saved and (saved := self._saved.load(case)) and not case.problems(saved, ours.result().observations):
-            return []
-        reference = self._run_reference(case).result()
-        problems = reference.spec_violations + case.problems(reference.observations, ours.result().observations)
-        if self._saved and not problems:
-            self._saved.save(case, reference.observations)
-        return problems
+            runs = [self._reference[case.script]]
+        if not self._reference_only:
+            runs.append(self._run_pool.submit(run_case, case, get_side(case.side)))
+        return [run.result() for run in runs]
 
     def check(self, case: Case) -> None:
-        if problems := self._results[id(case)].result() if self._results else self._run(case):
+        reference, *ours = self._results[id(case)].result() if self._results else self._run(case)
+        problems = list(reference.spec_violations)
+        if ours and self._show_gaps:
+            case = replace(case, gaps=[])
+        if ours:
+            problems += case.problems(reference.observations, ours[0].observations)
+        if problems:
             pytest.fail("\n".join(problems), pytrace=False)
-        if case.gaps and not (self._reference_only or self._show_gaps):
+        if case.gaps and ours:
             pytest.xfail("; ".join(gap.feature for gap in case.gaps))
 
     def close(self) -> None:

@@ -6,7 +6,6 @@ import pytest
 from harness import ABSENT, ANY, Case, Difference, Gap
 from harness.case import FAILED, flatten
 from harness.exposition import parse_families
-from harness.saved import SavedObservations
 
 ONE_DIFFERENCE = ({"a": 1, "b": 2}, {"a": 1, "b": 3})
 NO_DIFFERENCE = ({"a": 1}, {"a": 1})
@@ -84,14 +83,3 @@ mosec_agent_z 1
         "x": {"HELP": "Things.", "TYPE": "counter", "total {a=1,b=2}": 3.0},
         "y": {"TYPE": "histogram", "bounds {s=1}": ["0.5", "+Inf"], "count {s=1}": 2.0},
     }
-
-
-@pytest.mark.parametrize("name", ["requirements/reference.txt", "tests/compat/services/api.py", "tests/kit/http.py"])
-def test_saved_observations_end_with_a_change_to_their_inputs(tmp_path, name):
-    file, case = tmp_path / name, Case(lambda run: None)
-    file.parent.mkdir(parents=True)
-    file.write_text("first")
-    SavedObservations(tmp_path / "cache", tmp_path).save(case, {"a": b"1"})
-    assert SavedObservations(tmp_path / "cache", tmp_path).load(case) == {"a": b"1"}
-    file.write_text("second")
-    assert SavedObservations(tmp_path / "cache", tmp_path).load(case) is None
