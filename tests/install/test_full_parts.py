@@ -46,7 +46,7 @@ def test_each_file_with_long_tests_is_in_a_part() -> None:
 def test_each_suite_with_a_long_form_is_in_a_part() -> None:
     text = "".join((ROOT / file).read_text() for file in run("git", "ls-files", "Makefile", "*.mk").stdout.split())
     rules = re.findall(r"^(test-[a-z-]+):((?:.+\n)+)", text, re.MULTILINE)
-    suites = {name for name, rule in rules if "$(FULL)" in rule}
+    suites = {name for name, rule in rules if "$(FULL)" in rule or "$(SKIP_LONG)" in rule}
     assert "test-cluster" in suites
     assert not suites - set(" ".join(PARTS.values()).split()), "add them to tests/full.mk"
     shards = re.findall(r"SHARD=(\S+)", " ".join(PARTS.values()))

@@ -5,7 +5,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use super::{decisions, manifest, set_file};
+use super::{decisions, manifest, send, set_file};
 
 /// Sends a request of 100 ms after each `pause` until the sender is dropped, and checks all responses.
 async fn send_steadily(client: Client, pause: watch::Receiver<Duration>) -> anyhow::Result<()> {
@@ -53,7 +53,7 @@ mod long {
         let (pause, receiver) = watch::channel(Duration::from_millis(40));
         let load = tokio::spawn(send_steadily(cluster.client(0), receiver));
         set_file(&cluster, "streaming", true)?;
-        let streams = [(); 5].map(|()| super::send(&cluster.client(0), "/q"));
+        let streams = [(); 5].map(|()| send(&cluster.client(0), "/q"));
         // A stage may wait for 15 s before it grows, and the streams end after 50 s.
         let limit = Duration::from_secs(45);
         cluster
