@@ -31,7 +31,6 @@ class Step:
     after: tuple[str, ...] = ()
     # The share of the machine that the step reserves, in percent.
     share: int = 0
-    time_limit: str = TIME_LIMIT
 
 
 @dataclass(frozen=True)
@@ -101,7 +100,7 @@ def run(steps: Sequence[Step], logs: Path | None, allowed_skips: Path) -> int:
 def _start(step: Step, logs: Path | None) -> subprocess.Popen[bytes]:
     print(f"==== {step.name} starts: {step.command}", flush=True)
     # `timeout` passes signals to all processes of the step.
-    command = ["timeout", "--signal=INT", "--kill-after=1m", step.time_limit, "bash", "-c", step.command]
+    command = ["timeout", "--signal=INT", "--kill-after=1m", TIME_LIMIT, "bash", "-c", step.command]
     with (logs / f"{step.name}.log").open("wb") if logs else contextlib.nullcontext() as log:
         # Linux divides the CPU time equally among sessions, so a step gets no more of it by starting more processes.
         return subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, start_new_session=True)

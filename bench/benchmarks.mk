@@ -58,6 +58,9 @@ bench-link: $(if $(MEASURE),,install-wheel) $(REFERENCE)/.installed ## count the
 bench-release: dist/release/SHA256SUMS wheel ## compare the speed of the wheels of `make release` and `make wheel` (needs wrk)
 	PYTHONPATH=bench $(PYTHON) tests/wheels/compare.py dist/*.whl dist/release/*_$$(uname -m).whl $(COMPARE_ARGS)
 
+bench-first-run: ## time `make demo` and `make test` in new clones, as with FIRST_RUN_ARGS="OLD_COMMIT HEAD"
+	$(PYTHON) bench/first_commands.py $(or $(FIRST_RUN_ARGS),HEAD)
+
 bench-soak: $(if $(MEASURE),,install-wheel) ## show the memory of each daemon during 30 minutes of random operations and faults
 	PYTHONPATH=tests $(PYTHON) bench/resilience/soak.py $(or $(MEASURE),$(VENV)) $(SOAK_ARGS)
 

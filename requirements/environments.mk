@@ -55,11 +55,18 @@ target/%-venv/.installed: requirements/%.txt requirements/%.in | $(TOOLS)/.insta
 COMPONENTS := $(patsubst %/src/lib.rs,%,$(wildcard */src/lib.rs crates/*/src/lib.rs))
 WHEEL_DEV := target/wheel-dev/.installed-$(firstword $(shell { git rev-parse HEAD; find Cargo.* .cargo/* configs/systemd $(COMPONENTS) \
   \( -name tests -o -name __pycache__ -o -name '.*' \) -prune -o -type f -printf '%p %T@\n'; } 2>&1 | sort | cksum))
+WHEEL_DEV_BUILT := $(subst .installed,.built,$(WHEEL_DEV))
+# Cargo would take its number of jobs from make.
+ALL_CORES := env -u MAKEFLAGS -u MFLAGS
 
-$(WHEEL_DEV): $(VENV)/.test
+$(WHEEL_DEV_BUILT): $(VENV)/.build
+	@echo "== building the wheel (the first build takes a few minutes)"
 	@rm -rf target/wheel-dev
-	$(BIN)/maturin build --profile dev --locked --features extension-module,shared-with-tests \
+	$(ALL_CORES) $(BIN)/maturin build --profile dev --locked --features extension-module,shared-with-tests \
 	  --compression-method stored -m python-worker/Cargo.toml --out target/wheel-dev
+	@touch $@
+
+$(WHEEL_DEV): $(WHEEL_DEV_BUILT) | $(VENV)/.demo
 	@$(BIN)/$(PIP_INSTALL) --force-reinstall target/wheel-dev/*.whl
 	@touch $@
 

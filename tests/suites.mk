@@ -39,6 +39,9 @@ test-python-quick: wheel-dev ## run the quicker tests of the Python package
 # The extension has no Rust tests, and their empty program would need Python's shared library.
 RUST_PACKAGES := --workspace --exclude mosec-python
 
+build-tests: $(WHEEL_DEV_BUILT) ## compile the tests of test-rust
+	$(ALL_CORES) $(or $(NEXTEST),$(CARGO) test $(RUST_PACKAGES) --lib --test cluster) --no-run
+
 test-rust: wheel-dev programs ## run unit, property and conformance tests, and some with real clusters
 ifdef NEXTEST
 	$(NEXTEST) --profile quick $(if $(PACKAGE),-E 'package(=$(PACKAGE))')

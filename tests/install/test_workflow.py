@@ -41,6 +41,11 @@ def test_shellcheck_accepts_the_scripts_of_a_release():
     assert done.returncode == 0, done.stdout + done.stderr
 
 
+def test_the_scripts_of_ci_need_nothing_beside_the_clone():
+    scripts = [file for file in (ROOT / ".ci").iterdir() if file.is_file()]
+    assert not [file.name for file in scripts if re.search(r"(?<![/.])\.\./", file.read_text())]
+
+
 def test_the_workflow_calls_targets_of_the_makefile():
     jobs = yaml.safe_load(WORKFLOW.read_text())["jobs"]
     commands = "\n".join(step.get("run", "") for job in jobs.values() for step in job["steps"])
