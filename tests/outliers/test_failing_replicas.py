@@ -4,12 +4,12 @@ import itertools
 import json
 import sys
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
-from kit import Cluster, Load, Service, call, fetch, read_metric, wait_until
+from kit import Cluster, Load, Service, call, fetch, read_metric
 
 SOURCE = Path(__file__).with_name("service")
 EJECTED = "replica is failing while others succeed, and gets only occasional requests"
@@ -104,15 +104,18 @@ def test_a_caller_is_not_blamed_for_its_calls(tmp_path: Path) -> None:
         assert not service.log_fields(EJECTED)
 
 
-def wait_until_avoided(send: Callable[[], str], slow: str) -> None:
-    wait_until(lambda: send() == slow, "a response of the slow replica")
-    wait_until(lambda: all(send() != slow for _ in range(100)), "100 responses of the fast replica")
+def wait_until_avoided(slow: str, *urls: str) -> None:
+    """No other client may run, because it could get all the occasional requests of the slow replica."""
+    names = []
+    with Load(*(lambda url=url: names.append(call(f"{url}/inference", 1)) for url in urls), pause=0.02) as load:
+        load.wait_until(lambda: slow in names, "a response of the slow replica")
+        load.wait_until(lambda: slow not in names[-100:], "100 responses of the fast replica")
 
 
 def test_a_slow_replica_gets_no_requests_while_another_has_room(tmp_path: Path) -> None:
     (tmp_path / "2").write_text("slow")
     with serve(tmp_path, BATCHES) as service:
-        wait_until_avoided(lambda: call(f"{service.url}/inference", 1), "2")
+        wait_until_avoided("2", service.url)
 
 
 @pytest.fixture
@@ -157,6 +160,6 @@ def test_the_only_replica_of_a_node_is_compared_with_other_nodes(cluster: Cluste
     fault.write_text("raise")
     with traffic(*cluster.urls * 2) as load:
         load.wait_until(lambda: replicas(cluster, node=fault.name, failing=True), "a failing replica")
-        fault.write_text("slow")
-        load.wait_until(lambda: not replicas(cluster, failing=True), "its recovery")
-        wait_until_avoided(lambda: call(f"{cluster.url}/inference", 1), fault.name)
+    fault.write_text("slow")
+    wait_until_avoided(fault.name, *cluster.urls * 2)
+    cluster.wait_until(lambda: not replicas(cluster, failing=True), "its recovery")
