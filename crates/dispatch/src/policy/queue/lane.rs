@@ -42,6 +42,8 @@ pub(super) struct Lane<T> {
     pub(super) len: usize,
     /// The number of requests that had left the queue after the last turn of this lane.
     pub(super) last_turn: u64,
+    /// Grows with each of its turns. The lane with the lowest one is next.
+    pub(super) round: u64,
     is_turn_of_shortest: bool,
 }
 
@@ -99,6 +101,7 @@ impl<T: Queued> Lane<T> {
             entries: VecDeque::new(),
             len: 0,
             last_turn: 0,
+            round: 0,
             is_turn_of_shortest: false,
         }
     }

@@ -34,6 +34,8 @@ pub const EXPIRY_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 const MAX_LANES: usize = 64;
 /// A lane with less than one in this many turns counts as unused.
 const RECENT_TURNS: u64 = 1000;
+/// A lane can make up for this many turns that it did not need, because random arrivals come in clusters.
+const SAVED_TURNS: u64 = 8;
 
 /// An item of a [`Queue`].
 pub trait Queued {
@@ -67,6 +69,8 @@ pub struct Queue<T> {
     jobs: usize,
     pushed: u64,
     taken: u64,
+    /// No lane counts as being in an earlier [round](Lane::round).
+    min_round: u64,
     follows_jobs: bool,
     job_share: JobShare,
     /// Whether lanes take turns. This lasts until the queue is empty.
@@ -99,6 +103,7 @@ impl<T> Default for Queue<T> {
             jobs: 0,
             pushed: 0,
             taken: 0,
+            min_round: 0,
             follows_jobs: false,
             job_share: JobShare::default(),
             has_turns: false,
@@ -205,7 +210,7 @@ impl<T: Queued> Queue<T> {
         self.has_turns = self.has_turns
             || self.is_overloaded()
             || request.origin.call.is_some() && !request.origin.is_job
-            || self.lanes.len() > 1 && self.is_far_too_long(request.deadline, now);
+            || self.lanes.len() > 1 && self.is_too_long(request.deadline, now);
         self.put_back(item, now);
     }
 
@@ -322,7 +327,7 @@ impl<T: Queued> Queue<T> {
             let (ticket, has_turns) = (lane.entries[index].ticket, self.has_turns || lane.source.is_job);
             (
                 lane.source.is_job != prefers_jobs,
-                has_turns.then_some(lane.last_turn),
+                has_turns.then_some((lane.round.max(self.min_round), lane.last_turn)),
                 self.is_overloaded().then_some(std::cmp::Reverse(ticket)),
                 ticket,
             )
@@ -372,19 +377,20 @@ impl<T: Queued> Queue<T> {
             return self.retries.remove(place.index);
         };
         lane.last_turn = self.taken;
+        lane.round = lane.round.max(self.min_round) + 1;
+        self.min_round = self.min_round.max(lane.round.saturating_sub(SAVED_TURNS));
         self.jobs -= usize::from(lane.source.is_job);
         lane.take(place.index)
     }
 
-    /// Returns whether the queue, at its rate so far, needs a quarter more time than a new request has. Waiting for the first
-    /// losses would also cost the requests of other keys.
-    fn is_far_too_long(&self, deadline: Instant, now: Instant) -> bool {
+    /// Returns whether the queue, at its rate so far, needs more time than a new request has. Waiting for the first losses
+    /// would also cost the requests of other keys.
+    fn is_too_long(&self, deadline: Instant, now: Instant) -> bool {
         self.busy_since.is_some_and(|since| {
             // The estimate is generous: it assumes full batches, and includes the one that is due next.
             let served = u128::from(self.batches + 1) * self.batch_size as u128;
             self.batches > 1
-                && self.clients() as u128 * (now - since).as_nanos()
-                    > served * (deadline - now).as_nanos() * 5 / 4
+                && self.clients() as u128 * (now - since).as_nanos() > served * (deadline - now).as_nanos()
         })
     }
 
@@ -395,13 +401,15 @@ impl<T: Queued> Queue<T> {
     }
 
     fn is_out_of_lanes(&self) -> bool {
-        self.lanes.len() >= MAX_LANES && self.lanes.iter().all(|lane| lane.len > 0)
+        self.lanes.len() >= MAX_LANES && self.lanes[..MAX_LANES].iter().all(|lane| lane.len > 0)
     }
 
     fn open_lane(&mut self, mut source: Source) -> usize {
         // A key that got a new lane for each request would always be next.
         let may_reuse = !self.has_turns || self.lanes.len() >= MAX_LANES;
-        if let Some(index) = self.lanes.iter().position(|lane| may_reuse && lane.len == 0) {
+        // The further lanes stay shared, or each reuse would add another.
+        let mut reusable = self.lanes.iter().take(MAX_LANES);
+        if let Some(index) = reusable.position(|lane| may_reuse && lane.len == 0) {
             (self.lanes[index].source, self.lanes[index].last_turn) = (source, 0);
             return index;
         }

@@ -98,8 +98,9 @@ fn a_request_with_many_calls_takes_turns_with_short_ones_and_with_clients() {
         bench.call(id, calls);
     }
     assert_eq!(bench.take(7), [1, 3, 1, 4, 1, 1, 1]);
-    bench.push([5, 6], Origin::default());
-    assert_eq!(bench.take(4), [5, 1, 6, 1]);
+    // The clients first make up for the seven turns of the caller.
+    bench.push(5..20, Origin::default());
+    assert_eq!(bench.take(11), [5, 6, 7, 8, 9, 10, 11, 1, 12, 1, 13]);
 }
 
 /// Returns the share of the replicas' time that jobs get beside endless clients, whose batches take about 10 ms.
