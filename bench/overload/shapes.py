@@ -14,21 +14,22 @@ from arrivals import allow_many_connections
 from experiments import Failing, Flood, Overload, Row
 from setups import SETUPS, serve
 
-# Neighbors take about the same time, because they run together.
+# Neighbors take about the same time, because they run together. A caller has 6 s in the queue, and 6 s in `forward`.
 SHAPES = {
-    "loop": Overload("loop", timeout=9),
-    "fan-out": Overload("fan-out", timeout=9),
+    "loop": Overload("loop", timeout=12),
+    "fan-out": Overload("fan-out", timeout=12),
     "fixed": Overload("sleep"),
     "varying": Overload("sleep", varies=True, clients=12),
     "batches": Overload("batches", clients=64),
+    "slow": Overload("slow", clients=4),
     "stages": Overload("stages"),
     "generator": Overload("generator"),
     "engine": Overload("engine", timeout=600, patience=3),
     "engine-unlimited": Overload("engine-unlimited", timeout=600, patience=3),
     "impatient": Overload("sleep", patience=2),
     "impatient-stages": Overload("stages", patience=2),
-    "impatient-loop": Overload("loop", timeout=9, patience=2),
-    "impatient-fan-out": Overload("fan-out", timeout=9, patience=2),
+    "impatient-loop": Overload("loop", timeout=12, patience=2),
+    "impatient-fan-out": Overload("fan-out", timeout=12, patience=2),
     "keys": Flood("sleep"),
     "keys-stages": Flood("stages"),
     "keys-loop": Flood("loop"),

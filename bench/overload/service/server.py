@@ -64,6 +64,8 @@ def create_server(shape: str) -> Server:
     match shape:
         case "sleep" | "short-queue":
             server.append_worker(Sleep, num=REPLICAS)
+        case "slow":
+            server.append_worker(Sleep, num=REPLICAS, args={"seconds": 5 * SECONDS})
         case "batches":
             server.append_worker(Batch, num=REPLICAS, max_batch_size=8)
         case "stages":

@@ -28,7 +28,7 @@ pub use metrics::stage::BatchMetrics;
 pub use mosec_wire::{AffinityKey, Offer, Part, Payload, Window};
 pub use outage::Outages;
 pub use policy::targets::TargetId;
-pub use policy::{affinity, batch, concurrency, credit, parts, queue, retry, sharing};
+pub use policy::{affinity, batch, concurrency, credit, cutoff, parts, queue, retry, sharing};
 pub use registry::Registry;
 pub use request::job_turn::JobTurn;
 pub use request::origin::{CallOrigin, Origin};

@@ -22,6 +22,7 @@ use super::frame::{NewCall, Reply};
 use super::http;
 use super::trace::{CallSpan, CallTracer};
 use crate::pool::worker::engine::send_request;
+use crate::pool::worker::response_ends::parse_status;
 
 /// Maximum size of one `Data` frame, so that a large response does not delay those of other calls.
 const MAX_DATA_BYTES: usize = 64 << 10;
@@ -211,10 +212,7 @@ impl<'a> Call<'a> {
         if let Reply::Result(code, payload) = &last {
             // The payload of a `Response` begins with its status.
             let own = payload.get(..3).filter(|_| *code == ErrorCode::Response);
-            (self.status, self.code) = (
-                own.and_then(http::parse_status).unwrap_or(code.http_status()),
-                *code,
-            );
+            (self.status, self.code) = (own.and_then(parse_status).unwrap_or(code.http_status()), *code);
         }
         self.replies.send(last).await;
     }
@@ -323,7 +321,7 @@ impl<'a> Call<'a> {
             if let Some(trailers) = frame.trailers_ref() {
                 let status = trailers
                     .get(STATUS_TRAILER)
-                    .and_then(|value| http::parse_status(value.as_bytes()));
+                    .and_then(|value| parse_status(value.as_bytes()));
                 self.status = status.unwrap_or(self.status);
                 return Reply::End(http::to_lines(trailers));
             }

@@ -5,7 +5,7 @@ use http_body_util::Full;
 use hyper::header::{
     CONNECTION, CONTENT_LENGTH, EXPECT, HOST, HeaderName, HeaderValue, TRANSFER_ENCODING, UPGRADE,
 };
-use hyper::{HeaderMap, Method, Request, StatusCode, Uri};
+use hyper::{HeaderMap, Method, Request, Uri};
 use mosec_dispatch::job;
 
 use super::frame::NewCall;
@@ -58,8 +58,4 @@ pub(super) fn to_lines(headers: &HeaderMap) -> Bytes {
         .iter()
         .flat_map(|(name, value)| [name.as_str().as_bytes(), b":", value.as_bytes(), b"\n"]);
     lines.collect::<Vec<_>>().concat().into()
-}
-
-pub(super) fn parse_status(text: &[u8]) -> Option<u16> {
-    Some(StatusCode::from_bytes(text).ok()?.as_u16())
 }

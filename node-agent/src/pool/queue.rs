@@ -11,7 +11,7 @@ use mosec_dispatch::affinity::{self, Candidate};
 use mosec_dispatch::batch::Limits;
 use mosec_dispatch::queue::{EXPIRY_CHECK_INTERVAL, Place};
 use mosec_dispatch::retry::FailureCause;
-use mosec_dispatch::{AffinityKey, DispatchedBatch, Target, credit};
+use mosec_dispatch::{AffinityKey, DispatchedBatch, Target, credit, cutoff};
 use mosec_shm_ring::{SubmitError, now_micros};
 use mosec_types::ErrorCode;
 use tokio::time::Instant;
@@ -190,13 +190,26 @@ impl Pool {
         }
     }
 
-    /// Sends requests to a worker, except for expired ones. If this fails, they return to their owners. Returns false
-    /// if further batches would fail, too, for example because shared memory is full.
+    /// Sends requests to a worker, except for those that are too late. If this fails, they return to their owners. Returns
+    /// false if further batches would fail, too, for example because shared memory is full.
     fn send_batch(&self, place: BatchPlace, mut requests: Vec<QueuedRequest>) -> bool {
         let now = Instant::now();
         for expired in requests.extract_if(.., |queued| !queued.request.is_live(now)) {
             self.record_expired();
             expired.request.fail(ErrorCode::DeadlineExceeded);
+        }
+        if let Some(min_time) = place.worker.min_time(now) {
+            let is_too_late = |QueuedRequest { request, .. }: &mut _| {
+                cutoff::is_too_late(
+                    request.deadline - now,
+                    self.spec.declared_timeout(request.route),
+                    min_time,
+                )
+            };
+            for skipped in requests.extract_if(.., is_too_late) {
+                self.record_expired();
+                skipped.request.fail_at_deadline();
+            }
         }
         if requests.is_empty() {
             return true;

@@ -78,7 +78,7 @@ impl Concurrency {
         let patience = now - started;
         // A client that has mostly been reading has probably got what it wanted.
         if body_start.is_some_and(|at| at < started + patience / 2)
-// A request that is lost much earlier has spent its time in another queue.
+            // A request that is lost much earlier has spent its time in another queue.
             || self.limit.is_some_and(|limit| started < limit.since || patience < limit.patience * 3 / 4)
             || self.no_limit_until.is_some_and(|until| now < until)
             || self.streak.is_some_and(|(_, at)| now < at + MIN_GAP)

@@ -4,6 +4,7 @@ pub mod affinity;
 pub mod batch;
 pub mod concurrency;
 pub mod credit;
+pub mod cutoff;
 pub(crate) mod load;
 pub mod parts;
 pub mod queue;

@@ -189,6 +189,14 @@ impl Request {
         self.respond(code, Payload::Bytes(Bytes::from_static(code.text().as_bytes())));
     }
 
+    /// Lets a request that no replica will run end as it would in a queue. The task is too short to need an owner.
+    pub fn fail_at_deadline(self) {
+        tokio::spawn(async move {
+            tokio::time::sleep_until(self.deadline).await;
+            self.fail(ErrorCode::DeadlineExceeded);
+        });
+    }
+
     /// Returns whether the response is still needed.
     pub fn is_live(&self, now: Instant) -> bool {
         now < self.deadline && (self.responder.is_wanted() || self.stream.has_tunnel_data())

@@ -13,7 +13,7 @@ mod engine_crash;
 pub(crate) mod hang;
 mod progress;
 mod recent;
-mod response_ends;
+pub(crate) mod response_ends;
 mod responses;
 pub(crate) mod ring_reader;
 pub(crate) mod turns;
@@ -27,6 +27,7 @@ use std::time::Duration;
 
 use mosec_dispatch::concurrency::Concurrency;
 use mosec_dispatch::credit::{self, BatchTime};
+use mosec_dispatch::cutoff::Cutoff;
 use mosec_dispatch::{BatchOwner, Payload};
 use mosec_shm_ring::{
     AgentChannel, ITEM_ALONE, ITEM_LATE, ITEM_MOVABLE, ItemPayload, PreparedBatch, RequestItem, SubmitError,
@@ -93,6 +94,7 @@ struct State {
     /// Whether [`Worker::watch_batches`] checks the batches regularly.
     is_watched: bool,
     batch_time: BatchTime,
+    cutoff: Cutoff,
     concurrency: Concurrency,
     /// Duration of the longest batch so far. `None` after the first successful one.
     warm_up: Option<Duration>,
@@ -127,6 +129,7 @@ impl Worker {
                 running: None,
                 is_watched: false,
                 batch_time: BatchTime::default(),
+                cutoff: Cutoff::default(),
                 concurrency: Concurrency::default(),
                 warm_up: Some(Duration::ZERO),
                 response_count: 0,

@@ -40,7 +40,7 @@ impl ResponseEnds {
 }
 
 /// Reads the first three bytes.
-pub(super) fn parse_status(text: &[u8]) -> Option<u16> {
+pub(crate) fn parse_status(text: &[u8]) -> Option<u16> {
     hyper::StatusCode::from_bytes(text.get(..3)?).ok().map(u16::from)
 }
 

@@ -96,6 +96,13 @@ impl Worker {
                 .as_ref()
                 .filter(|batch| state.warm_up.is_none() && batch.kept() > 0)
             {
+                let (requests, now) = (results.iter().map(|(it, _)| &it.request), batch.sent + round_trip);
+                // Lists and streams say nothing about the time until the first response to another request.
+                let is_unknown = is_list || requests.clone().any(|it| it.stream.has_started());
+                let time = if is_unknown { Duration::ZERO } else { turns.time };
+                state
+                    .cutoff
+                    .record(time, requests.clone().any(|it| it.deadline <= now), now);
                 // A list without results has moved to another worker.
                 if !is_list {
                     pool.record_batch(batch.kept(), turns.share);
@@ -126,6 +133,11 @@ impl Worker {
         for queued in without_response.flatten() {
             queued.request.fail(ErrorCode::Internal);
         }
+    }
+
+    /// As in [`Cutoff::min_time`](mosec_dispatch::cutoff::Cutoff::min_time).
+    pub(crate) fn min_time(&self, now: Instant) -> Option<Duration> {
+        self.state.lock().cutoff.min_time(now)
     }
 
     /// Records the end of a batch. `results`: its last results. Returns whether `depth` has changed.

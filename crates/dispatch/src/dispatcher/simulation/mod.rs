@@ -100,7 +100,7 @@ async fn a_flood_of_one_key_leaves_another_its_answers() {
     let full: (&[Work], _) = (&[Batches(32, 80)], 400.0);
     for ((works, capacity), hosts) in SHAPES
         .into_iter()
-        .chain([full])
+        .chain([(&[Batches(1, 500)][..], 2.0), full])
         .flat_map(|shape| [(shape, 1), (shape, 2)])
     {
         let capacity = capacity * hosts as f64;
@@ -111,6 +111,34 @@ async fn a_flood_of_one_key_leaves_another_its_answers() {
         );
         let share = answers(&other) / other.len() as f64;
         assert!(share >= 0.99, "{share}: {works:?} on {hosts}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_start_of_a_flood_through_three_stages_costs_another_key_nothing() {
+    for millis in [[5, 20, 100], [25, 50, 100], [100, 100, 100]] {
+        for seed in 0..8 {
+            let service = start(&millis.map(|time| Batches(1, time)), 2);
+            let capacity = 20.0 + f64::from(seed) * 1e-5;
+            let (_, other) = tokio::join!(
+                send(&service, "flood", capacity * 10.0, 6, PATIENT),
+                send(&service, "other", capacity / 5.0, 6, PATIENT)
+            );
+            assert!(!other.contains(&None), "{millis:?} with seed {seed}");
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_model_that_needs_much_of_the_timeout_wastes_few_batches() {
+    for (size, millis, load) in [(1, 500, 1.25), (8, 500, 1.25), (1, 1000, 2.0)] {
+        for hosts in [1, 2] {
+            let capacity = f64::from(size * hosts) * 1000.0 / millis as f64;
+            let service = start(&[Batches(size, millis)], hosts as usize);
+            let share =
+                answers(&send(&service, "a", capacity * load, 300, PATIENT).await) / (300.0 * capacity);
+            assert!(share >= 0.9, "{share}: {size} in {millis} ms on {hosts}");
+        }
     }
 }
 

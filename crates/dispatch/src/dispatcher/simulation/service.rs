@@ -40,6 +40,7 @@ struct Pool {
     config: StageConfig,
     work: Work,
     queue: Mutex<Queue<Item>>,
+    cutoff: Mutex<cutoff::Cutoff>,
     /// For batches that run, are prefetched, or wait for the next stage.
     places: Semaphore,
     slots: Semaphore,
@@ -109,6 +110,7 @@ pub(super) fn start(works: &[Work], hosts: usize) -> Arc<Service> {
                 config: config.clone(),
                 work,
                 queue: Mutex::default(),
+                cutoff: Mutex::default(),
                 places: Semaphore::new(window.limit as usize),
                 slots: Semaphore::new(window.replicas as usize),
                 begun: Arc::clone(&begun),
@@ -187,6 +189,13 @@ impl Pool {
         for expired in requests.extract_if(.., |request| !request.is_live(Instant::now())) {
             expired.fail(ErrorCode::DeadlineExceeded);
         }
+        let started = Instant::now();
+        let min_time = self.cutoff.lock().min_time(started).unwrap_or_default();
+        requests
+            .extract_if(.., |it| {
+                cutoff::is_too_late(it.deadline - started, DEADLINE, min_time)
+            })
+            .for_each(Request::fail_at_deadline);
         self.begun.fetch_add(requests.len(), Ordering::Relaxed);
         let Some(first) = requests.first_mut() else { return };
         match self.work {
@@ -203,6 +212,12 @@ impl Pool {
                 first.deadline = Instant::now() + DEADLINE * 2;
                 while_live(first, self.call(first, rounds, width)).await;
             }
+        }
+        if matches!(self.work, Work::Batches(..) | Work::Varying(_)) {
+            let is_late = requests.iter().any(|it| it.deadline <= Instant::now());
+            self.cutoff
+                .lock()
+                .record(started.elapsed(), is_late, Instant::now());
         }
         if let Some(next) = self
             .next
