@@ -129,7 +129,12 @@ fn group_and_ticks(stat: &str) -> Option<(u32, u64)> {
 
 /// Returns the private memory in `/proc/PID/status`.
 pub(crate) fn private_bytes(status: &str) -> u64 {
-    let line = status.lines().find_map(|line| line.strip_prefix("RssAnon:"));
+    bytes_after("RssAnon:", status)
+}
+
+/// Returns the size in a line of a file in `/proc`, or 0 if no line has this label.
+pub(super) fn bytes_after(label: &str, text: &str) -> u64 {
+    let line = text.lines().find_map(|line| line.strip_prefix(label));
     let kib = line.and_then(|line| line.trim().strip_suffix(" kB")?.parse::<u64>().ok());
     kib.unwrap_or(0) * 1024
 }

@@ -18,8 +18,8 @@ use tokio::sync::watch;
 
 use self::container::Container;
 pub(crate) use self::policy::Rank;
-use self::policy::{MAX_INTERVAL, MIN_INTERVAL, Memory, Trend, WorkerSize};
-use super::usage::private_bytes;
+use self::policy::{MAX_INTERVAL, MIN_INTERVAL, Memory, ProcessSize, Trend, WorkerSize};
+use super::usage::{bytes_after, private_bytes};
 
 /// The other workers continue when half of the victim's memory is free, or this much.
 const ENOUGH_BYTES: u64 = 256 << 20;
@@ -38,6 +38,8 @@ pub(crate) struct MemoryGuard {
 pub(crate) struct GuardedWorker {
     pid: u32,
     family: Family,
+    /// Its size before it has run code of its own. A fork has that of its template.
+    inherited_bytes: u64,
     kill_reason: OnceLock<String>,
     rank: Mutex<Rank>,
 }
@@ -66,6 +68,7 @@ impl MemoryGuard {
         let worker = Arc::new(GuardedWorker {
             pid,
             family,
+            inherited_bytes: private_bytes(&read_proc(pid, "status")),
             kill_reason: OnceLock::new(),
             rank: Mutex::new(Rank::Worker),
         });
@@ -119,20 +122,28 @@ impl MemoryGuard {
     }
 
     fn measure(&self, worker: &GuardedWorker) -> WorkerSize {
-        let read = |pid: Pid| std::fs::read_to_string(format!("/proc/{}/status", pid.as_raw_pid())).ok();
-        let processes = worker.family.pids().into_iter().filter_map(read);
-        let bytes = processes.map(|status| private_bytes(&status)).sum();
+        let read = |pid: Pid| ProcessSize {
+            bytes: private_bytes(&read_proc(pid.as_raw_pid(), "status")),
+            unshared_bytes: bytes_after("Private_Dirty:", &read_proc(pid.as_raw_pid(), "smaps_rollup")),
+        };
+        let processes = Vec::from_iter(worker.family.pids().into_iter().map(read));
         let status = self.status.borrow();
         let earlier = status.iter().find(|status| status.pid == Some(worker.pid));
         let earlier_bytes = earlier
             .and_then(|status| status.usage)
             .map_or(0, |usage| usage.memory_bytes);
-        WorkerSize {
-            bytes,
+        WorkerSize::of(
+            &processes,
+            worker.inherited_bytes,
             earlier_bytes,
-            rank: *worker.rank.lock(),
-        }
+            *worker.rank.lock(),
+        )
     }
+}
+
+/// Returns nothing if the process has ended.
+fn read_proc(pid: impl std::fmt::Display, file: &str) -> String {
+    std::fs::read_to_string(format!("/proc/{pid}/{file}")).unwrap_or_default()
 }
 
 impl GuardedWorker {

@@ -27,13 +27,42 @@ pub(super) struct Memory {
     pub(super) free: u64,
 }
 
-/// Private memory of a worker and its child processes.
+/// The memory of one process.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct ProcessSize {
+    /// Anonymous pages, including those that it has shared since a fork.
+    pub(super) bytes: u64,
+    /// Written pages that no other process maps, including those of files. 0 if the kernel does not tell.
+    pub(super) unshared_bytes: u64,
+}
+
+/// The memory that the end of a worker and its child processes frees.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct WorkerSize {
     pub(super) bytes: u64,
     /// A few seconds ago.
     pub(super) earlier_bytes: u64,
     pub(super) rank: Rank,
+}
+
+impl WorkerSize {
+    /// `inherited`: the bytes that the worker got from its template. `earlier`: the sum of all bytes a few seconds ago, or 0.
+    pub(super) fn of(processes: &[ProcessSize], inherited: u64, earlier: u64, rank: Rank) -> Self {
+        let sizes = || processes.iter().map(|process| process.bytes);
+        let unshared = processes
+            .iter()
+            .map(|process| process.unshared_bytes.min(process.bytes));
+        // Both are lower bounds. `unshared` misses what a worker shares with its children, and `added` the pages of the
+        // template that it has copied.
+        let added = sizes().max().unwrap_or(0).saturating_sub(inherited);
+        let bytes = added.max(unshared.sum());
+        let growth = sizes().sum::<u64>().saturating_sub(earlier);
+        Self {
+            bytes,
+            earlier_bytes: bytes.saturating_sub(growth),
+            rank,
+        }
+    }
 }
 
 /// Processes of a later rank end first.
@@ -152,6 +181,29 @@ mod tests {
                 )
             });
             assert_eq!(pick_victim(sizes).map(|(victim, _)| victim), processes.pop());
+        }
+    }
+
+    #[test]
+    fn a_worker_is_charged_with_what_its_end_frees() {
+        for (case, processes, inherited, earlier, expected) in [
+            ("idle fork", &[(903, 5)][..], 900, 903, (5, 5)),
+            ("new fork", &[(903, 5)], 900, 0, (5, 0)),
+            ("leaking fork", &[(1100, 202)], 900, 1000, (202, 102)),
+            ("fork that copies", &[(900, 600)], 900, 900, (600, 600)),
+            ("no smaps_rollup", &[(1100, 0)], 900, 1100, (200, 200)),
+            ("forked children", &[(500, 2), (500, 2)], 0, 1000, (500, 500)),
+            ("spawned children", &[(50, 50), (70, 70)], 0, 120, (120, 120)),
+            ("written files", &[(50, 400)], 0, 50, (50, 50)),
+            ("ended", &[], 900, 903, (0, 0)),
+        ] {
+            let size = |&(bytes, unshared_bytes)| ProcessSize {
+                bytes,
+                unshared_bytes,
+            };
+            let processes = Vec::from_iter(processes.iter().map(size));
+            let found = WorkerSize::of(&processes, inherited, earlier, Rank::Worker);
+            assert_eq!((found.bytes, found.earlier_bytes), expected, "{case}");
         }
     }
 
