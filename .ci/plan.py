@@ -27,7 +27,11 @@ STEPS = [
         ("check-dependencies",),
     ),
     # Downloads proceed while Cargo compiles.
-    Step("downloads", f"{MAKE} target/{{{{docs,models,reference}}-venv,linters-env}}/.installed", ("environments",)),
+    Step(
+        "downloads",
+        f"{MAKE} target/{{{{docs,models,reference}}-venv,{{linters,python}}-env}}/.installed",
+        ("environments",),
+    ),
     Step("install-clients", f"{MAKE} target/{{clients-venv,llama-env,seaweedfs-env}}/.installed", ("downloads",)),
     Step("install-prometheus", "make .venv/.test && .venv/bin/python tests/observability/promtool.py", ("downloads",)),
     Step("install-npm", f"{MAKE} {{web,docs/tools/site}}/node_modules/.installed", ("packages",)),

@@ -42,6 +42,9 @@ $(REFERENCE)/.installed: UV_INSTALL += --compile-bytecode
 # Installing pip takes seconds, and no agent runs it in these environments.
 $(REFERENCE)/.installed target/clients-venv/.installed target/docs-venv/.installed: VENV_OPTIONS := --without-pip
 
+target/newest-venv/.installed: target/python-env/.installed
+target/newest-venv/.installed: private override PYTHON := target/python-env/bin/python
+
 .PRECIOUS: target/%-venv/.installed
 target/%-venv/.installed: requirements/%.txt requirements/%.in | $(TOOLS)/.installed
 	@echo "== installing $< in $(@D)"

@@ -37,6 +37,7 @@ PYTHON_LOCKS = [
     ("jobs.in", "jobs.txt", ()),
     ("release.in", "release.txt", TESTED_VERSIONS),
     ("docs.in", "docs.txt", TESTED_VERSIONS),
+    ("newest.in", "newest.txt", ("--python-version", "3.15")),
     ("plasma.in", "plasma.txt", ()),
     ("phoenix.in", "phoenix.txt", ()),
     ("tools.in", "tools.txt", ()),

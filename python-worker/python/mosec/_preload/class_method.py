@@ -5,6 +5,7 @@ import inspect
 import json
 from typing import Any
 
+from mosec import _reflection
 from mosec.log import internal_logger
 
 
@@ -16,7 +17,7 @@ def call(worker_class: Any, stage: dict[str, Any]) -> None:
         internal_logger().warning("%s: to run it once for all workers, make it a `@classmethod`", skipped)
     if not isinstance(found, classmethod) or not callable(worker_class.preload):
         return
-    signature, args = inspect.signature(worker_class.preload), json.loads(stage.get("args", "{}"))
+    signature, args = _reflection.signature(worker_class.preload), json.loads(stage.get("args", "{}"))
     if not any(parameter.kind is parameter.VAR_KEYWORD for parameter in signature.parameters.values()):
         args = {name: value for name, value in args.items() if name in signature.parameters}
     try:

@@ -7,7 +7,7 @@ from collections import abc
 from types import NoneType, UnionType
 from typing import Any, Union, get_args, get_origin, get_type_hints
 
-from mosec import _old_names
+from mosec import _old_names, _reflection
 from mosec._results.models import without_metadata
 from mosec.response import Response
 from mosec.worker import StepWorker, Worker, splits, yields
@@ -28,7 +28,7 @@ def request_type(worker: type[Worker], batching: bool, with_metadata: bool = Fal
     elif splits(worker):
         name, batching = "split_request", False
     method = getattr(worker, name)
-    parameters = list(inspect.signature(method).parameters)
+    parameters = list(_reflection.signature(method).parameters)
     if not isinstance(inspect.getattr_static(worker, name), staticmethod | classmethod):
         parameters = parameters[1:]
     return _item_type(_resolve(method, parameters[0], with_metadata), batching) if parameters else Any
@@ -66,7 +66,8 @@ def _resolve(method: Any, name: str, with_metadata: bool = False) -> Any:
 
         def stub() -> None: ...
 
-        stub.__annotations__ = {key: hint for key, hint in function.__annotations__.items() if key == name}
+        hints = _reflection.unresolved_annotations(function)
+        stub.__annotations__ = {key: hint for key, hint in hints.items() if key == name}
         return get_type_hints(stub, getattr(function, "__globals__", {}), include_extras=with_metadata).get(name, Any)
 
 

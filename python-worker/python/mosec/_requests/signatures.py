@@ -11,6 +11,7 @@ from collections.abc import Callable
 from types import FunctionType, MethodType
 from typing import Any, get_origin
 
+from mosec import _reflection
 from mosec._hints import classes, settings
 from mosec._requests import annotations
 from mosec._results import models
@@ -89,7 +90,7 @@ def batch_warning(worker: type[Worker], batching: bool) -> str | None:
 def takes_context(method: Callable[..., Any]) -> bool:
     """Returns whether the method has a parameter `ctx` that can be passed by name."""
     try:
-        parameter = inspect.signature(method).parameters.get("ctx")
+        parameter = _reflection.signature(method).parameters.get("ctx")
     except (TypeError, ValueError):  # a native callable without a signature
         return False
     keyword_kinds = (inspect.Parameter.POSITIONAL_OR_KEYWORD, inspect.Parameter.KEYWORD_ONLY)
@@ -118,7 +119,7 @@ def _problem(worker: type[Worker], name: str, method: Any, follow_wrapped: bool)
     arguments = [*bound, *_ARGUMENTS[name]]
     gets_request = name in ("forward", "start")
     try:
-        signature = inspect.signature(function, follow_wrapped=follow_wrapped)
+        signature = _reflection.signature(function, follow_wrapped=follow_wrapped)
     except (TypeError, ValueError):
         return None
     try:

@@ -1,11 +1,10 @@
 """Recognizes and encodes models: msgspec Structs and pydantic models. Imports neither package unless a service does."""
 
-import inspect
 import sys
 from collections.abc import Callable
 from typing import Annotated, Any, get_args, get_origin
 
-from mosec import _old_names
+from mosec import _old_names, _reflection
 
 
 def is_struct(type_: Any) -> bool:
@@ -65,7 +64,7 @@ def encode_model(value: Any, simplify: Callable[[Any], Any]) -> bytes | None:
     try:
         return value.model_dump_json(by_alias=True).encode()
     except ValueError:
-        if "fallback" not in inspect.signature(value.model_dump_json).parameters:  # added in pydantic 2.11
+        if "fallback" not in _reflection.signature(value.model_dump_json).parameters:  # added in pydantic 2.11
             raise
     return value.model_dump_json(by_alias=True, fallback=simplify).encode()
 

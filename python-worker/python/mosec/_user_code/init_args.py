@@ -5,6 +5,7 @@ import math
 from collections.abc import Collection, Mapping
 from typing import Any
 
+from mosec import _reflection
 from mosec._user_code import placeholders
 from mosec.worker import Worker, is_async
 
@@ -73,7 +74,7 @@ def _parameters(worker: type[Worker]) -> list[inspect.Parameter] | None:
         return None if placeholders.installed or worker.__new__ is not Worker.__new__ else []
     try:
         # The wrapper of a decorator may supply arguments of the function that it wraps.
-        parameters = list(inspect.signature(worker.__init__, follow_wrapped=False).parameters.values())
+        parameters = list(_reflection.signature(worker.__init__, follow_wrapped=False).parameters.values())
     except (TypeError, ValueError):  # native code may have no signature
         return None
     return parameters if parameters and parameters[0].kind in _VARIADIC else parameters[1:]
