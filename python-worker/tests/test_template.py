@@ -26,6 +26,9 @@ REFUSALS = {
     "model.py'": "file = open(__file__)",
     "a lock of": "import multiprocessing; lock = multiprocessing.Lock()",
     "shared memory": "import mmap; memory = mmap.mmap(-1, 1)",
+    "a file lock for 'a'": "import filelock; lock = filelock.FileLock('a')",
+    "a file lock for 'b'": "import filelock; locks = [type('Own', (filelock.SoftFileLock,), {})('b')]",
+    "a timer": "import signal; signal.alarm(600)",
     f"model.py:3 uses {GPUS}": f"os.getenv('{GPUS}')",
     f"model.py:4 uses {GPUS}": f"\nos.environ['{GPUS}'] = '0'",
 }
@@ -66,8 +69,39 @@ def test_module_may_read_what_is_equal_for_all_workers(tmp_path, code, values, e
         assert template.receive()["type"] == expected
 
 
+# Like PyTorch with a driver that is too old for it: NVML counts a GPU, and CUDA does not. Each starts a thread.
+TORCH = {
+    "__init__.py": "from torch import _C, cuda",
+    "_C.py": "import _thread, time\ndef _cuda_getDeviceCount(): return _thread.start_new_thread(time.sleep, (99,)) * 0",
+    "cuda.py": """
+import os
+from torch import _C
+from torch._C import _cuda_getDeviceCount as start_thread
+def _device_count_nvml(): return start_thread() + 1
+def device_count(): return _device_count_nvml()
+def is_available():
+    return (device_count if os.getenv("PYTORCH_NVML_BASED_CUDA_CHECK") else _C._cuda_getDeviceCount)() > 0
+""",
+}
+
+
+@pytest.mark.parametrize("by_nvml", [None, "1"])
+def test_gpus_are_counted_as_in_a_new_process(tmp_path, by_nvml):
+    (tmp_path / "torch").mkdir()
+    for name, code in TORCH.items():
+        (tmp_path / "torch" / name).write_text(code)
+    ask = "[torch.cuda.is_available(), torch.cuda.device_count()]"
+    code, env = f"import torch; early = {ask}", {"PYTORCH_NVML_BASED_CUDA_CHECK": by_nvml}
+    with Template(tmp_path, code, env=env, several_gpus=True) as template:
+        template.assert_ready()
+        assert template.evaluate(f"early, {ask}") == [[bool(by_nvml), 1]] * 2
+    with Template(tmp_path, code, env=env, stage={"env": [{GPUS: "0"}, {GPUS: ""}]}) as template:
+        assert f"uses {GPUS}" in template.receive()["reason"]
+
+
 HARMLESS = """
-import concurrent.futures, multiprocessing, signal, subprocess, tempfile
+import concurrent.futures, filelock, multiprocessing, signal, subprocess, tempfile
+with filelock.FileLock(__file__ + ".lock"): pass
 subprocess.run(["true"], env=dict(os.environ) | os.environ.copy())
 concurrent.futures.ThreadPoolExecutor().submit(int).result()
 multiprocessing.get_context("spawn").Lock()

@@ -5,12 +5,21 @@ import sys
 
 import pytest
 from fake_agent import Template
+from kit.process import environment
 
 from examples.conftest import require_hub, require_model  # noqa: F401 fixtures
 
 pytestmark = pytest.mark.long
 
 MODEL = "sentence-transformers/all-MiniLM-L6-v2"
+# Counts a GPU even if CUDA cannot start, and starts a thread.
+NVML = """
+#include <pthread.h>
+#include <unistd.h>
+static void *sleep_forever(void *unused) { while (1) pause(); }
+int nvmlInit(void) { pthread_t thread; return pthread_create(&thread, 0, sleep_forever, 0); }
+int nvmlDeviceGetCount_v2(unsigned *count) { *count = 1; return 0; }
+"""
 COMPUTE = """
 import numpy, scipy.linalg, threadpoolctl, torch
 
@@ -42,6 +51,19 @@ def test_forks_keep_the_settings_of_the_module(tmp_path, count):
         convolve = "torch._nnpack_spatial_convolution(torch.ones(16, 8, 8, 8), torch.ones(8, 8, 3, 3), None, [0, 0])"
         assert template.evaluate(f"not torch._nnpack_available() or {convolve}.mean().round().item() == 72", threads=1)
         assert template.evaluate("torch.rand(4).equal(torch.rand(4, generator=torch.Generator().manual_seed(7)))")
+
+
+def test_gpus_are_counted_as_in_a_new_process(tmp_path):
+    library = tmp_path / "libnvidia-ml.so.1"
+    subprocess.run(["cc", "-shared", "-fPIC", "-pthread", "-xc", "-o", library, "-"], input=NVML.encode(), check=True)
+    ask = "[torch.cuda.is_available(), torch.cuda.device_count(), compute()]"
+    env = {"LD_LIBRARY_PATH": str(tmp_path)}
+    expected = subprocess.check_output(
+        [sys.executable, "-c", f"{COMPUTE}\nprint({ask})"], env=environment(env), text=True
+    )
+    with Template(tmp_path, f"{COMPUTE}\nearly = {ask}", env=env) as template:
+        template.assert_ready()
+        assert template.evaluate(f"str(early), str({ask})") == [expected.strip()] * 2
 
 
 def test_template_can_download_and_load_a_model(tmp_path, require_hub):  # noqa: F811

@@ -1,9 +1,11 @@
 """Finds resources that a fork would lose, such as threads, or share with other workers, such as connections."""
 
 import contextlib
+import gc
 import multiprocessing
 import os
 import signal
+import sys
 import threading
 import time
 from collections.abc import Callable
@@ -47,6 +49,10 @@ def refusal(own_files: set[str], harmless_threads: set[int]) -> str | None:
             "the preloaded code has created shared memory or a lock of `multiprocessing`, which all workers would "
             "share: create it in `__init__`"
         )
+    if (path := _bound_file_lock()) is not None:
+        return f"the preloaded code keeps a file lock for {path!r}, which a fork cannot use: create it in `__init__`"
+    if any(signal.getitimer(timer)[0] for timer in (signal.ITIMER_REAL, signal.ITIMER_VIRTUAL, signal.ITIMER_PROF)):
+        return "the preloaded code has set a timer of `signal`, which a fork would lose: set it in `__init__`"
     return None
 
 
@@ -61,6 +67,17 @@ def descriptors() -> dict[int, str]:
         with contextlib.suppress(FileNotFoundError):  # the descriptor of the directory itself
             found[int(number)] = os.readlink(f"/proc/self/fd/{number}")
     return found
+
+
+def _bound_file_lock() -> str | None:
+    """Returns the path of a lock of `filelock` that only its creator may acquire. Old versions have no such rule."""
+    if not (module := sys.modules.get("filelock")):
+        return None
+    classes = [each for name, each in vars(module).items() if name.endswith("Lock") and isinstance(each, type)]
+    for each in classes:  # the list grows
+        classes += type.__subclasses__(each)
+    locks = (each for each in gc.get_referrers(*set(classes)) if type(each) in classes)
+    return next((str(getattr(lock, "lock_file", "")) for lock in locks if hasattr(lock, "_creator_pid")), None)
 
 
 def _has_child() -> bool:

@@ -1,16 +1,13 @@
 """Checks that each fork can still initialize CUDA, and with its own GPUs."""
 
-import ctypes
 import os
 import sys
 from collections.abc import Iterator
 from typing import Any, Self
 
-from mosec._preload import libraries
+from mosec._preload import gpu_count
 
 _VARIABLE = "CUDA_VISIBLE_DEVICES"
-# CUDA_ERROR_NOT_INITIALIZED and CUDA_ERROR_STUB_LIBRARY.
-_UNUSED_DRIVER = (3, 34)
 # Modules with the methods of `os.environ`.
 _MAPPING_MODULES = (__name__, "os", "collections.abc", "_collections_abc")
 
@@ -57,12 +54,8 @@ class GpuCheck:
 
     def refusal(self) -> str | None:
         """Returns why this process must not fork."""
-        # PyTorch does not know if another library has initialized the driver (vLLM #44252).
-        for driver in libraries.loaded("libcuda.so"):
-            if driver.cuDeviceGetCount(ctypes.byref(ctypes.c_int())) not in _UNUSED_DRIVER:
-                return (
-                    "the preloaded code has initialized CUDA, which a fork cannot use: use the GPU only in `__init__`"
-                )
+        if gpu_count.is_cuda_initialized():
+            return "the preloaded code has initialized CUDA, which a fork cannot use: use the GPU only in `__init__`"
         if self._place:
             return f"{self._place} uses {_VARIABLE}, which differs among workers: run this code in `__init__`"
         return None
@@ -71,6 +64,6 @@ class GpuCheck:
         frame = sys._getframe()
         while frame.f_back and frame.f_globals.get("__name__") in _MAPPING_MODULES:
             frame = frame.f_back
-        only_counts = frame.f_globals.get("__name__") == "torch.cuda"
+        only_counts = frame.f_globals.get("__name__") in ("torch.cuda", gpu_count.__name__)
         if not (self._place or (only_counts and self._has_equal_counts)):
             self._place = f"{frame.f_code.co_filename}:{frame.f_lineno}"

@@ -15,20 +15,13 @@ from typing import Any
 from mosec._preload.observe import after_import
 from mosec.log import internal_logger
 
-_DEFAULTS = {
-    # Otherwise, `torch.cuda.is_available` initializes CUDA.
-    "PYTORCH_NVML_BASED_CUDA_CHECK": "1",
-    # Otherwise, the import of ONNX Runtime starts threads.
-    "ORT_DISABLE_TELEMETRY": "1",
-}
 _OMP_PAUSE_SOFT = 1
 
 
 @contextlib.contextmanager
 def prepared_for_forks() -> Iterator[None]:
     """Configures the libraries that the block loads, and releases their resources after it."""
-    for name, value in _DEFAULTS.items():
-        os.environ.setdefault(name, value)
+    os.environ.setdefault("ORT_DISABLE_TELEMETRY", "1")  # otherwise, the import of ONNX Runtime starts threads
     pid = os.getpid()
 
     def download_without_xet(constants: Any) -> None:

@@ -10,7 +10,7 @@ from typing import Any
 
 from mosec._hints import exceptions
 from mosec._modes import debug
-from mosec._preload import checks, init_imports, libraries
+from mosec._preload import checks, gpu_count, init_imports, libraries
 from mosec._preload.fork_server import ForkServer
 from mosec._preload.gpus import GpuCheck
 from mosec._preload.seeds import Seeds
@@ -47,7 +47,7 @@ def run(load: Callable[[dict[str, Any]], type[Worker]]) -> Fork:
     try:
         own_files = checks.open_files()
         seeds, pools = Seeds(), ThreadPools(spec.get("threads"))
-        with libraries.prepared_for_forks(), GpuCheck(spec) as gpus:
+        with libraries.prepared_for_forks(), gpu_count.counted_in_child(), GpuCheck(spec) as gpus:
             worker_class = load(spec)
             init_imports.run(worker_class)
         if reason := gpus.refusal() or checks.refusal(own_files, pools.replaceable):

@@ -66,6 +66,11 @@ class ThreadPools:
         self._variable_changes += os.fsdecode(name) == threads.VARIABLE
 
 
+def restart_openblas() -> None:
+    """Call this in a process that has forked, which has ended the pool."""
+    _resize_openblas(old=0, new=0)  # no pool has this size, so each keeps its own
+
+
 def _resize_openblas(old: int, new: int) -> None:
     """Also sets an unchanged size, which starts the pool. Otherwise, `linalg.inv` can hang (OpenBLAS #5520)."""
     for library in libraries.loaded("libopenblas", "libscipy_openblas"):
