@@ -1,5 +1,6 @@
 """Tests the mixins for chat, audio and reranking with a real server, and with the client and the types of `openai`."""
 
+import base64
 import io
 import json
 import re
@@ -7,6 +8,7 @@ import wave
 from pathlib import Path
 
 import jsonschema
+import numpy
 import openai
 import openapi_spec_validator
 import pytest
@@ -14,8 +16,8 @@ from kit import ROOT, Program, Service, wait_until
 from openai.types.audio import Transcription, TranscriptionVerbose
 from openai.types.chat import ChatCompletion, ChatCompletionChunk
 
-from mosec import EncodingError
-from mosec.mixin import OpenAISpeechMixin, OpenAITranscriptionMixin
+from mosec import EncodingError, ServerError
+from mosec.mixin import OpenAISpeechMixin, OpenAITranscriptionMixin, RerankMixin
 
 pytestmark = pytest.mark.slow
 
@@ -211,9 +213,29 @@ def test_speech(client):
     for stream in (True, False):
         with wave.open(io.BytesIO(speak(response_format="wav", extra_body={"stream": stream}))) as file:
             assert (file.getframerate(), file.readframes(9), file.getnframes() != 3) == (24_000, b"abcdef", stream)
-    for name, value in {"speed": 2, "instructions": "Sing", "stream_format": "sse", "response_format": "au"}.items():
+    for name, value in {"speed": 2, "instructions": "Sing", "stream_format": "ws", "response_format": "au"}.items():
         with pytest.raises(openai.UnprocessableEntityError, match=f"as `{name}`"):
             speak(**{name: value})
+
+
+def test_speech_with_the_defaults_of_voice_agents(client):
+    request = {"model": "m", "voice": "v", "input": "abcdef", "response_format": "pcm"}
+    of_agents_sdk = "You will receive partial sentences. Do not complete the sentence just read out the text."
+    assert client.audio.speech.create(**request, instructions=of_agents_sdk).content == b"abcdef"
+    of_livekit = client.audio.speech.create(**request, speed=1.0, stream_format="sse").response
+    assert of_livekit.headers["content-type"].startswith("text/event-stream")
+    *deltas, last = map(json.loads, re.findall("^data: (.*)", of_livekit.text, re.MULTILINE))
+    assert b"".join(base64.b64decode(delta["audio"]) for delta in deltas) == b"abcdef"
+    assert (deltas[0]["type"], last["type"]) == ("speech.audio.delta", "speech.audio.done")
+
+
+@pytest.mark.parametrize("convert", [list, numpy.float32])
+def test_scores_may_be_one_column(convert):
+    request = {"query": "q", "documents": ["a", "b"]}
+    results = RerankMixin().join_results(request, list(convert([[1], [2]])))["results"]
+    assert results == [{"index": 1, "relevance_score": 2}, {"index": 0, "relevance_score": 1}]
+    with pytest.raises(ServerError, match="found 2: return one column"):
+        RerankMixin().join_results(request, list(convert([[1, 2], [3, 4]])))
 
 
 def test_ranking(client):

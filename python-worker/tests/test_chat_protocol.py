@@ -6,6 +6,7 @@ import re
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from openai.types.chat.completion_create_params import CompletionCreateParamsBase
 
 from mosec import ClientError, Runtime, Server, ServerError, ValidationError, Worker
 from mosec.mixin import ChatRequest, OpenAIChatMixin
@@ -66,6 +67,43 @@ def test_messages_suit_chat_templates():
         {"role": "assistant", "content": "", "name": "n"},
         picture,
     ]
+
+
+def after_call(arguments):
+    call = {"id": "1", "function": {"name": "add", "arguments": arguments}}
+    return read(messages=[USER | {"tool_calls": []}, {"role": "assistant", "tool_calls": [call]}])
+
+
+@pytest.mark.parametrize(
+    ("sent", "expected"), [('{"a": 1}', {"a": 1}), ({"a": 1}, {"a": 1}), (" ", {}), ("null", {}), (None, {})]
+)
+def test_only_templates_get_decoded_arguments(sent, expected):
+    chat = after_call(sent)
+    call = {"id": "1", "function": {"name": "add", "arguments": expected}}
+    assert chat.template_messages == [USER, {"role": "assistant", "content": "", "tool_calls": [call]}]
+    assert chat.to_request()["messages"][1]["tool_calls"][0]["function"].get("arguments") == sent
+
+
+@pytest.mark.parametrize("sent", ['{"a":', "[]", '"a"'])
+def test_arguments_that_suit_no_template_are_named(sent):
+    chat = after_call(sent)
+    with pytest.raises(ValidationError, match=re.escape("`messages[1].tool_calls[0].function.arguments`")):
+        _ = chat.template_messages
+
+
+def test_each_option_of_openai_is_refused_or_passed_on():
+    # `function_call` means nothing without `functions`, which is refused.
+    for name in CompletionCreateParamsBase.__annotations__.keys() - {*SCHEMA["properties"], "function_call"}:
+        with contextlib.suppress(ValidationError):
+            assert read(**{name: "value"}).to_request()[name] == "value"
+
+
+def test_options_of_engines_are_passed_on_by_choice():
+    extra = {"top_k": 3, "self": 1}
+    chat = read(reasoning_effort="low", model="m", max_completion_tokens=2, n=1, **extra)
+    assert chat.to_request(**chat.extra_body) == chat.to_request() | extra
+    assert "reasoning_effort" in chat.to_request().keys() - chat.to_request(reasoning_effort=None).keys()
+    assert OpenAIChatMixin()._mosec_reply(chat, True).request.extra_body == extra
 
 
 def test_values_that_ask_for_nothing_are_accepted_and_not_passed_on():

@@ -60,3 +60,21 @@ def test_matrix_is_sent_if_it_is_finite():
 def test_invalid_request_is_rejected(body, message):
     with pytest.raises(ValidationError, match=message):
         MIXIN.join_results(body, [[1.0, 2.0] for _ in MIXIN.split_request(body)])
+
+
+@pytest.mark.parametrize("vector", [[3, 4, 12], numpy.float16([[3, 4, 12]])], ids=["list", "row"])
+def test_model_that_supports_it_serves_shorter_vectors(vector):
+    mixin = type("Short", (OpenAIEmbeddingsMixin,), {"supports": ("dimensions",)})()
+
+    def embed(dimensions, vector=vector):
+        request = {"input": "a", "dimensions": dimensions, "encoding_format": "base64"}
+        return numpy.frombuffer(base64.b64decode(mixin.join_results(request, [vector])["data"][0]["embedding"]), "<f4")
+
+    assert embed(2) == pytest.approx([0.6, 0.8])
+    assert embed(3).tolist() == embed(None).tolist() == [3, 4, 12]
+    assert embed(2, [0, 0, 1]).tolist() == [0, 0]
+    for wrong in (0, -1, 4, "2", 1.5):
+        with pytest.raises(ValidationError, match="as `dimensions`"):
+            embed(wrong)
+    with pytest.raises(ValidationError, match="2 vectors for a text"):
+        embed(None, numpy.eye(2))

@@ -1,5 +1,6 @@
 """Encodes samples in the formats of OpenAI's speech, while they arrive."""
 
+import base64
 import functools
 import importlib
 import io
@@ -7,6 +8,7 @@ import struct
 from types import SimpleNamespace
 from typing import Any, NamedTuple
 
+from mosec._responses.complete import EVENT_STREAM
 from mosec._responses.reply import Reply
 from mosec.errors import EncodingError
 from mosec.mixin._apis import fields
@@ -75,6 +77,26 @@ class Audio(Reply):
             self._needs_header = False
             data = _wav_header(self._rate, _UNKNOWN_SIZE if self.is_stream else len(data)) + data
         return [data]
+
+
+class AudioEvents(Reply):
+    """The pieces of an audio file as events."""
+
+    mime, is_stream = EVENT_STREAM, True
+
+    def __init__(self, audio: Audio) -> None:
+        self.request, self._audio = audio.request, audio
+
+    def add(self, part: Any) -> list[Any]:
+        return _to_events(self._audio.add(part))
+
+    def end(self) -> list[Any]:
+        usage = {"input_tokens": 0, "output_tokens": 0, "total_tokens": 0}
+        return [*_to_events(self._audio.end()), {"type": "speech.audio.done", "usage": usage}]
+
+
+def _to_events(pieces: list[bytes]) -> list[fields.Json]:
+    return [{"type": "speech.audio.delta", "audio": base64.b64encode(piece).decode()} for piece in pieces if piece]
 
 
 class _Encoder:

@@ -23,6 +23,6 @@ class OpenAIChatMixin(ReplyMixin):
 
     def _mosec_reply(self, data: Any, may_stream: bool) -> chat_reply.ChatReply:
         if isinstance(data, chat_request.ChatRequest):  # a caller passes on its own chat
-            data = data.to_request()
+            data = data.to_request(**data.extra_body)
         chat = chat_request.read_chat(data, self.supports)
         return chat_reply.ChatReply(chat, may_stream and chat.body.get("stream", False))

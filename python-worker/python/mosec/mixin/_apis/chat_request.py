@@ -1,5 +1,7 @@
 """Reads the requests of OpenAI's chat completions."""
 
+import contextlib
+import json
 from collections.abc import Collection
 from dataclasses import dataclass, field
 from typing import Any
@@ -57,6 +59,12 @@ _NEUTRAL_VALUES = {
     "audio": None,
     "web_search_options": None,
 }
+# OpenAI's other options, which only the model interprets.
+_PASSED_ON = (
+    *("reasoning_effort", "verbosity", "prediction", "service_tier", "store", "metadata", "user", "safety_identifier"),
+    *("prompt_cache_key", "prompt_cache_retention", "prompt_cache_options", "moderation"),
+)
+_KNOWN = {*SCHEMA["properties"], *_NEUTRAL_VALUES, *_PASSED_ON, "function_call"}
 
 
 @dataclass
@@ -85,6 +93,19 @@ class ChatRequest:
     completion_tokens: int | None = None
     finish_reason: str | None = None
 
+    @property
+    def template_messages(self) -> list[Json]:
+        """`messages` for `apply_chat_template`: the `arguments` of each tool call are a dictionary, not JSON text.
+
+        Raises `ValidationError` if they are not a JSON object.
+        """
+        return [_for_template(message, f"messages[{index}]") for index, message in enumerate(self.messages)]
+
+    @property
+    def extra_body(self) -> Json:
+        """The client's fields that OpenAI does not define, such as `top_k`. `to_request` accepts them as keywords."""
+        return {name: value for name, value in self.body.items() if name not in _KNOWN}
+
     def fit(self, prompt_tokens: int, context: int) -> int:
         """Sets `prompt_tokens`, and limits `max_tokens` to the rest of the model's context. Returns `max_tokens`.
 
@@ -100,14 +121,15 @@ class ChatRequest:
         self.max_tokens = min(self.max_tokens or context, context - prompt_tokens)
         return self.max_tokens
 
-    def to_request(self, **changes: Any) -> Json:
+    def to_request(self, /, **changes: Any) -> Json:
         """Returns the body that asks another model for a stream with usage. `changes`: fields to add or replace.
 
         It has no `model`, and only options that the client or the worker has set, so the other model's defaults apply.
         """
         defaults = ChatRequest([])
         names = [name for name in _OPTIONS if name in self.body or getattr(self, name) != getattr(defaults, name)]
-        body = {name: getattr(self, name) for name in ("messages", *names)} | {"stream": True} | changes
+        body = {name: getattr(self, name) for name in ("messages", *names)}
+        body |= fields.pick(self.body, *_PASSED_ON) | {"stream": True} | changes
         if body["stream"]:
             body.setdefault("stream_options", {"include_usage": True})
         unused = () if body.get("tools") else ("tools", "tool_choice", "parallel_tool_calls")
@@ -134,7 +156,7 @@ def read_chat(data: Any, supports: Collection[str]) -> ChatRequest:
 
 
 def _read_message(message: Json, place: str, supports: Collection[str]) -> Json:
-    """Returns a message in the form that chat templates expect."""
+    """Returns a message with the role and the content that chat templates expect."""
     role, content = message["role"], message.get("content")
     if content is None and role != "assistant":
         raise fields.invalid("a text or a list", f"{place}.content", content)
@@ -155,3 +177,18 @@ def _read_part(part: str | Json, place: str, supports: Collection[str]) -> Json:
         raise fields.unsupported(f"{place}.type", kind, "send text instead")
     fields.read(part.get(kind), OBJECT, f"{place}.{kind}")
     return part
+
+
+def _for_template(message: Json, place: str) -> Json:
+    calls = []
+    for index, call in enumerate(message.get("tool_calls") or ()):
+        arguments = sent = call["function"].get("arguments")
+        if isinstance(sent, str):
+            with contextlib.suppress(ValueError, RecursionError):
+                arguments = json.loads(sent.strip() or "{}")  # some models write nothing for a tool without parameters
+        if not isinstance(arguments, dict | None):
+            raise fields.invalid("a JSON object", f"{place}.tool_calls[{index}].function.arguments", sent)
+        calls.append(call | {"function": call["function"] | {"arguments": arguments or {}}})
+    # Some templates take each message with this key for a tool call.
+    others = {name: value for name, value in message.items() if name != "tool_calls"}
+    return others | {"tool_calls": calls} if calls else others

@@ -56,7 +56,7 @@ class RerankMixin:
             raise ServerError("`forward` returned None as a score: add a `return`")
         pairs = _pairs(request)
         results: list[Json] = []
-        for index, score in enumerate(map(float, scores)):
+        for index, score in enumerate(map(_to_score, scores)):
             if not math.isfinite(score):
                 raise ServerError(f"the score for `documents[{index}]` is {score}: load the model in float32")
             document = {"document": {"text": pairs[index][1]}} if request.get("return_documents") else {}
@@ -71,6 +71,16 @@ class RerankMixin:
             "usage": {"prompt_tokens": tokens, "total_tokens": tokens},
             "meta": {"tokens": {"input_tokens": tokens}},
         }
+
+
+def _to_score(result: Any) -> float:
+    """Also accepts a row with one number, because the logits of a cross-encoder have the shape (n, 1)."""
+    value = result.tolist() if hasattr(result, "tolist") else result
+    while isinstance(value, list | tuple):
+        if len(value) != 1:
+            raise ServerError(f"expected one score for a document, found {len(value)}: return one column of the logits")
+        (value,) = value
+    return float(value)
 
 
 def _pairs(body: Json) -> list[tuple[str, str]]:

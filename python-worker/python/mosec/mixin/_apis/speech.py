@@ -4,6 +4,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from mosec._responses.complete import JSON
+from mosec._responses.reply import Reply
 from mosec.mixin._apis import audio, fields
 from mosec.mixin._apis.base import ReplyMixin
 from mosec.mixin._apis.fields import FLAG, TEXT, Json, number, one_of, or_text, record
@@ -17,9 +18,10 @@ _SCHEMA = record(
     instructions=TEXT,
     response_format=one_of(*audio.FORMATS),
     stream=FLAG,
+    stream_format=one_of("audio", "sse"),
 ) | {"examples": [{"input": "Hello"}]}
-# Fields that a response must not ignore, each with the value that asks for nothing.
-_NEUTRAL_VALUES = {"speed": 1, "instructions": "", "stream_format": "audio"}
+# Start of the default of OpenAI's Agents SDK. It asks only to read the text aloud, as every model does.
+_NEUTRAL_INSTRUCTIONS = "You will receive partial sentences."
 
 
 @dataclass
@@ -50,15 +52,17 @@ class OpenAISpeechMixin(ReplyMixin):
     _mosec_route = "/v1/audio/speech"
     _mosec_schemas: Any = {JSON: _SCHEMA}, {each.mime: TEXT | {"format": "binary"} for each in audio.FORMATS.values()}
 
-    def _mosec_reply(self, data: Any, may_stream: bool) -> audio.Audio:
+    def _mosec_reply(self, data: Any, may_stream: bool) -> Reply:
         body = fields.read(data, _SCHEMA)
-        for name, neutral in _NEUTRAL_VALUES.items():
-            if body.get(name, neutral) != neutral and name not in self.supports:
-                raise fields.unsupported(name, body[name])
+        if body.get("speed", 1) != 1 and "speed" not in self.supports:
+            raise fields.unsupported("speed", body["speed"])
+        instructions = body.get("instructions")
+        if instructions and not instructions.startswith(_NEUTRAL_INSTRUCTIONS) and "instructions" not in self.supports:
+            raise fields.unsupported("instructions", instructions)
         options = fields.pick(body, "input", "model", "voice", "speed", "instructions")
         if isinstance(options.get("voice"), dict):
             options["voice"] = options["voice"]["id"]
         is_stream = may_stream and body.get("stream", True)
-        return audio.Audio(
-            SpeechRequest(body=body, **options), body.get("response_format"), self.sample_rate, is_stream
-        )
+        request = SpeechRequest(body=body, **options)
+        file = audio.Audio(request, body.get("response_format"), self.sample_rate, is_stream)
+        return audio.AudioEvents(file) if is_stream and body.get("stream_format") == "sse" else file
