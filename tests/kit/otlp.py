@@ -35,6 +35,7 @@ class Receiver(ThreadingHTTPServer):
         #: The headers of each request.
         self.requests: list[dict[str, str]] = []
         self.status = 200
+        self.response = b""
         #: While it is cleared, requests hang.
         self.responds = threading.Event()
         self.responds.set()
@@ -86,8 +87,9 @@ class _Handler(BaseHTTPRequestHandler):
         if status == 200:
             self.server.spans.extend(_decode(gzip.decompress(body) if "content-encoding" in self.headers else body))
         self.send_response_only(status)
-        self.send_header("content-length", "0")
+        self.send_header("content-length", str(len(response := self.server.response)))
         self.end_headers()
+        self.wfile.write(response)
 
 
 def _decode(body: bytes) -> Iterator[Span]:

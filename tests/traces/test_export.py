@@ -6,6 +6,7 @@ import subprocess
 import pytest
 from kit import Cluster, Program, Service, call, free_address
 from kit.otlp import Receiver
+from opentelemetry.proto.collector.trace.v1.trace_service_pb2 import ExportTraceServiceResponse
 from traces.support import CALLER_PATHS, SCRIPT, post
 
 ECHO = """
@@ -63,7 +64,7 @@ def test_https_with_the_variables_of_opentelemetry(tmp_path):
         "OTEL_EXPORTER_OTLP_COMPRESSION": "gzip",
         "OTEL_EXPORTER_OTLP_PROTOCOL": "grpc",  # only for user code
         "OTEL_SERVICE_NAME": "shop",
-        "OTEL_RESOURCE_ATTRIBUTES": "team=search",
+        "OTEL_RESOURCE_ATTRIBUTES": "team=search, place = S%C3%A3o%20Paulo%2C+1",
         "OTEL_TRACES_SAMPLER": "parentbased_always_off",
     }
     with Receiver(tls) as receiver:
@@ -75,6 +76,7 @@ def test_https_with_the_variables_of_opentelemetry(tmp_path):
             assert call(f"{service.url}/inference", 1).endswith("-00")
             (root,) = receiver.wait_for(post(f"{service.url}/inference")[0], "POST /inference")
     assert (root.attributes["service.name"], root.attributes["team"]) == ("shop", "search")
+    assert root.attributes["place"] == "São Paulo,+1"
     assert receiver.requests[0].items() >= {"authorization": "Bearer private", "content-encoding": "gzip"}.items()
 
 
@@ -86,6 +88,22 @@ def test_rejections_are_logged_once_without_the_credentials(tmp_path, receiver):
         receiver.wait_for(post(f"{service.url}/inference")[0], "POST /inference")
         (warning,) = service.log_fields("cannot send traces")
         assert "OTEL_EXPORTER_OTLP_HEADERS" in warning["problem"] and "private" not in service.output
+
+
+def test_partial_success_is_logged_unless_it_is_empty(tmp_path, receiver):
+    receiver.response = ExportTraceServiceResponse(partial_success={}).SerializeToString()
+    with Service(tmp_path, ECHO, env=receiver.env) as service:
+        service.wait_until(lambda: post(f"{service.url}/inference") and len(receiver.requests) > 1, "two exports")
+        rejection = {"rejected_spans": 2, "error_message": "too old"}
+        receiver.response = ExportTraceServiceResponse(partial_success=rejection).SerializeToString()
+        post(f"{service.url}/inference")
+        assert "rejected 2 spans: too old" in service.wait_for_log("cannot send traces")[0]["problem"]
+
+
+def test_exporter_none_turns_traces_off(tmp_path, receiver):
+    with Service(tmp_path, ECHO, env=receiver.env | {"OTEL_TRACES_EXPORTER": "None"}) as service:
+        assert call(f"{service.url}/inference", 1) is None and service.stop() == 0
+    assert not receiver.requests
 
 
 def test_receiver_that_hangs_stops_neither_requests_nor_the_exit(tmp_path, receiver):

@@ -82,11 +82,23 @@ fn value_of<'a>(line: &'a [u8], name: &str) -> Option<&'a [u8]> {
 }
 
 fn extract(parent: Option<&[u8]>, states: Vec<&[u8]>) -> Context {
-    let Some(parent) = parent else {
+    let Some(parent) = parent.filter(|parent| is_well_formed(parent)) else {
         return Context::new();
     };
     let state = &states.join(&b',');
     TraceContextPropagator::new().extract_with_context(&Context::new(), &Received { parent, state })
+}
+
+/// The SDK also accepts fields of other lengths, and with a sign. Only later versions may have further fields.
+fn is_well_formed(parent: &[u8]) -> bool {
+    let is_digit = |byte: &u8| matches!(byte, b'0'..=b'9' | b'a'..=b'f');
+    let mut fields = parent.trim_ascii().split(|&byte| byte == b'-');
+    let has_next = |length| {
+        fields
+            .next()
+            .is_some_and(|field| field.len() == length && field.iter().all(is_digit))
+    };
+    [2, 32, 16, 2].into_iter().all(has_next) && (fields.next().is_none() || !parent.starts_with(b"00"))
 }
 
 struct Received<'a> {
@@ -113,6 +125,25 @@ mod tests {
     use opentelemetry::trace::TraceContextExt as _;
 
     use super::*;
+
+    #[test]
+    fn only_a_parent_in_the_format_of_w3c_is_accepted() {
+        let is_valid = |form: &str| {
+            let parent = form.replace('T', &"a".repeat(31)).replace('S', &"b".repeat(15));
+            extract(Some(parent.as_bytes()), vec![])
+                .span()
+                .span_context()
+                .is_valid()
+        };
+        for form in ["00-0T-0S-01", "00-1T-1S-03", "01-1T-1S-00-more"] {
+            assert!(is_valid(form), "{form}");
+        }
+        let invalid =
+            "00-a-b-1 00-T-1S-01 00-1T-S-01 0-1T-1S-01 00-1T-1S-1 00-+T-1S-01 00-1T-1S-01- ff-1T-1S-01";
+        for form in invalid.split(' ') {
+            assert!(!is_valid(form), "{form}");
+        }
+    }
 
     #[test]
     fn lines_keep_one_context_after_the_other_headers() {

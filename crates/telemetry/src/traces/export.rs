@@ -12,6 +12,7 @@ use opentelemetry_otlp::{Protocol, WithExportConfig as _, WithHttpConfig as _};
 use opentelemetry_sdk::Resource;
 use opentelemetry_sdk::error::OTelSdkResult;
 use opentelemetry_sdk::trace::{SpanData, SpanExporter};
+use prost::Message;
 use tokio::runtime::Handle;
 use tokio::time::Instant;
 
@@ -102,7 +103,8 @@ impl HttpClient for Sender {
         {
             tracing::warn!(%url, problem, "cannot send traces");
         }
-        Ok(result?)
+        // The SDK would log the body, and an error page may quote credentials.
+        Ok(result?.map(|_| Bytes::new()))
     }
 }
 
@@ -112,13 +114,11 @@ impl fmt::Debug for Sender {
     }
 }
 
-/// Returns a response without its body, because an error page may quote credentials.
 async fn send(client: Client, request: Request<Bytes>, timeout: Duration) -> anyhow::Result<Response<Bytes>> {
     let exchange = async {
         let (head, body) = client.send(request).await?.into_parts();
-        // The connection is used again only if its body was read.
-        let _ = Limited::new(body, MAX_RESPONSE_BYTES).collect().await;
-        anyhow::Ok(Response::from_parts(head, Bytes::new()))
+        let body = Limited::new(body, MAX_RESPONSE_BYTES).collect().await;
+        anyhow::Ok(Response::from_parts(head, body.unwrap_or_default().to_bytes()))
     };
     let result = tokio::time::timeout(timeout, exchange).await;
     result
@@ -130,7 +130,7 @@ fn describe_problem(result: &anyhow::Result<Response<Bytes>>) -> Option<String> 
     const CHECK_URL: &str =
         "check that the receiver accepts OTLP over HTTP at this URL, usually on port 4318";
     Some(match result.as_ref().map(Response::status) {
-        Ok(status) if status.is_success() => return None,
+        Ok(status) if status.is_success() => describe_partial_success(result.as_ref().ok()?.body())?,
         Ok(status @ (StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN)) => {
             format!("status {status}: check the credentials in OTEL_EXPORTER_OTLP_HEADERS")
         }
@@ -140,4 +140,27 @@ fn describe_problem(result: &anyhow::Result<Response<Bytes>>) -> Option<String> 
         Ok(status) => format!("status {status}: {CHECK_URL}"),
         Err(error) => format!("{error:#}: {CHECK_URL}"),
     })
+}
+
+/// `ExportTraceServiceResponse` of OTLP.
+#[derive(Message)]
+struct ExportResponse {
+    #[prost(message, optional, tag = "1")]
+    partial_success: Option<PartialSuccess>,
+}
+
+#[derive(PartialEq, Message)]
+struct PartialSuccess {
+    #[prost(int64, tag = "1")]
+    rejected_spans: i64,
+    #[prost(string, tag = "2")]
+    error_message: String,
+}
+
+/// Some receivers send an empty `partial_success` with each success.
+fn describe_partial_success(body: &[u8]) -> Option<String> {
+    let partial = ExportResponse::decode(body).ok()?.partial_success?;
+    let (count, reason) = (partial.rejected_spans, &partial.error_message);
+    (partial != PartialSuccess::default())
+        .then(|| format!("the receiver has rejected {count} spans: {reason:.500}"))
 }

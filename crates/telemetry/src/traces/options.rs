@@ -33,8 +33,8 @@ impl TraceOptions {
     /// Returns an error if the URL or a variable of OpenTelemetry is invalid.
     pub fn start(&self, runtime: &Handle) -> anyhow::Result<Option<Tracer>> {
         let endpoint = self.otlp_endpoint.as_deref().unwrap_or_default().trim();
-        let is_disabled =
-            variable("OTEL_SDK_DISABLED").is_some_and(|value| value.eq_ignore_ascii_case("true"));
+        let has = |name, value| variable(name).is_some_and(|found| found.trim().eq_ignore_ascii_case(value));
+        let is_disabled = has("OTEL_SDK_DISABLED", "true") || has("OTEL_TRACES_EXPORTER", "none");
         if endpoint.is_empty() || is_disabled {
             return Ok(None);
         }

@@ -9,11 +9,11 @@ use mosec_wire::control::host_name;
 use opentelemetry::KeyValue;
 use opentelemetry::trace::{SpanContext, SpanId, SpanKind, TraceContextExt as _, TraceFlags, TraceId};
 use opentelemetry_sdk::Resource;
-use opentelemetry_sdk::resource::EnvResourceDetector;
 use opentelemetry_sdk::trace::{
     BatchSpanProcessor, Config, SamplingDecision, ShouldSample, SpanProcessor as _,
 };
 use parking_lot::Mutex;
+use percent_encoding::percent_decode_str;
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 
@@ -93,10 +93,14 @@ impl fmt::Debug for Tracer {
 
 /// Later attributes replace earlier ones.
 fn describe_process() -> Resource {
+    // The detector of the SDK does not decode them.
+    let decode = |text: &str| percent_decode_str(text.trim()).decode_utf8_lossy().into_owned();
+    let attributes = variable("OTEL_RESOURCE_ATTRIBUTES").unwrap_or_default();
+    let pairs = attributes.split(',').filter_map(|pair| pair.split_once('='));
     Resource::builder_empty()
         .with_service_name("mosec")
         .with_attributes(host_name().map(|name| KeyValue::new("host.name", name)))
-        .with_detector(Box::new(EnvResourceDetector::new()))
+        .with_attributes(pairs.map(|(name, value)| KeyValue::new(decode(name), decode(value))))
         .with_attributes(variable("OTEL_SERVICE_NAME").map(|name| KeyValue::new("service.name", name)))
         .build()
 }
