@@ -61,6 +61,8 @@ pub struct Config {
     /// Maximum time that a shutdown waits for requests in flight. If a pipeline allows longer requests, their
     /// limit applies.
     pub drain_timeout: Duration,
+    /// Limits that time for all pipelines.
+    pub max_drain: Duration,
     /// Time at the start of a shutdown during which the gateway still serves, and asks its clients to go elsewhere.
     pub stop_delay: Duration,
     /// Maximum time that a stage may have no ready replica before its requests are rejected.
@@ -97,6 +99,7 @@ impl Default for Config {
             body_timeout: Duration::from_secs(60),
             write_timeout: Duration::from_secs(60),
             drain_timeout: Duration::from_secs(30),
+            max_drain: Duration::MAX,
             stop_delay: Duration::ZERO,
             replica_grace: Duration::from_secs(5),
             default_job_store: None,

@@ -171,6 +171,7 @@ impl Gateway {
             let longest_request = self.shared.router.dispatchers.longest_request();
             let drain_timeout = self.shared.config.drain_timeout;
             let timeout = drain_timeout.max(longest_request) + self.shared.router.gates.remaining_wait();
+            let timeout = timeout.min(self.shared.config.max_drain);
             if tokio::time::timeout(timeout, self.shared.admission.drain())
                 .await
                 .is_err()

@@ -356,8 +356,9 @@ class Server:
         if self._is_stop_requested:
             stop_handle.stop()
         with self._job_arguments() as for_jobs, set_up.stop_after_signals(stop_handle) as owns_signals:
+            process = {"ignore_signals": not owns_signals, "ends_streams": self._options.reload, "job_flags": for_jobs}
             try:
-                return self._serve(spec, stop_handle, {"ignore_signals": not owns_signals, "job_flags": for_jobs})
+                return self._serve(spec, stop_handle, process)
             finally:
                 self._stop_handle, self._is_stop_requested = None, False
 

@@ -253,8 +253,8 @@ def _serve(server: Server, spec: dict[str, Any], stop_handle: _native.StopHandle
         if server._routes.jobs:
             directory = stack.enter_context(tempfile.TemporaryDirectory(prefix="mosec_", ignore_cleanup_errors=True))
             flags = {"job-store": [os.path.join(directory, "jobs.db")], "job-drain": ["0s"]} | flags
-        process = {"ignore_signals": True, "text_logs": True, "job_flags": job_flags.to_arguments(flags)}
-        server._serve(spec, stop_handle, process)
+        process = {"ignore_signals": True, "text_logs": True, "ends_streams": True}
+        server._serve(spec, stop_handle, process | {"job_flags": job_flags.to_arguments(flags)})
 
 
 def _encode_body(

@@ -28,6 +28,8 @@ use self::stop::{wait_for_stop, wait_for_stop_timeout};
 /// Consecutive failed starts per replica before the server stops with an error. Applies only until the
 /// service is ready.
 const MAX_FAILED_STARTS: u32 = 3;
+/// With `ends_streams`, the time for which first the gateway and then the agent wait for requests.
+const SHORT_DRAIN: Duration = Duration::from_secs(1);
 
 /// Configuration that `Server.run` and dry runs pass as JSON.
 #[derive(Deserialize)]
@@ -49,6 +51,8 @@ struct ProcessOptions {
     text_logs: bool,
     /// Milliseconds after a stop from Python at which the remaining workers are killed.
     stop_timeout: Option<u64>,
+    /// Whether a stop ends open streams soon, because a developer waits for it.
+    ends_streams: bool,
     /// Further flags of [`HttpOptions`]. Only a server that runs jobs has them.
     job_flags: Vec<String>,
 }
@@ -72,6 +76,13 @@ struct GatewayOptions {
 impl ServeConfig {
     fn forward_grace(&self) -> Duration {
         Duration::from_millis(self.gateway.forward_grace)
+    }
+
+    /// Returns the limit of each step of a stop. A service without streams needs none, because it has timeouts.
+    fn max_drain(&self) -> Option<Duration> {
+        let mut stages = self.spec.stages.iter();
+        let may_stream = stages.any(|stage| stage.streaming || stage.max_concurrency.is_some());
+        (self.process.ends_streams && may_stream).then_some(SHORT_DRAIN)
     }
 
     fn service_metrics(&self) -> ServiceMetricsConfig {
@@ -161,7 +172,9 @@ async fn run_server(config: ServeConfig, stop: &StopHandle) -> anyhow::Result<()
     }
     let result = serve_until(&config, ports, &mut node, stopped, &stop.port).await;
     let mode = match result {
-        Ok(()) => ShutdownMode::Drain,
+        Ok(()) => config
+            .max_drain()
+            .map_or(ShutdownMode::Drain, ShutdownMode::EvictAfter),
         Err(_) => ShutdownMode::Evict,
     };
     node.shut_down(mode).await?;
@@ -219,6 +232,7 @@ fn gateway_config(config: &ServeConfig) -> anyhow::Result<mosec_gateway::Config>
         is_script: true,
         // As in MOSEC, the service's timeout also limits the shutdown.
         drain_timeout: config.spec.longest_timeout(),
+        max_drain: config.max_drain().unwrap_or(Duration::MAX),
         ..Default::default()
     })
 }

@@ -44,6 +44,8 @@ pub(super) struct LocalNode {
 pub(super) enum ShutdownMode {
     /// Finish in-flight requests first.
     Drain,
+    /// Kill the workers that still have requests after this time.
+    EvictAfter(Duration),
     /// Stop immediately.
     Evict,
 }
@@ -143,11 +145,17 @@ impl LocalNode {
     }
 
     /// Stops all workers and waits for their processes to exit.
-    pub(super) async fn shut_down(self, mode: ShutdownMode) -> anyhow::Result<()> {
+    pub(super) async fn shut_down(mut self, mode: ShutdownMode) -> anyhow::Result<()> {
         if mode == ShutdownMode::Evict {
             self.evict.cancel();
         }
         self.stop.cancel();
+        if let ShutdownMode::EvictAfter(time) = mode {
+            match tokio::time::timeout(time, &mut self.agent).await {
+                Ok(ended) => return ended.context("the node agent failed"),
+                Err(_) => self.evict.cancel(),
+            }
+        }
         self.agent.await.context("the node agent failed")
     }
 }
