@@ -10,6 +10,7 @@ pub(crate) mod hint;
 pub(crate) mod json;
 pub(crate) mod reply;
 pub(crate) mod request_body;
+pub(crate) mod resend;
 pub(crate) mod response;
 pub(crate) mod response_body;
 pub(crate) mod server_timing;

@@ -22,6 +22,7 @@ use crate::config::Config;
 use crate::http::cors::{self, Access};
 use crate::http::errors::{ErrorFormat, with_client_limit};
 use crate::http::request_body::RequestBody;
+use crate::http::resend::Resender;
 use crate::http::response::{self, HttpResponse};
 use crate::http::stall::StreamExecutor;
 use crate::request::inbound::{Inbound, Origin};
@@ -110,7 +111,14 @@ fn respond(
                 Ok(permit) if jobs::is_for_jobs(&shared, head) => {
                     (jobs::handle(&shared, &mut request).await, permit)
                 }
-                Ok(permit) => (request::handle(&shared, &mut request).await.response, permit),
+                Ok(permit) => {
+                    let resender = Resender::of(&head.headers);
+                    let mut response = request::handle(&shared, &mut request).await.response;
+                    if let Some(resender) = resender {
+                        resender.prevent_resend(&mut response);
+                    }
+                    (response, permit)
+                }
                 Err(_) => (Box::pin(reject_request(&shared, &mut request)).await, None),
             },
         };
