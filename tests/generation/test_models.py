@@ -172,6 +172,7 @@ def test_errors_have_the_format_of_openai(api: Api) -> None:
         api.chat("unknown")
     for path, body, status, code, text in [
         ("/v1/chat/completions", b'{"model": "small"}', 404, "model_not_found", "use /v1/embeddings"),
+        ("/v1/responses", b'{"model": "repeat"}', 404, "model_not_found", "set_default_openai_api"),
         ("/v1/chat/completions", b'{"model": "a\\"\\n"}', 404, "model_not_found", '"a\\"\\n"'),
         ("/v1/chat/completions", b"{}", 400, "model_required", "names no model"),
         ("/v1/chat/completions", b"{'model': 'two'}", 400, "model_required", "line 1 column 2"),

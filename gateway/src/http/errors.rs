@@ -272,8 +272,8 @@ fn allows_retry(code: ErrorCode, route: &Route, was_queued: bool) -> bool {
 pub(crate) fn unknown_route(head: &Parts, remedy: Option<&str>) -> HttpResponse {
     let code = ErrorCode::UnknownRoute;
     let path = head.uri.path();
-    let remedy = remedy.map(|text| format!("; {text}")).unwrap_or_default();
-    let text = format!("no route has the path {path}: check the base URL{remedy}");
+    let remedy = remedy.unwrap_or("check the base URL");
+    let text = format!("no route has the path {path}: {remedy}");
     ErrorFormat::of_client(&head.headers).explain(text_response(code, None), code, text)
 }
 

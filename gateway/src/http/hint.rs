@@ -27,6 +27,21 @@ pub(crate) fn has_double_version(path: &str) -> bool {
     path.contains("/v1/v1/") || path.contains("/v1/v2/")
 }
 
+/// For a path of another API that clients use for chats by default, returns that of chat completions and the remedy.
+pub(crate) fn of_other_chat_api(path: &str) -> Option<(String, &'static str)> {
+    let (base, api) = path.rsplit_once('/')?;
+    let remedy = match api {
+        "responses" => {
+            "use chat completions instead of the Responses API: in the Agents SDK, call \
+             set_default_openai_api('chat_completions')"
+        }
+        "completions" => "use chat completions: in LangChain, replace OpenAI with ChatOpenAI",
+        "messages" => "use a client for OpenAI's chat completions instead of Anthropic's API",
+        _ => return None,
+    };
+    Some((format!("{base}/chat/completions"), remedy))
+}
+
 /// Returns the limit that has caused an error, and its setting.
 pub(crate) fn of_limit(code: ErrorCode, route: &Route) -> Option<String> {
     let (pipeline, timeout) = (&route.pipeline, route.timeout);

@@ -16,16 +16,23 @@ const MAX_PATH_BYTES: usize = 256;
 
 pub(super) fn respond(shared: &Shared, head: &Parts) -> HttpResponse {
     let path = head.uri.path();
-    let proposal = (path.len() <= MAX_PATH_BYTES)
-        .then(|| propose(shared, path))
-        .flatten();
+    let is_short = path.len() <= MAX_PATH_BYTES;
+    let other_api = hint::of_other_chat_api(path).filter(|(chat, _)| is_short && has_route(shared, chat));
+    let proposal = match &other_api {
+        Some((_, remedy)) => Some((*remedy).into()),
+        None => is_short.then(|| propose(shared, path)).flatten(),
+    };
     // Other paths are not logged, because scanners and browsers request many.
     if let Some(proposal) = &proposal {
         shared
             .failure_log
             .write_hint("no route has this path", path, proposal);
     }
-    let mut response = errors::unknown_route(head, proposal.as_deref());
+    let advice = proposal.as_ref().map(|proposal| match other_api {
+        Some(_) => proposal.clone(),
+        None => format!("check the base URL; {proposal}"),
+    });
+    let mut response = errors::unknown_route(head, advice.as_deref());
     let remedy = proposal.as_deref().unwrap_or(LIST_OF_ROUTES);
     hint::add(&mut response, remedy);
     // A browser shows no headers.
@@ -40,12 +47,17 @@ pub(super) fn respond(shared: &Shared, head: &Parts) -> HttpResponse {
     response
 }
 
+fn has_route(shared: &Shared, path: &str) -> bool {
+    let table = shared.router.routes.load();
+    table.find(path).is_some() || table.candidates(path).is_some()
+}
+
 fn propose(shared: &Shared, path: &str) -> Option<String> {
     let table = shared.router.routes.load();
     let segments = path.split('/').filter(|segment| !segment.is_empty());
     let clean: String = segments.flat_map(|segment| ["/", segment]).collect();
     let lower = clean.to_ascii_lowercase();
-    let exists = |path: &String| table.find(path).is_some() || table.candidates(path).is_some();
+    let exists = |path: &String| has_route(shared, path);
     if let Some(similar) = [clean.clone(), format!("{clean}/"), lower.clone()]
         .into_iter()
         .find(exists)

@@ -59,3 +59,49 @@ async fn an_exceeded_limit_is_named_with_its_setting() {
         assert_contains(response.header("mosec-hint").unwrap(), expected);
     }
 }
+
+#[tokio::test]
+async fn other_apis_for_chats_lead_to_chat_completions() {
+    let gateway = TestGateway::start(spec_with(|spec| {
+        spec.routes[1].path = "/a/v1/chat/completions".into()
+    }))
+    .await;
+    let mut client = gateway.client(Version::Http1).await;
+    for (path, expected) in [
+        ("/a/v1/responses", "set_default_openai_api('chat_completions')"),
+        ("/a/v1/completions", "completions: use chat completions"),
+        ("/a/v1/messages", "messages: use a client for OpenAI"),
+        ("/b/v1/responses", "check the base URL"),
+    ] {
+        let agents_sdk = [
+            ("user-agent", "Agents/Python 0.30"),
+            ("x-stainless-lang", "python"),
+        ];
+        assert_contains(
+            client
+                .request_with("POST", path, &agents_sdk, body(""))
+                .await
+                .text(),
+            expected,
+        );
+    }
+}
+
+#[tokio::test]
+async fn a_timeout_makes_no_client_send_its_request_again() {
+    let gateway = TestGateway::start(spec()).await;
+    let mut client = gateway.client(Version::Http1).await;
+    let code = ErrorCode::ForwardTimeout;
+    for (agent, other, status, delay) in [
+        ("Mozilla/5.0 Chrome/140", "accept-language", 504, None),
+        ("Mozilla/5.0 PowerShell/7", "accept", 408, None),
+        ("node", "accept-language", 408, None),
+        ("okhttp/4.12.0", "accept", 408, Some("1")),
+    ] {
+        let headers = [("user-agent", agent), (other, "*")];
+        let request = client.request_with("POST", "/inference", &headers, body("1"));
+        let (response, _) = tokio::join!(request, gateway.respond_to_next(code, code.text()));
+        response.assert_text(status, code.text());
+        assert_eq!(response.header("retry-after"), delay);
+    }
+}

@@ -12,6 +12,7 @@ use serde_json::{Value, json};
 use super::name;
 use super::refusal::Refusal;
 use crate::http::errors::{self, ErrorFormat};
+use crate::http::hint;
 use crate::http::response::{self, HttpResponse};
 use crate::keys::KnownKey;
 use crate::routing::route::Route;
@@ -58,14 +59,17 @@ pub(super) fn respond(shared: &Shared, head: &Parts) -> Option<Result<HttpRespon
 }
 
 /// Returns the error for a model that has no route for a request.
-pub(super) fn not_found(shared: &Shared, name: String, key: Option<&KnownKey>) -> Refusal {
+pub(super) fn not_found(shared: &Shared, name: String, path: &str, key: Option<&KnownKey>) -> Refusal {
     let table = shared.router.routes.load();
     let routes = table.models.by_name.get(&*name).into_iter().flatten();
-    let paths = routes
+    let paths: Vec<_> = routes
         .filter(|route| route.is_open_to(key))
         .map(|route| route.path.clone())
         .collect();
-    Refusal::NotFound { name, paths }
+    match hint::of_other_chat_api(path) {
+        Some((chat, remedy)) if paths.contains(&chat) => Refusal::OtherApi { name, chat, remedy },
+        _ => Refusal::NotFound { name, paths },
+    }
 }
 
 fn describe_all(names: &[&str], format: ErrorFormat) -> Value {

@@ -127,7 +127,7 @@ async fn select_among(
         {
             return Ok(ControlFlow::Break(response));
         }
-        return Err(list::not_found(shared, name?, known_key));
+        return Err(list::not_found(shared, name?, head.uri.path(), known_key));
     };
     access_log::record(|line| line.route = Some(route.names()));
     match key {

@@ -25,6 +25,12 @@ pub(super) enum Refusal {
         name: String,
         paths: Vec<String>,
     },
+    /// The model serves chat completions at the path `chat`, and the client uses another API for chats.
+    OtherApi {
+        name: String,
+        chat: String,
+        remedy: &'static str,
+    },
     /// The revision in the ID of a stored response no longer gets requests.
     ResponseLost,
     Key(Rejection),
@@ -38,7 +44,7 @@ impl Refusal {
     pub(super) fn name(&self) -> &'static str {
         match self {
             Self::Name(_) => MODEL_REQUIRED,
-            Self::NotFound { .. } | Self::ResponseLost => MODEL_NOT_FOUND,
+            Self::NotFound { .. } | Self::OtherApi { .. } | Self::ResponseLost => MODEL_NOT_FOUND,
             Self::Key(rejection) => rejection.name(),
             Self::TooLarge(_) => ErrorCode::BodyTooLarge.name(),
             Self::Gateway(code) => code.name(),
@@ -47,7 +53,9 @@ impl Refusal {
 
     pub(super) fn failure(&self) -> Option<Failure> {
         let code = match *self {
-            Self::Name(_) | Self::NotFound { .. } | Self::ResponseLost => return None,
+            Self::Name(_) | Self::NotFound { .. } | Self::OtherApi { .. } | Self::ResponseLost => {
+                return None;
+            }
             Self::Key(rejection) => return Some(Failure::Key(rejection)),
             Self::TooLarge(_) => ErrorCode::BodyTooLarge,
             Self::Gateway(code) => code,
@@ -77,6 +85,10 @@ impl Refusal {
                         list_some(paths)
                     ),
                 };
+                format.apply(response::text(StatusCode::NOT_FOUND, text), MODEL_NOT_FOUND)
+            }
+            Self::OtherApi { name, chat, remedy } => {
+                let text = format!("the model {name:?} serves {chat}, but not this path: {remedy}");
                 format.apply(response::text(StatusCode::NOT_FOUND, text), MODEL_NOT_FOUND)
             }
             Self::ResponseLost => {
