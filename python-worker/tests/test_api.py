@@ -62,7 +62,11 @@ def test_json_format_matches_mosec() -> None:
     assert worker.deserialize(b"") == {}
     assert worker.deserialize(bytearray(b'{"a": NaN}'))["a"] != 0
     assert worker.serialize([1, {"é": float("nan")}]) == b'[\n  1,\n  {\n    "\\u00e9": NaN\n  }\n]'
-    for body, cause in {b"{": "line 1 column 2", b"\xff\xfe\xfd": "codec", b"[" * 100_000: "recursion"}.items():
+    for body, cause in {
+        b"{": "line 1 column 2",
+        b"\xff\xfe\xfd": "codec",
+        b"[" * 100_000: "recursion|Stack overflow",
+    }.items():
         with pytest.raises(DecodingError, match=cause):
             worker.deserialize(body)
     with pytest.raises(EncodingError, match="^$"):
