@@ -7,6 +7,7 @@ mod not_found;
 mod openapi;
 mod openapi_jobs;
 mod openapi_keys;
+mod openapi_order;
 pub(crate) mod playground;
 
 use std::sync::atomic::Ordering;

@@ -3,6 +3,8 @@
 use mosec_types::PipelineSpec;
 use serde_json::{Map, Value, json};
 
+use super::openapi_order;
+
 /// Creates the document of the service. If there is only one pipeline, and it has a document, this is
 /// returned unchanged.
 pub(super) fn create_document<'a>(pipelines: impl IntoIterator<Item = &'a PipelineSpec>) -> String {
@@ -14,7 +16,7 @@ pub(super) fn create_document<'a>(pipelines: impl IntoIterator<Item = &'a Pipeli
     }
     let mut merged = MergedDocument::default();
     for pipeline in pipelines {
-        let document = pipeline.openapi.as_deref().map(serde_json::from_str);
+        let document = pipeline.openapi.as_deref().map(openapi_order::read);
         let document = match document {
             Some(Ok(Value::Object(document))) => document,
             // The document is missing or invalid.
@@ -70,7 +72,7 @@ impl MergedDocument {
             "paths": self.paths,
             "components": {"schemas": self.schemas},
         });
-        format!("{document:#}")
+        openapi_order::write(document)
     }
 }
 

@@ -5,6 +5,7 @@ use serde_json::{Map, Value, json};
 
 use super::openapi::text_response;
 use super::openapi_keys::SCHEME;
+use super::openapi_order;
 
 const MARK: &str = "x-mosec-jobs";
 
@@ -14,7 +15,7 @@ pub(super) fn describe_jobs<'a>(text: String, pipelines: impl Iterator<Item = &'
     if routes.is_empty() {
         return text;
     }
-    let Ok(mut document) = serde_json::from_str::<Value>(&text) else {
+    let Ok(mut document) = openapi_order::read(&text) else {
         return text;
     };
     let has_keys = document["components"]["securitySchemes"][SCHEME].is_object();
@@ -33,7 +34,7 @@ pub(super) fn describe_jobs<'a>(text: String, pipelines: impl Iterator<Item = &'
         }
     }
     add_paths(paths, has_keys);
-    format!("{document:#}")
+    openapi_order::write(document)
 }
 
 fn describe_submission(operation: &mut Map<String, Value>) {

@@ -4,6 +4,7 @@ use mosec_types::PipelineSpec;
 use serde_json::{Map, Value, json};
 
 use super::openapi::text_response;
+use super::openapi_order;
 
 /// Name of the security scheme.
 pub(super) const SCHEME: &str = "apiKey";
@@ -16,7 +17,7 @@ pub(super) fn describe_keys<'a>(text: String, pipelines: impl Iterator<Item = &'
     if routes.is_empty() {
         return text;
     }
-    let Ok(mut document) = serde_json::from_str::<Value>(&text) else {
+    let Ok(mut document) = openapi_order::read(&text) else {
         return text;
     };
     for route in routes {
@@ -47,7 +48,7 @@ pub(super) fn describe_keys<'a>(text: String, pipelines: impl Iterator<Item = &'
     if let Some(Value::Object(schemes)) = schemes {
         schemes.insert(SCHEME.into(), json!({"type": "http", "scheme": "bearer"}));
     }
-    format!("{document:#}")
+    openapi_order::write(document)
 }
 
 /// Returns a field of an object. If it is missing, adds it as an empty object.

@@ -4,10 +4,11 @@
 use std::collections::BTreeSet;
 use std::str::FromStr;
 
+use indexmap::IndexMap;
 use mosec_types::PipelineSpec;
 use mosec_types::spec::{DEFAULT_ROUTE, RESERVED_PATHS, RouteSpec};
 use mosec_wire::control::ControlError;
-use serde_json::Value;
+use serde_json::value::{RawValue, to_raw_value};
 
 use crate::failure::{Failure, Result};
 use crate::terminal::sanitize;
@@ -194,11 +195,14 @@ fn engine_path<'a>(spec: &PipelineSpec, route: &'a RouteSpec) -> Option<&'a str>
 
 /// Returns the document with the new path, or `None` if it does not describe the old one.
 fn rename_in_openapi(text: &str, old: &str, new: &str) -> Option<String> {
-    let mut document: Value = serde_json::from_str(text).ok()?;
-    let paths = document.get_mut("paths")?.as_object_mut()?;
-    let operations = paths.remove(old)?;
+    // `Value` would sort the fields of schemas.
+    let read = |text: &str| serde_json::from_str::<IndexMap<String, Box<RawValue>>>(text).ok();
+    let mut document = read(text)?;
+    let mut paths = read(document.get("paths")?.get())?;
+    let operations = paths.shift_remove(old)?;
     paths.insert(new.to_owned(), operations);
-    Some(document.to_string())
+    document.insert("paths".into(), to_raw_value(&paths).ok()?);
+    serde_json::to_string(&document).ok()
 }
 
 #[cfg(test)]
