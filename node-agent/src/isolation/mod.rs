@@ -243,9 +243,15 @@ impl Launcher {
     }
 }
 
+pub(crate) fn mentions_denial(text: &str) -> bool {
+    ["Permission denied", "permission denied", "PermissionError"]
+        .iter()
+        .any(|words| text.contains(words))
+}
+
 /// Adds [`HINT`] to the error of an isolated process if it mentions a denied access.
 pub(crate) fn explain_denial(error: String) -> String {
-    if error.contains("Permission denied") || error.contains("PermissionError") {
+    if mentions_denial(&error) {
         format!("{} ({HINT})", error.trim_end())
     } else {
         error

@@ -30,6 +30,7 @@ pub use self::store::LogLimits;
 pub(crate) use self::store::ReplicaKey;
 use self::store::{LogReader, LogStore};
 use self::tail::Tail;
+use crate::isolation;
 
 /// Maximum size of one read from a pipe. A pipe can contain 64 KiB.
 const READ_BYTES: usize = 8 * 1024;
@@ -131,7 +132,12 @@ impl WorkerLog {
     }
 
     /// Starts to read the pipes of a new process.
-    pub(crate) fn capture(&self, stdout: Option<impl Pipe>, stderr: Option<impl Pipe>) -> LogCapture {
+    pub(crate) fn capture(
+        &self,
+        stdout: Option<impl Pipe>,
+        stderr: Option<impl Pipe>,
+        is_isolated: bool,
+    ) -> LogCapture {
         let (mut tasks, tail) = (JoinSet::new(), Tail::default());
         let keep_tail = || {
             let tail = tail.clone();
@@ -142,8 +148,15 @@ impl WorkerLog {
             let pipe = InspectReader::new(pipe, keep_tail());
             tasks.spawn(async move {
                 let agent_output = &logs.0.stdout;
-                logs.read_pipe(replica, &origin, OutputStream::Stdout, pipe, agent_output)
-                    .await;
+                logs.read_pipe(
+                    replica,
+                    &origin,
+                    OutputStream::Stdout,
+                    pipe,
+                    agent_output,
+                    is_isolated,
+                )
+                .await;
             });
         }
         if let Some(pipe) = stderr {
@@ -151,8 +164,15 @@ impl WorkerLog {
             let pipe = InspectReader::new(pipe, keep_tail());
             tasks.spawn(async move {
                 let agent_output = &logs.0.stderr;
-                logs.read_pipe(replica, &origin, OutputStream::Stderr, pipe, agent_output)
-                    .await;
+                logs.read_pipe(
+                    replica,
+                    &origin,
+                    OutputStream::Stderr,
+                    pipe,
+                    agent_output,
+                    is_isolated,
+                )
+                .await;
             });
         }
         LogCapture { tasks, tail }
@@ -168,7 +188,8 @@ impl Drop for WorkerLog {
 impl WorkerLogs {
     /// Reads a pipe until its end, stores its lines, and copies them to the output of the agent.
     ///
-    /// Only complete lines are copied, so that lines of different workers do not mix.
+    /// Only complete lines are copied, so that lines of different workers do not mix. The first denied access of an
+    /// isolated process gets a hint, because the agent sees errors of `forward` and of engines only here.
     async fn read_pipe(
         &self,
         replica: ReplicaKey,
@@ -176,7 +197,9 @@ impl WorkerLogs {
         stream: OutputStream,
         mut pipe: impl AsyncRead + Unpin,
         agent_output: &tokio::sync::Mutex<impl AsyncWrite + Unpin>,
+        is_isolated: bool,
     ) {
+        let mut hint = is_isolated.then_some(isolation::HINT);
         let line_bytes = self.0.store.lock().limits().line_bytes;
         let mut splitter = LineSplitter::new(line_bytes);
         let style = self.style(stream);
@@ -205,6 +228,9 @@ impl WorkerLogs {
             });
             let mut lines = String::new();
             copied.push(bytes, |text, cut_bytes| copy(&mut lines, text, cut_bytes));
+            if let Some(hint) = hint.take_if(|_| isolation::mentions_denial(&lines)) {
+                self.push(replica, OutputStream::Agent, hint.into(), 0);
+            }
             write_to(agent_output, lines.as_bytes()).await;
         }
         splitter.finish(|text, cut_bytes| self.push(replica, stream, text, cut_bytes));

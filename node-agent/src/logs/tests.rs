@@ -40,7 +40,7 @@ async fn run_script(log: &WorkerLog, script: &str) {
         .stderr(Stdio::piped())
         .spawn()
         .unwrap();
-    let capture = log.capture(child.stdout.take(), child.stderr.take());
+    let capture = log.capture(child.stdout.take(), child.stderr.take(), true);
     child.wait().await.unwrap();
     capture.finish().await;
 }
@@ -67,13 +67,36 @@ async fn the_log_of_a_replica_survives_restarts_and_its_end() {
 }
 
 #[tokio::test]
+async fn isolation_is_explained_once_and_only_after_a_denied_access() {
+    let logs = WorkerLogs::new(LogLimits::default());
+    let log = open_log(&logs);
+    for (script, hints) in [
+        ("echo ready", 0),
+        ("echo Permission denied; echo PermissionError", 1),
+    ] {
+        run_script(&log, script).await;
+        let lines = stored_lines(&logs);
+        assert_eq!(lines.iter().filter(|it| it.1 == isolation::HINT).count(), hints);
+    }
+}
+
+#[tokio::test]
 async fn lines_of_different_workers_do_not_mix_in_the_output_of_the_agent() {
     let logs = WorkerLogs::new(LogLimits::default());
     let log = open_log(&logs);
     let agent_output = tokio::sync::Mutex::new(Vec::new());
     let (mut first, first_pipe) = tokio::io::duplex(READ_BYTES);
     let (mut second, second_pipe) = tokio::io::duplex(READ_BYTES);
-    let read = |pipe| logs.read_pipe(replica(), &log.origin, OutputStream::Stdout, pipe, &agent_output);
+    let read = |pipe| {
+        logs.read_pipe(
+            replica(),
+            &log.origin,
+            OutputStream::Stdout,
+            pipe,
+            &agent_output,
+            false,
+        )
+    };
     let write = async {
         first.write_all(b"first\nsec").await.unwrap();
         wait_for_output(&agent_output, &["first"]).await;
@@ -100,6 +123,7 @@ async fn the_output_of_the_agent_has_longer_lines_than_the_store() {
         OutputStream::Stdout,
         pipe.as_bytes(),
         &agent_output,
+        false,
     )
     .await;
     wait_for_output(&agent_output, &[&long, &format!("{long} [3 more bytes]"), "100%"]).await;

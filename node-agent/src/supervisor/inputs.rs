@@ -56,8 +56,6 @@ impl Replica {
         let Some(isolation) = &self.agent.config.isolation else {
             return Ok(None);
         };
-        // For errors that the agent does not see, such as those of `forward` or of an engine.
-        self.add_message(isolation::HINT);
         let own = prepared.dirs.iter().cloned().chain(secrets.dir().map(Into::into));
         let own = own.chain(models.and_then(View::writable_dir));
         isolation

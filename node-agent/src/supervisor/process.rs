@@ -308,7 +308,11 @@ impl Process {
         let (stdout, stderr) = self.pipes.take()?;
         let (stdout, stderr) = (self.mask.reader(stdout), self.mask.reader(stderr));
         Some(match &replica.log {
-            Some(log) => log.capture(Some(stdout), Some(stderr)),
+            Some(log) => log.capture(
+                Some(stdout),
+                Some(stderr),
+                replica.agent.config.isolation.is_some(),
+            ),
             None => LogCapture::pass_on(stdout, stderr),
         })
     }
