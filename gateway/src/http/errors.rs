@@ -112,7 +112,10 @@ pub(crate) fn to_json(format: ErrorFormat, status: u16, code: &str, text: &[u8])
         (_, 408 | 500..) => "server_error",
         _ => "invalid_request_error",
     };
-    let message = String::from_utf8_lossy(text);
+    let message = match text {
+        [] => format!("the request failed with status {status}").into(),
+        _ => explain_text(text).map_or_else(|| String::from_utf8_lossy(text), Into::into),
+    };
     let mut body = json!({"error": {"message": message, "type": kind, "param": null, "code": code}});
     match format {
         ErrorFormat::Anthropic => body["type"] = "error".into(),
@@ -155,9 +158,10 @@ impl RequestError {
         let text = self
             .text
             .or_else(|| name_limit(code, format, route, config).map(Bytes::from));
+        let cause = text.as_deref().and_then(explain_text);
         let mut response = text_response(code, text);
         let may_have_run = was_queued && route.needed_stages.len() > 1;
-        if let Some(remedy) = hint::of_limit(code, route) {
+        if let Some(remedy) = hint::of_limit(code, route).or(cause.map(Into::into)) {
             hint::add(&mut response, &remedy);
         }
         if self.expired_in_queue {
@@ -207,6 +211,19 @@ pub(crate) fn text_response(code: ErrorCode, detail: Option<Bytes>) -> HttpRespo
     }
 }
 
+/// Explains the texts of MOSEC that only repeat the kind of the error.
+fn explain_text(text: &[u8]) -> Option<&'static str> {
+    match text {
+        b"encoding error: encoding error" => Some(
+            "`forward` has returned a value that cannot be encoded: the log of the worker names it under this x-request-id",
+        ),
+        b"decoding error: decoding error" => Some(
+            "the data does not have the format that the worker reads: its log has the cause under this x-request-id",
+        ),
+        _ => None,
+    }
+}
+
 /// Returns whether MOSEC has this error, whose response has no content type there.
 fn exists_in_mosec(code: ErrorCode) -> bool {
     !matches!(
@@ -241,6 +258,10 @@ fn name_limit(code: ErrorCode, format: ErrorFormat, route: &Route, config: &Conf
     let (text, pipeline) = (code.text(), &route.pipeline);
     Some(match code {
         ErrorCode::UploadLimit => with_client_limit(text, config.http.max_client_uploads),
+        ErrorCode::UnknownRoute => format!(
+            "pipeline {} or its route {} was deleted while the request waited",
+            pipeline.name, route.path
+        ),
         _ if format == ErrorFormat::Text => return None,
         ErrorCode::BodyTooLarge => format!("{text}: the limit is {} bytes", pipeline.max_request_bytes),
         ErrorCode::QueueFull => format!("{text}: the limit is {} waiting requests", pipeline.capacity),
@@ -352,9 +373,15 @@ mod tests {
         }
     }
 
+    #[test]
+    fn a_message_is_never_empty() {
+        let line = to_json(ErrorFormat::OpenAi, 403, "response", b"");
+        assert!(line.contains("failed with status 403"), "{line}");
+    }
+
     proptest! {
         #[test]
-        fn any_text_becomes_one_line_of_json(text in prop::collection::vec(any::<u8>(), 0..40)) {
+        fn any_text_becomes_one_line_of_json(text in prop::collection::vec(any::<u8>(), 1..40)) {
             let line = to_json(ErrorFormat::OpenAi, 422, "validation", &text);
             prop_assert!(!line.contains(['\n', '\r']));
             let parsed: serde_json::Value = serde_json::from_str(&line).unwrap();

@@ -100,10 +100,8 @@ async fn download(mut model: ModelFiles, python: &str, access: &Access) -> anyho
     let cache = cache_dir().context("there is no home directory: set XDG_CACHE_HOME")?;
     let dir = cache.join("views").join(hash_of(std::slice::from_ref(&model)));
     let view = dir.clone();
-    // A read-only cache may have the files. Otherwise, the downloader reports the error.
-    let lock = disk::run(&cache, move |cache| ViewLock::acquire(cache, &view))
-        .await
-        .ok();
+    // A read-only cache may have the files.
+    let lock = disk::run(&cache, move |cache| ViewLock::acquire(cache, &view)).await;
     let logged_at = parking_lot::Mutex::new(Instant::now());
     let log = |progress: String| {
         let mut logged_at = logged_at.lock();
@@ -115,11 +113,21 @@ async fn download(mut model: ModelFiles, python: &str, access: &Access) -> anyho
     let result = downloader
         .run(&model, Some([&dir, &cache.join("blobs")]), 0, access, log)
         .await;
-    for warning in result.map_err(|failure| anyhow!(failure.problem))?.warnings {
+    let remedy = match lock {
+        Ok(_) => String::new(),
+        Err(_) => format!(
+            " (cannot store model files in {}: set XDG_CACHE_HOME to a writable directory)",
+            cache.display()
+        ),
+    };
+    for warning in result
+        .map_err(|failure| anyhow!("{}{remedy}", failure.problem))?
+        .warnings
+    {
         tracing::warn!(target: "mosec", "model_files: {warning}");
     }
     Ok(Download {
         dir: snapshot_dir(&dir, &model),
-        _lock: lock,
+        _lock: lock.ok(),
     })
 }

@@ -1,6 +1,7 @@
 """Hints for exceptions of user code."""
 
 import contextlib
+import errno
 import inspect
 import os
 import re
@@ -48,7 +49,7 @@ def describe_failed_start(error: BaseException) -> str:
 def add_hint(error: BaseException) -> None:
     """Adds the remedy to the notes of an error, if one is known. A program may raise the same object many times."""
     with contextlib.suppress(Exception):  # the user's error has an invalid `__str__` or attribute
-        advice = _advice(error) or offline_advice(error)
+        advice = _advice(error) or offline_advice(error) or _home_advice(error)
         if advice and (note := f"help: {advice}") not in getattr(error, "__notes__", ()):
             error.add_note(note)
 
@@ -65,6 +66,17 @@ def explain_exit() -> None:
 
 def _lacks_model_dir(error: object) -> bool:
     return isinstance(error, KeyError) and str(error).startswith("'MOSEC_MODEL_DIR")
+
+
+def _home_advice(error: BaseException) -> str | None:
+    """A container whose user has no entry in /etc/passwd gets `/` as its home. Libraries may wrap the error."""
+    home = os.path.expanduser("~")
+    for each in (error, error.__cause__ or error.__context__):
+        if isinstance(each, OSError) and each.errno in (errno.EACCES, errno.EROFS) and not os.access(home, os.W_OK):
+            path = str(each.filename)
+            if path == home or path.startswith(os.path.join(home, ".")):
+                return f"the home directory {home} is not writable: set HOME to a directory for the caches of libraries"
+    return None
 
 
 def _is_set_by_preload(error: AttributeError) -> bool:
