@@ -155,6 +155,15 @@ def test_the_graph_has_calls_and_figures(page: Page, cluster: Cluster, link: str
         assert_usable(page)
 
 
+def test_routes_that_the_graph_leaves_out_are_listed(page: Page, cluster: Cluster, link: str) -> None:
+    paths = [f"/many/{number}" for number in range(6)]
+    cluster.deploy(pipeline("many", stage("model")) | {"routes": [{"path": path} for path in paths]})
+    page.open(link)
+    page.click("many", "td a")
+    assert page.find("[aria-label=Routes]").text.splitlines() == [f"{path} → model" for path in paths]
+    cluster.mosectl("delete", "many")
+
+
 def test_access_lists_keys_and_changes(page: Page, cluster: Cluster, link: str) -> None:
     cluster.mosectl("key", "create", "--name=shop")
     page.open(link)

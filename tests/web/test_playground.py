@@ -211,6 +211,14 @@ def test_chat(page, visit, run_code, service):
     page.assert_accessible()
 
 
+def test_a_route_is_listed_once_and_offers_its_chat_and_its_form(page, visit):
+    visit(CHAT)
+    assert page.find("nav.routes").text.count(CHAT) == 1
+    page.click("POST", "[aria-label='Kind of request'] a")
+    page.field("messages")
+    page.find("nav.routes [aria-current]", CHAT)
+
+
 def test_names_of_models_need_the_key(service):
     assert json.loads(fetch_text(f"{service.url}{PLAYGROUND}models.json")) == {"/raw": [], CHAT: []}
 

@@ -1,10 +1,10 @@
 import { useState, useSyncExternalStore } from "react";
 import { Boundary } from "../shared/Boundary";
-import { Badge, Notice } from "../shared/components";
+import { Notice } from "../shared/components";
 import { ChatView } from "./chat/ChatView";
 import { RequestView } from "./request/RequestView";
 import { hasBody, type Endpoint } from "./routes/endpoints";
-import { RouteList } from "./routes/RouteList";
+import { RouteList, Variants } from "./routes/RouteList";
 import { attempt } from "./values/value";
 
 function subscribe(listener: () => void) {
@@ -24,11 +24,11 @@ export function Workspace({ endpoints, apiKey }: { endpoints: Endpoint[]; apiKey
   if (!visited.includes(current.id)) setVisited([...visited, current.id]);
   return (
     <div className="workspace">
-      {endpoints.length > 1 && <RouteList endpoints={endpoints} current={current} />}
+      {endpoints.some(({ path }) => path !== current.path) && <RouteList endpoints={endpoints} current={current} />}
       <div className="stack">
         {wanted && wanted !== current.id && <Notice tone="warn">This gateway has no route {wanted}.</Notice>}
         <div className="row">
-          <Badge tone="info">{current.method}</Badge>
+          <Variants endpoints={endpoints} current={current} />
           <h1>{current.path}</h1>
           <span className="muted end">{current.summary}</span>
         </div>

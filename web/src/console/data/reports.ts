@@ -10,6 +10,7 @@ export interface Advice {
   setting: string | null;
   value: string | null;
   command: string | null;
+  others?: Advice[];
 }
 
 export type StageLoad = Record<
@@ -66,6 +67,7 @@ export interface Revision {
   jobs?: Backlog[];
   waits_for: string | null;
   traffic: { requests: number; errors: number };
+  traffic_in_rollout?: Revision["traffic"];
   load: Record<"rate" | "p50_ms" | "p99_ms", Figure> | null;
   advice: Advice | null;
 }

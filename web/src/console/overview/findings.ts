@@ -1,4 +1,5 @@
 import type { Tone } from "../../shared/components";
+import type { Advice } from "../data/reports";
 import type { Overview, PipelineRow } from "../data/summaries";
 import { rate } from "../text/format";
 
@@ -41,10 +42,17 @@ function observations({ name, error_rate: errors, advice, rollout }: PipelineRow
       : [];
   return [
     ...finding("Errors", "bad", name, errors ? [`requests fail at ${rate(errors)}`] : []),
-    ...finding("Advice", "warn", name, advice ? [advice.problem, advice.remedy] : []),
+    ...finding("Advice", "warn", name, adviceLines(allAdvice(advice))),
     ...finding("Rollout", "info", name, progress),
   ];
 }
+
+/** Returns the advice for each limiting stage. */
+export const allAdvice = (first: Advice | null): Advice[] => (first ? [first, ...(first.others ?? [])] : []);
+
+/** The overview has no room for several remedies. */
+const adviceLines = (all: Advice[]) =>
+  all.flatMap(({ problem, remedy }) => (all.length > 1 ? [problem] : [problem, remedy]));
 
 /** A few invalid requests are normal. If most are, a deploy may have changed what the pipeline accepts. */
 function clientErrors({ name, rate: all, client_error_rate: invalid }: PipelineRow): Finding[] {

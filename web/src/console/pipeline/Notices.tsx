@@ -2,10 +2,10 @@ import { Code } from "../../shared/Code";
 import { Notice } from "../../shared/components";
 import { ActionButton } from "../actions/ActionButton";
 import { scale } from "../actions/actions";
-import type { Revision } from "../data/reports";
+import type { Advice, Revision } from "../data/reports";
 import { href } from "../data/route";
 import type { PipelineDetails } from "../data/summaries";
-import { withoutName } from "../overview/findings";
+import { allAdvice, withoutName } from "../overview/findings";
 import { capitalize, rate, summarize } from "../text/format";
 import { Prose } from "../text/Prose";
 import { useLimit } from "../widgets/useLimit";
@@ -40,9 +40,11 @@ export function Notices({ pipeline: { name, revisions, problems, row } }: { pipe
       {current.map((revision) => (
         <Cause key={revision.revision} revision={revision} />
       ))}
-      {current.map((revision) => (
-        <AdviceNotice key={revision.revision} revision={revision} />
-      ))}
+      {current.flatMap((revision) =>
+        allAdvice(revision.advice).map((advice) => (
+          <AdviceNotice key={`${revision.revision} ${advice.stage}`} revision={revision} advice={advice} />
+        )),
+      )}
     </>
   );
 }
@@ -71,8 +73,7 @@ function Cause({ revision: { name, revision, reason, activity, activity_reason, 
   );
 }
 
-function AdviceNotice({ revision: { name, stages, advice } }: { revision: Revision }) {
-  if (!advice) return null;
+function AdviceNotice({ revision: { name, stages }, advice }: { revision: Revision; advice: Advice }) {
   const { problem, remedy, setting, command } = advice;
   return (
     <Notice tone="info" title={<Prose>{capitalize(problem)}</Prose>}>

@@ -20,8 +20,8 @@ const COLUMNS: Column<Revision>[] = [
   figure("Rate", rate, (row) => row.load?.rate),
   figure("Median", duration, (row) => row.load?.p50_ms),
   figure("p99", duration, (row) => row.load?.p99_ms),
-  figure("Requests", count, (row) => row.traffic.requests),
-  figure("Errors", count, (row) => row.traffic.errors),
+  figure("Requests", count, (row) => (row.traffic_in_rollout ?? row.traffic).requests),
+  figure("Errors", count, (row) => (row.traffic_in_rollout ?? row.traffic).errors),
 ];
 
 /** Compares the revision that is rolling out, if there is one, with the serving revision. */

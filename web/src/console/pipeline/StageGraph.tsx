@@ -1,8 +1,10 @@
 import { useEffect, useMemo, useRef, useSyncExternalStore } from "react";
 import { Badge, Card } from "../../shared/components";
 import type { Revision, Spec, Stage } from "../data/reports";
+import { allAdvice } from "../overview/findings";
 import { duration, plural, rate, share, tenths } from "../text/format";
 import { Facts, Meter } from "../widgets/small";
+import { useLimit } from "../widgets/useLimit";
 import { curve, MAX_PATHS, place, type Box, type Layout } from "./layout";
 
 const NARROW = matchMedia("(max-width: 760px)");
@@ -11,7 +13,8 @@ export function StageGraph({ spec, revision }: { spec: Spec; revision: Revision 
   const direction = useSyncExternalStore(subscribe, () => (NARROW.matches ? "TB" : "LR"));
   const layout = useMemo(() => place(spec, direction), [spec, direction]);
   const frame = useRef<HTMLDivElement>(null);
-  const limit = revision.advice?.stage;
+  const limits = allAdvice(revision.advice).map(({ stage }) => stage);
+  const limit = limits[0];
   useEffect(() => {
     if (frame.current) centerLimit(frame.current);
   }, [limit, direction]);
@@ -40,10 +43,11 @@ export function StageGraph({ spec, revision }: { spec: Spec; revision: Revision 
             </div>
           ))}
           {revision.stages.map((stage, index) => (
-            <StageBox key={stage.name} stage={stage} box={layout.stages[index]} isLimit={stage.name === limit} />
+            <StageBox key={stage.name} stage={stage} box={layout.stages[index]} isLimit={limits.includes(stage.name)} />
           ))}
         </div>
       </div>
+      <Routes spec={spec} />
       {revision.stages
         .filter(({ load }) => load?.late || load?.expired)
         .map(({ name, load }) => (
@@ -61,6 +65,22 @@ export function StageGraph({ spec, revision }: { spec: Spec; revision: Revision 
           ),
       )}
     </Card>
+  );
+}
+
+/** The graph shortens paths, and may have scrolled away from them. */
+function Routes({ spec: { routes, stages } }: { spec: Spec }) {
+  const lines = routes.map((route) => [route.path, ...route.stages.map((index) => stages[index]?.name)].join(" → "));
+  const [shown, more] = useLimit([...new Set(lines)], 20);
+  return (
+    <div className="route-lines small" role="group" aria-label="Routes">
+      {shown.map((line) => (
+        <p key={line} className="mono">
+          {line}
+        </p>
+      ))}
+      {more}
+    </div>
   );
 }
 
@@ -120,13 +140,10 @@ function StageBox({
   );
 }
 
-/** Says the same as the arrows, for screen readers. */
-function describe({ routes, stages }: Spec): string {
+/** Says the same as the dashed arrows, for screen readers. */
+function describe({ stages }: Spec): string {
   const names = (indexes: number[]) => indexes.map((index) => stages[index]?.name).join(", ");
-  return [
-    ...routes.map((route) => `${route.path} passes ${names(route.stages)}.`),
-    ...stages.flatMap(({ name, calls }) => (calls ? `${name} calls ${names(Object.values(calls))}.` : [])),
-  ].join(" ");
+  return stages.flatMap(({ name, calls }) => (calls ? `${name} calls ${names(Object.values(calls))}.` : [])).join(" ");
 }
 
 function subscribe(listener: () => void) {

@@ -23,6 +23,7 @@ test("figures get a fitting unit", () => {
 
 test("the summary of a traceback is its exception", () => {
   expect(summarize("exited\nTraceback (most recent call last):\n  File\nOSError: no\n")).toBe("OSError: no");
+  expect(summarize('...\n  File "a.py"\n    load()\nOSError: no\nSee the docs.')).toBe("OSError: no");
   expect(summarize("killed\nlast output")).toBe("killed");
 });
 

@@ -35,12 +35,12 @@ export const capitalize = (text: string) => text.charAt(0).toUpperCase() + text.
 
 /** Returns the exception of a traceback, or the first line of another error. */
 export function summarize(error: string): string {
-  return (
-    error
-      .trim()
-      .split("\n")
-      .at(error.includes("Traceback (most recent call last)") ? -1 : 0) ?? ""
-  );
+  const lines = error
+    .trim()
+    .split("\n")
+    .map((line) => line.replace(/^ +\| /, ""));
+  const frame = lines.findLastIndex((line) => /^ +File "|Traceback \(most recent call last\)/.test(line));
+  return lines.slice(frame + 1).find((line) => /^\S/.test(line)) ?? lines[0] ?? "";
 }
 
 /** Returns whether each word of `search` occurs in one of the texts. */

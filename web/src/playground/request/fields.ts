@@ -24,7 +24,7 @@ const HINTS: Partial<Record<Field["kind"], string>> = { choice: "", file: "", fi
 
 export const plain = (value: unknown) => (typeof value === "string" ? value : write(value));
 
-/** Required fields come first, in their declared order. A gateway with several pipelines sorts `properties` by name. */
+/** Required fields come first. Both groups keep their declared order. */
 export function fieldsOf(parent: Schema, document: unknown): Field[] {
   const required = listOf(parent.required);
   const rank = (name: string) => (required.includes(name) ? required.indexOf(name) : required.length);
