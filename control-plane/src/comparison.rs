@@ -2,7 +2,7 @@
 //!
 //! No command depends on this module, so its rules can change without a new format (ADR 60).
 
-use mosec_types::{PipelineSpec, Revision};
+use mosec_types::{PipelineSpec, Revision, StageSpec};
 
 use crate::state::Model;
 
@@ -45,6 +45,7 @@ pub fn normalize(spec: &PipelineSpec, replicas: &[u32]) -> PipelineSpec {
     for stage in &mut spec.stages {
         for env in &mut stage.env {
             env.remove(CLASS_CHECK);
+            env.remove(StageSpec::ASYNC_MARK);
         }
         if stage.has_one_env() {
             stage.env.resize_with(1, Default::default);
@@ -74,6 +75,8 @@ mod tests {
         assert!(is_same_after(1, |it| it.stages[0].args = Some(r#"{"b": 2, "a": 1}"#.into())));
         assert!(is_same_after(1, |it| it.stages[0].env =
             vec![[(CLASS_CHECK.into(), "{}".into())].into()]));
+        assert!(is_same_after(1, |it| it.stages[0].env =
+            vec![[(StageSpec::ASYNC_MARK.into(), "1".into())].into()]));
         assert!(is_same_after(2, |it| it.stages[0].replicas = 2));
         assert!(is_same_after(1, |it| it.openapi = Some("{}".into())));
         assert!(!is_same_after(2, |_| {}));

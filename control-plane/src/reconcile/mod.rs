@@ -101,6 +101,7 @@ impl LeaderState {
         self.leases.observe(&model.nodes, now);
         self.rollouts.observe(model, &self.leases, now);
         self.retiring.observe(model, now);
+        self.traffic.observe(model);
         let unreachable = self.unreachable.nodes(now);
         let mut health_changes = self.leases.health_changes(&model.nodes, now);
         health_changes.extend(self.leases.stopped_nodes(model, &unreachable));

@@ -5,15 +5,19 @@ use std::collections::BTreeMap;
 use std::time::Instant;
 
 use mosec_types::Revision;
+use mosec_types::topology::Phase;
 use mosec_types::traffic::Counts;
 
 use super::gateways;
+use crate::state::Model;
 
 /// The last report of each gateway. Counts are totals since the gateway's start, so a new leader has complete
 /// numbers after the next reports.
 #[derive(Debug, Default)]
 pub struct Traffic {
     gateways: BTreeMap<String, Report>,
+    /// For each revision that rolls out: the serving revision, and its counts when the new one had started.
+    before_rollouts: BTreeMap<Revision, (Revision, Counts)>,
 }
 
 #[derive(Debug)]
@@ -32,6 +36,36 @@ impl Traffic {
         };
         self.gateways.insert(gateway.to_owned(), report);
         gateways::remove_oldest(&mut self.gateways, |report| report.received);
+    }
+
+    /// Follows the counts of each serving revision until its successor can get requests.
+    pub(crate) fn observe(&mut self, model: &Model) {
+        self.before_rollouts.retain(|revision, _| {
+            model
+                .rollouts
+                .get(revision)
+                .is_some_and(|it| it.deployment.phase.is_rollout())
+        });
+        for (&revision, rollout) in &model.rollouts {
+            if rollout.deployment.phase == Phase::Starting
+                && let Some(serving) = model.serving(&rollout.deployment.spec.name)
+            {
+                let serving = serving.deployment.revision;
+                self.before_rollouts
+                    .insert(revision, (serving, self.counts(serving)));
+            }
+        }
+    }
+
+    /// Returns the counts of a serving revision since its successor has started, if this leader has seen the start.
+    pub(crate) fn counts_in_rollout(&self, serving: Revision) -> Option<Counts> {
+        let (_, before) = self.before_rollouts.values().find(|it| it.0 == serving)?;
+        let all = self.counts(serving);
+        Some(Counts {
+            requests: all.requests.saturating_sub(before.requests),
+            errors: all.errors.saturating_sub(before.errors),
+            slow: all.slow.saturating_sub(before.slow),
+        })
     }
 
     /// Returns the request counts of a revision, summed over all gateways.

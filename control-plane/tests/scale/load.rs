@@ -39,6 +39,9 @@ const WORK: StageWork = StageWork {
     blocked: 0.0,
     late: 0.0,
     expired: 0.0,
+    sent: RATE,
+    sent_wait: 0.1,
+    jobs: 0.0,
 };
 
 fn rates(revision: Revision) -> RevisionRates {

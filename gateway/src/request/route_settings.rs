@@ -31,7 +31,7 @@ impl RouteSettings {
     pub const HEADER: &str = "mosec-bench";
 }
 
-/// The part of a `StageSpec` that says nothing about its code or environment.
+/// The part of a `StageSpec` that reveals neither its code nor its environment.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct StageSettings {
     pub name: String,
@@ -46,6 +46,8 @@ pub struct StageSettings {
     pub is_engine: bool,
     pub has_calls: bool,
     pub has_one_env: bool,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_async_mark: bool,
 }
 
 /// Adds the header if the request has asked for it. A gateway that hides its metrics from clients also hides this.
@@ -93,5 +95,6 @@ fn stage_settings(route: &Route, index: StageIndex) -> Option<StageSettings> {
         is_engine: stage.engine.is_some(),
         has_calls: !stage.calls.is_empty(),
         has_one_env: stage.has_one_env(),
+        has_async_mark: stage.has_async_mark(),
     })
 }

@@ -1,4 +1,4 @@
-//! Finds the stage that limits a pipeline.
+//! Finds the stages that limit a pipeline.
 
 use mosec_types::spec::{Batching, DEFAULT_CALLER_CONCURRENCY, DEFAULT_ENGINE_CONCURRENCY, DEFAULT_WAIT};
 
@@ -31,24 +31,28 @@ pub(super) enum Limit {
     Window,
 }
 
-/// Returns the limit at which most requests wait.
-pub(super) fn find<'s, 'a>(stages: &'s [Stage<'a>]) -> Option<(&'s Stage<'a>, Limit)> {
+/// Returns each limiting stage once. The limit for which most requests wait comes first.
+pub(super) fn find<'s, 'a>(stages: &'s [Stage<'a>]) -> Vec<(&'s Stage<'a>, Limit)> {
     let running = stages.iter().map(Stage::running).sum();
     let limited = stages
         .iter()
         .filter_map(|stage| Some((stage, own_limit(stage, running)?)));
-    let mut found = unexplained_queue(stages)
-        .into_iter()
-        .chain(limited)
-        .max_by(|a, b| a.0.load.queue.total_cmp(&b.0.load.queue))?;
-    // A chain of calls is shorter than the list of stages.
-    for _ in stages {
-        match limiting_callee(stages, found.0) {
-            Some(callee) if found.1 == Limit::Capacity => found = callee,
-            _ => break,
+    let mut limited = Vec::from_iter(unexplained_queue(stages).into_iter().chain(limited));
+    limited.sort_by(|a, b| a.0.load.queue.total_cmp(&b.0.load.queue));
+    let mut causes = Vec::<(&Stage<'_>, Limit)>::new();
+    for mut found in limited.into_iter().rev() {
+        // A chain of calls is shorter than the list of stages.
+        for _ in stages {
+            match limiting_callee(stages, found.0) {
+                Some(callee) if found.1 == Limit::Capacity => found = callee,
+                _ => break,
+            }
+        }
+        if causes.iter().all(|it| it.0.spec.name != found.0.spec.name) {
+            causes.push(found);
         }
     }
-    Some(found)
+    causes
 }
 
 /// The times of requests understate the work on lists and parallel calls. Without a busy share, the last long queue

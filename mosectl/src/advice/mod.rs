@@ -1,6 +1,6 @@
-//! Names the stage that limits a pipeline, and the setting that would help (ADR 70). Pure.
+//! Names the stages that limit a pipeline, and the settings that would help (ADR 70). Pure.
 //!
-//! [`limit`] finds the stage, [`remedy`] chooses the change, and this module puts both into words.
+//! [`limit`] finds the stages, [`remedy`] chooses the change, and this module puts both into words.
 
 mod limit;
 mod remedy;
@@ -33,11 +33,23 @@ pub(crate) struct Advice {
     pub(crate) setting: Option<&'static str>,
     pub(crate) value: Option<String>,
     pub(crate) command: Option<String>,
+    /// The advice for further limiting stages.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(crate) others: Vec<Advice>,
 }
 
 /// Returns `None` for a healthy or idle pipeline. `stages` has the order of the specification.
 pub(crate) fn advise(stages: &[Stage<'_>], place: Place<'_>) -> Option<Advice> {
-    let (stage, limit) = limit::find(stages)?;
+    let limits = limit::find(stages).into_iter();
+    let mut all = limits.map(|(stage, limit)| advise_stage(stages, stage, limit, place));
+    let first = all.next()?;
+    Some(Advice {
+        others: all.collect(),
+        ..first
+    })
+}
+
+fn advise_stage(stages: &[Stage<'_>], stage: &Stage<'_>, limit: Limit, place: Place<'_>) -> Advice {
     let remedy = remedy::choose(
         stage,
         limit,
@@ -68,18 +80,25 @@ pub(crate) fn advise(stages: &[Stage<'_>], place: Place<'_>) -> Option<Advice> {
         ),
         _ => String::new(),
     };
-    Some(Advice {
+    let mut advice = Advice {
         stage: stage.spec.name.clone(),
         problem: format!(
             "Stage {} limits the pipeline: {}.{effect}",
             stage.spec.name,
             evidence(stage, limit)
         ),
-        remedy: instruction.unwrap_or_default() + explanation(stage, remedy) + alternative(stage, remedy),
+        remedy: instruction.unwrap_or_default() + explanation(stage, remedy) + &alternative(stage, remedy),
         setting,
         value,
         command,
-    })
+        others: Vec::new(),
+    };
+    // A backlog keeps any number of replicas busy. Beside enough clients, jobs get too little time to matter.
+    if limit != Limit::Window && stage.jobs > stage.running() / 2.0 {
+        advice.problem += " Most of this load is jobs, which use all free capacity.";
+        advice.remedy += " If the jobs can wait, lower `jobs.parallel` of their route instead.";
+    }
+    advice
 }
 
 impl fmt::Display for Advice {
@@ -87,7 +106,8 @@ impl fmt::Display for Advice {
         writeln!(f, "{}\n{}", sanitize(&self.problem), self.remedy)?;
         self.command
             .iter()
-            .try_for_each(|command| writeln!(f, "    {}", sanitize(command)))
+            .try_for_each(|command| writeln!(f, "    {}", sanitize(command)))?;
+        self.others.iter().try_for_each(|other| other.fmt(f))
     }
 }
 
@@ -185,7 +205,7 @@ fn explanation(stage: &Stage<'_>, remedy: Remedy) -> &'static str {
 }
 
 /// Returns a change that is cheaper than replicas, but depends on code that the settings do not show.
-fn alternative(stage: &Stage<'_>, remedy: Remedy) -> &'static str {
+fn alternative(stage: &Stage<'_>, remedy: Remedy) -> String {
     let needs_replicas = matches!(
         remedy,
         Remedy::Replicas(_)
@@ -194,18 +214,24 @@ fn alternative(stage: &Stage<'_>, remedy: Remedy) -> &'static str {
             | Remedy::AddNode
             | Remedy::AwaitAutoscaling
     );
+    let mostly_waits = stage
+        .cpus_per_replica()
+        .is_none_or(|cpus| cpus < limit::FULL / 2.0);
     if !needs_replicas || stage.spec.engine.is_some() || stage.blocked.is_some() {
-        ""
+        String::new()
     } else if limit::has_hidden_items(stage) {
-        " If requests contain lists, a larger `max_batch_size` may also help."
-    } else if stage.slots() == 1
-        && stage
-            .cpus_per_replica()
-            .is_none_or(|cpus| cpus < limit::FULL / 2.0)
-    {
-        " If `forward` is an `async def`, set `max_concurrency` to 16 instead."
+        " If requests contain lists, a larger `max_batch_size` may also help.".into()
+    } else if stage.slots() > 1 {
+        String::new()
+    } else if stage.has_async_mark && mostly_waits {
+        " Its `forward` is async, so first try a `max_concurrency` of 16.".into()
+    } else if stage.spec.max_concurrency.is_some() {
+        " One replica can also serve several streams, as a StepWorker with a `max_batch_size` above 1.".into()
     } else {
-        ""
+        format!(
+            " Many models gain more from batches: set `max_batch_size` to {}, and let `forward` take and return a list.",
+            remedy::first_batch_size(stage)
+        )
     }
 }
 

@@ -53,6 +53,11 @@ fn may_grow(stage: &Stage<'_>) -> bool {
     stage.spec.max_replicas.is_some_and(|max| stage.replicas < max)
 }
 
+/// Returns the power of two that is closest to the number of open requests of one replica.
+pub(super) fn first_batch_size(stage: &Stage<'_>) -> u32 {
+    (stage.demand().log2().round().exp2() as u32).clamp(2, LARGE_BATCH)
+}
+
 /// A size of 1 stays, because `forward` would otherwise get a list.
 fn larger_batches(stage: &Stage<'_>) -> Option<Remedy> {
     let size = stage.spec.max_batch_size;

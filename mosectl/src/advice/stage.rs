@@ -60,6 +60,10 @@ pub(crate) struct Stage<'a> {
     pub(crate) takes_turns: bool,
     /// Share of the time in which a task blocks the event loop of an async worker that has requests.
     pub(crate) blocked: Option<f64>,
+    /// See [`StageSpec::ASYNC_MARK`].
+    pub(crate) has_async_mark: bool,
+    /// Mean number of jobs in replicas.
+    pub(crate) jobs: f64,
 }
 
 impl<'a> Stage<'a> {
@@ -74,6 +78,8 @@ impl<'a> Stage<'a> {
             room: None,
             takes_turns: false,
             blocked: None,
+            has_async_mark: spec.has_async_mark(),
+            jobs: 0.0,
         }
     }
 

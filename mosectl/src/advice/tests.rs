@@ -42,7 +42,7 @@ fn a_saturated_stage_gets_replicas_in_the_words_of_its_place() {
     let stages = [stage(&spec, 2.0, 30.0)];
     assert_eq!(
         advise(&stages, CLUSTER).unwrap().to_string(),
-        "Stage a limits the pipeline: its 2 replicas are busy, and 30 requests wait.\nSet `replicas` to 4. If `forward` is an `async def`, set `max_concurrency` to 16 instead.\n    mosectl scale p a=4\n"
+        "Stage a limits the pipeline: its 2 replicas are busy, and 30 requests wait.\nSet `replicas` to 4. Many models gain more from batches: set `max_batch_size` to 16, and let `forward` take and return a list.\n    mosectl scale p a=4\n"
     );
     let script = advise(&stages, Place::Script).unwrap();
     assert_eq!((script.setting, script.command), (Some("num"), None));
@@ -252,13 +252,15 @@ fn lists_fill_batches_that_have_few_requests() {
 }
 
 #[test]
-fn async_code_is_mentioned_only_for_workers_that_wait() {
+fn concurrency_is_mentioned_only_for_async_workers_that_wait() {
     let (plain, concurrent) = (
         worker("a", |_| ()),
         worker("a", |it| it.max_concurrency = Some(4)),
     );
-    for (cpus, is_mentioned) in [(0.02, true), (1.9, false)] {
+    for (has_async_mark, cpus, is_mentioned) in [(true, 0.02, true), (true, 1.9, false), (false, 0.02, false)]
+    {
         let stages = [Stage {
+            has_async_mark,
             cpus: Some(cpus),
             ..stage(&plain, 2.0, 30.0)
         }];
@@ -292,6 +294,47 @@ fn the_measured_event_loop_decides_the_advice_for_an_async_worker() {
         }];
         let text = advise(&stages, CLUSTER).map_or("none".into(), |advice| advice.remedy);
         assert!(text.starts_with(remedy) && !text.contains("If "), "{text}");
+    }
+}
+
+#[test]
+fn a_generator_is_not_told_to_take_a_list() {
+    let spec = worker("a", |it| it.max_concurrency = Some(1));
+    expect(&[stage(&spec, 2.0, 30.0)], "a", "as a StepWorker");
+}
+
+#[test]
+fn each_limiting_stage_is_named_once() {
+    let caller = worker("caller", |it| {
+        (it.max_concurrency, it.calls) = (Some(8), [("x".into(), StageIndex(1))].into())
+    });
+    let [callee, idle, other] = ["callee", "idle", "other"].map(|name| worker(name, |_| ()));
+    let stages = [
+        stage(&caller, 16.0, 500.0),
+        stage(&callee, 2.0, 14.0),
+        stage(&idle, 0.2, 0.0),
+        stage(&other, 2.0, 50.0),
+    ];
+    let text = advise(&stages, CLUSTER).unwrap().to_string();
+    let commands = text
+        .lines()
+        .filter_map(|it| it.strip_prefix("    mosectl scale p "));
+    assert_eq!(Vec::from_iter(commands), ["callee=4", "other=4"]);
+}
+
+#[test]
+fn jobs_are_mentioned_only_if_they_occupy_the_replicas() {
+    let spec = worker("a", |_| ());
+    for (jobs, is_mentioned) in [(0.0, false), (0.2, false), (1.8, true)] {
+        let advice = advise(
+            &[Stage {
+                jobs,
+                ..stage(&spec, 2.0, 30.0)
+            }],
+            CLUSTER,
+        )
+        .unwrap();
+        assert_eq!(advice.remedy.contains("jobs.parallel"), is_mentioned);
     }
 }
 

@@ -367,7 +367,7 @@ fn is_available(dir: &Path, script: &str, args: &SpecOptions) -> bool {
 /// # Errors
 ///
 /// Returns the key of the stage that does not suit the class, and the problem.
-fn apply_worker(stage: &mut StageSpec, worker: InspectedWorker) -> Result<(), (&'static str, String)> {
+fn apply_worker(stage: &mut StageSpec, mut worker: InspectedWorker) -> Result<(), (&'static str, String)> {
     if let Some(error) = worker.error {
         return Err(("worker", error.to_string()));
     }
@@ -414,6 +414,9 @@ fn apply_worker(stage: &mut StageSpec, worker: InspectedWorker) -> Result<(), (&
     }
     stage.streaming = worker.streaming;
     stage.request_headers = worker.request_headers;
+    if worker.is_async && batch_size == 1 && concurrency == 1 {
+        worker.env.insert(StageSpec::ASYNC_MARK.into(), "1".into());
+    }
     if !worker.env.is_empty() {
         stage.env.resize_with(stage.replicas as usize, Default::default);
         for env in &mut stage.env {

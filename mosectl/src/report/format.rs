@@ -30,18 +30,50 @@ pub(crate) fn indent(text: &str) -> String {
     lines.join("\n")
 }
 
-/// Returns the most useful line of an error: the last line of a traceback, or else the first line.
+/// Returns the start of an error's cause, for a table cell.
 pub(crate) fn summarize_error(error: &str) -> String {
-    let mut lines = error.lines().map(str::trim).filter(|line| !line.is_empty());
-    let line = match error.contains("Traceback (most recent call last)") {
-        true => lines.next_back(),
-        false => lines.next(),
-    };
-    let line = sanitize(line.unwrap_or_default()).replace('\t', " ");
-    if line.chars().count() <= CELL_CHARS {
+    summarize_error_in(error, CELL_CHARS)
+}
+
+/// Returns an error on one line of limited length, which begins with the cause.
+pub(crate) fn summarize_error_in(error: &str, max_chars: usize) -> String {
+    let line = exception_of(error).unwrap_or_else(|| cause_first(error));
+    let line = sanitize(&line).replace('\t', " ");
+    if line.chars().count() <= max_chars {
         return line;
     }
-    line.chars().take(CELL_CHARS - 3).chain("...".chars()).collect()
+    line.chars().take(max_chars - 3).chain("...".chars()).collect()
+}
+
+/// Returns the text after the last frame of a traceback. It may have several lines, and the header may be cut off.
+fn exception_of(error: &str) -> Option<String> {
+    let (_, frame) = error
+        .rsplit_once("  File \"")
+        .or_else(|| error.rsplit_once("Traceback (most recent call last)"))?;
+    // The lines of an exception group begin with a bar.
+    let lines = frame
+        .lines()
+        .skip(1)
+        .map(|line| line.trim_start().strip_prefix("| ").unwrap_or(line));
+    let words = Vec::from_iter(
+        lines
+            .skip_while(|line| line.starts_with(' '))
+            .flat_map(str::split_whitespace),
+    );
+    (!words.is_empty()).then(|| words.join(" "))
+}
+
+/// The reason of a failed start begins with the replica and its node, which alone fill a cell.
+fn cause_first(error: &str) -> String {
+    let first = error.trim().lines().next().unwrap_or_default().trim_end();
+    let after_deadline = error
+        .lines()
+        .find_map(|line| line.strip_prefix("last error of ")?.split_once(": "));
+    match (after_deadline, first.split_once(": ")) {
+        (Some((_, cause)), _) => format!("{cause} ({first})"),
+        (_, Some((place, cause))) if place.contains(" failed to start ") => format!("{cause} ({place})"),
+        _ => first.to_owned(),
+    }
 }
 
 pub(super) fn dash() -> String {
@@ -69,4 +101,32 @@ pub(crate) fn format_size(bytes: u64) -> String {
         }
     }
     format!("{bytes}B")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_summary_begins_with_the_cause() {
+        let place = "stage transcribe replica 1 on node gpu-host-17 failed to start 3 times";
+        for (error, start) in [
+            ("late\nlast error of stage a: no GPU", "no GPU ("),
+            (
+                "the engine exited with code 2",
+                "the engine exited with code 2 (stage",
+            ),
+            (
+                "...\n  File \"a.py\"\n    load()\nOSError: no model.\nSee the docs.\n",
+                "OSError: no model. See the docs.",
+            ),
+            (
+                "...\n    |   File \"a.py\"\n    |     load()\n    | KeyError: 1\n    +---",
+                "KeyError: 1",
+            ),
+        ] {
+            let summary = summarize_error(&format!("{place}: {error}"));
+            assert!(summary.starts_with(start), "{summary}");
+        }
+    }
 }

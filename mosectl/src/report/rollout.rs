@@ -1,6 +1,7 @@
 //! Formats the revisions of a pipeline for `mosectl rollout status`.
 
 use super::format::{dash, indent, new_table, summarize_error};
+use super::status::table::without_corrected;
 use super::status::{RevisionReport, StageReport};
 use crate::terminal::sanitize;
 
@@ -9,8 +10,8 @@ pub(crate) fn render(revisions: &[RevisionReport]) -> String {
     let mut table = new_table(&[
         "REVISION", "PHASE", "WEIGHT", "READY", "REQUESTS", "ERRORS", "SLOW", "REASON",
     ]);
-    for revision in revisions {
-        let traffic = &revision.traffic;
+    for revision in without_corrected(revisions) {
+        let traffic = revision.traffic_in_rollout.as_ref().unwrap_or(&revision.traffic);
         table.add_row([
             revision.revision.to_string(),
             revision.phase.to_owned(),
@@ -23,7 +24,11 @@ pub(crate) fn render(revisions: &[RevisionReport]) -> String {
         ]);
     }
     let mut text = format!("{}\n", table.trim_fmt());
+    let has_canary = revisions.iter().any(|it| it.phase == "canary");
     for revision in revisions {
+        if has_canary && revision.phase == "serving" && revision.traffic_in_rollout.is_none() {
+            text += "\nnote: the counts of the serving revision include requests from before the canary\n";
+        }
         if let Some(waits_for) = &revision.waits_for {
             text += &format!(
                 "\nrevision {} waits for {}\n",

@@ -133,7 +133,7 @@ def _add_variables(spec: dict[str, Any]) -> dict[str, Any]:
     for stage in spec["stages"]:
         if "engine" not in stage:
             worker = source.load_worker_class(stage["module"], stage["class"])
-            stage = source.add_variables(stage, _class_variables(worker))
+            stage = source.add_variables(stage, _class_variables(worker) | class_check.advice_variables(worker, stage))
         stages.append(source.add_variables(stage, variables))
     return spec | {"stages": stages}
 

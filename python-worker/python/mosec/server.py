@@ -366,7 +366,8 @@ class Server:
         """`process`: `ProcessOptions` of python-worker/src/embedded/mod.rs."""
         stages = list(spec["stages"])
         for index, stage in enumerate(self._routes.stages()):
-            stages[index] = source.add_variables(stages[index], class_check.imported_variables(stage.worker))
+            marks = class_check.advice_variables(stage.worker, stages[index])
+            stages[index] = source.add_variables(stages[index], class_check.imported_variables(stage.worker) | marks)
             if stage.start_method == "fork":
                 internal_logger().warning("%s: start_method 'fork' is not supported, using 'spawn'", stage.name)
         spec = {"drain_timeout": _DRAIN_TIMEOUT} | spec | {"stages": stages}

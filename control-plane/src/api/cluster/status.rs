@@ -173,6 +173,12 @@ fn deployment_status(
     let traffic = leader_state
         .map(|leader_state| leader_state.traffic.counts(revision))
         .unwrap_or_default();
+    let to_message = |counts: mosec_types::traffic::Counts| proto::RevisionTraffic {
+        revision: revision.0,
+        requests: counts.requests,
+        errors: counts.errors,
+        slow: counts.slow,
+    };
     let wait_reason =
         leader_state.and_then(|leader_state| leader_state.wait_reason(model, rollout, Instant::now()));
     let deployment = &rollout.deployment;
@@ -214,12 +220,10 @@ fn deployment_status(
         size_reasons: scaler
             .map(|scaler| scaler.explain_sizes(rollout))
             .unwrap_or_default(),
-        traffic: Some(proto::RevisionTraffic {
-            revision: revision.0,
-            requests: traffic.requests,
-            errors: traffic.errors,
-            slow: traffic.slow,
-        }),
+        traffic: Some(to_message(traffic)),
+        traffic_in_rollout: leader_state
+            .and_then(|it| it.traffic.counts_in_rollout(revision))
+            .map(to_message),
         waits_for_promotion: rollout.deployment.phase == Phase::Canary
             && !rollout.promoted
             && !is_promoted_automatically(rollout),

@@ -27,6 +27,8 @@ pub struct StageConfig {
     pub is_autoscaled: bool,
     /// Whether an overload of this stage slows down the earlier ones. It must not if they also work for other stages.
     pub paces_earlier_stages: bool,
+    /// Whether a later stage or a callee can be the cause of a long queue.
+    pub waits_for_other_stages: bool,
 }
 
 impl StageConfig {
@@ -44,6 +46,8 @@ impl StageConfig {
             longest: spec.longest_request(),
             is_autoscaled: spec.stages.iter().any(|it| it.max_replicas.is_some()),
             paces_earlier_stages: gets_all_earlier_results(spec, key.stage),
+            waits_for_other_stages: !stage.calls.is_empty()
+                || spec.routes.iter().any(|route| route.next(key.stage).is_some()),
         })
     }
 }

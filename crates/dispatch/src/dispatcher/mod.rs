@@ -6,6 +6,7 @@
 
 pub(crate) mod backlog;
 pub(crate) mod config;
+mod overload_log;
 mod parts;
 mod scaling;
 mod sent_batch;
@@ -122,6 +123,7 @@ impl Dispatcher {
                 let code = if state.is_closed {
                     ErrorCode::Draining
                 } else if credit.is_none() && !state.queue.admits_processed(&request.origin) {
+                    state.overload_log.has_loss |= !request.origin.is_job;
                     ErrorCode::QueueFull
                 } else {
                     state.queue.push(request, now);
@@ -279,6 +281,7 @@ impl Dispatcher {
                 .filter(|it| it.1 == ErrorCode::DeadlineExceeded)
             {
                 state.recent.totals.expired += 1.0;
+                state.overload_log.has_loss |= state.queue.was_overloaded();
                 self.metrics.expired.inc();
             }
         }
@@ -394,6 +397,7 @@ impl Dispatcher {
         now: Instant,
         batch_wait: Option<Duration>,
     ) {
+        state.recent.totals.sent += batch.len() as f64;
         for request in batch {
             let waited = now.saturating_duration_since(request.arrived);
             self.metrics.queue_wait.observe(waited.as_secs_f64());
@@ -457,7 +461,13 @@ async fn run_timer(dispatcher: Weak<Dispatcher>) {
         let Some(dispatcher) = dispatcher.upgrade() else {
             return;
         };
-        let due = dispatcher.state.lock().timer_due;
+        let (due, has_overload_begun) = {
+            let mut state = dispatcher.state.lock();
+            (state.timer_due, state.has_overload_begun())
+        };
+        if has_overload_begun {
+            overload_log::write(&dispatcher.config);
+        }
         match due {
             Some(due) => {
                 tokio::select! {

@@ -60,6 +60,7 @@ impl Dispatcher {
     pub(crate) fn sample_recent(&self, now: Instant) -> Option<StageWork> {
         let mut state = self.state.lock();
         let queued = state.queue.len();
+        state.recent.totals.sent_wait = state.recent.totals.wait;
         state.recent.sample(queued, Duration::ZERO, now.into_std())
     }
 

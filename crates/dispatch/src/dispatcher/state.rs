@@ -9,6 +9,7 @@ use tokio::time::Instant;
 
 use crate::dispatcher::backlog::{Backlog, UpstreamCredit};
 use crate::dispatcher::config::StageConfig;
+use crate::dispatcher::overload_log::OverloadLog;
 use crate::policy::credit::BatchTime;
 use crate::policy::load::LoadMeter;
 use crate::policy::parts::Throttle;
@@ -41,6 +42,7 @@ pub(super) struct State {
     pub(super) awaits_start: bool,
     pub(super) load: LoadMeter,
     pub(super) recent: StageMeter,
+    pub(super) overload_log: OverloadLog,
     /// Has one more reference for each request that waits for a certain replica, here or at a target.
     pub(super) pinned_waits: Arc<()>,
 }
@@ -105,10 +107,18 @@ impl State {
         } else if self.is_stopped || !self.expects_replica(grace, now) {
             Some(ErrorCode::NoReplica)
         } else if !self.queue.admits(origin, self.targets.total().sent_ahead) {
+            self.overload_log.has_loss |= !origin.is_job;
             Some(ErrorCode::QueueFull)
         } else {
             None
         }
+    }
+
+    pub(super) fn has_overload_begun(&mut self) -> bool {
+        self.overload_log.has_loss
+            && self
+                .overload_log
+                .has_begun(self.targets.has_open_window(), Instant::now())
     }
 
     /// Returns whether requests have a replica to wait for.

@@ -46,6 +46,12 @@ pub struct StageWork {
     pub late: f64,
     /// Requests that ended in these ways before a replica started them.
     pub expired: f64,
+    /// Requests that have left the queues of senders. Some of them expire on their node.
+    pub sent: f64,
+    /// The part of `wait` in these queues.
+    pub sent_wait: f64,
+    /// Time of jobs in replicas, from samples.
+    pub jobs: f64,
 }
 
 impl StageWork {
@@ -65,6 +71,17 @@ impl StageWork {
             blocked: combine(self.blocked, other.blocked),
             late: combine(self.late, other.late),
             expired: combine(self.expired, other.expired),
+            sent: combine(self.sent, other.sent),
+            sent_wait: combine(self.sent_wait, other.sent_wait),
+            jobs: combine(self.jobs, other.jobs),
+        }
+    }
+
+    /// Returns the share of `wait` that belongs to `requests`, in the sum of all processes.
+    pub fn wait_of_finished(&self) -> f64 {
+        match self.sent > self.requests {
+            true => self.wait - self.sent_wait * (1.0 - self.requests / self.sent),
+            false => self.wait,
         }
     }
 }
@@ -152,6 +169,12 @@ pub struct StageMeter {
 }
 
 impl StageMeter {
+    /// Records the number of jobs that replicas run now. Call it before [`Self::sample`].
+    pub fn sample_jobs(&mut self, running: usize, now: Instant) {
+        let elapsed = now.saturating_duration_since(self.sampled.unwrap_or(now));
+        self.totals.jobs += running as f64 * elapsed.as_secs_f64();
+    }
+
     /// Returns the rates, or `None` if the stage is idle. `unfinished`: the busy time that is not in the totals yet.
     pub fn sample(&mut self, queued: usize, unfinished: Duration, now: Instant) -> Option<StageWork> {
         let elapsed = now.saturating_duration_since(self.sampled.replace(now).unwrap_or(now));

@@ -249,6 +249,15 @@ impl StageSpec {
         self.env.windows(2).all(|pair| pair[0] == pair[1])
     }
 
+    /// Variable that marks a worker with an `async def forward` that takes one request at a time. Only the advice reads it.
+    pub const ASYNC_MARK: &str = "MOSEC_INTERNAL_ASYNC";
+
+    pub fn has_async_mark(&self) -> bool {
+        self.env
+            .first()
+            .is_some_and(|env| env.contains_key(Self::ASYNC_MARK))
+    }
+
     fn validate_preload(&self, at: &str, problems: &mut Problems) {
         problems.check(self.engine.is_none(), at, || {
             "only applies to workers, because an engine is a program of its own: remove it".into()

@@ -62,6 +62,7 @@ fn examine(level: &Level, levels: &[Level]) -> Result<Option<Advice>, &'static s
             .filter(|(it, _)| it.has_calls == has_calls);
         let mut stages = Vec::from_iter(selected.map(|(it, spec)| Stage {
             idle_cpus: level.idle_cpus,
+            has_async_mark: it.has_async_mark,
             takes_turns: levels.iter().any(|lower| takes_turns(it, lower, level)),
             ..Stage::new(spec, spec.replicas, load_of(it, level).unwrap_or_default())
         }));

@@ -9,7 +9,7 @@ use crate::advice::Advice;
 use crate::console::sampler::Snapshot;
 use crate::console::sampler::figures::{client_error_rate, error_rate, p99_ms, rate};
 use crate::report::describe::PipelineDescription;
-use crate::report::format::summarize_error;
+use crate::report::format::summarize_error_in;
 use crate::report::status::{GatewayReport, MemberReport, NodeReport, Report, RevisionReport, health};
 
 #[derive(Serialize)]
@@ -101,6 +101,9 @@ fn newest(revisions: &[RevisionReport]) -> Option<&RevisionReport> {
     revisions.iter().rfind(|revision| revision.phase != "retiring")
 }
 
+/// Enough for an exception with its hint. The page of the pipeline has the whole text.
+const FAILURE_CHARS: usize = 400;
+
 fn problems(revisions: &[RevisionReport]) -> Vec<Problem<'_>> {
     let Some(RevisionReport {
         name,
@@ -118,7 +121,7 @@ fn problems(revisions: &[RevisionReport]) -> Vec<Problem<'_>> {
         .map(|reason| {
             format!(
                 "{name} revision {revision} has failed: {}",
-                summarize_error(reason)
+                summarize_error_in(reason, FAILURE_CHARS)
             )
         });
     let texts = failure.chain(health::pipeline_problems(revisions));
@@ -211,6 +214,18 @@ mod tests {
         problems.remove(problems.iter().position(|it| *it == failure).unwrap());
         let texts: Vec<_> = problems.iter().map(|it| it["text"].as_str().unwrap()).collect();
         assert_eq!(texts, health::cluster_problems(&report));
+    }
+
+    #[test]
+    fn a_failure_is_not_cut_to_the_width_of_a_table_cell() {
+        let mut report = Report::try_from(response()).unwrap();
+        let cause = format!("cannot open {}: no such file", "/models".repeat(20));
+        report.pipelines[0].reason = Some(format!("stage a failed to start 3 times: {cause}"));
+        assert!(
+            overview(report)
+                .to_string()
+                .contains(&format!("has failed: {cause}"))
+        );
     }
 
     #[test]

@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 use std::fmt::Write as _;
 
 use mosec_types::text::list_some;
-use mosec_types::{PipelineSpec, StageIndex};
 use mosec_wire::control::proto;
 use serde::Serialize;
 
@@ -29,21 +28,6 @@ impl From<proto::Backlog> for BacklogReport {
             model: Some(backlog.model).filter(|name| !name.is_empty()),
             queued: backlog.queued,
             running: backlog.running,
-        }
-    }
-}
-
-impl RevisionReport {
-    /// Adds to the advice if jobs use its stage, because a backlog keeps any number of replicas busy.
-    pub(super) fn mention_jobs_in_advice(&mut self, spec: &PipelineSpec) {
-        let Some(advice) = &mut self.advice else { return };
-        let is_limit = |index: StageIndex| spec.stage(index).is_some_and(|it| it.name == advice.stage);
-        let mut routes = spec.job_routes().zip(&self.jobs);
-        if routes.any(|(route, jobs)| {
-            jobs.running > 0 && spec.with_callees(&route.stages).into_iter().any(is_limit)
-        }) {
-            advice.problem += " This load includes jobs, which use all free capacity.";
-            advice.remedy += " If the jobs can wait, lower `jobs.parallel` of their route instead.";
         }
     }
 }

@@ -82,6 +82,7 @@ impl RevisionReport {
                 cpus: replicas.map(|it| Some(f64::from(it.cpu_percent?) / 100.0)).sum(),
                 idle_cpus: measured.idle_cpus,
                 room: measured.room,
+                jobs: measured.work.map_or(0.0, |work| work.jobs.into()),
                 blocked: measured
                     .work
                     .filter(|work| work.watched > 0.0)
@@ -114,7 +115,7 @@ fn stage_load(work: StageWork, spec: &StageSpec, ready: u32) -> StageLoad {
     let ratio = |sum: f64, count: f64| (count > 0.0).then(|| rounded(sum / count));
     let mean_ms = |seconds: f64| ratio(seconds * 1000.0, work.requests);
     let slots = f64::from(ready) * f64::from(spec.max_concurrency.unwrap_or(1));
-    let queue = (work.wait - work.window).max(0.0);
+    let queue = (work.wait_of_finished() - work.window).max(0.0);
     StageLoad {
         rate: rounded(work.requests),
         latency_ms: mean_ms(queue + work.window + work.work),

@@ -187,6 +187,9 @@ pub(crate) struct RevisionReport {
     /// Nodes of its replicas that are unreachable for other processes.
     pub(crate) unreachable: Vec<UnreachableReport>,
     pub(crate) traffic: TrafficReport,
+    /// Only for a serving revision: the part of `traffic` since its successor has started.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) traffic_in_rollout: Option<TrafficReport>,
     /// Null if a gateway does not report it.
     pub(crate) load: Option<RevisionLoad>,
     /// Null unless a stage limits the revision.
@@ -282,7 +285,6 @@ impl TryFrom<proto::StatusResponse> for Report {
         for ((report, Deployment { spec, .. }), load) in pipelines.iter_mut().zip(&deployments).zip(loads) {
             if let Some(load) = load {
                 report.set_load(spec, &load, rollouts.contains(&spec.name));
-                report.mention_jobs_in_advice(spec);
             }
         }
         for user in unreserved_gpu_users(&deployments) {
@@ -643,7 +645,11 @@ fn revision_report(
             .filter(|text| !text.is_empty())
             .cloned(),
     };
-    let traffic = status.traffic.unwrap_or_default();
+    let traffic = |counts: proto::RevisionTraffic| TrafficReport {
+        requests: counts.requests,
+        errors: counts.errors,
+        slow: counts.slow,
+    };
     let has_replicas = |node: &&ReportedNode| {
         let name = &node.report.name;
         replicas.iter().any(|replica| replica.node == *name)
@@ -681,11 +687,8 @@ fn revision_report(
         waits_for_gpus: status.waits_for_gpus,
         rollout: spec.rollout.clone(),
         step_timeout: spec.step_timeout(),
-        traffic: TrafficReport {
-            requests: traffic.requests,
-            errors: traffic.errors,
-            slow: traffic.slow,
-        },
+        traffic: traffic(status.traffic.unwrap_or_default()),
+        traffic_in_rollout: status.traffic_in_rollout.map(traffic),
         replicas,
     }
 }

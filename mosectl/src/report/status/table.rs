@@ -48,24 +48,28 @@ pub(crate) fn render(report: &Report) -> String {
     {
         let _ = writeln!(text, "\nwarning: {warning}");
     }
-    for revisions in report.pipelines.chunk_by(|a, b| a.name == b.name) {
-        // The traceback of a failure that a later revision has corrected would look like a present problem.
-        let serving = revisions
-            .iter()
-            .find(|it| it.phase == "serving")
-            .map(|it| it.revision);
-        for revision in failed_last(revisions) {
-            if revision.phase != "failed" || Some(revision.revision) > serving {
-                append_details(&mut text, revision);
-            }
-        }
+    for revision in failed_last(&report.pipelines) {
+        append_details(&mut text, revision);
     }
     text
 }
 
+/// Leaves out failures that a later revision has corrected, because they would look like present problems.
+pub(crate) fn without_corrected(revisions: &[RevisionReport]) -> impl Iterator<Item = &RevisionReport> {
+    revisions.chunk_by(|a, b| a.name == b.name).flat_map(|pipeline| {
+        let serving = pipeline
+            .iter()
+            .find(|it| it.phase == "serving")
+            .map(|it| it.revision);
+        pipeline
+            .iter()
+            .filter(move |it| it.phase != "failed" || Some(it.revision) > serving)
+    })
+}
+
 /// Moves the failed revisions of each pipeline behind the others, so that its first row shows its present state.
 fn failed_last(revisions: &[RevisionReport]) -> Vec<&RevisionReport> {
-    let mut sorted = Vec::from_iter(revisions);
+    let mut sorted = Vec::from_iter(without_corrected(revisions));
     sorted.sort_by_key(|&it| (&it.name, it.phase == "failed"));
     sorted
 }

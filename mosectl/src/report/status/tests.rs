@@ -271,7 +271,7 @@ ocr revision 9: stage find replica 1 on node a failed to start 2 times:
 }
 
 #[test]
-fn a_traceback_is_shown_until_a_later_revision_serves() {
+fn a_failure_is_shown_until_a_later_revision_serves() {
     for (number, is_shown) in [(4, true), (6, false)] {
         let mut report = report();
         let mut serving = report.pipelines[0].clone();
@@ -279,7 +279,9 @@ fn a_traceback_is_shown_until_a_later_revision_serves() {
         report.pipelines.insert(usize::from(number > 5), serving);
         let text = table::render(&report);
         assert_eq!(text.contains("asr revision 5 failed:"), is_shown, "{text}");
-        assert!(text.contains("asr       5         failed"), "{text}");
+        assert_eq!(text.contains("asr       5         failed"), is_shown, "{text}");
+        let text = crate::report::rollout::render(&report.pipelines[..2]);
+        assert_eq!(text.contains("failed"), is_shown, "{text}");
     }
 }
 
@@ -467,7 +469,7 @@ fn a_worker_without_a_placement_is_leaving_while_its_node_may_only_pause() {
 }
 
 #[test]
-fn only_the_table_lists_an_old_failed_revision_after_the_serving_one() {
+fn only_the_json_keeps_a_corrected_failure() {
     let mut response = response();
     response
         .deployments
@@ -475,9 +477,9 @@ fn only_the_table_lists_an_old_failed_revision_after_the_serving_one() {
     let report = Report::try_from(response).unwrap();
     assert_eq!(report.pipelines[0].revision, 5);
     let text = table::render(&report);
-    let rows = text.lines().skip_while(|it| !it.starts_with("asr")).take(3);
+    let rows = text.lines().skip_while(|it| !it.starts_with("asr")).take(2);
     let revisions = Vec::from_iter(rows.filter_map(|it| it.split_whitespace().nth(1)));
-    assert_eq!(revisions, ["7", "5", "9"]);
+    assert_eq!(revisions, ["7", "9"]);
 }
 
 #[test]
@@ -516,6 +518,29 @@ fn the_load_is_shown_but_is_not_a_change() {
             report().without_volatile_fields()
         );
     }
+}
+
+#[test]
+fn requests_that_expire_on_their_node_add_nothing_to_the_latency() {
+    // Each request waits for 900 ms at its sender, and for 50 ms on its node. One of five is served.
+    let work = Some(proto::StageWork {
+        sent: 50.0,
+        sent_wait: 45.0,
+        wait: 45.5,
+        requests: 10.0,
+        work: 1.0,
+        ..Default::default()
+    });
+    let mut response = response();
+    response.deployments[0].load.get_or_insert_default().stages = vec![proto::StageLoad {
+        work,
+        ..Default::default()
+    }];
+    let report = Report::try_from(response).unwrap();
+    assert_eq!(
+        report.pipelines[1].stages[0].load.unwrap().latency_ms,
+        Some(1050.0)
+    );
 }
 
 #[test]

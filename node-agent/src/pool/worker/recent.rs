@@ -43,17 +43,30 @@ impl Pool {
             let state = self.state.lock();
             (state.queue.len() + state.suspects.len(), state.ready.clone())
         };
-        let mut unfinished = Duration::ZERO;
+        let (mut unfinished, mut jobs) = (Duration::ZERO, 0);
         for worker in workers {
             let (waiting, busy) = worker.unfinished_work(now);
             queued += waiting;
             unfinished += busy;
+            jobs += worker.running_jobs();
         }
-        self.recent.lock().sample(queued, unfinished, now.into_std())
+        let mut recent = self.recent.lock();
+        recent.sample_jobs(jobs, now.into_std());
+        recent.sample(queued, unfinished, now.into_std())
     }
 }
 
 impl Worker {
+    fn running_jobs(&self) -> usize {
+        let state = self.state.lock();
+        let running = state
+            .batches
+            .iter()
+            .filter(|batch| self.has_connections() || batch.turns.is_running());
+        let requests = running.flat_map(|batch| batch.requests.iter().flatten());
+        requests.filter(|queued| queued.request.origin.is_job).count()
+    }
+
     /// Returns the number of requests that wait in the ring, and the time that unfinished ones have used.
     fn unfinished_work(&self, now: Instant) -> (usize, Duration) {
         let state = self.state.lock();
@@ -99,13 +112,14 @@ impl WorkerBatch {
     /// Records that the worker has finished this batch.
     pub(super) fn record_work(&self, round_trip: Duration, turns: Turns) {
         let requests = self.kept() as f64;
+        let in_queue = self.waited.as_secs_f64() / self.requests.len().max(1) as f64;
         let in_ring = round_trip.saturating_sub(turns.time).as_secs_f64();
         self.place.pool.recent.lock().totals += StageWork {
             requests,
             batches: requests.min(1.0),
             busy: turns.share.as_secs_f64(),
             work: requests * turns.time.as_secs_f64(),
-            wait: self.waited.as_secs_f64() + requests * in_ring,
+            wait: requests * (in_queue + in_ring),
             ..StageWork::default()
         };
     }

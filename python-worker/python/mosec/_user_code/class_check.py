@@ -61,6 +61,12 @@ def feature_variables(worker: type[Worker]) -> dict[str, str]:
     return {"MOSEC_INTERNAL_FEATURES": names} if names else {}
 
 
+def advice_variables(worker: type[Worker], stage: dict[str, Any]) -> dict[str, str]:
+    """Returns `ASYNC_MARK` of crates/types/src/spec/stage.rs, if it applies to the specification of this stage."""
+    slots = stage.get("max_concurrency") or stage["max_batch_size"]
+    return {"MOSEC_INTERNAL_ASYNC": "1"} if slots == 1 and is_async(worker) else {}
+
+
 def verify(worker: type[Worker], spec: dict[str, Any]) -> None:
     """Raises an error if the class does not suit its stage. `spec`: the configuration from the agent."""
     if differences := _differences(worker, os.environ.get(_VARIABLE)):

@@ -83,6 +83,11 @@ impl Backlog {
         self.waiting.is_empty() && !self.has_returned()
     }
 
+    /// As in [`Queue::was_overloaded`].
+    pub(crate) fn was_overloaded(&self) -> bool {
+        self.waiting.was_overloaded()
+    }
+
     /// Returns whether there are retries or lists.
     pub(crate) fn has_returned(&self) -> bool {
         !self.retries.is_empty() || !self.lists.is_empty()

@@ -76,6 +76,9 @@ impl From<StageWork> for proto::StageWork {
             blocked: rates.blocked as f32,
             late: rates.late as f32,
             expired: rates.expired as f32,
+            sent: rates.sent as f32,
+            sent_wait: rates.sent_wait as f32,
+            jobs: rates.jobs as f32,
         }
     }
 }
@@ -94,6 +97,9 @@ impl From<proto::StageWork> for StageWork {
             blocked: valid(message.blocked).into(),
             late: valid(message.late).into(),
             expired: valid(message.expired).into(),
+            sent: valid(message.sent).into(),
+            sent_wait: valid(message.sent_wait).into(),
+            jobs: valid(message.jobs).into(),
         }
     }
 }
@@ -149,6 +155,9 @@ mod tests {
             blocked: 7.0,
             late: 9.0,
             expired: 10.0,
+            sent: 11.0,
+            sent_wait: 12.0,
+            jobs: 13.0,
         };
         let responses = ResponseRates {
             requests: 0.5,
