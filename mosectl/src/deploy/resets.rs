@@ -9,9 +9,14 @@ pub(crate) fn warnings(serving: &PipelineSpec, replicas: &[u32], new: &PipelineS
     let scales = serving.stages.iter().zip(replicas).filter_map(|(old, &scaled)| {
         let stage = new.stages.iter().find(|stage| stage.name == old.name)?;
         let (name, count) = (&stage.name, stage.replicas);
+        // With autoscaling, the new revision takes over the size, and only its minimum changes.
+        let verb = match stage.max_replicas {
+            Some(_) if count < scaled => "may shrink to",
+            _ => "has",
+        };
         (scaled != old.replicas && scaled != count).then(|| {
             format!(
-                "stage {name} is scaled to {scaled}, but the new revision has {count}: to keep the scale, set `replicas` \
+                "stage {name} is scaled to {scaled}, but the new revision {verb} {count}: to keep the scale, set `replicas` \
                  in the manifest or `num` in the script to {scaled}"
             )
         })
@@ -79,6 +84,13 @@ mod tests {
                 "{text}"
             );
         }
+    }
+
+    #[test]
+    fn an_autoscaled_stage_loses_only_its_minimum() {
+        let mut new = spec(1, "");
+        new.stages[0].max_replicas = Some(2);
+        assert!(warnings(&spec(1, ""), &[2], &new).contains("may shrink to 1"));
     }
 
     #[test]

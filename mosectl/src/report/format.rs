@@ -63,7 +63,7 @@ fn exception_of(error: &str) -> Option<String> {
     (!words.is_empty()).then(|| words.join(" "))
 }
 
-/// The reason of a failed start begins with the replica and its node, which alone fill a cell.
+/// The reason of a failed start begins with the replica and its node, which would fill a cell.
 fn cause_first(error: &str) -> String {
     let first = error.trim().lines().next().unwrap_or_default().trim_end();
     let after_deadline = error

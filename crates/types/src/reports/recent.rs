@@ -77,12 +77,13 @@ impl StageWork {
         }
     }
 
-    /// Returns the share of `wait` that belongs to `requests`, in the sum of all processes.
-    pub fn wait_of_finished(&self) -> f64 {
-        match self.sent > self.requests {
-            true => self.wait - self.sent_wait * (1.0 - self.requests / self.sent),
-            false => self.wait,
-        }
+    /// Returns the parts of `wait` and `window` that belong to `requests`, in the sum of all processes.
+    pub fn waits_of_finished(&self) -> (f64, f64) {
+        let share = match self.sent > self.requests {
+            true => self.requests / self.sent,
+            false => 1.0,
+        };
+        (self.wait - self.sent_wait * (1.0 - share), self.window * share)
     }
 }
 

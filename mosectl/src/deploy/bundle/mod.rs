@@ -56,9 +56,10 @@ pub(crate) fn pack(spec: &mut PipelineSpec, models: &BTreeSet<PathBuf>, max_byte
     let packed =
         mosec_bundle::pack_selection(&selection, max_bytes).map_err(|error| pack_failure(&dir, error))?;
     print_to_stderr(&format!(
-        "packed {} ({} files) as bundle {}, {}\n",
+        "packed {} ({} {}) as bundle {}, {}\n",
         dir.display(),
         packed.files,
+        if packed.files == 1 { "file" } else { "files" },
         packed.id.short(),
         format_size(packed.bytes.len())
     ));

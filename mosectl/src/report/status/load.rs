@@ -115,12 +115,13 @@ fn stage_load(work: StageWork, spec: &StageSpec, ready: u32) -> StageLoad {
     let ratio = |sum: f64, count: f64| (count > 0.0).then(|| rounded(sum / count));
     let mean_ms = |seconds: f64| ratio(seconds * 1000.0, work.requests);
     let slots = f64::from(ready) * f64::from(spec.max_concurrency.unwrap_or(1));
-    let queue = (work.wait_of_finished() - work.window).max(0.0);
+    let (wait, window) = work.waits_of_finished();
+    let queue = (wait - window).max(0.0);
     StageLoad {
         rate: rounded(work.requests),
-        latency_ms: mean_ms(queue + work.window + work.work),
+        latency_ms: mean_ms(queue + window + work.work),
         queue_ms: mean_ms(queue),
-        window_ms: mean_ms(work.window),
+        window_ms: mean_ms(window),
         work_ms: mean_ms(work.work),
         queue: rounded(work.queued),
         batch: ratio(work.requests, work.batches),

@@ -527,6 +527,7 @@ fn requests_that_expire_on_their_node_add_nothing_to_the_latency() {
         sent: 50.0,
         sent_wait: 45.0,
         wait: 45.5,
+        window: 20.0,
         requests: 10.0,
         work: 1.0,
         ..Default::default()

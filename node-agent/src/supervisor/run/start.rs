@@ -120,7 +120,7 @@ impl Run<'_> {
             status.state = WorkerState::Ready;
             status.failed_starts = 0;
         });
-        tracing::info!(stage = %replica.pool.stage, replica = %replica.id, pid = self.process.pid(), "worker is ready");
+        tracing::info!(stage = %replica.pool.stage, name = replica.stage.name, replica = %replica.id, pid = self.process.pid(), "worker is ready");
     }
 }
 
