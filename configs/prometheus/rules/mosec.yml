@@ -252,7 +252,7 @@ groups:
           description: >-
             {{ $value | humanizePercentage }} of the payload arena on {{ $labels.instance }} is in use. When it is full, requests fail with 503
             (arena_full) and streams are interrupted.
-          action: Raise `MOSEC_ARENA_MIB` and the size of /dev/shm, or lower `capacity` or the batch size of stages with large payloads.
+          action: Raise `MOSEC_ARENA_MIB`, or lower `capacity` or the batch size of stages with large payloads.
       - alert: MosecGpuLost
         expr: mosec_agent_gpu_lost == 1
         labels: {severity: warning}

@@ -90,10 +90,10 @@ impl Service {
 
     async fn assemble(options: Options) -> anyhow::Result<Self> {
         // Shared memory has a name only for some microseconds. If a process is killed during this time, the memory remains.
-        let removed = mosec_shm_ring::remove_stale_segments(&options.config.arena.shm.prefix)
-            .context("cannot remove stale shared memory")?;
-        if removed > 0 {
-            tracing::info!(segments = removed, "removed shared memory of ended processes");
+        match mosec_shm_ring::remove_stale_segments(&options.config.arena.shm.prefix) {
+            Ok(0) => {}
+            Ok(segments) => tracing::info!(segments, "removed shared memory of ended processes"),
+            Err(error) => tracing::debug!(%error, "cannot list /dev/shm"),
         }
         prepare_memory_limits();
         let HostResources {
@@ -111,7 +111,14 @@ impl Service {
         let incarnation = Incarnation(now_millis()?);
         let mut listener = ListenerConfig::new(&options.identity, incarnation);
         if let Some(dir) = &options.identity_dir {
-            listener.reset_secret = ResetSecret::load_or_create(dir)?;
+            // The directory may be read-only. The secret then changes with the key of the identity.
+            match ResetSecret::load_or_create(dir) {
+                Ok(secret) => listener.reset_secret = secret,
+                Err(error) => tracing::warn!(
+                    error = mosec_types::text::with_causes(&error),
+                    "cannot use the stored secret for resetting links"
+                ),
+            }
         }
         let listener = QuicListener::from_socket(socket, listener)?;
         let node = Registration {

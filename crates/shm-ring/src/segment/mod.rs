@@ -22,10 +22,13 @@ use shared_memory::ShmemConf;
 
 pub use names::remove_stale_segments;
 
+/// Space in `/dev/shm` that always remains for models. PyTorch, joblib and NCCL cannot use other memory.
+const MIN_FREE_BYTES: u64 = 4 << 30;
+
 /// Source of shared memory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum ShmBackend {
-    /// `/dev/shm`, or `Memfd` if it is full. In containers, `/dev/shm` often has only 64 MiB.
+    /// `/dev/shm` if it has plenty of room, otherwise `Memfd`. In containers, it often has only 64 MiB.
     #[default]
     Posix,
     /// Anonymous memory, which is limited only by the memory limit of the container.
@@ -55,7 +58,7 @@ impl Default for ShmConfig {
 pub enum SegmentError {
     #[error("cannot create shared memory of {bytes} bytes")]
     Create { bytes: usize, source: io::Error },
-    #[error("not enough space for {bytes} bytes of shared memory: enlarge /dev/shm or the memory limit")]
+    #[error("not enough space for {bytes} bytes of shared memory: raise the memory limit")]
     NoSpace { bytes: usize },
     #[error("cannot map shared memory of {bytes} bytes")]
     Map { bytes: usize, source: io::Error },
@@ -86,14 +89,14 @@ unsafe impl Send for Segment {}
 unsafe impl Sync for Segment {}
 
 impl Segment {
-    /// Creates a zeroed segment. Uses anonymous memory if `/dev/shm` cannot be used.
+    /// Creates a zeroed segment. Uses anonymous memory if `/dev/shm` cannot spare it.
     pub(crate) fn create(config: &ShmConfig, bytes: usize) -> Result<Self, SegmentError> {
-        if config.backend == ShmBackend::Memfd {
+        if config.backend == ShmBackend::Memfd || !can_spare(bytes) {
             return Self::create_memfd(bytes);
         }
         Self::create_posix(&config.prefix, bytes).or_else(|error| {
             let error: &dyn std::error::Error = &error;
-            tracing::warn!(
+            tracing::debug!(
                 error,
                 bytes,
                 "cannot use /dev/shm; using anonymous memory instead"
@@ -314,6 +317,15 @@ impl std::fmt::Debug for Segment {
     }
 }
 
+/// Returns whether [`MIN_FREE_BYTES`] and nine tenths of `/dev/shm` would remain free beside a new segment.
+fn can_spare(bytes: usize) -> bool {
+    rustix::fs::statvfs(names::SHM_DIR).is_ok_and(|found| {
+        let [total, free] =
+            [found.f_blocks, found.f_bavail].map(|blocks| blocks.saturating_mul(found.f_frsize));
+        free.saturating_sub(bytes as u64) >= MIN_FREE_BYTES.max(total / 10 * 9)
+    })
+}
+
 /// Allocates all pages of a segment.
 fn allocate(fd: &OwnedFd, bytes: usize) -> Result<(), SegmentError> {
     loop {
@@ -344,8 +356,9 @@ mod tests {
 
     #[test]
     fn both_backends_share_memory_between_mappings() {
-        for backend in [ShmBackend::Posix, ShmBackend::Memfd] {
-            let ours = Segment::create(&config(backend), 8192).unwrap();
+        let prefix = "mosec-mapping-test";
+        for ours in [Segment::create_posix(prefix, 8192), Segment::create_memfd(8192)] {
+            let ours = ours.unwrap();
             let theirs = Segment::map(ours.fd().try_clone_to_owned().unwrap(), 8192).unwrap();
             // SAFETY: only this thread uses the segment.
             let copy = unsafe {
@@ -358,7 +371,7 @@ mod tests {
 
     #[test]
     fn a_new_segment_has_no_name() {
-        let _segment = Segment::create(&config(ShmBackend::Posix), 4096).unwrap();
+        let _segment = Segment::create_posix("mosec-segment-test", 4096).unwrap();
         assert_eq!(
             names::existing_names("mosec-segment-test").unwrap(),
             Vec::<String>::new()

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use rustix::shm;
 
-const SHM_DIR: &str = "/dev/shm";
+pub(super) const SHM_DIR: &str = "/dev/shm";
 
 /// Returns a new name, which no running process uses.
 pub(super) fn new_name(prefix: &str) -> String {
@@ -30,8 +30,8 @@ pub fn remove_stale_segments(prefix: &str) -> io::Result<usize> {
         let Some((pid, started)) = parse_owner(prefix, &name) else {
             continue;
         };
-        if start_ticks(pid) != Some(started) {
-            shm::unlink(format!("/{name}"))?;
+        // The segment may belong to another user.
+        if start_ticks(pid) != Some(started) && shm::unlink(format!("/{name}")).is_ok() {
             removed += 1;
         }
     }

@@ -214,7 +214,7 @@ fn fix(code: ErrorCode) -> &'static str {
         }
         ErrorCode::BodyTooLarge => "increase max_request_size, up to 64 MiB on a cluster",
         ErrorCode::Internal => "report it with the logs of the gateway and the agent",
-        ErrorCode::ArenaFull => "increase the agent's --arena-mib, and /dev/shm if it is smaller",
+        ErrorCode::ArenaFull => "increase the agent's --arena-mib",
         ErrorCode::BodyMemory => "send fewer large requests at the same time, or add gateways",
         ErrorCode::UploadLimit => {
             "raise --max-client-uploads, or add the address to --trusted-proxies if it is a proxy"
