@@ -101,7 +101,7 @@ x-agent: &agent
     <<: *health
     test: [CMD, mosectl, health, "127.0.0.1:9443"]
   stop_grace_period: 70s
-  # The shared memory for payloads (MOSEC_ARENA_MIB, 1024 by default) plus 25 %.
+  # For the libraries of workers, such as PyTorch and NCCL.
   shm_size: 1280m
   # Limits the memory of the agent, its workers and /dev/shm together.
   mem_limit: ${MOSEC_AGENT_MEMORY:-8g}
@@ -134,6 +134,8 @@ services:
     environment: &admin-env
       MOSEC_CONTROL_PLANE: control-1:7400,control-2:7400,control-3:7400
       MOSEC_IDENTITY: /etc/mosec/identity
+      # This is the image of the agents, and a CUDA image asks for all GPUs of the host.
+      NVIDIA_VISIBLE_DEVICES: void
     # Retries until the members have a leader. The first start needs all three members, later starts need any two.
     depends_on: [control-1, control-2, control-3]
     volumes:

@@ -1,5 +1,8 @@
 """Tests the Compose files as the current Compose and version 1.29 read them. This needs no running Docker."""
 
+import os
+import re
+import shutil
 import subprocess
 from pathlib import Path
 from typing import Any
@@ -13,13 +16,18 @@ Services = dict[str, dict[str, Any]]
 
 
 @pytest.fixture(scope="module", params=[COMPOSE, (OLD_COMPOSE,)], ids=["selected", "1.29"])
-def setups(request: pytest.FixtureRequest) -> list[Services]:
-    """Returns the services with our images, without and with GPUs."""
+def program(request: pytest.FixtureRequest) -> list[str]:
     if request.param == (OLD_COMPOSE,) and not Path(OLD_COMPOSE).exists():
         pytest.skip(f"{OLD_COMPOSE} does not exist: install the package docker-compose")
+    return list(request.param)
+
+
+@pytest.fixture(scope="module")
+def setups(program: list[str]) -> list[Services]:
+    """Returns the services with our images, without and with GPUs."""
     setups = []
     for files in (FILES[:1], FILES):
-        output = subprocess.check_output([*request.param, *files, "--profile=tools", "config"], cwd=ROOT)
+        output = subprocess.check_output([*program, *files, "--profile=tools", "config"], cwd=ROOT)
         services = yaml.load(output, yaml.CSafeLoader)["services"]
         del services["prometheus"], services["grafana"]
         setups.append(services)
@@ -52,6 +60,24 @@ def test_each_agent_gets_a_compiler_and_its_own_gpu(setups: list[Services]) -> N
         assert "g++" in gpu[name]["build"]["args"]["AGENT_PACKAGES"].split()
         [device] = gpu[name]["deploy"]["resources"]["reservations"]["devices"]
         assert device["device_ids"] == [str(number)]
+
+
+def test_the_tools_get_no_gpu_from_the_image_of_the_agents(setups: list[Services]) -> None:
+    assert {setups[1][name]["environment"]["NVIDIA_VISIBLE_DEVICES"] for name in ("tokens", "mosectl")} == {"void"}
+
+
+@pytest.mark.parametrize("own", [None, "kept"])
+def test_the_steps_for_gpus_keep_own_settings(program: list[str], tmp_path: Path, own: str | None) -> None:
+    for flag in FILES:
+        shutil.copy(ROOT / flag.removeprefix("--file="), tmp_path)
+    if own:
+        (tmp_path / "docker-compose.override.yml").write_text(f"services:\n  agent-1:\n    environment: [OWN={own}]")
+    steps = (ROOT / "docs/guides/install-compose.md").read_text().split("## Use GPUs")[1].split("$ docker-compose")[0]
+    subprocess.run(["sh", "-ec", "\n".join(re.findall(r"\n\$ (.*)", steps))], cwd=tmp_path, check=True)
+    env = {name: value for name, value in os.environ.items() if name != "COMPOSE_FILE"}
+    output = subprocess.check_output([*program, "config"], cwd=tmp_path, env=env)
+    agent = yaml.load(output, yaml.CSafeLoader)["services"]["agent-1"]
+    assert agent["image"].endswith("-gpu") and agent["environment"].get("OWN") == own
 
 
 def test_only_the_gateways_have_the_job_store(setups: list[Services]) -> None:

@@ -153,7 +153,8 @@ class TestLongForm:
 
     def test_gpu_file_with_a_base_image_without_python(self) -> None:
         run("echo 'MOSEC_AGENT_IMAGE=debian:bookworm-slim\nMOSEC_AGENT_PACKAGES=' >> .env")
-        select_files, up, list_nodes, *_ = documented_commands("Use GPUs")
+        add_override, select_files, up, list_nodes, *_ = documented_commands("Use GPUs")
+        run(add_override)
         run(select_files)
         run(up)
         eventually("the pipeline serves again", is_echo_serving)

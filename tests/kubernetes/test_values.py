@@ -34,6 +34,22 @@ def test_gpus_can_be_requested_in_each_form(agent: str) -> None:
         assert pod.owner["strategy"]["rollingUpdate"]["maxUnavailable"] == len(limits), name
 
 
+def test_only_agents_get_gpus() -> None:
+    for name, pod in pods_of(render(values="agent: {gpus: 1}")).items():
+        for container in pod.spec["containers"] + pod.spec.get("initContainers", []):
+            has_none = {"name": "NVIDIA_VISIBLE_DEVICES", "value": "void"} in container["env"]
+            assert has_none == (name != "agent"), container["name"]
+
+
+def test_only_mosectl_gets_the_cloud_role_of_the_admin_pod() -> None:
+    role = {"eks.amazonaws.com/role-arn": "arn:aws:iam::111122223333:role/models"}
+    objects = render(values={"admin": {"serviceAccountAnnotations": role}})
+    pod = pods_of(objects)["admin"]
+    assert objects[f"ServiceAccount/{pod.spec['serviceAccountName']}"]["metadata"]["annotations"] == role
+    skipped = pod.metadata["annotations"]["eks.amazonaws.com/skip-containers"].split(",")
+    assert {container["name"] for container in pod.spec["containers"]} - {*skipped} == {"mosectl"}
+
+
 def test_driver_of_gke_is_added_to_the_paths_of_the_image(tmp_path: Path) -> None:
     container = pods_of(render(values="agent: {gpus: 1, args: ['a $b']}"))["agent"].container
     command = [word.replace("/usr/local/nvidia", str(tmp_path)) for word in container["command"] + container["args"]]

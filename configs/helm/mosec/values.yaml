@@ -103,7 +103,7 @@ agent:
   # Set it to 0 if GPUs are free, or if your cluster adds hosts by itself.
   maxSurge: 1
   maxUnavailable: null
-  # Shared memory for payloads, and the size of /dev/shm, which workers use too. Only used memory counts.
+  # Shared memory for payloads, and the size of /dev/shm for the libraries of workers. Only used memory counts.
   arenaMiB: 1024
   shmMiB: 2048
   # Volume for code, Python environments, model files and caches, such as {ephemeral: ...}. Defaults to an emptyDir.
@@ -121,6 +121,8 @@ pools: {}
 
 # The pod that creates keys and tokens, and in which you can run mosectl.
 admin:
+  # Gives mosectl a role of your cloud for `model_files` in S3, such as {eks.amazonaws.com/role-arn: ARN}.
+  serviceAccountAnnotations: {}
   resources:
     requests: {cpu: 10m, memory: 64Mi}
     limits: {memory: 1Gi}

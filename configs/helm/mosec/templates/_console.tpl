@@ -37,6 +37,7 @@ env:
   - {name: MOSEC_CONTROL_PLANE, value: {{ include "mosec.addresses" .root | quote }}}
   - {name: MOSEC_IDENTITY, value: /etc/console/identity}
   - {name: MOSEC_CONSOLE_TOKEN_FILE, value: /etc/console/token}
+  - {name: NVIDIA_VISIBLE_DEVICES, value: void}
 ports:
   - {name: console, containerPort: 7480}
 resources: {{ include "mosec.resources" . }}

@@ -75,6 +75,11 @@ securityContext:
 {{- end }}
 {{- end }}
 
+{{/* Like `mosec.env`, for a container without GPUs. CUDA images ask for all GPUs of the host, also those of other pods. */}}
+{{- define "mosec.envWithoutGpus" -}}
+{{- include "mosec.env" (list (set (first .) "NVIDIA_VISIBLE_DEVICES" "void") (last .)) }}
+{{- end }}
+
 {{/*
 Variables with which a gateway or an agent joins. Takes the root and the role. The token is no volume, because the
 kubelet would wait for a missing Secret before it pulls the image, and with pauses of up to two minutes.

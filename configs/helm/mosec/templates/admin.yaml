@@ -27,6 +27,9 @@ apiVersion: v1
 kind: ServiceAccount
 metadata:
   {{- include "mosec.metadata" (list . "-admin") | nindent 2 }}
+  {{- with $values.serviceAccountAnnotations }}
+  annotations: {{ toJson . }}
+  {{- end }}
 automountServiceAccountToken: false
 ---
 apiVersion: rbac.authorization.k8s.io/v1
@@ -67,6 +70,11 @@ spec:
   template:
     metadata:
       {{- $_ := set $pod.annotations "kubectl.kubernetes.io/default-container" "mosectl" }}
+      {{- with $values.serviceAccountAnnotations }}
+      {{- /* Only a new pod gets the role of its account, and only `mosectl` needs it. */}}
+      {{- $_ := set $pod.annotations "checksum/account" (toJson . | sha256sum) }}
+      {{- $_ := set $pod.annotations "eks.amazonaws.com/skip-containers" "secrets,console" }}
+      {{- end }}
       {{- include "mosec.podMetadata" $pod | nindent 6 }}
     spec:
       {{- include "mosec.pod" $pod | nindent 6 }}
@@ -78,7 +86,7 @@ spec:
           command: [sh, -c, {{ include "mosec.idle" . | quote }}]
           workingDir: /work
           env:
-            {{- include "mosec.env" (list (deepCopy $env) $values.env) | trim | nindent 12 }}
+            {{- include "mosec.envWithoutGpus" (list (deepCopy $env) $values.env) | trim | nindent 12 }}
           startupProbe:
             exec: {command: [test, -e, /etc/mosec/identity/cert.pem]}
             periodSeconds: 1
@@ -92,7 +100,7 @@ spec:
           args: [{{ $console.role }}]
           {{- end }}
           env:
-            {{- include "mosec.env" (list $env dict) | trim | nindent 12 }}
+            {{- include "mosec.envWithoutGpus" (list $env dict) | trim | nindent 12 }}
           resources:
             requests: {cpu: 10m, memory: 64Mi}
             limits: {memory: 256Mi}

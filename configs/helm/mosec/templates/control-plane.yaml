@@ -69,6 +69,7 @@ spec:
         - name: copy-ca
           {{- include "mosec.container" $pod | nindent 10 }}
           command: [sh, -c, "umask 077 && mkdir -p /etc/mosec/ca && cat /run/keys/ca.pem >/etc/mosec/ca/ca.pem && cat /run/keys/ca-key.pem >/etc/mosec/ca/ca-key.pem"]
+          env: [{name: NVIDIA_VISIBLE_DEVICES, value: void}]
           resources: {{ include "mosec.resources" $pod }}
           volumeMounts:
             - {name: keys, mountPath: /run/keys, readOnly: true}
@@ -95,7 +96,7 @@ spec:
           {{- include "mosec.probes" . | nindent 10 }}
           {{- end }}
           env:
-            {{- include "mosec.env" (list (include "mosec.memberEnv" . | fromYaml) $values.env) | trim | nindent 12 }}
+            {{- include "mosec.envWithoutGpus" (list (include "mosec.memberEnv" . | fromYaml) $values.env) | trim | nindent 12 }}
           ports:
             - {name: control, containerPort: 7400}
             - {name: admin, containerPort: 9400}

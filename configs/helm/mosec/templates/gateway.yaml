@@ -50,7 +50,7 @@ spec:
             {{- $variables := include "mosec.joinEnv" (list . "gateway") | fromYaml }}
             {{- $variables = include "mosec.jobEnv" . | fromJson | merge $variables }}
             {{- $_ := set $variables "MOSEC_STOP_DELAY" (printf "%ds" (int $values.delaySeconds)) }}
-            {{- include "mosec.env" (list $variables $values.env) | trim | nindent 12 }}
+            {{- include "mosec.envWithoutGpus" (list $variables $values.env) | trim | nindent 12 }}
           ports:
             - {name: http, containerPort: 8000}
             - {name: admin, containerPort: 9400}
