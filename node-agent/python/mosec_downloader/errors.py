@@ -13,6 +13,10 @@ class MismatchError(DownloadError):
     """The content of a file differs from its entry in the list."""
 
 
+class WrongHashError(MismatchError):
+    """Several whole downloads have had a wrong hash, so another one would be wasted."""
+
+
 class TemporaryError(DownloadError):
     """An error that another attempt may not have. `pause`: seconds that the server has asked for."""
 

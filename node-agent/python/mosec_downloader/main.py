@@ -8,7 +8,7 @@ from concurrent.futures import ThreadPoolExecutor, wait
 from pathlib import Path
 from typing import Any
 
-from mosec_downloader.errors import DownloadError, SelectionError
+from mosec_downloader.errors import DownloadError, SelectionError, WrongHashError
 from mosec_downloader.hub import Hub
 from mosec_downloader.repository import Repository
 from mosec_downloader.s3_client import S3Client, choose_login
@@ -28,7 +28,7 @@ def main(request: str) -> None:
     except DiskFullError as error:
         _send(failed={"problem": str(error), "missing_bytes": error.missing_bytes})
     except (DownloadError, OSError) as error:
-        _send(failed={"problem": str(error)})
+        _send(failed={"problem": str(error), "has_wrong_hash": isinstance(error, WrongHashError)})
     except Exception:
         traceback.print_exc()
     finally:

@@ -12,8 +12,8 @@ import shutil
 from pathlib import Path
 
 from mosec_downloader.errors import DownloadError, MismatchError
-from mosec_downloader.source import File, Source
-from mosec_downloader.transfer import RESERVED_BYTES, complete, for_each, is_verified
+from mosec_downloader.source import UNKNOWN_SIZE, File, Source
+from mosec_downloader.transfer import RESERVED_BYTES, complete, for_each, is_verified, measure
 
 
 class DiskFullError(DownloadError):
@@ -32,6 +32,8 @@ class Snapshot:
         self._source, self._directory, self._blobs = source, directory, blobs
         self._root = directory / "snapshots" / source.pin
         self._files: list[File] = []
+        #: A file that is downloaded to learn its size.
+        self._unmeasured: Path | None = None
 
     def ensure(self, headroom: int = 0) -> None:
         """Downloads missing and damaged files. Needs neither the source nor space if there are none.
@@ -63,6 +65,8 @@ class Snapshot:
         done, total = sum(map(self._size, files)), sum(file.size for file in files)
         if done < total:
             text = f"{done * 100 // total}% of {format_size(total)}"
+        elif self._unmeasured and not files:
+            text = format_size(self._unmeasured.stat().st_size)
         else:
             text = f"verifying {format_size(total)}" if files else "listing the files"
         # The name comes last, because a narrow terminal cuts the line.
@@ -95,10 +99,16 @@ class Snapshot:
     def _create_list(self) -> list[File]:
         """Saves the list, which also records that the pipeline may read these files."""
         files, warnings = self._source.list_files()
+        files = [self._measure(file) if file.size == UNKNOWN_SIZE else file for file in files]
         if warnings:
             _write(self._directory / "warnings.txt", "\n".join(warnings).encode())
         _write(self._directory / "files.json", json.dumps(files).encode())
         return files
+
+    def _measure(self, file: File) -> File:
+        self._link(file)
+        self._unmeasured = self._root / file.path
+        return file._replace(size=measure(self._source, self._unmeasured, file))
 
     def _link(self, file: File) -> None:
         blob = self._blobs / hashlib.sha256(self._source.blob_key(file).encode()).hexdigest()

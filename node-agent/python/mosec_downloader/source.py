@@ -9,6 +9,9 @@ from typing import NamedTuple
 
 from mosec_downloader.retries import Retries
 
+# The size of a file whose server does not state it.
+UNKNOWN_SIZE = -1
+
 
 class File(NamedTuple):
     path: str

@@ -8,8 +8,9 @@ import stat
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor, as_completed
 from pathlib import Path
+from typing import BinaryIO
 
-from mosec_downloader.errors import MismatchError, TemporaryError
+from mosec_downloader.errors import MismatchError, TemporaryError, WrongHashError
 from mosec_downloader.source import File, Source
 
 # As many as `huggingface_hub` uses.
@@ -49,10 +50,13 @@ def complete(source: Source, path: Path, file: File) -> None:
         fcntl.flock(lock, fcntl.LOCK_EX)
         if is_verified(path, file):
             return
-        attempts = 0
+        attempts, previous = 0, None
         while (found := _digest(source, path, file, is_new=attempts > 0)) != file.digest:
-            if attempts == _ATTEMPTS:
-                raise MismatchError(f"{file.path!r} has the hash {found}, not {file.digest}: {source.mismatch_advice}")
+            # Two equal downloads show that the source has this content.
+            if attempts == _ATTEMPTS or (found and found == previous):
+                raise WrongHashError(f"{file.path!r} has the hash {found}, not {file.digest}: {source.mismatch_advice}")
+            # Without a pinned size, `measure` may have made the first download.
+            previous = found if attempts or not source.pins_sizes else None
             attempts += 1
             while (
                 source.retries.retry(lambda: _receive(source, path, file), lambda: _next_byte(path, file)) < file.size
@@ -60,6 +64,36 @@ def complete(source: Source, path: Path, file: File) -> None:
                 pass
         os.fsync(lock)
         os.utime(path, (_VERIFIED_TIME, _VERIFIED_TIME))
+
+
+def measure(source: Source, path: Path, file: File) -> int:
+    """Returns the size of a file that only a download can show. Leaves the content in `path`, for `complete`."""
+
+    def receive() -> None:
+        output.truncate(0)
+        with source.open(file, "") as body:
+            for chunk in body.chunks:
+                _append(output, chunk)
+
+    path.chmod(_MODE)
+    with path.open("ab") as output:
+        fcntl.flock(output, fcntl.LOCK_EX)
+        if source.digest(path, file, is_new=False) != file.digest:
+            try:
+                source.retries.retry(receive)
+            except Exception:
+                # The download cannot be continued, and may have filled the disk.
+                os.truncate(path, 0)
+                raise
+        return path.stat().st_size
+
+
+def _append(output: BinaryIO, chunk: bytes) -> None:
+    # Other downloads may have taken the space since the start.
+    if shutil.disk_usage(output.name).free < RESERVED_BYTES:
+        raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+    output.write(chunk)
+    output.flush()
 
 
 def _next_byte(path: Path, file: File) -> int:
@@ -81,11 +115,7 @@ def _receive(source: Source, path: Path, file: File) -> int:
             if size > file.size:
                 output.truncate(start)
                 raise MismatchError(f"{file.path!r} has more than its {file.size} bytes: {source.mismatch_advice}")
-            # Other downloads may have taken the space since the start.
-            if shutil.disk_usage(path).free < RESERVED_BYTES:
-                raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
-            output.write(chunk)
-            output.flush()
+            _append(output, chunk)
     if size < end:
         raise TemporaryError(f"{file.path!r} has ended after {size} of {file.size} bytes")
     return size

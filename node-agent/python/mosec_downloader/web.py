@@ -4,6 +4,7 @@ import contextlib
 import re
 import threading
 import urllib.request
+from abc import ABC, abstractmethod
 from collections.abc import Iterator
 from http.client import HTTPException, HTTPResponse
 from typing import Any
@@ -16,8 +17,6 @@ from mosec_downloader.proxies import address_of
 from mosec_downloader.retries import Retries
 from mosec_downloader.source import Body
 
-# The variable of a stage with the header for its URLs.
-AUTHORIZATION_VARIABLE = "MODEL_FILES_AUTHORIZATION"
 PUBLIC_HUB = "https://huggingface.co"
 # The hub does not tell strangers whether a repository exists.
 REFUSALS = (401, 403, 404)
@@ -47,11 +46,13 @@ class _Redirects(urllib.request.HTTPRedirectHandler):
         return new
 
 
-class WebClient(Retries):
+class WebClient(Retries, ABC):
     """Only the server of `endpoint` gets the header `authorization`."""
 
     #: Whether the header is sent only after the server has refused a request without it.
     _begins_anonymously = False
+    #: The header `Accept`, if the server needs one.
+    _accept = ""
 
     def __init__(self, endpoint: str, is_interactive: bool, authorization: str = "") -> None:
         super().__init__(is_interactive)
@@ -61,6 +62,8 @@ class WebClient(Retries):
 
     def open(self, url: str, byte_range: str = "") -> HTTPResponse:
         headers = {"User-Agent": "mosec"}
+        if self._accept:
+            headers["Accept"] = self._accept
         if byte_range:
             headers["Range"] = f"bytes={byte_range}"
         with self._lock:
@@ -117,10 +120,9 @@ class WebClient(Retries):
                 raise DownloadError(f"{text}: set SSL_CERT_FILE to the certificate of its authority") from None
             raise TemporaryError(text) from None
 
+    @abstractmethod
     def _explain_status(self, error: HTTPError, origin: str) -> DownloadError:
-        text = f"{origin} responds with status {error.code}"
-        fix = f"check `url`, and {AUTHORIZATION_VARIABLE} in `env` if the file is private"
-        return explain_common_status(error, text) or DownloadError(f"{text}: {fix}")
+        """Returns the error for a response of `origin`, with its remedy."""
 
 
 def explain_common_status(error: HTTPError, text: str) -> DownloadError | None:

@@ -169,6 +169,20 @@ impl ModelFiles {
             _ if text.contains(char::is_control) => format!("expected no control characters, found {name:?}"),
             ModelKind::Path if scheme.is_empty() => return None,
             ModelKind::Path => format!("expected a file or directory, found {name:?}: use the key `url`"),
+            _ if matches!(scheme, "gs" | "gcs") => format!(
+                "expected s3:// or https://, found {name:?}: write \"s3://{rest}\", and set AWS_ENDPOINT_URL to \
+                 https://storage.googleapis.com in `env`, with an HMAC key for a private bucket"
+            ),
+            _ if scheme == "hf" => {
+                format!("expected s3:// or https://, found {name:?}: for the hub, use the key `repo`")
+            }
+            _ if !matches!(scheme, "" | "file" | "s3" | "http" | "https") => format!(
+                "expected s3:// or https://, found {name:?}: use s3:// with AWS_ENDPOINT_URL in `env` if the store has \
+                 this API, or else the https:// URL of each file"
+            ),
+            _ if scheme.starts_with("http") && !is_url => {
+                format!("expected no spaces in the URL {name:?}: write %20")
+            }
             _ if !is_url || host.is_empty() => format!(
                 "expected s3://BUCKET/PREFIX/ or https://HOST/FILE, found {name:?}: for local files, use the key `path`"
             ),
