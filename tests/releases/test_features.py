@@ -34,9 +34,9 @@ LIMITED_KEY = ("key", "create", "--name=limited", "--pipelines=other")
 class MixedCluster(ReleaseCluster):
     """A cluster whose processes run this build or the release."""
 
-    def __init__(self) -> None:
-        self.old = builder.install("1f2839e9")
-        super().__init__(Release(DATA / "1f2839e9").read("names"))
+    def __init__(self, commit: str = "1f2839e9") -> None:
+        self.old = builder.install(commit)
+        super().__init__(Release(DATA / commit).read("names"))
         self.write("chosen/server.py", SERVICE)
 
     def wait_for_outdated(self, *names: str) -> None:
@@ -51,8 +51,8 @@ class MixedCluster(ReleaseCluster):
 
 
 @pytest.fixture
-def cluster():
-    with MixedCluster() as cluster:
+def cluster(request):
+    with MixedCluster(*getattr(request, "param", [])) as cluster:
         yield cluster
 
 
@@ -273,3 +273,28 @@ def test_an_old_gateway_does_not_accept_a_limited_key(cluster: MixedCluster):
     ):
         client.post("/inference", body={}, cast_to=object)
     assert error.value.code == "key_scope"
+
+
+@pytest.mark.parametrize("cluster", [["92b1b640"]], indirect=True)
+def test_executable_weights_wait_for_the_last_process_of_0_3(cluster: MixedCluster):
+    cluster.members = range(1, 4)
+    names = [*cluster.member_names, "node-1", "gateway-1"]
+    cluster.launch(*cluster.member_names, programs=cluster.old)
+    cluster.wait_for_members()
+    cluster.wait_for_format(4)
+    cluster.launch("node-1", "gateway-1", programs=cluster.old)
+    source = SERVICE.replace('args={"model": "chosen"}', 'model_files={"path": "tool"}')
+    check = "return str(os.access(os.environ['MOSEC_MODEL_DIR'] + '/tool', os.X_OK))"
+    cluster.write("chosen/server.py", "import os" + source.replace("return self.model", check))
+    cluster.write("chosen/tool", "#!/bin/sh")
+    (cluster.directory / "chosen/tool").chmod(0o755)
+    for index, name in enumerate(names):
+        if index >= len(cluster.members):
+            cluster.wait_for_outdated(*names[index:])
+        assert "tool loses its executable bits" in cluster.run_mosectl(*DEPLOY).stderr
+        cluster.wait_for_model("False")
+        cluster.launch(name)
+        cluster.wait_for_members()
+    cluster.wait_for_outdated()
+    cluster.mosectl(*DEPLOY)
+    cluster.wait_for_model("True")

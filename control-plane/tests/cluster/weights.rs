@@ -26,8 +26,14 @@ async fn send(client: &ControlClient, bytes: &[u8]) -> BundleId {
 /// Sends only the list of one file.
 async fn send_list(client: &ControlClient, path: &str, parts: &[BundleId]) -> BundleId {
     let (path, size, parts) = (path.into(), parts.len() as u64 * PART_BYTES, parts.into());
-    let files = vec![ListedFile { path, size, parts }];
-    send(client, &FileList { files }.encode().unwrap()).await
+    let files = vec![ListedFile {
+        path,
+        size,
+        parts,
+        is_executable: false,
+    }];
+    let empty_dirs = Vec::new();
+    send(client, &FileList { files, empty_dirs }.encode().unwrap()).await
 }
 
 fn with_list(name: &str, list: BundleId) -> PipelineSpec {

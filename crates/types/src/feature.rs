@@ -58,6 +58,8 @@ pub enum Feature {
     Jobs,
     /// [`RouteSpec::timeout`](crate::RouteSpec::timeout).
     RouteTimeout,
+    /// Executable files and empty directories in a `path`. Only the list of its files has them, so `mosectl` requires this.
+    FileAttributes,
 }
 
 /// Variable of a stage with the features of its class, separated by commas. `class_check.py` sets it.
@@ -70,7 +72,7 @@ impl Feature {
     /// The last feature of 0.2.0. That release must run pipelines with its features, so they are not listed as required.
     const LAST_UNLISTED: Self = Self::ModelFiles;
 
-    const ALL: [Self; 23] = [
+    const ALL: [Self; 24] = [
         Self::Args,
         Self::MaxBatchCost,
         Self::SplitRequest,
@@ -94,6 +96,7 @@ impl Feature {
         Self::Preload,
         Self::Jobs,
         Self::RouteTimeout,
+        Self::FileAttributes,
     ];
 
     /// Returns the name in messages between processes, which never changes.
@@ -119,6 +122,7 @@ impl Feature {
             Self::Preload => "preload",
             Self::Jobs => "jobs",
             Self::RouteTimeout => "timeout of a route",
+            Self::FileAttributes => "model_files with attributes",
             Self::RepoTypes => "model_files with types",
             Self::ModelPaths => "model_files with paths",
             Self::ModelUrls => "model_files with URLs",
@@ -169,6 +173,7 @@ impl Feature {
             Self::Preload => spec.stages.iter().any(|stage| stage.preload),
             Self::Jobs => spec.has_jobs(),
             Self::RouteTimeout => spec.routes.iter().any(|route| route.timeout.is_some()),
+            Self::FileAttributes => spec.required_features.contains(feature.name()),
             Self::KeyScopes | Self::Revocation => false,
             Self::MaxBatchCost | Self::SplitRequest => spec
                 .stages

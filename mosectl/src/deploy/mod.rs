@@ -87,7 +87,7 @@ pub(crate) async fn prepare(
             print_to_stderr(&resets::warnings(&revision.spec, goal, &spec));
         }
     }
-    let weights = found.pin(&mut spec, Path::new(&source))?;
+    let weights = found.pin(cluster, &mut spec, Path::new(&source)).await?;
     Ok((spec, packed, weights))
 }
 

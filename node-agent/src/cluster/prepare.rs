@@ -87,7 +87,7 @@ async fn prepare(
         return Ok((code, None));
     };
     let access = Access::of(&spec.name, stage, ReplicaId(1), &secrets);
-    let (download, progress) = models.prepare(&spec.name, stage, access);
+    let (download, progress) = models.prepare(&spec.name, key.revision, stage, access);
     preparations
         .downloads
         .send_modify(|downloads| drop(downloads.insert(key, progress)));

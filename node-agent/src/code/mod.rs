@@ -2,7 +2,8 @@
 //!
 //! Supervisors wait for this before each start of a worker. Bundles and environments are stored in a [`cache`], which all
 //! replicas of the node share. They survive restarts of workers and of the agent, so that a restart needs neither the
-//! control plane nor a package index. If pipelines are isolated, each has its own copies, because its code can change them.
+//! control plane nor a package index. Each pipeline has its own bundles, because its code can change them. If pipelines
+//! are isolated, this also applies to environments.
 
 mod build_variables;
 pub(crate) mod cache;
@@ -163,16 +164,26 @@ impl CodeStore {
         Ok(Self(Arc::new(inner), None))
     }
 
-    /// Returns the part of the store that a pipeline uses. Without isolation, this is the whole store.
+    /// Returns the part of the store that a pipeline uses.
     pub(crate) fn of_pipeline(&self, name: &PipelineName) -> Self {
-        Self(self.0.clone(), self.0.isolation.as_ref().map(|_| name.clone()))
+        Self(self.0.clone(), Some(name.clone()))
     }
 
     /// Returns the name of the directory for a hash.
     fn entry(&self, hash: impl std::fmt::Display) -> String {
-        match &self.1 {
+        match self.1.as_ref().filter(|_| self.0.isolation.is_some()) {
             Some(pipeline) => format!("{pipeline}-{hash}"),
             None => hash.to_string(),
+        }
+    }
+
+    /// Returns the name of the directory for a bundle. One that release 0.3.0 has unpacked for all pipelines stays in use,
+    /// because the control plane may be unavailable.
+    fn bundle_entry(&self, id: BundleId) -> String {
+        let earlier = self.entry(id);
+        match &self.1 {
+            Some(pipeline) if !self.0.bundles.is_complete(&earlier) => format!("{pipeline}-{id}"),
+            _ => earlier,
         }
     }
 
@@ -201,7 +212,7 @@ impl CodeStore {
         let bundle = source.bundle.take();
         if let Some(id) = bundle {
             code.pins.push(self.with_space(|_| self.ensure_bundle(id)).await?);
-            let dir = self.0.bundles.path(&self.entry(id));
+            let dir = self.0.bundles.path(&self.bundle_entry(id));
             source.dir = dir.join(&source.dir).to_string_lossy().into_owned();
             code.dirs.push(dir);
         }
@@ -360,7 +371,7 @@ impl CodeStore {
             }
             .boxed()
         };
-        self.0.bundles.ensure(&self.entry(id), create).await
+        self.0.bundles.ensure(&self.bundle_entry(id), create).await
     }
 
     /// Removes unused directories that exceed the limits, except for the bundles in `required`.
@@ -412,7 +423,8 @@ fn installer_secrets(
 
 /// Returns what [`prepare`] does for `source` at the moment.
 pub(crate) fn preparation_phase(store: Option<&CodeStore>, source: &PythonSource) -> StartPhase {
-    let has_bundle = |(store, id): (&CodeStore, BundleId)| store.0.bundles.is_complete(&store.entry(id));
+    let has_bundle =
+        |(store, id): (&CodeStore, BundleId)| store.0.bundles.is_complete(&store.bundle_entry(id));
     if store.zip(source.bundle).is_none_or(has_bundle) && !source.requirements.is_empty() {
         StartPhase::Installing
     } else {

@@ -126,7 +126,7 @@ pub(super) fn required_bundles(store: &CodeStore, topology: &Topology) -> BTreeS
         .filter(|deployment| deployment.phase.needs_replicas());
     running
         .map(|deployment| &deployment.spec)
-        .filter_map(|spec| Some(store.of_pipeline(&spec.name).entry(spec.source.bundle?)))
+        .filter_map(|spec| Some(store.of_pipeline(&spec.name).bundle_entry(spec.source.bundle?)))
         .collect()
 }
 

@@ -52,6 +52,14 @@ fn open(dir: &Path, fetch: FetchBundle) -> CodeStore {
     CodeStore::open(dir, InheritedEnv::Listed(Vec::new()), None, fetch).unwrap()
 }
 
+fn pipeline() -> PipelineName {
+    crate::tests::topology(1, 1).deployments[0].spec.name.clone()
+}
+
+fn bundle_dir(store: &Path, id: BundleId) -> PathBuf {
+    store.join(format!("bundles/{}-{id}", pipeline()))
+}
+
 fn source_with_bundle(id: BundleId) -> PythonSource {
     PythonSource {
         dir: "src".into(),
@@ -110,6 +118,17 @@ async fn a_bundle_is_fetched_once_and_survives_a_restart_of_the_agent() {
 }
 
 #[tokio::test]
+async fn a_bundle_of_an_earlier_release_needs_no_control_plane() {
+    let (dir, id) = (tempfile::tempdir().unwrap(), pack("hello").id);
+    let earlier = dir.path().join(format!("bundles/{id}"));
+    fs::create_dir_all(&earlier).unwrap();
+    fs::write(earlier.with_extension("complete"), "").unwrap();
+    let store = open(dir.path(), failing_fetch());
+    let code = prepare(Some(&store), &source_with_bundle(id), "python3").await;
+    assert_eq!(code.unwrap().dirs, [earlier]);
+}
+
+#[tokio::test]
 async fn errors_state_why_a_bundle_cannot_be_fetched_or_unpacked() {
     let dir = tempfile::tempdir().unwrap();
     let source = source_with_bundle(pack("expected").id);
@@ -146,8 +165,7 @@ async fn unused_bundles_beyond_the_limit_are_removed() {
     store
         .remove_unused(sync::required_bundles(&store, &topology))
         .await;
-    let is_kept =
-        |packed: &&mosec_bundle::Packed| dir.path().join("bundles").join(packed.id.to_string()).exists();
+    let is_kept = |packed: &&mosec_bundle::Packed| bundle_dir(dir.path(), packed.id).exists();
     assert_eq!(bundles.iter().filter(is_kept).count(), BUNDLE_LIMITS.count + 1);
     assert!(is_kept(&&bundles[0]), "the topology requires this bundle");
     topology.deployments[0].phase = Phase::Failed {
@@ -160,7 +178,7 @@ async fn unused_bundles_beyond_the_limit_are_removed() {
 async fn a_full_disk_removes_unused_code_before_the_second_attempt() {
     let dir = tempfile::tempdir().unwrap();
     let [used, unused, new] = ["used", "unused", "new"].map(pack);
-    let path = |id: BundleId| dir.path().join("bundles").join(id.to_string());
+    let path = |id: BundleId| bundle_dir(dir.path(), id);
     let contents = [&used, &unused, &new].map(|packed| (packed.id, Bytes::from(packed.bytes.clone())));
     let (new_id, obstacle) = (new.id, path(unused.id));
     let fetch = move |id| {
@@ -170,7 +188,7 @@ async fn a_full_disk_removes_unused_code_before_the_second_attempt() {
         };
         async move { result }.boxed()
     };
-    let store = open(dir.path(), Arc::new(fetch));
+    let store = open(dir.path(), Arc::new(fetch)).of_pipeline(&pipeline());
     let _pin = store.ensure_bundle(used.id).await.unwrap();
     store.ensure_bundle(unused.id).await.unwrap();
     prepare(Some(&store), &source_with_bundle(new.id), "python3")

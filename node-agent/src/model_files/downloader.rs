@@ -69,14 +69,17 @@ pub(super) struct Failure {
     pub(super) problem: String,
     /// Set if the disk is too full.
     pub(super) missing_bytes: Option<u64>,
+    /// Whether whole downloads have shown that the source has other content.
+    #[serde(default)]
+    pub(super) has_wrong_hash: bool,
 }
 
 impl From<String> for Failure {
     fn from(problem: String) -> Self {
-        let missing_bytes = None;
         Self {
             problem,
-            missing_bytes,
+            missing_bytes: None,
+            has_wrong_hash: false,
         }
     }
 }

@@ -1,6 +1,7 @@
 //! The model files of `python server.py`. Paths are used in place, and libraries download from the hub themselves.
 
 use std::collections::HashMap;
+use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -9,7 +10,7 @@ use mosec_types::spec::{ModelFiles, ModelKind, PythonSource};
 
 use super::access::Access;
 use super::downloader::Downloader;
-use super::user_cache::{ViewLock, cache_dir};
+use super::user_cache::{ViewLock, cache_dir, lock_copy};
 use super::view::{hash_of, snapshot_dir};
 use crate::code::disk;
 
@@ -23,6 +24,7 @@ pub(crate) struct LocalModels(tokio::sync::Mutex<HashMap<(String, String), Downl
 struct Download {
     dir: PathBuf,
     _lock: Option<ViewLock>,
+    _copy_lock: Option<File>,
 }
 
 impl LocalModels {
@@ -59,7 +61,7 @@ impl LocalModels {
                 if let Some(files) = dirs.get(&key) {
                     return Ok(Some(files.dir.clone()));
                 }
-                let files = download(model.clone(), python, access).await;
+                let files = download(model.clone(), base.to_owned(), python, access).await;
                 let files =
                     files.map_err(|error| anyhow!("cannot get the model files of {model}: {error}"))?;
                 Ok(Some(dirs.entry(key).or_insert(files).dir.clone()))
@@ -87,7 +89,12 @@ pub fn path_warning(source: &PythonSource, model: &ModelFiles) -> Option<String>
     })
 }
 
-async fn download(mut model: ModelFiles, python: &str, access: &Access) -> anyhow::Result<Download> {
+async fn download(
+    mut model: ModelFiles,
+    project: PathBuf,
+    python: &str,
+    access: &Access,
+) -> anyhow::Result<Download> {
     let downloader = Downloader::of_user(python);
     if model.pin().is_empty() {
         let pinned = downloader.run(&model, None, 0, access, drop).await;
@@ -126,8 +133,14 @@ async fn download(mut model: ModelFiles, python: &str, access: &Access) -> anyho
     {
         tracing::warn!(target: "mosec", "model_files: {warning}");
     }
+    let copy = disk::run(&dir, move |view| lock_copy(view, &project)).await;
+    if let Err(error) = &copy {
+        tracing::warn!(target: "mosec", %error, "cannot copy the model files, so workers must not write to them");
+    }
+    let (copy, copy_lock) = copy.ok().unzip();
     Ok(Download {
-        dir: snapshot_dir(&dir, &model),
+        dir: snapshot_dir(&copy.unwrap_or(dir), &model),
+        _copy_lock: copy_lock,
         _lock: lock.ok(),
     })
 }

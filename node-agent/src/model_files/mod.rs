@@ -2,6 +2,7 @@
 //!
 //! - [`store`] has a view for each list of entries of a pipeline, and removes unused ones.
 //! - A [`view`] is a directory that workers use as the cache of `huggingface_hub`.
+//! - [`copies`] has a [`copy`] of the view for each revision, which its workers may change.
 //! - [`offline`] decides whether a stage may download other files, and explains the errors of one that may not.
 //! - [`downloader`] runs the program that fills and checks a view. `mosectl` uses it to find pins.
 //! - [`access`] selects the credentials that this program gets.
@@ -9,6 +10,8 @@
 //! - [`local`] replaces the store in `python server.py`, and keeps its downloads in the [`user_cache`].
 
 mod access;
+mod copies;
+mod copy;
 mod downloader;
 mod local;
 mod offline;

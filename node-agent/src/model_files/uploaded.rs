@@ -21,9 +21,9 @@ use super::downloader::Failure;
 use crate::code::{disk, space};
 
 // `transfer.py` of the downloader has the same values, with their reasons.
-const VERIFIED_TIME: Duration = Duration::from_secs(1_000_000_000);
+pub(super) const VERIFIED_TIME: Duration = Duration::from_secs(1_000_000_000);
 const MODE: u32 = 0o600;
-const RESERVED_BYTES: u64 = 64 << 20;
+pub(super) const RESERVED_BYTES: u64 = 64 << 20;
 
 /// Downloads missing and damaged parts into `dir/snapshots/DIGEST`. Needs no control plane if there are none.
 ///
@@ -49,9 +49,9 @@ pub(super) async fn fetch(
     check_space(blobs, needed, headroom).await?;
     let mut done = size - missing.iter().map(|file| file.size).sum::<u64>();
     for listed in missing {
-        let (path, length) = (root.join(&listed.path), listed.size);
+        let (path, length, mode) = (root.join(&listed.path), listed.size, mode_of(&listed));
         // A write that is cancelled keeps the file, and thus its lock, until it has finished.
-        let Some(file) = on_disk(&path, move |path| lock(path, length)).await? else {
+        let Some(file) = on_disk(&path, move |path| lock(path, length, mode)).await? else {
             done += length;
             continue;
         };
@@ -149,6 +149,7 @@ async fn check_space(path: &Path, needed: u64, headroom: u64) -> Result<(), Fail
                 format_size(bytes)
             ),
             missing_bytes: Some(bytes),
+            has_wrong_hash: false,
         }),
     }
 }
@@ -160,19 +161,24 @@ async fn on_disk<T: Send + 'static>(
     disk::run(path, work).await.map_err(|error| Failure {
         problem: error.to_string(),
         missing_bytes: error.is_disk_full().then_some(RESERVED_BYTES),
+        has_wrong_hash: false,
     })
 }
 
 /// Creates all files. Returns those that are not verified, and the space that they still need.
 fn link_missing(list: FileList, root: &Path, blobs: &Path) -> io::Result<(Vec<ListedFile>, u64)> {
     let (mut missing, mut needed) = (Vec::new(), BTreeMap::new());
+    for dir in list.empty_dirs.iter().map(|name| root.join(name)) {
+        fs::create_dir_all(&dir)?;
+        File::open(dir)?.set_modified(UNIX_EPOCH + VERIFIED_TIME)?;
+    }
     for file in list.files {
         let path = root.join(&file.path);
         while !path.try_exists()? {
             link(&file, &path, blobs)?;
         }
         let found = fs::metadata(&path)?;
-        if !is_verified(&found, file.size) {
+        if !is_verified(&found, file.size, mode_of(&file)) {
             needed.insert(found.ino(), file.size.saturating_sub(found.len()));
             missing.push(file);
         }
@@ -183,7 +189,12 @@ fn link_missing(list: FileList, root: &Path, blobs: &Path) -> io::Result<(Vec<Li
 /// Pipelines share a blob, because the control plane has checked that each deployer has its content.
 fn link(file: &ListedFile, path: &Path, blobs: &Path) -> io::Result<()> {
     let parts: String = file.parts.iter().map(BundleId::to_string).collect();
-    let blob = blobs.join(format!("uploaded-{}-{}", id_of(parts.as_bytes()), file.size));
+    let suffix = if file.is_executable { "-executable" } else { "" };
+    let blob = blobs.join(format!(
+        "uploaded-{}-{}{suffix}",
+        id_of(parts.as_bytes()),
+        file.size
+    ));
     fs::create_dir_all(mosec_files::durable::parent(path))?;
     fs::create_dir_all(blobs)?;
     if !blob.exists() {
@@ -197,14 +208,18 @@ fn link(file: &ListedFile, path: &Path, blobs: &Path) -> io::Result<()> {
 }
 
 /// Waits until no other download writes the file. Returns `None` if it is complete then.
-fn lock(path: &Path, size: u64) -> io::Result<Option<Arc<File>>> {
-    fs::set_permissions(path, Permissions::from_mode(MODE))?;
+fn lock(path: &Path, size: u64, mode: u32) -> io::Result<Option<Arc<File>>> {
+    fs::set_permissions(path, Permissions::from_mode(mode))?;
     let file = File::options().read(true).write(true).open(path)?;
     file.lock()?;
-    Ok((!is_verified(&file.metadata()?, size)).then(|| Arc::new(file)))
+    Ok((!is_verified(&file.metadata()?, size, mode)).then(|| Arc::new(file)))
 }
 
-fn is_verified(found: &fs::Metadata, size: u64) -> bool {
+fn mode_of(file: &ListedFile) -> u32 {
+    if file.is_executable { MODE | 0o100 } else { MODE }
+}
+
+fn is_verified(found: &fs::Metadata, size: u64, mode: u32) -> bool {
     (found.len(), found.modified().ok(), found.mode() & 0o777)
-        == (size, Some(UNIX_EPOCH + VERIFIED_TIME), MODE)
+        == (size, Some(UNIX_EPOCH + VERIFIED_TIME), mode)
 }

@@ -5,7 +5,9 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
+use super::copy::{BOOT, Originals};
 use super::store::remove_unused_blobs;
+use super::view::hash_of_text;
 
 /// Long enough that a project keeps its files over a vacation.
 const MAX_UNUSED_TIME: Duration = Duration::from_secs(30 * 24 * 3600);
@@ -37,6 +39,32 @@ impl Drop for ViewLock {
         // After an error, the time of the start remains.
         let _ = self.0.set_modified(SystemTime::now());
     }
+}
+
+/// Returns a copy of a complete view, and a lock that keeps other servers from it. The next run of `project` uses it again
+/// if its files are unchanged. Blocks.
+pub(super) fn lock_copy(view: &Path, project: &Path) -> io::Result<(PathBuf, File)> {
+    let originals = Originals::find(view, |name| name.starts_with("snapshots"))?;
+    let name = hash_of_text(&format!("{} {}", *BOOT, project.display()));
+    // Each server takes the first free place, so there are no more copies than servers that have run at the same time.
+    let mut number = 0;
+    let (files, lock) = loop {
+        let place = view.join(format!("copy-{number}"));
+        fs::create_dir_all(place.join("files"))?;
+        let lock = open_lock(&place)?;
+        match lock.try_lock() {
+            Ok(()) => break (place.join("files"), lock),
+            Err(fs::TryLockError::WouldBlock) => number += 1,
+            Err(error) => return Err(error.into()),
+        }
+    };
+    let copy = files.join(name);
+    if !originals.are_in(&copy) {
+        fs::remove_dir_all(&files)?;
+        fs::create_dir_all(&files)?;
+        originals.copy_to(&copy, |_| Ok(()))?;
+    }
+    Ok((copy, lock))
 }
 
 pub(super) fn cache_dir() -> Option<PathBuf> {

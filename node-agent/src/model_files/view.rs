@@ -10,6 +10,7 @@ use mosec_types::PipelineName;
 use mosec_types::spec::{ModelFiles, ModelKind};
 use ring::digest::{SHA256, digest};
 use tokio::process::Command;
+use tokio::sync::Notify;
 
 use super::offline::{OTHER_CACHES, uses_hub};
 use crate::code::cache::{Cache, CachePin};
@@ -17,6 +18,8 @@ use crate::code::{CodeError, disk};
 
 /// llama.cpp has renamed its variable.
 const OFFLINE_VARIABLES: [&str; 3] = ["HF_HUB_OFFLINE", "LLAMA_OFFLINE", "LLAMA_ARG_OFFLINE"];
+/// Start of the names of the directories for paths and URLs.
+const FILES_PREFIX: &str = "files--";
 
 /// A cache of `huggingface_hub` with only the files of one stage. It stays on the disk until this is dropped.
 pub(crate) struct View {
@@ -24,9 +27,22 @@ pub(crate) struct View {
     pub(super) models: Vec<ModelFiles>,
     pub(super) cache: Arc<Cache>,
     pub(super) _pin: CachePin,
-    /// Keeps the writable copy of a stage that may download other files.
+    /// Whether the stage may download other files.
+    pub(super) is_online: bool,
+    /// Keeps the cache of such a stage, if `copy` lacks its repositories.
     pub(super) writable: Option<CachePin>,
+    /// `None` if workers use the view itself.
+    pub(super) copy: Option<WorkingCopy>,
     pub(crate) warnings: Vec<String>,
+}
+
+/// The files that the workers of one revision get instead of those of the view.
+pub(super) struct WorkingCopy {
+    pub(super) dir: PathBuf,
+    /// If false, it has only the files of paths and URLs.
+    pub(super) has_repos: bool,
+    pub(super) released: Arc<Notify>,
+    pub(super) _pin: CachePin,
 }
 
 impl View {
@@ -43,8 +59,24 @@ impl View {
         format!("{name}-writable")
     }
 
-    /// Returns the cache of a stage that may download other files.
-    pub(crate) fn writable_dir(&self) -> Option<PathBuf> {
+    /// Returns the directories that isolated workers may write to.
+    pub(crate) fn own_dirs(&self) -> impl Iterator<Item = PathBuf> {
+        self.copy
+            .iter()
+            .map(|copy| copy.dir.clone())
+            .chain(self.writable_dir())
+    }
+
+    /// Returns the directory in which workers find the entries of this kind.
+    fn dir_for(&self, kind: ModelKind) -> PathBuf {
+        let copy = self
+            .copy
+            .as_ref()
+            .filter(|copy| copy.has_repos || kind != ModelKind::Hub);
+        copy.map_or_else(|| self.dir(), |copy| copy.dir.clone())
+    }
+
+    fn writable_dir(&self) -> Option<PathBuf> {
         self.writable
             .as_ref()
             .map(|_| self.cache.path(&Self::writable_name(&self.name)))
@@ -52,15 +84,7 @@ impl View {
 
     /// Returns whether libraries cannot download from the hub.
     pub(crate) fn is_offline(&self) -> bool {
-        uses_hub(&self.models) && self.writable.is_none()
-    }
-
-    pub(super) fn entry_dir(&self, index: usize, model: &ModelFiles) -> PathBuf {
-        let (kind, name) = model.type_and_name();
-        self.dir().join(match model.kind() {
-            ModelKind::Hub => repo_dir_name(kind, name),
-            _ => format!("files--{index}"),
-        })
+        uses_hub(&self.models) && !self.is_online
     }
 
     /// Provides kernels under both types. The hub first published them as models, and the version of the package
@@ -81,8 +105,12 @@ impl View {
         Ok(())
     }
 
-    /// Creates the writable copy of a complete view. The agent never writes to it again, because workers can add links.
-    pub(super) async fn add_writable_copy(&mut self) -> Result<(), CodeError> {
+    /// Gives a stage that may download other files a writable cache, unless its copy is one. The agent never writes to it
+    /// again, because workers can add links.
+    pub(super) async fn add_writable_cache(&mut self) -> Result<(), CodeError> {
+        if !self.is_online || self.copy.as_ref().is_some_and(|copy| copy.has_repos) {
+            return Ok(());
+        }
         let view = self.dir();
         let create = |copy: PathBuf| {
             async move { disk::run(&copy, move |copy| link_files(&view, copy, false)).await }.boxed()
@@ -100,7 +128,7 @@ impl View {
         for (index, model) in self.models.iter().enumerate() {
             command.env(
                 model_dir_variable(index),
-                snapshot_dir(&self.entry_dir(index, model), model),
+                snapshot_dir(&entry_dir(&self.dir_for(model.kind()), index, model), model),
             );
         }
         if !uses_hub(&self.models) {
@@ -109,13 +137,14 @@ impl View {
         for variable in OTHER_CACHES {
             command.env_remove(variable);
         }
-        match self.writable_dir() {
-            // The `env` of a replica overrides the second variable.
-            Some(dir) => command.env("HF_HUB_CACHE", dir).env("HF_HUB_OFFLINE", "1"),
-            None => command
-                .env("HF_HUB_CACHE", self.dir())
-                .envs(OFFLINE_VARIABLES.map(|name| (name, "1"))),
-        };
+        let cache = self
+            .writable_dir()
+            .unwrap_or_else(|| self.dir_for(ModelKind::Hub));
+        // The `env` of a replica overrides the second variable.
+        command.env("HF_HUB_CACHE", cache).env("HF_HUB_OFFLINE", "1");
+        if !self.is_online {
+            command.envs(OFFLINE_VARIABLES.map(|name| (name, "1")));
+        }
     }
 }
 
@@ -123,6 +152,9 @@ impl Drop for View {
     /// A rollback needs the files that were used last, even if their workers started long ago.
     fn drop(&mut self) {
         self.cache.record_use(&self.name);
+        if let Some(copy) = &self.copy {
+            copy.released.notify_one();
+        }
         if self.writable.is_some() {
             self.cache.record_use(&Self::writable_name(&self.name));
         }
@@ -137,6 +169,19 @@ pub fn model_dir_variable(index: usize) -> String {
     }
 }
 
+pub(super) fn entry_dir(view: &Path, index: usize, model: &ModelFiles) -> PathBuf {
+    let (kind, name) = model.type_and_name();
+    view.join(match model.kind() {
+        ModelKind::Hub => repo_dir_name(kind, name),
+        _ => format!("{FILES_PREFIX}{index}"),
+    })
+}
+
+/// Returns whether a path in a view belongs to a repository.
+pub(super) fn is_repo_dir(name: &Path) -> bool {
+    !name.to_string_lossy().starts_with(FILES_PREFIX)
+}
+
 pub(super) fn snapshot_dir(entry_dir: &Path, model: &ModelFiles) -> PathBuf {
     entry_dir.join("snapshots").join(model.pin())
 }
@@ -146,7 +191,10 @@ pub(super) fn hash_of(models: &[ModelFiles]) -> String {
     let fields = |model: &ModelFiles| {
         serde_json::json!([model.name(), model.pin(), model.include, model.exclude]).to_string()
     };
-    let text: String = models.iter().map(fields).collect();
+    hash_of_text(&models.iter().map(fields).collect::<String>())
+}
+
+pub(super) fn hash_of_text(text: &str) -> String {
     hex::encode(&digest(&SHA256, text.as_bytes()).as_ref()[..16])
 }
 

@@ -57,7 +57,7 @@ impl Replica {
             return Ok(None);
         };
         let own = prepared.dirs.iter().cloned().chain(secrets.dir().map(Into::into));
-        let own = own.chain(models.and_then(View::writable_dir));
+        let own = own.chain(models.into_iter().flat_map(View::own_dirs));
         isolation
             .sandbox(&self.pool.spec.name, own.collect(), models.map(View::dir))
             .await

@@ -45,7 +45,12 @@ impl Replica {
                 .during(self.local_models(&access), || StartPhase::Downloading)
                 .await;
         };
-        let (work, progress) = store.prepare(&self.pool.spec.name, &self.stage, access);
+        let (work, progress) = store.prepare(
+            &self.pool.spec.name,
+            self.pool.stage.revision,
+            &self.stage,
+            access,
+        );
         let view = report.during_with_line(work, || StartPhase::Downloading, || progress.borrow().clone());
         let view = view.await.map_err(anyhow::Error::msg)?;
         for warning in &view.warnings {

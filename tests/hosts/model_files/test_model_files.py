@@ -59,6 +59,9 @@ class Node:
         wait_until(lambda: self.ask(name, repo_id=repo.name, **request)["files"] == sums, f"the files {sums}")
         return Path(self.ask(name, repo_id=repo.name, **request)["root"])
 
+    def is_isolated(self):
+        return read_metric(self.cluster.agent_url(), "mosec_agent_isolation_enabled")
+
     def wait_for_half(self, replicas=1):
         wait_until(lambda: json.dumps(self.cluster.status()).count("50% of 2.0 MiB") >= replicas, "progress")
 
@@ -208,7 +211,9 @@ def test_the_next_start_repairs_changed_and_deleted_files(node, repo):
     (root.parents[1] / "refs/main").write_text("")
     os.kill(pid, signal.SIGKILL)
     node.expect("damaged", repo, FILES)
-    assert (repo.sent["model.bin"], repo.sent["README.md"]) == (2 * len(WEIGHTS), len(FILES["README.md"]))
+    # Without Landlock, the worker has a copy, whose original is intact.
+    downloads = 2 if node.is_isolated() else 1
+    assert (repo.sent["model.bin"], repo.sent["README.md"]) == (downloads * len(WEIGHTS), len(FILES["README.md"]))
     assert {(root / name).stat().st_mode & 0o777 for name in FILES} == {0o600}
 
 
@@ -308,7 +313,8 @@ def test_a_stage_may_download_other_files_without_changing_the_pinned_ones(node,
     copied = node.ask("online", repo_id=repo.name, filename="model.bin", revision=pinned, local_dir="copy")
     assert copied == {"sum": zlib.crc32(WEIGHTS)} and repo.sent["model.bin"] == len(WEIGHTS)
     root = Path(node.ask("online", variables=["MOSEC_MODEL_DIR"])["MOSEC_MODEL_DIR"])
-    assert (root.parents[1] / "refs/main").read_text() == pinned
+    assert root.name == pinned
+    assert {path.read_text() for path in node.data.glob(f"model-files/views/online-{'?' * 32}/*/refs/main")} == {pinned}
 
 
 @pytest.mark.long
@@ -321,7 +327,7 @@ def test_a_wrong_list_is_forgotten(node, repo):
 
 
 def test_only_pipelines_with_a_token_get_gated_files_and_none_can_change_them(node, repo):
-    if not read_metric(node.cluster.agent_url(), "mosec_agent_isolation_enabled"):
+    if not node.is_isolated():
         pytest.skip("needs Landlock")
     repo.token = "made-up-token-of-the-team"
     (node.root / "token").write_text(repo.token + "\n")

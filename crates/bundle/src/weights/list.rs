@@ -14,20 +14,25 @@ pub const MAX_TOTAL_BYTES: u64 = 4 << 30;
 /// Maximum number of uploaded files of a revision. A node checks each one at each start.
 pub const MAX_FILES: usize = 10_000;
 
-/// The names and the content of files. It has no times and modes, so all copies of a directory have the same list.
+/// The names and the content of files. It has no times and owners, so all copies of a directory have the same list.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct FileList {
     /// Sorted by the components of their paths.
     pub files: Vec<ListedFile>,
+    /// Sorted like the files.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub empty_dirs: Vec<String>,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ListedFile {
     pub path: String,
     pub size: u64,
     pub parts: Vec<BundleId>,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_executable: bool,
 }
 
 /// A range of a file, with the hash of its bytes.
@@ -76,10 +81,25 @@ impl FileList {
         self.files.iter().flat_map(|file| file.parts.iter().copied())
     }
 
+    /// Returns whether the list has executable files or empty directories, which release 0.3.0 cannot read.
+    pub fn has_attributes(&self) -> bool {
+        !self.empty_dirs.is_empty() || self.files.iter().any(|file| file.is_executable)
+    }
+
+    /// Turns this into the list that release 0.3.0 creates for the same files.
+    pub fn remove_attributes(&mut self) {
+        self.empty_dirs.clear();
+        self.files.iter_mut().for_each(|file| file.is_executable = false);
+    }
+
     fn is_valid(&self) -> bool {
-        let paths = self.files.iter().map(|file| Path::new(&file.path));
+        let files = self.files.iter().map(|file| Path::new(&file.path));
+        let mut paths = Vec::from_iter(files.clone().chain(self.empty_dirs.iter().map(Path::new)));
+        paths.sort();
         self.files.iter().all(ListedFile::is_valid)
-            && paths.is_sorted_by(|one, next| one < next && !next.starts_with(one))
+            && self.empty_dirs.iter().all(|dir| is_inside(dir))
+            && files.is_sorted()
+            && paths.is_sorted_by(|one, next| !next.starts_with(one))
     }
 }
 
@@ -91,10 +111,12 @@ impl ListedFile {
     }
 
     fn is_valid(&self) -> bool {
-        self.size.div_ceil(PART_BYTES) == self.parts.len() as u64
-            && !self.path.contains('\0')
-            && self.path.split('/').all(|name| !matches!(name, "" | "." | ".."))
+        self.size.div_ceil(PART_BYTES) == self.parts.len() as u64 && is_inside(&self.path)
     }
+}
+
+fn is_inside(path: &str) -> bool {
+    !path.contains('\0') && path.split('/').all(|name| !matches!(name, "" | "." | ".."))
 }
 
 /// Returns the offset and the size of each part of a file.

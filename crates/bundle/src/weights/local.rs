@@ -28,6 +28,7 @@ pub struct LocalFiles {
     dir: PathBuf,
     /// By their paths in `dir`.
     files: BTreeMap<PathBuf, Metadata>,
+    empty_dirs: BTreeSet<PathBuf>,
 }
 
 impl LocalFiles {
@@ -39,6 +40,7 @@ impl LocalFiles {
         let mut search = Search {
             patterns: Patterns::new(include, exclude)?,
             files: BTreeMap::new(),
+            empty_dirs: BTreeSet::new(),
             parents: Vec::new(),
             visits: 0,
         };
@@ -65,6 +67,7 @@ impl LocalFiles {
             path: path.to_owned(),
             dir: dir.to_owned(),
             files: search.files,
+            empty_dirs: search.empty_dirs,
         })
     }
 
@@ -140,8 +143,19 @@ impl LocalFiles {
                 return Err(WeightsError::file(&path, CHANGED));
             }
             let path = name.to_string_lossy().into_owned();
-            list.files.push(ListedFile { path, size, parts });
+            let is_executable = before.mode() & 0o100 != 0;
+            list.files.push(ListedFile {
+                path,
+                size,
+                parts,
+                is_executable,
+            });
         }
+        list.empty_dirs = Vec::from_iter(
+            self.empty_dirs
+                .iter()
+                .map(|dir| dir.to_string_lossy().into_owned()),
+        );
         Ok(list)
     }
 
@@ -163,6 +177,7 @@ impl LocalFiles {
 struct Search {
     patterns: Patterns,
     files: BTreeMap<PathBuf, Metadata>,
+    empty_dirs: BTreeSet<PathBuf>,
     /// Device and inode of the directories that are being read.
     parents: Vec<(u64, u64)>,
     visits: usize,
@@ -179,6 +194,7 @@ impl Search {
             ));
         }
         self.parents.push(inode);
+        let earlier_visits = self.visits;
         for entry in fs::read_dir(dir).map_err(io)? {
             let path = entry.map_err(io)?.path();
             self.visits += 1;
@@ -190,6 +206,10 @@ impl Search {
             if !is_note && (is_dir || !is_env_file(&path)) && built_in_reason(&path, is_dir).is_none() {
                 self.add(&path, prefix)?;
             }
+        }
+        if self.visits == earlier_visits && self.patterns.selects(prefix) {
+            self.empty_dirs
+                .extend(prefix.strip_suffix('/').map(PathBuf::from));
         }
         self.parents.pop();
         Ok(())

@@ -57,6 +57,24 @@ fn links_are_followed_and_patterns_select_files() {
 }
 
 #[test]
+fn selected_empty_directories_are_listed_and_must_have_their_own_paths() {
+    let dir = project("a b/c");
+    fs::create_dir_all(dir.path().join("d/e")).unwrap();
+    fs::create_dir(dir.path().join("f")).unwrap();
+    let files = LocalFiles::find(dir.path(), &[], &["f".into(), "b/c".into()]);
+    let mut list = files.unwrap().list(drop).unwrap();
+    assert_eq!(list.empty_dirs, ["d/e"]);
+    for name in ["d/e", "a", "a/b", "../a", "/a", ""] {
+        list.empty_dirs = vec![name.into()];
+        assert_eq!(
+            FileList::decode(&list.encode().unwrap()).is_ok(),
+            name == "d/e",
+            "{name}"
+        );
+    }
+}
+
+#[test]
 fn unusable_files_are_errors_unless_they_are_excluded() {
     for (entry, content, expected) in [
         ("x>missing", None, "broken link"),
@@ -156,8 +174,8 @@ proptest! {
             steps.count() == name.split('/').count()
                 && names.iter().filter(|other| Path::new(other).starts_with(name)).count() == 1
         };
-        let files = names.iter().map(|name| ListedFile { path: name.clone(), size: 0, parts: Vec::new() });
-        let list = FileList { files: files.collect() };
+        let files = names.iter().map(|name| ListedFile { path: name.clone(), ..ListedFile::default() });
+        let list = FileList { files: files.collect(), ..FileList::default() };
         prop_assert_eq!(FileList::decode(&list.encode()?).ok(), names.iter().all(fits).then_some(list));
     }
 }

@@ -9,10 +9,13 @@ use anyhow::Context as _;
 use mosec_bundle::weights::{FileList, LocalFiles, Total};
 use mosec_bundle::{format_size, id_of};
 use mosec_types::PipelineSpec;
+use mosec_types::feature::Feature;
 use mosec_types::spec::{ModelFiles, ModelKind};
 
 pub(crate) use self::upload::upload;
+use super::features;
 use super::requirements::below;
+use crate::connect::Cluster;
 use crate::failure::Result;
 use crate::terminal::{Progress, sanitize};
 
@@ -60,7 +63,12 @@ impl Found {
     }
 
     /// Reads all files, and sets the `digest` of their entries. Blocks. `source`: the directory of the code on this host.
-    pub(super) fn pin(self, spec: &mut PipelineSpec, source: &Path) -> Result<Vec<Weights>> {
+    pub(super) async fn pin(
+        self,
+        cluster: &Cluster,
+        spec: &mut PipelineSpec,
+        source: &Path,
+    ) -> Result<Vec<Weights>> {
         let mut total = Total::default();
         for (model, files) in &self.entries {
             total
@@ -76,9 +84,21 @@ impl Found {
             };
             let (name, size, mut progress) = (sanitize(&path), files.size(), Progress::new());
             let at = || format!("model_files: {name}");
-            let list = files
+            let mut list = files
                 .list(|done| show(&mut progress, &format!("reading {name}"), done, size))
                 .with_context(at)?;
+            if list.has_attributes() {
+                if features::has_file_attributes(cluster).await? {
+                    spec.required_features
+                        .insert(Feature::FileAttributes.name().into());
+                } else {
+                    list.remove_attributes();
+                    progress.print_line(&format!(
+                        "warning: {name} loses its executable bits and empty directories: deploy it again when all \
+                         processes run 0.4.0 or later"
+                    ));
+                }
+            }
             let id = id_of(&list.encode().with_context(at)?);
             progress.print_line(&format!(
                 "pinned {name} ({} files, {}) as {}",

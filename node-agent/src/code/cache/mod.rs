@@ -156,6 +156,15 @@ impl Cache {
         self.remove_beyond(CacheLimits { count: 0, bytes: 0 }, &BTreeSet::new())
     }
 
+    /// Removes one directory unless it is pinned. Blocks.
+    pub(crate) fn remove_if_unused(&self, name: &str) -> io::Result<()> {
+        let others = self.complete_dirs()?.into_iter().filter(|other| other != name);
+        let select = |unused: Vec<UnusedDir>| {
+            Vec::from_iter(unused.into_iter().map(|dir| dir.name).find(|it| it == name))
+        };
+        self.remove_selected(&others.collect(), select).map(drop)
+    }
+
     /// Removes directories that are neither pinned nor `required`, if that frees `bytes`. Returns whether it does. Blocks.
     pub(crate) fn free(&self, bytes: u64, required: &BTreeSet<String>) -> io::Result<bool> {
         self.remove_by_gain(required, |unused| select_for_space(unused, bytes))

@@ -23,7 +23,7 @@ def offline_advice(error: BaseException) -> str | None:
     text = "".join(traceback.format_exception(error, limit=0))
     if not any(symptom in text for symptom in _SYMPTOMS):
         return None
-    others = [name for name in _CACHES.split() if name in os.environ and "/model-files/views/" not in os.environ[name]]
+    others = [name for name in _CACHES.split() if name in os.environ and "/model-files/" not in os.environ[name]]
     if others:
         return f"remove {' and '.join(others)} from `env` and from the code, because `model_files` are in another cache"
     return _HINT
