@@ -60,6 +60,31 @@ async fn a_stream_outlasts_pauses_while_other_requests_move() -> anyhow::Result<
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_stream_outlasts_new_source_ports_of_its_gateway() -> anyhow::Result<()> {
+    let mut cluster = Cluster::start(Options::minimal().with_agents(&[])).await?;
+    let nat = Relay::bind().await?;
+    cluster.set_advertised_address("a", Some(&nat.address));
+    cluster.join_agent("a")?;
+    nat.translate_to(cluster.agent_address("a").parse()?);
+    cluster.wait_for_nodes(1, TIMEOUT).await?;
+    cluster.deploy(&service_manifest(
+        "short",
+        "stages: [{name: only, worker: 'pair:First'}]\n",
+    ))?;
+    let events = open_stream(&cluster).await?;
+    // More changes than a connection has spare IDs.
+    for _ in 0..10 {
+        nat.change_port();
+        cluster.client(0).expect_success("/short", 1, 3).await;
+    }
+    nat.change_port();
+    std::fs::write(cluster.path("end"), "")?;
+    assert_eq!(read_rest(events).await?, ["data: last"]);
+    cluster.clean_up();
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn both_ends_of_a_link_notice_a_killed_peer_early() -> anyhow::Result<()> {
     let mut cluster = Cluster::start(Options::minimal().with_gateways(2)).await?;
     let events = open_stream(&cluster).await?;

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use tokio::net::UdpSocket;
+use tokio::sync::Notify;
 
 use crate::unused_address;
 
@@ -13,6 +14,7 @@ pub struct Relay {
     pub address: String,
     socket: Arc<UdpSocket>,
     is_blocked: Arc<AtomicBool>,
+    rebind: Arc<Notify>,
 }
 
 impl Relay {
@@ -23,6 +25,7 @@ impl Relay {
             address,
             socket,
             is_blocked: Arc::default(),
+            rebind: Arc::default(),
         })
     }
 
@@ -44,6 +47,42 @@ impl Relay {
                 }
             }
         });
+    }
+
+    /// Like [`Self::forward_to`], but the agent sees a source port that [`Self::change_port`] replaces, as behind a NAT.
+    /// Only the first upstream gets through.
+    pub fn translate_to(&self, agent: SocketAddr) {
+        let (outer, rebind) = (self.socket.clone(), self.rebind.clone());
+        tokio::spawn(async move {
+            let (mut request, mut response, mut upstream) = (vec![0; 1 << 16], vec![0; 1 << 16], None);
+            // These stay open, so that their packets vanish without an error.
+            let mut forgotten = Vec::new();
+            while let Ok(inner) = UdpSocket::bind((agent.ip(), 0)).await {
+                loop {
+                    let _ = tokio::select! {
+                        // No packet may use the old port after the change.
+                        biased;
+                        () = rebind.notified() => break,
+                        received = outer.recv_from(&mut request) => {
+                            let Ok((length @ 2.., from)) = received else { continue };
+                            if *upstream.get_or_insert(from) != from {
+                                continue;
+                            }
+                            inner.send_to(&request[..length], agent).await
+                        }
+                        received = inner.recv(&mut response) => {
+                            let (Ok(length), Some(upstream)) = (received, upstream) else { continue };
+                            outer.send_to(&response[..length], upstream).await
+                        }
+                    };
+                }
+                forgotten.push(inner);
+            }
+        });
+    }
+
+    pub fn change_port(&self) {
+        self.rebind.notify_one();
     }
 
     /// Sets whether all packets are lost.

@@ -199,7 +199,8 @@ pub(super) fn server_configs(
     Ok(transports(receive_buffer_bytes)?.map(|mut transport| {
         transport.max_concurrent_bidi_streams(VarInt::from_u32(0));
         let mut server = quinn::ServerConfig::with_crypto(crypto.clone());
-        server.transport_config(Arc::new(transport)).migration(false);
+        // A NAT may give the upstream another port at any time.
+        server.transport_config(Arc::new(transport)).migration(true);
         Arc::new(server)
     }))
 }
