@@ -151,7 +151,7 @@ impl Service {
     }
 }
 
-/// Reports the request counts of revisions, the load and the unreachable nodes to the control plane, until `stop` is
+/// Reports the request counts of revisions, the load and the state of the links to the control plane, until `stop` is
 /// cancelled. The reports also show that this gateway is running.
 ///
 /// The control plane responds with the stages that have no ready worker. Lost reports are not repeated,
@@ -168,10 +168,12 @@ async fn report_periodically(
     let run = format!("{:032x}", rand::random::<u128>());
     let (gates, dispatchers) = (&shared.router.gates, &shared.router.dispatchers);
     let send_report = async |is_last| {
+        let linked = outages.linked().borrow().clone();
         let report = GatewayReport {
             run: &run,
             counts: &request_counts(),
             unreachable: &outages.list(MAX_UNREACHABLE),
+            linked: Some(&linked),
             ends: is_last,
             metrics_address: metrics_port.address(),
             metrics_use_tls: metrics_port.uses_tls,
@@ -197,6 +199,7 @@ async fn report_periodically(
     let mut interval = tokio::time::interval(REPORT_INTERVAL);
     interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut early_reports = MAX_EARLY_REPORTS;
+    let mut linked = outages.linked();
     loop {
         tokio::select! {
             _ = interval.tick() => early_reports = MAX_EARLY_REPORTS.min(early_reports + EARLY_REPORTS_PER_INTERVAL),
@@ -205,8 +208,11 @@ async fn report_periodically(
                 tokio::time::sleep(REPORT_DELAY).await;
             }
             () = gates.report_due.notified() => tokio::time::sleep(REPORT_DELAY).await,
+            // Starts and rollouts wait for the links to their nodes.
+            Ok(()) = linked.changed() => tokio::time::sleep(REPORT_DELAY).await,
             () = stop.cancelled() => break,
         }
+        linked.mark_unchanged();
         tokio::select! {
             () = send_report(false) => {}
             () = stop.cancelled() => break,

@@ -17,6 +17,7 @@ use mosec_types::{NodeId, ReplicaId, Revision, StageKey};
 
 use crate::planner::Avoid;
 use crate::planner::occupied::Occupied;
+use crate::planner::partitions::Partitions;
 
 /// Failed starts in a row after which a replica is stuck. The usual cause is a broken host or a bug in the
 /// worker.
@@ -41,16 +42,10 @@ pub struct StartFailures {
     /// Nodes whose features are unknown, because this leader has no heartbeat from them yet.
     pub(crate) unreported: BTreeSet<NodeId>,
     pub(crate) occupied: BTreeMap<NodeId, Occupied>,
+    pub(crate) partitions: Partitions,
 }
 
 impl StartFailures {
-    pub(crate) fn with_outdated(outdated: BTreeMap<NodeId, Features>) -> Self {
-        Self {
-            outdated,
-            ..Self::default()
-        }
-    }
-
     /// Returns the replicas and nodes that a plan for one revision must avoid.
     pub(crate) fn to_avoid(&self, deployment: &Deployment) -> Avoid {
         let revision = deployment.revision;
@@ -81,6 +76,8 @@ impl StartFailures {
             failed,
             evicted: BTreeSet::new(),
             occupied: self.occupied.clone(),
+            partitions: self.partitions.clone(),
+            stranded: BTreeSet::new(),
         }
     }
 }

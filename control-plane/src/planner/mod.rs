@@ -11,7 +11,7 @@
 //!
 //! A replica on a drained node gets a second placement on another node. The first placement is removed when the replica
 //! is ready on the other node. If a node is down and its replica fits nowhere else, the replica keeps its placement,
-//! because removing it has no benefit.
+//! because removing it has no benefit. A replica that requests cannot reach is treated like one on a node that is down.
 //!
 //! A replica that cannot start moves to a node where its revision has not failed. If there is no such node, the replica
 //! stays. Nodes on which workers recently could not start are used last.
@@ -24,6 +24,7 @@ mod first_replicas;
 pub(crate) mod gaps;
 mod layout;
 pub mod occupied;
+pub mod partitions;
 mod unplaced;
 pub mod usage;
 
@@ -35,6 +36,7 @@ use mosec_types::{NodeId, PipelineSpec, ReplicaId, StageIndex, StageSpec};
 
 use self::layout::{Layout, label_value};
 use self::occupied::Occupied;
+use self::partitions::Partitions;
 pub use self::unplaced::{Obstacle, Unplaced};
 pub use self::usage::{Shortage, Usage};
 
@@ -74,9 +76,24 @@ pub struct Avoid {
     /// Placements of the revision that another one waits for. They go first if their stage shrinks.
     pub evicted: BTreeSet<Placement>,
     pub occupied: BTreeMap<NodeId, Occupied>,
+    pub partitions: Partitions,
+    /// The nodes on which each stage would be cut off. The planner derives them from `partitions`.
+    pub stranded: BTreeSet<(StageIndex, NodeId)>,
 }
 
 impl Avoid {
+    fn link_obstacle(&self, stage: StageIndex, node: &NodeId) -> Option<Obstacle> {
+        let is_stranded = !self.stranded.is_empty() && self.stranded.contains(&(stage, node.clone()));
+        is_stranded.then(|| match self.partitions.from_gateways.contains(node) {
+            true => Obstacle::Unreachable,
+            false => Obstacle::Partitioned,
+        })
+    }
+
+    fn is_stranded(&self, at: &Placement) -> bool {
+        self.link_obstacle(at.stage, &at.node).is_some()
+    }
+
     fn feature_obstacle(&self, node: &NodeId) -> Option<Obstacle> {
         let outdated = self.outdated.get(node).copied().map(Obstacle::Outdated);
         outdated.or_else(|| self.unreported.contains(node).then_some(Obstacle::Unreported))
@@ -118,12 +135,16 @@ pub enum Coverage {
     Doubtful,
     /// The replicas of a stage cannot start.
     Stuck,
-    /// A stage has no replica, except on nodes that are down.
+    /// A stage has no replica, except on nodes that are down or cut off.
     Missing,
 }
 
 /// Plans the placements of one revision.
 pub fn plan(input: Input<'_>) -> Plan {
+    partitions::plan(input)
+}
+
+fn plan_stages(input: Input<'_>) -> Plan {
     let plan = plan_from(input, &input.deployment.placements);
     if plan.coverage == Coverage::Complete || input.deployment.spec.stages.len() == 1 {
         return plan;
@@ -170,7 +191,7 @@ fn coverage(input: Input<'_>, plan: &Plan) -> Coverage {
         deployment, avoid, ..
     } = input;
     let of_replica = |at: &Placement| {
-        if input.nodes[&at.node].health == NodeHealth::Down {
+        if input.nodes[&at.node].health == NodeHealth::Down || avoid.is_stranded(at) {
             Coverage::Missing
         } else if avoid.stuck.contains(at) {
             Coverage::Stuck
@@ -307,7 +328,7 @@ impl<'a> Planner<'a> {
             return [true; 5];
         };
         [
-            node.health == NodeHealth::Down || !self.is_allowed(at, spec),
+            node.health == NodeHealth::Down || self.input.avoid.is_stranded(at) || !self.is_allowed(at, spec),
             self.input.avoid.stuck.contains(at),
             !self.input.ready.contains(at),
             node.health != NodeHealth::Up,
@@ -349,7 +370,7 @@ impl<'a> Planner<'a> {
         let is_usable = |placement: &&&Placement| {
             let node = node(placement);
             let is_excluded = node.draining && self.input.avoid.stuck.contains(**placement);
-            node.health != NodeHealth::Down && !is_excluded
+            node.health != NodeHealth::Down && !is_excluded && !self.input.avoid.is_stranded(placement)
         };
         let (on_drained, on_others): (Vec<_>, Vec<_>) = allowed
             .iter()
@@ -363,7 +384,11 @@ impl<'a> Planner<'a> {
             if let Some(&draining) = draining {
                 self.add_placement(draining.clone(), spec);
             }
-            let previous = allowed.first().filter(|_| draining.is_none());
+            // A rollout makes room only for replicas that have no place.
+            let is_rollout = self.input.deployment.phase.is_rollout();
+            let previous = allowed
+                .first()
+                .filter(|at| draining.is_none() && !(is_rollout && self.input.avoid.is_stranded(at)));
             return Some(ReplicaToPlace {
                 replica,
                 previous: previous.copied(),
@@ -411,8 +436,13 @@ impl<'a> Planner<'a> {
         }
     }
 
+    fn obstacle(&self, stage: StageIndex, spec: &StageSpec, node: &Node) -> Option<Obstacle> {
+        node_obstacle(spec, node, self.input.avoid)
+            .or_else(|| self.input.avoid.link_obstacle(stage, &node.id))
+    }
+
     fn stage_to_place<'s>(&self, stage: StageIndex, spec: &'s StageSpec) -> StageToPlace<'s> {
-        let is_suitable = |node: &&Node| node_obstacle(spec, node, self.input.avoid).is_none();
+        let is_suitable = |node: &&Node| self.obstacle(stage, spec, node).is_none();
         let suitable_nodes = self.input.nodes.values().filter(is_suitable).count();
         StageToPlace {
             stage,
@@ -451,7 +481,7 @@ impl<'a> Planner<'a> {
     fn record_unplaced(&mut self, stage: StageIndex, spec: &StageSpec, replica: ReplicaId) {
         let reason = |node: &Node| {
             let full = || self.usage.fit(node, &spec.needs).err().map(Obstacle::Full);
-            node_obstacle(spec, node, self.input.avoid)
+            self.obstacle(stage, spec, node)
                 .or_else(|| self.layout.blocking_constraint(stage, spec, replica, node))
                 .or_else(full)
                 .map(|obstacle| (node.id.clone(), obstacle))
@@ -477,7 +507,8 @@ impl<'a> Planner<'a> {
         } = target;
         let fits = |node: &'a Node| {
             let gpus = self.usage.fit(node, &spec.needs).ok()?;
-            let obstacle = node_obstacle(spec, node, self.input.avoid)
+            let obstacle = self
+                .obstacle(stage, spec, node)
                 .or_else(|| self.layout.blocking_constraint(stage, spec, replica, node));
             obstacle.is_none().then_some((node, gpus))
         };
@@ -490,16 +521,21 @@ impl<'a> Planner<'a> {
             // Neighboring stages attract a replica only if they have more replicas on the node than its own stage.
             let attraction = neighbor_replicas.saturating_sub(own_replicas);
             let Avoid {
-                failed, suspected, ..
+                failed,
+                suspected,
+                partitions,
+                ..
             } = self.input.avoid;
             let is_tried = || replica.0 > 1 && own_replicas == 0 && self.may_try(&node.id);
             (
                 (
                     failed.contains(&node.id),
+                    partitions.from_gateways.contains(&node.id),
                     suspected.contains(&node.id) && !is_tried(),
                 ),
                 self.layout.evenness(stage, spec, node, share),
                 own_replicas,
+                partitions.doubtful.contains(&node.id),
                 // A download is slow, and fails if the source has changed.
                 is_new && !spec.model_files.is_empty(),
                 std::cmp::Reverse(attraction),

@@ -22,6 +22,10 @@ pub struct Unplaced {
 pub enum Obstacle {
     NotUp(NodeHealth),
     Draining,
+    /// No gateway can connect to the node.
+    Unreachable,
+    /// Requests cannot pass between the node and those of a neighboring stage.
+    Partitioned,
     /// The agent lacks a feature of the revision.
     Outdated(Feature),
     /// The features of the agent are not known yet.
@@ -54,6 +58,10 @@ impl fmt::Display for Obstacle {
         match self {
             Self::NotUp(health) => write!(f, "is {}", health.name()),
             Self::Draining => f.write_str("is drained"),
+            Self::Unreachable => f.write_str("is unreachable from all gateways (see `mosectl node list`)"),
+            Self::Partitioned => {
+                f.write_str("has no link with the nodes of a neighboring stage (see `mosectl node list`)")
+            }
             Self::Outdated(feature) => write!(f, "runs a build without {feature}"),
             Self::Unreported => f.write_str("has not reported its features yet"),
             Self::Full(shortage) => shortage.fmt(f),

@@ -3,6 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
+use mosec_types::topology::Activity;
+use mosec_types::worker::without_traceback;
 use mosec_types::{NodeId, Revision, StageIndex};
 
 use super::scaling::Scaler;
@@ -11,7 +13,7 @@ use crate::reports::lease::Leases;
 use crate::state::{Model, Rollout};
 
 pub(crate) struct Outage {
-    /// Routes through these stages fail.
+    /// The health checks of routes through these stages fail.
     pub(crate) stages: Vec<StageIndex>,
     pub(crate) reason: String,
 }
@@ -34,13 +36,20 @@ pub(super) fn outages(
             });
         }
         if deployment.activity.awaits_start() {
-            return None;
+            // Its routes stay healthy, because a load balancer must send the request that starts it again.
+            let cause = without_traceback(failed_start(model, rollout)?);
+            return Some(Outage {
+                stages: Vec::new(),
+                reason: format!("its last start has failed: {cause}"),
+            });
         }
-        let stages = view_of(model, leases, rollout, now).unready_stages(unreachable);
-        let reason = format!(
-            "stage {} has no ready worker",
-            deployment.spec.stage(*stages.first()?)?.name
-        );
+        let view = view_of(model, leases, rollout, now);
+        let stages = view.unready_stages(unreachable);
+        let name = &deployment.spec.stage(*stages.first()?)?.name;
+        let reason = match view.stranded().into_iter().find(|(stage, _)| *stage == stages[0]) {
+            Some((_, node)) => format!("stage {name} is cut off on node {node}"),
+            None => format!("stage {name} has no ready worker"),
+        };
         Some(Outage { stages, reason })
     };
     let accepting = model
@@ -50,4 +59,11 @@ pub(super) fn outages(
     accepting
         .filter_map(|(&revision, rollout)| Some((revision, outage(rollout)?)))
         .collect()
+}
+
+/// Returns the cause if a start has failed since the revision last served. It is in the state, so a new leader knows it too.
+fn failed_start<'a>(model: &'a Model, Rollout { deployment, .. }: &Rollout) -> Option<&'a str> {
+    let mut decisions = model.scaling_logs.get(&deployment.spec.name)?.iter().rev();
+    let last = decisions.find(|it| matches!(it.activity, Activity::Active | Activity::Failed))?;
+    (last.revision == deployment.revision && last.activity == Activity::Failed).then_some(&last.reason)
 }

@@ -12,7 +12,7 @@ pub mod rollout;
 pub(crate) mod scaling;
 pub mod view;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU64;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
@@ -34,6 +34,7 @@ use crate::reports::former::FormerHistories;
 use crate::reports::gateways::{Gateways, MetricsEndpoint, UNREACHABLE_AFTER};
 use crate::reports::jobs::JobProblem;
 use crate::reports::lease::{AgentSettings, LeaseError, LeaseTiming, Leases};
+use crate::reports::links::Upstream;
 use crate::reports::load::Loads;
 use crate::reports::peers::PeerReports;
 use crate::reports::reach::UnreachableReports;
@@ -67,7 +68,12 @@ pub struct LeaderState {
 
 impl LeaderState {
     pub(crate) fn begin(term: u64, timing: LeaseTiming, model: &Model, now: Instant) -> Self {
-        let leases = Leases::take_over(timing, &model.nodes, now);
+        let mut leases = Leases::take_over(timing, &model.nodes, now);
+        // No link counts as open or broken until the known processes have had time to report.
+        let gateways = model.gateways.keys().map(|name| Upstream::Gateway(name));
+        for from in gateways.chain(model.nodes.keys().map(Upstream::Agent)) {
+            leases.links.record(from, Some(BTreeSet::new()), Vec::new(), now);
+        }
         Self {
             term,
             since: now,
@@ -99,6 +105,7 @@ impl LeaderState {
             return vec![begin];
         }
         self.leases.observe(&model.nodes, now);
+        self.leases.links.forget_old(now);
         self.rollouts.observe(model, &self.leases, now);
         self.retiring.observe(model, now);
         self.traffic.observe(model);
@@ -164,6 +171,27 @@ impl LeaderState {
         }
     }
 
+    /// Records the links of a gateway or agent. Returns whether its open ones have changed.
+    fn record_links(
+        &mut self,
+        model: &Model,
+        from: Upstream<'_>,
+        linked: Option<BTreeSet<NodeId>>,
+        unreachable: &[Unreachable],
+        now: Instant,
+    ) -> bool {
+        let running_agent = |found: &Unreachable| {
+            let node = model
+                .nodes
+                .get(&found.node)
+                .filter(|it| it.address == found.address)?;
+            self.leases.fresh_workers(node, now)?;
+            Some((node.id.clone(), node.incarnation))
+        };
+        let failing = unreachable.iter().filter_map(running_agent).collect();
+        self.leases.links.record(from, linked, failing, now)
+    }
+
     /// Returns when this member became the leader.
     pub fn since(&self) -> Instant {
         self.since
@@ -222,6 +250,8 @@ pub struct GatewayReport {
     pub counts: BTreeMap<Revision, Counts>,
     /// All nodes that the gateway currently cannot reach.
     pub unreachable: Vec<Unreachable>,
+    /// The nodes that respond on its links. `None` for gateways of earlier releases.
+    pub linked: Option<BTreeSet<NodeId>>,
     /// `None` for gateways of earlier releases.
     pub load: Option<LoadReport>,
     pub metrics: Option<MetricsEndpoint>,
@@ -233,6 +263,7 @@ pub(crate) struct Heartbeat {
     pub(crate) workers: Vec<WorkerStatus>,
     pub(crate) settings: AgentSettings,
     pub(crate) unreachable: Vec<Unreachable>,
+    pub(crate) linked: Option<BTreeSet<NodeId>>,
     pub(crate) load: LoadReport,
 }
 
@@ -275,14 +306,22 @@ impl SharedLeaderState {
     }
 
     /// Records a gateway's report. Returns false if this member does not lead.
-    pub fn record_gateway_report(&self, report: GatewayReport) -> bool {
+    pub fn record_gateway_report(&self, model: &Model, report: GatewayReport) -> bool {
         let mut leader_state = self.leader_state.lock();
         let Some(leader_state) = leader_state.as_mut() else {
             return false;
         };
         let now = Instant::now();
         let GatewayReport { run, name, .. } = report;
+        let has_other_links = leader_state.record_links(
+            model,
+            Upstream::Gateway(&name),
+            report.linked,
+            &report.unreachable,
+            now,
+        );
         if report.is_shutting_down {
+            leader_state.leases.links.remove_gateway(&name);
             leader_state.gateways.remove_run(&name, &run);
         } else if let Some(build) = &report.build {
             leader_state
@@ -297,7 +336,7 @@ impl SharedLeaderState {
             .flat_map(|load| load.pipelines.values())
             .any(|used| used.held > 0);
         leader_state.loads.record_gateway(&run, load, now);
-        if holds_requests || leader_state.scaler.awaits_gateways() {
+        if holds_requests || has_other_links || leader_state.scaler.awaits_gateways() {
             self.wake.notify_one();
         }
         let reporter = format!("gateway/{name}");
@@ -325,12 +364,19 @@ impl SharedLeaderState {
         );
         Some(renewed.map(|has_changed| {
             state.leases.set_settings(node, heartbeat.settings);
+            let has_other_links = state.record_links(
+                model,
+                Upstream::Agent(node),
+                heartbeat.linked,
+                &heartbeat.unreachable,
+                now,
+            );
             let from = format!("agent/{node}");
             state
                 .unreachable
                 .record_report(&from, &from, heartbeat.unreachable, now);
             state.loads.record_agent(node, heartbeat.load, now);
-            if has_changed {
+            if has_changed || has_other_links {
                 self.wake.notify_one();
             }
             state.scaler.stages_to_prepare(node)

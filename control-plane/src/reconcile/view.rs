@@ -6,12 +6,13 @@ use std::fmt::Write as _;
 use std::time::Instant;
 
 use mosec_types::text::{last_bytes, sanitize};
-use mosec_types::topology::{Deployment, Node, Placement};
+use mosec_types::topology::{Deployment, Node, NodeHealth, Placement};
 use mosec_types::worker::MAX_ERROR_BYTES;
 use mosec_types::{NodeId, ReplicaId, StageIndex, StageKey, WorkerState, WorkerStatus};
 
 use crate::planner::Plan;
 use crate::planner::failures::MAX_FAILED_STARTS;
+use crate::planner::partitions::{Mover, Site, stranded};
 use crate::reports::lease::Leases;
 use crate::state::{Model, Rollout};
 
@@ -88,8 +89,40 @@ impl<'a> RevisionView<'a> {
         worker.state.is_available() && !(worker.failing.is_some() && self.deployment.phase.is_rollout())
     }
 
-    /// Returns the placements whose workers are ready.
+    /// Returns the placements whose workers are ready, and have the links that their requests need.
     pub(super) fn ready_placements(&self) -> impl Iterator<Item = &'a Placement> {
+        let (spec, links) = (&self.deployment.spec, &self.leases.links);
+        let running = Vec::from_iter(self.running_placements());
+        let mut unlinked = stranded(spec, running.iter().copied(), Mover::Receiver, |from, to| {
+            links.is_open(from, to)
+        });
+        if spec.stages.len() > 1 {
+            // Links also matter with neighbors that are not ready yet, and must not depend on those that will leave.
+            let is_open = |from: Option<&NodeId>, to: &NodeId| from.is_none() || links.is_open(from, to);
+            let all = &self.deployment.placements;
+            let staying = all
+                .iter()
+                .filter(|at| self.node(at).is_some_and(|it| !it.draining));
+            unlinked.extend(stranded(spec, all, Mover::Receiver, is_open));
+            unlinked.extend(stranded(spec, staying, Mover::Receiver, is_open));
+        }
+        running
+            .into_iter()
+            .filter(move |at| !unlinked.contains(&(at.stage, &at.node)))
+    }
+
+    /// Returns the sites that broken links have cut off.
+    pub(super) fn stranded(&self) -> BTreeSet<Site<'a>> {
+        let placements = self.deployment.placements.iter();
+        let placements =
+            placements.filter(|at| self.node(at).is_some_and(|it| it.health != NodeHealth::Down));
+        stranded(&self.deployment.spec, placements, Mover::Receiver, |from, to| {
+            !self.leases.links.is_broken(from, to)
+        })
+    }
+
+    /// Returns the placements whose workers are ready, with or without links.
+    pub(super) fn running_placements(&self) -> impl Iterator<Item = &'a Placement> {
         let ready = |placement: &&Placement| self.worker(placement).is_some_and(|it| self.is_ready(it));
         self.deployment.placements.iter().filter(ready)
     }
@@ -127,11 +160,13 @@ impl<'a> RevisionView<'a> {
     /// `unreachable` contains nodes that a gateway or agent cannot reach. Other nodes without a report count
     /// as ready, because they serve without the control plane, and a new leader has no reports yet.
     pub fn unready_stages(&self, unreachable: &BTreeSet<&NodeId>) -> Vec<StageIndex> {
+        let stranded = self.stranded();
         let may_be_ready = |placement: &Placement| {
             let Some(node) = self.node(placement) else {
                 return false;
             };
             match self.leases.fresh_workers(node, self.now) {
+                Some(_) if stranded.contains(&(placement.stage, &node.id)) => false,
                 Some(_) => self
                     .worker(placement)
                     .is_some_and(|worker| worker.state.is_available()),
@@ -184,9 +219,13 @@ impl<'a> RevisionView<'a> {
     pub(super) fn missed_deadline_reason(&self, mut reason: String, plan: &Plan) -> String {
         let mut lines: Vec<_> = plan.unplaced.iter().map(ToString::to_string).collect();
         let mut error = None;
+        let ready = BTreeSet::from_iter(self.ready_placements());
         for placement in &self.deployment.placements {
             let state = match (self.worker(placement), self.node(placement)) {
-                (Some(worker), _) if self.is_ready(worker) => continue,
+                _ if ready.contains(placement) => continue,
+                (Some(worker), _) if self.is_ready(worker) => {
+                    "runs, but lacks a link (see `mosectl node list`)".to_owned()
+                }
                 (Some(worker), _) => {
                     error = error.or(worker
                         .last_error

@@ -4,6 +4,7 @@ pub mod former;
 pub mod gateways;
 pub(crate) mod jobs;
 pub mod lease;
+pub(crate) mod links;
 pub mod load;
 pub(crate) mod peers;
 pub mod reach;

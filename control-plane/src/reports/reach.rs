@@ -2,7 +2,7 @@
 //! caller passes `now`.
 //!
 //! This data is used for `mosectl status` and for the gateways' health checks. It affects decisions only if
-//! the node's heartbeats are missing too, because the reporting process may itself be disconnected.
+//! the node's heartbeats are missing too. For the other nodes, `links` compares the reports of all processes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};

@@ -49,6 +49,7 @@ impl Agent {
             node,
             workers: reported,
             interval: HEARTBEAT_INTERVAL,
+            linked: None,
             unreachable: Arc::new(Vec::new),
             log_requests: sender,
             acknowledged: watch::Sender::new(None),

@@ -161,6 +161,7 @@ fn start_agent(
             },
             workers: reported,
             interval: Duration::from_secs(1),
+            linked: None,
             unreachable: Arc::new(Vec::new),
             log_requests: mpsc::channel(1).0,
             acknowledged: watch::Sender::new(None),

@@ -1,4 +1,4 @@
-//! Nodes to which this process cannot connect, and when this is logged.
+//! Nodes to which this process can and cannot connect, and when an outage is logged.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
@@ -8,6 +8,7 @@ use mosec_types::topology::Node;
 use mosec_types::{NodeId, Unreachable};
 use mosec_wire::LinkError;
 use parking_lot::Mutex;
+use tokio::sync::watch;
 use tokio::time::Instant;
 
 /// Time for which a link may be down before this is reported. An agent restarts in less time. If a node does not
@@ -21,20 +22,49 @@ const MAX_REPEAT_PAUSE: Duration = Duration::from_secs(3600);
 /// The nodes to which this process cannot connect. Each is listed until its newest [`Outage`] ends. Clones share the
 /// list.
 #[derive(Debug, Clone, Default)]
-pub struct Outages(Arc<Mutex<BTreeMap<NodeId, Weak<Unreachable>>>>);
+pub struct Outages {
+    unreachable: Arc<Mutex<BTreeMap<NodeId, Weak<Unreachable>>>>,
+    /// One entry for each [`Linked`]. A node has two while its link is replaced.
+    linked: watch::Sender<Vec<NodeId>>,
+}
 
 impl Outages {
     /// Returns at most `max` of the nodes, ordered by name, with the error of the last attempt.
     pub fn list(&self, max: usize) -> Vec<Unreachable> {
-        let nodes = self.0.lock();
+        let nodes = self.unreachable.lock();
         let unreachable = nodes.values().filter_map(Weak::upgrade).take(max);
         unreachable.map(Arc::unwrap_or_clone).collect()
     }
 
+    /// Returns the nodes that respond on their links. A node that is in neither list is silent, or has not been tried for long.
+    pub fn linked(&self) -> watch::Receiver<Vec<NodeId>> {
+        self.linked.subscribe()
+    }
+
     fn insert(&self, unreachable: &Arc<Unreachable>) {
-        let mut nodes = self.0.lock();
+        let mut nodes = self.unreachable.lock();
         nodes.retain(|_, other| other.strong_count() > 0);
         nodes.insert(unreachable.node.clone(), Arc::downgrade(unreachable));
+    }
+}
+
+/// The time in which a node responds on a link. Ends when this is dropped.
+pub(crate) struct Linked<'a>(&'a Outages, &'a NodeId);
+
+impl<'a> Linked<'a> {
+    pub(crate) fn begin(outages: &'a Outages, node: &'a NodeId) -> Self {
+        outages.linked.send_modify(|nodes| nodes.push(node.clone()));
+        Self(outages, node)
+    }
+}
+
+impl Drop for Linked<'_> {
+    fn drop(&mut self) {
+        self.0.linked.send_modify(|nodes| {
+            if let Some(at) = nodes.iter().position(|node| node == self.1) {
+                nodes.swap_remove(at);
+            }
+        });
     }
 }
 

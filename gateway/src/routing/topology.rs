@@ -64,7 +64,7 @@ pub(crate) fn apply(router: &Router, keys: &Keys, topology: &Topology, links: Op
         }
     }
     if let Some(links) = links {
-        links.set_nodes(first_stage_nodes(topology));
+        links.follow(topology, first_stage_nodes(topology));
     }
     tracing::debug!(version = topology.version, "topology applied");
     keys.apply(&topology.keys);

@@ -273,6 +273,7 @@ impl Service {
                 node: self.node,
                 workers: agent.workers(),
                 interval: HEARTBEAT_INTERVAL,
+                linked: Some(outages.linked()),
                 unreachable: Arc::new(move || outages.list(MAX_UNREACHABLE)),
                 load: Arc::new(move || measured.sample_load()),
                 log_requests,

@@ -97,7 +97,10 @@ impl Replicas {
     fn update_links(&self, links: Option<&mut Links>, topology: &Topology) {
         if let Some(links) = links {
             let running = self.running.keys().map(|(key, _)| key.revision).collect();
-            links.set_nodes(plan::later_nodes(topology, &self.agent.config.node, &running));
+            links.follow(
+                topology,
+                plan::later_nodes(topology, &self.agent.config.node, &running),
+            );
         }
     }
 

@@ -42,7 +42,7 @@ impl Sums {
         let idle_cpus = |node: &NodeId| Some((node.clone(), loads.recent_of_node(node, now)?.idle_cpus));
         let mut sums = Self {
             idle_cpus: model.nodes.keys().filter_map(idle_cpus).collect(),
-            failures: StartFailures::with_outdated(leader.leases.outdated_nodes()),
+            failures: leader.leases.obstacles(),
             ..Self::default()
         };
         for recent in loads.all_recent(now) {

@@ -188,8 +188,8 @@ fn deployment_status(
     let unplaced = if !deployment.phase.needs_replicas() || is_settled {
         Vec::new()
     } else {
-        let outdated = leader_state.map(|leader_state| leader_state.leases.outdated_nodes());
-        let plan = plan_rollout(model, outdated.unwrap_or_default(), rollout, &BTreeSet::new());
+        let obstacles = leader_state.map(|leader_state| leader_state.leases.obstacles());
+        let plan = plan_rollout(model, &obstacles.unwrap_or_default(), rollout, &BTreeSet::new());
         plan.unplaced.iter().map(ToString::to_string).collect()
     };
     let scaler = leader_state.map(|leader_state| &leader_state.scaler);

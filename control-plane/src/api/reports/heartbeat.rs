@@ -139,6 +139,7 @@ impl Api {
                     templates: heartbeat.templates,
                 },
                 unreachable,
+                linked: heartbeat.linked.as_ref().map(Into::into),
                 load: (&heartbeat.load.unwrap_or_default()).into(),
             };
             self.leadership.record_heartbeat(&model, node, report)

@@ -60,6 +60,7 @@ pub(crate) async fn report(
         is_shutting_down: message.ends,
         counts: parse_counts(&message.revisions),
         unreachable: parse_unreachable(&message.unreachable),
+        linked: message.linked.as_ref().map(Into::into),
         load: message.load.as_ref().map(Into::into),
         metrics: valid_address(message.metrics_address.clone()).map(|address| MetricsEndpoint {
             address,
@@ -67,7 +68,8 @@ pub(crate) async fn report(
         }),
     };
     let leads = api.handle.leading_term().is_some();
-    if leads && api.leadership.record_gateway_report(report) {
+    let model = api.model.borrow().clone();
+    if leads && api.leadership.record_gateway_report(&model, report) {
         return Ok(Response::new(proto::TrafficAck {
             unready: unready_stages(api),
         }));

@@ -6,11 +6,9 @@ pub mod in_place;
 pub(super) mod room;
 mod tracker;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::time::Instant;
 
-use mosec_types::NodeId;
-use mosec_types::feature::Features;
 use mosec_types::topology::{Deployment, Placement};
 
 pub(super) use self::commands::placement_command;
@@ -21,11 +19,10 @@ use crate::planner::{self, Avoid, Plan, Usage};
 use crate::reports::lease::Leases;
 use crate::state::{Command, Model, Rollout};
 
-/// Plans the replicas of one revision. `ready` contains its placements with ready workers, and `outdated` the
-/// features that nodes lack.
+/// Plans the replicas of one revision. `ready` contains its placements with ready workers.
 pub fn plan_rollout(
     model: &Model,
-    outdated: BTreeMap<NodeId, Features>,
+    obstacles: &StartFailures,
     rollout: &Rollout,
     ready: &BTreeSet<Placement>,
 ) -> Plan {
@@ -39,7 +36,7 @@ pub fn plan_rollout(
         rollout,
         ready,
         &usage,
-        &StartFailures::with_outdated(outdated).to_avoid(&rollout.deployment),
+        &obstacles.to_avoid(&rollout.deployment),
     )
 }
 

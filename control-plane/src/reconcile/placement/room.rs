@@ -89,9 +89,12 @@ fn extra_replicas<'a>(model: &Model, failures: &StartFailures, rollout: &'a Roll
     let (deployment, mut found) = (&rollout.deployment, Vec::new());
     for &stage in rollout.auto.keys() {
         let stuck = failures.to_avoid(deployment).stuck;
+        let stranded = failures.partitions.stranded(deployment);
         let stays = |at: &&Placement| {
             let node = model.nodes.get(&at.node);
-            at.stage == stage && node.is_some_and(|it| it.health == NodeHealth::Up && !it.draining)
+            at.stage == stage
+                && !stranded.contains(&(stage, &at.node))
+                && node.is_some_and(|it| it.health == NodeHealth::Up && !it.draining)
         };
         let replicas = Vec::from_iter(deployment.placements.iter().rev().filter(stays));
         let working = replicas.iter().filter(|at| !stuck.contains(at)).count();

@@ -96,7 +96,14 @@ impl PlacementTracker {
                     })
             };
             let presumed = rollout.deployment.placements.iter().filter(may_be_ready);
-            let ready = view.ready_placements().chain(presumed).cloned().collect();
+            let mut ready = BTreeSet::from_iter(view.ready_placements().chain(presumed).cloned());
+            // They also outlast a pause of their links.
+            let served = BTreeSet::from_iter(ready.iter().map(|at| at.stage));
+            let stays = |at: &&Placement| {
+                model.nodes[&at.node].draining
+                    || (is_substitute(&rollout.deployment, at) && !served.contains(&at.stage))
+            };
+            ready.extend(view.running_placements().filter(stays).cloned());
             self.plan(model, rollout, &ready)
         })
     }
@@ -179,7 +186,9 @@ impl PlacementTracker {
             return;
         }
         // The first heartbeat of each node reports its features. They matter to few revisions.
-        let affects_all = known.stuck != failures.stuck || known.nodes != failures.nodes;
+        let affects_all = known.stuck != failures.stuck
+            || known.nodes != failures.nodes
+            || known.partitions != failures.partitions;
         let may_lose_replicas = known.outdated != failures.outdated;
         let has_other_stops = known.occupied != failures.occupied;
         let is_occupied = |at: &Placement| failures.occupied.contains_key(&at.node);

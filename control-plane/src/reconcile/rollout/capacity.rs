@@ -5,7 +5,6 @@ use std::collections::BTreeSet;
 use mosec_types::topology::Phase;
 
 use super::step::Update;
-use crate::planner::failures::StartFailures;
 use crate::planner::{Coverage, Plan, Unplaced};
 use crate::reconcile::placement::fit::{Fit, UpdateRoom};
 use crate::reconcile::placement::{in_place, is_placed, placed_counts};
@@ -106,7 +105,7 @@ impl Update<'_> {
     }
 
     fn with_room<T>(&self, ask: impl FnOnce(UpdateRoom<'_>) -> T) -> T {
-        let failures = StartFailures::with_outdated(self.view.leases.outdated_nodes());
+        let failures = self.view.leases.obstacles();
         ask(UpdateRoom::new(self.view.model, &failures, self.rollout))
     }
 

@@ -361,7 +361,7 @@ impl Update<'_> {
         let ready = self.view.ready_placements().cloned().collect();
         plan_rollout(
             self.view.model,
-            self.view.leases.outdated_nodes(),
+            &self.view.leases.obstacles(),
             self.rollout,
             &ready,
         )

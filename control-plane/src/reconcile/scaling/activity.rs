@@ -52,7 +52,7 @@ pub(super) fn follow_start(
         Activity::Starting if age >= spec.step_timeout() => {
             let plan = plan_rollout(
                 cluster.model,
-                cluster.leases.outdated_nodes(),
+                &cluster.leases.obstacles(),
                 rollout,
                 &BTreeSet::new(),
             );

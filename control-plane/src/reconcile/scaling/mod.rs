@@ -28,6 +28,7 @@ pub(super) use self::cluster::Cluster;
 use self::observed::Observed;
 use self::prepare::Unprepared;
 use self::round::Round;
+use crate::planner::partitions::Partitions;
 use crate::reconcile::placement::fit::StartRoom;
 use crate::reconcile::placement::{PlacementTracker, Reservations};
 use crate::reports::load::{Loads, Requests};
@@ -52,6 +53,8 @@ pub(crate) struct Scaler {
     next_sample: Instant,
     /// The rest of [`MAX_ROOM_CHECKS`].
     room_checks: usize,
+    /// The broken links at the last check for room.
+    partitions: Partitions,
     /// Until this time, only a wait needs a decision. `None` during starts and stops, and after a decision.
     next_check: Option<Instant>,
     leads_since: Instant,
@@ -69,6 +72,7 @@ impl Scaler {
             observed: BTreeMap::new(),
             next_sample: now,
             room_checks: 0,
+            partitions: Partitions::default(),
             next_check: None,
             leads_since: now,
             lacks_gateway: false,
@@ -170,6 +174,10 @@ impl Scaler {
     /// Finds the stopped revisions that a request could not start, beginning with the oldest results.
     fn check_room(&mut self, cluster: &Cluster<'_>) {
         let (model, failures) = (cluster.model, cluster.placements.failures());
+        if self.partitions != failures.partitions {
+            self.partitions = failures.partitions.clone();
+            self.observed.values_mut().for_each(|it| it.lack_of_room.1 = 0);
+        }
         let is_due = |it: &Observed| it.activity == Activity::Stopped && it.lack_of_room.1 != model.version;
         let mut due = Vec::from_iter(self.observed.iter_mut().filter(|(_, it)| is_due(it)));
         due.sort_by_key(|(_, it)| it.lack_of_room.1);

@@ -77,16 +77,19 @@ fn drop_unplaced(cluster: &Cluster<'_>, rollout: &Rollout) -> Option<ScalingDeci
     }
     let view = cluster.view(rollout);
     let stuck = cluster.placements.failures().to_avoid(deployment).stuck;
+    let stranded = view.stranded();
     let size = |(stage, _)| {
         let has_place = |at: &&Placement| {
             let node = cluster.model.nodes.get(&at.node);
-            at.stage == stage && node.is_some_and(|it| it.health != NodeHealth::Down && !it.draining)
+            at.stage == stage
+                && !stranded.contains(&(stage, &at.node))
+                && node.is_some_and(|it| it.health != NodeHealth::Down && !it.draining)
         };
         let (current, minimum) = (deployment.replica_count(stage), rollout.minimum_of(stage));
         let ready = view.ready_placements().filter(has_place).count() as u32;
         // Replicas on drained nodes serve until the minimum is ready elsewhere.
         let is_moving = view
-            .ready_placements()
+            .running_placements()
             .any(|at| at.stage == stage && cluster.is_drained(at));
         let arrives = |at: &&Placement| has_place(at) && !(is_moving && stuck.contains(at));
         let placed = deployment.placements.iter().filter(arrives).count() as u32;

@@ -482,6 +482,23 @@ fn the_attempt_after_a_failed_start_is_unhealthy_until_it_serves() {
 }
 
 #[test]
+fn monitoring_sees_a_failed_start_until_one_succeeds() {
+    let mut sim = Simulation::new(1, &[on_demand("p", 1)]);
+    let problem = |sim: &Simulation| Some(sim.leader.outages(&sim.model, sim.now).pop_first()?.1.reason);
+    sim.starts_fail = true;
+    sim.load("p", 1.0, 2);
+    sim.load("p", 0.0, 35);
+    sim.change_leader();
+    sim.run(5);
+    assert_eq!((sim.activity("p"), sim.outage("p")), (Stopped, None));
+    assert!(problem(&sim).unwrap().ends_with("no weights"));
+    sim.starts_fail = false;
+    sim.load("p", 1.0, 15);
+    sim.load("p", 0.0, 70);
+    assert_eq!((sim.activity("p"), problem(&sim)), (Stopped, None));
+}
+
+#[test]
 fn a_suitable_new_agent_ends_the_pause_after_a_failed_start() {
     for (name, gpus, expected) in [("a", 1, Stopped), ("b", 1, Stopped), ("b", 0, Failed)] {
         let mut sim = Simulation::new(1, &[on_demand("p", 1)]);

@@ -3,7 +3,9 @@
 mod autoscaling;
 mod availability;
 mod jobs;
+mod network;
 mod on_demand;
 mod oracle;
+mod partitions;
 mod random_operations;
 mod simulation;

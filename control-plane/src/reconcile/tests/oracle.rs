@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use mosec_types::NodeId;
 use mosec_types::topology::{Activity, Deployment, Node, Phase, Placement};
 
+use super::network::GATEWAY;
 use super::simulation::Simulation;
 use crate::state::Rollout;
 
@@ -16,6 +17,7 @@ pub(super) enum Fault {
     DownBesideFreeGpus,
     GetsNoTurn,
     HealthyWithoutRoom,
+    HealthyWhileCutOff,
     UnhealthyWithRoom,
     UnhealthyWhileServing,
     BlocksDrain,
@@ -29,7 +31,7 @@ impl Fault {
             Self::DownBesideFreeGpus => 60,
             // Each of four pipelines and an update needs a start, a turn of 40 s, and 40 s for its streams.
             Self::GetsNoTurn => 450,
-            Self::HealthyWithoutRoom | Self::BlocksDrain => 40,
+            Self::HealthyWithoutRoom | Self::HealthyWhileCutOff | Self::BlocksDrain => 40,
             Self::UnhealthyWithRoom | Self::UnhealthyWhileServing => 5,
         }
     }
@@ -84,7 +86,7 @@ fn faults(sim: &Simulation, rollout: &Rollout, used: &Use) -> Vec<Fault> {
     let all_work = sim.model.nodes.keys().all(|node| !sim.fails_on(own, node));
     let working = |node: &Node| {
         let has_failed = sim.failed_starts.contains(&(own.revision, node.id.clone()));
-        open(node) && (all_work || !(has_failed || sim.fails_on(own, &node.id)))
+        is_connected(sim, node) && open(node) && (all_work || !(has_failed || sim.fails_on(own, &node.id)))
     };
     // Pipelines keep their replicas during a rollout, except beside a canary that waits for its promotion.
     let is_steady = |other: &Deployment| {
@@ -120,6 +122,7 @@ fn faults(sim: &Simulation, rollout: &Rollout, used: &Use) -> Vec<Fault> {
         let is_elsewhere = |other: &&Placement| {
             other.stage == at.stage
                 && open(&sim.model.nodes[&other.node])
+                && is_connected(sim, &sim.model.nodes[&other.node])
                 && sim.is_ready(own.revision, other)
         };
         sim.model.nodes.get(&at.node).is_some_and(|node| node.draining)
@@ -141,7 +144,14 @@ fn faults(sim: &Simulation, rollout: &Rollout, used: &Use) -> Vec<Fault> {
         ),
         (
             Fault::UnhealthyWithRoom,
-            is_stopped && outage.is_some() && !used.busy.contains(name) && fits(sim, own, open, is_steady),
+            is_stopped
+                && outage.is_some()
+                && !used.busy.contains(name)
+                && fits(sim, own, |it| open(it) && is_connected(sim, it), is_steady),
+        ),
+        (
+            Fault::HealthyWhileCutOff,
+            !responds && outage.is_none() && update.is_none() && own.activity.is_active(),
         ),
         (Fault::UnhealthyWhileServing, responds && outage.is_some()),
         (
@@ -159,12 +169,20 @@ fn is_open(sim: &Simulation, node: &Node) -> bool {
     !node.draining && !sim.lost_nodes.contains(&node.id)
 }
 
+/// Returns whether the gateway and all agents can connect to a node.
+fn is_connected(sim: &Simulation, node: &Node) -> bool {
+    let mut upstreams = sim.model.nodes.keys().map(NodeId::as_str).chain([GATEWAY]);
+    upstreams.all(|from| sim.network.passes(from, node.id.as_str()))
+}
+
+fn is_lasting(sim: &Simulation, at: &Placement) -> bool {
+    let node = &sim.model.nodes[&at.node];
+    is_open(sim, node) && is_connected(sim, node)
+}
+
 fn lacks_replicas(sim: &Simulation, rollout: &Rollout) -> bool {
     let it = &rollout.deployment;
-    let placed = it
-        .placements
-        .iter()
-        .filter(|at| is_open(sim, &sim.model.nodes[&at.node]));
+    let placed = it.placements.iter().filter(|at| is_lasting(sim, at));
     it.phase.needs_replicas() && (placed.count() as u32) < it.replicas.iter().sum()
 }
 
@@ -195,7 +213,7 @@ fn fits(
             free.entry(&at.node).and_modify(|count| *count -= at.gpus.len());
         }
         for (stage, _) in other.stages().filter(|_| yields && other.phase == Phase::Serving) {
-            let stays = |at: &&Placement| at.stage == stage && is_open(sim, &sim.model.nodes[&at.node]);
+            let stays = |at: &&Placement| at.stage == stage && is_lasting(sim, at);
             let replicas = other.placements.iter().filter(stays);
             let (ready, unready): (Vec<_>, Vec<_>) =
                 replicas.partition(|at| sim.is_ready(other.revision, at));

@@ -10,6 +10,7 @@ use mosec_types::topology::Placement;
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 
+use super::network::{ANY, FAR_GATEWAY, GATEWAY};
 use super::oracle::{Oracle, Use};
 use super::simulation::Simulation;
 use crate::fixtures::{deploy, gpu_stage, node_id, node_with_gpus, origin, pipeline, register, with_canary};
@@ -21,12 +22,27 @@ const OPERATIONS: usize = 16;
 
 #[test]
 fn a_pipeline_that_fits_serves_and_its_health_is_true() {
+    run_seeds(false);
+}
+
+#[test]
+fn a_pipeline_that_fits_on_reachable_nodes_serves_and_its_health_is_true() {
+    run_seeds(true);
+}
+
+fn run_seeds(has_partitions: bool) {
     let seeds = std::env::var("MOSEC_TEST_SEEDS").unwrap_or_else(|_| "0..8".into());
     let (first, end) = seeds.split_once("..").expect("a range of seeds, such as 0..100");
     let seeds = first.parse::<u64>().unwrap()..end.parse().unwrap();
     let is_traced = seeds.end == seeds.start + 1;
     let failure = |seed| {
-        let result = std::panic::catch_unwind(|| Scenario::new(seed, is_traced).run());
+        let result = std::panic::catch_unwind(|| {
+            Scenario {
+                has_partitions,
+                ..Scenario::new(seed, is_traced)
+            }
+            .run()
+        });
         let fault = result.unwrap_or_else(|_| Err("panic".into())).err()?;
         Some(format!("seed {seed}: {fault}"))
     };
@@ -74,6 +90,7 @@ struct Scenario {
     sim: Simulation,
     rng: StdRng,
     second: u64,
+    has_partitions: bool,
     specs: BTreeMap<&'static str, PipelineSpec>,
     clients: BTreeMap<&'static str, Client>,
     last_use: BTreeMap<&'static str, u64>,
@@ -90,6 +107,7 @@ impl Scenario {
             sim,
             rng: StdRng::seed_from_u64(seed),
             second: 0,
+            has_partitions: false,
             specs: BTreeMap::new(),
             clients: BTreeMap::new(),
             last_use: BTreeMap::new(),
@@ -141,6 +159,18 @@ impl Scenario {
             self.pick(&NODES),
             self.rng.random_bool(0.5),
         );
+        if self.has_partitions && self.rng.random_bool(0.25) {
+            let other = self.pick(&NODES);
+            let rule = self.pick(&[
+                (ANY, node),
+                (ANY, node),
+                (GATEWAY, node),
+                (other, node),
+                (FAR_GATEWAY, ANY),
+            ]);
+            self.sim.network.blocked = Vec::from_iter(self.rng.random_bool(0.8).then_some(rule));
+            return format!("blocked links: {:?}", self.sim.network.blocked);
+        }
         let (pipeline, revision, origin) = (name.parse().unwrap(), None, origin());
         match self.rng.random_range(0..16) {
             0..=2 => self.deploy(name, true),

@@ -9,11 +9,13 @@ use mosec_types::{
     NodeId, PipelineName, PipelineSpec, Revision, StageIndex, StageKey, Unreachable, WorkerState,
 };
 
+use super::network::{GATEWAY, Network};
 use crate::fixtures::{
     deploy, gpu_stage, job_report, model, node_id, node_with_gpus, origin, pipeline, worker,
 };
 use crate::reconcile::LeaderState;
 use crate::reports::lease::AgentSettings;
+use crate::reports::links::Upstream;
 use crate::state::format::FIFTH;
 use crate::state::{Command, Model, Reply, Rollout, ScalingDecision, apply};
 
@@ -50,6 +52,7 @@ pub(super) struct Simulation {
     pub(super) decisions: Vec<ScalingDecision>,
     pub(super) is_gateway_silent: bool,
     pub(super) starts_fail: bool,
+    pub(super) start_time: Duration,
     /// Revisions whose workers fail to start.
     pub(super) broken: Vec<Revision>,
     /// Revisions whose workers load forever.
@@ -65,6 +68,7 @@ pub(super) struct Simulation {
     pub(super) failed_starts: BTreeSet<(Revision, NodeId)>,
     /// Nodes that have failed with their workers.
     pub(super) lost_nodes: Vec<NodeId>,
+    pub(super) network: Network,
     /// Time for which workers with streams keep their GPUs after their removal.
     pub(super) drain_time: Duration,
     /// The time at which each of these workers ends.
@@ -95,6 +99,7 @@ impl Simulation {
             decisions: Vec::new(),
             is_gateway_silent: false,
             starts_fail: false,
+            start_time: START_TIME,
             broken: Vec::new(),
             hanging: Vec::new(),
             broken_node: None,
@@ -104,6 +109,7 @@ impl Simulation {
             downloads: BTreeMap::new(),
             failed_starts: BTreeSet::new(),
             lost_nodes: Vec::new(),
+            network: Network::default(),
             drain_time: Duration::ZERO,
             draining: BTreeMap::new(),
             crashes: 0,
@@ -188,6 +194,7 @@ impl Simulation {
             self.drain_workers();
             self.report_workers();
             self.report_requests();
+            self.report_links();
             self.decide();
         }
     }
@@ -248,18 +255,28 @@ impl Simulation {
     pub(super) fn responds(&self, name: &str) -> bool {
         self.receiver(name).is_some_and(|it| {
             let ready = it.placements.iter().filter(|at| self.is_ready(it.revision, at));
-            BTreeSet::from_iter(ready.map(|at| at.stage)).len() == it.spec.stages.len()
+            let ready = Vec::from_iter(ready);
+            let arrivals = it.stages().fold(vec![GATEWAY], |senders, (stage, _)| {
+                let nodes = ready
+                    .iter()
+                    .filter(|at| at.stage == stage)
+                    .map(|at| at.node.as_str());
+                nodes
+                    .filter(|to| senders.iter().any(|from| self.network.passes(from, to)))
+                    .collect()
+            });
+            !arrivals.is_empty()
         })
     }
 
-    /// Returns why the leader calls a pipeline unhealthy.
+    /// Returns why the health check of a pipeline fails.
     pub(super) fn outage(&self, name: &str) -> Option<String> {
         let revision = self
             .receiver(name)
             .unwrap_or(&self.serving(name).deployment)
             .revision;
         let outage = self.leader.outages(&self.model, self.now).remove(&revision)?;
-        Some(outage.reason)
+        (!outage.stages.is_empty()).then_some(outage.reason)
     }
 
     fn drain_workers(&mut self) {
@@ -307,7 +324,7 @@ impl Simulation {
                         continue;
                     }
                     let key = (revision, at.clone());
-                    let ready_at = known.get(&key).copied().unwrap_or(self.now + START_TIME);
+                    let ready_at = known.get(&key).copied().unwrap_or(self.now + self.start_time);
                     let mut status = worker(revision.0, at.stage.0, at.replica.0, WorkerState::Starting);
                     status.restarts = self.crashes;
                     if self.now >= ready_at {
@@ -318,7 +335,7 @@ impl Simulation {
                             stage: status.stage,
                             ready: 1,
                             cost: Some(COST),
-                            start_time: START_TIME,
+                            start_time: self.start_time,
                             idle_for: None,
                         });
                     } else if self.fails_on(deployment, &node.id) {
@@ -361,6 +378,27 @@ impl Simulation {
                 },
             );
             self.leader.loads.record_agent(&node.id, load, self.now);
+        }
+    }
+
+    fn report_links(&mut self) {
+        let gateways = self
+            .network
+            .gateways()
+            .filter(|_| !self.is_gateway_silent)
+            .map(Upstream::Gateway);
+        let agents = self
+            .model
+            .nodes
+            .keys()
+            .filter(|it| !self.lost_nodes.contains(it))
+            .map(Upstream::Agent);
+        for from in gateways.chain(agents) {
+            let (linked, unreachable) = self
+                .network
+                .connect(&self.model, from, &self.lost_nodes, self.now);
+            self.leader
+                .record_links(&self.model, from, Some(linked), &unreachable, self.now);
         }
     }
 

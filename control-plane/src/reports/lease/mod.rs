@@ -9,6 +9,7 @@ use mosec_types::feature::Features;
 use mosec_types::topology::{Node, NodeHealth};
 use mosec_types::{Incarnation, NodeId, Revision, StageKey, WorkerState, WorkerStatus};
 
+use super::links::LinkReports;
 use crate::planner::failures::{self, MAX_FAILED_STARTS, StartFailures};
 use crate::planner::occupied::{Occupied, SLOW_STOP};
 use crate::state::format::SECOND;
@@ -122,6 +123,7 @@ pub enum LeaseError {
 pub struct Leases {
     timing: LeaseTiming,
     leases: BTreeMap<NodeId, Lease>,
+    pub(crate) links: LinkReports,
 }
 
 impl Leases {
@@ -130,6 +132,7 @@ impl Leases {
         let mut this = Self {
             timing,
             leases: BTreeMap::new(),
+            links: LinkReports::default(),
         };
         this.observe(nodes, now + timing.takeover_grace);
         this
@@ -252,9 +255,18 @@ impl Leases {
         }
     }
 
+    /// Returns what excludes nodes however often a start is tried: missing features and broken links.
+    pub(crate) fn obstacles(&self) -> StartFailures {
+        StartFailures {
+            outdated: self.outdated_nodes(),
+            partitions: self.links.partitions(),
+            ..StartFailures::default()
+        }
+    }
+
     /// Returns the workers that recently failed to start.
     pub fn start_failures(&self, now: Instant) -> StartFailures {
-        let mut all = StartFailures::with_outdated(self.outdated_nodes());
+        let mut all = self.obstacles();
         for (node, lease) in &self.leases {
             if lease.last_heartbeat.is_none() {
                 all.unreported.insert(node.clone());

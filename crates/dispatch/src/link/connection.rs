@@ -11,6 +11,7 @@ use tokio::time::MissedTickBehavior;
 use tokio_util::sync::CancellationToken;
 
 use super::Link;
+use crate::outage::Linked;
 use crate::policy::targets::TargetId;
 use crate::registry::Registry;
 use crate::target::Target;
@@ -96,6 +97,7 @@ async fn receive(
     let mut outdated_since = None;
     // The windows of the node while it is silent.
     let mut suspended = None;
+    let mut linked = None;
     loop {
         let frame = tokio::select! {
             frame = frames.next() => frame,
@@ -124,6 +126,9 @@ async fn receive(
                     }
                     // Each check repeats this, because another node may have become ready.
                     link.recall_requests();
+                    linked = None;
+                } else {
+                    linked.get_or_insert_with(|| Linked::begin(&registry.metrics().outages, &link.node));
                 }
                 continue;
             }

@@ -4,8 +4,8 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use mosec_types::NodeId;
-use mosec_types::topology::Node;
+use mosec_types::topology::{Node, NodeHealth};
+use mosec_types::{NodeId, Topology};
 use mosec_wire::LinkError;
 use mosec_wire::link::BoxFuture;
 use mosec_wire::link::transport::{Connection, QuicConnector};
@@ -67,6 +67,25 @@ impl Links {
     /// Returns the list of nodes to which this process cannot connect.
     pub fn outages(&self) -> Outages {
         self.registry.metrics().outages.clone()
+    }
+
+    /// Connects to the `needed` nodes, and keeps trying unreachable ones that could get replicas.
+    ///
+    /// The leader moves replicas away from these, and must learn when it can use them again (ADR 79).
+    pub fn follow(&mut self, topology: &Topology, mut needed: Vec<Node>) {
+        for found in self.outages().list(usize::MAX) {
+            if let Some(node) = topology.node(&found.node)
+                && node.health == NodeHealth::Up
+                && !node.draining
+                && self
+                    .nodes
+                    .get(&node.id)
+                    .is_some_and(|(tried, _)| is_same_process(tried, node))
+            {
+                needed.push(node.clone());
+            }
+        }
+        self.set_nodes(needed);
     }
 
     /// Connects to these nodes, and closes the links to all others.

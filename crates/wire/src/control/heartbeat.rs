@@ -62,6 +62,8 @@ pub struct Heartbeats {
     pub interval: Duration,
     /// Returns the nodes that this one cannot reach, up to [`MAX_UNREACHABLE`](mosec_types::reach::MAX_UNREACHABLE).
     pub unreachable: Arc<dyn Fn() -> Vec<Unreachable> + Send + Sync>,
+    /// Nodes that respond on its links. Changes are reported immediately. `None` if they are unknown.
+    pub linked: Option<watch::Receiver<Vec<NodeId>>>,
     pub load: Arc<dyn Fn() -> LoadReport + Send + Sync>,
     /// Receives requests for worker logs. Requests are dropped if the channel is full, because members repeat them.
     pub log_requests: mpsc::Sender<LogRequest>,
@@ -230,6 +232,7 @@ impl ControlClient {
             workers,
             interval,
             unreachable,
+            linked,
             load,
             log_requests,
             acknowledged,
@@ -247,6 +250,7 @@ impl ControlClient {
         let mut service = self.service(target);
         let open = tokio::time::timeout(timeout, service.heartbeat(into_stream(receiver)));
         let mut seq = 0;
+        let mut link_changes = linked.clone();
         let mut send = |workers: &mut watch::Receiver<Vec<WorkerStatus>>| {
             seq += 1;
             // The callbacks may read the workers too, so they must not run while these are borrowed.
@@ -255,6 +259,7 @@ impl ControlClient {
             let peers = peers.iter().flat_map(|it| it.report()).map(Into::into).collect();
             let request = proto::HeartbeatRequest {
                 peers,
+                linked: linked.as_ref().map(|it| it.borrow().as_slice().into()),
                 prepares: true,
                 prepared: preparations.report(),
                 templates: templates.borrow().clone(),
@@ -307,6 +312,9 @@ impl ControlClient {
                     send(workers)?;
                     next_heartbeat = Instant::now() + with_jitter(interval);
                     earliest_heartbeat = Instant::now() + MIN_INTERVAL;
+                }
+                Some(()) = async { link_changes.as_mut()?.changed().await.ok() } => {
+                    next_heartbeat = next_heartbeat.min(earliest_heartbeat);
                 }
                 changed = workers.changed(), if workers_can_change => match changed {
                     Ok(()) => next_heartbeat = next_heartbeat.min(earliest_heartbeat),

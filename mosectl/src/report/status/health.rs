@@ -27,6 +27,13 @@ pub(crate) fn process_problems(report: &Report) -> Vec<String> {
     {
         problems.push(format!("node {} is {}", node.name, node.health));
     }
+    // Replicas move away from such a node, so no pipeline may show the problem.
+    let in_service = report
+        .nodes
+        .iter()
+        .filter(|node| !node.draining && node.health == "up");
+    let unreachable = in_service.filter_map(|node| node.unreachable.first());
+    problems.extend(unreachable.map(UnreachableReport::to_line));
     // A lost gateway stays in the list for an hour and cannot be removed, so one that is up is enough.
     if report.gateways.iter().all(|gateway| gateway.health != "up") {
         problems.push("no gateway is up".into());

@@ -231,7 +231,7 @@ fn append_details(text: &mut String, revision: &RevisionReport) {
     } else if let Some(outage) = revision.start_problem() {
         let _ = writeln!(
             text,
-            "\n{name} revision {number} is unavailable, so its requests wait, and get 503 after `max_start_wait`:\n{}",
+            "\n{name} revision {number} is unavailable, so its requests get 503 unless it starts within `max_start_wait`:\n{}",
             indent(outage)
         );
     }

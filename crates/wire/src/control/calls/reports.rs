@@ -3,7 +3,7 @@
 use mosec_types::feature::Feature;
 use mosec_types::load::LoadReport;
 use mosec_types::traffic::Counts;
-use mosec_types::{Revision, StageKey, Unreachable};
+use mosec_types::{NodeId, Revision, StageKey, Unreachable};
 
 use crate::control::client::{ControlClient, ControlError};
 use crate::control::proto;
@@ -17,6 +17,8 @@ pub struct GatewayReport<'a> {
     pub counts: &'a [(Revision, Counts)],
     /// Nodes that the gateway cannot reach, up to [`MAX_UNREACHABLE`](mosec_types::reach::MAX_UNREACHABLE).
     pub unreachable: &'a [Unreachable],
+    /// Nodes that respond on its links. `None` if they are unknown.
+    pub linked: Option<&'a [NodeId]>,
     /// Whether this is the last report, because the gateway is shutting down.
     pub ends: bool,
     pub load: &'a LoadReport,
@@ -40,6 +42,7 @@ impl ControlClient {
             revisions: report.counts.iter().map(of_revision).collect(),
             name: String::new(),
             unreachable: report.unreachable.iter().map(Into::into).collect(),
+            linked: report.linked.map(Into::into),
             build: Some(env!("CARGO_PKG_VERSION").to_owned()),
             ends: report.ends,
             load: Some(report.load.into()),

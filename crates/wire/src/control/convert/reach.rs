@@ -1,6 +1,8 @@
-//! Conversions of reports about unreachable nodes.
+//! Conversions of reports about linked and unreachable nodes.
 
-use mosec_types::Unreachable;
+use std::collections::BTreeSet;
+
+use mosec_types::{NodeId, Unreachable};
 
 use super::{ConvertError, parse};
 use crate::control::proto;
@@ -22,5 +24,24 @@ impl TryFrom<proto::UnreachableNode> for Unreachable {
     fn try_from(message: proto::UnreachableNode) -> Result<Self, ConvertError> {
         let node = parse("node", message.node)?;
         Ok(Self::new(node, &message.address, &message.cause))
+    }
+}
+
+impl From<&[NodeId]> for proto::LinkedNodes {
+    fn from(nodes: &[NodeId]) -> Self {
+        Self {
+            nodes: nodes.iter().map(ToString::to_string).collect(),
+        }
+    }
+}
+
+impl From<&proto::LinkedNodes> for BTreeSet<NodeId> {
+    /// Ignores invalid names, because the rest of the report is more important.
+    fn from(message: &proto::LinkedNodes) -> Self {
+        message
+            .nodes
+            .iter()
+            .filter_map(|name| NodeId::new(name).ok())
+            .collect()
     }
 }

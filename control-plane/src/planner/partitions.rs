@@ -1,0 +1,154 @@
+//! Keeps replicas off the nodes on which requests would not arrive, or could not continue (ADR 79).
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use mosec_types::topology::{Deployment, NodeHealth, Placement};
+use mosec_types::{NodeId, PipelineSpec, StageIndex};
+
+use super::{Avoid, Coverage, Input, Plan, plan_stages};
+
+/// A stage on a node.
+pub(crate) type Site<'a> = (StageIndex, &'a NodeId);
+
+/// The links that cannot be opened, although the agents at their ends run.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct Partitions {
+    /// Nodes that no gateway reaches.
+    pub(crate) from_gateways: BTreeSet<NodeId>,
+    /// For each node, the agents that cannot reach it.
+    pub(crate) from_agents: BTreeMap<NodeId, BTreeSet<NodeId>>,
+    /// Nodes that any process cannot reach, although it has other links.
+    pub(crate) doubtful: BTreeSet<NodeId>,
+}
+
+/// The stage that has to move if it has no link at all with its neighbor.
+#[derive(Clone, Copy)]
+pub(crate) enum Mover {
+    Receiver,
+    Sender,
+}
+
+impl Partitions {
+    fn is_empty(&self) -> bool {
+        self.from_gateways.is_empty() && self.from_agents.is_empty()
+    }
+
+    /// Returns the sites of a revision that are cut off.
+    pub(crate) fn stranded<'a>(&self, deployment: &'a Deployment) -> BTreeSet<Site<'a>> {
+        stranded(
+            &deployment.spec,
+            &deployment.placements,
+            Mover::Receiver,
+            |from, to| self.is_open(from, to),
+        )
+    }
+
+    /// `from` is `None` for the gateways.
+    fn is_open(&self, from: Option<&NodeId>, to: &NodeId) -> bool {
+        match from {
+            None => !self.from_gateways.contains(to),
+            Some(from) => self.from_agents.get(to).is_none_or(|it| !it.contains(from)),
+        }
+    }
+
+    /// Returns whether only one agent has failed to reach a node, so that the fault may be at either end.
+    fn is_ambiguous(&self, node: &NodeId) -> bool {
+        self.is_open(None, node) && self.from_agents.get(node).is_some_and(|it| it.len() == 1)
+    }
+}
+
+/// Returns the sites that no request reaches, or that reach no replica of their next stage or callee.
+///
+/// `is_open` says whether the first node has a link to the second one. `None` stands for the gateways. A stage without any
+/// usable site strands no neighbor, because their links are unknown until it has one.
+pub(crate) fn stranded<'a>(
+    spec: &PipelineSpec,
+    placements: impl IntoIterator<Item = &'a Placement>,
+    mover: Mover,
+    is_open: impl Fn(Option<&NodeId>, &NodeId) -> bool,
+) -> BTreeSet<Site<'a>> {
+    let is_first = |stage| spec.routes.iter().any(|route| route.first() == Some(stage));
+    let sites = placements.into_iter().map(|at| (at.stage, &at.node));
+    let (mut found, mut usable): (BTreeSet<_>, BTreeSet<_>) =
+        sites.partition(|&(stage, node)| is_first(stage) && !is_open(None, node));
+    let sends_first = matches!(mover, Mover::Sender);
+    for sends in [sends_first, !sends_first] {
+        for (from, to) in spec.edges() {
+            let (own, neighbor) = if sends { (from, to) } else { (to, from) };
+            let peers = Vec::from_iter(usable.iter().filter(|it| it.0 == neighbor).map(|it| it.1));
+            usable.retain(|&(stage, node)| {
+                let is_linked = |&peer: &&NodeId| {
+                    let (from, to) = if sends { (node, peer) } else { (peer, node) };
+                    from == to || is_open(Some(from), to)
+                };
+                let is_usable = stage != own || peers.is_empty() || peers.iter().any(is_linked);
+                found.extend((!is_usable).then_some((stage, node)));
+                is_usable
+            });
+        }
+    }
+    found
+}
+
+/// Plans a revision without stranded replicas, as far as the nodes have room.
+pub(super) fn plan(input: Input<'_>) -> Plan {
+    let (partitions, deployment) = (&input.avoid.partitions, input.deployment);
+    if partitions.is_empty() {
+        return plan_stages(input);
+    }
+    let (plan, avoid) = plan_moving(input, Mover::Receiver);
+    // The sender may still answer on another route, or with a fallback.
+    let may_serve = deployment.phase.accepts_requests()
+        && !deployment.placements.is_empty()
+        && (deployment.spec.routes.len() > 1 || deployment.spec.calls().next().is_some());
+    let is_ambiguous = avoid
+        .stranded
+        .iter()
+        .any(|(_, node)| partitions.is_ambiguous(node));
+    if plan.coverage != Coverage::Missing || may_serve || !is_ambiguous {
+        return plan;
+    }
+    std::cmp::min_by_key(plan, plan_moving(input, Mover::Sender).0, |it| it.coverage)
+}
+
+/// Plans again until no new replica is stranded, because that depends on the places of its neighbors.
+fn plan_moving(input: Input<'_>, mover: Mover) -> (Plan, Avoid) {
+    let (partitions, spec, current) = (
+        &input.avoid.partitions,
+        &input.deployment.spec,
+        &input.deployment.placements,
+    );
+    let find = |placements: &[Placement]| {
+        let runs = |at: &&Placement| {
+            input
+                .nodes
+                .get(&at.node)
+                .is_some_and(|it| it.health != NodeHealth::Down)
+        };
+        let sites = stranded(spec, placements.iter().filter(runs), mover, |from, to| {
+            partitions.is_open(from, to)
+        });
+        BTreeSet::from_iter(sites.into_iter().map(|(stage, node)| (stage, node.clone())))
+    };
+    let mut avoid = Avoid {
+        stranded: find(current),
+        ..input.avoid.clone()
+    };
+    for stage in spec.routes.iter().filter_map(|route| route.first()) {
+        avoid
+            .stranded
+            .extend(partitions.from_gateways.iter().map(|node| (stage, node.clone())));
+    }
+    loop {
+        let plan = plan_stages(Input {
+            avoid: &avoid,
+            ..input
+        });
+        let mut found = find(&plan.placements);
+        found.retain(|(stage, node)| !current.iter().any(|at| at.stage == *stage && at.node == *node));
+        if found.is_subset(&avoid.stranded) {
+            return (plan, avoid);
+        }
+        avoid.stranded.extend(found);
+    }
+}

@@ -1,0 +1,153 @@
+//! Nodes that send heartbeats, but that gateways or other agents cannot reach.
+
+use mosec_types::PipelineSpec;
+use mosec_types::topology::{Activity, Phase};
+
+use super::network::{ANY, FAR_GATEWAY, GATEWAY};
+use super::simulation::{Simulation, on_demand};
+use crate::fixtures::{deploy, gpu_stage, node_with_gpus, pipeline, register};
+
+fn chain(stages: usize) -> PipelineSpec {
+    pipeline(
+        "p",
+        Vec::from_iter(["s", "t"][..stages].iter().map(|it| gpu_stage(it, 1))),
+    )
+}
+
+/// Returns a cluster whose pipeline fills node `a`. The nodes `b`, `c` and so on have these numbers of GPUs.
+fn cluster(spec: &PipelineSpec, gpus: &[usize], blocked: (&'static str, &'static str)) -> Simulation {
+    let mut sim = Simulation::new(spec.stages.len(), std::slice::from_ref(spec));
+    for (name, &gpus) in ["b", "c", "d"].into_iter().zip(gpus) {
+        sim.apply(register(node_with_gpus(name, gpus)));
+    }
+    sim.network.blocked.push(blocked);
+    // The links that the test needs are still unknown when the first workers are ready.
+    sim.start_time = std::time::Duration::from_secs(1);
+    sim.run(1);
+    sim
+}
+
+fn nodes(sim: &Simulation) -> String {
+    sim.serving("p")
+        .deployment
+        .placements
+        .iter()
+        .map(|at| at.node.as_str())
+        .collect()
+}
+
+#[track_caller]
+fn keep_serving(sim: &mut Simulation, seconds: u64) {
+    for second in 0..seconds {
+        sim.run(1);
+        assert!(
+            sim.responds("p"),
+            "{:?}: down on {} after {second} s",
+            sim.network.blocked,
+            nodes(sim)
+        );
+    }
+}
+
+const RULES: [(&str, &str); 7] = [
+    (ANY, "b"),
+    (ANY, "c"),
+    (GATEWAY, "b"),
+    ("b", "c"),
+    ("b", ANY),
+    ("c", ANY),
+    (FAR_GATEWAY, ANY),
+];
+
+#[test]
+fn updates_and_drains_finish_without_an_outage() {
+    for rule in RULES {
+        for (stages, is_drain) in [(1, false), (1, true), (2, false), (2, true)] {
+            let mut sim = cluster(&chain(stages), &[1, 1, 1], rule);
+            match is_drain {
+                true => sim.drain("a", true),
+                false => sim.apply(deploy(&chain(stages), 0)),
+            }
+            keep_serving(&mut sim, 3);
+            sim.change_leader();
+            keep_serving(&mut sim, 50);
+            assert!(
+                !nodes(&sim).contains('a'),
+                "{rule:?}, drain: {is_drain}: {}",
+                nodes(&sim)
+            );
+        }
+    }
+}
+
+#[test]
+fn requests_are_held_until_a_start_can_be_reached() {
+    for rule in RULES {
+        let spec = PipelineSpec {
+            idle_timeout: on_demand("p", 1).idle_timeout,
+            ..chain(2)
+        };
+        let mut sim = cluster(&spec, &[1, 1, 1], rule);
+        sim.drain("a", true);
+        for _ in 0..30 {
+            sim.load("p", 1.0, 1);
+            assert!(
+                sim.responds("p") || sim.activity("p") == Activity::Starting,
+                "{rule:?}"
+            );
+        }
+        assert!(sim.responds("p"), "{rule:?}");
+    }
+}
+
+#[test]
+fn a_stage_that_shrinks_keeps_the_replica_that_responds() {
+    let mut sim = cluster(&chain(1), &[1, 1], (ANY, "b"));
+    sim.scale("p", 2);
+    keep_serving(&mut sim, 15);
+    assert_eq!(nodes(&sim), "ac");
+    sim.network.blocked.push((ANY, "a"));
+    sim.run(2);
+    sim.scale("p", 1);
+    keep_serving(&mut sim, 40);
+    assert_eq!(nodes(&sim), "c");
+}
+
+#[test]
+fn without_other_room_an_update_fails_and_a_drain_waits_for_the_link() {
+    let mut sim = cluster(&chain(1), &[1], (ANY, "b"));
+    sim.apply(deploy(&chain(1), 0));
+    keep_serving(&mut sim, 10);
+    let phase = &sim.model.rollouts.values().next_back().unwrap().deployment.phase;
+    assert!(
+        matches!(phase, Phase::Failed { reason } if reason.contains("b is unreachable from all gateways")),
+        "{phase:?}"
+    );
+    sim.drain("a", true);
+    keep_serving(&mut sim, 30);
+    sim.network.blocked.clear();
+    keep_serving(&mut sim, 5);
+    assert_eq!(nodes(&sim), "b");
+}
+
+#[test]
+fn a_replica_outlasts_a_pause_and_leaves_a_node_that_stays_cut_off() {
+    let mut sim = cluster(&chain(1), &[], (ANY, "a"));
+    sim.run(14);
+    assert_eq!(sim.outage("p"), None);
+    sim.run(10);
+    assert_eq!(sim.outage("p").unwrap(), "stage s is cut off on node a");
+    sim.apply(register(node_with_gpus("b", 1)));
+    sim.run(3);
+    assert_eq!((sim.responds("p"), sim.outage("p")), (true, None));
+}
+
+#[test]
+fn a_node_that_one_gateway_has_failed_to_reach_is_the_last_choice() {
+    let mut sim = cluster(&chain(1), &[1, 1], (FAR_GATEWAY, "b"));
+    for (replicas, expected) in [(2, "ab"), (1, "a"), (2, "ac")] {
+        sim.scale("p", replicas);
+        keep_serving(&mut sim, 10);
+        assert_eq!(nodes(&sim), expected);
+    }
+}

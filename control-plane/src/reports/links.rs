@@ -1,0 +1,177 @@
+//! The links of gateways and agents, which decide where requests can arrive (ADR 79). The caller passes `now`.
+//!
+//! A link is open, broken, or neither: a process connects to a node only when that has a replica for it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
+
+use mosec_types::{Incarnation, NodeId};
+
+use super::reach::REPORT_TTL;
+use crate::planner::partitions::Partitions;
+
+/// Time for which a node must be unreachable while it sends heartbeats. It covers another attempt to connect, so that an
+/// agent that has just restarted or paused keeps its replicas.
+const BROKEN_AFTER: Duration = Duration::from_secs(3);
+
+/// A process that sends requests to nodes.
+#[derive(Clone, Copy)]
+pub(crate) enum Upstream<'a> {
+    Gateway(&'a str),
+    Agent(&'a NodeId),
+}
+
+/// The last report of each upstream.
+#[derive(Debug, Default)]
+pub(crate) struct LinkReports {
+    gateways: BTreeMap<String, Report>,
+    agents: BTreeMap<NodeId, Report>,
+}
+
+#[derive(Debug)]
+struct Report {
+    received: Instant,
+    /// `None` for processes of earlier releases, which report only failures.
+    linked: Option<BTreeSet<NodeId>>,
+    /// The agents that it cannot reach, and since when.
+    failing: BTreeMap<NodeId, (Incarnation, Instant)>,
+}
+
+impl LinkReports {
+    /// Replaces the report of an upstream. Returns whether its open links have changed.
+    ///
+    /// `failing` must contain only agents that send heartbeats. The leases decide about the others.
+    pub(crate) fn record(
+        &mut self,
+        from: Upstream<'_>,
+        linked: Option<BTreeSet<NodeId>>,
+        failing: Vec<(NodeId, Incarnation)>,
+        now: Instant,
+    ) -> bool {
+        let empty = Report {
+            received: now,
+            linked: None,
+            failing: BTreeMap::new(),
+        };
+        let report = match from {
+            Upstream::Gateway(name) => self.gateways.entry(name.to_owned()).or_insert(empty),
+            Upstream::Agent(node) => self.agents.entry(node.clone()).or_insert(empty),
+        };
+        let with_start = |(node, incarnation)| {
+            let known = report.failing.get(&node).filter(|it| it.0 == incarnation);
+            (node, known.copied().unwrap_or((incarnation, now)))
+        };
+        let (failing, has_changed) = (
+            failing.into_iter().map(with_start).collect(),
+            report.linked != linked,
+        );
+        *report = Report {
+            received: now,
+            linked,
+            failing,
+        };
+        has_changed
+    }
+
+    pub(crate) fn remove_gateway(&mut self, name: &str) {
+        self.gateways.remove(name);
+    }
+
+    pub(crate) fn forget_old(&mut self, now: Instant) {
+        self.gateways.retain(|_, it| now < it.received + REPORT_TTL);
+        self.agents.retain(|_, it| now < it.received + REPORT_TTL);
+    }
+
+    /// Returns whether an agent has a link to a node, or any gateway if `from` is `None`.
+    ///
+    /// Upstreams that do not report hold nothing up. A cluster may get its pipelines before its first gateway.
+    pub(crate) fn is_open(&self, from: Option<&NodeId>, to: &NodeId) -> bool {
+        match from {
+            None => self.gateways.is_empty() || self.gateways.values().any(|it| it.is_open(to)),
+            Some(from) => self.agents.get(from).is_none_or(|it| it.is_open(to)),
+        }
+    }
+
+    /// Returns whether an agent keeps failing to reach a node, or each gateway if `from` is `None`.
+    pub(crate) fn is_broken(&self, from: Option<&NodeId>, to: &NodeId) -> bool {
+        match from {
+            None => !self.gateways.is_empty() && self.gateways.values().all(|it| it.is_broken(to)),
+            Some(from) => self.agents.get(from).is_some_and(|it| it.is_broken(to)),
+        }
+    }
+
+    pub(crate) fn partitions(&self) -> Partitions {
+        let mut all = Partitions::default();
+        let gateways = self.gateways.values().map(|it| (None, it));
+        for (from, report) in gateways.chain(self.agents.iter().map(|(node, it)| (Some(node), it))) {
+            for to in report.failing.keys().filter(|to| report.is_broken(to)) {
+                if let Some(from) = from {
+                    all.from_agents
+                        .entry(to.clone())
+                        .or_default()
+                        .insert(from.clone());
+                } else if self.is_broken(None, to) {
+                    all.from_gateways.insert(to.clone());
+                }
+                if report.linked.as_ref().is_some_and(|it| !it.is_empty()) {
+                    all.doubtful.insert(to.clone());
+                }
+            }
+        }
+        all
+    }
+}
+
+impl Report {
+    fn is_open(&self, to: &NodeId) -> bool {
+        self.linked
+            .as_ref()
+            .map_or(!self.failing.contains_key(to), |it| it.contains(to))
+    }
+
+    fn is_broken(&self, to: &NodeId) -> bool {
+        self.failing
+            .get(to)
+            .is_some_and(|&(_, since)| self.received >= since + BROKEN_AFTER)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::fixtures::node_id;
+
+    #[test]
+    fn a_link_is_broken_if_each_gateway_keeps_failing_with_the_same_agent() {
+        let (mut links, start, node) = (LinkReports::default(), Instant::now(), node_id("a"));
+        for (second, gateway, failing, expected) in [
+            (0, "x", Some(1), false),
+            (3, "x", Some(2), false),
+            (6, "x", Some(2), true),
+            (6, "y", None, false),
+            (7, "y", Some(2), false),
+            (10, "y", Some(2), true),
+        ] {
+            let failing = Vec::from_iter(failing.map(|it| (node.clone(), Incarnation(it))));
+            links.record(
+                Upstream::Gateway(gateway),
+                Some([].into()),
+                failing,
+                start + Duration::from_secs(second),
+            );
+            assert_eq!(links.is_broken(None, &node), expected, "{gateway} at {second}");
+            assert!(!links.is_open(None, &node));
+        }
+        links.forget_old(start + Duration::from_secs(10) + REPORT_TTL);
+        assert!(links.is_open(None, &node) && !links.is_broken(None, &node));
+    }
+
+    #[test]
+    fn an_earlier_release_reaches_all_nodes_that_it_does_not_report() {
+        let (mut links, [a, b, c]) = (LinkReports::default(), ["a", "b", "c"].map(node_id));
+        for (upstream, from) in [(Upstream::Gateway("x"), None), (Upstream::Agent(&a), Some(&a))] {
+            links.record(upstream, None, vec![(b.clone(), Incarnation(1))], Instant::now());
+            assert!(!links.is_open(from, &b) && links.is_open(from, &c));
+        }
+    }
+}
