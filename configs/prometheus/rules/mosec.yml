@@ -324,7 +324,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: A pipeline cannot serve
-          description: Requests for {{ $labels.pipeline }} fail or would fail, because it has no ready worker or no room to start.
+          description: Requests for {{ $labels.pipeline }} fail or would fail, because it has no reachable worker, has no room, or has failed to start.
           action: Run `mosectl rollout status {{ $labels.pipeline }} --exit-code` to see the reason.
       - alert: MosecJobsUnavailable
         expr: max by (pipeline) (mosec_control_plane_pipeline_jobs_available) == 0
