@@ -135,6 +135,18 @@ def test_idle_timeout_holds_only_the_calls_while_a_callee_restarts(pipeline: Pip
 
 
 @pytest.mark.long
+def test_idle_timeout_holds_the_calls_to_one_of_two_callees_that_loses_its_node(pipeline: Pipeline) -> None:
+    pipeline.deploy(caller("add", "parts") | on_node(1), ADD | on_node(2), PARTS | on_node(1), idle_timeout="1h")
+    pipeline.cluster.kill("agent-2")
+    health = f"{pipeline.cluster.url}/healthz?route=/test"
+    wait_until(lambda: fetch(health).status == 503, "an unhealthy route")
+    held = pipeline.send()
+    assert [pipeline.call(do="fallback") for _ in range(6)] == ["fallback"] * 6
+    pipeline.cluster.start_agent(2)
+    assert result(held)["n"] == 1
+
+
+@pytest.mark.long
 def test_idle_timeout_holds_requests_if_the_only_callee_loses_its_node(pipeline: Pipeline) -> None:
     pipeline.deploy(caller("add") | on_node(1), ADD | on_node(2), idle_timeout="1h")
     pipeline.cluster.kill("agent-2")

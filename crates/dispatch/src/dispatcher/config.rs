@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use mosec_types::spec::DEFAULT_MAX_START_WAIT;
 use mosec_types::{PipelineName, PipelineSpec, StageIndex, StageKey};
 
 use crate::policy::batch::Limits;
@@ -21,6 +22,8 @@ pub struct StageConfig {
     /// Time without a ready replica after which requests are rejected, unless one starts. It covers the end of a worker and
     /// the detection of a broken link, so that clients do not notice them.
     pub grace: Duration,
+    /// Time for which requests wait if no node has the stage. With `idle_timeout`, calls wait for the next start.
+    pub max_node_wait: Duration,
     /// Maximum time from the arrival of a request to the end of its response, including all stages.
     pub longest: Duration,
     /// Whether the control plane needs the load of the stage, for its own size or that of a later one.
@@ -35,6 +38,7 @@ impl StageConfig {
     /// Returns the configuration of one stage of a pipeline, or `None` if the pipeline has no such stage.
     pub fn of(spec: &PipelineSpec, key: StageKey, grace: Duration) -> Option<Self> {
         let stage = spec.stage(key.stage)?;
+        let is_only_called = spec.routes.iter().all(|route| !route.stages.contains(&key.stage));
         Some(Self {
             key,
             pipeline: spec.name.clone(),
@@ -43,6 +47,10 @@ impl StageConfig {
             capacity: spec.capacity as usize,
             retry_policy: RetryPolicy::of(spec, key.stage)?,
             grace,
+            max_node_wait: match spec.idle_timeout {
+                Some(_) if is_only_called => spec.max_start_wait.unwrap_or(DEFAULT_MAX_START_WAIT),
+                _ => Duration::ZERO,
+            },
             longest: spec.longest_request(),
             is_autoscaled: spec.stages.iter().any(|it| it.max_replicas.is_some()),
             paces_earlier_stages: gets_all_earlier_results(spec, key.stage),

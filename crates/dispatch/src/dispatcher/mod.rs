@@ -430,7 +430,8 @@ impl Dispatcher {
     fn on_timer(&self) {
         self.update(|state, actions, now| {
             state.timer_due = None;
-            if state.expects_replica(self.config.grace, now) {
+            let awaits_node = state.targets.is_empty() && state.has_replica(self.config.max_node_wait, now);
+            if awaits_node || state.expects_replica(self.config.grace, now) {
                 actions.fail(state.queue.remove_expired(now), ErrorCode::DeadlineExceeded);
             } else {
                 actions.fail(state.queue.extract(|_| true), ErrorCode::NoReplica);

@@ -213,6 +213,10 @@ impl<T: Clone> Targets<T> {
         self.entries.values().any(|entry| entry.window == STARTING)
     }
 
+    pub(crate) fn is_empty(&self) -> bool {
+        self.entries.is_empty()
+    }
+
     /// Returns the availability of the best target.
     pub(crate) fn availability(&self) -> Availability {
         match self.available.iter().position(|ids| !ids.is_empty()) {
