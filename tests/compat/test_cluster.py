@@ -15,8 +15,8 @@ from harness import Difference, on_cluster
 WORKING_DIRECTORY = Difference(
     "* / working directory",
     "services",
-    re.compile("[0-9a-f]{64}"),
-    "announced: workers run in their node's copy of the code",
+    re.compile("service-[0-9a-f]{64}"),
+    "announced: workers run in their pipeline's copy of the code",
 )
 
 test_unknown_paths_and_methods_are_rejected = on_cluster(test_http.test_unknown_paths_and_methods_are_rejected)
