@@ -22,6 +22,8 @@ const EJECTED_REST: Duration = Duration::from_secs(60);
 /// Time from the ejection to the first restart. It doubles with each one, up to 43 minutes.
 const FIRST_RESTART: Duration = Duration::from_secs(10);
 const MAX_DOUBLINGS: u32 = 8;
+/// Replaces [`TRIAL_GAP`] if the others are busy. The trials of a replica still fail under 2 % of the requests.
+const BUSY_TRIAL_GAP: u32 = 64;
 /// Time after its rest from which a replica that waits for a trial would take the requests of another node.
 const STALE_AFTER: Duration = Duration::from_secs(5);
 
@@ -106,6 +108,11 @@ impl Doubt {
                 others.successes > 0 && others.total() > gap
             }
         }
+    }
+
+    /// The same if the others are busy. With slow models, a replica that has recovered would otherwise rest for minutes.
+    pub(super) fn is_early_trial_due(&self, others: Tally, now: Instant) -> bool {
+        others.successes >= BUSY_TRIAL_GAP && now >= self.last_failure + FIRST_RESTART
     }
 
     /// `last_success`: that of any other replica.

@@ -254,8 +254,11 @@ impl Outliers {
             let is_slow = is_slow(record);
             let until = record.doubt.as_ref().map(|it| it.rests_until(self.last_success));
             let until = until.filter(|&until| now < until);
+            let is_due = |doubt: &Doubt| {
+                doubt.is_trial_due(others, now) || !has_room && doubt.is_early_trial_due(others, now)
+            };
             let access = match &record.doubt {
-                Some(doubt) if !record.has_trial && doubt.is_trial_due(others, now) => Access::Trial,
+                Some(doubt) if !record.has_trial && is_due(doubt) => Access::Trial,
                 Some(_) if !has_alternative => Access::Full,
                 Some(_) if until.is_some() => Access::Closed,
                 Some(_) => Access::LastChoice,

@@ -139,6 +139,19 @@ fn fails_if(is_bad: bool) -> Verdict {
 }
 
 #[test]
+fn a_recovered_replica_returns_sooner_if_the_others_are_busy() {
+    for seed in 0..SEEDS {
+        let mut stage = Stage::new(seed);
+        (stage.rate, stage.times, stage.prefers_first) = (3.0, [SECOND; 4], false);
+        stage.run(60, |_| Verdict::Success);
+        assert!(stage.run(60, |replica| fails_if(replica == 0)).was_ejected[0]);
+        let run = stage.run(300, |replica| fails_if(replica == 0));
+        assert!(run.share(run.failures) < 0.02, "{run:?}");
+        assert!(stage.run(40, |_| Verdict::Success).requests[0] > 0);
+    }
+}
+
+#[test]
 fn broken_replicas_are_ejected_and_restarted_until_they_recover() {
     for seed in 0..SEEDS {
         let mut stage = Stage::new(seed);
