@@ -22,6 +22,7 @@ SHAPES = {
     "varying": Overload("sleep", varies=True, clients=12),
     "batches": Overload("batches", clients=64),
     "slow": Overload("slow", clients=4),
+    "slow-batches": Overload("slow-batches", clients=8),
     "stages": Overload("stages"),
     "generator": Overload("generator"),
     "engine": Overload("engine", timeout=600, patience=3),

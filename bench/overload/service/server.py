@@ -29,6 +29,12 @@ class Batch(Worker):
         return items
 
 
+class SlowBatch(Worker):
+    def forward(self, items: list[Item]) -> list[Item]:
+        time.sleep(0.8)
+        return items
+
+
 class Generate(Worker):
     def forward(self, item: Item) -> Iterator[Item]:
         for part in ({}, {}, item):
@@ -68,6 +74,8 @@ def create_server(shape: str) -> Server:
             server.append_worker(Sleep, num=REPLICAS, args={"seconds": 5 * SECONDS})
         case "batches":
             server.append_worker(Batch, num=REPLICAS, max_batch_size=8)
+        case "slow-batches":
+            server.append_worker(SlowBatch, max_batch_size=4)
         case "stages":
             for share in (0.25, 0.5, 1):
                 server.append_worker(Sleep, num=REPLICAS, args={"seconds": share * SECONDS})

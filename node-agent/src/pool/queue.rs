@@ -175,7 +175,40 @@ impl Pool {
             (None, Some(key)) => state.pick_worker_by_affinity(key)?,
             (None, None) => state.pick_worker(|_| true)?,
         };
+        if self.skip_late(&worker, state) {
+            return self.plan_batch(state);
+        }
         Some((first, worker, limits))
+    }
+
+    /// Removes the requests that no worker could finish, if this one has been late. Returns whether there were any.
+    fn skip_late(&self, worker: &Worker, state: &mut State) -> bool {
+        let now = Instant::now();
+        let Some(min_time) = worker.min_time(now) else {
+            return false;
+        };
+        let min_time = state
+            .open_workers()
+            .map(|it| it.quickest_batch())
+            .fold(min_time, Ord::min);
+        let skipped = state.queue.extract(|QueuedRequest { request, .. }| {
+            cutoff::is_too_late(
+                request.deadline - now,
+                self.spec.declared_timeout(request.route),
+                min_time,
+            )
+        });
+        let count = skipped.len();
+        self.metrics.queue_requests.sub(count as i64);
+        for queued in skipped {
+            self.record_expired();
+            // Its credit must not return while the lock is held. The task is too short to need an owner.
+            tokio::spawn(async move {
+                drop(queued.owner);
+                queued.request.fail_at_deadline().await
+            });
+        }
+        count > 0
     }
 
     /// Narrows the windows while this queue is long, so that requests wait at their upstreams.
@@ -190,26 +223,13 @@ impl Pool {
         }
     }
 
-    /// Sends requests to a worker, except for those that are too late. If this fails, they return to their owners. Returns
-    /// false if further batches would fail, too, for example because shared memory is full.
+    /// Sends requests to a worker, except for expired ones. If this fails, they return to their owners. Returns false
+    /// if further batches would fail, too, for example because shared memory is full.
     fn send_batch(&self, place: BatchPlace, mut requests: Vec<QueuedRequest>) -> bool {
         let now = Instant::now();
         for expired in requests.extract_if(.., |queued| !queued.request.is_live(now)) {
             self.record_expired();
             expired.request.fail(ErrorCode::DeadlineExceeded);
-        }
-        if let Some(min_time) = place.worker.min_time(now) {
-            let is_too_late = |QueuedRequest { request, .. }: &mut _| {
-                cutoff::is_too_late(
-                    request.deadline - now,
-                    self.spec.declared_timeout(request.route),
-                    min_time,
-                )
-            };
-            for skipped in requests.extract_if(.., is_too_late) {
-                self.record_expired();
-                skipped.request.fail_at_deadline();
-            }
         }
         if requests.is_empty() {
             return true;

@@ -39,8 +39,18 @@ impl Cutoff {
     pub fn min_time(&self, now: Instant) -> Option<Duration> {
         self.active_until
             .filter(|&until| now < until && self.count >= MIN_SAMPLES)?;
-        let quickest = *self.times.iter().take(self.count).min()?;
+        let quickest = self.quickest();
         (now < self.last_end? + quickest / 2).then_some(quickest)
+    }
+
+    /// Returns the duration of the quickest recent batch, or zero before the first one.
+    pub fn quickest(&self) -> Duration {
+        self.times
+            .iter()
+            .take(self.count)
+            .min()
+            .copied()
+            .unwrap_or_default()
     }
 }
 

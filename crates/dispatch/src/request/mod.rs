@@ -189,12 +189,10 @@ impl Request {
         self.respond(code, Payload::Bytes(Bytes::from_static(code.text().as_bytes())));
     }
 
-    /// Lets a request that no replica will run end as it would in a queue. The task is too short to need an owner.
-    pub fn fail_at_deadline(self) {
-        tokio::spawn(async move {
-            tokio::time::sleep_until(self.deadline).await;
-            self.fail(ErrorCode::DeadlineExceeded);
-        });
+    /// Lets a request that no replica will run end as it would in a queue.
+    pub async fn fail_at_deadline(self) {
+        tokio::time::sleep_until(self.deadline).await;
+        self.fail(ErrorCode::DeadlineExceeded);
     }
 
     /// Returns whether the response is still needed.

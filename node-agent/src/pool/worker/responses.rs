@@ -140,6 +140,10 @@ impl Worker {
         self.state.lock().cutoff.min_time(now)
     }
 
+    pub(crate) fn quickest_batch(&self) -> Duration {
+        self.state.lock().cutoff.quickest()
+    }
+
     /// Records the end of a batch. `results`: its last results. Returns whether `depth` has changed.
     fn record_end(
         &self,

@@ -170,8 +170,17 @@ impl Pool {
         let limits = self.config.limits;
         let take = || {
             let mut queue = self.queue.lock();
+            let (place, now) = (self.places.try_acquire().ok()?, Instant::now());
+            if let Some(min_time) = self.cutoff.lock().min_time(now) {
+                for item in queue.extract(|it| cutoff::is_too_late(it.0.deadline - now, DEADLINE, min_time)) {
+                    tokio::spawn(async move {
+                        drop(item.1);
+                        item.0.fail_at_deadline().await
+                    });
+                }
+            }
             let (first, _) = queue.next(limits.max_requests, |_| true)?;
-            self.places.try_acquire().ok()?.forget();
+            place.forget();
             Some(queue.take_batch(first, limits, Instant::now()))
         };
         while let Some(batch) = take() {
@@ -190,12 +199,6 @@ impl Pool {
             expired.fail(ErrorCode::DeadlineExceeded);
         }
         let started = Instant::now();
-        let min_time = self.cutoff.lock().min_time(started).unwrap_or_default();
-        requests
-            .extract_if(.., |it| {
-                cutoff::is_too_late(it.deadline - started, DEADLINE, min_time)
-            })
-            .for_each(Request::fail_at_deadline);
         self.begun.fetch_add(requests.len(), Ordering::Relaxed);
         let Some(first) = requests.first_mut() else { return };
         match self.work {
