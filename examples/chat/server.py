@@ -20,8 +20,7 @@ class Chat(OpenAIChatMixin, Worker):
         from transformers import DynamicCache
 
         model, tokenizer, cache, decoder = self.llm.model, self.llm.tokenizer, DynamicCache(), DecodeStream()
-        messages = chat.template_messages
-        tokens = tokenizer.apply_chat_template(messages, add_generation_prompt=True, return_tensors="pt").input_ids
+        tokens = tokenizer.apply_chat_template(chat.messages, add_generation_prompt=True, return_tensors="pt").input_ids
         options = {"do_sample": chat.temperature >= 0.01, "temperature": chat.temperature, "top_p": chat.top_p}
         for _ in range(chat.fit(tokens.numel(), context=2048)):
             tokens = model.generate(tokens.to(model.device), past_key_values=cache, max_new_tokens=1, **options)
