@@ -89,6 +89,7 @@ def strings(path: Path) -> Iterator[str]:
 
 def problems(file: str, text: str, commands: Commands) -> Iterator[str]:
     owners = OWNERS[max(filter(file.startswith, OWNERS), key=len)].copy()
+    text = re.sub(r"`gh [^`]*`", "", text)  # the command line of GitHub
     own = re.match(r"mosectl/src/commands/(\w+)", file)
     if owners == ["mosectl"] and own and f"mosectl {own[1]}" in commands:
         owners = [f"mosectl {own[1]}"]
