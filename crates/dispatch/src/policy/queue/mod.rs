@@ -200,6 +200,8 @@ impl<T: Queued> Queue<T> {
     pub fn push(&mut self, item: T, now: Instant) {
         if self.is_empty() {
             (self.has_turns, self.busy_since, self.batches) = (false, Some(now), 0);
+            // All lanes start equal, or a new flood would go before the keys that were there first.
+            self.min_round += SAVED_TURNS;
         }
         for late in self.late.1.try_iter() {
             self.overload.record_late(late);
