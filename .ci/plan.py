@@ -19,7 +19,7 @@ def suite(name: str, *after: str, share: int = 40) -> Step:
 STEPS = [
     Step("restore", ".ci/cache restore"),
     Step("packages", ".ci/packages"),
-    Step("environments", "make .venv/.test", ("packages",)),
+    Step("environments", "make .venv/.test target/tools-venv/.installed", ("packages",)),
     Step("check-dependencies", f"{MAKE} check-dependencies", ("environments",)),
     Step(
         "check-advisories",
