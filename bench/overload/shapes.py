@@ -82,7 +82,7 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument("--setups", nargs="+", choices=SETUPS, default=list(SETUPS))
     parser.add_argument("--loads", nargs="+", type=float, default=[0.8, 1.25, 2, 10], help="multiples of the capacity")
     parser.add_argument("--seconds", type=float, default=10, help="length of the steady period (%(default)s)")
-    parser.add_argument("--parallel", type=int, default=12, help="services that run at the same time (%(default)s)")
+    parser.add_argument("--parallel", type=int, default=6, help="services that run at the same time (%(default)s)")
     parser.add_argument("--seed", type=int, default=0)
     options = parser.parse_args()
     if min(*options.loads, options.seconds, options.parallel) <= 0:

@@ -68,7 +68,7 @@ PARTS = {
     ),
     "overload-shapes": Part(
         f"{_PYTHON} bench/overload/shapes.py {{wheel}}",
-        400,
+        800,
         full="--seconds 30",
         smoke="--shapes fixed keys failing --loads 10 --seconds 1",
     ),

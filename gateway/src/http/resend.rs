@@ -1,4 +1,4 @@
-//! Keeps clients from silently sending a request again after its timeout (ADR 81). Pure.
+//! Keeps clients from silently repeating an `at_most_once` request after its timeout (ADR 81). Pure.
 //!
 //! In HTTP, 408 means that the request has not arrived. In MOSEC, it may have run.
 

@@ -8,6 +8,8 @@ use mosec_dispatch::timing::{TRACE_HEADER, write_entry, write_spans};
 use mosec_types::{PipelineSpec, Span, SpanKind, StageIndex};
 
 const SERVER_TIMING: HeaderName = HeaderName::from_static("server-timing");
+/// A look-up with the text would parse it for each request.
+static TRACE: HeaderName = HeaderName::from_static(TRACE_HEADER);
 
 /// Adds a `server-timing` header if the request has asked for it, and returns whether it has.
 pub(crate) fn add_server_timing<B>(
@@ -17,7 +19,7 @@ pub(crate) fn add_server_timing<B>(
     spans: &[Span],
     total: Duration,
 ) -> bool {
-    let is_wanted = request_headers.contains_key(TRACE_HEADER);
+    let is_wanted = request_headers.contains_key(&TRACE);
     // `parse` would reject the names of stages that are not ASCII.
     if is_wanted && let Ok(value) = HeaderValue::from_bytes(server_timing(pipeline, spans, total).as_bytes())
     {
@@ -44,7 +46,7 @@ pub(crate) fn join_lines(headers: &mut HeaderMap) {
 
 /// Returns a header with the time that a request has waited for the start of its pipeline, if it has asked for one.
 pub(crate) fn of_start(request_headers: &HeaderMap, waited: Duration) -> Option<(HeaderName, HeaderValue)> {
-    request_headers.get(TRACE_HEADER)?;
+    request_headers.get(&TRACE)?;
     let value = format!("start;dur={:.3}", waited.as_secs_f64() * 1000.0);
     Some((SERVER_TIMING, value.parse().ok()?))
 }

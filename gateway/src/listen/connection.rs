@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
+use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use hyper::body::Incoming;
 use hyper::header::{CONNECTION, HeaderValue, RETRY_AFTER};
 use hyper::http::request::Parts;
@@ -22,7 +23,6 @@ use crate::config::Config;
 use crate::http::cors::{self, Access};
 use crate::http::errors::{ErrorFormat, with_client_limit};
 use crate::http::request_body::RequestBody;
-use crate::http::resend::Resender;
 use crate::http::response::{self, HttpResponse};
 use crate::http::stall::StreamExecutor;
 use crate::request::inbound::{Inbound, Origin};
@@ -60,17 +60,21 @@ pub(super) async fn serve_connection(
     let builder = http_builder(&shared.config);
     let connection = builder.serve_connection_with_upgrades(TokioIo::new(stream), service);
     tokio::pin!(connection);
+    // Each request wakes this task several times. The set polls the timer and the token only when they have woken it.
+    let mut end = FuturesUnordered::from_iter([async {
+        tokio::select! {
+            had_requests = idle.wait_until_idle(&shared.config) => !had_requests,
+            () = closing.cancelled() => false,
+        }
+    }]);
     let result = tokio::select! {
+        biased;
         result = connection.as_mut() => result,
-        had_requests = idle.wait_until_idle(&shared.config) => {
-            if !had_requests {
+        Some(is_unused) = end.next() => {
+            if is_unused {
                 tracing::debug!("closing a connection that sent no request");
                 return;
             }
-            connection.as_mut().graceful_shutdown();
-            connection.await
-        }
-        () = closing.cancelled() => {
             connection.as_mut().graceful_shutdown();
             connection.await
         }
@@ -111,14 +115,7 @@ fn respond(
                 Ok(permit) if jobs::is_for_jobs(&shared, head) => {
                     (jobs::handle(&shared, &mut request).await, permit)
                 }
-                Ok(permit) => {
-                    let resender = Resender::of(&head.headers);
-                    let mut response = request::handle(&shared, &mut request).await.response;
-                    if let Some(resender) = resender {
-                        resender.prevent_resend(&mut response);
-                    }
-                    (response, permit)
-                }
+                Ok(permit) => (request::handle(&shared, &mut request).await.response, permit),
                 Err(_) => (Box::pin(reject_request(&shared, &mut request)).await, None),
             },
         };

@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use hyper::header::CONTENT_ENCODING;
-use mosec_types::spec::DEFAULT_MAX_START_WAIT;
 use mosec_types::topology::Activity;
 use mosec_types::{ErrorCode, RequestId};
 use tokio::time::{Instant, sleep_until};
@@ -96,7 +95,7 @@ async fn hold(
 
 async fn wait(shared: &Shared, gate: &Arc<Gate>, route: &Route) -> Result<OpenRequest, RequestError> {
     let pipeline = &route.pipeline;
-    let limit = pipeline.max_start_wait.unwrap_or(DEFAULT_MAX_START_WAIT);
+    let limit = pipeline.start_wait_limit();
     let deadline = Instant::now() + limit;
     let mut ticket = gate
         .hold(pipeline.capacity, deadline, route.timeout)

@@ -36,6 +36,7 @@ pub(crate) use self::models::form::boundary as form_boundary;
 pub(crate) use self::models::model_in_query;
 use crate::http::compression::ContentCoding;
 use crate::http::reply::Reply;
+use crate::http::resend::Resender;
 use crate::http::response_body::ResponseBody;
 use crate::http::{response, server_timing};
 use crate::routing::route::Route;
@@ -66,6 +67,10 @@ pub(crate) async fn handle(shared: &Arc<Shared>, request: &mut Inbound) -> Reply
 pub(crate) async fn run(shared: &Arc<Shared>, admitted: Admitted, request: &mut Inbound) -> Reply {
     let Admitted { route, id } = admitted;
     let (is_engine, is_head) = (route.is_engine(), request.head.method == Method::HEAD);
+    let resender = match route.has_at_most_once_stage() && request.origin.job.is_none() {
+        true => Resender::of(&request.head.headers),
+        false => None,
+    };
     let mut meter = None;
     // Other methods return stored responses, whose tokens were counted before.
     if let Some(model) = &route.model
@@ -93,6 +98,9 @@ pub(crate) async fn run(shared: &Arc<Shared>, admitted: Admitted, request: &mut 
     }
     if let Some(meter) = meter {
         reply.response = meter.watch(reply.response);
+    }
+    if let Some(resender) = resender {
+        resender.prevent_resend(&mut reply.response);
     }
     reply
 }

@@ -1,6 +1,7 @@
 //! Remedies for common mistakes. The bodies stay those of MOSEC.
 
 use mosec_types::ErrorCode;
+use mosec_types::spec::Delivery::{AtMostOnce, Retry};
 
 use crate::client::{Version, body};
 use crate::harness::{TestGateway, spec, spec_with};
@@ -88,16 +89,18 @@ async fn other_apis_for_chats_lead_to_chat_completions() {
 }
 
 #[tokio::test]
-async fn a_timeout_makes_no_client_send_its_request_again() {
-    let gateway = TestGateway::start(spec()).await;
-    let mut client = gateway.client(Version::Http1).await;
+async fn a_timeout_makes_no_client_repeat_an_at_most_once_request() {
     let code = ErrorCode::ForwardTimeout;
-    for (agent, other, status, delay) in [
-        ("Mozilla/5.0 Chrome/140", "accept-language", 504, None),
-        ("Mozilla/5.0 PowerShell/7", "accept", 408, None),
-        ("node", "accept-language", 408, None),
-        ("okhttp/4.12.0", "accept", 408, Some("1")),
+    for (delivery, agent, other, status, delay) in [
+        (AtMostOnce, "Mozilla/5.0 Chrome/140", "accept-language", 504, None),
+        (AtMostOnce, "Mozilla/5.0 PowerShell/7", "accept", 408, None),
+        (AtMostOnce, "node", "accept-language", 408, None),
+        (AtMostOnce, "okhttp/4.12.0", "accept", 408, Some("1")),
+        (Retry, "Mozilla/5.0 Chrome/140", "accept-language", 408, None),
+        (Retry, "okhttp/4.12.0", "accept", 408, None),
     ] {
+        let gateway = TestGateway::start(spec_with(|spec| spec.stages[0].delivery = delivery)).await;
+        let mut client = gateway.client(Version::Http1).await;
         let headers = [("user-agent", agent), (other, "*")];
         let request = client.request_with("POST", "/inference", &headers, body("1"));
         let (response, _) = tokio::join!(request, gateway.respond_to_next(code, code.text()));

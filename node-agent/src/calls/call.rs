@@ -11,7 +11,7 @@ use hyper::header::HeaderValue;
 use mosec_dispatch::{
     Dispatcher, Outcome, Payload, Registry, Request, Responder, ResponseSink, Stream, Tunnel, retry, timing,
 };
-use mosec_types::spec::{DEFAULT_MAX_START_WAIT, MAX_LINK_REQUEST_BYTES};
+use mosec_types::spec::MAX_LINK_REQUEST_BYTES;
 use mosec_types::{ErrorCode, Span, SpanKind, StageKey};
 use tokio::sync::{Notify, Semaphore, mpsc};
 use tokio::time::{Instant, timeout, timeout_at};
@@ -173,7 +173,7 @@ impl<'a> Call<'a> {
             })
             && !dispatcher.has_open_window()
         {
-            let limit = caller.spec.max_start_wait.unwrap_or(DEFAULT_MAX_START_WAIT);
+            let limit = caller.spec.start_wait_limit();
             request.deadline += limit;
             self.held = Some((dispatcher, self.started + limit));
         }

@@ -124,7 +124,13 @@ impl Pool {
             self.publish_window_of(state);
             (place, state.suspects.drain(..1).collect())
         } else {
-            let (first, worker, mut limits) = self.plan_batch(state)?;
+            let (first, worker, mut limits, now) = loop {
+                let (first, worker, limits) = self.plan_batch(state)?;
+                let now = Instant::now();
+                if !self.skip_late(&worker, state, now) {
+                    break (first, worker, limits, now);
+                }
+            };
             let mut place = BatchPlace::reserve(worker, self.clone(), false);
             if place.access == Access::Trial {
                 limits.max_requests = 1;
@@ -133,7 +139,7 @@ impl Pool {
                 let share = state.queue.len().div_ceil(1 + state.unused_workers());
                 limits.max_requests = limits.max_requests.min(share);
             }
-            let mut requests = state.queue.take_batch(first, limits, Instant::now());
+            let mut requests = state.queue.take_batch(first, limits, now);
             place.has_jobs = state.queue.follows_jobs();
             place.job_turn = state.queue.take_job_turn();
             self.record_parts(&mut requests, state);
@@ -175,15 +181,11 @@ impl Pool {
             (None, Some(key)) => state.pick_worker_by_affinity(key)?,
             (None, None) => state.pick_worker(|_| true)?,
         };
-        if self.skip_late(&worker, state) {
-            return self.plan_batch(state);
-        }
         Some((first, worker, limits))
     }
 
     /// Removes the requests that no worker could finish, if this one has been late. Returns whether there were any.
-    fn skip_late(&self, worker: &Worker, state: &mut State) -> bool {
-        let now = Instant::now();
+    fn skip_late(&self, worker: &Worker, state: &mut State, now: Instant) -> bool {
         let Some(min_time) = worker.min_time(now) else {
             return false;
         };

@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use mosec_types::PipelineSpec;
-use mosec_types::spec::DEFAULT_MAX_START_WAIT;
 use mosec_types::topology::{Activity, Node, Phase};
 
 use super::cluster::{Cluster, change_activity};
@@ -150,7 +149,7 @@ pub(super) fn stop(
 fn end_of_requests(spec: &PipelineSpec, observed: &Observed) -> Instant {
     let backlog = match spec.drain_timeout {
         Some(_) => Duration::ZERO,
-        None => spec.max_start_wait.unwrap_or(DEFAULT_MAX_START_WAIT) + spec.longest_timeout(),
+        None => spec.start_wait_limit() + spec.longest_timeout(),
     };
     let longest = spec.longest_request();
     (observed.last_progress + longest).min(observed.since + longest.max(backlog))

@@ -2,7 +2,6 @@
 
 use std::time::Instant;
 
-use mosec_types::spec::DEFAULT_MAX_START_WAIT;
 use mosec_types::topology::Activity;
 use mosec_types::{StageIndex, StageSpec};
 
@@ -65,7 +64,7 @@ impl Scaler {
     pub(crate) fn start_problem(&self, model: &Model, rollout: &Rollout, now: Instant) -> Option<String> {
         let deployment = &rollout.deployment;
         let observed = self.observed.get(&deployment.revision)?;
-        let limit = deployment.spec.max_start_wait.unwrap_or(DEFAULT_MAX_START_WAIT);
+        let limit = deployment.spec.start_wait_limit();
         // Requests wait for an update that has its places.
         let has_no_update = || {
             let update = model.rolling_out(&deployment.spec.name).filter(|it| it.promoted);

@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use mosec_types::spec::DEFAULT_MAX_START_WAIT;
 use mosec_types::{PipelineName, PipelineSpec, StageIndex, StageKey};
 
 use crate::policy::batch::Limits;
@@ -48,7 +47,7 @@ impl StageConfig {
             retry_policy: RetryPolicy::of(spec, key.stage)?,
             grace,
             max_node_wait: match spec.idle_timeout {
-                Some(_) if is_only_called => spec.max_start_wait.unwrap_or(DEFAULT_MAX_START_WAIT),
+                Some(_) if is_only_called => spec.start_wait_limit(),
                 _ => Duration::ZERO,
             },
             longest: spec.longest_request(),

@@ -24,6 +24,11 @@ impl PipelineSpec {
         own.unwrap_or(self.timeout)
     }
 
+    /// Returns how long a request may wait for a start.
+    pub fn start_wait_limit(&self) -> Duration {
+        self.max_start_wait.unwrap_or(super::DEFAULT_MAX_START_WAIT)
+    }
+
     /// Returns the longest timeout that the pipeline or one of its routes sets.
     pub fn longest_timeout(&self) -> Duration {
         let own = self.routes.iter().filter_map(|route| route.timeout);

@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 use std::fmt::Write as _;
 use std::time::Duration;
 
-use mosec_types::spec::DEFAULT_MAX_START_WAIT;
 use mosec_types::spec::{Batching, DEFAULT_JOB_KEEP, Delivery, JobSpec, Spread};
 use mosec_types::{PipelineSpec, StageSpec};
 use serde_json::Value;
@@ -130,7 +129,7 @@ pub(super) fn format_settings(spec: &PipelineSpec) -> String {
         "requests  timeout {timeout}  capacity {capacity}  max size {body}{drain}"
     );
     if let Some(idle) = spec.idle_timeout.map(format_duration) {
-        let wait = format_duration(spec.max_start_wait.unwrap_or(DEFAULT_MAX_START_WAIT));
+        let wait = format_duration(spec.start_wait_limit());
         let _ = writeln!(text, "stops     idle timeout {idle}  max start wait {wait}");
     }
     if spec.priority > 0 {
