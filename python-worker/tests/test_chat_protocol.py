@@ -91,11 +91,16 @@ def test_arguments_that_suit_no_template_are_named(sent):
         _ = chat.template_messages
 
 
+OPTIONS_OF_ACCOUNT = {"service_tier", "store", "metadata", "prompt_cache_retention"}
+
+
 def test_each_option_of_openai_is_refused_or_passed_on():
     # `function_call` means nothing without `functions`, which is refused.
     for name in CompletionCreateParamsBase.__annotations__.keys() - {*SCHEMA["properties"], "function_call"}:
         with contextlib.suppress(ValidationError):
-            assert read(**{name: "value"}).to_request()[name] == "value"
+            chat, affects_account = read(**{name: "value"}), name in OPTIONS_OF_ACCOUNT
+            assert (name in chat.to_request()) != affects_account
+            assert chat.to_request(**chat.extra_body)[name] == "value"
 
 
 def test_options_of_engines_are_passed_on_by_choice():

@@ -1,5 +1,6 @@
 """An open stream delays neither `--reload` nor the end of a `TestClient`."""
 
+import asyncio
 import contextlib
 import os
 import re
@@ -10,7 +11,7 @@ from http.client import HTTPConnection
 from pathlib import Path
 
 import pytest
-from kit import ROOT, TIMEOUT, Program, is_running
+from kit import ROOT, TIMEOUT, Program, is_running, wait_until
 
 from mosec import Server, SSEWorker, Worker
 from mosec.testing import TestClient
@@ -31,9 +32,16 @@ class Events(SSEWorker):
         time.sleep(2 * TIMEOUT)
 
 
-def create_server(worker):
+class Slow(Worker):
+    async def forward(self, path):
+        Path(path).touch()
+        await asyncio.sleep(4)  # longer than a stream may stay open
+        return "done"
+
+
+def create_server(worker, **options):
     server = Server(timeout="10m", drain_timeout="10m")
-    server.append_worker(worker, timeout=600)
+    server.append_worker(worker, timeout=600, **options)
     return server
 
 
@@ -55,6 +63,13 @@ def test_client_ends(worker):
     ):
         pool.submit(client.__exit__).result(TIMEOUT)
         assert not is_running(pid)
+
+
+def test_request_of_a_service_without_streams_finishes(tmp_path):
+    with ThreadPoolExecutor() as pool, TestClient(create_server(Slow, max_concurrency=4)) as client:
+        response = pool.submit(client.post, "/inference", json=str(tmp_path / "started"))
+        wait_until((tmp_path / "started").exists, "the request runs")
+    assert response.result().json() == "done"
 
 
 def test_new_code_serves(tmp_path):

@@ -40,7 +40,7 @@ class Snapshot:
 
         `headroom`: bytes of the disk that must remain free.
         """
-        files = self._read_list() or self._create_list()
+        files = self._read_list() or self._create_list(headroom)
         missing = [file for file in files if not is_verified(self._root / file.path, file)]
         for file in missing:
             self._link(file)
@@ -96,19 +96,19 @@ class Snapshot:
         is_right = self._source.pins_sizes or all(is_verified(self._root / file.path, file) for file in files)
         return files if is_right else []
 
-    def _create_list(self) -> list[File]:
+    def _create_list(self, headroom: int) -> list[File]:
         """Saves the list, which also records that the pipeline may read these files."""
         files, warnings = self._source.list_files()
-        files = [self._measure(file) if file.size == UNKNOWN_SIZE else file for file in files]
+        files = [self._measure(file, headroom) if file.size == UNKNOWN_SIZE else file for file in files]
         if warnings:
             _write(self._directory / "warnings.txt", "\n".join(warnings).encode())
         _write(self._directory / "files.json", json.dumps(files).encode())
         return files
 
-    def _measure(self, file: File) -> File:
+    def _measure(self, file: File, headroom: int) -> File:
         self._link(file)
         self._unmeasured = self._root / file.path
-        return file._replace(size=measure(self._source, self._unmeasured, file))
+        return file._replace(size=measure(self._source, self._unmeasured, file, headroom))
 
     def _link(self, file: File) -> None:
         blob = self._blobs / hashlib.sha256(self._source.blob_key(file).encode()).hexdigest()

@@ -66,21 +66,30 @@ def complete(source: Source, path: Path, file: File) -> None:
         os.utime(path, (_VERIFIED_TIME, _VERIFIED_TIME))
 
 
-def measure(source: Source, path: Path, file: File) -> int:
-    """Returns the size of a file that only a download can show. Leaves the content in `path`, for `complete`."""
+def measure(source: Source, path: Path, file: File, headroom: int) -> int:
+    """Returns the size of a file that only a download can show.
 
-    def receive() -> None:
-        output.truncate(0)
+    Leaves the content in `path`, for `complete`, if `headroom` bytes of the disk remain free.
+    """
+
+    def receive() -> int:
+        size = output.truncate(0)
         with source.open(file, "") as body:
-            for chunk in body.chunks:
+            for chunk in (chunks := iter(body.chunks)):
+                size += len(chunk)
+                if shutil.disk_usage(path).free < max(headroom, RESERVED_BYTES):
+                    # With the whole size, the agent can make enough room at once.
+                    output.truncate(0)
+                    return size + sum(map(len, chunks))
                 _append(output, chunk)
+        return size
 
     path.chmod(_MODE)
     with path.open("ab") as output:
         fcntl.flock(output, fcntl.LOCK_EX)
         if source.digest(path, file, is_new=False) != file.digest:
             try:
-                source.retries.retry(receive)
+                return source.retries.retry(receive)
             except Exception:
                 # The download cannot be continued, and may have filled the disk.
                 os.truncate(path, 0)

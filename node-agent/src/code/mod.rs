@@ -131,6 +131,8 @@ struct Inner {
     isolation: Option<Isolation>,
     fetch: FetchBundle,
     bundles: Cache,
+    /// The pipelines that use the directories of release 0.3.0.
+    bundle_owners: Mutex<HashMap<BundleId, PipelineName>>,
     environments: Cache,
     /// The last environment of each pipeline. A stopped pipeline does not pin it, but needs it for its next request.
     last_environments: Mutex<HashMap<PipelineName, String>>,
@@ -159,6 +161,7 @@ impl CodeStore {
             downloads: Arc::new(Semaphore::new(MAX_DOWNLOADS)),
             installations: Arc::new(Semaphore::new(MAX_INSTALLATIONS)),
             last_environments: Mutex::default(),
+            bundle_owners: Mutex::default(),
             dir,
         };
         Ok(Self(Arc::new(inner), None))
@@ -177,14 +180,18 @@ impl CodeStore {
         }
     }
 
-    /// Returns the name of the directory for a bundle. One that release 0.3.0 has unpacked for all pipelines stays in use,
-    /// because the control plane may be unavailable.
+    /// Returns the name of the directory for a bundle. One that release 0.3.0 has unpacked for all pipelines goes to the
+    /// first that asks, because the control plane may be unavailable.
     fn bundle_entry(&self, id: BundleId) -> String {
-        let earlier = self.entry(id);
-        match &self.1 {
-            Some(pipeline) if !self.0.bundles.is_complete(&earlier) => format!("{pipeline}-{id}"),
-            _ => earlier,
+        let (bundles, earlier) = (&self.0.bundles, self.entry(id));
+        let Some(pipeline) = &self.1 else { return earlier };
+        let own = format!("{pipeline}-{id}");
+        if bundles.is_complete(&own) || !bundles.is_complete(&earlier) {
+            return own;
         }
+        let mut owners = self.0.bundle_owners.lock();
+        let owner = owners.entry(id).or_insert_with(|| pipeline.clone());
+        if owner == pipeline { earlier } else { own }
     }
 
     /// Returns the launcher for programs of the pipeline that use the directories `own`.

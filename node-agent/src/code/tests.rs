@@ -118,7 +118,7 @@ async fn a_bundle_is_fetched_once_and_survives_a_restart_of_the_agent() {
 }
 
 #[tokio::test]
-async fn a_bundle_of_an_earlier_release_needs_no_control_plane() {
+async fn a_bundle_of_an_earlier_release_needs_no_control_plane_and_serves_one_pipeline() {
     let (dir, id) = (tempfile::tempdir().unwrap(), pack("hello").id);
     let earlier = dir.path().join(format!("bundles/{id}"));
     fs::create_dir_all(&earlier).unwrap();
@@ -126,6 +126,8 @@ async fn a_bundle_of_an_earlier_release_needs_no_control_plane() {
     let store = open(dir.path(), failing_fetch());
     let code = prepare(Some(&store), &source_with_bundle(id), "python3").await;
     assert_eq!(code.unwrap().dirs, [earlier]);
+    let other = store.of_pipeline(&PipelineName::new("other").unwrap());
+    assert_eq!(other.bundle_entry(id), format!("other-{id}"));
 }
 
 #[tokio::test]

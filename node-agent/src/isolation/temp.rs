@@ -44,7 +44,7 @@ impl TempDirs {
                 && entry.file_type().is_ok_and(|kind| kind.is_dir());
             // An agent in another container may have the same paths.
             if is_own && File::open(entry.path()).is_ok_and(|dir| dir.try_lock().is_ok()) {
-                let _ = fs::remove_dir_all(entry.path());
+                let _ = mosec_files::tree::remove(&entry.path());
             }
         }
         let root = tempfile::Builder::new()

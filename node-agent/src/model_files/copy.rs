@@ -70,7 +70,15 @@ impl Originals {
         self.pinned_files().all(|(name, original)| {
             let found = fs::symlink_metadata(copy.join(name));
             found.is_ok_and(|found| found.len() == original.len() && is_verified(&found))
+                && !Self::has_new_log(copy, name)
         })
+    }
+
+    /// Returns whether a file has changes in a log beside it, as SQLite leaves them if its process is killed.
+    fn has_new_log(copy: &Path, name: &Path) -> bool {
+        let mut log = name.as_os_str().to_owned();
+        log.push("-wal");
+        fs::symlink_metadata(copy.join(log)).is_ok_and(|found| found.len() > 0 && !is_verified(&found))
     }
 
     /// Returns the space that the disk lacks for the rest of a copy, of which it has `done` bytes.
@@ -173,7 +181,10 @@ mod tests {
         File::open(root.join("index"))?.set_modified(UNIX_EPOCH + VERIFIED_TIME)?;
         find()?.copy_to(&copy, |_| Ok(()))?;
         assert_eq!(fs::read_dir(copy.join("snapshots"))?.count(), 1);
-        assert!(find()?.are_in(&copy));
+        for log in ["", "commit", ""] {
+            fs::write(copy.join("snapshots/index-wal"), log)?;
+            assert_eq!(find()?.are_in(&copy), log.is_empty());
+        }
         fs::write(copy.join("snapshots/index"), "other")?;
         assert!(!find()?.are_in(&copy));
         assert_eq!(fs::read(root.join("index"))?, b"index");

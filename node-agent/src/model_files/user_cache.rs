@@ -5,6 +5,8 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
+use mosec_files::tree;
+
 use super::copy::{BOOT, Originals};
 use super::store::remove_unused_blobs;
 use super::view::hash_of_text;
@@ -60,7 +62,7 @@ pub(super) fn lock_copy(view: &Path, project: &Path) -> io::Result<(PathBuf, Fil
     };
     let copy = files.join(name);
     if !originals.are_in(&copy) {
-        fs::remove_dir_all(&files)?;
+        tree::remove(&files)?;
         fs::create_dir_all(&files)?;
         originals.copy_to(&copy, |_| Ok(()))?;
     }
@@ -84,7 +86,7 @@ fn remove_old_views(cache: &Path) -> io::Result<()> {
     for entry in fs::read_dir(cache.join("views"))? {
         let view = entry?.path();
         if is_unused(&view).unwrap_or(false) {
-            fs::remove_dir_all(view)?;
+            tree::remove(&view)?;
         }
     }
     remove_unused_blobs(&cache.join("blobs")).map(drop)

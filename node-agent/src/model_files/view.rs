@@ -29,7 +29,7 @@ pub(crate) struct View {
     pub(super) _pin: CachePin,
     /// Whether the stage may download other files.
     pub(super) is_online: bool,
-    /// Keeps the cache of such a stage, if `copy` lacks its repositories.
+    /// Keeps the cache of such a stage.
     pub(super) writable: Option<CachePin>,
     /// `None` if workers use the view itself.
     pub(super) copy: Option<WorkingCopy>,
@@ -105,10 +105,10 @@ impl View {
         Ok(())
     }
 
-    /// Gives a stage that may download other files a writable cache, unless its copy is one. The agent never writes to it
-    /// again, because workers can add links.
+    /// Gives a stage that may download other files a writable cache, which outlasts its revision. The agent never writes
+    /// to it again, because workers can add links.
     pub(super) async fn add_writable_cache(&mut self) -> Result<(), CodeError> {
-        if !self.is_online || self.copy.as_ref().is_some_and(|copy| copy.has_repos) {
+        if !self.is_online {
             return Ok(());
         }
         let view = self.dir();

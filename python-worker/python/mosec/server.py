@@ -371,6 +371,8 @@ class Server:
             if stage.start_method == "fork":
                 internal_logger().warning("%s: start_method 'fork' is not supported, using 'spawn'", stage.name)
         spec = {"drain_timeout": _DRAIN_TIMEOUT} | spec | {"stages": stages}
+        if not self._routes.may_stream():
+            process = process | {"ends_streams": False}  # timeouts end all requests
         config = {"spec": spec, "gateway": self._gateway_options(), "process": process}
         with (
             self._daemons.watching(stop_handle.stop_with_error, GUARD_CHECK_INTERVAL),

@@ -78,11 +78,9 @@ impl ServeConfig {
         Duration::from_millis(self.gateway.forward_grace)
     }
 
-    /// Returns the limit of each step of a stop. A service without streams needs none, because it has timeouts.
+    /// Returns the limit of each step of a stop.
     fn max_drain(&self) -> Option<Duration> {
-        let mut stages = self.spec.stages.iter();
-        let may_stream = stages.any(|stage| stage.streaming || stage.max_concurrency.is_some());
-        (self.process.ends_streams && may_stream).then_some(SHORT_DRAIN)
+        self.process.ends_streams.then_some(SHORT_DRAIN)
     }
 
     fn service_metrics(&self) -> ServiceMetricsConfig {

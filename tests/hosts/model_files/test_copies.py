@@ -92,6 +92,26 @@ def test_a_write_stays_in_its_revision(node, hub, project, kind):
     assert node.ask(staging, state)[:2] == ["cat", False] and len(repo.starts) == downloads
 
 
+def test_other_downloads_outlast_an_update(node, hub, project):
+    entry = publish(hub, project)[1]["repo"]
+    download = "(root / os.environ['HF_HUB_CACHE'] / 'unlisted')"
+    node.serve("online", project, entry, env={"HF_HUB_OFFLINE": "0"})
+    node.ask("online", f"{WRITE}, {download}.touch()")
+    node.serve("online", project, entry, env={"HF_HUB_OFFLINE": "0", "VERSION": "2"})
+    assert node.ask("online", f"{READ}, {download}.exists()") == ["cat", True]
+
+
+def test_a_copy_with_a_read_only_directory_is_removed(project):
+    without_privileges = ["setpriv", "--bounding-set=-all", "--inh-caps=-all"] if os.geteuid() == 0 else []
+    with Node() as node:
+        node.begin("--isolation=off", launcher=without_privileges)
+        node.serve("unpacks", project)
+        root = Path(node.ask("unpacks", "os.makedirs(root / 'a/b'), os.chmod(root / 'a', 0o500), str(root)")[-1])
+        [copies] = (parent for parent in root.parents if parent.name == "copies")
+        node.mosectl("delete", "unpacks")
+        node.wait_until(lambda: not os.listdir(copies), "the copy is removed")
+
+
 def test_loaders_programs_and_empty_directories_work(node, project):
     weights = project / "weights"
     (weights / "variables/empty").mkdir(parents=True)

@@ -5,6 +5,7 @@ import hashlib
 import importlib
 import threading
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from types import SimpleNamespace
 
 import pytest
 from kit import ROOT
@@ -41,11 +42,11 @@ def download(server, tmp_path, monkeypatch):
     monkeypatch.setattr("mosec_downloader.retries._PAUSES", (0, 0))
     monkeypatch.setenv("no_proxy", "*")
 
-    def download(path, *responses, sha256=SHA256):
+    def download(path, *responses, sha256=SHA256, headroom=0):
         server.responses = responses
         model = {"url": f"http://127.0.0.1:{server.server_port}{path}", "sha256": sha256}
         target = [tmp_path, tmp_path / "blobs"]
-        main._run({"model": model, "owner": "a", "variables": {}, "headroom": 0, "target": target})
+        main._run({"model": model, "owner": "a", "variables": {}, "headroom": headroom, "target": target})
         return {file.name: file.read_bytes() for file in tmp_path.glob("snapshots/*/*")}
 
     return download
@@ -58,6 +59,15 @@ def test_a_file_costs_one_download_and_a_wrong_hash_two(server, download, respon
     assert len(server.requests) == 2
     assert download("/a", response) == download("/a", response) == {"a": CONTENT}
     assert len(server.requests) == 3
+
+
+def test_a_response_without_a_length_leaves_the_headroom_and_shows_its_size(download, tmp_path, monkeypatch):
+    monkeypatch.setattr("shutil.disk_usage", lambda _: SimpleNamespace(free=1 << 30))
+    with pytest.raises(Exception, match="lacks at least") as error:
+        download("/a", CHUNKED, headroom=(1 << 30) + 1)
+    assert error.value.missing_bytes == len(CONTENT) + 1
+    assert [blob.read_bytes() for blob in tmp_path.glob("blobs/*")] == [b""]
+    assert download("/a", CHUNKED) == {"a": CONTENT}
 
 
 def test_a_cut_response_without_a_length_is_repeated(download):

@@ -194,7 +194,7 @@ impl Search {
             ));
         }
         self.parents.push(inode);
-        let earlier_visits = self.visits;
+        let mut is_empty = true;
         for entry in fs::read_dir(dir).map_err(io)? {
             let path = entry.map_err(io)?.path();
             self.visits += 1;
@@ -204,10 +204,11 @@ impl Search {
             }
             let (is_note, is_dir) = (NOTES.iter().any(|name| path.ends_with(name)), path.is_dir());
             if !is_note && (is_dir || !is_env_file(&path)) && built_in_reason(&path, is_dir).is_none() {
+                is_empty = false;
                 self.add(&path, prefix)?;
             }
         }
-        if self.visits == earlier_visits && self.patterns.selects(prefix) {
+        if is_empty && self.patterns.selects(prefix) {
             self.empty_dirs
                 .extend(prefix.strip_suffix('/').map(PathBuf::from));
         }

@@ -58,12 +58,12 @@ fn links_are_followed_and_patterns_select_files() {
 
 #[test]
 fn selected_empty_directories_are_listed_and_must_have_their_own_paths() {
-    let dir = project("a b/c");
+    let dir = project("a b/c g/.DS_Store");
     fs::create_dir_all(dir.path().join("d/e")).unwrap();
     fs::create_dir(dir.path().join("f")).unwrap();
     let files = LocalFiles::find(dir.path(), &[], &["f".into(), "b/c".into()]);
     let mut list = files.unwrap().list(drop).unwrap();
-    assert_eq!(list.empty_dirs, ["d/e"]);
+    assert_eq!(list.empty_dirs, ["d/e", "g"]);
     for name in ["d/e", "a", "a/b", "../a", "/a", ""] {
         list.empty_dirs = vec![name.into()];
         assert_eq!(

@@ -13,7 +13,7 @@ use std::time::SystemTime;
 
 use futures_util::FutureExt as _;
 use futures_util::future::{BoxFuture, WeakShared};
-use mosec_files::durable;
+use mosec_files::{durable, tree};
 use parking_lot::Mutex;
 
 use super::eviction::{CacheLimits, UnusedDir, select_evicted, select_for_headroom, select_for_space};
@@ -59,8 +59,10 @@ impl Cache {
         let complete: BTreeSet<_> = this.complete_dirs()?.into_iter().collect();
         for name in this.file_names()? {
             let dir = name.strip_suffix(COMPLETE_SUFFIX).unwrap_or(&name);
-            if !complete.contains(dir) {
-                remove(&this.dir.join(name))?;
+            if !complete.contains(dir)
+                && let Err(error) = remove(&this.path(&name))
+            {
+                tracing::warn!(%error, path = %this.path(&name).display(), "cannot remove unused files");
             }
         }
         Ok(this)
@@ -236,7 +238,7 @@ impl Cache {
         let selected = select(unused);
         for name in &selected {
             if let Some(removed) = self.take_unused(name)? {
-                fs::remove_dir_all(removed)?;
+                tree::remove(&removed)?;
                 tracing::info!(path = %self.path(name).display(), "removed unused files");
             }
         }
@@ -304,7 +306,7 @@ fn remove(path: &Path) -> io::Result<()> {
         metadata => metadata?,
     };
     match metadata.is_dir() {
-        true => fs::remove_dir_all(path),
+        true => tree::remove(path),
         false => fs::remove_file(path),
     }
 }

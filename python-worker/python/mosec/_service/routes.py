@@ -12,6 +12,7 @@ from mosec._user_code import source
 from mosec.args import Options
 from mosec.log import internal_logger
 from mosec.runtime import Runtime, request_timeout, stage_spec
+from mosec.worker import SSEWorker, sends_parts
 
 _RESERVED = ("/", "/metrics", "/openapi", "/openapi/metadata.json", "/openapi/swagger", "/openapi/swagger/")
 # Same as `METHODS` in crates/types/src/spec/route.rs.
@@ -151,6 +152,13 @@ class Routes:
     def stages(self) -> list[Runtime]:
         """Returns all stages with workers without duplicates, in the order of the routes. Called stages follow."""
         return [stage for stage in self._used_stages() if isinstance(stage, Runtime)]
+
+    def may_stream(self) -> bool:
+        """Returns whether any stage can send a response that never ends."""
+        return any(
+            isinstance(stage, Engine) or issubclass(stage.worker, SSEWorker) or sends_parts(stage.worker)
+            for stage in self._used_stages()
+        )
 
     def spec(self, options: Options, requires_keys: bool) -> dict[str, Any]:
         """Returns the service as a `PipelineSpec` of crates/types/src/spec/mod.rs."""

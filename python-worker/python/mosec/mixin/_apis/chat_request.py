@@ -4,6 +4,7 @@ import contextlib
 import json
 from collections.abc import Collection
 from dataclasses import dataclass, field
+from functools import cached_property
 from typing import Any
 
 from mosec.errors import ClientError
@@ -59,10 +60,10 @@ _NEUTRAL_VALUES = {
     "audio": None,
     "web_search_options": None,
 }
-# OpenAI's other options, which only the model interprets.
+# OpenAI's other options, except those that choose the price or the storage in the account of the worker's author.
 _PASSED_ON = (
-    *("reasoning_effort", "verbosity", "prediction", "service_tier", "store", "metadata", "user", "safety_identifier"),
-    *("prompt_cache_key", "prompt_cache_retention", "prompt_cache_options", "moderation"),
+    *("reasoning_effort", "verbosity", "prediction", "user", "safety_identifier"),
+    *("prompt_cache_key", "prompt_cache_options", "moderation"),
 )
 _KNOWN = {*SCHEMA["properties"], *_NEUTRAL_VALUES, *_PASSED_ON, "function_call"}
 
@@ -101,9 +102,9 @@ class ChatRequest:
         """
         return [_for_template(message, f"messages[{index}]") for index, message in enumerate(self.messages)]
 
-    @property
+    @cached_property
     def extra_body(self) -> Json:
-        """The client's fields that OpenAI does not define, such as `top_k`. `to_request` accepts them as keywords."""
+        """The client's other fields, such as `top_k` and `service_tier`. `to_request` accepts them as keywords."""
         return {name: value for name, value in self.body.items() if name not in _KNOWN}
 
     def fit(self, prompt_tokens: int, context: int) -> int:
