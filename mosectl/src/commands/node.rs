@@ -182,8 +182,12 @@ async fn wait_until_drained(cluster: &Cluster, node: &NodeId, timeout: Duration)
             if remaining.is_empty() {
                 return Ok(report);
             }
+            let unplaced = report.pipelines.iter().flat_map(|it| &it.unplaced).next();
+            let obstacle = unplaced
+                .map(|text| format!("; {}", sanitize(text)))
+                .unwrap_or_default();
             progress.show(&format!(
-                "replicas left: {}, such as {}",
+                "replicas left: {}, such as {}{obstacle}",
                 remaining.len(),
                 remaining[0]
             ));

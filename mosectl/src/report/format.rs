@@ -63,16 +63,22 @@ fn exception_of(error: &str) -> Option<String> {
     (!words.is_empty()).then(|| words.join(" "))
 }
 
-/// The reason of a failed start begins with the replica and its node, which would fill a cell.
+/// The reason of a failed start begins with the replica and its node, or with a URL, which would fill a cell.
 fn cause_first(error: &str) -> String {
     let first = error.trim().lines().next().unwrap_or_default().trim_end();
     let after_deadline = error
         .lines()
         .find_map(|line| line.strip_prefix("last error of ")?.split_once(": "));
-    match (after_deadline, first.split_once(": ")) {
+    let line = match (after_deadline, first.split_once(": ")) {
         (Some((_, cause)), _) => format!("{cause} ({first})"),
         (_, Some((place, cause))) if place.contains(" failed to start ") => format!("{cause} ({place})"),
         _ => first.to_owned(),
+    };
+    match line.split_once(": ") {
+        Some((source, cause)) if source.starts_with("cannot get the model files of ") => {
+            format!("{cause} ({source})")
+        }
+        _ => line,
     }
 }
 
@@ -112,6 +118,10 @@ mod tests {
         let place = "stage transcribe replica 1 on node gpu-host-17 failed to start 3 times";
         for (error, start) in [
             ("late\nlast error of stage a: no GPU", "no GPU ("),
+            (
+                "cannot get the model files of https://a/b: status 404",
+                "status 404 (",
+            ),
             (
                 "the engine exited with code 2",
                 "the engine exited with code 2 (stage",

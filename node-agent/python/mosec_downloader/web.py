@@ -112,6 +112,8 @@ class WebClient(Retries, ABC):
             yield
         except HTTPError as error:
             with error:
+                if str(error.reason).startswith(_Redirects.inf_msg):
+                    raise DownloadError(f"{_connection.origin} keeps redirecting: it may expect a browser") from None
                 raise self._explain_status(error, _connection.origin) from None
         except (OSError, HTTPException) as error:
             reason = getattr(error, "reason", error)

@@ -70,6 +70,11 @@ def test_a_response_without_a_length_leaves_the_headroom_and_shows_its_size(down
     assert download("/a", CHUNKED) == {"a": CONTENT}
 
 
+def test_endless_redirects_are_named(download):
+    with pytest.raises(Exception, match="keeps redirecting"):
+        download("/a", ("302 Found\r\nLocation: /a", b""))
+
+
 def test_a_cut_response_without_a_length_is_repeated(download):
     assert download("/a", (CHUNKED[0], CHUNKED[1][:100]), CHUNKED) == {"a": CONTENT}
 
