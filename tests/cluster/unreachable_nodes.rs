@@ -2,7 +2,9 @@
 
 use std::net::UdpSocket;
 
-use mosec_tests::{Cluster, Options, Relay, TIMEOUT, assert_contains, eventually, service_manifest};
+use mosec_tests::{
+    Cluster, Options, Relay, TIMEOUT, assert_contains, eventually, service_manifest, wait_until,
+};
 
 /// Returns a socket that receives packets but never responds.
 fn silent_socket() -> anyhow::Result<(UdpSocket, String)> {
@@ -154,7 +156,49 @@ async fn a_gateway_that_reaches_no_node_blocks_no_rollout() -> anyhow::Result<()
     let connected = usize::from(status.unreachable_nodes()[0].1 == "gateway/gateway-0");
     let load = cluster.client(connected).start_load("/pair", 2);
     cluster.deploy(&manifest("pair", "replicas: 2", "replicas: 1"))?;
+    let health = cluster.client(1 - connected).get("/healthz?route=/pair").await?;
+    assert_eq!(health.status, 503);
+    assert_contains(&health.text(), &["this gateway cannot reach node a"]);
     load.wait_for_requests(10, TIMEOUT).await?;
+    load.stop_and_expect_success().await;
+    cluster.clean_up();
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_that_only_sends_loses_its_requests_and_then_its_replica() -> anyhow::Result<()> {
+    let mut cluster = Cluster::start(Options::minimal().with_agents(&["b"])).await?;
+    let firewall = Relay::bind().await?;
+    cluster.set_advertised_address("a", Some(&firewall.address));
+    cluster.join_agent("a")?;
+    firewall.forward_to(cluster.agent_address("a").parse()?);
+    cluster.wait_for_nodes(2, TIMEOUT).await?;
+    // The agent keeps sending heartbeats on its link for longer than this timeout.
+    let settings = "timeout: 10s\nstages: [{name: model, worker: 'pair:First', replicas: 2}]\n";
+    cluster.deploy(&service_manifest("p", settings))?;
+    let client = cluster.client(0);
+    let is_silent = || {
+        let log = cluster.gateways[0].log();
+        let last = |text| {
+            log.lines()
+                .rev()
+                .position(|line| line.contains(text) && line.contains(r#""node":"a""#))
+        };
+        last("node is silent").unwrap_or(usize::MAX) < last("node responds again").unwrap_or(usize::MAX)
+    };
+    for is_blocked in [true, false, true] {
+        firewall.set_inbound_blocked(is_blocked);
+        client.expect_success("/p", 8, 32).await;
+        wait_until("the gateway notices it", TIMEOUT, || is_silent() == is_blocked).await?;
+    }
+
+    let load = client.start_load("/p", 2);
+    cluster.deploy(&service_manifest("p", settings))?;
+    cluster
+        .wait_for_status("the model has left node a", TIMEOUT, |status| {
+            status.is_ready("p", "model", 2) && status.workers("p", "model").iter().all(|it| it.node == "b")
+        })
+        .await?;
     load.stop_and_expect_success().await;
     cluster.clean_up();
     Ok(())

@@ -14,6 +14,7 @@ pub struct Relay {
     pub address: String,
     socket: Arc<UdpSocket>,
     is_blocked: Arc<AtomicBool>,
+    is_inbound_blocked: Arc<AtomicBool>,
     rebind: Arc<Notify>,
 }
 
@@ -25,6 +26,7 @@ impl Relay {
             address,
             socket,
             is_blocked: Arc::default(),
+            is_inbound_blocked: Arc::default(),
             rebind: Arc::default(),
         })
     }
@@ -32,6 +34,7 @@ impl Relay {
     /// Forwards packets until the test ends.
     pub fn forward_to(&self, agent: SocketAddr) {
         let (socket, is_blocked) = (self.socket.clone(), self.is_blocked.clone());
+        let is_inbound_blocked = self.is_inbound_blocked.clone();
         tokio::spawn(async move {
             let (mut packet, mut upstream) = (vec![0; 1 << 16], None);
             while let Ok((length, from)) = socket.recv_from(&mut packet).await {
@@ -41,7 +44,9 @@ impl Relay {
                 }
                 if from != agent {
                     upstream = Some(from);
-                    let _ = socket.send_to(&packet[..length], agent).await;
+                    if !is_inbound_blocked.load(Ordering::Relaxed) {
+                        let _ = socket.send_to(&packet[..length], agent).await;
+                    }
                 } else if let Some(upstream) = upstream {
                     let _ = socket.send_to(&packet[..length], upstream).await;
                 }
@@ -83,6 +88,11 @@ impl Relay {
 
     pub fn change_port(&self) {
         self.rebind.notify_one();
+    }
+
+    /// Sets whether the packets to the agent are lost.
+    pub fn set_inbound_blocked(&self, is_blocked: bool) {
+        self.is_inbound_blocked.store(is_blocked, Ordering::Relaxed);
     }
 
     /// Sets whether all packets are lost.

@@ -36,16 +36,17 @@ impl Planner<'_> {
         let numbers = BTreeSet::from_iter(planned().map(|at| at.replica));
         let replica = (1..=count).map(ReplicaId).find(|it| !numbers.contains(it))?;
         self.count_usage();
+        let doubtful = &input.avoid.partitions.doubtful;
         let is_starting = |at: &&Placement| {
             let [is_lost, is_stuck, _, is_suspect, is_drained] = self.defects(at, spec);
-            !(is_lost || is_stuck || is_suspect || is_drained)
+            !(is_lost || is_stuck || is_suspect || is_drained || doubtful.contains(&at.node))
                 && self.usage.admits(&input.nodes[&at.node], at, &spec.needs)
         };
         let mut current = self
             .current
             .iter()
             .filter(|at| (at.stage, at.replica) == (stage, replica));
-        let is_good = |node: &Node| !input.avoid.failed.contains(&node.id);
+        let is_good = |node: &Node| !input.avoid.failed.contains(&node.id) && !doubtful.contains(&node.id);
         let (node, gpus) = match current.find(is_starting) {
             Some(at) => (at.node.clone(), at.gpus.clone()),
             None => self.best_node(&self.stage_to_place(stage, spec), replica, is_good)?,

@@ -310,6 +310,9 @@ impl<'a> Planner<'a> {
                 (
                     is_evicted,
                     placements.iter().map(|at| self.defects(at, spec)).min(),
+                    placements
+                        .iter()
+                        .all(|at| self.input.avoid.partitions.doubtful.contains(&at.node)),
                 )
             });
             replicas = ranked.into_iter().take(count as usize).collect();

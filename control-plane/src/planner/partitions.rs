@@ -15,6 +15,8 @@ pub(crate) type Site<'a> = (StageIndex, &'a NodeId);
 pub struct Partitions {
     /// Nodes that no gateway reaches.
     pub(crate) from_gateways: BTreeSet<NodeId>,
+    /// The nodes that one gateway cannot reach, although it shares another node with all gateways.
+    pub(crate) of_each_gateway: Vec<BTreeSet<NodeId>>,
     /// For each node, the agents that cannot reach it.
     pub(crate) from_agents: BTreeMap<NodeId, BTreeSet<NodeId>>,
     /// Nodes that any process cannot reach, although it has other links.
@@ -90,8 +92,53 @@ pub(crate) fn stranded<'a>(
     found
 }
 
-/// Plans a revision without stranded replicas, as far as the nodes have room.
+/// Plans a revision so that each gateway reaches a replica of its first stages, as far as the nodes have room.
 pub(super) fn plan(input: Input<'_>) -> Plan {
+    let (plan, deployment) = (plan_linked(input), input.deployment);
+    let unreached = &input.avoid.partitions.of_each_gateway;
+    if unreached.is_empty() {
+        return plan;
+    }
+    let stays = |node: &NodeId| input.nodes.get(node).is_some_and(|it| !it.draining);
+    let is_serving = deployment.phase.accepts_requests() && !deployment.activity.awaits_start();
+    let mut avoid = input.avoid.clone();
+    for stage in deployment.spec.routes.iter().filter_map(|route| route.first()) {
+        let of_stage = plan.placements.iter().filter(|at| at.stage == stage);
+        let (staying, leaving): (Vec<_>, Vec<_>) = of_stage.partition(|at| stays(&at.node));
+        // A move must not interrupt the other gateways.
+        let may_move = !is_serving
+            || !leaving.is_empty()
+            || !staying.iter().any(|at| deployment.placements.contains(at));
+        if may_move
+            && unreached
+                .iter()
+                .any(|nodes| staying.iter().all(|at| nodes.contains(&at.node)))
+        {
+            let nodes = unreached.iter().flatten().filter(|node| stays(node));
+            avoid.stranded.extend(nodes.map(|node| (stage, node.clone())));
+        }
+    }
+    if avoid.stranded.is_empty() {
+        return plan;
+    }
+    let other = plan_linked(Input {
+        avoid: &avoid,
+        ..input
+    });
+    let moved = other
+        .placements
+        .iter()
+        .filter(|at| stays(&at.node) && !avoid.is_stranded(at));
+    let has_room = moved.count() >= plan.placements.iter().filter(|at| stays(&at.node)).count();
+    if has_room && other.coverage <= plan.coverage {
+        other
+    } else {
+        plan
+    }
+}
+
+/// Plans a revision without stranded replicas, as far as the nodes have room.
+fn plan_linked(input: Input<'_>) -> Plan {
     let (partitions, deployment) = (&input.avoid.partitions, input.deployment);
     if partitions.is_empty() {
         return plan_stages(input);
@@ -130,10 +177,8 @@ fn plan_moving(input: Input<'_>, mover: Mover) -> (Plan, Avoid) {
         });
         BTreeSet::from_iter(sites.into_iter().map(|(stage, node)| (stage, node.clone())))
     };
-    let mut avoid = Avoid {
-        stranded: find(current),
-        ..input.avoid.clone()
-    };
+    let mut avoid = input.avoid.clone();
+    avoid.stranded.extend(find(current));
     for stage in spec.routes.iter().filter_map(|route| route.first()) {
         avoid
             .stranded

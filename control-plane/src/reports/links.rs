@@ -13,6 +13,8 @@ use crate::planner::partitions::Partitions;
 /// Time for which a node must be unreachable while it sends heartbeats. It covers another attempt to connect, so that an
 /// agent that has just restarted or paused keeps its replicas.
 const BROKEN_AFTER: Duration = Duration::from_secs(3);
+/// Time for which a newly linked node waits for the other gateways. By then, their links are open or broken.
+const WAIT_FOR_ALL_GATEWAYS: Duration = Duration::from_secs(10);
 
 /// A process that sends requests to nodes.
 #[derive(Clone, Copy)]
@@ -26,6 +28,10 @@ pub(crate) enum Upstream<'a> {
 pub(crate) struct LinkReports {
     gateways: BTreeMap<String, Report>,
     agents: BTreeMap<NodeId, Report>,
+    /// The nodes to which any gateway has a link. Those that still wait for the others have the time of the first one.
+    waits: BTreeMap<NodeId, Option<Instant>>,
+    /// Whether a node has links from all gateways that have any. Otherwise, each may be meant to have its own nodes.
+    has_common_node: bool,
 }
 
 #[derive(Debug)]
@@ -70,7 +76,28 @@ impl LinkReports {
             linked,
             failing,
         };
+        if matches!(from, Upstream::Gateway(_)) && has_changed {
+            self.compare_gateways(now);
+        }
         has_changed
+    }
+
+    fn compare_gateways(&mut self, now: Instant) {
+        let lists = self.gateways.values().filter_map(|it| it.linked.as_ref());
+        let lists = Vec::from_iter(lists.filter(|it| !it.is_empty()));
+        let mut counts = BTreeMap::<_, usize>::new();
+        for node in lists.iter().copied().flatten() {
+            *counts.entry(node).or_default() += 1;
+        }
+        self.has_common_node = counts.values().any(|&count| count == lists.len());
+        let with_wait = |(node, count): (&NodeId, usize)| {
+            let since = self.waits.get(node).copied().unwrap_or(Some(now));
+            let waits = |&at: &Instant| {
+                self.has_common_node && count < lists.len() && now < at + WAIT_FOR_ALL_GATEWAYS
+            };
+            (node.clone(), since.filter(waits))
+        };
+        self.waits = counts.into_iter().map(with_wait).collect();
     }
 
     pub(crate) fn remove_gateway(&mut self, name: &str) {
@@ -80,6 +107,9 @@ impl LinkReports {
     pub(crate) fn forget_old(&mut self, now: Instant) {
         self.gateways.retain(|_, it| now < it.received + REPORT_TTL);
         self.agents.retain(|_, it| now < it.received + REPORT_TTL);
+        if self.waits.values().any(Option::is_some) {
+            self.compare_gateways(now);
+        }
     }
 
     /// Returns whether an agent has a link to a node, or any gateway if `from` is `None`.
@@ -87,6 +117,7 @@ impl LinkReports {
     /// Upstreams that do not report hold nothing up. A cluster may get its pipelines before its first gateway.
     pub(crate) fn is_open(&self, from: Option<&NodeId>, to: &NodeId) -> bool {
         match from {
+            None if matches!(self.waits.get(to), Some(Some(_))) => false,
             None => self.gateways.is_empty() || self.gateways.values().any(|it| it.is_open(to)),
             Some(from) => self.agents.get(from).is_none_or(|it| it.is_open(to)),
         }
@@ -113,16 +144,30 @@ impl LinkReports {
                 } else if self.is_broken(None, to) {
                     all.from_gateways.insert(to.clone());
                 }
-                if report.linked.as_ref().is_some_and(|it| !it.is_empty()) {
+                if report.has_links() {
                     all.doubtful.insert(to.clone());
                 }
             }
         }
+        let working = self
+            .gateways
+            .values()
+            .filter(|it| it.has_links() && self.has_common_node);
+        let broken =
+            |it: &Report| BTreeSet::from_iter(it.failing.keys().filter(|to| it.is_broken(to)).cloned());
+        all.of_each_gateway = working
+            .map(broken)
+            .filter(|it| !it.is_subset(&all.from_gateways))
+            .collect();
         all
     }
 }
 
 impl Report {
+    fn has_links(&self) -> bool {
+        self.linked.as_ref().is_some_and(|it| !it.is_empty())
+    }
+
     fn is_open(&self, to: &NodeId) -> bool {
         self.linked
             .as_ref()

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use mosec_types::load::QueueLoad;
 use mosec_types::recent::StageWork;
-use mosec_types::{ErrorCode, StageKey};
+use mosec_types::{ErrorCode, NodeId, StageKey};
 use mosec_wire::Window;
 use parking_lot::RwLock;
 use rustc_hash::FxHashMap;
@@ -52,6 +52,13 @@ impl Registry {
             inner: Arc::default(),
             metrics,
         }
+    }
+
+    /// Returns a node to which this process cannot connect, if it has no link at all.
+    pub fn cut_off_from(&self) -> Option<NodeId> {
+        let outages = &self.metrics().outages;
+        let unreachable = outages.list(1).pop()?;
+        outages.linked().borrow().is_empty().then_some(unreachable.node)
     }
 
     pub(crate) fn metrics(&self) -> &DispatchMetrics {

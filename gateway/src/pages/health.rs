@@ -106,6 +106,17 @@ fn describe_problem(shared: &Shared, route: &Route) -> Option<String> {
             "{path}: the last start of pipeline {pipeline} has failed: see `mosectl status`\n"
         ));
     }
+    let dispatchers = &shared.router.dispatchers;
+    // A new revision otherwise counts as ready while its links open.
+    if let Some(node) = dispatchers.cut_off_from()
+        && dispatchers
+            .dispatcher(route.first_stage)
+            .is_some_and(|it| it.lacks_first_replica())
+    {
+        return Some(format!(
+            "{path}: this gateway cannot reach node {node}: see `mosectl node list`\n"
+        ));
+    }
     let stage = shared.router.unready_stage(route)?;
     Some(match activity {
         Some(Activity::Stopped) => {

@@ -151,3 +151,34 @@ fn a_node_that_one_gateway_has_failed_to_reach_is_the_last_choice() {
         assert_eq!(nodes(&sim), expected);
     }
 }
+
+#[test]
+fn a_change_cuts_off_no_gateway_if_another_node_has_room() {
+    for (gpus, expected) in [(&[1, 1][..], "c"), (&[1], "b")] {
+        for is_drain in [false, true] {
+            let mut sim = cluster(&chain(1), gpus, (FAR_GATEWAY, "b"));
+            match is_drain {
+                true => sim.drain("a", true),
+                false => sim.apply(deploy(&chain(1), 0)),
+            }
+            for second in 0..40 {
+                keep_serving(&mut sim, 1);
+                assert!(
+                    expected == "b" || sim.responds_to(FAR_GATEWAY, "p"),
+                    "drain: {is_drain}, {second} s"
+                );
+            }
+            assert_eq!(nodes(&sim), expected);
+        }
+    }
+}
+
+#[test]
+fn a_stage_that_shrinks_keeps_the_replica_that_all_gateways_reach() {
+    let mut sim = cluster(&chain(1), &[1], (FAR_GATEWAY, "a"));
+    for (replicas, expected) in [(2, "ab"), (1, "b")] {
+        sim.scale("p", replicas);
+        keep_serving(&mut sim, 15);
+        assert_eq!(nodes(&sim), expected);
+    }
+}

@@ -253,10 +253,14 @@ impl Simulation {
 
     /// Returns whether a request would get its result without a wait.
     pub(super) fn responds(&self, name: &str) -> bool {
+        self.responds_to(GATEWAY, name)
+    }
+
+    pub(super) fn responds_to(&self, gateway: &str, name: &str) -> bool {
         self.receiver(name).is_some_and(|it| {
             let ready = it.placements.iter().filter(|at| self.is_ready(it.revision, at));
             let ready = Vec::from_iter(ready);
-            let arrivals = it.stages().fold(vec![GATEWAY], |senders, (stage, _)| {
+            let arrivals = it.stages().fold(vec![gateway], |senders, (stage, _)| {
                 let nodes = ready
                     .iter()
                     .filter(|at| at.stage == stage)

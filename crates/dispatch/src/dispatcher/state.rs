@@ -29,6 +29,8 @@ pub(super) struct State {
     pub(super) batch_time: BatchTime,
     /// Last time at which a replica was ready.
     pub(super) last_ready: Option<Instant>,
+    /// Whether any target has had a ready replica.
+    pub(super) was_ready: bool,
     /// Next time at which the timer runs.
     pub(super) timer_due: Option<Instant>,
     pub(super) is_closed: bool,
@@ -86,6 +88,7 @@ impl State {
             queue: Backlog::new(config),
             // A new dispatcher accepts requests for the grace period, because its targets have yet to report windows.
             last_ready: Some(Instant::now()),
+            was_ready: false,
             ..Self::default()
         }
     }

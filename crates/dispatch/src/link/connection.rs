@@ -16,8 +16,8 @@ use crate::policy::targets::TargetId;
 use crate::registry::Registry;
 use crate::target::Target;
 
-/// Time without any data after which a node gets no batches, and its requests run elsewhere if they can. Agents send four
-/// heartbeats in this time. The link itself lasts until [`MAX_PAUSE`], unless the agent has exited.
+/// Time without any data, or without an acknowledgement, after which a node gets no batches, and its requests run elsewhere if they
+/// can. Agents send four heartbeats in this time. The link itself lasts until [`MAX_PAUSE`], unless the agent has exited.
 const SILENCE_LIMIT: Duration = Duration::from_secs(1);
 /// Interval of the checks for expired requests and for silence.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
@@ -94,6 +94,7 @@ async fn receive(
     check.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut silence = Duration::ZERO;
     let mut progress = 0;
+    let (mut delivery, mut undelivered) = (link.sender.check_delivery(), Duration::ZERO);
     let mut outdated_since = None;
     // The windows of the node while it is silent.
     let mut suspended = None;
@@ -116,10 +117,12 @@ async fn receive(
                     silence = Duration::ZERO;
                 }
                 silence += CHECK_INTERVAL;
-                if silence > MAX_PAUSE {
+                undelivered = delivery.advance(CHECK_INTERVAL);
+                // An agent that receives nothing ends the link at about this time. After a pause, it would still send.
+                if silence > MAX_PAUSE || undelivered > MAX_PAUSE && silence > SILENCE_LIMIT {
                     return LinkError::Silent(MAX_PAUSE);
                 }
-                if silence > SILENCE_LIMIT {
+                if silence.max(undelivered) > SILENCE_LIMIT {
                     if suspended.is_none() {
                         tracing::warn!(node = %link.node, "node is silent, and gets no new requests");
                         suspended = Some(registry.suspend(id, &target));
@@ -134,7 +137,9 @@ async fn receive(
             }
         };
         silence = Duration::ZERO;
-        if let Some(windows) = suspended.take_if(|_| matches!(frame, Ok(Some(_))) && !*has_drained) {
+        let responds =
+            |_: &mut _| matches!(frame, Ok(Some(_))) && undelivered <= SILENCE_LIMIT && !*has_drained;
+        if let Some(windows) = suspended.take_if(responds) {
             tracing::info!(node = %link.node, "node responds again");
             for (stage, window) in windows {
                 registry.set_window(stage, id, &target, window);
@@ -147,9 +152,13 @@ async fn receive(
             Ok(Some(Frame::Heartbeat)) => {}
             // A draining node gets no further batches, so its windows no longer apply.
             Ok(Some(Frame::Window { .. })) if *has_drained => {}
-            Ok(Some(Frame::Window { stage, window })) => {
-                registry.set_window(stage, id, &target, window);
-            }
+            Ok(Some(Frame::Window { stage, window })) => match &mut suspended {
+                Some(windows) => {
+                    windows.retain(|(other, _)| *other != stage);
+                    windows.push((stage, window));
+                }
+                None => registry.set_window(stage, id, &target, window),
+            },
             Ok(Some(Frame::Drain)) => {
                 tracing::info!(node = %link.node, "node is draining");
                 *has_drained = true;

@@ -20,6 +20,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::close_code::{CloseCode, close, link_error};
 use super::config::{ALPN_WITH_PARTS, MAX_INLINE_BYTES, WRITE_TIMEOUT};
+use super::delivery::DeliveryCheck;
 use super::large_frame::{Arenas, read_only_frame};
 use super::peer_exit;
 use super::reader::{FrameReader, ReadError};
@@ -188,6 +189,11 @@ impl FrameSender {
             Some(quic) => peer_exit::wait(quic, &self.tcp, min_silence).await,
             None => std::future::pending().await,
         }
+    }
+
+    /// Only for upstreams. In memory, all frames count as delivered.
+    pub fn check_delivery(&self) -> DeliveryCheck {
+        DeliveryCheck::new(self.quic.clone())
     }
 
     /// Opens a tunnel to the upstream for one request of a batch. The future copies data between the tunnel and `engine`
