@@ -14,6 +14,7 @@ from pathlib import Path
 import psutil
 import pytest
 from kit import Cluster, call, fetch, fetch_text, is_running, read_metric, wait_until
+from kit.files import files_with
 from kit.local_hub import Repo, Server
 
 SERVICE = Path(__file__).parent / "service"
@@ -345,7 +346,7 @@ def test_only_pipelines_with_a_token_get_gated_files_and_none_can_change_them(no
 
     node.deploy("colleague", repo.name, env={"HF_TOKEN_PATH": {"secret_file": "hf"}})
     assert repo.sent["model.bin"] == len(WEIGHTS)
-    assert not [path for path in node.data.rglob("*") if path.is_file() and repo.token.encode() in path.read_bytes()]
+    assert not files_with(repo.token.encode(), node.data)
 
 
 @pytest.mark.long

@@ -13,6 +13,7 @@ from pathlib import Path
 
 import pytest
 from kit import PROGRAMS, ROOT, TIMEOUT, Cluster, fetch, wait_until
+from kit.files import files_with
 from package_index import BACKEND, BUILD_SYSTEM, PASSWORD, TEAM_PASSWORD, Indexes, sha256, write_wheel
 
 UV = shutil.which("uv", path=f"{ROOT}/target/tools-venv/bin:{os.environ['PATH']}")
@@ -284,9 +285,8 @@ def test_secrets_reach_the_installer_and_stay_out_of_arguments_and_files(node, i
     assert f"/open/{wheel}?token=team-password-in-a-query" in indexes.requests
     assert any(b"install" in command for command in commands)
     assert not [command for command in commands if b"team-password" in command]
-    paths = [*node.cluster.env["HOME"].rglob("*"), node.cluster.daemons["up"].log]
-    files = [path for path in paths if path.is_file() and not path.is_symlink()]
-    assert not [path for path in files if b"team-password" in path.read_bytes()]
+    assert not files_with(b"team-password", node.cluster.env["HOME"])
+    assert b"team-password" not in node.cluster.daemons["up"].log.read_bytes()
 
 
 @pip_is_long
