@@ -162,6 +162,10 @@ def test_an_old_agent_cannot_start_a_replica_without_its_arguments(cluster: Mixe
     cluster.mosectl(*DEPLOY)
     # Without the control plane, the agent follows the topology that it has saved.
     cluster.stop("member-1")
+    cluster.stop("node-1")
+    # It could not download the code, which earlier releases store without the name of the pipeline.
+    for path in list(cluster.directory.glob("**/bundles/chosen-*")):
+        path.rename(path.with_name(path.name.removeprefix("chosen-")))
     cluster.launch("node-1", programs=cluster.old)
     cluster.wait("a failed start", lambda: "there is no Model (has `args`" in cluster.daemons["node-1"].output)
 
