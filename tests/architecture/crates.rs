@@ -63,6 +63,7 @@ const ALLOWED_DEPENDENCIES: [(&str, &[&str]); 16] = [
             "mosec-bundle",
             "mosec-wire",
             "mosec-dispatch",
+            "mosec-jobs",
             "mosec-telemetry",
             "mosec-gateway",
             "mosec-node-agent",
