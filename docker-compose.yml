@@ -66,6 +66,7 @@ x-gateway: &gateway
     # These get their values from .env.
     MOSEC_JOB_STORE_MIB:
     MOSEC_WEBHOOKS:
+    MOSEC_WEBHOOK_SECRET:
   depends_on:
     tokens: {condition: service_completed_successfully}
   healthcheck:

@@ -15,6 +15,7 @@ use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
 use crate::config::Config;
+use crate::options::webhook_secrets::WebhookSecrets;
 
 const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 /// Longer than the time that the store waits for the end of another service.
@@ -24,6 +25,7 @@ pub(crate) struct JobStore {
     pub(crate) location: Location,
     pub(crate) max_bytes: u64,
     pub(crate) lease: Duration,
+    pub(crate) webhook_secrets: WebhookSecrets,
     store: OnceLock<Store>,
     /// Notified once, for the runner.
     pub(crate) opened: Notify,
@@ -45,7 +47,9 @@ impl JobStore {
         let location = named
             .flatten()
             .or_else(|| config.default_job_store.clone().map(Location::from));
+        let webhook_secrets = WebhookSecrets::from_env(&flags.webhooks)?;
         Ok(location.map(|location| Self {
+            webhook_secrets,
             location,
             max_bytes: flags.job_store_bytes.unwrap_or(defaults.max_bytes),
             lease: flags.job_lease.unwrap_or(defaults.lease),

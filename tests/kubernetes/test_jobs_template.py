@@ -17,6 +17,12 @@ def test_only_gateways_get_the_url() -> None:
     assert pods["gateway"].env["MOSEC_WEBHOOKS"] == "https://a.example/x,http://b.example"
 
 
+def test_only_gateways_get_the_secret_for_webhooks() -> None:
+    pods = pods_of(render(values={"jobs": {"webhookSecret": "hooks"}}))
+    assert [name for name, pod in pods.items() if "MOSEC_WEBHOOK_SECRET" in pod.env] == ["gateway"]
+    assert pods["gateway"].env["MOSEC_WEBHOOK_SECRET"] == {"secretKeyRef": {"name": "hooks", "key": "secret"}}
+
+
 def test_pods_stay_for_jobs_and_for_requests() -> None:
     for seconds, drain, expected in [(None, "3600s", [3620, 3920, 3920]), (0, "0s", [310, 610, 610])]:
         jobs = {"storeSecret": "db", "finishSeconds": seconds}

@@ -68,6 +68,8 @@ jobs:
   storeSecretKey: url
   # Starts of the URLs that clients may name as webhooks, such as [https://app.example.com/hooks/].
   webhooks: []
+  # Name of a Secret whose key `secret` signs the calls of webhooks. Only gateways get it.
+  webhookSecret: ""
   # With a store, the time for which stopping gateways and agents continue their jobs. Longer jobs start again.
   finishSeconds: 3600
 

@@ -64,7 +64,8 @@ pub const THIRD: Format = Format(3);
 /// Engines get `include_usage` and `sticky_responses`, and stages get `calls` and `preload`.
 /// `model_files` get paths and URLs, routes get `jobs`, and the revision log gets `stage_nodes`.
 pub const FOURTH: Format = Format(4);
-/// The fifth format, which is not released yet. It adds the `timeout` of routes, and attributes in lists of files.
+/// The fifth format, which is not released yet. It adds the `timeout` of routes, attributes in lists of files, and
+/// `jobs_of` of keys.
 pub const FIFTH: Format = Format(5);
 
 impl Default for Format {
@@ -164,7 +165,7 @@ pub fn feature_format(feature: Feature) -> Format {
         Feature::IncludeUsage | Feature::StickyResponses | Feature::Calls => FOURTH,
         Feature::ModelPaths | Feature::ModelUrls => FOURTH,
         Feature::RepoTypes | Feature::Preload | Feature::Jobs => FOURTH,
-        Feature::RouteTimeout | Feature::FileAttributes => FIFTH,
+        Feature::RouteTimeout | Feature::FileAttributes | Feature::KeySuccessors => FIFTH,
     }
 }
 

@@ -197,9 +197,12 @@ pub struct Backlog {
 /// A notification that has not been delivered.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Webhook {
+    /// The ID of a job or a batch.
     pub job: String,
     pub url: String,
-    pub status: Status,
+    pub status: String,
+    /// The time of the end. A job that an operator runs again ends once more.
+    pub created: i64,
     /// Includes the current one.
     pub tries: u32,
 }

@@ -6,6 +6,7 @@
 use std::collections::BTreeSet;
 use std::fmt;
 
+use crate::key::ApiKey;
 use crate::spec::PipelineSpec;
 use crate::text::list_some;
 
@@ -60,6 +61,8 @@ pub enum Feature {
     RouteTimeout,
     /// Executable files and empty directories in a `path`. Only the list of its files has them, so `mosectl` requires this.
     FileAttributes,
+    /// [`ApiKey::jobs_of`]. No pipeline needs it.
+    KeySuccessors,
 }
 
 /// Variable of a stage with the features of its class, separated by commas. `class_check.py` sets it.
@@ -72,7 +75,7 @@ impl Feature {
     /// The last feature of 0.2.0. That release must run pipelines with its features, so they are not listed as required.
     const LAST_UNLISTED: Self = Self::ModelFiles;
 
-    const ALL: [Self; 24] = [
+    const ALL: [Self; 25] = [
         Self::Args,
         Self::MaxBatchCost,
         Self::SplitRequest,
@@ -97,6 +100,7 @@ impl Feature {
         Self::Jobs,
         Self::RouteTimeout,
         Self::FileAttributes,
+        Self::KeySuccessors,
     ];
 
     /// Returns the name in messages between processes, which never changes.
@@ -110,6 +114,7 @@ impl Feature {
             Self::InPlace => "in_place",
             Self::Secrets => "secrets",
             Self::KeyScopes => "limited keys",
+            Self::KeySuccessors => "keys with jobs of others",
             Self::Revocation => "revoke",
             Self::Models => "models",
             Self::MaxReplicas => "max_replicas",
@@ -174,7 +179,7 @@ impl Feature {
             Self::Jobs => spec.has_jobs(),
             Self::RouteTimeout => spec.routes.iter().any(|route| route.timeout.is_some()),
             Self::FileAttributes => spec.required_features.contains(feature.name()),
-            Self::KeyScopes | Self::Revocation => false,
+            Self::KeyScopes | Self::KeySuccessors | Self::Revocation => false,
             Self::MaxBatchCost | Self::SplitRequest => spec
                 .stages
                 .iter()
@@ -182,6 +187,15 @@ impl Feature {
                 .any(|names| names.split(',').any(|name| name == feature.name())),
         };
         Self::ALL.into_iter().filter(is_needed).collect()
+    }
+
+    /// Returns the features that an API key needs.
+    pub fn needed_by_key(key: &ApiKey) -> Features {
+        let scopes = key.pipelines.as_ref().map(|_| Self::KeyScopes);
+        scopes
+            .into_iter()
+            .chain(key.jobs_of.map(|_| Self::KeySuccessors))
+            .collect()
     }
 
     /// Returns the value of [`PipelineSpec::required_features`] for a message to another process.
@@ -245,7 +259,7 @@ impl fmt::Display for Unsupported {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (feature, processes) = (self.feature, list_some(&self.processes));
         match feature {
-            Feature::Revocation => write!(
+            Feature::Revocation | Feature::KeySuccessors => write!(
                 f,
                 "the build of {processes} is too old for this command: upgrade first"
             ),

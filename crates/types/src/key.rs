@@ -64,6 +64,9 @@ pub struct ApiKey {
     /// If `None`, the key is valid for all pipelines.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pipelines: Option<Scope>,
+    /// Hash of an earlier key whose jobs, files and batches this key shares. That key need not exist anymore.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub jobs_of: Option<KeyHash>,
 }
 
 impl ApiKey {
@@ -76,7 +79,13 @@ impl ApiKey {
             parallel: None,
             expires_at_unix_ms: None,
             pipelines: None,
+            jobs_of: None,
         }
+    }
+
+    /// Returns the name of this key in the job store.
+    pub fn job_owner(&self) -> KeyHash {
+        self.jobs_of.unwrap_or(self.hash)
     }
 
     pub fn has_limits(&self) -> bool {
@@ -96,6 +105,7 @@ impl fmt::Display for ApiKey {
             self.rate.map(|rate| format!("rate: {rate}")),
             self.parallel.map(|parallel| format!("parallel: {parallel}")),
             self.pipelines.as_ref().map(|scope| format!("pipelines: {scope}")),
+            self.jobs_of.map(|_| "with the jobs of another key".into()),
         ];
         let settings = Vec::from_iter(settings.into_iter().flatten());
         match settings.is_empty() {

@@ -1,10 +1,11 @@
-//! Finds the owner of jobs and files: the hash of a client's API key.
+//! Finds the owner of jobs and files: the hash of a client's API key, or of its first predecessor.
 
 use std::sync::Arc;
 
 use hyper::HeaderMap;
 
 use crate::keys::{KeyPermit, KnownKey, Rejection};
+use crate::routing::route::Route;
 use crate::shared::Shared;
 
 /// The valid key of a request, or the reason why it has none.
@@ -17,19 +18,28 @@ impl Caller {
 
     /// Returns the name of the caller in the store. It is empty without a valid key.
     pub(super) fn owner(&self) -> String {
-        self.0.as_ref().map(|key| key.hash().into()).unwrap_or_default()
+        self.0
+            .as_ref()
+            .map(|key| key.job_owner().into())
+            .unwrap_or_default()
     }
 
     pub(super) fn require_key(&self) -> Result<(), Rejection> {
         self.0.clone().map(drop)
     }
 
+    pub(super) fn may_submit(&self, route: &Route) -> bool {
+        route.jobs.is_some() && route.is_open_to(self.0.as_deref().ok())
+    }
+
     /// Returns an error unless the caller may use a route with jobs.
     pub(super) fn may_upload(&self, shared: &Shared) -> Result<(), Rejection> {
-        let (table, key) = (shared.router.routes.load(), self.0.as_deref().ok());
-        if table
+        if shared
+            .router
+            .routes
+            .load()
             .routes()
-            .any(|route| route.jobs.is_some() && route.is_open_to(key))
+            .any(|route| self.may_submit(route))
         {
             return Ok(());
         }

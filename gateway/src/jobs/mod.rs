@@ -38,7 +38,7 @@ pub(crate) fn is_for_jobs(shared: &Shared, head: &Parts) -> bool {
     owns_path(shared, head.uri.path())
         || (shared.router.has_jobs.load(Ordering::Relaxed)
             && head.method == Method::POST
-            && (prefer::is_async(&head.headers) || submit::webhook(&head.headers).is_some()))
+            && (prefer::is_async(&head.headers) || webhooks::named_in(&head.headers).is_some()))
 }
 
 #[inline]

@@ -11,21 +11,19 @@ use mosec_types::ErrorCode;
 
 use super::caller::Caller;
 use super::prefer::{PREFER, RESPOND_ASYNC};
-use super::{api, failure, message, template};
+use super::{api, failure, message, template, webhooks};
 use crate::access_log;
 use crate::http::compression::ContentCoding;
 use crate::http::connection_headers::remove_connection_headers;
 use crate::http::errors::ErrorFormat;
 use crate::http::response::{self, HttpResponse};
 use crate::keys::KEY_HEADERS;
-use crate::options::webhooks::find_receiver;
 use crate::request::inbound::Inbound;
 use crate::request::receive::receive_job;
 use crate::request::{self, Admitted, body_work, form_boundary};
 use crate::routing::route::Route;
 use crate::shared::Shared;
 
-const WEBHOOK: &str = "mosec-webhook";
 const IDEMPOTENCY_KEY: &str = "idempotency-key";
 /// Limits the memory for the hash of a form. Further parts are hashed with their boundaries.
 const MAX_FORM_PARTS: usize = 10_000;
@@ -64,15 +62,10 @@ async fn store(
     let Some(store) = &shared.job_store else {
         return failure::no_store(format);
     };
-    let webhook = webhook(&head.headers).map(|url| String::from_utf8_lossy(url.as_bytes()).into_owned());
-    if let Some(url) = &webhook
-        && find_receiver(&shared.config.http.jobs.webhooks, url).is_none()
-    {
-        let text = format!(
-            "the webhook {url:?} is not allowed: use a URL of the server's --webhooks, or a path below it"
-        );
-        return failure::respond(StatusCode::BAD_REQUEST, "webhook_not_allowed", text, format);
-    }
+    let webhook = match webhooks::allowed_url(shared, &head.headers) {
+        Ok(url) => url,
+        Err(error) => return error.to_response(format),
+    };
     let idempotency = match idempotency(head, body).await {
         Ok(idempotency) => idempotency,
         Err(code) => return failure::of_code(code, format),
@@ -100,11 +93,6 @@ async fn store(
         }
         Err(error) => failure::of_store(shared, &error, format),
     }
-}
-
-/// A client that names a webhook wants a job, even without the preference.
-pub(super) fn webhook(headers: &HeaderMap) -> Option<&HeaderValue> {
-    headers.get(WEBHOOK).filter(|url| !url.is_empty())
 }
 
 fn accepted(job: &Job) -> HttpResponse {
@@ -136,7 +124,7 @@ fn stored_headers(shared: &Shared, route: &Route, head: &Parts) -> HeaderMap {
     for name in [PREFER, ACCEPT_ENCODING, CONTENT_LENGTH] {
         headers.remove(name);
     }
-    headers.remove(WEBHOOK);
+    headers.remove(webhooks::HEADER);
     // Over HTTP/2, the host is part of the URI.
     if let Some(host) = head.uri.authority().and_then(|host| host.as_str().parse().ok()) {
         headers.insert(HOST, host);

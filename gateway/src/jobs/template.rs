@@ -9,6 +9,7 @@ use mosec_jobs::NewJob;
 use mosec_jobs::bulk::{Routes, Target};
 use mosec_types::spec::{DEFAULT_JOB_KEEP, Delivery, contains_path};
 
+use super::caller::Caller;
 use super::message;
 use super::queue::Queue;
 use crate::keys::KEY_HEADERS;
@@ -65,15 +66,18 @@ pub(super) fn slots_at(shared: &Shared, endpoint: &str) -> Option<usize> {
     slots(table.find_model(uri.path(), None)?.main_route()?)
 }
 
-/// Returns the routes for the lines of a batch, or `None` if `owner` cannot submit jobs to this endpoint.
+/// Returns the routes for the lines of a batch, or `None` if `caller` cannot submit jobs to this endpoint.
 /// `headers`: those of the request that creates the batch.
-pub(super) fn for_batch(shared: &Shared, owner: &str, endpoint: &str, headers: &HeaderMap) -> Option<Routes> {
+pub(super) fn for_batch(
+    shared: &Shared,
+    caller: &Caller,
+    endpoint: &str,
+    headers: &HeaderMap,
+) -> Option<Routes> {
     let (uri, table) = (parse_target(endpoint)?, shared.router.routes.load());
     let target = |model: Option<&str>| {
         let routes = table.find_model(uri.path(), model)?;
-        let route = routes
-            .main_route()
-            .filter(|route| accepts(shared, owner, route))?;
+        let route = routes.main_route().filter(|route| caller.may_submit(route))?;
         let headers = line_headers(shared, &routes, headers);
         let head = message::encode_request(Ipv4Addr::UNSPECIFIED.into(), &uri.to_string(), &headers);
         let job = for_route(route, String::new());
@@ -125,8 +129,4 @@ pub(super) fn needs_key(shared: &Shared, endpoint: &str) -> bool {
 
 fn parse_target(target: &str) -> Option<Uri> {
     target.parse().ok().filter(|_| target.starts_with('/'))
-}
-
-fn accepts(shared: &Shared, owner: &str, route: &Route) -> bool {
-    route.jobs.is_some() && route.is_open_to(shared.keys.find_stored(owner).as_deref().ok())
 }

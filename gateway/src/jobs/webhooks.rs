@@ -1,24 +1,28 @@
-//! Calls the webhooks of finished jobs. Each entry of `--webhooks` has its own connections, so it cannot delay another.
+//! Calls the webhooks of finished jobs and batches. Each entry of `--webhooks` has its own connections, so it cannot
+//! delay another.
 
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
-use hyper::Request;
-use hyper::header::{CONTENT_TYPE, USER_AGENT};
+use hyper::header::{CONTENT_TYPE, HeaderValue, USER_AGENT};
+use hyper::{HeaderMap, Request, StatusCode};
 use mosec_jobs::{Store, Webhook};
-use mosec_telemetry::Throttle;
+use mosec_telemetry::{Throttle, now_unix_ms};
 use mosec_wire::http::{Client, SendError, Trust};
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::failure;
+use crate::http::errors::ErrorFormat;
+use crate::http::response::HttpResponse;
 use crate::options::webhooks::find_receiver;
 use crate::shared::Shared;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
+pub(super) const HEADER: &str = "mosec-webhook";
 const PAGE: usize = 256;
 /// Limit for the wait for a connection, and again for the call. The store repeats a webhook after 30 s.
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -26,6 +30,30 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 const MAX_CONNECTIONS: usize = 32;
 const MAX_CALLS: usize = 4096;
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
+
+/// A client that names a webhook wants a job, even without the preference.
+pub(super) fn named_in(headers: &HeaderMap) -> Option<&HeaderValue> {
+    headers.get(HEADER).filter(|url| !url.is_empty())
+}
+
+pub(super) fn allowed_url(shared: &Shared, headers: &HeaderMap) -> Result<Option<String>, NotAllowed> {
+    match named_in(headers).map(|url| String::from_utf8_lossy(url.as_bytes()).into_owned()) {
+        Some(url) if find_receiver(&shared.config.http.jobs.webhooks, &url).is_none() => Err(NotAllowed(url)),
+        url => Ok(url),
+    }
+}
+
+pub(super) struct NotAllowed(String);
+
+impl NotAllowed {
+    pub(super) fn to_response(&self, format: ErrorFormat) -> HttpResponse {
+        let url = &self.0;
+        let text = format!(
+            "the webhook {url:?} is not allowed: use a URL of the server's --webhooks, or a path below it"
+        );
+        failure::respond(StatusCode::BAD_REQUEST, "webhook_not_allowed", text, format)
+    }
+}
 
 pub(super) async fn run(shared: Arc<Shared>, store: Store) {
     let allowed = &shared.config.http.jobs.webhooks;
@@ -83,7 +111,7 @@ impl Sender {
     }
 
     async fn deliver(self: Arc<Self>, shared: Arc<Shared>, store: Store, webhook: Webhook) {
-        let result = self.post(&webhook).await;
+        let result = self.post(&shared, &webhook).await;
         if let Err(error) = &result
             && self.warnings.is_due(Instant::now())
         {
@@ -102,7 +130,7 @@ impl Sender {
         }
     }
 
-    async fn post(&self, webhook: &Webhook) -> anyhow::Result<()> {
+    async fn post(&self, shared: &Shared, webhook: &Webhook) -> anyhow::Result<()> {
         const BUSY: &str = "the receiver has not responded to earlier calls";
         ensure!(
             self.origin.is_some(),
@@ -113,11 +141,24 @@ impl Sender {
             .await
             .ok()
             .context(BUSY)??;
-        let body = serde_json::json!({"id": webhook.job, "status": webhook.status.as_str()});
-        let request = Request::post(&webhook.url)
+        let body = serde_json::json!({"id": webhook.job, "status": webhook.status}).to_string();
+        let (id, time) = (
+            format!("{}_{}", webhook.job, webhook.created),
+            now_unix_ms() / 1000,
+        );
+        let mut request = Request::post(&webhook.url)
             .header(CONTENT_TYPE, "application/json")
             .header(USER_AGENT, concat!("mosec/", env!("CARGO_PKG_VERSION")))
-            .body(body.to_string().into())?;
+            .header("webhook-id", &id)
+            .header("webhook-timestamp", time);
+        if let Some(store) = &shared.job_store
+            && let Some(signatures) = store
+                .webhook_secrets
+                .sign(&webhook.url, &format!("{id}.{time}.{body}"))
+        {
+            request = request.header("webhook-signature", signatures);
+        }
+        let request = request.body(body.into())?;
         let response = timeout(TIMEOUT, self.client.send(request)).await.ok();
         let status = response
             .with_context(|| format!("no response within {TIMEOUT:?}"))?

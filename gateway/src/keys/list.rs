@@ -21,7 +21,7 @@ pub enum KeyListError {
     },
 }
 
-/// Parses entries of the form `KEY [name=NAME] [rate=RATE] [parallel=N]`, separated by commas or line breaks.
+/// Parses entries of the form `KEY [name=NAME] [rate=RATE] [parallel=N] [jobs_of=KEY]`, separated by commas or line breaks.
 /// `sha256:HASH` may replace `KEY`. `#` starts a comment, at the start of a line or after an entry.
 ///
 /// # Errors
@@ -67,18 +67,23 @@ fn without_comment(line: &str) -> &str {
         .map_or(line, |(at, _)| &line[..at])
 }
 
+fn parse_hash(secret: &str, expected: &str) -> Result<KeyHash, String> {
+    match secret.strip_prefix("sha256:") {
+        Some(digits) => Ok(KeyHash::try_from(digits.to_ascii_lowercase())?),
+        None if secret.len() >= MIN_KEY_BYTES && secret.is_ascii() => Ok(hash_api_key(secret.as_bytes())),
+        None => Err(format!(
+            "expected a key of at least {MIN_KEY_BYTES} ASCII characters {expected}"
+        )),
+    }
+}
+
 fn parse_entry(entry: &str, number: usize) -> Result<ApiKey, String> {
     let mut words = entry.split_whitespace();
     let secret = words.next().unwrap_or_default();
-    let hash = match secret.strip_prefix("sha256:") {
-        Some(digits) => KeyHash::try_from(digits.to_ascii_lowercase())?,
-        None if secret.len() >= MIN_KEY_BYTES && secret.is_ascii() => hash_api_key(secret.as_bytes()),
-        None => {
-            return Err(format!(
-                "expected a key of at least {MIN_KEY_BYTES} ASCII characters as the first word: create one with `openssl rand -hex 32`"
-            ));
-        }
-    };
+    let hash = parse_hash(
+        secret,
+        "as the first word: create one with `openssl rand -hex 32`",
+    )?;
     let parse_name = |text: &str| KeyName::new(text).map_err(|error| error.to_string());
     let mut key = ApiKey::new(parse_name(&format!("key-{number}"))?, hash);
     for word in words {
@@ -89,7 +94,17 @@ fn parse_entry(entry: &str, number: usize) -> Result<ApiKey, String> {
                 let invalid = |_| format!("expected a number above zero for parallel, found {count:?}");
                 key.parallel = Some(parse_number(count).map_err(invalid)?);
             }
-            _ => return Err("expected only name=NAME, rate=RATE and parallel=N after the key".into()),
+            Some(("jobs_of", old)) => {
+                key.jobs_of = Some(parse_hash(
+                    old,
+                    "for jobs_of: use the earlier key itself, or sha256:HASH",
+                )?);
+            }
+            _ => {
+                return Err(
+                    "expected only name=NAME, rate=RATE, parallel=N and jobs_of=KEY after the key".into(),
+                );
+            }
         }
     }
     Ok(key)
@@ -120,6 +135,19 @@ mod tests {
     }
 
     #[test]
+    fn a_successor_names_the_earlier_key_or_its_hash() {
+        let text = format!("{SECRET}1 jobs_of={SECRET}=\n{SECRET}2 jobs_of=sha256:{HASH_OF_ABC}");
+        let owners = Vec::from_iter(parse_key_list(&text).unwrap().iter().map(ApiKey::job_owner));
+        assert_eq!(
+            owners,
+            [
+                hash_api_key(format!("{SECRET}=").as_bytes()),
+                hash_api_key(b"abc")
+            ]
+        );
+    }
+
+    #[test]
     fn errors_have_a_position_but_no_key() {
         for (text, expected) in [
             ("# none\n", "expected 1 to 1000 keys, found 0"),
@@ -131,6 +159,10 @@ mod tests {
             ),
             ("KEY name=a\nKEY2 name=a", "key 2 in line 2: it has the same name"),
             ("KEY pipelines=a", "key 1 in line 1: expected only name=NAME"),
+            (
+                "KEY jobs_of=app",
+                "key 1 in line 1: expected a key of at least 16",
+            ),
             ("KEY rate=10", "key 1 in line 1: expected a rate above zero"),
             ("KEY parallel=0", "key 1 in line 1: expected a number above zero"),
             ("sha256:KEY", "key 1 in line 1: expected a SHA-256 hash"),

@@ -48,6 +48,8 @@ struct Table {
     source: Arc<KeySet>,
     /// Lookups need not take constant time, because a hash does not reveal its key.
     entries: HashMap<KeyHash, Arc<KnownKey>>,
+    /// The keys of each [`ApiKey::job_owner`].
+    owners: HashMap<KeyHash, Vec<KeyHash>>,
 }
 
 impl Table {
@@ -100,8 +102,8 @@ impl KnownKey {
         self.key.name.as_str()
     }
 
-    pub(crate) fn hash(&self) -> KeyHash {
-        self.key.hash
+    pub(crate) fn job_owner(&self) -> KeyHash {
+        self.key.job_owner()
     }
 
     /// Returns the owner of the time series that are removed with this key.
@@ -202,7 +204,12 @@ impl Keys {
                     state: known.map_or_else(|| self.new_state(key), |known| known.state.clone()),
                 }
             };
+            let mut owners: HashMap<_, Vec<_>> = HashMap::new();
+            for key in &keys.keys {
+                owners.entry(key.job_owner()).or_default().push(key.hash);
+            }
             self.table.store(Arc::new(Table {
+                owners,
                 source: keys.clone(),
                 entries: keys
                     .keys
@@ -235,13 +242,26 @@ impl Keys {
         Ok(self.table.load().find(headers)?.0.clone())
     }
 
-    /// Same as [`Self::identify`], for the key of a job. `owner`: the hash of the key as text, or an empty string.
-    pub(crate) fn find_stored(&self, owner: &str) -> Result<Arc<KnownKey>, Rejection> {
+    /// Same as [`Self::identify`], for the owner of a job. Of several keys, prefers one that is valid for `pipeline`.
+    pub(crate) fn find_stored(
+        &self,
+        owner: &str,
+        pipeline: Option<&PipelineName>,
+    ) -> Result<Arc<KnownKey>, Rejection> {
         let hash = KeyHash::try_from(owner.to_owned()).map_err(|_| Rejection::Missing)?;
         let table = self.table.load();
-        let known = table.entries.get(&hash).ok_or(Rejection::Unknown)?;
+        let (hashes, now) = (table.owners.get(&hash).into_iter().flatten(), now_unix_ms());
+        let known = hashes
+            .filter_map(|hash| table.entries.get(hash))
+            .max_by_key(|known| {
+                (
+                    !known.key.is_expired(now),
+                    pipeline.is_none_or(|it| known.may_use(it)),
+                )
+            })
+            .ok_or(Rejection::Unknown)?;
         access_log::record(|line| line.key = Some(known.name().into()));
-        if known.key.is_expired(now_unix_ms()) {
+        if known.key.is_expired(now) {
             return Err(Rejection::Expired);
         }
         Ok(known.clone())

@@ -1,6 +1,7 @@
 //! Flags that `mosec-gateway`, `mosectl up` and `python server.py` share.
 
 mod jobs;
+pub(crate) mod webhook_secrets;
 pub(crate) mod webhooks;
 
 use std::net::{IpAddr, SocketAddr};

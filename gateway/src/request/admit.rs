@@ -66,7 +66,7 @@ pub(crate) async fn admit(shared: &Shared, request: &mut Inbound) -> Result<Admi
 /// Checks the API key of a request, and adds it to the origin.
 fn check_key(shared: &Shared, route: &Route, request: &mut Inbound) -> Result<(), Rejection> {
     let key = match &request.origin.job {
-        Some(job) => shared.keys.find_stored(&job.owner)?,
+        Some(job) => shared.keys.find_stored(&job.owner, Some(&route.pipeline.name))?,
         None => shared.keys.take_from(&mut request.head.headers)?,
     };
     key.check_scope(&route.pipeline.name)?;

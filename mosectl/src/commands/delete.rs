@@ -4,7 +4,8 @@ use mosec_types::PipelineName;
 use serde_json::json;
 
 use crate::connect::{Connection, connect_for_write};
-use crate::deploy::gateways;
+use crate::deploy::lost_jobs::{self, Next};
+use crate::deploy::{gateways, print_warnings};
 use crate::failure::{Result, hint_if_no_pipeline};
 use crate::options::Output;
 
@@ -23,8 +24,10 @@ pub(crate) struct Args {
 
 pub(crate) async fn run(args: Args) -> Result {
     let cluster = connect_for_write(&args.connection)?;
+    let warnings = lost_jobs::of_pipeline(&cluster, &args.pipeline, Next::Nothing).await;
     let deleted = cluster.client.delete(&args.pipeline).await;
     deleted.map_err(hint_if_no_pipeline)?;
+    print_warnings(&warnings);
     gateways::wait_until_applied(&cluster).await;
     let text = format!("deleted {}\n", args.pipeline);
     args.output.print(&json!({"pipeline": args.pipeline}), &text)

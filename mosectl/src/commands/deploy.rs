@@ -9,6 +9,7 @@ use mosec_wire::control::proto::PlanResponse;
 
 use crate::connect::{Cluster, Connection, connect_for_write, fetch_report};
 use crate::deploy::load::{SpecOptions, load_spec};
+use crate::deploy::lost_jobs::{self, Next};
 use crate::deploy::{bundle, follow, gateways, identical_revision, prepare, print_warnings, routes, weights};
 use crate::failure::Result;
 use crate::options::file::PipelineFile;
@@ -52,7 +53,7 @@ pub(crate) async fn run(args: Args) -> Result {
     let cluster = connect_for_write(&args.connection)?;
     let (spec, packed, models) = prepare(&cluster, args.file.path(), &args.spec).await?;
     let failure = |error| routes::failure(error, "cannot deploy", &spec);
-    let plan = match cluster.client.plan(&spec).await {
+    let mut plan = match cluster.client.plan(&spec).await {
         Ok(plan) => plan,
         Err(error @ ControlError::Unavailable { .. }) => return Err(failure(error)),
         // A long upload would be in vain.
@@ -66,6 +67,8 @@ pub(crate) async fn run(args: Args) -> Result {
     {
         return follow_unchanged(&cluster, &spec.name, revision, &args).await;
     }
+    let lost = lost_jobs::of_pipeline(&cluster, &spec.name, Next::Spec(&spec)).await;
+    plan.warnings.extend(lost);
     print_warnings(&plan.warnings);
     weights::upload(&cluster.client, &models, plan.max_bundle_bytes).await?;
     if let Some(packed) = packed {

@@ -3,16 +3,16 @@
 use std::num::NonZeroU32;
 use std::time::Duration;
 
-use anyhow::Context as _;
+use anyhow::{Context as _, anyhow};
 use clap::Subcommand;
 use mosec_control_plane::cli::parse_lifetime;
 use mosec_types::feature::Feature;
-use mosec_types::{ApiKey, KeyName, Rate, Scope};
+use mosec_types::{ApiKey, KeyHash, KeyName, Rate, Scope};
 use mosec_wire::tls::{API_KEY_PREFIX, generate_api_key, hash_api_key};
 use serde_json::json;
 
-use crate::connect::{Connection, connect, connect_for_write};
-use crate::deploy::{features, gateways};
+use crate::connect::{Cluster, Connection, connect, connect_for_write};
+use crate::deploy::{features, gateways, lost_jobs, print_warnings};
 use crate::failure::{Failure, Result};
 use crate::options::Output;
 use crate::report::keys;
@@ -31,7 +31,8 @@ enum Action {
 Examples:
   mosectl key create --name app
   mosectl key create --name app --rate 10/s --parallel 20 --expires 90d
-  mosectl key create --name app --pipelines 'chat,team-a-*'")]
+  mosectl key create --name app --pipelines 'chat,team-a-*'
+  mosectl key create --name app-2 --jobs-of app")]
     Create {
         /// Name of the key in lists, metrics and the audit log.
         #[arg(long)]
@@ -51,6 +52,10 @@ Examples:
         /// [default: all].
         #[arg(long, value_name = "NAMES")]
         pipelines: Option<Scope>,
+        /// Name of a key whose jobs, files and batches the new key shares, so that it can replace that key. For a deleted
+        /// key, use the value that `key delete` has printed.
+        #[arg(long, value_name = "KEY")]
+        jobs_of: Option<String>,
         #[arg(short, long, value_enum, default_value_t)]
         output: Output,
         #[command(flatten)]
@@ -91,21 +96,25 @@ pub(crate) async fn run(args: Args) -> Result {
             parallel,
             expires,
             pipelines,
+            jobs_of,
             output,
             connection,
         } => {
             let cluster = connect_for_write(&connection)?;
-            if pipelines.is_some() {
-                features::require(&cluster, [Feature::KeyScopes].into()).await?;
-            }
+            let jobs_of = match jobs_of {
+                Some(text) => Some(find_job_owner(&cluster, &text).await?),
+                None => None,
+            };
             // The secret is generated here. The control plane only receives its hash.
             let secret = generate_api_key();
             let key = ApiKey {
                 rate,
                 parallel,
                 pipelines,
+                jobs_of,
                 ..ApiKey::new(name, hash_api_key(secret.as_bytes()))
             };
+            features::require(&cluster, Feature::needed_by_key(&key)).await?;
             cluster.client.create_key(&key, expires).await?;
             terminal::print_to_stderr(&format!(
                 "created {key}: store it now, because it cannot be shown again\n"
@@ -142,9 +151,26 @@ pub(crate) async fn run(args: Args) -> Result {
                 }
                 Err(error) => return Err(Failure::usage(error.to_string())),
             };
+            let warning = lost_jobs::of_key(&cluster, &name).await;
             cluster.client.delete_key(&name).await?;
+            print_warnings(warning.as_slice());
             gateways::wait_until_applied(&cluster).await;
             output.print(&json!({"name": name}), &format!("deleted key {name}\n"))
         }
     }
+}
+
+/// Reads the value of `--jobs-of`. Errors repeat only names, because other text could be a key.
+async fn find_job_owner(cluster: &Cluster, text: &str) -> Result<KeyHash> {
+    let invalid = || Failure::usage("invalid --jobs-of: expected the name of a key, or sha256:HASH");
+    if let Some(digits) = text.strip_prefix("sha256:") {
+        return KeyHash::try_from(digits.to_ascii_lowercase()).map_err(|_| invalid());
+    }
+    let name = text.parse::<KeyName>().map_err(|_| invalid())?;
+    let records = cluster.client.keys().await?.into_iter();
+    let mut keys = records.filter_map(|record| ApiKey::try_from(record.key?).ok());
+    keys.find(|key| key.name == name).map(|key| key.job_owner()).ok_or_else(|| {
+        let hint = "see `mosectl key list`; for a deleted key, use the sha256:HASH that `key delete` has printed";
+        Failure::from(anyhow!("--jobs-of names the key {name}, which does not exist")).hint(hint)
+    })
 }

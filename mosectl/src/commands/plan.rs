@@ -11,6 +11,7 @@ use serde::Serialize;
 
 use crate::connect::{Cluster, Connection, connect};
 use crate::deploy::load::SpecOptions;
+use crate::deploy::lost_jobs::{self, Next};
 use crate::deploy::{bundle, difference, identical_revision, prepare, print_warnings, routes};
 use crate::failure::{Failure, Result, VERSION_MISMATCH};
 use crate::options::Output;
@@ -68,7 +69,7 @@ pub(crate) async fn run(args: Args) -> Result {
     // The code is not uploaded. The id of its bundle shows whether it has changed.
     let (spec, packed, _) = prepare(&cluster, args.file.path(), &args.spec).await?;
     let is_comparable = packed.is_some();
-    let plan = cluster
+    let mut plan = cluster
         .client
         .plan(&spec)
         .await
@@ -76,6 +77,8 @@ pub(crate) async fn run(args: Args) -> Result {
     if let Some(packed) = packed {
         bundle::check_size(packed.bytes.len(), plan.max_bundle_bytes)?;
     }
+    let lost = lost_jobs::of_pipeline(&cluster, &spec.name, Next::Spec(&spec)).await;
+    plan.warnings.extend(lost);
     print_warnings(&plan.warnings);
     let placements = plan.placements.iter().cloned().map(Placement::try_from);
     let placements = placements

@@ -5,7 +5,8 @@ use std::time::Duration;
 use mosec_types::{PipelineName, Revision};
 
 use crate::connect::{Connection, connect_for_write};
-use crate::deploy::follow;
+use crate::deploy::lost_jobs::{self, Next};
+use crate::deploy::{follow, print_warnings};
 use crate::failure::{Result, pipeline_call_failure};
 use crate::options::{Output, parse_timeout};
 
@@ -36,6 +37,9 @@ pub(crate) async fn run(args: Args) -> Result {
     let hint = format!("`mosectl history {}` lists its revisions", args.pipeline);
     let revision = cluster.client.rollback(&args.pipeline, to, args.timeout).await;
     let revision = revision.map_err(|error| pipeline_call_failure(error, &hint))?;
-    let ending = follow::wait_until_serving(&cluster, &args.pipeline, revision, args.timeout).await?;
+    let warnings = lost_jobs::of_pipeline(&cluster, &args.pipeline, Next::Revision(revision)).await;
+    print_warnings(&warnings);
+    let mut ending = follow::wait_until_serving(&cluster, &args.pipeline, revision, args.timeout).await?;
+    ending.report.warnings = warnings;
     ending.print(&cluster, args.output).await
 }

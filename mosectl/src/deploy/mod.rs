@@ -10,6 +10,7 @@ pub(crate) mod follow;
 pub(crate) mod gateways;
 mod interpreter;
 pub(crate) mod load;
+pub(crate) mod lost_jobs;
 mod model_files;
 mod nested_routes;
 mod pasted_text;

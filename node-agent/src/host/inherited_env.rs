@@ -92,6 +92,8 @@ const JOIN_TOKEN: &str = "MOSEC_JOIN_TOKEN";
 pub const KEYS_VARIABLE: &str = "MOSEC_KEYS";
 /// Variable with the job store of a gateway, which may contain a password. It is not passed on either.
 const JOB_STORE: &str = "MOSEC_JOB_STORE";
+/// Variable with which a gateway signs webhooks. It is not passed on either.
+const WEBHOOK_SECRET: &str = "MOSEC_WEBHOOK_SECRET";
 
 /// Environment variables that workers and the installation of requirements inherit from the agent.
 #[derive(Debug, Clone)]
@@ -125,7 +127,10 @@ impl InheritedEnv {
                 .env_clear()
                 .envs(std::env::vars_os().filter(|(name, _)| is_inherited(name)));
         }
-        command.env_remove(KEYS_VARIABLE).env_remove(JOB_STORE);
+        command
+            .env_remove(KEYS_VARIABLE)
+            .env_remove(JOB_STORE)
+            .env_remove(WEBHOOK_SECRET);
         command
     }
 }

@@ -18,13 +18,16 @@ class Receiver(HTTPServer):
             self.socket = tls.wrap_socket(self.socket, server_side=True)
         self.url = f"{'https' if tls else 'http'}://127.0.0.1:{self.server_port}/hook"
         self.calls: list[tuple[str, Any]] = []
+        self.raw: list[tuple[bytes, dict[str, str]]] = []
 
 
 class Handler(BaseHTTPRequestHandler):
     server: Receiver
 
     def do_POST(self) -> None:
-        self.server.calls.append((self.path, json.loads(self.rfile.read(int(self.headers["content-length"])))))
+        body = self.rfile.read(int(self.headers["content-length"]))
+        self.server.raw.append((body, dict(self.headers)))
+        self.server.calls.append((self.path, json.loads(body)))
         self.send_response_only(307 if len(self.server.calls) == 1 else 204)
         self.send_header("location", "/elsewhere")
         self.end_headers()

@@ -27,6 +27,8 @@ class Steered(Worker):
                 ctx.progress(0.25)
             while not Path(data["gate"]).exists() and ("stubborn" in data or not ctx.cancelled()):
                 time.sleep(0.005)
+        if "variable" in data:
+            return os.environ.get(data["variable"])
         if "status" in data:
             return Response({"own": True}, status=data["status"], headers={"x-own": "yes"})
         return {"data": data, "query": dict(ctx.query)}

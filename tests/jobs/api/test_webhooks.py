@@ -1,13 +1,20 @@
 """Webhooks and traces, which a gateway sends to other servers."""
 
+import base64
 import socket
 import ssl
 import subprocess
 from pathlib import Path
 
+import openai
+import pytest
 from jobs.api.client import SERVICE, Client
 from jobs.api.receiver import receive
-from kit import Service, otlp, read_metric, wait_until
+from jobs.bulk import calls
+from kit import Program, Service, otlp, read_metric, wait_until
+from standardwebhooks import Webhook, WebhookVerificationError
+
+OLD, NEW, OTHER = (f"whsec_{base64.b64encode(bytes(range(n, n + 32))).decode()}" for n in (0, 100, 224))
 
 
 def test_allowed_webhook_is_repeated_while_another_hangs(tmp_path: Path, job_store: str) -> None:
@@ -26,6 +33,54 @@ def test_allowed_webhook_is_repeated_while_another_hangs(tmp_path: Path, job_sto
             wait_until(lambda: len(receiver.calls) >= 2, "a second call")
             assert receiver.calls[:2] == [("/hook/a?token=b", {"id": client.status(job)["id"], "status": "failed"})] * 2
             assert "token=b" not in service.output
+
+
+def test_calls_are_signed_with_each_secret_of_their_receiver(tmp_path, job_store):
+    with receive() as receiver:
+        env = {"MOSEC_WEBHOOK_SECRET": f"{OLD},{receiver.url}/a={NEW},{receiver.url}/b={OTHER}\n"}
+        with Service(tmp_path, SERVICE, f"--job-store={job_store}", f"--webhooks={receiver.url}", env=env) as service:
+            client = Client(service.url)
+            job = client.submit({"variable": "MOSEC_WEBHOOK_SECRET"}, headers={"mosec-webhook": f"{receiver.url}/a"})
+            wait_until(lambda: len(receiver.calls) >= 2, "a second call")
+            assert client.result(job).body == b"null"
+            expected = {"id": client.status(job)["id"], "status": "succeeded"}
+    for body, headers in receiver.raw:
+        assert [Webhook(secret).verify(body, headers) for secret in (OLD, NEW)] == [expected] * 2
+        with pytest.raises(WebhookVerificationError):
+            Webhook(OTHER).verify(body, headers)
+    (_, first), (_, second) = receiver.raw[:2]
+    assert first["webhook-id"] == second["webhook-id"]
+    assert first["webhook-timestamp"] < second["webhook-timestamp"]
+
+
+def test_invalid_secret_stops_the_start(tmp_path):
+    flags = ("--address=127.0.0.1", "--port=0", "--webhooks=http://127.0.0.1:1")
+    with Program(tmp_path, SERVICE, *flags, env={"MOSEC_WEBHOOK_SECRET": "my-password"}) as program:
+        output = program.result(1)
+    assert "entry 1 of MOSEC_WEBHOOK_SECRET is invalid" in output and "my-password" not in output
+
+
+def test_batch_calls_its_webhook_with_its_status(tmp_path, job_store):
+    with receive() as receiver:
+        flags = (f"--job-store={job_store}", f"--webhooks={receiver.url}")
+        with Service(tmp_path, SERVICE, *flags, env={"MOSEC_WEBHOOK_SECRET": NEW}) as service:
+            client = calls.connect(service.url)
+
+            def submit(data, url=receiver.url, **options):
+                return calls.submit(client, data, "/steered", extra_headers={"mosec-webhook": url}, **options)
+
+            held = calls.to_lines([{"gate": str(tmp_path / "gate")}], "/steered")
+            with pytest.raises(openai.BadRequestError, match="webhook_not_allowed"):
+                submit(held, f"{receiver.url}-other")
+            expected = {
+                calls.finish(client, submit(calls.to_lines([{}, {"status": 400}], "/steered"))).id: "completed",
+                submit(b'{"custom_id": "no body"}').id: "failed",
+                client.batches.cancel(submit(held).id).id: "cancelled",
+                submit(held, completion_window="1s").id: "expired",
+            }
+            wait_until(lambda: len(receiver.calls) >= 5, "four calls and a repetition")
+    events = [Webhook(NEW).verify(*call) for call in receiver.raw]
+    assert {event["id"]: event["status"] for event in events} == expected
 
 
 def certify(directory: Path, authority: str) -> ssl.SSLContext:

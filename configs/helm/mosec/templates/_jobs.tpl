@@ -16,6 +16,9 @@
 {{- with $jobs.webhooks }}
   {{- $_ := set $variables "MOSEC_WEBHOOKS" (join "," .) }}
 {{- end }}
+{{- with $jobs.webhookSecret }}
+  {{- $_ := set $variables "MOSEC_WEBHOOK_SECRET" (dict "valueFrom" (dict "secretKeyRef" (dict "name" . "key" "secret"))) }}
+{{- end }}
 {{- toJson $variables }}
 {{- end }}
 

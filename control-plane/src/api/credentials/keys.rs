@@ -30,8 +30,9 @@ pub(crate) async fn create(
         expires_at_unix_ms: request.ttl_ms.map(|ttl| origin.at_unix_ms.saturating_add(ttl)),
         ..ApiKey::try_from(message).map_err(|error| invalid("key", error))?
     });
-    if key.pipelines.is_some() {
-        features::require(api, [Feature::KeyScopes].into()).await?;
+    let needed = Feature::needed_by_key(&key);
+    if !needed.is_empty() {
+        features::require(api, needed).await?;
     }
     let command = Command::CreateKey { key, origin };
     api.change(command, &request.dedup).await

@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 
 pub use self::placements::PlacementsByNode;
 pub use self::secrets::{Rekeyed, ScopeChange, SecretChange};
-use super::format::{FIRST, FOURTH, Format, SECOND, THIRD, spec_format};
+use super::format::{FIFTH, FIRST, FOURTH, Format, SECOND, THIRD, spec_format};
 use super::model::audit::Origin;
 use super::model::identities::CertificateRecord;
 use super::model::is_false;
@@ -398,6 +398,7 @@ impl Command {
     /// Returns the lowest format that can represent this command.
     pub fn format(&self) -> Format {
         match self {
+            Self::CreateKey { key, .. } if key.jobs_of.is_some() => FIFTH,
             Self::Restart { in_place: true, .. } | Self::RecordGateways { .. } => FOURTH,
             Self::RegisterNode { capacity, .. } if !capacity.unusable_gpus.is_empty() => THIRD,
             Self::Deploy { is_limited: true, .. }

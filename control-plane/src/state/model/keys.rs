@@ -77,7 +77,7 @@ impl Keys {
 mod tests {
     use super::*;
     use crate::fixtures::{api_key, pipeline, stage};
-    use crate::state::format::{SECOND, THIRD};
+    use crate::state::format::{FIFTH, FOURTH, SECOND, THIRD};
     use crate::state::{Command, Model, Reply, apply, commands_to_adopt};
 
     fn create(key: ApiKey) -> Command {
@@ -150,6 +150,15 @@ mod tests {
         assert_eq!(command.format(), THIRD);
         let action = "create key app (rate: 10/s, pipelines: chat,team-a-*)";
         assert_eq!(command.audit_action().unwrap().1, action);
+    }
+
+    #[test]
+    fn successors_need_the_fifth_format() {
+        let mut key = api_key("app-2", 2);
+        assert!(!serde_json::to_string(&key).unwrap().contains("jobs_of"));
+        key.jobs_of = Some(api_key("app", 1).hash);
+        key.pipelines = Some("chat".parse().unwrap());
+        assert_eq!(create(key).adapted_to(FOURTH).format(), FIFTH);
     }
 
     #[test]

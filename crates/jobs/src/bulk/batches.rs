@@ -9,6 +9,7 @@ use super::input::Problem;
 use super::part::{decode, encode};
 use super::routes::Routes;
 use crate::sql::{Row, Tx, params};
+use crate::tables::webhooks;
 use crate::{Result, Store, counters};
 
 /// OpenAI's clients repeat a request without an idempotency key, so an equal one within this time is a repetition.
@@ -32,6 +33,9 @@ pub struct BatchRequest {
     pub idempotency_key: Option<String>,
     /// [`Routes::hash_of_heads`], unless the client marks repetitions with a key.
     pub heads: Option<String>,
+    /// Left out if there is none, because gateways of all releases compare the JSON to find a repetition.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub webhook: Option<String>,
 }
 
 /// The reason why a batch does not run all its lines.
@@ -66,6 +70,20 @@ pub struct Batch {
 }
 
 impl Batch {
+    /// Returns the status in OpenAI's API.
+    pub fn status(&self) -> &'static str {
+        match (&self.ending, self.finished) {
+            (None, Some(_)) => "completed",
+            (Some(Ending::Failed(_)), Some(_)) => "failed",
+            (Some(Ending::Expired), Some(_)) => "expired",
+            (Some(Ending::Cancelled), Some(_)) => "cancelled",
+            (Some(Ending::Cancelled), None) => "cancelling",
+            _ if self.started.is_none() => "validating",
+            (Some(_), None) => "finalizing",
+            (None, None) => "in_progress",
+        }
+    }
+
     pub fn total(&self) -> u64 {
         self.started.map_or(0, |_| self.checked)
     }
@@ -179,6 +197,12 @@ impl Store {
                 0 => files::discard(&mut tx, file).await?,
                 _ => files::publish(&mut tx, file, &format!("{}_{kind}.jsonl", batch.id), kept_until).await?,
             }
+        }
+        // A cancellation may have arrived since `batch` was read.
+        if let Some(url) = &batch.request.webhook
+            && let Some(finished) = find(&mut tx, &batch.id, &batch.owner).await?
+        {
+            webhooks::add(&mut tx, &batch.id, url, finished.status()).await?;
         }
         tx.commit().await
     }

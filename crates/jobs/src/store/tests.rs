@@ -301,7 +301,8 @@ async fn a_cancel_at_another_gateway_revokes_the_hold_and_notifies() -> Result<(
                 Webhook {
                     job: id.clone(),
                     url: "url".into(),
-                    status: Status::Cancelled,
+                    status: "cancelled".into(),
+                    created: due.created,
                     tries
                 }
             );

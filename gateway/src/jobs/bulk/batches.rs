@@ -17,7 +17,7 @@ pub(super) async fn cancel(call: &Call<'_>, id: &str) -> Reply {
 }
 
 pub(super) fn describe(batch: &Batch) -> Value {
-    let status = status(batch);
+    let status = batch.status();
     let seconds = |time: Option<i64>| time.map(|ms| ms / 1000);
     let finished_as = |name| seconds(batch.finished.filter(|_| status == name));
     let [output_file, error_file] = batch.visible_files();
@@ -47,17 +47,4 @@ pub(super) fn describe(batch: &Batch) -> Value {
         "cancelling_at": seconds(batch.stopped.filter(|_| batch.ending == Some(Ending::Cancelled))),
         "cancelled_at": finished_as("cancelled"),
     })
-}
-
-fn status(batch: &Batch) -> &'static str {
-    match (&batch.ending, batch.finished) {
-        (None, Some(_)) => "completed",
-        (Some(Ending::Failed(_)), Some(_)) => "failed",
-        (Some(Ending::Expired), Some(_)) => "expired",
-        (Some(Ending::Cancelled), Some(_)) => "cancelled",
-        (Some(Ending::Cancelled), None) => "cancelling",
-        _ if batch.started.is_none() => "validating",
-        (Some(_), None) => "finalizing",
-        (None, None) => "in_progress",
-    }
 }

@@ -11,7 +11,7 @@ use serde_json::Value;
 
 use super::call::{Call, Refusal, Reply, respond};
 use super::{batches, files};
-use crate::jobs::template;
+use crate::jobs::{template, webhooks};
 use crate::request::inbound::Inbound;
 use crate::request::receive::read_early;
 
@@ -50,13 +50,14 @@ pub(super) async fn create(call: &Call<'_>, request: &mut Inbound) -> Reply {
         metadata: settings.metadata,
         heads: idempotency_key.is_none().then(|| routes.hash_of_heads()),
         idempotency_key,
+        webhook: webhooks::allowed_url(call.shared, &request.head.headers).map_err(Refusal::Webhook)?,
     };
     let batch = call.store.create_batch(&call.owner, &batch, &routes).await?;
     Ok(respond(&batches::describe(&batch.ok_or(Refusal::UnknownFile)?)))
 }
 
 fn find_routes(call: &Call<'_>, endpoint: &str, headers: &HeaderMap) -> Result<Routes, Refusal> {
-    let routes = template::for_batch(call.shared, &call.owner, endpoint, headers)
+    let routes = template::for_batch(call.shared, &call.caller, endpoint, headers)
         .filter(|_| endpoint.len() <= MAX_ENDPOINT_BYTES);
     if routes.is_none() && template::needs_key(call.shared, endpoint) {
         call.caller.require_key()?;

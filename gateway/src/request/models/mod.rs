@@ -93,7 +93,7 @@ async fn select_among(
     request: &mut Inbound,
 ) -> Result<ControlFlow<HttpResponse, Arc<Route>>, Refusal> {
     let key = match &request.origin.job {
-        Some(job) => shared.keys.find_stored(&job.owner),
+        Some(job) => shared.keys.find_stored(&job.owner, None),
         None => shared.keys.identify(&request.head.headers),
     };
     if let Err(rejection) = key
@@ -119,6 +119,10 @@ async fn select_among(
     let route = shared
         .router
         .select_model(head.uri.path(), name.as_deref().ok(), &head.headers);
+    let key = match (&request.origin.job, &route) {
+        (Some(job), Some(route)) => shared.keys.find_stored(&job.owner, Some(&route.pipeline.name)),
+        _ => key,
+    };
     let known_key = key.as_deref().ok();
     let Some(route) = route.filter(|route| !rejects_scope(route, known_key)) else {
         if is_unnamed

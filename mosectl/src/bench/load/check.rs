@@ -12,14 +12,24 @@ use crate::bench::results::outcome::{Cause, Fault, Success, millis};
 use crate::bench::results::plan::Plan;
 use crate::bench::results::words::{count, time};
 use crate::failure::{Failure, Result};
-use crate::terminal::Progress;
+use crate::terminal::{Progress, print_to_stderr};
 
 /// Time after which the user is told why a response may take long.
 const PATIENCE: Duration = Duration::from_secs(2);
+const JOBS_WARNING: &str = "warning: each request becomes a job, so this test measures only submissions, and its jobs \
+    stay queued: to measure the model, remove the headers Prefer and Mosec-Webhook\n";
 
 /// Checks the first sample, and as many others as the duration of a level permits.
 pub(crate) async fn check_samples(target: &Target, plan: &Plan, progress: &mut Progress) -> Result {
     let first = send_first(target, plan.first_timeout(), progress).await?;
+    if first
+        .headers
+        .get("preference-applied")
+        .is_some_and(|value| value == "respond-async")
+    {
+        progress.clear();
+        print_to_stderr(JOBS_WARNING);
+    }
     let (started, total) = (Instant::now(), target.samples.len());
     let samples = count(total as u64, "sample");
     let mut checked = 1;

@@ -12,7 +12,8 @@ use crate::connect::{
     Cluster, Connection, check_scope, connect, connect_for_write, fetch_pipeline_report, fetch_report,
 };
 use crate::deploy::follow::{self, Ending};
-use crate::deploy::gateways;
+use crate::deploy::lost_jobs::{self, Next};
+use crate::deploy::{gateways, print_warnings};
 use crate::failure::{Failure, Result, new_call_failure, pipeline_call_failure};
 use crate::options::watch::{self, Watch};
 use crate::options::{Output, parse_timeout};
@@ -182,9 +183,12 @@ async fn status(args: Status) -> Result {
 async fn promote(args: Promote) -> Result {
     let cluster = connect_for_write(&args.connection)?;
     let revision = args.target.resolve(&cluster, &args.pipeline).await?;
+    let warnings = lost_jobs::of_pipeline(&cluster, &args.pipeline, Next::Revision(revision)).await;
     let promoted = cluster.client.promote(&args.pipeline, revision).await;
     promoted.map_err(|error| pipeline_call_failure(error, &status_hint(&args.pipeline)))?;
-    let ending = follow::wait_until_serving(&cluster, &args.pipeline, revision, args.timeout).await?;
+    print_warnings(&warnings);
+    let mut ending = follow::wait_until_serving(&cluster, &args.pipeline, revision, args.timeout).await?;
+    ending.report.warnings = warnings;
     ending.print(&cluster, args.output).await
 }
 

@@ -17,6 +17,7 @@ impl From<&ApiKey> for proto::ApiKey {
             parallel: key.parallel.map_or(0, NonZeroU32::get),
             expires_at_unix_ms: key.expires_at_unix_ms,
             pipelines: key.pipelines.as_ref().map(ToString::to_string),
+            jobs_of: key.jobs_of.map(Into::into),
         }
     }
 }
@@ -35,6 +36,7 @@ impl TryFrom<proto::ApiKey> for ApiKey {
                 .pipelines
                 .map(|scope| parse("pipelines", scope))
                 .transpose()?,
+            jobs_of: message.jobs_of.map(|hash| parse("jobs_of", hash)).transpose()?,
         })
     }
 }

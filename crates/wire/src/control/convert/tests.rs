@@ -173,10 +173,11 @@ prop_compose! {
         parallel in 0u32..3,
         expires_at_unix_ms in any::<Option<u64>>(),
         pipelines in option::of("[a-z]{1,3}\\*?"),
+        jobs_of in option::of(any::<[u8; 32]>().prop_map(KeyHash)),
     ) -> ApiKey {
         let rate = rate.map(|text| text.parse().unwrap());
         let pipelines = pipelines.map(|text| text.parse().unwrap());
-        ApiKey { name: name.parse().unwrap(), hash: KeyHash(hash), rate, parallel: parallel.try_into().ok(), expires_at_unix_ms, pipelines }
+        ApiKey { name: name.parse().unwrap(), hash: KeyHash(hash), rate, parallel: parallel.try_into().ok(), expires_at_unix_ms, pipelines, jobs_of }
     }
 }
 
