@@ -32,6 +32,8 @@ pub(crate) struct LinkReports {
     waits: BTreeMap<NodeId, Option<Instant>>,
     /// Whether a node has links from all gateways that have any. Otherwise, each may be meant to have its own nodes.
     has_common_node: bool,
+    /// The number of gateways from which the two fields above were derived.
+    compared: usize,
 }
 
 #[derive(Debug)]
@@ -89,6 +91,7 @@ impl LinkReports {
         for node in lists.iter().copied().flatten() {
             *counts.entry(node).or_default() += 1;
         }
+        self.compared = self.gateways.len();
         self.has_common_node = counts.values().any(|&count| count == lists.len());
         let with_wait = |(node, count): (&NodeId, usize)| {
             let since = self.waits.get(node).copied().unwrap_or(Some(now));
@@ -107,7 +110,7 @@ impl LinkReports {
     pub(crate) fn forget_old(&mut self, now: Instant) {
         self.gateways.retain(|_, it| now < it.received + REPORT_TTL);
         self.agents.retain(|_, it| now < it.received + REPORT_TTL);
-        if self.waits.values().any(Option::is_some) {
+        if self.compared != self.gateways.len() || self.waits.values().any(Option::is_some) {
             self.compare_gateways(now);
         }
     }
@@ -209,6 +212,26 @@ mod tests {
         }
         links.forget_old(start + Duration::from_secs(10) + REPORT_TTL);
         assert!(links.is_open(None, &node) && !links.is_broken(None, &node));
+    }
+
+    #[test]
+    fn a_gateway_that_has_left_no_longer_hides_the_partition_of_another() {
+        let (mut links, start) = (LinkReports::default(), Instant::now());
+        for now in [start, start + BROKEN_AFTER] {
+            for (gateway, linked, failing) in [
+                ("z", &["c"][..], None),
+                ("x", &["a", "b"], None),
+                ("y", &["a"], Some("b")),
+            ] {
+                let linked = Some(linked.iter().map(|name| node_id(name)).collect());
+                let failing = Vec::from_iter(failing.map(|name| (node_id(name), Incarnation(1))));
+                links.record(Upstream::Gateway(gateway), linked, failing, now);
+            }
+        }
+        assert!(links.partitions().of_each_gateway.is_empty());
+        links.remove_gateway("z");
+        links.forget_old(start + BROKEN_AFTER);
+        assert_eq!(links.partitions().of_each_gateway.len(), 1);
     }
 
     #[test]

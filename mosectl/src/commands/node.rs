@@ -182,8 +182,8 @@ async fn wait_until_drained(cluster: &Cluster, node: &NodeId, timeout: Duration)
             if remaining.is_empty() {
                 return Ok(report);
             }
-            let unplaced = report.pipelines.iter().flat_map(|it| &it.unplaced).next();
-            let obstacle = unplaced
+            let obstacle = unplaced(&report, node)
+                .next()
                 .map(|text| format!("; {}", sanitize(text)))
                 .unwrap_or_default();
             progress.show(&format!(
@@ -202,12 +202,22 @@ async fn wait_until_drained(cluster: &Cluster, node: &NodeId, timeout: Duration)
     }
 }
 
-fn drain_failure(report: &Report, node: &NodeId, timeout: Duration, remaining: &[String]) -> Failure {
-    let unplaced = report
+/// Returns why replicas fit nowhere, for the pipelines that still use the node.
+fn unplaced<'a>(report: &'a Report, node: &'a NodeId) -> impl Iterator<Item = &'a String> {
+    let here = report
         .pipelines
         .iter()
-        .flat_map(|revision| revision.unplaced.iter().cloned());
-    let lines: Vec<_> = remaining.iter().cloned().chain(unplaced).collect();
+        .filter(|it| it.replicas.iter().any(|replica| replica.node == node.as_str()));
+    let names = Vec::from_iter(here.map(|it| &it.name));
+    let revisions = report
+        .pipelines
+        .iter()
+        .filter(move |it| names.contains(&&it.name));
+    revisions.flat_map(|it| &it.unplaced)
+}
+
+fn drain_failure(report: &Report, node: &NodeId, timeout: Duration, remaining: &[String]) -> Failure {
+    let lines: Vec<_> = remaining.iter().chain(unplaced(report, node)).cloned().collect();
     let error = anyhow!(
         "node {node} is not drained after {timeout:?}:\n{}",
         indent(&lines.join("\n"))

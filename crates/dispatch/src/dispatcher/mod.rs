@@ -206,7 +206,7 @@ impl Dispatcher {
             let was_ready = state.targets.total().replicas > 0;
             change(state);
             if !state.is_stopped && (was_ready || state.targets.total().replicas > 0) {
-                (state.last_ready, state.was_ready) = (Some(now), true);
+                (state.last_ready, state.was_ever_ready) = (Some(now), true);
             }
         });
     }
@@ -232,7 +232,7 @@ impl Dispatcher {
     /// Returns whether the stage should be running, but this process has never seen a ready replica.
     pub fn lacks_first_replica(&self) -> bool {
         let state = self.state.lock();
-        !state.was_ready && !state.awaits_start
+        !state.was_ever_ready && !state.awaits_start
     }
 
     /// Returns whether a request waits here.

@@ -30,7 +30,7 @@ pub(super) struct State {
     /// Last time at which a replica was ready.
     pub(super) last_ready: Option<Instant>,
     /// Whether any target has had a ready replica.
-    pub(super) was_ready: bool,
+    pub(super) was_ever_ready: bool,
     /// Next time at which the timer runs.
     pub(super) timer_due: Option<Instant>,
     pub(super) is_closed: bool,
@@ -88,7 +88,7 @@ impl State {
             queue: Backlog::new(config),
             // A new dispatcher accepts requests for the grace period, because its targets have yet to report windows.
             last_ready: Some(Instant::now()),
-            was_ready: false,
+            was_ever_ready: false,
             ..Self::default()
         }
     }
