@@ -73,9 +73,11 @@ def test_a_job_outlasts_the_timeout_of_requests_and_a_restart(tmp_path):
 
 def test_servers_do_not_share_a_default_store(monkeypatch, tmp_path):
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
-    with job_store.reserve_default(1) as first, job_store.reserve_default(1) as second:
+    with job_store.reserve_default("a", 0) as first, job_store.reserve_default("a", 0) as second:
         assert first != second
-    with job_store.reserve_default(2) as other, job_store.reserve_default(1) as again:
+    with job_store.reserve_default("a", 1) as first, job_store.reserve_default("b", 1) as second:
+        assert first != second
+    with job_store.reserve_default("a", 2) as other, job_store.reserve_default("a", 1) as again:
         assert other != first == again
 
 

@@ -338,7 +338,8 @@ class Server:
         flags = {"job-drain": [_JOB_DRAIN]} | job_flags.from_environment() | self._job_flags(args.own_arguments())
         with contextlib.ExitStack() as stack:
             if "job-store" not in flags:
-                flags["job-store"] = [stack.enter_context(job_store.reserve_default(self._options.port))]
+                default = job_store.reserve_default(self._options.address, self._options.port)
+                flags["job-store"] = [stack.enter_context(default)]
             yield job_flags.to_arguments(flags)
 
     def _pass_to_deployment(self, spec: dict[str, Any], receive: Callable[[dict[str, Any]], None]) -> None:
