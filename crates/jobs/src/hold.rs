@@ -27,6 +27,8 @@ pub struct Claim {
     pub waited: Duration,
     pub expires_in: Duration,
     pub hold: Hold,
+    /// The size of the request if it has not been read yet, or else zero.
+    pub(crate) unread: u64,
 }
 
 /// The right to store a job's result. If all clones are dropped before that, the attempt has failed.

@@ -3,7 +3,7 @@
 //! From the top:
 //!
 //! - [`bulk`] has files and batches, whose lines become jobs.
-//! - [`Store`] is the handle of one gateway. One of its tasks groups writes, and one renews its lease and cleans up.
+//! - [`Store`] is the handle of one gateway. Two of its tasks write, and one renews its lease and cleans up.
 //! - `tables`, `lines` and `counters` have the statements, which are the same for both databases.
 //! - `sql` has connections, time limits and transactions. Only one transaction of all gateways writes at a time.
 //!

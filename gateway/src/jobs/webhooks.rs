@@ -66,6 +66,7 @@ pub(super) async fn run(shared: Arc<Shared>, store: Store) {
     };
     let (mut senders, mut calls) = (HashMap::new(), JoinSet::new());
     loop {
+        store.wait_while_idle().await;
         let due = store.due_webhooks(PAGE).await;
         let due = due
             .inspect_err(|error| failure::log(&shared, error))

@@ -15,16 +15,19 @@ const MIN_PAUSE: Duration = Duration::from_millis(50);
 pub(super) const MAX_PAUSE: Duration = Duration::from_millis(250);
 /// Raises the maximum pause if many batches are open, so that those that wait get about 50 visits each second in all.
 const PAUSE_PER_BATCH: Duration = Duration::from_millis(20);
+/// Round trips of two visits, including their waits for other writers. The queue must also last for these.
+const ROUND_TRIPS: u32 = 60;
 
 pub(super) struct Pace {
     pub(super) due: Instant,
     pause: Duration,
     /// The time of the last visit, and the number of lines that had finished.
     last: Option<(Instant, u64)>,
-    /// Finished lines, whose weight decays with a time constant of one second.
+    /// Finished lines, whose weight decays with a time constant of one second and [`ROUND_TRIPS`].
     recent: f64,
     /// Whether the latest lines were for several routes.
     pub(super) is_mixed: bool,
+    pub(super) round_trip: Duration,
 }
 
 impl Pace {
@@ -35,14 +38,16 @@ impl Pace {
             last: None,
             recent: 0.0,
             is_mixed: false,
+            round_trip: Duration::ZERO,
         }
     }
 
     /// Returns the number of lines to add to the queue.
     pub(super) fn wanted(&mut self, finished: u64, slots: u64, queued: u64, now: Instant) -> u64 {
         if let Some((then, before)) = self.last.replace((now, finished)) {
-            self.recent =
-                self.recent * (-(now - then).as_secs_f64()).exp() + finished.saturating_sub(before) as f64;
+            let seconds = 1.0 + (self.round_trip * ROUND_TRIPS).as_secs_f64();
+            self.recent = self.recent * (-(now - then).as_secs_f64() / seconds).exp()
+                + finished.saturating_sub(before) as f64;
         }
         (1 + 2 * slots + self.recent as u64)
             .clamp(if self.is_mixed { MIXED_QUEUED } else { 0 }, MAX_QUEUED)
@@ -132,6 +137,18 @@ mod tests {
                 }
             }
             assert!(refills <= max_refills, "{rate}/s: {refills}");
+        }
+    }
+
+    #[test]
+    fn the_queue_outlasts_the_visits_to_a_distant_store() {
+        let (start, mut finished, mut queued) = (Instant::now(), 0, 0);
+        let mut pace = Pace::new(start);
+        pace.round_trip = Duration::from_millis(80);
+        for visit in 0..40 {
+            queued += pace.wanted(finished, 1, queued, start + pace.round_trip * 30 * visit);
+            assert!(visit < 20 || (200..400).contains(&queued), "{queued}");
+            (finished, queued) = (finished + queued.min(100), queued.saturating_sub(100));
         }
     }
 

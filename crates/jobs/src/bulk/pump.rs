@@ -3,12 +3,13 @@
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
+use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use tokio::task::spawn_blocking;
 
 use super::batches::{Batch, Ending};
 use super::files;
-use super::output::{self, FindRequestId, Output};
+use super::output::{self, FindRequestId};
 use super::pace::{MAX_PAUSE, MAX_QUEUED, Pace, Progress, pause_until};
 use super::part::{Part, decode};
 use crate::counters::{self, Counter};
@@ -19,6 +20,12 @@ use crate::{Error, Message, NewJob, Outcome, Result, Store};
 /// Limits for one transaction. It has at least one part.
 const STEP_LINES: u64 = 500;
 const STEP_BYTES: u64 = 2 << 20;
+
+/// An [`output::Output`] whose texts can be sent ahead of their statements.
+struct Output {
+    texts: [Bytes; 2],
+    binary: i64,
+}
 
 pub struct Pump {
     store: Store,
@@ -104,6 +111,7 @@ impl Pump {
         let queued = self.store.db().read(sql, params![&batch.id, from]).await?[0].count(0);
         let finished = batch.succeeded + batch.failed;
         let slots = (self.slots)(&batch.request.endpoint) as u64;
+        pace.round_trip = self.store.round_trip();
         let wanted = pace.wanted(finished, slots, queued, Instant::now());
         if pace.can_postpone(wanted, queued) {
             return Ok(Progress::None);
@@ -118,7 +126,17 @@ impl Pump {
             return Ok(Progress::None);
         }
         let part = self.read_parts(batch, wanted.min(STEP_LINES)).await?;
-        let mut tx = self.store.db().write().await?;
+        let mut bodies = Vec::new();
+        for group in &part.routes {
+            bodies.extend(
+                group
+                    .lines
+                    .iter()
+                    .map(|(.., body)| Bytes::from(body.get().to_owned())),
+            );
+        }
+        let mut tx = self.store.db().write_large(&bodies).await?;
+        let mut bodies = bodies.into_iter();
         if !take_parts(&mut tx, batch, &part).await? {
             return Ok(Progress::None);
         }
@@ -138,10 +156,11 @@ impl Pump {
             let lines = group
                 .lines
                 .into_iter()
-                .map(|(number, custom_id, body)| Line {
+                .zip(&mut bodies)
+                .map(|((number, custom_id, _), body)| Line {
                     number,
                     custom_id,
-                    body: Box::<str>::from(body).into_string().into(),
+                    body,
                 })
                 .collect();
             lines::insert(&mut tx, &batch.id, &like, lines).await?;
@@ -164,7 +183,7 @@ impl Pump {
         let count = finished.len() as u64;
         let output = self.render(finished).await?;
         let is_large = count >= STEP_LINES / 2 || output.texts[0].len() as u64 >= STEP_BYTES / 4;
-        let mut tx = self.store.db().write().await?;
+        let mut tx = self.store.db().write_large(&output.texts).await?;
         if !write(&mut tx, batch, count, output).await? {
             return Ok(Progress::None);
         }
@@ -231,9 +250,13 @@ impl Pump {
 
     async fn render(&self, lines: Vec<FinishedLine>) -> Result<Output> {
         let request_id = self.request_id;
-        spawn_blocking(move || output::render(lines, request_id))
+        let output = spawn_blocking(move || output::render(lines, request_id))
             .await
-            .map_err(Error::query)
+            .map_err(Error::query)?;
+        Ok(Output {
+            texts: output.texts.map(Bytes::from),
+            binary: output.binary,
+        })
     }
 }
 
@@ -268,7 +291,7 @@ async fn write(tx: &mut Tx, batch: &Batch, lines: u64, output: Output) -> Result
     counters::add(tx, Counter::Succeeded, &batch.id, -output.binary);
     counters::add(tx, Counter::Failed, &batch.id, output.binary);
     for ((file, _), text) in batch.files().into_iter().zip(output.texts) {
-        files::append(tx, file, text.into(), i64::MAX).await?;
+        files::append(tx, file, text, i64::MAX).await?;
     }
     Ok(true)
 }

@@ -23,7 +23,7 @@ const IS_VALIDATING: &str = "kept_until IS NULL AND started IS NULL AND ending I
 struct EncodedPart {
     start: u64,
     lines_by_route: Vec<(String, usize)>,
-    data: Vec<u8>,
+    data: Bytes,
 }
 
 impl Store {
@@ -126,7 +126,8 @@ impl Store {
 
     /// Stores the parts that no other gateway has stored. Returns `false` if the batch has started or stopped.
     async fn add_parts(&self, batch: &str, mut parts: Vec<EncodedPart>) -> Result<bool> {
-        let mut tx = self.db().write().await?;
+        let data = Vec::from_iter(parts.iter().map(|part| part.data.clone()));
+        let mut tx = self.db().write_large(&data).await?;
         let sql = format!("SELECT checked FROM mosec_batches WHERE id = $1 AND {IS_VALIDATING}");
         let Some(mut checked) = tx
             .query(&sql, params![batch])
@@ -186,7 +187,7 @@ impl Groups {
             .iter()
             .map(|it| (it.route.clone(), it.lines.len()))
             .collect();
-        let (start, data) = (self.lines, encode(part).into_bytes());
+        let (start, data) = (self.lines, Bytes::from(encode(part)));
         self.bytes += data.len();
         self.lines += part.lines;
         self.parts.push(EncodedPart {

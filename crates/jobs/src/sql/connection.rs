@@ -7,14 +7,16 @@ use tokio::task::spawn_blocking;
 
 use super::file::FirstFile;
 use super::postgres::Postgres;
+use super::progress::{Progress, time_for};
 use super::sqlite::Sqlite;
-use super::value::{Row, Value};
+use super::value::{Row, Statement, Value};
 use crate::error::{Error, Result};
 use crate::location::{Kind, Location};
 
-const TIMEOUT: Duration = Duration::from_secs(5);
-/// The slowest transfer that does not count as a failure, which is 4 MB/s.
-const BYTES_PER_MILLISECOND: u64 = 4000;
+/// Data of this size travels to and from PostgreSQL without the lock for writes.
+pub(super) const LARGE_BYTES: u64 = 1 << 20;
+/// The rate at which smaller data must at least leave the buffers of the network, which hide its progress.
+const BUFFERED_BYTES_PER_MILLISECOND: u64 = 100;
 
 /// It closes if a command fails or is cancelled, which rolls back its transaction.
 #[derive(Default)]
@@ -28,27 +30,31 @@ pub(super) enum Connection {
 pub(super) enum Command {
     /// Starts a transaction that writes. Returns one row with the time.
     Begin,
+    /// Same as `Begin`, but PostgreSQL runs these statements before it takes the lock.
+    BeginWith(Vec<Statement>),
     /// Statements without parameters and results.
     Script(&'static str),
     /// A statement in the current transaction.
     Query(String, Vec<Value>),
+    /// Several of them. Returns the rows of the last one.
+    Queries(Vec<Statement>),
     /// A statement outside of a transaction.
     Read(String, Vec<Value>),
 }
 
 impl Connection {
-    pub(super) async fn open(location: &Location, file: FirstFile) -> Result<Self> {
+    pub(super) async fn open(location: &Location, file: FirstFile, transfers: &Progress) -> Result<Self> {
         let open = async {
             Ok(match location.0.clone() {
                 Kind::Sqlite(path) => {
                     Self::Sqlite(Box::new(blocking(move || Sqlite::open(&path, file)).await?))
                 }
-                Kind::Postgres(config, trust) => {
-                    Self::Postgres(Box::new(Postgres::open(&config, trust).await?))
+                Kind::Postgres(servers) => {
+                    Self::Postgres(Box::new(Postgres::open(*servers, transfers).await?))
                 }
             })
         };
-        in_time(0, Box::pin(open)).await
+        Progress::new().limit(time_for(0), Box::pin(open)).await
     }
 
     pub(super) fn is_open(&self) -> bool {
@@ -63,8 +69,17 @@ impl Connection {
     #[inline(never)] // compiles the future once, with the options of this crate (ADR 30)
     pub(super) fn run(&mut self, command: Command, bytes: u64) -> BoxFuture<'_, Result<Vec<Row>>> {
         Box::pin(async move {
+            let (progress, buffered) = match &*self {
+                Self::Postgres(postgres) => {
+                    (postgres.watch(bytes >= LARGE_BYTES), bytes.min(2 * LARGE_BYTES))
+                }
+                _ => (Progress::new(), 0),
+            };
+            let silence = time_for(bytes) + Duration::from_millis(buffered / BUFFERED_BYTES_PER_MILLISECOND);
             let rows;
-            (*self, rows) = in_time(bytes, std::mem::take(self).run_owned(command)).await?;
+            (*self, rows) = progress
+                .limit(silence, std::mem::take(self).run_owned(command))
+                .await?;
             Ok(rows)
         })
     }
@@ -75,10 +90,13 @@ impl Connection {
             Self::Sqlite(mut sqlite) => {
                 blocking(move || {
                     let rows = match command {
-                        Command::Begin => vec![Row(vec![sqlite.begin()?.into()])],
+                        Command::Begin | Command::BeginWith(_) => vec![Row(vec![sqlite.begin()?.into()])],
                         Command::Script(script) => sqlite.run(script).map(|()| Vec::new())?,
                         Command::Read(sql, params) => sqlite.read(&sql, &params)?,
                         Command::Query(sql, params) => sqlite.query(&sql, &params)?,
+                        Command::Queries(all) => all
+                            .iter()
+                            .try_fold(Vec::new(), |_, (sql, params)| sqlite.query(sql, params))?,
                     };
                     Ok((Self::Sqlite(sqlite), rows))
                 })
@@ -86,22 +104,17 @@ impl Connection {
             }
             Self::Postgres(postgres) => {
                 let rows = match command {
-                    Command::Begin => vec![Row(vec![postgres.begin().await?.into()])],
+                    Command::Begin => vec![Row(vec![postgres.begin(&[]).await?.into()])],
+                    Command::BeginWith(uploads) => vec![Row(vec![postgres.begin(&uploads).await?.into()])],
                     Command::Script(script) => postgres.run(script).await.map(|()| Vec::new())?,
                     Command::Query(sql, params) => postgres.query(&sql, &params).await?,
+                    Command::Queries(all) => postgres.query_all(&all).await?,
                     Command::Read(sql, params) => postgres.read(&sql, &params).await?,
                 };
                 Ok((Self::Postgres(postgres), rows))
             }
         }
     }
-}
-
-/// Limits the time of work that transfers about `bytes`.
-pub(crate) async fn in_time<T>(bytes: u64, work: impl Future<Output = Result<T>>) -> Result<T> {
-    let limit = TIMEOUT + Duration::from_millis(bytes / BYTES_PER_MILLISECOND);
-    let result = tokio::time::timeout(limit, work).await;
-    result.map_err(|_| Error::unavailable(format!("it did not answer within {} s", limit.as_secs())))?
 }
 
 pub(crate) async fn blocking<T: Send + 'static>(

@@ -1,49 +1,79 @@
 //! Runs the same SQL on SQLite and PostgreSQL. Parameters are written as `$1`. All functions are cancel-safe.
 
+mod activity;
 #[cfg(test)]
 pub(crate) mod audit;
 mod connection;
 mod file;
+mod grants;
 mod postgres;
+mod progress;
 mod schema;
 mod sqlite;
 mod tx;
+mod uploads;
 mod value;
 
 use std::path::Path;
 use std::sync::Arc;
 
+use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
-use tokio::sync::Semaphore;
+use tokio::sync::{OnceCell, Semaphore};
+use tokio::time::Instant;
 
-use self::connection::{Command, Connection};
-pub(crate) use self::connection::{blocking, in_time};
+use self::activity::Activity;
+pub(crate) use self::connection::blocking;
+use self::connection::{Command, Connection, LARGE_BYTES};
+pub(crate) use self::postgres::NOW;
+use self::progress::{Progress, time_for};
 pub(crate) use self::tx::Tx;
+use self::uploads::Uploads;
 pub(crate) use self::value::{Row, Value, millis, params};
 use crate::error::{Error, Result};
-use crate::location::Location;
+use crate::location::{Kind, Location};
 
 /// The smallest hosted databases allow about 20 connections, for all gateways.
 const READERS: usize = 3;
 
-/// One connection for writes and some for reads, which open when they are needed.
+/// One connection for writes, one for large writes and some for reads, which open when they are needed.
 pub(crate) struct Db {
     location: Location,
     file: file::FirstFile,
     writer: Arc<tokio::sync::Mutex<Connection>>,
+    large_writer: Arc<tokio::sync::Mutex<Connection>>,
     idle_readers: Mutex<Vec<Connection>>,
     readers: Semaphore,
+    /// Keeps one of the readers free for small results.
+    large_readers: Semaphore,
+    /// The progress of long commands on all connections.
+    transfers: Progress,
+    checked_grants: OnceCell<()>,
+    pub(crate) activity: Mutex<Activity>,
 }
 
 impl Db {
     pub(crate) fn new(location: Location) -> Self {
+        if let Kind::Postgres(servers) = &location.0
+            && !servers.ignored.is_empty()
+        {
+            tracing::warn!(
+                variables = servers.ignored.join(", "),
+                "the job store ignores these variables because its URL has a host: if it needs them, add their values to the URL"
+            );
+        }
         Self {
             location,
             file: file::FirstFile::default(),
             writer: Arc::default(),
+            large_writer: Arc::default(),
             idle_readers: Mutex::default(),
             readers: Semaphore::new(READERS),
+            large_readers: Semaphore::new(READERS - 1),
+            transfers: Progress::new(),
+            checked_grants: OnceCell::new(),
+            activity: Mutex::default(),
         }
     }
 
@@ -56,6 +86,16 @@ impl Db {
         self.location.path()
     }
 
+    /// Returns whether `bytes` should not be transferred while other writers wait.
+    pub(crate) fn is_large(&self, bytes: u64) -> bool {
+        self.path().is_none() && bytes >= LARGE_BYTES
+    }
+
+    /// Limits the time of work with about `bytes`. It may wait as long as a transfer advances.
+    pub(crate) async fn in_time<T>(&self, bytes: u64, work: impl Future<Output = Result<T>>) -> Result<T> {
+        self.transfers.limit(time_for(bytes), Box::pin(work)).await
+    }
+
     pub(crate) async fn id(&self) -> Result<String> {
         schema::identify(&self.read(schema::IDENTIFY, params![]).await?)
     }
@@ -64,7 +104,7 @@ impl Db {
         if self.path().is_some() {
             return Ok(sqlite::now());
         }
-        Ok(first_int(&self.read(postgres::NOW, params![]).await?))
+        Ok(first_int(&self.read(NOW, params![]).await?))
     }
 
     pub(crate) async fn read(&self, sql: &str, params: Vec<Value>) -> Result<Vec<Row>> {
@@ -83,8 +123,13 @@ impl Db {
             #[cfg(test)]
             audit::record(sql, &params);
             let read = async {
+                let _large = match self.is_large(bytes) {
+                    true => self.large_readers.acquire().await.ok(),
+                    false => None,
+                };
                 let _permit = self.readers.acquire().await.map_err(Error::unavailable)?;
                 let mut connection = self.idle_readers.lock().pop().unwrap_or_default();
+                let started = Instant::now();
                 let rows = self
                     .start(
                         &mut connection,
@@ -93,27 +138,63 @@ impl Db {
                     )
                     .await?;
                 self.idle_readers.lock().push(connection);
+                if self.path().is_none() {
+                    self.activity.lock().record_read(started.elapsed());
+                }
                 Ok(rows)
             };
-            // After a network failure, each of the other connections would also cost a request its time limit.
-            in_time(bytes, read)
+            self.in_time(bytes, read)
                 .await
-                .inspect_err(|_| self.idle_readers.lock().clear())
+                .inspect_err(|error| self.disconnect(error))
         })
     }
 
     /// Waits until no other transaction of any gateway writes, and starts one.
-    #[inline(never)] // compiles the future once, with the options of this crate (ADR 30)
     pub(crate) fn write(&self) -> BoxFuture<'_, Result<Tx>> {
-        let begin = async {
-            let mut connection = Arc::clone(&self.writer).lock_owned().await;
-            let now = first_int(&self.start(&mut connection, || Command::Begin, 0).await?);
-            Ok(Tx::new(connection, now))
-        };
-        Box::pin(in_time(0, begin))
+        self.write_large(&[])
     }
 
-    /// Runs a command that changes nothing. Connects first if the connection is closed, or turns out to be.
+    /// Same as `write`, but first sends the large ones among the `values` that the statements will have.
+    #[inline(never)] // compiles the future once, with the options of this crate (ADR 30)
+    pub(crate) fn write_large(&self, values: &[Bytes]) -> BoxFuture<'_, Result<Tx>> {
+        let large = values.iter().filter(|value| self.is_large(value.len() as u64));
+        let uploads = Uploads(large.cloned().collect());
+        let bytes = uploads.size();
+        let writer = if bytes == 0 {
+            &self.writer
+        } else {
+            &self.large_writer
+        };
+        let begin = async move {
+            let mut connection = Arc::clone(writer).lock_owned().await;
+            let rows = self
+                .start(
+                    &mut connection,
+                    || Command::BeginWith(uploads.statements()),
+                    bytes,
+                )
+                .await?;
+            self.activity.lock().record_work();
+            Ok(Tx::new(connection, first_int(&rows), uploads))
+        };
+        Box::pin(self.in_time(bytes, begin))
+    }
+
+    /// After a network failure, each of the other connections would also cost a request its time limit.
+    fn disconnect(&self, error: &Error) {
+        self.idle_readers.lock().clear();
+        if self.path().is_none() && matches!(error, Error::Unavailable { .. }) {
+            // The next server may be at another distance.
+            *self.activity.lock() = Activity::default();
+            for writer in [&self.writer, &self.large_writer] {
+                if let Ok(mut unused) = writer.try_lock() {
+                    *unused = Connection::Closed;
+                }
+            }
+        }
+    }
+
+    /// Runs a command that can be repeated. Connects first if the connection is closed, or turns out to be.
     async fn start(
         &self,
         connection: &mut Connection,
@@ -126,8 +207,14 @@ impl Db {
                 result => return result,
             }
         }
-        let mut opened = Connection::open(&self.location, self.file.clone()).await?;
+        let mut opened = Connection::open(&self.location, self.file.clone(), &self.transfers).await?;
         schema::prepare(&mut opened).await?;
+        if self.path().is_none() {
+            // A failure closes the connection, but must not keep the next one from working.
+            self.checked_grants
+                .get_or_init(|| grants::warn_of_other_roles(&mut opened))
+                .await;
+        }
         *connection = opened;
         connection.run(command(), bytes).await
     }

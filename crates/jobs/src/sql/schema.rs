@@ -1,6 +1,7 @@
 //! Creates the tables, and checks their version.
 
 use super::connection::{Command, Connection};
+use super::grants;
 use super::value::{Row, params};
 use crate::error::{Error, Result};
 use crate::job::new_id;
@@ -15,6 +16,9 @@ pub(super) async fn prepare(connection: &mut Connection) -> Result<()> {
         // Another gateway may have got the lock first.
         if !exists(connection).await? {
             connection.run(Command::Script(TABLES), 0).await?;
+            if matches!(connection, Connection::Postgres(_)) {
+                connection.run(Command::Script(grants::REVOKE), 0).await?;
+            }
             let insert = "INSERT INTO mosec_store (id, version) VALUES ($1, $2)".into();
             connection
                 .run(Command::Query(insert, params![new_id(""), VERSION]), 0)

@@ -6,7 +6,8 @@ use tokio::runtime::Handle;
 use tokio::sync::OwnedMutexGuard;
 
 use super::connection::{Command, Connection};
-use super::value::{Row, Value, params};
+use super::uploads::Uploads;
+use super::value::{Row, Statement, Value, params};
 use crate::error::{Error, Result};
 
 /// Rows in one statement. Both databases allow about 32,000 parameters.
@@ -18,6 +19,9 @@ pub(crate) struct Tx {
     connection: Option<OwnedMutexGuard<Connection>>,
     now: i64,
     bytes: u64,
+    uploads: Uploads,
+    /// Statements that have not been sent yet.
+    pending: Vec<Statement>,
     /// Changes of counters by kind and name, which the commit writes together.
     pub(crate) changes: BTreeMap<(&'static str, String), i64>,
     /// The counters that have been read, without the changes.
@@ -25,11 +29,13 @@ pub(crate) struct Tx {
 }
 
 impl Tx {
-    pub(super) fn new(connection: OwnedMutexGuard<Connection>, now: i64) -> Self {
+    pub(super) fn new(connection: OwnedMutexGuard<Connection>, now: i64, uploads: Uploads) -> Self {
         Self {
             connection: Some(connection),
             now,
             bytes: 0,
+            uploads,
+            pending: Vec::new(),
             changes: BTreeMap::new(),
             stored: BTreeMap::new(),
         }
@@ -45,11 +51,20 @@ impl Tx {
         self.bytes += bytes;
     }
 
+    /// A change without `RETURNING` is sent with the next query or the commit, which then also returns its error. This
+    /// saves a round trip.
     pub(crate) async fn query(&mut self, sql: &str, params: Vec<Value>) -> Result<Vec<Row>> {
         #[cfg(test)]
         super::audit::record(sql, &params);
         self.bytes += params.iter().map(Value::size).sum::<u64>();
-        self.run(Command::Query(sql.into(), params)).await
+        self.pending.push(self.uploads.apply(sql, params));
+        let is_change = ["INSERT", "UPDATE", "DELETE"]
+            .iter()
+            .any(|verb| sql.starts_with(verb));
+        if is_change && !sql.contains("RETURNING") {
+            return Ok(Vec::new());
+        }
+        self.send().await
     }
 
     /// Replaces `{rows}` with `($1, $2), ($3, $4)` and so on. Does nothing without rows.
@@ -87,33 +102,39 @@ impl Tx {
     /// Returns when the changes are on the disk. After an error, they may still have been made.
     pub(crate) async fn commit(mut self) -> Result<()> {
         self.write_counters().await?;
-        self.run(Command::Script("COMMIT")).await?;
+        self.pending.push(("COMMIT".into(), params![]));
+        self.send().await?;
         self.connection = None;
         Ok(())
     }
 
     async fn write_counters(&mut self) -> Result<()> {
-        let changes = self.changes.iter().filter(|(_, change)| **change != 0);
+        let mut changes = std::mem::take(&mut self.changes);
+        changes.retain(|_, change| *change != 0);
         let rows = changes
+            .iter()
             .map(|((kind, name), change)| params![*kind, name, *change])
             .collect();
         let add = "INSERT INTO mosec_counters (kind, name, value) VALUES {rows} ON CONFLICT (kind, name)
-            DO UPDATE SET value = mosec_counters.value + excluded.value RETURNING kind, name, value";
-        for row in self.query_rows(add, rows).await? {
-            if row.int(2) == 0 {
-                let delete = "DELETE FROM mosec_counters WHERE kind = $1 AND name = $2";
-                self.query(delete, params![row.text(0), row.text(1)]).await?;
+            DO UPDATE SET value = mosec_counters.value + excluded.value";
+        self.query_rows(add, rows).await?;
+        for ((kind, name), change) in changes {
+            if change < 0 {
+                let delete = "DELETE FROM mosec_counters WHERE kind = $1 AND name = $2 AND value = 0";
+                self.query(delete, params![kind, name]).await?;
             }
         }
         Ok(())
     }
 
-    async fn run(&mut self, command: Command) -> Result<Vec<Row>> {
+    async fn send(&mut self) -> Result<Vec<Row>> {
         let connection = self
             .connection
             .as_mut()
             .ok_or_else(|| Error::query("the transaction has ended"))?;
-        connection.run(command, self.bytes).await
+        connection
+            .run(Command::Queries(std::mem::take(&mut self.pending)), self.bytes)
+            .await
     }
 }
 

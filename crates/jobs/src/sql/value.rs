@@ -6,6 +6,9 @@ use bytes::Bytes;
 
 use crate::job::Status;
 
+/// SQL with its parameters.
+pub(super) type Statement = (String, Vec<Value>);
+
 /// A `BIGINT`, `TEXT` or `BYTEA`. PostgreSQL also needs the type of a NULL.
 #[derive(Debug, Clone)]
 pub(crate) enum Value {

@@ -25,6 +25,10 @@ pub(super) async fn run(shared: Arc<Shared>) {
     let (mut silence, mut has_failed) = (Silence::default(), false);
     loop {
         let next = Instant::now() + tick;
+        if !has_failed && shared.holds.is_empty() && shared.db.activity.lock().is_idle() {
+            sleep_until(next).await;
+            continue;
+        }
         let mut result = keep_leases(&shared, &mut silence, tick).await;
         match result {
             Ok(()) => result = clean_up(&shared, next).await,

@@ -1,4 +1,5 @@
-//! The handle of a gateway. It owns two tasks: `writer` groups writes, and `keeper` looks after leases and old jobs.
+//! The handle of a gateway. It owns three tasks: a `writer` for small writes and one for large ones, and a `keeper` of
+//! leases and old jobs.
 
 mod keeper;
 mod presence;
@@ -11,6 +12,7 @@ mod writer;
 
 use std::collections::HashMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use tokio::sync::{mpsc, oneshot};
@@ -24,7 +26,7 @@ use crate::error::{Error, Result};
 use crate::hold::{Claim, Hold};
 use crate::job::{Backlog, Job, NewJob, Outcome, Removed, Response, Retry, Status, Submitted, Webhook};
 use crate::location::Location;
-use crate::sql::{Db, Tx, in_time, params};
+use crate::sql::{Db, Tx, params};
 use crate::tables::claim::{self, Demand};
 use crate::tables::end::{self, Release};
 use crate::tables::space::Space;
@@ -36,7 +38,8 @@ use crate::tables::{PAGE_ROWS, find, webhooks};
 pub struct Store {
     shared: Arc<Shared>,
     writes: mpsc::Sender<Write>,
-    _tasks: Arc<[AbortOnDropHandle<()>; 2]>,
+    large_writes: mpsc::Sender<Write>,
+    _tasks: Arc<[AbortOnDropHandle<()>; 3]>,
 }
 
 impl Store {
@@ -45,13 +48,16 @@ impl Store {
         let shared = Arc::new(Shared::new(location, options));
         // Holds the next group. Further callers wait.
         let (writes, receiver) = mpsc::channel(PAGE_ROWS);
+        let (large_writes, large_receiver) = mpsc::channel(PAGE_ROWS);
         let tasks = [
             tokio::spawn(writer::run(Arc::clone(&shared), receiver)),
             tokio::spawn(keeper::run(Arc::clone(&shared))),
+            tokio::spawn(writer::run(Arc::clone(&shared), large_receiver)),
         ];
         Self {
             shared,
             writes,
+            large_writes,
             _tasks: Arc::new(tasks.map(AbortOnDropHandle::new)),
         }
     }
@@ -61,14 +67,20 @@ impl Store {
         self.db().id().await
     }
 
+    /// Returns the time of the fastest query to PostgreSQL. It is zero at first, and for SQLite.
+    pub fn round_trip(&self) -> Duration {
+        self.db().activity.lock().round_trip()
+    }
+
     /// Returns when the job is on the disk.
     pub async fn submit(&self, job: NewJob) -> Result<Submitted> {
         let bytes = job.request.size();
-        in_time(
-            bytes,
-            self.write(|reply| Write::Submit(Box::new(Submission::new(job)), reply)),
-        )
-        .await
+        self.db()
+            .in_time(
+                bytes,
+                self.write(|reply| Write::Submit(Box::new(Submission::new(job)), reply)),
+            )
+            .await
     }
 
     pub async fn job(&self, id: &str, owner: &str) -> Result<Option<Job>> {
@@ -124,6 +136,7 @@ impl Store {
             max_running,
         };
         let claims = self.write(|reply| Write::Claim(demand, reply)).await?;
+        let claims = claim::read_requests(self.db(), claims).await?;
         claims.iter().for_each(|claim| claim.hold.set_delivered());
         Ok(claims)
     }
@@ -217,7 +230,12 @@ impl Store {
     async fn write<T>(&self, write: impl FnOnce(Reply<T>) -> Write) -> Result<T> {
         let stopped = || Error::unavailable("the gateway is stopping");
         let (reply, answer) = oneshot::channel();
-        self.writes.send(write(reply)).await.map_err(|_| stopped())?;
+        let write = write(reply);
+        let writer = match self.db().is_large(write.body().len() as u64) {
+            true => &self.large_writes,
+            false => &self.writes,
+        };
+        writer.send(write).await.map_err(|_| stopped())?;
         answer.await.map_err(|_| stopped())?
     }
 }

@@ -1,4 +1,6 @@
 //! Keeps two services from using one store at the same time, because each would run or fail the jobs of the other.
+//!
+//! With PostgreSQL, the renewal also looks for work, and is the only transaction of an idle gateway.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -7,12 +9,20 @@ use tokio::time::{Instant, sleep};
 
 use super::Store;
 use crate::error::{Error, Result};
-use crate::sql::{Tx, millis, params};
+use crate::sql::{NOW, Tx, millis, params};
 
 const RENEW_INTERVAL: Duration = Duration::from_secs(1);
 /// Time after which a service has ended, so that a changed script or a restored cluster gets its jobs.
 const SILENCE: Duration = Duration::from_secs(5);
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
+/// Returns whether any loop of a gateway has work until the time `soon`, and the values that gateways report. It reads
+/// the tables themselves, because poolers lose notifications, and gateways of 0.3.0 send none.
+const PROBE: &str = "SELECT EXISTS (SELECT 1 FROM mosec_counters WHERE kind = 'unfinished')
+        OR EXISTS (SELECT 1 FROM mosec_runners) OR EXISTS (SELECT 1 FROM mosec_batches WHERE kept_until IS NULL)
+        OR soon >= least((SELECT min(expires) FROM mosec_jobs), (SELECT min(due) FROM mosec_webhooks),
+            (SELECT min(expires) FROM mosec_files), (SELECT min(kept_until) FROM mosec_batches)),
+    concat_ws(' ', id, version, (SELECT value FROM mosec_counters WHERE kind = 'bytes' AND name = ''))
+    FROM renewal, mosec_store";
 
 impl Store {
     /// Registers a gateway of `service`. If another service has just used the store, waits until it is clear whether that
@@ -36,13 +46,48 @@ impl Store {
 
     /// Shows that the service runs, until this future is dropped. Its name may change meanwhile.
     pub async fn stay_joined(&self, service: impl Fn() -> String) -> Infallible {
+        let mut before = None;
         loop {
             sleep(RENEW_INTERVAL).await;
             // The keeper logs outages.
-            if let Ok(tx) = self.db().write().await {
+            if self.db().path().is_none() {
+                let state = self.renew_and_probe(&service()).await;
+                match state.is_some() && state == before {
+                    true => self.db().activity.lock().record_calm(),
+                    false => self.db().activity.lock().record_work(),
+                }
+                before = state;
+            } else if let Ok(tx) = self.db().write().await {
                 let _ = renew(tx, &service()).await;
             }
         }
+    }
+
+    /// Returns whether loops can skip their polls. It ends with a write of this handle, or about a second after another
+    /// process has added work.
+    pub fn is_idle(&self) -> bool {
+        self.db().activity.lock().is_idle()
+    }
+
+    pub async fn wait_while_idle(&self) {
+        while self.is_idle() {
+            sleep(CHECK_INTERVAL).await;
+        }
+    }
+
+    /// Returns the state of a store that works and has nothing to do. One row needs no lock for writes.
+    async fn renew_and_probe(&self, service: &str) -> Option<String> {
+        let sql = format!(
+            "WITH renewal AS (INSERT INTO mosec_services (name, renewed) VALUES ($1, ({NOW})) ON CONFLICT (name)
+            DO UPDATE SET renewed = excluded.renewed RETURNING renewed + $2 AS soon) {PROBE}"
+        );
+        let row = self
+            .db()
+            .read(&sql, params![service, RENEW_INTERVAL])
+            .await
+            .ok()?
+            .pop()?;
+        (row.int(0) == 0).then(|| row.text(1))
     }
 
     /// Returns the last renewal of another service if that prevents the registration.

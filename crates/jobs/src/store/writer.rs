@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use bytes::Bytes;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
@@ -27,6 +28,14 @@ pub(super) enum Write {
 }
 
 impl Write {
+    pub(super) fn body(&self) -> Bytes {
+        match self {
+            Self::Submit(submission, _) => submission.job.request.body.clone(),
+            Self::Release((_, Release::Finish(response)), _) => response.message.body.clone(),
+            _ => Bytes::new(),
+        }
+    }
+
     fn size(&self) -> u64 {
         match self {
             Self::Submit(submission, _) => submission.job.request.size(),
@@ -46,11 +55,11 @@ struct Answers {
 
 pub(super) async fn run(shared: Arc<Shared>, mut writes: mpsc::Receiver<Write>) {
     while let Some(first) = writes.recv().await {
-        let tx = shared.db.write().await;
+        let tx = shared.db.write_large(&[first.body()]).await;
         let mut bytes = first.size();
         let mut group = vec![first];
         while group.len() < PAGE_ROWS
-            && (bytes < PAGE_BYTES || tx.is_err())
+            && ((bytes < PAGE_BYTES && !shared.db.is_large(bytes)) || tx.is_err())
             && let Ok(write) = writes.try_recv()
         {
             bytes += write.size();
@@ -78,7 +87,9 @@ async fn write_group(shared: &Shared, tx: Tx, mut group: Vec<Write>) {
 }
 
 async fn repeat(shared: &Shared, mut group: Vec<Write>) {
-    let answers = async { commit(shared, shared.db.write().await?, &mut group, true).await }.await;
+    let bodies = Vec::from_iter(group.iter().map(Write::body));
+    let answers =
+        async { commit(shared, shared.db.write_large(&bodies).await?, &mut group, true).await }.await;
     reply(shared, group, answers);
 }
 
@@ -111,7 +122,7 @@ async fn commit(shared: &Shared, mut tx: Tx, group: &mut Vec<Write>, is_repeated
         answers.submitted = submit::submit(&mut tx, space, &submissions, is_repeated).await?;
     }
     for demand in demands {
-        let claims = claim::claim(&mut tx, shared.runner, demand).await?;
+        let claims = claim::claim(&shared.db, &mut tx, shared.runner, demand).await?;
         // Before the commit, because the keeper may look for them as soon as the lock is free.
         claims.iter().for_each(|claim| shared.holds.insert(&claim.hold));
         answers.claimed.push(claims);

@@ -29,14 +29,18 @@ pub(crate) async fn front(tx: &mut Tx, route: &str, most: usize) -> Result<Vec<E
     Ok(jobs)
 }
 
-pub(crate) async fn claim(tx: &mut Tx, runner: i64, demand: &Demand) -> Result<Vec<Claim>> {
+/// Leaves large requests to [`read_requests`].
+pub(crate) async fn claim(db: &Db, tx: &mut Tx, runner: i64, demand: &Demand) -> Result<Vec<Claim>> {
     let now = tx.now();
     let running = "SELECT count(*) FROM mosec_jobs WHERE status = 'running' AND route = $1
         AND (runner = $2 OR runner IN (SELECT id FROM mosec_runners WHERE renewed > $3))";
-    let running = first_int(
-        &tx.query(running, params![&demand.route, runner, now - SILENT])
-            .await?,
-    );
+    let running = match demand.max_running {
+        usize::MAX => 0,
+        _ => first_int(
+            &tx.query(running, params![&demand.route, runner, now - SILENT])
+                .await?,
+        ),
+    };
     let most = demand
         .most
         .min(demand.max_running.saturating_sub(running as usize));
@@ -51,11 +55,12 @@ pub(crate) async fn claim(tx: &mut Tx, runner: i64, demand: &Demand) -> Result<V
     let start = "UPDATE mosec_jobs SET status = 'running', attempt = attempt + 1, runner = $1, token = $2
         WHERE seq IN {list}";
     tx.query_list(start, params![runner, token], &list).await?;
+    let is_large = db.is_large(jobs.iter().map(|job| job.size).sum());
     let rows = tx
         .query_list(
             "SELECT seq, head, body FROM mosec_messages WHERE seq IN {list}",
             params![],
-            &list,
+            if is_large { &[] } else { &list },
         )
         .await?;
     let mut requests: HashMap<_, _> = rows
@@ -80,8 +85,30 @@ pub(crate) async fn claim(tx: &mut Tx, runner: i64, demand: &Demand) -> Result<V
         waited: time_between(job.created, now),
         expires_in: time_between(now, job.expires),
         hold: Hold::new(Fence { token, ..job.fence }),
+        unread: if is_large { job.size } else { 0 },
     });
     Ok(claims.collect())
+}
+
+/// Completes the result of [`claim`] after its commit. Drops the claims that have been revoked since.
+pub(crate) async fn read_requests(db: &Db, mut claims: Vec<Claim>) -> Result<Vec<Claim>> {
+    let bytes = claims.iter().map(|claim| claim.unread).sum();
+    if bytes == 0 {
+        return Ok(claims);
+    }
+    let sql = "SELECT seq, head, body FROM mosec_jobs JOIN mosec_messages USING (seq) WHERE status = 'running' AND token = $1";
+    let rows = db
+        .read_large(sql, params![claims[0].hold.fence().token], bytes)
+        .await?;
+    let rows: HashMap<_, _> = rows.iter().map(|row| (row.int(0), row)).collect();
+    claims.retain_mut(|claim| {
+        let Some(row) = rows.get(&claim.hold.fence().seq) else {
+            return false;
+        };
+        (claim.request.head, claim.request.body, claim.unread) = (row.bytes(1), row.bytes(2), 0);
+        true
+    });
+    Ok(claims)
 }
 
 pub(crate) async fn other_runners(db: &Db, runner: i64) -> Result<HashMap<String, usize>> {

@@ -21,6 +21,7 @@ pub(in crate::jobs) async fn run(shared: Arc<Shared>, store: Store) {
     let validated = Notify::new();
     let validate = async {
         loop {
+            store.wait_while_idle().await;
             pause(&shared, validate_next(&store, &validated).await).await;
         }
     };
@@ -30,6 +31,7 @@ pub(in crate::jobs) async fn run(shared: Arc<Shared>, store: Store) {
             crate::jobs::template::slots_at(&gateway, endpoint).unwrap_or(1)
         });
         loop {
+            store.wait_while_idle().await;
             let result = pump.turn().await;
             tokio::select! {
                 () = pause(&shared, result) => {}
@@ -39,6 +41,7 @@ pub(in crate::jobs) async fn run(shared: Arc<Shared>, store: Store) {
     };
     let clean_up = async {
         loop {
+            store.wait_while_idle().await;
             let has_more = store.clean_up_bulk().await;
             pause(
                 &shared,

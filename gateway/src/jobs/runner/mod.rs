@@ -34,7 +34,7 @@ use crate::job_store::JobStore;
 use crate::metrics::jobs::JobMetrics;
 use crate::shared::Shared;
 
-/// Maximum time until the runner notices the jobs of other gateways.
+/// Maximum time until the runner notices the jobs of other gateways, unless the store is idle.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Minimum time between two reads of the backlog, which each submission would otherwise cause.
 const WAKE_PAUSE: Duration = Duration::from_millis(5);
@@ -116,8 +116,14 @@ type Backlogs = HashMap<Queue, Backlog>;
 
 impl Runner<'_> {
     async fn follow_store(mut self) -> Infallible {
+        let mut has_read_idle_store = false;
         loop {
-            let result = self.poll().await.inspect_err(|error| self.job_store.log(error));
+            let is_idle = self.common.store.is_idle();
+            let result = match is_idle && has_read_idle_store {
+                true => self.apply(&Backlogs::new()).await,
+                false => self.poll().await.inspect_err(|error| self.job_store.log(error)),
+            };
+            has_read_idle_store = is_idle && result.is_ok();
             self.common
                 .shared
                 .metrics
@@ -146,15 +152,20 @@ impl Runner<'_> {
             state.other_runners.store(count, Ordering::Relaxed);
         }
         let backlogs = self.wake_lanes().await?;
-        self.follow_routes(&backlogs);
-        self.publish(&backlogs);
+        let applied = self.apply(&backlogs).await;
         common
             .shared
             .metrics
             .jobs
             .store_bytes
             .set(saturating_i64(common.store.bytes(None).await?));
-        self.fail_orphans(&backlogs).await
+        applied
+    }
+
+    async fn apply(&mut self, backlogs: &Backlogs) -> Result<(), Error> {
+        self.follow_routes(backlogs);
+        self.publish(backlogs);
+        self.fail_orphans(backlogs).await
     }
 
     async fn wake_lanes(&mut self) -> Result<Backlogs, Error> {

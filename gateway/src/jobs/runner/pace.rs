@@ -14,6 +14,12 @@ const MIN_STREAK: usize = 16;
 /// Work that is claimed ahead, in addition to one round. Half of it outlasts several commits.
 const AHEAD_TIME: Duration = Duration::from_millis(200);
 const MAX_AHEAD: u128 = 512;
+/// Round trips to the store from a claim to its answer, including the wait for other writers.
+const CLAIM_ROUND_TRIPS: u32 = 20;
+/// If a claim takes this long, replicas lose too much time while they wait for [`MIN_STREAK`].
+const SLOW_CLAIM: Duration = Duration::from_millis(400);
+/// Longest job behind which others then wait. They must start before their lane returns them to the store.
+const MAX_WAIT: Duration = Duration::from_secs(3);
 /// Time after a client's request during which no second round of jobs waits in front of the replicas.
 const CLIENT_MEMORY: Duration = Duration::from_secs(10);
 /// Extends this time to a number of attempts, because longer batches gain less from the round, and delay rare clients more.
@@ -117,6 +123,7 @@ struct Room {
 pub(super) struct Pace {
     streak: usize,
     mean: Duration,
+    claim_time: Duration,
     last_end: Option<Instant>,
     last_repetition: Option<Instant>,
     /// Number of responses to clients, and when it last changed.
@@ -139,7 +146,11 @@ impl Pace {
     /// gateway would cost them another. Returns whether this one may have been, and must return to the store.
     pub(super) fn record_repetition(&mut self, now: Instant) -> bool {
         let before = self.last_repetition.replace(now);
-        self.streak >= MIN_STREAK && !is_within(before, SHORT, now)
+        (self.streak >= MIN_STREAK || self.hides_slow_claims(now)) && !is_within(before, SHORT, now)
+    }
+
+    pub(super) fn record_round_trip(&mut self, time: Duration) {
+        self.claim_time = (time * CLAIM_ROUND_TRIPS).min(SHORT);
     }
 
     pub(super) fn record_responses(&mut self, total: u64, now: Instant) {
@@ -149,9 +160,11 @@ impl Pace {
     }
 
     pub(super) fn decide(&self, capacity: &Capacity, held: Held, now: Instant) -> Plan {
-        let room = match self.claims_ahead(capacity, now) {
-            true => self.room_for_short_jobs(capacity, held.running.total(), now),
-            false => room_for_long_jobs(capacity, held.running.total()),
+        let is_short = self.streak >= MIN_STREAK && is_within(self.last_end, SHORT, now);
+        let room = match self.may_claim_ahead(capacity, now) {
+            true if is_short => self.room_for_short_jobs(capacity, held.running.total(), now),
+            true if self.hides_slow_claims(now) => self.room_for_slow_claims(capacity, held.running.total()),
+            _ => room_for_long_jobs(capacity, held.running.total()),
         };
         let free_for_lines = capacity
             .max_lines()
@@ -171,10 +184,29 @@ impl Pace {
         }
     }
 
-    fn claims_ahead(&self, capacity: &Capacity, now: Instant) -> bool {
-        let is_short = self.streak >= MIN_STREAK && is_within(self.last_end, SHORT, now);
+    fn may_claim_ahead(&self, capacity: &Capacity, now: Instant) -> bool {
         let may_lose_attempt = capacity.may_repeat && !is_within(self.last_repetition, SHORT, now);
-        is_short && may_lose_attempt && capacity.parallel.is_none() && !capacity.is_saturated
+        may_lose_attempt && capacity.parallel.is_none() && !capacity.is_saturated
+    }
+
+    fn hides_slow_claims(&self, now: Instant) -> bool {
+        self.claim_time >= SLOW_CLAIM && self.mean < MAX_WAIT && is_within(self.last_end, MAX_WAIT, now)
+    }
+
+    /// Jobs start like long ones, but the rounds that end during a claim are claimed ahead.
+    fn room_for_slow_claims(&self, capacity: &Capacity, running: usize) -> Room {
+        let round = capacity.share_of(capacity.slots).min(capacity.usable);
+        let ahead = (1 + self.jobs_during(self.claim_time, round)).next_multiple_of(round.max(1));
+        Room {
+            ahead,
+            max_ended: round + ahead,
+            max_claimed: None,
+            ..room_for_long_jobs(capacity, running)
+        }
+    }
+
+    fn jobs_during(&self, time: Duration, round: usize) -> usize {
+        (round as u128 * time.as_micros() / self.mean.as_micros().max(1)).min(MAX_AHEAD) as usize
     }
 
     /// A batch starts as soon as one place is free, because the jobs that a client has displaced wait for it at their node.
@@ -182,8 +214,7 @@ impl Pace {
         let round = capacity.share_of(capacity.slots).min(capacity.usable);
         let wanted = capacity.share_of(capacity.slots + self.waiting_jobs(capacity, now));
         let limit = wanted.min(round + round.min(capacity.queue / 2));
-        let by_time = round as u128 * AHEAD_TIME.as_micros() / self.mean.as_micros().max(1);
-        let ahead = round + by_time.min(MAX_AHEAD) as usize;
+        let ahead = round + self.jobs_during(AHEAD_TIME + self.claim_time, round);
         let free = limit.saturating_sub(running);
         Room {
             free: match running > 0 && capacity.queue >= 2 * capacity.batch {
@@ -296,6 +327,20 @@ mod tests {
     }
 
     #[test]
+    fn a_distant_store_is_asked_ahead_after_the_first_short_job() {
+        let claims = |(round_trip, job)| {
+            let (mut pace, now) = (Pace::default(), Instant::now());
+            pace.record_round_trip(Duration::from_millis(round_trip));
+            pace.record_attempt(Duration::from_millis(job), now);
+            pace.decide(&capacity(1, 4), lines(0, 4), now).claim
+        };
+        assert_eq!(
+            [(1, 1000), (80, 1000), (80, 2500), (80, 60_000)].map(claims),
+            [0, 8, 4, 0]
+        );
+    }
+
+    #[test]
     fn a_second_batch_waits_only_if_the_route_has_no_clients() {
         let now = Instant::now();
         let mut pace = after_jobs_of(100, now);
@@ -374,7 +419,8 @@ mod tests {
                 singles: below(3),
                 lines: below(2) * below(30),
             });
-            let pace = after_jobs_of(below(3000) as u64, now);
+            let mut pace = after_jobs_of(below(3000) as u64, now);
+            pace.record_round_trip(Duration::from_millis((below(2) * below(200)) as u64));
             let plan = pace.decide(
                 &capacity,
                 Held {

@@ -1,23 +1,33 @@
 //! A connection to PostgreSQL. No setting, lock or statement outlives a transaction, so poolers such as PgBouncer work.
 
-use mosec_wire::http::Trust;
+mod connect;
+
+use std::future::poll_fn;
+use std::sync::atomic::Ordering;
+use std::task::Poll;
+use std::time::Duration;
+
+use futures_util::future::maybe_done;
+use tokio_postgres::SimpleQueryMessage;
 use tokio_postgres::error::SqlState;
 use tokio_postgres::types::{ToSql, Type};
-use tokio_postgres::{Client, Config, SimpleQueryMessage};
-use tokio_postgres_rustls::MakeRustlsConnect;
-use tokio_util::task::AbortOnDropHandle;
 
-use super::value::{Row, Value};
+use self::connect::{FEW_EVENTS, Session, connect};
+use super::progress::Progress;
+use super::value::{Row, Statement, Value};
 use crate::error::{Error, Result};
+use crate::location::Servers;
 
-pub(super) const NOW: &str = "SELECT CAST(extract(epoch FROM clock_timestamp()) * 1000 AS BIGINT)";
+/// Firewalls and load balancers drop unused connections without a message, some after four minutes.
+const MAX_UNUSED: Duration = Duration::from_secs(120);
+pub(crate) const NOW: &str = "SELECT CAST(extract(epoch FROM clock_timestamp()) * 1000 AS BIGINT)";
 /// The server ends the transaction of a paused gateway before the others stop waiting for its lock.
 ///
 /// A queue grows faster than its statistics, so the planner must not conclude from them that a scan is cheap.
 const BEGIN: &str = "BEGIN ISOLATION LEVEL READ COMMITTED;
     SET LOCAL idle_in_transaction_session_timeout = '3s'; SET LOCAL lock_timeout = '4s';
     SET LOCAL enable_seqscan = off; SET LOCAL enable_bitmapscan = off; SET LOCAL enable_sort = off;
-    SET LOCAL enable_mergejoin = off; SET LOCAL enable_hashjoin = off; SET LOCAL jit = off";
+    SET LOCAL enable_mergejoin = off; SET LOCAL enable_hashjoin = off; SET LOCAL jit = off; SHOW transaction_read_only";
 /// The number is "mose" in ASCII.
 const LOCK: &str = "SELECT pg_advisory_xact_lock(1836020581), CASE current_setting('synchronous_commit')
     WHEN 'off' THEN set_config('synchronous_commit', 'on', true) END";
@@ -26,56 +36,94 @@ const END_STALLED_WRITER: &str = "SELECT pg_terminate_backend(pid) FROM pg_locks
     WHERE locktype = 'advisory' AND (classid, objid, objsubid) = (0, 1836020581, 1) AND granted
     AND datname = current_database() AND wait_event_type = 'Client' AND query_start < now() - interval '20 seconds'";
 
-pub(super) struct Postgres {
-    client: Client,
-    /// Owns the socket. Its errors also reach the client.
-    _task: AbortOnDropHandle<Result<(), tokio_postgres::Error>>,
-}
+pub(super) struct Postgres(Session);
 
 impl Postgres {
-    pub(super) async fn open(config: &Config, trust: Trust) -> Result<Self> {
-        let tls = tokio::task::spawn_blocking(move || trust.client_config())
-            .await
-            .map_err(Error::unavailable)?;
-        let mut tls = tls
-            .map_err(|error| Error::unavailable(format!("cannot read the file of `sslrootcert`: {error}")))?;
-        tls.alpn_protocols = vec![b"postgresql".to_vec()];
-        let mut config = config.clone();
-        if config.get_hosts().len() > 1 && config.get_connect_timeout().is_none() {
-            // Leaves time for the next host.
-            config.connect_timeout(std::time::Duration::from_secs(2));
-        }
-        let (client, connection) = config.connect(MakeRustlsConnect::new(tls)).await?;
-        let _task = AbortOnDropHandle::new(tokio::spawn(connection));
+    pub(super) async fn open(servers: Servers, transfers: &Progress) -> Result<Self> {
+        let session = connect(servers, transfers).await?;
         // A gateway that did not get the lock reconnects. Its user may lack the right for this statement.
-        let _ = client.batch_execute(END_STALLED_WRITER).await;
-        Ok(Self { client, _task })
+        let _ = session.client.batch_execute(END_STALLED_WRITER).await;
+        Ok(Self(session))
     }
 
     pub(super) fn is_closed(&self) -> bool {
-        self.client.is_closed()
+        self.0.client.is_closed() || self.0.progress.last().elapsed() > MAX_UNUSED
     }
 
-    /// Takes the lock for writes, and returns the time.
-    pub(super) async fn begin(&self) -> Result<i64> {
-        let answer = self.client.simple_query(&format!("{BEGIN}; {LOCK}; {NOW}")).await;
-        let now = answer?.iter().rev().find_map(|message| match message {
-            SimpleQueryMessage::Row(row) => row.get(0)?.parse().ok(),
-            _ => None,
-        });
+    /// Returns the progress of the next command.
+    pub(super) fn watch(&self, is_large: bool) -> Progress {
+        self.0
+            .events
+            .store(if is_large { FEW_EVENTS } else { 0 }, Ordering::Relaxed);
+        self.0.progress.clone()
+    }
+
+    /// Starts a transaction with `uploads`, takes the lock for writes, and returns the time.
+    pub(super) async fn begin(&self, uploads: &[Statement]) -> Result<i64> {
+        let mut values = if uploads.is_empty() {
+            self.begin_on_primary(&format!("{BEGIN}; {LOCK}; {NOW}")).await?
+        } else {
+            // The queues of a slow network may delay this transaction, and no other waits for it yet.
+            let patience = "SET LOCAL idle_in_transaction_session_timeout =";
+            self.begin_on_primary(&format!("{BEGIN}; {patience} '60s'"))
+                .await?;
+            self.query_all(uploads).await?;
+            self.first_columns(&format!("{patience} '3s'; {LOCK}; {NOW}"))
+                .await?
+        };
+        let now = values.pop().and_then(|time| time.parse().ok());
         now.ok_or_else(|| Error::query("the server did not return its time"))
     }
 
+    /// Runs a script that starts with [`BEGIN`]. A read-only server may lack the newest jobs. Each transaction checks
+    /// this, because a connection can outlast a failover, for example through a pooler.
+    async fn begin_on_primary(&self, script: &str) -> Result<Vec<String>> {
+        let values = self.first_columns(script).await?;
+        if values.first().is_some_and(|is_read_only| is_read_only == "on") {
+            return Err(Error::unavailable("database does not allow writes"));
+        }
+        Ok(values)
+    }
+
+    async fn first_columns(&self, script: &str) -> Result<Vec<String>> {
+        let messages = self.0.client.simple_query(script).await?;
+        let values = messages.iter().filter_map(|message| match message {
+            SimpleQueryMessage::Row(row) => row.get(0).map(String::from),
+            _ => None,
+        });
+        Ok(values.collect())
+    }
+
     pub(super) async fn run(&self, script: &str) -> Result<()> {
-        Ok(self.client.batch_execute(script).await?)
+        Ok(self.0.client.batch_execute(script).await?)
     }
 
     /// Runs a query in a transaction of its own, with one round trip.
     pub(super) async fn read(&self, sql: &str, params: &[Value]) -> Result<Vec<Row>> {
         // `biased`, because each request is sent when it is first polled.
-        let ((), rows, ()) =
-            tokio::try_join!(biased; self.run(BEGIN), self.query(sql, params), self.run("COMMIT"))?;
+        let (_, rows, ()) = tokio::try_join!(biased; self.begin_on_primary(BEGIN), self.query(sql, params), self.run("COMMIT"))?;
         Ok(rows)
+    }
+
+    /// Runs statements of a transaction with one round trip. Returns the rows of the last one, or the first error.
+    pub(super) async fn query_all(&self, statements: &[Statement]) -> Result<Vec<Row>> {
+        let mut queries = Vec::new();
+        for (sql, params) in statements {
+            let mut query = Box::pin(maybe_done(self.query(sql, params)));
+            // The first poll sends it.
+            let _ = poll_fn(|context| Poll::Ready(query.as_mut().poll(context))).await;
+            // The commit must not follow a statement that the driver has refused.
+            if let Some(Err(error)) = query.as_mut().output_mut() {
+                return Err(error.clone());
+            }
+            queries.push(query);
+        }
+        let mut rows = None;
+        for mut query in queries {
+            query.as_mut().await;
+            rows = query.as_mut().take_output().transpose()?;
+        }
+        Ok(rows.unwrap_or_default())
     }
 
     pub(super) async fn query(&self, sql: &str, params: &[Value]) -> Result<Vec<Row>> {
@@ -84,7 +132,8 @@ impl Postgres {
             .iter()
             .map(|(value, kind)| (&**value as &(dyn ToSql + Sync), kind.clone()))
             .collect();
-        self.client
+        self.0
+            .client
             .query_typed(sql, &typed)
             .await?
             .iter()
