@@ -4,17 +4,18 @@ import argparse
 import signal
 from pathlib import Path
 
+import distant
 import empty
 import growth
 import model
 
-PARTS = {"growth": growth.measure, "model": model.measure, "empty": empty.measure}
+PARTS = {"growth": growth.measure, "model": model.measure, "empty": empty.measure, "distant": distant.measure}
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("venv", type=Path, help="virtual environment with the wheel to measure")
-    parser.add_argument("--parts", nargs="+", choices=list(PARTS), default=list(PARTS))
+    parser.add_argument("--parts", nargs="+", choices=list(PARTS), default=[part for part in PARTS if part != "distant"])
     parser.add_argument(
         "--models", type=Path, default="target/models-venv", help="environment with the model's libraries"
     )

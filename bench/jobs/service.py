@@ -13,6 +13,12 @@ class Echo(Worker):
         return data
 
 
+class Sleep(Worker):
+    def forward(self, seconds: Any) -> Any:
+        time.sleep(seconds)
+        return seconds
+
+
 class Embed(Worker):
     def __init__(self) -> None:
         site.addsitedir(os.environ["MODEL_PACKAGES"])
@@ -29,6 +35,6 @@ class Embed(Worker):
 
 if __name__ == "__main__":
     server = Server()
-    workers: dict[str, type[Worker]] = {"echo": Echo, "embed": Embed}
+    workers: dict[str, type[Worker]] = {"echo": Echo, "sleep": Sleep, "embed": Embed}
     server.append_worker(workers[os.environ["WORKER"]], max_batch_size=int(os.environ["BATCH_SIZE"]), jobs=True)
     server.run()

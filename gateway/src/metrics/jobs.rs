@@ -81,7 +81,7 @@ impl JobFamilies {
             )?,
             wait: histograms("mosec_gateway_job_wait_seconds", "Time from the submission of a job to the attempt that finished it.")?,
             run: histograms("mosec_gateway_job_run_seconds", "Duration of the attempt that finished a job.")?,
-            store_down: registry.gauge("mosec_gateway_job_store_down", "Whether the gateway needs its job store and cannot read it.")?,
+            store_down: registry.gauge("mosec_gateway_job_store_down", "Whether the gateway needs its job store and cannot use it.")?,
             store_bytes: registry.gauge("mosec_gateway_job_store_bytes", "Size of the jobs, results and files in the store.")?,
             store_limit: registry.gauge(
                 "mosec_gateway_job_store_limit_bytes",
