@@ -16,7 +16,7 @@ pub enum Error {
     #[error("the disk of the job store is full: delete finished jobs and files, or free space on it")]
     DiskFull { source: Arc<dyn StdError + Send + Sync> },
     #[error(
-        "the job store is full: {} may use {} MiB; delete finished jobs and files, or raise --job-store-mib",
+        "the job store is full: {} may use {} MiB; delete finished jobs and files with `mosectl jobs`, or raise --job-store-mib",
         if *is_for_key { "one key" } else { "all jobs and files" },
         *limit as f64 / 1_048_576.0
     )]

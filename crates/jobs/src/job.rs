@@ -4,6 +4,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use ring::digest::{Context, SHA256};
+use serde::{Deserialize, Serialize};
+
+/// Time after which an unfinished job fails.
+pub const EXPIRY: Duration = Duration::from_secs(24 * 3600);
 
 #[derive(Debug, Clone, Default)]
 pub struct NewJob {
@@ -63,7 +67,8 @@ pub struct Job {
     pub expires: i64,
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
 pub enum Status {
     Queued,
     Running,
@@ -73,6 +78,14 @@ pub enum Status {
 }
 
 impl Status {
+    pub const ALL: [Self; 5] = [
+        Self::Queued,
+        Self::Running,
+        Self::Succeeded,
+        Self::Failed,
+        Self::Cancelled,
+    ];
+
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Queued => "queued",
@@ -88,8 +101,7 @@ impl Status {
     }
 
     pub(crate) fn from_stored(name: &str) -> Self {
-        let known = [Self::Queued, Self::Running, Self::Succeeded, Self::Cancelled];
-        known
+        Self::ALL
             .into_iter()
             .find(|status| status.as_str() == name)
             .unwrap_or(Self::Failed)

@@ -2,6 +2,7 @@
 //!
 //! From the top:
 //!
+//! - [`operate`] lists and changes the work of all owners.
 //! - [`bulk`] has files and batches, whose lines become jobs.
 //! - [`Store`] is the handle of one gateway. Two of its tasks write, and one renews its lease and cleans up.
 //! - `tables`, `lines` and `counters` have the statements, which are the same for both databases.
@@ -16,6 +17,7 @@ mod hold;
 mod job;
 mod lines;
 mod location;
+pub mod operate;
 mod sql;
 mod store;
 mod tables;
@@ -26,7 +28,8 @@ pub use self::error::{Error, Result};
 pub use self::hold::{Claim, Hold};
 pub(crate) use self::job::new_id;
 pub use self::job::{
-    Backlog, Idempotency, Job, Message, NewJob, Outcome, Removed, Response, Retry, Status, Submitted, Webhook,
+    Backlog, EXPIRY, Idempotency, Job, Message, NewJob, Outcome, Removed, Response, Retry, Status, Submitted,
+    Webhook,
 };
 pub use self::location::Location;
 pub use self::store::{Options, Store};

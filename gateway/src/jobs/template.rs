@@ -1,12 +1,11 @@
 //! Derives the settings of a new job from its route.
 
 use std::net::Ipv4Addr;
-use std::time::Duration;
 
 use hyper::header::{CONTENT_TYPE, HeaderValue};
 use hyper::{HeaderMap, Uri};
-use mosec_jobs::NewJob;
 use mosec_jobs::bulk::{Routes, Target};
+use mosec_jobs::{EXPIRY, NewJob};
 use mosec_types::spec::{DEFAULT_JOB_KEEP, Delivery, contains_path};
 
 use super::caller::Caller;
@@ -18,8 +17,6 @@ use crate::routing::route::Route;
 use crate::routing::weighted::PathRoutes;
 use crate::shared::Shared;
 
-/// Time after which an unfinished job fails.
-const EXPIRY: Duration = Duration::from_secs(24 * 3600);
 const MAX_ATTEMPTS: u32 = 3;
 
 /// Returns a job without a request.

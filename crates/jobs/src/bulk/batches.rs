@@ -14,6 +14,8 @@ use crate::{Result, Store, counters};
 
 /// OpenAI's clients repeat a request without an idempotency key, so an equal one within this time is a repetition.
 const REPEAT_MS: i64 = 60_000;
+/// Added to `last_check` of a retry. Gateways of 0.3.0 would run all lines, so they must see it as being checked.
+pub(super) const RETRY_MARK: i64 = 1 << 62;
 const SELECT: &str = "SELECT id, owner, request, output_file, error_file, checked, fed, written, ending, \
     created, expires, started, stopped, finished, \
     (SELECT value FROM mosec_counters WHERE kind = 'succeeded' AND name = id), \
@@ -33,6 +35,9 @@ pub struct BatchRequest {
     pub idempotency_key: Option<String>,
     /// [`Routes::hash_of_heads`], unless the client marks repetitions with a key.
     pub heads: Option<String>,
+    /// If set, only the lines that have failed in that batch run.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub retry_of: Option<String>,
     /// Left out if there is none, because gateways of all releases compare the JSON to find a repetition.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub webhook: Option<String>,
@@ -106,6 +111,14 @@ impl Batch {
     }
 }
 
+/// A batch as operators see it.
+pub(crate) struct Listed {
+    pub(crate) batch: Batch,
+    pub(crate) routes: Routes,
+    /// The size of its results and of its copy of the input.
+    pub(crate) bytes: u64,
+}
+
 impl Store {
     /// Creates a batch, or returns that of a repeated request. Returns `None` if the input file does not exist.
     pub async fn create_batch(
@@ -121,6 +134,7 @@ impl Store {
         );
         if let Some(same) = first(&tx.query(&sql, params![input, owner, &json]).await?)?
             && (request.idempotency_key.is_some()
+                || request.retry_of.is_some()
                 || (same.ending.is_none() && now - same.created < REPEAT_MS))
         {
             return Ok(Some(same));
@@ -135,7 +149,7 @@ impl Store {
         let output = files::create(&mut tx, owner, "batch_output", i64::MAX).await?;
         let errors = files::create(&mut tx, owner, "batch_output", i64::MAX).await?;
         let sql = "INSERT INTO mosec_batches (id, owner, request, input_file, output_file, error_file, reserved_bytes, \
-            created, expires, routes) VALUES ($1, $2, $3, $4, $5, $6, $7, $8, $9, $10)";
+            created, expires, routes, last_check) VALUES ($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11)";
         tx.query(
             sql,
             params![
@@ -148,7 +162,8 @@ impl Store {
                 file.bytes,
                 now,
                 now + request.window_ms,
-                encode(routes)
+                encode(routes),
+                if request.retry_of.is_some() { RETRY_MARK } else { 0 }
             ],
         )
         .await?;
@@ -171,10 +186,65 @@ impl Store {
         rows.iter().map(from_row).collect()
     }
 
+    /// Returns the newest batches of all owners between two IDs, except those that only wait for the cleanup.
+    pub(crate) async fn batches_between(
+        &self,
+        (low, high): (String, String),
+        limit: usize,
+    ) -> Result<Vec<Listed>> {
+        let sql = format!(
+            "SELECT b.*, routes, CASE WHEN b.finished IS NULL THEN reserved_bytes END,
+                (SELECT bytes FROM mosec_files WHERE id = b.output_file), (SELECT bytes FROM mosec_files WHERE id = b.error_file)
+            FROM ({SELECT} WHERE id > $1 AND id < $2 AND coalesce(kept_until, 1) > coalesce(finished, 0) ORDER BY id DESC LIMIT $3) AS b
+            JOIN mosec_batches USING (id) ORDER BY b.id DESC"
+        );
+        let listed = |row: &Row| {
+            Ok(Listed {
+                batch: from_row(row)?,
+                routes: Routes::from_stored(&row.text(16)),
+                bytes: (17..20).map(|column| row.count(column)).sum(),
+            })
+        };
+        self.db()
+            .read(&sql, params![low, high, limit])
+            .await?
+            .iter()
+            .map(listed)
+            .collect()
+    }
+
+    /// Frees the results of a stopped or finished batch. The cleanup removes the batch as soon as it is finished.
+    pub(crate) async fn discard_batch(&self, batch: &Batch) -> Result<()> {
+        let mut tx = self.db().write().await?;
+        for (file, _) in batch.files() {
+            files::discard(&mut tx, file).await?;
+        }
+        let request = encode(&BatchRequest {
+            keep_ms: 0,
+            ..batch.request.clone()
+        });
+        for row in tx
+            .query(
+                "SELECT request FROM mosec_batches WHERE id = $1",
+                params![&batch.id],
+            )
+            .await?
+        {
+            counters::add_bytes(
+                &mut tx,
+                &batch.owner,
+                row_bytes(&request) - row_bytes(&row.text(0)),
+            );
+        }
+        let sql = "UPDATE mosec_batches SET request = $2, kept_until = finished WHERE id = $1";
+        tx.query(sql, params![&batch.id, request]).await?;
+        tx.commit().await
+    }
+
     /// Lets a batch end early, unless it is already ending or finished.
     pub async fn stop_batch(&self, id: &str, owner: &str, ending: &Ending) -> Result<Option<Batch>> {
         let mut tx = self.db().write().await?;
-        let sql = "UPDATE mosec_batches SET routes = '', ending = $3, stopped = $4 \
+        let sql = "UPDATE mosec_batches SET ending = $3, stopped = $4 \
             WHERE id = $1 AND owner IN ($2, '') AND ending IS NULL AND finished IS NULL";
         tx.query(sql, params![id, owner, encode(ending), tx.now()])
             .await?;
@@ -186,12 +256,25 @@ impl Store {
     /// Publishes the files of a batch that has neither parts nor jobs left.
     pub(super) async fn finish_batch(&self, batch: &Batch) -> Result<()> {
         let mut tx = self.db().write().await?;
+        // An operator may have discarded it since it was read.
+        let Some(batch) = find(&mut tx, &batch.id, &batch.owner).await? else {
+            return Ok(());
+        };
         let (now, kept_until) = (tx.now(), tx.now().saturating_add(batch.request.keep_ms));
-        let sql = "UPDATE mosec_batches SET finished = $2, kept_until = $3 WHERE id = $1 AND finished IS NULL RETURNING reserved_bytes";
+        let sql = "UPDATE mosec_batches SET finished = $2, kept_until = $3 WHERE id = $1 AND finished IS NULL RETURNING reserved_bytes, routes";
         let Some(row) = tx.query(sql, params![&batch.id, now, kept_until]).await?.pop() else {
             return Ok(());
         };
         counters::add_bytes(&mut tx, &batch.owner, -row.int(0));
+        if batch.failed == 0 || batch.ending == Some(Ending::Cancelled) {
+            let mut routes = Routes::from_stored(&row.text(1));
+            routes.clear_heads();
+            tx.query(
+                "UPDATE mosec_batches SET routes = $2 WHERE id = $1",
+                params![&batch.id, encode(&routes)],
+            )
+            .await?;
+        }
         for ((file, lines), kind) in batch.files().into_iter().zip(["output", "error"]) {
             match lines {
                 0 => files::discard(&mut tx, file).await?,

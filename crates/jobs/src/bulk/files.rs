@@ -3,11 +3,11 @@
 use bytes::Bytes;
 
 use crate::sql::{Row, Tx, params};
+pub(super) use crate::tables::FILE_ROW_BYTES as ROW_BYTES;
+use crate::tables::kept::BEFORE_JOBS;
 use crate::{Result, Store, counters};
 
 pub(super) const CHUNK_BYTES: usize = 1 << 20;
-/// Charged for each file, so that the quota also limits the number of empty ones.
-pub(super) const ROW_BYTES: i64 = 1024;
 const SELECT: &str =
     "SELECT id, name, purpose, bytes, created, expires FROM mosec_files WHERE is_visible = 1";
 
@@ -30,17 +30,17 @@ pub struct Page {
 
 impl Page {
     /// Returns the end of a query, in which `$2` is [`Self::cursor`] and `$3` the limit.
-    pub(super) fn clause(&self) -> &'static str {
+    pub(super) fn clause(&self) -> String {
         match self.is_ascending {
-            true => "AND id > $2 ORDER BY id LIMIT $3",
-            false => "AND id < $2 ORDER BY id DESC LIMIT $3",
+            true => format!("AND id > $2 AND id < '{BEFORE_JOBS}' ORDER BY id LIMIT $3"),
+            false => "AND id < $2 ORDER BY id DESC LIMIT $3".into(),
         }
     }
 
     pub(super) fn cursor(&self) -> &str {
         self.after
             .as_deref()
-            .unwrap_or(if self.is_ascending { "" } else { "z" })
+            .unwrap_or(if self.is_ascending { "" } else { BEFORE_JOBS })
     }
 }
 

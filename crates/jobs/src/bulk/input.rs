@@ -25,7 +25,7 @@ pub struct Problem {
 }
 
 impl Problem {
-    fn new(code: &str, line: Option<usize>, message: String) -> Self {
+    pub(super) fn new(code: &str, line: Option<usize>, message: String) -> Self {
         Self {
             code: code.into(),
             message,
@@ -42,14 +42,16 @@ impl Problem {
     }
 }
 
-/// Passes the parts of a file to `emit` until it finds a problem, and returns the first problems.
+/// Passes the parts of a file to `emit` until it finds a problem, and returns the first problems. `is_wanted` gets each `custom_id`.
 pub(super) fn check(
     file: impl Read,
     endpoint: &str,
     routes: &Routes,
+    is_wanted: impl Fn(&str) -> bool,
     mut emit: impl FnMut(Part),
 ) -> Vec<Problem> {
     let (mut problems, mut part, mut ids) = (Vec::new(), Part::default(), SeenIds::new());
+    let mut number = 0;
     for (index, record) in Reader::new(Box::new(file)).enumerate() {
         let can_continue = matches!(record, Err(ReadError::Invalid { .. }));
         let record = match check_record(index, record) {
@@ -65,8 +67,9 @@ pub(super) fn check(
         match parse(&record, endpoint, routes) {
             Ok((custom_id, body, target)) => {
                 ids.add(&custom_id, record.line);
-                if problems.is_empty() {
-                    part.push(target, index as u64, custom_id, body);
+                if problems.is_empty() && is_wanted(&custom_id) {
+                    part.push(target, number, custom_id, body);
+                    number += 1;
                 }
             }
             Err(problem) => problems.push(problem),

@@ -16,12 +16,14 @@ mod output;
 mod pace;
 mod part;
 mod pump;
+mod retry;
 mod routes;
 #[cfg(test)]
 mod tests;
 mod upload;
 mod validate;
 
+pub(crate) use self::batches::Listed;
 pub use self::batches::{Batch, BatchRequest, Ending};
 pub use self::files::{File, Page};
 pub use self::input::Problem;

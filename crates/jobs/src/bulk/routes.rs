@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 use crate::job::hash;
 
 /// The gateway that accepts a batch stores them, because the one that checks its file may have an older topology.
+/// Afterwards, they tell operators its pipelines, and let its failed lines run again.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct Routes {
     /// The model in the endpoint's query, for lines that name none.
@@ -30,10 +31,31 @@ impl Routes {
         self.other.is_none() && self.by_model.values().all(Option::is_none)
     }
 
+    pub(crate) fn targets(&self) -> impl Iterator<Item = &Target> {
+        self.by_model.values().chain([&self.other]).flatten()
+    }
+
+    /// Gateways of 0.3.0 leave an empty text.
+    pub(super) fn from_stored(json: &str) -> Self {
+        serde_json::from_str(json).unwrap_or_default()
+    }
+
+    pub(super) fn retain(&mut self, used: &BTreeSet<String>) {
+        self.by_model
+            .retain(|_, target| target.as_ref().is_some_and(|it| used.contains(&it.route)));
+        self.other.take_if(|it| !used.contains(&it.route));
+    }
+
+    /// Removes the headers, which may have credentials.
+    pub(super) fn clear_heads(&mut self) {
+        for target in self.by_model.values_mut().chain([&mut self.other]).flatten() {
+            target.head.clear();
+        }
+    }
+
     /// Distinguishes batches whose lines get different headers.
     pub fn hash_of_heads(&self) -> String {
-        let targets = self.by_model.values().chain([&self.other]).flatten();
-        let heads: BTreeSet<_> = targets.map(|target| target.head.as_slice()).collect();
+        let heads: BTreeSet<_> = self.targets().map(|target| target.head.as_slice()).collect();
         hash(&Vec::from_iter(heads))
     }
 

@@ -24,7 +24,7 @@ CREATE TABLE mosec_batches (
     id TEXT PRIMARY KEY,
     owner TEXT NOT NULL,
     request TEXT NOT NULL,
-    -- Empty once the file has been checked.
+    -- Gateways of 0.3.0 empty it once the file has been checked.
     routes TEXT NOT NULL,
     input_file TEXT NOT NULL,
     output_file TEXT NOT NULL,

@@ -1,14 +1,16 @@
 //! Turns the file of a new batch into parts. One loop reads chunks, a thread checks them, and another loop stores the parts.
 
+use std::collections::BTreeSet;
 use std::io::{self, Read};
 
 use bytes::{Buf as _, Bytes};
 use futures_util::future::BoxFuture;
 use tokio::sync::mpsc;
 
-use super::batches::{self, Batch, Ending};
-use super::input;
+use super::batches::{self, Batch, Ending, RETRY_MARK};
+use super::input::{self, Problem};
 use super::part::{Part, decode, encode};
+use super::routes::Routes;
 use crate::counters::{self, Counter};
 use crate::sql::params;
 use crate::{Error, Result, Store};
@@ -30,14 +32,15 @@ impl Store {
     /// Returns the oldest new batch whose file no gateway is checking.
     pub async fn next_new_batch(&self) -> Result<Option<Batch>> {
         let select = format!(
-            "SELECT id FROM mosec_batches WHERE {IS_VALIDATING} AND last_check < $1 ORDER BY created LIMIT 1"
+            "SELECT id FROM mosec_batches WHERE {IS_VALIDATING} AND last_check % {RETRY_MARK} < $1 ORDER BY created LIMIT 1"
         );
         if self.db().read(&select, params![i64::MAX]).await?.is_empty() {
             return Ok(None);
         }
         let mut tx = self.db().write().await?;
-        let sql =
-            format!("UPDATE mosec_batches SET last_check = $2 WHERE id = ({select}) RETURNING id, owner");
+        let sql = format!(
+            "UPDATE mosec_batches SET last_check = (last_check & {RETRY_MARK}) + $2 WHERE id = ({select}) RETURNING id, owner"
+        );
         let batch = match tx
             .query(&sql, params![tx.now() - TAKEOVER_MS, tx.now()])
             .await?
@@ -61,16 +64,31 @@ impl Store {
         let Some(row) = self.db().read(&sql, params![&batch.id]).await?.pop() else {
             return Ok(());
         };
-        let routes = decode(row.text(0).as_bytes())?;
+        let mut routes: Routes = decode(row.text(0).as_bytes())?;
+        let mut wanted = None;
+        if let Some(first) = &batch.request.retry_of {
+            wanted = self.failed_ids(first, &batch.owner).await?;
+            if wanted.is_none() {
+                let text = "the error file of the first batch was deleted before this retry began";
+                return self
+                    .end_validation(
+                        batch,
+                        &routes,
+                        vec![Problem::new("file_not_found", None, text.into())],
+                    )
+                    .await;
+            }
+        }
         // One item in each channel lets the three steps overlap.
         let ((chunk_sender, chunks), (group_sender, mut groups)) = (mpsc::channel(1), mpsc::channel(1));
         let endpoint = batch.request.endpoint.clone();
-        let problems = tokio::task::spawn_blocking(move || {
+        let checked = tokio::task::spawn_blocking(move || {
             let mut groups = Groups {
                 sender: group_sender,
                 parts: Vec::new(),
                 bytes: 0,
                 lines: 0,
+                routes: BTreeSet::new(),
             };
             let problems = input::check(
                 ChunkReader {
@@ -79,10 +97,15 @@ impl Store {
                 },
                 &endpoint,
                 &routes,
+                |id| wanted.as_ref().is_none_or(|ids| ids.contains(id)),
                 |part| groups.add(&part),
             );
             groups.flush();
-            problems
+            // A retry reads all lines of the file again, so it needs the routes of the first batch.
+            if problems.is_empty() && wanted.is_none() {
+                routes.retain(&groups.routes);
+            }
+            (routes, problems)
         });
         let store_parts = async {
             while let Some(parts) = groups.recv().await
@@ -96,17 +119,26 @@ impl Store {
             result = store_parts => result,
         }?;
         drop(groups);
-        let problems = problems.await.map_err(Error::query)?;
+        let (routes, problems) = checked.await.map_err(Error::query)?;
+        self.end_validation(batch, &routes, problems).await
+    }
+
+    async fn end_validation(&self, batch: &Batch, routes: &Routes, problems: Vec<Problem>) -> Result<()> {
         let mut tx = self.db().write().await?;
         let (change, values) = match problems.is_empty() {
-            true => ("started = $2", params![&batch.id, tx.now()]),
+            true => ("started = $2", params![&batch.id, tx.now(), encode(routes)]),
             false => (
-                "stopped = $2, ending = $3",
-                params![&batch.id, tx.now(), encode(&Ending::Failed(problems))],
+                "stopped = $2, ending = $4",
+                params![
+                    &batch.id,
+                    tx.now(),
+                    encode(routes),
+                    encode(&Ending::Failed(problems))
+                ],
             ),
         };
         tx.query(
-            &format!("UPDATE mosec_batches SET routes = '', {change} WHERE id = $1 AND {IS_VALIDATING}"),
+            &format!("UPDATE mosec_batches SET routes = $3, {change} WHERE id = $1 AND {IS_VALIDATING}"),
             values,
         )
         .await?;
@@ -151,8 +183,10 @@ impl Store {
             rows,
         )
         .await?;
-        let sql = "UPDATE mosec_batches SET checked = $2, last_check = $3 WHERE id = $1";
-        tx.query(sql, params![batch, checked, tx.now()]).await?;
+        let sql = format!(
+            "UPDATE mosec_batches SET checked = $2, last_check = (last_check & {RETRY_MARK}) + $3 WHERE id = $1"
+        );
+        tx.query(&sql, params![batch, checked, tx.now()]).await?;
         tx.commit().await?;
         Ok(true)
     }
@@ -178,6 +212,7 @@ struct Groups {
     parts: Vec<EncodedPart>,
     bytes: usize,
     lines: u64,
+    routes: BTreeSet<String>,
 }
 
 impl Groups {
@@ -190,6 +225,7 @@ impl Groups {
         let (start, data) = (self.lines, Bytes::from(encode(part)));
         self.bytes += data.len();
         self.lines += part.lines;
+        self.routes.extend(part.routes.iter().map(|it| it.route.clone()));
         self.parts.push(EncodedPart {
             start,
             lines_by_route,

@@ -96,6 +96,16 @@ impl Db {
         self.transfers.limit(time_for(bytes), Box::pin(work)).await
     }
 
+    /// Returns whether a gateway has created the tables.
+    pub(crate) async fn exists(&self) -> Result<bool> {
+        if let Some(path) = self.path()
+            && !path.try_exists().map_err(Error::unavailable)?
+        {
+            return Ok(false);
+        }
+        schema::exists(&mut Connection::open(&self.location, self.file.clone(), &self.transfers).await?).await
+    }
+
     pub(crate) async fn id(&self) -> Result<String> {
         schema::identify(&self.read(schema::IDENTIFY, params![]).await?)
     }

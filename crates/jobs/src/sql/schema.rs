@@ -50,7 +50,7 @@ pub(super) fn identify(rows: &[Row]) -> Result<String> {
     }
 }
 
-async fn exists(connection: &mut Connection) -> Result<bool> {
+pub(super) async fn exists(connection: &mut Connection) -> Result<bool> {
     let sql = match connection {
         Connection::Sqlite(_) => "SELECT 1 FROM sqlite_master WHERE name = 'mosec_store'",
         _ => {

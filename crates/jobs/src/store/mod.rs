@@ -39,7 +39,7 @@ pub struct Store {
     shared: Arc<Shared>,
     writes: mpsc::Sender<Write>,
     large_writes: mpsc::Sender<Write>,
-    _tasks: Arc<[AbortOnDropHandle<()>; 3]>,
+    _tasks: Arc<[AbortOnDropHandle<()>]>,
 }
 
 impl Store {
@@ -60,6 +60,17 @@ impl Store {
             large_writes,
             _tasks: Arc::new(tasks.map(AbortOnDropHandle::new)),
         }
+    }
+
+    /// Opens the store of a service for [`Self::operate`]. Creates none, and leaves its upkeep to the gateways.
+    pub async fn attach(location: Location) -> Result<Option<Self>> {
+        let shared = Arc::new(Shared::new(location, Options::default()));
+        Ok(shared.db.exists().await?.then(|| Self {
+            shared,
+            writes: mpsc::channel(1).0,
+            large_writes: mpsc::channel(1).0,
+            _tasks: Arc::new([]),
+        }))
     }
 
     /// Returns the random ID that the store got with its tables.

@@ -338,7 +338,8 @@ async fn jobs_expire_and_are_then_deleted() -> Result<()> {
         );
         assert_eq!(outcome(&store, &kept).await?, Outcome::Expired);
         eventually(async || Ok(store.job(&deleted, "me").await?.is_none().then_some(()))).await?;
-        assert_eq!(store.bytes(None).await?, Message::default().size());
+        let request = message("body").size() + crate::tables::FILE_ROW_BYTES as u64;
+        assert_eq!(store.bytes(None).await?, Message::default().size() + request);
         Ok(())
     })
     .await

@@ -2,6 +2,7 @@
 
 use std::collections::HashMap;
 
+use super::kept;
 use crate::counters::{self, Counter};
 use crate::error::Result;
 use crate::hold::{Fence, Hold};
@@ -60,6 +61,14 @@ pub(crate) async fn select(tx: &mut Tx, condition: &str, params: Vec<Value>) -> 
         .iter()
         .map(Entry::read)
         .collect())
+}
+
+/// Like [`select`], for a condition with `{list}`.
+pub(crate) async fn select_list(tx: &mut Tx, condition: &str, list: &[Value]) -> Result<Vec<Entry>> {
+    let rows = tx
+        .query_list(&format!("{SELECT} {condition}"), params![], list)
+        .await?;
+    Ok(rows.iter().map(Entry::read).collect())
 }
 
 pub(super) fn seqs<'a>(jobs: impl IntoIterator<Item = &'a Entry>) -> Vec<Value> {
@@ -162,6 +171,13 @@ async fn store_outcomes(tx: &mut Tx, ended: &[(Entry, Outcome)], change: &str) -
         );
         tx.query_list(&sql, params![status, tx.now()], &list).await?;
     }
+    let failed = ended
+        .iter()
+        .filter(|(job, outcome)| job.batch.is_none() && outcome.status() == Status::Failed);
+    let failed = seqs(failed.map(|(job, _)| job));
+    if !failed.is_empty() {
+        kept::keep(tx, &failed).await?;
+    }
     let replace = "INSERT INTO mosec_messages (seq, code, size, head, body) VALUES {rows} ON CONFLICT (seq)
         DO UPDATE SET code = excluded.code, size = excluded.size, head = excluded.head, body = excluded.body";
     tx.query_rows(replace, messages).await?;
@@ -174,6 +190,11 @@ pub(crate) async fn delete(tx: &mut Tx, jobs: &[Entry]) -> Result<()> {
     for job in jobs {
         counters::add_bytes(tx, &job.owner, -(job.size as i64));
     }
+    let failed = jobs
+        .iter()
+        .filter(|job| job.batch.is_none() && job.status == Status::Failed);
+    let failed = Vec::from_iter(failed.map(|job| Value::from(&job.id)));
+    kept::discard(tx, &failed).await?;
     let list = seqs(jobs);
     tx.query_list("DELETE FROM mosec_messages WHERE seq IN {list}", params![], &list)
         .await?;

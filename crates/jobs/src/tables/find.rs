@@ -8,7 +8,8 @@ use crate::sql::{Db, Row, params};
 /// Selects the single job with the ID `$1`, if the owner `$2` may see it.
 pub(crate) const OWNED: &str = "batch IS NULL AND id = $1 AND owner IN ('', $2)";
 /// For its client, a claimed job is queued until a worker begins it.
-const SHOWN_STATUS: &str = "CASE WHEN status = 'running' AND started IS NULL THEN 'queued' ELSE status END";
+pub(crate) const SHOWN_STATUS: &str =
+    "CASE WHEN status = 'running' AND started IS NULL THEN 'queued' ELSE status END";
 /// Positions below this are counted. Further back, the difference of the tickets is added.
 const COUNTED_POSITIONS: u32 = 200;
 

@@ -1,7 +1,10 @@
 //! Decides whether the store has room for new work. Results are stored regardless.
 
+use std::collections::HashMap;
+
 use nix::sys::statvfs::statvfs;
 
+use super::kept;
 use crate::counters::{self, Counter};
 use crate::error::{Error, Result};
 use crate::sql::{Db, Tx, blocking, first_int, params};
@@ -13,6 +16,8 @@ pub(crate) struct Space {
     max_bytes: u64,
     /// Unknown for PostgreSQL.
     on_disk: Option<u64>,
+    /// By owner, a size that its kept requests do not reach. Saves a query for each further refusal.
+    out_of_reach: HashMap<String, u64>,
 }
 
 impl Space {
@@ -31,7 +36,11 @@ impl Space {
             let unused = "SELECT freelist_count * page_size FROM pragma_freelist_count, pragma_page_size";
             *free += first_int(&tx.query(unused, params![]).await?) as u64;
         }
-        Ok(Self { max_bytes, on_disk })
+        Ok(Self {
+            max_bytes,
+            on_disk,
+            out_of_reach: HashMap::new(),
+        })
     }
 
     /// Returns the reason if there is no room for `bytes`. Otherwise, the caller must add them to the counters.
@@ -40,7 +49,8 @@ impl Space {
             let is_for_key = !name.is_empty();
             let limit = self.max_bytes / if is_for_key { 2 } else { 1 };
             let used = counters::get(tx, Counter::Bytes, name).await?;
-            if bytes.saturating_add_signed(used) > limit {
+            let excess = bytes.saturating_add_signed(used).saturating_sub(limit);
+            if excess > 0 && !self.make_room(tx, name, excess).await? {
                 return Ok(Some(Error::Quota { limit, is_for_key }));
             }
         }
@@ -55,5 +65,14 @@ impl Space {
             *free -= 2 * bytes;
         }
         Ok(None)
+    }
+
+    /// New work goes before the requests of failed jobs. Returns whether deleting some has freed `bytes`.
+    async fn make_room(&mut self, tx: &mut Tx, owner: &str, bytes: u64) -> Result<bool> {
+        let out_of_reach = self.out_of_reach.entry(owner.to_owned()).or_insert(u64::MAX);
+        if bytes < *out_of_reach && !kept::evict(tx, owner, bytes).await? {
+            *out_of_reach = bytes;
+        }
+        Ok(bytes < *out_of_reach)
     }
 }

@@ -50,6 +50,7 @@ pub(super) async fn create(call: &Call<'_>, request: &mut Inbound) -> Reply {
         metadata: settings.metadata,
         heads: idempotency_key.is_none().then(|| routes.hash_of_heads()),
         idempotency_key,
+        retry_of: None,
         webhook: webhooks::allowed_url(call.shared, &request.head.headers).map_err(Refusal::Webhook)?,
     };
     let batch = call.store.create_batch(&call.owner, &batch, &routes).await?;

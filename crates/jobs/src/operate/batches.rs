@@ -1,0 +1,160 @@
+//! Operations on batches.
+
+use std::collections::BTreeSet;
+
+use serde_json::Value;
+
+use super::errors::{self, ErrorGroup, merge_errors, one_line};
+use super::ids::{Kind, shorten};
+use super::messages::{Action, Answer, Item, Lines};
+use super::selection::{Selection, parse_queue};
+use crate::bulk::{Batch, Ending, Listed};
+use crate::{Result, Status, Store};
+
+const PAGE: usize = 100;
+/// The limit for actions that need statements for each batch.
+const SMALL_PAGE: usize = 4;
+/// Errors are grouped in this much of each error file, which is about 3,000 lines.
+const ERROR_BYTES: u64 = 1 << 20;
+const MAX_GROUPS: usize = 100;
+
+pub(super) async fn run(store: &Store, selection: &Selection<'_>) -> Result<Answer> {
+    let page = store.batches_between(selection.id_range(), PAGE).await?;
+    let mut left = selection.limit.min(if selection.action == Action::List {
+        PAGE
+    } else {
+        SMALL_PAGE
+    });
+    let mut answer = Answer {
+        next: page.get(PAGE - 1).map(|last| shorten(&last.batch.id)),
+        ..Answer::default()
+    };
+    for listed in &page {
+        let (batch, item) = (&listed.batch, describe(listed));
+        if !selection.contains(&item) || (selection.action == Action::Errors && batch.failed == 0) {
+            continue;
+        }
+        if selection.action == Action::Errors {
+            answer.errors.extend(group_errors(store, batch).await?);
+        }
+        match selection.action.is_change() {
+            true => change(store, selection, listed, &mut answer).await?,
+            false => answer.items.push(item),
+        }
+        left -= 1;
+        if left == 0 {
+            answer.next = Some(shorten(&batch.id));
+            break;
+        }
+    }
+    Ok(answer)
+}
+
+/// Unlike in OpenAI's API, a batch has failed if one of its lines has, because it needs attention.
+fn state(batch: &Batch) -> Status {
+    match (&batch.ending, batch.started, batch.finished) {
+        (Some(Ending::Cancelled), ..) => Status::Cancelled,
+        (_, None, None) => Status::Queued,
+        (_, _, None) => Status::Running,
+        (None, ..) if batch.failed == 0 => Status::Succeeded,
+        _ => Status::Failed,
+    }
+}
+
+fn describe(Listed { batch, routes, bytes }: &Listed) -> Item {
+    let (pipelines, mut paths): (BTreeSet<_>, BTreeSet<_>) = routes
+        .targets()
+        .filter_map(|target| parse_queue(&target.route))
+        .unzip();
+    Item {
+        id: batch.id.clone(),
+        kind: Kind::Batch,
+        state: Some(state(batch)),
+        pipelines: Vec::from_iter(pipelines),
+        route: paths
+            .pop_first()
+            .or_else(|| batch.request.endpoint.split('?').next().map(one_line)),
+        bytes: *bytes,
+        lines: Some(Lines {
+            total: batch.total(),
+            succeeded: batch.succeeded,
+            failed: batch.failed,
+        }),
+        error: match &batch.ending {
+            Some(Ending::Failed(problems)) => problems.first().map(|problem| one_line(&problem.message)),
+            Some(Ending::Expired) => Some("the completion window has ended".into()),
+            _ => None,
+        },
+        created_unix_ms: batch.created,
+        started_unix_ms: batch.started,
+        finished_unix_ms: batch.finished,
+        expires_unix_ms: batch
+            .finished
+            .map_or(batch.expires, |end| end.saturating_add(batch.request.keep_ms)),
+        ..Item::default()
+    }
+}
+
+async fn group_errors(store: &Store, batch: &Batch) -> Result<Vec<ErrorGroup>> {
+    let group = |error, count, example: &str| ErrorGroup {
+        error,
+        kind: Kind::Batch,
+        count,
+        example: example.to_owned(),
+    };
+    let mut groups = Vec::new();
+    let add = |line: Value| {
+        groups.push(group(
+            errors::of_line(&line),
+            1,
+            line["id"].as_str().unwrap_or_default(),
+        ))
+    };
+    store.read_failed_lines(batch, ERROR_BYTES, add).await?;
+    merge_errors(&mut groups);
+    groups.truncate(MAX_GROUPS);
+    let rest = batch
+        .failed
+        .saturating_sub(groups.iter().map(|group| group.count).sum());
+    if rest > 0 {
+        groups.push(group(
+            "not grouped: see the results of the batch".into(),
+            rest,
+            &batch.id,
+        ));
+    }
+    Ok(groups)
+}
+
+async fn change(
+    store: &Store,
+    selection: &Selection<'_>,
+    listed: &Listed,
+    answer: &mut Answer,
+) -> Result<()> {
+    let Listed { batch, routes, .. } = listed;
+    let may_repeat = routes.targets().all(|target| target.max_attempts > 1);
+    let result = match (selection.refusal(state(batch), may_repeat), selection.action) {
+        (Some(reason), _) => Err(reason.to_owned()),
+        (_, Action::Cancel) => store
+            .stop_batch(&batch.id, &batch.owner, &Ending::Cancelled)
+            .await
+            .map(|_| Ok(()))?,
+        (_, Action::Delete) => store.discard_batch(batch).await.map(Ok)?,
+        _ if batch.failed == 0 => {
+            Err("the batch has no failed lines: check its file, and submit it again".into())
+        }
+        _ if routes.is_empty() => {
+            Err("a gateway older than 0.4 has not kept the headers of the batch".into())
+        }
+        _ => store
+            .retry_batch(batch, routes)
+            .await?
+            .map(|id| answer.new_batches.push(id)),
+    };
+    match result {
+        Ok(()) => answer.changed += 1,
+        Err(reason) => answer.skip(&reason, 1),
+    }
+    Ok(())
+}

@@ -1,0 +1,101 @@
+//! The requests of failed jobs, which an operator can run again (ADR 83).
+//!
+//! Each is a hidden file with the ID of its job. Its chunk 0 is the head, and chunk 1 the body. If a gateway of 0.3.0 deletes
+//! the job, the file expires like any other.
+
+use super::{FILE_ROW_BYTES, PAGE_ROWS};
+use crate::counters;
+use crate::error::Result;
+use crate::sql::{Tx, Value, params};
+
+/// Sorts after the IDs of files and batches, and before those of jobs.
+pub(crate) const BEFORE_JOBS: &str = "j";
+/// Time by which a request outlasts its job, because jobs are deleted in pages, and files one by one.
+const MARGIN_MS: i64 = 600_000;
+/// Limits the time for which one submission makes room.
+const MAX_EVICTED_PAGES: usize = 20;
+
+/// Copies the requests of single jobs that have just failed, before their responses replace them.
+pub(super) async fn keep(tx: &mut Tx, seqs: &[Value]) -> Result<()> {
+    let from = "FROM mosec_jobs JOIN mosec_messages USING (seq) WHERE seq IN {list}";
+    let sql = format!(
+        "INSERT INTO mosec_files (id, owner, purpose, bytes, created, expires)
+        SELECT id, owner, 'request', size, finished, expires + $1 {from} RETURNING owner, bytes"
+    );
+    for row in tx.query_list(&sql, params![MARGIN_MS], seqs).await? {
+        counters::add_bytes(tx, &row.text(0), row.int(1) + FILE_ROW_BYTES);
+        tx.expect_bytes(row.count(1));
+    }
+    let sql = format!(
+        "INSERT INTO mosec_file_chunks (file, start, data) SELECT id, 0, head {from} UNION ALL SELECT id, 1, body {from}"
+    );
+    tx.query_list(&sql, params![], seqs).await.map(drop)
+}
+
+/// Replaces the responses of these jobs with their requests. Returns the IDs of those that still had one.
+pub(crate) async fn restore(tx: &mut Tx, ids: &[Value]) -> Result<Vec<Value>> {
+    let from = "FROM mosec_files AS f JOIN mosec_jobs AS j ON j.id = f.id AND j.batch IS NULL
+        WHERE f.id IN {list} AND j.id IN {list} AND f.expires <> 0";
+    let sql =
+        format!("SELECT f.id, f.owner, bytes, (SELECT size FROM mosec_messages WHERE seq = j.seq) {from}");
+    let mut found = Vec::new();
+    for row in tx.query_list(&sql, params![], ids).await? {
+        counters::add_bytes(tx, &row.text(1), row.int(2) - row.int(3));
+        tx.expect_bytes(row.count(2));
+        found.push(row.text(0).into());
+    }
+    let chunk = "SELECT data FROM mosec_file_chunks WHERE file = f.id AND start";
+    let sql = format!(
+        "INSERT INTO mosec_messages (seq, size, head, body) SELECT j.seq, bytes, ({chunk} = 0), ({chunk} = 1) {from}
+        ON CONFLICT (seq) DO UPDATE SET code = NULL, size = excluded.size, head = excluded.head, body = excluded.body"
+    );
+    tx.query_list(&sql, params![], &found).await?;
+    delete(tx, &found).await?;
+    Ok(found)
+}
+
+/// Frees the requests of deleted jobs. Leaves large ones to the cleanup of files, because a page of them may have gigabytes.
+pub(super) async fn discard(tx: &mut Tx, ids: &[Value]) -> Result<()> {
+    let sql = "UPDATE mosec_files SET expires = 0 WHERE id IN {list} AND expires <> 0 AND bytes > 65536 RETURNING owner, bytes";
+    for row in tx.query_list(sql, params![], ids).await? {
+        counters::add_bytes(tx, &row.text(0), -row.int(1) - FILE_ROW_BYTES);
+    }
+    delete(tx, ids).await
+}
+
+async fn delete(tx: &mut Tx, ids: &[Value]) -> Result<()> {
+    let mut deleted = Vec::new();
+    // Those without an expiry are already discarded.
+    let sql = "DELETE FROM mosec_files WHERE id IN {list} AND expires <> 0 RETURNING owner, bytes, id";
+    for row in tx.query_list(sql, params![], ids).await? {
+        counters::add_bytes(tx, &row.text(0), -row.int(1) - FILE_ROW_BYTES);
+        tx.expect_bytes(row.count(1));
+        deleted.push(row.text(2).into());
+    }
+    let sql = "DELETE FROM mosec_file_chunks WHERE file IN {list}";
+    tx.query_list(sql, params![], &deleted).await.map(drop)
+}
+
+/// Deletes requests of `owner`, or of all if it is empty, to free `bytes`. If they are too few, deletes none and returns false.
+pub(super) async fn evict(tx: &mut Tx, owner: &str, bytes: u64) -> Result<bool> {
+    let whose = if owner.is_empty() { "''" } else { "owner" };
+    let sql = format!(
+        "SELECT id, bytes FROM mosec_files WHERE {whose} = $1 AND id > $2 AND expires <> 0 ORDER BY id LIMIT $3"
+    );
+    let (mut ids, mut last, mut freed) = (Vec::new(), BEFORE_JOBS.to_owned(), 0);
+    for _ in 0..MAX_EVICTED_PAGES {
+        let rows = tx.query(&sql, params![owner, &last, PAGE_ROWS]).await?;
+        for row in &rows {
+            last = row.text(0);
+            ids.push(Value::from(&last));
+            freed += row.count(1) + FILE_ROW_BYTES as u64;
+            if freed >= bytes {
+                return delete(tx, &ids).await.map(|()| true);
+            }
+        }
+        if rows.len() < PAGE_ROWS {
+            break;
+        }
+    }
+    Ok(false)
+}
