@@ -7,21 +7,30 @@ from pathlib import Path
 import distant
 import empty
 import growth
+import listing
 import model
 
-PARTS = {"growth": growth.measure, "model": model.measure, "empty": empty.measure, "distant": distant.measure}
+PARTS = {
+    "growth": growth.measure,
+    "model": model.measure,
+    "empty": empty.measure,
+    "distant": distant.measure,
+    "list": listing.measure,
+}
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("venv", type=Path, help="virtual environment with the wheel to measure")
-    parser.add_argument("--parts", nargs="+", choices=list(PARTS), default=[part for part in PARTS if part != "distant"])
+    parser.add_argument(
+        "--parts", nargs="+", choices=list(PARTS), default=[part for part in PARTS if part != "distant"]
+    )
     parser.add_argument(
         "--models", type=Path, default="target/models-venv", help="environment with the model's libraries"
     )
     parser.add_argument("--job-store", help="URL of an empty PostgreSQL database, instead of SQLite")
     parser.add_argument("--scale", type=float, default=1, help="factor for all numbers of lines and jobs")
-    parser.add_argument("--rounds", type=int, default=3, help="rounds of the parts `model` and `empty`")
+    parser.add_argument("--rounds", type=int, default=3, help="rounds of the parts `model`, `empty` and `list`")
     options = parser.parse_args()
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # stops the servers, too
     for part in options.parts:

@@ -22,6 +22,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::config::Config;
+use crate::jobs;
 use crate::listen::port::Ports;
 use crate::metrics::port::MetricsPort;
 use crate::server::Gateway;
@@ -126,6 +127,8 @@ impl Service {
         let metrics_port = Arc::new(self.metrics_port);
         let find_address = metrics_port.clone().find_address();
         tasks.spawn(stop_tasks.clone().run_until_cancelled_owned(find_address));
+        let operators = jobs::serve_operators(self.gateway.shared.clone(), self.control.clone());
+        tasks.spawn(stop_tasks.clone().run_until_cancelled_owned(operators));
         tasks.spawn(report_periodically(
             self.control.clone(),
             metrics_port,

@@ -7,7 +7,7 @@ use mosec_telemetry::Program;
 
 use crate::commands::{
     audit, backup, batch, bench, ca, cluster, completions, console, delete, deploy, describe, explain,
-    health, history, identity, key, login, logs, man, manifest, node, plan, restore, rollback, rollout,
+    health, history, identity, jobs, key, login, logs, man, manifest, node, plan, restore, rollback, rollout,
     scale, schema, secret, status, token, up,
 };
 use crate::connect::GlobalConnection;
@@ -65,6 +65,8 @@ Examples:
     Bench(bench::Args),
     /// Send each line of a file to a route with `jobs`, and write the results in the same order.
     Batch(batch::Args),
+    /// List, cancel, retry and delete the jobs and batches of a cluster or a script.
+    Jobs(jobs::Args),
     /// Delete a pipeline.
     Delete(delete::Args),
     /// List changes to the cluster, who made them, and when.
@@ -159,6 +161,7 @@ fn run(command: Command) -> Result {
         Command::Logs(args) => block_on(logs::run(args)),
         Command::Bench(args) => bench::run(args),
         Command::Batch(args) => block_on(batch::run(args)),
+        Command::Jobs(args) => block_on(jobs::run(args)),
         Command::Delete(args) => block_on(delete::run(args)),
         Command::Audit(args) => block_on(audit::run(args)),
         Command::Token(args) => block_on(token::run(args)),

@@ -100,6 +100,19 @@ const TABLE: &[(&str, &str, AllowedCallers, Commands)] = &[
     (CONTROL, "Audit", Only(VIEWERS), &["audit"]),
     (CONTROL, "Logs", Only(VIEWERS), &["logs"]),
     (CONTROL, "SendLogs", Only(AGENTS), NO_COMMANDS),
+    (
+        CONTROL,
+        "ReadJobs",
+        Only(VIEWERS),
+        &["jobs list", "jobs show", "jobs errors"],
+    ),
+    (
+        CONTROL,
+        "ChangeJobs",
+        Only(DEPLOYERS),
+        &["jobs cancel", "jobs retry", "jobs delete"],
+    ),
+    (CONTROL, "NextJobTask", Only(GATEWAYS), NO_COMMANDS),
     (CONTROL, "Backup", Only(ADMINS), &["backup"]),
     (CONTROL, "CreateToken", Only(ADMINS), &["token create"]),
     (CONTROL, "ListTokens", Only(ADMINS), &["token list"]),
@@ -253,6 +266,7 @@ mod tests {
             "WatchTopology",
             "Audit",
             "Logs",
+            "ReadJobs",
             "ListKeys",
             "ListSecrets",
             "ListMembers",
@@ -271,6 +285,7 @@ mod tests {
             "Restart",
             "SetSecret",
             "DeleteSecret",
+            "ChangeJobs",
         ];
         let agent_calls = ["RegisterNode", "Heartbeat", "Leave", "GetBundle", "SendLogs"];
         let server_calls = ["WatchTopology", "ReportHistory", "ReportAuthorities"];
@@ -291,12 +306,19 @@ mod tests {
                     _ if ["Join", "Renew", "WhoAmI"].contains(&call) => true,
                     _ if call == "GetSecrets" => role == Agent,
                     ControlPlane => true,
-                    Gateway => call == "ReportTraffic" || server_calls.contains(&call),
+                    Gateway => {
+                        ["ReportTraffic", "NextJobTask"].contains(&call) || server_calls.contains(&call)
+                    }
                     Agent => server_calls.contains(&call) || agent_calls.contains(&call),
                     Viewer => viewer_calls.contains(&call),
                     Deployer => viewer_calls.contains(&call) || deployer_calls.contains(&call),
                     Admin => {
-                        let report_calls = ["ReportTraffic", "ReportHistory", "ReportAuthorities"];
+                        let report_calls = [
+                            "ReportTraffic",
+                            "NextJobTask",
+                            "ReportHistory",
+                            "ReportAuthorities",
+                        ];
                         ![&agent_calls[..], &member_calls, &report_calls]
                             .concat()
                             .contains(&call)

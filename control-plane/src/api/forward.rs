@@ -106,6 +106,17 @@ impl Api {
         leader: Option<LeaderInfo>,
         request: Request<Q>,
     ) -> Result<Response<Q::Response>, Status> {
+        self.forward_within(self.handle.quorum_timeout, leader, request)
+            .await
+    }
+
+    /// Like [`Api::forward`], for a call on which the leader spends up to `limit`.
+    pub(super) async fn forward_within<Q: Call>(
+        &self,
+        limit: Duration,
+        leader: Option<LeaderInfo>,
+        request: Request<Q>,
+    ) -> Result<Response<Q::Response>, Status> {
         let target = leader.clone().filter(|leader| leader.id != self.handle.member);
         let (Some(target), false) = (target, is_forwarded(&request)) else {
             return Err(not_leader(leader.as_ref()));
@@ -118,7 +129,7 @@ impl Api {
         let caller = access::caller(&request);
         let mut request = self.forwarded(request.into_inner());
         access::revocation::name_caller(&caller, request.metadata_mut());
-        let timeout = self.handle.quorum_timeout + CONNECT_TIMEOUT;
+        let timeout = limit + CONNECT_TIMEOUT;
         match tokio::time::timeout(timeout, Q::send(client, request)).await {
             Ok(response) => response.map_err(with_cause),
             Err(_) => Err(Status::unavailable(format!(

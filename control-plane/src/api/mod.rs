@@ -7,6 +7,7 @@ mod address;
 pub(crate) mod cluster;
 pub(crate) mod credentials;
 mod forward;
+pub(crate) mod jobs;
 mod limited;
 pub(crate) mod logs;
 mod pipelines;
@@ -29,6 +30,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
 use self::cluster::members::MissingBundles;
+use self::jobs::JobTasks;
 use self::logs::relay::Relay;
 use self::watch::cache::WatchCache;
 use crate::access::cert_issuer::CertificateIssuer;
@@ -63,6 +65,7 @@ pub(crate) struct Api {
     pub(crate) members: MembershipChanger<Network, MissingBundles>,
     /// Open requests for worker logs.
     pub(crate) relay: Relay,
+    pub(crate) job_tasks: JobTasks,
     pub(crate) metrics: Metrics,
     /// Cancelled at shutdown to end all streams.
     pub(crate) shutdown: CancellationToken,

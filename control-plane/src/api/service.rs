@@ -6,7 +6,9 @@ use mosec_wire::control::proto::*;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::forward::set_user;
-use super::{Api, ReplyStream, cluster, credentials, limited, logs, pipelines, reports, secrets, watch};
+use super::{
+    Api, ReplyStream, cluster, credentials, jobs, limited, logs, pipelines, reports, secrets, watch,
+};
 
 macro_rules! service {
     (
@@ -76,6 +78,8 @@ service! {
         list_secrets(ListSecretsRequest) = secrets::list;
         delete_secret(DeleteSecretRequest) = secrets::delete;
         rekey_secrets(RekeySecretsRequest) = secrets::keys::rekey;
+
+        next_job_task(NextJobTaskRequest) = jobs::next_task;
     }
     // As above, but `limited.rs` first checks the request of a limited deployer, and then filters its response.
     on_leader_in_scope {
@@ -119,5 +123,7 @@ service! {
         watch_topology(WatchTopologyRequest) -> ReplyStream<TopologyUpdate> = watch::follow;
         logs(LogsRequest) -> ReplyStream<LogsReply> = logs::stream_to_client;
         send_logs(Streaming<LogsChunk>) -> SendLogsResponse = logs::receive_from_agent;
+        read_jobs(ReadJobsRequest) -> JobsResponse = jobs::read;
+        change_jobs(ChangeJobsRequest) -> JobsResponse = jobs::change;
     }
 }

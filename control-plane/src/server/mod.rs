@@ -33,6 +33,7 @@ use crate::api::Api;
 use crate::api::cluster::members::MissingBundles;
 use crate::api::cluster::targets::Discovery;
 use crate::api::credentials::join::MAX_JOINS;
+use crate::api::jobs::JobTasks;
 use crate::api::logs::relay::Relay;
 use crate::api::watch::cache::WatchCache;
 use crate::backup;
@@ -250,6 +251,7 @@ impl ControlPlane {
             },
             bundles: bundles.clone(),
             relay: Relay::default(),
+            job_tasks: JobTasks::default(),
             metrics: metrics.clone(),
             shutdown: shutdown.clone(),
         };

@@ -52,7 +52,7 @@ pub(super) async fn handle(shared: &Shared, store: &Store, head: &Parts) -> Http
 }
 
 fn unknown_path(format: ErrorFormat) -> HttpResponse {
-    let text = "jobs have no such path: use GET or DELETE /mosec/jobs/ID, or GET /mosec/jobs/ID/result";
+    let text = "jobs have no such path: use GET or DELETE /mosec/jobs/ID, or GET /mosec/jobs/ID/result. `mosectl jobs list` lists them.";
     failure::respond(StatusCode::NOT_FOUND, "unknown_route", text, format)
 }
 

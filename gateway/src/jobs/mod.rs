@@ -1,7 +1,7 @@
 //! Jobs: stored requests that a gateway runs later (ADR 74).
 //!
 //! [`submit`] stores a request, and [`api`] serves its status and result. [`bulk`] creates jobs from the lines of a file.
-//! [`run`] owns the background work: the [`runner`], the [`webhooks`] and that of [`bulk`].
+//! [`run`] owns the background work: the [`runner`], the [`webhooks`] and that of [`bulk`]. [`operator`] serves `mosectl jobs`.
 
 mod api;
 mod background;
@@ -9,6 +9,7 @@ mod bulk;
 mod caller;
 mod failure;
 mod message;
+mod operator;
 mod prefer;
 mod queue;
 mod runner;
@@ -25,6 +26,7 @@ use hyper::http::request::Parts;
 use mosec_types::ErrorCode;
 
 pub(crate) use self::background::run;
+pub(crate) use self::operator::serve_operators;
 use crate::http::compression::ContentCoding;
 use crate::http::errors::{self, ErrorFormat};
 use crate::http::response::{self, HttpResponse};

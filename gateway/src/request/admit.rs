@@ -33,7 +33,8 @@ pub(crate) async fn admit(shared: &Shared, request: &mut Inbound) -> Result<Admi
         Some(route) => route,
         None => Box::pin(models::select(shared, request)).await?,
     };
-    let id = shared.new_request_id();
+    let of_job = request.origin.job.as_ref().and_then(|job| job.request_id());
+    let id = of_job.unwrap_or_else(|| shared.new_request_id());
     access_log::record(|line| line.route = Some(route.names()));
     // With `--cors-origins`, a preflight would not have come this far.
     if cors::requested_method(&request.head).is_some()

@@ -6,10 +6,12 @@ use hyper::HeaderMap;
 use hyper::header::{HeaderName, HeaderValue};
 use mosec_dispatch::job::{self, Progress};
 use mosec_dispatch::{Outcome, Request, ResponseSink, Tunnel};
-use mosec_types::ErrorCode;
 use mosec_types::spec::MAX_HEADER_BYTES;
+use mosec_types::{ErrorCode, RequestId};
 use parking_lot::Mutex;
 use tokio::time::Instant;
+
+use crate::access_log;
 
 const ID_HEADER: HeaderName = HeaderName::from_static(job::ID_HEADER);
 
@@ -43,6 +45,14 @@ impl JobContext {
     /// Returns the latest report of a worker, from 0 to 1.
     pub(crate) fn progress(&self) -> Option<f64> {
         *self.progress.lock()
+    }
+
+    /// Returns the ID that all attempts share, so that `mosectl logs` finds their lines.
+    #[cold]
+    pub(super) fn request_id(&self) -> Option<RequestId> {
+        let id = mosec_jobs::operate::request_id(&self.id);
+        access_log::record(|line| line.request_id = id);
+        id
     }
 
     /// Gives a request the ID, and receives its progress. Returns an error if its headers become too large.

@@ -26,6 +26,7 @@ Examples:
   mosectl logs ocr -f --stage read      new lines of one stage, as they are written
   mosectl logs ocr --revision 12        logs of a failed deployment
   mosectl logs --request 5f0c1d2e00000007
+  mosectl logs --job job_5f0c1d2e8a7b4c3d9e6f0a1b2c3d4e5f
   mosectl logs ocr --since 10m --output json | jq -r 'select(.stream == \"stderr\").text'
 
 Each line starts with STAGE/REPLICA@NODE rREVISION, followed by '|' for a line of the worker, or by '*' for a message

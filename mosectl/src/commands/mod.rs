@@ -15,6 +15,7 @@ pub(crate) mod explain;
 pub(crate) mod health;
 pub(crate) mod history;
 pub(crate) mod identity;
+pub(crate) mod jobs;
 pub(crate) mod key;
 pub(crate) mod login;
 pub(crate) mod logs;

@@ -60,6 +60,13 @@ struct Flags {
     identity: Option<PathBuf>,
 }
 
+impl Connection {
+    /// Returns whether flags or their variables select a cluster.
+    pub(crate) fn is_given(&self) -> bool {
+        self.flags.identity.is_some() || !self.flags.addresses.control_plane.is_empty()
+    }
+}
+
 // Implemented by hand, because derived code does not know where a value came from.
 impl FromArgMatches for Connection {
     fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {

@@ -7,6 +7,7 @@ pub(crate) mod format;
 pub(crate) mod former_history;
 pub(crate) mod history;
 pub(crate) mod identities;
+pub(crate) mod jobs;
 pub(crate) mod keys;
 pub(crate) mod logs;
 pub(crate) mod members;

@@ -44,6 +44,9 @@ const CALLS: &[(&str, Rule)] = &[
     ("SetSecret", Rule::Check),
     ("ListSecrets", Rule::Check),
     ("DeleteSecret", Rule::Check),
+    // The gateway gets the scope with the operation.
+    ("ReadJobs", Rule::Check),
+    ("ChangeJobs", Rule::Check),
     // The topology has all specifications, and `mosectl` does not use it.
     ("WatchTopology", Rule::Deny),
     ("ListMembers", Rule::Allow),

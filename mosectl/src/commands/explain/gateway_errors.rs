@@ -100,7 +100,7 @@ pub(super) const GATEWAY_ERRORS: [(&str, u16, ClientRetry, &str, &str); 17] = [
         429,
         Yes,
         "the job store has reached --job-store-mib, or the API key has half of it",
-        "delete finished jobs and files, or raise the limit",
+        "delete finished jobs and files with `mosectl jobs delete`, or raise the limit",
     ),
     (
         "job_interrupted",

@@ -2,6 +2,7 @@
 
 mod actions;
 mod input;
+mod jobs;
 mod logs;
 mod overview;
 pub(super) mod reply;
@@ -33,10 +34,14 @@ pub(super) async fn respond(console: &Arc<Console>, request: Request<Incoming>) 
     let (head, body) = request.into_parts();
     let path = head.uri.path().strip_prefix("/api/").ok_or_else(unknown_path)?;
     let path: Vec<_> = path.split('/').collect();
+    let query = Query(head.uri.query().unwrap_or_default());
     match head.method {
-        Method::GET => read(console, &path, Query(head.uri.query().unwrap_or_default())).await,
+        Method::GET => read(console, &path, query).await,
         Method::POST => {
             let body = read_body(body).await?;
+            if let ["jobs", command] = path[..] {
+                return jobs::change(console.clone(), command, query).await;
+            }
             let revision = actions::apply(&console.cluster.client, &path, &body).await?;
             console.sampler.wake();
             reply::json(&json!({"revision": revision.map(|revision| revision.0)}))
@@ -71,6 +76,7 @@ async fn read(console: &Arc<Console>, path: &[&str], query: Query<'_>) -> Reply 
             cluster.client.audit(query.get("limit", str::parse)?).await?,
             AuditReport::from,
         ),
+        ["jobs", command] => jobs::read(console, command, query).await,
         ["logs"] => logs::stream(console.clone(), query).await,
         _ => Err(unknown_path().into()),
     }

@@ -17,8 +17,9 @@ pub(crate) struct Filter {
     /// Name of the pipeline. Optional with --request.
     #[arg(required_unless_present = "request")]
     pub(crate) pipeline: Option<PipelineName>,
-    /// Show only lines of this request. Its ID is in the header x-request-id of the response.
-    #[arg(long, value_name = "ID", value_parser = parse_request_id)]
+    /// Show only lines of this request. Its ID is in the header x-request-id of the response. The ID of a job, or of a
+    /// line of a batch, finds all its attempts.
+    #[arg(long, visible_alias = "job", value_name = "ID", value_parser = parse_request_id)]
     pub(crate) request: Option<RequestId>,
     /// Show only this stage.
     #[arg(long)]
@@ -50,8 +51,8 @@ pub(crate) fn parse_tail(text: &str) -> Result<u32, String> {
 
 pub(crate) fn parse_request_id(text: &str) -> Result<RequestId, String> {
     let id = u64::from_str_radix(text, 16).ok().filter(|_| text.len() == 16);
-    id.map(RequestId).ok_or_else(|| {
-        format!("expected the 16 hexadecimal digits of the header x-request-id, found {text:?}")
+    id.map(RequestId).or_else(|| mosec_jobs::operate::request_id(text)).ok_or_else(|| {
+        format!("expected the 16 hexadecimal digits of the header x-request-id, or the ID of a job or line, found {text:?}")
     })
 }
 

@@ -5,6 +5,7 @@ pub(super) mod bundles;
 mod cluster;
 pub(super) mod credentials;
 mod identities;
+mod jobs;
 pub(super) mod logs;
 mod pipelines;
 pub(super) mod reports;

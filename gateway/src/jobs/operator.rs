@@ -1,0 +1,96 @@
+//! Fetches the operations of `mosectl jobs` from the control plane, and runs them in the store (ADR 83).
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context as _, ensure};
+use mosec_jobs::operate::{Access, Answer, Operation};
+use mosec_wire::control::{ControlClient, ControlError, proto};
+
+use crate::job_store::JobStore;
+use crate::shared::Shared;
+
+/// Members of 0.3.0 reject the call, and log each attempt.
+const REJECTED_PAUSE: Duration = Duration::from_secs(10);
+
+/// Runs until it is dropped, unless the gateway has no store.
+pub(crate) async fn serve_operators(shared: Arc<Shared>, control: ControlClient) {
+    let Some(store) = &shared.job_store else {
+        return;
+    };
+    let mut request = proto::NextJobTaskRequest::default();
+    loop {
+        match control.next_job_task(std::mem::take(&mut request)).await {
+            Ok(Some(task)) => {
+                let result = run(store, &task).await;
+                request.done = task.id;
+                request.result = Some(proto::JobsResponse {
+                    error: result.as_ref().err().map(|error| format!("{error:#}")),
+                    answer: result.unwrap_or_default(),
+                });
+            }
+            Err(ControlError::Rejected { .. }) => tokio::time::sleep(REJECTED_PAUSE).await,
+            // The call has already waited.
+            Ok(None) | Err(ControlError::Unavailable { .. }) => {}
+        }
+    }
+}
+
+async fn run(store: &JobStore, task: &proto::JobTask) -> anyhow::Result<String> {
+    let (operation, access) = parse(task)?;
+    let mut answer = match store.exists() {
+        true => store.get().await?.operate(&operation, &access).await?,
+        false => Answer::default(),
+    };
+    answer.max_bytes = answer.bytes.and(Some(store.max_bytes));
+    if answer.changed > 0 {
+        tracing::info!(
+            by = task.changed_by,
+            operation = task.operation,
+            count = answer.changed,
+            "an operator changed jobs"
+        );
+    }
+    Ok(serde_json::to_string(&answer)?)
+}
+
+fn parse(task: &proto::JobTask) -> anyhow::Result<(Operation, Access)> {
+    let operation: Operation = serde_json::from_str(&task.operation)
+        .context("the gateway does not know this operation: upgrade it")?;
+    ensure!(
+        task.changed_by.is_some() || !operation.action.is_change(),
+        "ReadJobs cannot change jobs: call ChangeJobs"
+    );
+    let scope = (!task.scope.is_empty()).then(|| task.scope.parse());
+    let access = Access {
+        scope: scope
+            .transpose()
+            .map_err(|error: String| anyhow::anyhow!(error))?,
+        shortens_ids: task.shortens_ids,
+    };
+    Ok((operation, access))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_change_needs_its_own_call_and_known_conditions() {
+        let is_accepted = |action, filter, by: Option<&str>| {
+            let task = proto::JobTask {
+                operation: format!(
+                    r#"{{"action": "{action}", "kind": "job", "filter": {filter}, "limit": 1}}"#
+                ),
+                changed_by: by.map(Into::into),
+                ..Default::default()
+            };
+            parse(&task).is_ok()
+        };
+        assert!(is_accepted("list", "{}", None));
+        for action in ["cancel", "retry", "delete"] {
+            assert!(is_accepted(action, "{}", Some("ann")) && !is_accepted(action, "{}", None));
+            assert!(!is_accepted(action, r#"{"later": 1}"#, Some("ann")));
+        }
+    }
+}

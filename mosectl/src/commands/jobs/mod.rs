@@ -1,0 +1,147 @@
+//! `mosectl jobs`: lists, shows, cancels, retries and deletes jobs and batches.
+
+mod place;
+
+use std::num::NonZeroUsize;
+
+use mosec_jobs::operate::Action;
+
+use self::place::Place;
+use crate::failure::Result;
+use crate::fetch::jobs::{Conditions, DEFAULT_ERROR_LIMIT, parse_id};
+use crate::options::Output;
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Args {
+    #[command(subcommand)]
+    command: Command,
+}
+
+#[derive(Debug, clap::Subcommand)]
+enum Command {
+    /// List the newest jobs, batches and uploaded files, and show the size of the store.
+    #[command(after_long_help = "\
+Examples:
+  mosectl jobs list --route /transcribe --state failed
+  mosectl jobs list --script server.py")]
+    List {
+        #[command(flatten)]
+        conditions: Conditions,
+        /// Maximum number of each kind.
+        #[arg(long, default_value = "20")]
+        limit: NonZeroUsize,
+        #[command(flatten)]
+        common: Common,
+    },
+    /// Show one job, batch or file with its errors.
+    #[command(after_long_help = "\
+Examples:
+  mosectl jobs show job_5f0c1d2e8a7b4c3d9e6f0a1b2c3d4e5f")]
+    Show {
+        /// ID of the job, batch or file.
+        #[arg(value_parser = parse_id)]
+        id: String,
+        #[command(flatten)]
+        common: Common,
+    },
+    /// Count the failed jobs and lines by their error.
+    #[command(after_long_help = "\
+Examples:
+  mosectl jobs errors --pipeline speech")]
+    Errors {
+        #[command(flatten)]
+        conditions: Conditions,
+        /// Number of the newest failed jobs to count. One batch is read for each 100 of them [default: 1000].
+        #[arg(long)]
+        limit: Option<NonZeroUsize>,
+        #[command(flatten)]
+        common: Common,
+    },
+    /// Cancel unfinished jobs and batches. They cannot be retried.
+    #[command(after_long_help = "\
+Examples:
+  mosectl jobs cancel --route /transcribe")]
+    Cancel(Change),
+    /// Run failed jobs again, and the failed lines of batches.
+    #[command(after_long_help = "\
+Examples:
+  mosectl jobs retry --pipeline speech
+  mosectl jobs retry --error expired")]
+    Retry(Change),
+    /// Delete finished jobs and batches with their results, and uploaded files.
+    #[command(after_long_help = "\
+Examples:
+  mosectl jobs delete --state succeeded --older-than 2h")]
+    Delete(Change),
+}
+
+#[derive(Debug, clap::Args)]
+struct Change {
+    /// ID of one job, batch or file. Without it, the flags select the work.
+    #[arg(value_parser = parse_id)]
+    id: Option<String>,
+    #[command(flatten)]
+    conditions: Conditions,
+    #[command(flatten)]
+    common: Common,
+}
+
+#[derive(Debug, clap::Args)]
+struct Common {
+    #[arg(short, long, value_enum, default_value_t)]
+    output: Output,
+    #[command(flatten)]
+    place: Place,
+}
+
+pub(crate) async fn run(args: Args) -> Result {
+    match args.command {
+        Command::List {
+            conditions,
+            limit,
+            common,
+        } => {
+            let list = common
+                .place
+                .open()
+                .await?
+                .source()
+                .list(&conditions, limit.get())
+                .await?;
+            common.output.print(&list, &list.render())
+        }
+        Command::Show { id, common } => {
+            let details = common.place.open().await?.source().show(&id).await?;
+            common.output.print(&details, &details.render())
+        }
+        Command::Errors {
+            conditions,
+            limit,
+            common,
+        } => {
+            let limit = limit.map_or(DEFAULT_ERROR_LIMIT, NonZeroUsize::get);
+            let errors = common
+                .place
+                .open()
+                .await?
+                .source()
+                .errors(None, &conditions, limit)
+                .await?;
+            common.output.print(&errors, &errors.render())
+        }
+        Command::Cancel(args) => change(Action::Cancel, args).await,
+        Command::Retry(args) => change(Action::Retry, args).await,
+        Command::Delete(args) => change(Action::Delete, args).await,
+    }
+}
+
+async fn change(action: Action, args: Change) -> Result {
+    let opened = args.common.place.open().await?;
+    let changes = opened
+        .source()
+        .change(action, args.id.as_deref(), &args.conditions)
+        .await?;
+    args.common
+        .output
+        .print(&changes, &(changes.render(action) + "\n"))
+}

@@ -1,0 +1,63 @@
+"""Gateways of the release 92b1b640 share a store with new ones."""
+
+import contextlib
+import json
+import sqlite3
+from pathlib import Path
+
+import builder
+import pytest
+from jobs.api.client import Client
+from jobs.bulk import calls
+from jobs.conftest import job_store, postgres  # noqa: F401
+from jobs.manage.steps import Jobs, fail, manifest
+from kit import Cluster
+
+
+@pytest.mark.long
+def test_old_and_new_gateways_finish_and_delete_the_work_of_each_other(tmp_path: Path, job_store, postgres):  # noqa: F811
+    release, store, model = builder.install("92b1b640"), f"--job-store={job_store}", tmp_path / "model"
+    with Cluster() as cluster:
+
+        def restart(old_runs: bool) -> None:
+            for name in {"gateway-1", "gateway-2"} & set(cluster.daemons):
+                cluster.stop(name)
+            cluster.start_gateway(1, store, f"--run-jobs={old_runs}", programs=release)
+            cluster.start_gateway(2, store, f"--run-jobs={not old_runs}")
+            cluster.wait_until_ready()
+
+        cluster.start_member()
+        cluster.start_agent()
+        cluster.start_gateway(1, store, programs=release)
+        cluster.wait_until_ready()
+        cluster.deploy(manifest("a"))
+        jobs, old, bulk = Jobs(cluster), Client(cluster.url), calls.connect(cluster.url)
+        lines = calls.to_lines([{}, {"needs": str(model)}], "/a")
+        early = [fail(old, model), calls.finish(bulk, calls.submit(bulk, lines, "/a")).id]
+
+        restart(old_runs=False)
+        assert all("older than 0.4" in jobs.run("retry", each, status=1).stderr for each in early)
+        kept, deleted = fail(old, model, n=1), fail(old, model, n=2)
+        assert old.delete(f"/mosec/jobs/{deleted}").status == 204
+        # This job gets the row of the deleted one.
+        successor = fail(old, model, n=3)
+        cluster.stop("gateway-1")
+        new_bulk = calls.connect(cluster.urls[1])
+        calls.finish(new_bulk, calls.submit(new_bulk, lines, "/a"))
+
+        restart(old_runs=True)
+        model.touch()
+        [again] = jobs("retry", "--state=failed")["new_batches"]
+        assert [json.loads(old.result(f"/mosec/jobs/{job}").body)["n"] for job in (kept, successor)] == [1, 3]
+        output = calls.finish(bulk, bulk.batches.retrieve(again)).output_file_id
+        assert [line["custom_id"] for line in calls.download(bulk, output)] == ["1"]
+
+        jobs("delete", "--older-than=0s")
+        cluster.stop("gateway-2")
+        expire = f"UPDATE mosec_files SET expires = 1 WHERE id = '{deleted}'"
+        if "://" in job_store:
+            postgres.query(expire, job_store)
+        else:
+            with contextlib.closing(sqlite3.connect(job_store)) as db:
+                db.executescript(expire)
+        cluster.wait_until(lambda: Jobs(cluster, store)("list")["bytes"] == 0, "an empty store")
