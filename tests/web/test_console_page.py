@@ -4,6 +4,9 @@ from collections.abc import Iterator
 
 import pytest
 from console_steps import CANARY, pipeline, stage, start_console
+from jobs.api.client import Client
+from jobs.bulk import calls
+from jobs.manage.steps import fail, manifest
 from kit import Cluster, Load, call, fetch, wait_until
 from kit.browser import Page
 from selenium.webdriver import Keys
@@ -22,8 +25,8 @@ def cluster() -> Iterator[Cluster]:
         cluster.start_agent(1, f"--gpu={MARKUP}:24GiB", "--gpu=L4:24GiB")
         cluster.start_gateway(1, "--job-store=jobs.db", "--run-jobs=false")
         cluster.wait_until_ready()
-        for manifest in PIPELINES:
-            cluster.deploy(manifest)
+        for each in PIPELINES:
+            cluster.deploy(each)
         yield cluster
 
 
@@ -139,7 +142,7 @@ def test_markup_in_names_and_logs_stays_text(page: Page, cluster: Cluster, link:
     assert not page.find_all("s")
 
     response = fetch(f"{cluster.url}/talk", b'"other"')
-    page.field("Request ID").send_keys(response.headers["x-request-id"], Keys.ENTER)
+    page.field("Request or job ID").send_keys(response.headers["x-request-id"], Keys.ENTER)
     page.find("[role=log] > :only-child", "received other")
 
 
@@ -274,3 +277,38 @@ def test_queued_jobs_are_shown_with_the_reason(page: Page, cluster: Cluster, lin
     page.find("p", "no gateway runs jobs")
     assert_usable(page)
     cluster.mosectl("delete", "later")
+
+
+def test_failed_jobs_are_grouped_retried_and_deleted(page: Page) -> None:
+    with Cluster() as cluster:
+        cluster.up()
+        cluster.deploy(manifest("a"))
+        client, bulk, model = Client(cluster.url), calls.connect(cluster.url), cluster.directory / "<s>model"
+        jobs = [fail(client, path) for path in (model, model, cluster.directory / "font")]
+        batch = calls.finish(bulk, calls.submit(bulk, calls.to_lines([{"needs": str(model)}], "/a"), "/a"))
+        page.open(start_console(cluster))
+        page.click("Jobs")
+        page.find("[aria-label=Failures] tr:first-child td", "no <s>model")
+        page.find("[aria-label=Batches] td", "0 of 1 line succeeded, 1 failed")
+        assert_usable(page)
+        page.click("Show logs")
+        page.find(".log", "no <s>model")
+
+        model.touch()
+        page.click("Jobs")
+        page.click("2 jobs")
+        page.find("input[value*=model]")
+        page.click("Retry")
+        confirm(page, "mosectl jobs retry --kind job --error '422 request validation error: no <s>model'")
+        page.find("[role=status]", "retried 2 jobs")
+        assert [client.result(f"/mosec/jobs/{job}").status for job in jobs] == [200, 200, 422]
+
+        page.field("Open an ID").send_keys(batch.id, Keys.ENTER)
+        page.find("dd", batch.id)
+        assert_usable(page)
+        page.click("Jobs")
+        page.click("1 job")
+        page.find("input[value*=font]")
+        page.click("Delete")
+        confirm(page, "mosectl jobs delete --kind job --error '422 request validation error: no font'")
+        page.find(".empty", "No jobs")

@@ -30,7 +30,7 @@ export function ActionButton({ action, className }: { action: Action; className?
 /** Holds the action as it was at the click, so that a newer revision cannot take the place of the chosen one. */
 export function Actions({ children }: { children: ReactNode }) {
   const [action, setAction] = useState<Action>();
-  const [accepted, setAccepted] = useState<Action>();
+  const [accepted, setAccepted] = useState<{ text: string }>();
   useEffect(() => {
     const timer = setTimeout(() => setAccepted(undefined), MESSAGE_MS);
     return () => clearTimeout(timer);
@@ -39,12 +39,12 @@ export function Actions({ children }: { children: ReactNode }) {
     <OpenContext value={setAction}>
       {children}
       {action && (
-        <Confirmation action={action} onAccepted={() => setAccepted(action)} onClose={() => setAction(undefined)} />
+        <Confirmation action={action} onAccepted={(text = action.title) => setAccepted({ text })} onClose={() => setAction(undefined)} />
       )}
       <div className="toast" role="status">
         {accepted && (
           <Notice tone="good" title="Accepted">
-            {accepted.title}
+            <span className="prose">{accepted.text}</span>
           </Notice>
         )}
       </div>

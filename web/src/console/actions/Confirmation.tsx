@@ -9,7 +9,7 @@ import type { Action } from "./actions";
 
 interface Props {
   action: Action;
-  onAccepted: () => void;
+  onAccepted: (message?: string) => void;
   onClose: () => void;
 }
 
@@ -27,8 +27,7 @@ export function Confirmation({ action, onAccepted, onClose }: Props) {
   async function submit(body: object) {
     setProgress({ isSending: true });
     try {
-      await request(action.path, body);
-      onAccepted();
+      onAccepted((await request<{ message?: string }>(action.path, body)).message);
       dialog.current?.close();
     } catch (failure) {
       setProgress({ error: toApiError(failure).message });

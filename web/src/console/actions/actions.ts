@@ -1,6 +1,7 @@
 // The changes that buttons make, each with the command that does the same.
 import { nodePath, pipelinePath } from "../data/client";
 import type { Advice, Revision, Stage } from "../data/reports";
+import { withQuery, type Query } from "../data/route";
 
 export interface Action {
   label: string;
@@ -130,3 +131,25 @@ export const uncordon = (name: string): Action => ({
   title: `Uncordon ${name}`,
   effect: "The node can get replicas again.",
 });
+
+const JOB_CHANGES = {
+  retry: ["Retry", "Failed jobs run again with their IDs. The failed lines of a batch run as a new batch."],
+  cancel: ["Cancel work", "Unfinished jobs and batches end, and cannot be retried. Batches keep their results so far."],
+  delete: ["Delete", "Finished work and uploaded files are deleted for good. Clients can no longer fetch the results."],
+} as const;
+
+/** `query` has the ID or the flags of the command. */
+export function changeJobs(verb: keyof typeof JOB_CHANGES, query: Query): Action {
+  const [label, effect] = JOB_CHANGES[verb];
+  const words = Object.entries(query).flatMap(([name, value]) =>
+    !value ? [] : name === "id" ? [value] : [`--${name}`, value],
+  );
+  return {
+    needs: "can_deploy",
+    path: withQuery(`jobs/${verb}`, query),
+    label,
+    title: `${label}: ${query.id ?? "all that match the filters"}`,
+    effect,
+    plan: () => ({ command: mosectl("jobs", verb, ...words), body: {} }),
+  };
+}

@@ -5,6 +5,7 @@ import { useCluster } from "../data/cluster";
 import { SLOW_MS, usePolled } from "../data/polling";
 import type { Pipeline } from "../data/reports";
 import { href, withQuery, type Query } from "../data/route";
+import { Choice, Entry } from "../widgets/Choice";
 import { Title } from "../widgets/small";
 import { Lines } from "./Lines";
 import "./logs.css";
@@ -40,17 +41,7 @@ export function LogsView({ query }: { query: Query }) {
           options={["5m", "1h", "24h"]}
           onChange={(since) => show({ ...query, since })}
         />
-        <label className="field">
-          <span className="muted small">Request ID</span>
-          <input
-            key={request}
-            defaultValue={request}
-            placeholder="Paste, and press Enter"
-            onKeyDown={(event) => {
-              if (event.key === "Enter") show({ ...query, request: event.currentTarget.value.trim() });
-            }}
-          />
-        </label>
+        <Entry label="Request or job ID" value={request} onChange={(id) => show({ ...query, request: id })} />
         {replica && (
           <button type="button" title="Show all replicas" onClick={() => show({ ...query, replica: "" })}>
             Replica {replica} <X />
@@ -89,28 +80,5 @@ function PipelineFilters({ pipeline, query }: { pipeline: string; query: Query }
         onChange={(revision) => show({ ...query, revision })}
       />
     </>
-  );
-}
-
-interface ChoiceProps {
-  label: string;
-  none?: string;
-  value?: string;
-  options: string[];
-  onChange: (value: string) => void;
-}
-
-function Choice({ label, none = "All", value = "", options, onChange }: ChoiceProps) {
-  return (
-    <label className="field">
-      <span className="muted small">{label}</span>
-      <select aria-label={label} value={value} onChange={(event) => onChange(event.target.value)}>
-        {[...new Set(["", ...options, value])].map((option) => (
-          <option key={option} value={option}>
-            {option || none}
-          </option>
-        ))}
-      </select>
-    </label>
   );
 }

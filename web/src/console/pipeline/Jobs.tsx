@@ -1,5 +1,6 @@
 import { Card } from "../../shared/components";
 import type { Backlog } from "../data/reports";
+import { href } from "../data/route";
 import { count } from "../text/format";
 import { figure, Table, type Column } from "../widgets/Table";
 
@@ -10,9 +11,9 @@ const COLUMNS: Column<Backlog>[] = [
 ];
 
 /** The unfinished jobs of each route, including the lines of bulk work. */
-export function Jobs({ backlogs }: { backlogs: Backlog[] }) {
+export function Jobs({ pipeline, backlogs }: { pipeline: string; backlogs: Backlog[] }) {
   return (
-    <Card title="Jobs">
+    <Card title="Jobs" actions={<a href={href("jobs", { pipeline })}>Show jobs</a>}>
       <Table label="Unfinished jobs" rows={backlogs} columns={COLUMNS} />
     </Card>
   );

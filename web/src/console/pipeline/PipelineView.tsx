@@ -85,7 +85,7 @@ function Status({ pipeline }: { pipeline: PipelineDetails }) {
       <Notices pipeline={pipeline} />
       <Rollout revisions={revisions} />
       {spec && shown && <StageGraph spec={spec} revision={shown} />}
-      {shown?.jobs && <Jobs backlogs={shown.jobs} />}
+      {shown?.jobs && <Jobs pipeline={name} backlogs={shown.jobs} />}
       {spec && shown?.phase === "serving" && (
         <>
           <TimeBars key={shown.revision} spec={spec} current={shown.stages} />

@@ -28,7 +28,7 @@ export const size = ifKnown((bytes) => {
   return `${count(bytes / 1024 ** power)} ${SIZES[power] ?? ""}`;
 });
 
-export const date = (at: string | undefined) => (at ? DATE.format(new Date(at)) : MISSING);
+export const date = (at: string | number | undefined) => (at ? DATE.format(new Date(at)) : MISSING);
 export const clock = (at: string | number) => (at ? CLOCK.format(new Date(at)) : MISSING);
 export const plural = (number: number, noun: string) => `${count(number)} ${noun}${number === 1 ? "" : "s"}`;
 export const capitalize = (text: string) => text.charAt(0).toUpperCase() + text.slice(1);

@@ -2,8 +2,8 @@ import { Badge, type Tone } from "../../shared/components";
 import type { PipelineRow } from "../data/summaries";
 
 const TONES: [Tone, string[]][] = [
-  ["good", ["serving", "active", "ready", "up", "valid"]],
-  ["info", ["starting", "canary", "rolling", "placed", "replacing"]],
+  ["good", ["serving", "active", "ready", "up", "valid", "succeeded"]],
+  ["info", ["starting", "canary", "rolling", "placed", "replacing", "running"]],
   ["warn", ["degraded", "suspect", "overdue", "draining", "unknown", "expired"]],
   ["bad", ["failed", "failing", "unavailable", "back-off", "down", "unreachable", "unusable"]],
 ];
