@@ -6,12 +6,12 @@ use std::io::{self, Read};
 use serde::de::IgnoredAny;
 use serde_json::value::RawValue;
 
+use crate::formats::{self, Binary, TABLE_ADVICE};
 use crate::text;
 
 const BLOCK_BYTES: usize = 256 << 10;
 /// The largest request that a cluster accepts, and room for the fields around it.
 const MAX_VALUE_BYTES: usize = 65 << 20;
-const GZIP_START: &[u8] = b"\x1f\x8b";
 
 /// A value as the file spells it. Its numbers and the order of its fields are unchanged.
 #[derive(Debug)]
@@ -147,8 +147,10 @@ impl<'a> Reader<'a> {
             .take(wanted as u64)
             .read_to_end(&mut self.undecoded)?
             < wanted;
-        if line == 1 && self.undecoded.starts_with(GZIP_START) {
-            let message = "the file is compressed: unpack it with `gunzip`".into();
+        if line == 1
+            && pending == 0
+            && let Some(message) = other_format(&self.undecoded)
+        {
             return Err(ReadError::Unreadable { line, message });
         }
         let end = match self.has_ended {
@@ -169,13 +171,18 @@ impl<'a> Reader<'a> {
         } else {
             0
         };
+        let remedy = match explain(value.as_bytes(), error) {
+            "" if self.line == 1 && value.starts_with(char::is_alphabetic) => {
+                format!(": convert plain text with `jq -Rc '{{text: .}}'`, or {TABLE_ADVICE}")
+            }
+            remedy => remedy.into(),
+        };
         format!(
-            "the value that starts on line {} is not JSON: {} at line {} column {}{}",
+            "the value that starts on line {} is not JSON: {} at line {} column {}{remedy}",
             self.line,
             error.to_string().split(" at line ").next().unwrap_or_default(),
             self.line + error.line() - 1,
             indent + error.column(),
-            explain(value.as_bytes(), error)
         )
     }
 }
@@ -202,6 +209,30 @@ pub fn on_one_line(json: &str) -> String {
             .collect(),
         None => json.to_owned(),
     }
+}
+
+/// Escapes the characters at which Python's `splitlines` would also split. JSON has them only in strings.
+pub fn escape_line_separators(json: &mut String) {
+    for (letter, escape) in [
+        ("\u{85}", r"\u0085"),
+        ("\u{2028}", r"\u2028"),
+        ("\u{2029}", r"\u2029"),
+    ] {
+        if json.contains(letter) {
+            *json = json.replace(letter, escape);
+        }
+    }
+}
+
+/// Returns an error if the first block of a file shows that it is not JSON lines.
+fn other_format(start: &[u8]) -> Option<String> {
+    if let Some(format) = Binary::of(start) {
+        return Some(format.to_string());
+    }
+    let lines = text::decode_lossy(&start[..start.len().min(8192)]);
+    // The last line may be a part of a value.
+    formats::is_table(lines.rsplit_once('\n')?.0)
+        .then(|| format!("the file looks like CSV or TSV, not JSON lines: {TABLE_ADVICE}"))
 }
 
 fn line_ends(text: &str) -> usize {
@@ -327,6 +358,11 @@ mod tests {
             (b"// a\n{}", "remove the comment"),
             (b"{\"a\": 1,}", "look for a comma"),
             (b"\x1f\x8b\x08\0", "gunzip"),
+            (b"PAR1\x15\x04\xff", "Parquet table: convert it with `duckdb"),
+            (b"\x89PNG\r\n\x1a\n", "PNG image"),
+            (b"id;text\r\n1;caf\xe9", "looks like CSV"),
+            (b"\"id\",\"text\"\n1,a", "looks like CSV"),
+            (b"text\na", "--from csv"),
             (b"1 2", "line 1 continues"),
             (b"{}\n\"a #caf\xe9\"", "line 2 has the byte 0xE9"),
         ] {

@@ -2,6 +2,7 @@
 //! directories. All functions block.
 
 pub mod durable;
+pub mod formats;
 pub mod json_lines;
 pub mod lock;
 pub mod text;

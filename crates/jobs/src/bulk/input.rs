@@ -3,6 +3,7 @@
 use std::hash::{BuildHasher as _, RandomState};
 use std::io::Read;
 
+use mosec_files::formats::TABLE_ADVICE;
 use mosec_files::json_lines::{ReadError, Reader, Record, fields};
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
@@ -124,8 +125,11 @@ fn parse<'a>(
     let line = fields(&record.json).unwrap_or_default();
     let required = |name| {
         line.get(name).copied().ok_or_else(|| {
-            let text =
+            let mut text =
                 format!(r#"{name} is missing: write each line as {{"custom_id": "a", "body": {{...}}}}"#);
+            if record.json.starts_with('"') {
+                text += &format!(", or {TABLE_ADVICE}");
+            }
             problem("missing_required_parameter", name, &text)
         })
     };

@@ -1,8 +1,8 @@
 //! Writes results as the lines of OpenAI's output files and error files. Pure.
 
 use bytes::Bytes;
-use mosec_files::json_lines::on_one_line;
-use serde::de::IgnoredAny;
+use mosec_files::formats::{is_json, why_not_json};
+use mosec_files::json_lines::{escape_line_separators, on_one_line};
 use serde_json::json;
 
 use super::part::encode;
@@ -30,9 +30,11 @@ pub(super) fn render(lines: Vec<FinishedLine>, request_id: FindRequestId) -> Out
                 json!({"code": code, "message": message}).to_string(),
             )
         };
+        let mut warning = String::new();
         let (is_error, response, error) = match &line.outcome {
             Outcome::Response(response) => match body_of(response) {
-                Some(body) => {
+                Some((body, cause)) => {
+                    warning.extend(cause.map(|cause| format!(r#","warning":{}"#, encode(&cause))));
                     let (code, id) = (
                         response.code,
                         encode(&request_id(&response.message.head).unwrap_or_default()),
@@ -63,30 +65,25 @@ pub(super) fn render(lines: Vec<FinishedLine>, request_id: FindRequestId) -> Out
         };
         let (id, custom_id) = (line.id, encode(&line.custom_id));
         let text = &mut output.texts[usize::from(is_error)];
-        *text += &format!(r#"{{"id":"{id}","custom_id":{custom_id},"response":{response},"error":{error}}}"#);
+        *text += &format!(
+            r#"{{"id":"{id}","custom_id":{custom_id},"response":{response},"error":{error}{warning}}}"#
+        );
         text.push('\n');
     }
-    // Python's `splitlines` would split at these. JSON has them only in strings.
-    for (letter, escape) in [
-        ("\u{85}", r"\u0085"),
-        ("\u{2028}", r"\u2028"),
-        ("\u{2029}", r"\u2029"),
-    ] {
-        for text in output.texts.iter_mut().filter(|text| text.contains(letter)) {
-            *text = text.replace(letter, escape);
-        }
-    }
+    output.texts.iter_mut().for_each(escape_line_separators);
     output
 }
 
-/// Returns JSON as it is spelled, other text as a string or an error object, and `None` for a binary result.
-fn body_of(response: &Response) -> Option<String> {
+/// Returns JSON as it is spelled, other text as a string or an error object, and `None` for a binary result. A string may
+/// come with a warning.
+fn body_of(response: &Response) -> Option<(String, Option<&'static str>)> {
     let body = &response.message.body;
     match str::from_utf8(body) {
-        Ok(text) if serde_json::from_str::<IgnoredAny>(text).is_ok() => Some(on_one_line(text)),
-        _ if response.code / 100 != 2 => {
-            Some(json!({"error": {"message": String::from_utf8_lossy(body)}}).to_string())
-        }
-        text => text.ok().map(|text| encode(&text)),
+        Ok(text) if is_json(text) => Some((on_one_line(text), None)),
+        _ if response.code / 100 != 2 => Some((
+            json!({"error": {"message": String::from_utf8_lossy(body)}}).to_string(),
+            None,
+        )),
+        text => text.ok().map(|text| (encode(&text), why_not_json(text))),
     }
 }
