@@ -63,7 +63,7 @@ Examples:
     Logs(logs::Args),
     /// Send sample requests at rising concurrency, and show the rate, the latency and where the time goes.
     Bench(bench::Args),
-    /// Send each line of a file to a route with `jobs`, and write the results in the same order.
+    /// Send each line of a file, or each file of a directory, to a route with `jobs`, and write the results in the same order.
     Batch(batch::Args),
     /// List, cancel, retry and delete the jobs and batches of a cluster or a script.
     Jobs(jobs::Args),

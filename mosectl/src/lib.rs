@@ -8,7 +8,7 @@
 //! | `commands` | One module for each command |
 //! | `console` | Serves the page of `mosectl console` and its API |
 //! | `fetch` | Fetches the reports that both a command and the console show |
-//! | `batch` | Sends a file through the batch API for `mosectl batch` |
+//! | `batch` | Runs a file or directory as batches or jobs for `mosectl batch` |
 //! | `bench` | The load test of `mosectl bench` |
 //! | `deploy` | Turns a script or manifest into a revision, and follows its rollout |
 //! | `options` | Options of several commands, such as `--output` and `--watch` |

@@ -1,4 +1,4 @@
-//! Client for `/v1/files` and `/v1/batches`. Each call is one attempt, and may be repeated.
+//! Client for `/v1/files`, `/v1/batches` and single jobs. Each call is one attempt, and may be repeated.
 
 use std::fs::File;
 use std::io::{self, Seek as _, Write};
@@ -9,7 +9,8 @@ use bytes::Bytes;
 use http_body_util::BodyExt as _;
 use hyper::body::Incoming;
 use hyper::header::{CONTENT_TYPE, HeaderValue};
-use hyper::{HeaderMap, Method, Request, Uri};
+use hyper::http::response::Parts;
+use hyper::{HeaderMap, Method, Request, Response, StatusCode, Uri};
 use mosec_wire::http::Client;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
@@ -32,6 +33,10 @@ pub(super) enum ApiError {
     },
     #[error("the response is not one of the batch API: check the URL")]
     Response(#[from] serde_json::Error),
+    #[error(
+        "the route has run a request directly: give it `jobs=True` in its script, or `jobs: true` in its manifest"
+    )]
+    NoJobs,
     #[error("cannot store the results")]
     Disk(#[from] io::Error),
 }
@@ -106,7 +111,7 @@ impl Api {
         let form = format!(
             "{FIELD}\"purpose\"\r\n\r\nbatch\r\n{FIELD}\"file\"; filename=\"mosectl-batch.jsonl\"\r\n\r\n{lines}\r\n--part--\r\n"
         );
-        let mut request = self.request(Method::POST, "files", form)?;
+        let mut request = self.request(Method::POST, "/v1/files", form)?;
         request.headers_mut().insert(
             CONTENT_TYPE,
             HeaderValue::from_static("multipart/form-data; boundary=part"),
@@ -116,9 +121,8 @@ impl Api {
 
     /// Returns the ID of the batch for a file, which is the same in each call.
     pub(super) async fn create(&self, file: &str) -> Result<String> {
-        let endpoint = self.url.path_and_query().map_or("/", |path| path.as_str());
-        let body = json!({"input_file_id": file, "endpoint": endpoint, "completion_window": "168h"});
-        let mut request = self.request(Method::POST, "batches", body.to_string())?;
+        let body = json!({"input_file_id": file, "endpoint": self.endpoint(), "completion_window": "168h"});
+        let mut request = self.request(Method::POST, "/v1/batches", body.to_string())?;
         request
             .headers_mut()
             .insert("idempotency-key", file.parse().map_err(connection)?);
@@ -126,25 +130,25 @@ impl Api {
     }
 
     pub(super) async fn batch(&self, id: &str) -> Result<Batch> {
-        self.json(self.request(Method::GET, &format!("batches/{id}"), "")?)
+        self.json(self.request(Method::GET, &format!("/v1/batches/{id}"), "")?)
             .await
     }
 
     pub(super) async fn cancel(&self, id: &str) -> Result<Batch> {
-        self.json(self.request(Method::POST, &format!("batches/{id}/cancel"), "")?)
+        self.json(self.request(Method::POST, &format!("/v1/batches/{id}/cancel"), "")?)
             .await
     }
 
     pub(super) async fn delete(&self, file: &str) -> Result {
         match self
             .send(
-                self.request(Method::DELETE, &format!("files/{file}"), "")?,
+                self.request(Method::DELETE, &format!("/v1/files/{file}"), "")?,
                 &mut io::sink(),
             )
             .await
         {
             Err(error) if error.is_unknown_id() => Ok(()),
-            result => result,
+            result => result.map(drop),
         }
     }
 
@@ -153,7 +157,7 @@ impl Api {
         let mut file = tempfile::tempfile_in(dir)?;
         if let Some(id) = id {
             self.send(
-                self.request(Method::GET, &format!("files/{id}/content"), "")?,
+                self.request(Method::GET, &format!("/v1/files/{id}/content"), "")?,
                 &mut file,
             )
             .await?;
@@ -162,9 +166,64 @@ impl Api {
         Ok(file)
     }
 
+    /// Checks that the server has the API, and accepts the key.
+    pub(super) async fn check(&self) -> Result {
+        let error = self.batch("none").await.err();
+        error.filter(|error| !error.is_unknown_id()).map_or(Ok(()), Err)
+    }
+
+    pub(super) async fn page(&self, path: &str) -> Result<Value> {
+        self.json(self.request(Method::GET, path, "")?).await
+    }
+
+    /// Returns the ID of the job, which is the same in each call with this `key`.
+    pub(super) async fn submit_job(&self, key: &str, mime: &str, body: Bytes) -> Result<String> {
+        let mut request = self.request(Method::POST, self.endpoint(), body)?;
+        for (name, value) in [
+            ("prefer", "respond-async"),
+            ("idempotency-key", key),
+            ("content-type", mime),
+        ] {
+            request
+                .headers_mut()
+                .insert(name, value.parse().map_err(connection)?);
+        }
+        let mut body = Vec::new();
+        match self.send(request, &mut body).await?.status {
+            StatusCode::ACCEPTED => Ok(serde_json::from_slice::<Created>(&body)?.id),
+            _ => Err(ApiError::NoJobs),
+        }
+    }
+
+    /// Returns the response of a job that has ended, with any status.
+    pub(super) async fn job_result(&self, id: &str) -> Result<Response<Vec<u8>>> {
+        let (request, mut body) = (
+            self.request(Method::GET, &format!("/mosec/jobs/{id}/result"), "")?,
+            Vec::new(),
+        );
+        let head = self.send(request, &mut body).await?;
+        Ok(Response::from_parts(head, body))
+    }
+
+    pub(super) async fn delete_job(&self, id: &str) -> Result {
+        // If the job has not ended, the first call only cancels it.
+        for _ in 0..2 {
+            let request = self.request(Method::DELETE, &format!("/mosec/jobs/{id}"), "")?;
+            match self.send(request, &mut io::sink()).await.map(|head| head.status) {
+                Ok(StatusCode::NO_CONTENT) | Err(ApiError::Rejected { status: 404, .. }) => break,
+                other => other?,
+            };
+        }
+        Ok(())
+    }
+
+    fn endpoint(&self) -> &str {
+        self.url.path_and_query().map_or("/", |path| path.as_str())
+    }
+
     fn request(&self, method: Method, path: &str, body: impl Into<Bytes>) -> Result<Request<Bytes>> {
         let mut url = self.url.clone().into_parts();
-        url.path_and_query = Some(format!("/v1/{path}").parse().map_err(connection)?);
+        url.path_and_query = Some(path.parse().map_err(connection)?);
         let mut request = Request::builder()
             .method(method)
             .uri(url)
@@ -180,18 +239,23 @@ impl Api {
         Ok(serde_json::from_slice(&body)?)
     }
 
-    async fn send(&self, request: Request<Bytes>, sink: &mut dyn Write) -> Result {
+    async fn send(&self, request: Request<Bytes>, sink: &mut dyn Write) -> Result<Parts> {
         let timeout = TIMEOUT + Duration::from_secs(request.body().len() as u64 / MIN_UPLOAD_RATE);
         let response = tokio::time::timeout(timeout, self.client.send(request)).await;
         let (head, body) = response.map_err(connection)?.map_err(connection)?.into_parts();
-        if head.status.is_success() {
-            return copy(body, sink).await;
+        if head.status.is_success() || head.headers.contains_key("mosec-job-status") {
+            return copy(body, sink).await.map(|()| head);
         }
         let mut text = Vec::new();
         copy(body, &mut text).await?;
         let json: Value = serde_json::from_slice(&text).unwrap_or_default();
+        // Routes send their errors as a line of text, and proxies send pages.
+        let plain = str::from_utf8(&text)
+            .ok()
+            .filter(|text| (1..500).contains(&text.len()) && !text.contains('<'));
         let message = json["error"]["message"]
             .as_str()
+            .or(plain)
             .or(head.status.canonical_reason());
         Err(ApiError::Rejected {
             status: head.status.as_u16(),

@@ -10,6 +10,8 @@ const LOG_PAUSE: Duration = Duration::from_secs(10);
 
 pub(super) struct Bar {
     progress: Progress,
+    /// The word for one request.
+    pub(super) unit: &'static str,
     /// The first count of this process, from which the rate is measured.
     first: Option<(Instant, u64)>,
     logged: Option<Instant>,
@@ -19,6 +21,7 @@ impl Bar {
     pub(super) fn new() -> Self {
         Self {
             progress: Progress::new(),
+            unit: "line",
             first: None,
             logged: None,
         }
@@ -32,13 +35,14 @@ impl Bar {
     pub(super) fn show(&mut self, done: u64, failed: u64, total: u64) {
         let (since, first) = *self.first.get_or_insert((Instant::now(), done));
         let text = describe(
+            self.unit,
             done,
             failed,
             total,
             done.saturating_sub(first) as f64 / since.elapsed().as_secs_f64(),
         );
         if std::io::stderr().is_terminal() {
-            let filled = "#".repeat((done.min(total) * WIDTH as u64 / total) as usize);
+            let filled = "#".repeat((done.min(total) * WIDTH as u64 / total.max(1)) as usize);
             self.progress.show(&format!("[{filled:-<WIDTH$}] {text}"));
         } else if self.logged.is_none_or(|time| time.elapsed() >= LOG_PAUSE) {
             self.logged = Some(Instant::now());
@@ -47,8 +51,8 @@ impl Bar {
     }
 }
 
-fn describe(done: u64, failed: u64, total: u64, rate: f64) -> String {
-    let mut text = format!("{done}/{total} lines");
+fn describe(unit: &str, done: u64, failed: u64, total: u64, rate: f64) -> String {
+    let mut text = format!("{done}/{total} {unit}s");
     if failed > 0 {
         text += &format!(", {failed} failed");
     }
@@ -70,9 +74,9 @@ mod tests {
 
     #[test]
     fn the_remaining_time_needs_a_rate() {
-        assert_eq!(describe(5, 0, 9, f64::NAN), "5/9 lines");
+        assert_eq!(describe("line", 5, 0, 9, f64::NAN), "5/9 lines");
         assert_eq!(
-            describe(10, 2, 100, 0.5),
+            describe("line", 10, 2, 100, 0.5),
             "10/100 lines, 2 failed, 0.50/s, 3m left"
         );
     }

@@ -1,14 +1,12 @@
 //! Divides the input into parts, each of which is the file of one batch.
 
-use std::fs::File;
-use std::io::{self, Seek as _};
-use std::path::Path;
-
 use anyhow::{Context as _, Result, anyhow, ensure};
-use mosec_files::json_lines::{self, ReadError, Reader};
+use mosec_files::json_lines::ReadError;
 use ring::digest::{SHA256, digest};
 
-use crate::options::stdio::is_stdio;
+use super::source::Items;
+
+pub(super) const CHANGED: &str = "the input has changed while this command was running: run it again";
 
 /// Limits for a part. They bound the memory of this command, and the results that wait in the store of the server.
 const PART_LINES: u64 = 50_000;
@@ -23,73 +21,48 @@ pub(super) struct Part {
     requests: u64,
 }
 
-impl Part {
-    pub(super) fn hash(&self) -> String {
-        hex::encode(digest(&SHA256, self.text.as_bytes()))
-    }
+pub(super) fn hash(bytes: &[u8]) -> String {
+    hex::encode(digest(&SHA256, bytes))
 }
 
 /// An input whose lines have all been checked.
-pub(super) struct Input {
-    reader: Reader<'static>,
+pub(super) struct Input<'a> {
+    pub(super) items: Items<'a>,
     next_index: usize,
     /// The hash of each part.
     pub(super) hashes: Vec<String>,
     pub(super) requests: u64,
-    pub(super) warning: Option<&'static str>,
 }
 
-impl Input {
-    pub(super) fn open(path: &Path) -> Result<Self> {
-        let file = open_seekable(path)?;
-        let from_start = || -> io::Result<_> {
-            (&file).rewind()?;
-            Ok(Reader::new(Box::new(file.try_clone()?)))
-        };
-        let (mut reader, mut hashes, mut requests) = (from_start()?, Vec::new(), 0);
-        while let Some(part) = read_part(&mut reader).map_err(|first| list_problems(first, &mut reader))? {
-            hashes.push(part.hash());
+impl<'a> Input<'a> {
+    pub(super) fn check(from_start: impl Fn() -> Result<Items<'a>>) -> Result<Self> {
+        let (mut items, mut hashes, mut requests) = (from_start()?, Vec::new(), 0);
+        while let Some(part) = read_part(&mut items).map_err(|first| list_problems(first, &mut items))? {
+            hashes.push(hash(part.text.as_bytes()));
             requests += part.requests;
         }
-        let first = from_start()?
-            .next()
-            .context("it is empty: write the JSON body of a request on each line")??;
         Ok(Self {
-            reader: from_start()?,
+            items: from_start()?,
             next_index: 0,
             hashes,
             requests,
-            warning: suspect(&first.json, requests),
         })
     }
 
     /// Returns a part. The index must rise from call to call.
     pub(super) fn part(&mut self, index: usize) -> Result<Part> {
-        const CHANGED: &str = "the input has changed while this command was running: run it again";
         let mut part = Part::default();
         while self.next_index <= index {
-            part = read_part(&mut self.reader).context(CHANGED)?.context(CHANGED)?;
+            part = read_part(&mut self.items).context(CHANGED)?.context(CHANGED)?;
             self.next_index += 1;
         }
-        ensure!(part.hash() == self.hashes[index], CHANGED);
+        ensure!(hash(part.text.as_bytes()) == self.hashes[index], CHANGED);
         Ok(part)
     }
 }
 
-/// Opens a file, or copies a pipe, because the input is read twice.
-fn open_seekable(path: &Path) -> io::Result<File> {
-    let mut source: Box<dyn io::Read> = match is_stdio(path) {
-        true => Box::new(io::stdin()),
-        false if path.is_file() => return File::open(path),
-        false => Box::new(File::open(path)?),
-    };
-    let mut copy = tempfile::tempfile()?;
-    io::copy(&mut source, &mut copy)?;
-    Ok(copy)
-}
-
 /// Reads the rest of the input after an error, so that the user can correct all lines at once.
-fn list_problems(first: ReadError, rest: &mut Reader<'_>) -> anyhow::Error {
+fn list_problems(first: ReadError, rest: &mut Items<'_>) -> anyhow::Error {
     let (mut shown, mut total) = (Vec::new(), 0);
     for error in std::iter::once(first).chain(rest.filter_map(Result::err)) {
         let ReadError::Invalid { message, .. } = error else {
@@ -109,13 +82,13 @@ fn list_problems(first: ReadError, rest: &mut Reader<'_>) -> anyhow::Error {
     anyhow!(shown.join("\n  "))
 }
 
-fn read_part(reader: &mut Reader<'_>) -> Result<Option<Part>, ReadError> {
+fn read_part(items: &mut Items<'_>) -> Result<Option<Part>, ReadError> {
     let (mut part, mut previous) = (Part::default(), None);
     while part.requests < PART_LINES
         && part.text.len() < PART_BYTES
-        && let Some(record) = reader.next().transpose()?
+        && let Some(item) = items.next().transpose()?
     {
-        let (line, body) = (record.line, json_lines::on_one_line(&record.json));
+        let (line, body) = (item.line, item.json);
         match previous.replace(line) {
             Some(previous) => part.text += &"\n".repeat(line - previous),
             None => part.first_line = line,
@@ -124,16 +97,4 @@ fn read_part(reader: &mut Reader<'_>) -> Result<Option<Part>, ReadError> {
         part.requests += 1;
     }
     Ok(previous.map(|_| part))
-}
-
-/// Returns a warning for a file that is valid, but probably has another format.
-fn suspect(first: &str, requests: u64) -> Option<&'static str> {
-    let fields = json_lines::fields(first).unwrap_or_default();
-    if requests == 1 && first.starts_with('[') {
-        Some("the input is one array, and so one request: convert a list of requests with `jq -c '.[]'`")
-    } else if fields.contains_key("custom_id") && fields.contains_key("body") {
-        Some("each whole line is sent as a body: convert a file in OpenAI's format with `jq -c .body`")
-    } else {
-        None
-    }
 }

@@ -3,6 +3,7 @@
 //! Results are synced before the state counts them, and anything after the counted bytes is dropped. So the process
 //! may be killed at any time, and needs no signal handler.
 
+use std::collections::{BTreeMap, VecDeque};
 use std::fs::{self, File};
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -11,9 +12,16 @@ use anyhow::{Context as _, Result, ensure};
 use mosec_files::{durable, lock};
 use serde::{Deserialize, Serialize};
 
+use super::schema::Schema;
+use super::settings::with_suffix;
+
 const LOCK: &str = "mosectl-batch.lock";
 const STATE: &str = "state.json";
-const RESULTS: &str = "results.jsonl";
+pub(super) const RESULTS: &str = "results.jsonl";
+/// The output while it is written, if it differs from the results.
+pub(super) const OUTPUT: &str = "output";
+/// The list of a directory's files.
+pub(super) const FILES: &str = "files";
 
 #[derive(Default, Serialize, Deserialize)]
 pub(super) struct State {
@@ -25,6 +33,63 @@ pub(super) struct State {
     pub(super) written: Written,
     /// IDs of files that the server can delete.
     pub(super) unused_files: Vec<String>,
+    /// Further arguments that must stay the same. Journals of 0.3.0 lack this field and the following ones.
+    #[serde(default)]
+    pub(super) arguments: Vec<String>,
+    #[serde(default)]
+    pub(super) is_table: bool,
+    /// The schema at the start, so that a new revision does not change the requests.
+    #[serde(default)]
+    pub(super) schema: Schema,
+    #[serde(default)]
+    pub(super) jobs: SentJobs,
+}
+
+impl State {
+    pub(super) fn has_started(&self) -> bool {
+        !self.parts.is_empty()
+            || self.written.lines > 0
+            || self.jobs.slots.iter().any(|slot| *slot != Slot::Unsent)
+    }
+}
+
+/// The progress of a command that sends single jobs instead of parts.
+#[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
+pub(super) struct SentJobs {
+    /// Random text that distinguishes the idempotency keys from those of other commands.
+    pub(super) run: String,
+    /// The hashes of the whole input.
+    pub(super) hashes: Vec<String>,
+    /// The requests after the written ones.
+    pub(super) slots: VecDeque<Slot>,
+    /// IDs of jobs that the server can delete.
+    pub(super) unused: Vec<String>,
+}
+
+#[derive(Clone, PartialEq, Serialize, Deserialize)]
+pub(super) enum Slot {
+    Unsent,
+    Sent(String),
+    Ended(Outcome),
+}
+
+impl Slot {
+    pub(super) fn job(&self) -> Option<String> {
+        match self {
+            Self::Sent(id) => Some(id.clone()),
+            Self::Unsent | Self::Ended(_) => None,
+        }
+    }
+}
+
+#[derive(Clone, PartialEq, Serialize, Deserialize)]
+pub(super) struct Outcome {
+    /// JSON, like `value`. It is `null` if the request has no response.
+    pub(super) status: String,
+    /// The name of `value` in the output: `result`, `result_file` or `error`.
+    pub(super) field: String,
+    pub(super) value: String,
+    pub(super) warning: Option<String>,
 }
 
 #[derive(Clone, Serialize, Deserialize)]
@@ -41,6 +106,9 @@ pub(super) struct Written {
     pub(super) lines: u64,
     pub(super) failed: u64,
     pub(super) first_failure: Option<String>,
+    /// For each warning, the number of its results and the place of the first one.
+    #[serde(default)]
+    pub(super) warnings: BTreeMap<String, (u64, String)>,
 }
 
 pub(super) struct Journal {
@@ -51,8 +119,7 @@ pub(super) struct Journal {
 
 impl Journal {
     pub(super) fn open(output: &Path) -> Result<Self> {
-        let mut dir = output.to_owned();
-        dir.as_mut_os_string().push(".partial");
+        let dir = with_suffix(output, ".partial");
         let name = dir.display();
         durable::create_dir(&dir).with_context(|| format!("cannot create the directory {name}"))?;
         let is_ours = dir.join(LOCK).exists() || fs::read_dir(&dir)?.next().is_none();
@@ -100,12 +167,9 @@ impl Journal {
         Ok(file)
     }
 
-    /// Gives the complete results their name.
-    pub(super) fn publish(&mut self, output: &Path) -> Result<Written> {
-        self.results()?;
-        ensure_absent(output)?;
-        durable::rename(&self.dir.join(RESULTS), output)
-            .with_context(|| format!("cannot write {}", output.display()))?;
+    /// Moves a file of the journal to the output, and ends the journal.
+    pub(super) fn publish(&mut self, complete: &Path, output: &Path) -> Result<Written> {
+        durable::rename(complete, output).with_context(|| format!("cannot write {}", output.display()))?;
         Ok(std::mem::take(&mut self.state).written)
     }
 }
@@ -113,8 +177,8 @@ impl Journal {
 impl Drop for Journal {
     /// Removes the directory if there is nothing to continue. Files that a user has put there stay.
     fn drop(&mut self) {
-        if self.state.parts.is_empty() {
-            for name in [STATE, RESULTS, LOCK] {
+        if !self.state.has_started() {
+            for name in [STATE, RESULTS, OUTPUT, FILES, LOCK] {
                 let _ = fs::remove_file(self.dir.join(name));
             }
             let _ = fs::remove_dir(&self.dir);
@@ -125,7 +189,7 @@ impl Drop for Journal {
 pub(super) fn ensure_absent(output: &Path) -> Result<()> {
     ensure!(
         output.symlink_metadata().is_err(),
-        "{} already exists: move it, or choose another name for the output",
+        "{} already exists: move it, or choose another name for the output, or add --retry-failed",
         output.display()
     );
     Ok(())

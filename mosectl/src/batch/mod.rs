@@ -1,13 +1,20 @@
 //! `mosectl batch`. It is an ordinary HTTP client, and needs no identity.
 //!
-//! `input` divides the file into parts, and `transfer` runs a few of them at a time as batches of the `api`. `results`
-//! appends each finished part to the `journal`, which finally becomes the output.
+//! `source` reads the requests, with the types of the route's `schema`. `input` checks them and divides them into parts,
+//! and `transfer` runs a few parts at a time as batches of the `api`. Requests that take or return files run as single
+//! `jobs` instead. `results` appends the outcomes to the `journal`, from which `output` finally creates the user's file.
 
 mod api;
 mod bar;
 mod input;
+mod jobs;
 mod journal;
+mod output;
 mod results;
+mod retry;
+mod schema;
+mod settings;
+mod source;
 mod transfer;
 
 use std::path::Path;
@@ -18,42 +25,71 @@ use serde_json::json;
 pub(crate) use self::api::Api;
 use self::api::ApiError;
 use self::bar::Bar;
-use self::input::Input;
-use self::journal::{Journal, Written};
+use self::input::{CHANGED, Input};
+use self::jobs::Jobs;
+use self::journal::{Journal, State, Written};
+use self::output::Destination;
+use self::retry::Retry;
+use self::schema::Schema;
+use self::settings::Format;
+pub(crate) use self::settings::Settings;
+use self::source::Source;
 use self::transfer::Transfer;
 use crate::failure::{Exit, Failure, Result};
 use crate::options::Output;
 use crate::terminal::sanitize;
 
-pub(crate) async fn run(api: &Api, path: &Path, output: &Path, format: Output) -> Result {
-    journal::ensure_absent(output)?;
-    let input = Input::open(path).with_context(|| format!("cannot read {}", path.display()))?;
-    let mut journal = open_journal(api, output)?;
-    let sent = journal.state.parts.iter().map(|part| &part.hash);
-    if !input.hashes.iter().take(sent.len()).eq(sent) {
-        let problem = anyhow!("{} has changed since the command was interrupted", path.display());
-        return Err(Failure::from(problem)
-            .hint("restore it to continue. To start again, first run the command with --cancel"));
+const OPENAPI: &str = "/openapi/metadata.json";
+/// Lists the models of each path.
+const MODELS: &str = "/openapi/playground/models.json";
+
+pub(crate) async fn run(api: &Api, settings: &Settings, format: Output) -> Result {
+    let (mut bar, mut notes) = (Bar::new(), Vec::new());
+    let mut journal = begin(api, settings, &mut bar).await?;
+    let unreadable = || format!("cannot read {}", settings.input.display());
+    let source = open_source(settings, &mut journal, &mut notes).with_context(unreadable)?;
+    let destination = Destination::new(settings, &source, &mut notes);
+    let input = Input::check(|| destination.missing()).with_context(unreadable)?;
+    if input.requests == 0 && !settings.retry_failed {
+        return Err(
+            anyhow!("it is empty: write the JSON body of a request on each line")
+                .context(unreadable())
+                .into(),
+        );
     }
-    check_server(api).await?;
-    let mut bar = Bar::new();
-    if let Some(warning) = input.warning {
-        bar.note(&format!("warning: {warning}"));
-    }
-    bar.note(&match journal.state.parts.is_empty() {
-        true => format!(
+    check_unchanged(&journal.state, &input, &settings.input)?;
+    bar.unit = source.unit();
+    notes.push(match journal.state.has_started() {
+        true => format!("continuing from {}", journal.dir.display()),
+        false => format!(
             "sending {}; after an interruption, the same command continues",
-            lines(input.requests)
+            count(input.requests, bar.unit)
         ),
-        false => format!("continuing from {}", journal.dir.display()),
     });
-    Transfer::new(api, &mut journal, input, bar).run().await?;
-    report(journal.publish(output)?, output, format)
+    notes.iter().for_each(|note| bar.note(note));
+    if matches!(source, Source::Directory(_))
+        || settings.result_files.is_some()
+        || journal.state.schema.returns_files
+    {
+        check_route(api).await?;
+        journal.state.jobs.hashes = input.hashes;
+        // Unlike a part, a job has no hash that would show a change.
+        let items = input.items.map(|item| match source.has_changed() {
+            true => Err(std::io::Error::other(CHANGED).into()),
+            false => item,
+        });
+        Jobs::new(api, settings, &mut journal, Box::new(items))?
+            .run(input.requests, &mut bar)
+            .await?;
+    } else {
+        Transfer::new(api, &mut journal, input, &mut bar).run().await?;
+    }
+    report(destination.publish(&mut journal)?, &settings.results, bar, format)
 }
 
 pub(crate) async fn cancel(api: &Api, output: &Path, format: Output) -> Result {
     let mut journal = open_journal(api, output)?;
-    if journal.state.parts.is_empty() {
+    if !journal.state.has_started() {
         return Err(anyhow!(
             "there is nothing to cancel: no interrupted command has the output {}",
             output.display()
@@ -62,17 +98,110 @@ pub(crate) async fn cancel(api: &Api, output: &Path, format: Output) -> Result {
     }
     check_server(api).await?;
     transfer::withdraw(api, &mut journal).await?;
-    journal.state.parts.clear();
+    jobs::withdraw(api, &mut journal).await?;
+    journal.state = State::default();
     format.print(
         &json!({"cancelled": true}),
         &format!("cancelled the work for {}\n", sanitize(&output.to_string_lossy())),
     )
 }
 
+/// Checks the output and the server, and returns a new journal or that of the same command.
+async fn begin(api: &Api, settings: &Settings, bar: &mut Bar) -> Result<Journal> {
+    let output = &settings.results;
+    if !settings.retry_failed {
+        journal::ensure_absent(output)?;
+    } else if !output.is_file() {
+        return Err(anyhow!(
+            "{} does not exist: first run the command without --retry-failed",
+            output.display()
+        )
+        .into());
+    }
+    let mut journal = open_journal(api, output)?;
+    let previous = std::mem::replace(&mut journal.state.arguments, settings.to_repeat());
+    if journal.state.has_started() && previous != journal.state.arguments {
+        let problem = anyhow!(
+            "the interrupted command had the arguments {previous:?}, but this one has {:?}",
+            journal.state.arguments
+        );
+        return Err(Failure::from(problem)
+            .hint("repeat it to continue. To start again, first run the command with --cancel"));
+    }
+    check_server(api).await?;
+    if !journal.state.has_started() {
+        journal.state.jobs.hashes.clear();
+        journal.state.schema = fetch_schema(api, settings, bar).await?;
+    }
+    Ok(journal)
+}
+
+async fn fetch_schema(api: &Api, settings: &Settings, bar: &mut Bar) -> Result<Schema> {
+    let format = settings.from.or(Format::of_name(&settings.input));
+    let is_needed = settings.input.is_dir() || matches!(format, Some(Format::Csv | Format::Tsv));
+    let mut retry = Retry::default();
+    loop {
+        // A gateway that has just started describes no routes, and also fails the check.
+        match api.check().await.and(api.page(OPENAPI).await) {
+            Ok(document) => {
+                let (path, models) = (api.url.path(), api.page(MODELS).await.unwrap_or_default());
+                return Ok(Schema {
+                    is_shared: models[path][1].is_string(),
+                    ..Schema::of_route(&document, path)
+                });
+            }
+            Err(_) if !is_needed => break,
+            Err(error) if error.is_temporary() => retry.wait(error.into(), bar).await?,
+            Err(error) => {
+                bar.note(&format!(
+                    "warning: cannot get the types of the route from {OPENAPI}: {error}"
+                ));
+                break;
+            }
+        }
+    }
+    Ok(Schema::default())
+}
+
+fn open_source(
+    settings: &Settings,
+    journal: &mut Journal,
+    notes: &mut Vec<String>,
+) -> anyhow::Result<Source> {
+    let state = &mut journal.state;
+    if settings.input.is_dir() {
+        return Source::of_directory(
+            settings,
+            &journal.dir.join(journal::FILES),
+            state.has_started(),
+            notes,
+        );
+    }
+    // 0.3.0 has read files of any name as JSON lines.
+    let begun_as = (state.has_started() && !state.is_table).then_some(Format::Jsonl);
+    let source = Source::of_file(settings, settings.from.or(begun_as), &state.schema, notes)?;
+    state.is_table = matches!(source, Source::Table(_));
+    Ok(source)
+}
+
+fn check_unchanged(state: &State, input: &Input<'_>, path: &Path) -> Result {
+    let sent = state
+        .parts
+        .iter()
+        .map(|part| &part.hash)
+        .chain(&state.jobs.hashes);
+    if input.hashes.starts_with(&Vec::from_iter(sent.cloned())) {
+        return Ok(());
+    }
+    let problem = anyhow!("{} has changed since the command was interrupted", path.display());
+    Err(Failure::from(problem)
+        .hint("restore it to continue. To start again, first run the command with --cancel"))
+}
+
 fn open_journal(api: &Api, output: &Path) -> Result<Journal> {
     let mut journal = Journal::open(output)?;
     let previous = std::mem::replace(&mut journal.state.url, api.url.to_string());
-    if !journal.state.parts.is_empty() && previous != journal.state.url {
+    if journal.state.has_started() && previous != journal.state.url {
         let problem = anyhow!(
             "{} has the progress of a command for {previous}",
             journal.dir.display()
@@ -85,12 +214,7 @@ fn open_journal(api: &Api, output: &Path) -> Result<Journal> {
 
 /// Finds a wrong address or key before the first upload. From then on, the command waits for a server that is down.
 async fn check_server(api: &Api) -> Result {
-    let Some(error) = api
-        .batch("none")
-        .await
-        .err()
-        .filter(|error| !error.is_unknown_id())
-    else {
+    let Err(error) = api.check().await else {
         return Ok(());
     };
     let (exit, hint) = match error {
@@ -113,18 +237,49 @@ async fn check_server(api: &Api) -> Result {
     Err(Failure::new(exit, error).hint(hint))
 }
 
-fn report(written: Written, output: &Path, format: Output) -> Result {
-    let (total, output) = (lines(written.lines), sanitize(&output.to_string_lossy()));
-    let counts = json!({"lines": written.lines, "failed": written.failed});
-    format.print(&counts, &format!("wrote {total} to {output}\n"))?;
+/// Finds a route without `jobs`, which would run a submission directly. The server checks an endpoint before its file.
+async fn check_route(api: &Api) -> Result {
+    match api.create("none").await {
+        Err(ApiError::Rejected {
+            status: 400, message, ..
+        }) => Err(anyhow!(message).into()),
+        _ => Ok(()),
+    }
+}
+
+fn report(written: Written, output: &Path, mut bar: Bar, format: Output) -> Result {
+    let (total, output) = (
+        count(written.lines, bar.unit),
+        sanitize(&output.to_string_lossy()),
+    );
+    for (warning, (results, first)) in &written.warnings {
+        bar.note(&format!(
+            "warning: {results} of {total}, first {first}: {warning}"
+        ));
+    }
+    let summary = match bar.unit {
+        "file" => format!("wrote the results of {total} to {output}\n"),
+        _ => format!("wrote {total} to {output}\n"),
+    };
+    drop(bar);
+    format.print(
+        &json!({"lines": written.lines, "failed": written.failed}),
+        &summary,
+    )?;
     let Some(first) = written.first_failure else {
         return Ok(());
     };
+    let for_files = if first.contains("binary_response") {
+        " --result-files DIR"
+    } else {
+        ""
+    };
     let problem = anyhow!("{} of {total} failed, first {first}", written.failed);
-    Err(Failure::new(Exit::FailedLines, problem)
-        .hint(format!("their lines in {output} have the field \"error\"")))
+    Err(Failure::new(Exit::FailedLines, problem).hint(format!(
+        "their lines in {output} have the field \"error\". To run them again, add --retry-failed{for_files}"
+    )))
 }
 
-fn lines(count: u64) -> String {
-    format!("{count} line{}", if count == 1 { "" } else { "s" })
+fn count(number: u64, unit: &str) -> String {
+    format!("{number} {unit}{}", if number == 1 { "" } else { "s" })
 }

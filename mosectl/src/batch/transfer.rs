@@ -9,11 +9,11 @@ use super::bar::Bar;
 use super::input::{Input, Part};
 use super::journal::{Journal, SentPart};
 use super::results;
+use super::retry::Retry;
 
 /// The server works on one part while another is transferred.
 const ACTIVE_PARTS: usize = 2;
 const POLL_PAUSE: Duration = Duration::from_millis(250);
-const MAX_RETRY_PAUSE: Duration = Duration::from_secs(5);
 
 /// The server has rejected a file or an endpoint, so that the batch can never finish.
 #[derive(Debug, thiserror::Error)]
@@ -23,14 +23,14 @@ struct Invalid(String);
 pub(super) struct Transfer<'a> {
     api: &'a Api,
     journal: &'a mut Journal,
-    input: Input,
+    input: Input<'a>,
     /// The next part, if its upload has failed.
     unsent: Option<Part>,
-    bar: Bar,
+    bar: &'a mut Bar,
 }
 
 impl<'a> Transfer<'a> {
-    pub(super) fn new(api: &'a Api, journal: &'a mut Journal, input: Input, bar: Bar) -> Self {
+    pub(super) fn new(api: &'a Api, journal: &'a mut Journal, input: Input<'a>, bar: &'a mut Bar) -> Self {
         Self {
             api,
             journal,
@@ -41,16 +41,13 @@ impl<'a> Transfer<'a> {
     }
 
     pub(super) async fn run(mut self) -> Result<()> {
-        let mut pause = POLL_PAUSE;
+        let mut retry = Retry::default();
         loop {
             match self.step().await {
                 Ok(()) if self.journal.state.finished == self.input.hashes.len() => return Ok(()),
-                Ok(()) => pause = POLL_PAUSE,
-                Err(error) if error.downcast_ref().is_some_and(ApiError::is_temporary) => {
-                    if pause == POLL_PAUSE {
-                        self.bar.note(&format!("{error}; trying again"));
-                    }
-                    pause = MAX_RETRY_PAUSE.min(pause * 2);
+                Ok(()) => {
+                    retry = Retry::default();
+                    tokio::time::sleep(POLL_PAUSE).await;
                 }
                 Err(error) if error.downcast_ref().is_some_and(ApiError::is_unknown_id) => {
                     return Err(self.report_loss(error).await);
@@ -59,10 +56,9 @@ impl<'a> Transfer<'a> {
                     if error.is::<Invalid>() {
                         withdraw(self.api, self.journal).await?;
                     }
-                    return Err(error);
+                    retry.wait(error, self.bar).await?;
                 }
             }
-            tokio::time::sleep(pause).await;
         }
     }
 

@@ -1,8 +1,6 @@
-//! `mosectl batch`: gets a result for each line of a file.
+//! `mosectl batch`: gets a result for each line, row or file.
 
-use std::path::PathBuf;
-
-use crate::batch::{self, Api};
+use crate::batch::{self, Api, Settings};
 use crate::failure::{Failure, Result};
 use crate::options::Output;
 use crate::options::http::{HttpArgs, parse_url};
@@ -14,14 +12,14 @@ After an interruption, the same command continues. It exits with 5 if some lines
 
 Examples:
   mosectl batch http://127.0.0.1:8000/inference requests.jsonl results.jsonl
+  mosectl batch http://127.0.0.1:8000/inference reviews.csv results.csv
+  mosectl batch http://127.0.0.1:8000/classify photos labels.csv --retry-failed
   mosectl batch https://models.example.com/v1/embeddings texts.jsonl vectors.jsonl -H @headers.txt")]
 pub(crate) struct Args {
     /// URL of a route with `jobs`, such as `http://127.0.0.1:8000/inference`.
     url: String,
-    /// File with the JSON body of a request on each line, or - for standard input.
-    input: PathBuf,
-    /// File for the results, which must not exist. Until it is complete, the directory RESULTS.partial has the progress.
-    results: PathBuf,
+    #[command(flatten)]
+    settings: Settings,
     /// Cancel the work of an interrupted command, and delete its progress.
     #[arg(long)]
     cancel: bool,
@@ -33,12 +31,12 @@ pub(crate) struct Args {
 
 pub(crate) async fn run(args: Args) -> Result {
     let url = parse_url(&args.url).map_err(Failure::usage)?;
-    if is_stdio(&args.results) || args.results.to_string_lossy().ends_with('/') {
+    if is_stdio(&args.settings.results) || args.settings.results.to_string_lossy().ends_with('/') {
         return Err(Failure::usage("RESULTS must name a file, such as results.jsonl"));
     }
     let api = Api::new(args.http.client()?, url, args.http.headers("mosectl-batch")?);
     match args.cancel {
-        true => batch::cancel(&api, &args.results, args.output).await,
-        false => batch::run(&api, &args.input, &args.results, args.output).await,
+        true => batch::cancel(&api, &args.settings.results, args.output).await,
+        false => batch::run(&api, &args.settings, args.output).await,
     }
 }

@@ -3,6 +3,7 @@
 pub(crate) mod file;
 pub(crate) mod http;
 pub(crate) mod stdio;
+pub(crate) mod uploads;
 pub(crate) mod watch;
 
 use std::time::Duration;

@@ -5,7 +5,8 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, ensure};
 
-use super::samples::{Samples, list_files, mime_of, read};
+use super::samples::{Samples, list_files, read};
+use crate::options::uploads::{escape, mime_of};
 
 /// Adds one form, or one for each file of a directory. The values of `literal` have no special characters.
 pub(super) fn add_forms(samples: &mut Samples, flags: &[String], literal: &[String]) -> Result<()> {
@@ -102,9 +103,4 @@ fn unquote(text: &str) -> &str {
     text.strip_prefix('"')
         .and_then(|rest| rest.strip_suffix('"'))
         .unwrap_or(text)
-}
-
-/// Escapes a name as browsers do.
-fn escape(name: &str) -> String {
-    name.replace('"', "%22").replace('\r', "%0D").replace('\n', "%0A")
 }

@@ -11,6 +11,7 @@ use mosec_files::json_lines::{Reader, Record};
 use serde::de::IgnoredAny;
 
 use crate::options::stdio::is_stdio;
+use crate::options::uploads::{is_hidden, mime_of};
 
 /// Limit for all samples together: four of the largest requests that a cluster accepts.
 const MAX_BYTES: usize = 256 << 20;
@@ -131,8 +132,7 @@ pub(super) fn list_files(path: &str) -> Result<Vec<PathBuf>> {
     let entries = fs::read_dir(&path).and_then(Iterator::collect::<io::Result<Vec<_>>>);
     let mut files = Vec::new();
     for entry in entries.with_context(|| format!("cannot read {}", path.display()))? {
-        let name = entry.file_name().to_string_lossy().to_lowercase();
-        if entry.path().is_file() && !name.starts_with('.') && name != "thumbs.db" && name != "desktop.ini" {
+        if entry.path().is_file() && !is_hidden(&entry.file_name()) {
             files.push(entry.path());
         }
     }
@@ -160,12 +160,6 @@ pub(super) fn read(path: &Path) -> Result<Vec<u8>> {
     );
     bytes.shrink_to_fit();
     Ok(bytes)
-}
-
-pub(super) fn mime_of(path: &Path) -> &'static str {
-    mime_guess::from_path(path)
-        .first_raw()
-        .unwrap_or("application/octet-stream")
 }
 
 fn name_of(path: &Path) -> String {

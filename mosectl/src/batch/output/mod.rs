@@ -1,0 +1,145 @@
+//! Creates the output from the new results, the `previous` ones, and for a `sheet` also the requests.
+
+mod previous;
+mod sheet;
+
+use std::cell::Cell;
+use std::fs::File;
+use std::io::{self, BufRead as _, BufReader, BufWriter, Write as _};
+use std::path::Path;
+
+use anyhow::{Context as _, Result, ensure};
+use mosec_files::json_lines::ReadError;
+
+use self::previous::{Kept, Previous};
+use self::sheet::{Rows, Sheet};
+use super::input::CHANGED;
+use super::journal::{self, Journal, Written};
+use super::settings::{Format, Settings};
+use super::source::{Item, Items, Source};
+
+pub(super) struct Destination<'a> {
+    settings: &'a Settings,
+    source: &'a Source,
+    /// `None` for JSON lines.
+    sheet: Option<Sheet>,
+    /// The number of previous results in the latest pass.
+    kept: Cell<u64>,
+}
+
+impl<'a> Destination<'a> {
+    pub(super) fn new(settings: &'a Settings, source: &'a Source, notes: &mut Vec<String>) -> Self {
+        // Since 0.3.0, JSON lines give JSON lines under any name.
+        let named = Format::of_name(&settings.results).filter(|_| !matches!(source, Source::Lines(_)));
+        let format = settings.to.or(named).unwrap_or(Format::Jsonl);
+        let extension = settings
+            .results
+            .extension()
+            .unwrap_or_default()
+            .to_ascii_lowercase();
+        match extension.to_str() {
+            Some("csv" | "tsv" | "xlsx" | "parquet") if format == Format::Jsonl && settings.to.is_none() => {
+                notes.push(
+                    "warning: the results will be JSON lines despite their name: for a table, add --to csv"
+                        .into(),
+                );
+            }
+            Some("gz") => notes.push("warning: the results will not be compressed despite their name".into()),
+            _ => {}
+        }
+        let sheet = (format != Format::Jsonl).then(|| Sheet::new(source, format == Format::Tsv));
+        Self {
+            settings,
+            source,
+            sheet,
+            kept: Cell::new(0),
+        }
+    }
+
+    /// Returns the requests that must run.
+    pub(super) fn missing(&self) -> Result<Items<'_>> {
+        Ok(Box::new(self.pairs()?.filter_map(|pair| {
+            pair.map(|(item, kept)| kept.is_none().then_some(item))
+                .transpose()
+        })))
+    }
+
+    /// Gives the complete results their name, and returns their counts.
+    pub(super) fn publish(&self, journal: &mut Journal) -> Result<Written> {
+        let output = &self.settings.results;
+        journal.results()?;
+        let mut complete = journal.dir.join(journal::RESULTS);
+        if self.sheet.is_some() || self.settings.retry_failed {
+            let new = std::mem::replace(&mut complete, journal.dir.join(journal::OUTPUT));
+            self.write(&new, &complete)
+                .with_context(|| format!("cannot write {}", output.display()))?;
+            ensure!(!self.source.has_changed(), CHANGED);
+        }
+        match self.settings.retry_failed {
+            true => std::fs::set_permissions(&complete, output.metadata()?.permissions())?,
+            false => journal::ensure_absent(output)?,
+        }
+        let mut written = journal.publish(&complete, output)?;
+        written.lines += self.kept.get();
+        Ok(written)
+    }
+
+    fn write(&self, new: &Path, path: &Path) -> Result<()> {
+        let mut file = BufWriter::new(File::create(path)?);
+        match self.sheet {
+            Some(sheet) => sheet.write(&|sheet| self.rows(sheet, new), &mut file)?,
+            None => {
+                for result in self.results(new)? {
+                    if let (_, Kept::Line(line)) = result? {
+                        writeln!(file, "{line}")?;
+                    }
+                }
+            }
+        }
+        Ok(file.into_inner()?.sync_all()?)
+    }
+
+    fn rows<'b>(&'b self, sheet: Sheet, new: &'b Path) -> Result<Rows<'b>> {
+        Ok(Box::new(self.results(new)?.map(move |result| match result? {
+            (_, Kept::Row(cells)) => Ok(cells),
+            (item, Kept::Line(line)) => {
+                let mut cells = sheet.request(self.source, &item);
+                sheet.add_result(&line, &mut cells);
+                Ok(cells)
+            }
+        })))
+    }
+
+    /// Returns each request with its previous result, or else with the next line of the file `new`.
+    fn results(&self, new: &Path) -> Result<impl Iterator<Item = Result<(Item, Kept)>>> {
+        let mut lines = BufReader::new(File::open(new)?).lines();
+        Ok(self.pairs()?.map(move |pair| match pair? {
+            (item, Some(kept)) => Ok((item, kept)),
+            (item, None) => Ok((item, Kept::Line(lines.next().context(CHANGED)??))),
+        }))
+    }
+
+    fn pairs(&self) -> Result<impl Iterator<Item = Result<(Item, Option<Kept>), ReadError>>> {
+        let mut previous = match self.settings.retry_failed {
+            true => Previous::open(&self.settings.results, self.sheet)?,
+            false => Previous::None,
+        };
+        let mut items = self.source.items()?.fuse();
+        self.kept.set(0);
+        let mut next = move || -> Result<_, ReadError> {
+            // After an invalid line, the others are only checked.
+            let Some(item) = items
+                .next()
+                .transpose()
+                .inspect_err(|_| previous = Previous::None)?
+            else {
+                previous.finish().map_err(io::Error::other)?;
+                return Ok(None);
+            };
+            let kept = previous.take(self.source, &item).map_err(io::Error::other)?;
+            self.kept.set(self.kept.get() + u64::from(kept.is_some()));
+            Ok(Some((item, kept)))
+        };
+        Ok(std::iter::from_fn(move || next().transpose()))
+    }
+}

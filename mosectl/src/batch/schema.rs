@@ -1,0 +1,139 @@
+//! Finds the types of a route's requests and results in the OpenAPI document of its server. Pure.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+/// Limits the work for a type that refers to itself.
+const MAX_ALTERNATIVES: usize = 1000;
+
+/// The default describes a route without types.
+#[derive(Clone, Default, Serialize, Deserialize)]
+pub(super) struct Schema {
+    pub(super) fields: BTreeMap<String, Field>,
+    /// Whether the route rejects other fields.
+    pub(super) is_closed: bool,
+    /// Whether several models have the path. The document describes only one, so only the server may refuse fields.
+    pub(super) is_shared: bool,
+    /// The field of a form that takes a file.
+    pub(super) upload: Option<String>,
+    /// Whether the results are media, which the lines of a batch cannot contain.
+    pub(super) returns_files: bool,
+}
+
+#[derive(Clone, Default, Serialize, Deserialize)]
+pub(super) struct Field {
+    /// The permitted types, with the names of JSON Schema. A field without a type has `string`.
+    pub(super) types: BTreeSet<String>,
+    pub(super) is_required: bool,
+}
+
+impl Schema {
+    pub(super) fn of_route(document: &Value, path: &str) -> Self {
+        let operation = &document["paths"][path]["post"];
+        let content = &operation["requestBody"]["content"];
+        let body = content
+            .get("multipart/form-data")
+            .unwrap_or(&content["application/json"]);
+        let results = Vec::from_iter(entries(&operation["responses"]["200"]["content"]));
+        let mut schema = Self {
+            returns_files: !results.is_empty() && results.iter().all(|(mime, _)| is_media(mime)),
+            ..Self::default()
+        };
+        let mut objects = alternatives(document, &body["schema"]);
+        objects.retain(|object| object["type"] != "null");
+        for (name, property) in objects.iter().flat_map(|object| entries(&object["properties"])) {
+            let field = schema.fields.entry(name.clone()).or_default();
+            field.is_required = objects
+                .iter()
+                .all(|object| list(&object["required"]).iter().any(|it| it == name));
+            for option in alternatives(document, property) {
+                field.types.extend(types_of(option).into_iter().map(String::from));
+                let is_file = option["format"] == "binary" || option["items"]["format"] == "binary";
+                let is_best = field.is_required || schema.upload.is_none();
+                if is_file && is_best && content.get("multipart/form-data").is_some() {
+                    schema.upload = Some(name.clone());
+                }
+            }
+        }
+        schema.is_closed =
+            !schema.fields.is_empty() && objects.iter().all(|it| it["additionalProperties"] == false);
+        schema
+    }
+
+    /// Returns the fields that each request must have. The URL may name the model.
+    pub(super) fn required(&self) -> impl Iterator<Item = &str> {
+        let fields = self.fields.iter().filter(|(_, field)| field.is_required);
+        fields
+            .map(|(name, _)| name.as_str())
+            .filter(|name| !self.is_shared && *name != "model")
+    }
+
+    pub(super) fn rejects(&self, name: &str) -> bool {
+        self.is_closed && !self.is_shared && !self.fields.contains_key(name)
+    }
+
+    /// Returns the name of the field for a column, which may have capitals, and spaces for underscores.
+    pub(super) fn field_for(&self, column: &str) -> Option<&str> {
+        let plain = |name: &str| name.trim().to_lowercase().replace(' ', "_");
+        let (names, wanted) = (|| self.fields.keys().map(String::as_str), plain(column));
+        names()
+            .find(|name| *name == column)
+            .or_else(|| names().find(|name| plain(name) == wanted))
+    }
+}
+
+fn is_media(mime: &str) -> bool {
+    let kinds = ["image/", "audio/", "video/", "application/zip"];
+    kinds.iter().any(|kind| mime.starts_with(kind)) && !mime.contains("+xml")
+}
+
+/// Resolves references and unions.
+fn alternatives<'a>(document: &'a Value, schema: &'a Value) -> Vec<&'a Value> {
+    let (mut open, mut found) = (vec![schema], Vec::new());
+    for _ in 0..MAX_ALTERNATIVES {
+        let Some(schema) = open.pop() else { break };
+        let before = open.len();
+        open.extend(
+            schema["$ref"]
+                .as_str()
+                .and_then(|to| document.pointer(to.strip_prefix('#')?)),
+        );
+        open.extend(
+            ["anyOf", "oneOf", "allOf"]
+                .iter()
+                .flat_map(|key| list(&schema[key])),
+        );
+        if open.len() == before {
+            found.push(schema);
+        }
+    }
+    found
+}
+
+fn types_of(schema: &Value) -> Vec<&str> {
+    let mut types = Vec::from_iter(list(&schema["type"]).iter().filter_map(Value::as_str));
+    if types.is_empty() {
+        let choices = list(&schema["enum"]).iter().chain(schema.get("const"));
+        types.extend(choices.map(|choice| match choice {
+            Value::Null => "null",
+            Value::Bool(_) => "boolean",
+            Value::Number(_) => "number",
+            _ => "string",
+        }));
+    }
+    if types.is_empty() { vec!["string"] } else { types }
+}
+
+fn list(value: &Value) -> &[Value] {
+    match value {
+        Value::Array(values) => values,
+        Value::Null => &[],
+        single => std::slice::from_ref(single),
+    }
+}
+
+fn entries(value: &Value) -> impl Iterator<Item = (&String, &Value)> {
+    value.as_object().into_iter().flatten()
+}

@@ -1,0 +1,160 @@
+//! Splits a table into rows of cells.
+//!
+//! The `csv` crate accepts any text, so one stray quote would turn all later rows into one cell. It also leaves empty
+//! lines out of the position of a row. [`Checked`] therefore passes it one row at a time.
+
+use std::io::{self, BufReader, Cursor, Read};
+
+use crate::batch::source::stream::Stream;
+
+/// The largest request that a cluster accepts.
+const MAX_ROW_BYTES: usize = 64 << 20;
+const BOM: &[u8] = "\u{feff}".as_bytes();
+
+#[derive(Clone, Copy)]
+pub(super) struct Dialect {
+    pub(super) separator: u8,
+    /// If false, quotes are ordinary text.
+    pub(super) has_quotes: bool,
+    /// Whether spaces follow the separators.
+    pub(super) is_spaced: bool,
+}
+
+pub(super) struct Row {
+    pub(super) line: usize,
+    pub(super) cells: Vec<String>,
+}
+
+impl Row {
+    /// Returns the number of cells up to the last one with a value.
+    pub(super) fn width(&self) -> usize {
+        self.cells
+            .iter()
+            .rposition(|cell| !is_blank(cell))
+            .map_or(0, |last| last + 1)
+    }
+}
+
+pub(super) fn is_blank(cell: &str) -> bool {
+    // DOS marks the end of a file with this character.
+    matches!(cell.trim(), "" | "\u{1a}")
+}
+
+/// Returns the rows that have a value. Must not be used after an error.
+pub(super) fn read(stream: &Stream, dialect: Dialect) -> io::Result<impl Iterator<Item = io::Result<Row>>> {
+    let mut reader = csv::ReaderBuilder::new()
+        .has_headers(false)
+        .flexible(true)
+        .delimiter(dialect.separator)
+        .quoting(dialect.has_quotes)
+        .from_reader(Checked {
+            bytes: BufReader::new(stream.read()?).bytes(),
+            dialect,
+            is_decoded: stream.encoding.is_some(),
+            row: Cursor::default(),
+            row_line: 1,
+            line: 1,
+            is_after_cr: false,
+        });
+    let mut record = csv::StringRecord::new();
+    let rows = std::iter::from_fn(move || match reader.read_record(&mut record) {
+        Ok(false) => None,
+        Ok(true) => Some(Ok(Row {
+            line: reader.get_ref().row_line,
+            cells: record.iter().map(String::from).collect(),
+        })),
+        Err(error) => Some(Err(io::Error::other(error.to_string()))),
+    });
+    Ok(rows.filter(|row| !matches!(row, Ok(row) if row.width() == 0)))
+}
+
+/// Checks the quotes and the encoding of each row, and converts its line ends to `\n`.
+struct Checked {
+    bytes: io::Bytes<BufReader<Box<dyn Read>>>,
+    dialect: Dialect,
+    is_decoded: bool,
+    row: Cursor<Vec<u8>>,
+    row_line: usize,
+    /// The line of the next byte.
+    line: usize,
+    is_after_cr: bool,
+}
+
+/// A position in a cell.
+#[derive(Clone, Copy, PartialEq)]
+enum Place {
+    Start,
+    Plain,
+    InQuotes,
+    AfterQuote,
+}
+
+impl Checked {
+    /// Returns no bytes at the end of the file.
+    fn next_row(&mut self) -> io::Result<Vec<u8>> {
+        const QUOTE: &str = "has a cell that starts with a quote, but does not end with one: \
+            enclose the cell in quotes, and write each quote inside it twice";
+        let (mut row, mut place) = (Vec::new(), Place::Start);
+        self.row_line = self.line;
+        while let Some(byte) = self.bytes.next().transpose()? {
+            if std::mem::replace(&mut self.is_after_cr, byte == b'\r') && byte == b'\n' {
+                continue;
+            }
+            let byte = if byte == b'\r' { b'\n' } else { byte };
+            self.line += usize::from(byte == b'\n');
+            place = match (place, byte) {
+                (Place::InQuotes, b'"') => Place::AfterQuote,
+                (Place::InQuotes, _) => Place::InQuotes,
+                (Place::Start | Place::AfterQuote, b'"') if self.dialect.has_quotes => Place::InQuotes,
+                (Place::Start, b' ') if self.dialect.is_spaced => continue,
+                (_, b'\n') => break,
+                _ if byte == self.dialect.separator => Place::Start,
+                (Place::AfterQuote, _) => return Err(self.error(QUOTE)),
+                _ => Place::Plain,
+            };
+            row.push(byte);
+            if row.len() == BOM.len() && row == BOM {
+                (row, place) = (Vec::new(), Place::Start);
+            } else if row.len() > MAX_ROW_BYTES {
+                return Err(self.error("has more than 64 MiB: look for a quote that is not closed"));
+            }
+        }
+        if place == Place::InQuotes {
+            return Err(self.error(QUOTE));
+        }
+        if !row.is_empty() || self.line > self.row_line {
+            row.push(b'\n');
+        }
+        Ok(row)
+    }
+
+    fn check_encoding(&self, row: &[u8]) -> io::Result<()> {
+        let problem = match str::from_utf8(row) {
+            Err(error) => format!("the byte {:#04X}, which is not UTF-8", row[error.valid_up_to()]),
+            Ok(text) if text.contains('\0') => "a null byte".into(),
+            Ok(text) if self.is_decoded && text.contains(char::REPLACEMENT_CHARACTER) => {
+                "bytes of another encoding".into()
+            }
+            Ok(_) => return Ok(()),
+        };
+        Err(self.error(&format!(
+            "has {problem}: save the file as \"CSV UTF-8\", or name its encoding, \
+             such as --encoding windows-1252 for Excel in Western languages"
+        )))
+    }
+
+    fn error(&self, text: &str) -> io::Error {
+        io::Error::other(format!("the row on line {} {text}", self.row_line))
+    }
+}
+
+impl Read for Checked {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        if self.row.position() == self.row.get_ref().len() as u64 {
+            let row = self.next_row()?;
+            self.check_encoding(&row)?;
+            self.row = Cursor::new(row);
+        }
+        self.row.read(buffer)
+    }
+}

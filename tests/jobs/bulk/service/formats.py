@@ -1,0 +1,78 @@
+"""Routes that take and return typed JSON and files. In `STATE`, `calls` lists their work, and other files steer it."""
+
+import os
+import time
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from mosec import Response, Server, Upload, ValidationError, Worker
+
+
+def process(text: str) -> None:
+    state = Path(os.environ["STATE"])
+    with (state / "calls").open("a") as calls:
+        print(text, file=calls)
+    while text == "gate" and not (state / "open").exists():
+        time.sleep(0.01)
+    if text == "bad" and not (state / "repaired").exists():
+        raise ValidationError("as requested")
+
+
+class Order(msgspec.Struct):
+    id: str
+    text: str
+    price: float = 1.5
+
+
+class Scan(msgspec.Struct):
+    page: Upload
+    dpi: int
+
+
+class Typed(Worker):
+    def forward(self, order: Order) -> Order:
+        process(order.text)
+        return order
+
+
+class Untyped(Worker):
+    def forward(self, data: Any) -> Any:
+        return [float("nan")] if data == {"nan": True} else data
+
+
+class Streaming(Worker):
+    def forward(self, data: Any) -> Any:
+        yield from ({"n": 1}, {"n": 2})
+
+
+class Read(Worker):
+    def forward(self, scan: Scan) -> dict[str, Any]:
+        process(text := bytes(scan.page.data).decode())
+        return {"name": scan.page.filename, "text": text, "dpi": scan.dpi}
+
+
+class Draw(Worker):
+    resp_mime_type = "image/png"
+
+    def deserialize(self, data: bytes) -> bytes:
+        return bytes(data)
+
+    def forward(self, data: bytes) -> bytes:
+        return b"\x89PNG" + data
+
+    def serialize(self, data: bytes) -> bytes:
+        return data
+
+
+class Undeclared(Worker):
+    def forward(self, data: Any) -> Response:
+        return Response(b"\xff\xd8\xff", content_type="image/jpeg")
+
+
+if __name__ == "__main__":
+    server = Server()
+    for worker in (Typed, Untyped, Streaming, Read, Draw, Undeclared):
+        server.append_worker(worker, route=f"/{worker.__name__.lower()}", jobs=True)
+    server.run()
