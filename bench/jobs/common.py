@@ -31,6 +31,12 @@ def serve(options: Namespace, worker: str, **env: object) -> Iterator[Service]:
             yield service
 
 
+def peak_mib(pid: int) -> float:
+    """Returns the peak of the resident memory, or 0 for a child that has just exited."""
+    fields = Path(f"/proc/{pid}/status").read_text().partition("VmHWM:")[2].split()
+    return int(fields[0]) / 1024 if fields else 0
+
+
 def run_batch(service: Service, bodies: Iterable[Any]) -> Iterator[Any]:
     """Uploads the bodies and yields their results. Checks that each `custom_id` comes once."""
     with OpenAI(base_url=f"{service.url}/v1", api_key="none") as client, tempfile.TemporaryFile() as lines:

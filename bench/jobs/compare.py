@@ -8,11 +8,12 @@ import distant
 import empty
 import growth
 import listing
+import inputs
 import model
 
 PARTS = {
     "growth": growth.measure,
-    "model": model.measure,
+    "inputs": inputs.measure, "model": model.measure,
     "empty": empty.measure,
     "distant": distant.measure,
     "list": listing.measure,

@@ -2,9 +2,8 @@
 
 import time
 from argparse import Namespace
-from pathlib import Path
 
-from common import run_batch, serve
+from common import peak_mib, run_batch, serve
 
 LINES = 100_000
 
@@ -21,6 +20,6 @@ def run(options: Namespace, lines: int) -> tuple[float, float]:
         for number, result in enumerate(run_batch(service, ({"n": n} for n in range(lines)))):
             assert result == {"n": number}, result
         seconds = time.perf_counter() - start
-        peak = int(Path(f"/proc/{service.pid}/status").read_text().partition("VmHWM:")[2].split()[0]) / 1024
+        peak = peak_mib(service.pid)
     print(f"| {lines:,} | {seconds:.1f} | {lines / seconds:,.0f} | {peak:.0f} |", flush=True)
     return seconds, peak

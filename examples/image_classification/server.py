@@ -60,6 +60,6 @@ class Classify(Worker):
 if __name__ == "__main__":
     server = Server(requirements="requirements.txt")
     args = {"model": "hf-hub:timm/resnet18.a1_in1k"}  # or "local-dir:/path"
-    server.append_worker(Preprocess, args=args, timeout=30, preload=True, route="/classify")
+    server.append_worker(Preprocess, args=args, timeout=30, preload=True, route="/classify", jobs=True)
     server.append_worker(Classify, args=args, max_batch_size=16, timeout=30, preload=True, route="/classify")
     server.run()

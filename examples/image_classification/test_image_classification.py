@@ -1,10 +1,12 @@
 """Compares the predictions of the service with those of timm, for the photos that come with scikit-learn."""
 
+import csv
 import io
 from pathlib import Path
 
 import pytest
 import requests
+from kit import Sandbox
 from PIL import ExifTags, Image
 
 from examples.conftest import LONG_MODES
@@ -75,3 +77,23 @@ def test_preload_does_not_change_results(compare_preload, require_hub, photos):
     require_hub(MODEL)
     files = {"file": png(photos[0])}
     compare_preload(lambda url: requests.post(f"{url}/classify", files=files, timeout=120).json()[:5], stages=2)
+
+
+@pytest.mark.long
+def test_a_folder_is_classified_across_an_interruption(serve, photos, expected):
+    with Sandbox() as box, serve(Path(__file__).with_name("server.py"), "standalone") as service:
+        folder, progress = box.directory / "photos", box.directory / "labels.csv.partial/results.jsonl"
+        folder.mkdir()
+        files = [png(photo) for photo in photos]
+        for number in range(1000):
+            (folder / f"{number:03}.png").write_bytes(files[number % len(files)])
+        for name in ("._000.png", "broken.png"):
+            (folder / name).write_bytes(files[0][:1000])
+        command = ("mosectl", "batch", f"{service.url}/classify", "photos", "labels.csv")
+        with box.start_command(*command) as first:
+            first.wait_until(lambda: progress.exists() and progress.stat().st_size, "the first results")
+        assert "continuing" in box.run(*command, status=5, timeout=900).stderr
+        *rows, broken = csv.DictReader((box.directory / "labels.csv").read_text("utf-8-sig").splitlines())
+    found = [{"label": row["result.0.label"], "score": float(row["result.0.score"])} for row in rows]
+    assert found == [expected[number % len(files)][0] for number in range(1000)]
+    assert broken["file"] == "broken.png" and "truncated" in broken["error"]
