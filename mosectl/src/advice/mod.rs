@@ -195,7 +195,7 @@ fn explanation(stage: &Stage<'_>, remedy: Remedy) -> &'static str {
         Remedy::AddCpus => "Add CPUs or a host, because too few CPUs are idle for another replica.",
         Remedy::AddNode => "Add a node or free its resources, because no node has room for another replica.",
         Remedy::AwaitReplicas => {
-            "Some of its replicas are not ready: wait for them, or look at their errors."
+            "Some of its replicas are starting or failing: wait for them, or look at their errors."
         }
         Remedy::AwaitAutoscaling => "Autoscaling adds replicas if the load lasts.",
         Remedy::FinishRollout => {
