@@ -208,7 +208,7 @@ fn replicas_need_room_and_cpus() {
             remedy,
         );
     }
-    expect(&[Stage { replicas: 4, ..busy }], "a", "not ready");
+    expect(&[Stage { replicas: 4, ..busy }], "a", "starting or failing");
     expect(
         &[Stage {
             idle_cpus: Some(0.0),
