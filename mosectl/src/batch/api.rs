@@ -243,7 +243,9 @@ impl Api {
         let timeout = TIMEOUT + Duration::from_secs(request.body().len() as u64 / MIN_UPLOAD_RATE);
         let response = tokio::time::timeout(timeout, self.client.send(request)).await;
         let (head, body) = response.map_err(connection)?.map_err(connection)?.into_parts();
-        if head.status.is_success() || head.headers.contains_key("mosec-job-status") {
+        // The 409 for an unfinished job also has this header.
+        let job = head.headers.get("mosec-job-status");
+        if head.status.is_success() || job.is_some_and(|status| status != "queued" && status != "running") {
             return copy(body, sink).await.map(|()| head);
         }
         let mut text = Vec::new();
