@@ -15,11 +15,12 @@ const NO_SEPARATOR: u8 = 0;
 /// Returns the dialect and the line of the header. `line` is the user's choice.
 pub(super) fn find(stream: &Stream, schema: &Schema, line: Option<usize>) -> Result<(Dialect, usize)> {
     let (mut candidates, mut failure) = (Vec::new(), None);
-    for separator in SEPARATORS {
+    // Spaces after separators change the cells if quotes follow them.
+    for (separator, is_spaced) in SEPARATORS.into_iter().flat_map(|it| [(it, true), (it, false)]) {
         let dialect = Dialect {
             separator,
             has_quotes: true,
-            is_spaced: false,
+            is_spaced,
         };
         let rows = rows::read(stream, dialect)?.take(SAMPLE_ROWS + line.unwrap_or(0).min(1000));
         let mut rows = Vec::from_iter(rows.map_while(|row| row.map_err(|error| failure = Some(error)).ok()));
@@ -45,7 +46,7 @@ pub(super) fn find(stream: &Stream, schema: &Schema, line: Option<usize>) -> Res
     let mut dialect = best.dialect;
     match &header.cells[1..] {
         [] => dialect.separator = NO_SEPARATOR,
-        later => dialect.is_spaced = later.iter().all(|name| name.starts_with(' ')),
+        later => dialect.is_spaced |= later.iter().all(|name| name.starts_with(' ')),
     }
     Ok((dialect, header.line))
 }
