@@ -7,13 +7,14 @@ from pathlib import Path
 import distant
 import empty
 import growth
-import listing
 import inputs
+import listing
 import model
 
 PARTS = {
     "growth": growth.measure,
-    "inputs": inputs.measure, "model": model.measure,
+    "inputs": inputs.measure,
+    "model": model.measure,
     "empty": empty.measure,
     "distant": distant.measure,
     "list": listing.measure,

@@ -51,7 +51,8 @@ class User(Sandbox):
 
 @pytest.fixture(scope="module")
 def server(tmp_path_factory: pytest.TempPathFactory, module_job_store: str) -> Iterator[tuple[str, Path]]:
-    state, flags = tmp_path_factory.mktemp("formats"), (f"--job-store={module_job_store}", f"--max-request-size={MAX_BYTES}")
+    state = tmp_path_factory.mktemp("formats")
+    flags = (f"--job-store={module_job_store}", f"--max-request-size={MAX_BYTES}")
     with Service(state, SCRIPT.with_name("formats.py"), *flags, env={"STATE": state}) as service:
         yield service.url, state
 
@@ -116,9 +117,15 @@ def test_json_lines_of_any_name_become_a_table_only_on_request(user: User) -> No
 
 
 def test_other_formats_are_named_by_the_command_and_by_the_api(user: User) -> None:
-    files = {b"PAR1\x15\x04\xff": "`duckdb", b"\x89PNG\r\n": "PNG image", b"PK\3\4": "Excel", CLEAN.encode(): "--from csv"}
+    files = {
+        b"PAR1\x15\x04\xff": "`duckdb",
+        b"\x89PNG\r\n": "PNG image",
+        b"PK\3\4": "Excel",
+        CLEAN.encode(): "--from csv",
+    }
     with connect(user.url) as client:
-        for (content, expected), batch in zip(files.items(), [submit(client, each, "/typed") for each in files], strict=True):
+        for content, expected in files.items():
+            batch = submit(client, content, "/typed")
             user.write({"in": content})
             assert expected in user.batch("/typed in out", 1)
             assert expected in finish(client, batch, "failed").to_json()
@@ -141,7 +148,9 @@ def test_mistakes_are_named_before_anything_runs(user: User) -> None:
         assert not list(user.directory.glob("out*")) and not user.calls()
 
 
-@pytest.mark.parametrize(("route", "body", "cause"), [("/untyped", {"nan": True}, "NaN"), ("/streaming", {"stream": True}, "a stream")])
+@pytest.mark.parametrize(
+    ("route", "body", "cause"), [("/untyped", {"nan": True}, "NaN"), ("/streaming", {"stream": True}, "a stream")]
+)
 def test_a_result_that_becomes_a_string_says_so(user: User, route: str, body: Any, cause: str) -> None:
     user.write({"in/a": json.dumps(body)})
     for number, source in enumerate(["in/a", "in"]):
