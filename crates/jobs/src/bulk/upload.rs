@@ -21,7 +21,7 @@ impl Store {
     /// Starts an upload, if the quota has room for its expected size.
     pub async fn upload(&self, owner: &str, expected_bytes: u64) -> Result<Upload> {
         let mut tx = self.db().write().await?;
-        self.check_quota(&mut tx, owner, expected_bytes).await?;
+        self.check_announced(&mut tx, owner, expected_bytes).await?;
         let expires = tx.now() + ABANDONED_MS;
         let id = files::create(&mut tx, owner, "batch", expires).await?;
         let upload = Upload {

@@ -210,6 +210,7 @@ async fn kept_requests_give_way_to_new_work_that_then_fits() -> Result<()> {
             }
             new.request.body = vec![0; 39_000].into();
             assert!(matches!(store.submit(new).await, Err(Error::Quota { .. })));
+            let _only_announced = store.upload(owner, 30_000).await?;
             let answer = run_as(&store, &Access::default(), Action::Retry, Filter::default()).await?;
             assert_eq!((answer.changed, answer.skipped.len()), (3, 1));
             Ok(())

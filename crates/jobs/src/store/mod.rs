@@ -238,6 +238,21 @@ impl Store {
         })
     }
 
+    /// Like [`Self::check_quota`], but makes no room, because the bytes may never arrive.
+    #[inline(never)] // compiles the future once, with the options of this crate (ADR 30)
+    pub(crate) fn check_announced<'a>(
+        &'a self,
+        tx: &'a mut Tx,
+        owner: &'a str,
+        bytes: u64,
+    ) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            let mut space = Space::measure(self.db(), tx, self.shared.options.max_bytes, bytes).await?;
+            space.is_dry_run = true;
+            space.refusal(tx, owner, bytes).await?.map_or(Ok(()), Err)
+        })
+    }
+
     async fn write<T>(&self, write: impl FnOnce(Reply<T>) -> Write) -> Result<T> {
         let stopped = || Error::unavailable("the gateway is stopping");
         let (reply, answer) = oneshot::channel();

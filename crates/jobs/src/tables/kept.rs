@@ -63,7 +63,7 @@ pub(super) async fn discard(tx: &mut Tx, ids: &[Value]) -> Result<()> {
     delete(tx, ids).await
 }
 
-async fn delete(tx: &mut Tx, ids: &[Value]) -> Result<()> {
+pub(super) async fn delete(tx: &mut Tx, ids: &[Value]) -> Result<()> {
     let mut deleted = Vec::new();
     // Those without an expiry are already discarded.
     let sql = "DELETE FROM mosec_files WHERE id IN {list} AND expires <> 0 RETURNING owner, bytes, id";
@@ -76,8 +76,8 @@ async fn delete(tx: &mut Tx, ids: &[Value]) -> Result<()> {
     tx.query_list(sql, params![], &deleted).await.map(drop)
 }
 
-/// Deletes requests of `owner`, or of all if it is empty, to free `bytes`. If they are too few, deletes none and returns false.
-pub(super) async fn evict(tx: &mut Tx, owner: &str, bytes: u64) -> Result<bool> {
+/// Returns the IDs of requests of `owner`, or of all if it is empty, that have `bytes` together. `None` if they are too few.
+pub(super) async fn find_spare(tx: &mut Tx, owner: &str, bytes: u64) -> Result<Option<Vec<Value>>> {
     let whose = if owner.is_empty() { "''" } else { "owner" };
     let sql = format!(
         "SELECT id, bytes FROM mosec_files WHERE {whose} = $1 AND id > $2 AND expires <> 0 ORDER BY id LIMIT $3"
@@ -90,12 +90,12 @@ pub(super) async fn evict(tx: &mut Tx, owner: &str, bytes: u64) -> Result<bool> 
             ids.push(Value::from(&last));
             freed += row.count(1) + FILE_ROW_BYTES as u64;
             if freed >= bytes {
-                return delete(tx, &ids).await.map(|()| true);
+                return Ok(Some(ids));
             }
         }
         if rows.len() < PAGE_ROWS {
             break;
         }
     }
-    Ok(false)
+    Ok(None)
 }

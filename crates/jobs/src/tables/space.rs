@@ -18,6 +18,8 @@ pub(crate) struct Space {
     on_disk: Option<u64>,
     /// By owner, a size that its kept requests do not reach. Saves a query for each further refusal.
     out_of_reach: HashMap<String, u64>,
+    /// If set, kept requests count as room, but stay.
+    pub(crate) is_dry_run: bool,
 }
 
 impl Space {
@@ -40,6 +42,7 @@ impl Space {
             max_bytes,
             on_disk,
             out_of_reach: HashMap::new(),
+            is_dry_run: false,
         })
     }
 
@@ -54,15 +57,16 @@ impl Space {
                 return Ok(Some(Error::Quota { limit, is_for_key }));
             }
         }
-        if let Some(free) = &mut self.on_disk {
+        if let Some(free) = self.on_disk {
             // Data is written to the log, and then to the file.
-            if *free < RESERVE + 2 * bytes {
+            let missing = (RESERVE + 2 * bytes).saturating_sub(free);
+            if missing > 0 && !self.make_room(tx, "", missing).await? {
                 return Ok(Some(Error::disk_full(format!(
                     "only {} MiB are free",
-                    *free >> 20
+                    free >> 20
                 ))));
             }
-            *free -= 2 * bytes;
+            self.on_disk = Some(free + missing - 2 * bytes);
         }
         Ok(None)
     }
@@ -70,8 +74,12 @@ impl Space {
     /// New work goes before the requests of failed jobs. Returns whether deleting some has freed `bytes`.
     async fn make_room(&mut self, tx: &mut Tx, owner: &str, bytes: u64) -> Result<bool> {
         let out_of_reach = self.out_of_reach.entry(owner.to_owned()).or_insert(u64::MAX);
-        if bytes < *out_of_reach && !kept::evict(tx, owner, bytes).await? {
-            *out_of_reach = bytes;
+        if bytes < *out_of_reach {
+            match kept::find_spare(tx, owner, bytes).await? {
+                Some(_) if self.is_dry_run => {}
+                Some(ids) => kept::delete(tx, &ids).await?,
+                None => *out_of_reach = bytes,
+            }
         }
         Ok(bytes < *out_of_reach)
     }
