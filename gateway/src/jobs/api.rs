@@ -75,7 +75,7 @@ async fn remove(store: &Store, id: &str, owner: &str) -> Found {
 }
 
 async fn result(shared: &Shared, store: &Store, id: &str, owner: &str, format: ErrorFormat) -> Found {
-    let Some((status, bytes)) = store.status_and_size(id, owner).await? else {
+    let Some((mut status, bytes)) = store.status_and_size(id, owner).await? else {
         return Ok(None);
     };
     let mut outcome = None;
@@ -92,6 +92,8 @@ async fn result(shared: &Shared, store: &Store, id: &str, owner: &str, format: E
                 stored.message.body = permit.attach_to(std::mem::take(&mut stored.message.body));
             }
             Some(_) => {}
+            // An operator has retried it since its status was read.
+            None if store.status_and_size(id, owner).await?.is_some() => status = Status::Queued,
             None => return Ok(None),
         }
     }

@@ -39,7 +39,10 @@ impl Store {
             .await?
             .pop()
         {
-            return Ok(Err(format!("the batch was already retried as {}", row.text(0))));
+            return Ok(Err(format!(
+                "the batch was already retried as {}: if that one has not succeeded, retry or delete it",
+                row.text(0)
+            )));
         }
         let gone = || {
             "a file of the batch is deleted: if `mosectl batch` has sent it, use its --retry-failed"

@@ -177,8 +177,12 @@ async fn a_job_that_must_not_run_twice_is_retried_only_by_its_id() -> Result<()>
             .await?;
         let id = respond(&store, "a", 500).await?;
         assert_eq!(change_all(&store, Action::Retry).await?, 0);
+        let first = store.due_webhooks(9).await?.pop().context("no webhook")?;
+        // The two ends differ by their millisecond.
+        while store.db().now().await? <= first.created {}
         run_as(&store, &Access::default(), Action::Retry, named(&id)).await?;
         respond(&store, "a", 200).await?;
+        store.webhook_done(&first, true).await?;
         let due = store.due_webhooks(9).await?;
         assert_eq!(
             Vec::from_iter(due.iter().map(|it| it.status.as_str())),

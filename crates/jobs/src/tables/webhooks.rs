@@ -42,19 +42,19 @@ pub(crate) async fn take_due(db: &Db, most: usize) -> Result<Vec<Webhook>> {
     Ok(webhooks.collect())
 }
 
-/// Records for each notification whether it was delivered.
+/// Records for each notification whether it was delivered. A retried job may already have a newer one, which stays.
 pub(crate) async fn record(tx: &mut Tx, tries: &[&(Webhook, bool)]) -> Result<()> {
-    let mut done = Vec::new();
     for (webhook, is_delivered) in tries {
         // Doubles from 1 s to about 4 minutes.
         let due = tx.now() + (500_i64 << webhook.tries.min(9));
-        let postpone = "UPDATE mosec_webhooks SET due = $1 WHERE job = $2 AND created > $3 RETURNING job";
-        let params = params![due, &webhook.job, tx.now() - millis(GIVE_UP_AFTER)];
-        if *is_delivered || tx.query(postpone, params).await?.is_empty() {
-            done.push(Value::from(&webhook.job));
+        if *is_delivered || webhook.created <= tx.now() - millis(GIVE_UP_AFTER) {
+            let delete = "DELETE FROM mosec_webhooks WHERE job = $1 AND created = $2";
+            tx.query(delete, params![&webhook.job, webhook.created]).await?;
+        } else {
+            let postpone = "UPDATE mosec_webhooks SET due = $3 WHERE job = $1 AND created = $2";
+            tx.query(postpone, params![&webhook.job, webhook.created, due])
+                .await?;
         }
     }
-    tx.query_list("DELETE FROM mosec_webhooks WHERE job IN {list}", params![], &done)
-        .await
-        .map(drop)
+    Ok(())
 }
