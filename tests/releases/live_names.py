@@ -27,6 +27,11 @@ ARGUMENTS = {
 # Commands that change something, with their arguments. Each runs once, in this order, after those that only read.
 CHANGES = {
     "batch": "{url}/graph lines.jsonl results.jsonl",
+    # This only reads, but needs the batch.
+    "jobs list": "--kind=batch",
+    "jobs cancel": "--kind=job",
+    "jobs retry": "--kind=job",
+    "jobs delete": "--kind=job",
     "rollout set-weight": f"{PIPELINE} 50%",
     "rollout abort": PIPELINE,
     "rollout restart": PIPELINE,
@@ -51,7 +56,7 @@ CHANGES = {
 }
 # These commands need further members or nodes, or the output of another command.
 UNRECORDED = ["ca rotate", "cluster accept", "cluster add", "cluster join", "cluster remove", "restore"]
-UNRECORDED += ["node drain", "node remove", "token revoke"]
+UNRECORDED += ["jobs show", "node drain", "node remove", "token revoke"]
 
 
 def prepare(cluster: ReleaseCluster) -> None:

@@ -71,7 +71,9 @@ def test_only_the_failed_lines_of_a_batch_run_again(client: Client, jobs: Jobs, 
 
 def test_the_batch_that_fills_the_store_is_found_and_deleted(client: Client, jobs: Jobs) -> None:
     bulk = calls.connect(client.url)
-    batch = calls.submit(bulk, calls.to_lines([{"size": 1 << 20}] * 3 + [{"hold": True}], "/a"), "/a")
+    # Lines that start together may overtake each other, and the last one keeps the only worker.
+    bodies = [*[{"size": 1 << 20}] * 3, *[{}] * 50, {"hold": True}]
+    batch = calls.submit(bulk, calls.to_lines(bodies, "/a"), "/a")
     wait_until(lambda: jobs("show", batch.id)["bytes"] > 3 << 20, "the large results")
     refusal = client.offer({}, "/a")
     assert refusal.status == 429 and b"mosectl jobs" in refusal.body
