@@ -2,16 +2,15 @@
 
 import fcntl
 import hashlib
-import signal
 import sys
 from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
-from kit import Program, Service, free_port, wait_until
+from kit import Program, Service, free_port
 from test_job_context import SCRIPT, assert_returns_its_id, submit, wait_for
 
-from mosec._service import job_store, set_up
+from mosec._service import job_store
 
 
 @pytest.fixture(autouse=True)
@@ -93,14 +92,18 @@ def test_copies_at_two_addresses_keep_their_stores_in_any_order():
 
 def test_a_restart_finds_the_jobs_of_a_server_that_still_stops(tmp_path):
     port, env = free_port(), {"XDG_STATE_HOME": tmp_path}
-    flags = ("--address=127.0.0.1", f"--port={port}", "--job-drain=2m")
+    flags = ("--address=127.0.0.1", f"--port={port}", "--job-drain=0s")
     with Service(tmp_path, SCRIPT, *flags, env=env) as old:
         job = submit(old.url, "/inference", gate=tmp_path / "gate")
         wait_for(job, progress=0.25)
-        old.process.send_signal(signal.SIGTERM)
-        wait_until(lambda: not set_up.check_port("127.0.0.1", port), "the free port", ignore=(RuntimeError,))
+        assert old.stop() == 0
+    (tmp_path / "gate").touch()
+    # A server keeps its lock for only a moment after it has closed its port, so the test takes its place.
+    [file] = tmp_path.glob("mosec/jobs/*.lock")
+    with file.open() as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
         with Program(tmp_path / "releases", SCRIPT, *flags, env=env) as new:
             new.wait_until(lambda: "waiting for the previous server" in new.output, "the wait")
-            (tmp_path / "gate").touch()
+            lock.close()
             new.wait_for_port()
             assert_returns_its_id(job)

@@ -20,7 +20,7 @@ from typing import TextIO
 
 from mosec.log import internal_logger
 
-#: Longer than a server needs to exit after it has closed its port, with the default of `--job-drain`.
+#: Longer than a server needs to exit after it has closed its port. The port stays open during `--job-drain`.
 _EXIT_SECONDS = 15.0
 
 
@@ -114,7 +114,7 @@ def _lock_free_file(first: Path, address: str, port: int, locks: contextlib.Exit
         if _lock_until(lock, deadline if last in ([], server) else 0):
             break
         if port and last == server:
-            threading.Thread(target=fcntl.flock, args=(lock.fileno(), fcntl.LOCK_EX), daemon=True).start()
+            threading.Thread(target=_lock_when_free, args=(os.dup(lock.fileno()),), daemon=True).start()
             break
     if store not in (first, *own):
         internal_logger().warning("another server uses the jobs in %s, so this one uses %s", first, store)
@@ -124,6 +124,12 @@ def _lock_free_file(first: Path, address: str, port: int, locks: contextlib.Exit
             lock.truncate(0)
             os.write(lock.fileno(), "\n".join(server).encode())
     return store
+
+
+def _lock_when_free(duplicate: int) -> None:
+    """The lock lasts until the original descriptor is closed, which may already have happened."""
+    with os.fdopen(duplicate, "ab") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
 
 
 def _lock_until(lock: TextIO, deadline: float) -> bool:
