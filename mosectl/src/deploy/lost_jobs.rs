@@ -84,14 +84,23 @@ pub(crate) async fn of_key(cluster: &Cluster, name: &KeyName) -> Option<String> 
     let (records, revisions) = tokio::join!(timeout(TIMEOUT, cluster.client.keys()), revisions(cluster));
     let records = records.ok()?.ok()?.into_iter();
     let keys = Vec::from_iter(records.filter_map(|it| Some((ApiKey::try_from(it.key?).ok()?, it.expired))));
-    let owner = keys.iter().find(|(key, _)| key.name == *name)?.0.job_owner();
+    let (old, _) = keys.iter().find(|(key, _)| key.name == *name)?;
+    let owner = old.job_owner();
+    let limits = [
+        old.rate.map(|rate| format!(" --rate {rate}")),
+        old.parallel.map(|parallel| format!(" --parallel {parallel}")),
+        old.pipelines
+            .as_ref()
+            .map(|scope| format!(" --pipelines '{scope}'")),
+    ];
+    let limits = String::from_iter(limits.into_iter().flatten());
     let has_successor = keys
         .iter()
         .any(|(key, is_expired)| !is_expired && key.name != *name && key.job_owner() == owner);
     (!has_successor && revisions.iter().any(|(it, _)| it.spec.has_jobs())).then(|| {
         format!(
             "if key {name} has jobs, the queued ones fail, and no client can read their results: to pass them to a new \
-             key, run `mosectl key create --name {name} --jobs-of sha256:{}`",
+             key, run `mosectl key create --name {name}{limits} --jobs-of sha256:{}`",
             String::from(owner)
         )
     })

@@ -2,6 +2,7 @@
 
 import json
 import re
+import shlex
 
 import openai
 import pytest
@@ -36,7 +37,7 @@ def test_successors_of_a_key_get_its_jobs_and_batches(cluster, tmp_path):
     lines = calls.to_lines([body] * 3, "/steered")
     batch = calls.submit(calls.connect(old.url, old.key), lines, "/steered")
     create_key(cluster, "b", "--jobs-of=a")
-    new = create_key(cluster, "c", "--jobs-of=b", "--rate=1000/s")
+    new = create_key(cluster, "c", "--jobs-of=b", "--rate=1000/s", "--pipelines=p*")
     # A narrower key neither fails the jobs of the others nor gains their pipelines.
     narrow = create_key(cluster, "d", "--jobs-of=a", "--pipelines=other")
     with pytest.raises(openai.BadRequestError, match="takes no batches"):
@@ -52,7 +53,8 @@ def test_successors_of_a_key_get_its_jobs_and_batches(cluster, tmp_path):
 
     cluster.mosectl("key", "delete", "d")
     [command] = re.findall("`mosectl (key create .*)`", cluster.run_mosectl("key", "delete", "c").stderr)
-    assert Client(cluster.url, cluster.mosectl(*command.split())).result(jobs[0]).status == 200
+    assert "--rate 1000/s --pipelines 'p*'" in command
+    assert Client(cluster.url, cluster.mosectl(*shlex.split(command))).result(jobs[0]).status == 200
 
 
 def test_key_of_a_script_can_have_a_successor(tmp_path):
