@@ -65,7 +65,10 @@ Commands = dict[str, set[str]]
 def commands() -> Commands:
     """The flags of each command."""
     with Sandbox() as sandbox:
-        found = {name: set(command_names.flags(page)) for name, page in command_names.help_pages(sandbox).items()}
+        found = {
+            name: {*command_names.flags(page), *re.findall(rf"\[alias(?:es)?:\s+({FLAG})", page)}
+            for name, page in command_names.help_pages(sandbox).items()
+        }
         page = sandbox.run("python", str(ROOT / "examples/echo/server.py"), "--help").stdout
     return found | {SCRIPT: set(re.findall(FLAG, page))}
 
