@@ -15,6 +15,8 @@ pub(crate) struct Reply {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Failure {
     Key(Rejection),
+    /// An engine has responded with 500, and then failed a health check.
+    DeadEngine,
     Error {
         code: ErrorCode,
         /// Whether an earlier stage, a caller or an engine may have processed the request.

@@ -10,19 +10,25 @@ use prometheus::{Histogram, HistogramOpts, IntCounter, IntGauge};
 static HAS_ATTEMPTS: AtomicBool = AtomicBool::new(false);
 
 tokio::task_local! {
-    static ATTEMPT: ();
+    /// Whether the job has failed before.
+    static ATTEMPT: bool;
 }
 
 /// Runs a future in which [`is_attempt`] is true.
-pub(crate) fn as_attempt<F: Future>(future: F) -> impl Future<Output = F::Output> {
+pub(crate) fn as_attempt<F: Future>(is_repeat: bool, future: F) -> impl Future<Output = F::Output> {
     HAS_ATTEMPTS.store(true, Ordering::Relaxed);
-    ATTEMPT.scope((), future)
+    ATTEMPT.scope(is_repeat, future)
 }
 
 /// Returns whether the current request is an attempt of a job.
 #[inline]
 pub(super) fn is_attempt() -> bool {
-    HAS_ATTEMPTS.load(Ordering::Relaxed) && ATTEMPT.try_with(|()| ()).is_ok()
+    HAS_ATTEMPTS.load(Ordering::Relaxed) && ATTEMPT.try_with(|_| ()).is_ok()
+}
+
+/// Returns whether the current request repeats a job after a server error.
+pub(super) fn is_repeat() -> bool {
+    ATTEMPT.try_with(|&is_repeat| is_repeat).unwrap_or(false)
 }
 
 pub(crate) struct JobFamilies {
@@ -75,7 +81,7 @@ impl JobFamilies {
             )?,
             attempts: registry.counters(
                 "mosec_gateway_job_attempts_total",
-                "Attempts of jobs. `result` is succeeded, failed, retried (its worker was lost), returned (the pipeline was \
+                "Attempts of jobs. `result` is succeeded, failed, retried (after a server error), returned (the pipeline was \
                  unavailable, or the gateway stopped) or cancelled (also if the job expired or was taken over).",
                 &["pipeline", "route", "result"],
             )?,

@@ -19,9 +19,9 @@ impl Traffic {
     /// or to the first part of a stream.
     ///
     /// Requests that were rejected because of overload or shutdown are ignored. They say nothing about the
-    /// revision, and would reduce its error rate.
+    /// revision, and would reduce its error rate. So are further failures of one job, which would raise it.
     pub(crate) fn record(&self, pipeline: &PipelineSpec, code: ErrorCode, latency: Duration) {
-        if is_overload_or_shutdown(code) {
+        if is_overload_or_shutdown(code) || !code.is_ok() && super::jobs::is_repeat() {
             return;
         }
         self.requests.fetch_add(1, Ordering::Relaxed);

@@ -22,16 +22,18 @@ pub(crate) struct JobContext {
     pub(super) owner: String,
     /// Replaces the timeout of the pipeline.
     pub(super) deadline: Instant,
+    is_repeat: bool,
     started: OnceLock<Instant>,
     progress: Mutex<Option<f64>>,
 }
 
 impl JobContext {
-    pub(crate) fn new(id: &str, owner: &str, deadline: Instant) -> Arc<Self> {
+    pub(crate) fn new(id: &str, owner: &str, deadline: Instant, is_repeat: bool) -> Arc<Self> {
         Arc::new(Self {
             id: id.to_owned(),
             owner: owner.to_owned(),
             deadline,
+            is_repeat,
             started: OnceLock::new(),
             progress: Mutex::default(),
         })
@@ -64,6 +66,7 @@ impl JobContext {
         }
         request.headers = [line.as_bytes(), &request.headers].concat().into();
         request.origin = mosec_dispatch::Origin::JOB;
+        request.origin.is_repeat = self.is_repeat;
         request.responder.wrap(|sink| JobSink {
             sink,
             job: self.clone(),

@@ -15,7 +15,7 @@ use std::time::Duration;
 use arc_swap::ArcSwap;
 use hyper::{HeaderMap, Method};
 use mosec_dispatch::Registry;
-use mosec_types::{ErrorCode, StageIndex, StageKey};
+use mosec_types::{ErrorCode, Revision, StageIndex, StageKey};
 use tokio::time::Instant;
 
 use self::readiness::UnreadyStages;
@@ -106,6 +106,20 @@ impl Router {
             return Err(ErrorCode::Draining);
         }
         Ok(successor)
+    }
+
+    /// Returns the route that replaces `admitted` for the repeat of a job. See [`weighted::PathRoutes::select_for_repeat`].
+    pub(crate) fn select_for_repeat(
+        &self,
+        admitted: &Route,
+        headers: &HeaderMap,
+        failed: Revision,
+        working: Option<Revision>,
+    ) -> Option<Arc<Route>> {
+        let routes = self.routes.load().successors(admitted)?;
+        let stage = routes.select_for_repeat(headers, failed, working)?.first_stage;
+        let mut checked = self.revisions_of(admitted).into_iter();
+        checked.find(|it| it.first_stage == stage && it.accepts(&Method::POST) && self.can_serve(it))
     }
 
     /// Returns the same route in all revisions for which a request needs no further checks.

@@ -5,6 +5,7 @@ use std::sync::atomic::Ordering;
 
 use hyper::HeaderMap;
 use hyper::header::{HeaderName, HeaderValue};
+use mosec_types::Revision;
 
 use super::route::Route;
 
@@ -77,6 +78,25 @@ impl PathRoutes {
     pub(super) fn fallback(&self, route: &Route, can_serve: impl Fn(&Route) -> bool) -> Option<&Arc<Route>> {
         let oldest = &self.0.first().filter(|it| it.weight > 0)?.route;
         (oldest.first_stage != route.first_stage && !can_serve(route) && can_serve(oldest)).then_some(oldest)
+    }
+
+    /// Selects the route for a job that has failed in the revision `failed`, unless its headers select one.
+    ///
+    /// This is the oldest revision. If the job has failed there, it is `working`, in which another job has succeeded.
+    pub(super) fn select_for_repeat(
+        &self,
+        headers: &HeaderMap,
+        failed: Revision,
+        working: Option<Revision>,
+    ) -> Option<&Arc<Route>> {
+        if self.by_header(headers).is_some() {
+            return None;
+        }
+        let mut routes = self.0.iter().filter(|it| it.weight > 0).map(|it| &it.route);
+        let oldest = routes.next()?;
+        let newer = routes
+            .find(|it| oldest.first_stage.revision == failed && Some(it.first_stage.revision) == working);
+        newer.or(Some(oldest))
     }
 
     /// Returns whether a header with this name can select a revision.

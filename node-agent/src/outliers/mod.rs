@@ -33,6 +33,10 @@ const KEPT: f64 = 63.0 / 64.0;
 const MAX_UTILIZATION: f64 = 0.8;
 /// Three missed heartbeats.
 const PEERS_TIMEOUT: Duration = Duration::from_secs(3);
+/// Time for which a replica is closed, so that the repeat of a job reaches another. It covers the way to an upstream and back.
+const DETOUR: Duration = Duration::from_millis(200);
+/// A replica without a result for this long has too few requests to come into doubt soon.
+const QUIET_TIME: Duration = Duration::from_millis(500);
 
 /// The requests that a replica gets, in the order in which replicas are picked.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -108,6 +112,9 @@ struct Record {
     /// Its failures while it was in doubt. They enter the tally if a success shows that inputs have caused them.
     withheld: u32,
     doubt: Option<Doubt>,
+    /// The time of its last result, if that was a failure and has caused no detour yet.
+    failed_at: Option<Instant>,
+    detour_until: Option<Instant>,
     pace: Pace,
     /// [`Outliers::tally`] after its last success or trial, or at the start of the doubt.
     tried_at: Tally,
@@ -160,7 +167,7 @@ impl Outliers {
             successes: 1,
             failures: if was_ejected { 0 } else { withheld },
         };
-        record.doubt = None;
+        (record.doubt, record.failed_at) = (None, None);
         self.tally += results;
         self.unreported += results;
         self.last_success = Some(now);
@@ -188,6 +195,7 @@ impl Outliers {
             return;
         };
         record.failures_in_a_row = record.failures_in_a_row.saturating_add(1);
+        record.failed_at = Some(now);
         if let Some(doubt) = &mut record.doubt {
             record.withheld = record.withheld.saturating_add(1);
             doubt.record_failure(&attempt, fault, self.tally, usual, now);
@@ -219,6 +227,24 @@ impl Outliers {
         // The lower limit avoids subnormal numbers, which are slow.
         self.usual =
             (self.usual * kept + (1.0 - kept) * f64::from(results.failures) / total).max(f64::EPSILON);
+    }
+
+    /// Returns whether a replica leaves the repeat of a job to the others. The next review then closes it for a moment.
+    ///
+    /// It always does so while it is in doubt. After fewer failures it does so once, because the others may be busy for long.
+    pub(crate) fn divert_repeat(&mut self, replica: ReplicaId, now: Instant) -> bool {
+        let has_other = self.peers.is_some_and(|(_, it)| it.can_take_over)
+            || self
+                .replicas
+                .iter()
+                .any(|(id, it)| *id != replica && it.is_trusted());
+        let Some(record) = self.replicas.get_mut(&replica).filter(|_| has_other) else {
+            return false;
+        };
+        let is_diverted =
+            record.doubt.is_some() || record.failed_at.take_if(|at| now >= *at + QUIET_TIME).is_some();
+        record.detour_until = is_diverted.then(|| now + DETOUR);
+        is_diverted
     }
 
     /// Sets whether a trial of the replica is running.
@@ -257,7 +283,11 @@ impl Outliers {
             let is_due = |doubt: &Doubt| {
                 doubt.is_trial_due(others, now) || !has_room && doubt.is_early_trial_due(others, now)
             };
+            let detour = record
+                .detour_until
+                .filter(|&until| has_alternative && now < until);
             let access = match &record.doubt {
+                _ if detour.is_some() => Access::Closed,
                 Some(doubt) if !record.has_trial && is_due(doubt) => Access::Trial,
                 Some(_) if !has_alternative => Access::Full,
                 Some(_) if until.is_some() => Access::Closed,
@@ -272,7 +302,7 @@ impl Outliers {
             Standing {
                 access,
                 ejection: record.ejection(),
-                until,
+                until: detour.or(until),
             }
         };
         ready.iter().map(standing).collect()

@@ -259,3 +259,35 @@ fn a_slow_replica_works_only_if_the_others_are_not_enough() {
         }
     }
 }
+
+#[test]
+fn repeats_avoid_a_failing_replica_only_while_another_works() {
+    let (mut outliers, mut now) = (Outliers::default(), Instant::now());
+    let ready = [0, 1].map(|id| (ReplicaId(id), 1));
+    outliers.review(&ready, now);
+    let failure = Attempt {
+        verdict: FAILURE,
+        access: Access::Full,
+        time: Duration::ZERO,
+        affinity: None,
+    };
+    // The replica that fails, how often it does, and whether replica 0 then diverts two repeats.
+    for (id, failures, expected) in [
+        (0, 0, [false; 2]),
+        (0, 1, [true, false]),
+        (0, 2, [true; 2]),
+        (1, 3, [false; 2]),
+    ] {
+        for _ in 0..failures {
+            outliers.record(ReplicaId(id), failure, now);
+        }
+        for is_diverted in expected {
+            now += SECOND;
+            assert_eq!(outliers.divert_repeat(ReplicaId(0), now), is_diverted);
+            assert_eq!(
+                outliers.review(&ready, now)[0].access == Access::Closed,
+                is_diverted
+            );
+        }
+    }
+}

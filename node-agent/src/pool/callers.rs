@@ -30,7 +30,11 @@ impl Callers {
             called: Vec::new(),
             guards: 0,
         };
-        self.0.lock().entry(request.id).or_insert(new).guards += 1;
+        let mut all = self.0.lock();
+        let running = all.entry(request.id).or_insert(new);
+        running.guards += 1;
+        // The repeat of a job may arrive before the connection of its failed run has closed.
+        running.origin.is_repeat |= request.origin.is_repeat;
         CallerGuard(self, request.id)
     }
 

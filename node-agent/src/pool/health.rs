@@ -9,6 +9,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
+use super::worker::Worker;
 use super::{Pool, State};
 use crate::outliers::{Access, Attempt, Outliers};
 
@@ -43,6 +44,20 @@ impl Pool {
 
     pub(super) fn is_excused(&self, request: RequestId) -> bool {
         self.health.excused.lock().contains(&request)
+    }
+
+    /// Closes a worker for a moment if it should leave the repeat of a job to another. Returns whether it is closed.
+    #[cold]
+    pub(super) fn divert_repeat(&self, worker: &Worker, state: &State) -> bool {
+        let is_diverted = self
+            .health
+            .outliers
+            .lock()
+            .divert_repeat(worker.replica, Instant::now());
+        if is_diverted {
+            self.apply_standings(state);
+        }
+        worker.access() == Access::Closed
     }
 
     pub(super) fn begin_trial(&self, replica: ReplicaId, state: &State) {

@@ -66,9 +66,9 @@ impl Pool {
             let runs_alone = part.is_none() && matches!(&requests[..], [request] if request.losses > 0);
             let part = part.and_then(|part| self.accept_part(part, &mut state));
             let requests = requests.into_iter().map(|request| QueuedRequest {
+                runs_alone: runs_alone || request.origin.is_repeat,
                 request,
                 owner: owner.clone(),
-                runs_alone,
                 ran_out_of_memory: false,
                 queued_at,
                 collected,
@@ -173,6 +173,7 @@ impl Pool {
         };
         let (first, queued) = state.queue.next(self.limits.max_requests, can_run)?;
         let (pinned, affinity) = (state.pinned_worker(queued).cloned(), queued.request.affinity);
+        let is_repeat = queued.request.origin.is_repeat && pinned.is_none();
         if queued.part.is_some() && self.holds_parts(state) {
             return None;
         }
@@ -181,6 +182,9 @@ impl Pool {
             (None, Some(key)) => state.pick_worker_by_affinity(key)?,
             (None, None) => state.pick_worker(|_| true)?,
         };
+        if is_repeat && self.divert_repeat(&worker, state) {
+            return self.plan_batch(state);
+        }
         Some((first, worker, limits))
     }
 

@@ -14,6 +14,7 @@ use super::{job, lines};
 const KEY_LINE: &str = "@key";
 const CALLER_LINE: &str = "@caller";
 const FOLLOW_UP_LINE: &str = "@follow-up";
+const REPEAT_LINE: &str = "@repeat";
 
 /// Where a request comes from. Later stages and calls inherit it. The default is a client without an API key.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -21,6 +22,8 @@ pub struct Origin {
     /// Hash of the name of the API key.
     pub key: Option<NonZeroU32>,
     pub is_job: bool,
+    /// Whether the job has failed before. It then gets a batch of its own, and avoids failing replicas.
+    pub is_repeat: bool,
     pub call: Option<CallOrigin>,
 }
 
@@ -38,6 +41,7 @@ impl Origin {
     pub const JOB: Self = Self {
         key: None,
         is_job: true,
+        is_repeat: false,
         call: None,
     };
 
@@ -68,9 +72,11 @@ impl Origin {
         if !headers.contains(&b'@') {
             return Self::default();
         }
+        let is_job = lines::find(headers, job::LINE_NAME).is_some();
         Self {
             key: lines::find_number(headers, KEY_LINE),
-            is_job: lines::find(headers, job::LINE_NAME).is_some(),
+            is_job,
+            is_repeat: is_job && lines::find(headers, REPEAT_LINE).is_some(),
             call: lines::find_number(headers, CALLER_LINE).map(|caller| CallOrigin {
                 caller: StageIndex(caller),
                 began: now,
@@ -86,6 +92,9 @@ impl Origin {
         // Agents of release 0.3 recognize this line only if it is the first.
         if self.is_job && lacks(job::LINE_NAME) {
             let _ = writeln!(added, "{}:", job::LINE_NAME);
+        }
+        if self.is_repeat && lacks(REPEAT_LINE) {
+            let _ = writeln!(added, "{REPEAT_LINE}:");
         }
         if let Some(key) = self.key.filter(|_| lacks(KEY_LINE)) {
             let _ = writeln!(added, "{KEY_LINE}:{key}");

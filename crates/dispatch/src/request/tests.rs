@@ -159,7 +159,11 @@ fn the_start_of_a_job_crosses_a_link_without_becoming_progress() {
 #[test]
 fn an_origin_crosses_a_link_wherever_its_lines_stand() {
     let now = Instant::now();
-    for origin in [Origin::default(), Origin::JOB, Origin::client(Some("a"))] {
+    let repeat = Origin {
+        is_repeat: true,
+        ..Origin::JOB
+    };
+    for origin in [Origin::default(), Origin::JOB, repeat, Origin::client(Some("a"))] {
         let call = |is_follow_up| origin.of_call(mosec_types::StageIndex(3), now, is_follow_up);
         for origin in [origin, call(false), call(true)] {
             for headers in ["", "traceparent:x\n", "from:@job:a\n@query:@key:1\n"] {

@@ -5,16 +5,19 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mosec_jobs::{Claim, Hold, Response, Retry, Store};
+use mosec_types::Revision;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
+use super::blame::Fault;
 use super::retry::{self, Decision};
-use super::send::send;
+use super::send::{Repeat, send};
 use crate::http::reply::{Failure, Reply};
-use crate::jobs::{failure, message};
+use crate::jobs::{failure, message, template};
 use crate::keys::Rejection;
 use crate::metrics::jobs::as_attempt;
 use crate::request::job::JobContext;
+use crate::routing::route::Route;
 use crate::shared::Shared;
 
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
@@ -26,10 +29,24 @@ const EXPIRY_MARGIN: Duration = Duration::from_secs(60);
 const KEY_DELAY: Duration = Duration::from_secs(3);
 
 pub(super) enum End {
-    Finished(Response),
+    Finished(Response, Evidence),
     Requeued(Retry),
     /// The job was cancelled, has expired, or belongs to another gateway.
     Revoked,
+}
+
+/// The meaning of a response for [`super::blame`].
+#[derive(Clone, Copy)]
+pub(super) enum Evidence {
+    /// For example an error of the client, or any error of a job that must not run twice.
+    Neutral,
+    Success(Revision),
+    Failure {
+        revision: Revision,
+        fault: Fault,
+        /// The earlier attempts, if this one has ended with a crash.
+        crashes: u32,
+    },
 }
 
 /// `abort`: cancelled when the gateway cannot wait any longer.
@@ -37,15 +54,16 @@ pub(super) async fn run(
     shared: &Arc<Shared>,
     store: &Store,
     claim: &Claim,
+    repeat: Option<Repeat>,
     abort: &CancellationToken,
 ) -> End {
     let deadline = Instant::now() + claim.expires_in + EXPIRY_MARGIN;
-    let context = JobContext::new(&claim.id, &claim.owner, deadline);
+    let context = JobContext::new(&claim.id, &claim.owner, deadline, repeat.is_some());
     let end = tokio::select! {
         // A job that was cancelled since its claim must not start, and a result counts more than the end of a drain.
         biased;
         () = claim.hold.revoked() => End::Revoked,
-        end = as_attempt(send_until_end(shared, claim, &context)) => end,
+        end = as_attempt(repeat.is_some(), send_until_end(shared, claim, &context, repeat)) => end,
         () = abort.cancelled() => End::Requeued(Retry::Stopped),
         never = copy_progress(&context, store, claim) => match never {},
     };
@@ -55,19 +73,52 @@ pub(super) async fn run(
     end
 }
 
-async fn send_until_end(shared: &Arc<Shared>, claim: &Claim, context: &Arc<JobContext>) -> End {
+async fn send_until_end(
+    shared: &Arc<Shared>,
+    claim: &Claim,
+    context: &Arc<JobContext>,
+    repeat: Option<Repeat>,
+) -> End {
+    // A suspect gets no further attempt, because it would lose its record in the store.
+    let attempt = repeat.map_or(claim.attempt, |_| claim.max_attempts);
     let mut pauses = 0;
     loop {
-        let Reply { response, failure } = send(shared, claim, context.clone()).await;
+        let (Reply { response, failure }, route) = send(shared, claim, context.clone(), repeat).await;
         if failure == Some(Failure::Key(Rejection::Unknown)) && claim.waited < KEY_DELAY {
             return End::Requeued(Retry::NotStarted);
         }
-        match failure.map(|failure| retry::decide(failure, pauses, claim.attempt, claim.max_attempts)) {
+        match failure.map(|failure| retry::decide(failure, pauses, attempt, claim.max_attempts)) {
             Some(Decision::SendAfter(pause)) => sleep(pause).await,
             Some(Decision::Requeue(retry)) => return End::Requeued(retry),
-            Some(Decision::Fail) | None => return End::Finished(message::encode_response(response)),
+            Some(Decision::Fail) | None => {
+                let response = message::encode_response(response);
+                let evidence =
+                    route.map_or(Evidence::Neutral, |it| weigh(&it, claim, response.code, failure));
+                return End::Finished(response, evidence);
+            }
         }
         pauses += 1;
+    }
+}
+
+fn weigh(route: &Route, claim: &Claim, status: u16, failure: Option<Failure>) -> Evidence {
+    let revision = route.first_stage.revision;
+    let stages = route
+        .needed_stages
+        .iter()
+        .filter_map(|&stage| route.pipeline.stage(stage));
+    match retry::fault(status, failure, stages) {
+        Some(fault) if claim.max_attempts > 1 && template::may_repeat(route) => Evidence::Failure {
+            revision,
+            fault,
+            crashes: if retry::is_crash(failure) {
+                claim.attempt - 1
+            } else {
+                0
+            },
+        },
+        _ if (200..300).contains(&status) => Evidence::Success(revision),
+        _ => Evidence::Neutral,
     }
 }
 
@@ -95,7 +146,7 @@ async fn copy_progress(context: &JobContext, store: &Store, claim: &Claim) -> In
 pub(super) async fn store_end(shared: &Shared, store: &Store, hold: &Hold, end: &End) {
     loop {
         let result = match end {
-            End::Finished(response) => store.finish(hold, response.clone()).await,
+            End::Finished(response, _) => store.finish(hold, response.clone()).await,
             End::Requeued(retry) => store.requeue(hold, *retry).await,
             End::Revoked => return,
         };

@@ -1,4 +1,4 @@
-//! The task that runs the jobs of one queue. It carries out the plans of [`Pace`].
+//! The task that runs the jobs of one queue. It carries out the plans of [`Pace`] and [`Blame`].
 
 use std::collections::VecDeque;
 use std::panic::AssertUnwindSafe;
@@ -14,9 +14,11 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
-use super::attempt::{self, End, RETRY_PAUSE};
+use super::attempt::{self, End, Evidence, RETRY_PAUSE};
+use super::blame::{Blame, Fault, Load, Record, Run};
 use super::capacity;
-use super::pace::{Counts, Held, Pace, Plan};
+use super::pace::{Capacity, Counts, Held, Pace};
+use super::send::Repeat;
 use crate::jobs::failure;
 use crate::jobs::queue::Queue;
 use crate::metrics::jobs::JobMetrics;
@@ -26,6 +28,8 @@ use crate::shared::Shared;
 const CHECK_INTERVAL: Duration = Duration::from_millis(10);
 /// Time after which a job that has not started returns to the store, for other gateways.
 const MAX_READY_TIME: Duration = SHORT.saturating_mul(2);
+/// A lane that was not woken for this long has no queued jobs. The runner reads the backlog four times meanwhile.
+const BACKLOG_MEMORY: Duration = Duration::from_secs(1);
 
 /// The parts that all lanes share.
 pub(super) struct Common {
@@ -35,6 +39,14 @@ pub(super) struct Common {
     pub(super) abort: CancellationToken,
 }
 
+/// A job that has left the lane for its pipeline.
+struct Started {
+    claim: Claim,
+    /// Set for a repeat.
+    record: Option<Record>,
+    at: Instant,
+}
+
 pub(super) struct Lane {
     common: Arc<Common>,
     queue: Queue,
@@ -42,6 +54,7 @@ pub(super) struct Lane {
     /// Number of other gateways that have claimed jobs of the queue.
     other_runners: Arc<AtomicUsize>,
     pace: Pace,
+    blame: Blame<Claim>,
     /// Claimed jobs that have not started, with the time of their claim.
     singles: VecDeque<(Claim, Instant)>,
     lines: VecDeque<(Claim, Instant)>,
@@ -49,10 +62,11 @@ pub(super) struct Lane {
     /// Size of the bodies of the claimed jobs, and of the results that wait for the store.
     bytes: usize,
     may_have_work: bool,
+    woken_at: Instant,
     paused_until: Instant,
     /// Has at most one task.
     claims: JoinSet<Result<Vec<Claim>, Error>>,
-    attempts: JoinSet<(Claim, End, Duration)>,
+    attempts: JoinSet<(Started, End, Duration)>,
     /// Each task returns the size of its result.
     writes: JoinSet<usize>,
 }
@@ -70,11 +84,13 @@ impl Lane {
             metrics,
             other_runners,
             pace: Pace::default(),
+            blame: Blame::new(),
             singles: VecDeque::new(),
             lines: VecDeque::new(),
             running: Counts::default(),
             bytes: 0,
             may_have_work: false,
+            woken_at: Instant::now(),
             paused_until: Instant::now(),
             claims: JoinSet::new(),
             attempts: JoinSet::new(),
@@ -92,17 +108,18 @@ impl Lane {
             } else {
                 MAX_READY_TIME
             });
+            self.release_suspects(is_stopping);
             if !is_stopping {
                 self.advance();
             } else if self.claims.is_empty() && self.attempts.is_empty() && self.writes.is_empty() {
                 return;
             }
-            let is_waiting = self.may_have_work || self.held().ready.total() > 0;
+            let is_waiting = self.may_have_work || self.held().ready.total() + self.blame.waiting() > 0;
             tokio::select! {
                 Some(ended) = self.attempts.join_next() => ended.into_iter().for_each(|it| self.handle_end(it)),
                 Some(claimed) = self.claims.join_next() => claimed.into_iter().for_each(|it| self.handle_claims(it)),
                 Some(bytes) = self.writes.join_next() => self.handle_write(bytes.unwrap_or(0)),
-                () = wake.notified() => self.may_have_work = true,
+                () = wake.notified() => (self.may_have_work, self.woken_at) = (true, Instant::now()),
                 () = sleep(CHECK_INTERVAL), if is_waiting => {}
                 () = stop.cancelled(), if !is_stopping => {}
             }
@@ -131,7 +148,7 @@ impl Lane {
         }
     }
 
-    fn plan(&mut self, now: Instant) -> Option<Plan> {
+    fn capacity(&mut self, now: Instant) -> Option<Capacity> {
         let router = &self.common.shared.router;
         let route = self
             .queue
@@ -139,21 +156,35 @@ impl Lane {
             .filter(|_| now >= self.paused_until)?;
         self.pace
             .record_responses(route.metrics.responses_to_clients(), now);
-        let capacity = capacity::of(router, &route, 1 + self.other_runners.load(Ordering::Relaxed))?;
-        Some(self.pace.decide(&capacity, self.held(), now))
+        self.pace.record_round_trip(self.common.store.round_trip());
+        capacity::of(router, &route, 1 + self.other_runners.load(Ordering::Relaxed))
     }
 
     fn advance(&mut self) {
-        let Some(plan) = self.plan(Instant::now()) else {
+        let now = Instant::now();
+        let Some(capacity) = self.capacity(now) else {
             // The next `wake` checks again.
             self.may_have_work = false;
             return;
         };
-        self.start(plan.start);
+        self.start_repeats(&capacity, now);
+        if !self.blame.admits_new_jobs(capacity.slots) {
+            return;
+        }
+        let plan = self.pace.decide(&capacity, self.held(), now);
+        let singles = self.singles.drain(..plan.start.singles);
+        for (claim, _) in Vec::from_iter(singles.chain(self.lines.drain(..plan.start.lines))) {
+            self.start(claim, None, now);
+        }
         let has_memory = self.bytes as u64 <= self.common.shared.config.max_body_bytes / 4;
         if plan.claim > 0 && has_memory && self.claims.is_empty() && std::mem::take(&mut self.may_have_work) {
             let (store, name) = (self.common.store.clone(), self.queue.name());
-            let max_claimed = plan.max_claimed.unwrap_or(usize::MAX);
+            // The store counts the suspects of all gateways as running, but they must not keep out their witnesses.
+            let suspects = self.blame.waiting();
+            let limit = plan
+                .max_claimed
+                .filter(|_| suspects == 0 || capacity.parallel.is_some());
+            let max_claimed = limit.map_or(usize::MAX, |limit| limit + suspects);
             self.claims.spawn(async move {
                 store
                     .claim(&name, plan.claim, plan.claim_lines, max_claimed)
@@ -162,27 +193,42 @@ impl Lane {
         }
     }
 
-    fn start(&mut self, counts: Counts) {
-        self.running.singles += counts.singles;
-        self.running.lines += counts.lines;
-        for (claim, _) in self
-            .singles
-            .drain(..counts.singles)
-            .chain(self.lines.drain(..counts.lines))
-        {
-            let (common, started) = (self.common.clone(), Instant::now());
-            self.attempts.spawn(async move {
-                // A defect must not cost the lane a slot.
-                let end =
-                    AssertUnwindSafe(attempt::run(&common.shared, &common.store, &claim, &common.abort))
-                        .catch_unwind()
-                        .await;
-                (
-                    claim,
-                    end.unwrap_or(End::Requeued(Retry::Failed)),
-                    started.elapsed(),
-                )
-            });
+    fn start_repeats(&mut self, capacity: &Capacity, now: Instant) {
+        let load = Load {
+            running: self.running.total(),
+            max_running: match capacity.parallel {
+                // The other gateways may use all places except that of the suspect.
+                Some(_) if capacity.runners > 1 => 1,
+                Some(parallel) => parallel,
+                None => (2 * capacity.slots).min(capacity.queue),
+            },
+            has_backlog: self.held().ready.total() > 0 || now < self.woken_at + BACKLOG_MEMORY,
+        };
+        for (claim, record) in self.blame.next_repeats(load, now) {
+            self.start(claim, Some(record), now);
+        }
+    }
+
+    fn start(&mut self, claim: Claim, record: Option<Record>, at: Instant) {
+        *self.running_like(&claim) += 1;
+        let common = self.common.clone();
+        let repeat = record.map(|record| Repeat {
+            failed: record.revision,
+            working: self.blame.working_revision(),
+        });
+        self.attempts.spawn(async move {
+            let run = attempt::run(&common.shared, &common.store, &claim, repeat, &common.abort);
+            // A defect must not cost the lane a slot.
+            let end = AssertUnwindSafe(run).catch_unwind().await;
+            let end = end.unwrap_or(End::Requeued(Retry::Failed));
+            (Started { claim, record, at }, end, at.elapsed())
+        });
+    }
+
+    fn running_like(&mut self, claim: &Claim) -> &mut usize {
+        match claim.batch {
+            Some(_) => &mut self.running.lines,
+            None => &mut self.running.singles,
         }
     }
 
@@ -206,22 +252,86 @@ impl Lane {
         }
     }
 
-    fn handle_end(&mut self, (claim, end, time): (Claim, End, Duration)) {
-        match claim.batch {
-            Some(_) => self.running.lines -= 1,
-            None => self.running.singles -= 1,
+    fn handle_end(&mut self, (job, end, time): (Started, End, Duration)) {
+        *self.running_like(&job.claim) -= 1;
+        if let End::Requeued(_)
+        | End::Finished(
+            _,
+            Evidence::Failure {
+                fault: Fault::DeadEngine,
+                ..
+            },
+        ) = end
+        {
+            self.paused_until = Instant::now() + RETRY_PAUSE;
         }
-        match end {
-            End::Finished(_) => {
-                self.pace.record_attempt(time, Instant::now());
-                self.metrics.wait.observe(claim.waited.as_secs_f64());
-                self.metrics.run.observe(time.as_secs_f64());
-            }
-            End::Requeued(_) => self.paused_until = Instant::now() + RETRY_PAUSE,
-            End::Revoked => {}
+        let (record, claim) = (self.judge(&job, &end), job.claim);
+        if let Some(record) = record {
+            self.metrics.retried.inc();
+            self.may_have_work = true;
+            return self.blame.keep(claim, record);
+        }
+        if let End::Finished(..) = end {
+            self.pace.record_attempt(time, Instant::now());
+            self.metrics.wait.observe(claim.waited.as_secs_f64());
+            self.metrics.run.observe(time.as_secs_f64());
         }
         count(&self.metrics, &end);
         self.write(claim, end);
+    }
+
+    /// Returns the record of a job that stays here as a suspect.
+    fn judge(&mut self, job: &Started, end: &End) -> Option<Record> {
+        if let Some(record) = &job.record {
+            self.blame.end_repeat(record);
+        }
+        let run = |revision| Run {
+            started: job.at,
+            revision,
+            batch: job.claim.batch.as_deref(),
+        };
+        match *end {
+            End::Finished(_, Evidence::Success(revision)) => {
+                self.blame.record_success(run(revision), Instant::now());
+                None
+            }
+            End::Finished(
+                _,
+                Evidence::Failure {
+                    revision,
+                    fault,
+                    crashes,
+                },
+            ) => self
+                .blame
+                .judge(run(revision), fault, job.record, crashes, Instant::now()),
+            End::Requeued(Retry::NotStarted) => job.record,
+            _ => None,
+        }
+    }
+
+    /// Drops cancelled suspects, and returns the others to the store if this gateway cannot repeat them.
+    fn release_suspects(&mut self, is_stopping: bool) {
+        if self.blame.waiting() == 0 {
+            return;
+        }
+        for claim in self
+            .blame
+            .release(|claim| claim.hold.revoked().now_or_never().is_some())
+        {
+            self.metrics.cancelled.inc();
+            self.write(claim, End::Revoked);
+        }
+        if is_stopping
+            || self
+                .queue
+                .route(&self.common.shared.router.routes.load())
+                .is_none()
+        {
+            for claim in self.blame.release(|_| true) {
+                self.write(claim, End::Requeued(Retry::Stopped));
+            }
+        }
     }
 
     fn return_unstarted(&mut self, max_time: Duration) {
@@ -240,7 +350,7 @@ impl Lane {
 
     fn write(&mut self, claim: Claim, end: End) {
         let bytes = match &end {
-            End::Finished(response) => response.message.body.len(),
+            End::Finished(response, _) => response.message.body.len(),
             _ => 0,
         };
         self.bytes = self.bytes + bytes - claim.request.body.len();
@@ -260,8 +370,8 @@ impl Lane {
 
 fn count(metrics: &JobMetrics, end: &End) {
     let counter = match end {
-        End::Finished(response) if (200..300).contains(&response.code) => &metrics.succeeded,
-        End::Finished(_) => &metrics.failed,
+        End::Finished(response, _) if (200..300).contains(&response.code) => &metrics.succeeded,
+        End::Finished(..) => &metrics.failed,
         End::Requeued(Retry::Failed) => &metrics.retried,
         End::Requeued(_) => &metrics.returned,
         End::Revoked => &metrics.cancelled,

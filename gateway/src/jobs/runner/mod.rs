@@ -2,8 +2,10 @@
 //!
 //! One loop reads the backlog, publishes it, and wakes the [`lane`] of each queue that has work. A lane is a task that
 //! compares the [`capacity`] of its route with its [`pace`], and owns a task for each [`attempt`].
+//! After an error, [`retry`] decides about another attempt, and [`blame`] whether the job is at fault.
 
 mod attempt;
+mod blame;
 mod capacity;
 mod lane;
 mod pace;

@@ -1,10 +1,11 @@
-//! Decides whether an error ends a job. Pure.
+//! Decides whether an error ends the attempts of a job, and whether the service may have caused it. Pure.
 
 use std::time::Duration;
 
 use mosec_jobs::Retry;
-use mosec_types::ErrorCode;
+use mosec_types::{ErrorCode, StageSpec};
 
+use super::blame::Fault;
 use crate::http::reply::Failure;
 
 /// The pauses double, so an attempt outlasts an overload of half a minute.
@@ -13,7 +14,7 @@ const MAX_PAUSES: u32 = 6;
 
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Decision {
-    /// The error is the result of the job.
+    /// The error is the result of the job, unless it is a [`fault`].
     Fail,
     /// The job keeps its slot meanwhile, which slows down its route.
     SendAfter(Duration),
@@ -48,6 +49,42 @@ pub(super) fn decide(failure: Failure, pauses: u32, attempt: u32, max_attempts: 
         | ErrorCode::WorkerCrashed => next_attempt,
         _ => Decision::Fail,
     }
+}
+
+/// Returns `None` if the response is final whatever other jobs get. `stages`: those of the route, and their callees.
+pub(super) fn fault<'a>(
+    status: u16,
+    failure: Option<Failure>,
+    mut stages: impl Iterator<Item = &'a StageSpec>,
+) -> Option<Fault> {
+    let may_stop_replica = match failure {
+        Some(Failure::DeadEngine) => return Some(Fault::DeadEngine),
+        // The job has already waited for the end of the overload.
+        Some(Failure::Error {
+            code: ErrorCode::QueueFull | ErrorCode::BodyMemory,
+            ..
+        }) => return None,
+        Some(Failure::Error { .. }) if status == 408 => true,
+        _ if status < 500 => return None,
+        _ => is_crash(failure),
+    };
+    // Agents give a repeat a batch of its own, but not a replica. Workers report a failed step of several jobs as a crash.
+    let spreads = may_stop_replica && stages.any(|it| it.max_concurrency > Some(1));
+    Some(if spreads {
+        Fault::Spreading
+    } else {
+        Fault::Contained
+    })
+}
+
+pub(super) fn is_crash(failure: Option<Failure>) -> bool {
+    matches!(
+        failure,
+        Some(Failure::Error {
+            code: ErrorCode::ReplicaLost | ErrorCode::WorkerCrashed,
+            ..
+        })
+    )
 }
 
 #[cfg(test)]

@@ -6,6 +6,7 @@ use bytes::Bytes;
 use hyper::http::request::Parts;
 use hyper::upgrade::OnUpgrade;
 use hyper::{HeaderMap, StatusCode, Version};
+use mosec_dispatch::crash_check;
 use mosec_types::ErrorCode;
 
 use super::attempt::Responded;
@@ -51,8 +52,14 @@ pub(super) async fn finish(
         let error = RequestError::with_text(code, text);
         return guard.fail(shared, prepared.id, &head.headers, error);
     }
-    let failure = (route.is_engine() && matches!(status.as_u16(), 429 | 503)).then_some(ENGINE_OVERLOAD);
     let headers = responded.response.headers_mut();
+    let failure = match status.as_u16() {
+        429 | 503 if route.is_engine() => Some(ENGINE_OVERLOAD),
+        500 if prepared.checks_crash && headers.contains_key(crash_check::RESPONSE_HEADER) => {
+            Some(Failure::DeadEngine)
+        }
+        _ => None,
+    };
     limit_retries(route, prepared, status, headers);
     let owner = prepared.is_sticky.then(|| sticky::take_owner(route, headers));
     report_times(shared, route, &head.headers, prepared, &mut responded);

@@ -85,8 +85,9 @@ pub(super) async fn prepare(
     }
     // If a request crashes the model of vLLM, its server responds with 500 before it exits.
     let stage = route.pipeline.stage(route.last_stage);
+    let is_last_chance = |stage| repeat::may_reach_last_engine(headers, stage);
     let checks_crash =
-        route.is_engine() && stage.is_some_and(|stage| repeat::may_reach_last_engine(headers, stage));
+        route.is_engine() && (request.origin.job.is_some() || stage.is_some_and(is_last_chance));
     if checks_crash {
         received.ask_for_crash_check();
     }

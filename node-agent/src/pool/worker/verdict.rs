@@ -43,7 +43,7 @@ impl BatchPlace {
     ) {
         let (pool, id, affinity, now) = (&self.pool, request.id, request.affinity, Instant::now());
         let time = now - started;
-        let verdict = pool.judge(id, status, time);
+        let verdict = unless_repeated(request, pool.judge(id, status, time));
         if verdict != Verdict::Failure(Fault::Timeout) || !pool.has_calls() {
             return self.record(verdict, time, affinity, now);
         }
@@ -93,7 +93,7 @@ impl Pool {
                 code if code.is_retryable() => continue,
                 code => Ok(code.http_status()),
             };
-            verdict = verdict.max(self.judge(request.id, status, time));
+            verdict = verdict.max(unless_repeated(request, self.judge(request.id, status, time)));
         }
         verdict
     }
@@ -118,5 +118,13 @@ impl Pool {
         } else {
             Verdict::Failure(fault)
         }
+    }
+}
+
+/// Ignores the failure of a job that has failed before, because one bad input would otherwise count several times.
+fn unless_repeated(request: &Request, verdict: Verdict) -> Verdict {
+    match verdict {
+        Verdict::Failure(_) if request.origin.is_repeat => Verdict::Neutral,
+        _ => verdict,
     }
 }

@@ -36,6 +36,8 @@ _MAX_UNREAD_BYTES = 1024 * 1024
 # status of its own only if nothing was sent before.
 _KEEP_ALIVE_SECONDS = 3.0
 _FIRST_KEEP_ALIVE_SECONDS = 15.0
+# Number of `ErrorCode::WorkerCrashed`.
+_WORKER_CRASHED = 11
 
 
 @dataclass
@@ -115,12 +117,17 @@ class Exchange:
         with self._lock:
             self._output += self.encoder.end()
 
-    def fail(self, error: BaseException) -> None:
-        """Logs an error. Ends the response with it, unless the response has already ended."""
+    def fail(self, error: BaseException, is_shared: bool = False) -> None:
+        """Logs an error. Ends the response with it, unless the response has already ended.
+
+        `is_shared`: whether other requests fail with the same call.
+        """
         code, payload = failure.report(error, worker_label(self._worker), self.context.request_id)
         self.fatal_reason = self.fatal_reason or gpu_errors.find_fatal(error)
+        # As after a crash, the gateway must separate these jobs to find the cause.
+        is_suspect = is_shared and HTTP_STATUS.get(code) == 500 and self.context.job_id
         # With this header, the gateway can convert the text for its client.
-        marker: Headers = [("mosec-error", str(code))]
+        marker: Headers = [("mosec-error", str(_WORKER_CRASHED if is_suspect else code))]
         status, headers, body = unpack(payload) if code == RESPONSE else (HTTP_STATUS[code], marker, payload)
         with self._lock:
             text = body.decode()

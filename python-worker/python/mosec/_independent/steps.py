@@ -206,7 +206,7 @@ class StepLoop:
 
     def _fail(self, calls: list[_Call], error: BaseException) -> None:
         for call in calls:
-            call.exchange.fail(error)
+            call.exchange.fail(error, is_shared=len(calls) > 1)
             self._fatal_reason = self._fatal_reason or call.exchange.fatal_reason
         self._flush(calls)
 

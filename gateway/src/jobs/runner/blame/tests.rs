@@ -1,0 +1,175 @@
+//! Runs the policy for a route with one replica in virtual time.
+
+use std::collections::BTreeSet;
+use std::ops::Range;
+
+use rand::rngs::StdRng;
+use rand::{Rng as _, SeedableRng as _};
+
+use super::*;
+
+const TICK: Duration = Duration::from_millis(100);
+const SECOND: u32 = 10;
+const FAULTS: [Fault; 3] = [Fault::Contained, Fault::Spreading, Fault::DeadEngine];
+
+/// Times are in ticks.
+struct Route {
+    rng: StdRng,
+    slots: usize,
+    jobs: usize,
+    bad: BTreeSet<usize>,
+    /// The effect of a bad job.
+    fault: Fault,
+    /// All jobs that start in this time fail.
+    outage: Range<u32>,
+}
+
+struct Running {
+    job: usize,
+    record: Option<Record>,
+    time: Range<u32>,
+    fault: Option<Fault>,
+}
+
+struct Ended {
+    failed: BTreeSet<usize>,
+    runs: Vec<u32>,
+    seconds: u32,
+}
+
+impl Route {
+    fn new(seed: u64, jobs: usize, bad_share: f64) -> Self {
+        println!("seed {seed}");
+        let mut rng = StdRng::seed_from_u64(seed);
+        Self {
+            slots: [1, 2, 8, 40][seed as usize % 4],
+            jobs,
+            bad: (0..jobs).filter(|_| rng.random_bool(bad_share)).collect(),
+            fault: Fault::Contained,
+            outage: 0..0,
+            rng,
+        }
+    }
+
+    fn run(&mut self) -> Ended {
+        let (zero, mut blame, mut queue) = (Instant::now(), Blame::new(), 0..self.jobs);
+        let (mut running, mut failed, mut runs) =
+            (Vec::<Running>::new(), BTreeSet::new(), vec![0; self.jobs]);
+        let (mut tick, mut dead_until) = (0, 0);
+        while queue.len() + running.len() + blame.waiting() > 0 {
+            let now = zero + TICK * tick;
+            self.inject_faults(&mut running, tick, &mut dead_until);
+            for ended in running.extract_if(.., |it| it.time.end == tick || it.fault.is_some()) {
+                failed.extend(ended.report(&mut blame, zero, now));
+            }
+            let load = Load {
+                running: running.len(),
+                max_running: self.slots,
+                has_backlog: !queue.is_empty(),
+            };
+            let repeats = blame.next_repeats(load, now);
+            let free = self.slots - running.len() - repeats.len();
+            let new = queue.by_ref().take(if blame.admits_new_jobs(self.slots) {
+                free
+            } else {
+                0
+            });
+            let repeats = repeats.into_iter().map(|(job, record)| (job, Some(record)));
+            for (job, record) in repeats.chain(new.map(|job| (job, None))) {
+                runs[job] += 1;
+                let time = tick..tick + self.rng.random_range(1..5);
+                let fault = (tick < dead_until).then_some(Fault::DeadEngine);
+                let fault = fault.or(self.outage.contains(&tick).then_some(Fault::Contained));
+                running.push(Running {
+                    job,
+                    record,
+                    time,
+                    fault,
+                });
+            }
+            tick += 1;
+            assert!(tick < 10_000 * SECOND, "the jobs do not end");
+        }
+        Ended {
+            failed,
+            runs,
+            seconds: tick / SECOND,
+        }
+    }
+
+    fn inject_faults(&self, running: &mut [Running], tick: u32, dead_until: &mut u32) {
+        let is_cause = |it: &Running| it.fault.is_none() && it.time.end == tick && self.bad.contains(&it.job);
+        let spreads = self.fault != Fault::Contained && running.iter().any(is_cause);
+        for affected in running.iter_mut().filter(|it| spreads || is_cause(it)) {
+            affected.fault = Some(self.fault);
+        }
+        if spreads && self.fault == Fault::DeadEngine {
+            *dead_until = tick + 15 * SECOND;
+        }
+    }
+}
+
+impl Running {
+    /// Returns the job if it has failed for good.
+    fn report(self, blame: &mut Blame<usize>, zero: Instant, now: Instant) -> Option<usize> {
+        let run = Run {
+            started: zero + TICK * self.time.start,
+            revision: Revision(1),
+            batch: Some("file"),
+        };
+        if let Some(record) = &self.record {
+            blame.end_repeat(record);
+        }
+        match self
+            .fault
+            .map(|fault| blame.judge(run, fault, self.record, 0, now))
+        {
+            None => blame.record_success(run, now),
+            Some(Some(record)) => blame.keep(self.job, record),
+            Some(None) => return Some(self.job),
+        }
+        None
+    }
+}
+
+#[test]
+fn exactly_the_bad_jobs_fail_and_none_runs_often() {
+    for seed in 0..120 {
+        let mut route = Route::new(seed, 100, [0.01, 0.02, 0.05, 0.1, 0.15][seed as usize % 5]);
+        route.fault = FAULTS[seed as usize % 3];
+        let ended = route.run();
+        assert_eq!(ended.failed, route.bad);
+        assert!(ended.runs.iter().all(|&runs| runs <= 7), "{:?}", ended.runs);
+    }
+}
+
+#[test]
+fn a_backlog_survives_an_outage_and_continues_soon_after_it() {
+    for seed in 0..16 {
+        let mut route = Route::new(seed, 600, 0.005);
+        let usual = route.run().seconds;
+        let seconds = route.rng.random_range(1..280);
+        route.outage = SECOND..(1 + seconds) * SECOND;
+        let ended = route.run();
+        assert_eq!(ended.failed, route.bad);
+        assert!(ended.seconds < usual + seconds + 20);
+    }
+}
+
+#[test]
+fn a_single_bad_job_fails_within_seconds() {
+    let ended = Route::new(0, 1, 1.0).run();
+    assert_eq!((ended.failed.len(), ended.runs[0]), (1, MAX_FAILURES));
+    assert!(ended.seconds <= 2);
+}
+
+#[test]
+fn a_file_of_bad_lines_waits_once_and_most_of_them_run_once() {
+    for seed in 0..4 {
+        let usual = Route::new(seed, 6000, 0.0).run().seconds;
+        let ended = Route::new(seed, 6000, 1.0).run();
+        assert_eq!(ended.failed.len(), 6000);
+        assert!(ended.runs[1300..].iter().all(|&runs| runs == 1));
+        assert!(ended.seconds < usual + 100, "{} and {usual}", ended.seconds);
+    }
+}

@@ -1,0 +1,94 @@
+"""Replicas of each kind. A line says how it fails, and all fail while the file in the variable `BROKEN` exists."""
+
+import json
+import os
+import signal
+import sys
+import time
+from collections.abc import Iterator, Sequence
+from http.server import BaseHTTPRequestHandler
+from pathlib import Path
+from socketserver import ThreadingUnixStreamServer
+from typing import Any
+
+from mosec import Done, Handle, StepWorker, ValidationError, Worker
+
+
+def work(line: dict[str, Any]) -> Any:
+    if "runs" in line:
+        with Path(line["runs"]).open("a") as runs:
+            runs.write("x")
+    for name in ("BROKEN", "TYPO"):
+        if name in os.environ and (file := Path(os.environ[name])).exists():
+            with file.with_suffix(".hits").open("a") as hits:
+                hits.write("x")
+            raise OSError("No space left on device")
+    match line.get("bad"):
+        case "invalid":
+            raise ValidationError("as requested")
+        case "raise":
+            raise KeyError("as requested")
+        case "crash":
+            os._exit(7)
+        case "device":
+            raise RuntimeError("CUDA error: device-side assert triggered")
+        case "hang":
+            # As in native code, the timeout cannot interrupt this.
+            signal.signal(signal.SIGALRM, signal.SIG_IGN)
+            time.sleep(600)
+    return line["n"]
+
+
+class Batches(Worker):
+    def forward(self, lines: Any) -> Any:
+        return [work(line) for line in lines]
+
+
+class Yields(Worker):
+    def forward(self, line: Any) -> Iterator[Any]:
+        yield "start"
+        yield work(line)
+
+
+class Steps(StepWorker):
+    def start(self, data: Any, ctx: Any = None) -> Any:
+        return data
+
+    def step(self, states: Sequence[Any]) -> Any:
+        time.sleep(0.01)  # lets other lines join the next step
+        return [Done(work(line)) for line in states]
+
+
+class First(Worker):
+    def forward(self, line: Any) -> Any:
+        return line
+
+
+class Caller(Worker):
+    def __init__(self, callee: Handle) -> None:
+        self.callee = callee
+
+    async def forward(self, line: Any) -> Any:
+        return await self.callee(line)
+
+
+class Engine(BaseHTTPRequestHandler):
+    """After an error of its device, it responds to everything with 500."""
+
+    is_dead = False
+
+    def do_GET(self, status: int = 200) -> None:
+        self.wfile.write(b"HTTP/1.1 %d X\r\ncontent-length: 2\r\n\r\n{}" % (500 if Engine.is_dead else status))
+
+    def do_POST(self) -> None:
+        try:
+            work(json.loads(self.rfile.read(int(self.headers["content-length"]))))
+        except Exception as error:
+            Engine.is_dead |= isinstance(error, RuntimeError)
+            self.do_GET(500)
+        else:
+            self.do_GET()
+
+
+if __name__ == "__main__":
+    ThreadingUnixStreamServer(sys.argv[1], Engine).serve_forever()

@@ -1,0 +1,142 @@
+"""A job fails for good only through its own fault, and not through its replica, its revision or its neighbors."""
+
+import json
+import sys
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+import pytest
+from jobs.failures.rig import SOURCE, Job, Rig, sqlite_is_long
+from kit import Sandbox, Service
+
+STAGE = {"worker": "lines:Batches", "max_batch_size": 8}
+ENGINE = f"append_engine('{sys.executable} -m lines {{socket}}', '/inference', max_concurrency=4, jobs=True"
+STATUSES = {"raise": 500, "crash": 500, "device": 500, "hang": 408}
+
+
+class Bulk:
+    """A running `mosectl batch`. `bad`: how lines fail, by their number."""
+
+    def __init__(self, box: Sandbox, url: str, count: int, bad: Mapping[int, str] = {}) -> None:
+        self.box, self.count, self.bad = box, count, bad
+        lines = [{"n": n} | ({"bad": bad[n], "runs": str(self.runs(n))} if n in bad else {}) for n in range(count)]
+        (box.directory / "in").write_text("\n".join(map(json.dumps, lines)))
+        self.command = box.start_command("mosectl", "batch", url, "in", "out")
+
+    def runs(self, number: int) -> Path:
+        return self.box.directory / f"runs-{number}"
+
+    def assert_only_bad_lines_fail(self) -> list[Any]:
+        self.command.result(5 if self.bad else 0)
+        lines = [json.loads(line) for line in (self.box.directory / "out").read_text().splitlines()]
+        assert len(lines) == self.count
+        failed = {n: line["status"] for n, line in enumerate(lines) if "error" in line}
+        assert failed == {n: STATUSES[kind] for n, kind in self.bad.items()}
+        return lines
+
+
+def serve(directory: Path, stages: str) -> Service:
+    """Starts a script. With `**two`, a stage has two replicas, of which one is broken."""
+    (directory / "broken").touch()
+    script = f"""
+from lines import *
+from mosec import Runtime, Server
+if __name__ == "__main__":
+    two = dict(num=2, env=[dict(BROKEN="{directory}/" + name) for name in ("broken", "missing")])
+    server = Server()
+    server.{stages}
+    server.run()
+"""
+    return Service(directory, script, env={"PYTHONPATH": SOURCE})
+
+
+def hits(fault: Path) -> int:
+    """Returns how many calls have failed because this file exists."""
+    file = fault.with_suffix(".hits")
+    return file.stat().st_size if file.exists() else 0
+
+
+@pytest.mark.parametrize(
+    ("job_store", "count", "bad_count"),
+    [
+        ("postgres", 400, 4),
+        *(pytest.param(store, 10_000, 20, marks=pytest.mark.long) for store in ("sqlite", "postgres")),
+    ],
+    indirect=["job_store"],
+)
+def test_only_bad_lines_fail_beside_a_broken_node_and_a_bad_canary(
+    rig: Rig, tmp_path: Path, count: int, bad_count: int
+) -> None:
+    broken, typo = tmp_path / "broken", tmp_path / "typo"
+    broken.touch()
+    typo.touch()
+    rig.start_member()
+    rig.start_agent(1, "--forward-grace=1s")
+    rig.start_agent(2, "--forward-grace=1s", env={"BROKEN": broken})
+    rig.add_gateway(1)
+    rig.add_gateway(2)
+    stage = STAGE | {"replicas": 3, "timeout": "2s"}
+    rig.update(stage)
+    rollout = {"canary": {"weight": "25%"}, "thresholds": {"max_error_rate": "50%", "min_requests": 10}}
+    rig.update(stage | {"env": {"TYPO": str(typo)}}, rollout=rollout)
+
+    bad = {(n + 1) * count // (bad_count + 1): list(STATUSES)[n % 4] for n in range(bad_count)}
+    bulk = Bulk(rig, f"{rig.url}/p", count, bad)
+    lines = bulk.assert_only_bad_lines_fail()
+    assert all(line["result"] == n for n, line in enumerate(lines) if n not in bad)
+    assert hits(broken) > 0
+    rig.wait_until(lambda: "failed" in rig.mosectl("history", "p"), "the end of the canary")
+    # This includes the halves of batches, and the retries of the stage.
+    assert max(bulk.runs(n).stat().st_size for n in bad) <= 20
+
+
+@pytest.mark.parametrize(
+    ("stages", "kind"),
+    [
+        ("append_worker(First); server.append_worker(Batches, max_batch_size=8, jobs=True, **two)", "device"),
+        ("append_worker(Caller, calls=dict(callee=Runtime(Batches, max_batch_size=8, **two)), jobs=True)", "device"),
+        ("append_worker(Yields, jobs=True, **two)", "raise"),
+        ("append_worker(Steps, max_batch_size=8, jobs=True, **two)", "raise"),
+        (f"{ENGINE}, **two)", "raise"),
+        pytest.param(f"{ENGINE})", "device", marks=pytest.mark.long),
+    ],
+    ids=["later stage", "callee", "generator", "steps", "engine", "dead engine"],
+)
+def test_only_the_bad_line_fails_in_each_kind_of_stage(tmp_path: Path, stages: str, kind: str) -> None:
+    with serve(tmp_path, stages) as service, Sandbox() as box:
+        Bulk(box, f"{service.url}/inference", 200, {100: kind}).assert_only_bad_lines_fail()
+
+
+@pytest.mark.parametrize("count", [3, pytest.param(3000, marks=pytest.mark.long)])
+def test_file_of_bad_lines_ends(tmp_path: Path, count: int) -> None:
+    with serve(tmp_path, "append_worker(Batches, max_batch_size=8, jobs=True)") as service, Sandbox() as box:
+        Bulk(box, f"{service.url}/inference", count, dict.fromkeys(range(count), "raise")).assert_only_bad_lines_fail()
+
+
+@sqlite_is_long
+def test_backlog_survives_a_typo_a_stopped_gateway_and_the_rollback(rig: Rig, tmp_path: Path) -> None:
+    (typo := tmp_path / "typo").touch()
+    rig.serve(stage=STAGE)
+    rig.update(STAGE | {"env": {"TYPO": str(typo)}})
+    rig.add_gateway(2, "--run-jobs=false")
+    bulk = Bulk(rig, f"{rig.url}/p", 100)
+    rig.wait_until(lambda: hits(typo) >= 200, "the failures")
+    rig.stop("gateway-1")
+    rig.add_gateway(3)
+    before = hits(typo)
+    rig.wait_until(lambda: hits(typo) > before, "a failure at the next gateway")
+    rig.mosectl("rollback", "p")
+    bulk.assert_only_bad_lines_fail()
+
+
+@sqlite_is_long
+def test_only_server_errors_are_repeated_and_only_if_the_stage_permits_it(rig: Rig, tmp_path: Path) -> None:
+    def fail(kind: str) -> tuple[int, int]:
+        (runs := tmp_path / "runs").write_text("")
+        return Job(rig, {"bad": kind, "runs": str(runs)}).response().status, runs.stat().st_size
+
+    rig.serve(stage=STAGE)
+    assert [fail(kind) for kind in ("invalid", "raise", "crash")] == [(422, 1), (500, 4), (500, 4)]
+    rig.update(STAGE | {"delivery": "at_most_once"})
+    assert [fail(kind) for kind in ("raise", "crash")] == [(500, 1)] * 2
