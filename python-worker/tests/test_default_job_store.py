@@ -59,6 +59,13 @@ def test_a_new_release_finds_the_store_of_0_3():
     assert run("current/server.py") == old
 
 
+def test_a_link_to_one_of_several_projects_takes_no_jobs_of_the_others():
+    for project in "ab":
+        Path(project).mkdir()
+    Path("current").symlink_to("a")
+    assert run_as_release_0_3("b/server.py") != run("current/server.py")
+
+
 def test_another_directory_gets_its_own_store_and_one_hint(log):
     old = run_as_release_0_3("releases/1/server.py")
     assert old != run("releases/2/server.py") == run("releases/2/server.py")
@@ -78,7 +85,7 @@ def test_a_restart_waits_for_a_server_of_0_3(log):
         assert run() == store
 
 
-def test_a_long_drain_does_not_keep_the_port_closed(monkeypatch):
+def test_a_slow_exit_does_not_keep_the_port_closed(monkeypatch):
     monkeypatch.setattr(job_store, "_EXIT_SECONDS", 0)
     with job_store.reserve_default("a", 1) as stopping:
         assert str(run()) == stopping

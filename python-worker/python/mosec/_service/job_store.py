@@ -85,7 +85,9 @@ def _find_releases(script: Path) -> tuple[list[Path], list[Path]]:
             with contextlib.suppress(OSError):
                 if link.is_symlink() and link.samefile(release):
                     rest = script.relative_to(release)
-                    return [link / rest], [other / rest for other in release.parent.iterdir()]
+                    # The neighbors in any other directory may be other services.
+                    others = list(release.parent.iterdir()) if release.parent.name == "releases" else []
+                    return [link / rest], [other / rest for other in others]
     return [], []
 
 
