@@ -68,7 +68,11 @@ impl Store {
         let sql = "SELECT data FROM mosec_file_chunks WHERE file = $1 AND start >= $2 AND start < $3 ORDER BY start LIMIT 500";
         let rows = self
             .db()
-            .read(sql, params![id, offset, offset + CHUNK_BYTES as u64])
+            .read_large(
+                sql,
+                params![id, offset, offset + CHUNK_BYTES as u64],
+                CHUNK_BYTES as u64,
+            )
             .await?;
         Ok(Vec::from_iter(rows.iter().map(|row| row.bytes(0)))
             .concat()

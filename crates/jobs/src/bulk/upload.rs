@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use bytes::Bytes;
+
 use super::files::{self, CHUNK_BYTES, File};
 use crate::{Result, Store};
 
@@ -37,13 +39,16 @@ impl Store {
 }
 
 impl Upload {
-    pub async fn write(&mut self, data: &[u8]) -> Result<()> {
-        for piece in data.chunks(CHUNK_BYTES) {
-            if self.buffer.len() + piece.len() > CHUNK_BYTES {
-                self.flush().await?;
-            }
+    pub async fn write(&mut self, mut data: &[u8]) -> Result<()> {
+        // Only full chunks are large enough to travel without the lock.
+        while let Some((piece, rest)) = data.split_at_checked(CHUNK_BYTES - self.buffer.len())
+            && !rest.is_empty()
+        {
             self.buffer.extend_from_slice(piece);
+            self.flush().await?;
+            data = rest;
         }
+        self.buffer.extend_from_slice(data);
         Ok(())
     }
 
@@ -60,13 +65,13 @@ impl Upload {
     }
 
     async fn flush(&mut self) -> Result<()> {
-        let data = std::mem::take(&mut self.buffer);
-        let mut tx = self.store.db().write().await?;
+        let data = Bytes::from(std::mem::take(&mut self.buffer));
+        let mut tx = self.store.db().write_large(std::slice::from_ref(&data)).await?;
         self.store
             .check_quota(&mut tx, &self.owner, data.len() as u64)
             .await?;
         let expires = tx.now() + ABANDONED_MS;
-        files::append(&mut tx, &self.id, data.into(), expires).await?;
+        files::append(&mut tx, &self.id, data, expires).await?;
         tx.commit().await
     }
 }
