@@ -285,7 +285,7 @@ impl Store {
         if let Some(url) = &batch.request.webhook
             && let Some(finished) = find(&mut tx, &batch.id, &batch.owner).await?
         {
-            webhooks::add(&mut tx, &batch.id, url, finished.status()).await?;
+            webhooks::add_for_batch(&mut tx, &batch.id, url, finished.status()).await?;
         }
         tx.commit().await
     }

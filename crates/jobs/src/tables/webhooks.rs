@@ -1,5 +1,6 @@
 //! The notifications that are still to be sent. Each is added by the commit that ends its job or batch.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::error::Result;
@@ -10,9 +11,14 @@ use crate::sql::{Db, Tx, Value, millis, params};
 const TRY: Duration = Duration::from_secs(30);
 const GIVE_UP_AFTER: Duration = Duration::from_secs(3600);
 
-pub(crate) async fn add(tx: &mut Tx, id: &str, url: &str, status: &str) -> Result<()> {
-    let sql = "INSERT INTO mosec_webhooks (job, url, status, created, due) VALUES ($1, $2, $3, $4, $4) \
-        ON CONFLICT (job) DO UPDATE SET status = $3, created = $4, due = $4, tries = 0";
+pub(crate) async fn add_for_batch(tx: &mut Tx, id: &str, url: &str, status: &str) -> Result<()> {
+    // Gateways of 0.3.0 send any status that jobs do not have as "failed".
+    let status = if status == "completed" {
+        "succeeded"
+    } else {
+        status
+    };
+    let sql = "INSERT INTO mosec_webhooks (job, url, status, created, due) VALUES ($1, $2, $3, $4, $4)";
     tx.query(sql, params![id, url, status, tx.now()]).await.map(drop)
 }
 
@@ -35,7 +41,10 @@ pub(crate) async fn take_due(db: &Db, most: usize) -> Result<Vec<Webhook>> {
     let webhooks = rows.iter().map(|row| Webhook {
         job: row.text(0),
         url: row.text(1),
-        status: row.text(2),
+        status: match row.text(2) {
+            status if status == "succeeded" && row.text(0).starts_with("batch_") => "completed".into(),
+            status => status,
+        },
         created: row.int(4),
         tries: row.count(3) as u32 + 1,
     });
@@ -44,17 +53,39 @@ pub(crate) async fn take_due(db: &Db, most: usize) -> Result<Vec<Webhook>> {
 
 /// Records for each notification whether it was delivered. A retried job may already have a newer one, which stays.
 pub(crate) async fn record(tx: &mut Tx, tries: &[&(Webhook, bool)]) -> Result<()> {
-    for (webhook, is_delivered) in tries {
-        // Doubles from 1 s to about 4 minutes.
-        let due = tx.now() + (500_i64 << webhook.tries.min(9));
-        if *is_delivered || webhook.created <= tx.now() - millis(GIVE_UP_AFTER) {
-            let delete = "DELETE FROM mosec_webhooks WHERE job = $1 AND created = $2";
-            tx.query(delete, params![&webhook.job, webhook.created]).await?;
-        } else {
-            let postpone = "UPDATE mosec_webhooks SET due = $3 WHERE job = $1 AND created = $2";
-            tx.query(postpone, params![&webhook.job, webhook.created, due])
-                .await?;
-        }
+    let jobs = Vec::from_iter(tries.iter().map(|(webhook, _)| Value::from(&webhook.job)));
+    let rows = tx
+        .query_list(
+            "SELECT job, created FROM mosec_webhooks WHERE job IN {list}",
+            params![],
+            &jobs,
+        )
+        .await?;
+    let stored = BTreeMap::from_iter(rows.iter().map(|row| (row.text(0), row.int(1))));
+    // Each statement costs a round trip, during which no other gateway can write.
+    let (mut done, mut postponed) = (Vec::new(), BTreeMap::<_, Vec<_>>::new());
+    for (webhook, is_delivered) in tries
+        .iter()
+        .filter(|(it, _)| stored.get(&it.job) == Some(&it.created))
+    {
+        let list = match *is_delivered || webhook.created <= tx.now() - millis(GIVE_UP_AFTER) {
+            true => &mut done,
+            // Doubles from 1 s to about 4 minutes.
+            false => postponed
+                .entry(tx.now() + (500_i64 << webhook.tries.min(9)))
+                .or_default(),
+        };
+        list.push(Value::from(&webhook.job));
     }
+    for (due, jobs) in postponed {
+        tx.query_list(
+            "UPDATE mosec_webhooks SET due = $1 WHERE job IN {list}",
+            params![due],
+            &jobs,
+        )
+        .await?;
+    }
+    tx.query_list("DELETE FROM mosec_webhooks WHERE job IN {list}", params![], &done)
+        .await?;
     Ok(())
 }
