@@ -48,7 +48,8 @@ pub(crate) async fn run(api: &Api, settings: &Settings, format: Output) -> Resul
     let mut journal = begin(api, settings, &mut bar).await?;
     let unreadable = || format!("cannot read {}", settings.input.display());
     let source = open_source(settings, &mut journal, &mut notes).with_context(unreadable)?;
-    let destination = Destination::new(settings, &source, &mut notes);
+    let mut destination = Destination::new(settings, &source, &mut notes);
+    destination.check_previous(&mut notes).with_context(unreadable)?;
     let input = Input::check(|| destination.missing()).with_context(unreadable)?;
     if input.requests == 0 && !settings.retry_failed {
         return Err(

@@ -179,6 +179,34 @@ def test_a_retry_runs_only_the_failed_rows(user: User, output: str) -> None:
     assert user.read(output) == user.read(f"fresh-{output}")
 
 
+@pytest.mark.parametrize(
+    ("name", "head", "row"), [("in.csv", "id,text\n", '1,"TEXT"\n'), ("in", "", '{"id": "1", "text": "TEXT"}\n')]
+)
+def test_a_retry_keeps_no_results_of_other_rows(user: User, name: str, head: str, row: str) -> None:
+    def run(texts: str, flags: str, status: int) -> str:
+        user.write({name: head + "".join(row.replace("TEXT", text) for text in texts.split())})
+        return user.batch(f"/typed {name} out {flags}", status)
+
+    run("a bad b", "", 5)
+    before = user.read("out")
+    assert [list(line) for line in before] == [["line", "status", last] for last in ("result", "error", "result")]
+    for texts in ("b bad a", "a b bad", "a bad c"):
+        assert "changed or moved" in run(texts, "--retry-failed", 1)
+    assert user.read("out") == before and len(user.calls()) == 3
+    (user.directory / ".out.hash").unlink()
+    assert "kept by line number" in run("a bad b", "--retry-failed", 5)
+    assert "warning" not in run("a good b", "--retry-failed", 0)
+    assert not (user.directory / ".out.hash").exists()
+
+
+def test_a_correction_may_remove_a_line_break(user: User) -> None:
+    user.write({"in.csv": 'id,text\n"1\n1",bad\n2,b\n'})
+    user.batch("/typed in.csv out", 5)
+    user.write({"in.csv": "id,text\n1,a\n2,b\n"})
+    assert "sending 1 row" in user.batch("/typed in.csv out --retry-failed")
+    assert [(line["line"], line["result"]["text"]) for line in user.read("out")] == [(2, "a"), (3, "b")]
+
+
 def test_a_directory_continues_after_a_kill_and_runs_each_file_once(user: User) -> None:
     texts = {f"{n // 100}/{n:03}.txt": {10: "bad", 20: "gate"}.get(n, str(n)) for n in range(300)}
     hidden = dict.fromkeys([".DS_Store", ".git/a", "0/Thumbs.db", "__MACOSX/a"], "hidden")

@@ -1,5 +1,6 @@
 //! Creates the output from the new results, the `previous` ones, and for a `sheet` also the requests.
 
+mod checksum;
 mod previous;
 mod sheet;
 
@@ -25,6 +26,7 @@ pub(super) struct Destination<'a> {
     sheet: Option<Sheet>,
     /// The number of previous results in the latest pass.
     kept: Cell<u64>,
+    has_checksum: bool,
 }
 
 impl<'a> Destination<'a> {
@@ -53,7 +55,27 @@ impl<'a> Destination<'a> {
             source,
             sheet,
             kept: Cell::new(0),
+            has_checksum: false,
         }
+    }
+
+    /// Fails if `--retry-failed` would keep the results of other requests.
+    pub(super) fn check_previous(&mut self, notes: &mut Vec<String>) -> Result<()> {
+        if self.settings.retry_failed && self.needs_checksum() {
+            self.has_checksum = checksum::verify(self.source, &self.settings.results)?;
+            if !self.has_checksum {
+                notes.push(format!(
+                    "warning: without {}, results are kept by line number, even if the input has changed",
+                    checksum::path(&self.settings.results).display()
+                ));
+            }
+        }
+        Ok(())
+    }
+
+    /// Other outputs have the cells or the name of each request.
+    fn needs_checksum(&self) -> bool {
+        self.sheet.is_none() && !matches!(self.source, Source::Directory(_))
     }
 
     /// Returns the requests that must run.
@@ -79,7 +101,12 @@ impl<'a> Destination<'a> {
             true => std::fs::set_permissions(&complete, output.metadata()?.permissions())?,
             false => journal::ensure_absent(output)?,
         }
+        // The results are complete without a checksum, and a retry warns if it is missing.
+        let _ = std::fs::remove_file(checksum::path(output));
         let mut written = journal.publish(&complete, output)?;
+        if written.failed > 0 && self.needs_checksum() {
+            let _ = checksum::save(self.source, output);
+        }
         written.lines += self.kept.get();
         Ok(written)
     }
@@ -136,7 +163,9 @@ impl<'a> Destination<'a> {
                 previous.finish().map_err(io::Error::other)?;
                 return Ok(None);
             };
-            let kept = previous.take(self.source, &item).map_err(io::Error::other)?;
+            let kept = previous
+                .take(self.source, &item, self.has_checksum)
+                .map_err(io::Error::other)?;
             self.kept.set(self.kept.get() + u64::from(kept.is_some()));
             Ok(Some((item, kept)))
         };

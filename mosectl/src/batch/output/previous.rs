@@ -11,7 +11,7 @@ use super::sheet::{Cells, Group, Rows, Sheet, group};
 use crate::batch::source::{Item, Source};
 
 const FOREIGN: &str = "--retry-failed needs the results as the same command has written them";
-const REMEDY: &str = "restore the input, and change only the requests that have failed";
+pub(super) const REMEDY: &str = "restore the input, and change only the requests that have failed";
 
 /// A result, in the format of the output.
 pub(super) enum Kept {
@@ -23,7 +23,7 @@ pub(super) struct Line {
     /// Such as `line 3` or `file "a.png"`.
     place: String,
     json: String,
-    has_failed: bool,
+    pub(super) has_failed: bool,
 }
 
 pub(super) enum Previous {
@@ -37,8 +37,7 @@ impl Previous {
     pub(super) fn open(path: &Path, sheet: Option<Sheet>) -> Result<Self> {
         let file = File::open(path).with_context(|| format!("cannot open {}", path.display()))?;
         let Some(sheet) = sheet else {
-            let lines = Reader::new(Box::new(file))
-                .map(|record| parse(&record.context(FOREIGN)?.json).context(FOREIGN));
+            let lines = read_lines(file);
             // Files have names, so a broken one may be deleted. Lines have only their numbers.
             let is_needed = |line: &Result<Line>| !matches!(line, Ok(it) if it.has_failed && it.place.starts_with("file"));
             let lines: Box<dyn Iterator<Item = _>> = Box::new(lines.filter(is_needed));
@@ -61,8 +60,8 @@ impl Previous {
         Ok(Self::Rows(sheet, rows.peekable()))
     }
 
-    /// Returns the result of the next request, or `None` if it must run.
-    pub(super) fn take(&mut self, source: &Source, item: &Item) -> Result<Option<Kept>> {
+    /// Returns the result of the next request, or `None` if it must run. With a checksum, its line number may differ.
+    pub(super) fn take(&mut self, source: &Source, item: &Item, has_checksum: bool) -> Result<Option<Kept>> {
         match self {
             Self::None => Ok(None),
             Self::Lines(lines) => {
@@ -70,7 +69,8 @@ impl Previous {
                     Some(file) => format!("file {:?}", file.name),
                     None => format!("line {}", item.line),
                 };
-                let line = lines.next_if(|line| !matches!(line, Ok(line) if line.place != place));
+                let line =
+                    lines.next_if(|line| has_checksum || !matches!(line, Ok(line) if line.place != place));
                 ensure!(
                     line.is_some() || item.file.is_some(),
                     "its {place} is not the next one in the results: {REMEDY}"
@@ -78,7 +78,7 @@ impl Previous {
                 Ok(line
                     .transpose()?
                     .filter(|line| !line.has_failed)
-                    .map(|line| Kept::Line(line.json)))
+                    .map(|line| Kept::Line(renumber(line.json, item.line))))
             }
             Self::Rows(sheet, rows) => {
                 let request = request_of(&sheet.request(source, item));
@@ -107,6 +107,10 @@ impl Previous {
     }
 }
 
+pub(super) fn read_lines(file: File) -> impl Iterator<Item = Result<Line>> {
+    Reader::new(Box::new(file)).map(|record| parse(&record.context(FOREIGN)?.json).context(FOREIGN))
+}
+
 fn parse(json: &str) -> Option<Line> {
     let line = fields(json).filter(|line| line.contains_key("status"))?;
     let place = match line.get("file") {
@@ -118,6 +122,13 @@ fn parse(json: &str) -> Option<Line> {
         json: on_one_line(json),
         has_failed: line.contains_key("error"),
     })
+}
+
+fn renumber(json: String, line: usize) -> String {
+    match json.split_once(',') {
+        Some((first, rest)) if first.starts_with(r#"{"line":"#) => format!(r#"{{"line":{line},{rest}"#),
+        _ => json,
+    }
 }
 
 fn request_of(row: &Cells) -> Cells {
