@@ -133,7 +133,10 @@ def test_other_formats_are_named_by_the_command_and_by_the_api(user: User) -> No
 
 def test_mistakes_are_named_before_anything_runs(user: User) -> None:
     user.write({"in/a": "a", "hidden/.a": "a", "cut.csv.gz": gzip.compress(CLEAN.encode())[:-4]})
+    user.write({"lines.csv": '{"a": 1}\n{"a": }\n', "latin": b'"a"\n"caf\xe9"\n'})
     for arguments, expected in [
+        ("/untyped lines.csv out", "line 2 is not JSON"),
+        ("/untyped latin out --encoding shift_jis", "line 2 has bytes of another encoding"),
         ("/typed - out --from csv", 'the route requires "id"'),
         ("/typed - out --from csv -F id=1", 'line 3 has "5 €" in the column "price"'),
         ("/typed cut.csv.gz out", "cannot read cut.csv.gz"),

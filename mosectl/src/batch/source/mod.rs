@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Result, ensure};
 use mosec_files::formats::TABLE_ADVICE;
-use mosec_files::json_lines::{self, ReadError, Reader};
+use mosec_files::json_lines::{self, ReadError, Reader, Record};
 
 use self::directory::Directory;
 use self::stream::Stream;
@@ -53,10 +53,14 @@ impl Source {
         notes: &mut Vec<String>,
     ) -> Result<Self> {
         let stream = Stream::open(&settings.input, settings.encoding)?;
-        let start: Result<Vec<_>, _> = Reader::new(stream.read()?).take(2).collect();
-        let (start, named) = (start.unwrap_or_default(), Format::of_name(&settings.input));
+        let (mut start, named) = (Vec::new(), Format::of_name(&settings.input));
+        let read = Reader::new(stream.read()?)
+            .take(2)
+            .try_for_each(|record| record.map(|it| start.push(it)));
         // JSON lines may have any name, but a string may also be the header of a single column.
-        let is_json = start.first().is_some_and(|first| !first.json.starts_with('"'));
+        let is_json = start.first().is_some_and(|first| {
+            first.json.starts_with(['{', '[']) || (read.is_ok() && !first.json.starts_with('"'))
+        });
         if let Some(Format::Csv | Format::Tsv) = format.or(named.filter(|_| !is_json)) {
             return Ok(Self::Table(Table::open(stream, settings, schema, notes)?));
         }
@@ -87,10 +91,15 @@ impl Source {
 
     pub(super) fn items(&self) -> Result<Items<'_>> {
         match self {
-            Self::Lines(stream) => Ok(Box::new(Reader::new(stream.read()?).map(|record| {
-                record.map(|record| Item {
-                    line: record.line,
-                    json: json_lines::on_one_line(&record.json),
+            Self::Lines(stream) => Ok(Box::new(Reader::new(stream.read()?).map(move |record| {
+                let Record { line, json } = record?;
+                if stream.encoding.is_some() && json.contains(char::REPLACEMENT_CHARACTER) {
+                    let message = format!("line {line} has bytes of another encoding: correct --encoding");
+                    return Err(ReadError::Invalid { line, message });
+                }
+                Ok(Item {
+                    line,
+                    json: json_lines::on_one_line(&json),
                     ..Item::default()
                 })
             }))),
