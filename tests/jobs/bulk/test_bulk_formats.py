@@ -4,8 +4,10 @@ import csv
 import gzip
 import json
 import os
+import threading
 from collections.abc import Iterator
 from hashlib import sha256
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from typing import Any
 
@@ -208,6 +210,42 @@ def test_a_correction_may_remove_a_line_break(user: User) -> None:
     user.write({"in.csv": "id,text\n1,a\n2,b\n"})
     assert "sending 1 row" in user.batch("/typed in.csv out --retry-failed")
     assert [(line["line"], line["result"]["text"]) for line in user.read("out")] == [(2, "a"), (3, "b")]
+
+
+class Uplink(BaseHTTPRequestHandler):
+    """Accepts each file as a job with its text as the ID, but drops large ones, and never responds to `gate`."""
+
+    def respond(self, status: int, body: Any) -> None:
+        self.send_response(status)
+        self.end_headers()
+        self.wfile.write(json.dumps(body).encode())
+
+    def do_GET(self) -> None:
+        self.respond(404, {"error": {"code": "batch_not_found"}})
+
+    def do_POST(self) -> None:
+        body = self.rfile.read(int(self.headers["content-length"]))
+        if body == b"gate":
+            self.rfile.read()
+        elif len(body) <= MAX_BYTES:
+            self.respond(202, {"id": body.decode()})
+
+
+def test_bad_uploads_name_their_cause_and_hide_no_earlier_jobs(tmp_path: Path) -> None:
+    with (
+        ThreadingHTTPServer(("127.0.0.1", 0), Uplink) as uplink,
+        User(f"http://127.0.0.1:{uplink.server_port}", tmp_path) as user,
+    ):
+        uplink.socket.listen(64)
+        threading.Thread(target=uplink.serve_forever, daemon=True).start()
+        try:
+            user.write({f"in/{n}": str(n) for n in range(8)} | {"in/8": "gate", "large/a": bytes(2 << 20)})
+            assert "network was busy" in user.batch("/read large failed", 5)
+            with user.start("/read in out") as run:
+                run.wait_until(lambda: "Sent" in str(user.journal()), "the first jobs")
+            assert user.journal()["jobs"]["slots"] == [*({"Sent": str(n)} for n in range(8)), "Unsent"]
+        finally:
+            uplink.shutdown()
 
 
 def test_a_directory_continues_after_a_kill_and_runs_each_file_once(user: User) -> None:

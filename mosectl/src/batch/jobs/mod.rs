@@ -28,12 +28,13 @@ const AHEAD_JOBS: usize = 256;
 const AHEAD_BYTES: u64 = 256 << 20;
 /// Calls at a time, each of which has a file in memory.
 const PARALLEL: usize = 8;
-/// Calls between two writes of the journal.
+/// Calls of one kind in a step.
 const STEP_JOBS: usize = 64;
 const POLL_PAUSE: Duration = Duration::from_millis(100);
 /// Servers read the rest of a smaller request that they reject. For a larger one, they may close the connection.
 const LARGE_BYTES: usize = 1 << 20;
-const LARGE_ATTEMPTS: usize = 3;
+const LARGE_ATTEMPTS: u32 = 3;
+const LARGE_PAUSE: Duration = Duration::from_secs(1);
 
 pub(super) struct Jobs<'a> {
     api: &'a Api,
@@ -180,20 +181,17 @@ impl<'a> Jobs<'a> {
                 .filter(|&index| slots[index] == Slot::Unsent)
                 .take(STEP_JOBS),
         );
-        let mut result = Ok(());
         for group in unsent.chunks(PARALLEL) {
+            let mut result: Result<(), ApiError> = Ok(());
             let slots = join_all(group.iter().map(|&index| self.submit_one(&self.ahead[index].0))).await;
             for (&index, slot) in group.iter().zip(slots) {
                 result = result.and(slot.map(|slot| self.journal.state.jobs.slots[index] = slot));
             }
-            if result.is_err() {
-                break;
-            }
-        }
-        if !unsent.is_empty() {
+            // `--cancel` finds only the jobs that are saved.
             self.journal.save()?;
+            result?;
         }
-        Ok(result?)
+        Ok(())
     }
 
     /// Returns an error only if it also concerns other requests.
@@ -204,9 +202,16 @@ impl<'a> Jobs<'a> {
             Err(error) => return Ok(Slot::Ended(failure(None, &format!("{error:#}")))),
         };
         let key = format!("{run}-{}-{}", item.line, hash(&body));
-        for _ in 0..LARGE_ATTEMPTS {
+        let mut cause = String::new();
+        for attempt in 0..LARGE_ATTEMPTS {
+            if attempt > 0 {
+                tokio::time::sleep(LARGE_PAUSE * attempt).await;
+            }
             match self.api.submit_job(&key, &mime, body.clone()).await {
-                Err(ApiError::Connection(_)) if body.len() > LARGE_BYTES => self.api.check().await?,
+                Err(ApiError::Connection(error)) if body.len() > LARGE_BYTES => {
+                    cause = error.to_string();
+                    self.api.check().await?;
+                }
                 Err(ApiError::Rejected {
                     status,
                     code,
@@ -218,7 +223,7 @@ impl<'a> Jobs<'a> {
             }
         }
         let text = format!(
-            "the server closes the connection for these {} bytes: check its max_request_size",
+            "cannot upload {} bytes ({cause}): check max_request_size, or try again if the server or network was busy",
             body.len()
         );
         Ok(Slot::Ended(failure(None, &text)))
