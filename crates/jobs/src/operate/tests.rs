@@ -9,7 +9,7 @@ use rand::{Rng as _, SeedableRng as _};
 use super::*;
 use crate::sql::params;
 use crate::testing::{each_location, each_store};
-use crate::{Error, Message, NewJob, Options, Response, Status};
+use crate::{Error, Message, NewJob, Options, Response, Status, counters};
 
 fn job(pipeline: &str) -> NewJob {
     NewJob {
@@ -253,6 +253,33 @@ async fn a_short_id_finds_its_job_and_its_logs_but_not_the_hidden_digits() -> Re
             ),
             (None, false)
         );
+        Ok(())
+    })
+    .await
+}
+
+#[tokio::test]
+async fn any_number_of_small_requests_count_as_room() -> Result<()> {
+    each_location(async |location| {
+        let max_bytes = 11_000 * 1024;
+        let store = Store::new(
+            location,
+            Options {
+                max_bytes,
+                ..Options::default()
+            },
+        );
+        let mut tx = store.db().write().await?;
+        let sql = "INSERT INTO mosec_files (id, owner, purpose, created, expires)
+            WITH RECURSIVE numbers(n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM numbers WHERE n < 11000)
+            SELECT 'job_' || n, '', 'request', 0, 1 FROM numbers";
+        tx.query(sql, params![]).await?;
+        counters::add_bytes(&mut tx, "", max_bytes as i64);
+        store.check_announced(&mut tx, "", max_bytes).await?;
+        // Now the store also has a result.
+        counters::add_bytes(&mut tx, "", 1);
+        let refused = store.check_announced(&mut tx, "", max_bytes).await;
+        assert!(matches!(refused, Err(Error::Quota { .. })));
         Ok(())
     })
     .await

@@ -3,7 +3,7 @@
 //! Each is a hidden file with the ID of its job. Its chunk 0 is the head, and chunk 1 the body. If a gateway of 0.3.0 deletes
 //! the job, the file expires like any other.
 
-use super::{FILE_ROW_BYTES, PAGE_ROWS};
+use super::FILE_ROW_BYTES;
 use crate::counters;
 use crate::error::Result;
 use crate::sql::{Tx, Value, params};
@@ -12,8 +12,6 @@ use crate::sql::{Tx, Value, params};
 pub(crate) const BEFORE_JOBS: &str = "j";
 /// Time by which a request outlasts its job, because jobs are deleted in pages, and files one by one.
 const MARGIN_MS: i64 = 600_000;
-/// Limits the time for which one submission makes room.
-const MAX_EVICTED_PAGES: usize = 20;
 
 /// Copies the requests of single jobs that have just failed, before their responses replace them.
 pub(super) async fn keep(tx: &mut Tx, seqs: &[Value]) -> Result<()> {
@@ -82,19 +80,13 @@ pub(super) async fn find_spare(tx: &mut Tx, owner: &str, bytes: u64) -> Result<O
     let sql = format!(
         "SELECT id, bytes FROM mosec_files WHERE {whose} = $1 AND id > $2 AND expires <> 0 ORDER BY id LIMIT $3"
     );
-    let (mut ids, mut last, mut freed) = (Vec::new(), BEFORE_JOBS.to_owned(), 0);
-    for _ in 0..MAX_EVICTED_PAGES {
-        let rows = tx.query(&sql, params![owner, &last, PAGE_ROWS]).await?;
-        for row in &rows {
-            last = row.text(0);
-            ids.push(Value::from(&last));
-            freed += row.count(1) + FILE_ROW_BYTES as u64;
-            if freed >= bytes {
-                return Ok(Some(ids));
-            }
-        }
-        if rows.len() < PAGE_ROWS {
-            break;
+    let (mut ids, mut freed) = (Vec::new(), 0);
+    let most = bytes.div_ceil(FILE_ROW_BYTES as u64);
+    for row in tx.query(&sql, params![owner, BEFORE_JOBS, most]).await? {
+        ids.push(Value::from(row.text(0)));
+        freed += row.count(1) + FILE_ROW_BYTES as u64;
+        if freed >= bytes {
+            return Ok(Some(ids));
         }
     }
     Ok(None)

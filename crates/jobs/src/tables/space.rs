@@ -4,7 +4,7 @@ use std::collections::HashMap;
 
 use nix::sys::statvfs::statvfs;
 
-use super::kept;
+use super::{PAGE_BYTES, kept};
 use crate::counters::{self, Counter};
 use crate::error::{Error, Result};
 use crate::sql::{Db, Tx, blocking, first_int, params};
@@ -53,7 +53,9 @@ impl Space {
             let limit = self.max_bytes / if is_for_key { 2 } else { 1 };
             let used = counters::get(tx, Counter::Bytes, name).await?;
             let excess = bytes.saturating_add_signed(used).saturating_sub(limit);
-            if excess > 0 && !self.make_room(tx, name, excess).await? {
+            // Results can put a store far above its limit. It then shrinks in steps, so that small work stays cheap.
+            let excess = excess.min(bytes.saturating_add(PAGE_BYTES));
+            if bytes > limit || (excess > 0 && !self.make_room(tx, name, excess).await?) {
                 return Ok(Some(Error::Quota { limit, is_for_key }));
             }
         }
