@@ -8,8 +8,9 @@ use rand::{Rng as _, SeedableRng as _};
 
 use super::*;
 use crate::sql::params;
+use crate::tables::end;
 use crate::testing::{each_location, each_store};
-use crate::{Error, Message, NewJob, Options, Response, Status, counters};
+use crate::{Error, Message, NewJob, Options, Outcome, Response, Status, counters};
 
 fn job(pipeline: &str) -> NewJob {
     NewJob {
@@ -283,4 +284,21 @@ async fn any_number_of_small_requests_count_as_room() -> Result<()> {
         Ok(())
     })
     .await
+}
+
+#[tokio::test]
+async fn a_request_that_the_disk_cannot_copy_is_not_kept() -> Result<()> {
+    let directory = tempfile::tempdir_in("/dev/shm")?;
+    let store = Store::new(directory.path().join("new/jobs.db").into(), Options::default());
+    try_join_all([store.submit(job("a")), store.submit(job("a"))]).await?;
+    let mut tx = store.db().write().await?;
+    let mut jobs = end::select(&mut tx, "batch IS NULL", params![]).await?;
+    // Larger than any disk.
+    jobs[0].size += 1 << 60;
+    counters::add_bytes(&mut tx, "me", 1 << 60);
+    end::end(&mut tx, jobs, &Outcome::Expired).await?;
+    tx.commit().await?;
+    let answer = run_as(&store, &Access::default(), Action::Retry, Filter::default()).await?;
+    assert_eq!((answer.changed, answer.skipped.len()), (1, 1));
+    Ok(())
 }

@@ -185,7 +185,8 @@ impl Db {
                 )
                 .await?;
             self.activity.lock().record_work();
-            Ok(Tx::new(connection, first_int(&rows), uploads))
+            let path = self.path().map(Path::to_path_buf);
+            Ok(Tx::new(connection, path, first_int(&rows), uploads))
         };
         Box::pin(self.in_time(bytes, begin))
     }

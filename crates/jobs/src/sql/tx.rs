@@ -1,6 +1,7 @@
 //! A transaction that writes.
 
 use std::collections::BTreeMap;
+use std::path::PathBuf;
 
 use tokio::runtime::Handle;
 use tokio::sync::OwnedMutexGuard;
@@ -17,6 +18,8 @@ const MAX_ROWS: usize = 500;
 pub(crate) struct Tx {
     /// `None` after the commit.
     connection: Option<OwnedMutexGuard<Connection>>,
+    /// The file of a SQLite store.
+    pub(crate) path: Option<PathBuf>,
     now: i64,
     bytes: u64,
     uploads: Uploads,
@@ -29,9 +32,15 @@ pub(crate) struct Tx {
 }
 
 impl Tx {
-    pub(super) fn new(connection: OwnedMutexGuard<Connection>, now: i64, uploads: Uploads) -> Self {
+    pub(super) fn new(
+        connection: OwnedMutexGuard<Connection>,
+        path: Option<PathBuf>,
+        now: i64,
+        uploads: Uploads,
+    ) -> Self {
         Self {
             connection: Some(connection),
+            path,
             now,
             bytes: 0,
             uploads,

@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 
-use super::kept;
+use super::{kept, space};
 use crate::counters::{self, Counter};
 use crate::error::Result;
 use crate::hold::{Fence, Hold};
@@ -174,9 +174,16 @@ async fn store_outcomes(tx: &mut Tx, ended: &[(Entry, Outcome)], change: &str) -
     let failed = ended
         .iter()
         .filter(|(job, outcome)| job.batch.is_none() && outcome.status() == Status::Failed);
-    let failed = seqs(failed.map(|(job, _)| job));
+    let mut failed = Vec::from_iter(failed.map(|(job, _)| job));
     if !failed.is_empty() {
-        kept::keep(tx, &failed).await?;
+        // A job must be able to end even if the disk cannot take a copy of its request.
+        let mut room = space::room_for_copies(tx).await?;
+        failed.retain(|job| {
+            let rest = room.checked_sub(job.size);
+            room = rest.unwrap_or(room);
+            rest.is_some()
+        });
+        kept::keep(tx, &seqs(failed)).await?;
     }
     let replace = "INSERT INTO mosec_messages (seq, code, size, head, body) VALUES {rows} ON CONFLICT (seq)
         DO UPDATE SET code = excluded.code, size = excluded.size, head = excluded.head, body = excluded.body";

@@ -1,6 +1,7 @@
 //! Decides whether the store has room for new work. Results are stored regardless.
 
 use std::collections::HashMap;
+use std::path::PathBuf;
 
 use nix::sys::statvfs::statvfs;
 
@@ -25,13 +26,7 @@ pub(crate) struct Space {
 impl Space {
     /// Finds the space for up to `wanted` bytes.
     pub(crate) async fn measure(db: &Db, tx: &mut Tx, max_bytes: u64, wanted: u64) -> Result<Self> {
-        let mut on_disk = None;
-        if let Some(path) = db.path().map(ToOwned::to_owned) {
-            let disk = blocking(move || statvfs(&path).map_err(Error::unavailable)).await?;
-            // Some file systems report no size.
-            on_disk =
-                (disk.blocks() > 0).then(|| disk.blocks_available().saturating_mul(disk.fragment_size()));
-        }
+        let mut on_disk = free_on_disk(db.path().map(ToOwned::to_owned)).await?;
         if let Some(free) = &mut on_disk
             && *free < RESERVE + 2 * wanted
         {
@@ -85,4 +80,19 @@ impl Space {
         }
         Ok(bytes < *out_of_reach)
     }
+}
+
+/// Returns how many bytes can be copied, to the log and then to the file, while half of the reserve stays free.
+pub(super) async fn room_for_copies(tx: &mut Tx) -> Result<u64> {
+    let free = free_on_disk(tx.path.clone()).await?;
+    Ok(free.unwrap_or(u64::MAX).saturating_sub(RESERVE / 2) / 2)
+}
+
+async fn free_on_disk(path: Option<PathBuf>) -> Result<Option<u64>> {
+    let Some(path) = path else {
+        return Ok(None);
+    };
+    let disk = blocking(move || statvfs(&path).map_err(Error::unavailable)).await?;
+    // Some file systems report no size.
+    Ok((disk.blocks() > 0).then(|| disk.blocks_available().saturating_mul(disk.fragment_size())))
 }
