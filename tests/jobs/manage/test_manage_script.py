@@ -69,6 +69,21 @@ def test_only_the_failed_lines_of_a_batch_run_again(client: Client, jobs: Jobs, 
     assert f"already retried as {new}" in jobs.run("retry", first.id, status=1).stderr
 
 
+def test_a_successful_retry_is_remembered_after_its_deletion(client: Client, jobs: Jobs, tmp_path: Path) -> None:
+    bulk, names = calls.connect(client.url), ["model", "font"]
+    lines = calls.to_lines([{"needs": str(tmp_path / name)} for name in names], "/a")
+    batches = [calls.finish(bulk, calls.submit(bulk, lines, "/a")).id]
+    for name in names:
+        assert jobs.ids("--state=failed") == batches[::-1]
+        (tmp_path / name).touch()
+        batches += jobs("retry", batches[-1])["new_batches"]
+        calls.finish(bulk, bulk.batches.retrieve(batches[-1]))
+    assert jobs.ids("--state=failed") == jobs("errors")["errors"] == []
+    for retry in batches[1:]:
+        jobs("delete", retry)
+    assert "which has succeeded" in jobs.run("retry", batches[0], status=1).stderr
+
+
 def test_the_batch_that_fills_the_store_is_found_and_deleted(client: Client, jobs: Jobs) -> None:
     bulk = calls.connect(client.url)
     # Lines that start together may overtake each other, and the last one keeps the only worker.

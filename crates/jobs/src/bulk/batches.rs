@@ -216,6 +216,8 @@ impl Store {
     /// Frees the results of a stopped or finished batch. The cleanup removes the batch as soon as it is finished.
     pub(crate) async fn discard_batch(&self, batch: &Batch) -> Result<()> {
         let mut tx = self.db().write().await?;
+        // A gateway of 0.3.0 may have finished it.
+        mark_mended(&mut tx, batch).await?;
         for (file, _) in batch.files() {
             files::discard(&mut tx, file).await?;
         }
@@ -266,6 +268,7 @@ impl Store {
             return Ok(());
         };
         counters::add_bytes(&mut tx, &batch.owner, -row.int(0));
+        mark_mended(&mut tx, &batch).await?;
         if batch.failed == 0 || batch.ending == Some(Ending::Cancelled) {
             let mut routes = Routes::from_stored(&row.text(1));
             routes.clear_heads();
@@ -289,6 +292,26 @@ impl Store {
         }
         tx.commit().await
     }
+}
+
+/// If all lines of a retry have succeeded, notes it in the batches that they came from, which may outlast the retry.
+async fn mark_mended(tx: &mut Tx, retry: &Batch) -> Result<()> {
+    if retry.ending.is_some() || retry.failed > 0 {
+        return Ok(());
+    }
+    let mut earlier = retry.request.retry_of.clone();
+    while let Some(id) = earlier.take() {
+        let sql = "SELECT routes, request FROM mosec_batches WHERE id = $1";
+        for row in tx.query(sql, params![&id]).await? {
+            let mut routes = Routes::from_stored(&row.text(0));
+            routes.clear_heads();
+            routes.mended_by = Some(retry.id.clone());
+            let sql = "UPDATE mosec_batches SET routes = $2 WHERE id = $1";
+            tx.query(sql, params![&id, encode(&routes)]).await?;
+            earlier = decode::<BatchRequest>(row.text(1).as_bytes())?.retry_of;
+        }
+    }
+    Ok(())
 }
 
 /// Returns the share of the quota that a batch has until it is deleted.

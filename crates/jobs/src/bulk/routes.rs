@@ -16,6 +16,9 @@ pub struct Routes {
     pub by_model: BTreeMap<String, Option<Target>>,
     /// For lines with another model, or without one.
     pub other: Option<Target>,
+    /// The retry in which the last failed lines of the batch have succeeded.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub mended_by: Option<String>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]

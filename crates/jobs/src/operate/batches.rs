@@ -8,7 +8,7 @@ use super::errors::{self, ErrorGroup, merge_errors, one_line};
 use super::ids::{Kind, shorten};
 use super::messages::{Action, Answer, Item, Lines};
 use super::selection::{Selection, parse_queue};
-use crate::bulk::{Batch, Ending, Listed};
+use crate::bulk::{Batch, Ending, Listed, Routes};
 use crate::{Result, Status, Store};
 
 const PAGE: usize = 100;
@@ -31,7 +31,8 @@ pub(super) async fn run(store: &Store, selection: &Selection<'_>) -> Result<Answ
     };
     for listed in &page {
         let (batch, item) = (&listed.batch, describe(listed));
-        if !selection.contains(&item) || (selection.action == Action::Errors && batch.failed == 0) {
+        let has_errors = batch.failed > 0 && listed.routes.mended_by.is_none();
+        if !selection.contains(&item) || (selection.action == Action::Errors && !has_errors) {
             continue;
         }
         if selection.action == Action::Errors {
@@ -51,12 +52,13 @@ pub(super) async fn run(store: &Store, selection: &Selection<'_>) -> Result<Answ
 }
 
 /// Unlike in OpenAI's API, a batch has failed if one of its lines has, because it needs attention.
-fn state(batch: &Batch) -> Status {
+fn state(batch: &Batch, routes: &Routes) -> Status {
     match (&batch.ending, batch.started, batch.finished) {
         (Some(Ending::Cancelled), ..) => Status::Cancelled,
         (_, None, None) => Status::Queued,
         (_, _, None) => Status::Running,
         (None, ..) if batch.failed == 0 => Status::Succeeded,
+        _ if routes.mended_by.is_some() => Status::Succeeded,
         _ => Status::Failed,
     }
 }
@@ -69,7 +71,7 @@ fn describe(Listed { batch, routes, bytes }: &Listed) -> Item {
     Item {
         id: batch.id.clone(),
         kind: Kind::Batch,
-        state: Some(state(batch)),
+        state: Some(state(batch, routes)),
         pipelines: Vec::from_iter(pipelines),
         route: paths
             .pop_first()
@@ -81,6 +83,7 @@ fn describe(Listed { batch, routes, bytes }: &Listed) -> Item {
             failed: batch.failed,
         }),
         error: match &batch.ending {
+            _ if routes.mended_by.is_some() => None,
             Some(Ending::Failed(problems)) => problems.first().map(|problem| one_line(&problem.message)),
             Some(Ending::Expired) => Some("the completion window has ended".into()),
             _ => None,
@@ -133,8 +136,18 @@ async fn change(
     answer: &mut Answer,
 ) -> Result<()> {
     let Listed { batch, routes, .. } = listed;
+    if let (Action::Retry, Some(id)) = (selection.action, &routes.mended_by) {
+        answer.skip(
+            &format!("the batch was already retried as {id}, which has succeeded"),
+            1,
+        );
+        return Ok(());
+    }
     let may_repeat = routes.targets().all(|target| target.max_attempts > 1);
-    let result = match (selection.refusal(state(batch), may_repeat), selection.action) {
+    let result = match (
+        selection.refusal(state(batch, routes), may_repeat),
+        selection.action,
+    ) {
         (Some(reason), _) => Err(reason.to_owned()),
         (_, Action::Cancel) => store
             .stop_batch(&batch.id, &batch.owner, &Ending::Cancelled)
