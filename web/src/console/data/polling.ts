@@ -1,4 +1,4 @@
-import { useCallback, useEffect, useRef } from "react";
+import { useCallback, useLayoutEffect, useRef } from "react";
 import useSWR from "swr";
 import { request, type ApiError } from "./client";
 
@@ -13,7 +13,7 @@ export interface Polled<T> {
 export function usePolled<T>(path: string, intervalMs = 2000): Polled<T> {
   // SWR restarts its timer if the option changes, so an interval that keeps changing would never end.
   const interval = useRef(intervalMs);
-  useEffect(() => {
+  useLayoutEffect(() => {
     interval.current = intervalMs;
   }, [intervalMs]);
   const { data, error } = useSWR<T, ApiError>(path, () => request<T>(path), {

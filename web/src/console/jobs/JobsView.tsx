@@ -26,9 +26,10 @@ const COLUMNS: Column<Item>[] = [
 export function JobsView({ query: { pipeline, route, state, error } }: { query: Query }) {
   const filters = { pipeline, route, state, error };
   const names = useCluster().overview.pipelines.map(({ name }) => name);
-  // A search for a rare state reads all jobs.
-  const list = usePolled<List>(withQuery("jobs/list", filters), SLOW_MS);
-  const failures = usePolled<{ errors: ErrorGroup[]; has_more: boolean }>(withQuery("jobs/errors", filters), SLOW_MS);
+  // A search for a rare state reads all jobs, and one for a rare error also reads their responses.
+  const intervalMs = error ? 6 * SLOW_MS : SLOW_MS;
+  const list = usePolled<List>(withQuery("jobs/list", filters), intervalMs);
+  const failures = usePolled<{ errors: ErrorGroup[]; has_more: boolean }>(withQuery("jobs/errors", filters), intervalMs);
   const { items = [], bytes = null, max_bytes: limit = null } = list.data ?? {};
   const set = (name: string) => (value: string) => location.replace(href("jobs", { ...filters, [name]: value }));
   return (
