@@ -203,6 +203,7 @@ impl Lane {
                 None => (2 * capacity.slots).min(capacity.queue),
             },
             has_backlog: self.held().ready.total() > 0 || now < self.woken_at + BACKLOG_MEMORY,
+            is_cluster: !self.common.shared.config.is_script,
         };
         for (claim, record) in self.blame.next_repeats(load, now) {
             self.start(claim, Some(record), now);

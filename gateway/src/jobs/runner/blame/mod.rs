@@ -24,6 +24,8 @@ const MAX_WAIT: Duration = Duration::from_secs(30);
 const MAX_OUTAGE: Duration = Duration::from_secs(300);
 /// Time in which an agent stops a dead engine: three health checks at intervals of 5 s, and one more interval.
 const ENGINE_RESTART: Duration = Duration::from_secs(20);
+/// Time in which a node whose replicas fail learns from its heartbeats that another can take over.
+const TAKEOVER_TIME: Duration = Duration::from_secs(3);
 /// No new job starts while this many suspects wait, in addition to a few rounds of the route.
 const MAX_SUSPECTS: usize = 1000;
 /// After this many jobs have failed for good without a witness, the following ones are not repeated.
@@ -80,6 +82,7 @@ pub(super) struct Load {
     pub(super) max_running: usize,
     /// Whether further jobs wait, which could become witnesses.
     pub(super) has_backlog: bool,
+    pub(super) is_cluster: bool,
 }
 
 /// A time with suspects and without a success.
@@ -205,7 +208,9 @@ impl<T> Blame<T> {
         self.is_backed_up = false;
         let is_due = |blame: &Self, record: &Record| {
             let has_reason = is_overdue || blame.has_success_since(record.failed_at);
-            record.failures == 1 || has_reason && !blame.has_dead_engine(now)
+            let is_last = record.failures == MAX_FAILURES - 1;
+            let is_early = load.is_cluster && is_last && now < record.failed_at + TAKEOVER_TIME;
+            record.failures == 1 || has_reason && !is_early && !blame.has_dead_engine(now)
         };
         let mut index = 0;
         while let Some(skipped) = self.waiting[index..].iter().position(|(_, it)| is_due(self, it)) {

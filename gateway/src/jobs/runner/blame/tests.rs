@@ -22,6 +22,7 @@ struct Route {
     fault: Fault,
     /// All jobs that start in this time fail.
     outage: Range<u32>,
+    is_cluster: bool,
 }
 
 struct Running {
@@ -47,6 +48,7 @@ impl Route {
             bad: (0..jobs).filter(|_| rng.random_bool(bad_share)).collect(),
             fault: Fault::Contained,
             outage: 0..0,
+            is_cluster: false,
             rng,
         }
     }
@@ -66,6 +68,7 @@ impl Route {
                 running: running.len(),
                 max_running: self.slots,
                 has_backlog: !queue.is_empty(),
+                is_cluster: self.is_cluster,
             };
             let repeats = blame.next_repeats(load, now);
             let free = self.slots - running.len() - repeats.len();
@@ -172,4 +175,13 @@ fn a_file_of_bad_lines_waits_once_and_most_of_them_run_once() {
         assert!(ended.runs[1300..].iter().all(|&runs| runs == 1));
         assert!(ended.seconds < usual + 100, "{} and {usual}", ended.seconds);
     }
+}
+
+#[test]
+fn the_last_run_waits_until_another_node_can_take_over() {
+    let mut route = Route::new(0, 1, 0.0);
+    route.outage = 0..3 * SECOND;
+    assert_eq!(route.run().failed.len(), 1);
+    route.is_cluster = true;
+    assert!(route.run().failed.is_empty());
 }
