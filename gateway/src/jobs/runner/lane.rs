@@ -168,10 +168,13 @@ impl Lane {
             return;
         };
         self.start_repeats(&capacity, now);
-        if !self.blame.admits_new_jobs(capacity.slots) {
+        if !self.blame.admits_single_jobs(capacity.slots) {
             return;
         }
-        let plan = self.pace.decide(&capacity, self.held(), now);
+        let mut plan = self.pace.decide(&capacity, self.held(), now);
+        if !self.blame.admits_lines(capacity.slots) {
+            (plan.start.lines, plan.claim_lines) = (0, 0);
+        }
         let singles = self.singles.drain(..plan.start.singles);
         for (claim, _) in Vec::from_iter(singles.chain(self.lines.drain(..plan.start.lines))) {
             self.start(claim, None, now);

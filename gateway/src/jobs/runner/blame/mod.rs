@@ -26,7 +26,7 @@ const MAX_OUTAGE: Duration = Duration::from_secs(300);
 const ENGINE_RESTART: Duration = Duration::from_secs(20);
 /// Time in which a node whose replicas fail learns from its heartbeats that another can take over.
 const TAKEOVER_TIME: Duration = Duration::from_secs(3);
-/// No new job starts while this many suspects wait, in addition to a few rounds of the route.
+/// No new line starts while this many suspects wait, in addition to a few rounds of the route.
 const MAX_SUSPECTS: usize = 1000;
 /// After this many jobs have failed for good without a witness, the following ones are not repeated.
 const HOPELESS: u32 = 16;
@@ -263,10 +263,19 @@ impl<T> Blame<T> {
         self.repeats[record.isolation] -= 1;
     }
 
-    /// Returns whether other jobs than repeats may start. `slots`: the jobs that the route runs at a time.
-    pub(super) fn admits_new_jobs(&self, slots: usize) -> bool {
+    /// Returns whether new lines may start. `slots`: the jobs that the route runs at a time.
+    pub(super) fn admits_lines(&self, slots: usize) -> bool {
         // A suspect waits for two witnesses, and two rounds may run at a time.
-        !self.is_backed_up && self.group_size() == usize::MAX && self.waiting.len() < MAX_SUSPECTS + 4 * slots
+        self.has_room(MAX_SUSPECTS + 4 * slots)
+    }
+
+    /// The same for single jobs. They have more room, so that a file of bad lines does not hold them up.
+    pub(super) fn admits_single_jobs(&self, slots: usize) -> bool {
+        self.has_room(MAX_SUSPECTS + 8 * slots)
+    }
+
+    fn has_room(&self, max_waiting: usize) -> bool {
+        !self.is_backed_up && self.group_size() == usize::MAX && self.waiting.len() < max_waiting
     }
 
     /// Removes the waiting suspects that meet a condition.

@@ -72,11 +72,9 @@ impl Route {
             };
             let repeats = blame.next_repeats(load, now);
             let free = self.slots - running.len() - repeats.len();
-            let new = queue.by_ref().take(if blame.admits_new_jobs(self.slots) {
-                free
-            } else {
-                0
-            });
+            let new = queue
+                .by_ref()
+                .take(if blame.admits_lines(self.slots) { free } else { 0 });
             let repeats = repeats.into_iter().map(|(job, record)| (job, Some(record)));
             for (job, record) in repeats.chain(new.map(|job| (job, None))) {
                 runs[job] += 1;
@@ -89,6 +87,9 @@ impl Route {
                     time,
                     fault,
                 });
+            }
+            if self.fault == Fault::Contained && running.is_empty() {
+                assert!(blame.admits_single_jobs(self.slots));
             }
             tick += 1;
             assert!(tick < 10_000 * SECOND, "the jobs do not end");
