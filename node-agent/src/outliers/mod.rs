@@ -233,11 +233,10 @@ impl Outliers {
     ///
     /// It always does so while it is in doubt. After fewer failures it does so once, because the others may be busy for long.
     pub(crate) fn divert_repeat(&mut self, replica: ReplicaId, now: Instant) -> bool {
+        // Clients would wait if one repeat closed all replicas.
+        let is_open = |it: &Record| it.is_trusted() && it.detour_until.is_none_or(|until| now >= until);
         let has_other = self.peers.is_some_and(|(_, it)| it.can_take_over)
-            || self
-                .replicas
-                .iter()
-                .any(|(id, it)| *id != replica && it.is_trusted());
+            || self.replicas.iter().any(|(id, it)| *id != replica && is_open(it));
         let Some(record) = self.replicas.get_mut(&replica).filter(|_| has_other) else {
             return false;
         };

@@ -291,3 +291,15 @@ fn repeats_avoid_a_failing_replica_only_while_another_works() {
         }
     }
 }
+
+#[test]
+fn a_repeat_does_not_close_the_last_open_replica() {
+    let (mut outliers, now) = (Outliers::default(), Instant::now());
+    let ready = [0, 1].map(|id| (ReplicaId(id), 1));
+    outliers.review(&ready, now);
+    for record in outliers.replicas.values_mut() {
+        record.failed_at = Some(now);
+    }
+    let diverted = ready.map(|(id, _)| outliers.divert_repeat(id, now + SECOND));
+    assert_eq!(diverted, [true, false]);
+}
