@@ -39,7 +39,11 @@ export function Actions({ children }: { children: ReactNode }) {
     <OpenContext value={setAction}>
       {children}
       {action && (
-        <Confirmation action={action} onAccepted={(text = action.title) => setAccepted({ text })} onClose={() => setAction(undefined)} />
+        <Confirmation
+          action={action}
+          onAccepted={(text = action.title) => setAccepted({ text })}
+          onClose={() => setAction(undefined)}
+        />
       )}
       <div className="toast" role="status">
         {accepted && (

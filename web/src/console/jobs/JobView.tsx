@@ -14,7 +14,11 @@ export function JobView({ id }: { id: string }) {
   return (
     <>
       <Title text={capitalize(kind)}>
-        {kind === "job" && <a className="name end" href={href("logs", { request: id })}>Show logs</a>}
+        {kind === "job" && (
+          <a className="name end" href={href("logs", { request: id })}>
+            Show logs
+          </a>
+        )}
       </Title>
       <Loaded from={details}>
         {(item) => (
