@@ -14,19 +14,25 @@ from kit import fetch, wait_until
 from kit.postgres import Postgres
 
 JOBS = 1_000_000
-# Copies the first job. Its first ten copies have failed.
+# Copies the first job. The oldest 1 % of the copies have failed.
 FILL = """
 WITH RECURSIVE numbers(n) AS (SELECT 2 UNION ALL SELECT n + 1 FROM numbers WHERE n < {count})
 INSERT INTO mosec_jobs (
     seq, id, route, owner, status, lane, ticket, attempt, max_attempts, token, created, started, finished, expires, keep
 ) SELECT n, 'job_' || (1000000000000000 + n) || substr(id, 21), route, owner,
-    CASE WHEN n < 12 THEN 'failed' ELSE status END,
+    CASE WHEN n < 22 + {count} / 100 THEN 'failed' ELSE status END,
     lane, n, attempt, max_attempts, token, created, started, finished, expires, keep
 FROM numbers, mosec_jobs WHERE seq = 1;
 INSERT INTO mosec_messages SELECT j.seq, CASE status WHEN 'failed' THEN 500 ELSE code END, size, head, body
 FROM mosec_jobs AS j, mosec_messages AS m WHERE m.seq = 1 AND j.seq > 1;
 """
-COMMANDS = {"list": 20, "list --limit 500": 500, "list --route /inference --state failed": 10, "errors": 1}
+COMMANDS = {
+    "list": 20,
+    "list --limit 500": 500,
+    "list --route /inference --state failed": 20,
+    "list --error absent": 0,
+    "errors": 1,
+}
 
 
 def measure(options: Namespace) -> None:
@@ -59,5 +65,5 @@ def time_commands(options: Namespace, store: str, label: str) -> None:
             start = time.perf_counter()
             report = json.loads(subprocess.check_output(command))
             times.append((time.perf_counter() - start) * 1000)
-            assert len(report.get("items") or report["errors"]) == rows, report
+            assert len(report["errors" if words == "errors" else "items"]) == rows, report
         print(f"| {label} | `{words}` | {statistics.median(times):.0f} | {max(times):.0f} |", flush=True)

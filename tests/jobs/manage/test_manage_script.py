@@ -9,6 +9,8 @@ from jobs.api.client import Client
 from jobs.bulk import calls
 from jobs.manage.steps import SCRIPT, Jobs, fail
 from kit import Cluster, Service, wait_until
+from kit.postgres import Postgres
+from releases.job_schema import RECORD, STORES
 
 
 @pytest.fixture(scope="module")
@@ -117,3 +119,17 @@ def test_a_mistyped_store_is_not_created(sandbox: Cluster, jobs: Jobs, job_store
     assert "there is no job store at" in jobs.run("list", status=1).stderr
     exported = sandbox.run("mosectl", "jobs", "list", env={"MOSEC_JOB_STORE": job_store}, status=1)
     assert "there is no job store at" in exported.stderr and not Path(job_store).exists()
+
+
+def test_a_role_that_cannot_create_tables_retries_jobs(sandbox: Cluster, postgres: Postgres, tmp_path: Path) -> None:
+    url = postgres.create_database()
+    rights = """INSERT INTO mosec_store VALUES ('old', 1); REVOKE CREATE ON SCHEMA public FROM PUBLIC;
+        CREATE ROLE only_rows LOGIN PASSWORD 'secret';
+        GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA public TO only_rows"""
+    postgres.query((STORES / "1" / RECORD).read_text() + rights, url)
+    store = f"--job-store=postgresql://only_rows:secret@{url.rpartition('@')[2]}"
+    with Service(tmp_path, SCRIPT, store) as service:
+        job = fail(Client(service.url), tmp_path / "model")
+        (tmp_path / "model").touch()
+        Jobs(sandbox, store)("retry", job)
+        assert Client(service.url).result(f"/mosec/jobs/{job}").status == 200

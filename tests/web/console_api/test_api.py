@@ -10,8 +10,9 @@ from consoles import BODY, CLUSTER_READS, NODE_ACTIONS, manifest, pipeline_actio
 from kit import ROOT, Cluster, call, fetch
 from kit.console import ConsoleApi
 
-READS = CLUSTER_READS + pipeline_reads("ours")
-ACTIONS = NODE_ACTIONS + pipeline_actions("ours")
+READS = [*CLUSTER_READS, *pipeline_reads("ours"), "jobs/list", "jobs/errors"]
+JOB_ACTIONS = [f"jobs/{verb}?kind=job" for verb in ("cancel", "retry", "delete")]
+ACTIONS = NODE_ACTIONS + JOB_ACTIONS + pipeline_actions("ours")
 OTHER_METHODS = ["HEAD", "PUT", "PATCH", "DELETE", "OPTIONS", "TRACE"]
 MARKUP = '</script><img src=x onerror="alert(1)">'
 OLD_FIELDS = {"silent_ms", "refusal", "bounds", "node_labels"}
@@ -23,7 +24,7 @@ def cluster() -> Iterator[Cluster]:
     with Cluster() as cluster:
         cluster.start_member()
         cluster.start_agent(1, "--gpu=H100:80GiB", "--gpu=H100:80GiB")
-        cluster.start_gateway()
+        cluster.start_gateway(1, "--job-store=jobs.db")
         cluster.wait_until_ready()
         for name in ("ours", "foreign"):
             cluster.deploy(manifest(name, gpus=1))
@@ -48,8 +49,9 @@ def comparable(value: Any) -> Any:
 
 
 def test_these_tests_cover_each_path() -> None:
-    source = "".join((ROOT / f"mosectl/src/console/api/{name}.rs").read_text() for name in ("mod", "actions"))
+    source = "".join((ROOT / f"mosectl/src/console/api/{name}.rs").read_text() for name in ("mod", "actions", "jobs"))
     routed = {word for arm in re.findall(r".* =>", source) for word in re.findall(r'"(\w+)"', arm)}
+    routed.remove("show")  # needs a job, which test_console_page.py has
     assert routed == {word for path in READS + ACTIONS for word in path.split("?")[0].split("/")} - {"ours", "agent-1"}
 
 
