@@ -11,6 +11,7 @@ use hyper::{HeaderMap, Request, StatusCode};
 use mosec_jobs::{Store, Webhook};
 use mosec_telemetry::{Throttle, now_unix_ms};
 use mosec_wire::http::{Client, SendError, Trust};
+use serde_json::json;
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
@@ -142,7 +143,7 @@ impl Sender {
             .await
             .ok()
             .context(BUSY)??;
-        let body = serde_json::json!({"id": webhook.job, "status": webhook.status}).to_string();
+        let body = payload(webhook);
         let (id, time) = (
             format!("{}_{}", webhook.job, webhook.created),
             now_unix_ms() / 1000,
@@ -168,6 +169,19 @@ impl Sender {
         ensure!(status.is_success(), "the receiver responded with {status}");
         Ok(())
     }
+}
+
+fn payload(webhook: &Webhook) -> String {
+    let Webhook { job, status, .. } = webhook;
+    let mut body = json!({"id": job, "status": status});
+    // Receivers that were written for OpenAI's batches read these fields.
+    if job.starts_with("batch_") {
+        body["object"] = "event".into();
+        body["type"] = format!("batch.{status}").into();
+        body["created_at"] = (webhook.created / 1000).into();
+        body["data"] = json!({"id": job});
+    }
+    body.to_string()
 }
 
 fn explain(error: SendError) -> anyhow::Error {

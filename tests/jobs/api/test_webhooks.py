@@ -70,7 +70,7 @@ def test_batch_calls_its_webhook_with_its_status(tmp_path, job_store):
                 return calls.submit(client, data, "/steered", extra_headers={"mosec-webhook": url}, **options)
 
             held = calls.to_lines([{"gate": str(tmp_path / "gate")}], "/steered")
-            with pytest.raises(openai.BadRequestError, match="webhook_not_allowed"):
+            with pytest.raises(openai.BadRequestError, match="is not allowed"):
                 submit(held, f"{receiver.url}-other")
             expected = {
                 calls.finish(client, submit(calls.to_lines([{}, {"status": 400}], "/steered"))).id: "completed",
@@ -81,6 +81,8 @@ def test_batch_calls_its_webhook_with_its_status(tmp_path, job_store):
             wait_until(lambda: len(receiver.calls) >= 5, "four calls and a repetition")
     events = [Webhook(NEW).verify(*call) for call in receiver.raw]
     assert {event["id"]: event["status"] for event in events} == expected
+    events = [client.webhooks.unwrap(*call, secret=NEW) for call in receiver.raw]
+    assert {event.data.id: event.type for event in events} == {key: f"batch.{end}" for key, end in expected.items()}
 
 
 def certify(directory: Path, authority: str) -> ssl.SSLContext:
