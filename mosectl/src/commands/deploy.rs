@@ -90,6 +90,12 @@ pub(crate) async fn run(args: Args) -> Result {
     }
     ending.print(&cluster, args.output).await?;
     if matches!(args.output, Output::Table) {
+        if let Ok(status) = cluster.client.status().await
+            && status.lists_all_gateways == Some(true)
+            && status.gateways.iter().all(|gateway| gateway.is_unreachable)
+        {
+            print_to_stderr("note: no gateway is up: start `mosec-gateway`, so that requests can arrive\n");
+        }
         print_to_stderr(&match &cluster.gateway {
             Some(gateway) => format!("try it at {gateway}{PLAYGROUND_PATH}\n"),
             None => format!("try it at {PLAYGROUND_PATH} of a gateway\n"),

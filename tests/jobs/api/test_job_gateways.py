@@ -95,3 +95,15 @@ def test_other_service_gets_a_store_only_after_the_first_has_ended(tmp_path: Pat
     (tmp_path / "gate").touch()
     with Service(tmp_path / "c", SERVICE, *flags, env=other) as edited:
         assert Client(edited.url).result(job).status == 200
+
+
+def test_deploy_says_that_no_gateway_can_take_jobs(tmp_path):
+    manifest = pipeline({"name": "s", "worker": "service:Steered"}, path="/steered", jobs=True)
+    (tmp_path / "p.yaml").write_text(json.dumps(manifest, default=str))
+    with Cluster() as cluster:
+        cluster.start_member()
+        cluster.start_agent()
+        assert "no gateway is up" in cluster.run_mosectl("deploy", tmp_path / "p.yaml").stderr
+        cluster.start_gateway(1, "--job-store=jobs.db")
+        cluster.wait_until(lambda: cluster.status()["gateways"], "the gateway")
+        assert "no gateway is up" not in cluster.run_mosectl("deploy", tmp_path / "p.yaml").stderr
