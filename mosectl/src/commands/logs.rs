@@ -208,8 +208,10 @@ impl LogSink for Printer {
             );
         }
         if self.has_gaps {
-            // The only messages of an agent that name a request are those about an ended worker.
-            let ends = entries.iter().filter(|entry| entry.stream == "agent");
+            // An agent names a request only if its worker has ended, or if one of its calls has failed.
+            let ends = entries
+                .iter()
+                .filter(|entry| entry.stream == "agent" && !entry.text.starts_with("call of "));
             for note in ends.map(ended_worker_note).collect::<BTreeSet<_>>() {
                 terminal::print_to_stderr(&note);
             }

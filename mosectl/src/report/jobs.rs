@@ -87,7 +87,7 @@ impl Errors {
     pub(crate) fn render(&self) -> String {
         match self.has_more {
             true => error_table(&self.errors) + "older failures are not counted: raise --limit\n",
-            false if self.errors.is_empty() => "found no failed jobs or lines\n".into(),
+            false if self.errors.is_empty() => "found no failed jobs or lines; errors of jobs that will run again are only in the workers' logs\n".into(),
             false => error_table(&self.errors),
         }
     }
