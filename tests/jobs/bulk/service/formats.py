@@ -43,8 +43,9 @@ class Untyped(Worker):
 
 
 class Streaming(Worker):
-    def forward(self, data: Any) -> Any:
-        yield from ({"n": 1}, {"n": 2})
+    def forward(self, data: Any) -> Response:
+        # The response of an engine. The parts of a worker that yields would be joined to JSON.
+        return Response('data: {"n": 1}\n\ndata: [DONE]\n\n', content_type="text/event-stream")
 
 
 class Read(Worker):
