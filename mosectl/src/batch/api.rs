@@ -259,10 +259,15 @@ impl Api {
             .as_str()
             .or(plain)
             .or(head.status.canonical_reason());
+        let hint = head
+            .headers
+            .get("mosec-hint")
+            .and_then(|hint| hint.to_str().ok())
+            .filter(|_| head.status == StatusCode::PAYLOAD_TOO_LARGE);
         Err(ApiError::Rejected {
             status: head.status.as_u16(),
             code: json["error"]["code"].as_str().unwrap_or_default().into(),
-            message: message.unwrap_or_default().into(),
+            message: Vec::from_iter(message.into_iter().chain(hint)).join(": "),
         })
     }
 }

@@ -142,6 +142,7 @@ def test_mistakes_are_named_before_anything_runs(user: User) -> None:
         ("/typed - out --from csv", 'the route requires "id"'),
         ("/typed - out --from csv -F id=1", 'line 3 has "5 €" in the column "price"'),
         ("/typed cut.csv.gz out", "cannot read cut.csv.gz"),
+        ("/read - out --from csv", "name the directory"),
         ("/read in out", "add --field dpi=VALUE"),
         ("/draw in out -F a=b", "--field file=@"),
         ("/draw in out --result-files hidden", "hidden already exists"),
@@ -313,6 +314,7 @@ def test_files_become_files_and_unusable_ones_fail_alone(user: User) -> None:
     assert [(user.directory / row["result_file"]).read_bytes()[4:] for row in rows] == list(good.values())
     assert rows[0]["result_file"] == "out.csv.files/a.jpg.png" and rows[3]["file"] == r"caf\xe9"
     assert "empty" in empty["error"] and large["status"] == "413" and "cannot read" in link["error"]
+    assert f"the limit is {MAX_BYTES} bytes" in large["error"]
 
 
 def test_lines_and_rows_get_files(user: User) -> None:

@@ -40,12 +40,15 @@ impl<'a> Destination<'a> {
             .unwrap_or_default()
             .to_ascii_lowercase();
         match extension.to_str() {
-            Some("csv" | "tsv" | "xlsx" | "parquet") if format == Format::Jsonl && settings.to.is_none() => {
+            Some("csv" | "tsv") if format == Format::Jsonl && settings.to.is_none() => {
                 notes.push(
                     "warning: the results will be JSON lines despite their name: for a table, add --to csv"
                         .into(),
                 );
             }
+            Some(kind @ ("xlsx" | "xls" | "parquet")) => notes.push(format!(
+                "warning: the results will not be {kind} despite their name: for a table, end it with .csv"
+            )),
             Some("gz") => notes.push("warning: the results will not be compressed despite their name".into()),
             _ => {}
         }

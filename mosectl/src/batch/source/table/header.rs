@@ -93,7 +93,7 @@ impl Candidate {
         (self.known_names, fitting.count(), self.rows.len())
     }
 
-    /// Returns whether the shape of the rows alone shows the header.
+    /// Returns whether the shape of the rows is enough to show the header.
     fn is_certain(&self) -> bool {
         let (rows, header) = (&self.rows, &self.rows[self.header]);
         if self.header == 0 {

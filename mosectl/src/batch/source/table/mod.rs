@@ -49,10 +49,18 @@ impl Table {
         schema: &Schema,
         notes: &mut Vec<String>,
     ) -> Result<Self> {
+        ensure!(
+            schema
+                .required()
+                .all(|name| Some(name) != schema.upload.as_deref()),
+            "the route takes uploads, not rows: name the directory that has the files"
+        );
         stream.detect_utf16()?;
         let (mut dialect, header_line) = header::find(&stream, schema, settings.header_line)?;
         // Spreadsheets quote the cells of TSV, but most other programs do not.
-        if dialect.separator == b'\t' && rows::read(&stream, dialect)?.any(|row| row.is_err()) {
+        if dialect.separator == b'\t'
+            && rows::read(&stream, dialect)?.any(|row| row.map_or(true, |row| row.joins_tsv_rows()))
+        {
             dialect.has_quotes = false;
             notes.push("quotes are read as text, because some do not enclose a cell".into());
         }

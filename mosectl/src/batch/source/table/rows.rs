@@ -26,6 +26,15 @@ pub(super) struct Row {
 }
 
 impl Row {
+    /// Returns whether it has several lines, each with all the cells. Two stray quotes have then joined them.
+    pub(super) fn joins_tsv_rows(&self) -> bool {
+        let text = self.cells.join("\t");
+        text.contains('\n')
+            && text
+                .split('\n')
+                .all(|line| line.split('\t').count() == self.cells.len())
+    }
+
     /// Returns the number of cells up to the last one with a value.
     pub(super) fn width(&self) -> usize {
         self.cells

@@ -60,6 +60,10 @@ fn unusual_tables_are_read_or_their_problem_is_named() {
     for (text, expected) in [
         ("\"v\"\n\"a\"", r#"{"v":"a"}"#),
         ("v\na, b\nc", r#"{"v":"a, b"}{"v":"c"}"#),
+        (
+            "a\tb\n\"x\t1\n5\"\t2",
+            r#"{"a":"\"x","b":"1"}{"a":"5\"","b":"2"}"#,
+        ),
         (",v\n0,a", r#"{"column 1":"0","v":"a"}"#),
         ("a\tb\n\"x\" y\t\"z", r#"{"a":"\"x\" y","b":"\"z"}"#),
         (
@@ -149,6 +153,8 @@ proptest! {
         line_end in select(&["\n", "\r\n", "\r"][..]),
         is_utf16 in any::<bool>(),
     ) {
+        // Such a file is also valid TSV without quotes.
+        prop_assume!(separator != b'\t' || !rows.iter().any(|row| Row { line: 0, cells: row.to_vec() }.joins_tsv_rows()));
         let mut writer = csv::WriterBuilder::new().delimiter(separator).from_writer(Vec::new());
         writer.write_record(["a", "b"])?;
         rows.iter().try_for_each(|row| writer.write_record(row))?;
