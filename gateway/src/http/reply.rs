@@ -17,6 +17,8 @@ pub(crate) enum Failure {
     Key(Rejection),
     /// An engine has responded with 500, and then failed a health check.
     DeadEngine,
+    /// A step has failed that ran a job together with other requests.
+    SharedStep,
     Error {
         code: ErrorCode,
         /// Whether an earlier stage, a caller or an engine may have processed the request.

@@ -2,8 +2,9 @@
 //!
 //! A broken replica and bad inputs cause the same failures. A replica in [`doubt`] therefore leaves its requests to the
 //! others, and gets single ones as trials. Bad inputs then fail elsewhere, and a broken replica fails its trials. One success
-//! ends the doubt. [`pace`] finds slow replicas.
+//! ends the doubt. [`pace`] finds slow replicas. [`detour`] keeps the repeats of jobs from replicas that fail.
 
+mod detour;
 mod doubt;
 mod pace;
 #[cfg(test)]
@@ -18,6 +19,7 @@ use mosec_types::ReplicaId;
 use mosec_types::peers::{Peers, Speed, Tally};
 use tokio::time::Instant;
 
+use self::detour::Detour;
 use self::doubt::Doubt;
 use self::pace::Pace;
 
@@ -33,10 +35,6 @@ const KEPT: f64 = 63.0 / 64.0;
 const MAX_UTILIZATION: f64 = 0.8;
 /// Three missed heartbeats.
 const PEERS_TIMEOUT: Duration = Duration::from_secs(3);
-/// Time for which a replica is closed, so that the repeat of a job reaches another. It covers the way to an upstream and back.
-const DETOUR: Duration = Duration::from_millis(200);
-/// A replica without a result for this long has too few requests to come into doubt soon.
-const QUIET_TIME: Duration = Duration::from_millis(500);
 
 /// The requests that a replica gets, in the order in which replicas are picked.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -62,6 +60,8 @@ pub(crate) enum Fault {
 pub(crate) enum Verdict {
     /// For example an error of the client or of a callee.
     Neutral,
+    /// The job has failed before. It raises no doubt, because one bad input would count several times.
+    FailedRepeat,
     Failure(Fault),
     Success,
 }
@@ -112,9 +112,7 @@ struct Record {
     /// Its failures while it was in doubt. They enter the tally if a success shows that inputs have caused them.
     withheld: u32,
     doubt: Option<Doubt>,
-    /// The time of its last result, if that was a failure and has caused no detour yet.
-    failed_at: Option<Instant>,
-    detour_until: Option<Instant>,
+    detour: Detour,
     pace: Pace,
     /// [`Outliers::tally`] after its last success or trial, or at the start of the doubt.
     tried_at: Tally,
@@ -151,6 +149,11 @@ impl Outliers {
     pub(crate) fn record(&mut self, replica: ReplicaId, attempt: Attempt, now: Instant) -> bool {
         match attempt.verdict {
             Verdict::Neutral => return false,
+            Verdict::FailedRepeat => {
+                if let Some(record) = self.replicas.get_mut(&replica) {
+                    record.detour.record_failed_repeat(record.failures_in_a_row, now);
+                }
+            }
             Verdict::Success => self.record_success(replica, attempt, now),
             Verdict::Failure(fault) => self.record_failure(replica, attempt, fault, now),
         }
@@ -167,7 +170,7 @@ impl Outliers {
             successes: 1,
             failures: if was_ejected { 0 } else { withheld },
         };
-        (record.doubt, record.failed_at) = (None, None);
+        (record.doubt, record.detour) = (None, Detour::default());
         self.tally += results;
         self.unreported += results;
         self.last_success = Some(now);
@@ -195,7 +198,6 @@ impl Outliers {
             return;
         };
         record.failures_in_a_row = record.failures_in_a_row.saturating_add(1);
-        record.failed_at = Some(now);
         if let Some(doubt) = &mut record.doubt {
             record.withheld = record.withheld.saturating_add(1);
             doubt.record_failure(&attempt, fault, self.tally, usual, now);
@@ -230,20 +232,15 @@ impl Outliers {
     }
 
     /// Returns whether a replica leaves the repeat of a job to the others. The next review then closes it for a moment.
-    ///
-    /// It always does so while it is in doubt. After fewer failures it does so once, because the others may be busy for long.
     pub(crate) fn divert_repeat(&mut self, replica: ReplicaId, now: Instant) -> bool {
-        // Clients would wait if one repeat closed all replicas.
-        let is_open = |it: &Record| it.is_trusted() && it.detour_until.is_none_or(|until| now >= until);
-        let has_other = self.peers.is_some_and(|(_, it)| it.can_take_over)
-            || self.replicas.iter().any(|(id, it)| *id != replica && is_open(it));
-        let Some(record) = self.replicas.get_mut(&replica).filter(|_| has_other) else {
-            return false;
-        };
-        let is_diverted =
-            record.doubt.is_some() || record.failed_at.take_if(|at| now >= *at + QUIET_TIME).is_some();
-        record.detour_until = is_diverted.then(|| now + DETOUR);
-        is_diverted
+        let has_better = self.peers.is_some_and(|(_, it)| it.can_take_over)
+            || self
+                .replicas
+                .values()
+                .any(|it| it.is_trusted() && !it.detour.is_suspected(now));
+        self.replicas
+            .get_mut(&replica)
+            .is_some_and(|it| it.detour.begin(has_better, now))
     }
 
     /// Sets whether a trial of the replica is running.
@@ -255,6 +252,10 @@ impl Outliers {
 
     pub(crate) fn remove(&mut self, replica: ReplicaId) {
         self.replicas.remove(&replica);
+        // It may have been the alternative for which repeats wait.
+        self.replicas
+            .values_mut()
+            .for_each(|it| it.detour = Detour::default());
     }
 
     pub(crate) fn ejected(&self) -> usize {
@@ -282,9 +283,7 @@ impl Outliers {
             let is_due = |doubt: &Doubt| {
                 doubt.is_trial_due(others, now) || !has_room && doubt.is_early_trial_due(others, now)
             };
-            let detour = record
-                .detour_until
-                .filter(|&until| has_alternative && now < until);
+            let detour = record.detour.review(record.doubt.is_some(), has_alternative, now);
             let access = match &record.doubt {
                 _ if detour.is_some() => Access::Closed,
                 Some(doubt) if !record.has_trial && is_due(doubt) => Access::Trial,
@@ -342,7 +341,7 @@ impl Outliers {
         // Upstreams with little load prefer one node, so a replica on another may wait for its trial forever.
         let can_take_over = |record: &Record| match &record.doubt {
             Some(doubt) => doubt.is_stale(now) && doubt.is_trial_due(self.tally.since(record.tried_at), now),
-            None => !record.is_spare,
+            None => !record.is_spare && !record.detour.is_suspected(now),
         };
         let can_take_over = self
             .replicas

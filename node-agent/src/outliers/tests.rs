@@ -260,46 +260,41 @@ fn a_slow_replica_works_only_if_the_others_are_not_enough() {
     }
 }
 
-#[test]
-fn repeats_avoid_a_failing_replica_only_while_another_works() {
-    let (mut outliers, mut now) = (Outliers::default(), Instant::now());
-    let ready = [0, 1].map(|id| (ReplicaId(id), 1));
-    outliers.review(&ready, now);
-    let failure = Attempt {
-        verdict: FAILURE,
+const PAIR: [(ReplicaId, u32); 2] = [(ReplicaId(0), 1), (ReplicaId(1), 1)];
+
+/// Lets one of two replicas fail three times, and returns which of them then divert a repeat.
+fn fail_thrice(outliers: &mut Outliers, id: usize, verdict: Verdict, now: Instant) -> [bool; 2] {
+    let attempt = Attempt {
+        verdict,
         access: Access::Full,
         time: Duration::ZERO,
         affinity: None,
     };
-    // The replica that fails, how often it does, and whether replica 0 then diverts two repeats.
-    for (id, failures, expected) in [
-        (0, 0, [false; 2]),
-        (0, 1, [true, false]),
-        (0, 2, [true; 2]),
-        (1, 3, [false; 2]),
-    ] {
-        for _ in 0..failures {
-            outliers.record(ReplicaId(id), failure, now);
-        }
-        for is_diverted in expected {
-            now += SECOND;
-            assert_eq!(outliers.divert_repeat(ReplicaId(0), now), is_diverted);
-            assert_eq!(
-                outliers.review(&ready, now)[0].access == Access::Closed,
-                is_diverted
-            );
-        }
+    outliers.review(&PAIR, now);
+    for _ in 0..3 {
+        outliers.record(PAIR[id].0, attempt, now);
+        outliers.review(&PAIR, now);
+    }
+    PAIR.map(|(id, _)| outliers.divert_repeat(id, now))
+}
+
+#[test]
+fn repeats_avoid_a_failing_replica_but_never_all() {
+    for verdict in [FAILURE, Verdict::FailedRepeat] {
+        let (mut outliers, now) = (Outliers::default(), Instant::now());
+        assert_eq!(fail_thrice(&mut outliers, 0, verdict, now), [true, false]);
+        assert!(!fail_thrice(&mut outliers, 1, verdict, now)[1]);
+        assert!(!outliers.report(now).can_take_over);
     }
 }
 
 #[test]
-fn a_repeat_does_not_close_the_last_open_replica() {
-    let (mut outliers, now) = (Outliers::default(), Instant::now());
-    let ready = [0, 1].map(|id| (ReplicaId(id), 1));
-    outliers.review(&ready, now);
-    for record in outliers.replicas.values_mut() {
-        record.failed_at = Some(now);
+fn repeats_wait_for_the_restart_of_the_working_replica_for_a_limited_time() {
+    let (mut outliers, start) = (Outliers::default(), Instant::now());
+    fail_thrice(&mut outliers, 0, FAILURE, start);
+    for (seconds, access) in [(30, Access::Closed), (61, Access::Full)] {
+        let now = start + SECOND * seconds;
+        outliers.divert_repeat(ReplicaId(0), now);
+        assert_eq!(outliers.review(&PAIR[..1], now)[0].access, access);
     }
-    let diverted = ready.map(|(id, _)| outliers.divert_repeat(id, now + SECOND));
-    assert_eq!(diverted, [true, false]);
 }

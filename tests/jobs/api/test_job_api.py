@@ -81,7 +81,7 @@ def test_cancelled_jobs_free_their_worker_or_never_start(client: Client, tmp_pat
 
 
 @pytest.mark.parametrize("body", [b'{"status": 201}', b'{"status": 503}', b"{", b"1"])
-def test_result_equals_the_direct_response_and_errors_are_not_repeated(client: Client, body: bytes) -> None:
+def test_result_equals_the_direct_response_and_errors_use_one_attempt(client: Client, body: bytes) -> None:
     job, direct = client.submit(body), client.fetch("/steered", body)
     result, status = client.result(job), client.status(job)
     assert (result.status, result.body) == (direct.status, direct.body)

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 from jobs.failures.rig import SOURCE, Job, Rig, sqlite_is_long
-from kit import Sandbox, Service
+from kit import Sandbox, Service, fetch
 
 STAGE = {"worker": "lines:Batches", "max_batch_size": 8}
 ENGINE = f"append_engine('{sys.executable} -m lines {{socket}}', '/inference', max_concurrency=4, jobs=True"
@@ -73,7 +73,7 @@ def test_only_bad_lines_fail_beside_a_broken_node_and_a_bad_canary(
     typo.touch()
     rig.start_member()
     rig.start_agent(1, "--forward-grace=1s")
-    rig.start_agent(2, "--forward-grace=1s", env={"BROKEN": broken})
+    rig.start_agent(2, "--forward-grace=1s", "--worker-env=BROKEN", env={"BROKEN": broken})
     rig.add_gateway(1)
     rig.add_gateway(2)
     stage = STAGE | {"replicas": 3, "timeout": "2s"}
@@ -98,10 +98,11 @@ def test_only_bad_lines_fail_beside_a_broken_node_and_a_bad_canary(
         ("append_worker(Caller, calls=dict(callee=Runtime(Batches, max_batch_size=8, **two)), jobs=True)", "device"),
         ("append_worker(Yields, jobs=True, **two)", "raise"),
         ("append_worker(Steps, max_batch_size=8, jobs=True, **two)", "raise"),
+        ("append_worker(Caller, calls=dict(callee=Runtime(Steps, max_batch_size=8)), jobs=True)", "raise"),
         (f"{ENGINE}, **two)", "raise"),
         pytest.param(f"{ENGINE})", "device", marks=pytest.mark.long),
     ],
-    ids=["later stage", "callee", "generator", "steps", "engine", "dead engine"],
+    ids=["later stage", "callee", "generator", "steps", "called steps", "engine", "dead engine"],
 )
 def test_only_the_bad_line_fails_in_each_kind_of_stage(tmp_path: Path, stages: str, kind: str) -> None:
     with serve(tmp_path, stages) as service, Sandbox() as box:
@@ -115,17 +116,12 @@ def test_file_of_bad_lines_ends(tmp_path: Path, count: int) -> None:
 
 
 @sqlite_is_long
-def test_backlog_survives_a_typo_a_stopped_gateway_and_the_rollback(rig: Rig, tmp_path: Path) -> None:
+def test_backlog_survives_a_typo_until_the_rollback(rig: Rig, tmp_path: Path) -> None:
     (typo := tmp_path / "typo").touch()
     rig.serve(stage=STAGE)
     rig.update(STAGE | {"env": {"TYPO": str(typo)}})
-    rig.add_gateway(2, "--run-jobs=false")
     bulk = Bulk(rig, f"{rig.url}/p", 100)
     rig.wait_until(lambda: hits(typo) >= 200, "the failures")
-    rig.stop("gateway-1")
-    rig.add_gateway(3)
-    before = hits(typo)
-    rig.wait_until(lambda: hits(typo) > before, "a failure at the next gateway")
     rig.mosectl("rollback", "p")
     bulk.assert_only_bad_lines_fail()
 
@@ -140,3 +136,19 @@ def test_only_server_errors_are_repeated_and_only_if_the_stage_permits_it(rig: R
     assert [fail(kind) for kind in ("invalid", "raise", "crash")] == [(422, 1), (500, 4), (500, 4)]
     rig.update(STAGE | {"delivery": "at_most_once"})
     assert [fail(kind) for kind in ("raise", "crash")] == [(500, 1)] * 2
+
+
+@sqlite_is_long
+def test_jobs_wait_for_the_only_replica_through_a_cancel_and_a_stopped_gateway(rig: Rig, tmp_path: Path) -> None:
+    (broken := tmp_path / "broken").touch()
+    rig.serve("--run-jobs=false", stage={"worker": "lines:Yields", "env": {"BROKEN": str(broken)}})
+    cancelled, *others = (Job(rig, {"n": n}) for n in range(40))
+    rig.add_gateway(2)
+    rig.wait_until(lambda: hits(broken) >= 40, "the first repeats")
+    assert fetch(rig.url + cancelled.path, method="DELETE").status == 200
+    rig.stop("gateway-2")
+    broken.unlink()
+    rig.add_gateway(3)
+    assert [job.result()[1] for job in others] == list(range(1, 40))
+    assert cancelled.state()[0] == "cancelled"
+    assert others[0].state() == ("succeeded", 1)

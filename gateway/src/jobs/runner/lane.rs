@@ -203,7 +203,7 @@ impl Lane {
                 // The other gateways may use all places except that of the suspect.
                 Some(_) if capacity.runners > 1 => 1,
                 Some(parallel) => parallel,
-                None => (2 * capacity.slots).min(capacity.queue),
+                None => self.running.total() - self.blame.repeating() + capacity.max_repeats(),
             },
             has_backlog: self.held().ready.total() > 0 || now < self.woken_at + BACKLOG_MEMORY,
             is_cluster: !self.common.shared.config.is_script,

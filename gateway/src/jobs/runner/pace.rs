@@ -66,6 +66,13 @@ impl Capacity {
         }
     }
 
+    /// Returns how many repeats of failed jobs may run. They leave room for clients.
+    pub(super) fn max_repeats(&self) -> usize {
+        self.share_of(self.slots)
+            .min(self.max_lines())
+            .min(self.queue.div_ceil(2))
+    }
+
     /// Returns how many lines may run. They leave a quarter of the connections to single jobs and clients.
     fn max_lines(&self) -> usize {
         match self.has_connections {

@@ -59,6 +59,7 @@ pub(super) fn fault<'a>(
 ) -> Option<Fault> {
     let may_stop_replica = match failure {
         Some(Failure::DeadEngine) => return Some(Fault::DeadEngine),
+        Some(Failure::SharedStep) => return Some(Fault::Spreading),
         // The job has already waited for the end of the overload.
         Some(Failure::Error {
             code: ErrorCode::QueueFull | ErrorCode::BodyMemory,
@@ -68,7 +69,7 @@ pub(super) fn fault<'a>(
         _ if status < 500 => return None,
         _ => is_crash(failure),
     };
-    // Agents give a repeat a batch of its own, but not a replica. Workers report a failed step of several jobs as a crash.
+    // Agents give a repeat a batch of its own, but not a replica.
     let spreads = may_stop_replica && stages.any(|it| it.max_concurrency > Some(1));
     Some(if spreads {
         Fault::Spreading

@@ -47,10 +47,16 @@ pub(super) async fn finish(
         && let Some(code) = worker_error::take_code(&mut responded.response)
         && (ErrorFormat::of(route, &head.headers) != ErrorFormat::Text || request.origin.job.is_some())
     {
+        let is_shared = responded.response.headers().contains_key(worker_error::SHARED);
         let text = worker_error::read_text(responded.response, code, route.timeout).await;
         route.record_result(code, prepared.started.elapsed());
         let error = RequestError::with_text(code, text);
-        return guard.fail(shared, prepared.id, &head.headers, error);
+        let reply = guard.fail(shared, prepared.id, &head.headers, error);
+        return if is_shared {
+            Reply::failed(reply.response, Failure::SharedStep)
+        } else {
+            reply
+        };
     }
     let headers = responded.response.headers_mut();
     let failure = match status.as_u16() {

@@ -11,6 +11,8 @@ use mosec_types::ErrorCode;
 
 /// Header with the number of the error. A `Response` or `HTTPError` does not have it. Clients do not get it.
 const MOSEC_ERROR: HeaderName = HeaderName::from_static("mosec-error");
+/// Header that a job gets if its error may be that of another request.
+pub(super) const SHARED: HeaderName = HeaderName::from_static("mosec-shared-error");
 /// Maximum size of a text. It may quote the request.
 const MAX_TEXT_BYTES: usize = 1 << 20;
 

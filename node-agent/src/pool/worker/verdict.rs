@@ -43,7 +43,7 @@ impl BatchPlace {
     ) {
         let (pool, id, affinity, now) = (&self.pool, request.id, request.affinity, Instant::now());
         let time = now - started;
-        let verdict = unless_repeated(request, pool.judge(id, status, time));
+        let verdict = mark_repeat(request, pool.judge(id, status, time));
         if verdict != Verdict::Failure(Fault::Timeout) || !pool.has_calls() {
             return self.record(verdict, time, affinity, now);
         }
@@ -93,7 +93,7 @@ impl Pool {
                 code if code.is_retryable() => continue,
                 code => Ok(code.http_status()),
             };
-            verdict = verdict.max(unless_repeated(request, self.judge(request.id, status, time)));
+            verdict = verdict.max(mark_repeat(request, self.judge(request.id, status, time)));
         }
         verdict
     }
@@ -121,10 +121,9 @@ impl Pool {
     }
 }
 
-/// Ignores the failure of a job that has failed before, because one bad input would otherwise count several times.
-fn unless_repeated(request: &Request, verdict: Verdict) -> Verdict {
+fn mark_repeat(request: &Request, verdict: Verdict) -> Verdict {
     match verdict {
-        Verdict::Failure(_) if request.origin.is_repeat => Verdict::Neutral,
+        Verdict::Failure(_) if request.origin.is_repeat => Verdict::FailedRepeat,
         _ => verdict,
     }
 }

@@ -17,7 +17,7 @@ from mosec._process.threads import start_native_thread
 from mosec._requests import typed
 from mosec._responses import failure
 from mosec._responses.call_encoder import PROGRESS_HEADER
-from mosec._responses.complete import Headers, unpack
+from mosec._responses.complete import unpack
 from mosec._responses.encoder import ResponseEncoder
 from mosec._responses.reply_encoder import create_encoder
 from mosec.context import Context, RequestState
@@ -36,8 +36,6 @@ _MAX_UNREAD_BYTES = 1024 * 1024
 # status of its own only if nothing was sent before.
 _KEEP_ALIVE_SECONDS = 3.0
 _FIRST_KEEP_ALIVE_SECONDS = 15.0
-# Number of `ErrorCode::WorkerCrashed`.
-_WORKER_CRASHED = 11
 
 
 @dataclass
@@ -124,10 +122,10 @@ class Exchange:
         """
         code, payload = failure.report(error, worker_label(self._worker), self.context.request_id)
         self.fatal_reason = self.fatal_reason or gpu_errors.find_fatal(error)
-        # As after a crash, the gateway must separate these jobs to find the cause.
-        is_suspect = is_shared and HTTP_STATUS.get(code) == 500 and self.context.job_id
         # With this header, the gateway can convert the text for its client.
-        marker: Headers = [("mosec-error", str(_WORKER_CRASHED if is_suspect else code))]
+        marker = [("mosec-error", str(code))]
+        if is_shared and self.context.job_id:
+            marker.append(("mosec-shared-error", "true"))  # the gateway separates these jobs to find the cause
         status, headers, body = unpack(payload) if code == RESPONSE else (HTTP_STATUS[code], marker, payload)
         with self._lock:
             text = body.decode()

@@ -18,7 +18,8 @@ def work(line: dict[str, Any]) -> Any:
     if "runs" in line:
         with Path(line["runs"]).open("a") as runs:
             runs.write("x")
-    for name in ("BROKEN", "TYPO"):
+    # A typo spares the first line, as if the update came in the middle of the file.
+    for name in ("BROKEN", "TYPO") if line.get("n") else ("BROKEN",):
         if name in os.environ and (file := Path(os.environ[name])).exists():
             with file.with_suffix(".hits").open("a") as hits:
                 hits.write("x")

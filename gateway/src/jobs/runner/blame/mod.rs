@@ -7,6 +7,7 @@
 #[cfg(test)]
 mod tests;
 
+use std::ops::Range;
 use std::time::Duration;
 
 use mosec_types::Revision;
@@ -102,7 +103,8 @@ pub(super) struct Blame<T> {
     /// The start, revision and batch of the success that has started last.
     witness: Option<(Instant, Revision, Option<String>)>,
     outage: Option<Outage>,
-    dead_engine_at: Option<Instant>,
+    /// The time in which an engine may be dead.
+    dead_engine: Option<Range<Instant>>,
     last_failure: Option<(Instant, Revision)>,
     /// Recent jobs that have failed for good without a witness.
     unwitnessed: u32,
@@ -116,7 +118,7 @@ impl<T> Blame<T> {
             is_backed_up: false,
             witness: None,
             outage: None,
-            dead_engine_at: None,
+            dead_engine: None,
             last_failure: None,
             unwitnessed: 0,
         }
@@ -129,7 +131,7 @@ impl<T> Blame<T> {
         if let Some(outage) = &mut self.outage {
             (outage.since, outage.is_overdue) = (now, false);
         }
-        self.dead_engine_at.take_if(|at| *at <= run.started);
+        self.dead_engine.take_if(|dead| dead.start <= run.started);
         // A rare success among bad lines must not begin another wait.
         self.unwitnessed /= 2;
     }
@@ -150,8 +152,10 @@ impl<T> Blame<T> {
             Fault::Spreading => true,
             Fault::DeadEngine => !self.has_dead_engine(run.started),
         };
-        if fault == Fault::DeadEngine && !self.has_dead_engine(now) {
-            self.dead_engine_at = Some(now);
+        if fault == Fault::DeadEngine {
+            self.dead_engine.take_if(|dead| dead.end <= now);
+            // This may already be the next process of the engine.
+            self.dead_engine.get_or_insert(now..now).end = now + ENGINE_RESTART;
         }
         let is_overdue = self.follow_outage(run, now);
         let mut record = Record {
@@ -229,7 +233,7 @@ impl<T> Blame<T> {
     }
 
     fn check_overdue(&mut self, load: Load, now: Instant) -> bool {
-        let suspects = self.waiting.len() + self.repeats.iter().sum::<usize>();
+        let suspects = self.waiting.len() + self.repeating();
         self.outage.take_if(|_| suspects == 0);
         let Some(outage) = &mut self.outage else {
             return false;
@@ -284,6 +288,10 @@ impl<T> Blame<T> {
         released.map(|(job, _)| job).collect()
     }
 
+    pub(super) fn repeating(&self) -> usize {
+        self.repeats.iter().sum()
+    }
+
     pub(super) fn waiting(&self) -> usize {
         self.waiting.len()
     }
@@ -305,7 +313,6 @@ impl<T> Blame<T> {
     }
 
     fn has_dead_engine(&self, time: Instant) -> bool {
-        self.dead_engine_at
-            .is_some_and(|at| (at..at + ENGINE_RESTART).contains(&time))
+        self.dead_engine.as_ref().is_some_and(|dead| dead.contains(&time))
     }
 }

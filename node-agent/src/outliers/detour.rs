@@ -1,0 +1,58 @@
+//! Decides whether a replica leaves the repeat of a job to the others (ADR 82). Pure.
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use super::MIN_FAILURES;
+
+/// Time for which a replica is closed, so that a repeat reaches another. It covers the way to an upstream and back.
+const CLOSED_TIME: Duration = Duration::from_millis(200);
+/// Time for which repeats wait for a working replica to return. A bad job among them may have ended it.
+const RESTART_TIME: Duration = Duration::from_secs(60);
+/// Time for which failed repeats keep others away. It is short, because one bad job may have caused them all.
+const SUSPICION_TIME: Duration = Duration::from_secs(10);
+
+/// The state of one replica since its last success.
+#[derive(Default)]
+pub(super) struct Detour {
+    failed_repeats: u32,
+    suspected_until: Option<Instant>,
+    /// Extended while it is in doubt and another is not. The last replica to come into doubt therefore takes the repeats.
+    avoided_until: Option<Instant>,
+    closed_until: Option<Instant>,
+}
+
+impl Detour {
+    /// `other_failures`: those of other requests since the last success.
+    pub(super) fn record_failed_repeat(&mut self, other_failures: u32, now: Instant) {
+        self.failed_repeats = self.failed_repeats.saturating_add(1);
+        if self.failed_repeats.saturating_add(other_failures) >= MIN_FAILURES {
+            self.suspected_until = Some(now + SUSPICION_TIME);
+        }
+    }
+
+    pub(super) fn is_suspected(&self, now: Instant) -> bool {
+        self.suspected_until > Some(now)
+    }
+
+    /// Returns whether the replica closes instead of taking a repeat. `has_better`: whether another is not suspected.
+    pub(super) fn begin(&mut self, has_better: bool, now: Instant) -> bool {
+        let closes = self.avoided_until > Some(now) || has_better && self.is_suspected(now);
+        self.closed_until = closes.then(|| now + CLOSED_TIME);
+        closes
+    }
+
+    /// Returns when the replica opens again, if it is closed.
+    pub(super) fn review(
+        &mut self,
+        is_in_doubt: bool,
+        has_alternative: bool,
+        now: Instant,
+    ) -> Option<Instant> {
+        if has_alternative {
+            self.avoided_until = is_in_doubt.then(|| now + RESTART_TIME);
+        }
+        self.closed_until.filter(|&until| now < until)
+    }
+}
