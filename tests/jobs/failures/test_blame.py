@@ -152,3 +152,19 @@ def test_jobs_wait_for_the_only_replica_through_a_cancel_and_a_stopped_gateway(r
     assert [job.result()[1] for job in others] == list(range(1, 40))
     assert cancelled.state()[0] == "cancelled"
     assert others[0].state() == ("succeeded", 1)
+
+
+@pytest.mark.long
+def test_single_jobs_leave_the_node_that_an_idle_gateway_prefers(rig: Rig, tmp_path: Path) -> None:
+    rig.start_member()
+    for number in (1, 2):
+        rig.start_agent(number, "--worker-env=BROKEN", env={"BROKEN": tmp_path / str(number)})
+    rig.add_gateway(1)
+    rig.update(STAGE | {"replicas": 2})
+    for broken in (tmp_path / "1", tmp_path / "2"):
+        broken.touch()
+        assert [Job(rig, {"n": n}).result() for n in range(3)] == [0, 1, 2]
+        if hits(broken):
+            break
+        broken.unlink()
+    assert hits(broken)

@@ -197,6 +197,7 @@ impl Lane {
     }
 
     fn start_repeats(&mut self, capacity: &Capacity, now: Instant) {
+        let route = self.queue.route(&self.common.shared.router.routes.load());
         let load = Load {
             running: self.running.total(),
             max_running: match capacity.parallel {
@@ -207,6 +208,9 @@ impl Lane {
             },
             has_backlog: self.held().ready.total() > 0 || now < self.woken_at + BACKLOG_MEMORY,
             is_cluster: !self.common.shared.config.is_script,
+            revision: route
+                .filter(|it| !it.has_rollout)
+                .map(|it| it.first_stage.revision),
         };
         for (claim, record) in self.blame.next_repeats(load, now) {
             self.start(claim, Some(record), now);

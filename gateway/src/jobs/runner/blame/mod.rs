@@ -84,12 +84,16 @@ pub(super) struct Load {
     /// Whether further jobs wait, which could become witnesses.
     pub(super) has_backlog: bool,
     pub(super) is_cluster: bool,
+    /// The revision that gets all requests. `None` during a rollout.
+    pub(super) revision: Option<Revision>,
 }
 
 /// A time with suspects and without a success.
 struct Outage {
     since: Instant,
     max_wait: Duration,
+    /// Whether the same work has succeeded before an update, and not since. Even one suspect then gets `max_wait`.
+    follows_update: bool,
     is_overdue: bool,
 }
 
@@ -130,6 +134,7 @@ impl<T> Blame<T> {
         }
         if let Some(outage) = &mut self.outage {
             (outage.since, outage.is_overdue) = (now, false);
+            outage.follows_update = false;
         }
         self.dead_engine.take_if(|dead| dead.start <= run.started);
         // A rare success among bad lines must not begin another wait.
@@ -192,10 +197,14 @@ impl<T> Blame<T> {
         let outage = self.outage.get_or_insert(Outage {
             since: now,
             max_wait: MAX_WAIT,
+            follows_update: false,
             is_overdue: false,
         });
-        if matches!(&self.witness, Some((.., batch)) if batch.as_deref() == run.batch) {
+        if let Some((_, working, batch)) = &self.witness
+            && batch.as_deref() == run.batch
+        {
             outage.max_wait = MAX_OUTAGE;
+            outage.follows_update = *working < run.revision;
         }
         outage.is_overdue
     }
@@ -211,7 +220,8 @@ impl<T> Blame<T> {
         let mut started = Vec::new();
         self.is_backed_up = false;
         let is_due = |blame: &Self, record: &Record| {
-            let has_reason = is_overdue || blame.has_success_since(record.failed_at);
+            let is_replaced = load.revision.is_some_and(|it| it != record.revision);
+            let has_reason = is_overdue || is_replaced || blame.has_success_since(record.failed_at);
             let is_last = record.failures == MAX_FAILURES - 1;
             let is_early = load.is_cluster && is_last && now < record.failed_at + TAKEOVER_TIME;
             record.failures == 1 || has_reason && !is_early && !blame.has_dead_engine(now)
@@ -238,7 +248,7 @@ impl<T> Blame<T> {
         let Some(outage) = &mut self.outage else {
             return false;
         };
-        let wait = match load.has_backlog {
+        let wait = match load.has_backlog || outage.follows_update {
             true => outage.max_wait,
             false => outage.max_wait.min(WAIT_PER_SUSPECT * suspects as u32),
         };

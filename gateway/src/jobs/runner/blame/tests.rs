@@ -23,12 +23,15 @@ struct Route {
     /// All jobs that start in this time fail.
     outage: Range<u32>,
     is_cluster: bool,
+    /// Whether the outage is a revision of its own.
+    is_update: bool,
 }
 
 struct Running {
     job: usize,
     record: Option<Record>,
     time: Range<u32>,
+    revision: Revision,
     fault: Option<Fault>,
 }
 
@@ -49,6 +52,7 @@ impl Route {
             fault: Fault::Contained,
             outage: 0..0,
             is_cluster: false,
+            is_update: false,
             rng,
         }
     }
@@ -64,11 +68,14 @@ impl Route {
             for ended in running.extract_if(.., |it| it.time.end == tick || it.fault.is_some()) {
                 failed.extend(ended.report(&mut blame, zero, now));
             }
+            let updates = u64::from(tick >= self.outage.start) + u64::from(tick >= self.outage.end);
+            let revision = Revision(if self.is_update { updates } else { 0 });
             let load = Load {
                 running: running.len(),
                 max_running: self.slots,
                 has_backlog: !queue.is_empty(),
                 is_cluster: self.is_cluster,
+                revision: Some(revision),
             };
             let repeats = blame.next_repeats(load, now);
             let free = self.slots - running.len() - repeats.len();
@@ -85,6 +92,7 @@ impl Route {
                     job,
                     record,
                     time,
+                    revision,
                     fault,
                 });
             }
@@ -118,7 +126,7 @@ impl Running {
     fn report(self, blame: &mut Blame<usize>, zero: Instant, now: Instant) -> Option<usize> {
         let run = Run {
             started: zero + TICK * self.time.start,
-            revision: Revision(1),
+            revision: self.revision,
             batch: Some("file"),
         };
         if let Some(record) = &self.record {
@@ -185,4 +193,12 @@ fn the_last_run_waits_until_another_node_can_take_over() {
     assert_eq!(route.run().failed.len(), 1);
     route.is_cluster = true;
     assert!(route.run().failed.is_empty());
+}
+
+#[test]
+fn even_one_job_waits_for_the_rollback_of_an_update() {
+    let mut route = Route::new(0, 2, 0.0);
+    (route.outage, route.is_update) = (1..200 * SECOND, true);
+    let ended = route.run();
+    assert!(ended.failed.is_empty() && ended.seconds < 210);
 }
