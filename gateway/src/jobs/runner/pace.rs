@@ -168,6 +168,8 @@ impl Pace {
 
     pub(super) fn decide(&self, capacity: &Capacity, held: Held, now: Instant) -> Plan {
         let is_short = self.streak >= MIN_STREAK && is_within(self.last_end, SHORT, now);
+        // A second round would double the time of longer jobs, and those behind it would return to the store.
+        let is_short = is_short && (self.mean < SHORT / 4 || !self.hides_slow_claims(now));
         let room = match self.may_claim_ahead(capacity, now) {
             true if is_short => self.room_for_short_jobs(capacity, held.running.total(), now),
             true if self.hides_slow_claims(now) => self.room_for_slow_claims(capacity, held.running.total()),
@@ -221,7 +223,9 @@ impl Pace {
         let round = capacity.share_of(capacity.slots).min(capacity.usable);
         let wanted = capacity.share_of(capacity.slots + self.waiting_jobs(capacity, now));
         let limit = wanted.min(round + round.min(capacity.queue / 2));
-        let ahead = round + self.jobs_during(AHEAD_TIME + self.claim_time, round);
+        // Jobs that start during one claim are only replaced by the next. The mean includes the wait of a second round.
+        let for_claims = self.jobs_during(self.claim_time * 3 / 2, limit);
+        let ahead = round + self.jobs_during(AHEAD_TIME, round) + for_claims;
         let free = limit.saturating_sub(running);
         Room {
             free: match running > 0 && capacity.queue >= 2 * capacity.batch {
