@@ -47,7 +47,7 @@ def test_host_that_hangs_does_not_hide_the_next(postgres: Postgres) -> None:
             rig.wait_until(lambda: rig.post({}).status == 202, "a job")
 
 
-@pytest.mark.parametrize("large", ["result", "request"])
+@pytest.mark.parametrize("large", ["result", pytest.param("request", marks=pytest.mark.long)])
 def test_slow_transfer_happens_once_and_blocks_no_submission(postgres: Postgres, large: str) -> None:
     url, size = postgres.create_database(), 8_000_000
     with proxy_for(postgres.address) as proxy, Rig(url.replace(postgres.address, proxy.address)) as rig:

@@ -1,5 +1,6 @@
 """Gateways reach PostgreSQL through TLS, poolers and bad networks."""
 
+import os
 from pathlib import Path
 
 import pytest
@@ -44,6 +45,8 @@ def test_pgbouncer_may_give_each_transaction_another_connection(postgres: Postgr
         rig.add_gateway(2)
         jobs = [Job(rig, {"n": n}) for n in range(20)]
         assert [job.result()["n"] for job in jobs] == list(range(20))
+        large = {"text": os.urandom(1 << 20).hex()}
+        assert Job(rig, large).result() == large
 
 
 def test_certificates_and_passwords_are_checked_as_the_url_says(tmp_path: Path) -> None:

@@ -1,4 +1,4 @@
-//! Tells from recent commands whether PostgreSQL is far away, and whether it has work. Pure.
+//! Derives from recent commands whether PostgreSQL is far away, and whether it has work. Pure.
 
 use std::time::Duration;
 

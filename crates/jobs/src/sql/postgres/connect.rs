@@ -40,7 +40,8 @@ pub(super) async fn connect(servers: Servers, transfers: &Progress) -> Result<Se
         tls.map_err(|error| Error::unavailable(format!("cannot read the file of `sslrootcert`: {error}")))?;
     tls.alpn_protocols = vec![b"postgresql".to_vec()];
     let tls = MakeRustlsConnect::new(tls);
-    let (mut hosts, mut attempts, mut problems) = (hosts.iter(), FuturesUnordered::new(), Vec::new());
+    let (mut hosts, mut attempts, mut problems) =
+        (hosts.iter(), FuturesUnordered::new(), Vec::<String>::new());
     loop {
         if let Some(host) = hosts.next() {
             attempts.push(connect_to(host, tls.clone(), transfers.clone()));
@@ -52,7 +53,9 @@ pub(super) async fn connect(servers: Servers, transfers: &Progress) -> Result<Se
                 None => with_causes(&error),
             }),
             Ok(None) => {
-                problems.extend(advice);
+                // The driver has no type for this error.
+                let needs_password = problems.iter().any(|problem| problem.contains("password"));
+                problems.extend(advice.filter(|_| needs_password));
                 return Err(Error::unavailable(problems.join("; ")));
             }
             Err(_) => {}
