@@ -90,6 +90,7 @@ pub(super) struct Outcome {
     pub(super) field: String,
     pub(super) value: String,
     pub(super) warning: Option<String>,
+    pub(super) request_id: Option<String>,
 }
 
 #[derive(Clone, Serialize, Deserialize)]
@@ -106,6 +107,8 @@ pub(super) struct Written {
     pub(super) lines: u64,
     pub(super) failed: u64,
     pub(super) first_failure: Option<String>,
+    /// The place and the request ID of the first 5xx, whose cause is only in the log.
+    pub(super) first_server_error: Option<(String, String)>,
     /// For each warning, the number of its results and the place of the first one.
     #[serde(default)]
     pub(super) warnings: BTreeMap<String, (u64, String)>,

@@ -50,7 +50,14 @@ pub(crate) async fn run(api: &Api, settings: &Settings, format: Output) -> Resul
     let source = open_source(settings, &mut journal, &mut notes).with_context(unreadable)?;
     let mut destination = Destination::new(settings, &source, &mut notes);
     destination.check_previous(&mut notes).with_context(unreadable)?;
-    let input = Input::check(|| destination.missing()).with_context(unreadable)?;
+    let input = Input::check(|| destination.missing()).with_context(|| match settings.retry_failed {
+        true => format!(
+            "cannot match {} with {}",
+            settings.input.display(),
+            settings.results.display()
+        ),
+        false => unreadable(),
+    })?;
     if input.requests == 0 && !settings.retry_failed {
         return Err(
             anyhow!("it is empty: write the JSON body of a request on each line")
@@ -257,6 +264,9 @@ fn report(written: Written, output: &Path, mut bar: Bar, format: Output) -> Resu
         bar.note(&format!(
             "warning: {results} of {total}, first {first}: {warning}"
         ));
+    }
+    if let Some((place, id)) = &written.first_server_error {
+        bar.note(&format!("to find the cause for {place}, run `mosectl logs --request {id}`, or search the log of a script for this ID"));
     }
     let summary = match bar.unit {
         "file" => format!("wrote the results of {total} to {output}\n"),

@@ -32,6 +32,7 @@ impl<'a> Appender<'a> {
             field,
             value,
             warning,
+            request_id,
         } = outcome;
         let (unit, place) = file.map_or(("line", Value::from(line)), |name| ("file", name.into()));
         let mut text = format!(r#"{{"{unit}":{place},"status":{status},"{field}":{value}}}"#);
@@ -44,6 +45,13 @@ impl<'a> Appender<'a> {
             written
                 .first_failure
                 .get_or_insert_with(|| format!("{unit} {place}: {value:.SHOWN_CHARS$}"));
+        }
+        if status.starts_with('5')
+            && let Some(id) = request_id.as_ref().filter(|id| !id.is_empty())
+        {
+            written
+                .first_server_error
+                .get_or_insert_with(|| (format!("{unit} {place}"), id.clone()));
         }
         if let Some(warning) = warning {
             let entry = written.warnings.entry(warning.clone());
@@ -85,6 +93,7 @@ pub(super) fn failure(status: Option<u16>, message: &str) -> Outcome {
         field: "error".into(),
         value: json!({"message": message}).to_string(),
         warning: None,
+        request_id: None,
     }
 }
 
@@ -104,7 +113,8 @@ fn next_line(file: &mut impl BufRead) -> Result<Option<(u64, Outcome)>> {
 
 fn parse(text: &str) -> Option<(u64, Outcome)> {
     let line = fields(text)?;
-    let (status, value) = match fields(line.get("response")?.get()) {
+    let response = fields(line.get("response")?.get());
+    let (status, value) = match &response {
         Some(response) => (response.get("status_code")?.get(), response.get("body")?.get()),
         None => ("null", line.get("error")?.get()),
     };
@@ -116,6 +126,8 @@ fn parse(text: &str) -> Option<(u64, Outcome)> {
         status: status.into(),
         field: field.into(),
         value: value.into(),
+        request_id: response
+            .and_then(|response| serde_json::from_str(response.get("request_id")?.get()).ok()),
         warning: line
             .get("warning")
             .and_then(|text| serde_json::from_str(text.get()).ok()),

@@ -324,3 +324,17 @@ def test_lines_and_rows_get_files(user: User) -> None:
     assert "--retry-failed --result-files DIR" in user.batch("/undeclared - out", 5, input="1")
     user.batch("/undeclared - out --retry-failed --result-files photos", input="1")
     assert [user.directory / user.read("out")[0]["result_file"]] == list(user.directory.glob("photos/1-*.jpg"))
+
+
+def test_a_retry_names_results_that_a_spreadsheet_has_changed(user: User) -> None:
+    user.write({"in.csv": "id,text\n007,a\n", "out.csv": "id,text,result,status,error\n7,a,b,200,\n"})
+    error = user.batch("/typed in.csv out.csv --retry-failed", 1)
+    assert "cannot match in.csv with out.csv" in error and "restore the results" in error
+
+
+@pytest.mark.parametrize("source", ["in/a", "in"])
+def test_an_exception_leads_to_its_traceback(user: User, source: str) -> None:
+    user.write({"in/a": '"raise"'})
+    request = user.batch(f"/untyped {source} out", 5).split("mosectl logs --request ")[1].partition("`")[0]
+    log = user.state / "output"
+    user.wait_until(lambda: any(request in it and "a defect" in it for it in log.read_text().split("\n")), "the log")

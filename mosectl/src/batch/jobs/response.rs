@@ -31,7 +31,7 @@ pub(super) fn store(response: &Response<Vec<u8>>, item: &Item, settings: &Settin
         && (mime.starts_with("text/") || mime.contains("json"));
     let (field, value, warning) = match (status.is_success(), str::from_utf8(body)) {
         (false, Ok(text)) if is_json(text) => ("error", on_one_line(unwrap_error(text)), None),
-        (false, _) => return Ok(failure(Some(status.as_u16()), &String::from_utf8_lossy(body))),
+        (false, _) => ("error", failure(None, &String::from_utf8_lossy(body)).value, None),
         (true, Ok(text)) if is_value && is_json(text) => ("result", on_one_line(text), None),
         (true, Ok(text)) if is_value => ("result", Value::from(text).to_string(), why_not_json(text)),
         (true, _) => {
@@ -51,6 +51,10 @@ pub(super) fn store(response: &Response<Vec<u8>>, item: &Item, settings: &Settin
         field: field.into(),
         value,
         warning: warning.map(String::from),
+        request_id: headers
+            .get("x-request-id")
+            .and_then(|id| id.to_str().ok())
+            .map(String::from),
     })
 }
 

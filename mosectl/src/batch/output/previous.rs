@@ -90,6 +90,12 @@ impl Previous {
 
     /// Fails if a result has no request, because the new output would lose it.
     pub(super) fn finish(&mut self) -> Result<()> {
+        let other_cause = match self {
+            Self::Rows(..) => {
+                ". If a spreadsheet has saved the results, it may have changed cells such as 007: restore the results instead"
+            }
+            _ => "",
+        };
         let rest = match std::mem::replace(self, Self::None) {
             Self::None => None,
             Self::Lines(mut lines) => lines.next().transpose()?.map(|line| line.place),
@@ -100,7 +106,9 @@ impl Previous {
         };
         match rest {
             Some(place) => {
-                bail!("the results have {place:.200}, which the input does not have at this place: {REMEDY}")
+                bail!(
+                    "the results have {place:.200}, which the input does not have at this place: {REMEDY}{other_cause}"
+                )
             }
             None => Ok(()),
         }

@@ -39,6 +39,8 @@ class Typed(Worker):
 
 class Untyped(Worker):
     def forward(self, data: Any) -> Any:
+        if data == "raise":
+            raise KeyError("a defect")
         return [float("nan")] if data == {"nan": True} else data
 
 
