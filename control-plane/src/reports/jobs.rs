@@ -7,26 +7,31 @@ use mosec_types::load::{Backlog, JobReport};
 use mosec_types::text::list_some;
 use mosec_types::{PipelineName, PipelineSpec, RouteSpec, StageIndex};
 
-/// The newest report about each store. Gateways that share a store all report the same jobs.
-pub(crate) struct Stores<'a>(BTreeMap<&'a str, (Instant, &'a JobReport)>);
+pub(crate) struct Stores<'a> {
+    /// The newest report about each store. Gateways that share a store all report the same jobs.
+    newest: BTreeMap<&'a str, (Instant, &'a JobReport)>,
+    /// From all gateways, because each knows only its own repeats.
+    with_repeats: Vec<&'a Backlog>,
+}
 
 impl<'a> Stores<'a> {
     /// Leaves out gateways that cannot use their store, because their numbers are outdated.
     pub(crate) fn new(reports: impl Iterator<Item = (Instant, &'a JobReport)>) -> Self {
-        let mut stores = BTreeMap::new();
+        let (mut newest, mut with_repeats) = (BTreeMap::new(), Vec::new());
         for (at, report) in reports.filter(|(_, it)| it.problem.is_none()) {
+            with_repeats.extend(report.backlogs.iter().filter(|it| it.repeating > 0));
             if let Some(id) = report.store.as_deref()
-                && stores.get(id).is_none_or(|&(known, _)| known < at)
+                && newest.get(id).is_none_or(|&(known, _)| known < at)
             {
-                stores.insert(id, (at, report));
+                newest.insert(id, (at, report));
             }
         }
-        Self(stores)
+        Self { newest, with_repeats }
     }
 
     /// Returns the backlog of each route with jobs, or none if no store can be read.
     pub(crate) fn backlogs(&self, spec: &PipelineSpec) -> Vec<Backlog> {
-        let routes = spec.job_routes().filter(|_| !self.0.is_empty());
+        let routes = spec.job_routes().filter(|_| !self.newest.is_empty());
         routes.map(|route| self.backlog(&spec.name, route)).collect()
     }
 
@@ -43,8 +48,12 @@ impl<'a> Stores<'a> {
     }
 
     fn backlog(&self, pipeline: &PipelineName, route: &RouteSpec) -> Backlog {
-        let all = self.0.values().flat_map(|(_, report)| &report.backlogs);
-        let own = all.filter(|it| it.pipeline == *pipeline && it.is_for(route));
+        let all = self.newest.values().flat_map(|(_, report)| &report.backlogs);
+        let is_own = |it: &&Backlog| it.pipeline == *pipeline && it.is_for(route);
+        let (own, repeats) = (
+            all.filter(is_own),
+            self.with_repeats.iter().copied().filter(is_own),
+        );
         let (queued, running) = own.fold((0, 0), |sum, it| (sum.0 + it.queued, sum.1 + it.running));
         Backlog {
             pipeline: pipeline.clone(),
@@ -52,6 +61,7 @@ impl<'a> Stores<'a> {
             model: route.models.first().cloned().unwrap_or_default(),
             queued,
             running,
+            repeating: running.min(repeats.map(|it| it.repeating).sum()),
         }
     }
 }
@@ -142,6 +152,16 @@ mod tests {
             let found = stores.backlogs(&spec).first().map(|it| it.queued);
             assert_eq!(found, newest.into_values().reduce(|a, b| a + b), "seed {seed}");
         }
+    }
+
+    #[test]
+    fn the_repeats_of_all_gateways_add_up() {
+        let mut spec = pipeline("p", vec![gpu_stage("s", 1)]);
+        spec.routes[0].jobs = Some(JobSpec::default());
+        let mut report = job_report("1", &[(&spec, 0, 9)]);
+        report.backlogs[0].repeating = 4;
+        let found = Stores::new([(Instant::now(), &report); 2].into_iter()).backlogs(&spec);
+        assert_eq!((found[0].running, found[0].repeating), (9, 8));
     }
 
     #[test]

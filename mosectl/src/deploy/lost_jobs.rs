@@ -34,14 +34,19 @@ pub(crate) async fn of_pipeline(cluster: &Cluster, name: &PipelineName, next: Ne
     let Some((serving, backlogs)) = revisions.iter().find(|(it, _)| is_serving(it)) else {
         return Vec::new();
     };
+    let waiting = |backlog: &Backlog| backlog.queued + backlog.repeating;
     let warning = |backlog: &Backlog| {
-        let (path, queued, risk) = (&backlog.path, backlog.queued, risk(backlog, &serving.spec, next)?);
+        let (path, queued, risk) = (
+            &backlog.path,
+            waiting(backlog),
+            risk(backlog, &serving.spec, next)?,
+        );
         let noun = if queued == 1 { "job" } else { "jobs" };
         Some(format!("{queued} queued {noun} of {path} {risk}"))
     };
     backlogs
         .iter()
-        .filter(|it| it.queued > 0)
+        .filter(|it| waiting(it) > 0)
         .filter_map(warning)
         .collect()
 }

@@ -81,6 +81,8 @@ pub struct Backlog {
     pub model: String,
     pub queued: u64,
     pub running: u64,
+    /// The running ones that have failed, and run again or wait for that. A gateway reports only its own.
+    pub repeating: u64,
 }
 
 impl Backlog {

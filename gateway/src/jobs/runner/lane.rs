@@ -39,6 +39,15 @@ pub(super) struct Common {
     pub(super) abort: CancellationToken,
 }
 
+/// What a lane and the runner tell each other.
+#[derive(Default)]
+pub(super) struct Figures {
+    /// Number of other gateways that have claimed jobs of the queue.
+    pub(super) other_runners: AtomicUsize,
+    /// Number of jobs that this gateway repeats after an error.
+    pub(super) suspects: AtomicUsize,
+}
+
 /// A job that has left the lane for its pipeline.
 struct Started {
     claim: Claim,
@@ -51,8 +60,7 @@ pub(super) struct Lane {
     common: Arc<Common>,
     queue: Queue,
     metrics: Arc<JobMetrics>,
-    /// Number of other gateways that have claimed jobs of the queue.
-    other_runners: Arc<AtomicUsize>,
+    figures: Arc<Figures>,
     pace: Pace,
     blame: Blame<Claim>,
     /// Claimed jobs that have not started, with the time of their claim.
@@ -76,13 +84,13 @@ impl Lane {
         common: Arc<Common>,
         queue: Queue,
         metrics: Arc<JobMetrics>,
-        other_runners: Arc<AtomicUsize>,
+        figures: Arc<Figures>,
     ) -> Self {
         Self {
             common,
             queue,
             metrics,
-            other_runners,
+            figures,
             pace: Pace::default(),
             blame: Blame::new(),
             singles: VecDeque::new(),
@@ -109,6 +117,9 @@ impl Lane {
                 MAX_READY_TIME
             });
             self.release_suspects(is_stopping);
+            self.figures
+                .suspects
+                .store(self.blame.waiting() + self.blame.repeating(), Ordering::Relaxed);
             if !is_stopping {
                 self.advance();
             } else if self.claims.is_empty() && self.attempts.is_empty() && self.writes.is_empty() {
@@ -157,7 +168,11 @@ impl Lane {
         self.pace
             .record_responses(route.metrics.responses_to_clients(), now);
         self.pace.record_round_trip(self.common.store.round_trip());
-        capacity::of(router, &route, 1 + self.other_runners.load(Ordering::Relaxed))
+        capacity::of(
+            router,
+            &route,
+            1 + self.figures.other_runners.load(Ordering::Relaxed),
+        )
     }
 
     fn advance(&mut self) {

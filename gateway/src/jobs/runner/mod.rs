@@ -15,7 +15,7 @@ mod send;
 use std::collections::{HashMap, HashSet};
 use std::convert::Infallible;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use hyper::StatusCode;
@@ -28,7 +28,7 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tokio_util::task::TaskTracker;
 
-use self::lane::{Common, Lane};
+use self::lane::{Common, Figures, Lane};
 use super::queue::Queue;
 use super::{failure, message};
 use crate::http::errors::ErrorFormat;
@@ -108,7 +108,7 @@ struct Runner<'a> {
 struct QueueState {
     wake: Arc<Notify>,
     metrics: Arc<JobMetrics>,
-    other_runners: Arc<AtomicUsize>,
+    figures: Arc<Figures>,
     /// When the route last existed, or may have existed.
     last_deployed: Instant,
     _stop_lane: DropGuard,
@@ -151,7 +151,7 @@ impl Runner<'_> {
         let others = common.store.other_runners().await?;
         for (queue, state) in &self.queues {
             let count = others.get(&queue.name()).copied().unwrap_or(0);
-            state.other_runners.store(count, Ordering::Relaxed);
+            state.figures.other_runners.store(count, Ordering::Relaxed);
         }
         let backlogs = self.wake_lanes().await?;
         let applied = self.apply(&backlogs).await;
@@ -190,20 +190,20 @@ impl Runner<'_> {
             let shared = &self.common.shared;
             let metrics = Arc::new(shared.metrics.jobs.of(queue.pipeline.as_str(), &queue.path));
             let (wake, stop) = (Arc::new(Notify::new()), self.stop.child_token());
-            let other_runners = Arc::<AtomicUsize>::default();
+            let figures = Arc::<Figures>::default();
             if shared.config.http.jobs.runs_jobs() {
                 let lane = Lane::new(
                     self.common.clone(),
                     queue.clone(),
                     metrics.clone(),
-                    other_runners.clone(),
+                    figures.clone(),
                 );
                 self.tasks.spawn(lane.run(wake.clone(), stop.clone()));
             }
             QueueState {
                 wake,
                 metrics,
-                other_runners,
+                figures,
                 last_deployed: Instant::now(),
                 _stop_lane: stop.drop_guard(),
             }
@@ -245,6 +245,10 @@ impl Runner<'_> {
             model: queue.model.clone(),
             queued: backlog.queued,
             running: backlog.running,
+            repeating: self
+                .queues
+                .get(queue)
+                .map_or(0, |it| it.figures.suspects.load(Ordering::Relaxed) as u64),
         });
         self.job_store.report.lock().backlogs = reported.collect();
     }

@@ -19,6 +19,9 @@ pub(crate) struct BacklogReport {
     model: Option<String>,
     queued: u64,
     running: u64,
+    /// The running ones that have failed and run again, if there are any.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    repeating: Option<u64>,
 }
 
 impl From<proto::Backlog> for BacklogReport {
@@ -28,6 +31,7 @@ impl From<proto::Backlog> for BacklogReport {
             model: Some(backlog.model).filter(|name| !name.is_empty()),
             queued: backlog.queued,
             running: backlog.running,
+            repeating: Some(backlog.repeating).filter(|&count| count > 0),
         }
     }
 }
@@ -47,6 +51,14 @@ pub(crate) fn append_jobs(text: &mut String, revisions: &[RevisionReport]) {
     }
     if !table.is_empty() {
         let _ = writeln!(text, "\n{}", table.trim_fmt());
+    }
+    for RevisionReport { name, jobs, .. } in revisions {
+        if let count @ 1.. = jobs.iter().filter_map(|it| it.repeating).sum::<u64>() {
+            let _ = writeln!(
+                text,
+                "\nwarning: {count} of the running jobs of {name} failed and will run again: see `mosectl logs {name}`"
+            );
+        }
     }
     for problem in BTreeSet::from_iter(revisions.iter().filter_map(|it| it.job_problem.as_ref())) {
         let _ = writeln!(text, "\nwarning: {problem}");

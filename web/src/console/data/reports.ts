@@ -51,6 +51,7 @@ export interface Backlog {
   model: string | null;
   queued: number;
   running: number;
+  repeating?: number;
 }
 
 export interface Revision {

@@ -8,6 +8,7 @@ const COLUMNS: Column<Backlog>[] = [
   { title: "Route", cell: ({ route, model }) => (model ? `${route} (${model})` : route) },
   figure("Queued", count, (row) => row.queued),
   figure("Running", count, (row) => row.running),
+  figure("Repeating", count, (row) => row.repeating ?? 0),
 ];
 
 /** The unfinished jobs of each route, including the lines of bulk work. */

@@ -108,6 +108,7 @@ impl From<&Backlog> for proto::Backlog {
             model: backlog.model.clone(),
             queued: backlog.queued,
             running: backlog.running,
+            repeating: backlog.repeating,
         }
     }
 }
@@ -122,6 +123,7 @@ impl From<&proto::JobReport> for JobReport {
                 model: it.model.clone(),
                 queued: it.queued.min(MAX_JOBS),
                 running: it.running.min(MAX_JOBS),
+                repeating: it.repeating.min(MAX_JOBS),
             })
         };
         Self {
@@ -197,6 +199,7 @@ mod tests {
                     model: "m".into(),
                     queued: 10,
                     running: 11,
+                    repeating: 3,
                 }],
             }),
         };
