@@ -12,7 +12,7 @@ use crate::connect::Cluster;
 /// The change itself reports a control plane that does not respond.
 const TIMEOUT: Duration = Duration::from_secs(3);
 
-/// What replaces the serving revision.
+/// The successor of the serving revision.
 pub(crate) enum Next<'a> {
     Nothing,
     Spec(&'a PipelineSpec),

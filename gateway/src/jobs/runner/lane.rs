@@ -39,7 +39,7 @@ pub(super) struct Common {
     pub(super) abort: CancellationToken,
 }
 
-/// What a lane and the runner tell each other.
+/// The counts that a lane and the runner exchange.
 #[derive(Default)]
 pub(super) struct Figures {
     /// Number of other gateways that have claimed jobs of the queue.

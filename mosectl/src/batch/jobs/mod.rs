@@ -1,4 +1,4 @@
-//! Sends each request as a job of its own, because the lines of a batch can neither take nor return files (ADR 85).
+//! Sends each request as a job of its own, because the lines of a batch can neither take nor return files (ADR 84).
 //!
 //! The journal has a slot for each request after the written ones. A slot is submitted, gets its outcome, and leaves
 //! when it is the first. Submissions have idempotency keys, so each step may be repeated.
