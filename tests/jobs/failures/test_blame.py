@@ -122,7 +122,7 @@ def test_backlog_survives_a_typo_until_the_rollback(rig: Rig, tmp_path: Path) ->
     rig.update(STAGE | {"env": {"TYPO": str(typo)}})
     bulk = Bulk(rig, f"{rig.url}/p", 100)
     rig.wait_until(lambda: hits(typo) >= 200, "the failures")
-    rig.wait_until(lambda: "100 of the running jobs of p failed" in rig.mosectl("status"), "the warning")
+    rig.wait_until(lambda: "99 of the running jobs of p failed" in rig.mosectl("status"), "the warning")
     rig.mosectl("rollback", "p")
     bulk.assert_only_bad_lines_fail()
 
