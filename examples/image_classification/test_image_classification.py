@@ -23,19 +23,25 @@ def photos():
 
 
 @pytest.fixture(scope="module")
-def expected(require_hub, photos):
+def predict(require_hub):
     require_hub(MODEL)
     import timm
 
     model = timm.create_model(f"hf-hub:{MODEL}", pretrained=True).eval()
     transform = timm.data.create_transform(**timm.data.resolve_model_data_config(model))
     describe = timm.data.ImageNetInfo().index_to_description
-    results = []
-    for photo in photos:
+
+    def predict(photo):
         scores, indexes = model(transform(photo.convert("RGB"))[None])[0].softmax(0).topk(5)
         best = zip(indexes.tolist(), scores.tolist(), strict=True)
-        results.append([{"label": describe(index), "score": pytest.approx(score, abs=1e-4)} for index, score in best])
-    return results
+        return [{"label": describe(index), "score": pytest.approx(score, abs=1e-4)} for index, score in best]
+
+    return predict
+
+
+@pytest.fixture(scope="module")
+def expected(predict, photos):
+    return [predict(photo) for photo in photos]
 
 
 @pytest.fixture(scope="module", params=LONG_MODES)
@@ -80,20 +86,23 @@ def test_preload_does_not_change_results(compare_preload, require_hub, photos):
 
 
 @pytest.mark.long
-def test_a_folder_is_classified_across_an_interruption(serve, photos, expected):
+def test_a_folder_is_classified_across_an_interruption(serve, photos, predict):
     with Sandbox() as box, serve(Path(__file__).with_name("server.py"), "standalone") as service:
         folder, progress = box.directory / "photos", box.directory / "labels.csv.partial/results.jsonl"
         folder.mkdir()
-        files = [png(photo) for photo in photos]
-        for number in range(1000):
-            (folder / f"{number:03}.png").write_bytes(files[number % len(files)])
+        files = [folder / f"{number:03}.{('jpg', 'png', 'webp')[number % 3]}" for number in range(1000)]
+        # Each file is another part of a photo, so that results cannot be swapped unnoticed.
+        for number, file in enumerate(files):
+            top, left = divmod(number, 40)
+            photos[number % 2].crop((left * 4, top * 3, left * 4 + 160, top * 3 + 140)).save(file)
+        expected = [predict(Image.open(file)) for file in files]
         for name in ("._000.png", "broken.png"):
-            (folder / name).write_bytes(files[0][:1000])
+            (folder / name).write_bytes(files[1].read_bytes()[:1000])
         command = ("mosectl", "batch", f"{service.url}/classify", "photos", "labels.csv")
         with box.start_command(*command) as first:
             first.wait_until(lambda: progress.exists() and progress.stat().st_size, "the first results")
         assert "continuing" in box.run(*command, status=5, timeout=900).stderr
         *rows, broken = csv.DictReader((box.directory / "labels.csv").read_text("utf-8-sig").splitlines())
     found = [{"label": row["result.0.label"], "score": float(row["result.0.score"])} for row in rows]
-    assert found == [expected[number % len(files)][0] for number in range(1000)]
+    assert found == [labels[0] for labels in expected]
     assert broken["file"] == "broken.png" and "truncated" in broken["error"]
