@@ -3,6 +3,12 @@
 use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
 
+/// Returns the setting to add if an error says that a common program or library is missing.
+#[pyfunction]
+pub(crate) fn conda_hint(error: &str) -> Option<String> {
+    mosec_types::spec::conda::hint(error)
+}
+
 /// Converts a manifest to a specification. Both are JSON. The `ValueError` has a line for each mistake.
 #[pyfunction]
 pub(crate) fn read_settings(manifest: &str) -> PyResult<String> {

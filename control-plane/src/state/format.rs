@@ -64,7 +64,7 @@ pub const THIRD: Format = Format(3);
 /// Engines get `include_usage` and `sticky_responses`, and stages get `calls` and `preload`.
 /// `model_files` get paths and URLs, routes get `jobs`, and the revision log gets `stage_nodes`.
 pub const FOURTH: Format = Format(4);
-/// The fifth format, which is not released yet. It adds the `timeout` of routes, attributes in lists of files, and
+/// The fifth format, which is not released yet. It adds `conda`, the `timeout` of routes, attributes in lists of files, and
 /// `jobs_of` of keys.
 pub const FIFTH: Format = Format(5);
 
@@ -165,6 +165,7 @@ pub fn feature_format(feature: Feature) -> Format {
         Feature::IncludeUsage | Feature::StickyResponses | Feature::Calls => FOURTH,
         Feature::ModelPaths | Feature::ModelUrls => FOURTH,
         Feature::RepoTypes | Feature::Preload | Feature::Jobs => FOURTH,
+        Feature::Conda => FIFTH,
         Feature::RouteTimeout | Feature::FileAttributes | Feature::KeySuccessors => FIFTH,
     }
 }
@@ -195,6 +196,7 @@ pub(super) fn spec_format(spec: &PipelineSpec) -> Format {
         format_if(!required_features.is_empty(), FOURTH),
         format_if(required_features.contains(Feature::FileAttributes.name()), FIFTH),
         format_if(files, feature_format(Feature::RequirementFiles)),
+        format_if(!source.conda.is_empty(), feature_format(Feature::Conda)),
         format_if(rollout.in_place, feature_format(Feature::InPlace)),
         format_if(
             idle_timeout.or(*max_start_wait).is_some(),

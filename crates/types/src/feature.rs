@@ -63,6 +63,8 @@ pub enum Feature {
     FileAttributes,
     /// [`ApiKey::jobs_of`]. No pipeline needs it.
     KeySuccessors,
+    /// [`PythonSource::conda`](crate::spec::PythonSource::conda).
+    Conda,
 }
 
 /// Variable of a stage with the features of its class, separated by commas. `class_check.py` sets it.
@@ -75,7 +77,7 @@ impl Feature {
     /// The last feature of 0.2.0. That release must run pipelines with its features, so they are not listed as required.
     const LAST_UNLISTED: Self = Self::ModelFiles;
 
-    const ALL: [Self; 25] = [
+    const ALL: [Self; 26] = [
         Self::Args,
         Self::MaxBatchCost,
         Self::SplitRequest,
@@ -101,6 +103,7 @@ impl Feature {
         Self::RouteTimeout,
         Self::FileAttributes,
         Self::KeySuccessors,
+        Self::Conda,
     ];
 
     /// Returns the name in messages between processes, which never changes.
@@ -124,6 +127,7 @@ impl Feature {
             Self::IncludeUsage => "include_usage",
             Self::StickyResponses => "sticky_responses",
             Self::Calls => "calls",
+            Self::Conda => "conda",
             Self::Preload => "preload",
             Self::Jobs => "jobs",
             Self::RouteTimeout => "timeout of a route",
@@ -160,6 +164,7 @@ impl Feature {
             Self::Args => spec.stages.iter().any(|stage| stage.args.is_some()),
             Self::RequirementFiles => spec.source.has_requirement_files(),
             Self::StartTimeout => spec.stages.iter().any(|stage| stage.start_timeout.is_some()),
+            Self::Conda => !spec.source.conda.is_empty(),
             Self::InPlace => spec.rollout.in_place,
             Self::MaxReplicas => spec.stages.iter().any(|stage| stage.max_replicas.is_some()),
             Self::IdleTimeout => spec.idle_timeout.is_some(),

@@ -1,5 +1,13 @@
 //! Looks for Python on this host.
 
+/// Returns whether an interpreter can inspect a service. That of an engine may be too old, or lack the package.
+pub(super) fn has_mosec(python: &str) -> bool {
+    let result = std::process::Command::new(python)
+        .args(["-Pc", "import mosec.inspect"])
+        .output();
+    result.is_ok_and(|result| result.status.success())
+}
+
 /// Returns whether this host has an interpreter.
 pub(super) fn is_installed(python: &str) -> bool {
     // `join` keeps an absolute path.

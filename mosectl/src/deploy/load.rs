@@ -8,10 +8,10 @@ use mosec_bundle::Packed;
 use mosec_types::spec::MAX_SPEC_BYTES;
 use mosec_types::{KeyPolicy, PipelineName, PipelineSpec, StageSpec, units};
 
-use super::interpreter::is_installed;
+use super::interpreter::{has_mosec, is_installed};
 use super::routes::RouteChange;
 use super::script::{self, FlagDefaults, InspectedScript, InspectedWorker, MissingPackages};
-use super::{bundle, requirements};
+use super::{bundle, conda, requirements};
 use crate::failure::{Failure, Result};
 use crate::manifest::Manifest;
 use crate::terminal::{print_to_stderr, sanitize};
@@ -72,13 +72,25 @@ impl SpecOptions {
         bundle::pack(spec, models, self.max_bundle_size).map(Some)
     }
 
-    /// Sets the requirements that the nodes install. `file`: the one that the script or manifest names.
+    /// Sets the packages that the nodes install. `file`: the requirements that the script or manifest names.
+    /// An error has the key and its problem.
     fn resolve_requirements(
         &self,
         spec: &mut PipelineSpec,
         file: Option<&str>,
         python: &str,
-    ) -> Result<(), String> {
+    ) -> Result<(), (&'static str, String)> {
+        let of_conda = &conda::resolve(spec).map_err(|problem| ("conda", problem))?;
+        if let Some(lock) = spec
+            .source
+            .conda_file()
+            .filter(|lock| lock.starts_with('/') && !self.no_bundle)
+        {
+            return Err((
+                "conda",
+                format!("the nodes do not get {lock}: move it into the source directory"),
+            ));
+        }
         let flag = self.requirements.as_deref();
         requirements::resolve(
             spec,
@@ -88,14 +100,19 @@ impl SpecOptions {
                 python,
                 is_bundle: !self.no_bundle,
                 reinstalls: !self.no_reinstall,
+                of_conda,
             },
         )
+        .map_err(|problem| ("requirements", problem))
     }
 
     /// Returns the interpreter for this host.
     pub(super) fn local_python(&self, spec: &PipelineSpec) -> String {
         // The interpreter that a script names may exist only on the nodes.
-        let is_usable = |python: &&String| spec.source.main.is_none() || is_installed(python);
+        let is_usable = |python: &&String| match spec.has_workers() {
+            true => spec.source.main.is_none() || is_installed(python),
+            false => has_mosec(python),
+        };
         let chosen = self
             .python
             .as_ref()
@@ -180,6 +197,7 @@ pub(crate) fn describe_script(file: &Path, args: &SpecOptions) -> Result<Inspect
         .clone()
         .or(found.requirements_file.map(PathBuf::from));
     found.requirements_file = file.map(|file| requirements::below(dir, &file).to_string_lossy().into_owned());
+    conda::shorten_path(&mut found.spec.source);
     apply_flags(&mut found.spec, args)?;
     Ok(found)
 }
@@ -231,7 +249,7 @@ fn from_script(file: &Path, args: &SpecOptions) -> Result<(PipelineSpec, FlagDef
     let mut found = read_script(file, args)?;
     let python = args.local_python(&found.spec);
     args.resolve_requirements(&mut found.spec, found.requirements_file.as_deref(), &python)
-        .map_err(|problem| anyhow::anyhow!("{}: requirements: {problem}", file.display()))?;
+        .map_err(|(key, problem)| anyhow::anyhow!("{}: {key}: {problem}", file.display()))?;
     Ok((found.spec, found.defaults))
 }
 
@@ -296,9 +314,10 @@ fn from_manifest(path: &Path, args: &SpecOptions) -> Result<PipelineSpec> {
         _ => script::inspect_workers(&python, &mut spec, &stages, missing)?,
     };
     let mut problems = Vec::new();
-    if let Err(problem) = args.resolve_requirements(&mut spec, manifest.requirements_file.as_deref(), &python)
+    if let Err((key, problem)) =
+        args.resolve_requirements(&mut spec, manifest.requirements_file.as_deref(), &python)
     {
-        problems.push(("requirements".to_owned(), problem));
+        problems.push((key.to_owned(), problem));
     }
     let stages = spec.stages.iter_mut().enumerate();
     let stages = stages.filter(|(_, stage)| stage.engine.is_none());

@@ -4,6 +4,7 @@
 //! [`weights`] the model files. [`follow`] waits until the revision serves and the [`gateways`] have its routes.
 
 pub(crate) mod bundle;
+mod conda;
 pub(crate) mod difference;
 pub(crate) mod features;
 pub(crate) mod follow;

@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use mosec_node_agent::{InheritedEnv, RequirementInputs, Requirements};
 use mosec_types::PipelineSpec;
 use mosec_types::requirements::{REINSTALL_COMMENT, hide_passwords, may_use_source};
+use mosec_types::spec::conda::{WORKER_PYTHONS, allows_python, python_versions};
 use mosec_types::spec::{MAX_REQUIREMENTS, MAX_SPEC_BYTES, PythonSource, check_requirement};
 
 use crate::manifest::with_plain_blanks;
@@ -30,6 +31,8 @@ pub(crate) struct Options<'a> {
     pub(crate) is_bundle: bool,
     /// Whether nodes install requirements again if their content may have changed.
     pub(crate) reinstalls: bool,
+    /// Further requirements, from the file that `conda` names.
+    pub(crate) of_conda: &'a [String],
 }
 
 /// Turns the requirements of `spec` into those that the nodes install.
@@ -51,17 +54,22 @@ pub(crate) fn resolve(spec: &mut PipelineSpec, file: Option<&str>, options: Opti
             let room = MAX_SPEC_BYTES.saturating_sub(json_bytes(spec));
             spec.source.requirements = lines_for_file(&dir, &dir.join(file), room)?;
         }
-        None if spec.source.requirements.is_empty() => report_unused_file(&spec.source),
+        None if spec.source.requirements.is_empty() && options.of_conda.is_empty() => {
+            report_unused_file(&spec.source)
+        }
         None => spec.source.requirements.iter_mut().for_each(mark_path),
     }
     let source = &mut spec.source;
+    source.requirements.extend_from_slice(options.of_conda);
     for line in remove_mosec(&mut source.requirements) {
         let line = hide_passwords(&line);
         print_to_stderr(&format!(
             "ignoring the requirement {line:?}, because each node's interpreter already provides it\n"
         ));
     }
-    let unpinned = inspect(source, options)?.unpinned;
+    let inputs = inspect(source, options)?;
+    report_other_python(source, &inputs);
+    let unpinned = inputs.unpinned;
     if !source.has_requirement_files() && source.requirements.iter().any(|line| may_use_source(line)) {
         source.requirements.push(LOCAL_FILE_COMMENT.into());
     }
@@ -110,7 +118,12 @@ fn lines_for_file(dir: &Path, path: &Path, room: usize) -> Result<Vec<String>, S
                 "expected pyproject.toml, found {name}: its versions then apply too"
             ));
         }
-        name @ ("Pipfile" | "Pipfile.lock" | "environment.yml" | "environment.yaml" | "setup.py") => {
+        name @ ("environment.yml" | "environment.yaml" | "conda.yaml") => {
+            return Err(format!(
+                "expected a requirements file or pyproject.toml, found {name}: name it in `conda` instead"
+            ));
+        }
+        name @ ("Pipfile" | "Pipfile.lock" | "setup.py") => {
             return Err(format!(
                 "expected a requirements file or pyproject.toml, found {name}: export it to one"
             ));
@@ -152,6 +165,7 @@ fn inspect(source: &PythonSource, options: Options) -> Result<RequirementInputs,
     }
     let requirements = Requirements {
         lines: lines.clone(),
+        conda: Vec::new(),
         dir: source.dir.clone(),
         is_bundle: options.is_bundle,
     };
@@ -170,6 +184,29 @@ fn inspect(source: &PythonSource, options: Options) -> Result<RequirementInputs,
         }),
         result => result,
     }
+}
+
+/// Prints a warning if the nodes are likely to have a Python that the project excludes. Only their logs can be certain.
+fn report_other_python(source: &PythonSource, inputs: &RequirementInputs) {
+    let required = &inputs.requires_python;
+    let suits = |minor: &u32| allows_python(required, *minor);
+    let found = match source.conda.iter().find_map(|line| python_versions(line)) {
+        Some(chosen)
+            if (0..WORKER_PYTHONS.end)
+                .filter(suits)
+                .any(|it| allows_python(chosen, it)) =>
+        {
+            return;
+        }
+        Some(chosen) if !required.is_empty() => format!("`conda` has python{chosen}"),
+        _ if source.python.is_some() || source.conda_file().is_some() => return,
+        // The images have the first version, and a local cluster has the second.
+        _ if [WORKER_PYTHONS.start, inputs.python_minor].iter().all(suits) => return,
+        _ => "each node uses its own version".into(),
+    };
+    super::print_warnings(&[format!(
+        "pyproject.toml has requires-python = {required:?}, but {found}: choose one with `conda: [\"python{required}\"]`"
+    )]);
 }
 
 /// Prints a warning about a file that lists packages, if the pipeline has no requirements.
@@ -221,7 +258,7 @@ fn parse(text: &str) -> Vec<String> {
 }
 
 /// Adds `./` to a line that pip takes for a relative path, such as `vendor/x.whl`, so that all processes recognize it.
-fn mark_path(line: &mut String) {
+pub(super) fn mark_path(line: &mut String) {
     const ARCHIVES: [&str; 7] = [".whl", ".zip", ".tar", ".tar.gz", ".tgz", ".tar.bz2", ".tar.xz"];
     let start = line.trim().split([';', '[', ' ']).next().unwrap_or_default();
     let is_file = start.contains(['/', '\\']) || ARCHIVES.iter().any(|end| start.ends_with(end));
@@ -276,6 +313,7 @@ mod tests {
                 python: "python3",
                 is_bundle: true,
                 reinstalls,
+                of_conda: &[],
             };
             resolve(&mut spec, None, options).unwrap();
             spec.source

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use mosec_types::spec::{
     DEFAULT_CAPACITY, DEFAULT_ENGINE_ROUTE, DEFAULT_MAX_REQUEST_BYTES, DEFAULT_ROUTE, DEFAULT_TIMEOUT,
-    JobSpec, MAX_SPEC_BYTES, MAX_STAGES, PythonSource, RouteSpec,
+    JobSpec, MAX_SPEC_BYTES, MAX_STAGES, PythonSource, RouteSpec, conda,
 };
 use mosec_types::{KeyPolicy, PipelineName, PipelineSpec, RolloutSpec, StageIndex};
 
@@ -27,6 +27,7 @@ pub(super) struct Draft {
     script_args: Vec<Argument>,
     python: Option<String>,
     requirements: Option<Requirements>,
+    conda: Option<Requirements>,
     stages: Option<Vec<StageDraft>>,
     routes: Option<Vec<Route>>,
     timeout: Option<Duration>,
@@ -98,6 +99,7 @@ impl FromNode for Draft {
             script_args: reader.optional(&fields, "script_args").unwrap_or_default(),
             python,
             requirements,
+            conda: reader.optional(&fields, "conda"),
             stages,
             routes,
             timeout,
@@ -133,8 +135,14 @@ impl FromNode for Requirements {
             Value::Scalar(_) => String::read(reader, path, node).map(Self::File),
             other => {
                 let found = other.describe();
-                let expected =
-                    "expected a file such as requirements.txt, or a list of requirements such as numpy>=2";
+                let expected = match path {
+                    "conda" => {
+                        "expected a file such as environment.yml, or a list of packages such as ffmpeg"
+                    }
+                    _ => {
+                        "expected a file such as requirements.txt, or a list of requirements such as numpy>=2"
+                    }
+                };
                 reader.record(path, node.position, format!("{expected}, found {found}"));
                 None
             }
@@ -263,6 +271,11 @@ impl Draft {
                 requirements: match self.requirements {
                     Some(Requirements::Lines(lines)) => lines,
                     _ => Vec::new(),
+                },
+                conda: match self.conda {
+                    Some(Requirements::Lines(lines)) => lines,
+                    Some(Requirements::File(file)) => vec![format!("{}{file}", conda::FILE)],
+                    None => Vec::new(),
                 },
                 ..Default::default()
             },

@@ -38,8 +38,12 @@ pub(super) fn pipeline() -> Vec<Key> {
              to the nodes, and is the first entry of `sys.path`.",
         ),
         Key::text("python").help(
-            "Python interpreter of the workers, instead of the default of each node. A name without \
+            "Python interpreter of all stages, instead of the default of each node. A name without \
              `/` is looked up on the `PATH` of the node. A relative path starts at the manifest.",
+        ),
+        Key::new("conda", file_or_lines.clone()).help(
+            "System packages and the Python version, which nodes install from conda-forge: a list, or an \
+             `environment.yml` or explicit lock file, relative to `source`.",
         ),
         Key::new("requirements", file_or_lines).help(
             "Python packages to install: a requirements file or `pyproject.toml`, relative to \

@@ -4,6 +4,7 @@
 //! Python classes exist, and report missing ones with [`Manifest::key_errors`], which adds the lines and columns.
 
 mod advice;
+pub(crate) mod conda_file;
 mod draft;
 mod jobs;
 mod keys;
@@ -180,8 +181,8 @@ fn manifest_key(path: &str) -> String {
         (".engine.start_timeout", ".start_timeout"),
     ];
     // The path may end with an index, as in `source.requirements[1]`.
-    if let Some(rest) = path.strip_prefix("source.requirements") {
-        return format!("requirements{rest}");
+    if path.starts_with("source.requirements") || path.starts_with("source.conda") {
+        return path.replacen("source.", "", 1);
     }
     let rename = |(from, to): &(&str, &str)| path.strip_suffix(from).map(|start| format!("{start}{to}"));
     renamed.iter().find_map(rename).unwrap_or_else(|| path.to_owned())

@@ -9,6 +9,10 @@ const SYNONYMS: &[(&str, &[&str])] = &[
     ("stages", &["workers", "services", "steps"]),
     ("requirements", &["dependencies", "packages", "pip"]),
     (
+        "conda",
+        &["system_packages", "apt", "python_version", "conda_env"],
+    ),
+    (
         "replicas",
         &[
             "num",

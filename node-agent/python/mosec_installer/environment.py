@@ -6,31 +6,67 @@ Programs in it can also import the packages of that interpreter, such as `mosec`
 
 import csv
 import importlib.metadata
+import importlib.util
+import json
 import os
+import platform
 import shlex
 import shutil
+import subprocess
 import sys
 import sysconfig
 import venv
 from collections.abc import Mapping
 from pathlib import Path
+from typing import NamedTuple
 
-from mosec_installer.inputs import RUNTIME_NAMES, package_name
+from mosec_installer.inputs import RUNTIME_NAMES, InstallError, package_name
 
 # A version that satisfies the usual requirements for MOSEC, whose interface the node's package has.
 _MOSEC_VERSION = "0.9.99"
+_INSPECT = """import json, platform, sysconfig as s
+print(json.dumps([platform.python_version(), s.get_path('purelib'), not s.get_config_var('Py_GIL_DISABLED')]))"""
+
+
+class Interpreter(NamedTuple):
+    version: str
+    site: str
+    has_gil: bool = True
+
+    @classmethod
+    def inspect(cls, python: Path) -> "Interpreter":
+        return cls(*json.loads(_run(python, "-c", _INSPECT).splitlines()[-1]))
 
 
 class Environment:
-    def __init__(self, path: Path, base_sites: list[str]) -> None:
-        """Creates an empty environment. `base_sites`: directories with the packages of the node's interpreter."""
-        venv.EnvBuilder(symlinks=True).create(path)
+    def __init__(self, path: Path, is_foreign: bool) -> None:
+        """Opens an environment. `is_foreign`: whether its interpreter differs from the running one."""
         self.path = path
         self.python = path / "bin/python"
-        self.site = Path(sysconfig.get_path("purelib", "venv", {"base": str(path)}))
+        self.is_foreign = is_foreign
+        own = Interpreter(platform.python_version(), sysconfig.get_path("purelib", "venv", {"base": str(path)}))
+        found = Interpreter.inspect(self.python) if is_foreign else own
+        self.version, self.site = found.version, Path(found.site)
+        # Keeps the working directory out of `sys.path`. Only Python 3.11 and later have -P.
+        self.run_module = [str(self.python), "-I" if is_foreign else "-P", "-m"]
+
+    @classmethod
+    def create(cls, path: Path, base: str | None, base_sites: list[str]) -> "Environment":
+        """Creates an empty one for `base`, or the running interpreter. `base_sites`: directories with its packages."""
+        if base:
+            _run(base, "-m", "venv", "--without-pip", str(path))
+        else:
+            venv.EnvBuilder(symlinks=True).create(path)
+        created = cls(path, is_foreign=bool(base))
         # Python executes such files at its start.
         lines = [f"import site; site.addsitedir({site!a})\n" for site in base_sites]
-        (self.site / "_mosec_base.pth").write_text("".join(lines))
+        (created.site / "_mosec_base.pth").write_text("".join(lines))
+        return created
+
+    def has_pip(self) -> bool:
+        if self.is_foreign:
+            return subprocess.run([self.python, "-Ic", "import pip"], capture_output=True).returncode == 0
+        return importlib.util.find_spec("pip") is not None
 
     def installed(self) -> dict[str, importlib.metadata.Distribution]:
         """Returns the environment's own distributions by name."""
@@ -57,17 +93,17 @@ class Environment:
             for path in self.site.glob(pattern):
                 shutil.rmtree(path)
 
-    def add_base_programs(self) -> None:
+    def add_base_programs(self, base_sites: list[str]) -> None:
         """Adds the programs of the node's packages, so that they run with the packages of this environment.
 
         pip skips a requirement that the node's interpreter satisfies, and so does not install its programs.
         """
         own = self.installed()
-        for distribution in importlib.metadata.distributions():
+        for distribution in importlib.metadata.distributions(path=base_sites if self.is_foreign else sys.path):
             if package_name(distribution.metadata["Name"] or "") in own:
                 continue
             for entry in distribution.entry_points.select(group="console_scripts"):
-                call = f"__import__('pkgutil').resolve_name('{entry.module}:{entry.attr}')()"
+                call = f"__import__('importlib').import_module('{entry.module}').{entry.attr}()"
                 self._add_script(entry.name, f"if __name__ == '__main__':\n    raise SystemExit({call})\n".encode())
             for file in _recorded_files(distribution):
                 if file.startswith("../") and Path(file).parent.name == "bin":
@@ -93,6 +129,13 @@ class Environment:
                 start = f"#!/bin/sh\n'''exec' {shlex.quote(str(self.python))} \"$0\" \"$@\" # '''\n"
             path.write_bytes(os.fsencode(start) + code)
             path.chmod(0o755)
+
+
+def _run(python: str | Path, *arguments: str) -> str:
+    result = subprocess.run([python, "-I", *arguments], capture_output=True, errors="replace")
+    if result.returncode:
+        raise InstallError(f"{python} has failed: {result.stdout}{result.stderr}")
+    return result.stdout
 
 
 def _recorded_files(distribution: importlib.metadata.Distribution) -> list[str]:

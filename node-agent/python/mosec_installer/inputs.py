@@ -67,6 +67,7 @@ class Inputs:
         # Names of the environment variables that lines refer to.
         self.variables: set[str] = set()
         self.runtime_versions: dict[str, str] = {}
+        self.requires_python = ""
         self.missing_links: list[str] = []
         self._open_files: list[Path] = []
 

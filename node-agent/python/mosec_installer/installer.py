@@ -24,7 +24,7 @@ _BUILD_MESSAGE = re.compile(r"^\s*(?:Building (?:wheel|editable) for|Running set
 # Lines for directories and repositories.
 _UNHASHABLE = re.compile(r"(?!.*(--hash|\.whl|\.tar|\.zip))(-e |\./|(\S+ ?@ ?)?git\+)")
 _INDEX_OPTION = re.compile("--(extra-|no-)?index|--find-links")
-_FULL_DISK = re.compile("No space left on device|Disk quota exceeded")
+FULL_DISK = re.compile("No space left on device|Disk quota exceeded")
 
 
 class Installer:
@@ -60,8 +60,9 @@ class Installer:
         self._variables["PATH"] = f"{environment.path}/bin:{os.environ.get('PATH', os.defpath)}"
         if cache is None:
             self._variables |= {"PIP_NO_CACHE_DIR": "1"} if tool == "pip" else {"UV_NO_CACHE": "1"}
+        if not self.is_uv and not environment.has_pip():
+            self.run([*environment.run_module, "ensurepip"])
         if not self.is_uv and importlib.util.find_spec("pip") is None:
-            self.run([environment.python, "-P", "-m", "ensurepip"])
             sys.path.append(str(environment.site))
 
     def install_inputs(self, inputs: Inputs, directory: Path | None) -> None:
@@ -117,7 +118,7 @@ class Installer:
                 command += ["--override", path]
         else:
             settings = {}
-            command = [python, "-P", "-m", "pip", "install", "--no-input", "--disable-pip-version-check"]
+            command = [*self.environment.run_module, "pip", "install", "--no-input", "--disable-pip-version-check"]
         self.run([*command, *arguments], directory, settings | dict(variables or {}))
 
     def write(self, lines: list[str]) -> Path:
@@ -148,5 +149,5 @@ class Installer:
         # Lists of expected hashes would push the name of the package out of the last lines.
         message = re.sub(r"(?m)((?:^.*\b[0-9a-f]{64}\n){2})(?:^(?!.*Got).*\b[0-9a-f]{64}\n)+", r"\1", message)
         # The agent looks for this text in the last lines.
-        full = _FULL_DISK.search(output)
+        full = FULL_DISK.search(output)
         raise InstallError(f"{message}\n{full[0]}" if full else message)

@@ -3,12 +3,16 @@
 import json
 import os
 import re
+import select
 import shutil
+import signal
 import sys
+import threading
 from importlib.metadata import Distribution
 from pathlib import Path
 from typing import Any
 
+from mosec_installer.conda import activate, activation_variables, create, read_lock
 from mosec_installer.credentials import Secrets
 from mosec_installer.environment import Environment
 from mosec_installer.inputs import Inputs, InstallError
@@ -24,32 +28,57 @@ _MAX_VARIABLES = 100
 
 def main(text: str) -> None:
     request = json.loads(text)
+    threading.Thread(target=_end_with_agent, daemon=True).start()
     try:
-        result = install(request, request["target"]) if request.get("target") else inspect(request)
+        if "activate" in request:
+            result = activate(Path(request["activate"]), request["has_workers"])
+        else:
+            result = install(request, request["target"]) if request.get("target") else inspect(request)
     except (InstallError, OSError) as error:
         sys.exit(str(error))
     print(json.dumps(result))
 
 
+def _end_with_agent() -> None:
+    """Kills the installers when the output loses its reader. They would write into the next agent's environment."""
+    output = select.poll()
+    output.register(sys.stdout, select.POLLERR)
+    output.poll()
+    os.killpg(os.getpid(), signal.SIGKILL)
+
+
 def inspect(request: dict[str, Any]) -> dict[str, Any]:
     inputs, _ = _read(request, Path(request["dir"]))
+    read_lock(request["conda"], inputs)
     return {
         "digest": inputs.digest(),
         "has_directory": inputs.has_directory,
         "unpinned": inputs.unpinned[:_MAX_UNPINNED],
         "variables": sorted(inputs.variables)[:_MAX_VARIABLES],
+        "requires_python": inputs.requires_python,
+        "python_minor": sys.version_info.minor,
     }
 
 
 def install(request: dict[str, Any], target: dict[str, Any]) -> dict[str, Any]:
     path, cache = Path(target["path"]), Path(target["cache"]) if target["cache"] else None
-    environment = Environment(path, target["sites"])
     inputs, project = _read(request, Path(request["dir"]))
     if inputs.has_directory and inputs.is_bundle:
         # Builds write into the directory, and editable packages stay there, but the agent may remove the bundle.
         inputs, project = _read(request, shutil.copytree(inputs.root, path / "source", symlinks=True))
     work = path / "work"
     work.mkdir(mode=0o700)
+    if lines := request["conda"]:
+        # micromamba must create the directory itself, but the sandbox needs one that exists.
+        create(path / "conda", lines, read_lock(lines, inputs), work, cache)
+        os.environ.update(activation_variables(path / "conda"))
+        environment = Environment(path / "conda", is_foreign=True)
+        environment.remove_runtime()
+        if not request["lines"]:
+            shutil.rmtree(work)
+            return {"uses_variables": False}
+    else:
+        environment = Environment.create(path, target["python"], target["sites"])
     secrets = Secrets(*target["secrets"]) if target.get("secrets") else None
     installer = Installer(target["tool"], environment, work, cache, target["variables"], secrets)
     if not installer.is_uv:
@@ -63,7 +92,7 @@ def install(request: dict[str, Any], target: dict[str, Any]) -> dict[str, Any]:
         raise InstallError("\n".join([str(error), *inputs.missing_links])) from None
     shutil.rmtree(work)
     environment.remove_runtime()
-    environment.add_base_programs()
+    environment.add_base_programs([] if lines else target["sites"])
     built = _remember_builds(installer.built, cache)
     has_build = any(name in built or _is_from_source(found) for name, found in environment.installed().items())
     if secrets:
@@ -97,7 +126,8 @@ def _read(request: dict[str, Any], root: Path) -> tuple[Inputs, LockedProject | 
 def _is_from_source(distribution: Distribution) -> bool:
     """Returns whether a package is from a path or URL other than a wheel. uv may not print the name of these."""
     origin = distribution.read_text("direct_url.json")
-    return origin is not None and ".whl" not in json.loads(origin)["url"]
+    is_of_conda = (distribution.read_text("INSTALLER") or "").strip() == "conda"
+    return origin is not None and not is_of_conda and ".whl" not in json.loads(origin)["url"]
 
 
 def _remember_builds(names: set[str], cache: Path | None) -> set[str]:

@@ -42,6 +42,7 @@ class Project:
         self.inputs = inputs
         self.directory = directory
         self.file = read_toml(inputs, "pyproject.toml", directory)
+        inputs.requires_python = str(self.file.get("project", {}).get("requires-python", ""))
         self.settings: dict[str, Any] = self.file.get("tool", {}).get("uv", {})
         if (directory / "uv.toml").exists():
             self.settings = self.settings | read_toml(inputs, "uv.toml", directory)

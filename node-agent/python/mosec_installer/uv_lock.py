@@ -7,7 +7,6 @@ not say which index has a package, and pip rejects files in which only some line
 
 import importlib
 import os
-import platform
 import re
 import tomllib
 from collections.abc import Callable, Iterator
@@ -47,7 +46,7 @@ class LockedProject:
 
     def install(self, installer: Installer) -> None:
         project = self._project
-        selected = self._export(installer) if installer.is_uv else self._select_for_this_node()
+        selected = self._export(installer) if installer.is_uv else self._select_for(installer.environment.version)
         unisolated = set(map(package_name, project.settings.get("no-build-isolation-package", [])))
         groups: dict[tuple[bool, str, bool], list[str]] = {}
         for package, marker in selected:
@@ -111,12 +110,13 @@ class LockedProject:
             same_index = (package for package in found if package["source"].get("registry") == entry.get("index"))
             yield next(same_index, found[0]), entry.get("marker", "")
 
-    def _select_for_this_node(self) -> Iterator[tuple[Package, str]]:
+    def _select_for(self, version: str) -> Iterator[tuple[Package, str]]:
         markers = importlib.import_module("pip._vendor.packaging.markers")
         specifiers = importlib.import_module("pip._vendor.packaging.specifiers")
-        required, version = self._lock.get("requires-python", ""), platform.python_version()
+        required = self._lock.get("requires-python", "")
+        python = {"python_full_version": version, "python_version": version.rpartition(".")[0]}
         if not specifiers.SpecifierSet(required).contains(version, prereleases=True):
-            raise InstallError(f"uv.lock is for Python {required}, but the node has {version}: set `python`")
+            raise InstallError(f"uv.lock is for Python {required}, but the node has {version}: set `python` or `conda`")
         name = self._root["name"]
         active = [f"group-{len(name)}-{name}-{group}" for group in self._project.default_groups()]
 
@@ -125,7 +125,7 @@ class LockedProject:
 
         def applies(marker: str) -> bool:
             # uv writes the choice between conflicting extras and groups as comparisons with `extra`.
-            return bool(markers.Marker(re.sub(r"extra ([=!]=) '(.*?)'", replace_conflict, marker)).evaluate())
+            return bool(markers.Marker(re.sub(r"extra ([=!]=) '(.*?)'", replace_conflict, marker)).evaluate(python))
 
         return ((package, "") for package in self._needed(applies))
 

@@ -1,4 +1,4 @@
-//! Virtual environments with the requirements of a service.
+//! Virtual environments and conda environments with the packages of a service.
 //!
 //! Environments are created at their final path, because the programs in their `bin` contain it.
 
@@ -8,6 +8,7 @@ use std::io::{Read as _, Write as _};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use mosec_types::spec::conda;
 use rustix::fs::{Mode, OFlags};
 use serde::Deserialize;
 
@@ -19,19 +20,29 @@ use crate::secrets::{ProcessSecrets, StageSecrets};
 
 /// Time limit for programs that only print information. Starting an interpreter from a slow disk can take seconds.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(30);
-/// Python code that prints the fields of an [`Interpreter`].
-const INSPECTION: &str = "import json, site, sys
+/// Python code that prints the fields of an [`Interpreter`]. That of an engine may be too old for the option `-P`.
+const INSPECTION: &str = "import sys
+sys.path[:] = filter(None, sys.path)
+import json, os, site
+init = None
+if sys.version_info >= (3, 11):
+    from importlib.util import find_spec
+    init = getattr(find_spec('mosec'), 'origin', None)
+has_mosec = bool(init) and os.path.exists(os.path.dirname(init) + '/runner.py')
 sites = site.getsitepackages() + ([site.getusersitepackages()] if site.ENABLE_USER_SITE else [])
-print(json.dumps({'executable': sys.executable, 'version': sys.version, 'sites': sites}))";
+print(json.dumps({'executable': sys.executable, 'version': sys.version, 'sites': sites,
+    'minor': sys.version_info[1], 'has_mosec': has_mosec}))";
 /// File in an environment with the hash of its build variables. It is missing if they had no effect.
 const VARIABLES_FILE: &str = "build-variables";
 
 /// A Python interpreter and the directories with its packages.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 pub(crate) struct Interpreter {
-    executable: String,
+    pub(super) executable: String,
     version: String,
     sites: Vec<String>,
+    pub(super) minor: u32,
+    pub(super) has_mosec: bool,
 }
 
 impl Interpreter {
@@ -42,7 +53,7 @@ impl Interpreter {
             problem,
         };
         let mut command = env.installer(python);
-        let result = run_program(command.args(["-P", "-c", INSPECTION]), QUERY_TIMEOUT).await;
+        let result = run_program(command.args(["-c", INSPECTION]), QUERY_TIMEOUT).await;
         let result = result.map_err(error)?;
         if !result.status.success() {
             return Err(error(last_lines(&result.stderr)));
@@ -67,6 +78,8 @@ impl Interpreter {
 #[derive(Clone)]
 pub(super) struct Recipe {
     pub(super) base: Interpreter,
+    /// The interpreter that runs the installer.
+    pub(super) installer: String,
     pub(super) requirements: Requirements,
     /// Variables of the service for builds.
     pub(super) variables: BTreeMap<String, String>,
@@ -77,6 +90,17 @@ pub(super) struct Recipe {
 }
 
 impl Recipe {
+    /// Returns the name of the environment. `parts`: everything else that has an effect on it.
+    pub(super) fn name(&self, parts: &[String]) -> String {
+        match &self.requirements.conda[..] {
+            [] => self.base.environment_name(parts),
+            // It has its own interpreter, and so stays valid if that of the node moves.
+            conda => {
+                mosec_bundle::id_of(format!("{:?}", (self.base.minor, conda, parts)).as_bytes()).to_string()
+            }
+        }
+    }
+
     /// Returns a hash of the build variables.
     pub(super) fn variables_id(&self) -> String {
         mosec_bundle::id_of(format!("{:?}", self.variables).as_bytes()).to_string()
@@ -110,16 +134,20 @@ impl Recipe {
         let target = Target {
             path,
             tool,
+            python: Some(&*self.base.executable).filter(|base| *base != self.installer),
             sites: &self.base.sites,
             cache,
             variables: &self.variables,
             secrets,
         };
-        let installed = self
-            .requirements
-            .install(env, &self.base.executable, &target)
-            .await;
-        let installed = installed.map_err(|problem| CodeError::Requirements { tool, problem })?;
+        let installed = self.requirements.install(env, &self.installer, &target).await;
+        let installed = installed.map_err(|mut problem| {
+            problem.extend(conda::hint(&problem).map(|hint| format!("; help: {hint}")));
+            match self.requirements.conda.is_empty() {
+                true => CodeError::Requirements { tool, problem },
+                false => CodeError::Conda(problem),
+            }
+        })?;
         let variables_id = installed.uses_variables.then(|| self.variables_id());
         disk::run(path, move |path| finish(path, variables_id)).await?;
         tracing::info!(path = %path.display(), tool, "Python environment is ready");
@@ -152,6 +180,8 @@ mod tests {
             executable: "/usr/bin/python3".into(),
             version: "3.11".into(),
             sites: vec!["/usr/lib/a".into()],
+            minor: 11,
+            has_mosec: true,
         };
         let lines = |lines: &[&str]| lines.iter().map(|&line| line.to_owned()).collect::<Vec<_>>();
         let name = base.environment_name(&lines(&["a", "b"]));

@@ -1,4 +1,4 @@
-//! Runs the Python program in `node-agent/python/mosec_installer`, which reads requirements and calls pip or uv.
+//! Runs the Python program in `node-agent/python/mosec_installer`, which reads requirements and calls pip, uv or micromamba.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -7,6 +7,7 @@ use std::time::Duration;
 use mosec_types::requirements::hide_passwords;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize, Serializer};
+use tokio::process::Command;
 
 use super::embedded::{add_program, modules};
 use super::program::run_with_mask;
@@ -14,8 +15,9 @@ use crate::host::inherited_env::InheritedEnv;
 use crate::isolation::{Launcher, explain_denial};
 use crate::secrets::ProcessSecrets;
 
-const MODULES: [(&str, &str); 8] = modules!(
-    "mosec_installer": "inputs", "indexes", "credentials", "environment", "installer", "project", "uv_lock", "main"
+const MODULES: [(&str, &str); 9] = modules!(
+    "mosec_installer": "inputs", "indexes", "credentials", "environment", "installer", "project", "uv_lock",
+    "conda", "main"
 );
 /// Maximum number of lines of a program's output that an error contains.
 const MAX_ERROR_LINES: usize = 12;
@@ -24,6 +26,8 @@ const MAX_ERROR_LINES: usize = 12;
 #[derive(Debug, Clone, Serialize)]
 pub struct Requirements {
     pub lines: Vec<String>,
+    /// Lines of [`PythonSource::conda`](mosec_types::spec::PythonSource::conda).
+    pub conda: Vec<String>,
     /// Absolute path of the source directory.
     pub dir: String,
     /// Whether nodes get only the files in `dir`.
@@ -41,6 +45,10 @@ pub struct RequirementInputs {
     pub unpinned: Vec<String>,
     /// Names in references such as `${NAME}`.
     pub variables: Vec<String>,
+    /// `requires-python` of the project. Empty if there is none.
+    pub requires_python: String,
+    /// Minor version of the interpreter that has read the files.
+    pub python_minor: u32,
 }
 
 /// An environment to create.
@@ -49,6 +57,8 @@ pub(super) struct Target<'a> {
     pub(super) path: &'a Path,
     /// `pip` or `uv`.
     pub(super) tool: &'a str,
+    /// The base interpreter, unless the installer runs in it.
+    pub(super) python: Option<&'a str>,
     /// Directories with the packages of the base interpreter.
     pub(super) sites: &'a [String],
     /// Directory for downloads and built wheels. If `None`, the installer uses no cache.
@@ -70,6 +80,34 @@ fn names_and_dir<S: Serializer>(secrets: &&ProcessSecrets, serializer: S) -> Res
 pub(super) struct Installed {
     /// Whether other [`Target::variables`] may give another environment.
     pub(super) uses_variables: bool,
+}
+
+/// A conda environment that is ready for a process.
+#[derive(Deserialize)]
+pub(super) struct Activated {
+    pub(super) python_minor: u32,
+    /// A null character stands for the prefix, because the size of a result is limited.
+    pub(super) variables: BTreeMap<String, String>,
+}
+
+/// Links the `mosec` of `python` into a conda environment, and runs its activation scripts.
+pub(super) async fn activate(
+    env: &Launcher,
+    python: &str,
+    prefix: &Path,
+    has_workers: bool,
+) -> Result<Activated, String> {
+    /// The scripts only set variables, but the disk may be slow.
+    const TIMEOUT: Duration = Duration::from_secs(120);
+    let request = serde_json::json!({"activate": prefix.to_string_lossy(), "has_workers": has_workers});
+    run(
+        env,
+        env.worker(python),
+        &request,
+        &ProcessSecrets::default(),
+        TIMEOUT,
+    )
+    .await
 }
 
 #[derive(Serialize)]
@@ -127,26 +165,36 @@ impl Requirements {
             requirements: self,
             target,
         };
-        let mut command = env.installer(python);
-        add_program(&mut command, &MODULES, &request)?;
-        command
-            // The agent may have been started in an environment of its own, which must not affect the new one.
-            .env_remove("VIRTUAL_ENV")
-            .env_remove("PYTHONHOME");
         let no_secrets = ProcessSecrets::default();
         let secrets = target.map_or(&no_secrets, |target| target.secrets);
-        secrets.add_to(&mut command);
-        let result = run_with_mask(&mut command, timeout, &secrets.mask).await?;
-        match last_lines(&result.stderr) {
-            // Packages of the interpreter may print something when it starts.
-            _ if result.status.success() => {
-                serde_json::from_str(result.stdout.lines().last().unwrap_or_default())
-                    .map_err(|error| format!("{python} returned no result: {error}"))
-            }
-            problem if problem.is_empty() => Err(format!("{python} ended with {}", result.status)),
-            problem if env.sandbox.is_some() => Err(explain_denial(problem)),
-            problem => Err(problem),
+        run(env, env.installer(python), &request, secrets, timeout).await
+    }
+}
+
+async fn run<T: DeserializeOwned>(
+    env: &Launcher,
+    mut command: Command,
+    request: &impl Serialize,
+    secrets: &ProcessSecrets,
+    timeout: Duration,
+) -> Result<T, String> {
+    let python = command.as_std().get_program().display().to_string();
+    add_program(&mut command, &MODULES, request)?;
+    command
+        // The agent may have been started in an environment of its own, which must not affect the new one.
+        .env_remove("VIRTUAL_ENV")
+        .env_remove("PYTHONHOME");
+    secrets.add_to(&mut command);
+    let result = run_with_mask(&mut command, timeout, &secrets.mask).await?;
+    match last_lines(&result.stderr) {
+        // Packages of the interpreter may print something when it starts.
+        _ if result.status.success() => {
+            serde_json::from_str(result.stdout.lines().last().unwrap_or_default())
+                .map_err(|error| format!("{python} returned no result: {error}"))
         }
+        problem if problem.is_empty() => Err(format!("{python} ended with {}", result.status)),
+        problem if env.sandbox.is_some() => Err(explain_denial(problem)),
+        problem => Err(problem),
     }
 }
 

@@ -25,6 +25,7 @@ use bytes::Bytes;
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use mosec_types::requirements::{REINSTALL_COMMENT, may_use_source};
+use mosec_types::spec::conda::allows_python;
 use mosec_types::spec::{PythonSource, SecretUse};
 use mosec_types::text::with_causes;
 use mosec_types::{BundleId, PipelineName, PipelineSpec, StartPhase, Topology};
@@ -51,7 +52,7 @@ const ENVIRONMENT_LIMITS: CacheLimits = CacheLimits {
     count: 3,
     bytes: 10 << 30,
 };
-/// Limits for the caches of pip and uv. There is one for each set of build variables, because installers reuse a wheel
+/// Limits for the caches of installers. There is one for each set of build variables, because installers reuse a wheel
 /// that they have built with other ones.
 const PACKAGE_CACHE_LIMITS: CacheLimits = CacheLimits {
     count: 3,
@@ -83,6 +84,8 @@ pub(crate) enum CodeError {
     /// The output of the installer comes last, because long errors are shortened at the beginning.
     #[error("cannot install the requirements with {tool}:\n{problem}")]
     Requirements { tool: &'static str, problem: String },
+    #[error("cannot prepare the conda environment:\n{0}")]
+    Conda(String),
     #[error("cannot read the requirements: {0}")]
     RequirementFiles(String),
     #[error(
@@ -109,12 +112,20 @@ impl CodeError {
 }
 
 /// Code of a worker that is ready to run. Its directories stay in the cache until this is dropped.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct PreparedCode {
     /// The source with a local directory and an interpreter. It has neither a bundle nor requirements.
     pub(crate) source: PythonSource,
     /// Directory with the programs of the environment, for the beginning of `PATH`.
     pub(crate) bin: Option<PathBuf>,
+    /// Variables that the activation of a conda environment sets.
+    pub(crate) variables: Vec<(String, String)>,
+    /// Whether the interpreter may be unable to import `mosec`. That of the node then supervises engines.
+    pub(crate) is_foreign: bool,
+    /// The interpreter that a virtual environment extends.
+    pub(crate) base_python: Option<String>,
+    /// A message for the log of the replica.
+    pub(crate) warning: Option<String>,
     /// Directories of the bundle and of the environment.
     pub(crate) dirs: Vec<PathBuf>,
     pins: Vec<CachePin>,
@@ -213,6 +224,7 @@ impl CodeStore {
         &self,
         mut code: PreparedCode,
         spec: &PipelineSpec,
+        node_python: &str,
         secrets: &StageSecrets,
     ) -> Result<PreparedCode, CodeError> {
         let source = &mut code.source;
@@ -223,41 +235,82 @@ impl CodeStore {
             source.dir = dir.join(&source.dir).to_string_lossy().into_owned();
             code.dirs.push(dir);
         }
-        let lines = std::mem::take(&mut source.requirements);
-        if let Some(python) = source.python.as_mut().filter(|_| !lines.is_empty()) {
-            let launcher = self.launcher(code.dirs.clone()).await?;
-            let base = Interpreter::inspect(&launcher, python).await?;
-            let requirements = Requirements {
-                lines,
-                dir: source.dir.clone(),
-                is_bundle: bundle.is_some(),
-            };
-            let mut inputs = RequirementInputs::default();
-            if requirements
-                .lines
-                .iter()
-                .any(|line| may_use_source(line) || line.contains("${"))
-            {
-                let inspected = requirements.inspect_with(&launcher, python).await;
-                inputs = inspected.map_err(CodeError::RequirementFiles)?;
-            }
-            let secrets = installer_secrets(spec, &inputs, secrets)?;
-            let recipe = Recipe {
-                base,
-                requirements,
-                variables: build_variables(&spec.stages),
-                secrets,
-                bundle_dir: code.dirs.first().cloned(),
-            };
-            let (name, pin) = self.find_environment(&recipe, inputs).await?;
-            code.pins.push(pin);
-            let dir = self.0.environments.path(&name);
-            let bin = dir.join("bin");
-            code.dirs.push(dir);
-            self.0.last_environments.lock().insert(spec.name.clone(), name);
-            *python = bin.join("python").to_string_lossy().into_owned();
-            code.bin = Some(bin);
+        let python = source.python.as_deref().unwrap_or(node_python);
+        let may_lack_mosec = !spec.has_workers() && python != node_python;
+        if !source.has_packages() && !may_lack_mosec {
+            return Ok(code);
         }
+        let launcher = self.launcher(code.dirs.clone()).await?;
+        let inspected = Interpreter::inspect(&launcher, python).await;
+        let base = match inspected {
+            // It may only start with the `env` of the stage.
+            Err(_) if !source.has_packages() => return Ok(code),
+            result => result?,
+        };
+        let mut installer = base.executable.clone();
+        if may_lack_mosec && !base.has_mosec {
+            source.python = Some(std::mem::replace(&mut installer, node_python.to_owned()));
+            code.is_foreign = true;
+        }
+        if !source.has_packages() {
+            return Ok(code);
+        }
+        let requirements = Requirements {
+            lines: std::mem::take(&mut source.requirements),
+            conda: std::mem::take(&mut source.conda),
+            dir: source.dir.clone(),
+            is_bundle: bundle.is_some(),
+        };
+        let mut inputs = RequirementInputs::default();
+        let has_inputs = |line: &String| may_use_source(line) || line.contains("${");
+        if spec.source.conda_file().is_some() || requirements.lines.iter().any(has_inputs) {
+            let inspected = requirements.inspect_with(&launcher, &installer).await;
+            inputs = inspected.map_err(CodeError::RequirementFiles)?;
+        }
+        let recipe = Recipe {
+            base,
+            installer,
+            requirements,
+            variables: build_variables(&spec.stages),
+            secrets: installer_secrets(spec, &inputs, secrets)?,
+            bundle_dir: code.dirs.first().cloned(),
+        };
+        self.add_environment(code, spec, &recipe, inputs).await
+    }
+
+    /// Makes `code` use the environment of a recipe.
+    async fn add_environment(
+        &self,
+        mut code: PreparedCode,
+        spec: &PipelineSpec,
+        recipe: &Recipe,
+        inputs: RequirementInputs,
+    ) -> Result<PreparedCode, CodeError> {
+        let (required, mut minor) = (inputs.requires_python.clone(), recipe.base.minor);
+        let (name, pin) = self.find_environment(recipe, inputs).await?;
+        code.pins.push(pin);
+        let mut dir = self.0.environments.path(&name);
+        code.dirs.push(dir.clone());
+        self.0.last_environments.lock().insert(spec.name.clone(), name);
+        if spec.source.conda.is_empty() {
+            code.base_python = Some(recipe.base.executable.clone());
+        } else {
+            // Same as in `main.py`.
+            dir.push("conda");
+            let launcher = self.launcher(code.dirs.clone()).await?;
+            let activated = installer::activate(&launcher, &recipe.installer, &dir, spec.has_workers()).await;
+            let activated = activated.map_err(CodeError::Conda)?;
+            for (name, value) in activated.variables {
+                code.variables
+                    .push((name, value.replace('\0', &dir.to_string_lossy())));
+            }
+            (minor, code.is_foreign) = (activated.python_minor, true);
+        }
+        code.warning = (!allows_python(&required, minor)).then(|| {
+            format!("pyproject.toml has requires-python = {required:?}, but this is Python 3.{minor}: choose the version with `conda`")
+        });
+        code.source.python = Some(dir.join("bin/python").to_string_lossy().into_owned());
+        code.bin = Some(dir.join("bin"));
         Ok(code)
     }
 
@@ -276,9 +329,9 @@ impl CodeStore {
         parts.extend(inputs.has_directory.then(|| requirements.dir.clone()));
         // Only a pipeline with the same credentials may get private packages.
         parts.extend(recipe.secrets.fingerprint());
-        let name = self.entry(recipe.base.environment_name(&parts));
+        let name = self.entry(recipe.name(&parts));
         parts.push(recipe.variables_id());
-        let name_with_variables = self.entry(recipe.base.environment_name(&parts));
+        let name_with_variables = self.entry(recipe.name(&parts));
         let environments = &self.0.environments;
         if !environments.is_complete(&name_with_variables) {
             let pin = self.ensure_environment(&name, recipe).await?;
@@ -432,7 +485,7 @@ fn installer_secrets(
 pub(crate) fn preparation_phase(store: Option<&CodeStore>, source: &PythonSource) -> StartPhase {
     let has_bundle =
         |(store, id): (&CodeStore, BundleId)| store.0.bundles.is_complete(&store.bundle_entry(id));
-    if store.zip(source.bundle).is_none_or(has_bundle) && !source.requirements.is_empty() {
+    if store.zip(source.bundle).is_none_or(has_bundle) && source.has_packages() {
         StartPhase::Installing
     } else {
         StartPhase::Downloading
@@ -448,16 +501,19 @@ pub(crate) async fn prepare(
 ) -> Result<PreparedCode, CodeError> {
     let mut source = spec.source.clone();
     source.python.get_or_insert_with(|| default_python.to_owned());
-    let is_ready = source.bundle.is_none() && source.requirements.is_empty();
+    let is_ready = source.bundle.is_none() && !source.has_packages();
     let code = PreparedCode {
         source,
-        bin: None,
-        dirs: Vec::new(),
-        pins: Vec::new(),
+        ..Default::default()
     };
     match store {
-        _ if is_ready => Ok(code),
-        Some(store) => store.of_pipeline(&spec.name).prepare(code, spec, secrets).await,
+        Some(store) => {
+            store
+                .of_pipeline(&spec.name)
+                .prepare(code, spec, default_python, secrets)
+                .await
+        }
+        None if is_ready => Ok(code),
         None => Err(CodeError::LocalOnly),
     }
 }

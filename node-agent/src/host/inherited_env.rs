@@ -85,7 +85,7 @@ const WORKERS: &[&str] = &[
 ];
 /// Additional variables for the installation of requirements. Workers do not receive them, because they may contain
 /// passwords of package indexes.
-const INSTALLERS: &[&str] = &["PIP_*", "UV_*"];
+const INSTALLERS: &[&str] = &["PIP_*", "UV_*", "CONDA_*", "MAMBA_*", "CONDARC", "MAMBARC"];
 /// Variable with the token to join the cluster. It is never passed on, even if a pattern matches it.
 const JOIN_TOKEN: &str = "MOSEC_JOIN_TOKEN";
 /// Variable with the API keys of `python server.py`. It is not passed on even if all others are.

@@ -32,7 +32,16 @@ const HOMES: &str = "mosec-pipelines";
 /// Directories in which distributions store core dumps, which contain the memory of workers.
 const CORE_DUMPS: [&str; 3] = ["/var/crash", "/var/lib/apport", "/var/lib/systemd/coredump"];
 /// Entries of the agent's home that stay readable if it is also the data directory, as in the images.
-const HOME_ENTRIES: [&str; 6] = [".cache", ".config", ".gitconfig", ".local", ".netrc", ".pip"];
+const HOME_ENTRIES: [&str; 8] = [
+    ".cache",
+    ".condarc",
+    ".config",
+    ".gitconfig",
+    ".local",
+    ".mambarc",
+    ".netrc",
+    ".pip",
+];
 /// Variable with the id of the only process from which a worker accepts connections.
 const AGENT_VARIABLE: &str = "MOSEC_WORKER_AGENT_PID";
 /// Variable with the home of the pipeline, for `runner.py`. A stage may set `HOME` itself.
@@ -234,6 +243,15 @@ pub(crate) struct Launcher {
 }
 
 impl Launcher {
+    /// Returns a command with the variables and the home of a worker.
+    pub(crate) fn worker(&self, program: impl AsRef<OsStr>) -> Command {
+        let mut command = self.env.worker(program);
+        if let Some(sandbox) = &self.sandbox {
+            sandbox.apply_to_worker(&mut command);
+        }
+        command
+    }
+
     pub(crate) fn installer(&self, program: impl AsRef<OsStr>) -> Command {
         let mut command = self.env.installer(program);
         if let Some(sandbox) = &self.sandbox {

@@ -34,6 +34,9 @@ impl Replica {
         let code = report
             .during(code, || code::preparation_phase(store, &spec.source))
             .await?;
+        if let Some(warning) = &code.warning {
+            self.add_message(warning);
+        }
         let models = self.wait_for_model_files(report, secrets).await?;
         let secrets = secrets.for_process()?;
         let sandbox = self.create_sandbox(&code, models.view.as_deref(), &secrets).await;

@@ -38,6 +38,12 @@ const METRICS_SOCKET: &str = "MOSEC_WORKER_METRICS_SOCKET";
 const READABLE_LOGS: &str = "MOSEC_INTERNAL_READABLE_LOGS";
 /// Variable that makes `runner.py` run a template instead of a worker.
 const TEMPLATE: &str = "MOSEC_INTERNAL_TEMPLATE";
+/// Variable with the interpreter of an engine, if another one supervises it. `_engines/interpreter.py` reads these three.
+const ENGINE_PYTHON: &str = "MOSEC_INTERNAL_ENGINE_PYTHON";
+/// Prefix of variables for such an engine that would disturb the supervising interpreter.
+const FOR_ENGINE: &str = "MOSEC_INTERNAL_FOR_ENGINE_";
+/// Variable with the interpreter that the virtual environment of an engine extends.
+const BASE_PYTHON: &str = "MOSEC_INTERNAL_BASE_PYTHON";
 
 /// Maximum length of the path in which directories for sockets are created. The path of a Unix socket has at most 107 bytes.
 /// The directory adds 23, and vLLM adds 37 for a name that is a UUID.
@@ -434,9 +440,11 @@ impl Drop for Process {
 /// Returns the command for a worker or a template. `socket` becomes its standard input.
 fn runner_command(replica: &Replica, inputs: &Inputs, socket: OwnedFd) -> Command {
     let (source, config) = (&inputs.code.source, &replica.agent.config);
+    let (code, python) = (&inputs.code, source.python.as_ref().unwrap_or(&config.python));
+    let uses_node_python = code.is_foreign && replica.stage.engine.is_some();
     let mut command = config
         .inherited_env
-        .worker(source.python.as_ref().unwrap_or(&config.python));
+        .worker(if uses_node_python { &config.python } else { python });
     command
         .args(["-P", "-m", "mosec.runner"])
         .current_dir(&source.dir)
@@ -452,8 +460,25 @@ fn runner_command(replica: &Replica, inputs: &Inputs, socket: OwnedFd) -> Comman
             command.env(READABLE_LOGS, "1");
         }
     }
-    if let Some(bin) = &inputs.code.bin {
-        command.env("PATH", path_starting_with(bin));
+    let path = code.bin.as_deref().map(|bin| ("PATH", path_starting_with(bin)));
+    let activated = code
+        .variables
+        .iter()
+        .map(|(name, value)| (name.as_str(), value.into()));
+    for (name, value) in path.into_iter().chain(activated) {
+        if !uses_node_python || !(name == "PATH" || name.starts_with("PYTHON")) {
+            command.env(name, value);
+        } else if !replica
+            .stage
+            .env_of(replica.id)
+            .is_some_and(|env| env.contains_key(name))
+        {
+            command.env(format!("{FOR_ENGINE}{name}"), value);
+        }
+    }
+    if replica.stage.engine.is_some() {
+        command.envs(uses_node_python.then_some((ENGINE_PYTHON, python)));
+        command.envs(code.base_python.as_ref().map(|base| (BASE_PYTHON, base)));
     }
     inputs.models.add_to(&mut command);
     command.envs(replica.gpu_variables());

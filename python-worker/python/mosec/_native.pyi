@@ -23,6 +23,7 @@ __all__ = [
     "remember_secrets",
     "run_program",
     "read_settings",
+    "conda_hint",
     "serve",
 ]
 
@@ -178,6 +179,9 @@ def mask_secrets(data: bytes) -> bytes:
 
 def read_settings(manifest: str) -> str:
     """Converts a manifest to a specification. Both are JSON. The `ValueError` has a line for each mistake."""
+
+def conda_hint(error: str) -> str | None:
+    """Returns the setting to add if an error says that a common program or library is missing."""
 
 def parse_time(text: str, whole: bool = True) -> float:
     """Parses a time with a unit, and returns seconds. `whole`: whether it must be whole milliseconds.

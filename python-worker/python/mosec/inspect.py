@@ -18,6 +18,7 @@ from collections.abc import Sequence
 from typing import Any, NoReturn
 
 from mosec import _old_names, _streams, server
+from mosec._engines import interpreter
 from mosec._hints import exceptions
 from mosec._options.model_files import make_paths_relative
 from mosec._requests import signatures
@@ -86,6 +87,7 @@ def inspect_script(argv: Sequence[str]) -> dict[str, Any]:
         return error_result("never called Server.run()", file=path, expected=expected)
     spec = specs[0]
     _resolve_paths(spec["source"], script_directory)
+    interpreter.replace_in_commands(spec)
     result = {"spec": spec, "warnings": warnings + variables.warnings(spec) + source.directory_warnings()}
     return result | ({"step_stages": step_stages} if step_stages else {})
 
@@ -94,6 +96,8 @@ def _resolve_paths(code: dict[str, Any], script_directory: str) -> None:
     """Makes the paths among the arguments of `Server()` absolute."""
     if isinstance(code.get("requirements"), str):
         code["requirements_file"] = os.path.join(script_directory, code.pop("requirements"))
+    if (first := code.get("conda", [""])[0]).startswith("--file "):
+        code["conda"] = ["--file " + os.path.join(script_directory, first.removeprefix("--file "))]
     defaults = code.get("flag_defaults", {})
     if "source" in defaults:
         defaults["source"] = os.path.join(script_directory, defaults["source"])

@@ -50,6 +50,7 @@ class Server:
         pipeline: str | None = None,
         source: str | os.PathLike[str] | None = None,
         python: str | os.PathLike[str] | None = None,
+        conda: str | os.PathLike[str] | Sequence[str] | None = None,
         requirements: str | os.PathLike[str] | Sequence[str] | None = None,
         timeout: str | None = None,
         capacity: int | None = None,
@@ -68,6 +69,7 @@ class Server:
 
         The others apply only to a cluster. `pipeline`: name of the service. `source`: directory to upload. `python`:
         interpreter on the nodes. `requirements`: packages to install, as a file or as lines such as ["numpy>=2"].
+        `conda`: system packages and the Python version, as a file or as a list such as ["python=3.13", "ffmpeg"].
         `idle_timeout`: time without requests after which all processes stop. `max_start_wait`: time that a request then
         waits for their start. `priority`: a higher number gets scarce resources first. `rollout`: steps of an update.
         """

@@ -1,6 +1,7 @@
 //! Specification of a pipeline: its stages, their workers, and its routes.
 
 mod calls;
+pub mod conda;
 mod engine;
 mod header;
 mod jobs;
@@ -235,7 +236,7 @@ impl PipelineSpec {
         problems.check((1..=MAX_STAGES).contains(&self.routes.len()), "routes", || {
             format!("expected 1 to {MAX_STAGES} routes, found {}", self.routes.len())
         });
-        self.source.validate(problems);
+        self.source.validate(self.has_workers(), problems);
         problems.check(!self.timeout.is_zero(), "timeout", || {
             "expected a time above zero, found 0".into()
         });

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::Problems;
+use super::{PipelineSpec, Problems, conda};
 use crate::id::BundleId;
 use crate::spec::requirements::{hide_passwords, refers_to_file};
 
@@ -40,6 +40,16 @@ pub struct PythonSource {
     /// `uv.lock`, it is the only requirement.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub requirements: Vec<String>,
+    /// Conda packages to install on each node, and lines with [`conda::CHANNEL`]. Or one line with [`conda::FILE`].
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub conda: Vec<String>,
+}
+
+impl PipelineSpec {
+    /// Returns whether a stage is not an engine, so that the pipeline's interpreter must import `mosec`.
+    pub fn has_workers(&self) -> bool {
+        self.stages.iter().any(|stage| stage.engine.is_none())
+    }
 }
 
 impl PythonSource {
@@ -48,7 +58,39 @@ impl PythonSource {
         self.requirements.iter().any(|line| refers_to_file(line))
     }
 
-    pub(super) fn validate(&self, problems: &mut Problems) {
+    /// Returns whether nodes create an environment for this code.
+    pub fn has_packages(&self) -> bool {
+        !self.requirements.is_empty() || !self.conda.is_empty()
+    }
+
+    /// Returns the file that lists the conda packages.
+    pub fn conda_file(&self) -> Option<&str> {
+        self.conda.iter().find_map(|line| line.strip_prefix(conda::FILE))
+    }
+
+    fn validate_conda(&self, has_workers: bool, problems: &mut Problems) {
+        if let Some(python) = &self.python {
+            problems.check(self.conda.is_empty(), "source.conda", || {
+                format!("has its own interpreter, but `python` is {python:?}: remove that, and list a package such as python=3.12")
+            });
+        }
+        let (lines, max) = (
+            self.conda.len(),
+            self.conda_file().map_or(MAX_REQUIREMENTS, |_| 1),
+        );
+        problems.check(lines <= max, "source.conda", || {
+            format!("expected one file or at most {MAX_REQUIREMENTS} packages, found {lines} lines: name only a lock file")
+        });
+        for (index, line) in self.conda.iter().enumerate().take(max) {
+            if let Err(problem) = check_requirement(line).and_then(|()| conda::check_line(line, has_workers))
+            {
+                problems.check(false, &format!("source.conda[{index}]"), || problem);
+            }
+        }
+    }
+
+    pub(super) fn validate(&self, has_workers: bool, problems: &mut Problems) {
+        self.validate_conda(has_workers, problems);
         let dir = &self.dir;
         if self.bundle.is_some() {
             let inside = !dir.starts_with('/') && dir.split('/').all(|part| part != "..");

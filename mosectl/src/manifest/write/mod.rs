@@ -35,6 +35,10 @@ pub(crate) fn to_yaml(spec: &PipelineSpec, extras: &Extras) -> anyhow::Result<St
     top["script"] = json!(spec.source.main);
     top["script_args"] = json!(spec.source.argv);
     top["python"] = json!(spec.source.python);
+    top["conda"] = spec
+        .source
+        .conda_file()
+        .map_or(json!(spec.source.conda), Value::from);
     top["requirements"] = extras
         .requirements_file
         .map_or(json!(spec.source.requirements), Value::from);

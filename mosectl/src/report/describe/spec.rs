@@ -60,7 +60,11 @@ pub(super) fn format_settings(spec: &PipelineSpec) -> String {
         0 => None,
         count => Some(format!("  requirements {count}")),
     };
-    let more = [main, python, requirements]
+    let conda = source
+        .conda_file()
+        .map_or(source.conda.len().to_string(), str::to_owned);
+    let conda = (!source.conda.is_empty()).then(|| format!("  conda {conda}"));
+    let more = [main, python, conda, requirements]
         .into_iter()
         .flatten()
         .collect::<String>();

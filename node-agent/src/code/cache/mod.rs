@@ -191,11 +191,10 @@ impl Cache {
         select: impl FnOnce(Vec<UnusedDir>) -> Vec<String>,
     ) -> io::Result<bool> {
         let all = self.complete_dirs()?;
-        self.remove_selected(required, |mut unused| {
+        self.remove_selected(required, |unused| {
             if unused.is_empty() {
                 return Vec::new();
             }
-            // A file with several links counts for the directory that is removed last.
             let mut seen = HashSet::new();
             for kept in all
                 .iter()
@@ -203,20 +202,27 @@ impl Cache {
             {
                 size_of_dir(&self.path(kept), &mut seen);
             }
-            unused.sort_by_key(|dir| dir.unused_for);
-            for dir in &mut unused {
-                dir.bytes = size_of_dir(&self.path(&dir.name), &mut seen);
-            }
-            select(unused)
+            select(self.with_sizes(unused, seen))
         })
     }
 
-    fn remove_beyond(&self, limits: CacheLimits, required: &BTreeSet<String>) -> io::Result<()> {
-        self.remove_selected(required, |unused| select_evicted(unused, limits))
-            .map(drop)
+    /// Measures directories without the inodes in `seen`. A file with several links counts for the one that is removed last.
+    fn with_sizes(&self, mut unused: Vec<UnusedDir>, mut seen: HashSet<u64>) -> Vec<UnusedDir> {
+        unused.sort_by_key(|dir| dir.unused_for);
+        for dir in &mut unused {
+            dir.bytes = size_of_dir(&self.path(&dir.name), &mut seen);
+        }
+        unused
     }
 
-    /// Returns whether `select` has returned a name.
+    fn remove_beyond(&self, limits: CacheLimits, required: &BTreeSet<String>) -> io::Result<()> {
+        self.remove_selected(required, |unused| {
+            select_evicted(self.with_sizes(unused, HashSet::new()), limits)
+        })
+        .map(drop)
+    }
+
+    /// Returns whether `select`, which gets the directories without their sizes, has returned a name.
     fn remove_selected(
         &self,
         required: &BTreeSet<String>,
@@ -231,7 +237,7 @@ impl Cache {
             let last_use = fs::metadata(self.marker(&name)).and_then(|metadata| metadata.modified())?;
             unused.push(UnusedDir {
                 unused_for: SystemTime::now().duration_since(last_use).unwrap_or_default(),
-                bytes: size_of_dir(&self.path(&name), &mut HashSet::new()),
+                bytes: 0,
                 name,
             });
         }

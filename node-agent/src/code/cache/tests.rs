@@ -153,6 +153,19 @@ async fn required_pinned_and_recently_used_directories_are_kept() {
 }
 
 #[tokio::test]
+async fn a_file_in_several_unused_directories_counts_once() {
+    let dir = tempfile::tempdir().unwrap();
+    let cache = Cache::open(dir.path().to_owned(), CacheLimits { count: 2, ..LIMITS }).unwrap();
+    for name in ["a", "b"] {
+        cache.ensure_dir(name).await.unwrap();
+    }
+    fs::write(cache.path("a/file"), [0; 900]).unwrap();
+    fs::hard_link(cache.path("a/file"), cache.path("b/file")).unwrap();
+    cache.remove_unused(&BTreeSet::new()).unwrap();
+    assert!(cache.is_complete("a") && cache.is_complete("b"));
+}
+
+#[tokio::test]
 async fn required_directories_and_their_linked_files_free_no_space() {
     let dir = tempfile::tempdir().unwrap();
     let cache = open(dir.path());

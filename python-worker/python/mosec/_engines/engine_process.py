@@ -13,13 +13,14 @@ import signal
 import socket
 import string
 import subprocess
-import sys
 import threading
 import time
 import urllib.parse
 from collections.abc import Container
 from typing import Any
 
+from mosec import _native
+from mosec._engines import interpreter
 from mosec.log import internal_logger
 
 # Pause between health checks while the engine starts, and the longest pause after that.
@@ -49,15 +50,18 @@ def run(channel: Any, spec: dict[str, Any]) -> int:
     directory = channel.create_socket_dir()
     address = _Address(directory, engine["command"])
     try:
+        command, variables = interpreter.prepare(address.command, directory)
         process = subprocess.Popen(
-            address.command,
+            command,
             stdin=subprocess.DEVNULL,
-            env=_environment(directory),
+            env=variables,
             umask=-1 if spec.get("umask") is None else spec["umask"],
         )
     except OSError as error:
         program = address.command[0]
         hint = ": the command runs without a shell, so pass variables in `env`" if "=" in program else ""
+        if advice := _native.conda_hint(str(error)):
+            hint = f"; help: {advice}"
         channel.report_failed_start(f"cannot start {program!r}: {error.strerror or error}{hint}")
         return 1
     try:
@@ -133,12 +137,6 @@ def _free_port() -> int:
 
 def _model_dir(placeholder: re.Match[str]) -> str:
     return os.environ.get(f"MOSEC_{placeholder[1].upper()}", placeholder[0])
-
-
-def _environment(directory: str) -> dict[str, str]:
-    """Returns the environment of the engine. It finds the programs that are installed next to this interpreter."""
-    path = os.pathsep.join([os.path.dirname(sys.executable), os.environ.get("PATH", os.defpath)])
-    return os.environ | {"PATH": path, "TMPDIR": directory}
 
 
 def _supervise(

@@ -25,7 +25,7 @@ _SETTINGS = {
     "`num` of the stage": "workers num_workers workers_per_device replicas num_replicas",
     "`replicas` of the stage, and `idle_timeout` of `Server()` to scale to zero": "min_replicas",
     "`max_replicas` and `target_load` of the stage": "autoscaling_config max_replicas target_load",
-    "the argument of `Server()`": "idle_timeout max_start_wait drain_timeout priority rollout keys requirements",
+    "the argument of `Server()`": "idle_timeout max_start_wait drain_timeout priority rollout keys requirements conda",
     "`pipeline` of `Server()`": "name",
     "`max_batch_size` of `append_worker`": "max_batch_size batch_size batchable",
     "`max_wait_time` of `append_worker`, in milliseconds": "batch_timeout batch_wait_timeout_s max_latency_ms max_wait",

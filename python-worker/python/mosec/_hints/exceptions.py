@@ -7,6 +7,7 @@ import os
 import re
 import sys
 
+from mosec import _native
 from mosec._hints.lookup import by_class
 from mosec._hints.offline import offline_advice
 from mosec.log import format_traceback
@@ -94,6 +95,8 @@ def _advice(error: BaseException) -> str | None:
         return "to stop at a breakpoint, run `python server.py --debug` in a terminal"
     if _lacks_model_dir(error):
         return _MODEL_DIR
+    if advice := _native.conda_hint(str(error)[:1000].encode(errors="replace").decode()):
+        return advice
     models = os.environ.get("MOSEC_MODEL_DIR")
     if models and isinstance(error, FileNotFoundError) and not str(error.filename or models).startswith(models):
         return "if this file is one of `model_files`, open it in the directory os.environ['MOSEC_MODEL_DIR']"

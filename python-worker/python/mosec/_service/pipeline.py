@@ -45,6 +45,8 @@ class PipelineSettings:
             spec["keys"] = "required"
         if self._requirements:
             spec["source"]["requirements"] = self._requirements
+        if conda := self._spec.get("source", {}).get("conda"):
+            spec["source"]["conda"] = list(conda)
         values = self._given | {"keys": spec["keys"]}
         if defaults := {name: os.fsdecode(values[name]) for name in _OF_DEPLOY if name in self._given}:
             spec["source"]["flag_defaults"] = defaults

@@ -138,6 +138,7 @@ impl From<&PythonSource> for proto::PythonSource {
             python,
             bundle,
             requirements,
+            conda,
         } = source.clone();
         Self {
             dir,
@@ -146,6 +147,7 @@ impl From<&PythonSource> for proto::PythonSource {
             python,
             bundle: bundle.map(String::from),
             requirements,
+            conda,
         }
     }
 }
@@ -161,6 +163,7 @@ impl TryFrom<proto::PythonSource> for PythonSource {
             python,
             bundle,
             requirements,
+            conda,
         } = message;
         Ok(Self {
             dir,
@@ -169,6 +172,7 @@ impl TryFrom<proto::PythonSource> for PythonSource {
             python,
             bundle: bundle.map(|id| parse("bundle", id)).transpose()?,
             requirements,
+            conda,
         })
     }
 }

@@ -38,8 +38,9 @@ prop_compose! {
         python in option::of("[a-z]{0,6}"),
         bundle in option::of(any::<[u8; 32]>().prop_map(BundleId::from_digest)),
         requirements in vec(".{0,5}", 0..3),
+        conda in vec(".{0,5}", 0..3),
     ) -> PythonSource {
-        PythonSource { dir, main, argv, python, bundle, requirements }
+        PythonSource { dir, main, argv, python, bundle, requirements, conda }
     }
 }
 
