@@ -2,7 +2,7 @@ import { Paperclip } from "lucide-react";
 import { useRef } from "react";
 import type { Endpoint } from "../routes/endpoints";
 import { isMsgpack } from "../values/media";
-import { formFields, jsonOf, markerOf, type Draft } from "./draft";
+import { formFields, jsonOf, markerOf, parameterFields, type Draft } from "./draft";
 import { FileInput } from "./FileInput";
 import { Form } from "./Form";
 
@@ -16,6 +16,11 @@ interface Props {
 export function Editor({ endpoint, draft, edit }: Props) {
   return (
     <>
+      <Form
+        fields={parameterFields(endpoint)}
+        inputs={draft.parameters}
+        onChange={(parameters) => edit({ parameters })}
+      />
       {draft.mode === "Form" && (
         <Form
           fields={formFields(endpoint)}

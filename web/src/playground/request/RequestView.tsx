@@ -7,6 +7,8 @@ import { ResponseCard } from "../response/ResponseCard";
 import { TimeCard } from "../response/TimeCard";
 import { hasBody, knownSchema, knownType, METHODS, type Endpoint } from "../routes/endpoints";
 import { ModelChoice } from "../routes/ModelChoice";
+import { OperationChoice } from "../routes/OperationChoice";
+import type { Operation } from "../routes/operations";
 import { isMsgpack } from "../values/media";
 import { attempt, messageOf } from "../values/value";
 import { CodeCard } from "./CodeCard";
@@ -20,7 +22,7 @@ import { useIncomingFile } from "./useIncomingFile";
 type Target = Pick<Endpoint, "method" | "path">;
 
 export function RequestView({ route, apiKey, isVisible }: { route: Endpoint; apiKey: string; isVisible: boolean }) {
-  const [target, setTarget] = useState<Target>();
+  const [target, setTarget] = useState<Target | Operation>();
   const [entered, setEntered] = useState(EMPTY_DRAFT);
   const [mistake, setMistake] = useState("");
   const { exchange, isRunning, send, stop, clear } = useExchange(apiKey);
@@ -31,9 +33,9 @@ export function RequestView({ route, apiKey, isVisible }: { route: Endpoint; api
   const endpoint = target
     ? {
         ...route,
-        ...target,
         requestType: knownType(target.path) ?? "application/json",
         schema: (hasBody(target.method) && knownSchema(target.path)) || {},
+        ...target,
       }
     : route;
   const modes = modesOf(endpoint);
@@ -48,6 +50,11 @@ export function RequestView({ route, apiKey, isVisible }: { route: Endpoint; api
 
   function edit(changes: Partial<Draft>) {
     setEntered({ ...entered, ...changes });
+    setMistake("");
+  }
+  function choose(operation: Operation) {
+    setTarget(operation);
+    setEntered(({ model, headers }) => ({ ...EMPTY_DRAFT, model, headers }));
     setMistake("");
   }
   async function submit() {
@@ -86,6 +93,15 @@ export function RequestView({ route, apiKey, isVisible }: { route: Endpoint; api
           )
         }
       >
+        {route.kind === "engine" && (
+          <OperationChoice
+            key={draft.model}
+            endpoint={endpoint}
+            model={draft.model}
+            apiKey={apiKey}
+            onChange={choose}
+          />
+        )}
         {route.kind === "engine" && <TargetInput method={endpoint.method} path={endpoint.path} onChange={setTarget} />}
         <ModelChoice models={route.models} model={draft.model} onChange={(model) => edit(withModel(draft, model))} />
         <Editor endpoint={endpoint} draft={draft} edit={edit} />

@@ -14,6 +14,7 @@ export interface Draft {
   mode?: Mode;
   model?: string;
   inputs: Inputs;
+  parameters: Inputs;
   /** Follows the form until the user edits it. */
   json?: string;
   attached: File[];
@@ -23,16 +24,26 @@ export interface Draft {
   headers: string;
 }
 
-export const EMPTY_DRAFT: Draft = { inputs: new Map(), attached: [], text: "", query: "", headers: "" };
+export const EMPTY_DRAFT: Draft = {
+  inputs: new Map(),
+  parameters: new Map(),
+  attached: [],
+  text: "",
+  query: "",
+  headers: "",
+};
 const MULTIPART = "multipart/form-data";
 const URLENCODED = "application/x-www-form-urlencoded";
 
 /** The text that stands for the content of a file in the JSON editor. */
 export const markerOf = (file: File) => `@${file.name}`;
 
-export function formFields({ schema, document, models }: Endpoint): Field[] {
-  return fieldsOf(schema, document).filter(({ name }) => !(models && name === "model"));
+export function formFields({ schema, document, models, kind, requestType }: Endpoint): Field[] {
+  const hasUploads = kind === "engine" && requestType === MULTIPART;
+  return fieldsOf(schema, document, hasUploads).filter(({ name }) => !(models && name === "model"));
 }
+
+export const parameterFields = ({ parameters = {}, document }: Endpoint) => fieldsOf(parameters, document);
 
 /** Returns the editors that suit a route, with the best one first. */
 export function modesOf({ method, requestType, schema, isRaw, kind }: Endpoint): Mode[] {
@@ -63,8 +74,8 @@ export function withModel({ json, model: old }: Draft, model: string): Partial<D
 
 /** Throws an error for the user if an input is missing or malformed. */
 export function callOf(endpoint: Endpoint, draft: Draft): Call {
-  const { method, path } = endpoint;
-  const url = new URL(urlOf(path));
+  const { method } = endpoint;
+  const url = urlWithParameters(endpoint, draft);
   const [body, type] = hasBody(method) ? bodyOf(endpoint, draft) : [];
   const query = [...(body ? [] : toQuery(formValue(endpoint, draft))), ...new URLSearchParams(draft.query)];
   for (const [name, value] of query) url.searchParams.append(name, value);
@@ -76,6 +87,19 @@ export function callOf(endpoint: Endpoint, draft: Draft): Call {
     headers.set(name, value);
   }
   return { method, url: url.href, headers: [...headers], body };
+}
+
+function urlWithParameters(endpoint: Endpoint, draft: Draft): URL {
+  const values = toQuery(valueOf(parameterFields(endpoint), draft.parameters));
+  const path = endpoint.path.replace(/\{([^{}]+)\}/g, (text, name: string) => {
+    const value = values.get(name);
+    if (value === "") throw new Error(`${name}: enter a value, because it is part of the path.`);
+    values.delete(name);
+    return value === null ? text : encodeURIComponent(value);
+  });
+  const url = new URL(urlOf(path));
+  for (const [name, value] of values) url.searchParams.append(name, value);
+  return url;
 }
 
 function bodyOf(endpoint: Endpoint, draft: Draft): [Body, string?] {

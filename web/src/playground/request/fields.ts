@@ -24,14 +24,14 @@ const HINTS: Partial<Record<Field["kind"], string>> = { choice: "", file: "", fi
 
 export const plain = (value: unknown) => (typeof value === "string" ? value : write(value));
 
-/** Required fields come first. Both groups keep their declared order. */
-export function fieldsOf(parent: Schema, document: unknown): Field[] {
+/** Required fields come first. Both groups keep their declared order. If `hasUploads`, all bytes are files. */
+export function fieldsOf(parent: Schema, document: unknown, hasUploads = false): Field[] {
   const required = listOf(parent.required);
   const rank = (name: string) => (required.includes(name) ? required.indexOf(name) : required.length);
   const properties = entriesOf(parent.properties).sort(([a], [b]) => rank(a) - rank(b));
   return properties.map(([name, unresolved]) => {
     const schema = resolve(unresolved, document);
-    const kind = kindOf(schema, resolve(schema.items, document));
+    const kind = kindOf(schema, resolve(schema.items, document), hasUploads);
     const isRequired = required.includes(name);
     const example = at(exampleOf(parent), name) ?? (isRequired ? sample(schema, document) : undefined);
     const type =
@@ -67,10 +67,11 @@ export function valueOf(fields: Field[], inputs: Inputs): Record<string, unknown
   );
 }
 
-function kindOf(schema: Schema, items: Schema): Field["kind"] {
+function kindOf(schema: Schema, items: Schema, hasUploads: boolean): Field["kind"] {
   // Without `contentMediaType`, "binary" is the `bytes` of pydantic, which is plain text in JSON.
   const isFile = (each: Schema) =>
     (each.format === "binary" && "contentMediaType" in each) ||
+    (hasUploads && (each.format === "binary" || each.contentMediaType === "application/octet-stream")) ||
     each.contentEncoding === "base64" ||
     each.format === "base64";
   if (isFile(schema)) return "file";

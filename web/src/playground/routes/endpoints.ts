@@ -14,6 +14,8 @@ export interface Endpoint {
   responseType: string;
   /** Describes the body, or the query of a method without one. Its references point into `document`. */
   schema: Schema;
+  /** Describes the parameters in the path and the query of an engine's operation. */
+  parameters?: Schema;
   document: unknown;
   /** Whether the worker has its own `deserialize`. */
   isRaw: boolean;
@@ -68,10 +70,11 @@ export function knownType(path: string): string | undefined {
 
 /** `models` has the names for each path. */
 export function endpointsOf(document: unknown, models: unknown): Endpoint[] {
-  const routes = entriesOf(at(document, "paths")).filter(([path]) => !OWN_PATHS.includes(path));
+  const isEngine = (item: unknown) => textAt(item, "summary") === "Engine";
+  const routes = entriesOf(at(document, "paths")).filter(([path, item]) => isEngine(item) || !OWN_PATHS.includes(path));
   return routes.flatMap(([path, item]) => {
     const names = at(models, path) as string[] | undefined;
-    const entries = textAt(item, "summary") === "Engine" ? ofEngine(path) : ofWorker(path, item, document);
+    const entries = isEngine(item) ? ofEngine(path) : ofWorker(path, item, document);
     return entries.map((entry, index) => ({
       ...entry,
       id: index ? `${path}?${entry.method.toLowerCase()}` : path,
@@ -99,9 +102,11 @@ function ofEngine(route: string): Endpoint[] {
   return [{ ...entry(base + CHAT), kind: "chat", modelsPath: `${base}/models` }, entry(`${base}/completions`)];
 }
 
-function describe(method: string, path: string, operation: unknown, document: unknown): Endpoint {
+export function describe(method: string, path: string, operation: unknown, document: unknown): Endpoint {
   const [requestType, content] = entriesOf(at(operation, "requestBody", "content"))[0] ?? ["application/json", {}];
-  const schema = hasBody(method) ? resolve(at(content, "schema"), document, true) : querySchema(operation);
+  const schema = hasBody(method)
+    ? resolve(at(content, "schema"), document, true)
+    : parameterSchema(listOf(at(operation, "parameters")));
   const responseType = mimeOf(entriesOf(at(operation, "responses", "200", "content"))[0]?.[0] ?? "application/json");
   // See `describe_routes` in gateway/src/pages/openapi.rs.
   const isUndescribed = textAt(operation, "summary").startsWith("Inference by ");
@@ -124,8 +129,7 @@ function describe(method: string, path: string, operation: unknown, document: un
   };
 }
 
-function querySchema(operation: unknown): Schema {
-  const parameters = listOf(at(operation, "parameters"));
+export function parameterSchema(parameters: unknown[]): Schema {
   return {
     properties: Object.fromEntries(parameters.map((each) => [textAt(each, "name"), at(each, "schema")])),
     required: parameters.filter((each) => at(each, "required")).map((each) => textAt(each, "name")),
