@@ -6,7 +6,6 @@ import ssl
 import subprocess
 from pathlib import Path
 
-import openai
 import pytest
 from jobs.api.client import SERVICE, Client
 from jobs.api.receiver import receive
@@ -66,12 +65,18 @@ def test_batch_calls_its_webhook_with_its_status(tmp_path, job_store):
         with Service(tmp_path, SERVICE, *flags, env={"MOSEC_WEBHOOK_SECRET": NEW}) as service:
             client = calls.connect(service.url)
 
-            def submit(data, url=receiver.url, **options):
-                return calls.submit(client, data, "/steered", extra_headers={"mosec-webhook": url}, **options)
+            def submit(data, **options):
+                return calls.submit(client, data, "/steered", extra_headers={"mosec-webhook": receiver.url}, **options)
 
             held = calls.to_lines([{"gate": str(tmp_path / "gate")}], "/steered")
-            with pytest.raises(openai.BadRequestError, match="is not allowed"):
-                submit(held, f"{receiver.url}-other")
+            without_call = client.batches.with_raw_response.create(
+                input_file_id=client.files.create(file=("in", calls.to_lines([{}], "/steered")), purpose="batch").id,
+                endpoint="/steered",
+                completion_window="24h",
+                extra_headers={"mosec-webhook": f"{receiver.url}-other"},
+            )
+            assert "will not be called" in without_call.headers["mosec-hint"]
+            assert calls.finish(client, without_call.parse()).status == "completed"
             expected = {
                 calls.finish(client, submit(calls.to_lines([{}, {"status": 400}], "/steered"))).id: "completed",
                 submit(b'{"custom_id": "no body"}').id: "failed",

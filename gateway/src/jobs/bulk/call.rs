@@ -12,7 +12,6 @@ use crate::http::errors::ErrorFormat;
 use crate::http::response::{self, HttpResponse};
 use crate::jobs::caller::Caller;
 use crate::jobs::failure;
-use crate::jobs::webhooks::NotAllowed;
 use crate::keys::Rejection;
 use crate::request::key_rejection;
 use crate::shared::Shared;
@@ -54,7 +53,6 @@ pub(super) enum Refusal {
     /// Has the allowed methods.
     Method(&'static str),
     Key(Rejection),
-    Webhook(NotAllowed),
     Gateway(ErrorCode),
     Store(mosec_jobs::Error),
 }
@@ -101,7 +99,6 @@ impl Refusal {
                 response
             }
             Self::Key(rejection) => key_rejection::to_response(rejection, format),
-            Self::Webhook(error) => error.to_response(format),
             Self::Gateway(code) => failure::of_code(code, format),
             Self::Store(error) => failure::of_store(shared, &error, format),
         }

@@ -11,6 +11,7 @@ use serde_json::Value;
 
 use super::call::{Call, Refusal, Reply, respond};
 use super::{batches, files};
+use crate::http::hint;
 use crate::jobs::{template, webhooks};
 use crate::request::inbound::Inbound;
 use crate::request::receive::read_early;
@@ -19,6 +20,8 @@ use crate::request::receive::read_early;
 const MAX_BODY_BYTES: usize = 64 << 10;
 const MAX_ENDPOINT_BYTES: usize = 1024;
 const MAX_WINDOW: Duration = Duration::from_secs(7 * 86_400);
+const NO_CALL: &str =
+    "the webhook will not be called: use a URL of the server's --webhooks, or a path below it";
 
 #[derive(Deserialize)]
 #[serde(expecting = "an object with input_file_id and endpoint")]
@@ -41,6 +44,9 @@ pub(super) async fn create(call: &Call<'_>, request: &mut Inbound) -> Reply {
         .output_expires_after
         .map(|after| after["seconds"].to_string());
     let idempotency_key = request.head.headers.get("idempotency-key").map(hex::encode);
+    let webhook = webhooks::allowed_url(call.shared, &request.head.headers);
+    // Release 0.3.0 accepts a batch with any value of this header.
+    let ignores_webhook = webhook.is_err();
     let batch = BatchRequest {
         input_file: settings.input_file_id,
         endpoint: settings.endpoint,
@@ -51,10 +57,18 @@ pub(super) async fn create(call: &Call<'_>, request: &mut Inbound) -> Reply {
         heads: idempotency_key.is_none().then(|| routes.hash_of_heads()),
         idempotency_key,
         retry_of: None,
-        webhook: webhooks::allowed_url(call.shared, &request.head.headers).map_err(Refusal::Webhook)?,
+        webhook: webhook.unwrap_or_default(),
     };
     let batch = call.store.create_batch(&call.owner, &batch, &routes).await?;
-    Ok(respond(&batches::describe(&batch.ok_or(Refusal::UnknownFile)?)))
+    let mut response = respond(&batches::describe(&batch.ok_or(Refusal::UnknownFile)?));
+    if ignores_webhook {
+        let problem = "the webhook of a batch is not allowed";
+        call.shared
+            .failure_log
+            .write_hint(problem, request.head.uri.path(), NO_CALL);
+        hint::add(&mut response, NO_CALL);
+    }
+    Ok(response)
 }
 
 fn find_routes(call: &Call<'_>, endpoint: &str, headers: &HeaderMap) -> Result<Routes, Refusal> {
