@@ -9,7 +9,8 @@ use http_body_util::BodyExt as _;
 use hyper::body::Incoming;
 use hyper::header::HeaderValue;
 use mosec_dispatch::{
-    Dispatcher, Outcome, Payload, Registry, Request, Responder, ResponseSink, Stream, Tunnel, retry, timing,
+    Dispatcher, Outcome, Payload, Registry, Request, Responder, ResponseSink, Stream, Tunnel, crash_check,
+    retry, timing,
 };
 use mosec_types::spec::MAX_LINK_REQUEST_BYTES;
 use mosec_types::{ErrorCode, Span, SpanKind, StageKey};
@@ -139,6 +140,9 @@ impl<'a> Call<'a> {
             stream: Stream::new(new.timeout),
             responder: Responder::new(Sink(sender)),
         };
+        if request.origin.is_job && callee.kind() == Kind::Engine {
+            request.headers = Bytes::from_static(crash_check::REQUEST_LINE);
+        }
         if let Some(span) = &span {
             span.follow(&mut request, callee);
         }

@@ -25,6 +25,8 @@ class RequestState:
         self.header_lines = header_lines
         self.is_cancelled = False
         self.expires_at = math.inf
+        #: Set if a call has failed, and another request may be the cause. The value is for the header `SHARED_ERROR`.
+        self.shared_error = ""
 
     def request_id(self) -> int:
         return self.number

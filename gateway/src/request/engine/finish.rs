@@ -42,21 +42,19 @@ pub(super) async fn finish(
     mut responded: Responded,
 ) -> Reply {
     let (route, head, status) = (&guard.route, &request.head, responded.response.status());
+    let job = request.origin.job.as_ref();
+    let shared_error = job.and_then(|_| worker_error::take_shared(&mut responded.response));
     // A worker sends MOSEC's text. Other clients need their own format, and a job needs the cause.
     if !route.is_engine()
         && let Some(code) = worker_error::take_code(&mut responded.response)
-        && (ErrorFormat::of(route, &head.headers) != ErrorFormat::Text || request.origin.job.is_some())
+        && (ErrorFormat::of(route, &head.headers) != ErrorFormat::Text || job.is_some())
     {
-        let is_shared = responded.response.headers().contains_key(worker_error::SHARED);
         let text = worker_error::read_text(responded.response, code, route.timeout).await;
         route.record_result(code, prepared.started.elapsed());
         let error = RequestError::with_text(code, text);
-        let reply = guard.fail(shared, prepared.id, &head.headers, error);
-        return if is_shared {
-            Reply::failed(reply.response, Failure::SharedStep)
-        } else {
-            reply
-        };
+        let mut reply = guard.fail(shared, prepared.id, &head.headers, error);
+        reply.failure = shared_error.or(reply.failure);
+        return reply;
     }
     let headers = responded.response.headers_mut();
     let failure = match status.as_u16() {
@@ -64,7 +62,7 @@ pub(super) async fn finish(
         500 if prepared.checks_crash && headers.contains_key(crash_check::RESPONSE_HEADER) => {
             Some(Failure::DeadEngine)
         }
-        _ => None,
+        _ => shared_error,
     };
     limit_retries(route, prepared, status, headers);
     let owner = prepared.is_sticky.then(|| sticky::take_owner(route, headers));

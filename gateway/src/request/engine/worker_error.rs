@@ -9,10 +9,12 @@ use hyper::body::Incoming;
 use hyper::header::{CONTENT_TYPE, HeaderName};
 use mosec_types::ErrorCode;
 
+use crate::http::reply::Failure;
+
 /// Header with the number of the error. A `Response` or `HTTPError` does not have it. Clients do not get it.
 const MOSEC_ERROR: HeaderName = HeaderName::from_static("mosec-error");
 /// Header that a job gets if its error may be that of another request.
-pub(super) const SHARED: HeaderName = HeaderName::from_static("mosec-shared-error");
+const SHARED: HeaderName = HeaderName::from_static("mosec-shared-error");
 /// Maximum size of a text. It may quote the request.
 const MAX_TEXT_BYTES: usize = 1 << 20;
 
@@ -25,6 +27,20 @@ pub(super) fn take_code(response: &mut Response<Incoming>) -> Option<ErrorCode> 
     let number = response.headers_mut().remove(MOSEC_ERROR)?;
     let code = ErrorCode::from_wire(number.to_str().ok()?.parse().ok()?)?;
     (code.http_status() == status).then_some(code)
+}
+
+/// Returns how a neighbor may have caused the error of a job, and removes the header for this.
+pub(super) fn take_shared(response: &mut Response<Incoming>) -> Option<Failure> {
+    let mark = response.headers_mut().remove(SHARED)?;
+    match response.status().as_u16() {
+        // The code of such an error says more.
+        502 | 503 if response.headers().contains_key(MOSEC_ERROR) => None,
+        408 | 500.. if mark == "engine" => Some(Failure::DeadEngine),
+        408 | 500.. => Some(Failure::SharedStep),
+        // A step that rejects one input fails all of its requests.
+        _ if mark == "step" => Some(Failure::SharedStep),
+        _ => None,
+    }
 }
 
 /// Returns the body of a response, or the standard text of `code` if the body is too large, late or incomplete.

@@ -9,6 +9,7 @@ from mosec._calls import formats, timing
 from mosec._calls.link import DATA, END, INTERRUPTED, PROGRESS, RESULT, TIMING, Call, Frame, Link
 from mosec._calls.scope import Scope, current
 from mosec._calls.slots import Slots
+from mosec._responses.call_encoder import SHARED_ERROR
 from mosec._responses.complete import parse_lines, serialize_ipc, unpack
 from mosec.errors import CallError
 from mosec.worker import Worker
@@ -84,7 +85,7 @@ class Callee:
             for part in body.end():
                 yield part
         except CallError as error:
-            error.stage = self.stage
+            self._record_error(scope, error)
             raise
         finally:
             self._close(scope, call)
@@ -106,10 +107,18 @@ class Callee:
                 parts += body.feed(data)
             return body.join([*parts, *body.end()])
         except CallError as error:
-            error.stage = self.stage
+            self._record_error(scope, error)
             raise
         finally:
             self._close(scope, call)
+
+    def _record_error(self, scope: Scope, error: CallError) -> None:
+        """The request keeps the mark of a shared error, because `forward` may raise another error instead."""
+        error.stage = self.stage
+        # An error of an engine without headers was part of its stream.
+        may_be_crash = error.status in (502, 503) or (self._is_engine and error.status >= 500 and not error.headers)
+        mark = error.headers.pop(SHARED_ERROR, "crash" if may_be_crash else "")
+        scope.state.shared_error = scope.state.shared_error or mark
 
     def _check_start(self, scope: Scope) -> None:
         if asyncio.get_running_loop() is not self._link.loop:
@@ -178,6 +187,8 @@ class Callee:
     def _body(self, scope: Scope, head: Frame) -> formats.Body:
         status, headers = head[2], parse_lines(head[3])
         if self._is_engine:
+            if status == 500 and "mosec-crashed" in dict(headers):
+                scope.state.shared_error = "engine"
             return formats.engine_body(status, headers)
         if scope.timing:
             scope.timing.add(dict(headers).get("server-timing", ""))

@@ -16,7 +16,7 @@ from mosec._process import gpu_errors
 from mosec._process.threads import start_native_thread
 from mosec._requests import typed
 from mosec._responses import failure
-from mosec._responses.call_encoder import PROGRESS_HEADER
+from mosec._responses.call_encoder import PROGRESS_HEADER, SHARED_ERROR
 from mosec._responses.complete import unpack
 from mosec._responses.encoder import ResponseEncoder
 from mosec._responses.reply_encoder import create_encoder
@@ -124,9 +124,10 @@ class Exchange:
         self.fatal_reason = self.fatal_reason or gpu_errors.find_fatal(error)
         # With this header, the gateway can convert the text for its client.
         marker = [("mosec-error", str(code))]
-        if is_shared and self.context.job_id:
-            marker.append(("mosec-shared-error", "true"))  # the gateway separates these jobs to find the cause
         status, headers, body = unpack(payload) if code == RESPONSE else (HTTP_STATUS[code], marker, payload)
+        shared = "step" if is_shared else self.state.shared_error
+        if shared and self.context.job_id:
+            headers = [*headers, (SHARED_ERROR, shared)]  # the gateway separates these jobs to find the cause
         with self._lock:
             text = body.decode()
             if isinstance(error, CallError) and self.encoder.has_sent_head and not self._body.is_call:
