@@ -2,16 +2,24 @@
 
 use std::time::Duration;
 
+use tokio::time::Instant;
+
+use super::value::millis;
+
 /// Fewer reads could all have been delayed by a busy host.
 const MIN_READS: u32 = 16;
 /// More work often follows, and all loops must first see the last change.
 const MIN_CALM_PROBES: u32 = 3;
+/// Time for which the local clock continues that of the server, which may be set.
+const CLOCK_AGE: Duration = Duration::from_secs(2);
 
 #[derive(Default)]
 pub(crate) struct Activity {
     reads: u32,
     fastest_read: Option<Duration>,
     calm_probes: u32,
+    /// The latest time of the server, and its arrival.
+    pub(super) clock: Option<(i64, Instant)>,
 }
 
 impl Activity {
@@ -33,6 +41,12 @@ impl Activity {
         self.fastest_read
             .filter(|_| self.reads >= MIN_READS)
             .unwrap_or_default()
+    }
+
+    /// Returns a time that the server has reached, if it has reported one recently.
+    pub(super) fn server_time(&self, now: Instant) -> Option<i64> {
+        let (time, arrived) = self.clock?;
+        (now < arrived + CLOCK_AGE).then(|| time + millis(now - arrived))
     }
 
     pub(crate) fn is_idle(&self) -> bool {

@@ -114,6 +114,9 @@ impl Db {
         if self.path().is_some() {
             return Ok(sqlite::now());
         }
+        if let Some(time) = self.activity.lock().server_time(Instant::now()) {
+            return Ok(time);
+        }
         Ok(first_int(&self.read(NOW, params![]).await?))
     }
 
@@ -185,6 +188,7 @@ impl Db {
                 )
                 .await?;
             self.activity.lock().record_work();
+            self.activity.lock().clock = Some((first_int(&rows), Instant::now()));
             let path = self.path().map(Path::to_path_buf);
             Ok(Tx::new(connection, path, first_int(&rows), uploads))
         };
