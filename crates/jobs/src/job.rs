@@ -211,6 +211,7 @@ pub struct Backlog {
 pub struct Webhook {
     /// The ID of a job or a batch.
     pub job: String,
+    pub is_batch: bool,
     pub url: String,
     pub status: String,
     /// The time of the end. A job that an operator runs again ends once more.

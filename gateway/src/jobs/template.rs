@@ -6,7 +6,7 @@ use hyper::header::{CONTENT_TYPE, HeaderValue};
 use hyper::{HeaderMap, Uri};
 use mosec_jobs::bulk::{Routes, Target};
 use mosec_jobs::{EXPIRY, NewJob};
-use mosec_types::spec::{DEFAULT_JOB_KEEP, Delivery, contains_path};
+use mosec_types::spec::{DEFAULT_JOB_KEEP, contains_path};
 
 use super::caller::Caller;
 use super::message;
@@ -24,20 +24,15 @@ pub(super) fn for_route(route: &Route, owner: String) -> NewJob {
     NewJob {
         route: Queue::of(route).name(),
         owner,
-        max_attempts: if may_repeat(route) { MAX_ATTEMPTS } else { 1 },
+        max_attempts: if route.has_at_most_once_stage() {
+            1
+        } else {
+            MAX_ATTEMPTS
+        },
         expires_in: EXPIRY,
         keep: route.jobs.and_then(|jobs| jobs.keep).unwrap_or(DEFAULT_JOB_KEEP),
         ..NewJob::default()
     }
-}
-
-/// Returns whether all stages and callees of a route may process a request twice.
-pub(super) fn may_repeat(route: &Route) -> bool {
-    let mut stages = route
-        .needed_stages
-        .iter()
-        .filter_map(|&stage| route.pipeline.stage(stage));
-    stages.all(|stage| stage.delivery != Delivery::AtMostOnce)
 }
 
 /// Returns the number of requests that the widest stage of a route processes at a time.

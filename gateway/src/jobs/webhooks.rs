@@ -175,7 +175,7 @@ fn payload(webhook: &Webhook) -> String {
     let Webhook { job, status, .. } = webhook;
     let mut body = json!({"id": job, "status": status});
     // Receivers that were written for OpenAI's batches read these fields.
-    if job.starts_with("batch_") {
+    if webhook.is_batch {
         body["object"] = "event".into();
         body["type"] = format!("batch.{status}").into();
         body["created_at"] = (webhook.created / 1000).into();

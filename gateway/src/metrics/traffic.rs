@@ -12,6 +12,8 @@ pub(crate) struct Traffic {
     requests: AtomicU64,
     errors: AtomicU64,
     slow: AtomicU64,
+    /// The `errors` without those of jobs.
+    pub(crate) errors_of_clients: AtomicU64,
 }
 
 impl Traffic {
@@ -27,6 +29,8 @@ impl Traffic {
         self.requests.fetch_add(1, Ordering::Relaxed);
         if is_service_failure(code) {
             self.errors.fetch_add(1, Ordering::Relaxed);
+            self.errors_of_clients
+                .fetch_add(u64::from(!super::jobs::is_attempt()), Ordering::Relaxed);
         }
         let max_latency = pipeline.rollout.thresholds.max_p99;
         if max_latency.is_some_and(|max| latency > max) && !super::jobs::is_attempt() {

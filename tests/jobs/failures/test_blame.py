@@ -1,5 +1,6 @@
 """A job fails for good only through its own fault, and not through its replica, its revision or its neighbors."""
 
+import itertools
 import json
 import sys
 from collections.abc import Mapping
@@ -12,6 +13,7 @@ from kit import Sandbox, Service, fetch
 
 STAGE = {"worker": "lines:Batches", "max_batch_size": 8}
 ENGINE = f"append_engine('{sys.executable} -m lines {{socket}}', '/inference', max_concurrency=4, jobs=True"
+CALLED_ENGINE = f"Engine('{sys.executable} -m lines {{socket}}', max_concurrency=4)"
 STATUSES = {"raise": 500, "crash": 500, "device": 500, "hang": 408}
 
 
@@ -41,7 +43,7 @@ def serve(directory: Path, stages: str) -> Service:
     (directory / "broken").touch()
     script = f"""
 from lines import *
-from mosec import Runtime, Server
+from mosec import Engine, Runtime, Server
 if __name__ == "__main__":
     two = dict(num=2, env=[dict(BROKEN="{directory}/" + name) for name in ("broken", "missing")])
     server = Server()
@@ -101,8 +103,24 @@ def test_only_bad_lines_fail_beside_a_broken_node_and_a_bad_canary(
         ("append_worker(Caller, calls=dict(callee=Runtime(Steps, max_batch_size=8)), jobs=True)", "raise"),
         (f"{ENGINE}, **two)", "raise"),
         pytest.param(f"{ENGINE})", "device", marks=pytest.mark.long),
+        ("append_worker(Relay, calls=dict(callee=Runtime(StreamingSteps, max_batch_size=8)), jobs=True)", "raise"),
+        pytest.param(
+            f"append_worker(EngineCaller, calls=dict(callee={CALLED_ENGINE}), jobs=True)",
+            "device",
+            marks=pytest.mark.long,
+        ),
     ],
-    ids=["later stage", "callee", "generator", "steps", "called steps", "engine", "dead engine"],
+    ids=[
+        "later stage",
+        "callee",
+        "generator",
+        "steps",
+        "called steps",
+        "engine",
+        "dead engine",
+        "called stream",
+        "dead callee",
+    ],
 )
 def test_only_the_bad_line_fails_in_each_kind_of_stage(tmp_path: Path, stages: str, kind: str) -> None:
     with serve(tmp_path, stages) as service, Sandbox() as box:
@@ -169,3 +187,39 @@ def test_single_jobs_leave_the_node_that_an_idle_gateway_prefers(rig: Rig, tmp_p
             break
         broken.unlink()
     assert hits(broken)
+
+
+def test_good_file_passes_the_suspects_of_another(tmp_path: Path) -> None:
+    stages = "append_worker(Batches, max_batch_size=8, jobs=True)"
+    with serve(tmp_path, stages) as service, Sandbox() as first, Sandbox() as second:
+        # After its first lines, this file looks like an outage.
+        bad = Bulk(first, f"{service.url}/inference", 3000, dict.fromkeys(range(20, 3000), "raise"))
+        first.wait_until(bad.runs(1050).exists, "the suspects")
+        Bulk(second, f"{service.url}/inference", 3).assert_only_bad_lines_fail()
+
+
+@sqlite_is_long
+def test_repeats_of_two_gateways_respect_parallel(rig: Rig, tmp_path: Path) -> None:
+    rig.serve(stage=STAGE)
+    rig.add_gateway(2)
+    stage = {"worker": "lines:Counted", "replicas": 4, "env": {"RUNS": str(runs := tmp_path / "runs")}}
+    rig.update(stage, routes=[{"path": "/p", "jobs": {"parallel": 3}}])
+    Bulk(rig, f"{rig.url}/p", 150, dict.fromkeys(range(5, 100, 9), "raise")).assert_only_bad_lines_fail()
+    assert max(itertools.accumulate(1 if sign == "+" else -1 for sign in runs.read_text())) <= 3
+
+
+@pytest.mark.long
+def test_outage_beyond_the_wait_costs_single_lines_even_at_a_new_gateway(rig: Rig, tmp_path: Path) -> None:
+    (typo := tmp_path / "typo").touch()
+    rig.serve(stage={"worker": "lines:Yields", "env": {"TYPO": str(typo)}})
+    bulk = Bulk(rig, f"{rig.url}/p", 20)
+    rig.wait_until(lambda: hits(typo) >= 38, "the first repeats")
+    rig.stop("gateway-1")
+    before = hits(typo)
+    rig.add_gateway(1)
+    # Each line runs twice and once as a probe. Only one that is given up runs more often.
+    rig.wait_until(lambda: hits(typo) > before + 3 * 19, "the end of the wait")
+    typo.unlink()
+    rig.wait_until((rig.directory / "out").exists, "the results")
+    lines = (rig.directory / "out").read_text().splitlines()
+    assert len(lines) == bulk.count and sum("error" in line for line in lines) <= 2

@@ -143,7 +143,7 @@ impl Store {
             return Ok(None);
         };
         // The parts are a copy of the file.
-        self.check_quota(&mut tx, owner, file.bytes).await?;
+        self.check_quota(&mut tx, owner, file.bytes, true).await?;
         counters::add_bytes(&mut tx, owner, file.bytes as i64 + row_bytes(&json));
         let id = files::ordered_id("batch_", now);
         let output = files::create(&mut tx, owner, "batch_output", i64::MAX).await?;

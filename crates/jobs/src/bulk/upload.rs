@@ -5,6 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::files::{self, CHUNK_BYTES, File};
+use crate::sql::Tx;
 use crate::{Result, Store};
 
 /// Time without a new chunk after which the gateway of an upload counts as dead.
@@ -23,7 +24,7 @@ impl Store {
     /// Starts an upload, if the quota has room for its expected size.
     pub async fn upload(&self, owner: &str, expected_bytes: u64) -> Result<Upload> {
         let mut tx = self.db().write().await?;
-        self.check_announced(&mut tx, owner, expected_bytes).await?;
+        self.check_quota(&mut tx, owner, expected_bytes, false).await?;
         let expires = tx.now() + ABANDONED_MS;
         let id = files::create(&mut tx, owner, "batch", expires).await?;
         let upload = Upload {
@@ -45,7 +46,7 @@ impl Upload {
             && !rest.is_empty()
         {
             self.buffer.extend_from_slice(piece);
-            self.flush().await?;
+            self.append().await?.commit().await?;
             data = rest;
         }
         self.buffer.extend_from_slice(data);
@@ -54,8 +55,7 @@ impl Upload {
 
     /// Makes the file visible. Returns `None` if the upload has paused for so long that it was deleted.
     pub async fn finish(mut self, name: &str, keep: Duration) -> Result<Option<File>> {
-        self.flush().await?;
-        let mut tx = self.store.db().write().await?;
+        let mut tx = self.append().await?;
         let expires = tx.now() + keep.as_millis() as i64;
         files::publish(&mut tx, &self.id, name, expires).await?;
         let file = files::find(&mut tx, &self.id, &self.owner).await?;
@@ -64,15 +64,16 @@ impl Upload {
         Ok(file)
     }
 
-    async fn flush(&mut self) -> Result<()> {
+    /// Begins a transaction that stores the buffer.
+    async fn append(&mut self) -> Result<Tx> {
         let data = Bytes::from(std::mem::take(&mut self.buffer));
         let mut tx = self.store.db().write_large(std::slice::from_ref(&data)).await?;
         self.store
-            .check_quota(&mut tx, &self.owner, data.len() as u64)
+            .check_quota(&mut tx, &self.owner, data.len() as u64, true)
             .await?;
         let expires = tx.now() + ABANDONED_MS;
         files::append(&mut tx, &self.id, data, expires).await?;
-        tx.commit().await
+        Ok(tx)
     }
 }
 

@@ -276,10 +276,10 @@ async fn any_number_of_small_requests_count_as_room() -> Result<()> {
             SELECT 'job_' || n, '', 'request', 0, 1 FROM numbers";
         tx.query(sql, params![]).await?;
         counters::add_bytes(&mut tx, "", max_bytes as i64);
-        store.check_announced(&mut tx, "", max_bytes).await?;
+        store.check_quota(&mut tx, "", max_bytes, false).await?;
         // Now the store also has a result.
         counters::add_bytes(&mut tx, "", 1);
-        let refused = store.check_announced(&mut tx, "", max_bytes).await;
+        let refused = store.check_quota(&mut tx, "", max_bytes, false).await;
         assert!(matches!(refused, Err(Error::Quota { .. })));
         Ok(())
     })

@@ -140,11 +140,25 @@ impl Store {
         most_lines: usize,
         max_running: usize,
     ) -> Result<Vec<Claim>> {
+        self.claim_except(Vec::new(), route, most, most_lines, max_running)
+            .await
+    }
+
+    /// Like [`Self::claim`], but passes over the lines of some batches.
+    pub async fn claim_except(
+        &self,
+        paused_batches: Vec<String>,
+        route: &str,
+        most: usize,
+        most_lines: usize,
+        max_running: usize,
+    ) -> Result<Vec<Claim>> {
         let demand = Demand {
             route: route.to_owned(),
             most,
             most_lines,
             max_running,
+            paused_batches,
         };
         let claims = self.write(|reply| Write::Claim(demand, reply)).await?;
         let claims = claim::read_requests(self.db(), claims).await?;
@@ -175,7 +189,7 @@ impl Store {
     /// Ends some queued jobs of a route with this response, and returns their number.
     pub async fn fail_queued(&self, route: &str, response: Response) -> Result<u64> {
         let mut tx = self.db().write().await?;
-        let jobs = claim::front(&mut tx, route, PAGE_ROWS).await?;
+        let jobs = claim::front(&mut tx, route, PAGE_ROWS, &[]).await?;
         let count = end::end(&mut tx, jobs, &Outcome::Response(response)).await?;
         tx.commit().await?;
         Ok(count as u64)
@@ -224,31 +238,18 @@ impl Store {
         self.shared.work.notify_one();
     }
 
-    /// Fails unless the owner may add `bytes`.
+    /// Fails unless the owner may add `bytes`. Makes room only if they have arrived, because announced ones may never come.
     #[inline(never)] // compiles the future once, with the options of this crate (ADR 30)
     pub(crate) fn check_quota<'a>(
         &'a self,
         tx: &'a mut Tx,
         owner: &'a str,
         bytes: u64,
+        have_arrived: bool,
     ) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
             let mut space = Space::measure(self.db(), tx, self.shared.options.max_bytes, bytes).await?;
-            space.refusal(tx, owner, bytes).await?.map_or(Ok(()), Err)
-        })
-    }
-
-    /// Like [`Self::check_quota`], but makes no room, because the bytes may never arrive.
-    #[inline(never)] // compiles the future once, with the options of this crate (ADR 30)
-    pub(crate) fn check_announced<'a>(
-        &'a self,
-        tx: &'a mut Tx,
-        owner: &'a str,
-        bytes: u64,
-    ) -> BoxFuture<'a, Result<()>> {
-        Box::pin(async move {
-            let mut space = Space::measure(self.db(), tx, self.shared.options.max_bytes, bytes).await?;
-            space.is_dry_run = true;
+            space.is_dry_run = !have_arrived;
             space.refusal(tx, owner, bytes).await?.map_or(Ok(()), Err)
         })
     }

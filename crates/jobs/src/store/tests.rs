@@ -250,6 +250,7 @@ async fn only_failures_use_attempts() -> Result<()> {
             most: 1,
             most_lines: 0,
             max_running: 1,
+            paused_batches: Vec::new(),
         };
         // This claim is committed, but never reaches a caller of `claim`.
         assert_eq!(store.write(|reply| Write::Claim(demand, reply)).await?.len(), 1);
@@ -300,6 +301,7 @@ async fn a_cancel_at_another_gateway_revokes_the_hold_and_notifies() -> Result<(
                 due,
                 Webhook {
                     job: id.clone(),
+                    is_batch: false,
                     url: "url".into(),
                     status: "cancelled".into(),
                     created: due.created,

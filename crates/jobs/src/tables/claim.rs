@@ -9,7 +9,7 @@ use super::{PAGE_ROWS, limit_bytes};
 use crate::error::Result;
 use crate::hold::{Claim, Fence, Hold};
 use crate::job::{Message, Outcome, time_between};
-use crate::sql::{Db, Tx, first_int, millis, params};
+use crate::sql::{Db, Tx, Value, first_int, millis, params};
 
 /// The jobs of a gateway that has been silent for this many milliseconds do not hold back others.
 const SILENT: i64 = 5000;
@@ -19,12 +19,17 @@ pub(crate) struct Demand {
     pub(crate) most: usize,
     pub(crate) most_lines: usize,
     pub(crate) max_running: usize,
+    pub(crate) paused_batches: Vec<String>,
 }
 
-/// Returns the first queued jobs, up to a page.
-pub(crate) async fn front(tx: &mut Tx, route: &str, most: usize) -> Result<Vec<Entry>> {
-    let condition = "status = 'queued' AND route = $1 ORDER BY lane, ticket LIMIT $2";
-    let mut jobs = end::select(tx, condition, params![route, most.min(PAGE_ROWS)]).await?;
+/// Returns the first queued jobs, up to a page, without the lines of the `paused` batches.
+pub(crate) async fn front(tx: &mut Tx, route: &str, most: usize, paused: &[String]) -> Result<Vec<Entry>> {
+    let mut params = params![route, most.min(PAGE_ROWS)];
+    params.extend(paused.iter().map(Value::from));
+    let others =
+        Vec::from_iter((3..=params.len()).map(|at| format!(" AND coalesce(batch, '') <> ${at}"))).concat();
+    let condition = format!("status = 'queued' AND route = $1{others} ORDER BY lane, ticket LIMIT $2");
+    let mut jobs = end::select(tx, &condition, params).await?;
     tx.expect_bytes(limit_bytes(&mut jobs, |job| job.size));
     Ok(jobs)
 }
@@ -44,7 +49,7 @@ pub(crate) async fn claim(db: &Db, tx: &mut Tx, runner: i64, demand: &Demand) ->
     let most = demand
         .most
         .min(demand.max_running.saturating_sub(running as usize));
-    let front = front(tx, &demand.route, most).await?;
+    let front = front(tx, &demand.route, most, &demand.paused_batches).await?;
     let (mut jobs, expired): (Vec<_>, _) = front.into_iter().partition(|job| job.expires > now);
     end::end(tx, expired, &Outcome::Expired).await?;
     let singles = jobs.partition_point(|job| job.batch.is_none());

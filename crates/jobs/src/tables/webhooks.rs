@@ -38,15 +38,19 @@ pub(crate) async fn take_due(db: &Db, most: usize) -> Result<Vec<Webhook>> {
     tx.query_list(hide, params![tx.now() + millis(TRY)], &jobs)
         .await?;
     tx.commit().await?;
-    let webhooks = rows.iter().map(|row| Webhook {
-        job: row.text(0),
-        url: row.text(1),
-        status: match row.text(2) {
-            status if status == "succeeded" && row.text(0).starts_with("batch_") => "completed".into(),
-            status => status,
-        },
-        created: row.int(4),
-        tries: row.count(3) as u32 + 1,
+    let webhooks = rows.iter().map(|row| {
+        let is_batch = row.text(0).starts_with("batch_");
+        Webhook {
+            job: row.text(0),
+            is_batch,
+            url: row.text(1),
+            status: match row.text(2) {
+                status if status == "succeeded" && is_batch => "completed".into(),
+                status => status,
+            },
+            created: row.int(4),
+            tries: row.count(3) as u32 + 1,
+        }
     });
     Ok(webhooks.collect())
 }

@@ -13,7 +13,7 @@ use super::blame::Fault;
 use super::retry::{self, Decision};
 use super::send::{Repeat, send};
 use crate::http::reply::{Failure, Reply};
-use crate::jobs::{failure, message, template};
+use crate::jobs::{failure, message};
 use crate::keys::Rejection;
 use crate::metrics::jobs::as_attempt;
 use crate::request::job::JobContext;
@@ -108,7 +108,7 @@ fn weigh(route: &Route, claim: &Claim, status: u16, failure: Option<Failure>) ->
         .iter()
         .filter_map(|&stage| route.pipeline.stage(stage));
     match retry::fault(status, failure, stages) {
-        Some(fault) if claim.max_attempts > 1 && template::may_repeat(route) => Evidence::Failure {
+        Some(fault) if claim.max_attempts > 1 && !route.has_at_most_once_stage() => Evidence::Failure {
             revision,
             fault,
             crashes: if retry::is_crash(failure) {

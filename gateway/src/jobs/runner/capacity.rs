@@ -43,7 +43,7 @@ pub(super) fn of(router: &Router, route: &Route, runners: usize) -> Option<Capac
             .and_then(|jobs| jobs.parallel)
             .map(|most| most as usize),
         has_connections: route.has_connections(),
-        may_repeat: template::may_repeat(route),
+        may_repeat: !route.has_at_most_once_stage(),
         runners,
         is_saturated: first.queued_clients() >= batch,
     })

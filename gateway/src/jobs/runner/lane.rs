@@ -15,7 +15,7 @@ use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
 use super::attempt::{self, End, Evidence, RETRY_PAUSE};
-use super::blame::{Blame, Fault, Load, Record, Run};
+use super::blame::{Blame, Clients, Fault, Load, Record, Run};
 use super::capacity;
 use super::pace::{Capacity, Counts, Held, Pace};
 use super::send::Repeat;
@@ -30,6 +30,8 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(10);
 const MAX_READY_TIME: Duration = SHORT.saturating_mul(2);
 /// A lane that was not woken for this long has no queued jobs. The runner reads the backlog four times meanwhile.
 const BACKLOG_MEMORY: Duration = Duration::from_secs(1);
+/// Minimum time between two questions whether a batch has succeeded at another gateway, or before a restart.
+const LOOKUP_PAUSE: Duration = Duration::from_millis(500);
 
 /// The parts that all lanes share.
 pub(super) struct Common {
@@ -54,6 +56,7 @@ struct Started {
     /// Set for a repeat.
     record: Option<Record>,
     at: Instant,
+    has_batch_succeeded: bool,
 }
 
 pub(super) struct Lane {
@@ -72,6 +75,7 @@ pub(super) struct Lane {
     may_have_work: bool,
     woken_at: Instant,
     paused_until: Instant,
+    next_lookup: Instant,
     /// Has at most one task.
     claims: JoinSet<Result<Vec<Claim>, Error>>,
     attempts: JoinSet<(Started, End, Duration)>,
@@ -100,6 +104,7 @@ impl Lane {
             may_have_work: false,
             woken_at: Instant::now(),
             paused_until: Instant::now(),
+            next_lookup: Instant::now(),
             claims: JoinSet::new(),
             attempts: JoinSet::new(),
             writes: JoinSet::new(),
@@ -182,14 +187,14 @@ impl Lane {
             self.may_have_work = false;
             return;
         };
-        self.start_repeats(&capacity, now);
-        if !self.blame.admits_single_jobs(capacity.slots) {
+        // The store may have given the place of a suspect to a job that has not started yet.
+        if capacity.parallel.is_none() || self.claims.is_empty() && self.held().ready.total() == 0 {
+            self.start_repeats(&capacity, now);
+        }
+        if !self.blame.admits_jobs(capacity.slots) {
             return;
         }
-        let mut plan = self.pace.decide(&capacity, self.held(), now);
-        if !self.blame.admits_lines(capacity.slots) {
-            (plan.start.lines, plan.claim_lines) = (0, 0);
-        }
+        let plan = self.pace.decide(&capacity, self.held(), now);
         let singles = self.singles.drain(..plan.start.singles);
         for (claim, _) in Vec::from_iter(singles.chain(self.lines.drain(..plan.start.lines))) {
             self.start(claim, None, now);
@@ -203,9 +208,13 @@ impl Lane {
                 .max_claimed
                 .filter(|_| suspects == 0 || capacity.parallel.is_some());
             let max_claimed = limit.map_or(usize::MAX, |limit| limit + suspects);
+            let paused = self
+                .blame
+                .paused_batches(capacity.slots, |it| it.batch.as_deref());
+            let (lines, paused) = paused.map_or((0, Vec::new()), |it| (plan.claim_lines, it));
             self.claims.spawn(async move {
                 store
-                    .claim(&name, plan.claim, plan.claim_lines, max_claimed)
+                    .claim_except(paused, &name, plan.claim, lines, max_claimed)
                     .await
             });
         }
@@ -215,12 +224,12 @@ impl Lane {
         let route = self.queue.route(&self.common.shared.router.routes.load());
         let load = Load {
             running: self.running.total(),
-            max_running: match capacity.parallel {
-                // The other gateways may use all places except that of the suspect.
-                Some(_) if capacity.runners > 1 => 1,
-                Some(parallel) => parallel,
-                None => self.running.total() - self.blame.repeating() + capacity.max_repeats(),
-            },
+            max_running: self.pace.limit_for_repeats(capacity, self.running.total(), now),
+            clients: route.as_ref().map_or_else(Clients::default, |it| Clients {
+                successes: it.metrics.responses_to_clients(),
+                failures: it.metrics.traffic.errors_of_clients.load(Ordering::Relaxed),
+                are_like_jobs: it.pipeline.routes.len() == 1 && !it.is_engine(),
+            }),
             has_backlog: self.held().ready.total() > 0 || now < self.woken_at + BACKLOG_MEMORY,
             is_cluster: !self.common.shared.config.is_script,
             revision: route
@@ -239,12 +248,26 @@ impl Lane {
             failed: record.revision,
             working: self.blame.working_revision(),
         });
+        let looks_up = repeat.is_some_and(|it| it.working.is_none()) && at >= self.next_lookup;
+        if looks_up {
+            self.next_lookup = at + LOOKUP_PAUSE;
+        }
         self.attempts.spawn(async move {
+            let has_batch_succeeded = looks_up && has_batch_succeeded(&common.store, &claim).await;
             let run = attempt::run(&common.shared, &common.store, &claim, repeat, &common.abort);
             // A defect must not cost the lane a slot.
             let end = AssertUnwindSafe(run).catch_unwind().await;
             let end = end.unwrap_or(End::Requeued(Retry::Failed));
-            (Started { claim, record, at }, end, at.elapsed())
+            (
+                Started {
+                    claim,
+                    record,
+                    at,
+                    has_batch_succeeded,
+                },
+                end,
+                at.elapsed(),
+            )
         });
     }
 
@@ -312,6 +335,8 @@ impl Lane {
             started: job.at,
             revision,
             batch: job.claim.batch.as_deref(),
+            waited: job.claim.waited,
+            has_batch_succeeded: job.has_batch_succeeded,
         };
         match *end {
             End::Finished(_, Evidence::Success(revision)) => {
@@ -389,6 +414,11 @@ impl Lane {
         // The store may have refused a claim because this job still counted as running.
         self.may_have_work = true;
     }
+}
+
+async fn has_batch_succeeded(store: &Store, claim: &Claim) -> bool {
+    let Some(id) = &claim.batch else { return false };
+    matches!(store.batch(id, &claim.owner).await, Ok(Some(batch)) if batch.succeeded > 0)
 }
 
 fn count(metrics: &JobMetrics, end: &End) {

@@ -66,13 +66,6 @@ impl Capacity {
         }
     }
 
-    /// Returns how many repeats of failed jobs may run. They leave room for clients.
-    pub(super) fn max_repeats(&self) -> usize {
-        self.share_of(self.slots)
-            .min(self.max_lines())
-            .min(self.queue.div_ceil(2))
-    }
-
     /// Returns how many lines may run. They leave a quarter of the connections to single jobs and clients.
     fn max_lines(&self) -> usize {
         match self.has_connections {
@@ -167,14 +160,7 @@ impl Pace {
     }
 
     pub(super) fn decide(&self, capacity: &Capacity, held: Held, now: Instant) -> Plan {
-        let is_short = self.streak >= MIN_STREAK && is_within(self.last_end, SHORT, now);
-        // A second round would double the time of longer jobs, and those behind it would return to the store.
-        let is_short = is_short && (self.mean < SHORT / 4 || !self.hides_slow_claims(now));
-        let room = match self.may_claim_ahead(capacity, now) {
-            true if is_short => self.room_for_short_jobs(capacity, held.running.total(), now),
-            true if self.hides_slow_claims(now) => self.room_for_slow_claims(capacity, held.running.total()),
-            _ => room_for_long_jobs(capacity, held.running.total()),
-        };
+        let room = self.room(capacity, held.running.total(), now);
         let free_for_lines = capacity
             .max_lines()
             .saturating_sub(held.running.lines)
@@ -190,6 +176,26 @@ impl Pace {
             claim,
             claim_lines: claim.min((free_for_lines + room.ahead).saturating_sub(held.ready.lines)),
             max_claimed: room.max_claimed,
+        }
+    }
+
+    /// Returns the number of running jobs at which no repeat starts. Repeats leave at least as much room to clients as lines.
+    pub(super) fn limit_for_repeats(&self, capacity: &Capacity, running: usize, now: Instant) -> usize {
+        match capacity.parallel {
+            // The other gateways may use all places except that of the suspect.
+            Some(_) if capacity.runners > 1 => 1,
+            _ => (running + self.room(capacity, running, now).free).min(capacity.max_lines()),
+        }
+    }
+
+    fn room(&self, capacity: &Capacity, running: usize, now: Instant) -> Room {
+        let is_short = self.streak >= MIN_STREAK && is_within(self.last_end, SHORT, now);
+        // A second round would double the time of longer jobs, and those behind it would return to the store.
+        let is_short = is_short && (self.mean < SHORT / 4 || !self.hides_slow_claims(now));
+        match self.may_claim_ahead(capacity, now) {
+            true if is_short => self.room_for_short_jobs(capacity, running, now),
+            true if self.hides_slow_claims(now) => self.room_for_slow_claims(capacity, running),
+            _ => room_for_long_jobs(capacity, running),
         }
     }
 
@@ -312,6 +318,21 @@ mod tests {
             running: counts(running),
             ended: 0,
         }
+    }
+
+    #[test]
+    fn repeats_leave_room_for_clients_and_other_gateways() {
+        let (now, mut route) = (Instant::now(), capacity(8, 1));
+        let limit = |route: &Capacity, running| Pace::default().limit_for_repeats(route, running, now);
+        assert_eq!([0, 7, 8].map(|running| limit(&route, running)), [8; 3]);
+        route.has_connections = true;
+        assert_eq!(limit(&route, 5), 6);
+        route.parallel = Some(3);
+        assert_eq!(limit(&route, 1), 3);
+        route.runners = 2;
+        assert_eq!(limit(&route, 0), 1);
+        (route.parallel, route.is_saturated) = (None, true);
+        assert_eq!(limit(&route, 0), 1);
     }
 
     #[test]

@@ -5,13 +5,13 @@ import os
 import signal
 import sys
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import AsyncIterator, Iterator, Sequence
 from http.server import BaseHTTPRequestHandler
 from pathlib import Path
 from socketserver import ThreadingUnixStreamServer
 from typing import Any
 
-from mosec import Done, Handle, StepWorker, ValidationError, Worker
+from mosec import CallError, Done, Handle, StepWorker, ValidationError, Worker
 
 
 def work(line: dict[str, Any]) -> Any:
@@ -60,6 +60,14 @@ class Steps(StepWorker):
         return [Done(work(line)) for line in states]
 
 
+class StreamingSteps(Steps):
+    def step(self, states: Sequence[Any]) -> Any:
+        time.sleep(0.01)
+        for line in states:
+            line["steps"] = line.get("steps", 0) + 1
+        return [Done(work(line)) if line["steps"] == 4 else "part" for line in states]
+
+
 class First(Worker):
     def forward(self, line: Any) -> Any:
         return line
@@ -71,6 +79,31 @@ class Caller(Worker):
 
     async def forward(self, line: Any) -> Any:
         return await self.callee(line)
+
+
+class Relay(Caller):
+    async def forward(self, line: Any) -> AsyncIterator[Any]:
+        try:
+            async for part in self.callee.stream(line):
+                yield part
+        except CallError as error:
+            raise RuntimeError("an error of the caller") from error
+
+
+class EngineCaller(Caller):
+    async def forward(self, line: Any) -> Any:
+        return await self.callee(line, path="/inference")
+
+
+class Counted(Worker):
+    """Records the start and the end of each run."""
+
+    def forward(self, line: Any) -> Any:
+        with Path(os.environ["RUNS"]).open("ab", buffering=0) as runs:
+            runs.write(b"+")
+            time.sleep(0.02)
+            runs.write(b"-")
+        return work(line)
 
 
 class Engine(BaseHTTPRequestHandler):

@@ -2,33 +2,37 @@
 //!
 //! A bad input and a broken service give the same errors. A job with such an error is therefore a *suspect*, and is repeated:
 //! first at once, and then each time that it has a *witness*. This is a job that started after its failure and succeeded.
-//! If no witness comes in time, the suspects are *overdue*, and are repeated without one.
+//! If no witness comes in time, [`outage`] decides which suspects are *overdue*, and are repeated without one.
 
+mod outage;
 #[cfg(test)]
 mod tests;
 
+use std::collections::BTreeMap;
 use std::ops::Range;
 use std::time::Duration;
 
 use mosec_types::Revision;
 use tokio::time::Instant;
 
+pub(super) use self::outage::Clients;
+use self::outage::{History, Outage, Overdue};
+
 /// Failed runs after which a job is to blame.
 const MAX_FAILURES: u32 = 4;
 /// Limits for the running jobs during a repeat. Each failure that a neighbor may have caused selects the next one.
 const GROUP_SIZES: [usize; 3] = [usize::MAX, 16, 1];
-/// Wait for a witness if no other job is queued, for each suspect. Also the pause between two probes.
-const WAIT_PER_SUSPECT: Duration = Duration::from_secs(1);
-/// Longest wait for a witness. It delays a file whose lines are all bad.
-const MAX_WAIT: Duration = Duration::from_secs(30);
-/// Replaces [`MAX_WAIT`] if the same work has succeeded before. It gives an operator time to roll back.
-const MAX_OUTAGE: Duration = Duration::from_secs(300);
+const PROBE_PAUSE: Duration = Duration::from_secs(1);
+/// The weight that the share of bad jobs keeps with each job.
+const KEPT: f64 = 31.0 / 32.0;
 /// Time in which an agent stops a dead engine: three health checks at intervals of 5 s, and one more interval.
 const ENGINE_RESTART: Duration = Duration::from_secs(20);
 /// Time in which a node whose replicas fail learns from its heartbeats that another can take over.
 const TAKEOVER_TIME: Duration = Duration::from_secs(3);
-/// No new line starts while this many suspects wait, in addition to a few rounds of the route.
+/// No line of a batch is claimed while it has this many suspects, in addition to a few rounds of the route.
 const MAX_SUSPECTS: usize = 1000;
+/// A route has room for the suspects of this many batches. Each costs memory, and time in each renewal of the lease.
+const MAX_BATCHES: usize = 5;
 /// After this many jobs have failed for good without a witness, the following ones are not repeated.
 const HOPELESS: u32 = 16;
 /// A job that starts after such a pause belongs to other work.
@@ -52,6 +56,10 @@ pub(super) struct Run<'a> {
     pub(super) revision: Revision,
     /// The batch of a line. All single jobs count as the same work.
     pub(super) batch: Option<&'a str>,
+    /// The time that the job has spent in the queue.
+    pub(super) waited: Duration,
+    /// Whether the store is known to have a successful line of the batch.
+    pub(super) has_batch_succeeded: bool,
 }
 
 /// The failures of one job.
@@ -64,6 +72,7 @@ pub(super) struct Record {
     /// Index in [`GROUP_SIZES`].
     isolation: usize,
     probe: Probe,
+    is_overdue: bool,
 }
 
 /// A repeat that only looks for the end of an outage. Its failure does not count, and each job has at most one.
@@ -84,17 +93,16 @@ pub(super) struct Load {
     /// Whether further jobs wait, which could become witnesses.
     pub(super) has_backlog: bool,
     pub(super) is_cluster: bool,
+    pub(super) clients: Clients,
     /// The revision that gets all requests. `None` during a rollout.
     pub(super) revision: Option<Revision>,
 }
 
-/// A time with suspects and without a success.
-struct Outage {
-    since: Instant,
-    max_wait: Duration,
-    /// Whether the same work has succeeded before an update, and not since. Even one suspect then gets `max_wait`.
-    follows_update: bool,
-    is_overdue: bool,
+/// The success that has started last.
+struct Witness {
+    time: Range<Instant>,
+    revision: Revision,
+    batch: Option<String>,
 }
 
 /// The suspects of one route. `T` is a job.
@@ -104,8 +112,9 @@ pub(super) struct Blame<T> {
     repeats: [usize; GROUP_SIZES.len()],
     /// Whether a repeat is due, but has no room.
     is_backed_up: bool,
-    /// The start, revision and batch of the success that has started last.
-    witness: Option<(Instant, Revision, Option<String>)>,
+    witness: Option<Witness>,
+    /// The recent share of jobs that have failed while others succeeded.
+    bad_share: f64,
     outage: Option<Outage>,
     /// The time in which an engine may be dead.
     dead_engine: Option<Range<Instant>>,
@@ -121,6 +130,7 @@ impl<T> Blame<T> {
             repeats: Default::default(),
             is_backed_up: false,
             witness: None,
+            bad_share: 0.0,
             outage: None,
             dead_engine: None,
             last_failure: None,
@@ -130,15 +140,25 @@ impl<T> Blame<T> {
 
     pub(super) fn record_success(&mut self, run: Run, now: Instant) {
         if !self.has_success_since(run.started) {
-            self.witness = Some((run.started, run.revision, run.batch.map(str::to_owned)));
+            self.witness = Some(Witness {
+                time: run.started..now,
+                revision: run.revision,
+                batch: run.batch.map(str::to_owned),
+            });
         }
-        if let Some(outage) = &mut self.outage {
-            (outage.since, outage.is_overdue) = (now, false);
-            outage.follows_update = false;
-        }
+        let failures = self
+            .outage
+            .as_mut()
+            .map_or(0, |it| it.record_success(run.started, now));
+        self.record_bad_jobs(failures);
+        self.bad_share *= KEPT;
         self.dead_engine.take_if(|dead| dead.start <= run.started);
         // A rare success among bad lines must not begin another wait.
         self.unwitnessed /= 2;
+    }
+
+    fn record_bad_jobs(&mut self, count: usize) {
+        self.bad_share = 1.0 - (1.0 - self.bad_share) * KEPT.powf(count as f64);
     }
 
     /// Returns the new record of a job that has failed, or `None` if the error is final.
@@ -162,13 +182,14 @@ impl<T> Blame<T> {
             // This may already be the next process of the engine.
             self.dead_engine.get_or_insert(now..now).end = now + ENGINE_RESTART;
         }
-        let is_overdue = self.follow_outage(run, now);
+        let is_overdue = self.follow_outage(run, earlier.is_none(), now);
         let mut record = Record {
             revision: run.revision,
             failed_at: now,
             failures: earlier.map_or(crashes, |it| it.failures),
             isolation: earlier.map_or(0, |it| it.isolation),
             probe: earlier.map_or(Probe::Unused, |it| it.probe),
+            is_overdue: earlier.is_some_and(|it| it.is_overdue),
         };
         if record.probe == Probe::Running {
             record.probe = Probe::Used;
@@ -189,23 +210,27 @@ impl<T> Blame<T> {
     }
 
     /// Records a failure for the whole route. Returns whether the suspects are overdue.
-    fn follow_outage(&mut self, run: Run, now: Instant) -> bool {
+    fn follow_outage(&mut self, run: Run, is_first: bool, now: Instant) -> bool {
         let before = self.last_failure.replace((now, run.revision));
         if before.is_some_and(|(at, revision)| run.started > at + IDLE_TIME || revision != run.revision) {
             self.unwitnessed = 0;
         }
-        let outage = self.outage.get_or_insert(Outage {
-            since: now,
-            max_wait: MAX_WAIT,
-            follows_update: false,
-            is_overdue: false,
-        });
-        if let Some((_, working, batch)) = &self.witness
-            && batch.as_deref() == run.batch
+        let history = match self
+            .witness
+            .as_ref()
+            .filter(|it| it.batch.as_deref() == run.batch)
         {
-            outage.max_wait = MAX_OUTAGE;
-            outage.follows_update = *working < run.revision;
-        }
+            Some(it) if it.revision < run.revision => History::BeforeUpdate,
+            Some(it) if run.batch.is_none() && run.started > it.time.end + IDLE_TIME + run.waited => {
+                History::SimilarWork
+            }
+            None if !run.has_batch_succeeded => History::Nothing,
+            _ => History::SameWork,
+        };
+        let is_among_successes = self.has_success_since(run.started);
+        self.record_bad_jobs(usize::from(is_first && is_among_successes));
+        let outage = self.outage.get_or_insert_with(|| Outage::new(now));
+        outage.record_failure(history, (is_first && !is_among_successes).then_some(run.started));
         outage.is_overdue
     }
 
@@ -221,7 +246,8 @@ impl<T> Blame<T> {
         self.is_backed_up = false;
         let is_due = |blame: &Self, record: &Record| {
             let is_replaced = load.revision.is_some_and(|it| it != record.revision);
-            let has_reason = is_overdue || is_replaced || blame.has_success_since(record.failed_at);
+            let has_reason =
+                is_overdue || record.is_overdue || is_replaced || blame.has_success_since(record.failed_at);
             let is_last = record.failures == MAX_FAILURES - 1;
             let is_early = load.is_cluster && is_last && now < record.failed_at + TAKEOVER_TIME;
             record.failures == 1 || has_reason && !is_early && !blame.has_dead_engine(now)
@@ -248,18 +274,24 @@ impl<T> Blame<T> {
         let Some(outage) = &mut self.outage else {
             return false;
         };
-        let wait = match load.has_backlog || outage.follows_update {
-            true => outage.max_wait,
-            false => outage.max_wait.min(WAIT_PER_SUSPECT * suspects as u32),
-        };
-        outage.is_overdue |= now >= outage.since + wait;
-        outage.is_overdue
+        let overdue = outage.check(
+            (!load.has_backlog).then_some(suspects),
+            load.clients,
+            self.bad_share,
+            now,
+        );
+        if overdue == Overdue::OneMore
+            && let Some((_, oldest)) = self.waiting.first_mut()
+        {
+            oldest.is_overdue = true;
+        }
+        overdue == Overdue::All
     }
 
     /// Picks the newest suspect, because the oldest may have caused the outage. A single one has no use for a witness.
     fn next_probe(&mut self, now: Instant) -> Option<(T, Record)> {
         let (last_failure, _) = self.last_failure?;
-        if self.waiting.len() < 2 || now < last_failure + WAIT_PER_SUSPECT {
+        if self.waiting.len() < 2 || now < last_failure + PROBE_PAUSE {
             return None;
         }
         let index = self.waiting.iter().rposition(|(_, it)| it.probe != Probe::Used)?;
@@ -277,19 +309,25 @@ impl<T> Blame<T> {
         self.repeats[record.isolation] -= 1;
     }
 
-    /// Returns whether new lines may start. `slots`: the jobs that the route runs at a time.
-    pub(super) fn admits_lines(&self, slots: usize) -> bool {
-        // A suspect waits for two witnesses, and two rounds may run at a time.
-        self.has_room(MAX_SUSPECTS + 4 * slots)
+    /// Returns whether new jobs may start. `slots`: the jobs that the route runs at a time.
+    pub(super) fn admits_jobs(&self, slots: usize) -> bool {
+        let has_room = self.waiting.len() < (MAX_BATCHES + 1) * max_suspects(slots);
+        has_room && !self.is_backed_up && self.group_size() == usize::MAX
     }
 
-    /// The same for single jobs. They have more room, so that a file of bad lines does not hold them up.
-    pub(super) fn admits_single_jobs(&self, slots: usize) -> bool {
-        self.has_room(MAX_SUSPECTS + 8 * slots)
-    }
-
-    fn has_room(&self, max_waiting: usize) -> bool {
-        !self.is_backed_up && self.group_size() == usize::MAX && self.waiting.len() < max_waiting
+    /// Returns the batches whose lines must stay in the store, or `None` if all must, to leave room for single jobs.
+    pub(super) fn paused_batches(
+        &self,
+        slots: usize,
+        batch_of: fn(&T) -> Option<&str>,
+    ) -> Option<Vec<String>> {
+        let mut counts = BTreeMap::<&str, usize>::new();
+        for batch in self.waiting.iter().filter_map(|(job, _)| batch_of(job)) {
+            *counts.entry(batch).or_default() += 1;
+        }
+        counts.retain(|_, count| *count >= max_suspects(slots));
+        (self.waiting.len() < MAX_BATCHES * max_suspects(slots))
+            .then(|| counts.into_keys().map(str::to_owned).collect())
     }
 
     /// Removes the waiting suspects that meet a condition.
@@ -308,7 +346,7 @@ impl<T> Blame<T> {
 
     /// Returns the revision of the latest witness.
     pub(super) fn working_revision(&self) -> Option<Revision> {
-        self.witness.as_ref().map(|&(_, revision, _)| revision)
+        self.witness.as_ref().map(|it| it.revision)
     }
 
     /// Returns the strictest limit of the running repeats.
@@ -317,12 +355,15 @@ impl<T> Blame<T> {
     }
 
     fn has_success_since(&self, time: Instant) -> bool {
-        self.witness
-            .as_ref()
-            .is_some_and(|&(started, ..)| started >= time)
+        self.witness.as_ref().is_some_and(|it| it.time.start >= time)
     }
 
     fn has_dead_engine(&self, time: Instant) -> bool {
         self.dead_engine.as_ref().is_some_and(|dead| dead.contains(&time))
     }
+}
+
+/// A suspect waits for two witnesses, and two rounds may run at a time.
+fn max_suspects(slots: usize) -> usize {
+    MAX_SUSPECTS + 4 * slots
 }

@@ -25,6 +25,8 @@ struct Route {
     is_cluster: bool,
     /// Whether the outage is a revision of its own.
     is_update: bool,
+    /// Whether a client sends a good request in each tick.
+    has_clients: bool,
 }
 
 struct Running {
@@ -53,6 +55,7 @@ impl Route {
             outage: 0..0,
             is_cluster: false,
             is_update: false,
+            has_clients: false,
             rng,
         }
     }
@@ -75,13 +78,14 @@ impl Route {
                 max_running: self.slots,
                 has_backlog: !queue.is_empty(),
                 is_cluster: self.is_cluster,
+                clients: self.clients(tick),
                 revision: Some(revision),
             };
             let repeats = blame.next_repeats(load, now);
             let free = self.slots - running.len() - repeats.len();
-            let new = queue
-                .by_ref()
-                .take(if blame.admits_lines(self.slots) { free } else { 0 });
+            let admits = blame.admits_jobs(self.slots)
+                && blame.paused_batches(self.slots, |_| Some("file")) == Some(vec![]);
+            let new = queue.by_ref().take(if admits { free } else { 0 });
             let repeats = repeats.into_iter().map(|(job, record)| (job, Some(record)));
             for (job, record) in repeats.chain(new.map(|job| (job, None))) {
                 runs[job] += 1;
@@ -97,7 +101,7 @@ impl Route {
                 });
             }
             if self.fault == Fault::Contained && running.is_empty() {
-                assert!(blame.admits_single_jobs(self.slots));
+                assert!(blame.admits_jobs(self.slots));
             }
             tick += 1;
             assert!(tick < 10_000 * SECOND, "the jobs do not end");
@@ -106,6 +110,16 @@ impl Route {
             failed,
             runs,
             seconds: tick / SECOND,
+        }
+    }
+
+    fn clients(&self, tick: u32) -> Clients {
+        let requests = if self.has_clients { tick } else { 0 };
+        let failures = requests.min(self.outage.end).saturating_sub(self.outage.start);
+        Clients {
+            successes: (requests - failures).into(),
+            failures: failures.into(),
+            are_like_jobs: true,
         }
     }
 
@@ -128,6 +142,8 @@ impl Running {
             started: zero + TICK * self.time.start,
             revision: self.revision,
             batch: Some("file"),
+            waited: Duration::ZERO,
+            has_batch_succeeded: false,
         };
         if let Some(record) = &self.record {
             blame.end_repeat(record);
@@ -201,4 +217,37 @@ fn even_one_job_waits_for_the_rollback_of_an_update() {
     (route.outage, route.is_update) = (1..200 * SECOND, true);
     let ended = route.run();
     assert!(ended.failed.is_empty() && ended.seconds < 210);
+}
+
+#[test]
+fn a_long_outage_costs_about_one_job_a_minute() {
+    for (seed, jobs) in [(0, 30), (1, 60), (2, 300), (3, 1500)] {
+        // Either lines have succeeded before, or clients fail too.
+        for has_clients in [false, true] {
+            let mut route = Route::new(seed, jobs, 0.0);
+            (route.outage, route.has_clients) = (u32::from(!has_clients)..600 * SECOND, has_clients);
+            let ended = route.run();
+            assert!(ended.failed.len() <= 11, "{:?}", ended.failed);
+            assert!(ended.seconds < 700);
+        }
+    }
+}
+
+#[test]
+fn scattered_bad_lines_at_the_end_of_a_file_are_no_outage() {
+    for seed in 0..60 {
+        let usual = Route::new(seed, 200, 0.0).run().seconds;
+        let mut route = Route::new(seed, 200, [0.1, 0.5, 0.8][seed as usize % 3]);
+        let ended = route.run();
+        assert_eq!(ended.failed, route.bad);
+        assert!(ended.seconds < 4 * usual + 200, "{}", ended.seconds);
+    }
+}
+
+#[test]
+fn clients_that_succeed_show_that_the_rest_of_a_file_is_bad() {
+    let mut route = Route::new(2, 100, 0.0);
+    (route.bad, route.has_clients) = ((50..100).collect(), true);
+    let ended = route.run();
+    assert!(ended.failed == route.bad && ended.seconds < 70);
 }
