@@ -9,6 +9,8 @@
 ARG RUST_IMAGE=rust:1.95-slim-bookworm
 ARG DEBIAN_IMAGE=debian:bookworm-slim
 ARG AGENT_IMAGE=python:3.11-slim-bookworm
+# Its program must have a hash in configs/docker/micromamba.sha256.
+ARG MICROMAMBA_IMAGE=mambaorg/micromamba:2.9.0
 
 FROM ${RUST_IMAGE} AS build
 # `source` builds everything. `prebuilt` copies the programs and the wheel from dist/image (see `make image-files`).
@@ -73,15 +75,22 @@ COPY --from=build /out/bin/mosec-gateway /usr/local/bin/
 EXPOSE 8000/tcp
 ENTRYPOINT ["mosec-gateway"]
 
+FROM ${MICROMAMBA_IMAGE} AS micromamba
+
 FROM ${AGENT_IMAGE} AS agent
 USER root
-# Debian packages that services need in addition to Python packages, such as "libgl1 libglib2.0-0" for OpenCV.
+# Debian packages for services that do not bring their own with `conda`, such as "libgl1 libglib2.0-0" for OpenCV.
 # docker-compose.gpu.yml adds g++ for Triton and `torch.compile`.
 ARG AGENT_PACKAGES=
 COPY configs/docker/packages.sh /usr/local/share/mosec/
 RUN sh /usr/local/share/mosec/packages.sh $AGENT_PACKAGES
 COPY configs/docker/user.sh configs/compose/tokens.sh /usr/local/share/mosec/
 RUN sh /usr/local/share/mosec/user.sh && install -d -o mosec -g mosec -m 700 /tokens/agent /tokens/gateway
+# Installs the `conda` packages of pipelines.
+COPY --from=micromamba /bin/micromamba /usr/local/bin/
+COPY configs/docker/micromamba.sha256 /usr/local/share/mosec/
+RUN grep "^$(sha256sum /usr/local/bin/micromamba | cut -c-64) " /usr/local/share/mosec/micromamba.sha256 \
+ || { echo "MICROMAMBA_IMAGE has an unknown program: check it, and add its hash to configs/docker/micromamba.sha256" >&2; exit 1; }
 # Only the downloader of model files imports these packages.
 COPY --from=build /out/s3/ /usr/local/share/mosec/s3/
 COPY --from=build /out/wheel/ /tmp/wheel/

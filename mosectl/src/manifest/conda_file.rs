@@ -55,7 +55,18 @@ impl CondaFile {
             };
             check_line(&format!("{package}={version}"), has_workers).map_err(at)?;
             has_python |= package == "python";
-            if !archive.contains('#') && self.warnings.is_empty() {
+            // micromamba ignores a hash that it does not recognize.
+            let hash = archive
+                .split_once('#')
+                .map(|(_, hash)| hash.trim_start_matches("sha256:"));
+            let is_valid =
+                |hash: &str| matches!(hash.len(), 32 | 64) && hash.chars().all(|c| c.is_ascii_hexdigit());
+            if let Some(hash) = hash.filter(|hash| !is_valid(hash)) {
+                return Err(at(format!(
+                    "expected an MD5 or SHA-256 hash, found {hash:?}: lock the environment again"
+                )));
+            }
+            if hash.is_none() && self.warnings.is_empty() {
                 self.warnings.push(format!(
                     "{name}:{number}: {package} has no hash: write the file with `conda list --explicit --md5`"
                 ));

@@ -48,16 +48,53 @@ def create(prefix: Path, lines: list[str], urls: list[str], work: Path, cache: P
         raise InstallError(_MISSING)
     root = (cache or work) / "conda"
     root.mkdir(exist_ok=True)
-    variables = os.environ | {"MAMBA_ROOT_PREFIX": str(root), "XDG_CACHE_HOME": str(work), "NO_COLOR": "1"}
-    variables |= {"CONDA_PKGS_DIRS": str(root / "pkgs")}
-    command = ["micromamba", "create", "--yes", "--quiet", "--prefix", str(prefix), "--override-channels"]
-    command += _lock_arguments(urls, work) if urls else _solver_arguments(lines)
+    variables = os.environ | {"XDG_CACHE_HOME": str(work), "NO_COLOR": "1"}
+
+    def run(*arguments: str) -> str:
+        command = ["micromamba", *arguments, "--log-level=error"]
+        result = subprocess.run(command, cwd=work, env=variables, capture_output=True, errors="replace")
+        if result.returncode:
+            raise InstallError(_explain(result.stderr or f"micromamba ended with {result.returncode}", lines))
+        return result.stdout
+
+    settings = _copy_settings(run("config", "sources"), work)
+    arguments = [f"--rc-file={path}" for path in settings] or ["--no-rc"]
+    if urls:
+        mirrors = _find_mirrors(json.loads(run("config", "list", "--json")), settings)
+        arguments += _lock_arguments(urls, mirrors, work)
+    else:
+        arguments += _solver_arguments(lines)
+    variables = {name: value for name, value in variables.items() if name not in ("CONDARC", "MAMBARC")}
+    variables |= {"MAMBA_ROOT_PREFIX": str(root), "CONDA_PKGS_DIRS": str(root / "pkgs")}
+    # The agent may remove the cache before the environment.
+    arguments += ["--no-always-softlink", "--no-allow-softlinks"]
     with (root / "lock").open("w") as lock:
         # One installation could remove a package that it takes for incomplete, while another extracts it.
         fcntl.flock(lock, fcntl.LOCK_EX)
-        result = subprocess.run(command, cwd=work, env=variables, capture_output=True, errors="replace")
-    if result.returncode:
-        raise InstallError(_explain(result.stderr + result.stdout, lines))
+        run("create", "--yes", f"--prefix={prefix}", "--override-channels", *arguments)
+
+
+def _copy_settings(listing: str, work: Path) -> list[Path]:
+    """Copies the node's files without their caches, in which another pipeline could have changed a package."""
+    copies = []
+    for number, name in enumerate(re.findall(r"(?m)^([/~].*?)(?: \(invalid\))?$", listing)):
+        copies.append(work / f"condarc-{number}.yml")
+        text = read_text(Path(name).expanduser())
+        copies[-1].write_text(re.sub(r"\b(pkgs_dirs|quiet|json)(?=\W*:)", r"unused_\1", text), "utf-8")
+    return copies
+
+
+def _find_mirrors(config: dict[str, Any], settings: list[Path]) -> dict[str, str]:
+    """Returns the URL for each channel that the node redirects. micromamba does not use them for a lock file."""
+    texts = "\n".join(map(read_text, settings))
+
+    def with_password(url: str) -> str:
+        written = re.search(r"\S+?".join(map(re.escape, re.split(r"\*+", url))), texts)
+        return (written[0] if written else url).rstrip("/")
+
+    alias = config.get("channel_alias")
+    mirrors = {name: with_password(urls[0]) for name, urls in config.get("mirrored_channels", {}).items() if urls}
+    return ({"conda-forge": f"{with_password(alias)}/conda-forge"} if alias else {}) | mirrors
 
 
 def _values(lines: list[str], option: str) -> list[str]:
@@ -74,19 +111,22 @@ def _solver_arguments(lines: list[str]) -> list[str]:
     return [f"--channel={name}" for name in channels] + [line for line in specs if specs[line] not in RUNTIME_NAMES]
 
 
-def _lock_arguments(urls: list[str], work: Path) -> list[str]:
+def _lock_arguments(urls: list[str], mirrors: dict[str, str], work: Path) -> list[str]:
     for url in urls:
         # micromamba would install it.
         found = re.search(r"/((?:linux|osx|win)-\w+)/([^/#]+)(#|$)", url)
         if found and found[1] != _PLATFORM:
             raise InstallError(f"the lock file has {found[2]} for {found[1]}: lock it for this node's {_PLATFORM}")
+    urls = [re.sub(r"^https?://[^/]+/([^/]+)", lambda start: mirrors.get(start[1], start[0]), url) for url in urls]
     (work / "lock.txt").write_text("\n".join(["@EXPLICIT", *urls, ""]), "utf-8")
     return ["--channel=conda-forge", "--file=lock.txt"]
 
 
 def _explain(output: str, lines: list[str]) -> str:
-    messages = (re.sub(r"^\w+ +libmamba ", "", line) for line in output.splitlines() if line.strip())
-    shown = list(dict.fromkeys(messages))[:_MAX_ERROR_LINES] or ["micromamba was killed, possibly for lack of memory"]
+    # The advice after this text is about a cache that users cannot reach.
+    cause = output.partition("If you run into this error")[0]
+    messages = (re.sub(r"^\w+ +libmamba ", "", line) for line in cause.splitlines() if line.strip())
+    shown = list(dict.fromkeys(messages))[:_MAX_ERROR_LINES]
     if "Could not solve" in output and any(re.fullmatch(r"[^=]+=[\w.]+=\w+", line) for line in lines):
         shown.append(
             "builds differ between channels and systems: write the file with `conda env export --from-history`"
