@@ -109,7 +109,7 @@ async fn create_page(shared: &Shared, head: &Parts) -> HttpResponse {
         // A relative target keeps the prefix of a proxy.
         "/openapi/playground" => redirect("playground/"),
         PLAYGROUND_PATH => playground::page(&head.headers).await,
-        playground::MODELS => playground::models(shared, &head.headers),
+        playground::MODELS => playground::models(shared, head),
         _ if !shared.router.has_topology.load(Ordering::Relaxed) => errors::no_routes_yet(head),
         _ => not_found::respond(shared, head),
     }

@@ -5,15 +5,18 @@ use std::net::SocketAddr;
 
 use hyper::HeaderMap;
 use hyper::header::{CACHE_CONTROL, CONTENT_SECURITY_POLICY, HeaderValue};
-use serde_json::json;
+use hyper::http::request::Parts;
+use percent_encoding::percent_decode_str;
+use serde_json::{Value, json};
 
 use super::embedded::EmbeddedPage;
 use crate::http::response::{self, HttpResponse};
+use crate::routing::route::Route;
 use crate::shared::Shared;
 
 /// Path of the page on which users try the routes. A route with this path replaces the page.
 pub const PLAYGROUND_PATH: &str = "/openapi/playground/";
-/// Only for the page, so its format may change.
+/// Only for the page and `mosectl batch`, so its format may change.
 pub(super) const MODELS: &str = "/openapi/playground/models.json";
 
 /// Created by `make web`.
@@ -27,25 +30,48 @@ pub(super) async fn page(headers: &HeaderMap) -> HttpResponse {
     response
 }
 
-/// Lists the models that the client may use, for each path with models.
+/// Lists the models that the client may use, for each path with models. With `?model=NAME`, each path of this
+/// model has an OpenAPI document instead.
 ///
 /// `/v1/models` has no paths, and may belong to an engine, which the request would start.
-pub(super) fn models(shared: &Shared, headers: &HeaderMap) -> HttpResponse {
-    let (table, key) = (shared.router.routes.load(), shared.keys.identify(headers));
+pub(super) fn models(shared: &Shared, head: &Parts) -> HttpResponse {
+    let (table, key) = (shared.router.routes.load(), shared.keys.identify(&head.headers));
+    let wanted = head.uri.query().and_then(|query| query.strip_prefix("model="));
+    let wanted = wanted.map(|name| percent_decode_str(name).decode_utf8_lossy());
+    let mut documents = json!({});
     let mut by_path = BTreeMap::<&str, Vec<&str>>::new();
     for (name, routes) in &table.models.by_name {
         for route in routes {
             let names = by_path.entry(&route.path).or_default();
             if route.is_open_to(key.as_deref().ok()) {
                 names.push(name);
+                if wanted.as_deref() == Some(&**name) {
+                    documents[&route.path] = describe(route).unwrap_or_default();
+                }
             }
         }
     }
-    let mut response = response::document(json!(by_path).to_string(), "application/json");
+    let page = if wanted.is_some() {
+        documents
+    } else {
+        json!(by_path)
+    };
+    let mut response = response::document(page.to_string(), "application/json");
     response
         .headers_mut()
         .insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
     response
+}
+
+/// If routes of a pipeline share a path, its document has all but the last one in `x-mosec-routes`.
+fn describe(route: &Route) -> Option<Value> {
+    let text = route.pipeline.openapi.as_ref().filter(|_| !route.is_engine())?;
+    let document: Value = serde_json::from_str(text).ok()?;
+    let item = &document["paths"][&route.path];
+    let own = item["x-mosec-routes"]
+        .get(route.index.0.to_string())
+        .unwrap_or(item);
+    Some(json!({"paths": {&route.path: own}, "components": document["components"]}))
 }
 
 /// Returns the URL for a browser on the same host.

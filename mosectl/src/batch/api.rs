@@ -5,7 +5,6 @@ use std::io::{self, Seek as _, Write};
 use std::path::Path;
 use std::time::Duration;
 
-use bytes::Bytes;
 use http_body_util::BodyExt as _;
 use hyper::body::Incoming;
 use hyper::header::{CONTENT_TYPE, HeaderValue};
@@ -15,16 +14,23 @@ use mosec_wire::http::Client;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
+use tempfile::SpooledTempFile;
+
+use super::body::{self, Piece, Submission};
 
 /// Maximum wait for a response, or for more of its body.
 const TIMEOUT: Duration = Duration::from_secs(30);
 /// An upload gets one more second for this many bytes.
 const MIN_UPLOAD_RATE: u64 = 32 << 10;
+/// Larger files and results are not held in memory.
+const LARGE_BYTES: usize = 1 << 20;
 
 #[derive(Debug, thiserror::Error)]
 pub(super) enum ApiError {
-    #[error("cannot reach the server: {0:#}")]
-    Connection(anyhow::Error),
+    #[error("cannot reach the server at {address}: {cause}")]
+    Connection { address: String, cause: String },
+    #[error("cannot read the file: {0}")]
+    Unreadable(io::Error),
     #[error("the server responded with {status}: {message}")]
     Rejected {
         status: u16,
@@ -45,7 +51,7 @@ impl ApiError {
     pub(super) fn is_temporary(&self) -> bool {
         matches!(
             self,
-            Self::Connection(_)
+            Self::Connection { .. }
                 | Self::Rejected {
                     status: 408 | 429 | 500 | 502..,
                     ..
@@ -125,7 +131,7 @@ impl Api {
         let mut request = self.request(Method::POST, "/v1/batches", body.to_string())?;
         request
             .headers_mut()
-            .insert("idempotency-key", file.parse().map_err(connection)?);
+            .insert("idempotency-key", file.parse().map_err(|it| self.broken(it))?);
         Ok(self.json::<Created>(request).await?.id)
     }
 
@@ -176,17 +182,18 @@ impl Api {
         self.json(self.request(Method::GET, path, "")?).await
     }
 
-    /// Returns the ID of the job, which is the same in each call with this `key`.
-    pub(super) async fn submit_job(&self, key: &str, mime: &str, body: Bytes) -> Result<String> {
-        let mut request = self.request(Method::POST, self.endpoint(), body)?;
+    /// Returns the ID of the job, which is the same in each call.
+    pub(super) async fn submit_job(&self, job: &Submission) -> Result<String> {
+        let mut request = self.request(Method::POST, self.endpoint(), "")?;
+        request.body_mut().clone_from(&job.body);
         for (name, value) in [
             ("prefer", "respond-async"),
-            ("idempotency-key", key),
-            ("content-type", mime),
+            ("idempotency-key", job.key.as_str()),
+            ("content-type", job.mime.as_str()),
         ] {
             request
                 .headers_mut()
-                .insert(name, value.parse().map_err(connection)?);
+                .insert(name, value.parse().map_err(|it| self.broken(it))?);
         }
         let mut body = Vec::new();
         match self.send(request, &mut body).await?.status {
@@ -196,12 +203,11 @@ impl Api {
     }
 
     /// Returns the response of a job that has ended, with any status.
-    pub(super) async fn job_result(&self, id: &str) -> Result<Response<Vec<u8>>> {
-        let (request, mut body) = (
-            self.request(Method::GET, &format!("/mosec/jobs/{id}/result"), "")?,
-            Vec::new(),
-        );
+    pub(super) async fn job_result(&self, id: &str, dir: &Path) -> Result<Response<SpooledTempFile>> {
+        let request = self.request(Method::GET, &format!("/mosec/jobs/{id}/result"), "")?;
+        let mut body = tempfile::spooled_tempfile_in(LARGE_BYTES, dir);
         let head = self.send(request, &mut body).await?;
+        body.rewind()?;
         Ok(Response::from_parts(head, body))
     }
 
@@ -221,35 +227,33 @@ impl Api {
         self.url.path_and_query().map_or("/", |path| path.as_str())
     }
 
-    fn request(&self, method: Method, path: &str, body: impl Into<Bytes>) -> Result<Request<Bytes>> {
+    fn request(&self, method: Method, path: &str, body: impl Into<String>) -> Result<Request<Vec<Piece>>> {
         let mut url = self.url.clone().into_parts();
-        url.path_and_query = Some(path.parse().map_err(connection)?);
+        url.path_and_query = Some(path.parse().map_err(|it| self.broken(it))?);
         let mut request = Request::builder()
             .method(method)
             .uri(url)
-            .body(body.into())
-            .map_err(connection)?;
+            .body(vec![Piece::Text(body.into())])
+            .map_err(|it| self.broken(it))?;
         *request.headers_mut() = self.headers.clone();
         Ok(request)
     }
 
-    async fn json<T: DeserializeOwned>(&self, request: Request<Bytes>) -> Result<T> {
+    async fn json<T: DeserializeOwned>(&self, request: Request<Vec<Piece>>) -> Result<T> {
         let mut body = Vec::new();
         self.send(request, &mut body).await?;
         Ok(serde_json::from_slice(&body)?)
     }
 
-    async fn send(&self, request: Request<Bytes>, sink: &mut dyn Write) -> Result<Parts> {
-        let timeout = TIMEOUT + Duration::from_secs(request.body().len() as u64 / MIN_UPLOAD_RATE);
-        let response = tokio::time::timeout(timeout, self.client.send(request)).await;
-        let (head, body) = response.map_err(connection)?.map_err(connection)?.into_parts();
+    async fn send(&self, request: Request<Vec<Piece>>, sink: &mut dyn Write) -> Result<Parts> {
+        let (head, body) = self.begin(request).await?.into_parts();
         // The 409 for an unfinished job also has this header.
         let job = head.headers.get("mosec-job-status");
         if head.status.is_success() || job.is_some_and(|status| status != "queued" && status != "running") {
-            return copy(body, sink).await.map(|()| head);
+            return self.copy(body, sink).await.map(|()| head);
         }
         let mut text = Vec::new();
-        copy(body, &mut text).await?;
+        self.copy(body, &mut text).await?;
         let json: Value = serde_json::from_slice(&text).unwrap_or_default();
         // Routes send their errors as a line of text, and proxies send pages.
         let plain = str::from_utf8(&text)
@@ -270,18 +274,55 @@ impl Api {
             message: Vec::from_iter(message.into_iter().chain(hint)).join(": "),
         })
     }
-}
 
-async fn copy(mut body: Incoming, sink: &mut dyn Write) -> Result {
-    while let Some(frame) = tokio::time::timeout(TIMEOUT, body.frame())
-        .await
-        .map_err(connection)?
-    {
-        sink.write_all(&frame.map_err(connection)?.into_data().unwrap_or_default())?;
+    async fn begin(&self, request: Request<Vec<Piece>>) -> Result<Response<Incoming>> {
+        let (head, pieces) = request.into_parts();
+        let (chunks, length) = body::open(pieces).map_err(ApiError::Unreadable)?;
+        let response = if length > LARGE_BYTES as u64 {
+            self.client.send_large(Request::from_parts(head, chunks), length)
+        } else {
+            let whole = chunks
+                .collect::<io::Result<Vec<_>>>()
+                .map_err(ApiError::Unreadable)?;
+            self.client.send(Request::from_parts(head, whole.concat().into()))
+        };
+        self.within(TIMEOUT + Duration::from_secs(length / MIN_UPLOAD_RATE), response)
+            .await?
+            .map_err(|it| self.broken(it))
     }
-    Ok(())
-}
 
-fn connection(error: impl Into<anyhow::Error>) -> ApiError {
-    ApiError::Connection(anyhow::anyhow!("{}", error.into().root_cause()))
+    async fn copy(&self, mut body: Incoming, sink: &mut dyn Write) -> Result {
+        while let Some(frame) = self.within(TIMEOUT, body.frame()).await? {
+            let frame = frame.map_err(|it| self.broken(it))?;
+            sink.write_all(&frame.into_data().unwrap_or_default())?;
+        }
+        Ok(())
+    }
+
+    async fn within<T>(&self, timeout: Duration, work: impl Future<Output = T>) -> Result<T> {
+        tokio::time::timeout(timeout, work)
+            .await
+            .map_err(|it| self.broken(it))
+    }
+
+    fn broken(&self, error: impl Into<anyhow::Error>) -> ApiError {
+        let error: anyhow::Error = error.into();
+        let cause = error.root_cause().to_string();
+        // Hyper reports an error of the body as one of its user.
+        if error.root_cause().is::<io::Error>()
+            && error
+                .chain()
+                .any(|it| it.downcast_ref().is_some_and(hyper::Error::is_user))
+        {
+            return ApiError::Unreadable(io::Error::other(cause));
+        }
+        let default = if self.url.scheme_str() == Some("https") {
+            443
+        } else {
+            80
+        };
+        let port = self.url.port_u16().unwrap_or(default);
+        let address = format!("{}:{port}", self.url.host().unwrap_or_default());
+        ApiError::Connection { address, cause }
+    }
 }

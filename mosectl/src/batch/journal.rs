@@ -12,6 +12,7 @@ use anyhow::{Context as _, Result, ensure};
 use mosec_files::{durable, lock};
 use serde::{Deserialize, Serialize};
 
+use super::body::Submission;
 use super::schema::Schema;
 use super::settings::with_suffix;
 
@@ -49,6 +50,7 @@ impl State {
     pub(super) fn has_started(&self) -> bool {
         !self.parts.is_empty()
             || self.written.lines > 0
+            || !self.jobs.unanswered.is_empty()
             || self.jobs.slots.iter().any(|slot| *slot != Slot::Unsent)
     }
 }
@@ -62,6 +64,8 @@ pub(super) struct SentJobs {
     pub(super) hashes: Vec<String>,
     /// The requests after the written ones.
     pub(super) slots: VecDeque<Slot>,
+    /// Submissions that the server may have accepted, by their line.
+    pub(super) unanswered: BTreeMap<usize, Submission>,
     /// IDs of jobs that the server can delete.
     pub(super) unused: Vec<String>,
 }

@@ -6,6 +6,7 @@
 
 mod api;
 mod bar;
+mod body;
 mod input;
 mod jobs;
 mod journal;
@@ -17,9 +18,11 @@ mod settings;
 mod source;
 mod transfer;
 
+use std::collections::BTreeMap;
 use std::path::Path;
 
 use anyhow::{Context as _, anyhow};
+use percent_encoding::{NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
 use serde_json::json;
 
 pub(crate) use self::api::Api;
@@ -40,7 +43,7 @@ use crate::options::Output;
 use crate::terminal::sanitize;
 
 const OPENAPI: &str = "/openapi/metadata.json";
-/// Lists the models of each path.
+/// Lists the models of each path, or describes the routes of one.
 const MODELS: &str = "/openapi/playground/models.json";
 
 pub(crate) async fn run(api: &Api, settings: &Settings, format: Output) -> Result {
@@ -106,7 +109,10 @@ pub(crate) async fn cancel(api: &Api, output: &Path, format: Output) -> Result {
     }
     check_server(api).await?;
     transfer::withdraw(api, &mut journal).await?;
-    jobs::withdraw(api, &mut journal).await?;
+    let mut retry = Retry::default();
+    while let Err(error) = jobs::withdraw(api, &mut journal).await {
+        retry.wait(error, &mut Bar::new()).await?;
+    }
     journal.state = State::default();
     format.print(
         &json!({"cancelled": true}),
@@ -149,15 +155,8 @@ async fn fetch_schema(api: &Api, settings: &Settings, bar: &mut Bar) -> Result<S
     let is_needed = settings.input.is_dir() || matches!(format, Some(Format::Csv | Format::Tsv));
     let mut retry = Retry::default();
     loop {
-        // A gateway that has just started describes no routes, and also fails the check.
-        match api.check().await.and(api.page(OPENAPI).await) {
-            Ok(document) => {
-                let (path, models) = (api.url.path(), api.page(MODELS).await.unwrap_or_default());
-                return Ok(Schema {
-                    is_shared: models[path][1].is_string(),
-                    ..Schema::of_route(&document, path)
-                });
-            }
+        match describe_route(api, settings).await {
+            Ok(schema) => return Ok(schema),
             Err(_) if !is_needed => break,
             Err(error) if error.is_temporary() => retry.wait(error.into(), bar).await?,
             Err(error) => {
@@ -169,6 +168,45 @@ async fn fetch_schema(api: &Api, settings: &Settings, bar: &mut Bar) -> Result<S
         }
     }
     Ok(Schema::default())
+}
+
+async fn describe_route(api: &Api, settings: &Settings) -> Result<Schema, ApiError> {
+    // A gateway that has just started describes no routes, and also fails the check.
+    api.check().await?;
+    let (path, document) = (api.url.path(), api.page(OPENAPI).await?);
+    let models = match api.page(MODELS).await {
+        Err(error) if error.is_temporary() => return Err(error),
+        page => page.unwrap_or_default(),
+    };
+    let mut by_model = BTreeMap::new();
+    for name in models[path]
+        .as_array()
+        .into_iter()
+        .flatten()
+        .filter_map(|it| it.as_str())
+    {
+        let page = format!("{MODELS}?model={}", utf8_percent_encode(name, NON_ALPHANUMERIC));
+        let own = api.page(&page).await?;
+        // Gateways of 0.3.0 send the list again. Their document describes only one of the models.
+        let is_only = own[path].is_array() && own[path][1].is_null();
+        let schema = Schema::of_route(if is_only { &document } else { &own[path] }, path);
+        by_model.insert(name.to_owned(), schema);
+    }
+    if by_model.is_empty() {
+        return Ok(Schema::of_route(&document, path));
+    }
+    let in_url = api
+        .url
+        .query()
+        .unwrap_or_default()
+        .split('&')
+        .find_map(|it| it.strip_prefix("model="));
+    let in_url = in_url.map(|name| percent_decode_str(name).decode_utf8_lossy());
+    let in_flag = settings.fields.iter().find(|(name, _)| name == "model");
+    Ok(Schema::of_models(
+        by_model,
+        in_flag.map(|it| &*it.1).or(in_url.as_deref()),
+    ))
 }
 
 fn open_source(
@@ -226,7 +264,7 @@ async fn check_server(api: &Api) -> Result {
         return Ok(());
     };
     let (exit, hint) = match error {
-        ApiError::Connection(_) => (
+        ApiError::Connection { .. } => (
             Exit::Unreachable,
             "check that the service is running, and the scheme and port of the URL",
         ),

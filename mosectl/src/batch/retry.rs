@@ -23,7 +23,7 @@ impl Retry {
             return Err(error);
         }
         if self.last_pause.is_none() {
-            bar.note(&format!("{error}; trying again"));
+            bar.note(&format!("{error:#}; trying again"));
         }
         let pause = (2 * self.last_pause.unwrap_or_default()).clamp(FIRST_PAUSE, MAX_PAUSE);
         self.last_pause = Some(pause);

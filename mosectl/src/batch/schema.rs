@@ -14,8 +14,8 @@ pub(super) struct Schema {
     pub(super) fields: BTreeMap<String, Field>,
     /// Whether the route rejects other fields.
     pub(super) is_closed: bool,
-    /// Whether several models have the path. The document describes only one, so only the server may refuse fields.
-    pub(super) is_shared: bool,
+    /// The schemas for rows that name their model, if several models share the path.
+    pub(super) by_model: BTreeMap<String, Schema>,
     /// The field of a form that takes a file.
     pub(super) upload: Option<String>,
     /// Whether the results are media, which the lines of a batch cannot contain.
@@ -62,16 +62,46 @@ impl Schema {
         schema
     }
 
+    /// `chosen` is the model of the requests that name none. Without it, the result has the fields of all models.
+    pub(super) fn of_models(mut by_model: BTreeMap<String, Self>, chosen: Option<&str>) -> Self {
+        if by_model.len() == 1 {
+            return by_model.into_values().next().unwrap_or_default();
+        }
+        let mut all = Self {
+            returns_files: by_model.values().all(|it| it.returns_files),
+            upload: by_model.values().find_map(|it| it.upload.clone()),
+            ..Self::default()
+        };
+        for schema in by_model.values_mut() {
+            // The gateway needs this column, even if the worker does not declare it.
+            schema
+                .fields
+                .entry("model".into())
+                .or_default()
+                .types
+                .insert("string".into());
+            for (name, field) in &schema.fields {
+                all.fields
+                    .entry(name.clone())
+                    .or_default()
+                    .types
+                    .extend(field.types.clone());
+            }
+        }
+        let default = chosen.and_then(|name| by_model.get(name).cloned()).unwrap_or(all);
+        Self { by_model, ..default }
+    }
+
     /// Returns the fields that each request must have. The URL may name the model.
     pub(super) fn required(&self) -> impl Iterator<Item = &str> {
         let fields = self.fields.iter().filter(|(_, field)| field.is_required);
         fields
             .map(|(name, _)| name.as_str())
-            .filter(|name| !self.is_shared && *name != "model")
+            .filter(|name| *name != "model")
     }
 
     pub(super) fn rejects(&self, name: &str) -> bool {
-        self.is_closed && !self.is_shared && !self.fields.contains_key(name)
+        self.is_closed && !self.fields.contains_key(name)
     }
 
     /// Returns the name of the field for a column, which may have capitals, and spaces for underscores.

@@ -174,7 +174,15 @@ pub(super) async fn withdraw(api: &Api, journal: &mut Journal) -> Result<()> {
     let state = &mut journal.state;
     for part in state.parts[state.finished..].iter().rev() {
         state.unused_files.push(part.file.clone());
-        let Some(id) = &part.batch else { continue };
+        let id = &match &part.batch {
+            Some(id) => id.clone(),
+            // The server may have created a batch whose ID has not arrived.
+            None => match api.create(&part.file).await {
+                Ok(id) => id,
+                Err(ApiError::Rejected { status: ..500, .. }) => continue,
+                Err(error) => return Err(error.into()),
+            },
+        };
         loop {
             match api.cancel(id).await {
                 Ok(batch) if !batch.is_finished() => tokio::time::sleep(POLL_PAUSE).await,

@@ -255,14 +255,14 @@ def _openapi_of_manifest(service: dict[str, Any]) -> str:
         return openapi.ManifestStage(name, source.load_worker_class(module, worker), max_batch_size)
 
     workers, engines, methods = {}, [], {}
-    for route in service["routes"]:
+    for number, route in enumerate(service["routes"]):
         stages = [service["stages"][index] for index in route["stages"]]
         if stages == [None]:
             engines.append(route["path"])
         else:
-            workers[route["path"]] = [load(*stage) for stage in stages]
+            workers[number] = route["path"], [load(*stage) for stage in stages]
             methods[route["path"]] = route.get("methods") or ["POST"]
-    return openapi.generate(workers, engines, methods)
+    return openapi.generate(openapi.by_path(workers), engines, methods)
 
 
 def _import_error(module: str, error: BaseException) -> dict[str, Any]:

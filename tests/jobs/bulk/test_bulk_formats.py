@@ -4,10 +4,8 @@ import csv
 import gzip
 import json
 import os
-import threading
 from collections.abc import Iterator
 from hashlib import sha256
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from typing import Any
 
@@ -213,40 +211,39 @@ def test_a_correction_may_remove_a_line_break(user: User) -> None:
     assert [(line["line"], line["result"]["text"]) for line in user.read("out")] == [(2, "a"), (3, "b")]
 
 
-class Uplink(BaseHTTPRequestHandler):
-    """Accepts each file as a job with its text as the ID, but drops large ones, and never responds to `gate`."""
-
-    def respond(self, status: int, body: Any) -> None:
-        self.send_response(status)
-        self.end_headers()
-        self.wfile.write(json.dumps(body).encode())
-
-    def do_GET(self) -> None:
-        self.respond(404, {"error": {"code": "batch_not_found"}})
-
-    def do_POST(self) -> None:
-        body = self.rfile.read(int(self.headers["content-length"]))
-        if body == b"gate":
-            self.rfile.read()
-        elif len(body) <= MAX_BYTES:
-            self.respond(202, {"id": body.decode()})
+@pytest.mark.parametrize(("text", "price"), [("a", "1,5"), ("0,5", "1,5"), ("0.5", "1.5")])
+def test_semicolons_mean_decimal_commas_unless_the_table_has_points(user: User, text: str, price: str) -> None:
+    user.write({"in.csv": f"id;text\n1;{text}\n"})
+    user.batch("/typed in.csv out.csv")
+    assert (user.directory / "out.csv").read_text().endswith(f";{price};200;\n")
 
 
-def test_bad_uploads_name_their_cause_and_hide_no_earlier_jobs(tmp_path: Path) -> None:
-    with (
-        ThreadingHTTPServer(("127.0.0.1", 0), Uplink) as uplink,
-        User(f"http://127.0.0.1:{uplink.server_port}", tmp_path) as user,
-    ):
-        uplink.socket.listen(64)
-        threading.Thread(target=uplink.serve_forever, daemon=True).start()
-        try:
-            user.write({f"in/{n}": str(n) for n in range(8)} | {"in/8": "gate", "large/a": bytes(2 << 20)})
-            assert "network was busy" in user.batch("/read large failed", 5)
-            with user.start("/read in out") as run:
-                run.wait_until(lambda: "Sent" in str(user.journal()), "the first jobs")
-            assert user.journal()["jobs"]["slots"] == [*({"Sent": str(n)} for n in range(8)), "Unsent"]
-        finally:
-            uplink.shutdown()
+def test_each_row_gets_the_types_of_its_model(user: User) -> None:
+    user.write({"ids.csv": "id\n007\n", "in.csv": "Model,id,text,price\norg/Counted,007,,\norg/Typed,007,a,2\n"})
+    user.batch("/shared in.csv out")
+    assert [line["result"] for line in user.read("out")] == [{"id": 7}, {"id": "007", "text": "a", "price": 2}]
+    user.batch("/shared?model=org%2FCounted ids.csv url")
+    user.batch("/shared ids.csv flag -F model=org/Untyped")
+    assert [user.read(name)[0]["result"]["id"] for name in ("url", "flag")] == [7, "007"]
+    error = user.batch("/shared - bad --from csv", 1, input="model,id\norg/Counted,1\norg/Typed,1\n")
+    assert 'line 3 does not suit its model: the route requires "text"' in error
+    assert b"org/" not in fetch(f"{user.url}/openapi/metadata.json").body
+
+
+def test_cancel_finds_a_batch_whose_id_was_not_saved(user: User) -> None:
+    user.write({"in": ""})
+    with connect(user.url) as client:
+        file = client.files.create(file=to_lines([{"id": "1", "text": "gate"}], "/typed"), purpose="batch").id
+        options: Any = {"endpoint": "/typed", "completion_window": "168h", "extra_headers": {"idempotency-key": file}}
+        batch = client.batches.create(input_file_id=file, **options)
+        user.wait_until(user.calls, "the line")
+        state = {"url": f"{user.url}/typed", "parts": [{"hash": "", "first_line": 1, "file": file}], "finished": 0}
+        state |= {"unused_files": [], "written": {"bytes": 0, "lines": 0, "failed": 0}}
+        user.write({"out.partial/state.json": json.dumps(state), "out.partial/mosectl-batch.lock": ""})
+        user.batch("/typed in out --cancel")
+        assert client.batches.retrieve(batch.id).status == "cancelled"
+    (user.state / "open").touch()
+    user.batch("/typed - out", input='{"id": "1", "text": "after the gate"}')
 
 
 def test_a_directory_continues_after_a_kill_and_runs_each_file_once(user: User) -> None:
@@ -276,7 +273,7 @@ def test_a_directory_continues_after_a_kill_and_runs_each_file_once(user: User) 
 def test_the_jobs_of_an_interrupted_command_are_cancelled_or_sent_again(user: User, cancels: bool) -> None:
     user.write({"in/a": "gate"})
     with user.start("/read in out -F dpi=1") as first:
-        first.wait_until(lambda: user.calls() and user.journal()["jobs"]["slots"], "the job")
+        first.wait_until(lambda: user.calls() and "Sent" in str(user.journal()), "the job")
     job = f"{user.url}/mosec/jobs/{user.journal()['jobs']['slots'][0]['Sent']}"
     if cancels:
         user.batch("/read in out --cancel")
@@ -308,6 +305,7 @@ def test_files_become_files_and_unusable_ones_fail_alone(user: User) -> None:
     (user.directory / "b/loop").symlink_to("..")
     os.mkfifo(user.directory / "pipe")
     assert "4 of 9 files failed" in user.batch("/draw . out.csv", 5)
+    assert [row["status"] for row in user.read("out.csv") if row["file"] == "huge"] == ["413"]
     (user.directory / "huge").unlink()
     assert "sending 3 files" in user.batch("/draw . out.csv --retry-failed", 5)
     *rows, empty, large, link = user.read("out.csv")

@@ -16,7 +16,7 @@ use futures_util::future::{join_all, try_join_all};
 use self::request::Form;
 use super::api::{Api, ApiError};
 use super::bar::Bar;
-use super::input::{CHANGED, hash};
+use super::input::CHANGED;
 use super::journal::{Journal, Slot};
 use super::results::{Appender, failure};
 use super::retry::Retry;
@@ -26,15 +26,15 @@ use super::source::{Item, Items};
 /// Limits for the work ahead. It fills the batches of several replicas, but the jobs of other clients wait behind it.
 const AHEAD_JOBS: usize = 256;
 const AHEAD_BYTES: u64 = 256 << 20;
-/// Calls at a time, each of which has a file in memory.
+/// Applies to files of any size, so that workers stay busy during a transfer.
+const MIN_AHEAD_JOBS: u64 = 4;
+/// Larger files are sent one at a time, because they could take the server's room for uploads from each other.
+const MAX_PARALLEL_BYTES: u64 = 16 << 20;
+/// Calls at a time.
 const PARALLEL: usize = 8;
 /// Calls of one kind in a step.
 const STEP_JOBS: usize = 64;
 const POLL_PAUSE: Duration = Duration::from_millis(100);
-/// Servers read the rest of a smaller request that they reject. For a larger one, they may close the connection.
-const LARGE_BYTES: usize = 1 << 20;
-const LARGE_ATTEMPTS: u32 = 3;
-const LARGE_PAUSE: Duration = Duration::from_secs(1);
 
 pub(super) struct Jobs<'a> {
     api: &'a Api,
@@ -42,7 +42,7 @@ pub(super) struct Jobs<'a> {
     journal: &'a mut Journal,
     form: Form,
     items: Items<'a>,
-    /// The request of each slot, and its size.
+    /// The request of each slot, and its share of [`AHEAD_BYTES`].
     ahead: VecDeque<(Item, u64)>,
 }
 
@@ -115,7 +115,7 @@ impl<'a> Jobs<'a> {
         while (self.ahead.len() < slots.len() || (self.ahead.len() < AHEAD_JOBS && bytes < AHEAD_BYTES))
             && let Some(item) = self.items.next().transpose()?
         {
-            let size = request::size(&item);
+            let size = request::size(&item).min(AHEAD_BYTES / MIN_AHEAD_JOBS);
             bytes += size;
             self.ahead.push_back((item, size));
         }
@@ -125,7 +125,7 @@ impl<'a> Jobs<'a> {
 
     /// Gets results until it finds an unfinished job.
     async fn fetch(&mut self) -> Result<()> {
-        let jobs = &mut self.journal.state.jobs;
+        let (jobs, dir) = (&mut self.journal.state.jobs, &self.journal.dir);
         let sent = jobs
             .slots
             .iter()
@@ -135,18 +135,24 @@ impl<'a> Jobs<'a> {
         // While the first job runs, a poll is one call.
         let (first, rest) = sent.split_at(sent.len().min(1));
         for group in std::iter::once(first).chain(rest.chunks(PARALLEL)) {
-            let responses = join_all(group.iter().map(|(_, id)| self.api.job_result(id))).await;
+            let responses = join_all(group.iter().map(|(_, id)| self.api.job_result(id, dir))).await;
+            // The other results of the group are kept, because they may be large.
+            let mut end = None;
             for ((index, id), response) in group.iter().zip(responses) {
-                jobs.slots[*index] = match response {
-                    Err(ApiError::Rejected { status: 409, .. }) => return Ok(()),
+                match response {
+                    Err(ApiError::Rejected { status: 409, .. }) => end = end.or(Some(Ok(()))),
                     // The server keeps a result only for the `keep` of its route.
-                    Err(ApiError::Rejected { status: 404, .. }) => Slot::Unsent,
-                    response => {
-                        let outcome = response::store(&response?, &self.ahead[*index].0, self.settings)?;
+                    Err(ApiError::Rejected { status: 404, .. }) => jobs.slots[*index] = Slot::Unsent,
+                    Err(error) => end = Some(Err(error.into())),
+                    Ok(response) => {
+                        let outcome = response::store(response, &self.ahead[*index].0, self.settings)?;
+                        jobs.slots[*index] = Slot::Ended(outcome);
                         jobs.unused.push(id.clone());
-                        Slot::Ended(outcome)
                     }
-                };
+                }
+            }
+            if let Some(end) = end {
+                return end;
             }
         }
         Ok(())
@@ -181,60 +187,83 @@ impl<'a> Jobs<'a> {
                 .filter(|&index| slots[index] == Slot::Unsent)
                 .take(STEP_JOBS),
         );
-        for group in unsent.chunks(PARALLEL) {
-            let mut result: Result<(), ApiError> = Ok(());
-            let slots = join_all(group.iter().map(|&index| self.submit_one(&self.ahead[index].0))).await;
-            for (&index, slot) in group.iter().zip(slots) {
-                result = result.and(slot.map(|slot| self.journal.state.jobs.slots[index] = slot));
-            }
-            // `--cancel` finds only the jobs that are saved.
-            self.journal.save()?;
-            result?;
+        let has_large = unsent
+            .iter()
+            .any(|&index| self.ahead[index].1 > MAX_PARALLEL_BYTES);
+        for group in unsent.chunks(if has_large { 1 } else { PARALLEL }) {
+            self.submit_group(group).await?;
         }
         Ok(())
     }
 
-    /// Returns an error only if it also concerns other requests.
-    async fn submit_one(&self, item: &Item) -> Result<Slot, ApiError> {
-        let run = &self.journal.state.jobs.run;
-        let (mime, body) = match self.form.encode(item, run) {
-            Ok(request) => request,
-            Err(error) => return Ok(Slot::Ended(failure(None, &format!("{error:#}")))),
-        };
-        let key = format!("{run}-{}-{}", item.line, hash(&body));
-        let mut cause = String::new();
-        for attempt in 0..LARGE_ATTEMPTS {
-            if attempt > 0 {
-                tokio::time::sleep(LARGE_PAUSE * attempt).await;
+    /// Returns an error only if it is temporary, or also concerns other requests.
+    async fn submit_group(&mut self, group: &[usize]) -> Result<()> {
+        let (jobs, mut open) = (&mut self.journal.state.jobs, Vec::new());
+        for &index in group {
+            let item = &self.ahead[index].0;
+            match self.form.encode(item, &jobs.run) {
+                Ok(job) => open.push((
+                    index,
+                    jobs.unanswered.insert(item.line, job.clone()).is_none(),
+                    job,
+                )),
+                Err(error) => jobs.slots[index] = Slot::Ended(failure(None, &format!("{error:#}"))),
             }
-            match self.api.submit_job(&key, &mime, body.clone()).await {
-                Err(ApiError::Connection(error)) if body.len() > LARGE_BYTES => {
-                    cause = error.to_string();
-                    self.api.check().await?;
-                }
+        }
+        self.journal.save()?;
+        let answers = join_all(open.iter().map(|(.., job)| self.api.submit_job(job))).await;
+        let (jobs, mut result) = (&mut self.journal.state.jobs, Ok(()));
+        for ((index, is_first, _), answer) in open.into_iter().zip(answers) {
+            let item = &self.ahead[index].0;
+            let is_unclear = matches!(
+                answer,
+                Err(ApiError::Connection { .. } | ApiError::Rejected { status: 500.., .. })
+            );
+            if answer.is_ok() || (is_first && !is_unclear) {
+                jobs.unanswered.remove(&item.line);
+            }
+            jobs.slots[index] = match answer {
+                Ok(id) => Slot::Sent(id),
+                Err(error @ ApiError::Unreadable(_)) => Slot::Ended(failure(None, &error.to_string())),
                 Err(ApiError::Rejected {
                     status,
                     code,
                     message,
                 }) if status == 413 || (code.starts_with("model_") && item.file.is_none()) => {
-                    return Ok(Slot::Ended(failure(Some(status), &message)));
+                    Slot::Ended(failure(Some(status), &message))
                 }
-                id => return id.map(Slot::Sent),
-            }
+                Err(error) => {
+                    let name = item
+                        .file
+                        .as_ref()
+                        .map_or(format!("line {}", item.line), |it| format!("{:?}", it.name));
+                    result = result.and(Err(
+                        anyhow::Error::from(error).context(format!("cannot send {name}"))
+                    ));
+                    Slot::Unsent
+                }
+            };
         }
-        let text = format!(
-            "cannot upload {} bytes ({cause}): check max_request_size, or try again if the server or network was busy",
-            body.len()
-        );
-        Ok(Slot::Ended(failure(None, &text)))
+        self.journal.save().and(result)
     }
 }
 
-/// Cancels and deletes the jobs of an interrupted command.
+/// Cancels and deletes the jobs of an interrupted command. May be repeated after an error.
 pub(super) async fn withdraw(api: &Api, journal: &mut Journal) -> Result<()> {
     let jobs = &mut journal.state.jobs;
     jobs.unused.extend(jobs.slots.iter().rev().filter_map(Slot::job));
-    delete_unused(api, journal).await
+    delete_unused(api, journal).await?;
+    journal.state.jobs.slots.clear();
+    // Only the same submission reveals the ID of its job.
+    while let Some(entry) = journal.state.jobs.unanswered.last_entry() {
+        match api.submit_job(entry.get()).await {
+            Ok(id) => api.delete_job(&id).await?,
+            Err(error) if error.is_temporary() => return Err(error.into()),
+            Err(_) => {}
+        }
+        entry.remove();
+    }
+    Ok(())
 }
 
 async fn delete_unused(api: &Api, journal: &mut Journal) -> Result<()> {

@@ -1,17 +1,15 @@
 //! Creates the body of a job: JSON, a file, or a form with a file.
 
-use std::fs;
+use std::os::unix::fs::MetadataExt as _;
 
 use anyhow::{Context as _, Result, ensure};
-use bytes::Bytes;
 
+use crate::batch::body::{Piece, Submission};
+use crate::batch::input::hash;
 use crate::batch::schema::Schema;
 use crate::batch::settings::{EACH_FILE, Settings};
 use crate::batch::source::Item;
 use crate::options::uploads::{escape, mime_of};
-
-/// The largest request that a cluster accepts.
-const MAX_FILE_BYTES: u64 = 64 << 20;
 
 /// The fields that are sent with each file. Without any, the file is the body.
 pub(super) struct Form(Vec<(String, String)>);
@@ -38,23 +36,29 @@ impl Form {
         Ok(Self(fields))
     }
 
-    /// Returns the content type and the body. `boundary` is random, so that no file contains it.
-    pub(super) fn encode(&self, item: &Item, boundary: &str) -> Result<(String, Bytes)> {
-        let Some(file) = &item.file else {
-            return Ok(("application/json".into(), item.json.clone().into()));
+    /// `run` is random, so it also serves as a boundary that no file contains.
+    pub(super) fn encode(&self, item: &Item, run: &str) -> Result<Submission> {
+        let submission = |version: &str, mime: &str, body| Submission {
+            key: format!("{run}-{}-{}", item.line, hash(version.as_bytes())),
+            mime: mime.into(),
+            body,
         };
-        ensure!(
-            size(item) <= MAX_FILE_BYTES,
-            "the file is larger than 64 MiB: split it"
-        );
-        let (mime, data) = (
-            mime_of(&file.path),
-            fs::read(&file.path).context("cannot read the file")?,
-        );
+        let Some(file) = &item.file else {
+            return Ok(submission(
+                &item.json,
+                "application/json",
+                vec![Piece::Text(item.json.clone())],
+            ));
+        };
+        let metadata = file.path.metadata().context("cannot read the file")?;
+        let (mime, bytes) = (mime_of(&file.path), metadata.len());
+        let version = format!("{bytes} {} {}", metadata.ctime(), metadata.ctime_nsec());
+        let path = std::path::absolute(&file.path)?.into();
+        let content = Piece::File { path, bytes };
         if self.0.is_empty() {
             // A gateway would respond with 200 by itself.
-            ensure!(!data.is_empty(), "the file is empty");
-            return Ok((mime.into(), data.into()));
+            ensure!(bytes > 0, "the file is empty");
+            return Ok(submission(&version, mime, vec![content]));
         }
         let filename = escape(file.name.rsplit('/').next().unwrap_or_default());
         let mut body = Vec::new();
@@ -62,20 +66,20 @@ impl Form {
             let (more, content) = match value == EACH_FILE {
                 true => (
                     format!("; filename=\"{filename}\"\r\nContent-Type: {mime}"),
-                    &data[..],
+                    content.clone(),
                 ),
-                false => (String::new(), value.as_bytes()),
+                false => (String::new(), Piece::Text(value.clone())),
             };
-            let head = format!(
-                "--{boundary}\r\nContent-Disposition: form-data; name=\"{}\"{more}\r\n\r\n",
-                escape(name)
-            );
-            for piece in [head.as_bytes(), content, b"\r\n"] {
-                body.extend_from_slice(piece);
-            }
+            let name = escape(name);
+            let head = format!("--{run}\r\nContent-Disposition: form-data; name=\"{name}\"{more}\r\n\r\n");
+            body.extend([Piece::Text(head), content, Piece::Text("\r\n".into())]);
         }
-        body.extend_from_slice(format!("--{boundary}--\r\n").as_bytes());
-        Ok((format!("multipart/form-data; boundary={boundary}"), body.into()))
+        body.push(Piece::Text(format!("--{run}--\r\n")));
+        Ok(submission(
+            &version,
+            &format!("multipart/form-data; boundary={run}"),
+            body,
+        ))
     }
 }
 

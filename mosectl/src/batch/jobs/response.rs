@@ -1,6 +1,7 @@
 //! Turns the response of a job into a value for the output, or into a file.
 
-use std::fs;
+use std::fs::File;
+use std::io::{self, Read};
 use std::path::Path;
 
 use anyhow::{Context as _, Result};
@@ -19,14 +20,21 @@ use crate::batch::source::Item;
 
 /// Leaves room for an extension within the 255 bytes of a name.
 const MAX_NAME_BYTES: usize = 240;
+/// A larger result becomes a file, even if it is text.
+const MAX_VALUE_BYTES: usize = 16 << 20;
 
-pub(super) fn store(response: &Response<Vec<u8>>, item: &Item, settings: &Settings) -> Result<Outcome> {
-    let (status, body, headers) = (response.status(), response.body(), response.headers());
+pub(super) fn store(response: Response<impl Read>, item: &Item, settings: &Settings) -> Result<Outcome> {
+    let ((head, mut rest), mut start) = (response.into_parts(), Vec::new());
+    rest.by_ref()
+        .take(MAX_VALUE_BYTES as u64 + 1)
+        .read_to_end(&mut start)?;
+    let (status, body, headers) = (head.status, &start[..], &head.headers);
     let mime = headers
         .get(CONTENT_TYPE)
         .and_then(|mime| mime.to_str().ok()?.split(';').next());
     let mime = mime.unwrap_or("text/plain").trim();
     let is_value = settings.result_files.is_none()
+        && body.len() <= MAX_VALUE_BYTES
         && !headers.contains_key(CONTENT_DISPOSITION)
         && (mime.starts_with("text/") || mime.contains("json"));
     let (field, value, warning) = match (status.is_success(), str::from_utf8(body)) {
@@ -38,7 +46,7 @@ pub(super) fn store(response: &Response<Vec<u8>>, item: &Item, settings: &Settin
             let path = settings
                 .result_dir()
                 .join(format!("{}.{}", stem(item), extension(mime, body)));
-            write(&path, body).with_context(|| format!("cannot write {}", path.display()))?;
+            write(&path, body.chain(rest)).with_context(|| format!("cannot write {}", path.display()))?;
             (
                 "result_file",
                 Value::from(path.to_string_lossy()).to_string(),
@@ -71,6 +79,7 @@ fn stem(item: &Item) -> String {
 fn extension(mime: &str, body: &[u8]) -> &'static str {
     let detected = Binary::of(body).map(|format| format.extension);
     let declared: &[&str] = match mime {
+        "application/json" if body.len() > MAX_VALUE_BYTES && matches!(body[0], b'{' | b'[') => &["json"],
         // Workers with their own `serialize` declare JSON by default.
         "application/json" if !str::from_utf8(body).is_ok_and(is_json) => &[],
         "application/octet-stream" => &[],
@@ -83,9 +92,9 @@ fn extension(mime: &str, body: &[u8]) -> &'static str {
     best.or(declared.first().copied()).or(detected).unwrap_or("bin")
 }
 
-fn write(path: &Path, content: &[u8]) -> std::io::Result<()> {
+fn write(path: &Path, mut content: impl Read) -> io::Result<()> {
     durable::create_dir(durable::parent(path))?;
-    fs::write(path, content)?;
+    io::copy(&mut content, &mut File::create(path)?)?;
     durable::sync(path)?;
     durable::sync(durable::parent(path))
 }

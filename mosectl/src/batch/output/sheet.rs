@@ -36,10 +36,11 @@ impl Sheet {
             Source::Table(table) if table.has_semicolons() => b';',
             _ => b',',
         };
-        let has_comma = matches!(source, Source::Table(table) if table.decimal_mark == Some(','));
+        // Only a table with semicolons can have an unknown mark.
+        let has_comma = matches!(source, Source::Table(table) if table.decimal_mark != Some('.'));
         Self {
             separator,
-            has_decimal_comma: has_comma && separator != b',',
+            has_decimal_comma: has_comma,
             depth: MAX_DEPTH,
         }
     }

@@ -43,6 +43,12 @@ class ManifestStage(NamedTuple):
 Stage = Runtime | ManifestStage
 
 
+def by_path(routes: Mapping[int, tuple[str, Sequence[Stage]]]) -> dict[str, Sequence[Stage]]:
+    """Takes routes by their index. If several share a path, all but the last one get the key `PATH INDEX`."""
+    last = dict(routes.values())
+    return last | {f"{path} {index}": stages for index, (path, stages) in routes.items() if stages is not last[path]}
+
+
 def generate(
     routes: Mapping[str, Sequence[Stage]],
     engine_routes: Sequence[str] = (),
@@ -89,6 +95,10 @@ def _build_document(
         if not _has_default_codec(stages[0].worker, "deserialize"):
             # The playground then offers a file first. Another content type would change generated clients.
             operation["x-mosec-raw-body"] = True
+        shared, _, index = path.partition(" ")
+        if index and shared in routes:  # not the names of the models, because the document is public
+            paths[shared].setdefault("x-mosec-routes", {})[index] = {"post": operation}
+            continue
         paths[path] = {
             method.lower(): operation if method in _METHODS_WITH_BODY else _with_query(operation, request, schemas)
             for method in methods.get(path, ["POST"])

@@ -74,8 +74,19 @@ class Undeclared(Worker):
         return Response(b"\xff\xd8\xff", content_type="image/jpeg")
 
 
+class Count(msgspec.Struct):
+    id: int
+
+
+class Counted(Worker):
+    def forward(self, count: Count) -> Count:
+        return count
+
+
 if __name__ == "__main__":
     server = Server()
     for worker in (Typed, Untyped, Streaming, Read, Draw, Undeclared):
         server.append_worker(worker, route=f"/{worker.__name__.lower()}", jobs=True)
+    for worker in (Counted, Typed, Untyped):
+        server.append_worker(worker, route="/shared", models=[f"org/{worker.__name__}"], jobs=True)
     server.run()

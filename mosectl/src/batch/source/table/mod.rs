@@ -6,7 +6,7 @@ mod rows;
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
@@ -29,6 +29,14 @@ pub(in crate::batch) struct Table {
     /// The names of all columns, as the header spells them.
     pub(in crate::batch) names: Vec<String>,
     pub(in crate::batch) decimal_mark: Option<char>,
+    layout: Layout,
+    model_column: Option<usize>,
+    /// An error matters only if a row names this model.
+    by_model: BTreeMap<String, Result<Layout>>,
+}
+
+#[derive(Default)]
+struct Layout {
     /// The columns that the route gets.
     sent: Vec<Column>,
     /// The members of each object that come from `--field`, as JSON.
@@ -70,15 +78,26 @@ impl Table {
             header_line,
             names: Vec::new(),
             decimal_mark: None,
-            sent: Vec::new(),
-            constants: Vec::new(),
+            layout: Layout::default(),
+            model_column: None,
+            by_model: BTreeMap::new(),
         };
         table.names = table.read_names()?;
         notes.push(format!(
             "the header on line {header_line} has {}",
             table.list_names()
         ));
-        table.assign_fields(settings, schema, notes)?;
+        table.layout = table.assign_fields(settings, schema, notes)?;
+        table.model_column = table
+            .layout
+            .sent
+            .iter()
+            .find(|it| it.key == r#""model""#)
+            .map(|it| it.index);
+        for (name, schema) in &schema.by_model {
+            let layout = table.assign_fields(settings, schema, &mut Vec::new());
+            table.by_model.insert(name.clone(), layout);
+        }
         table.decimal_mark = table.find_decimal_mark()?;
         Ok(table)
     }
@@ -131,8 +150,8 @@ impl Table {
         format!("{:.500}", names.join(", "))
     }
 
-    fn assign_fields(&mut self, settings: &Settings, schema: &Schema, notes: &mut Vec<String>) -> Result<()> {
-        let mut taken = BTreeSet::new();
+    fn assign_fields(&self, settings: &Settings, schema: &Schema, notes: &mut Vec<String>) -> Result<Layout> {
+        let (mut taken, mut layout) = (BTreeSet::new(), Layout::default());
         for (index, name) in self.names.iter().enumerate() {
             let similar = schema
                 .field_for(name)
@@ -147,7 +166,7 @@ impl Table {
                 None if schema.rejects(name) => notes.push(format!(
                     "the column {name:?} is not sent, because the route would reject it"
                 )),
-                field => self.sent.push(Column {
+                field => layout.sent.push(Column {
                     index,
                     key: Value::from(name).to_string(),
                     field,
@@ -161,7 +180,8 @@ impl Table {
             );
             let json = cells::to_json(value, schema.fields.get(name), Some('.'))
                 .map_err(|remedy| anyhow!("--field {name} is {value:?}: {remedy}"))?;
-            self.constants
+            layout
+                .constants
                 .extend(json.map(|json| format!("{}:{json}", Value::from(name.as_str()))));
         }
         match schema.required().find(|name| !taken.contains(name)) {
@@ -170,7 +190,7 @@ impl Table {
                 self.header_line,
                 self.list_names()
             ),
-            None => Ok(()),
+            None => Ok(layout),
         }
     }
 
@@ -185,10 +205,10 @@ impl Table {
                 .as_ref()
                 .is_some_and(|it| it.types.contains("number"))
         };
-        let mut columns = Vec::from_iter(self.sent.iter().filter(is_number));
+        let mut columns = Vec::from_iter(self.layout.sent.iter().filter(is_number));
         if columns.is_empty() {
             // The mark then matters only for the output.
-            columns.extend(&self.sent);
+            columns.extend(&self.layout.sent);
         }
         let mut rows = self
             .rows_from(self.header_line + 1)?
@@ -215,8 +235,14 @@ impl Table {
         } else if columns > 1 && row.cells[..columns] == self.names {
             return Err("repeats the header: remove it".into());
         }
-        let mut members = self.constants.clone();
-        for Column { index, key, field } in &self.sent {
+        let own = self
+            .model_column
+            .and_then(|index| self.by_model.get(&row.cells[index]));
+        let layout = own
+            .map_or(Ok(&self.layout), Result::as_ref)
+            .map_err(|error| format!("does not suit its model: {error}"))?;
+        let mut members = layout.constants.clone();
+        for Column { index, key, field } in &layout.sent {
             let cell = &row.cells[*index];
             let json = cells::to_json(cell, field.as_ref(), self.decimal_mark).map_err(|remedy| {
                 let shown = format!("{cell:.60}");

@@ -1,0 +1,134 @@
+"""`mosectl batch` with large files, and with a server that is busy or loses requests."""
+
+import filecmp
+import json
+import os
+import sys
+import threading
+from collections.abc import Iterator
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
+from typing import Any
+
+import pytest
+from jobs.bulk.calls import SCRIPT
+from jobs.bulk.test_bulk_formats import User
+from kit import Service
+
+# A process inherits the peak of its parent, so this one must be small.
+PEAK_KIB = """import resource, subprocess, sys
+subprocess.run(sys.argv[1:], check=True, stdout=sys.stderr)
+print(resource.getrusage(resource.RUSAGE_CHILDREN).ru_maxrss)"""
+
+
+class Handler(BaseHTTPRequestHandler):
+    """The result of a job is its body. Each submission takes the next of the server's `faults`."""
+
+    protocol_version = "HTTP/1.1"
+    server: Any
+
+    def respond(self, status: int, body: Any) -> None:
+        self.send_response(status)
+        self.send_header("connection", "close")
+        self.end_headers()
+        self.wfile.write(body if isinstance(body, bytes) else json.dumps(body).encode())
+
+    def handle_expect_100(self) -> bool:
+        return True
+
+    def do_GET(self) -> None:
+        if self.path.endswith("/result"):
+            return self.respond(200, self.server.jobs[self.path.split("/")[3]])
+        return self.respond(404, {"error": {"code": "batch_not_found"}})
+
+    def do_DELETE(self) -> None:
+        del self.server.jobs[self.path.split("/")[3]]
+        self.respond(204, b"")
+
+    def do_POST(self) -> None:
+        self.close_connection = True
+        fault = next(self.server.faults, None) if self.path == "/echo" else "no job"
+        if fault == "busy":
+            self.respond(429, b"too many requests")
+            return
+        if self.headers["expect"] and fault != "no 100":
+            super().handle_expect_100()
+        if fault == "broken":
+            return
+        key, body = self.headers["idempotency-key"], self.rfile.read(int(self.headers["content-length"]))
+        if fault != "no job":
+            self.server.jobs[key] = body
+        if fault == "silent":
+            self.rfile.read()
+        else:
+            self.respond(202, {"id": key})
+
+
+@pytest.fixture
+def uplink() -> Iterator[Any]:
+    server: Any
+    with ThreadingHTTPServer(("127.0.0.1", 0), Handler) as server:
+        server.jobs, server.faults = {}, iter(())
+        server.socket.listen(64)
+        threading.Thread(target=server.serve_forever, daemon=True).start()
+        yield server
+        server.shutdown()
+
+
+@pytest.fixture
+def user(uplink: Any, tmp_path: Path) -> Iterator[User]:
+    with User(f"http://127.0.0.1:{uplink.server_port}", tmp_path) as user:
+        yield user
+
+
+def peak_mib(user: User, route: str) -> float:
+    command = ("mosectl", "batch", user.url + route, "in", "out")
+    return int(user.run(sys.executable, "-c", PEAK_KIB, *command, timeout=600).stdout) / 1024
+
+
+def test_a_large_file_outlasts_a_busy_server_with_little_memory(user: User, uplink: Any) -> None:
+    uplink.faults = iter(["busy", "broken", "broken", "broken", "no 100"])
+    user.write({"in/a": os.urandom(1_000_003) * 150})
+    assert peak_mib(user, "/echo") < 120
+    assert filecmp.cmp(user.directory / "in/a", user.directory / user.read("out")[0]["result_file"], shallow=False)
+
+
+def test_errors_name_the_file_and_the_address(user: User, uplink: Any) -> None:
+    uplink.faults = iter(["broken"])
+    user.write({"in/a": "1"})
+    assert f'cannot send "a": cannot reach the server at 127.0.0.1:{uplink.server_port}: ' in user.batch("/echo in out")
+
+
+def test_cancel_finds_the_jobs_whose_ids_have_not_arrived(user: User, uplink: Any) -> None:
+    uplink.faults = iter([None] * 9 + ["silent"] * 7 + ["busy"])
+    user.write({f"in/{n}": str(n) for n in range(20)})
+    with user.start("/echo in out") as run:
+        run.wait_until(lambda: len(uplink.jobs) == 16, "two groups of jobs")
+    assert ["Sent" in slot for slot in user.journal()["jobs"]["slots"]] == [True] * 8 + [False] * 12
+    user.batch("/echo in out --cancel")
+    assert not uplink.jobs and not list(user.directory.glob("out*"))
+
+
+def test_the_rate_limit_of_a_key_fails_no_large_file(tmp_path: Path) -> None:
+    script, key = SCRIPT.with_name("formats.py"), "k" * 16
+    with (
+        Service(tmp_path, script, "--max-request-size=32MiB", env={"MOSEC_KEYS": f"{key} rate=1/s"}) as service,
+        User(service.url, tmp_path) as user,
+    ):
+        user.write({f"in/{n}": bytes(20 << 20) for n in range(3)})
+        user.batch(f"/draw in out -H x-api-key:{key}")
+        assert [line["status"] for line in user.read("out")] == [200] * 3
+
+
+@pytest.mark.long
+def test_videos_of_300_mb_need_little_memory(tmp_path: Path) -> None:
+    with (
+        Service(tmp_path, SCRIPT.with_name("formats.py"), "--max-request-size=1GiB") as service,
+        User(service.url, tmp_path) as user,
+    ):
+        video = os.urandom(1_000_003) * 300
+        user.write({"in/a.mp4": video})
+        os.link(user.directory / "in/a.mp4", user.directory / "in/b.mp4")
+        assert peak_mib(user, "/draw") < 120
+        results = [user.directory / line["result_file"] for line in user.read("out")]
+        assert [path.read_bytes()[4:] == video for path in results] == [True] * 2
