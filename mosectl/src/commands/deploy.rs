@@ -85,13 +85,18 @@ pub(crate) async fn run(args: Args) -> Result {
     }
     let mut ending = follow::wait_until_serving(&cluster, &spec.name, revision, args.timeout).await?;
     ending.report.warnings = plan.warnings;
-    if spec.has_jobs() {
-        warn_of_job_stores(&cluster, revision, &mut ending.report.warnings).await;
+    let status = std::mem::take(&mut ending.status);
+    // The plan may not know this problem, because gateways open their stores only when a route has jobs.
+    if let Some(problem) = status.deployments.iter().find_map(|it| it.job_problem.as_ref())
+        && spec.has_jobs()
+        && !ending.report.warnings.contains(problem)
+    {
+        print_warnings(std::slice::from_ref(problem));
+        ending.report.warnings.push(problem.clone());
     }
     ending.print(&cluster, args.output).await?;
     if matches!(args.output, Output::Table) {
-        if let Ok(status) = cluster.client.status().await
-            && status.lists_all_gateways == Some(true)
+        if status.lists_all_gateways == Some(true)
             && status.gateways.iter().all(|gateway| gateway.is_unreachable)
         {
             print_to_stderr("note: no gateway is up: start `mosec-gateway`, so that requests can arrive\n");
@@ -102,17 +107,6 @@ pub(crate) async fn run(args: Args) -> Result {
         });
     }
     Ok(())
-}
-
-/// Adds a problem that the plan could not know, because gateways open their stores only when a route has jobs.
-async fn warn_of_job_stores(cluster: &Cluster, revision: Revision, warnings: &mut Vec<String>) {
-    if let Ok(report) = fetch_report(cluster).await
-        && let Some(problem) = report.revision(revision.0).and_then(|it| it.job_problem.as_ref())
-        && !warnings.contains(problem)
-    {
-        print_warnings(std::slice::from_ref(problem));
-        warnings.push(problem.clone());
-    }
 }
 
 /// Reports a revision that `--if-changed` has found, and waits for it if it is still being rolled out.

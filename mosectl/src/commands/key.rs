@@ -125,7 +125,7 @@ pub(crate) async fn run(args: Args) -> Result {
         }
         Action::List { output, connection } => {
             let found = connect(&connection)?.client.keys().await?;
-            output.print_list(found, keys::render)
+            output.print_list(keys::KeyReport::list(&found), keys::render)
         }
         Action::Delete {
             key,

@@ -8,6 +8,7 @@ use mosec_types::rollout::MIN_STEP_TIMEOUT;
 use mosec_types::{PipelineName, Revision};
 use mosec_wire::control::ControlError;
 use mosec_wire::control::proto::RevisionRecord;
+use mosec_wire::control::proto::StatusResponse;
 use serde::Serialize;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::{Instant, sleep};
@@ -32,6 +33,8 @@ pub(crate) struct Ending {
     pub(crate) report: EndingReport,
     /// Text for the user, or an error if the revision has failed, is removed, or is still in progress at the deadline.
     pub(crate) message: Result<String>,
+    /// The status after the gateways have applied the outcome. Empty if it is unknown.
+    pub(crate) status: StatusResponse,
 }
 
 /// Scripts parse this as JSON, so do not remove or rename fields.
@@ -144,13 +147,13 @@ pub(crate) async fn wait_for_ending(
     if let Some(notice) = notice {
         progress.print_line(notice);
     }
-    let mut seen = Seen::default();
+    let (mut seen, mut status) = (Seen::default(), StatusResponse::default());
     let wait = async {
         let outcome = wait_for_outcome(cluster, revision, &mut progress, &mut seen, timeout).await?;
         progress.clear();
         // A failed revision also changes the routes, if it had a share of the requests.
         if !matches!(outcome, Outcome::InProgress(_) | Outcome::Removed) {
-            gateways::wait_until_applied(cluster).await;
+            status = gateways::wait_until_applied(cluster).await;
         }
         Ok::<_, Failure>(outcome)
     };
@@ -209,7 +212,11 @@ pub(crate) async fn wait_for_ending(
             Err(Failure::from(error).hint(hint))
         }
     };
-    Ok(Ending { report, message })
+    Ok(Ending {
+        report,
+        message,
+        status,
+    })
 }
 
 /// Returns the setting that limits a step, if replicas start without errors and have used much of its time.

@@ -15,7 +15,9 @@ const FIRST_POLL_PAUSE: Duration = Duration::from_millis(30);
 const MAX_POLL_PAUSE: Duration = Duration::from_millis(200);
 
 /// Waits until all gateways use the current topology. Only warns of those that do not, because the change has been made.
-pub(crate) async fn wait_until_applied(cluster: &Cluster) {
+/// Returns the last status that it has read.
+pub(crate) async fn wait_until_applied(cluster: &Cluster) -> StatusResponse {
+    let mut last = StatusResponse::default();
     let mut warnings =
         vec!["cannot check whether the gateways have this change: see `mosectl status`".to_owned()];
     let wait = async {
@@ -24,7 +26,8 @@ pub(crate) async fn wait_until_applied(cluster: &Cluster) {
         while let Ok(status) = cluster.client.status().await {
             let version = *version.get_or_insert(status.version);
             warnings = unconfirmed(&status, version).map(warning).collect();
-            if !should_wait(&status, version) {
+            last = status;
+            if !should_wait(&last, version) {
                 return;
             }
             sleep(pause).await;
@@ -35,6 +38,7 @@ pub(crate) async fn wait_until_applied(cluster: &Cluster) {
     for warning in warnings {
         print_to_stderr(&format!("warning: {warning}\n"));
     }
+    last
 }
 
 /// Returns the gateways that have not reported `version`. Returns none if the control plane is too old to tell.

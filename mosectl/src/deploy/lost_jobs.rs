@@ -2,64 +2,72 @@
 
 use std::time::Duration;
 
-use mosec_types::topology::{Deployment, Phase};
+use mosec_types::topology::Phase;
 use mosec_types::{ApiKey, KeyName, PipelineName, PipelineSpec, Revision};
 use mosec_wire::control::proto::Backlog;
 use tokio::time::timeout;
 
+use super::running_revisions;
 use crate::connect::Cluster;
 
 /// The change itself reports a control plane that does not respond.
 const TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The successor of the serving revision.
+/// The revision that gets all requests after a change.
 pub(crate) enum Next<'a> {
     Nothing,
     Spec(&'a PipelineSpec),
     Revision(Revision),
+    Serving,
 }
 
 /// Returns a warning for each route whose queued jobs are at risk.
 pub(crate) async fn of_pipeline(cluster: &Cluster, name: &PipelineName, next: Next<'_>) -> Vec<String> {
-    let revisions = revisions(cluster).await;
-    let next = match next {
-        Next::Nothing => None,
-        Next::Spec(spec) => Some(spec),
-        Next::Revision(number) => match revisions.iter().find(|(it, _)| it.revision == number) {
-            Some((found, _)) => Some(&*found.spec),
-            None => return Vec::new(),
-        },
-    };
-    let is_serving = |it: &Deployment| it.spec.name == *name && it.phase == Phase::Serving;
-    let Some((serving, backlogs)) = revisions.iter().find(|(it, _)| is_serving(it)) else {
+    let Ok(Ok(mut revisions)) = timeout(TIMEOUT, running_revisions(cluster)).await else {
         return Vec::new();
     };
-    let waiting = |backlog: &Backlog| backlog.queued + backlog.repeating;
-    let warning = |backlog: &Backlog| {
-        let (path, queued, risk) = (
-            &backlog.path,
-            waiting(backlog),
-            risk(backlog, &serving.spec, next)?,
-        );
-        let noun = if queued == 1 { "job" } else { "jobs" };
-        Some(format!("{queued} queued {noun} of {path} {risk}"))
+    revisions.retain(|(it, _)| it.spec.name == *name);
+    let found = revisions.iter().find(|(it, _)| match next {
+        Next::Revision(number) => it.revision == number,
+        _ => it.phase == Phase::Serving,
+    });
+    let (next, which) = match (next, found) {
+        (Next::Nothing, _) => (None, ""),
+        (Next::Spec(spec), _) => (Some(spec), "new"),
+        (Next::Revision(_), Some((it, _))) => (Some(&*it.spec), "new"),
+        (Next::Serving, Some((it, _))) => (Some(&*it.spec), "serving"),
+        (_, None) => return Vec::new(),
     };
-    backlogs
+    let warning = |backlog: &Backlog| {
+        let mut accepting = revisions.iter().filter(|(it, _)| it.phase.accepts_requests());
+        let risk = accepting.find_map(|(it, _)| risk(backlog, &it.spec, next, which))?;
+        let queued = backlog.queued + backlog.repeating;
+        let noun = if queued == 1 { "job" } else { "jobs" };
+        (queued > 0).then(|| format!("{queued} queued {noun} of {} {risk}", backlog.path))
+    };
+    revisions
         .iter()
-        .filter(|it| waiting(it) > 0)
+        .flat_map(|(_, it)| &it.backlogs)
         .filter_map(warning)
         .collect()
 }
 
-fn risk(backlog: &Backlog, serving: &PipelineSpec, next: Option<&PipelineSpec>) -> Option<String> {
+fn risk(
+    backlog: &Backlog,
+    current: &PipelineSpec,
+    next: Option<&PipelineSpec>,
+    which: &str,
+) -> Option<String> {
     let Some(next) = next else {
         return Some("will fail, because the pipeline is deleted".into());
     };
-    let mut routes = serving.routes.iter().filter(|it| it.path == backlog.path);
+    let mut routes = current.routes.iter().filter(|it| it.path == backlog.path);
     let old = routes.find(|it| it.models.first().map_or("", String::as_str) == backlog.model)?;
     let routes = Vec::from_iter(next.routes.iter().filter(|it| it.path == old.path));
     if routes.is_empty() {
-        return Some("will fail, because the new revision does not have this path".into());
+        return Some(format!(
+            "will fail, because the {which} revision does not have this path"
+        ));
     }
     // A route without models gets the names that no other route has.
     let for_model = |name: &String| {
@@ -68,7 +76,7 @@ fn risk(backlog: &Backlog, serving: &PipelineSpec, next: Option<&PipelineSpec>) 
     };
     if let Some(name) = old.models.iter().find(|name| for_model(name).is_none()) {
         return Some(format!(
-            "may fail, because the new revision does not have the model {name}"
+            "may fail, because the {which} revision does not have the model {name}"
         ));
     }
     let reason = match for_model(&backlog.model) {
@@ -76,17 +84,21 @@ fn risk(backlog: &Backlog, serving: &PipelineSpec, next: Option<&PipelineSpec>) 
         Some(new) if new.jobs.is_none() => {
             "has no `jobs` there, and so has the timeouts of ordinary requests"
         }
-        Some(new) if (old.public || serving.keys.is_none()) && !new.public && next.keys.is_required() => {
+        Some(new) if (old.public || current.keys.is_none()) && !new.public && next.keys.is_required() => {
             "requires API keys"
         }
         Some(_) => return None,
     };
-    Some(format!("may fail, because the new revision {reason}"))
+    Some(format!("may fail, because the {which} revision {reason}"))
 }
 
 /// Returns a warning if a key can have jobs that no other valid key shares.
 pub(crate) async fn of_key(cluster: &Cluster, name: &KeyName) -> Option<String> {
-    let (records, revisions) = tokio::join!(timeout(TIMEOUT, cluster.client.keys()), revisions(cluster));
+    let (records, revisions) = tokio::join!(
+        timeout(TIMEOUT, cluster.client.keys()),
+        timeout(TIMEOUT, running_revisions(cluster))
+    );
+    let revisions = revisions.ok()?.ok()?;
     let records = records.ok()?.ok()?.into_iter();
     let keys = Vec::from_iter(records.filter_map(|it| Some((ApiKey::try_from(it.key?).ok()?, it.expired))));
     let (old, _) = keys.iter().find(|(key, _)| key.name == *name)?;
@@ -109,13 +121,4 @@ pub(crate) async fn of_key(cluster: &Cluster, name: &KeyName) -> Option<String> 
             String::from(owner)
         )
     })
-}
-
-async fn revisions(cluster: &Cluster) -> Vec<(Deployment, Vec<Backlog>)> {
-    let Ok(Ok(status)) = timeout(TIMEOUT, cluster.client.status()).await else {
-        return Vec::new();
-    };
-    let all = status.deployments.into_iter();
-    all.filter_map(|it| Some((Deployment::try_from(it.deployment?).ok()?, it.backlogs)))
-        .collect()
 }

@@ -30,7 +30,7 @@ use mosec_bundle::Packed;
 use mosec_control_plane::comparison;
 use mosec_types::topology::{Deployment, Phase};
 use mosec_types::{PipelineName, PipelineSpec, Revision};
-use mosec_wire::control::proto::PlanResponse;
+use mosec_wire::control::proto::{DeploymentStatus, PlanResponse};
 
 use self::load::{SpecOptions, extension_of, load_with_defaults, resolve_file};
 use self::routes::PathChanges;
@@ -66,7 +66,7 @@ pub(crate) async fn prepare(
         &spec,
         running.iter().map(|(revision, _)| &*revision.spec),
     ));
-    let (current, goals): (Vec<_>, Vec<_>) = running
+    let (current, statuses): (Vec<_>, Vec<_>) = running
         .into_iter()
         .filter(|(revision, _)| revision.spec.name == spec.name)
         .unzip();
@@ -84,9 +84,9 @@ pub(crate) async fn prepare(
         changes.check_not_moved_to_default()?;
     }
     print_to_stderr(&changes.warnings());
-    for (revision, goal) in current.iter().zip(&goals) {
+    for (revision, status) in current.iter().zip(&statuses) {
         if revision.phase == Phase::Serving {
-            print_to_stderr(&resets::warnings(&revision.spec, goal, &spec));
+            print_to_stderr(&resets::warnings(&revision.spec, &status.goal, &spec));
         }
     }
     let weights = found.pin(cluster, &mut spec, Path::new(&source)).await?;
@@ -107,7 +107,7 @@ pub(crate) async fn identical_revision(
     let newest = running
         .filter(|(deployment, _)| deployment.spec.name == spec.name)
         .max_by_key(|(deployment, _)| deployment.revision);
-    let identical = newest.filter(|(deployment, goal)| comparison::is_same(&deployment.spec, goal, spec));
+    let identical = newest.filter(|(it, status)| comparison::is_same(&it.spec, &status.goal, spec));
     Ok(identical.map(|(deployment, _)| deployment.revision))
 }
 
@@ -117,9 +117,8 @@ pub(crate) fn print_warnings(warnings: &[String]) {
     }
 }
 
-/// Returns the revisions that serve or are being rolled out, each with the number of replicas that its
-/// stages should have.
-async fn running_revisions(cluster: &Cluster) -> Result<Vec<(Deployment, Vec<u32>)>> {
+/// Returns the revisions that serve or are being rolled out, each with the rest of its status.
+async fn running_revisions(cluster: &Cluster) -> Result<Vec<(Deployment, DeploymentStatus)>> {
     let status = cluster
         .client
         .status()
@@ -127,7 +126,7 @@ async fn running_revisions(cluster: &Cluster) -> Result<Vec<(Deployment, Vec<u32
         .context("cannot read the current revisions")?;
     let deployments = status.deployments.into_iter();
     Ok(deployments
-        .filter_map(|status| Some((Deployment::try_from(status.deployment?).ok()?, status.goal)))
+        .filter_map(|mut status| Some((Deployment::try_from(status.deployment.take()?).ok()?, status)))
         .filter(|(deployment, _)| deployment.phase.needs_replicas())
         .collect())
 }

@@ -20,10 +20,24 @@ pub(crate) struct KeyReport {
     expires: Option<String>,
     created: String,
     created_by: Option<String>,
+    /// The key whose jobs this one shares: its name, or `sha256:HASH` if it is not listed.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    jobs_of: Option<String>,
 }
 
-impl From<proto::KeyRecord> for KeyReport {
-    fn from(record: proto::KeyRecord) -> Self {
+impl KeyReport {
+    pub(crate) fn list(records: &[proto::KeyRecord]) -> Vec<Self> {
+        records
+            .iter()
+            .map(|record| Self::new(record.clone(), records))
+            .collect()
+    }
+
+    fn new(record: proto::KeyRecord, all: &[proto::KeyRecord]) -> Self {
+        let name_of = |hash: String| {
+            let found = all.iter().flat_map(|it| &it.key).find(|it| it.hash == hash);
+            found.map_or(format!("sha256:{hash}"), |it| it.name.clone())
+        };
         let key = record.key.unwrap_or_default();
         Self {
             name: key.name,
@@ -36,6 +50,7 @@ impl From<proto::KeyRecord> for KeyReport {
             expires: key.expires_at_unix_ms.map(format_time),
             created: format_time(record.created_at_unix_ms),
             created_by: Some(record.created_by).filter(|name| !name.is_empty()),
+            jobs_of: key.jobs_of.map(name_of),
         }
     }
 }
@@ -51,6 +66,7 @@ pub(crate) fn render(keys: &[KeyReport]) -> String {
         "CREATED",
         "BY",
         "PIPELINES",
+        "JOBS OF",
     ]);
     for key in keys {
         table.add_row([
@@ -64,6 +80,7 @@ pub(crate) fn render(keys: &[KeyReport]) -> String {
             key.pipelines
                 .as_ref()
                 .map_or_else(|| "all".into(), |names| sanitize(&names.join(","))),
+            key.jobs_of.as_deref().map_or_else(dash, sanitize),
         ]);
     }
     format!("{}\n", table.trim_fmt())

@@ -43,8 +43,10 @@ def test_successors_of_a_key_get_its_jobs_and_batches(cluster, tmp_path):
     with pytest.raises(openai.BadRequestError, match="takes no batches"):
         batches = calls.connect(narrow.url, narrow.key).batches
         batches.create(input_file_id=batch.input_file_id, endpoint="/steered", completion_window="24h")
+    assert [key.get("jobs_of") for key in cluster.json("key", "list")] == [None, "a", "a", "a", None]
     for name in "ab":
         assert "jobs" not in cluster.run_mosectl("key", "delete", name).stderr
+    assert cluster.mosectl("key", "list").count("sha256:") == 2
     assert old.offer(body).status == 401
     (tmp_path / "gate").touch()
     assert [new.result(job).status for job in jobs] == [200] * 4
@@ -118,4 +120,15 @@ def test_plan_and_bench_warn_of_jobs(cluster, tmp_path):
         assert warnings == [f"3 queued jobs of /steered may fail, because the new revision {it}" for it in reasons]
     flags = ("-d", '{"model": "m"}', "-H", "Prefer: respond-async", "-c1", "--duration=500ms")
     assert "measures only submissions" in cluster.run_mosectl("bench", f"{cluster.url}/steered", *flags).stderr
+    (tmp_path / "gate").touch()
+
+
+@pytest.mark.parametrize("job_store", ["sqlite"], indirect=True)
+def test_abort_counts_the_jobs_that_only_the_canary_can_run(cluster, tmp_path):
+    cluster.deploy(pipeline(path="/other", jobs=False))
+    rollout = {"canary": {"replicas": 1, "weight": "50%"}, "min_healthy_time": "1s"}
+    cluster.deploy(pipeline(**ONE_AT_A_TIME) | {"rollout": rollout})
+    queue_three(cluster, tmp_path / "gate")
+    warning = "3 queued jobs of /steered will fail, because the serving revision does not have this path"
+    assert warning in cluster.run_mosectl("rollout", "abort", "p").stderr
     (tmp_path / "gate").touch()

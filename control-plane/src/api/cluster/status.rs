@@ -194,12 +194,24 @@ fn deployment_status(
     };
     let scaler = leader_state.map(|leader_state| &leader_state.scaler);
     let with_jobs = leader_state.filter(|_| deployment.phase.needs_replicas() && deployment.spec.has_jobs());
+    let serving = model
+        .serving(&deployment.spec.name)
+        .filter(|_| deployment.phase != Phase::Serving);
     let backlogs = with_jobs
-        .filter(|_| deployment.phase == Phase::Serving)
+        .filter(|_| deployment.phase.accepts_requests())
         .map(|it| {
-            it.loads
+            let mut all = it
+                .loads
                 .job_stores(|_| true, Instant::now())
-                .backlogs(&deployment.spec)
+                .backlogs(&deployment.spec);
+            // A new revision shows only the jobs that the serving one does not.
+            if let Some(serving) = serving {
+                let spec = &serving.deployment.spec;
+                all.retain(|it| {
+                    it.queued + it.running > 0 && !spec.job_routes().any(|route| it.is_for(route))
+                });
+            }
+            all
         });
     let mut message = proto::Deployment::from(deployment);
     proto::DeploymentStatus {

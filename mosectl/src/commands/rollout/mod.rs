@@ -195,8 +195,10 @@ async fn promote(args: Promote) -> Result {
 async fn abort(args: Abort) -> Result {
     let cluster = connect_for_write(&args.connection)?;
     let revision = args.target.resolve(&cluster, &args.pipeline).await?;
+    let warnings = lost_jobs::of_pipeline(&cluster, &args.pipeline, Next::Serving).await;
     let aborted = cluster.client.abort(&args.pipeline, revision).await;
     aborted.map_err(|error| pipeline_call_failure(error, &status_hint(&args.pipeline)))?;
+    print_warnings(&warnings);
     gateways::wait_until_applied(&cluster).await;
     let serving = serving_revision(&cluster, &args.pipeline).await;
     let text = match serving {

@@ -71,7 +71,7 @@ async fn read(console: &Arc<Console>, path: &[&str], query: Query<'_>) -> Reply 
         }
         ["nodes", name] => reply::json(&fetch_node(cluster, &parse_name(name)?).await?),
         ["whoami"] => reply::json(&fetch_identity(cluster).await?),
-        ["keys"] => list(cluster.client.keys().await?, KeyReport::from),
+        ["keys"] => reply::json(&KeyReport::list(&cluster.client.keys().await?)),
         ["audit"] => list(
             cluster.client.audit(query.get("limit", str::parse)?).await?,
             AuditReport::from,

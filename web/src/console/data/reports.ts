@@ -146,6 +146,7 @@ export interface ApiKey {
   state: string;
   rate: string | null;
   parallel: Figure;
+  jobs_of?: string;
   pipelines: string[] | null;
   expires: string | null;
   created_by: string | null;
