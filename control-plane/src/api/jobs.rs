@@ -10,10 +10,11 @@ use tokio::sync::{Notify, oneshot};
 use tokio::time::timeout;
 use tonic::{Request, Response, Status};
 
-use super::Api;
 use super::forward::{Failure, set_user};
+use super::{Api, origin};
 use crate::access;
 use crate::reports::jobs::JobProblem;
+use crate::state::Command;
 
 /// Time for which a gateway waits for a task. It must be well below the limit for an attempt of a call.
 const POLL_TIMEOUT: Duration = Duration::from_millis(1500);
@@ -21,6 +22,8 @@ const POLL_TIMEOUT: Duration = Duration::from_millis(1500);
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(15);
 /// Each command and each view of a console has one or two.
 const MAX_OPEN_TASKS: usize = 64;
+/// Equal changes within this time share an entry of the audit trail, because a command may have thousands of steps.
+const AUDIT_INTERVAL_MS: u64 = 60_000;
 
 type Reply = Result<Response<proto::JobsResponse>, Status>;
 
@@ -60,10 +63,39 @@ pub(super) async fn change(api: &Api, mut request: Request<proto::ChangeJobsRequ
     let task = proto::JobTask {
         operation: message.operation,
         scope: message.by_scope,
-        changed_by: Some(message.by),
+        changed_by: Some(message.by.clone()),
         ..Default::default()
     };
-    relay(api, task, request).await
+    let api = api.clone();
+    // In a task, so that the change is also recorded if its user stops waiting.
+    let work = tokio::spawn(async move {
+        let mut response = relay(&api, task, request).await?;
+        if let Some(action) = response.get_mut().change.take()
+            && record(&api, &message.by, action.clone()).await.is_err()
+        {
+            tracing::info!(
+                by = message.by,
+                action,
+                "change of jobs is missing from the audit trail"
+            );
+        }
+        Ok(response)
+    });
+    work.await.map_err(|error| Status::internal(error.to_string()))?
+}
+
+/// Fails before format 5, and if this member no longer leads.
+async fn record(api: &Api, by: &str, action: String) -> Result<(), Failure> {
+    let origin = origin(by);
+    if !api
+        .read()
+        .await?
+        .audit
+        .has_recent(&origin, &action, AUDIT_INTERVAL_MS)
+    {
+        api.write(Command::ChangeJobs { action, origin }, None).await?;
+    }
+    Ok(())
 }
 
 pub(super) async fn next_task(

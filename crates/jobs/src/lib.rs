@@ -13,6 +13,7 @@
 pub mod bulk;
 mod counters;
 mod error;
+mod exception;
 mod hold;
 mod job;
 mod lines;

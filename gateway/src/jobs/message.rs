@@ -1,7 +1,7 @@
 //! Converts the heads of requests and responses to their stored form, which later releases must still read. Pure.
 //!
-//! The first line of a request has the address of the peer and the target. That of a response is empty. Each further line
-//! is a header.
+//! The first line of a request has the address of the peer and the target. That of a response has its exception, if any,
+//! which no release sends to clients. Each further line is a header.
 
 use std::net::IpAddr;
 

@@ -24,10 +24,10 @@ pub(crate) async fn serve_operators(shared: Arc<Shared>, control: ControlClient)
             Ok(Some(task)) => {
                 let result = run(store, &task).await;
                 request.done = task.id;
-                request.result = Some(proto::JobsResponse {
-                    error: result.as_ref().err().map(|error| format!("{error:#}")),
-                    answer: result.unwrap_or_default(),
-                });
+                request.result = Some(result.unwrap_or_else(|error| proto::JobsResponse {
+                    error: Some(format!("{error:#}")),
+                    ..Default::default()
+                }));
             }
             Err(ControlError::Rejected { .. }) => tokio::time::sleep(REJECTED_PAUSE).await,
             // The call has already waited.
@@ -36,7 +36,7 @@ pub(crate) async fn serve_operators(shared: Arc<Shared>, control: ControlClient)
     }
 }
 
-async fn run(store: &JobStore, task: &proto::JobTask) -> anyhow::Result<String> {
+async fn run(store: &JobStore, task: &proto::JobTask) -> anyhow::Result<proto::JobsResponse> {
     let (operation, access) = parse(task)?;
     let mut answer = match store.exists() {
         true => store.get().await?.operate(&operation, &access).await?,
@@ -51,7 +51,11 @@ async fn run(store: &JobStore, task: &proto::JobTask) -> anyhow::Result<String> 
             "an operator changed jobs"
         );
     }
-    Ok(serde_json::to_string(&answer)?)
+    Ok(proto::JobsResponse {
+        answer: serde_json::to_string(&answer)?,
+        error: None,
+        change: (answer.changed > 0).then(|| operation.describe(&access)),
+    })
 }
 
 fn parse(task: &proto::JobTask) -> anyhow::Result<(Operation, Access)> {

@@ -5,7 +5,7 @@ use std::sync::{Arc, OnceLock};
 use hyper::HeaderMap;
 use hyper::header::{HeaderName, HeaderValue};
 use mosec_dispatch::job::{self, Progress};
-use mosec_dispatch::{Outcome, Request, ResponseSink, Tunnel};
+use mosec_dispatch::{Outcome, Payload, Request, ResponseSink, Tunnel};
 use mosec_types::spec::MAX_HEADER_BYTES;
 use mosec_types::{ErrorCode, RequestId};
 use parking_lot::Mutex;
@@ -25,6 +25,8 @@ pub(crate) struct JobContext {
     is_repeat: bool,
     started: OnceLock<Instant>,
     progress: Mutex<Option<f64>>,
+    /// The exception behind an `inference internal error`. Only operators may see it.
+    exception: OnceLock<String>,
 }
 
 impl JobContext {
@@ -36,6 +38,7 @@ impl JobContext {
             is_repeat,
             started: OnceLock::new(),
             progress: Mutex::default(),
+            exception: OnceLock::new(),
         })
     }
 
@@ -49,6 +52,15 @@ impl JobContext {
         *self.progress.lock()
     }
 
+    pub(crate) fn exception(&self) -> &str {
+        self.exception.get().map_or("", String::as_str)
+    }
+
+    pub(super) fn set_exception(&self, text: &[u8]) {
+        self.exception
+            .get_or_init(|| mosec_jobs::operate::one_line(&String::from_utf8_lossy(text)));
+    }
+
     /// Returns the ID that all attempts share, so that `mosectl logs` finds their lines.
     #[cold]
     pub(super) fn request_id(&self) -> Option<RequestId> {
@@ -60,7 +72,8 @@ impl JobContext {
     /// Gives a request the ID, and receives its progress. Returns an error if its headers become too large.
     #[cold]
     pub(super) fn attach(self: &Arc<Self>, request: &mut Request) -> Result<(), ErrorCode> {
-        let line = format!("{}:{}\n", job::LINE_NAME, self.id);
+        // Workers add an exception only on request, because gateways of 0.3.0 would pass it to the client.
+        let line = format!("{}:{}\n@exception:\n", job::LINE_NAME, self.id);
         if line.len() + request.headers.len() > MAX_HEADER_BYTES {
             return Err(ErrorCode::BadRequest);
         }
@@ -90,7 +103,14 @@ struct JobSink {
 }
 
 impl ResponseSink for JobSink {
-    fn respond(self: Box<Self>, outcome: Outcome) {
+    fn respond(self: Box<Self>, mut outcome: Outcome) {
+        if outcome.code == ErrorCode::Inference
+            && let text = outcome.payload.to_bytes()
+            && let Some(end) = memchr::memchr(0, &text)
+        {
+            self.job.set_exception(&text[end + 1..]);
+            outcome.payload = Payload::Bytes(text.slice(..end));
+        }
         self.sink.respond(outcome);
     }
 

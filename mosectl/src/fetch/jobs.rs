@@ -34,8 +34,16 @@ pub(crate) struct Conditions {
     #[arg(long, value_name = "TEXT", value_parser = clap::builder::NonEmptyStringValueParser::new())]
     pub(crate) error: Option<String>,
     /// Only work that was submitted at least this long ago, such as 2h.
-    #[arg(long, value_name = "AGE", value_parser = parse_duration)]
+    #[arg(long, value_name = "AGE", value_parser = parse_age)]
     pub(crate) older_than: Option<Duration>,
+}
+
+/// The usual hint suggests milliseconds, which would select nearly all work.
+fn parse_age(text: &str) -> Result<Duration, String> {
+    parse_duration(text).map_err(|error| match parse_duration(&format!("{text}h")) {
+        Ok(_) => format!("expected an age with a unit, such as {text}h for hours or {text}d for days"),
+        Err(_) => error,
+    })
 }
 
 pub(crate) fn parse_route(text: &str) -> Result<String, String> {
@@ -114,6 +122,15 @@ impl Source<'_> {
             report.has_more |= has_more;
         }
         merge_errors(&mut report.errors);
+        if let (Self::Cluster(cluster), None) = (self, id) {
+            let Conditions { pipeline, route, .. } = conditions;
+            let revisions = cluster.client.status().await?.deployments;
+            let selected = revisions.iter().flat_map(|it| &it.backlogs).filter(|it| {
+                pipeline.as_ref().is_none_or(|name| name.as_str() == it.pipeline)
+                    && route.as_ref().is_none_or(|path| *path == it.path)
+            });
+            report.repeating = Some(selected.map(|it| it.repeating).sum());
+        }
         Ok(report)
     }
 

@@ -81,14 +81,24 @@ impl Details {
 pub(crate) struct Errors {
     pub(crate) errors: Vec<ErrorGroup>,
     pub(crate) has_more: bool,
+    /// The jobs and lines that have failed and will run again. Only a cluster knows them.
+    pub(crate) repeating: Option<u64>,
 }
 
 impl Errors {
     pub(crate) fn render(&self) -> String {
-        match self.has_more {
+        let text = match self.has_more {
             true => error_table(&self.errors) + "older failures are not counted: raise --limit\n",
-            false if self.errors.is_empty() => "found no failed jobs or lines; errors of jobs that will run again are only in the workers' logs\n".into(),
+            false if self.errors.is_empty() => "found no failed jobs or lines\n".into(),
             false => error_table(&self.errors),
+        };
+        match self.repeating {
+            Some(0) => text,
+            Some(count) => format!(
+                "{text}not counted: {} that failed and will run again; see `mosectl logs`\n",
+                plural(count, "job")
+            ),
+            None => text + "errors of jobs that will run again are only in the workers' logs\n",
         }
     }
 }

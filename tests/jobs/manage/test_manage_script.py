@@ -115,6 +115,17 @@ def test_the_default_store_is_found_while_its_script_is_stopped(sandbox: Cluster
         assert Client(service.url).result(f"/mosec/jobs/{job}").status == 200
 
 
+def test_the_command_finds_the_store_that_a_script_has_named(sandbox: Cluster, tmp_path: Path) -> None:
+    (tmp_path / "v1").mkdir()
+    (tmp_path / "current").symlink_to("v1")
+    real, linked = (tmp_path / directory / f"{'modèle_' * 8}.py" for directory in ("v1", "current"))
+    real.write_text(SCRIPT.read_text())
+    with Service(tmp_path, linked) as service:
+        job = fail(Client(service.url), tmp_path / "model")
+        for path in (real, linked, tmp_path / "v1/../v1" / real.name):
+            assert Jobs(sandbox, f"--script={path}", XDG_STATE_HOME=tmp_path / "state").ids() == [job]
+
+
 def test_a_mistyped_store_is_not_created(sandbox: Cluster, jobs: Jobs, job_store: str) -> None:
     assert "there is no job store at" in jobs.run("list", status=1).stderr
     exported = sandbox.run("mosectl", "jobs", "list", env={"MOSEC_JOB_STORE": job_store}, status=1)

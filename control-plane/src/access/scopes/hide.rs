@@ -91,6 +91,7 @@ fn audited_pipeline(action: &str) -> Option<&str> {
     match Vec::from_iter(action.split(' '))[..] {
         ["deploy" | "scale", name, ..]
         | ["delete" | "restart", name]
+        | [_, "stored", _, "of", name, ..]
         | ["roll", name, "back", ..]
         | ["promote", "the", "canary", "of", name]
         | ["abort", "the", "rollout", "of", name]

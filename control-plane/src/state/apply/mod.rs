@@ -278,7 +278,7 @@ fn execute(model: &mut Model, version: u64, command: Command) -> Reply {
             }
             Ok(Effect::ChangedOutsideTopology)
         }
-        Command::AddMember { .. } => Ok(Effect::ChangedOutsideTopology),
+        Command::AddMember { .. } | Command::ChangeJobs { .. } => Ok(Effect::ChangedOutsideTopology),
         Command::RemoveMember { member, .. } => {
             model.retired_members.insert(member);
             identities::retire_member(model, member);

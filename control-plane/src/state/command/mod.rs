@@ -239,6 +239,8 @@ pub enum Command {
     RecordGateways {
         builds: BTreeMap<String, Option<String>>,
     },
+    /// Records in the audit trail that a gateway has changed the job store for a user.
+    ChangeJobs { action: String, origin: Origin },
     /// Records a new member in the audit trail. Raft's own entries change the membership.
     AddMember {
         member: u64,
@@ -373,6 +375,7 @@ impl Command {
                 let new = new.map(|new| new.to_string()).unwrap_or_default();
                 Some((origin, format!("{what} the CA {new:.16}")))
             }
+            Self::ChangeJobs { action, origin } => Some((origin, action.clone())),
             Self::RevokeToken { id, origin } => Some((origin, format!("revoke token {id}"))),
             Self::CreateKey { key, origin } => Some((origin, format!("create {key}"))),
             Self::DeleteKey { name, origin } => Some((origin, format!("delete key {name}"))),
@@ -399,6 +402,7 @@ impl Command {
     pub fn format(&self) -> Format {
         match self {
             Self::CreateKey { key, .. } if key.jobs_of.is_some() => FIFTH,
+            Self::ChangeJobs { .. } => FIFTH,
             Self::Restart { in_place: true, .. } | Self::RecordGateways { .. } => FOURTH,
             Self::RegisterNode { capacity, .. } if !capacity.unusable_gpus.is_empty() => THIRD,
             Self::Deploy { is_limited: true, .. }

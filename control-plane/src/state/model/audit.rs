@@ -68,6 +68,13 @@ impl Audit {
         }
     }
 
+    /// Returns whether this user has taken the same action in the last `millis`.
+    pub(crate) fn has_recent(&self, now: &Origin, action: &str, millis: u64) -> bool {
+        let (action, since) = (shorten(action.into()), now.at_unix_ms.saturating_sub(millis));
+        self.entries()
+            .any(|it| it.origin.at_unix_ms > since && it.origin.by == now.by && it.action == action)
+    }
+
     /// Makes room for a join with a token that has unlimited uses, so that a fleet does not push out the changes of users.
     pub(crate) fn limit_fleet_joins(&mut self, action: &str) {
         let joins = self

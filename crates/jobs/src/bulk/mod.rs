@@ -10,6 +10,7 @@
 
 mod batches;
 mod cleanup;
+mod exceptions;
 mod files;
 mod input;
 mod output;
@@ -25,6 +26,7 @@ mod validate;
 
 pub(crate) use self::batches::Listed;
 pub use self::batches::{Batch, BatchRequest, Ending};
+pub(crate) use self::exceptions::ERROR_BYTES;
 pub use self::files::{File, Page};
 pub use self::input::Problem;
 pub use self::pump::Pump;

@@ -5,6 +5,7 @@ use mosec_files::formats::{is_json, why_not_json};
 use mosec_files::json_lines::{escape_line_separators, on_one_line};
 use serde_json::json;
 
+use super::exceptions::Exceptions;
 use super::part::encode;
 use crate::lines::FinishedLine;
 use crate::{Outcome, Response};
@@ -18,6 +19,7 @@ pub(super) struct Output {
     pub(super) texts: [String; 2],
     /// The number of successful responses that are errors here, because they are not text.
     pub(super) binary: i64,
+    pub(super) exceptions: Exceptions,
 }
 
 pub(super) fn render(lines: Vec<FinishedLine>, request_id: FindRequestId) -> Output {
@@ -34,6 +36,10 @@ pub(super) fn render(lines: Vec<FinishedLine>, request_id: FindRequestId) -> Out
         let (is_error, response, error) = match &line.outcome {
             Outcome::Response(response) => match body_of(response) {
                 Some((body, cause)) => {
+                    let exception = response
+                        .exception()
+                        .map(|text| (line.id.clone(), text.to_owned()));
+                    output.exceptions.extend(exception);
                     warning.extend(cause.map(|cause| format!(r#","warning":{}"#, encode(&cause))));
                     let (code, id) = (
                         response.code,

@@ -8,6 +8,7 @@ use futures_util::future::BoxFuture;
 use tokio::task::spawn_blocking;
 
 use super::batches::{Batch, Ending};
+use super::exceptions::{self, Exceptions};
 use super::files;
 use super::output::{self, FindRequestId};
 use super::pace::{MAX_PAUSE, MAX_QUEUED, Pace, Progress, pause_until};
@@ -25,6 +26,7 @@ const STEP_BYTES: u64 = 2 << 20;
 struct Output {
     texts: [Bytes; 2],
     binary: i64,
+    exceptions: Exceptions,
 }
 
 pub struct Pump {
@@ -256,6 +258,7 @@ impl Pump {
         Ok(Output {
             texts: output.texts.map(Bytes::from),
             binary: output.binary,
+            exceptions: output.exceptions,
         })
     }
 }
@@ -290,6 +293,7 @@ async fn write(tx: &mut Tx, batch: &Batch, lines: u64, output: Output) -> Result
     }
     counters::add(tx, Counter::Succeeded, &batch.id, -output.binary);
     counters::add(tx, Counter::Failed, &batch.id, output.binary);
+    exceptions::add(tx, batch, &output.exceptions).await?;
     for ((file, _), text) in batch.files().into_iter().zip(output.texts) {
         files::append(tx, file, text, i64::MAX).await?;
     }

@@ -8,14 +8,12 @@ use super::errors::{self, ErrorGroup, merge_errors, one_line};
 use super::ids::{Kind, shorten};
 use super::messages::{Action, Answer, Item, Lines};
 use super::selection::{Selection, parse_queue};
-use crate::bulk::{Batch, Ending, Listed, Routes};
+use crate::bulk::{Batch, ERROR_BYTES, Ending, Listed, Routes};
 use crate::{Result, Status, Store};
 
 const PAGE: usize = 100;
 /// The limit for actions that need statements for each batch.
 const SMALL_PAGE: usize = 4;
-/// Errors are grouped in this much of each error file, which is about 3,000 lines.
-const ERROR_BYTES: u64 = 1 << 20;
 const MAX_GROUPS: usize = 100;
 
 pub(super) async fn run(store: &Store, selection: &Selection<'_>) -> Result<Answer> {
@@ -105,13 +103,11 @@ async fn group_errors(store: &Store, batch: &Batch) -> Result<Vec<ErrorGroup>> {
         count,
         example: example.to_owned(),
     };
-    let mut groups = Vec::new();
+    let (mut groups, exceptions) = (Vec::new(), store.exceptions(batch).await?);
     let add = |line: Value| {
-        groups.push(group(
-            errors::of_line(&line),
-            1,
-            line["id"].as_str().unwrap_or_default(),
-        ))
+        let id = line["id"].as_str().unwrap_or_default();
+        let error = errors::of_line(&line, exceptions.get(id).map(String::as_str));
+        groups.push(group(error, 1, id));
     };
     store.read_failed_lines(batch, ERROR_BYTES, add).await?;
     merge_errors(&mut groups);

@@ -40,7 +40,7 @@ pub(super) fn of_job(outcome: &Outcome) -> String {
             let text = String::from_utf8_lossy(&response.message.body);
             let message =
                 serde_json::from_str(&text).map_or_else(|_| text.to_string(), |json| message_in(&json));
-            one_line(&format!("{} {message}", response.code))
+            join(&format!("{} {message}", response.code), response.exception())
         }
         Outcome::Expired => "the job expired before it was finished".into(),
         Outcome::Cancelled | Outcome::Interrupted => {
@@ -50,15 +50,20 @@ pub(super) fn of_job(outcome: &Outcome) -> String {
 }
 
 /// `line`: from an error file.
-pub(super) fn of_line(line: &Value) -> String {
-    one_line(&match &line["response"] {
+pub(super) fn of_line(line: &Value, exception: Option<&str>) -> String {
+    let text = match &line["response"] {
         Value::Null => message_in(line),
         response => format!("{} {}", response["status_code"], message_in(&response["body"])),
-    })
+    };
+    join(&text, exception)
+}
+
+fn join(text: &str, exception: Option<&str>) -> String {
+    one_line(&exception.map_or(text.into(), |exception| format!("{text}: {exception}")))
 }
 
 /// Makes text of users short, and safe for terminals.
-pub(super) fn one_line(text: &str) -> String {
+pub fn one_line(text: &str) -> String {
     let text = sanitize(first_bytes(text, MAX_TEXT_BYTES));
     Vec::from_iter(text.split_whitespace()).join(" ")
 }

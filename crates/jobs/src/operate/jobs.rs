@@ -1,7 +1,5 @@
 //! Operations on single jobs.
 
-use bytes::Bytes;
-
 use super::errors::{self, ErrorGroup};
 use super::ids::{Kind, request_id};
 use super::messages::{Action, Answer, Item};
@@ -108,7 +106,8 @@ fn select(condition: &str) -> String {
     format!(
         "SELECT seq, id, route, {SHOWN_STATUS}, attempt, progress, created, started, finished, expires,
             (SELECT size {message}), (SELECT bytes FROM mosec_files WHERE id = job.id), (SELECT code {message}),
-            CASE status WHEN 'failed' THEN (SELECT substr(body, 1, 4096) {message}) END
+            CASE status WHEN 'failed' THEN (SELECT substr(body, 1, 4096) {message}) END,
+            CASE status WHEN 'failed' THEN (SELECT substr(head, 1, 1024) {message}) END
         FROM mosec_jobs AS job WHERE {condition}"
     )
 }
@@ -118,7 +117,7 @@ fn read(row: &Row) -> Item {
         parse_queue(&row.text(2)).unzip(),
         Status::from_stored(&row.text(3)),
     );
-    let outcome = Outcome::from_stored(row.int(12), Bytes::new(), row.bytes(13));
+    let outcome = Outcome::from_stored(row.int(12), row.bytes(14), row.bytes(13));
     Item {
         id: row.text(1),
         state: Some(state),

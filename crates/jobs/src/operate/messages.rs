@@ -6,7 +6,7 @@ use mosec_types::{PipelineName, Scope};
 use serde::{Deserialize, Serialize};
 
 use super::errors::ErrorGroup;
-use super::ids::Kind;
+use super::ids::{Kind, shorten};
 use crate::Status;
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -19,6 +19,36 @@ pub struct Operation {
     pub after: Option<String>,
     /// An answer may have fewer items, even none, although more follow.
     pub limit: usize,
+}
+
+impl Operation {
+    /// Returns the text for the audit trail. Viewers read it, so an ID is short.
+    pub fn describe(&self, access: &Access) -> String {
+        let Filter {
+            id,
+            pipeline,
+            route,
+            state,
+            error,
+            older_than_ms,
+        } = &self.filter;
+        let scope = access.scope.as_ref().map(Scope::to_string);
+        let parts = [
+            pipeline
+                .as_ref()
+                .map(ToString::to_string)
+                .or(scope)
+                .map(|it| format!(" of {it}")),
+            id.as_ref().map(|it| format!(" {}", shorten(it))),
+            route.as_ref().map(|it| format!(" --route {it}")),
+            state.map(|it| format!(" --state {}", it.as_str())),
+            older_than_ms.map(|it| format!(" --older-than {}s", it as f64 / 1000.0)),
+            error.as_ref().map(|it| format!(" --error {it:?}")),
+        ];
+        let plural = if self.kind == Kind::Batch { "es" } else { "s" };
+        let start = format!("{:?} stored {:?}{plural}", self.action, self.kind).to_lowercase();
+        start + &String::from_iter(parts.into_iter().flatten())
+    }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

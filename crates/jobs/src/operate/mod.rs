@@ -15,7 +15,7 @@ mod tests;
 
 use futures_util::future::BoxFuture;
 
-pub use self::errors::{ErrorGroup, merge_errors};
+pub use self::errors::{ErrorGroup, merge_errors, one_line};
 pub use self::ids::{Kind, request_id};
 pub use self::messages::{Access, Action, Answer, Filter, Item, Lines, Operation};
 use self::selection::Selection;

@@ -49,6 +49,11 @@ pub(super) async fn finish(
         && let Some(code) = worker_error::take_code(&mut responded.response)
         && (ErrorFormat::of(route, &head.headers) != ErrorFormat::Text || job.is_some())
     {
+        if let Some(job) = &request.origin.job
+            && let Some(text) = responded.response.headers().get(worker_error::EXCEPTION)
+        {
+            job.set_exception(&Vec::from_iter(percent_encoding::percent_decode(text.as_bytes())));
+        }
         let text = worker_error::read_text(responded.response, code, route.timeout).await;
         route.record_result(code, prepared.started.elapsed());
         let error = RequestError::with_text(code, text);

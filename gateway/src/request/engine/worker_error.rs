@@ -15,6 +15,8 @@ use crate::http::reply::Failure;
 const MOSEC_ERROR: HeaderName = HeaderName::from_static("mosec-error");
 /// Header that a job gets if its error may be that of another request.
 const SHARED: HeaderName = HeaderName::from_static("mosec-shared-error");
+/// Header with the percent-encoded exception of a job.
+pub(super) const EXCEPTION: HeaderName = HeaderName::from_static("mosec-exception");
 /// Maximum size of a text. It may quote the request.
 const MAX_TEXT_BYTES: usize = 1 << 20;
 

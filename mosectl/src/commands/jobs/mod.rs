@@ -94,54 +94,37 @@ struct Common {
     place: Place,
 }
 
-pub(crate) async fn run(args: Args) -> Result {
-    match args.command {
+pub(crate) async fn run(Args { command }: Args) -> Result {
+    let (Command::List { common, .. }
+    | Command::Show { common, .. }
+    | Command::Errors { common, .. }
+    | Command::Cancel(Change { common, .. })
+    | Command::Retry(Change { common, .. })
+    | Command::Delete(Change { common, .. })) = &command;
+    let opened = common.place.open().await?;
+    let (source, output) = (opened.source(), common.output);
+    let (action, Change { id, conditions, .. }) = match &command {
         Command::List {
-            conditions,
-            limit,
-            common,
+            conditions, limit, ..
         } => {
-            let list = common
-                .place
-                .open()
-                .await?
-                .source()
-                .list(&conditions, limit.get())
-                .await?;
-            common.output.print(&list, &list.render())
+            let list = source.list(conditions, limit.get()).await?;
+            return output.print(&list, &list.render());
         }
-        Command::Show { id, common } => {
-            let details = common.place.open().await?.source().show(&id).await?;
-            common.output.print(&details, &details.render())
+        Command::Show { id, .. } => {
+            let details = source.show(id).await?;
+            return output.print(&details, &details.render());
         }
         Command::Errors {
-            conditions,
-            limit,
-            common,
+            conditions, limit, ..
         } => {
             let limit = limit.map_or(DEFAULT_ERROR_LIMIT, NonZeroUsize::get);
-            let errors = common
-                .place
-                .open()
-                .await?
-                .source()
-                .errors(None, &conditions, limit)
-                .await?;
-            common.output.print(&errors, &errors.render())
+            let errors = source.errors(None, conditions, limit).await?;
+            return output.print(&errors, &errors.render());
         }
-        Command::Cancel(args) => change(Action::Cancel, args).await,
-        Command::Retry(args) => change(Action::Retry, args).await,
-        Command::Delete(args) => change(Action::Delete, args).await,
-    }
-}
-
-async fn change(action: Action, args: Change) -> Result {
-    let opened = args.common.place.open().await?;
-    let changes = opened
-        .source()
-        .change(action, args.id.as_deref(), &args.conditions)
-        .await?;
-    args.common
-        .output
-        .print(&changes, &(changes.render(action) + "\n"))
+        Command::Cancel(change) => (Action::Cancel, change),
+        Command::Retry(change) => (Action::Retry, change),
+        Command::Delete(change) => (Action::Delete, change),
+    };
+    let changes = source.change(action, id.as_deref(), conditions).await?;
+    output.print(&changes, &(changes.render(action) + "\n"))
 }

@@ -317,7 +317,14 @@ class BatchLoop:
             self.fatal_reason = gpu_errors.find_fatal(error)
         elif self.contexts is None and not set(self.positions) <= set(self._forwarded):
             return _NO_RESPONSE  # the fatal error belongs to another call
-        return failure.report(error, self._label, ",".join(self._current_ids()))
+        code, payload = failure.report(error, self._label, ",".join(self._current_ids()))
+        if code == errors.INFERENCE and _progress.send is not None:
+            with contextlib.suppress(IndexError):  # an item has ended
+                contexts = self.contexts or [self.context(self.batch, position) for position in self.positions]
+                # The gateway of a job promises with this line to remove the exception (gateway/src/request/job.rs).
+                if contexts and all(b"\n@exception:" in context._state.headers() for context in contexts):
+                    payload += b"\0" + failure.for_operators(error)
+        return code, payload
 
     def _current_ids(self, limit: int | None = None) -> list[str]:
         """Returns the ids of the requests for which user code runs."""

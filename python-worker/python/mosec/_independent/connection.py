@@ -9,6 +9,7 @@ import threading
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from typing import Any, NoReturn
+from urllib.parse import quote
 
 from mosec import _old_names
 from mosec._batching.forward import CLEAN_UP_SECONDS
@@ -124,6 +125,8 @@ class Exchange:
         self.fatal_reason = self.fatal_reason or gpu_errors.find_fatal(error)
         # With this header, the gateway can convert the text for its client.
         marker = [("mosec-error", str(code))]
+        if code == INFERENCE and self.context.job_id and not self._body.is_call:
+            marker.append(("mosec-exception", quote(failure.for_operators(error))))
         status, headers, body = unpack(payload) if code == RESPONSE else (HTTP_STATUS[code], marker, payload)
         shared = "step" if is_shared else self.state.shared_error
         if shared and self.context.job_id:

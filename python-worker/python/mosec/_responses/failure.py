@@ -14,6 +14,8 @@ from mosec.log import internal_logger
 
 # Exceptions that fail a request. Others, such as SystemExit and KeyboardInterrupt, end the process.
 FAILURES = (Exception, MosecTimeoutError, asyncio.CancelledError)
+# More than `mosectl jobs` shows.
+_EXCEPTION_BYTES = 300
 
 
 def report(error: BaseException, label: str, request_ids: str) -> tuple[int, bytes]:
@@ -47,6 +49,12 @@ def report(error: BaseException, label: str, request_ids: str) -> tuple[int, byt
         extra={"request_id": request_ids},
     )
     return code, _native.mask_secrets(payload)
+
+
+def for_operators(error: BaseException) -> bytes:
+    """Returns the text that the job store keeps of an exception. It must never reach a client."""
+    text = errors.add_cause(errors.summarize(error), error)
+    return _native.mask_secrets(text.encode("utf-8", "replace"))[:_EXCEPTION_BYTES]
 
 
 def message_of(body: str) -> str:

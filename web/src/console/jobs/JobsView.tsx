@@ -36,7 +36,7 @@ export function JobsView({ query: { pipeline, route, state, error } }: { query: 
   // A search for a rare state reads all jobs, and one for a rare error also reads their responses.
   const intervalMs = error ? 6 * SLOW_MS : SLOW_MS;
   const list = usePolled<List>(withQuery("jobs/list", filters), intervalMs);
-  const failures = usePolled<{ errors: ErrorGroup[]; has_more: boolean }>(
+  const failures = usePolled<{ errors: ErrorGroup[]; has_more: boolean; repeating: number }>(
     withQuery("jobs/errors", filters),
     intervalMs,
   );
@@ -54,6 +54,11 @@ export function JobsView({ query: { pipeline, route, state, error } }: { query: 
       {bytes !== null && limit !== null && bytes >= limit && (
         <Notice tone="warn" title="The store is full">
           Delete finished work, so that it takes new jobs.
+        </Notice>
+      )}
+      {!!failures.data?.repeating && (
+        <Notice tone="warn" title={`${failures.data.repeating} of the running jobs failed and will run again`}>
+          Until they end, their errors are only in <a href={href("logs", { pipeline })}>the logs</a>.
         </Notice>
       )}
       <div className="row filters">
